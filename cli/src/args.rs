@@ -1,9 +1,9 @@
 //! Defines the command line and dispatches its commands.
 
-use clap::{Arg, ArgMatches, Command, FromArgMatches as _, Subcommand as _};
+use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches as _, Subcommand as _};
 use quorate_commands::dispatch::{ClientCommand, PlacementCommand, StoreCommand, block_on};
 use quorate_commands::exit::{CliFailure, CliResult, Code};
-use quorate_commands::settings::{self, Settings};
+use quorate_commands::settings::{self, NodeConfig, Settings};
 use quorate_commands::{admin, output};
 use quorate_placement::PlacementConfig;
 use quorate_store::StoreConfig;
@@ -11,8 +11,8 @@ use quorate_workloads::WorkloadCommand;
 
 use crate::{help, manual, process};
 
-// All commands except `placement`, `store` and `config`. Those three have flags generated from the
-// settings, so `command` adds them. (A doc comment would become the program's help text.)
+// All commands except `start`, `placement`, `store` and `config`. Those have flags generated from
+// the settings, so `command` adds them. (A doc comment would become the program's help text.)
 #[derive(Debug, clap::Subcommand)]
 enum TopCommand {
     #[command(flatten)]
@@ -48,6 +48,11 @@ pub(crate) fn command() -> Command {
         )
         .subcommand_required(true)
         .arg_required_else_help(true);
+    // Not a setting, so that no file or environment that outlives a disk can found a cluster.
+    let init = Arg::new("init").long("init").action(ArgAction::SetTrue);
+    let start = process_command::<NodeConfig>("start")
+        .about("Run a node: a store and, where needed, a placement member")
+        .arg(init.help("Found a new cluster, unless the data directory has one"));
     let store = StoreCommand::augment_subcommands(process_command::<StoreConfig>("store"))
         .about("Run a store, or manage stores; --join HOST:PORT joins a running cluster")
         .args_conflicts_with_subcommands(true);
@@ -61,6 +66,11 @@ pub(crate) fn command() -> Command {
         .about("Show every setting that a process would start with")
         .subcommand_required(true)
         .subcommand(
+            show_command("node", "Show node settings")
+                .alias("start")
+                .args(settings::flags::<NodeConfig>()),
+        )
+        .subcommand(
             show_command("placement", "Show placement settings")
                 .args(settings::flags::<PlacementConfig>()),
         )
@@ -71,7 +81,7 @@ pub(crate) fn command() -> Command {
         .about("View and change the settings of individual processes; see also `quorate settings list`")
         .subcommand_required(true)
         .subcommand(show);
-    TopCommand::augment_subcommands(root).subcommand(placement).subcommand(store).subcommand(config)
+    TopCommand::augment_subcommands(root).subcommands([start, placement, store, config])
 }
 
 fn process_command<S: Settings>(name: &'static str) -> Command {
@@ -87,6 +97,7 @@ fn process_command<S: Settings>(name: &'static str) -> Command {
 /// Returns the command's failure, which carries the exit code.
 pub(crate) fn run(matches: &ArgMatches) -> CliResult {
     match matches.subcommand() {
+        Some(("start", matches)) => process::start(matches),
         Some(("placement", matches)) if matches.subcommand().is_some() => {
             parsed(PlacementCommand::from_arg_matches(matches))?.run()
         }
@@ -108,6 +119,7 @@ pub(crate) fn run(matches: &ArgMatches) -> CliResult {
 fn config(matches: &ArgMatches) -> CliResult {
     let process_to_show = matches.subcommand().and_then(|(_, show)| show.subcommand());
     match process_to_show {
+        Some(("node", matches)) => settings::show::show::<NodeConfig>(matches),
         Some(("placement", matches)) => settings::show::show::<PlacementConfig>(matches),
         Some((_, matches)) => settings::show::show::<StoreConfig>(matches),
         None => parsed(admin::ConfigCommand::from_arg_matches(matches))?.run(),

@@ -45,6 +45,7 @@ fn docs_name_only_existing_commands_flags_and_settings() {
     let mut program = collect_names(&command);
     let own_flags = program.flags.clone();
     let help = [
+        NodeConfig::HELP,
         StoreConfig::HELP,
         PlacementConfig::HELP,
         settings::LOG_HELP,

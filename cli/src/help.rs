@@ -7,7 +7,7 @@ use clap::Command;
 /// The top-level commands by task.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Try it locally", &["up", "down", "rolling-restart", "demo"]),
-    ("Run servers", &["store", "placement"]),
+    ("Run servers", &["start", "init", "node", "store", "placement"]),
     ("Use data", &["kv", "txn", "keyspace"]),
     ("Inspect", &["status", "top", "events", "may-stop", "bench"]),
     ("Manage replicas", &["region", "member", "operator", "scheduler"]),
@@ -22,6 +22,9 @@ const EXAMPLES: &[&str] = &[
     "down --data data/dev",
     "rolling-restart --only stores",
     "demo join",
+    "start --data data/node --advertise db2 --join db1",
+    "init --placement db1",
+    "node remove db4",
     "store --join db1:2379 --listen db4:20160 --data data/store",
     "store remove s2 --watch",
     "store replace s3 --with s5",
@@ -76,6 +79,7 @@ const EXAMPLES: &[&str] = &[
     "config set s2 log.level=debug",
     "config get stores log.level",
     "config reset s2 log.level",
+    "config show node --data data/node --origin",
     "config show store --config store.toml --origin",
     "config show placement --config placement.toml --origin",
     "cert node db1 db1.example.com",
@@ -100,6 +104,8 @@ const EXAMPLES: &[&str] = &[
 /// For commands with many flags, those that `-h` shows.
 const COMMON_FLAGS: &[(&str, &[&str])] = &[
     ("up", &["data", "placements", "stores", "memory-mib", "ephemeral", "tls"]),
+    ("start", &["config", "data", "advertise", "init", "join", "tls-dir", "memory-mib"]),
+    ("config show node", &["config", "data", "origin", "output"]),
     ("store", &["config", "placement", "listen", "advertise", "data", "memory-mib"]),
     ("placement", &["config", "id", "members", "join", "listen", "advertise", "data"]),
     ("config show store", &["config", "origin", "output"]),

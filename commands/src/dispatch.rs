@@ -6,7 +6,7 @@
 use futures::future::LocalBoxFuture;
 
 use crate::exit::{CliFailure, CliResult};
-use crate::{admin, backup, cert, cluster, kv, txn};
+use crate::{admin, backup, cert, cluster, kv, node, txn};
 
 // The top-level commands of this crate.
 #[derive(Debug, clap::Subcommand)]
@@ -15,6 +15,11 @@ pub enum ClientCommand {
     Up(cluster::UpArgs),
     /// Stop the local cluster and keep its data
     Down(cluster::DownArgs),
+    /// Found a cluster on a waiting node; does nothing if the cluster exists
+    Init(node::InitArgs),
+    /// List and remove nodes
+    #[command(subcommand)]
+    Node(admin::NodeCommand),
     /// Read and write raw and transactional keys
     Kv(kv::KvCommand),
     /// Manage the TLS certificates of the CA, nodes and clients
@@ -40,7 +45,7 @@ pub enum ClientCommand {
     /// Show cluster health and all processes; exit code 0 healthy, 2 degraded or unknown, 3
     /// unavailable
     Status(admin::StatusArgs),
-    /// Check whether a store or placement member can stop safely; exit code 0 yes, 2 no, 3 no
+    /// Check whether a node, store or placement member can stop safely; exit code 0 yes, 2 no, 3 no
     /// response
     MayStop(admin::MayStopArgs),
     /// Show a live view of stores, regions and hot ranges
@@ -96,6 +101,8 @@ impl ClientCommand {
         match self {
             Self::Up(args) => block_on(cluster::up(args)),
             Self::Down(args) => cluster::down(&args),
+            Self::Init(args) => block_on(node::init(&args)),
+            Self::Node(command) => block_on(admin::node(command)),
             Self::Kv(command) => block_on(kv::run(command)),
             Self::Cert(args) => cert::run(&args),
             Self::Role(command) => block_on(admin::role(command)),

@@ -3,6 +3,7 @@
 //! Each group of commands has a module with its arguments and a function that runs them. [`exit`]
 //! defines the exit codes and [`output`] formats the data on stdout. [`settings`] and [`logging`]
 //! configure a server process; `quorate up` and `quorate config show` read the same settings.
+//! [`node`] composes a store and a placement member for `quorate start`.
 //!
 //! The commands have no cluster logic of their own. Items are public only if the binary or the
 //! workloads need them, and are not a stable API.
@@ -21,6 +22,7 @@ mod duration;
 pub mod exit;
 pub mod kv;
 pub mod logging;
+pub mod node;
 pub mod output;
 pub mod screen;
 pub mod settings;

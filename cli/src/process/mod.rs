@@ -1,4 +1,4 @@
-//! `quorate placement` and `quorate store`: runs a server process.
+//! `quorate start`, `quorate placement` and `quorate store`: runs a server process.
 //!
 //! Loads the settings, starts logging, and runs the node until it fails or is signalled. SIGTERM or
 //! SIGINT starts a graceful shutdown that transfers leaders and drains requests; a second one exits
@@ -14,8 +14,8 @@ use std::sync::Arc;
 use clap::ArgMatches;
 use quorate_commands::exit::{CliFailure, CliResult, exit_process};
 use quorate_commands::settings::dynamic::RunningSettings;
-use quorate_commands::settings::{Layered, Layers, Settings};
-use quorate_commands::{admin, logging};
+use quorate_commands::settings::{Layered, Layers, NodeConfig, Settings};
+use quorate_commands::{admin, logging, node};
 use quorate_placement::PlacementConfig;
 use quorate_server::status::supervisor;
 use quorate_store::StoreConfig;
@@ -24,6 +24,17 @@ use tracing::{error, info, warn};
 
 /// The exit code after a second shutdown signal: 128 + SIGINT.
 const FORCED_EXIT_CODE: u8 = 130;
+
+/// Runs a node until it stops. Blocks, because its servers create their own runtimes.
+///
+/// # Errors
+/// The CPU is unsupported, the settings are invalid, or the node fails.
+pub(crate) fn start(matches: &ArgMatches) -> CliResult {
+    cpu_features::check()?;
+    let (config, source) = load_settings::<NodeConfig>(matches)?;
+    let result = node::run(&config, source, matches.get_flag("init"), Box::pin(shutdown_signal()));
+    exit_result(result.map_err(|failure| failure.message))
+}
 
 /// Runs a placement member until it stops.
 ///
@@ -64,7 +75,7 @@ fn load_settings<S: Settings>(matches: &ArgMatches) -> CliResult<(S, Arc<Running
     for (key, value) in &layers.overrides {
         info!(%key, %value, "set by `quorate config set`, which overrides flags, environment and file");
     }
-    Ok((node, Arc::new(RunningSettings::new(layers, &settings, filter))))
+    Ok((node, Arc::new(RunningSettings::new(layers, &settings, Some(filter)))))
 }
 
 fn exit_result(result: Result<(), String>) -> CliResult {

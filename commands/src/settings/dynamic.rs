@@ -119,17 +119,23 @@ pub struct RunningSettings {
     layers: Mutex<Layers>,
     /// The size to which this process's block cache can grow.
     max_cache_mib: i64,
-    log: LogFilter,
+    /// `None` if other settings of the process control its log.
+    log: Option<LogFilter>,
     /// Kept apart from `layers`, because the store reads it while a change holds that lock.
     slow_request_ms: Mutex<Option<u64>>,
 }
 
 impl RunningSettings {
     /// Creates the runtime settings from the startup layers and the settings that they produced.
-    pub fn new(layers: Layers, settings: &[Setting], log: LogFilter) -> Self {
+    pub fn new(layers: Layers, settings: &[Setting], log: Option<LogFilter>) -> Self {
         let max_cache_mib = cache_mib(settings).saturating_mul(RocksEngine::CACHE_GROWTH as i64);
         let slow_request_ms = Mutex::new(integer(settings, SLOW_REQUEST).map(i64::unsigned_abs));
         Self { layers: Mutex::new(layers), max_cache_mib, log, slow_request_ms }
+    }
+
+    /// Returns the current layers.
+    pub(crate) fn layers(&self) -> Layers {
+        self.layers.lock().clone()
     }
 
     fn try_change<S: Settings>(
@@ -157,7 +163,9 @@ impl RunningSettings {
         if !request.dry_run && settings != before {
             save(node.dir(), &next.overrides)?;
             *layers = next;
-            self.log.set(filter);
+            if let Some(log) = &self.log {
+                log.set(filter);
+            }
             *self.slow_request_ms.lock() = log.slow_request_ms;
             apply(&node, &difference(&before, &settings));
         }

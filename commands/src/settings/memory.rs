@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use quorate_server::machine::Machine;
 use quorate_server::ranges::TEBIBYTE_MIB;
-use quorate_store::config::MIN_MEMORY_MIB;
 use toml::{Table, Value};
 
 use super::{Origin, Settings, get, set, to_table};
@@ -19,7 +18,7 @@ pub(crate) const KEY: &str = "memory_mib";
 /// The description of the setting.
 pub const MEMORY_HELP: &[(&str, &str)] = &[(
     KEY,
-    "total memory in MiB, from which the sizes of caches, memtables and queues are derived; at least 256 (0: a quarter of the machine, at most half of a cgroup limit)",
+    "total memory in MiB, from which the sizes of caches, memtables and queues are derived; at least 256, or 384 for a node (0: a quarter of the machine, at most half of a cgroup limit)",
 )];
 
 /// Returns true if this kind of process has the setting.
@@ -33,14 +32,14 @@ pub(super) fn derive<S: Settings>(
     origins: &BTreeMap<String, Origin>,
 ) -> CliResult {
     let Some(given) = table.get(KEY).and_then(Value::as_integer) else { return Ok(()) };
-    let machine = Machine::current();
+    let (machine, min) = (Machine::current(), S::MIN_MEMORY_MIB);
     let mib = match u64::try_from(given) {
-        Ok(0) => machine.default_memory_mib().clamp(MIN_MEMORY_MIB, TEBIBYTE_MIB),
-        Ok(mib @ MIN_MEMORY_MIB..=TEBIBYTE_MIB) => mib,
+        Ok(0) => machine.default_memory_mib().clamp(min, TEBIBYTE_MIB),
+        Ok(mib) if (min..=TEBIBYTE_MIB).contains(&mib) => mib,
         Ok(_) | Err(_) => {
             let origin = origins.get(KEY).unwrap_or(&Origin::Default);
             return Err(CliFailure::error(format!(
-                "{KEY} is {given} ({origin}); use {MIN_MEMORY_MIB} to {TEBIBYTE_MIB}, or 0 for \
+                "{KEY} is {given} ({origin}); use {min} to {TEBIBYTE_MIB}, or 0 for \
                  the default"
             )));
         }

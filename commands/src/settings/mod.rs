@@ -10,6 +10,8 @@
 pub mod dynamic;
 mod file;
 pub(crate) mod memory;
+pub(crate) mod node;
+pub(crate) mod node_addresses;
 #[cfg(test)]
 mod page_tests;
 pub mod show;
@@ -31,6 +33,7 @@ use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
 pub use self::memory::MEMORY_HELP;
+pub use self::node::NodeConfig;
 use self::value::assign;
 use crate::exit::{CliFailure, CliResult};
 
@@ -57,6 +60,16 @@ pub trait Settings: Default + Serialize + DeserializeOwned + 'static {
     const DERIVED: &'static [&'static str] = &[];
     /// The default of `log.slow_request_ms`, if this kind of process has that setting.
     const SLOW_REQUEST_MS: Option<u64> = None;
+    /// The smallest value of `memory_mib`.
+    const MIN_MEMORY_MIB: u64 = quorate_store::config::MIN_MEMORY_MIB;
+    /// Returns [`Settings::HELP`], and the keys that are inherited from another kind of process.
+    fn help() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
+        Self::HELP.iter()
+    }
+    /// Returns the file with the settings of the previous start, if they apply to this one.
+    fn saved_file(&self) -> Option<PathBuf> {
+        None
+    }
     /// Returns the defaults of a process with that much memory.
     fn for_memory(_memory_mib: u64, _machine: &Machine) -> Self {
         Self::default()
@@ -140,7 +153,7 @@ pub const SLOW_REQUEST_HELP: &[(&str, &str)] = &[(
 fn help<S: Settings>() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
     let memory = if memory::applies::<S>() { MEMORY_HELP } else { &[] };
     let slow_request = if S::SLOW_REQUEST_MS.is_some() { SLOW_REQUEST_HELP } else { &[] };
-    memory.iter().chain(S::HELP).chain(LOG_HELP).chain(slow_request)
+    memory.iter().chain(S::help()).chain(LOG_HELP).chain(slow_request)
 }
 
 /// The layer that a value came from.
@@ -195,6 +208,8 @@ pub struct Layered<S> {
 /// The layers above the defaults.
 #[derive(Clone, Default)]
 pub struct Layers {
+    /// Path and text of the [settings of the previous start](Settings::saved_file).
+    pub(crate) saved: Option<(PathBuf, String)>,
     /// Path and text of the configuration file, if there is one.
     pub(crate) file: Option<(PathBuf, String)>,
     /// The environment.
@@ -222,9 +237,13 @@ impl Layers {
             matches.get_one::<String>(key).map(|text| ((*key).to_owned(), text.clone()))
         });
         let (environment, flags) = (environment.collect(), flags.collect());
-        let given = Self { file, environment, flags, overrides: BTreeMap::new() };
-        let overrides = dynamic::load::<S>(given.clone().apply::<S>()?.node.dir())?;
-        Ok(Self { overrides, ..given })
+        let given = Self { file, environment, flags, ..Self::default() };
+        let config = given.clone().apply::<S>()?.node;
+        let saved = match config.saved_file().filter(|path| path.exists()) {
+            Some(path) => Some((path.clone(), file::read(&path)?)),
+            None => None,
+        };
+        Ok(Self { saved, overrides: dynamic::load::<S>(config.dir())?, ..given })
     }
 
     /// Returns layers that consist only of a configuration file.
@@ -239,7 +258,7 @@ impl Layers {
     /// Returns the unknown `QUORATE_` variables that look like typos, each paired with the known
     /// variable that it resembles.
     pub fn misspelt_variables(&self) -> Vec<(String, String)> {
-        let keys = help::<StoreConfig>().chain(help::<PlacementConfig>());
+        let keys = help::<StoreConfig>().chain(help::<PlacementConfig>()).chain(NodeConfig::HELP);
         let mut known: Vec<String> = keys.map(|(key, _)| variable(key)).collect();
         known.extend(OTHER_VARIABLES.map(str::to_owned));
         let unknown = self.environment.keys().filter(|name| name.starts_with("QUORATE_"));
@@ -261,7 +280,7 @@ impl Layers {
     pub fn apply<S: Settings>(self) -> CliResult<Layered<S>> {
         let mut table = defaults::<S>()?;
         let mut origins = BTreeMap::new();
-        if let Some((path, text)) = self.file {
+        for (path, text) in self.saved.into_iter().chain(self.file) {
             for (key, value) in file::parse(&path, &text, &table)? {
                 set(&mut table, &key, value);
                 origins.insert(key, Origin::File(path.clone()));

@@ -43,11 +43,13 @@ fn cluster_table() -> String {
     table
 }
 
-fn process_table<S: Settings>() -> String {
+fn process_table<S: Settings>(
+    keys: impl Iterator<Item = &'static (&'static str, &'static str)>,
+) -> String {
     let defaults = defaults::<S>().unwrap();
     let mut table =
         "| Key | Default | Flag | Variable | Meaning |\n|---|---|---|---|---|\n".to_owned();
-    for (key, help) in help::<S>() {
+    for (key, help) in keys {
         let default = match S::DERIVED.contains(key) {
             true => "[derived](#memory)".to_owned(),
             false => format_with_unit(key, &format_flag_value(get(&defaults, key).unwrap())),
@@ -89,8 +91,9 @@ fn settings_page_lists_every_setting() {
     let tables = [
         ("cluster", cluster_table()),
         ("dynamic", dynamic_table()),
-        ("store", process_table::<StoreConfig>()),
-        ("placement", process_table::<PlacementConfig>()),
+        ("node", process_table::<NodeConfig>(NodeConfig::HELP.iter())),
+        ("store", process_table::<StoreConfig>(help::<StoreConfig>())),
+        ("placement", process_table::<PlacementConfig>(help::<PlacementConfig>())),
         ("store ranges", ranges_table::<StoreConfig>()),
         ("placement ranges", ranges_table::<PlacementConfig>()),
     ];

@@ -90,6 +90,9 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ("pdpb.PD", "UpdateServiceGCSafePoint") => Reader,
         ("quorate.peer.Peer", "Stream" | "Snapshot") => Node,
         ("quorate.placement.Founding", "Compare") => Node,
+        // The handler requires a node's certificate. A node without a cluster has no roles yet, so
+        // a denial at this point would tell clients to retry.
+        ("quorate.placement.NodeInit", "Init") => Authenticated,
         ("quorate.placement.Conditions", "Report") => Node,
         ("quorate.placement.Nodes", "Report") => Node,
         ("quorate.placement.DiskLatency", "Report") => Node,

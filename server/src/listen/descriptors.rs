@@ -24,8 +24,20 @@ const RESERVED_FOR_FILES: u64 = 96;
 /// # Errors
 /// The limit is too low. The message says what to change.
 pub fn reserve_descriptors(connections: usize, files: u32) -> Result<(), String> {
+    reserve_descriptors_for(1, connections, files)
+}
+
+/// Works like [`reserve_descriptors`], for several `listeners` with `connections` each.
+///
+/// # Errors
+/// The limit is too low. The message says what to change.
+pub fn reserve_descriptors_for(
+    listeners: u64,
+    connections: usize,
+    files: u32,
+) -> Result<(), String> {
     let limit = raise().map_err(|error| format!("cannot read the limit on open files: {error}"))?;
-    check_limit(limit, connections as u64, u64::from(files))
+    check_limit(limit, listeners.max(1), connections as u64, u64::from(files))
 }
 
 /// Returns the hard limit on open files, or 0 if it is unknown.
@@ -33,15 +45,16 @@ pub(crate) fn max_descriptors() -> u64 {
     limits().map_or(0, |limit| limit.rlim_max)
 }
 
-fn check_limit(limit: u64, connections: u64, files: u64) -> Result<(), String> {
+fn check_limit(limit: u64, listeners: u64, connections: u64, files: u64) -> Result<(), String> {
     let needed = connections
         .saturating_add(RESERVED_FOR_PEERS as u64)
+        .saturating_mul(listeners)
         .saturating_add(files)
         .saturating_add(INTERNAL_DESCRIPTORS);
     if needed <= limit {
         return Ok(());
     }
-    let lower_limit_hint = match connections.saturating_sub(needed - limit) {
+    let lower_limit_hint = match connections.saturating_sub((needed - limit).div_ceil(listeners)) {
         0 => String::new(),
         fits => format!(", or set limits.connections to at most {fits}"),
     };

@@ -13,6 +13,6 @@ mod transport;
 pub use address::{ListenError, advertised, bind, check_dialable, host_and_port, resolve_all};
 pub use caller::{Caller, LivePermissions};
 pub(crate) use descriptors::max_descriptors;
-pub use descriptors::{count_descriptors, reserve_descriptors};
+pub use descriptors::{count_descriptors, reserve_descriptors, reserve_descriptors_for};
 pub use grpc::grpc_server;
 pub use incoming::{Connection, Incoming, ListenerLimits};

@@ -20,9 +20,21 @@ const POLL_INTERVALS: (Duration, Duration) = (Duration::from_millis(50), Duratio
 /// Set when shutdown begins. Global, because a process has one supervisor.
 static STOPPING: AtomicBool = AtomicBool::new(false);
 
+tokio::task_local! {
+    /// Set within [`unreported`].
+    static UNREPORTED: ();
+}
+
+/// Runs a server whose calls of [`report`] have no effect, because another server in the process
+/// reports for both.
+pub async fn unreported<T>(server: impl Future<Output = T>) -> T {
+    UNREPORTED.scope((), server).await
+}
+
 /// Keeps systemd informed of whether the process is serving, and if not, why.
 pub async fn report(ready: impl Fn() -> Result<(), String>) -> Infallible {
-    let is_supervised = std::env::var_os("NOTIFY_SOCKET").is_some();
+    let is_supervised =
+        std::env::var_os("NOTIFY_SOCKET").is_some() && UNREPORTED.try_with(|()| ()).is_err();
     let (started_at, mut started, mut last_status) = (Instant::now(), false, String::new());
     while is_supervised && !STOPPING.load(Ordering::Relaxed) {
         let state = ready();

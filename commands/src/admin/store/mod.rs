@@ -6,6 +6,7 @@ mod watch;
 
 pub use remove::{RemoveArgs, ReplaceArgs, remove, replace};
 pub use watch::RemovalWatcher;
+pub(super) use watch::watch;
 
 use quorate_proto::wire::placement::StoreStatus;
 use serde_json::{Value, json};

@@ -27,7 +27,7 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// Placement stops responding, or the removal is cancelled.
-pub(super) async fn watch(
+pub(crate) async fn watch(
     placement: &PlacementClient,
     store: StoreId,
     total: u64,

@@ -6,6 +6,7 @@
 //! that its data directory is not an older copy, and only then starts to serve. A store that
 //! already has regions can start without placement.
 
+mod link;
 mod shutdown;
 
 use std::future::{Future, pending};
@@ -32,6 +33,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
+pub use self::link::StoreLink;
 use crate::config::StoreConfig;
 use crate::core::background::agent::{Agent, AgentOptions};
 use crate::core::state::cluster_cache::ClusterCache;
@@ -83,7 +85,7 @@ pub fn run(
     config: StoreConfig,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), StoreError> {
-    start(config, None, Box::pin(shutdown))
+    start(config, None, Box::new(|_| Box::pin(shutdown)))
 }
 
 /// Works like [`run()`], with a `source` of settings that can be changed at runtime.
@@ -95,7 +97,20 @@ pub fn run_with(
     source: Arc<dyn ConfigSource<StoreConfig>>,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), StoreError> {
-    start(config, Some(source), Box::pin(shutdown))
+    run_linked(config, source, |_| Box::pin(shutdown))
+}
+
+/// Works like [`run_with`], for a store that shares its process. Calls `on_open` once the store has
+/// locked its data directory, and stops when the future that it returns is ready.
+///
+/// # Errors
+/// The same as for [`run()`].
+pub fn run_linked(
+    config: StoreConfig,
+    source: Arc<dyn ConfigSource<StoreConfig>>,
+    on_open: impl FnOnce(StoreLink) -> Shutdown,
+) -> Result<(), StoreError> {
+    start(config, Some(source), Box::new(on_open))
 }
 
 /// Builds the network runtime.
@@ -123,7 +138,7 @@ fn runtime(config: &StoreConfig) -> Result<Runtime, StoreError> {
 fn start(
     config: StoreConfig,
     source: Option<Arc<dyn ConfigSource<StoreConfig>>>,
-    shutdown: Shutdown,
+    on_open: Box<dyn FnOnce(StoreLink) -> Shutdown + '_>,
 ) -> Result<(), StoreError> {
     config.check().map_err(StoreError::Config)?;
     listen::reserve_descriptors(config.limits.connections, config.engine.open_files)
@@ -172,6 +187,8 @@ fn start(
         pages,
         fatal: FatalErrors::default(),
     };
+    let link = store.link();
+    let shutdown = on_open(link.clone());
     let result = runtime.block_on(async move {
         security.watch_files();
         if let Some((listener, _)) = status_listener {
@@ -184,7 +201,7 @@ fn start(
         }
         let pages = Arc::clone(&store.pages);
         tokio::spawn(supervisor::report(move || pages.ready()));
-        store.run(listener, shutdown).await
+        store.run(listener, link, shutdown).await
     });
     // Abandon any blocking tasks that are still running. This is no worse than a crash:
     // acknowledged writes are already durable.
@@ -220,9 +237,21 @@ struct RunningStore {
 }
 
 impl Store {
+    fn link(&self) -> StoreLink {
+        let (addresses, connections) =
+            (Arc::clone(&self.joiner.addresses), self.config.limits.connections);
+        StoreLink {
+            security: Arc::clone(&self.joiner.security),
+            forwarding: Arc::new(StoreForwarding::new(String::new(), addresses, connections)),
+            is_new: self.identity.store.0 == 0,
+            joined: Arc::default(),
+        }
+    }
+
     async fn run(
         mut self,
         listener: std::net::TcpListener,
+        link: StoreLink,
         mut shutdown: Shutdown,
     ) -> Result<(), StoreError> {
         let (configured_members, fatal) = (self.config.placement.clone(), self.fatal.clone());
@@ -253,6 +282,11 @@ impl Store {
         let connections = incoming.open();
         let (stop_accepting, server) = self.serve(&running, incoming, &health);
         self.publish_status(&running, connections, is_new);
+        let (id, placement) = (self.identity.store, Arc::clone(&running.placement));
+        tokio::spawn(async move {
+            let client = placement.client().await;
+            link.joined.get_or_init(|| (id, client.clone()));
+        });
         tracing::info!(
             store = %self.identity.store,
             cluster = self.identity.cluster_id,

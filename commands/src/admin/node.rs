@@ -1,0 +1,75 @@
+//! `quorate node list|remove`: manages the processes of `quorate start`.
+
+use quorate_proto::StoreId;
+use quorate_proto::wire::placement::RemoveStoreRequest;
+use serde_json::json;
+
+use super::common::AdminArgs;
+use super::report::ClusterReport;
+use super::{status, store};
+use crate::exit::{CliFailure, CliResult};
+use crate::output::{self, Format};
+
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum NodeCommand {
+    /// List the nodes with their stores and placement seats
+    List(AdminArgs),
+    /// Move a node's leaders, replicas and placement seat to the others; its process then exits
+    Remove(NodeRemoveArgs),
+}
+
+#[derive(Clone, Debug, clap::Args)]
+pub struct NodeRemoveArgs {
+    /// The node: HOST, HOST:PORT, or its store (s2)
+    node: String,
+    /// The node is permanently lost: do not wait for it
+    #[arg(long)]
+    dead: bool,
+    /// Return at once; the removal continues
+    #[arg(long)]
+    no_wait: bool,
+    /// Cancel a removal that has not finished yet
+    #[arg(long, conflicts_with_all = ["dead", "no_wait"])]
+    cancel: bool,
+    #[command(flatten)]
+    common: AdminArgs,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// Placement does not respond, the node is unknown, or its removal could never finish.
+pub async fn node(command: NodeCommand) -> CliResult {
+    match command {
+        NodeCommand::List(common) => {
+            let report = ClusterReport::fetch(&common.connection.placement_client().await?).await?;
+            output::emit(&status::nodes(&report).render(common.output_args.format()))
+        }
+        NodeCommand::Remove(args) => remove(args).await,
+    }
+}
+
+async fn remove(args: NodeRemoveArgs) -> CliResult {
+    let NodeRemoveArgs { node: name, dead, no_wait, cancel, common } = args;
+    let placement = common.connection.placement_client().await?;
+    let report = ClusterReport::fetch(&placement).await?;
+    let node = report.find_node(&name).ok_or_else(|| {
+        CliFailure::error(format!("{name:?} does not name one node: see `quorate node list`"))
+    })?;
+    let (address, id) = (&node.address, StoreId(node.store_id));
+    let request = RemoveStoreRequest { store_id: id.get(), cancel, dead, with_store_id: 0 };
+    let replicas = placement.remove_store(request).await?;
+    let to_move = output::plural(replicas, "replica");
+    output::note(&match cancel {
+        true => format!("removal cancelled: {address} ({id}) stays"),
+        false => format!("{address} ({id}) is leaving: {to_move} to move"),
+    });
+    if common.output_args.format() == Format::Json {
+        let summary = json!({ "node": address, "store": id.to_string(), "replicas": replicas });
+        output::emit(&format!("{summary}\n"))?;
+    }
+    if cancel || no_wait {
+        return Ok(());
+    }
+    store::watch(&placement, id, replicas, &common.connection).await
+}

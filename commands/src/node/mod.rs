@@ -1,0 +1,144 @@
+//! `quorate start`: a *node*, which is a store and, while it has a *seat*, a placement member in
+//! one process (ADR 89).
+//!
+//! The store runs on the calling thread. A second thread serves the node's own address (`seat`),
+//! with a placement member or else with a `gateway`. Placement decides which nodes have seats; the
+//! node only reports to it and follows its orders. If either thread fails, the process stops. The
+//! store stops first, so that placement still serves while the store hands over its leaders.
+
+mod certificate;
+mod context;
+mod directory;
+mod gateway;
+mod init;
+mod report;
+mod seat;
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use quorate_placement::PlacementConfig;
+use quorate_server::listen;
+use quorate_store::{StoreConfig, StoreLink};
+use tokio::sync::{oneshot, watch};
+
+use self::context::NodeContext;
+use self::directory::NodeDir;
+pub use self::init::{InitArgs, init};
+use crate::exit::{CliFailure, CliResult};
+use crate::settings::dynamic::RunningSettings;
+use crate::settings::node::{StoreSettings, saved_text};
+use crate::settings::node_addresses::NodeAddresses;
+use crate::settings::{NodeConfig, Settings as _};
+
+/// File descriptors for a placement member's engine and outgoing connections.
+const MEMBER_DESCRIPTORS: u32 = 1_024;
+
+/// Runs a node until `shutdown` resolves or the node is removed. With `init`, a node with a new
+/// data directory founds a cluster.
+///
+/// # Errors
+/// The settings are invalid, or the store or the placement member fails.
+pub fn run(
+    config: &NodeConfig,
+    settings: Arc<RunningSettings>,
+    init: bool,
+    shutdown: BoxFuture<'static, ()>,
+) -> CliResult {
+    config.validate().map_err(CliFailure::error)?;
+    let addresses = config.addresses().map_err(CliFailure::error)?;
+    let dir = NodeDir::open(config.dir())?;
+    dir.check_start(init, !config.join.is_empty())?;
+    let (store, member) = server_configs(config, &addresses, &dir).map_err(CliFailure::error)?;
+    check_resources(&store, &addresses).map_err(CliFailure::error)?;
+    let saved_settings = saved_text(settings.layers())?;
+
+    let (stop_seat, stopping) = watch::channel(false);
+    let mut seat_thread = None;
+    let store_settings = Arc::new(StoreSettings(settings.clone()));
+    let store_result = quorate_store::run_linked(store, store_settings, |store: StoreLink| {
+        let orders = watch::Sender::new(None);
+        let node = Arc::new(NodeContext { addresses, dir, member, settings, store, orders });
+        let (seat_node, (seat_running, seat_ended)) = (Arc::clone(&node), oneshot::channel::<()>());
+        seat_thread =
+            Some(std::thread::Builder::new().name("placement".to_owned()).spawn(move || {
+                let _running = seat_running;
+                // Only now does this process hold the store's lock, which guards the whole directory.
+                seat_node.dir.save_settings(&saved_settings)?;
+                seat::serve(&seat_node, init, &stopping)
+            }));
+        Box::pin(async move {
+            tokio::select! {
+                () = shutdown => {}
+                () = report::until_removed(&node) => {}
+                _ = seat_ended => {}
+            }
+        })
+    });
+    stop_seat.send_replace(true);
+    // After a failure, do not wait for the member, whose disk may hang too.
+    store_result.map_err(|error| CliFailure::error(error.to_string()))?;
+    let seat_thread = seat_thread
+        .transpose()
+        .map_err(|error| CliFailure::error(format!("cannot start a thread: {error}")))?;
+    seat_thread.map_or(Ok(()), |thread| {
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
+}
+
+/// Returns the configurations of the store and of a placement member that founds a cluster.
+fn server_configs(
+    config: &NodeConfig,
+    addresses: &NodeAddresses,
+    dir: &NodeDir,
+) -> Result<(StoreConfig, PlacementConfig), String> {
+    let NodeAddresses { node, store, mut join, .. } = addresses.clone();
+    let tls = match config.tls_dir.as_str() {
+        "" => config.base.tls.clone(),
+        certs => certificate::find(certs.as_ref(), &node.advertise, &config.base.tls)?,
+    };
+    join.push(node.advertise.clone());
+    let store = StoreConfig {
+        listen: store.listen,
+        advertise: store.advertise,
+        status_address: store.status,
+        placement: join,
+        data: dir.store(),
+        tls: tls.clone(),
+        ..config.base.clone()
+    };
+    let mut member = PlacementConfig {
+        listen: node.listen,
+        advertise: node.advertise,
+        status_address: node.status,
+        data: dir.member(),
+        tls,
+        initial_stores: 1,
+        ..PlacementConfig::default()
+    };
+    member.limits.connections = store.limits.connections;
+    member.raft.tick_ms = member.raft.tick_ms.max(store.raft.tick_ms);
+    member.check()?;
+    Ok((store, member))
+}
+
+/// Checks the ports and file descriptors of both servers, so that the store does not join a cluster
+/// in a process that cannot run.
+fn check_resources(store: &StoreConfig, addresses: &NodeAddresses) -> Result<(), String> {
+    let connections = store.limits.connections;
+    let files = store.engine.open_files.saturating_add(MEMBER_DESCRIPTORS);
+    listen::reserve_descriptors_for(2, connections, files)?;
+    let mut bound = Vec::new();
+    for server in [&addresses.node, &addresses.store] {
+        for (setting, address) in [("listen", &server.listen), ("status_address", &server.status)] {
+            bound.push(listen::bind(setting, address).map_err(|error| match error {
+                listen::ListenError::PortInUse { .. } => format!(
+                    "{address} is in use; a node needs four consecutive ports, so stop the other \
+                     process, or choose other ports with --advertise HOST:PORT"
+                ),
+                listen::ListenError::BadAddress { .. } => error.to_string(),
+            })?);
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,241 @@
+//! The settings of a node: those of its store, with addresses and a directory for the whole node.
+
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use quorate_placement::PlacementConfig;
+use quorate_proto::wire::placement::{ChangeConfigRequest, ConfigEntry};
+use quorate_server::config::ConfigSource;
+use quorate_server::machine::Machine;
+use quorate_server::ranges::SettingRange;
+use quorate_store::StoreConfig;
+use serde::{Deserialize, Serialize, Serializer};
+use toml::{Table, Value};
+
+use super::dynamic::{self, RunningSettings};
+use super::node_addresses::NodeAddresses;
+use super::{Layers, Origin, Settings, defaults, flatten, format_flag_value, get, to_table};
+use crate::exit::CliResult;
+
+/// The file in a node's directory that holds the settings of its last start.
+pub(crate) const SAVED_FILE: &str = "node.toml";
+/// The memory that a node keeps for a placement member, which it may have to start at any time.
+const MEMBER_MIB: u64 = 128;
+/// The settings that are paths, apart from `data`.
+const PATHS: [&str; 5] = ["tls.dir", "tls.ca", "tls.cert", "tls.key", "log.file"];
+
+/// The settings of `quorate start`.
+#[derive(Clone, Debug, PartialEq, Deserialize)]
+#[serde(try_from = "Table")]
+pub struct NodeConfig {
+    /// `join`
+    pub(crate) join: Vec<String>,
+    /// `tls.dir`
+    pub(crate) tls_dir: String,
+    /// All other settings. The addresses and `data` are the node's, and `placement` is unused.
+    pub(crate) base: StoreConfig,
+}
+
+impl NodeConfig {
+    /// Returns the node's addresses.
+    ///
+    /// # Errors
+    /// An address is invalid.
+    pub(crate) fn addresses(&self) -> Result<NodeAddresses, String> {
+        let has_tls = !(self.tls_dir.is_empty() && self.base.tls.ca.is_empty());
+        NodeAddresses::new(&self.base, &self.join, has_tls)
+    }
+
+    fn with_defaults(store: StoreConfig) -> Self {
+        let (listen, status_address, join, tls_dir) = Default::default();
+        let base = StoreConfig { listen, status_address, data: "data/node".into(), ..store };
+        Self { join, tls_dir, base }
+    }
+}
+
+impl Default for NodeConfig {
+    fn default() -> Self {
+        Self::with_defaults(StoreConfig::default())
+    }
+}
+
+impl Settings for NodeConfig {
+    const HELP: &'static [(&'static str, &'static str)] = &[
+        ("data", "data directory, created if it is missing"),
+        (
+            "advertise",
+            "HOST or HOST:PORT at which others reach this node; it uses four consecutive ports, by default from 2379 (empty: as at the last start, or else listen, or else 127.0.0.1)",
+        ),
+        ("join", "HOST or HOST:PORT of any nodes or placement members of the cluster"),
+        (
+            "listen",
+            "HOST or HOST:PORT to listen on (empty: the advertised IP address, or 0.0.0.0 for a host name)",
+        ),
+        (
+            "status_address",
+            "HOST or HOST:PORT of the console; the store's status pages are two ports higher (empty: 127.0.0.1, or the listen host if that is loopback or TLS is on)",
+        ),
+        (
+            "tls.dir",
+            "directory with ca.crt and a node certificate for the advertised host; replaces tls.ca, tls.cert and tls.key",
+        ),
+    ];
+    const DYNAMIC: &'static [&'static str] = StoreConfig::DYNAMIC;
+    // `validate` checks the store's ranges.
+    const RANGES: &'static [SettingRange<Self>] = &[];
+    const DERIVED: &'static [&'static str] = StoreConfig::DERIVED;
+    const SLOW_REQUEST_MS: Option<u64> = StoreConfig::SLOW_REQUEST_MS;
+    const MIN_MEMORY_MIB: u64 = StoreConfig::MIN_MEMORY_MIB + MEMBER_MIB;
+
+    fn help() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
+        let inherited = StoreConfig::HELP
+            .iter()
+            .filter(|(key, _)| *key != "placement" && Self::HELP.iter().all(|(own, _)| own != key));
+        Self::HELP.iter().chain(inherited)
+    }
+    fn for_memory(memory_mib: u64, machine: &Machine) -> Self {
+        Self::with_defaults(StoreConfig::for_memory(memory_mib.saturating_sub(MEMBER_MIB), machine))
+    }
+    fn saved_file(&self) -> Option<PathBuf> {
+        self.base.advertise.is_empty().then(|| self.dir().join(SAVED_FILE))
+    }
+    fn dir(&self) -> &Path {
+        &self.base.data
+    }
+    fn validate(&self) -> Result<(), String> {
+        self.addresses()?;
+        self.base.check()
+    }
+}
+
+impl Serialize for NodeConfig {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut table = Table::try_from(&self.base).map_err(serde::ser::Error::custom)?;
+        table.remove("placement");
+        table.insert("join".to_owned(), self.join.clone().into());
+        super::set(&mut table, "tls.dir", self.tls_dir.clone().into());
+        table.serialize(serializer)
+    }
+}
+
+impl TryFrom<Table> for NodeConfig {
+    type Error = toml::de::Error;
+
+    fn try_from(mut table: Table) -> Result<Self, Self::Error> {
+        let join = table.remove("join").map(Vec::<String>::deserialize);
+        let tls = table.get_mut("tls").and_then(Value::as_table_mut);
+        let tls_dir = tls.and_then(|tls| tls.remove("dir")).map(String::deserialize);
+        Ok(Self {
+            join: join.transpose()?.unwrap_or_default(),
+            tls_dir: tls_dir.transpose()?.unwrap_or_default(),
+            base: StoreConfig::deserialize(table)?,
+        })
+    }
+}
+
+/// Returns the text of [`SAVED_FILE`] for a node that starts with `layers`.
+///
+/// # Errors
+/// The settings are not valid.
+pub(crate) fn saved_text(layers: Layers) -> CliResult<String> {
+    let given = Layers { overrides: BTreeMap::new(), ..layers }.apply::<NodeConfig>()?.settings;
+    let mut text = "# The settings of the last start. Used if advertise is not given.\n".to_owned();
+    for setting in given.into_iter().filter(|it| it.origin != Origin::Default && it.key != "data") {
+        // The next start may have another working directory.
+        let path = setting.value.as_str().filter(|_| PATHS.contains(&setting.key.as_str()));
+        let path = path.and_then(|path| std::path::absolute(path).ok());
+        let value = path.map_or(setting.value, |path| path.display().to_string().into());
+        text += &format!("{} = {value}\n", setting.key);
+    }
+    Ok(text)
+}
+
+/// Presents a node's settings as those of its store.
+pub(crate) struct StoreSettings(pub(crate) Arc<dyn ConfigSource<NodeConfig>>);
+
+impl ConfigSource<StoreConfig> for StoreSettings {
+    fn get(&self, keys: &[String]) -> Result<Vec<ConfigEntry>, String> {
+        self.0.get(keys)
+    }
+
+    fn change(
+        &self,
+        request: &ChangeConfigRequest,
+        apply: &dyn Fn(&StoreConfig, &str),
+    ) -> Result<Vec<ConfigEntry>, String> {
+        self.0.change(request, &|node, changes| apply(&node.base, changes))
+    }
+
+    fn slow_request_ms(&self) -> Option<u64> {
+        self.0.slow_request_ms()
+    }
+}
+
+/// The settings of a node's placement member. Its `log` section is the node's, because a process
+/// has one log.
+pub(crate) struct MemberSettings {
+    own: Box<dyn ConfigSource<PlacementConfig>>,
+    node: Arc<dyn ConfigSource<NodeConfig>>,
+}
+
+impl MemberSettings {
+    /// Returns `config` with the overrides in its data directory, and the source of its settings.
+    ///
+    /// # Errors
+    /// The overrides file is damaged.
+    pub(crate) fn open(
+        config: &PlacementConfig,
+        node: Arc<dyn ConfigSource<NodeConfig>>,
+    ) -> CliResult<(PlacementConfig, Self)> {
+        let defaults = defaults::<PlacementConfig>()?;
+        let flags = flatten(&to_table(config)?)
+            .into_iter()
+            .filter(|(key, value)| get(&defaults, key) != Some(value))
+            .map(|(key, value)| (key, format_flag_value(&value)))
+            .collect();
+        let overrides = dynamic::load::<PlacementConfig>(&config.data)?;
+        let layers = Layers { flags, overrides, ..Layers::default() };
+        let layered = layers.clone().apply::<PlacementConfig>()?;
+        let own = Box::new(RunningSettings::new(layers, &layered.settings, None));
+        Ok((layered.node, Self { own, node }))
+    }
+}
+
+fn is_shared(key: &str) -> bool {
+    super::LOG_HELP.iter().any(|(shared, _)| *shared == key)
+}
+
+impl ConfigSource<PlacementConfig> for MemberSettings {
+    fn get(&self, keys: &[String]) -> Result<Vec<ConfigEntry>, String> {
+        let (shared, mut entries): (Vec<_>, Vec<_>) =
+            self.own.get(keys)?.into_iter().partition(|entry| is_shared(&entry.key));
+        for entry in shared {
+            entries.extend(self.node.get(&[entry.key])?);
+        }
+        Ok(entries)
+    }
+
+    fn change(
+        &self,
+        request: &ChangeConfigRequest,
+        apply: &dyn Fn(&PlacementConfig, &str),
+    ) -> Result<Vec<ConfigEntry>, String> {
+        let (shared, own): (Vec<_>, Vec<_>) =
+            request.changes.iter().cloned().partition(|change| is_shared(&change.key));
+        let part = |changes| ChangeConfigRequest { changes, ..request.clone() };
+        let mut entries = Vec::new();
+        if !own.is_empty() {
+            entries.extend(self.own.change(&part(own), apply)?);
+        }
+        if !shared.is_empty() {
+            let log = |_: &NodeConfig, changes: &str| tracing::info!(changes, "settings changed");
+            entries.extend(self.node.change(&part(shared), &log)?);
+        }
+        Ok(entries)
+    }
+}
+
+#[cfg(test)]
+#[path = "node_tests.rs"]
+mod tests;

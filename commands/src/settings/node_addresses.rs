@@ -1,0 +1,117 @@
+//! Derives a node's addresses from the few that its settings name.
+//!
+//! A node uses four consecutive ports: its own address, which is also its placement member's, then
+//! the console, the store, and the store's status pages.
+
+use std::net::{IpAddr, Ipv6Addr};
+
+use quorate_server::listen;
+use quorate_store::StoreConfig;
+
+/// A node's first port if none is given. It is PD's, which TiKV's clients expect.
+const DEFAULT_PORT: u16 = 2379;
+/// The distance from the ports of the placement member to those of the store.
+const STORE_OFFSET: u16 = 2;
+const MAX_FIRST_PORT: u16 = u16::MAX - STORE_OFFSET - 1;
+const LOOPBACK: &str = "127.0.0.1";
+
+/// All addresses of a node, as `HOST:PORT`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct NodeAddresses {
+    /// Served by the placement member, or by the gateway if the node has no seat.
+    pub(crate) node: ServerAddresses,
+    pub(crate) store: ServerAddresses,
+    /// The address of the console for a browser.
+    pub(crate) console: String,
+    /// The `join` setting, without this node.
+    pub(crate) join: Vec<String>,
+}
+
+/// The addresses of one of a node's two servers.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct ServerAddresses {
+    pub(crate) listen: String,
+    pub(crate) advertise: String,
+    pub(crate) status: String,
+}
+
+impl NodeAddresses {
+    /// Completes the addresses in `given` and `join`.
+    pub(super) fn new(given: &StoreConfig, join: &[String], has_tls: bool) -> Result<Self, String> {
+        let (host, port) = match parse("advertise", &given.advertise, DEFAULT_PORT)? {
+            Some(advertised) => advertised,
+            None => parse("listen", &given.listen, DEFAULT_PORT)?
+                .unwrap_or_else(|| (LOOPBACK.to_owned(), DEFAULT_PORT)),
+        };
+        let own = dialable("advertise", &format_address(&host, port))?;
+        // A machine's own name often resolves to a loopback address there, or not at all yet.
+        let default_host = if ip(&host).is_some() { host.as_str() } else { "0.0.0.0" };
+        let (listen_host, listen_port) = parse("listen", &given.listen, port)?
+            .unwrap_or_else(|| (default_host.to_owned(), port));
+        let is_protected = has_tls || ip(&listen_host).is_some_and(|ip| ip.is_loopback());
+        let default_host = if is_protected { listen_host.as_str() } else { LOOPBACK };
+        let (status_host, status_port) =
+            parse("status_address", &given.status_address, listen_port + 1)?
+                .unwrap_or_else(|| (default_host.to_owned(), listen_port + 1));
+        let server = |offset: u16| ServerAddresses {
+            listen: format_address(&listen_host, listen_port + offset),
+            advertise: format_address(&host, port + offset),
+            status: format_address(&status_host, status_port + offset),
+        };
+        let is_wildcard = ip(&status_host).is_some_and(|ip| ip.is_unspecified());
+        let console = format_address(if is_wildcard { &host } else { &status_host }, status_port);
+        let mut join = join.iter().map(|it| dialable("join", it)).collect::<Result<Vec<_>, _>>()?;
+        join.retain(|address| *address != own);
+        Ok(Self { node: server(0), store: server(STORE_OFFSET), console, join })
+    }
+}
+
+/// Returns the `HOST:PORT` of the node that `text`, a value of `setting`, names.
+///
+/// # Errors
+/// Others could not connect to that address.
+pub(crate) fn dialable(setting: &str, text: &str) -> Result<String, String> {
+    let address = with_port(text, DEFAULT_PORT);
+    listen::check_dialable(&address).map_err(|reason| unusable(setting, text, reason))?;
+    Ok(address)
+}
+
+/// Parses `HOST` or `HOST:PORT`. Returns `None` if the text is empty.
+fn parse(setting: &str, text: &str, default_port: u16) -> Result<Option<(String, u16)>, String> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    match listen::host_and_port(&with_port(text, default_port)) {
+        Ok((host, _)) if host.parse::<u16>().is_ok() => {
+            Err(unusable(setting, text, "the host is missing; write HOST:PORT"))
+        }
+        Ok((host, port @ 1..=MAX_FIRST_PORT)) => Ok(Some((host.to_owned(), port))),
+        Ok(_) => {
+            let reason = format!("a node uses four consecutive ports; use 1 to {MAX_FIRST_PORT}");
+            Err(unusable(setting, text, &reason))
+        }
+        Err(reason) => Err(unusable(setting, text, reason)),
+    }
+}
+
+fn with_port(text: &str, port: u16) -> String {
+    let has_port = text.contains(':') && !text.ends_with(']');
+    if has_port { text.to_owned() } else { format!("{text}:{port}") }
+}
+
+fn format_address(host: &str, port: u16) -> String {
+    match host.parse::<Ipv6Addr>() {
+        Ok(_) => format!("[{host}]:{port}"),
+        Err(_) => format!("{host}:{port}"),
+    }
+}
+
+/// Returns the IP address of a host if it is known without DNS.
+fn ip(host: &str) -> Option<IpAddr> {
+    let host = if host == "localhost" { LOOPBACK } else { host };
+    host.parse().ok()
+}
+
+fn unusable(setting: &str, text: &str, reason: &str) -> String {
+    format!("{setting} {text:?} cannot be used: {reason}")
+}

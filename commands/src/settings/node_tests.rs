@@ -1,0 +1,76 @@
+//! Tests of a node's settings and addresses.
+#![allow(clippy::unwrap_used)]
+
+use super::*;
+
+fn layers(flags: &str) -> Layers {
+    let flags = flags.split_whitespace().filter_map(|flag| flag.split_once('='));
+    let flags = flags.map(|(key, text)| (key.to_owned(), text.to_owned())).collect();
+    Layers { flags, ..Layers::default() }
+}
+
+fn config(flags: &str) -> NodeConfig {
+    layers(flags).apply().unwrap().node
+}
+
+#[test]
+fn every_setting_has_one_description() {
+    let keys = flatten(&to_table(NodeConfig::default()).unwrap());
+    let mut keys: Vec<&str> = keys.iter().map(|(key, _)| key.as_str()).collect();
+    let mut described: Vec<&str> = NodeConfig::help().map(|(key, _)| *key).collect();
+    keys.sort_unstable();
+    described.sort_unstable();
+    assert_eq!(keys, described);
+}
+
+#[test]
+fn all_addresses_follow_from_the_advertised_one() {
+    // The store's advertised, listen and status addresses, and the console.
+    for (flags, expected) in [
+        ("", "127.0.0.1:2381 127.0.0.1:2381 127.0.0.1:2382 127.0.0.1:2380"),
+        ("listen=127.0.0.2:10", "127.0.0.2:12 127.0.0.2:12 127.0.0.2:13 127.0.0.2:11"),
+        ("advertise=[::1]", "[::1]:2381 [::1]:2381 [::1]:2382 [::1]:2380"),
+        ("advertise=localhost:10", "localhost:12 localhost:12 localhost:13 localhost:11"),
+        ("advertise=10.0.0.1:10", "10.0.0.1:12 10.0.0.1:12 127.0.0.1:13 127.0.0.1:11"),
+        ("advertise=a:10 tls.dir=certs", "a:12 0.0.0.0:12 0.0.0.0:13 a:11"),
+        ("advertise=a:10 listen=[::]:20 status_address=b", "a:12 [::]:22 b:23 b:21"),
+    ] {
+        let NodeAddresses { store, console, .. } = config(flags).addresses().unwrap();
+        assert_eq!([store.advertise, store.listen, store.status, console].join(" "), expected);
+    }
+    assert_eq!(config("advertise=a join=a,b,a:7").addresses().unwrap().join, ["b:2379", "a:7"]);
+}
+
+#[test]
+fn unusable_addresses_are_rejected() {
+    for (flags, reason) in [
+        ("listen=0.0.0.0", "wildcard"),
+        ("advertise=a:0", "four consecutive ports"),
+        ("advertise=a:65533", "four consecutive ports"),
+        ("status_address=a:65535", "four consecutive ports"),
+        ("advertise=2379", "host is missing"),
+        ("advertise=::1", "brackets"),
+        ("join=http://a", "scheme"),
+    ] {
+        let error = config(flags).validate().unwrap_err();
+        assert!(error.contains(reason), "{flags}: {error}");
+    }
+}
+
+#[test]
+fn the_store_leaves_memory_for_a_placement_member() {
+    let store = layers("memory_mib=896").apply::<StoreConfig>().unwrap().node;
+    assert_eq!(config("memory_mib=1024").base.engine, store.engine);
+    let error = layers("memory_mib=383").apply::<NodeConfig>().unwrap_err();
+    assert!(error.message.contains("use 384 to"), "{}", error.message);
+}
+
+#[test]
+fn saved_settings_are_the_lowest_layer_and_have_absolute_paths() {
+    let text = saved_text(layers("data=old advertise=a join=b labels=zone=x tls.dir=certs"));
+    let saved = Some((SAVED_FILE.into(), text.unwrap()));
+    let restarted: NodeConfig = Layers { saved, ..layers("join=c") }.apply().unwrap().node;
+    let tls_dir = std::path::absolute("certs").unwrap().display().to_string();
+    assert_eq!(restarted, NodeConfig { tls_dir, ..config("advertise=a join=c labels=zone=x") });
+    assert_eq!(restarted.saved_file(), None, "a start with advertise names all its settings");
+}

@@ -1,0 +1,22 @@
+//! The parts of a store that the rest of its process can use, if that process is a node.
+
+use std::sync::{Arc, OnceLock};
+
+use quorate_client::PlacementClient;
+use quorate_proto::StoreId;
+use quorate_server::forward::ForwardingPolicy;
+use quorate_server::security::Security;
+
+/// A link to a store that has bound its addresses and locked its data directory.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct StoreLink {
+    /// The store's certificates and its copy of the roles.
+    pub security: Arc<Security>,
+    /// Relays calls to any store of the cluster, including this one.
+    pub forwarding: Arc<dyn ForwardingPolicy>,
+    /// Whether the data directory had no store id when it was opened.
+    pub is_new: bool,
+    /// The store's id and placement client. Set once the store serves and has found placement.
+    pub joined: Arc<OnceLock<(StoreId, PlacementClient)>>,
+}
