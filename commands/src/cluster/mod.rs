@@ -23,10 +23,12 @@ mod restart;
 pub mod shutdown;
 pub mod spawn;
 pub(crate) mod stall;
+mod temporary_node;
 pub(crate) mod tls;
 mod up;
 
 pub use add::{AddArgs, add, describe_rebalance};
 pub use down::{DownArgs, down};
 pub use restart::{RestartArgs, restart};
+pub use temporary_node::TemporaryNode;
 pub use up::{UpArgs, plan_temporary, up};

@@ -79,7 +79,7 @@ fn first_taken(port: u16) -> Option<u16> {
     (port..port + PORTS_PER_PROCESS).find(|port| !is_free(*port))
 }
 
-fn is_free(port: u16) -> bool {
+pub(super) fn is_free(port: u16) -> bool {
     TcpListener::bind(SocketAddr::from((Ipv4Addr::LOCALHOST, port))).is_ok()
 }
 

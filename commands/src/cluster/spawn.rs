@@ -4,7 +4,7 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 
 use super::description::{ClusterDescription, ProcessDescription, ProcessRole};
 use super::pid::ProcessIdentity;
@@ -12,17 +12,20 @@ use crate::exit::{CliFailure, CliResult};
 
 /// Environment variables that child processes must not inherit. They would give all processes the
 /// same address, directory or file, or give each one the whole cluster's memory budget.
-const NOT_INHERITED: [&str; 11] = [
+const NOT_INHERITED: [&str; 14] = [
     "QUORATE_CONFIG",
     "QUORATE_ADVERTISE",
     "QUORATE_JOIN",
     "QUORATE_LABELS",
+    "QUORATE_LISTEN",
     "QUORATE_LOG_FILE",
     "QUORATE_MEMBERS",
     "QUORATE_MEMORY_MIB",
     "QUORATE_NAME",
+    "QUORATE_STATUS_ADDRESS",
     "QUORATE_TLS_CA",
     "QUORATE_TLS_CERT",
+    "QUORATE_TLS_DIR",
     "QUORATE_TLS_KEY",
 ];
 /// Bytes read from the end of a log to explain why a process exited.
@@ -56,65 +59,14 @@ impl Launch<'_> {
     /// # Errors
     /// The process cannot be started, or exits immediately.
     pub(super) fn start(&self, member: &ProcessDescription) -> CliResult<ProcessIdentity> {
-        let name = member.name();
-        let failed = |what: &str, error: &io::Error| {
-            CliFailure::error(format!("{name} cannot be started: {what}: {error}"))
-        };
-        let program = std::env::current_exe()
-            .map_err(|error| failed("this program's own path is unknown", &error))?;
         let log_path = ClusterDescription::log_of(self.dir, member);
-        let open = || {
-            if let Some(parent) = log_path.parent() {
-                fs::create_dir_all(parent)?;
-            }
-            let log = OpenOptions::new().create(true).append(true).open(&log_path)?;
-            Ok((log.try_clone()?, log))
-        };
-        let (log, errors) =
-            open().map_err(|error| failed(&log_path.display().to_string(), &error))?;
-        let mut command = Command::new(program);
-        command.args(self.arguments(member));
-        for variable in NOT_INHERITED {
-            command.env_remove(variable);
-        }
-        command.stdin(Stdio::null()).stdout(log).stderr(errors);
-        let attachment = self.attachment;
-        // SAFETY: only calls that are allowed between fork and exec; nothing is allocated.
-        unsafe {
-            command.pre_exec(move || {
-                // Shield the child from the terminal's hangup and Ctrl-C.
-                if attachment == Attachment::None {
-                    return checked(libc::setsid());
-                }
-                libc::signal(libc::SIGHUP, libc::SIG_IGN);
-                checked(libc::setpgid(0, 0))?;
-                #[cfg(target_os = "linux")]
-                if attachment == Attachment::ThisProcess {
-                    checked(libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL))?;
-                }
-                Ok(())
-            });
-        }
-        let child = command.spawn().map_err(|error| failed("spawn", &error))?;
+        let child = spawn(&member.name(), self.arguments(member), &log_path, self.attachment)?;
         ProcessIdentity::of(child.id()).ok_or_else(|| self.exit_error(member))
     }
 
     /// Builds the error for a process that has exited, from its final error or the end of its log.
     pub(super) fn exit_error(&self, member: &ProcessDescription) -> CliFailure {
-        let path = ClusterDescription::log_of(self.dir, member);
-        let last = tail(&path).unwrap_or_default();
-        // A failing command ends its output with a line that starts with "quorate: ".
-        if let Some(message) = last.lines().last().and_then(|line| line.strip_prefix("quorate: ")) {
-            return CliFailure::error(format!("{} exited: {message}", member.name()));
-        }
-        let last: Vec<&str> = last.lines().rev().take(3).collect();
-        let mut message =
-            format!("{} exited; its log ({}) ends with:", member.name(), path.display());
-        for line in last.iter().rev() {
-            message.push_str("\n  ");
-            message.push_str(line);
-        }
-        CliFailure::error(message)
+        exit_error(&member.name(), &ClusterDescription::log_of(self.dir, member))
     }
 
     fn arguments(&self, member: &ProcessDescription) -> Vec<String> {
@@ -153,6 +105,67 @@ impl Launch<'_> {
         }
         arguments
     }
+}
+
+/// Starts this program as the server `name`, with its output appended to `log_path`.
+pub(super) fn spawn(
+    name: &str,
+    arguments: Vec<String>,
+    log_path: &Path,
+    attachment: Attachment,
+) -> CliResult<Child> {
+    let failed = |what: &str, error: &io::Error| {
+        CliFailure::error(format!("{name} cannot be started: {what}: {error}"))
+    };
+    let program = std::env::current_exe()
+        .map_err(|error| failed("this program's own path is unknown", &error))?;
+    let open = || {
+        if let Some(parent) = log_path.parent() {
+            fs::create_dir_all(parent)?;
+        }
+        let log = OpenOptions::new().create(true).append(true).open(log_path)?;
+        Ok((log.try_clone()?, log))
+    };
+    let (log, errors) = open().map_err(|error| failed(&log_path.display().to_string(), &error))?;
+    let mut command = Command::new(program);
+    command.args(arguments);
+    for variable in NOT_INHERITED {
+        command.env_remove(variable);
+    }
+    command.stdin(Stdio::null()).stdout(log).stderr(errors);
+    // SAFETY: only calls that are allowed between fork and exec; nothing is allocated.
+    unsafe {
+        command.pre_exec(move || {
+            // Shield the child from the terminal's hangup and Ctrl-C.
+            if attachment == Attachment::None {
+                return checked(libc::setsid());
+            }
+            libc::signal(libc::SIGHUP, libc::SIG_IGN);
+            checked(libc::setpgid(0, 0))?;
+            #[cfg(target_os = "linux")]
+            if attachment == Attachment::ThisProcess {
+                checked(libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL))?;
+            }
+            Ok(())
+        });
+    }
+    command.spawn().map_err(|error| failed("spawn", &error))
+}
+
+/// Builds the error for the server `name`, which has exited, from its log at `path`.
+pub(super) fn exit_error(name: &str, path: &Path) -> CliFailure {
+    let last = tail(path).unwrap_or_default();
+    // A failing command ends its output with a line that starts with "quorate: ".
+    if let Some(message) = last.lines().last().and_then(|line| line.strip_prefix("quorate: ")) {
+        return CliFailure::error(format!("{name} exited: {message}"));
+    }
+    let last: Vec<&str> = last.lines().rev().take(3).collect();
+    let mut message = format!("{name} exited; its log ({}) ends with:", path.display());
+    for line in last.iter().rev() {
+        message.push_str("\n  ");
+        message.push_str(line);
+    }
+    CliFailure::error(message)
 }
 
 /// Converts a system call's return value to a result.

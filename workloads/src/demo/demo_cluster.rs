@@ -12,9 +12,9 @@ use quorate_client::placement::RegionInfo;
 use quorate_client::{Client, ClientOptions, PlacementClient, PlacementOptions};
 use quorate_commands::cluster::description::ProcessRole;
 use quorate_commands::cluster::local::LocalCluster;
-use quorate_commands::cluster::plan_temporary;
 use quorate_commands::cluster::shutdown;
 use quorate_commands::cluster::spawn::Attachment;
+use quorate_commands::cluster::{TemporaryNode, plan_temporary};
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::kv::import::{self, ImportOptions};
 use quorate_commands::output;
@@ -33,6 +33,8 @@ const POLL: Duration = Duration::from_millis(200);
 const DEADLINE: Duration = Duration::from_secs(20);
 /// Number of reader tasks in the load.
 const READERS: u64 = 4;
+/// The memory budget of a node, which shares the machine with several others.
+pub(super) const NODE_MEMORY: &str = "--memory-mib=512";
 
 /// The size and settings of a demo's cluster.
 pub(super) struct ClusterShape {
@@ -45,11 +47,11 @@ pub(super) struct ClusterShape {
 }
 
 /// A running demo cluster with its clients, records and display.
-pub(super) struct DemoCluster {
+pub(super) struct DemoCluster<P = Processes> {
     /// The progress display.
     pub(super) screen: Screen,
     /// The processes. Declared before the directory, so that they stop before it is removed.
-    pub(super) local: Processes,
+    pub(super) local: P,
     /// A placement client.
     pub(super) placement: PlacementClient,
     /// The records to load.
@@ -58,7 +60,7 @@ pub(super) struct DemoCluster {
     pub(super) deadline: Instant,
     /// A key-value client.
     pub(super) client: Client,
-    _dir: DemoDir,
+    dir: DemoDir,
 }
 
 /// A temporary directory that is removed on drop, unless it is to be kept.
@@ -150,16 +152,60 @@ impl DemoCluster {
         local.wait_ready(|_| true, deadline).await?;
         drop(ports_lock);
         local.wait_healthy(deadline).await?;
-        let (placement, client) = clients(&local).await?;
-        // Demos count regions and follow them by id, so an import must not split one by load.
-        placement.change_settings(vec![("hot.split_load".to_owned(), "0".to_owned())]).await?;
+        let placement = local.cluster().connect(placement_options()).await?;
+        let client = prepare_client(&placement).await?;
         screen.println("healthy");
-        Ok(Self { screen, local, placement, records, deadline, client, _dir: dir })
+        Ok(Self { screen, local, placement, records, deadline, client, dir })
     }
 
+    /// Adds a store and waits until it has joined. Returns its name and id.
+    ///
+    /// # Errors
+    /// The store does not join in time.
+    pub(super) async fn add_store(&mut self) -> CliResult<(String, StoreId)> {
+        let (name, id, _) = self.local.add_store(self.deadline).await?;
+        let id = StoreId(id);
+        self.screen.println(&format!("{name} joined as {id}"));
+        Ok((name, id))
+    }
+
+    /// Returns the names of the stores, in order.
+    pub(super) fn stores(&self) -> Vec<String> {
+        self.local
+            .cluster()
+            .members_with_role(ProcessRole::Store)
+            .map(|member| member.name())
+            .collect()
+    }
+}
+
+impl DemoCluster<Vec<TemporaryNode>> {
+    /// Prepares the records, and founds a cluster of one node.
+    ///
+    /// # Errors
+    /// There are too few records, or the node does not start.
+    pub(super) async fn start_node(name: &str, common: &DemoArgs) -> CliResult<Self> {
+        let deadline = Instant::now() + Duration::from_secs(common.limit);
+        let screen = Screen::new();
+        let dir = DemoDir::new(name, common.keep)?;
+        let records = Records::create(common.records.as_deref(), &dir.path, common.count)?;
+        let (count, path) = (records.keys.len(), dir.path.display());
+        screen.println(&format!("{count} records; starting 1 node in {path}"));
+        let node =
+            TemporaryNode::start(&dir.path, "node-1", &["--init", NODE_MEMORY], deadline).await?;
+        let placement =
+            PlacementClient::connect(std::slice::from_ref(&node.address), placement_options())
+                .await?;
+        let client = prepare_client(&placement).await?;
+        screen.println(&format!("node-1 at {} founded the cluster", node.address));
+        Ok(Self { screen, local: vec![node], placement, records, deadline, client, dir })
+    }
+}
+
+impl<P> DemoCluster<P> {
     /// Returns the demo's directory.
     pub(super) fn dir(&self) -> &Path {
-        self.local.dir()
+        &self.dir.path
     }
 
     /// Fetches the cluster status.
@@ -191,7 +237,7 @@ impl DemoCluster {
     /// # Errors
     /// The load cannot be started.
     pub(super) fn paced_load(&self, ranges: usize, pace: WritePace) -> CliResult<CheckedLoad> {
-        let placement = self.local.cluster().placement_addresses();
+        let placement = self.placement.endpoints();
         let options = LoadOptions { readers: READERS, pace, keys: Keys::Same };
         let load =
             CheckedLoad::start(placement, &self.records.evenly_spaced_keys(ranges), options)?;
@@ -337,17 +383,6 @@ impl DemoCluster {
         Ok(())
     }
 
-    /// Adds a store and waits until it has joined. Returns its name and id.
-    ///
-    /// # Errors
-    /// The store does not join in time.
-    pub(super) async fn add_store(&mut self) -> CliResult<(String, StoreId)> {
-        let (name, id, _) = self.local.add_store(self.deadline).await?;
-        let id = StoreId(id);
-        self.screen.println(&format!("{name} joined as {id}"));
-        Ok((name, id))
-    }
-
     /// Checks the demo's time limit.
     ///
     /// # Errors
@@ -391,29 +426,24 @@ impl DemoCluster {
     /// # Errors
     /// Placement does not respond.
     pub(super) async fn store_ids(&self) -> CliResult<Vec<StoreId>> {
-        let ids = self.local.store_ids(self.deadline).await?;
-        Ok(ids.into_values().map(StoreId).collect())
+        let stores = self.status().await?.stores.into_iter();
+        Ok(stores.filter_map(|entry| Some(StoreId(entry.store?.id))).collect())
     }
 
     /// Sleeps for one polling interval.
     pub(super) async fn pause(&self) {
         tokio::time::sleep(POLL).await;
     }
-
-    /// Returns the names of the stores, in order.
-    pub(super) fn stores(&self) -> Vec<String> {
-        self.local
-            .cluster()
-            .members_with_role(ProcessRole::Store)
-            .map(|member| member.name())
-            .collect()
-    }
 }
 
-async fn clients(local: &LocalCluster) -> CliResult<(PlacementClient, Client)> {
-    let options = PlacementOptions { deadline: DEADLINE, ..PlacementOptions::default() };
-    let placement = local.cluster().connect(options).await?;
+fn placement_options() -> PlacementOptions {
+    PlacementOptions { deadline: DEADLINE, ..PlacementOptions::default() }
+}
+
+/// Applies the settings that all demos need, and returns a key-value client.
+async fn prepare_client(placement: &PlacementClient) -> CliResult<Client> {
+    // Demos count regions and follow them by id, so an import must not split one by load.
+    placement.change_settings(vec![("hot.split_load".to_owned(), "0".to_owned())]).await?;
     let options = ClientOptions { deadline: DEADLINE, ..ClientOptions::default() };
-    let client = Client::with_placement(placement.clone(), options).await?;
-    Ok((placement, client))
+    Ok(Client::with_placement(placement.clone(), options).await?)
 }

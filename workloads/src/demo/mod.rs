@@ -13,6 +13,7 @@ mod decommission;
 mod demo_cluster;
 mod event_follower;
 mod failover;
+mod grow;
 mod impact;
 mod join;
 mod lineage;
@@ -32,6 +33,8 @@ use crate::load::{LoadError, LoadTally};
 /// The demo scenarios.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Demo {
+    /// Grow from 1 node to 3 and 5, then remove the two oldest
+    Grow(DemoArgs),
     /// Load records and watch regions split
     Split(DemoArgs),
     /// Kill every store in turn; measure how long writes stall and check that no write is lost
@@ -178,6 +181,7 @@ const ALLOWED_AFTER_KILLS: [&str; 3] = ["timeout", "unavailable", "without quoru
 pub async fn demo(demo: Demo) -> CliResult {
     let started_at = Instant::now();
     let (name, common) = match &demo {
+        Demo::Grow(common) => ("grow", common),
         Demo::Split(common) => ("split", common),
         Demo::Failover(args) => ("failover", &args.common),
         Demo::Rebalance(args) => ("rebalance", &args.common),
@@ -192,6 +196,7 @@ pub async fn demo(demo: Demo) -> CliResult {
     let interrupted = quorate_commands::terminal::exit_signal()?;
     let scenario = async {
         match demo {
+            Demo::Grow(common) => grow::run(&common).await,
             Demo::Split(common) => split::run(&common).await,
             Demo::Failover(args) => failover::run(&args).await,
             Demo::Rebalance(args) => rebalance::run(&args).await,

@@ -1,0 +1,12 @@
+#!/usr/bin/env bash
+# Installs and builds as up.sh does, generates the sample records, and runs
+# `quorate demo grow`. Exit code 0 is PASS, 1 is FAIL. Arguments go to the demo (see --help).
+set -euo pipefail
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
+
+set_up
+build
+use_sample_records "$@"
+cd "$QUORATE_ROOT"
+exec ./quorate demo grow "$@"
