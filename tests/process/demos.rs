@@ -114,6 +114,11 @@ fn join() {
 }
 
 #[test]
+fn grow() {
+    assert_passed(demo("grow", 4_000), "grow", &["1→3→5→3 nodes"]);
+}
+
+#[test]
 fn decommission() {
     let fragments = ["left in", "a removal that could not finish was refused"];
     assert_passed(demo("decommission", 10_000), "decommission", &fragments);

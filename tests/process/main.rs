@@ -54,6 +54,7 @@ mod long_lived_clients;
 mod membership;
 mod merges;
 mod metrics;
+mod nodes;
 mod older_copies;
 mod pd_service;
 mod placement;

@@ -1,0 +1,240 @@
+//! `quorate start`, `quorate init` and `quorate node`. The demo `grow` covers growth under load.
+
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use quorate_tests::process::{ClusterPermit, CommandOutput, TestProcess, free_ports, run, until};
+use serde_json::Value;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+const FAST_MOVES: &str = "settings set lifecycle.stable_ms=200";
+
+/// Prepares a node on free ports. Its `status_address` is that of its store.
+pub(crate) fn node(home: &Path, name: &str, flags: &str) -> TestProcess {
+    let port = free_ports(0);
+    let addresses = (format!("127.0.0.1:{port}"), format!("127.0.0.1:{}", port + 3));
+    let mut node = TestProcess::at(home, "start", name, addresses, Vec::new());
+    set_flags(&mut node, flags);
+    node
+}
+
+fn set_flags(node: &mut TestProcess, flags: &str) {
+    let TestProcess { name, address, .. } = &*node;
+    let line = format!("start --data={name} --advertise={address} --memory-mib=384 {flags}");
+    node.set_arguments(line.split_whitespace().map(str::to_owned).collect());
+}
+
+/// Starts a node and waits until placement has accepted its report.
+fn start(node: &mut TestProcess) {
+    let announcements = |node: &TestProcess| node.log_text().matches("serving as").count();
+    let before = announcements(node);
+    node.start();
+    until("the node serves", TIMEOUT, || {
+        if announcements(node) > before { Ok(()) } else { Err(node.log_text()) }
+    });
+}
+
+fn joined(home: &Path, name: &str, through: &TestProcess) -> TestProcess {
+    let mut node = node(home, name, &format!("--join={}", through.address));
+    start(&mut node);
+    node
+}
+
+fn quorate(home: &Path, line: &str) -> CommandOutput {
+    run(home, &line.split_whitespace().collect::<Vec<_>>())
+}
+
+/// Runs a command that knows only the address of `process`.
+fn through(process: &TestProcess, line: &str) -> CommandOutput {
+    quorate(process.data.parent().unwrap(), &format!("{line} --placement={}", process.address))
+}
+
+/// Repeats an idempotent command until it succeeds, and returns its output.
+#[track_caller]
+fn succeeds(process: &TestProcess, line: &str) -> String {
+    until(line, TIMEOUT, || match through(process, line) {
+        CommandOutput { code: 0, stdout, .. } => Ok(stdout),
+        output => Err(format!("{output:?}")),
+    })
+}
+
+/// Waits until the cluster is healthy, and exactly these nodes vote in placement.
+#[track_caller]
+fn await_voters(nodes: &[&TestProcess], flags: &str) {
+    let mut expected: Vec<&str> = nodes.iter().map(|node| node.address.as_str()).collect();
+    expected.sort_unstable();
+    until("the nodes vote, and the cluster survives a failure", TIMEOUT, || {
+        let output = through(nodes[0], &format!("status -o json {flags}"));
+        let status: Value = serde_json::from_str(&output.stdout).unwrap_or_default();
+        let listed = status["nodes"].as_array().into_iter().flatten();
+        let voters = listed.filter(|it| it["seat"] == "voter");
+        let mut voters: Vec<&str> = voters.filter_map(|it| it["node"].as_str()).collect();
+        voters.sort_unstable();
+        let is_done =
+            output.code == 0 && voters == expected && status["survives_node_failures"] == 1;
+        if is_done { Ok(()) } else { Err(format!("{output:?}")) }
+    });
+}
+
+/// Waits until the node's port with this offset serves a page that contains `text`.
+#[track_caller]
+fn await_page(node: &TestProcess, offset: u16, path: &str, text: &str) {
+    let port: u16 = node.address.rsplit(':').next().unwrap().parse().unwrap();
+    let addresses = (String::new(), format!("127.0.0.1:{}", port + offset));
+    let server = TestProcess::at(&node.data, "", "", addresses, Vec::new());
+    until(path, TIMEOUT, || match server.page(path) {
+        Ok(page) if page.status == 200 && page.body.contains(text) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+}
+
+fn stop(node: &mut TestProcess) {
+    node.terminate();
+    assert!(node.wait_for_exit(TIMEOUT).success(), "{}", node.log_text());
+}
+
+#[test]
+fn seats_pass_from_lost_and_removed_nodes_and_any_node_serves_clients() {
+    let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    let home = dir.path();
+    let mut a = node(home, "a", "--init");
+    start(&mut a);
+    succeeds(&a, FAST_MOVES);
+    succeeds(&a, "kv put hello world");
+    let (mut b, c) = (joined(home, "b", &a), joined(home, "c", &a));
+    await_voters(&[&a, &b, &c], "");
+
+    let d = joined(home, "d", &c);
+    let e = joined(home, "e", &d);
+    assert_eq!(succeeds(&e, "kv get hello"), "world\n");
+    await_page(&e, 0, "/pd/api/v1/members", &a.address);
+    await_page(&e, 1, "/console/api/overview", &a.address);
+    assert!(!e.data.join("placement").exists());
+
+    through(&e, "node remove nowhere --timeout 60").assert_fails(1, &["quorate node list"]);
+    through(&e, &format!("node remove {} --timeout 60", a.address)).with_code(0);
+    assert!(a.wait_for_exit(TIMEOUT).success(), "{}", a.log_text());
+    succeeds(&e, &format!("may-stop node/{}", b.address));
+    b.kill();
+    succeeds(&e, &format!("node remove {} --dead --no-wait --timeout 60", b.address));
+    await_voters(&[&c, &d, &e], "");
+    assert!(!succeeds(&c, "node list").contains(&a.address));
+    assert_eq!(succeeds(&d, "kv get hello"), "world\n");
+}
+
+#[test]
+fn a_node_restarts_with_its_command_line_or_only_its_directory() {
+    let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    let mut a = node(dir.path(), "a", "--init --labels=zone=x");
+    start(&mut a);
+    succeeds(&a, "kv put hello world");
+    succeeds(&a, "config set placement log.level=info,h2=off engine.block_cache_mib=20");
+    let second = format!("start --data=a --advertise=127.0.0.1:{}", free_ports(0));
+    quorate(dir.path(), &second).assert_fails(1, &["a/store"]);
+    let shown = quorate(dir.path(), "config show node --data=a").with_code(0).stdout;
+    assert!(shown.contains(&a.address) && shown.contains("zone=x"), "{shown}");
+    a.kill();
+    start(&mut a);
+    stop(&mut a);
+
+    a.set_arguments(vec!["start".to_owned(), "--data=a".to_owned()]);
+    start(&mut a);
+    assert_eq!(succeeds(&a, "kv get hello"), "world\n");
+    assert!(succeeds(&a, "config get stores log.level").contains("h2=off"));
+    assert!(succeeds(&a, "config get placement engine.block_cache_mib").contains("config set"));
+    stop(&mut a);
+
+    // The store's data belongs to a cluster, so the loss of the member founds no new one.
+    fs::remove_dir_all(a.data.join("placement")).unwrap();
+    set_flags(&mut a, "--init");
+    a.start();
+    await_page(&a, 1, "/health", "no seat");
+}
+
+#[test]
+fn nodes_with_one_command_line_found_one_cluster_under_tls() {
+    let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    let home = dir.path();
+    for line in ["ca", "node other db9", "node local 127.0.0.1", "client admin"] {
+        quorate(home, &format!("cert {line}")).with_code(0);
+    }
+    let tls = |name| {
+        format!("--tls-ca=certs/ca.crt --tls-cert=certs/{name}.crt --tls-key=certs/{name}.key")
+    };
+    let (admin, init) = (tls("admin"), format!("init --timeout 60 {}", tls("local")));
+    let mut nodes = ["a", "b", "c"].map(|name| node(home, name, ""));
+    let all = nodes.each_ref().map(|node| node.address.as_str()).join(",");
+    for node in &mut nodes {
+        set_flags(node, &format!("--tls-dir=certs --join={all}"));
+        node.start();
+    }
+    let [a, b, c] = &mut nodes;
+    through(a, "init --timeout 60").assert_fails(1, &["requires TLS"]);
+    through(a, &format!("init --timeout 60 {admin}")).assert_fails(1, &["node's certificate"]);
+    let founded = through(a, &init).with_code(0).stdout;
+    let existing = format!("already belongs to cluster {}", founded.rsplit(' ').next().unwrap());
+    succeeds(a, &format!("{FAST_MOVES} {admin}"));
+    succeeds(a, &format!("kv put hello world {admin}"));
+    await_voters(&[a, b, c], &admin);
+    assert!(through(b, &init).with_code(0).stdout.ends_with(&existing));
+
+    a.kill();
+    fs::remove_dir_all(&a.data).unwrap();
+    start(a);
+    assert!(through(a, &init).with_code(0).stdout.ends_with(&existing));
+    until("the emptied node has a seat again", TIMEOUT, || {
+        if a.data.join("placement").exists() { Ok(()) } else { Err(a.log_text()) }
+    });
+    await_voters(&[a, b, c], &admin);
+    assert_eq!(succeeds(a, &format!("kv get hello {admin}")), "world\n");
+}
+
+#[test]
+fn nodes_share_a_cluster_with_separate_processes_and_take_a_seat_twice() {
+    let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    let home = dir.path();
+    let mut member = TestProcess::new(home, "placement", 1, vec!["--initial-stores=1".to_owned()]);
+    member.start();
+    let a = joined(home, "a", &member);
+    succeeds(&a, FAST_MOVES);
+    succeeds(&a, "member remove placement/2 --timeout 60");
+    await_page(&a, 1, "/health", "placement-3");
+    assert!(a.data.join("placement.removed").exists());
+
+    let mut store = TestProcess::new(home, "store", 1, vec![format!("--join={}", a.address)]);
+    store.start();
+    let b = joined(home, "b", &a);
+    await_voters(&[&a, &b], "");
+    member.kill();
+    store.kill();
+    succeeds(&b, "kv put hello world");
+}
+
+#[test]
+fn a_start_with_bad_flags_fails_and_leaves_no_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let (home, port) = (dir.path(), free_ports(0));
+    quorate(home, "cert ca").with_code(0);
+    quorate(home, "cert node other db9").with_code(0);
+    let _taken = std::net::TcpListener::bind(("127.0.0.1", port + 3)).unwrap();
+    let line = format!("start --data=a --advertise=127.0.0.1:{port}");
+    for (flags, message) in [
+        ("", "add --init to found a new one, or --join"),
+        ("--init --join=127.0.0.1", "remove one of them"),
+        ("--join=0.0.0.0", "wildcard"),
+        ("--init --memory-mib=300", "use 384 to"),
+        ("--init --labels=zone", "KEY=VALUE"),
+        ("--init --tls-dir=missing", "cannot read tls.dir"),
+        ("--init --tls-dir=certs", "no usable node certificate"),
+        ("--init", "four consecutive ports"),
+    ] {
+        quorate(home, &format!("{line} {flags}")).assert_fails(1, &[message]);
+        assert!(!home.join("a").exists(), "{flags}");
+    }
+    fs::write(home.join("node.toml"), "init = true").unwrap();
+    quorate(home, &format!("{line} --config=node.toml")).assert_fails(1, &["unknown key `init`"]);
+    fs::create_dir(home.join("a")).unwrap();
+    fs::write(home.join("a/FORMAT"), "3").unwrap();
+    quorate(home, &format!("{line} --init")).assert_fails(1, &["not of a node"]);
+}
