@@ -78,8 +78,8 @@ Recommends: ca-certificates
 Section: database
 Priority: optional
 Description: sharded, replicated key-value database that speaks TiKV's protocol
- One binary for placement members, stores and the command line, with a
- systemd unit for each of the two servers. Installing or upgrading the package
+ One binary for the servers and the command line, with systemd units for a
+ node, a store and a placement member. Installing or upgrading the package
  starts nothing. Purging it deletes the data in /var/lib/quorate.
 END
 package="$out/quorate_${version}_$architecture.deb"

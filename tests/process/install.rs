@@ -9,7 +9,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use quorate_tests::process::{
-    ClusterPermit, CommandOutput, TestProcess, free_pair, program, run, run_to_exit, until,
+    ClusterPermit, CommandOutput, TestProcess, free_pair, free_ports, program, run, run_to_exit,
+    until,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -59,7 +60,7 @@ struct Unit {
 impl Unit {
     fn new(root: &Path, role: &str) -> Self {
         let under_root = |path: &str| format!("{}{path}", root.display());
-        let name = format!("quorate-{role}.service");
+        let name = format!("quorate-{role}.service").replace("-node", "");
         let unit = fs::read_to_string(root.join("usr/lib/systemd/system").join(&name)).unwrap();
         let value = |key| unit.lines().find_map(|line| line.strip_prefix(key)).unwrap();
         let copy = root.join(&name);
@@ -183,27 +184,54 @@ fn the_package_is_installed_serves_and_is_purged() {
         assert!(unit.process.wait_for_exit(TIMEOUT).success());
     }
 
+    let (mut node, address) = (Unit::new(root, "node"), format!("127.0.0.1:{}", free_ports(0)));
+    edit(&root.join("etc/quorate/node.toml"), &[("127.0.0.1", &address)]);
+    node.process.start();
+    run(root, &["init", "--placement", &address, "--timeout=60"]).with_code(0);
+    node.await_notification("STATUS=serving");
+    assert_serves(root, &address);
+    node.process.terminate();
+    node.await_notification("STOPPING=1");
+    assert!(node.process.wait_for_exit(TIMEOUT).success());
+
     let data = root.join("var/lib/quorate/store");
     assert!(dpkg(root, &["--remove", "quorate"]).contains("is kept"));
     assert!(data.join("db").exists() && settings.exists() && !store.process.program.exists());
     assert!(dpkg(root, &["--purge", "quorate"]).contains(&format!("deleting {}", data.display())));
     assert!(!data.exists() && !settings.exists());
+    assert!(!root.join("var/lib/quorate").exists());
 }
 
 #[test]
 fn the_commands_of_the_compose_file_make_a_cluster() {
+    assert_makes_a_cluster(include_str!("../../scripts/packaging/compose.yaml"), 3);
+}
+
+#[test]
+fn the_compose_file_with_separate_processes_makes_a_cluster() {
+    assert_makes_a_cluster(include_str!("../../scripts/packaging/compose-separate.yaml"), 6);
+}
+
+fn assert_makes_a_cluster(file: &str, containers: usize) {
     let (_permit, home) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
-    let file = include_str!("../../scripts/packaging/compose.yaml");
-    let pairs = || file.lines().filter_map(|line| line.trim().split_once(':'));
+    let pairs = || {
+        file.lines()
+            .filter(|line| !line.starts_with('#'))
+            .filter_map(|line| line.trim().split_once(':'))
+    };
     let value = |wanted| pairs().find(|(key, _)| *key == wanted).unwrap().1.trim();
-    // Map each container port to a free loopback port.
+    // Map each container port to a free loopback port, and keep consecutive ports consecutive.
     let mut ports = BTreeMap::new();
     let mut on_loopback = |text: &str, hostname: &str| -> String {
         let text = text.replace("0.0.0.0", hostname).replace("localhost", hostname);
         let separators = [' ', ',', '='];
         let translate = |part: &str| match part.trim_end_matches(separators) {
-            address if address.contains(':') => part
-                .replace(address, ports.entry(address.to_owned()).or_insert_with(|| free_pair().0)),
+            address if address.contains(':') => {
+                let (host, port) = address.split_once(':').unwrap();
+                let first = ports.entry(host.to_owned()).or_insert_with(|| free_ports(0));
+                let offset = (port.parse::<u16>().unwrap() - 2379).min(4);
+                part.replace(address, &format!("127.0.0.1:{}", *first + offset))
+            }
             _ => part.to_owned(),
         };
         text.split_inclusive(separators).map(translate).collect()
@@ -227,12 +255,15 @@ fn the_commands_of_the_compose_file_make_a_cluster() {
             processes.push(process);
         }
     }
-    assert_eq!(processes.len(), 6);
+    assert_eq!(processes.len(), containers);
+    let placement = on_loopback(value("QUORATE_PLACEMENT"), "");
+    if file.contains("quorate init") {
+        run(home.path(), &["init", "--placement", &placement, "--timeout=60"]).with_code(0);
+    }
     for process in &mut processes {
         process.wait_ready(TIMEOUT);
         assert!(process.data.exists(), "{} keeps its data outside its volume", process.name);
     }
-    let placement = on_loopback(value("QUORATE_PLACEMENT"), "");
     until("the cluster tolerates one failure", TIMEOUT, || {
         let output = run(home.path(), &["status", "--placement", &placement]);
         if output.code == 0 && output.stdout.contains("survives 1") {
