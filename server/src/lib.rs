@@ -11,6 +11,7 @@ pub mod build_info;
 pub mod config;
 mod events;
 pub mod forward;
+pub mod identity;
 pub mod inbound;
 pub mod listen;
 pub mod machine;

@@ -8,6 +8,7 @@
 
 pub mod change_id;
 pub mod footprint;
+pub mod identity;
 pub mod legacy;
 pub mod metadata;
 pub mod readiness;

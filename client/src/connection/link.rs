@@ -31,6 +31,7 @@ use quorate_proto::{
     tls::{Dialer, LinkActivity},
     wire::health::{HealthCheckRequest, health_client::HealthClient},
 };
+use quorate_wire::identity::{MISDIRECTED, Recipient};
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -68,6 +69,8 @@ pub struct Connector {
     pub(crate) keepalive: Duration,
     /// Whether to stop waiting for relays once the direct path has failed.
     pub(crate) fails_fast: bool,
+    /// The server that every call names. Another one at its address rejects the call.
+    pub(crate) recipient: Option<Recipient>,
     pub(crate) gateways: Gateways,
 }
 
@@ -89,6 +92,7 @@ pub struct Link {
 
 struct SharedLink {
     target: String,
+    recipient: Option<Recipient>,
     /// The relay's address, and `target` as a header.
     relay: Option<(String, HeaderValue)>,
     activity: Arc<LinkActivity>,
@@ -119,8 +123,15 @@ impl Connector {
             connect_timeout: timeout,
             keepalive: timeout,
             fails_fast: false,
+            recipient: None,
             gateways: Gateways::default(),
         }
+    }
+
+    /// Makes connections and calls fail if they reach a server other than `recipient`.
+    #[must_use]
+    pub fn expecting(self, recipient: Recipient) -> Self {
+        Self { recipient: Some(recipient), ..self }
     }
 
     /// Connects to the server at `target`. `servers` lists the possible relays, and is polled only
@@ -291,7 +302,7 @@ impl Connector {
     }
 
     fn dial(&self, target: &str, relay: Option<&str>) -> BoxFuture<'static, Result<Link, String>> {
-        let Self { dialer, connect_timeout, keepalive, .. } = self.clone();
+        let Self { dialer, connect_timeout, keepalive, recipient, .. } = self.clone();
         let (target, relay) = (target.to_owned(), relay.map(str::to_owned));
         Box::pin(async move {
             let endpoint = endpoint(relay.as_ref().unwrap_or(&target), connect_timeout, keepalive);
@@ -301,7 +312,8 @@ impl Connector {
             let (channel, activity) = dialer.connect_monitored(&endpoint, keepalive).await?;
             let (state, is_used, is_uploading) = Default::default();
             let relay = relay.map(|relay| (relay, header));
-            let shared = SharedLink { target, relay, activity, state, is_used, is_uploading };
+            let shared =
+                SharedLink { target, recipient, relay, activity, state, is_used, is_uploading };
             Ok(Link { channel, shared: Arc::new(shared) })
         })
     }
@@ -401,7 +413,7 @@ impl Link {
         }
     }
 
-    /// Returns the link if the server sends any response to a health check, even an error.
+    /// Returns the link if the right server sends any response to a health check, even an error.
     async fn probe(self, padding: usize) -> Result<Self, String> {
         let mut request = tonic::Request::new(HealthCheckRequest::default());
         // Header compression does not shorten this character.
@@ -409,7 +421,11 @@ impl Link {
             request.metadata_mut().insert(PADDING, padding);
         }
         match HealthClient::new(self.clone()).check(request).await {
-            Err(status) if status.source().is_some() => Err(status_message(&status)),
+            Err(status)
+                if status.source().is_some() || status.metadata().contains_key(MISDIRECTED) =>
+            {
+                Err(status_message(&status))
+            }
             _ if self.state().is_retired => Err("the call was not forwarded".to_owned()),
             _ => Ok(self),
         }
@@ -429,12 +445,16 @@ impl Service<Request<Body>> for Link {
         if let Some((_, target)) = &self.shared.relay {
             request.headers_mut().insert(FORWARD_TO, target.clone());
         }
+        if let Some(recipient) = self.shared.recipient {
+            recipient.attach(request.headers_mut());
+        }
         let (response, shared) = (self.channel.call(request), Arc::clone(&self.shared));
         Box::pin(async move {
             let response = response.await;
-            let is_from_target = response
-                .as_ref()
-                .is_ok_and(|it| shared.relay.is_none() || it.headers().contains_key(FORWARDED));
+            let is_from_target = response.as_ref().is_ok_and(|it| {
+                !it.headers().contains_key(MISDIRECTED)
+                    && (shared.relay.is_none() || it.headers().contains_key(FORWARDED))
+            });
             if !is_from_target {
                 shared.state.send_modify(|state| state.is_retired = true);
             }

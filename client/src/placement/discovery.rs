@@ -5,7 +5,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use futures::{
+    StreamExt,
+    future::{BoxFuture, join_all},
+    stream::FuturesUnordered,
+};
 use quorate_proto::tls::{Dialer, is_handshake_failure};
 use quorate_proto::wire::pdpb::{self, pd_client::PdClient};
 use tonic::{
@@ -17,7 +21,7 @@ use tonic::{
     },
     transport::{self, Channel},
 };
-use tracing::info;
+use tracing::{info, warn};
 
 use super::{MEMBER_REFRESH_INTERVAL, PlacementClient, PlacementOptions, leader::LeaderClient};
 use crate::{
@@ -36,12 +40,33 @@ pub(super) const GET_MEMBERS_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// On connect, how long to wait after the first response for other members to confirm the cluster
 /// id.
 const CONFIRMATION_WAIT: Duration = Duration::from_millis(100);
+/// That wait is this many times longer if the response lists no other member.
+const SOLE_MEMBER_FACTOR: u32 = 5;
 /// How long to wait for the other members after a majority has responded. A majority includes a
 /// voter of the current leader, so a member that is down need not be waited for.
 const MINORITY_WAIT: Duration = Duration::from_millis(50);
 
 fn address_of(member: &pdpb::Member) -> Option<String> {
     member.client_urls.first().map(|url| strip_scheme(url).to_owned())
+}
+
+fn cluster_of(response: &pdpb::GetMembersResponse) -> u64 {
+    response.header.as_ref().map_or(0, |header| header.cluster_id)
+}
+
+/// Returns the only cluster that accounts for all `responses`: each comes from that cluster, or
+/// from an address at which that cluster lists a member.
+fn owning_cluster(responses: &[(Arc<str>, pdpb::GetMembersResponse)]) -> Option<u64> {
+    let owners = responses.iter().filter(|(_, owner)| {
+        let lists = |address: &str| owner.members.iter().filter_map(address_of).any(|it| it == address);
+        responses.iter().all(|(address, other)| {
+            cluster_of(other) == cluster_of(owner)
+                || lists(address)
+                || matches!(&other.members[..], [sole] if address_of(sole).is_some_and(|it| lists(&it)))
+        })
+    });
+    let mut ids = owners.map(|(_, owner)| cluster_of(owner));
+    ids.next().filter(|first| ids.all(|id| id == *first))
 }
 
 impl PlacementClient {
@@ -69,14 +94,20 @@ impl PlacementClient {
 }
 
 impl LeaderClient {
-    /// Runs the initial discovery: waits for a leader, and checks that all members report the same
-    /// cluster id.
+    /// Runs the initial discovery: waits for a leader, and checks that all addresses belong to one
+    /// cluster.
     pub(super) fn discover_initially(&self, deadline: Instant) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
             let mut backoff = RetryDelays::new(rand::random());
+            let mut may_choose = self.cluster_id() == 0;
             loop {
                 let last_error = match self.query_members(deadline, CONFIRMATION_WAIT).await {
                     Ok(()) => return Ok(()),
+                    Err(error @ Error::WrongCluster { .. }) if may_choose => {
+                        self.choose_cluster(deadline).await.ok_or(error)?;
+                        may_choose = false;
+                        continue;
+                    }
                     Err(error @ (Error::WrongCluster { .. } | Error::Refused { .. })) => {
                         return Err(error);
                     }
@@ -89,6 +120,28 @@ impl LeaderClient {
                 tokio::time::sleep(wait).await;
             }
         })
+    }
+
+    /// Adopts the cluster that the configured addresses belong to, if another cluster has only
+    /// taken over some of its members' addresses.
+    async fn choose_cluster(&self, deadline: Instant) -> Option<()> {
+        let deadline = deadline.min(Instant::now() + GET_MEMBERS_TIMEOUT);
+        let mut calls = Vec::new();
+        for address in &self.configured_endpoints {
+            let call = get_members(self.channel(address).ok()?, deadline);
+            let address = Arc::<str>::from(address.as_str());
+            calls.push(async move {
+                Some((address, call.await.ok().filter(|it| cluster_of(it) != 0)?))
+            });
+        }
+        let responses: Vec<_> = join_all(calls).await.into_iter().flatten().collect();
+        let owner = owning_cluster(&responses)?;
+        // If only one side of the conflict has responded this time, nothing is known.
+        let (address, _) = responses.iter().find(|(_, it)| cluster_of(it) != owner)?;
+        warn!(%address, "ignoring another cluster at the address of a placement member");
+        self.cluster_id.store(owner, Ordering::Relaxed);
+        self.leader.send_replace(None);
+        Some(())
     }
 
     /// Queries all members for the leader.
@@ -111,10 +164,16 @@ impl LeaderClient {
             .map(|(address, channel)| async move {
                 match get_members(channel, deadline).await {
                     Ok(response) => Ok((address, response)),
-                    Err(status) => Err((
-                        format!("{address}: {}", status_message(&status)),
-                        is_rejection(&status),
-                    )),
+                    Err(status) => {
+                        if status.code() == Code::Unimplemented {
+                            // A store is there. Resolve the name again next time.
+                            self.close_channel(&address);
+                        }
+                        Err((
+                            format!("{address}: {}", status_message(&status)),
+                            is_rejection(&status),
+                        ))
+                    }
                 }
             })
             .collect();
@@ -122,10 +181,11 @@ impl LeaderClient {
         let mut wrong_cluster = None;
         let (queried, mut rejections) = (responses.len(), 0);
         let mut same_leader = None;
+        // Once a leader is found, the end of the wait for the remaining members.
         let mut found: Option<Instant> = None;
         let (mut responding_members, mut give_up_at) = (0, deadline + GET_MEMBERS_TIMEOUT);
         loop {
-            let until = found.map_or(give_up_at, |at| at + confirmation_wait);
+            let until = found.unwrap_or(give_up_at);
             let next = tokio::time::timeout_at(until.into(), responses.next()).await;
             let Ok(Some(response)) = next else { break };
             let (address, members) = match response {
@@ -141,7 +201,17 @@ impl LeaderClient {
                     return Err(error);
                 }
                 // Another cluster now uses a former member's address. Try the other members.
+                self.close_channel(&address);
                 wrong_cluster = Some(error);
+                continue;
+            }
+            let is_alone = members.members.len() == 1;
+            if cluster_of(&members) == 0
+                && members.leader.is_none()
+                && (is_alone || knows_cluster_id)
+            {
+                // This process may be about to found another cluster, so its list means nothing.
+                failures.push(format!("{address} knows no leader"));
                 continue;
             }
             self.update_members(&members);
@@ -154,7 +224,12 @@ impl LeaderClient {
                     if found.is_none() && cached_leader.as_deref() != Some(leader.as_str()) =>
                 {
                     self.set_leader(&Arc::from(leader));
-                    found = Some(Instant::now());
+                    // A sole member among several addresses may have founded a second cluster.
+                    let is_doubtful = is_alone && !knows_cluster_id;
+                    found = Some(
+                        Instant::now()
+                            + confirmation_wait * if is_doubtful { SOLE_MEMBER_FACTOR } else { 1 },
+                    );
                     if confirmation_wait.is_zero() {
                         break;
                     }
@@ -220,7 +295,7 @@ impl LeaderClient {
         address: &str,
         response: &pdpb::GetMembersResponse,
     ) -> Result<()> {
-        let found = response.header.as_ref().map_or(0, |header| header.cluster_id);
+        let found = cluster_of(response);
         if found == 0 {
             return Ok(());
         }

@@ -7,6 +7,7 @@
 use std::{future::ready, sync::Arc, time::Instant};
 
 use futures::{FutureExt as _, Stream, StreamExt as _};
+use quorate_wire::identity::Recipient;
 use tokio::{
     task::AbortHandle,
     time::{sleep, timeout},
@@ -93,7 +94,7 @@ impl LeaderClient {
 
     /// Keeps a link to `leader` in `current`. Never returns.
     async fn stay_connected(&self, leader: &str, current: &mut Option<Link>) {
-        let connector = self.connector();
+        let connector = self.connector().expecting(Recipient::any_member(self.cluster_id()));
         loop {
             let old = current.clone();
             let recovered = async move {

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use quorate_proto::wire::metapb::StoreState;
+use quorate_wire::identity::Recipient;
 
 use super::PlacementClient;
 use crate::connection::{
@@ -59,7 +60,18 @@ impl PlacementClient {
     /// Returns the failure of the direct path if no path works within the deadline.
     #[doc(hidden)]
     pub async fn link_to(&self, address: &str) -> Result<Link, String> {
-        let (mut connector, address) = (self.core.connector(), strip_scheme(address));
+        self.link_to_recipient(address, None).await
+    }
+
+    /// Like [`Self::link_to`], for calls whose messages do not name their recipient.
+    #[doc(hidden)]
+    pub async fn link_to_recipient(
+        &self,
+        address: &str,
+        recipient: Option<Recipient>,
+    ) -> Result<Link, String> {
+        let (mut connector, address) =
+            (Connector { recipient, ..self.core.connector() }, strip_scheme(address));
         connector.connect_timeout = connector.connect_timeout.max(MIN_CONNECT_TIMEOUT);
         let connecting = self.open_link(connector, address);
         let connected = tokio::time::timeout_at(self.deadline().into(), connecting).await;

@@ -18,7 +18,7 @@ use arc_swap::{ArcSwap, ArcSwapOption};
 use moka::sync::Cache;
 use parking_lot::Mutex;
 use quorate_proto::{StoreId, backoff::Backoff};
-use quorate_wire::metapb;
+use quorate_wire::{identity::Recipient, metapb};
 use tokio::{runtime::Handle, sync::OnceCell};
 use tracing::debug;
 
@@ -151,6 +151,7 @@ impl StoreDirectory {
         let dialer = self.placement.dialer().clone();
         let connector =
             Connector { keepalive, fails_fast, ..Connector::new(dialer, connect_timeout) };
+        let connector = connector.expecting(Recipient::store(self.placement.cluster_id(), store));
         let connected = self.placement.open_link(connector, &address).await;
         connected.map_err(|why| format!("{store} at {address}: {why}"))
     }

@@ -157,6 +157,30 @@ async fn a_member_of_another_cluster_is_refused() {
 }
 
 #[tokio::test]
+async fn another_cluster_at_a_members_address_is_ignored() {
+    let (real, other) = (Shared::default(), Shared::default());
+    let servers =
+        [&real, &other].map(|state| Server::start(|l| placement::serve(0, Arc::clone(state), l)));
+    let endpoints = servers.each_ref().map(|server| server.address.to_string());
+    for (state, cluster_id, members) in
+        [(&real, CLUSTER, &endpoints[..]), (&other, 5, &endpoints[1..])]
+    {
+        let mut state = state.lock().unwrap();
+        (state.cluster_id, state.members) = (cluster_id, members.to_vec());
+    }
+    // The client does not wait for a member that responds much later than the first.
+    let client = completed(async {
+        loop {
+            let client = PlacementClient::connect(&endpoints, Default::default()).await;
+            if let Some(client) = client.ok().filter(|it| it.cluster_id() == CLUSTER) {
+                break client;
+            }
+        }
+    });
+    assert_eq!(client.await.leader_address().as_ref(), Some(&endpoints[0]));
+}
+
+#[tokio::test]
 async fn unreachable_and_invalid_addresses_give_clear_errors() {
     let address = free_address();
     let error = PlacementClient::connect(std::slice::from_ref(&address), short_deadline(200))

@@ -11,6 +11,7 @@ use quorate_placement::core::driver::applied::GROUP as PLACEMENT_GROUP;
 use quorate_proto::wire::consistency::consistency_client::ConsistencyClient;
 use quorate_proto::wire::consistency::{CheckReport, CheckRequest, CheckedReplica};
 use quorate_proto::{RegionId, StoreId};
+use quorate_wire::identity::Recipient;
 use serde_json::{Value, json};
 
 use super::AdminArgs;
@@ -187,9 +188,13 @@ async fn check_group(
         };
         let call = async {
             let address = address.ok_or_else(|| tonic::Status::unavailable("no known leader"))?;
-            let link = placement.link_to(&address).await.map_err(|why| {
-                tonic::Status::unavailable(format!("cannot reach {address}: {why}"))
-            })?;
+            // Any other process of this cluster responds that it does not lead the group.
+            let recipient =
+                Recipient { cluster_id: placement.cluster_id(), is_member: group.0 == 0, id: 0 };
+            let link =
+                placement.link_to_recipient(&address, Some(recipient)).await.map_err(|why| {
+                    tonic::Status::unavailable(format!("cannot reach {address}: {why}"))
+                })?;
             ConsistencyClient::new(link).check(CheckRequest { region_id: group.0 }).await
         };
         let status = match call.await {

@@ -197,7 +197,8 @@ impl IngestService {
             .addresses
             .address(store.into())
             .ok_or_else(|| refused("store address is unknown"))?;
-        let connector = Connector::new(self.addresses.dialer(), CONNECT_TIMEOUT);
+        let connector = Connector::new(self.addresses.dialer(), CONNECT_TIMEOUT)
+            .expecting(self.addresses.recipient(store));
         let relays = Box::pin(std::future::ready(relays));
         let channel = connector.connect(&address, relays).await.map_err(refused)?;
         let parts =

@@ -1,20 +1,23 @@
 //! Resolves the addresses of other stores and connects to them.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use quorate_consensus::shell::AddressResolver;
-use quorate_proto::NodeId;
 use quorate_proto::tls::Dialer;
+use quorate_proto::{NodeId, StoreId};
+use quorate_wire::identity::Recipient;
 
 use crate::core::state::cluster_cache::ClusterCache;
+use crate::shell::process::identity::StoreIdentity;
 
 /// The addresses of the other stores, and the dialer that connects to them.
 pub(crate) struct AddressBook {
     pub(crate) cluster: ClusterCache,
     dialer: Dialer,
+    own: OnceLock<Recipient>,
     /// True while a placement leader responds on the open heartbeat stream.
     pub(crate) placement_connected: AtomicBool,
     /// The addresses of the placement members to which the last direct call failed.
@@ -26,9 +29,27 @@ impl AddressBook {
         Arc::new(Self {
             cluster,
             dialer,
+            own: OnceLock::new(),
             placement_connected: AtomicBool::new(false),
             unreachable_members: Mutex::default(),
         })
+    }
+
+    /// Records this store's ids, if placement has assigned them.
+    pub(super) fn identify(&self, identity: &StoreIdentity) {
+        if identity.store.0 != 0 {
+            self.own.get_or_init(|| Recipient::store(identity.cluster_id, identity.store));
+        }
+    }
+
+    /// Returns this store as the recipient of calls.
+    pub(crate) fn own(&self) -> Recipient {
+        self.own.get().copied().unwrap_or(Recipient::store(0, StoreId(0)))
+    }
+
+    /// Returns another store of this cluster as the recipient of calls.
+    pub(crate) fn recipient(&self, store: StoreId) -> Recipient {
+        Recipient::store(self.own().cluster_id, store)
     }
 }
 

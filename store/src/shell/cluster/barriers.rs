@@ -34,6 +34,7 @@ impl BarrierSender {
     /// Returns the store's response, or `None` if there is none in time.
     pub(super) async fn send(&self, to: StoreId, barrier: ScanRequest) -> Option<ScanResponse> {
         let mut client = TikvClient::new(self.channel(to)?);
+        let barrier = self.addresses.recipient(to).request(barrier);
         match tokio::time::timeout(TIMEOUT, client.kv_scan(barrier)).await {
             Ok(Ok(response)) => Some(response.into_inner()),
             failure => {

@@ -77,6 +77,7 @@ impl Joiner {
             Err(error) => return Ok(Err(format!("cannot join yet: {error}"))),
         };
         identity.confirm(&response, self.engine.as_ref(), &self.dir)?;
+        self.addresses.identify(identity);
         Ok(self.addresses.cluster.on_joined(&response)?.map(|()| response))
     }
 

@@ -92,6 +92,7 @@ impl PlacementHandle {
     ) -> Self {
         let (addresses, dir) = (Arc::clone(&joiner.addresses), joiner.dir.clone());
         let cluster_id = identity.cluster_id;
+        addresses.identify(identity);
         Self {
             configured_members,
             barriers: BarrierSender::new(Arc::clone(&addresses)),
@@ -119,18 +120,23 @@ impl PlacementHandle {
         self.stores.get_or_try_init(connect).await
     }
 
-    /// Connects, retrying until it succeeds. A wrong cluster id is fatal only on the first attempt:
-    /// later, it may just mean that another cluster has taken over a member's address.
+    /// Connects, retrying until it succeeds. A wrong cluster id is fatal only on the first attempt,
+    /// and not if another cluster has merely taken over the address of one of several members.
     async fn connect(&self) -> PlacementClient {
         let connect_to = |members| {
             let (dialer, options) = (self.addresses.dialer(), PlacementOptions::default());
             PlacementClient::connect_with(dialer, self.cluster_id, members, options)
         };
+        let members = self.addresses.cluster.placement();
+        let is_one_of_several = |error: &Error| {
+            matches!(error, Error::WrongCluster { address, .. } if members.contains(address))
+                && members.len() > 1
+        };
         match tokio::time::timeout(FIRST_CONNECT_TIMEOUT, connect_to(&self.configured_members))
             .await
         {
             Ok(Ok(client)) => return client,
-            Ok(Err(error @ Error::WrongCluster { .. })) => {
+            Ok(Err(error @ Error::WrongCluster { .. })) if !is_one_of_several(&error) => {
                 self.fatal.report(self.refused(error));
                 return std::future::pending().await;
             }

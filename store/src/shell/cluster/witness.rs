@@ -20,6 +20,7 @@ use quorate_consensus::shell::{
     next_history,
 };
 use quorate_engine::{Cf, EngineError, WriteBatch};
+use quorate_wire::identity::Recipient;
 use quorate_wire::placement::witness_client::WitnessClient;
 use quorate_wire::placement::{ConditionReport, ObserveRequest};
 use tokio::time::{Instant, sleep, timeout};
@@ -34,6 +35,9 @@ use crate::shell::process::identity::StoreIdentity;
 
 /// Interval between calls to a member. Well below [`ALIVE_WINDOW`].
 const INTERVAL: Duration = Duration::from_millis(500);
+/// The interval after a failure. A member with an empty disk listens for these calls before it
+/// founds a cluster (ADR 91).
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout of one call, and so the longest that an unresponsive member delays a start.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Makes a request larger than a jumbo frame, so that it fails on a link that loses large packets.
@@ -191,7 +195,7 @@ async fn report_to(
                 tracing::debug!(member = member.address, %status, "failed to report the last WAL sync to a placement member")
             }
         }
-        sleep(INTERVAL).await;
+        sleep(if successes == 0 { RETRY_INTERVAL } else { INTERVAL }).await;
     }
 }
 
@@ -259,6 +263,10 @@ impl Member {
                 }
             };
             let request = ObserveRequest { wall_ms: Some(clock::wall_ms()), ..request };
+            // Naming the cluster can stop a member that has just founded another one, so only a
+            // store that its own cluster has accepted does that.
+            let cluster_id = if request.point.is_empty() { 0 } else { request.cluster_id };
+            let request = Recipient::any_member(cluster_id).request(request);
             let result = WitnessClient::new(channel.clone()).observe(request).await;
             // A channel reconnects by itself after an error, but not after a timeout.
             self.channel = Some(channel);

@@ -6,6 +6,7 @@ use quorate_proto::forwarding::{FORWARD_TO, FORWARD_TO_SINCE};
 use quorate_server::forward::{
     ForwardingPolicy, TIKV_FORWARDED_HOST, Upstream, Upstreams, require_version, take_target,
 };
+use quorate_server::identity::check_recipient;
 use quorate_server::listen::Caller;
 use tonic::Status;
 use tonic::body::Body;
@@ -38,6 +39,15 @@ impl StoreForwarding {
         let upstreams = Upstreams::new(connections.div_ceil(RELAY_LIMIT_DIVISOR), at_limit);
         Self { own_address, addresses, upstreams }
     }
+
+    /// Checks that a call which is not relayed is meant for this store.
+    fn check_recipient(&self, request: &Request<Body>) -> Result<(), Status> {
+        let (own, cluster) = (self.addresses.own(), &self.addresses.cluster);
+        check_recipient(request, own, &self.own_address, |name| {
+            cluster.store_at(name).is_some_and(|store| store.0 != own.id)
+                || cluster.placement().iter().any(|member| member == name)
+        })
+    }
 }
 
 impl ForwardingPolicy for StoreForwarding {
@@ -49,7 +59,7 @@ impl ForwardingPolicy for StoreForwarding {
             match (take_target(request, FORWARD_TO, &self.own_address), tikv_target) {
                 (Some(target), _) => (target, FORWARD_TO_SINCE),
                 (None, Some(target)) => (target, TIKV_FORWARDING_SINCE),
-                (None, None) => return Ok(None),
+                (None, None) => return self.check_recipient(request).map(|()| None),
             };
         let cluster = &self.addresses.cluster;
         require_version(cluster.version(), since)?;
