@@ -148,6 +148,7 @@ fn store(id: u64) -> StoreInfo {
     StoreInfo {
         id: StoreId(id),
         address: format!("127.0.0.1:{}", 20_000 + id),
+        has_moved: false,
         status_address: String::new(),
         labels: BTreeMap::from([("host".to_owned(), format!("h{id}"))]),
         version: String::new(),

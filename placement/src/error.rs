@@ -36,7 +36,8 @@ pub enum PlacementError {
         "{by} reports that this group was already bootstrapped, and {folder} is not one of its \
          original data directories: this member may have lost its Raft log and votes; start it \
          with --join and an empty data directory, then run \
-         `quorate member replace placement/{member} --with placement/NEW_ID`"
+         `quorate member replace placement/{member} --with placement/NEW_ID`; if the group has \
+         lost its majority, see `quorate recover placement --help`"
     )]
     FoundedAlready { by: String, member: u64, folder: String },
     #[error(
@@ -61,7 +62,7 @@ pub enum PlacementError {
     RunsElsewhere { member: u64, address: String, folder: String },
     #[error(
         "this member is registered at {joined} and its group cannot reach it at {now}: start it \
-         with its registered address, or remove it and join with an empty data directory"
+         with its registered address; to move it, set advertise, which needs cluster_version 14"
     )]
     AddressMoved { joined: String, now: String },
     #[error("{0}")]

@@ -33,6 +33,10 @@ pub(super) const PROTOCOL: u32 = 1;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const RECONNECT_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
+/// The same for the control plane. A process with an empty disk listens for these attempts before
+/// it founds a cluster (ADR 91).
+const CONTROL_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(20), Duration::from_millis(200));
 /// A link that stays up this long counts as established. If it then fails, the backoff restarts
 /// and the error is logged even if it is a repeat.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
@@ -210,9 +214,9 @@ async fn run_link(
     let mut retries = 0_u32;
     let mut last_error = String::new();
     let vote_promise = Duration::from_millis(identity.lease_timing.vote_promise_ms);
-    let keepalive = match plane {
-        Plane::Control => vote_promise.clamp(CONTROL_KEEPALIVE, KEEPALIVE),
-        Plane::Data | Plane::Bulk => KEEPALIVE,
+    let (keepalive, backoff) = match plane {
+        Plane::Control => (vote_promise.clamp(CONTROL_KEEPALIVE, KEEPALIVE), CONTROL_BACKOFF),
+        Plane::Data | Plane::Bulk => (KEEPALIVE, RECONNECT_BACKOFF),
     };
     loop {
         let attempted_at = tokio::time::Instant::now();
@@ -270,7 +274,7 @@ async fn run_link(
             tracing::warn!(node = %to, ?plane, %error, "link is down");
             last_error = error;
         }
-        tokio::time::sleep_until(attempted_at + RECONNECT_BACKOFF.delay(retries)).await;
+        tokio::time::sleep_until(attempted_at + backoff.delay(retries)).await;
         retries = retries.saturating_add(1);
     }
 }

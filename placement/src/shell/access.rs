@@ -14,6 +14,7 @@ use quorate_wire::access::{
     RoleBindings, RoleChange, RolesRequest, RolesResponse, TransportRequest, TransportStatus,
 };
 use quorate_wire::change_id::{CHANGE_ID, CHANGE_REFUSED, ChangeId};
+use quorate_wire::identity::Recipient;
 use quorate_wire::placement::StoreOrders;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Request, Response, Status};
@@ -156,8 +157,10 @@ impl ServiceContext {
         let confirmations = others.map(|member| async move {
             let channel = self.security.dialer().dial(&member.address).await.ok()?;
             let mut client = AccessClient::new(channel);
+            let recipient = Recipient::member(self.cluster_id(), member.id);
             loop {
-                let status = client.transport(TransportRequest {}).await.ok()?.into_inner();
+                let request = recipient.request(TransportRequest {});
+                let status = client.transport(request).await.ok()?.into_inner();
                 if status.rules_revision >= Some(revision) {
                     return Some(());
                 }

@@ -4,21 +4,22 @@
 //! processes would then vote as one member. To detect this, the process at the registered address
 //! is asked for its identity.
 //!
-//! An initial member must keep its address, because all members are started with the same list.
-//! The only member of a group may move: it persists its new address. A member that joined later
-//! registers a new address with its group; see [`super::start`].
+//! An initial member that is alone in its group persists a new address itself. Any other member
+//! registers it with its group; see [`super::start`].
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_engine::{Engine, EngineError, WriteBatch};
-use quorate_proto::tls::Dialer;
+use quorate_proto::NodeId;
 use quorate_server::listen;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::bootstrap;
+use super::bootstrap::{self, BootstrapService, Sockets};
+use super::context::ServiceContext;
+use super::server;
 use super::start::StartState;
 use crate::config::PlacementConfig;
 use crate::core::driver::startup::{AddressCheck, AddressDecision, AddressProbe};
@@ -26,10 +27,12 @@ use crate::core::replicated::record::StoredRecord;
 use crate::core::replicated::state::ClusterState;
 use crate::error::PlacementError;
 
-/// Timeout for connecting to the registered address, and again for the response.
+/// Timeout for connecting to the registered address.
 const RPC_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for the response from there.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Checks the address. Updates it if this is the group's only member and it has moved.
+/// Checks the address. If the member has moved, puts the new one into `start`.
 ///
 /// # Errors
 /// Fails if the member already runs elsewhere, or its group could not reach it at the new address.
@@ -38,34 +41,30 @@ pub(crate) async fn check_address(
     engine: &Arc<dyn Engine>,
     bound: SocketAddr,
     mut start: StartState,
-    dialer: &Dialer,
+    sockets: &Sockets,
 ) -> Result<StartState, PlacementError> {
-    let registered = start.me.address.clone();
-    let advertised = Some(&config.advertise)
-        .filter(|advertised| !advertised.is_empty() && **advertised != registered);
-    if advertised.is_none() && is_own_address(&registered, bound) {
-        return Ok(start);
-    }
-    let connected = timeout(RPC_TIMEOUT, TcpStream::connect(&registered)).await;
-    let probe = match connected {
-        Ok(Ok(_))
-            if !is_own_address(&registered, bound)
-                && is_duplicate_running(&start, dialer).await =>
-        {
-            AddressProbe::SameMember
-        }
-        Ok(Ok(_)) => AddressProbe::Other,
-        Ok(Err(_)) | Err(_) => AddressProbe::NoListener,
+    let (registered, has_joined) = (start.me.address.clone(), start.data_id != 0);
+    let group = config.group().map_err(PlacementError::Config)?;
+    let configured = match group.into_iter().find(|member| member.id == start.me.id) {
+        Some(listed) => Some(listed.address),
+        None if config.advertise.is_empty() && !has_joined => None,
+        None => Some(listen::advertised(&config.advertise, bound)?),
     };
-    let may_use_listen_address = config.members.is_empty()
-        && config.advertise.is_empty()
-        && registered.parse::<SocketAddr>().is_ok();
+    let advertised = configured.clone().filter(|address| *address != registered);
+    let probe = match is_own_address(&registered, bound) {
+        true => AddressProbe::ThisProcess,
+        false => probe(config, engine, &start, sockets).await?,
+    };
+    let registered_ip = registered.parse::<SocketAddr>().ok().filter(|_| configured.is_none());
+    // A member that is started without its settings listens on loopback, out of its group's reach.
+    let lacks_settings =
+        bound.ip().is_loopback() && registered_ip.is_some_and(|it| !it.ip().is_loopback());
     let check = AddressCheck {
         probe,
-        has_joined: start.data_id != 0,
-        is_alone: start.applied.members.len() <= 1,
-        advertised: advertised.cloned(),
-        listen_address: listen::advertised("", bound).ok().filter(|_| may_use_listen_address),
+        may_register: has_joined || (start.state.allows_any_move() && !lacks_settings),
+        is_alone: !has_joined && start.applied.members.len() <= 1,
+        advertised,
+        listen_address: registered_ip.and(listen::advertised("", bound).ok()),
     };
     match check.decide() {
         AddressDecision::Keep => {}
@@ -83,6 +82,7 @@ pub(crate) async fn check_address(
                 "address changed; update stores and clients"
             );
         }
+        AddressDecision::Register(address) => start.me.address = address,
         AddressDecision::DuplicateRunning => {
             let (member, dir) = (start.me.id.0, config.data.display().to_string());
             return Err(PlacementError::RunsElsewhere { member, address: registered, folder: dir });
@@ -95,7 +95,7 @@ pub(crate) async fn check_address(
 }
 
 /// Returns true if `address` resolves to at least one socket address that this process has bound.
-fn is_own_address(address: &str, bound: SocketAddr) -> bool {
+pub(super) fn is_own_address(address: &str, bound: SocketAddr) -> bool {
     let is_ours = |candidate: &SocketAddr| {
         candidate.port() == bound.port()
             && (candidate.ip() == bound.ip()
@@ -104,17 +104,31 @@ fn is_own_address(address: &str, bound: SocketAddr) -> bool {
     listen::resolve_all(address).is_ok_and(|all| all.iter().any(is_ours))
 }
 
-/// Returns true if another instance of this member responds at the registered address. If that
-/// address forwards to this process, there is no response, because this process is not serving yet.
-async fn is_duplicate_running(start: &StartState, dialer: &Dialer) -> bool {
-    match timeout(RPC_TIMEOUT, bootstrap::call(dialer, &start.me, start.me.id)).await {
-        Ok(Ok(response)) => {
-            response.founded
-                && response.member_id == start.me.id.0
-                && response.fingerprint == start.fingerprint
-        }
-        Ok(Err(_)) | Err(_) => false,
+/// Finds out which process is at the registered address. Meanwhile this process responds with a
+/// random member id, by which it recognizes itself behind a proxy.
+async fn probe(
+    config: &PlacementConfig,
+    engine: &Arc<dyn Engine>,
+    start: &StartState,
+    sockets: &Sockets,
+) -> Result<AddressProbe, PlacementError> {
+    let StartState { me, fingerprint, dir_ids, .. } = start;
+    if !matches!(timeout(RPC_TIMEOUT, TcpStream::connect(&me.address)).await, Ok(Ok(_))) {
+        return Ok(AddressProbe::NoListener);
     }
+    let (nonce, dialer) = (rand::random::<u64>(), sockets.security.dialer());
+    let service = BootstrapService::bootstrapped(NodeId(nonce), *fingerprint, dir_ids);
+    let (local, state) = (start.local(config), start.state.clone());
+    let (context, _) =
+        ServiceContext::new(local, start.membership, state, config, &sockets.security);
+    let call = timeout(PROBE_TIMEOUT, bootstrap::call(&dialer, me, me.id));
+    Ok(match server::serve_until(call, config, engine, &context, service, sockets).await? {
+        Ok(Ok(it)) if it.member_id == nonce => AddressProbe::ThisProcess,
+        Ok(Ok(it)) if it.founded && (it.member_id, it.fingerprint) == (me.id.0, *fingerprint) => {
+            AddressProbe::SameMember
+        }
+        Ok(_) | Err(_) => AddressProbe::Other,
+    })
 }
 
 /// Persists the new address of a group's only member. This bypasses Raft, which is safe because

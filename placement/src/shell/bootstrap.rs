@@ -76,28 +76,32 @@ pub(crate) async fn bootstrap(
     group: &[PlacementMember],
     sockets: &Sockets,
 ) -> Result<(), PlacementError> {
-    let dir = disk::pending_dir_id(engine.as_ref(), &config.data)?;
-    let fingerprint = disk::fingerprint(group);
-    let local_member = BootstrapMember { me: NodeId(config.id), dir_id: dir, fingerprint };
-    let Some(me) = group.iter().find(|member| member.id == local_member.me) else { return Ok(()) };
-    // This context only backs the services: there is no leader, and nothing is replicated.
-    let state = ClusterState::load(&**engine)?;
-    let local = start::local(config, me, group, fingerprint);
-    let context = ServiceContext::new(
-        local,
-        MembershipStatus::NoCheckNeeded,
-        state,
-        config,
-        &sockets.security,
-    )
-    .0;
-    let own = DataDirIds::from([(me.id, dir)]);
-    let service = BootstrapService(response(me.id, fingerprint, false, &own));
+    let Some(me) = group.iter().find(|member| member.id.0 == config.id) else { return Ok(()) };
+    let (context, service, local_member) = waiting_member(config, engine, me, group, sockets)?;
     let dir_name = config.data.display().to_string();
     let outcome = local_member.poll_members(sockets.security.dialer(), group, &dir_name);
     let outcome = server::serve_until(outcome, config, engine, &context, service, sockets).await?;
     disk::init(engine.as_ref(), me.id, group, &outcome?)?;
     Ok(())
+}
+
+/// Returns what a member needs to respond before its group is bootstrapped. The context only backs
+/// the services: there is no leader, and nothing is replicated.
+pub(super) fn waiting_member(
+    config: &PlacementConfig,
+    engine: &Arc<dyn Engine>,
+    me: &PlacementMember,
+    group: &[PlacementMember],
+    sockets: &Sockets,
+) -> Result<(Arc<ServiceContext>, BootstrapService, BootstrapMember), PlacementError> {
+    let dir_id = disk::pending_dir_id(engine.as_ref(), &config.data)?;
+    let fingerprint = disk::fingerprint(group);
+    let (state, membership) = (ClusterState::load(&**engine)?, MembershipStatus::NoCheckNeeded);
+    let local = start::local(config, me, group, fingerprint);
+    let (context, _) = ServiceContext::new(local, membership, state, config, &sockets.security);
+    let own = DataDirIds::from([(me.id, dir_id)]);
+    let service = BootstrapService(response(me.id, fingerprint, false, &own));
+    Ok((context, service, BootstrapMember { me: me.id, dir_id, fingerprint }))
 }
 
 impl BootstrapMember {

@@ -9,6 +9,7 @@ use quorate_consensus::time::Instant;
 use quorate_proto::NodeId;
 use quorate_proto::tls::endpoint;
 use quorate_server::listen::Caller;
+use quorate_wire::identity::Recipient;
 use quorate_wire::placement::clock_client::ClockClient;
 use quorate_wire::placement::clock_server::{Clock, ClockServer};
 use quorate_wire::placement::{ClockRequest, ClockResponse, WallClockRequest, WallClockResponse};
@@ -73,6 +74,7 @@ impl ClockReader {
             let (events, all) = (ctx.events.clone(), Arc::clone(&self.0));
             let request =
                 WallClockRequest { fingerprint: ctx.local.fingerprint, member_id: member.0 };
+            let request = Recipient::member(ctx.cluster_id(), member).request(request);
             tokio::spawn(async move {
                 let mut client = ClockClient::new(Channel::clone(&channel));
                 let wall_ms = match timeout(ROUND_TIMEOUT, client.read_wall(request)).await {

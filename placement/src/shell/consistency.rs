@@ -13,12 +13,13 @@ use quorate_consensus::snapshot::SnapshotSource;
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::forwarding::FORWARD_TO;
 use quorate_proto::limits::CONSISTENCY_SINCE;
-use quorate_proto::{NodeId, PeerId, RegionId};
+use quorate_proto::{NodeId, PeerId, RegionId, StoreId};
 use quorate_wire::consistency::{CheckRequest, StateChecksum};
+use quorate_wire::identity::Recipient;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
-use tonic::{Request, Status};
+use tonic::Status;
 
 use super::context::ServiceContext;
 use super::state_machine::MemberAddresses;
@@ -147,7 +148,8 @@ async fn check_region(
     let (target, relay) =
         addresses.flatten().ok_or_else(|| Status::unavailable("no leader is known"))?;
     let dialer = context.security.dialer();
-    let mut request = Request::new(CheckRequest { region_id: region.0 });
+    let mut request = Recipient::store(context.cluster_id(), StoreId(0))
+        .request(CheckRequest { region_id: region.0 });
     let mut store = match connect(&dialer, &target).await {
         Ok(store) => store,
         Err(error) => {

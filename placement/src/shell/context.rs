@@ -16,6 +16,7 @@ use tonic::{Request, Response, Status};
 
 use super::access::StoreTransports;
 use super::clocks::ClockReader;
+use super::founding::FoundingGuard;
 use super::joining;
 use super::key_encodings::NumberedConnections;
 use super::metrics::PlacementMetrics;
@@ -57,6 +58,7 @@ pub(crate) struct ServiceContext {
     pub(crate) exit_reason: watch::Sender<Option<ExitReason>>,
     /// Whether this member's membership is confirmed, so that it may take part in Raft.
     pub(crate) membership: watch::Sender<MembershipStatus>,
+    pub(crate) founding: FoundingGuard,
     pub(crate) events: DriverEvents,
     request_timeout: Duration,
     clock_reader: ClockReader,
@@ -98,6 +100,7 @@ impl ServiceContext {
             stopping: watch::Sender::new(false),
             exit_reason: watch::Sender::new(None),
             membership: watch::Sender::new(membership),
+            founding: FoundingGuard::default(),
             events,
             request_timeout: Duration::from_millis(config.request_timeout_ms),
             clock_reader: ClockReader::default(),

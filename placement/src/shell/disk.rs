@@ -5,6 +5,7 @@
 //!   writes it before requesting an id, after receiving the id, and whenever its address changes.
 //! - `folders`: the ids of the data directories that the group was bootstrapped with. Before the
 //!   bootstrap, only this directory's id.
+//! - `addresses`: the addresses at which the member has started since a leader last confirmed one.
 //! - The keys of [`AppliedStatus`].
 
 #[cfg(test)]
@@ -36,6 +37,7 @@ const JOINED_MEMBER_FORMAT: u32 = 2;
 
 const IDENTITY: &[u8] = b"identity";
 const DATA_DIR_IDS: &[u8] = b"folders";
+const CLAIMED_ADDRESSES: &[u8] = b"addresses";
 
 /// The contents of a data directory.
 #[derive(Debug)]
@@ -70,7 +72,8 @@ pub(crate) struct JoinedMember {
     pub(crate) address: String,
 }
 
-/// Loads an initial member's data directory, or initializes it for a member of `group`.
+/// Loads an initial member's data directory, or initializes it for a member of `group`. If
+/// `may_move` is set, `group` may list the members at new addresses.
 ///
 /// # Errors
 /// Fails if the directory is damaged, or belongs to another member, another group or a store.
@@ -79,6 +82,7 @@ pub(crate) fn open(
     dir: &Path,
     id: NodeId,
     group: &[PlacementMember],
+    may_move: bool,
 ) -> Result<OpenedDataDir, PlacementError> {
     let initial_members = match read_identity(engine.as_ref(), dir)? {
         Some(stored) if stored.member != id => {
@@ -100,7 +104,14 @@ pub(crate) fn open(
         }
     };
     let (applied, state) = load(engine, dir)?;
-    if !is_same_group(&initial_members, group) && !is_same_group(&applied.members, group) {
+    let is_group = |known: &[PlacementMember]| {
+        known.len() == group.len()
+            && known
+                .iter()
+                .zip(group)
+                .all(|(a, b)| a.id == b.id && (may_move || a.address == b.address))
+    };
+    if !is_group(&initial_members) && !is_group(&applied.members) {
         return Err(PlacementError::MembersChanged {
             first: format_members(&initial_members),
             present: format_members(&applied.members),
@@ -208,6 +219,22 @@ pub(crate) fn save_address(
     Ok(engine.write_synced(joined_batch(format, member, joined, members))?)
 }
 
+/// Returns the addresses that [`save_claimed_addresses`] has stored.
+pub(super) fn claimed_addresses(engine: &dyn Engine) -> Result<Vec<String>, EngineError> {
+    let stored = engine.get(Cf::Meta, CLAIMED_ADDRESSES)?.unwrap_or_default();
+    Ok(String::from_utf8_lossy(&stored).lines().map(str::to_owned).collect())
+}
+
+/// Persists the addresses that the group may have on record for this member.
+pub(super) fn save_claimed_addresses(
+    engine: &dyn Engine,
+    addresses: &[String],
+) -> Result<(), EngineError> {
+    let mut batch = WriteBatch::new();
+    batch.put(Cf::Meta, CLAIMED_ADDRESSES, addresses.join("\n"));
+    engine.write_synced(batch)
+}
+
 fn stored_identity(engine: &dyn Engine) -> Result<Option<wire::Identity>, EngineError> {
     Ok(engine.get(Cf::Meta, IDENTITY)?.and_then(|it| wire::Identity::decode(it).ok()))
 }
@@ -230,13 +257,6 @@ fn joined_batch(
     let mut batch = WriteBatch::new();
     batch.put(Cf::Meta, IDENTITY, identity.encode_to_vec());
     batch
-}
-
-fn is_same_group(one: &[PlacementMember], other: &[PlacementMember]) -> bool {
-    let ids_and_addresses = |group: &[PlacementMember]| -> Vec<(NodeId, String)> {
-        group.iter().map(|member| (member.id, member.address.clone())).collect()
-    };
-    ids_and_addresses(one) == ids_and_addresses(other)
 }
 
 fn check_empty(engine: &dyn Engine, dir: &Path) -> Result<(), PlacementError> {

@@ -132,7 +132,7 @@ impl ForwardingPolicy for MemberForwarding {
         {
             (LEADER_SLOT, leader, mode)
         } else {
-            return Ok(None);
+            return super::identity::check(request, &self.service_context).map(|()| None);
         };
         let caller = Caller::of(request.extensions())?.clone();
         let upstream = self.upstreams.get(&caller, slot, address)?;

@@ -1,5 +1,7 @@
 //! Conversions between placement's errors and gRPC statuses.
 
+use quorate_proto::NodeId;
+use quorate_wire::identity::MISDIRECTED;
 use tonic::{Code, Status};
 
 use crate::core::driver::{KnownGroup, MemberResponse, PlacementRefusal, RefusalKind};
@@ -10,6 +12,8 @@ const LEADER_HINT: &str = "quorate-leader";
 const RECORDED_ADDRESS: &str = "quorate-known-at";
 /// Metadata key for the follower's [`KnownGroup`], encoded as three numbers.
 const KNOWN_GROUP: &str = "quorate-known-group";
+/// Metadata key for the follower's member id.
+const RESPONDER: &str = "quorate-responder";
 
 impl From<PlacementRefusal> for Status {
     fn from(refusal: PlacementRefusal) -> Self {
@@ -31,6 +35,7 @@ impl From<PlacementRefusal> for Status {
             (LEADER_HINT, refusal.leader),
             (RECORDED_ADDRESS, recorded_address),
             (KNOWN_GROUP, known_group),
+            (RESPONDER, refusal.responder.map(|id| id.0.to_string())),
         ] {
             if let Some(Ok(value)) = value.map(|value| value.parse()) {
                 status.metadata_mut().insert(key, value);
@@ -59,6 +64,9 @@ fn decode_group(text: &str) -> Option<KnownGroup> {
 /// Converts a member's error status. An older version omits the requester's registered address,
 /// which is then assumed to be `own_address`.
 pub(crate) fn from_status<A>(status: &Status, own_address: &str) -> MemberResponse<A> {
+    if status.metadata().contains_key(MISDIRECTED) {
+        return MemberResponse::NoResponse(status.message().to_owned());
+    }
     let kind = match status.code() {
         Code::InvalidArgument => RefusalKind::InvalidArgument,
         Code::NotFound => RefusalKind::NotFound,
@@ -91,6 +99,7 @@ pub(crate) fn from_status<A>(status: &Status, own_address: &str) -> MemberRespon
         leader: metadata(LEADER_HINT),
         recorded_address,
         known_group: metadata(KNOWN_GROUP).as_deref().and_then(decode_group),
+        responder: metadata(RESPONDER).and_then(|id| id.parse().ok()).map(NodeId),
         ..PlacementRefusal::new(kind, status.message())
     })
 }
@@ -112,8 +121,12 @@ mod tests {
         assert_eq!(recorded_address(reply(sent.clone().into())).as_deref(), Some(""));
         let known_group =
             Some(KnownGroup { version: 7, is_voter: true, required_confirmations: 2 });
-        let sent =
-            PlacementRefusal { recorded_address: Some("m3:1".to_owned()), known_group, ..sent };
+        let sent = PlacementRefusal {
+            recorded_address: Some("m3:1".to_owned()),
+            known_group,
+            responder: Some(NodeId(2)),
+            ..sent
+        };
         assert_eq!(refusal(reply(sent.clone().into())), sent);
         // A member that runs an older version.
         assert_eq!(

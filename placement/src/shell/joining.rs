@@ -5,6 +5,7 @@ use std::error::Error as _;
 use std::time::Duration;
 
 use quorate_proto::tls::Dialer;
+use quorate_wire::identity::Recipient;
 use quorate_wire::placement::{
     JoinPlacementRequest, JoinPlacementResponse, placement_client::PlacementClient,
 };
@@ -53,7 +54,8 @@ pub(crate) async fn call(
             Ok(channel) => channel,
             Err(why) => return MemberResponse::NoResponse(why),
         };
-        match PlacementClient::new(channel).join_placement(request.clone()).await {
+        let message = Recipient::any_member(request.cluster_id).request(request.clone());
+        match PlacementClient::new(channel).join_placement(message).await {
             Ok(response) => MemberResponse::Accepted(response.into_inner()),
             // The connection broke.
             Err(status) if status.source().is_some() => {

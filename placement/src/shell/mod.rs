@@ -20,10 +20,12 @@ mod disk;
 mod dispatch;
 mod event_stream;
 mod forward;
+mod founding;
 mod gc_holds;
 mod grpc_errors;
 mod heartbeat;
 mod history;
+mod identity;
 mod joining;
 mod key_encodings;
 mod keyspaces;
@@ -150,8 +152,6 @@ async fn run_member(
         // Shutdown while waiting for the join response or for the group's bootstrap.
         () = &mut shutdown => return Ok(()),
     };
-    let start =
-        address_check::check_address(&config, &engine, bound, start, &security.dialer()).await?;
     security.advertise(&start.me.address).map_err(PlacementError::Config)?;
     let Sockets { grpc_listener: serving, status_listener: status_socket, .. } = sockets;
     let incoming =
@@ -164,6 +164,9 @@ async fn run_member(
     let (local, applied, fingerprint) = (start.local(&config), start.applied, start.fingerprint);
     let (context, event_rx) =
         ServiceContext::new(local, start.membership, start.state, &config, &security);
+    if let Some(founding) = start.founding {
+        context.founding.arm(founding);
+    }
     let me = &context.local.me;
     let new_group = applied.group(&context.local);
     let options = NodeOptions {
@@ -241,6 +244,7 @@ async fn run_member(
     let result = tokio::select! {
         result = serve(&config, &context, &node, server, health, shutdown) => result,
         error = checks.run() => Err(error.into()),
+        never = founding::call_silent_nodes(&context) => match never {},
         never = status::track_links(&context) => match never {},
         never = supervisor::report(move || readiness.ready()) => match never {},
     };
@@ -286,6 +290,7 @@ async fn serve(
             return Err(PlacementError::Server(message));
         }
         error = node.wait_for_failure() => return Err(PlacementError::Engine((*error).clone())),
+        error = context.founding.refusal(config) => return Err(error),
         reason = context.exit_requested() => return Err(reason.into()),
         () = shutdown => {}
     }

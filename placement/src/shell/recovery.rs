@@ -103,6 +103,7 @@ impl MemberDataDir {
     /// # Errors
     /// Fails if the write fails.
     pub fn bootstrap(&self, rebuilt: RebuiltPlacement) -> Result<(), PlacementError> {
+        super::founding::clear_refusal(&self.path)?;
         let RebuiltPlacement { member, mut batch, .. } = rebuilt;
         let dir_ids =
             DataDirIds::from([(member.id, disk::pending_dir_id(&self.engine, &self.path)?)]);

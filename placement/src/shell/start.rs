@@ -5,13 +5,14 @@
 //! request idempotent. It then requests a member id and persists that. It has no replicated state
 //! until the leader sends it a snapshot.
 //!
-//! On a restart, a joined member contacts the group before it takes part in Raft. It checks that it
-//! is still a member and registers its current address, so that Raft messages reach it.
+//! On a restart, a member that has joined or moved contacts the group before it takes part in Raft.
+//! It checks that it is still a member and registers its current address.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_consensus::shell::clock;
 use quorate_consensus::view::GroupView;
 use quorate_engine::Engine;
 use quorate_proto::{NodeId, PeerId, Role};
@@ -22,10 +23,11 @@ use tokio::task::JoinSet;
 use super::bootstrap::{self, BootstrapService, Sockets};
 use super::context::{ServiceContext, drive};
 use super::disk::{self, Identity, JoinedMember, OpenedDataDir};
-use super::{joining, server};
+use super::{address_check, founding, joining, server};
 use crate::config::{DEFAULT_INITIAL_STORES, PlacementConfig};
 use crate::core::driver::applied::{AppliedStatus, GROUP};
 use crate::core::driver::bootstrap::DataDirIds;
+use crate::core::driver::founding::Founding;
 use crate::core::driver::startup::{DataDirState, MemberOrigin, StartPath, StartRefusal};
 use crate::core::driver::{DriverOptions, ExitReason, LocalMember, MembershipStatus};
 use crate::core::replicated::command::{CLUSTER_VERSION, PlacementMember};
@@ -51,6 +53,12 @@ pub(crate) struct StartState {
     pub(crate) dir_ids: DataDirIds,
     /// Whether the membership is confirmed.
     pub(crate) membership: MembershipStatus,
+    /// The address that the data directory recorded before this start.
+    known_address: String,
+    /// See [`LocalMember::claimed_addresses`].
+    claimed_addresses: Vec<String>,
+    /// Set if this process has founded a cluster alone.
+    pub(crate) founding: Option<Founding>,
 }
 
 impl StartState {
@@ -59,8 +67,12 @@ impl StartState {
         // The join response may list members that are not in the local state yet.
         let initial_members =
             if self.join_members.is_empty() { &self.applied.members } else { &self.join_members };
-        let data_id = self.data_id;
-        LocalMember { data_id, ..local(config, &self.me, initial_members, self.fingerprint) }
+        LocalMember {
+            data_id: self.data_id,
+            known_address: self.known_address.clone(),
+            claimed_addresses: self.claimed_addresses.clone(),
+            ..local(config, &self.me, initial_members, self.fingerprint)
+        }
     }
 }
 
@@ -82,12 +94,14 @@ pub(super) fn local(
         version: CLUSTER_VERSION,
         save_interval: Duration::from_millis(config.save_interval_ms),
     };
+    let listed = config.group().unwrap_or_default().into_iter().map(|member| member.address);
     LocalMember {
         me: me.clone(),
         fingerprint,
         data_id: 0,
         known_address: me.address.clone(),
-        seeds: config.join.clone(),
+        claimed_addresses: Vec::new(),
+        seeds: listed.chain(config.join.iter().cloned()).collect(),
         initial_members: initial_members.to_vec(),
         view: GroupView::new(GROUP, PeerId(me.id.0)),
         options,
@@ -116,18 +130,33 @@ pub(crate) async fn start(
     };
     // 1 is the default, so treat it as unset.
     let id = (config.id != 1).then_some(NodeId(config.id));
-    let path = dir_state.path(!config.join.is_empty(), id).map_err(|why| refused(config, why))?;
+    let mut joins = !config.join.is_empty();
+    if joins && matches!(dir_state, DataDirState::InitialMember(_)) {
+        // For an initial member, `join` tells where its own group is now.
+        let is_alone = disk::load(engine, &config.data)?.0.members.len() <= 1;
+        joins = is_alone && !config.join.contains(&config.advertise);
+    }
+    let path = dir_state.path(joins, id).map_err(|why| refused(config, why))?;
     let (joined, initial_members) =
         known.map(|known| (known.joined, known.initial_members)).unwrap_or_default();
     match path {
         StartPath::Bootstrap => {
+            founding::check_not_refused(config)?;
             let group = group_of(config, engine.as_ref(), bound)?;
-            if group.len() > 1 {
+            let [me] = group.as_slice() else {
                 bootstrap::bootstrap(config, engine, &group, sockets).await?;
-            }
-            initial_member(config, engine, bound)
+                return initial_member(config, engine, bound);
+            };
+            founding::listen_for_survivors(config, engine, me, bound, sockets).await?;
+            let founding = Some(Founding::Founded(clock::now()));
+            Ok(StartState { founding, ..initial_member(config, engine, bound)? })
         }
-        StartPath::Resume => initial_member(config, engine, bound),
+        StartPath::Resume => {
+            founding::check_not_refused(config)?;
+            let start = initial_member(config, engine, bound)?;
+            let start = address_check::check_address(config, engine, bound, start, sockets).await?;
+            confirm_membership(config, engine, sockets, start, None).await
+        }
         StartPath::Join => {
             let address = listen::advertised(&config.advertise, bound)?;
             let joined = match joined {
@@ -143,11 +172,10 @@ pub(crate) async fn start(
         }
         StartPath::Rejoin(member) => {
             let joined = joined.expect("the identity of a joined member has join data");
-            let address = listen::advertised(&config.advertise, bound)?;
             let origin = MemberOrigin::JoinedBefore;
-            let start =
-                joined_member(config, engine, member, &joined, initial_members, address, origin)?;
-            confirm_membership(config, engine, sockets, start, joined).await
+            let start = joined_member(config, engine, member, &joined, initial_members, origin)?;
+            let start = address_check::check_address(config, engine, bound, start, sockets).await?;
+            confirm_membership(config, engine, sockets, start, Some(joined)).await
         }
     }
 }
@@ -165,12 +193,31 @@ async fn join(
         address: joined.address.clone(),
         data_id: joined.data_id,
         known_address: String::new(),
+        claimed_addresses: Vec::new(),
         known_version: CLUSTER_VERSION,
     };
     tracing::info!(through = %config.join.join(","), "requesting to join the placement group");
-    let response = joining::join(&sockets.security.dialer(), &config.join, &request)
-        .await
-        .map_err(PlacementError::JoinRefused)?;
+    let dialer = sockets.security.dialer();
+    let mut joining = std::pin::pin!(joining::join(&dialer, &config.join, &request));
+    let response = match tokio::time::timeout(QUICK_CHECK_TIMEOUT, &mut joining).await {
+        Ok(response) => response,
+        // Serve the status pages meanwhile, as a member of no group.
+        Err(_) => {
+            let (name, address) = (joined.name.clone(), joined.address.clone());
+            let me = PlacementMember { id: NodeId(0), name, address, role: Role::Learner };
+            let (local, state) = (local(config, &me, &[], 0), ClusterState::default());
+            let (context, _) = ServiceContext::new(
+                local,
+                MembershipStatus::Unchecked,
+                state,
+                config,
+                &sockets.security,
+            );
+            let service = BootstrapService::bootstrapped(me.id, 0, &DataDirIds::new());
+            server::serve_until(joining, config, engine, &context, service, sockets).await?
+        }
+    };
+    let response = response.map_err(PlacementError::JoinRefused)?;
     let member = NodeId(response.member_id);
     joined.fingerprint = response.fingerprint;
     if joined.name.is_empty() {
@@ -189,8 +236,7 @@ async fn join(
         members = join_members.len(),
         "joined; waiting for a snapshot"
     );
-    let address = joined.address.clone();
-    joined_member(config, engine, member, &joined, join_members, address, MemberOrigin::JustJoined)
+    joined_member(config, engine, member, &joined, join_members, MemberOrigin::JustJoined)
 }
 
 fn joined_member(
@@ -199,13 +245,13 @@ fn joined_member(
     member: NodeId,
     joined: &JoinedMember,
     join_members: Vec<PlacementMember>,
-    address: String,
     origin: MemberOrigin,
 ) -> Result<StartState, PlacementError> {
     let (applied, state) = disk::load(engine, &config.data)?;
     let membership =
         applied.membership(member, origin).ok_or_else(|| removed_error(config, member))?;
     let me = applied.members.iter().find(|listed| listed.id == member).cloned();
+    let address = joined.address.clone();
     let me = match me {
         Some(me) => PlacementMember { address, ..me },
         None => {
@@ -214,7 +260,19 @@ fn joined_member(
     };
     let JoinedMember { data_id, fingerprint, .. } = *joined;
     let dir_ids = DataDirIds::new();
-    Ok(StartState { me, applied, state, fingerprint, join_members, data_id, dir_ids, membership })
+    Ok(StartState {
+        known_address: me.address.clone(),
+        claimed_addresses: disk::claimed_addresses(engine.as_ref())?,
+        founding: None,
+        me,
+        applied,
+        state,
+        fingerprint,
+        join_members,
+        data_id,
+        dir_ids,
+        membership,
+    })
 }
 
 /// Waits until the group confirms the membership and has registered the current address.
@@ -223,19 +281,28 @@ async fn confirm_membership(
     engine: &Arc<dyn Engine>,
     sockets: &Sockets,
     mut start: StartState,
-    mut joined: JoinedMember,
+    joined: Option<JoinedMember>,
 ) -> Result<StartState, PlacementError> {
-    let has_new_address = joined.address != start.me.address;
+    let address = start.me.address.clone();
+    let has_new_address =
+        start.known_address != address || start.claimed_addresses.iter().any(|it| *it != address);
     if has_new_address {
         tracing::info!(
-            from = joined.address,
-            to = start.me.address,
+            from = start.known_address,
+            to = address,
             "registering a new address with the group"
         );
+        start.membership = MembershipStatus::Unchecked;
+        // The group may record the address without this process ever learning of it.
+        start.claimed_addresses.retain(|it| *it != address);
+        start.claimed_addresses.push(address.clone());
+        disk::save_claimed_addresses(engine.as_ref(), &start.claimed_addresses)?;
     }
-    let local = LocalMember { known_address: joined.address.clone(), ..start.local(config) };
+    if start.membership != MembershipStatus::Unchecked {
+        return Ok(start);
+    }
     let (context, event_rx) = ServiceContext::new(
-        local,
+        start.local(config),
         start.membership,
         start.state.clone(),
         config,
@@ -264,8 +331,13 @@ async fn confirm_membership(
     start.membership = confirmation?;
     if has_new_address {
         tracing::info!(to = start.me.address, "the group registered this member's new address");
-        joined.address.clone_from(&start.me.address);
-        disk::save_address(engine.as_ref(), start.me.id, &joined, &start.join_members)?;
+    }
+    if has_new_address && matches!(start.membership, MembershipStatus::Confirmed(_)) {
+        if let Some(joined) = joined {
+            let joined = JoinedMember { address: address.clone(), ..joined };
+            disk::save_address(engine.as_ref(), start.me.id, &joined, &start.join_members)?;
+        }
+        disk::save_claimed_addresses(engine.as_ref(), &[address])?;
     }
     Ok(start)
 }
@@ -297,8 +369,11 @@ fn initial_member(
 ) -> Result<StartState, PlacementError> {
     let id = NodeId(config.id);
     let group = group_of(config, engine.as_ref(), bound)?;
+    // A sole member has no peers that would notice a wrong address.
+    let may_move =
+        group.len() > 1 || group.iter().any(|it| address_check::is_own_address(&it.address, bound));
     let OpenedDataDir { applied, state, initial_members } =
-        disk::open(engine, &config.data, id, &group)?;
+        disk::open(engine, &config.data, id, &group, may_move)?;
     let me = applied.members.iter().find(|member| member.id == id).cloned();
     let membership = applied.membership(id, MemberOrigin::Initial);
     let (me, membership) = me.zip(membership).ok_or_else(|| removed_error(config, id))?;
@@ -310,7 +385,19 @@ fn initial_member(
         fingerprint = (fingerprint ^ dir_id).max(1);
     }
     let (join_members, data_id) = (Vec::new(), 0);
-    Ok(StartState { me, applied, state, fingerprint, join_members, data_id, dir_ids, membership })
+    Ok(StartState {
+        known_address: me.address.clone(),
+        claimed_addresses: disk::claimed_addresses(engine.as_ref())?,
+        founding: None,
+        me,
+        applied,
+        state,
+        fingerprint,
+        join_members,
+        data_id,
+        dir_ids,
+        membership,
+    })
 }
 
 /// Returns the address that this member advertises according to its configuration.

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_proto::StoreId;
+use quorate_proto::{NodeId, StoreId};
 use quorate_server::build_info;
 use quorate_wire::access::{TransportRequest, TransportStatus, access_client::AccessClient};
 use quorate_wire::health::health_client::HealthClient;
 use quorate_wire::health::{HealthCheckRequest, health_check_response::ServingStatus};
+use quorate_wire::identity::Recipient;
 use quorate_wire::metadata::{MAX_WAIT_MS, number};
 use quorate_wire::placement as wire;
 use quorate_wire::placement::resilience_client::ResilienceClient;
@@ -127,7 +128,7 @@ async fn probe_members(
                 links: Some(own_links(context)),
             },
             false => {
-                let result = tokio::time::timeout(timeout, probe(context, &member.address)).await;
+                let result = tokio::time::timeout(timeout, probe(context, member)).await;
                 result.ok().flatten().unwrap_or_default()
             }
         };
@@ -152,13 +153,14 @@ async fn probe_members(
 }
 
 /// Queries a member's health, TLS status, version and links.
-async fn probe(context: &ServiceContext, address: &str) -> Option<MemberProbe> {
-    let channel = context.security.dialer().dial(address).await.ok()?;
+async fn probe(context: &ServiceContext, member: &wire::MemberStatus) -> Option<MemberProbe> {
+    let recipient = Recipient::member(context.cluster_id(), NodeId(member.id));
+    let channel = context.security.dialer().dial(&member.address).await.ok()?;
     let mut resilience = ResilienceClient::new(channel.clone());
     let mut links = resilience.clone();
     let (mut health, mut access) = (HealthClient::new(channel.clone()), AccessClient::new(channel));
     let (health, transport, build, links) = tokio::join!(
-        health.check(HealthCheckRequest::default()),
+        health.check(recipient.request(HealthCheckRequest::default())),
         access.transport(TransportRequest {}),
         resilience.build(wire::BuildRequest {}),
         links.links(wire::LinksRequest {})

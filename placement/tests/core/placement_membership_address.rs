@@ -102,13 +102,13 @@ fn only_the_member_itself_can_change_its_address() {
     let to = MemberJoinRequest { address: "10.0.1.1:2379".to_owned(), ..move_request(second) };
     let refused = decide(&group, &to);
     assert!(matches!(refused, Err(MemberRefusal::AddressInUse { .. })), "{refused:?}");
-    // An initial member keeps its address: the group has no data directory id to verify it by.
+    // An initial member that is still running.
     let first = MemberJoinRequest {
         id: Some(NodeId(1)),
         address: ELSEWHERE.to_owned(),
         ..MemberJoinRequest::default()
     };
-    assert_eq!(decide(&group, &first), Ok(Some(NodeId(1))));
+    assert!(matches!(decide(&group, &first), Err(MemberRefusal::StillRunning { .. })));
     assert_eq!(address(&group, NodeId(1)), "10.0.1.1:2379");
     // A removed member cannot rejoin by changing its address.
     let third = group.voters().into_iter().max().unwrap();

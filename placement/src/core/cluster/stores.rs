@@ -52,6 +52,9 @@ pub struct StoreInfo {
     pub id: StoreId,
     /// Its `HOST:PORT`; empty if another store has taken that address.
     pub address: String,
+    /// Whether the store that took its address was already known. That says nothing about this
+    /// store's data: it may return at another address.
+    pub has_moved: bool,
     /// `HOST:PORT` of its status pages; may be empty.
     pub status_address: String,
     /// Its location labels.
@@ -110,7 +113,7 @@ impl StoreState {
 /// How a store is known to have lost its replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DataLoss {
-    /// Another store has taken its address, which happens if its process restarts with an empty
+    /// A new store has taken its address, which happens if its process restarts with an empty
     /// disk.
     AddressTaken,
     /// Its data directory was refused because it is out of date, such as a restored disk image.
@@ -121,7 +124,9 @@ impl DataLoss {
     /// Returns the user-visible reason.
     pub const fn reason(self) -> &'static str {
         match self {
-            DataLoss::AddressTaken => "another store has its address",
+            DataLoss::AddressTaken => {
+                "a new, empty store has its address; if it has only moved, start it"
+            }
             DataLoss::OlderCopy => "its data directory is an older copy",
         }
     }
@@ -320,7 +325,7 @@ impl StoreContacts {
     /// Returns why the store's replicas are known to be gone, if they are. Their replacement does
     /// not wait for the down timeout. Returns `None` while the store's report stream is connected.
     pub fn data_loss(&self, store: &StoreInfo) -> Option<DataLoss> {
-        let loss = if store.address.is_empty() {
+        let loss = if store.address.is_empty() && !store.has_moved {
             DataLoss::AddressTaken
         } else if self.older_copies.contains_key(&store.id) {
             DataLoss::OlderCopy

@@ -72,7 +72,9 @@ pub trait LeaderRequest {
 #[derive(Debug)]
 pub struct NotLeaderContext<'a> {
     /// This member.
-    pub driver: &'a PlacementDriver,
+    pub driver: &'a mut PlacementDriver,
+    /// The current time.
+    pub now: Instant,
     /// This member's applied state.
     pub state: &'a ClusterState,
     /// How long the request has waited.
@@ -348,7 +350,7 @@ impl<R: LeaderRequest> LeaderCall<R> {
 
     fn on_not_leader(
         &mut self,
-        member: &PlacementDriver,
+        member: &mut PlacementDriver,
         state: &ClusterState,
         now: Instant,
     ) -> CallStep<R::Response> {
@@ -357,8 +359,13 @@ impl<R: LeaderRequest> LeaderCall<R> {
             None => member.not_leader(state),
         };
         let waited = now.since(self.started);
-        let next =
-            self.request.on_not_leader(NotLeaderContext { driver: member, state, waited, refusal });
+        let next = self.request.on_not_leader(NotLeaderContext {
+            driver: member,
+            now,
+            state,
+            waited,
+            refusal,
+        });
         self.proceed(next, None)
     }
 }

@@ -1,7 +1,7 @@
 //! The membership check: asks the other members whether this process is still a member of the
 //! group, and which address they have on record for it.
 //!
-//! A member that joined an existing group runs the check before it takes part in Raft. Its data
+//! A member that has joined or moved runs the check before it takes part in Raft. Its data
 //! directory may be an old copy: the member may since have been removed, or have moved to another
 //! address and be voting there. The leader's response is final.
 //!
@@ -10,6 +10,8 @@
 //! address. An address change is committed by a majority that excludes this member, and any two
 //! majorities intersect, so one of those voters would have the change in its log. That voter may
 //! not have applied it yet, so the member keeps checking until there is a leader.
+//!
+//! Voters without a leader also confirm a new address, so that a majority can move at once.
 //!
 //! Later, a member repeats the check whenever it has no leader. That is the only way for it to
 //! learn that it was removed while it was down.
@@ -62,6 +64,8 @@ pub struct KnownGroup {
 #[derive(Debug)]
 struct FollowerResponse {
     address: String,
+    /// Its member id; `None` if it runs an older version.
+    id: Option<NodeId>,
     /// The requester's address as recorded by this follower.
     recorded_address: String,
     /// The follower's view of the group; `None` if it runs an older version.
@@ -118,9 +122,11 @@ impl LeaderSearch {
                 if let Some(leader) = refusal.leader {
                     self.to_query.push_front(leader);
                 }
-                let group = refusal.known_group;
+                let (id, group) = (refusal.responder, refusal.known_group);
+                self.followers.retain(|earlier| id.is_none() || earlier.id != id);
                 let follower = |recorded_address| FollowerResponse {
                     address: address.clone(),
+                    id,
                     recorded_address,
                     group,
                 };
@@ -153,7 +159,9 @@ impl LeaderSearch {
             Some(group) if group.version >= own.version => group.is_voter,
             // The follower's view is older or missing, so use the local one: a follower that has
             // not yet applied its own promotion is a voter nevertheless.
-            Some(_) | None => voters.iter().any(|voter| voter.address == follower.address),
+            Some(_) | None => voters.iter().any(|voter| {
+                follower.id.map_or(voter.address == follower.address, |id| id == voter.id)
+            }),
         };
         let confirmations = self
             .followers
@@ -263,8 +271,10 @@ impl PlacementDriver {
                 // There is no other voter to ask.
                 return self.confirm_membership(MembershipStatus::NoCheckNeeded);
             }
-            let seeds = others.into_iter().map(|member| member.address.clone());
-            let search = LeaderSearch::new(seeds.chain(self.local.seeds.iter().cloned()));
+            let seeds = others.into_iter().filter_map(|member| self.address(member.id, state));
+            let seeds = seeds.chain(self.local.seeds.iter().map(String::as_str));
+            let seeds = seeds.filter(|seed| *seed != self.local.me.address);
+            let search = LeaderSearch::new(seeds.map(str::to_owned));
             self.send_next_request(search, state, now);
         }
     }
@@ -279,6 +289,7 @@ impl PlacementDriver {
                 address: own.clone(),
                 data_id: self.local.data_id,
                 known_address: self.local.known_address.clone(),
+                claimed_addresses: self.local.claimed_addresses.clone(),
                 known_version: quorate_proto::limits::KNOWN_VERSION,
             };
             self.work.last_number += 1;

@@ -18,6 +18,7 @@ pub mod applied;
 pub(crate) mod bootstrap;
 mod call;
 pub mod consistency;
+pub mod founding;
 mod gc;
 pub mod majority_clock;
 mod membership_check;
@@ -151,6 +152,8 @@ pub struct LocalMember {
     pub data_id: u64,
     /// The address last recorded in this member's data directory; empty if none is recorded.
     pub known_address: String,
+    /// The addresses at which this data directory has been started since then.
+    pub claimed_addresses: Vec<String>,
     /// Additional addresses to contact, in case those of the members are stale.
     pub seeds: Vec<String>,
     /// The members to use until the replicated state lists any: the initial members, or those in
@@ -203,6 +206,7 @@ impl PlacementDriver {
         match event {
             DriverEvent::Tick(sending) => {
                 self.work.snapshot_progress = sending;
+                self.work.provisional_addresses.retain(|_, it| !it.has_expired(at.now));
                 self.check_membership(state, at.now);
                 self.run_leader_tasks(state, at);
             }

@@ -1,5 +1,6 @@
 //! The error type of requests to placement, and conversions from the core's specific errors.
 
+use quorate_proto::NodeId;
 use thiserror::Error;
 
 use super::membership_check::KnownGroup;
@@ -50,6 +51,8 @@ pub struct PlacementRefusal {
     pub recorded_address: Option<String>,
     /// The responding follower's view of the placement group.
     pub known_group: Option<KnownGroup>,
+    /// The responding follower, which several addresses may lead to.
+    pub responder: Option<NodeId>,
 }
 
 impl PlacementRefusal {
@@ -61,6 +64,7 @@ impl PlacementRefusal {
             leader: None,
             recorded_address: None,
             known_group: None,
+            responder: None,
         }
     }
 

@@ -7,6 +7,7 @@ use quorate_consensus::snapshot::SnapshotProgress;
 use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, StoreId, Term};
 
+use super::addresses::ProvisionalAddress;
 use super::majority_clock::MajorityClock;
 use super::stalls::StallDetector;
 use super::tasks::{self, LeaderProposal, PendingProposal};
@@ -60,6 +61,8 @@ pub(super) struct DriverWork {
     pub(super) backoff_until: Instant,
     /// The progress of snapshot transfers, as of the last tick.
     pub(super) snapshot_progress: Vec<SnapshotProgress>,
+    /// The addresses of members that no leader has confirmed.
+    pub(super) provisional_addresses: BTreeMap<NodeId, ProvisionalAddress>,
     pub(super) effects: Vec<DriverEffect>,
 }
 

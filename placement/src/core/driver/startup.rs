@@ -83,7 +83,9 @@ pub enum AddressProbe {
     NoListener,
     /// The same member is running there, from another copy of its data directory.
     SameMember,
-    /// Another process is there, such as a proxy that forwards connections to this member.
+    /// The address leads to this process, for example through a proxy.
+    ThisProcess,
+    /// Another process is there.
     Other,
 }
 
@@ -92,11 +94,11 @@ pub enum AddressProbe {
 pub struct AddressCheck {
     /// The result of probing the member's registered address.
     pub probe: AddressProbe,
-    /// Whether the member joined an existing group, so that it can ask to update its address.
-    pub has_joined: bool,
-    /// Whether the member is the only one in its group.
+    /// Whether the member can ask its group to update its address.
+    pub may_register: bool,
+    /// Whether it is an initial member, and the only one in its group.
     pub is_alone: bool,
-    /// The configured `advertise` address, if it differs from the registered one.
+    /// The configured address, if it differs from the registered one.
     pub advertised: Option<String>,
     /// The listen address, if it may replace the registered one. `None` if `members` or `advertise`
     /// is configured, or if the registered address is a host name.
@@ -112,6 +114,8 @@ pub enum AddressDecision {
     Unreachable,
     /// Record this new address locally, since there is no other member to inform.
     UpdateLocally(String),
+    /// Ask the group to record this new address.
+    Register(String),
     /// Exit, because two processes would vote as one member.
     DuplicateRunning,
     /// Exit, because the other members would not contact the member at this address.
@@ -123,14 +127,12 @@ impl AddressCheck {
     pub fn decide(self) -> AddressDecision {
         let listen_address = match self.probe {
             AddressProbe::SameMember => return AddressDecision::DuplicateRunning,
-            AddressProbe::NoListener | AddressProbe::Other if self.has_joined => {
-                return AddressDecision::Keep;
-            }
-            AddressProbe::NoListener => self.listen_address,
-            AddressProbe::Other => None,
+            AddressProbe::NoListener | AddressProbe::Other => self.listen_address,
+            AddressProbe::ThisProcess => None,
         };
         match self.advertised.or(listen_address) {
             Some(address) if self.is_alone => AddressDecision::UpdateLocally(address),
+            Some(address) if self.may_register => AddressDecision::Register(address),
             Some(address) => AddressDecision::WrongAddress(address),
             None if self.probe == AddressProbe::NoListener => AddressDecision::Unreachable,
             None => AddressDecision::Keep,

@@ -369,11 +369,12 @@ fn save_routes(ctx: &mut LeaderContext<'_>) -> Duration {
 }
 
 /// Records this member's new address if it differs from the replicated one. A member normally
-/// registers it by asking the other members at startup, but a sole voter skips that.
+/// registers it by asking the other members at startup, but there may have been no leader to ask.
 fn register_own_address(ctx: &mut LeaderContext<'_>) -> Duration {
     let (me, data_id) = (&ctx.local.me, ctx.local.data_id);
     let known = ctx.state.members().get(&me.id);
-    if data_id != 0 && known.is_some_and(|known| known.address != me.address) {
+    let may_move = data_id != 0 || ctx.state.allows_any_move();
+    if may_move && known.is_some_and(|known| known.address != me.address) {
         let PlacementMember { id, name, address, .. } = me.clone();
         let cluster_id = ctx.state.cluster().map_or(0, |cluster| cluster.id);
         let request = MemberJoinRequest { cluster_id, id: Some(id), name, address, data_id };

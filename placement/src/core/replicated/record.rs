@@ -249,6 +249,7 @@ fn store_to_wire(store: &StoreInfo) -> wire::Store {
     wire::Store {
         id: store.id.0,
         address: store.address.clone(),
+        has_moved: store.has_moved,
         status_address: store.status_address.clone(),
         labels: labels_to_wire(&store.labels),
         version: store.version.clone(),
@@ -264,6 +265,7 @@ fn store_from_wire(wire: wire::Store) -> Result<StoreInfo, BadCommand> {
     Ok(StoreInfo {
         id: StoreId(wire.id),
         address: wire.address,
+        has_moved: wire.has_moved,
         status_address: wire.status_address,
         labels: labels_from_wire(wire.labels),
         version: wire.version,

@@ -123,6 +123,20 @@ fn without_a_leader_a_majority_must_confirm_the_address() {
     );
 }
 
+#[test]
+fn a_voter_that_responds_at_two_addresses_confirms_once() {
+    let mut node = TestMember::new(MembershipStatus::Unchecked, 5);
+    initialize(&mut node, (1..=5).map(member).collect());
+    for (responders, is_confirmed) in [([2, 2, 2, 2], false), ([2, 2, 2, 3], true)] {
+        for id in responders {
+            let MemberResponse::Refused(reply) = follower_reply("m1:1", None) else { panic!() };
+            let responder = Some(NodeId(id));
+            respond(&mut node, MemberResponse::Refused(PlacementRefusal { responder, ..reply }));
+        }
+        assert_eq!(confirmation(&mut node).is_some(), is_confirmed, "{responders:?}");
+    }
+}
+
 /// A member of another cluster has taken the address of one of the members.
 #[test]
 fn a_member_of_another_cluster_is_ignored() {
@@ -219,6 +233,7 @@ fn join_request(address: &str, known_address: &str, member_id: u64) -> JoinPlace
         address: address.to_owned(),
         data_id: 5,
         known_address: known_address.to_owned(),
+        claimed_addresses: Vec::new(),
         known_version: quorate_proto::limits::KNOWN_VERSION,
     }
 }

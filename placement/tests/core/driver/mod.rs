@@ -4,6 +4,7 @@ mod addresses;
 mod clients;
 mod clocks;
 mod extremes;
+mod founding;
 mod gc;
 mod history;
 mod key_lookup;
@@ -84,6 +85,7 @@ impl TestMember {
             fingerprint: 3,
             data_id,
             known_address: String::new(),
+            claimed_addresses: Vec::new(),
             seeds: Vec::new(),
             initial_members: (1..=3).map(member).collect(),
             view: Arc::clone(&view),

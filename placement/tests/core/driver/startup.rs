@@ -29,7 +29,7 @@ fn restarted_at_new_address(probe: AddressProbe) -> AddressCheck {
     let new_address = Some("new:1".to_owned());
     AddressCheck {
         probe,
-        has_joined: false,
+        may_register: false,
         is_alone: true,
         advertised: None,
         listen_address: new_address,
@@ -38,9 +38,9 @@ fn restarted_at_new_address(probe: AddressProbe) -> AddressCheck {
 
 #[test]
 fn a_copied_member_does_not_start_while_the_original_runs() {
-    for has_joined in [false, true] {
+    for may_register in [false, true] {
         let copy =
-            AddressCheck { has_joined, ..restarted_at_new_address(AddressProbe::SameMember) };
+            AddressCheck { may_register, ..restarted_at_new_address(AddressProbe::SameMember) };
         assert_eq!(copy.decide(), AddressDecision::DuplicateRunning);
     }
 }
@@ -51,15 +51,17 @@ fn only_a_sole_member_changes_its_address_without_confirmation() {
     assert_eq!(alone.clone().decide(), AddressDecision::UpdateLocally("new:1".to_owned()));
     let initial_member = AddressCheck { is_alone: false, ..alone.clone() };
     assert_eq!(initial_member.decide(), AddressDecision::WrongAddress("new:1".to_owned()));
-    let joined = AddressCheck { has_joined: true, is_alone: false, ..alone.clone() };
-    assert_eq!(joined.decide(), AddressDecision::Keep);
+    let joined = AddressCheck { may_register: true, is_alone: false, ..alone.clone() };
+    assert_eq!(joined.decide(), AddressDecision::Register("new:1".to_owned()));
     let without_listen_address = AddressCheck { listen_address: None, ..alone };
     assert_eq!(without_listen_address.decide(), AddressDecision::Unreachable);
 }
 
 #[test]
 fn a_member_behind_a_proxy_moves_only_to_an_advertised_address() {
-    let proxied = restarted_at_new_address(AddressProbe::Other);
+    let displaced = restarted_at_new_address(AddressProbe::Other);
+    assert_eq!(displaced.decide(), AddressDecision::UpdateLocally("new:1".to_owned()));
+    let proxied = restarted_at_new_address(AddressProbe::ThisProcess);
     assert_eq!(proxied.clone().decide(), AddressDecision::Keep);
     let with_advertised = AddressCheck { advertised: Some("proxy:1".to_owned()), ..proxied };
     assert_eq!(with_advertised.decide(), AddressDecision::UpdateLocally("proxy:1".to_owned()));

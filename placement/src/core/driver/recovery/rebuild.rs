@@ -222,6 +222,7 @@ fn store_from_report(reported: &metapb::Store) -> StoreInfo {
     StoreInfo {
         id: StoreId(reported.id),
         address: String::new(),
+        has_moved: false,
         status_address: reported.status_address.clone(),
         labels: labels_from_wire(reported.labels.clone()),
         version: reported.version.clone(),

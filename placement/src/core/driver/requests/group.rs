@@ -8,13 +8,14 @@ use quorate_wire::placement as wire;
 use super::once::{AdminChange, BeginResult, ChangeEffect, ChangeResult};
 use super::{REPLICATION_TIMEOUT, RequestResult};
 use crate::core::changes::lifecycle::MemberChange;
+use crate::core::driver::addresses::has_used;
 use crate::core::driver::call::NotLeaderContext;
 use crate::core::driver::{
     DriverEffect, LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
 use crate::core::leader::MemberAction;
 use crate::core::replicated::command::{
-    Command, CommandOutcome, MemberJoinRequest, PlacementMember,
+    Command, CommandOutcome, MemberJoinRequest, MemberRefusal, PlacementMember,
 };
 
 /// Time allowed for a transfer target to take over.
@@ -27,7 +28,7 @@ impl LeaderRequest for wire::JoinPlacementRequest {
     type Response = wire::JoinPlacementResponse;
 
     fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
-        let joining = MemberJoinRequest {
+        let mut joining = MemberJoinRequest {
             cluster_id: self.cluster_id,
             id: (self.member_id != 0).then_some(NodeId(self.member_id)),
             name: self.name.clone(),
@@ -35,11 +36,17 @@ impl LeaderRequest for wire::JoinPlacementRequest {
             data_id: self.data_id,
         };
         let (state, raft_progress) = (ctx.state, ctx.raft_progress());
+        // Without these fields, the requester may be the initial member of any group.
+        if (self.cluster_id == 0 || self.known_address.is_empty())
+            && let Some(member) = joining.initial_member().and_then(|id| state.members().get(&id))
+        {
+            joining.address.clone_from(&member.address);
+        }
         let known = state.may_join_group(&joining)?;
         ctx.check_binary_version(self.known_version)?;
         if let Some(PlacementMember { id, address, .. }) = state.readdressed_member(&joining)
             && !self.known_address.is_empty()
-            && self.known_address != *address
+            && !has_used(self, address)
         {
             let message = format!(
                 "placement-{} has moved to {address}; this data directory is an old copy from its \
@@ -48,8 +55,21 @@ impl LeaderRequest for wire::JoinPlacementRequest {
             );
             return Err(PlacementRefusal::new(RefusalKind::NotFound, message));
         }
-        ctx.leader.may_use_member_address(state, &raft_progress, &joining, known)?;
+        let provisional = ctx.work.provisional_addresses.get(&NodeId(self.member_id));
+        if !provisional.is_some_and(|it| it.is_running_at(&self.address))
+            && let Err(conflict) =
+                ctx.leader.may_use_member_address(state, &raft_progress, &joining, known)
+        {
+            // Another member may have just left the address, unless it is this leader.
+            let may_pass = matches!(conflict, MemberRefusal::AddressInUse { .. })
+                && self.address != ctx.local.me.address;
+            return Err(match may_pass {
+                true => PlacementRefusal::new(RefusalKind::Unavailable, conflict.to_string()),
+                false => conflict.into(),
+            });
+        }
         let Some(id) = known else { return Ok(RequestStep::Propose(Command::JoinMember(joining))) };
+        ctx.work.provisional_addresses.remove(&id);
         ctx.leader.retry_join(state, id, ctx.at.now);
         let member = |member: &PlacementMember| wire::MemberStatus {
             id: member.id.0,
@@ -82,15 +102,18 @@ impl LeaderRequest for wire::JoinPlacementRequest {
     /// Adds the requester's recorded address to the error, so that the requester can confirm that
     /// it is still a member, even without a leader.
     fn on_not_leader(&mut self, context: NotLeaderContext<'_>) -> RequestResult<Self> {
-        let NotLeaderContext { driver: member, state, refusal, .. } = context;
+        let NotLeaderContext { driver: member, now, state, refusal, .. } = context;
         state.check_cluster_id(self.cluster_id)?;
         // The address is empty if the member is unknown here or was removed.
         let id = NodeId(self.member_id);
         let has_left = state.candidates().get(&id).is_some_and(|candidate| candidate.is_removed);
-        let known = member.address(id, state).filter(|_| !has_left);
-        let recorded_address = Some(known.unwrap_or_default().to_owned());
+        let me = member.local().me.id;
+        // A member does not confirm itself, whichever address has led back to it.
+        let known =
+            if has_left || id == me { None } else { member.confirm_address(self, state, now) };
+        let recorded_address = Some(known.unwrap_or_default());
         let known_group = Some(member.local().known_group(id, state));
-        Err(PlacementRefusal { recorded_address, known_group, ..refusal })
+        Err(PlacementRefusal { recorded_address, known_group, responder: Some(me), ..refusal })
     }
 }
 

@@ -1,5 +1,7 @@
 //! Requests from stores: joins, heartbeats, and id allocation for splits.
 
+use std::time::Duration;
+
 use quorate_proto::{Region, StoreId, Term};
 use quorate_wire::placement as wire;
 
@@ -11,13 +13,16 @@ use crate::core::driver::{
 };
 use crate::core::leader::ids::IDS_PER_ALLOCATION;
 use crate::core::replicated::command::{
-    Command, CommandOutcome, StoreJoinRequest, labels_from_wire,
+    Command, CommandOutcome, JoinRefusal, StoreJoinRequest, labels_from_wire,
 };
 
 /// Maximum number of new regions per split that ids are allocated for.
 const MAX_CHILDREN: u32 = 1_024;
 /// Maximum number of peers per region that ids are allocated for.
 const MAX_PEERS: usize = 16;
+/// How long a returning store's request waits for a sign of life from the process in its way.
+const CONFLICT_WAIT: Duration = Duration::from_millis(1_500);
+const CONFLICT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl From<wire::JoinRequest> for StoreJoinRequest {
     fn from(request: wire::JoinRequest) -> Self {
@@ -40,7 +45,26 @@ impl LeaderRequest for StoreJoinRequest {
     fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let state = ctx.state;
         state.may_join(self)?;
-        ctx.leader.may_use_address(state, self, ctx.at.now)?;
+        if let Err(conflict) = ctx.leader.may_use_address(state, self, ctx.at.now) {
+            // The stream of a machine that has vanished stays open for a while. A returning store
+            // is refused for good only if the other process reports after this request.
+            if let JoinRefusal::IdInUse { store, .. } | JoinRefusal::AddressInUse { store, .. } =
+                &conflict
+                && self.store.is_some()
+                && ctx.leader.stores().silence(*store, ctx.at.now) >= ctx.waited
+            {
+                return match ctx.waited < CONFLICT_WAIT {
+                    true => Ok(RequestStep::Wait(CONFLICT_POLL_INTERVAL)),
+                    false => Err(PlacementRefusal::new(
+                        RefusalKind::Unavailable,
+                        format!(
+                            "{store} has not been silent at its old address for long; try again"
+                        ),
+                    )),
+                };
+            }
+            return Err(conflict.into());
+        }
         let Some(store) = state.has_joined(self) else {
             return Ok(RequestStep::Propose(Command::JoinStore(self.clone())));
         };

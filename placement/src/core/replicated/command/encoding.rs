@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_proto::{Region, StoreId, Term};
+use quorate_proto::{NodeId, Region, StoreId, Term};
 use quorate_wire::metapb;
 use quorate_wire::placement_state::{self as wire, command::Kind};
 
@@ -40,6 +40,9 @@ impl Command {
             Command::RegisterNode(_) | Command::OfferSeat(_) => NODES_SINCE,
             Command::ChangeSettings(_) => PLANS_SINCE,
             Command::PauseScheduler(_) | Command::ApplyOnce(..) => RECEIPTS_SINCE,
+            Command::JoinMember(request) if request.initial_member().is_some() => {
+                member::ANY_MOVE_SINCE
+            }
             Command::JoinMember(_) | Command::ChangeMembers { .. } => MEMBERS_SINCE,
             Command::ChangeSafePoints(_) => SAFE_POINTS_SINCE,
         }
@@ -107,6 +110,7 @@ impl Command {
                 command: command.as_deref().map(Command::encode).unwrap_or_default(),
             }),
             Command::JoinMember(request) => Kind::JoinMember(wire::JoinMember {
+                initial_member_id: request.initial_member().map_or(0, |id| id.0),
                 name: request.name.clone(),
                 address: request.address.clone(),
                 data_id: request.data_id,
@@ -191,6 +195,7 @@ impl Command {
                 Command::ApplyOnce(receipt, inner.transpose()?.map(Box::new))
             }
             Kind::JoinMember(wire) => Command::JoinMember(MemberJoinRequest {
+                id: (wire.initial_member_id != 0).then_some(NodeId(wire.initial_member_id)),
                 name: wire.name,
                 address: wire.address,
                 data_id: wire.data_id,

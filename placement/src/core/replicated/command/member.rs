@@ -12,6 +12,9 @@ use super::BadCommand;
 pub const MEMBERS_SINCE: u32 = 3;
 /// The cluster version from which a member that has joined may change its address.
 pub const ADDRESS_CHANGES_SINCE: u32 = 5;
+/// The cluster version from which any process may move: also an initial member, members without a
+/// leader, and a store whose address a known store has taken.
+pub const ANY_MOVE_SINCE: u32 = 14;
 /// Maximum number of processes waiting to become members.
 pub const MAX_PENDING_MEMBERS: usize = 16;
 
@@ -61,6 +64,13 @@ pub struct MemberJoinRequest {
     pub address: String,
     /// Random id of its data directory; 0 for an initial member, which already has a member id.
     pub data_id: u64,
+}
+
+impl MemberJoinRequest {
+    /// Returns the requester's id if it is an initial member.
+    pub fn initial_member(&self) -> Option<NodeId> {
+        self.id.filter(|_| self.data_id == 0)
+    }
 }
 
 /// The record of a process that requested membership. It is kept forever, so that its id is never

@@ -15,8 +15,8 @@ use thiserror::Error;
 
 pub(crate) use self::encoding::{labels_from_wire, labels_to_wire};
 pub use self::member::{
-    ADDRESS_CHANGES_SINCE, MAX_PENDING_MEMBERS, MEMBERS_SINCE, MemberCandidate, MemberJoinRequest,
-    MemberRefusal, PlacementMember,
+    ADDRESS_CHANGES_SINCE, ANY_MOVE_SINCE, MAX_PENDING_MEMBERS, MEMBERS_SINCE, MemberCandidate,
+    MemberJoinRequest, MemberRefusal, PlacementMember,
 };
 use super::settings::BadSetting;
 use crate::core::changes::lifecycle::MemberRecord;

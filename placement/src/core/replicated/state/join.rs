@@ -70,8 +70,12 @@ impl ClusterState {
             .filter(|store| store.id != id && store.address == joining.address)
             .map(|store| store.id)
             .collect();
+        // Only a new store can be the previous one, restarted with an empty disk.
+        let has_moved = known.is_some() && self.allows_any_move();
         for other in displaced {
-            self.change_store(other, |store| store.address.clear(), batch);
+            let displace =
+                |it: &mut StoreInfo| (it.address, it.has_moved) = (String::new(), has_moved);
+            self.change_store(other, displace, batch);
         }
         let StoreJoinRequest {
             address, status_address, labels, version, incarnation, data_id, ..
@@ -79,6 +83,7 @@ impl ClusterState {
         let store = StoreInfo {
             id,
             address,
+            has_moved: false,
             status_address,
             labels,
             version,

@@ -2,8 +2,8 @@
 //!
 //! The Raft configuration and this list change in the same log entry. A member id comes from the
 //! common id allocator, skips the ids assigned by hand to the initial members, and is never reused:
-//! a removed member is kept as a `MemberCandidate` with `is_removed` set. A member other than the
-//! initial ones may change its address by joining again with the id of its data directory.
+//! a removed member is kept as a `MemberCandidate` with `is_removed` set. A member changes its
+//! address by joining again: with the id of its data directory, or an initial one with its own id.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +13,8 @@ use quorate_proto::{NodeId, Role};
 
 use super::ClusterState;
 use crate::core::replicated::command::{
-    ADDRESS_CHANGES_SINCE, CommandOutcome, MAX_PENDING_MEMBERS, MEMBERS_SINCE, MemberCandidate,
-    MemberJoinRequest, MemberRefusal, PlacementMember,
+    ADDRESS_CHANGES_SINCE, ANY_MOVE_SINCE, CommandOutcome, MAX_PENDING_MEMBERS, MEMBERS_SINCE,
+    MemberCandidate, MemberJoinRequest, MemberRefusal, PlacementMember,
 };
 use crate::core::replicated::record::{self, StoredRecord};
 
@@ -48,8 +48,8 @@ impl ClusterState {
                 return Err(MemberRefusal::Unknown(id));
             }
             (Some(id), None) => {
-                return match self.members.contains_key(&id) {
-                    true => Ok(Some(id)),
+                return match self.members.contains_key(&id) && joining.data_id == 0 {
+                    true => Ok(self.readdressed_member(joining).is_none().then_some(id)),
                     false => Err(MemberRefusal::Unknown(id)),
                 };
             }
@@ -90,13 +90,21 @@ impl ClusterState {
         }
     }
 
+    /// Returns whether the cluster version is at least [`ANY_MOVE_SINCE`].
+    pub fn allows_any_move(&self) -> bool {
+        self.cluster.is_some_and(|cluster| cluster.version >= ANY_MOVE_SINCE)
+    }
+
     /// Returns the member whose address this request would change: it has the same data directory
     /// id, and is known at another address.
     pub fn readdressed_member(&self, joining: &MemberJoinRequest) -> Option<&PlacementMember> {
         let is_same_process =
             |known: &&MemberCandidate| known.data_id == joining.data_id && !known.is_removed;
-        let candidate = self.candidates.values().find(is_same_process)?;
-        self.members.get(&candidate.id).filter(|member| member.address != joining.address)
+        let id = match joining.initial_member() {
+            Some(id) => self.allows_any_move().then_some(id)?,
+            None => self.candidates.values().find(is_same_process)?.id,
+        };
+        self.members.get(&id).filter(|member| member.address != joining.address)
     }
 
     /// Iterates over the processes that requested membership and are not members yet.
@@ -113,6 +121,11 @@ impl ClusterState {
     ) -> Result<NodeId, MemberRefusal> {
         if let Some(id) = self.may_join_group(&joining)? {
             return Ok(id);
+        }
+        if let Some(member) = joining.initial_member().and_then(|id| self.members.get_mut(&id)) {
+            member.address = joining.address;
+            StoredRecord::Member(member.clone()).put(batch);
+            return Ok(member.id);
         }
         let known = self.candidates.values().find(|known| known.data_id == joining.data_id);
         let id = match known {

@@ -1,0 +1,147 @@
+//! Keeps a member that has lost its disk from founding a second cluster. The decisions are in
+//! [`founding`](crate::core::driver::founding).
+//!
+//! A refusal is recorded in the data directory. Otherwise a supervisor would restart the member
+//! until the survivors happen to be silent.
+
+use std::convert::Infallible;
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures::future::join_all;
+use quorate_consensus::shell::clock;
+use quorate_engine::Engine;
+use quorate_server::listen::Caller;
+use quorate_wire::identity::Recipient;
+use quorate_wire::placement::{WallClockRequest, clock_client::ClockClient};
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+use tonic::codegen::http::Request;
+
+use super::bootstrap::{self, Sockets};
+use super::context::ServiceContext;
+use super::server;
+use crate::config::PlacementConfig;
+use crate::core::driver::founding::{Founding, ReceivedCall, listening_time, silent_nodes};
+use crate::core::replicated::command::PlacementMember;
+use crate::error::PlacementError;
+
+/// The file that records a refusal, with a description of the survivor.
+const REFUSAL_FILE: &str = "FOUNDING_REFUSED";
+/// The interval and the timeout of [`call_silent_nodes`], which match those of Raft's links.
+const CALL_INTERVAL: Duration = Duration::from_millis(200);
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Watches a member's incoming calls for survivors of an existing cluster.
+#[derive(Default)]
+pub(crate) struct FoundingGuard {
+    /// Unset unless this process founds a cluster alone.
+    founding: OnceLock<Founding>,
+    survivor: watch::Sender<Option<String>>,
+}
+
+impl FoundingGuard {
+    /// Starts watching.
+    pub(super) fn arm(&self, founding: Founding) {
+        self.founding.get_or_init(|| founding);
+    }
+
+    /// Examines an authorized call to the member.
+    pub(super) fn observe<B>(&self, request: &Request<B>, context: &ServiceContext) {
+        let Some(founding) = self.founding.get() else { return };
+        let dialed = request.uri().authority().map(|it| it.as_str());
+        let call = ReceivedCall {
+            path: request.uri().path(),
+            recipient: Recipient::of(request.headers()),
+            is_to_own_address: dialed == Some(context.local.me.address.as_str()),
+        };
+        if founding.is_survivor(call, context.cluster_id(), clock::now())
+            && let Ok(caller) = Caller::of(request.extensions())
+        {
+            self.survivor.send_replace(Some(caller.to_string()));
+        }
+    }
+
+    /// Waits for a survivor, records the refusal, and returns the error to exit with.
+    pub(super) async fn refusal(&self, config: &PlacementConfig) -> PlacementError {
+        let mut survivors = self.survivor.subscribe();
+        let survivor = survivors.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
+        let survivor = survivor.unwrap_or_default();
+        if let Err(error) = std::fs::write(config.data.join(REFUSAL_FILE), &survivor) {
+            tracing::error!(%error, "cannot record the refusal to found a cluster");
+        }
+        refused(config, &survivor)
+    }
+}
+
+/// Listens for survivors before `me` founds a cluster alone.
+///
+/// # Errors
+/// Fails if a survivor calls, the directory holds other data, or a socket fails.
+pub(super) async fn listen_for_survivors(
+    config: &PlacementConfig,
+    engine: &Arc<dyn Engine>,
+    me: &PlacementMember,
+    bound: SocketAddr,
+    sockets: &Sockets,
+) -> Result<(), PlacementError> {
+    let group = std::slice::from_ref(me);
+    let (context, service, _) = bootstrap::waiting_member(config, engine, me, group, sockets)?;
+    context.founding.arm(Founding::Listening);
+    let refusal =
+        timeout(listening_time(bound.ip().is_loopback()), context.founding.refusal(config));
+    let refusal = server::serve_until(refusal, config, engine, &context, service, sockets).await?;
+    refusal.map_or(Ok(()), Err)
+}
+
+/// On the leader, keeps calling the nodes that might return with an empty disk and `--init`.
+pub(super) async fn call_silent_nodes(context: &ServiceContext) -> Infallible {
+    let call = |address: String| async move {
+        let channel = context.security.dialer().dial(&address).await.ok()?;
+        let request =
+            Recipient::any_member(context.cluster_id()).request(WallClockRequest::default());
+        ClockClient::new(channel).read_wall(request).await.ok()
+    };
+    loop {
+        let nodes = context.with_leader(|leader, state| silent_nodes(leader, state, clock::now()));
+        let mut calls = Vec::new();
+        for address in nodes.unwrap_or_default() {
+            calls.push(timeout(CALL_TIMEOUT, call(address)));
+        }
+        tokio::join!(join_all(calls), sleep(CALL_INTERVAL));
+    }
+}
+
+/// Repeats an earlier refusal.
+pub(super) fn check_not_refused(config: &PlacementConfig) -> Result<(), PlacementError> {
+    let survivor = std::fs::read_to_string(config.data.join(REFUSAL_FILE));
+    survivor.map_or(Ok(()), |survivor| Err(refused(config, &survivor)))
+}
+
+/// Removes the record of a refusal, if there is one.
+pub(super) fn clear_refusal(dir: &Path) -> Result<(), PlacementError> {
+    match std::fs::remove_file(dir.join(REFUSAL_FILE)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(PlacementError::System { what: "remove FOUNDING_REFUSED", error })
+        }
+        Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+fn refused(config: &PlacementConfig, survivor: &str) -> PlacementError {
+    tracing::warn!(
+        caller = survivor,
+        file = %config.data.join(REFUSAL_FILE).display(),
+        "an existing cluster has a member at this address; to found a new cluster anyway, stop \
+         the old one and remove this file"
+    );
+    let by = "a process of an existing cluster".to_owned();
+    PlacementError::FoundedAlready {
+        by,
+        member: config.id,
+        folder: config.data.display().to_string(),
+    }
+}
