@@ -39,6 +39,7 @@ mod hangs;
 mod health;
 mod http_endpoints;
 mod idempotency;
+mod identity;
 mod import;
 mod install;
 mod interactive;

@@ -149,10 +149,14 @@ async fn a_placement_member_that_joined_is_started_at_another_address() {
     assert!(known.len() == 3 && known.contains(&to) && !known.contains(&from), "{known:?}");
     // Restart the moved member while there is no leader. The second member knows its new address,
     // and an unrelated cluster at the first member's address must be ignored.
-    let flags = vec![format!("--members=1={first}"), "--initial-stores=1".to_owned()];
-    let addresses = (first.clone(), free_pair().1);
+    let flags = vec!["--initial-stores=1".to_owned()];
     let mut other_cluster =
-        TestProcess::at(cluster.home(), "placement", "stranger", addresses, flags);
+        TestProcess::at(cluster.home(), "placement", "stranger", free_pair(), flags);
+    // It could not be founded at that address, so it moves there.
+    other_cluster.start();
+    other_cluster.wait_ready(PROMOTION_TIMEOUT);
+    other_cluster.kill();
+    other_cluster.move_to((first.clone(), free_pair().1));
     other_cluster.start();
     other_cluster.wait_ready(PROMOTION_TIMEOUT);
     cluster.placements[2].kill();

@@ -225,6 +225,12 @@ fn nodes_grow_and_shrink_under_faults() {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
+fn processes_return_at_any_address() {
+    sweep_seeds(12, |seed| Some(Case::address_changes(seed)));
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn no_broken_link_stops_an_operation() {
     let outcomes = sweep_seeds(Case::link_faults(), |seed| Some(Case::broken_link(seed)));
     let count = outcomes.len();

@@ -1,7 +1,7 @@
 //! Fake DNS for selected processes, independent of the host's configuration.
 //!
 //! An `LD_PRELOAD` library overrides `getaddrinfo` so that every name under `quorate.test` resolves
-//! to the loopback address without a DNS query.
+//! without a DNS query: to 127.0.0.1, unless a test points it elsewhere.
 
 use std::io::{self, Error};
 use std::path::{Path, PathBuf};
@@ -15,15 +15,19 @@ const SOURCE: &str = r#"
 #include <dlfcn.h>
 #include <netdb.h>
 #include <stdlib.h>
+#include <stdio.h>
 #include <string.h>
+#include <unistd.h>
 
 int getaddrinfo(const char *name, const char *port, const struct addrinfo *hints,
                 struct addrinfo **found) {
     int (*system_lookup)(const char *, const char *, const struct addrinfo *, struct addrinfo **);
     *(void **)&system_lookup = dlsym(RTLD_NEXT, "getaddrinfo");
+    char path[4096], address[64] = {0};
     if (name && strstr(name, ".quorate.test")) {
         if (getenv("FAKE_DNS_OUTSIDE")) return EAI_NONAME;
-        name = "127.0.0.1";
+        snprintf(path, sizeof path, "%s/%s", RECORDS, name);
+        name = readlink(path, address, sizeof address - 1) > 0 ? address : "127.0.0.1";
     }
     return system_lookup(name, port, hints, found);
 }
@@ -32,6 +36,8 @@ int getaddrinfo(const char *name, const char *port, const struct addrinfo *hints
 /// A preloadable library that resolves `*.quorate.test` to the loopback address.
 pub struct FakeDns {
     library: PathBuf,
+    /// The directory of records, each a symbolic link from a name to its IP address.
+    records: PathBuf,
 }
 
 impl FakeDns {
@@ -40,7 +46,9 @@ impl FakeDns {
     /// # Errors
     /// If there is no C compiler or the binary does not load the library.
     pub fn new(home: &Path) -> io::Result<FakeDns> {
-        let dns = FakeDns { library: preload::build(home, "names", SOURCE)? };
+        let source = format!("#define RECORDS \"{}\"{SOURCE}", home.display());
+        let dns =
+            FakeDns { library: preload::build(home, "names", &source)?, records: home.to_owned() };
         // A statically linked binary would query the real name servers.
         let mut command = program::command(home);
         dns.install_in_command(&mut command);
@@ -49,6 +57,16 @@ impl FakeDns {
             return Err(Error::other("the binary ignores LD_PRELOAD"));
         }
         Ok(dns)
+    }
+
+    /// Makes `name` resolve to `ip` from now on.
+    ///
+    /// # Panics
+    /// If the record cannot be written.
+    pub fn point(&self, name: &str, ip: &str) {
+        let staged = self.records.join("staged-record");
+        std::os::unix::fs::symlink(ip, &staged).expect("a new record");
+        std::fs::rename(staged, self.records.join(name)).expect("a replaced record");
     }
 
     /// Preloads the library into a process from its next start.

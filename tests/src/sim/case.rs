@@ -194,6 +194,15 @@ impl Case {
         Self { settings, ..case }
     }
 
+    /// Creates a case like [`Case::failover`], in which processes return at other addresses.
+    pub fn address_changes(seed: u64) -> Self {
+        let case = Self::failover(seed);
+        let members = [3, 5, 3, 1][seed as usize % 4];
+        let settings =
+            SimSettings { failover: false, address_changes: true, members, ..case.settings };
+        Self { settings, ..case }
+    }
+
     /// Returns the number of consecutive seeds in which [`Case::broken_link`] covers every fault.
     pub fn link_faults() -> u64 {
         LinkFault::all().len() as u64

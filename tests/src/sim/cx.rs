@@ -1,6 +1,6 @@
 //! The shared simulation context: time, randomness, network, invariant checks and trace.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use quorate_consensus::multi_raft::Plane;
@@ -106,6 +106,10 @@ pub(crate) struct SimContext {
     pub(crate) members: Vec<NodeId>,
     /// The data directory ids of placement members that joined after bootstrap.
     pub(crate) joined_members: BTreeMap<NodeId, u64>,
+    /// All addresses of each process that has moved, the current one last.
+    pub(crate) moves: BTreeMap<NodeId, Vec<String>>,
+    /// The connections on which an address was announced, with the run numbers of both ends.
+    pub(crate) announcements: BTreeSet<[(NodeId, u64); 2]>,
     /// The data directory ids of stores.
     pub(crate) data_ids: BTreeMap<NodeId, u64>,
     /// Processes that were removed from the cluster and that the simulator has yet to stop.
@@ -148,6 +152,8 @@ impl SimContext {
             joined_stores: 0,
             members,
             joined_members: BTreeMap::new(),
+            moves: BTreeMap::new(),
+            announcements: BTreeSet::new(),
             data_ids: BTreeMap::new(),
             pending_stops: Vec::new(),
             stale_locks: Vec::new(),
@@ -159,6 +165,11 @@ impl SimContext {
             quarantined: 0,
             consistency: Default::default(),
         }
+    }
+
+    /// Returns the current address of a process, if it has ever moved.
+    pub(crate) fn moved_to(&self, node: NodeId) -> Option<String> {
+        self.moves.get(&node)?.last().cloned()
     }
 
     pub(crate) fn now(&self) -> u64 {

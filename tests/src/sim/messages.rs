@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_consensus::multi_raft::SnapshotRequest;
 use quorate_consensus::worker::Lane;
 use quorate_placement::core::driver::PlacementRefusal;
-use quorate_placement::core::replicated::command::{MemberJoinRequest, StoreJoinRequest};
+use quorate_placement::core::replicated::command::StoreJoinRequest;
 use quorate_proto::{KeyRange, NodeId, Peer, Region, RegionId, StoreId};
 use quorate_wire::change_feed;
 use quorate_wire::peer::{Beat, Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
@@ -218,7 +218,7 @@ pub(crate) enum PdRequest {
     /// Removes a store, or cancels its removal.
     RemoveStore(wire::RemoveStoreRequest),
     /// Joins placement, or checks that the process is still a member.
-    JoinMember(MemberJoinRequest),
+    JoinMember(wire::JoinPlacementRequest),
     /// Reports a node, and fetches its orders into the given cell.
     ReportNode(wire::NodeReport, Arc<OnceLock<wire::NodeOrders>>),
     /// Fetches the verdict on a readiness request into the given cell.

@@ -138,6 +138,8 @@ pub(crate) struct SimSettings {
     pub(crate) failover: bool,
     /// Whether the stores are nodes, which are added and removed in place of the fault phase.
     pub(crate) nodes: bool,
+    /// Whether processes change their addresses at the end.
+    pub(crate) address_changes: bool,
     /// A lasting fault that replaces the fault phase.
     pub(crate) link_fault: Option<LinkFault>,
 }
@@ -403,6 +405,7 @@ impl SimSettings {
             zones: pick(&mut rng_for("zones"), &[0, 3, 3, 4]),
             failover: false,
             nodes: false,
+            address_changes: false,
             link_fault: None,
             tail_key_interval: pick(&mut rng_for("beyond"), &[0, 0, 2, 5]),
             api_v2: rng_for("API V2").random_bool(0.15),

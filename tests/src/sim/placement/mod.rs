@@ -79,17 +79,22 @@ pub(crate) fn initial_members(count: u64) -> Vec<GroupMember> {
         .collect()
 }
 
-/// Returns a member's address.
-fn address(member: NodeId, data_id: u64) -> String {
+/// Returns a member's first address.
+pub(crate) fn address(member: NodeId, data_id: u64) -> String {
     match member.0 > MEMBER_ID_BASE {
         true => format!("m{}:1", member.0 - MEMBER_ID_BASE),
         false => format!("p{data_id}:1"),
     }
 }
 
+/// Returns a member's current address.
+pub(crate) fn member_address(member: NodeId, cx: &SimContext) -> String {
+    cx.moved_to(member).unwrap_or_else(|| address(member, data_id(member, cx)))
+}
+
 /// Returns the placement member with this address.
 fn member_at(address: &str, cx: &SimContext) -> Option<NodeId> {
-    let has_address = |node: &&NodeId| self::address(**node, data_id(**node, cx)) == address;
+    let has_address = |node: &&NodeId| member_address(**node, cx) == address;
     cx.members.iter().find(has_address).copied()
 }
 
@@ -209,9 +214,7 @@ impl MemberRole {
                 DriverEffect::CheckMembership(call, address, request) => {
                     let Some(to) = member_at(&address, host.cx) else { continue };
                     host.cx.note(format_args!("{node} asks {to} whether it is a member"));
-                    let id = Some(NodeId(request.member_id));
-                    let joining = joining_member(id, request.cluster_id, request.data_id);
-                    let req = Box::new(PdRequest::JoinMember(joining));
+                    let req = Box::new(PdRequest::JoinMember(*request));
                     host.cx.send(
                         node,
                         to,

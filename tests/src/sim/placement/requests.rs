@@ -12,7 +12,6 @@ use quorate_placement::core::driver::{
     RefusalKind,
 };
 use quorate_placement::core::leader::oracle::ClockReading;
-use quorate_placement::core::replicated::command::MemberJoinRequest;
 use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::{NodeId, Peer, Region};
 use quorate_wire::pdpb;
@@ -169,17 +168,8 @@ impl PendingCall {
             }
             PdRequest::Replica(request) => change_call(request, now),
             PdRequest::RemoveStore(request) => change_call(request, now),
-            PdRequest::JoinMember(joining) => {
-                let data_id = joining.data_id;
-                let request = wire::JoinPlacementRequest {
-                    cluster_id: joining.cluster_id,
-                    member_id: joining.id.unwrap_or_default().0,
-                    name: joining.name,
-                    known_address: joining.address.clone(),
-                    known_version: quorate_proto::limits::KNOWN_VERSION,
-                    address: joining.address,
-                    data_id,
-                };
+            PdRequest::JoinMember(request) => {
+                let data_id = request.data_id;
                 mapped_call(request, now, move |joined| PdReply::MemberJoined {
                     member: NodeId(joined.member_id),
                     data_id,
@@ -213,12 +203,9 @@ fn region_reply(response: pdpb::GetRegionResponse) -> PdReply {
     PdReply::Region(region.map(|region| (region, leader)))
 }
 
-/// Builds the request with which a process joins placement or checks its membership.
-pub(crate) fn joining_member(
-    id: Option<NodeId>,
-    cluster_id: u64,
-    data_id: u64,
-) -> MemberJoinRequest {
-    let address = address(id.unwrap_or_default(), data_id);
-    MemberJoinRequest { cluster_id, id, name: String::new(), address, data_id }
+/// Builds the request with which a process joins placement.
+pub(crate) fn joining_member(data_id: u64) -> wire::JoinPlacementRequest {
+    let (address, known_version) =
+        (address(NodeId(0), data_id), quorate_proto::limits::KNOWN_VERSION);
+    wire::JoinPlacementRequest { address, data_id, known_version, ..Default::default() }
 }

@@ -16,7 +16,7 @@ use quorate_placement::core::replicated::command;
 use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::{NodeId, PeerId, Role};
 
-use super::{MemberRole, address, data_id, initial_members};
+use super::{MemberRole, address, data_id, initial_members, member_address};
 use crate::sim::clock::WALL_MS;
 use crate::sim::cx::SimContext;
 use crate::sim::mutant::Mutant;
@@ -39,6 +39,7 @@ impl MemberRole {
         let found = AppliedStatus::load(disk)?;
         // Only members that joined after bootstrap have a nonzero data directory id.
         let origin = match (data_id, run_number) {
+            _ if cx.moves.contains_key(&id) => MemberOrigin::JoinedBefore,
             (0, _) => MemberOrigin::Initial,
             (_, 1) => MemberOrigin::JustJoined,
             (_, _) => MemberOrigin::JoinedBefore,
@@ -64,10 +65,11 @@ impl MemberRole {
         };
         let local = LocalMember {
             known_address: me.address.clone(),
-            me,
+            claimed_addresses: cx.moves.get(&id).cloned().unwrap_or_default(),
+            me: command::PlacementMember { address: member_address(id, cx), ..me },
             fingerprint: 1,
             data_id,
-            seeds: Vec::new(),
+            seeds: cx.members.iter().filter_map(|member| cx.moved_to(*member)).collect(),
             initial_members: known_members,
             view: Arc::clone(&view),
             options,

@@ -334,7 +334,7 @@ impl Process {
                 None => frames.push((key, vec![message.envelope])),
             }
         }
-        frames.retain(|((to, _), _)| self.knows_address_of(*to));
+        frames.retain(|((to, _), _)| self.knows_address_of(*to, cx));
         for ((to, plane), envelopes) in frames {
             cx.send_frame((self.id, self.run_number), to, plane, envelopes);
         }

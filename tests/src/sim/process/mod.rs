@@ -216,9 +216,18 @@ impl Process {
         self.up.as_ref()?.role.member()
     }
 
-    /// Returns false if this is a store that does not know the address of `node`.
-    fn knows_address_of(&self, node: NodeId) -> bool {
-        self.store().is_none_or(|store| store.cluster_cache.address(node).is_some())
+    /// Returns whether this process knows the current address of `node`.
+    fn knows_address_of(&self, node: NodeId, cx: &SimContext) -> bool {
+        let moved_to = cx.moved_to(node);
+        if let Some(member) = self.member().filter(|_| moved_to.is_some()) {
+            return member.driver.address(node, &member.state) == moved_to.as_deref();
+        }
+        self.store().is_none_or(|store| {
+            store
+                .cluster_cache
+                .address(node)
+                .is_some_and(|known| moved_to.is_none_or(|it| it == known))
+        })
     }
 
     /// Returns whether an incoming snapshot is admitted.
@@ -375,7 +384,7 @@ impl Process {
             if cx.has_mutant(Mutant::SupportEpochIgnored) {
                 beat.support.get_or_insert_default().epoch = 1;
             }
-            if self.knows_address_of(to) {
+            if self.knows_address_of(to, cx) {
                 cx.send(
                     node,
                     to,

@@ -93,12 +93,10 @@ impl StoreRole {
             AgentEffect::Connect => {
                 self.stream = self.next_number();
                 let StoreIdentity { store, data_id, .. } = self.identity;
-                let request = PdRequest::Join(store_join_request(
-                    store,
-                    data_id,
-                    self.incarnation,
-                    &host.cx.settings,
-                ));
+                let request =
+                    store_join_request(store, data_id, self.incarnation, &host.cx.settings);
+                let address = host.cx.moved_to(host.node).unwrap_or(request.address);
+                let request = PdRequest::Join(StoreJoinRequest { address, ..request });
                 self.ask_placement(request, RequestPurpose::Join, host);
             }
             AgentEffect::Disconnect => {
@@ -386,6 +384,11 @@ impl StoreRole {
     }
 }
 
+/// Returns a store's first address.
+pub(crate) fn store_address(data_id: u64) -> String {
+    format!("d{data_id}:1")
+}
+
 /// Builds a store's join request.
 pub(crate) fn store_join_request(
     store: StoreId,
@@ -393,7 +396,7 @@ pub(crate) fn store_join_request(
     incarnation: u64,
     settings: &SimSettings,
 ) -> StoreJoinRequest {
-    let (store_id, address) = (store.0, format!("d{data_id}:1"));
+    let (store_id, address) = (store.0, store_address(data_id));
     let request = JoinRequest { store_id, address, incarnation, data_id, ..JoinRequest::default() };
     let zone = settings.zone(data_id).map(|zone| ("zone".to_owned(), format!("z{zone}")));
     StoreJoinRequest { labels: zone.into_iter().collect(), ..request.into() }

@@ -43,7 +43,7 @@ use quorate_store::identity::StoreIdentity;
 use quorate_wire::placement::StoreReport;
 
 use self::background::RequestPurpose;
-pub(crate) use self::background::store_join_request;
+pub(crate) use self::background::{store_address, store_join_request};
 use self::change_feed::PendingFeedRead;
 pub(crate) use self::ingesting::SimIngestion;
 use self::serving::{ServingJob, SimCaller, TokenWaiter};

@@ -32,7 +32,7 @@ impl World {
         self.read_all_keys();
     }
 
-    fn write_all_keys(&mut self) {
+    pub(super) fn write_all_keys(&mut self) {
         let (settings, now) = (self.cx.settings.clone(), self.cx.now());
         self.run_scripted_ops((0..settings.keys).map(|number| ClientOp::Put {
             key: settings.key(number),

@@ -1,5 +1,6 @@
 //! The simulated world of one run: processes, clients, faults and the event loop.
 
+mod addresses;
 mod broken_links;
 mod consistency;
 mod convergence;

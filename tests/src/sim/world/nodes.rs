@@ -14,7 +14,7 @@ use super::faults::Fault;
 use super::store_removal::remove_store_request;
 use crate::sim::event_queue::MS;
 use crate::sim::messages::PdRequest;
-use crate::sim::placement::{GROUP, MEMBER_ID_BASE, joining_member};
+use crate::sim::placement::{GROUP, MEMBER_ID_BASE, address};
 
 const REPORT_INTERVAL: u64 = 300 * MS;
 /// An operator that is stuck times out after ten minutes.
@@ -136,7 +136,7 @@ impl World {
                 self.candidates.insert(node.data_id);
                 self.request_membership(node.data_id);
             }
-            let address = joining_member(self.member_of(node), 0, node.data_id).address;
+            let address = address(self.member_of(node).unwrap_or_default(), node.data_id);
             let report = NodeReport { store_id: store.0, address, has_member: node.has_member };
             self.ask_placement(&PdRequest::ReportNode(report, Arc::clone(&node.orders)));
             true

@@ -43,6 +43,9 @@ impl World {
             self.deliver_to_client(*packet);
             return Ok(());
         }
+        if !self.cx.moves.is_empty() && matches!(packet.body, Body::Frame(_) | Body::Beat(_)) {
+            self.announce_address(from, to);
+        }
         let running = self.processes.get_mut(&to).filter(|process| process.up.is_some());
         let Some(process) = running else {
             self.refuse_connection(*packet);

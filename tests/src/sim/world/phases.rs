@@ -72,6 +72,9 @@ impl World {
         if self.cx.settings.slow_disks && self.cx.checks.violation.is_none() {
             self.check_slow_disks();
         }
+        if self.cx.settings.address_changes && self.cx.checks.violation.is_none() {
+            self.check_address_changes();
+        }
         if self.cx.settings.failover && self.cx.checks.violation.is_none() {
             self.check_failover();
         }

@@ -39,7 +39,7 @@ impl World {
     /// Sends a join request, retrying until it succeeds.
     pub(super) fn request_membership(&mut self, data_id: u64) {
         if self.candidates.contains(&data_id) {
-            self.ask_placement(&PdRequest::JoinMember(joining_member(None, 0, data_id)));
+            self.ask_placement(&PdRequest::JoinMember(joining_member(data_id)));
             self.schedule_fault(JOIN_RETRY, Fault::JoinMember { data_id });
         }
     }
