@@ -212,7 +212,7 @@ fn the_compose_file_with_separate_processes_makes_a_cluster() {
     assert_makes_a_cluster(include_str!("../../scripts/packaging/compose-separate.yaml"), 6);
 }
 
-fn assert_makes_a_cluster(file: &str, containers: usize) {
+fn assert_makes_a_cluster(file: &'static str, containers: usize) {
     let (_permit, home) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
     let pairs = || {
         file.lines()
