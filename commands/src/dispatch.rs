@@ -30,7 +30,7 @@ pub enum ClientCommand {
     /// Create, list and remove keyspaces for API V2 clients
     #[command(subcommand)]
     Keyspace(admin::KeyspaceCommand),
-    /// Inspect versions and locks, and resolve stuck transactions
+    /// Run, inspect and resolve transactions
     #[command(
         subcommand,
         after_help = "To read and write transactional keys, use the kv commands with --txn."

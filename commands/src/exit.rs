@@ -4,7 +4,7 @@
 //! - 1: error, including usage errors.
 //! - 2: degraded, partly done, or not known yet (such as health after a placement failover).
 //! - 3: unavailable; the cluster does not respond.
-//! - 4: mismatch in `kv cas`.
+//! - 4: mismatch in `kv cas`, or a false condition in `txn run`.
 
 use std::process::ExitCode;
 
@@ -20,7 +20,7 @@ pub enum Code {
     Degraded,
     /// The cluster does not respond.
     Unavailable,
-    /// A compare-and-swap found an unexpected value and wrote nothing.
+    /// A compare-and-swap found an unexpected value and wrote nothing, or a condition was false.
     Mismatch,
 }
 

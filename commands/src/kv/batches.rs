@@ -70,7 +70,7 @@ pub(super) enum ImportEvent {
 ///
 /// # Errors
 /// The file cannot be opened.
-pub(super) fn open(path: &Path) -> CliResult<(Box<dyn Read + Send>, Option<u64>)> {
+pub(crate) fn open(path: &Path) -> CliResult<(Box<dyn Read + Send>, Option<u64>)> {
     if path.as_os_str() == "-" {
         return Ok((Box::new(io::stdin()), None));
     }
@@ -89,7 +89,7 @@ pub(super) fn open(path: &Path) -> CliResult<(Box<dyn Read + Send>, Option<u64>)
 }
 
 /// Strips a byte order mark, and decodes UTF-16 that has one. Other text passes through unchanged.
-fn decoded(source: Box<dyn Read + Send>) -> impl Read {
+pub(crate) fn decoded(source: impl Read) -> impl Read {
     DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(source)
 }
 

@@ -38,7 +38,9 @@ use quorate_proto::limits::MAX_VALUE_BYTES;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
+pub(crate) use self::batches::{decoded, open};
 use self::kind::{KeyKind, KindArgs};
+pub(crate) use self::shell::syntax::words;
 use self::view::ViewArgs;
 use self::write::WriteArgs;
 use crate::cluster::find::ConnectArgs;

@@ -5,7 +5,7 @@
 //! code.
 
 mod editor;
-mod syntax;
+pub(super) mod syntax;
 
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _, Write as _};
 use std::ops::ControlFlow;

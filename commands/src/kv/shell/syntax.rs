@@ -27,7 +27,7 @@ pub(super) fn grammar() -> Command {
 
 /// Splits a line as `sh` does, except that `\xNN` and `\\` need no quotes. Returns `None` if a
 /// quote is not closed.
-pub(super) fn words(line: &str) -> Option<Vec<String>> {
+pub(crate) fn words(line: &str) -> Option<Vec<String>> {
     // Hide backslashes from `shlex` by replacing them with zero bytes, except for those that escape
     // a double quote.
     let line = line.trim_end_matches(['\r', '\n']).replace('\0', r"\x00").replace(r"\\", "\0\0");

@@ -1,6 +1,10 @@
-//! `quorate txn`: shows a key's MVCC versions and the current locks, and resolves stuck
-//! transactions.
+//! `quorate txn`: runs a conditional transaction, shows a key's MVCC versions and the current
+//! locks, and resolves stuck transactions.
 
+mod conditional;
+mod script;
+
+use std::path::PathBuf;
 use std::time::SystemTime;
 
 use quorate_client::{Client, KeyVersion, Timestamp, TxnError, TxnLock};
@@ -12,9 +16,19 @@ use crate::exit::{CliFailure, CliResult, Code};
 use crate::kv::parse_bytes;
 use crate::output::{self, Table};
 
-/// Inspects and resolves transactions.
+/// Runs, inspects and resolves transactions.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum Txn {
+    /// Run a serializable transaction with conditions on several keys; exit code 4 if a condition
+    /// does not hold
+    #[command(after_help = conditional::HELP)]
+    Run {
+        /// The file with the transaction, or - for standard input
+        #[arg(default_value = "-")]
+        file: PathBuf,
+        #[command(flatten)]
+        options: Options,
+    },
     /// Show a key's lock, its waiters, and its versions (newest first) back to the last deletion or
     /// the GC safe point; exit code 1 if there is no lock or version
     Show {
@@ -80,6 +94,7 @@ impl From<TxnError> for CliFailure {
 /// The input is invalid, the key has no lock or version, or the cluster does not respond.
 pub async fn run(command: Txn) -> CliResult {
     match command {
+        Txn::Run { file, options } => conditional::run(&file, &options).await,
         Txn::Show { key: text, limit, options } => {
             let key = parse_bytes(&text, "key")?;
             let client = options.connection.short_client().await?;
