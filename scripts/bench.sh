@@ -5,13 +5,14 @@
 # Prints the minimum, median and maximum throughput ratio of each comparison:
 #   raw           puts and gets, against etcd
 #   transactions  one-key transactions with 64 clients, against raw calls and against etcd
+#   transfers     transfers between 10 and 10,000 accounts in each transaction mode, against etcd
 #   cas, ids      compare-and-swap against puts; puts with operation ids against puts without
 #   watchers      puts into a region with 1,000 watchers (of one key, or of one range each) against none
 #   feed          transactions with a change feed against none, and the feed's latency
 #   expiry        scans of a region after 90 % of its keys expired, against one that never had them
 #   versions      scans of keys with old versions, before and after GC
 #   --against P   compare with the binary P, such as an older quorate, instead of etcd (raw only)
-#   --parts L     parts to run (default "raw transactions cas ids watchers feed expiry versions"),
+#   --parts L     parts to run (default "raw transactions transfers cas ids watchers feed expiry versions"),
 #                 or only "tls": TLS and a prefix role against plaintext, with 64 clients
 #   --rounds N    rounds (default 3)
 #   --seconds N   length of each measured run (default 10)

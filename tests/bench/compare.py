@@ -19,7 +19,7 @@ from rounds import Rounds
 
 REGIONS = 100
 # The methods of `Comparison` that run by default, in order. Each yields its part of the final report.
-PARTS = ["raw", "transactions", "cas", "ids", "watchers", "feed", "expiry", "versions"]
+PARTS = ["raw", "transactions", "transfers", "cas", "ids", "watchers", "feed", "expiry", "versions"]
 
 
 def parse(arguments: list[str]) -> argparse.Namespace:
@@ -55,7 +55,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
 
 
 def measure(environment: Environment, options: argparse.Namespace) -> None:
-    needs_etcd = options.other == "etcd" and {"raw", "transactions"} & set(options.parts)
+    needs_etcd = options.other == "etcd" and {"raw", "transactions", "transfers"} & set(options.parts)
     etcd = Etcd(options.etcd) if needs_etcd else None
     if options.against:
         run(options.against, "--version")
@@ -152,6 +152,25 @@ class Comparison:
         yield self.rounds.ratios("snapshots", "raw")
         yield self.rounds.ratios("transactions", "raw")
         yield self.rounds.ratios(*both)
+
+    def transfers(self) -> Iterator[str]:
+        self._begin("transfers; the workload is named ACCOUNTS/REGIONS, and +2 reads two more accounts")
+        modes, wide = ["optimistic", "pessimistic", "serializable"], ["optimistic+2", "serializable+2"]
+        for number, (accounts, regions) in enumerate([(10, 1), (10_000, 1), (10_000, 10)]):
+            flags = {"workload": "transfer", "keys": accounts, "prefix": f"tr{number}"}
+            ours = self.systems["transactions"].with_flags(**flags)
+            self.rounds.run_alone("quorate")
+            ours.wait_for_writes("quorate")
+            ours.prepare(regions=regions)
+            self.systems["etcd-transfers"] = self.systems["etcd"].with_flags(**flags)
+            for mode in modes:
+                self.systems[mode] = ours.with_flags(mode=mode)
+                self.systems[f"{mode}+2"] = ours.with_flags(mode=mode, extra_reads=2)
+            names = [*wide, *modes, "etcd-transfers"] if regions == 1 else wide
+            # With time slices, backoff delays would pass during the pauses.
+            self.rounds.measure((f"{accounts}/{regions}", 64, names), may_slice=False)
+        yield from (self.rounds.ratios(mode, "etcd-transfers") for mode in modes)
+        yield self.rounds.ratios("serializable+2", "optimistic+2")
 
     def cas(self) -> Iterator[str]:
         # Compare-and-swap fails if another generator writes the same keys.

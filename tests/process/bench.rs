@@ -60,3 +60,25 @@ async fn workloads_run_and_their_results_are_compared() {
     let feeds = run("--workload put --clients 2 --watchers 3 --target transactions");
     assert!(feeds["deliveries"] == 200 && feeds["delivery_latency_us"]["p50"].as_u64() > Some(0));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn transfers_keep_the_total_in_every_mode() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    let client = cluster.client().await;
+    let bench = |more: &str| {
+        let line = format!("bench --workload transfer --ops 50 --clients 4 --warm-up 0 {more}");
+        cluster.quorate(&line.split(' ').collect::<Vec<_>>())
+    };
+    for mode in ["optimistic", "pessimistic", "serializable"] {
+        let flags = "--target transactions --keys 10 --extra-reads 2";
+        bench(&format!("{flags} --mode {mode} --prefix {mode}")).with_code(0);
+        let accounts =
+            client.begin().await.unwrap().scan(mode, format!("{mode}~"), 99).await.unwrap();
+        let balances = accounts.iter().map(|(_, it)| str::from_utf8(it).unwrap().parse().unwrap());
+        let balances: Vec<i64> = balances.collect();
+        assert!(balances.iter().any(|balance| *balance != 0), "{mode}: {balances:?}");
+        assert_eq!(balances.iter().sum::<i64>(), 0, "{mode}: {balances:?}");
+    }
+    bench("--keys 10").assert_fails(1, &["--target transactions"]);
+    bench("--target transactions --keys 3 --extra-reads 2").assert_fails(1, &["at least 4"]);
+}

@@ -11,6 +11,7 @@ mod pace;
 mod prepare;
 mod report;
 mod target;
+mod transfer;
 mod usage;
 mod watchers;
 mod workload;
@@ -30,6 +31,7 @@ use self::load::BenchResult;
 use self::pace::StopCondition;
 use self::report::BenchReport;
 use self::target::{BenchTarget, System};
+use self::transfer::TransferArgs;
 use self::usage::MonitoredProcesses;
 use self::watchers::{WatchShape, WatcherSet};
 use self::workload::{BenchClient, Workload};
@@ -66,6 +68,8 @@ pub struct BenchArgs {
     #[arg(long, value_name = "PERCENT", default_value_t = 50,
           value_parser = clap::value_parser!(u8).range(0..=100))]
     reads: u8,
+    #[command(flatten)]
+    transfer: TransferArgs,
     /// Key distribution [default: uniform; for workloads a to f, as in YCSB]
     #[arg(long, value_enum)]
     distribution: Option<Distribution>,
@@ -204,6 +208,12 @@ pub async fn bench(args: BenchArgs) -> CliResult {
         ("keys", json!(args.keys)),
         ("value_bytes", json!(args.value_size)),
     ];
+    if args.workload == Workload::Transfer {
+        let is_etcd = matches!(args.target, System::Etcd | System::EtcdTransactions);
+        let mode = if is_etcd { "compare-and-retry" } else { args.transfer.mode.name() };
+        parameters
+            .extend([("mode", json!(mode)), ("extra_reads", json!(args.transfer.extra_reads))]);
+    }
     parameters.extend(args.rate.map(|rate| ("rate", json!(rate))));
     parameters.extend(args.no_operation_ids.then_some(("operation_ids", json!(false))));
     if let Some(watchers) = args.watchers {
@@ -250,7 +260,23 @@ fn check(args: &BenchArgs) -> Result<(), String> {
     if is_cas && args.distribution.is_some_and(|it| it != Distribution::Uniform) {
         return Err("--workload cas picks keys uniformly: omit --distribution".to_owned());
     }
-    Ok(())
+    if args.workload == Workload::Transfer { check_transfers(args) } else { Ok(()) }
+}
+
+fn check_transfers(args: &BenchArgs) -> Result<(), String> {
+    let accounts = args.transfer.accounts();
+    let problem = if args.target == System::Quorate {
+        "needs --target transactions or --target etcd".to_owned()
+    } else if args.keys < u64::from(accounts) {
+        format!("needs --keys of at least {accounts}")
+    } else if args.watchers.is_some() {
+        "cannot be combined with --watchers".to_owned()
+    } else if args.distribution.is_some_and(|it| it != Distribution::Uniform) {
+        "picks keys uniformly: omit --distribution".to_owned()
+    } else {
+        return Ok(());
+    };
+    Err(format!("--workload transfer {problem}"))
 }
 
 /// Sets up clients and watchers, warms up, and runs.
@@ -274,6 +300,7 @@ async fn measure(
         generator: generator.fork(number),
         workload: args.workload,
         reads_percent: args.workload.properties(args.reads).1,
+        transfer: args.transfer,
         watcher_set: Arc::clone(&watcher_set),
         owned_pairs: Vec::new(),
     };

@@ -15,10 +15,11 @@ use tonic::transport::{Channel, Endpoint};
 use self::wire::kv_client::KvClient;
 use self::wire::request_op::Request as EtcdRequest;
 use self::wire::response_op::Response as EtcdResponse;
+use super::transfer::{self, TransferMode};
 
 /// Generated types for the subset of etcd's protocol in `etcd.proto`.
 #[allow(missing_docs, unreachable_pub, clippy::all)]
-mod wire {
+pub(super) mod wire {
     tonic::include_proto!("etcdserverpb");
 }
 
@@ -159,6 +160,23 @@ impl BenchTarget {
         }
     }
 
+    /// Reads `accounts` and transfers between the first two, retrying until that commits.
+    pub(super) async fn transfer(
+        &mut self,
+        mode: TransferMode,
+        accounts: &[Bytes],
+    ) -> Result<(), String> {
+        match self {
+            Self::Quorate(_) => Err("this operation needs --target transactions".to_owned()),
+            Self::Transactions(target) => {
+                transfer::on_quorate(&target.client, mode, accounts).await
+            }
+            Self::Etcd(client) | Self::EtcdTransactions(client) => {
+                transfer::on_etcd(client, accounts).await
+            }
+        }
+    }
+
     /// Reads a value, linearizably or at the transaction's snapshot. Returns whether it exists.
     pub(super) async fn get(&mut self, key: Bytes) -> Result<bool, String> {
         match self {
@@ -218,7 +236,10 @@ async fn transact(
     client: &mut KvClient<Channel>,
     op: EtcdRequest,
 ) -> Result<Option<EtcdResponse>, String> {
-    let request = wire::TxnRequest { success: vec![wire::RequestOp { request: Some(op) }] };
+    let request = wire::TxnRequest {
+        success: vec![wire::RequestOp { request: Some(op) }],
+        ..Default::default()
+    };
     let response = client.txn(request).await.map_err(|status| status.to_string())?;
     Ok(response.into_inner().responses.pop().and_then(|op| op.response))
 }

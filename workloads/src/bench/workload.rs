@@ -11,6 +11,7 @@ use quorate_client::Swap;
 
 use super::keys::{Distribution, KeyGenerator};
 use super::target::BenchTarget;
+use super::transfer::TransferArgs;
 use super::watchers::WatcherSet;
 
 /// Keys per scan, and the maximum for YCSB E.
@@ -29,6 +30,8 @@ pub(super) enum Workload {
     Mixed,
     /// Only successful compare-and-swaps: each client has its own keys
     Cas,
+    /// Read-modify-write transfers between two accounts, see --mode
+    Transfer,
     /// YCSB A: half reads, half updates, zipfian
     A,
     /// YCSB B: 95 % reads, 5 % updates, zipfian
@@ -52,6 +55,7 @@ impl Workload {
             Self::Scan => ("scan", 100, Distribution::Uniform),
             Self::Mixed => ("mixed", reads, Distribution::Uniform),
             Self::Cas => ("cas", 0, Distribution::Uniform),
+            Self::Transfer => ("transfer", 0, Distribution::Uniform),
             Self::A => ("a", 50, Distribution::Zipfian),
             Self::B => ("b", 95, Distribution::Zipfian),
             Self::C => ("c", 100, Distribution::Zipfian),
@@ -68,6 +72,7 @@ pub(super) struct BenchClient {
     pub(super) generator: KeyGenerator,
     pub(super) workload: Workload,
     pub(super) reads_percent: u8,
+    pub(super) transfer: TransferArgs,
     pub(super) watcher_set: Arc<WatcherSet>,
     /// The keys that only this client swaps, with their values.
     pub(super) owned_pairs: Vec<(Bytes, Option<Bytes>)>,
@@ -89,20 +94,25 @@ impl BenchClient {
 
     /// Performs one read. Returns whether it found anything.
     pub(super) async fn read(&mut self) -> Result<bool, String> {
-        use Workload::{A, B, C, Cas, D, E, F, Get, Mixed, Put, Scan};
+        use Workload::{A, B, C, Cas, D, E, F, Get, Mixed, Put, Scan, Transfer};
         let key = self.generator.key();
         match self.workload {
             Scan => self.target.scan(key, SCAN_LENGTH).await,
             E => self.target.scan(key, self.generator.random_below(SCAN_LENGTH) + 1).await,
-            Put | Get | Mixed | Cas | A | B | C | D | F => self.target.get(key).await,
+            Put | Get | Mixed | Cas | Transfer | A | B | C | D | F => self.target.get(key).await,
         }
     }
 
     /// Performs one write. Returns false if the read of a read-modify-write found nothing.
     pub(super) async fn write(&mut self) -> Result<bool, String> {
-        use Workload::{A, B, C, Cas, D, E, F, Get, Mixed, Put, Scan};
+        use Workload::{A, B, C, Cas, D, E, F, Get, Mixed, Put, Scan, Transfer};
         match self.workload {
             Cas => self.swap().await.map(|()| true),
+            Transfer => {
+                let accounts = self.transfer.draw(&mut self.generator);
+                // Boxed to keep the future of other workloads small.
+                Box::pin(self.target.transfer(self.transfer.mode, &accounts)).await.map(|()| true)
+            }
             D | E => {
                 let record = self.generator.space().begin_insert();
                 let put = self.put(self.generator.space().record_key(record)).await;
