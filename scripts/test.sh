@@ -47,7 +47,7 @@ find_targets() {
 
 # The process tests run the SDK's examples, and faults.sh runs the last one.
 build_tests() {
-    cargo build --locked --workspace --tests --example={counter,lease,configuration,transfer,faults}
+    cargo build --locked --workspace --tests --example={counter,lease,configuration,booking,transfer,faults}
 }
 
 root_tests() {

@@ -101,5 +101,6 @@ pub mod once {
 /// Runs the code in the manual as doc tests.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/client.md")]
+#[doc = include_str!("../../docs/transactions.md")]
 #[doc = include_str!("../../docs/change-feed.md")]
 struct Manual;

@@ -43,6 +43,10 @@ async fn the_examples_run() {
         ),
         ("lease", "ada has the lease, and stalls\nbob has the lease\nada renews: false\n"),
         ("configuration", "{b\"config/level\": b\"info\"}\n{b\"config/level\": b\"debug\"}\n{}\n"),
+        (
+            "booking",
+            "Snapshot: the room is booked twice\nSerializable: bob conflicts with booking/attic/09\n",
+        ),
         ("transfer", "3 of 5 transfers done\nada 10, bob 90\n"),
     ] {
         let mut example = Command::new(quorate_tests::process::example(name));

@@ -1,0 +1,52 @@
+//! Books a meeting room, whose bookings must not overlap. That needs serializable transactions:
+//! each booking writes a key of its own, and the booking that it collides with does not exist yet,
+//! so there is no key to lock.
+
+use std::ops::Range;
+
+use quorate_client::{Client, ClientOptions, Isolation, Transaction, TxnError, TxnResult, prefix};
+
+/// Books `hours` unless they are taken. A booking is stored as `ROOM/START` with the value `END`.
+async fn book(txn: &Transaction, room: &str, hours: Range<u8>) -> TxnResult<bool> {
+    let key = |hour: u8| format!("{room}/{hour:02}");
+    let earlier = txn.scan(key(0), key(hours.end), usize::MAX).await?;
+    let start = format!("{:02}", hours.start);
+    let is_free = earlier.iter().all(|(_, end)| *end <= start);
+    if is_free {
+        txn.put(key(hours.start), format!("{:02}", hours.end))?;
+    }
+    Ok(is_free)
+}
+
+async fn cancel_all(txn: Transaction, room: &str) -> TxnResult<()> {
+    let range = prefix(format!("{room}/"));
+    let bookings = txn.scan(range.start, range.end, usize::MAX).await?;
+    bookings.into_iter().try_for_each(|(key, _)| txn.delete(key))
+}
+
+#[tokio::main]
+async fn main() -> TxnResult<()> {
+    let placement = std::env::var("QUORATE_PLACEMENT").unwrap_or("127.0.0.1:2379".to_owned());
+    let placement: Vec<String> = placement.split(',').map(str::to_owned).collect();
+    let client = Client::connect(&placement, ClientOptions::default()).await?;
+    let room = "booking/attic";
+    for isolation in [Isolation::Snapshot, Isolation::Serializable] {
+        let client = client.with_isolation(isolation);
+        client.transaction(|txn| cancel_all(txn, room)).await?;
+
+        // Ada and Bob both find the room free before either commits.
+        let (ada, bob) = (client.begin().await?, client.begin().await?);
+        book(&ada, room, 9..11).await?;
+        book(&bob, room, 10..12).await?;
+        ada.commit().await?;
+        match bob.commit().await {
+            Ok(_) => println!("{isolation:?}: the room is booked twice"),
+            // `Client::transaction` would run Bob's booking again, and he would find the room taken.
+            Err(TxnError::Conflict { key }) => {
+                println!("{isolation:?}: bob conflicts with {}", key.escape_ascii());
+            }
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
