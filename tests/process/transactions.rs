@@ -1,5 +1,6 @@
 //! Transactions on real processes, with TiKV's unmodified Rust client and with the SDK.
 
+mod anomalies;
 mod bank;
 mod change_feed;
 mod checked;
@@ -7,6 +8,7 @@ mod crashed_clients;
 mod edge_cases;
 mod hot_keys;
 mod missing_primary;
+mod serializable;
 
 use bytes::Bytes;
 use quorate_client::Transaction;

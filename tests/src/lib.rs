@@ -2,6 +2,7 @@
 
 pub mod linearize;
 pub mod process;
+pub mod serializability;
 pub mod sim;
 pub mod snapshot_isolation;
 

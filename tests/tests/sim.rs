@@ -181,6 +181,24 @@ fn batched_commits_to_hot_keys_are_isolated_and_applied_once() {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
+fn serializable_histories_have_no_dependency_cycle() {
+    let outcomes = sweep(|seed| {
+        let case = Case::from_seed(seed).with_serializable_transactions()?;
+        if seed % 4 == 0 { case.with_change_feed() } else { Some(case) }
+    });
+    let count = outcomes.len() as u64;
+    let commits: u64 = outcomes.iter().map(|outcome| outcome.transactions).sum();
+    println!("{commits} commits in {count} seeds");
+    assert!(count < 30 || commits > 10 * count, "the seeds covered too little");
+    for what in ["validating reads", "pushes after a validation", "locks taken in advance"] {
+        let seen: u64 = outcomes.iter().filter_map(|it| it.client_events.get(what)).sum();
+        println!("{what}: {seen}");
+        assert!(count < 30 || seen > count / 3, "too few {what}");
+    }
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn damaged_replicas_are_rebuilt() {
     let outcomes = sweep(|seed| Some(Case::from_seed(seed).with_damage()));
     let count = outcomes.len() as u64;

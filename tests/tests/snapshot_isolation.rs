@@ -1,9 +1,10 @@
-//! Tests of the snapshot isolation checker: histories with known anomalies, and random valid
-//! histories before and after a mutation.
+//! Tests of the snapshot isolation and serializability checkers: histories with known anomalies,
+//! and random valid histories before and after a mutation.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use quorate_tests::serializability::{check_commit_order, check_cycles};
 use quorate_tests::snapshot_isolation::{
     Outcome, Step, Transaction, Value, Version, Violation, ViolationKind, check, resolve_unknown,
 };
@@ -18,7 +19,8 @@ fn value(text: &str) -> Value {
 /// Parses a line such as `T1 10-20 r:x=1 w:y=2`: a name, the start and commit timestamps (`?` for
 /// an unknown outcome, `!` if aborted), reads at the start timestamp, and writes. The two
 /// timestamps also serve as the real times at which the transaction began and ended. The value `-`
-/// means absent or deleted, and `newest:x=1` is a read at the maximum timestamp.
+/// means absent or deleted, and `newest:x=1` is a read at the maximum timestamp. `scan:x=1` is a
+/// scan from `m` to `z` that finds only that pair.
 fn transaction(line: &str) -> Transaction {
     let mut words = line.split_whitespace();
     let name = words.next().unwrap().to_owned();
@@ -39,6 +41,10 @@ fn transaction(line: &str) -> Transaction {
         let (key, value) = (key.as_bytes().to_vec(), value(text));
         match kind {
             "r" => Step::Read { key, at: start_ts, value },
+            "scan" => {
+                let found = value.map(|value| (key, value)).into_iter().collect();
+                Step::Scan { start: b"m".into(), end: b"z".into(), at: start_ts, found }
+            }
             "newest" => Step::Read { key, at: u64::MAX, value },
             _ => Step::Write { key, since: start_ts, value },
         }
@@ -178,7 +184,7 @@ fn random(rng: &mut SmallRng) -> Vec<Transaction> {
         if rng.random_bool(0.5) {
             let own = transaction.steps.iter().rev().find_map(|step| match step {
                 Step::Write { key: own, value, .. } if *own == key => Some(value.clone()),
-                Step::Write { .. } | Step::Read { .. } => None,
+                Step::Write { .. } | Step::Read { .. } | Step::Scan { .. } => None,
             });
             let stored = || {
                 let versions = data.get(&key)?.range(..=transaction.start_ts);
@@ -196,7 +202,7 @@ fn random(rng: &mut SmallRng) -> Vec<Transaction> {
                 Step::Write { key, since, .. } => data
                     .get(key)
                     .is_some_and(|versions| versions.range(since + 1..).next().is_some()),
-                Step::Read { .. } => false,
+                Step::Read { .. } | Step::Scan { .. } => false,
             };
             if !transaction.steps.iter().any(conflicts) {
                 now += 1;
@@ -249,4 +255,50 @@ fn a_correct_history_passes_and_each_mutation_is_detected() {
         }
     }
     assert!(detected > 100, "{detected}");
+}
+
+#[test]
+fn a_scan_must_find_exactly_the_keys_of_its_snapshot() {
+    expect("A 10-20 w:x=1 w:z=1 \n B 30-30 scan:x=1", &[]);
+    expect("A 10-20 w:x=1 w:y=1 \n B 30-30 scan:x=1", &[ViolationKind::WrongRead]);
+    expect("B 30-30 scan:x=1", &[ViolationKind::WrongRead]);
+}
+
+#[test]
+fn dependency_cycles_are_found_and_described() {
+    for (text, cycle) in [
+        ("A 10-20 r:y=- w:x=1 \n B 11-21 r:x=- w:y=2", "A -rw(y)-> B -rw(x)-> A"),
+        ("A 10-20 scan:x=- w:x=1 \n B 11-21 scan:x=- w:y=2", "A -rw(y)-> B -rw(x)-> A"),
+        ("A 10-20 r:x=- w:x=1 \n B 11-21 r:x=- w:x=2", "A -ww(x)-> B -rw(x)-> A"),
+        ("A 10-20 r:y=2 w:x=1 \n B 11-21 r:x=1 w:y=2", "A -wr(x)-> B -wr(y)-> A"),
+        (
+            "A 10-40 r:y=- w:x=1 \n B 11-20 w:y=2 \n C 20-30 r:x=- r:y=2",
+            "A -rw(y)-> B -wr(y)-> C -rw(x)-> A",
+        ),
+        // These two are serializable, but not in real-time order.
+        ("A 10-20 w:x=1 \n C 25-50 r:y=- \n B 30-30 r:x=-", "A -rt-> B -rw(x)-> A"),
+        (
+            "A 10-40 r:y=- w:x=1 \n B 11-20 w:y=2 \n C 21-30 r:x=-",
+            "A -rw(y)-> B -rt-> C -rw(x)-> A",
+        ),
+        ("A 10-! w:x=1 \n B 11-21 r:x=1", "B read no committed version of x"),
+        ("A 10-20 w:x=1 w:x=2 \n B 11-21 r:x=1", "B read no committed version of x"),
+    ] {
+        assert_eq!(check_cycles(&history(text)).unwrap_err().explanation, cycle);
+    }
+}
+
+#[test]
+fn serializable_histories_have_no_cycle() {
+    for (text, is_in_commit_order) in [
+        ("", true),
+        ("A 10-20 r:y=- w:x=1 r:x=1 \n B 11-! r:x=- w:y=2", true),
+        ("A 10-20 scan:x=- w:z=1 \n B 11-21 scan:x=- w:a=2", true),
+        // The key that A found absent is absent again when A commits.
+        ("A 10-40 r:y=- w:x=1 \n B 11-20 r:x=- w:y=2 \n C 21-30 w:y=-", true),
+        ("A 10-40 r:y=- w:x=1 \n B 11-20 w:y=2", false),
+    ] {
+        assert_eq!(check_cycles(&history(text)), Ok(()), "{text}");
+        assert_eq!(check_commit_order(&history(text)).is_ok(), is_in_commit_order, "{text}");
+    }
 }

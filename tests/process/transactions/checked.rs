@@ -1,18 +1,18 @@
-//! Checks the SDK's transactions for snapshot isolation, while stores and placement's leader are
+//! Checks the SDK's transactions at both isolation levels, while stores and placement's leader are
 //! killed and regions split and merge.
-//!
-//! Each transaction reads lists and appends its name, so every value is unique and shows its
-//! history.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
-use quorate_client::{Client, TxnResult};
-use quorate_tests::process::eventually;
+use futures::StreamExt;
+use quorate_client::change_feed::{FeedEvent, FeedOptions};
+use quorate_client::{Client, Isolation, Timestamp, TxnResult};
+use quorate_tests::process::{Cluster, ClusterShape, eventually};
+use quorate_tests::serializability;
 use quorate_tests::snapshot_isolation::{
-    Outcome, Step, Transaction, Version, check, resolve_unknown,
+    Outcome, Step, Transaction, Version, ViolationKind, check, resolve_unknown,
 };
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -22,7 +22,16 @@ use super::{ACCOUNTS, RECOVERY_TIMEOUT, account, start};
 /// A list is cut to this many trailing bytes, which is more than a write record can inline.
 const LIST_TAIL_BYTES: usize = 1_200;
 
+#[derive(Clone, Copy)]
+enum Workload {
+    /// Reads lists and appends its name, so every value is unique and shows its history.
+    Appends,
+    /// Reads some keys and ranges, and writes others.
+    WriteSkew,
+}
+
 struct Load {
+    workload: Workload,
     client: Client,
     origin: Instant,
     stopped: AtomicBool,
@@ -40,7 +49,12 @@ impl Load {
             let (name, started_at) = (format!("t{seed}.{}", history.len()), self.now());
             let Ok(txn) = self.client.begin().await else { continue };
             let mut steps = Vec::new();
-            let work_result = work(&txn, &name, &mut rng, &mut steps).await;
+            let work_result = match self.workload {
+                Workload::Appends => work(&txn, &name, &mut rng, &mut steps).await,
+                Workload::WriteSkew => {
+                    skew(&txn, &name, rng.random()).await.map(|done| steps = done)
+                }
+            };
             let start_ts = txn.start().as_u64();
             let outcome = match async {
                 work_result?;
@@ -52,7 +66,11 @@ impl Load {
                     self.committed.fetch_add(1, Ordering::Relaxed);
                     Outcome::Committed(at.as_u64())
                 }
-                Err(error) if error.is_undetermined() => Outcome::Unknown,
+                Err(error) if error.is_undetermined() => {
+                    // Without a write, the outcome cannot be inferred and does not matter.
+                    let writes = steps.iter().any(|step| matches!(step, Step::Write { .. }));
+                    if writes { Outcome::Unknown } else { Outcome::Aborted }
+                }
                 Err(error) if error.is_retryable() => Outcome::Aborted,
                 Err(error) => panic!("{name}: {error}"),
             };
@@ -104,12 +122,55 @@ async fn work(
     Ok(())
 }
 
+async fn skew(txn: &quorate_client::Transaction, name: &str, seed: u64) -> TxnResult<Vec<Step>> {
+    let keys: Vec<_> = (0..ACCOUNTS).map(account).collect();
+    serializability::workload::run(txn, name, &keys, seed).await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn histories_satisfy_snapshot_isolation() {
+    assert_eq!(check(&run_under_faults(Isolation::Snapshot, Workload::Appends).await), Ok(()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn serializable_histories_have_no_dependency_cycle() {
+    let history = run_under_faults(Isolation::Serializable, Workload::WriteSkew).await;
+    assert_eq!(check(&history), Ok(()));
+    assert_eq!(serializability::check(&history), Ok(()));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_cycle_checker_finds_write_skew_under_snapshot_isolation() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    let client = cluster.client().await.awaiting_lock_release();
+    // All transactions begin first and then commit in turn, so timing plays no part.
+    let mut open = Vec::new();
+    for _ in 0..40 {
+        open.push(client.begin().await.unwrap());
+    }
+    let mut history = Vec::new();
+    for (seed, txn) in (0..).zip(open) {
+        let name = format!("t{seed}");
+        let Ok(steps) = skew(&txn, &name, seed).await else { continue };
+        let start_ts = txn.start().as_u64();
+        let outcome =
+            txn.commit().await.map_or(Outcome::Aborted, |at| Outcome::Committed(at.as_u64()));
+        history.push(Transaction { name, started_at: 0, ended: None, start_ts, steps, outcome });
+    }
+    assert_eq!(check(&history), Ok(()));
+    let cycle = serializability::check(&history).unwrap_err();
+    assert_eq!(cycle.kind, ViolationKind::DependencyCycle, "{cycle}");
+    assert!(cycle.explanation.matches("-rw(").count() >= 2, "{cycle}");
+}
+
+/// Returns the history of a workload under faults, with all outcomes resolved.
+async fn run_under_faults(isolation: Isolation, workload: Workload) -> Vec<Transaction> {
     let (mut cluster, _) = start().await;
     let client = cluster.client().await;
+    let first = client.begin().await.unwrap().start();
     let load = Arc::new(Load {
-        client: client.clone(),
+        workload,
+        client: client.with_isolation(isolation),
         origin: Instant::now(),
         stopped: AtomicBool::new(false),
         committed: AtomicU64::new(0),
@@ -151,13 +212,32 @@ async fn histories_satisfy_snapshot_isolation() {
         if locks.is_empty() { Ok(()) } else { Err(format!("{locks:?}")) }
     })
     .await;
-    let mut versions = BTreeSet::new();
-    for key in (0..ACCOUNTS).map(account) {
-        for version in client.key_versions(key.clone(), usize::MAX).await.unwrap() {
-            let (commit_ts, value) = (version.committed.as_u64(), Some(version.value.to_vec()));
-            versions.insert(Version { key: key.clone(), commit_ts, value });
+    let read = || committed_versions(&client, first);
+    let versions = eventually("all versions are read", RECOVERY_TIMEOUT, read).await;
+    assert!(versions.len() > 300, "{}", versions.len());
+    assert_eq!(resolve_unknown(&mut history, &versions), Ok(()));
+    history
+}
+
+/// Returns the versions committed since `after`. Only the change feed sees behind a deletion.
+async fn committed_versions(
+    client: &Client,
+    after: Timestamp,
+) -> Result<BTreeSet<Version>, String> {
+    let now = client.begin().await.map_err(|error| error.to_string())?.start();
+    let feed = client.change_feed(.., FeedOptions::default().after(after)).await;
+    let (mut feed, mut versions) = (feed.map_err(|error| error.to_string())?, BTreeSet::new());
+    while feed.position().as_u64() < now.as_u64() {
+        let event = feed.next().await.unwrap().map_err(|error| error.to_string())?;
+        let FeedEvent::Commit(commit) = event else { continue };
+        let commit_ts = commit.commit_ts.as_u64();
+        for change in commit.changes {
+            versions.insert(Version {
+                key: change.key.into(),
+                commit_ts,
+                value: change.value.map(Vec::from),
+            });
         }
     }
-    assert!(versions.len() > 300, "{}", versions.len());
-    assert_eq!(resolve_unknown(&mut history, &versions).and_then(|()| check(&history)), Ok(()));
+    Ok(versions)
 }

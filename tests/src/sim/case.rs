@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::event_queue::MS;
 use super::link_fault::{LinkFault, MEMBERS};
-use super::mutant::Mutant;
+use super::mutant::{Mutant, Need};
 use super::settings::{FaultWeights, SimSettings, SnapshotSettings};
 use super::trace::TraceMode;
 
@@ -98,6 +98,20 @@ impl Case {
     pub fn with_change_feed(mut self) -> Option<Self> {
         self.settings.change_feed = true;
         self.has_transactions().then_some(self)
+    }
+
+    /// Makes all transactions serializable, and checks their history for dependency cycles. Returns
+    /// `None` unless the case has transactions.
+    pub fn with_serializable_transactions(mut self) -> Option<Self> {
+        self.make_serializable();
+        self.has_transactions().then_some(self)
+    }
+
+    fn make_serializable(&mut self) {
+        if self.has_transactions() {
+            let settings = &mut self.settings;
+            (settings.serializable, settings.txn_clients, settings.accounts) = (true, 5, 8);
+        }
     }
 
     /// Repeatedly corrupts the files of one store.
@@ -265,6 +279,9 @@ impl Case {
         }
         if mutant == Mutant::BrokenLinksIgnored {
             self.settings = Self::broken_link(self.seed).settings;
+        }
+        if matches!(mutant.needs(), Some(Need::Serializable)) {
+            self.make_serializable();
         }
         self.mutant = Some(mutant);
         self.settings.consistency |=

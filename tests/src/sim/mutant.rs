@@ -20,6 +20,8 @@ use super::settings::SimSettings;
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Need {
     Transactions,
+    /// Transactions, which enabling the mutant makes serializable.
+    Serializable,
     Gc,
     SingleWriters,
     DiskFaults,
@@ -34,7 +36,7 @@ pub(crate) enum Need {
 impl Need {
     pub(crate) fn is_met_by(self, settings: &SimSettings) -> bool {
         match self {
-            Need::Transactions => settings.txn_clients > 0,
+            Need::Transactions | Need::Serializable => settings.txn_clients > 0,
             Need::Gc => settings.txn_clients > 0 && settings.retention_ms > 0,
             Need::SingleWriters => settings.single_writers > 0,
             Need::DiskFaults => settings.fault_weights.disk > 0,
@@ -258,6 +260,16 @@ mutants! {
     /// A commit uses the commit timestamp that its client proposes, despite later reads (tikv
     /// #8468).
     ClientCommitTsAlwaysUsed(Transactions) => "WrongRead" | "read a wrong total",
+    /// Serializable transactions run under snapshot isolation, which allows write skew.
+    ReadsNotValidated(Serializable) => "DependencyCycle",
+    /// A commit that a reader has pushed takes a new timestamp without validating its reads again.
+    PushedCommitNotValidated(Serializable) => "DependencyCycle" | "StaleAtCommit",
+    /// Reads are validated with `RCCheckTS`, which does not keep later writers above the commit.
+    ValidatedWithRcCheckTs(Serializable) => "DependencyCycle" | "StaleAtCommit",
+    /// A validation bypasses the locks of transactions that were pushed only past its start.
+    ValidationReusesResolvedLocks(Serializable) => "DependencyCycle" | "StaleAtCommit",
+    /// A 1PC commits at a later timestamp than the one for which its reads were validated.
+    ValidatedTimestampIgnored(Serializable) => "DependencyCycle" | "StaleAtCommit",
     /// A scan leaves out the keys that are locked.
     ScanSkipsLocks(Transactions) => "WrongRead" | "read a wrong total",
     /// A membership check trusts a lagging placement member that has not applied a promotion yet.

@@ -124,6 +124,8 @@ pub(crate) struct SimSettings {
     pub(crate) consistency: bool,
     /// Whether placement splits regions by load, at a low threshold.
     pub(crate) load_splits: bool,
+    /// Whether all transactional clients run serializable transactions, instead of the bank.
+    pub(crate) serializable: bool,
     /// Whether a client follows the change feed.
     pub(crate) change_feed: bool,
     /// Whether the last transactional client sends concurrent blind commits to a few keys.
@@ -395,6 +397,7 @@ impl SimSettings {
             write_pressure: false,
             consistency: false,
             slow_disks: false,
+            serializable: false,
             change_feed: false,
             hot_keys: false,
             load_splits: false,

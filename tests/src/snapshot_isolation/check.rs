@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use super::{Key, Outcome, Step, Transaction, Value, Violation, ViolationKind, show, show_value};
+use super::{
+    Key, Outcome, Step, Transaction, Value, Violation, ViolationKind, expand_scans, show,
+    show_value,
+};
 
 /// One committed write to a key.
 struct Commit<'a> {
@@ -27,6 +30,7 @@ type Commits<'a> = BTreeMap<&'a Key, BTreeMap<u64, Commit<'a>>>;
 ///
 /// [`resolve_unknown`]: super::resolve_unknown()
 pub fn check(transactions: &[Transaction]) -> Result<(), Vec<Violation>> {
+    let transactions = &expand_scans(transactions);
     let mut violations = Vec::new();
     let commits = commits_by_key(transactions, &mut violations);
     for (key, commits) in &commits {
@@ -105,6 +109,7 @@ fn check_reads(
     for step in &transaction.steps {
         let (key, at, value) = match step {
             Step::Read { key, at, value } => (key, *at, value),
+            Step::Scan { .. } => unreachable!("scans are expanded first"),
             Step::Write { key, value, .. } => {
                 own.insert(key, value);
                 continue;

@@ -17,6 +17,7 @@
 mod check;
 mod resolve_unknown;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 pub use check::check;
@@ -56,6 +57,17 @@ pub enum Step {
         /// The value returned.
         value: Value,
     },
+    /// A range read.
+    Scan {
+        /// The first key of the range.
+        start: Key,
+        /// The exclusive end. If the scan reached its limit, this directly follows its last key.
+        end: Key,
+        /// The timestamp of that read.
+        at: u64,
+        /// The pairs returned.
+        found: BTreeMap<Key, Vec<u8>>,
+    },
     /// A buffered write.
     Write {
         /// The key.
@@ -90,7 +102,7 @@ pub struct Version {
     pub value: Value,
 }
 
-/// A violation of snapshot isolation.
+/// A violation of an isolation level.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Violation {
     /// The kind of anomaly.
@@ -116,12 +128,38 @@ pub enum ViolationKind {
     AbortedWriteVisible,
     /// A transaction's outcome is unknown and cannot be inferred from its writes.
     Undecidable,
+    /// The transactions have no serial order. Snapshot isolation allows some such histories.
+    DependencyCycle,
+    /// A serializable transaction committed after a key that it had read was changed.
+    StaleAtCommit,
 }
 
 impl fmt::Display for Violation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}: {}", self.kind, self.explanation)
     }
+}
+
+/// Replaces each scan with reads of the keys that it found, and of all other keys in its range that
+/// any transaction writes.
+pub(crate) fn expand_scans(history: &[Transaction]) -> Vec<Transaction> {
+    let steps = history.iter().flat_map(|txn| &txn.steps);
+    let written: BTreeSet<&Key> = steps
+        .filter_map(|step| if let Step::Write { key, .. } = step { Some(key) } else { None })
+        .collect();
+    let expand = |step: &Step| {
+        let Step::Scan { start, end, at, found } = step else { return vec![step.clone()] };
+        let keys: BTreeSet<&Key> =
+            written.range::<Key, _>(start..end).copied().chain(found.keys()).collect();
+        let read =
+            |key: &Key| Step::Read { key: key.clone(), at: *at, value: found.get(key).cloned() };
+        keys.into_iter().map(read).collect()
+    };
+    let mut expanded = history.to_vec();
+    for txn in &mut expanded {
+        txn.steps = txn.steps.iter().flat_map(expand).collect();
+    }
+    expanded
 }
 
 fn show(bytes: &[u8]) -> String {

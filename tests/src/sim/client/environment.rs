@@ -15,9 +15,11 @@ use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::api_v2;
 use super::host::{IoRequest, REQUEST_TIMEOUT, SimHandle};
+use super::validation::ValidationFaults;
 use crate::sim::clock::WALL_MS;
 use crate::sim::event_queue::MS;
 use crate::sim::messages::{Body, PdReply, PdRequest};
+use crate::sim::mutant::Mutant;
 
 /// The lock TTL in milliseconds, beyond the transaction's current age.
 pub(crate) const TTL_MS: u64 = 300;
@@ -40,6 +42,8 @@ pub(crate) struct ClientFaults {
     pub(crate) pinned_to: Option<StoreId>,
     /// Whether the next connection attempt fails, so that the client tries another replica.
     pub(crate) fails_to_connect: bool,
+    /// Set if the client runs serializable transactions.
+    pub(crate) validation: Option<ValidationFaults>,
     /// How many more requests the client sends to stores before it crashes.
     requests_left: Option<u64>,
     /// Dropped at the crash.
@@ -106,6 +110,38 @@ impl SdkEnvironment {
 
     fn virtual_time(&self, instant: Instant) -> u64 {
         (instant - self.origin).as_nanos() as u64
+    }
+
+    /// Sends a request, with the [`ValidationFaults`] of a serializable client.
+    async fn alter_and_exchange(
+        &self,
+        store: StoreId,
+        mut request: RequestCmd,
+        until: u64,
+    ) -> Result<ResponseCmd, SendError> {
+        let mutant = self.faults.lock().validation.as_mut().map(|faults| {
+            faults.alter(&mut request, &self.sim);
+            faults.mutant
+        });
+        let (Some(mutant), RequestCmd::Commit(commit)) = (mutant, &request) else {
+            return self.exchange(store, request, until).await;
+        };
+        let mut commit = commit.clone();
+        if self.sim.once_in(3) {
+            // Let others read and write between the validation and the commit.
+            self.sim.sleep(self.sim.random_below(TTL_MS)).await;
+        }
+        let response = self.exchange(store, request, until).await?;
+        if let ResponseCmd::Commit(done) = &response
+            && done.error.as_ref().is_some_and(|error| error.commit_ts_expired.is_some())
+        {
+            self.sim.count("pushes after a validation");
+            if mutant == Some(Mutant::PushedCommitNotValidated) {
+                commit.commit_version = self.sim.timestamp().await;
+                return self.exchange(store, RequestCmd::Commit(commit), until).await;
+            }
+        }
+        Ok(response)
     }
 
     async fn exchange(
@@ -185,7 +221,7 @@ impl Environment for SdkEnvironment {
         request: RequestCmd,
         deadline: Instant,
     ) -> BoxFuture<'_, Result<ResponseCmd, SendError>> {
-        Box::pin(self.exchange(store, request, self.virtual_time(deadline)))
+        Box::pin(self.alter_and_exchange(store, request, self.virtual_time(deadline)))
     }
 
     fn timestamps(&self, count: u8, timeout: Duration) -> BoxFuture<'_, Result<Tso>> {

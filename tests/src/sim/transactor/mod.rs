@@ -7,6 +7,7 @@ mod go;
 mod hot_keys;
 pub(crate) mod probes;
 mod sdk;
+mod serializable;
 mod single_writer;
 mod workload;
 
@@ -47,7 +48,8 @@ impl TxnClientDriver {
         settings: &SimSettings,
         mutant: Option<Mutant>,
     ) -> Self {
-        let runs_sdk_transactions = (2..=settings.txn_clients).contains(&number);
+        let is_serializable = settings.serializable && number <= settings.txn_clients;
+        let runs_sdk_transactions = is_serializable || (2..=settings.txn_clients).contains(&number);
         let host = ClientHost::new(
             NodeId(FIRST_TXN_CLIENT + number),
             stream(seed, &format!("transactor {number}")),
@@ -58,6 +60,8 @@ impl TxnClientDriver {
         let driver = Self { host, is_busy: Rc::default() };
         if settings.hot_keys && number == settings.txn_clients {
             driver.start(hot_keys::run(sim));
+        } else if is_serializable {
+            driver.start(serializable::run(number, settings.accounts, mutant, sim));
         } else if runs_sdk_transactions {
             driver.start(sdk::run(number, settings.accounts, sim));
         } else if number <= settings.txn_clients {

@@ -39,7 +39,7 @@ pub(super) async fn run(number: u64, accounts: u64, sim: SimHandle) {
                     Outcome::Unknown
                 }
                 Either::Right((result, _)) => {
-                    result.unwrap_or_else(|error| client.outcome_of(&error))
+                    result.unwrap_or_else(|error| outcome_of(&error, &sim))
                 }
             };
             record.end(outcome, &sim);
@@ -77,17 +77,6 @@ impl SdkClient<'_> {
         let at = txn.commit().await?;
         self.sim.count("commits by the SDK");
         Ok(Outcome::Committed(at.as_u64()))
-    }
-
-    fn outcome_of(&self, error: &TxnError) -> Outcome {
-        self.sim.state().deadlocks += u64::from(matches!(error, TxnError::Deadlock { .. }));
-        if let TxnError::Failed(error) = error
-            && !is_expected(error)
-            && !error.to_string().contains("is too old")
-        {
-            self.sim.fail(format!("a transaction of the SDK got an unexpected error: {error}"));
-        }
-        if error.is_undetermined() { Outcome::Unknown } else { Outcome::Aborted }
     }
 
     async fn read(
@@ -157,6 +146,17 @@ impl SdkClient<'_> {
             .filter(|(of, _)| *of == start)
             .map_or(Outcome::Unknown, |(_, at)| Outcome::Committed(at)))
     }
+}
+
+pub(super) fn outcome_of(error: &TxnError, sim: &SimHandle) -> Outcome {
+    sim.state().deadlocks += u64::from(matches!(error, TxnError::Deadlock { .. }));
+    if let TxnError::Failed(error) = error
+        && !is_expected(error)
+        && !error.to_string().contains("is too old")
+    {
+        sim.fail(format!("a transaction of the SDK got an unexpected error: {error}"));
+    }
+    if error.is_undetermined() { Outcome::Unknown } else { Outcome::Aborted }
 }
 
 fn write(txn: &Transaction, record: &mut OpenTxn, mutations: Vec<Mutation>) -> TxnResult<()> {

@@ -107,7 +107,7 @@ impl OpenTxn {
         if steps.is_empty() {
             return;
         }
-        if outcome == Outcome::Unknown && steps.iter().all(|it| matches!(it, Step::Read { .. })) {
+        if outcome == Outcome::Unknown && !steps.iter().any(|it| matches!(it, Step::Write { .. })) {
             outcome = Outcome::Aborted;
         }
         let is_committed = matches!(outcome, Outcome::Committed(_));

@@ -1,7 +1,8 @@
-//! Finishes all transactions, checks their history for snapshot isolation, and compares the change
+//! Finishes all transactions, checks their history for its isolation level, and compares the change
 //! feed with the committed versions.
 
 use super::World;
+use crate::serializability;
 use crate::sim::event_queue::MS;
 use crate::sim::transactor::TxnClientDriver;
 use crate::snapshot_isolation::{Transaction, check, resolve_unknown};
@@ -56,6 +57,10 @@ impl World {
         if let Err(violations) = checked {
             let message: Vec<String> = violations.iter().take(5).map(ToString::to_string).collect();
             self.cx.checks.fail(|| message.join("; "));
+        } else if self.cx.settings.serializable
+            && let Err(violation) = serializability::check(&history)
+        {
+            self.cx.checks.fail(|| violation.to_string());
         }
         if let Err(violation) = self.cx.checks.txn_guarantees.check_history(&history) {
             self.cx.checks.fail(|| violation);
