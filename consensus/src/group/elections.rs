@@ -20,8 +20,8 @@ use crate::time::Instant;
 
 /// Maximum number of distinct election timeouts. Voters of higher ranks share the last one.
 pub(super) const MAX_RANKS: usize = 64;
-/// A leader that has proposed this many entries in one tick expects another append soon, which can
-/// replace its heartbeat.
+/// A leader that has proposed this many entries in each of two ticks is *busy*: it expects another
+/// append soon, which can replace its heartbeat.
 const BUSY_ENTRIES: usize = 4;
 
 impl<T> RaftGroup<T> {
@@ -117,8 +117,9 @@ impl<T> RaftGroup<T> {
         if self.propose_quiescence(context, effects) {
             return true;
         }
-        let is_busy = std::mem::take(&mut self.recent_entries) >= BUSY_ENTRIES;
-        let defer_commit = defer_commit || is_busy;
+        let (previous, current) = self.recent_entries;
+        self.recent_entries = (current, 0);
+        let defer_commit = defer_commit || previous.min(current) >= BUSY_ENTRIES;
         let skips_heartbeat = self.can_skip_heartbeat(defer_commit, context);
         self.sends_exact_commit = skips_heartbeat && defer_commit;
         if skips_heartbeat {

@@ -180,8 +180,8 @@ pub(crate) struct RaftGroup<T> {
     /// Whether the next append carries the exact commit index instead of one that is rounded down
     /// (see `ready.rs`). Set if the last tick skipped the heartbeat that would have carried it.
     sends_exact_commit: bool,
-    /// Entries proposed since the last tick.
-    recent_entries: usize,
+    /// Entries proposed in the previous tick interval and in the current one.
+    recent_entries: (usize, usize),
     /// The index up to which every member has the log, as reported by the leader.
     safe_truncate: u64,
     is_log_damaged: bool,
@@ -282,7 +282,7 @@ impl<T> RaftGroup<T> {
             io: PendingIo::new(),
             max_read_index_sent: 0,
             sends_exact_commit: false,
-            recent_entries: 0,
+            recent_entries: (0, 0),
             safe_truncate: 0,
             is_log_damaged: false,
             inactive_since: BTreeMap::new(),

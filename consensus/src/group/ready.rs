@@ -93,7 +93,7 @@ impl<T> RaftGroup<T> {
             Ok(()) => {
                 let last = self.raw_node.raft.raft_log.last_index();
                 let first = last + 1 - batch.tokens.len() as u64;
-                self.recent_entries += batch.tokens.len();
+                self.recent_entries.1 += batch.tokens.len();
                 self.proposals.on_proposed(
                     first,
                     self.raw_node.raft.term,

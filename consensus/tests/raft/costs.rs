@@ -77,11 +77,11 @@ fn assert_within(cost: Cost, budget: Cost) {
 #[test]
 fn writes_to_busy_groups_stay_within_their_budget() {
     let budget = Cost {
-        messages: 6.0,
-        log_records: 3.1,
-        applies: 2.0,
-        allocations: 90.0,
-        allocated_bytes: 50_000.0,
+        messages: 3.6,
+        log_records: 2.3,
+        applies: 1.25,
+        allocations: 29.0,
+        allocated_bytes: 11_000.0,
     };
     assert_within(measure(25, 16), budget);
 }
@@ -89,19 +89,19 @@ fn writes_to_busy_groups_stay_within_their_budget() {
 #[test]
 fn writes_to_many_groups_stay_within_their_budget() {
     let budget = Cost {
-        messages: 7.0,
-        log_records: 3.1,
-        applies: 3.0,
-        allocations: 90.0,
-        allocated_bytes: 60_000.0,
+        messages: 6.1,
+        log_records: 3.0,
+        applies: 2.35,
+        allocations: 40.0,
+        allocated_bytes: 17_000.0,
     };
     assert_within(measure(500, 16), budget);
 }
 
-/// Starts a group that node 2 leads, and makes it busy for the next tick.
-fn start_busy() -> Runner {
-    let mut runner = start(1);
-    runner.play("fill 2 r1 4");
+/// Starts the groups. Node 2 leads the first, which has 8 commands and is busy at the next tick.
+fn start_busy(groups: u64) -> Runner {
+    let mut runner = start(groups);
+    runner.play("fill 2 r1 4; tick; fill 2 r1 4");
     runner
 }
 
@@ -111,34 +111,34 @@ fn applied_commands(runner: &Runner, node: u64) -> usize {
 
 #[test]
 fn one_append_replaces_the_heartbeat_of_a_busy_group() {
-    let mut runner = start_busy();
+    let mut runner = start_busy(1);
     let before = runner.cluster.work.messages;
     runner.play("tick; propose 2 r1 a; propose 2 r1 b");
     assert_eq!(runner.cluster.work.messages - before, 8, "two appends and responses per write");
-    assert_eq!(applied_commands(&runner, 1), 4);
+    assert_eq!(applied_commands(&runner, 1), 8);
     runner.play("tick");
-    assert_eq!(applied_commands(&runner, 1), 6);
+    assert_eq!(applied_commands(&runner, 1), 10);
 }
 
 #[test]
-fn followers_learn_the_end_of_a_burst_at_the_second_tick() {
-    let mut runner = start_busy();
+fn followers_learn_the_last_commit_at_the_second_tick() {
+    let mut runner = start_busy(1);
     runner.play("tick 2");
-    assert_eq!(applied_commands(&runner, 1), 4);
+    assert_eq!(applied_commands(&runner, 1), 8);
 }
 
 #[test]
 fn a_lost_append_is_resent_at_the_second_tick() {
     for groups in [1, 130] {
-        let mut runner = start(groups);
-        runner.play("fill 2 r1 4; cut 2->1 2->3; propose 2 r1 a; heal; tick 2");
-        assert_eq!(applied_commands(&runner, 2), 5, "with {groups} groups");
+        let mut runner = start_busy(groups);
+        runner.play("cut 2->1 2->3; propose 2 r1 a; heal; tick 2");
+        assert_eq!(applied_commands(&runner, 2), 9, "with {groups} groups");
     }
 }
 
 #[test]
 fn the_leader_of_a_busy_group_is_replaced_as_fast_as_any() {
-    let mut runner = start_busy();
+    let mut runner = start_busy(1);
     runner.play("tick; fill 2 r1 4; tick; stop 2; tick 6");
     assert_eq!(runner.cluster.leaders.len(), 2);
 }
