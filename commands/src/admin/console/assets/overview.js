@@ -68,13 +68,14 @@ function health(status, outage) {
       ),
     );
   const unhealthy = (number) => (number ? link("#regions?unhealthy=true", exact(number)) : "0");
+  const adviceTitle = status.health === "HEALTHY" ? "What would improve that" : "What to do";
   const fullest = status.fullest_store_percent;
   return h(
     "section.card",
     { id: "health" },
     h("h2", outage ? badge("idle", `Last known: ${word.toLowerCase()}`) : badge(tone, word)),
     !outage && h("p.muted", `${meaning} The cluster survives ${reserve}.`),
-    h("div.reasons", list("Why", status.troubles), list("What to do", advice(status))),
+    h("div.reasons", list("Why", status.troubles), list(adviceTitle, advice(status))),
     facts([
       ["Regions", exact(status.regions)],
       ["Under-replicated", unhealthy(status.under_replicated)],
@@ -88,7 +89,11 @@ function health(status, outage) {
 
 function advice(status) {
   const command = (text) => h("code.command", `quorate ${text}`);
-  const steps = status.advice.map((text) => text[0].toUpperCase() + text.slice(1));
+  const sentence = (text) =>
+    `${text[0].toUpperCase()}${text.slice(1)}.`
+      .split("`")
+      .map((part, at) => (at % 2 ? h("code.command", part) : part));
+  const steps = status.advice.map(sentence);
   const nodeOf = (name) => status.nodes.find((one) => [one.store, one.placement].includes(name));
   // Both ends of a broken link are running.
   const linked = new Set(status.broken_links.flatMap(({ from, to }) => [from, to]));
