@@ -238,3 +238,39 @@ fn a_start_with_bad_flags_fails_and_leaves_no_directory() {
     fs::write(home.join("a/FORMAT"), "3").unwrap();
     quorate(home, &format!("{line} --init")).assert_fails(1, &["not of a node"]);
 }
+
+#[test]
+fn stopped_nodes_move_to_other_addresses_and_an_emptied_one_founds_nothing() {
+    let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    let home = dir.path();
+    let mut a = node(home, "a", "--init");
+    start(&mut a);
+    succeeds(&a, FAST_MOVES);
+    succeeds(&a, "kv put hello world");
+    let (mut b, mut c) = (joined(home, "b", &a), joined(home, "c", &a));
+    await_voters(&[&a, &b, &c], "");
+
+    // One node takes a new address, and each of the others that of the previous one.
+    let mut vacant = node(home, "vacant", "");
+    for node in [&mut a, &mut b, &mut c] {
+        node.kill();
+        std::mem::swap(&mut node.address, &mut vacant.address);
+        std::mem::swap(&mut node.status_address, &mut vacant.status_address);
+    }
+    let join = format!("--join={},{},{}", a.address, b.address, c.address);
+    for node in [&mut a, &mut b, &mut c] {
+        set_flags(node, &join);
+        node.start();
+    }
+    await_voters(&[&a, &b, &c], "");
+    assert_eq!(succeeds(&c, "kv get hello"), "world\n");
+
+    let mut without_seat = joined(home, "d", &a);
+    for node in [&mut without_seat, &mut a] {
+        node.kill();
+        fs::remove_dir_all(&node.data).unwrap();
+        set_flags(node, "--init");
+        node.start();
+        node.assert_exits_with_error(TIMEOUT, &["--join"]);
+    }
+}
