@@ -17,7 +17,7 @@ use super::CheckResult;
 use crate::core::changes::lifecycle::{MemberIntent, MemberRecord, MemberState, ReplicaRole};
 use crate::core::changes::operators::{OperatorCandidate, OperatorGoal};
 use crate::core::cluster::rule::RuleRole;
-use crate::core::cluster::rule::fit::fit;
+use crate::core::cluster::rule::fit::{fills_slot, fit};
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::scheduling::filter::{
     better_isolated, describe_filtered, select_surplus, select_target_for,
@@ -183,16 +183,18 @@ fn replace_lost(
 }
 
 /// Chooses a voter's replacement: a caught-up learner, else any eligible store, else a learner that
-/// is still catching up (which may be slow).
+/// is still catching up (which may be slow). The placement rules must allow a voter there.
 fn replace(ctx: ReplicaContext<'_>, info: &RegionStatus, from: StoreId, why: &str) -> CheckResult {
     let learners = ctx.records.iter().filter(|record| {
         let store = StoreId::from(record.node);
         let has_learner = info.region.peer_on(store).is_some_and(|peer| peer.role == Role::Learner);
+        let others = info.region.peers.iter().filter(|peer| peer.store != from);
         has_learner
             && !record.held
             && is_future_voter(record)
             && !ctx.lost.contains(&store)
             && !ctx.leaving.contains(&store)
+            && fills_slot(ctx.view.rules_of(info), RuleRole::Voters, others, store, ctx.view)
     });
     let is_behind = |record: &MemberRecord| {
         matches!(record.state, MemberState::Joining { .. } | MemberState::Syncing)
