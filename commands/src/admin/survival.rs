@@ -29,10 +29,11 @@ pub(super) fn is_small(report: &ClusterReport) -> bool {
     !report.nodes().is_empty() && count_stores(report) < MIN_REDUNDANT_NODES
 }
 
-/// Counts the stores that are neither removed nor displaced from their address.
+/// Counts the nodes, and the other stores that are neither removed nor without an address.
 fn count_stores(report: &ClusterReport) -> usize {
     let stores = report.status.stores.iter().filter_map(|entry| entry.store.as_ref());
-    stores.filter(|store| store.state() == metapb::StoreState::Up).count()
+    let is_node = |id| report.nodes().iter().any(|node| node.store_id == id);
+    stores.filter(|store| is_node(store.id) || store.state() == metapb::StoreState::Up).count()
 }
 
 /// Returns the steps that would let a cluster survive more than `survived` node failures.
@@ -43,11 +44,12 @@ pub(super) fn advice(report: &ClusterReport, survived: u64) -> Vec<String> {
     });
     let repairs = failed.map(|node| {
         let (address, store) = (&node.address, node.store_id);
-        match report.nodes().iter().any(|it| it.address == *address && it.store_id > store) {
+        let has_successor = report.find_node(address).is_some_and(|it| it.store_id != store);
+        match has_successor && report.node_state(node) == store_state::DOWN {
             true => format!("wait for the new node at {address} to take over from s{store}"),
             false => format!(
                 "start the node at {address} again; if it is lost for good, make sure that \
-                 another can take over, and run `quorate node remove {address} --dead`"
+                 another can take over, and run `quorate node remove s{store} --dead`"
             ),
         }
     });

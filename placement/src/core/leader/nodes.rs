@@ -59,6 +59,9 @@ impl Leader {
             true => self.unclaimed_member(state, raft_progress, &address, now),
             false => None,
         };
+        // A node that answers an offer has a new member, not that of its predecessor.
+        let is_offered = known.is_some_and(|node| node.is_offered_seat);
+        let member = member.filter(|id| !is_offered || state.node_of(*id).is_none());
         if member.is_none() && known.is_some_and(|node| node.address == address) {
             return None;
         }

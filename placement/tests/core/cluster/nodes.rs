@@ -181,11 +181,11 @@ impl Nodes {
         }
         match leader.advance_placement_group(&machine.state, &progress, *now) {
             None => {}
+            Some(PlacementGroupStep::Transfer { to, .. })
+                if self.dead_members.contains_key(&to) => {}
             Some(PlacementGroupStep::Transfer { to, .. }) => {
-                if !self.dead_members.contains_key(&to) {
-                    self.me = to;
-                    self.cluster.failover();
-                }
+                self.me = to;
+                self.cluster.failover();
             }
             Some(PlacementGroupStep::Change { command, .. }) => {
                 assert_eq!(machine.apply(command), CommandOutcome::MembersChanged);
