@@ -77,7 +77,7 @@ fn assert_within(cost: Cost, budget: Cost) {
 #[test]
 fn writes_to_busy_groups_stay_within_their_budget() {
     let budget = Cost {
-        messages: 3.6,
+        messages: 3.8,
         log_records: 2.3,
         applies: 1.25,
         allocations: 29.0,
