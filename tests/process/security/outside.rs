@@ -66,7 +66,7 @@ fn one_port_of_any_member_serves_commands_and_pages_with_the_callers_role() {
             member.address
         );
         let mut command = isolated(Command::new(program()), home);
-        dns.hide_from(&mut command);
+        dns.hide_from(command.args(words(&line)));
         run_to_exit(command.env("QUORATE_TLS_SERVER_NAME", HOST), &words(&line))
     };
     // An election may interrupt any command, and all of these can be repeated.

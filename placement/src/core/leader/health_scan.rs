@@ -98,7 +98,10 @@ impl Leader {
     /// upper bound: the store may have failed since, or others may have reported those regions.
     pub fn leader_count(&self, store: StoreId, now: Instant) -> u32 {
         let contact = self.stores.last(store).filter(|_| !self.is_silent(store, now));
-        let routed = self.tree.store(store).map_or(0, |it| it.led_regions.len());
+        let leads_sentinel =
+            self.tree.sentinel().is_some_and(|it| it.reported_leader() == Some(store));
+        let routed = self.tree.store(store).map_or(0, |it| it.led_regions.len())
+            + usize::from(leads_sentinel);
         contact.map_or(0, |it| it.stats.leaders).min(u32::try_from(routed).unwrap_or(u32::MAX))
     }
 
