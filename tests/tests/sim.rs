@@ -183,6 +183,9 @@ fn batched_commits_to_hot_keys_are_isolated_and_applied_once() {
 #[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn serializable_histories_have_no_dependency_cycle() {
     let outcomes = sweep(|seed| {
+        if seed % 3 == 0 {
+            return Some(Case::serializable_races(seed));
+        }
         let case = Case::from_seed(seed).with_serializable_transactions()?;
         if seed % 4 == 0 { case.with_change_feed() } else { Some(case) }
     });

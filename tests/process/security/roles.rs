@@ -3,7 +3,7 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use quorate_client::{Error, prefix};
+use quorate_client::{Error, Isolation, Transaction, prefix};
 use quorate_proto::wire::kvrpcpb::*;
 use quorate_proto::wire::pdpb::{GetMembersRequest, pd_client::PdClient};
 use quorate_proto::wire::peer::peer_client::PeerClient;
@@ -81,6 +81,7 @@ async fn clients_can_do_only_what_is_granted() {
     tikv_client_is_confined_to_its_prefix(certs, &members).await;
     a_scan_without_an_end_returns_the_readable_keys(&admin, &as_shop).await;
     a_reader_releases_locks_only_on_keys_that_it_may_read(&admin, &shop, &address).await;
+    a_starving_transaction_locks_only_what_it_may_write(&admin, &shop).await;
     only_an_administrator_splits(&as_admin, &as_shop, &address).await;
 
     for address in [&store.address, &member.address] {
@@ -366,4 +367,19 @@ async fn a_reader_releases_locks_only_on_keys_that_it_may_read(
     let left = writer.kv_scan_lock(scan).await.unwrap().into_inner().locks;
     assert_eq!(left.into_iter().map(|lock| lock.key).collect::<Vec<_>>(), ["bank/b", "bank/c"]);
     holder.rollback().unwrap();
+}
+
+async fn a_starving_transaction_locks_only_what_it_may_write(admin: &Client, shop: &Client) {
+    let change =
+        |txn: Transaction| async move { txn.put("shop/price", txn.start().as_u64().to_string()) };
+    let body = |txn: Transaction| async move {
+        txn.get("news/offer").await?;
+        txn.get("shop/price").await?;
+        if admin.txn_locks("shop/price", "shop/q", 1).await?.is_empty() {
+            admin.transaction(change).await?;
+        }
+        txn.put("shop/bill", "paid")
+    };
+    let shop = shop.with_isolation(Isolation::Serializable).awaiting_lock_release();
+    shop.transaction(body).await.unwrap();
 }

@@ -103,15 +103,33 @@ impl Case {
     /// Makes all transactions serializable, and checks their history for dependency cycles. Returns
     /// `None` unless the case has transactions.
     pub fn with_serializable_transactions(mut self) -> Option<Self> {
-        self.make_serializable();
-        self.has_transactions().then_some(self)
+        let has_transactions = self.has_transactions();
+        let settings = &mut self.settings;
+        (settings.serializable, settings.txn_clients, settings.accounts) = (true, 5, 8);
+        // A cycle needs several overlapping commits between two faults.
+        (settings.nemesis, settings.delay) = ((500 * MS, 3_000 * MS), (MS / 5, 5 * MS));
+        has_transactions.then_some(self)
     }
 
-    fn make_serializable(&mut self) {
-        if self.has_transactions() {
-            let settings = &mut self.settings;
-            (settings.serializable, settings.txn_clients, settings.accounts) = (true, 5, 8);
-        }
+    /// Creates a case with many serializable commits on one healthy store. Its faults are splits,
+    /// late requests and crashes of clients.
+    pub fn serializable_races(seed: u64) -> Self {
+        let case = Self::failover(seed);
+        let settings = SimSettings {
+            failover: false,
+            stores: 1,
+            members: 1,
+            replicas: 1,
+            think_time: (100 * MS, 500 * MS),
+            split_keys: 100_000,
+            fault_phase: 30_000 * MS,
+            nemesis: (4_000 * MS, 12_000 * MS),
+            serializable: true,
+            txn_clients: 5,
+            accounts: 8,
+            ..case.settings
+        };
+        Self { settings, ..case }
     }
 
     /// Repeatedly corrupts the files of one store.
@@ -281,7 +299,7 @@ impl Case {
             self.settings = Self::broken_link(self.seed).settings;
         }
         if matches!(mutant.needs(), Some(Need::Serializable)) {
-            self.make_serializable();
+            self.settings = Self::serializable_races(self.seed).settings;
         }
         self.mutant = Some(mutant);
         self.settings.consistency |=

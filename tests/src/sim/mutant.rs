@@ -20,7 +20,7 @@ use super::settings::SimSettings;
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Need {
     Transactions,
-    /// Transactions, which enabling the mutant makes serializable.
+    /// Serializable transactions, which enabling the mutant adds to any run.
     Serializable,
     Gc,
     SingleWriters,
@@ -36,7 +36,8 @@ pub(crate) enum Need {
 impl Need {
     pub(crate) fn is_met_by(self, settings: &SimSettings) -> bool {
         match self {
-            Need::Transactions | Need::Serializable => settings.txn_clients > 0,
+            Need::Serializable => true,
+            Need::Transactions => settings.txn_clients > 0,
             Need::Gc => settings.txn_clients > 0 && settings.retention_ms > 0,
             Need::SingleWriters => settings.single_writers > 0,
             Need::DiskFaults => settings.fault_weights.disk > 0,
