@@ -71,6 +71,7 @@ fn first_key(cmd: &RequestCmd) -> Option<&[u8]> {
         RequestCmd::RawBatchScan(req) => &req.ranges.first()?.start_key,
         RequestCmd::RawChecksum(req) => &req.ranges.first()?.start_key,
         RequestCmd::RawBatchPut(req) => &req.pairs.first()?.key,
+        RequestCmd::Prewrite(req) if req.atomic.is_some() => &req.primary_lock,
         RequestCmd::Prewrite(req) => &req.mutations.first()?.key,
         RequestCmd::PessimisticLock(req) => &req.mutations.first()?.key,
         RequestCmd::TxnHeartBeat(req) => &req.primary_lock,
