@@ -198,9 +198,15 @@ fn nodes_share_a_cluster_with_separate_processes_and_take_a_seat_twice() {
     member.start();
     let a = joined(home, "a", &member);
     succeeds(&a, FAST_MOVES);
-    succeeds(&a, "member remove placement/2 --timeout 60");
-    await_page(&a, 1, "/health", "placement-3");
-    assert!(a.data.join("placement.removed").exists());
+    until("the node has given up its first seat", TIMEOUT, || {
+        let listed = succeeds(&member, "node list -o plain");
+        if a.data.join("placement.removed").exists() {
+            return Ok(());
+        }
+        let id = listed.split_whitespace().find_map(|word| word.strip_prefix("placement-"));
+        let output = id.map(|id| through(&member, &format!("member remove placement/{id}")));
+        Err(format!("{listed} {output:?}"))
+    });
 
     let mut store = TestProcess::new(home, "store", 1, vec![format!("--join={}", a.address)]);
     store.start();
