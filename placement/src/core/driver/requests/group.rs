@@ -60,9 +60,10 @@ impl LeaderRequest for wire::JoinPlacementRequest {
             && let Err(conflict) =
                 ctx.leader.may_use_member_address(state, &raft_progress, &joining, known)
         {
-            // Another member may have just left the address, unless it is this leader.
+            // Another member may have just left the address. Only a newcomer at this leader's
+            // address is certainly wrong: a member's own check may reach it after it was elected.
             let may_pass = matches!(conflict, MemberRefusal::AddressInUse { .. })
-                && self.address != ctx.local.me.address;
+                && (self.member_id != 0 || self.address != ctx.local.me.address);
             return Err(match may_pass {
                 true => PlacementRefusal::new(RefusalKind::Unavailable, conflict.to_string()),
                 false => conflict.into(),
