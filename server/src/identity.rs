@@ -5,6 +5,7 @@
 //! closed, because a gRPC client resolves a name again only when it reconnects.
 
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_proto::access::Requirement;
@@ -19,6 +20,9 @@ use crate::listen::Caller;
 const CLOSE_DELAY: Duration = Duration::from_millis(100);
 /// Any member serves this call, so that a dead member's name may be pointed at a live one.
 const DISCOVERY: &str = "/pdpb.PD/GetMembers";
+
+/// The number of rejected calls. They are logged ever more rarely.
+static REJECTED: AtomicU64 = AtomicU64::new(0);
 
 /// Checks that a call is meant for `own`, which advertises `own_address`. `is_registered` tells
 /// whether an address is that of another process of the cluster.
@@ -40,6 +44,10 @@ pub fn check_recipient<B>(
     // Such a caller can only check the health, and must not learn who is here.
     if caller.permissions().check(Requirement::Authenticated).is_err() {
         return Ok(());
+    }
+    let count = REJECTED.fetch_add(1, Ordering::Relaxed) + 1;
+    if count.is_power_of_two() {
+        tracing::info!(%caller, recipient = meant, count, "rejected a call for another process");
     }
     tokio::spawn(async move {
         tokio::time::sleep(CLOSE_DELAY).await;

@@ -28,6 +28,27 @@ async fn assert_kept(cluster: &Cluster) {
     assert_eq!(value.as_deref(), Some(&b"value"[..]));
 }
 
+/// Returns whether the server at `address` accepts a call for `named`.
+async fn is_served(address: &str, named: Recipient) -> bool {
+    // The server may close the connection before a delayed error has left.
+    eventually("the server responds", TIMEOUT, || async {
+        let mut health = HealthClient::new(Dialer::default().dial(address).await?);
+        match health.check(named.request(HealthCheckRequest::default())).await {
+            Ok(_) => Ok(true),
+            Err(status) if status.metadata().contains_key(MISDIRECTED) => Ok(false),
+            Err(status) => Err(status.to_string()),
+        }
+    })
+    .await
+}
+
+/// Checks that a node without a seat does not respond in the name of a member.
+pub(crate) fn assert_is_no_member(address: &str) {
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    assert!(runtime.block_on(is_served(address, Recipient::any_member(0))));
+    assert!(!runtime.block_on(is_served(address, Recipient::member(0, NodeId(1)))));
+}
+
 fn start_empty(process: &mut TestProcess) {
     std::fs::remove_dir_all(&process.data).unwrap();
     process.start();
@@ -120,16 +141,11 @@ async fn a_call_for_another_process_is_rejected() {
         for named in
             [member, store, Recipient { id: 2, ..own }, Recipient { cluster_id: id + 1, ..own }]
         {
-            // The server may close the connection before a delayed error has left.
-            let is_served = eventually("the server responds", TIMEOUT, || async {
-                let mut health = HealthClient::new(Dialer::default().dial(&process.address).await?);
-                match health.check(named.request(HealthCheckRequest::default())).await {
-                    Ok(_) => Ok(true),
-                    Err(status) if status.metadata().contains_key(MISDIRECTED) => Ok(false),
-                    Err(status) => Err(status.to_string()),
-                }
-            });
-            assert_eq!(is_served.await, named == own, "a call for {named} at {own}");
+            assert_eq!(
+                is_served(&process.address, named).await,
+                named == own,
+                "a call for {named} at {own}"
+            );
         }
     }
 }
@@ -211,8 +227,12 @@ fn a_store_follows_a_name_that_pointed_at_another_member() {
     lagging.install(&mut store);
     store.start();
     until("the store has reached the wrong member", TIMEOUT, || {
-        let log = store.log_text();
-        log.contains("cannot join yet").then_some(()).ok_or(log)
+        let log = store.log_text() + &members[1].log_text();
+        ["cannot join yet", "rejected a call"]
+            .iter()
+            .any(|line| log.contains(line))
+            .then_some(())
+            .ok_or(log)
     });
     (1..=2).for_each(|number| lagging.point(&name(number), &ip(number)));
     await_success(home, &dns, &placement, "kv put --txn a 1");

@@ -272,6 +272,7 @@ fn stopped_nodes_move_to_other_addresses_and_an_emptied_one_founds_nothing() {
     assert_eq!(succeeds(&c, "kv get hello"), "world\n");
 
     let mut without_seat = joined(home, "d", &a);
+    crate::identity::assert_is_no_member(&without_seat.address);
     for node in [&mut without_seat, &mut a] {
         node.kill();
         fs::remove_dir_all(&node.data).unwrap();

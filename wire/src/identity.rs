@@ -40,6 +40,11 @@ impl Recipient {
         Self::member(cluster_id, NodeId(0))
     }
 
+    /// Names a node without a placement seat. It stands in for any member, but not for a given one.
+    pub const fn gateway(cluster_id: u64) -> Self {
+        Self::member(cluster_id, NodeId(u64::MAX))
+    }
+
     /// Returns the recipient of a request, if it names one in a known format.
     pub fn of(headers: &HeaderMap) -> Option<Self> {
         let (cluster_id, rest) = headers.get(RECIPIENT)?.to_str().ok()?.split_once('/')?;
@@ -80,6 +85,7 @@ impl fmt::Display for Recipient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match (self.is_member, self.id) {
             (true, 0) => write!(f, "a placement member"),
+            (true, u64::MAX) => write!(f, "a node without a seat"),
             (true, id) => write!(f, "placement-{id}"),
             (false, 0) => write!(f, "a store"),
             (false, id) => write!(f, "s{id}"),

@@ -153,6 +153,8 @@ impl StoreDirectory {
             Connector { keepalive, fails_fast, ..Connector::new(dialer, connect_timeout) };
         let connector = connector.expecting(Recipient::store(self.placement.cluster_id(), store));
         let connected = self.placement.open_link(connector, &address).await;
+        // The store may have moved.
+        let connected = connected.inspect_err(|_| self.address_cache.invalidate(&store));
         connected.map_err(|why| format!("{store} at {address}: {why}"))
     }
 

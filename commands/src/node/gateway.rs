@@ -20,10 +20,12 @@ use quorate_proto::access::Principal;
 use quorate_proto::forwarding::{FORWARD_TO, FORWARDED};
 use quorate_proto::{NodeId, Role};
 use quorate_server::forward::{Forwarding, ForwardingPolicy, Upstream, Upstreams};
+use quorate_server::identity::check_recipient;
 use quorate_server::listen::{self, Caller, Incoming, ListenerLimits};
 use quorate_server::metrics::Exposition;
 use quorate_server::security::{Authorized, authorize_page};
 use quorate_server::status::{ProcessHealth, StatusPages, serve_pages};
+use quorate_wire::identity::Recipient;
 use quorate_wire::placement::node_init_server::NodeInitServer;
 use serde_json::{Value, json};
 use tonic::Status;
@@ -110,6 +112,15 @@ impl Gateway {
             .ok()
     }
 
+    /// Rejects a call that a stale name or address has led here instead of to a member.
+    fn check_recipient(&self, request: &Request<Body>) -> Result<(), Status> {
+        let placement = self.node.placement();
+        let own = Recipient::gateway(placement.map_or(0, PlacementClient::cluster_id));
+        check_recipient(request, own, self.node.address(), |name| {
+            placement.is_some_and(|it| it.known_members().iter().any(|member| member == name))
+        })
+    }
+
     fn not_leader(&self) -> Status {
         let reason = self.placement().err();
         let reason = reason.as_deref().unwrap_or("this node has no placement seat");
@@ -132,6 +143,7 @@ impl ForwardingPolicy for Gateway {
                 None => return self.node.store.forwarding.upstream(request),
             }
         } else {
+            self.check_recipient(request)?;
             let service = request.uri().path().split('/').nth(1).unwrap_or_default();
             match service {
                 "quorate.placement.NodeInit" | "grpc.health.v1.Health" => return Ok(None),
