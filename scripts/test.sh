@@ -87,6 +87,7 @@ compute_phases() {
     phase "clippy" lint_rust
     phase "doc tests" cargo_test --doc
     "$ci" || return 0
+    phase "fetch Kubernetes" scripts/kubernetes.sh --fetch
     phase "rustdoc" env RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
     phase "mutants" simulator -- "${mutant_tests[@]}"
     phase "build the previous release" scripts/upgrade.sh --build-only "$previous_release"
@@ -125,10 +126,12 @@ run_with_background server_phases compute_phases
 if "$ci"; then
     phase "tests that need root" root_tests
     phase "faults" scripts/faults.sh --quick
+    phase "Helm chart" scripts/kubernetes.sh --quick
     phase "upgrade from the previous release" scripts/upgrade.sh "$previous_release"
 fi
 if "$full"; then
     phase "all faults" scripts/faults.sh
+    phase "all steps of the Helm chart" scripts/kubernetes.sh
     phase "upgrade from the oldest release" scripts/upgrade.sh
     phase "install from git" scripts/outside.sh
 fi

@@ -99,7 +99,7 @@ class ControlPlane:
             f"--tls-private-key-file={key}",
             f"--token-auth-file={home}/tokens.csv",
             f"--service-account-issuer={server}",
-            f"--service-account-key-file={key}",
+            f"--service-account-key-file={cert}",
             f"--service-account-signing-key-file={key}",
             "--disable-admission-plugins=TaintNodesByCondition",
             "--feature-gates=PodTopologyLabelsAdmission=true",

@@ -2,9 +2,11 @@
 
 import json
 import os
+import ssl
 import sys
 import time
 import traceback
+import urllib.request
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -52,9 +54,8 @@ class Rehearsal:
         values = "image=quorate,zoneSpreading=DoNotSchedule,extraArgs={--memory-mib=512}"
         run("helm", "install", "db", CHART, "--set", values)
         self.await_rollout()
-        status = self.healthy_status(3)
-        self.cluster_id = status["cluster_id"]
-        assert sorted(it["labels"]["zone"] for it in status["stores"]) == ["a", "b", "c"], status
+        self.cluster_id = self.healthy_status(3)["cluster_id"]
+        assert self.until("the stores are listed", self.zones) == ["a", "b", "c"]
         request("load", self.certs, *(f"db-{index}.{DOMAIN}:2379" for index in range(3)))
 
     def lose_volume_0(self) -> None:
@@ -154,6 +155,14 @@ class Rehearsal:
 
         return self.until("the cluster is healthy", status)
 
+    def zones(self) -> list[str]:
+        tls = ssl.create_default_context(cafile=self.certs / "ca.crt")
+        tls.verify_flags = ssl.VERIFY_DEFAULT
+        tls.load_cert_chain(self.certs / "admin.crt", self.certs / "admin.key")
+        url = f"https://db-0.{DOMAIN}:2379/pd/api/v1/stores"
+        with urllib.request.urlopen(url, context=tls, timeout=TIMEOUT) as response:
+            return sorted(it["store"]["labels"][0]["value"] for it in json.load(response)["stores"])
+
     def until(self, what: str, condition: Callable[[], Any]) -> Any:
         """Runs the kubelet until `condition` returns a true value, and returns that."""
         deadline, last = time.monotonic() + TIMEOUT, ""
@@ -162,7 +171,7 @@ class Rehearsal:
             try:
                 if result := condition():
                     return result
-            except (RuntimeError, ApiError) as error:
+            except (RuntimeError, ApiError, OSError) as error:
                 last = str(error)
             time.sleep(0.2)
         pods = run("kubectl", "get", "pods,pvc", "--output=wide")
