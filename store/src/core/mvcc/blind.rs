@@ -9,6 +9,7 @@
 //! and the writes equal those of committing one at a time. See
 //! `docs/adr/0095-blind-commits-are-batched.md`.
 
+use std::cell::OnceCell;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::ops::ControlFlow;
@@ -105,6 +106,8 @@ enum PlannedOutcome {
 struct KeyState {
     lock: Option<Lock>,
     newest_commit_ts: Tso,
+    /// The newest stored value, if it was needed. All responses share this copy.
+    newest_value: OnceCell<Result<Option<FoundValue>, EngineError>>,
     /// The commit timestamps of earlier attempts of the batch's transactions, by start timestamp.
     earlier_attempts: BTreeMap<Tso, Tso>,
     /// The new value, and the index of its commit.
@@ -150,6 +153,7 @@ impl<'a> Planner<'a> {
             lock: self.view.lock(key)?,
             newest_commit_ts: Tso::ZERO,
             earlier_attempts: BTreeMap::new(),
+            newest_value: OnceCell::new(),
             planned: None,
         });
         self.view.visit_writes(key, Tso::MAX, &mut |commit_ts, record| {
@@ -181,7 +185,7 @@ impl<'a> Planner<'a> {
             if let ValueUpdate::Add(by) = write.update {
                 let before = match &self.keys[&write.key].planned {
                     Some((value, _)) => value.clone(),
-                    None => self.stored(&write.key, Tso::MAX)?.map(|found| found.value),
+                    None => self.newest_stored(&write.key)?.map(|found| found.value),
                 };
                 let overflow = MvccError::Invalid("the sum does not fit into 64 bits");
                 sum = Some(parse_number(before)?.checked_add(by).ok_or(overflow)?);
@@ -261,13 +265,17 @@ impl<'a> Planner<'a> {
                 return Ok((!holds).then(|| PlannedOutcome::Mismatch(value.clone(), *index)));
             }
             Some((None, _)) => None,
-            None => self.stored(&write.key, Tso::MAX)?,
+            None => self.newest_stored(&write.key)?,
         };
         let holds = match condition {
             WriteCondition::Value(value) => value.as_ref() == found.as_ref().map(|it| &it.value),
             WriteCondition::CommittedAt(at) => found.as_ref().is_some_and(|it| it.commit_ts == *at),
         };
         Ok((!holds).then_some(PlannedOutcome::Known(BlindOutcome::Mismatch(found))))
+    }
+
+    fn newest_stored(&self, key: &Key) -> Result<Option<FoundValue>, EngineError> {
+        self.keys[key].newest_value.get_or_init(|| self.stored(key, Tso::MAX)).clone()
     }
 
     fn stored(&self, key: &Key, at: Tso) -> Result<Option<FoundValue>, EngineError> {

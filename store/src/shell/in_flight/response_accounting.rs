@@ -101,10 +101,18 @@ pub(crate) fn hold_reservation(field: &mut Bytes, reservation: MemoryPermit) {
     *field = Bytes::from_owner(HeldBytes { data, reservation: Some(reservation) });
 }
 
+/// Returns true for an atomic write whose condition was false. It returns a value of any size for a
+/// small request. It changed nothing, so it can be rejected if response memory is short.
+pub(crate) fn is_mismatch(result: &RequestResult) -> bool {
+    let Ok(RequestOutput::Wire(response)) = result else { return false };
+    matches!(&**response, ResponseCmd::Prewrite(it) if it.mismatch.is_some())
+}
+
 /// Returns a field of a read's response that stays alive until the response is encoded.
 fn retained_field(response: &mut ResponseCmd) -> Option<&mut Bytes> {
     let pairs = match response {
         ResponseCmd::Get(reply) => return Some(&mut reply.value),
+        ResponseCmd::Prewrite(reply) => return reply.mismatch.as_mut().map(|it| &mut it.value),
         ResponseCmd::RawCas(reply) => return Some(&mut reply.previous_value),
         ResponseCmd::Watch(reply) => {
             return reply.changes.first_mut().map(|change| &mut change.key);

@@ -109,7 +109,9 @@ impl RequestHandler {
             PendingOp::BlockingRead(read) => self.read_blocking(read, token, quota),
             PendingOp::TimestampCheck(read) => self.read_after_timestamp_check(read, token),
             PendingOp::InFlightCommit(read) => self.read_after_commits(read, token),
-            PendingOp::Transaction(transaction) => self.spawn_txn_task(transaction, token),
+            PendingOp::Transaction(transaction) => {
+                self.spawn_txn_task(transaction, token, quota.cloned())
+            }
         }
     }
 

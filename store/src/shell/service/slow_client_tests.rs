@@ -8,11 +8,13 @@ use futures::future::join_all;
 use futures::stream::select_all;
 use futures::{FutureExt, StreamExt};
 use quorate_consensus::shell::clock;
-use quorate_wire::kvrpcpb::RawCasRequest;
+use quorate_wire::kvrpcpb::atomic_write::{Condition, Update};
+use quorate_wire::kvrpcpb::{AtomicWrite, RawCasRequest};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::testing::{LEFT, TestStore, ask, context, get, put, scan};
+use super::transactions_tests as txn;
 use crate::config::{MIN_RESPONSE_BYTES, StoreLimitsConfig};
 
 /// Bytes of each value.
@@ -131,6 +133,28 @@ async fn failed_cas_reserves_response_memory_and_successful_cas_is_never_rejecte
     assert!((VALUE_BYTES..=MIN_RESPONSE_BYTES as usize).contains(&held), "{held}");
     assert!(unread[39].region_error.as_ref().unwrap().server_is_busy.is_some());
     assert!(ask!(store, RawCas = swap(vec![7; VALUE_BYTES])).succeed);
+    drop(unread);
+    assert_eq!(store.handler.budget().response_bytes(), 0);
+}
+
+#[tokio::test]
+async fn the_value_of_a_false_atomic_condition_reserves_response_memory() {
+    let limits = StoreLimitsConfig { answer_bytes: MIN_RESPONSE_BYTES, ..Default::default() };
+    let store = TestStore::new(limits);
+    let put_if_absent = |start| {
+        let mut request = txn::prewrite(start, vec![txn::put("a", "")]);
+        let update = Some(Update::Put(vec![7; VALUE_BYTES].into()));
+        request.atomic = Some(AtomicWrite { update, condition: Some(Condition::Absent(true)) });
+        (request.mutations, request.try_one_pc) = (Vec::new(), true);
+        RequestCmd::Prewrite(request.into())
+    };
+    let mut unread = Vec::new();
+    for start in 10..50 {
+        unread.push(ask!(store, Prewrite = put_if_absent(start)));
+    }
+    let held: usize = unread.iter().flat_map(|it| &it.mismatch).map(|it| it.value.len()).sum();
+    assert!((VALUE_BYTES..=MIN_RESPONSE_BYTES as usize).contains(&held), "{held}");
+    assert!(unread[39].region_error.as_ref().unwrap().server_is_busy.is_some());
     drop(unread);
     assert_eq!(store.handler.budget().response_bytes(), 0);
 }

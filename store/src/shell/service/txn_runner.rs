@@ -17,6 +17,7 @@ use crate::core::execution::txn_scheduler::{TxnStep, TxnTask};
 use crate::core::mvcc::WaitFor;
 use crate::core::request::ReadRequest;
 use crate::core::{ReadMode, RegionError, request};
+use crate::shell::in_flight::budget::ResponseQuota;
 use crate::shell::in_flight::response_accounting;
 use crate::shell::in_flight::timeline::{Stage, Timeline};
 use crate::shell::in_flight::token::{RequestToken, WaitOutcome};
@@ -30,6 +31,7 @@ impl RequestHandler {
         self: &Arc<Self>,
         mut transaction: Box<TxnTask>,
         mut token: RequestToken,
+        quota: Option<ResponseQuota>,
     ) {
         let handler = Arc::clone(self);
         self.runtime.spawn(async move {
@@ -39,7 +41,12 @@ impl RequestHandler {
                 .limit_lock_scan(response_accounting::MIN_CHARGED_BYTES)
                 .map(|(context, scan)| Box::new(ReadRequest::for_lock_scan(context, scan)));
             let deleted_from = transaction.is_range_deletion().then(|| transaction.region());
-            let result = handler.run_with_timeline(transaction, &mut token.timeline).await;
+            let mut result = handler.run_with_timeline(transaction, &mut token.timeline).await;
+            if let Some(quota) = &quota
+                && response_accounting::is_mismatch(&result)
+            {
+                handler.budget.charge(&mut result, quota);
+            }
             if let Some(region) = deleted_from {
                 token.timeline.relabel(Stage::Quorum);
                 Box::pin(handler.close_history_gaps(region)).await;
