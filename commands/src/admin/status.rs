@@ -196,7 +196,7 @@ pub(super) fn nodes(report: &ClusterReport) -> Table {
         table.push(vec![
             json!(node.address),
             json!(format!("s{}", node.store_id)),
-            json!(report.node_state(node)),
+            json!(report.node_state(node).to_lowercase()),
             json!(report.node_member(node).map(|member| &member.name)),
             json!(node.seat),
         ]);

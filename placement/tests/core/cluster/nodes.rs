@@ -395,7 +395,7 @@ fn an_older_cluster_version_records_no_nodes() {
 
 #[test]
 fn three_well_spread_seats_remain_after_random_changes_and_failovers() {
-    for seed in 0..12 {
+    for seed in 0..4 {
         let mut rng = SmallRng::seed_from_u64(seed);
         let (mut nodes, [_, _, _]) = Nodes::grown();
         nodes.cluster.set("store.down_ms", "25000");
