@@ -18,8 +18,9 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use quorate_placement::PlacementConfig;
+use quorate_placement::core::replicated::command::JoinRefusal;
 use quorate_server::listen;
-use quorate_store::{StoreConfig, StoreLink};
+use quorate_store::{StoreConfig, StoreError, StoreLink};
 use tokio::sync::{oneshot, watch};
 
 use self::context::NodeContext;
@@ -54,9 +55,10 @@ pub fn run(
     let saved_settings = saved_text(settings.layers())?;
 
     let (stop_seat, stopping) = watch::channel(false);
-    let mut seat_thread = None;
+    let (mut seat_thread, mut joined) = (None, Arc::default());
     let store_settings = Arc::new(StoreSettings(settings.clone()));
     let store_result = quorate_store::run_linked(store, store_settings, |store: StoreLink| {
+        joined = Arc::clone(&store.joined);
         let orders = watch::Sender::new(None);
         let node = Arc::new(NodeContext { addresses, dir, member, settings, store, orders });
         let (seat_node, (seat_running, seat_ended)) = (Arc::clone(&node), oneshot::channel::<()>());
@@ -76,8 +78,18 @@ pub fn run(
         })
     });
     stop_seat.send_replace(true);
-    // After a failure, do not wait for the member, whose disk may hang too.
-    store_result.map_err(|error| CliFailure::error(error.to_string()))?;
+    let removal = joined.get().map(|(store, _)| JoinRefusal::Left { store: *store }.to_string());
+    match store_result {
+        Ok(()) => {}
+        // A store that reconnects to placement can learn of its removal before the node does.
+        Err(StoreError::Refused(reason))
+            if removal.as_ref().is_some_and(|it| reason.contains(it)) =>
+        {
+            tracing::info!(reason, "this node was removed");
+        }
+        // Do not wait for the member, whose disk may hang too.
+        Err(error) => return Err(CliFailure::error(error.to_string())),
+    }
     let seat_thread = seat_thread
         .transpose()
         .map_err(|error| CliFailure::error(format!("cannot start a thread: {error}")))?;

@@ -70,7 +70,7 @@ async fn wait_for_seat(node: &Arc<NodeContext>, stopping: watch::Receiver<bool>)
         result = gateway::serve_until_init(node) => result,
         () = offer => {
             tracing::info!("taking a placement seat");
-            save_members(node)
+            Ok(())
         }
         () = stopped(stopping) => Ok(()),
     }
@@ -100,6 +100,10 @@ fn run_member(node: &NodeContext, stopping: watch::Receiver<bool>) -> CliResult 
             node.dir.set_state(NodeState::Refused)?;
             Err(node.dir.refusal())
         }
+        Err(PlacementError::FoundedAlready { .. }) => Err(CliFailure::error(
+            "this node has founded a second cluster at an address of an existing one; to return to \
+             the existing one, start it with an empty data directory and --join HOST",
+        )),
         Err(error) => Err(CliFailure::error(format!("placement member: {error}"))),
     }
 }
@@ -110,7 +114,7 @@ fn seeds(node: &NodeContext) -> Vec<String> {
     if is_founding(node) {
         return Vec::new();
     }
-    let mut seeds = match node.dir.state() {
+    let mut seeds = match reported_state(node).unwrap_or_else(|| node.dir.state()) {
         NodeState::Joined { members } => members,
         NodeState::New | NodeState::Founding | NodeState::Refused => Vec::new(),
     };
@@ -140,16 +144,19 @@ async fn track_members(node: &NodeContext) -> Infallible {
     let mut orders = node.orders.subscribe();
     loop {
         // The store reports a full or failed disk. Until then, the previous addresses still help.
-        if let Err(failure) = save_members(node) {
+        if let Some(Err(failure)) = reported_state(node).map(|state| node.dir.set_state(state)) {
             tracing::debug!(reason = failure.message, "cannot record placement's members");
         }
         orders.changed().await.expect("the node owns the sender");
     }
 }
 
-fn save_members(node: &NodeContext) -> CliResult {
-    let members = node.orders.borrow().as_ref().map(|orders| orders.members.clone());
-    members.map_or(Ok(()), |members| node.dir.set_state(NodeState::Joined { members }))
+/// Returns the state that follows from placement's latest orders.
+fn reported_state(node: &NodeContext) -> Option<NodeState> {
+    node.orders
+        .borrow()
+        .as_ref()
+        .map(|orders| NodeState::Joined { members: orders.members.clone() })
 }
 
 async fn stopped(mut stopping: watch::Receiver<bool>) {
