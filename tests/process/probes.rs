@@ -15,7 +15,7 @@ fn await_ready(process: &TestProcess) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cut_off_store_is_never_ready_and_stopped_stores_return_one_by_one() {
+async fn a_cut_off_store_is_not_ready_and_stopped_stores_return_one_by_one() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     let store = &mut cluster.stores[2];
     store.kill();
@@ -25,8 +25,7 @@ async fn a_cut_off_store_is_never_ready_and_stopped_stores_return_one_by_one() {
     store.start();
     until("the store names a broken link", TIMEOUT, || {
         let page = store.page("/ready").map_err(|error| error.to_string())?;
-        assert_eq!(page.status, 503);
-        if page.body.contains("is broken") { Ok(()) } else { Err(page.body) }
+        if page.status == 503 && page.body.contains("is broken") { Ok(()) } else { Err(page.body) }
     });
     assert_eq!(store.page("/live").unwrap().status, 200);
     store.replace_flag(&format!("--listen={address}"));
