@@ -162,7 +162,11 @@ impl Connector {
     ) -> Result<Link, String> {
         let Gateways { addresses, delay } = &self.gateways;
         let (started_at, has_dialed) = (Instant::now(), AtomicBool::new(false));
-        let mut gateway = self.open_relayed(target, addresses.clone()).boxed().fuse();
+        // This may be the only path, so its probe gets as long as that of a busy server.
+        let mut gateway = self
+            .open_relayed(target, addresses.clone(), PROBE_LIFETIME.max(self.connect_timeout))
+            .boxed()
+            .fuse();
         let after_delay = async {
             sleep(*delay).await;
             // A server that accepts connections may just be busy.
@@ -179,7 +183,7 @@ impl Connector {
         if gateway.is_terminated() {
             return Err(why);
         }
-        if self.fails_fast {
+        if self.fails_fast || has_dialed.load(Relaxed) {
             let deadline = started_at + self.connect_timeout;
             return timeout_at(deadline, gateway).await.ok().flatten().ok_or(why);
         }
@@ -195,8 +199,9 @@ impl Connector {
     ) -> Result<Link, String> {
         let deadline = Instant::now() + HEAD_START + self.connect_timeout;
         let servers = servers.shared();
-        let mut relayed =
-            pin!(async { self.open_relayed(target, servers.clone().await).await }.fuse());
+        let relayed =
+            async { self.open_relayed(target, servers.clone().await, self.connect_timeout).await };
+        let mut relayed = pin!(relayed.fuse());
         let mut has_relays = true;
         let after_head_start = async {
             sleep(HEAD_START).await;
@@ -275,10 +280,15 @@ impl Connector {
         format!("connected, but no response within {:?}", self.connect_timeout)
     }
 
-    async fn open_relayed(&self, target: &str, servers: Vec<String>) -> Option<Link> {
+    async fn open_relayed(
+        &self,
+        target: &str,
+        servers: Vec<String>,
+        limit: Duration,
+    ) -> Option<Link> {
         let mut attempts = FuturesUnordered::new();
         for relay in select_relays(&target.to_owned(), servers, rand::random()) {
-            attempts.push(self.open(target, Some(&relay), self.connect_timeout));
+            attempts.push(self.open(target, Some(&relay), limit));
         }
         loop {
             if let Ok(link) = attempts.next().await? {
