@@ -41,6 +41,19 @@ impl RetryDelays {
         self.retries += 1;
         delay.max(min_delay)
     }
+
+    /// Returns the delay after a transaction's attempt took `duration` and lost a conflict.
+    ///
+    /// Its rivals take about as long, so the delay starts at `duration`, and quadruples until it
+    /// leaves time for 64 of them. The maximum lies between 200 ms and one second.
+    pub(crate) fn after_conflict(&mut self, duration: Duration) -> Duration {
+        let max =
+            duration.saturating_mul(64).clamp(Duration::from_millis(200), Duration::from_secs(1));
+        let backoff = Backoff::new(duration.max(FIRST_DELAY), max);
+        let delay = backoff.jittered_delay(self.retries.saturating_mul(2), self.random.random());
+        self.retries += 1;
+        delay
+    }
 }
 
 #[cfg(test)]
@@ -58,6 +71,19 @@ mod tests {
             let mut other = RetryDelays::new(8);
             let others: Vec<_> = (0..12).map(|_| other.next(kind, Duration::ZERO)).collect();
             assert_ne!(waits, others);
+        }
+    }
+
+    #[test]
+    fn conflict_delays_scale_with_the_attempt() {
+        for (attempt_ms, limits) in
+            [(0, [2, 8, 32, 128, 200]), (10, [10, 40, 160, 640, 640]), (5_000, [1_000; 5])]
+        {
+            let mut backoff = RetryDelays::new(7);
+            for limit in limits.map(Duration::from_millis) {
+                let delay = backoff.after_conflict(Duration::from_millis(attempt_ms));
+                assert!((limit / 2..=limit).contains(&delay), "{delay:?} for {limit:?}");
+            }
         }
     }
 

@@ -16,13 +16,14 @@ use quorate_wire::kvrpcpb::{
 use tracing::debug;
 
 use super::{
-    call::TxnCall,
+    call::{RegionResponse, TxnCall},
     commit::{CommitStep, Committer},
     error::TxnResult,
     pessimistic::TxnStart,
     read_set::ReadSet,
     resolve::LockResolver,
 };
+use crate::base::error::Error;
 use crate::dispatch::{
     client::Client,
     execute::RetryState,
@@ -31,6 +32,8 @@ use crate::dispatch::{
 
 /// Number of transaction heartbeats within the TTL of a lock.
 const HEARTBEATS_PER_TTL: u32 = 3;
+/// Maximum keys in the request that commits the primary of a validated transaction.
+const PRIMARY_BATCH_KEYS: usize = 64;
 
 /// A transaction that is being committed.
 pub(super) struct CommitDriver {
@@ -169,15 +172,29 @@ impl CommitDriver {
             return commit.abandon(error);
         }
         let primary = &self.primary;
-        let request = CommitRequest {
+        let request = |region_end: &Bytes| CommitRequest {
             start_version: self.txn_start.start.0,
-            keys: vec![primary.clone()],
+            keys: self.primary_batch(region_end),
             commit_version: at.0,
             context: None,
         };
         let mut attempt = self.retry_state();
-        let response = self.client.inner.call_one(&mut attempt, primary, request).await;
+        let response = self.client.inner.call(&mut attempt, primary, request).await;
+        let response = response.and_then(|response| match response {
+            RegionResponse::Response(response, _) => Ok(response),
+            RegionResponse::TooLarge(reason) => Err(Error::Refused { operation: "commit", reason }),
+        });
         commit.on_primary_result(at, attempt.maybe_applied, response)
+    }
+
+    /// Returns the keys to commit first. Readers wait for the locks of a validated transaction, so
+    /// the keys that follow its primary in the same region are released in the same write.
+    fn primary_batch(&self, region_end: &Bytes) -> Vec<Bytes> {
+        let limit = if self.unchecked_reads.is_some() { PRIMARY_BATCH_KEYS } else { 1 };
+        let after = self.mutations.partition_point(|mutation| mutation.key <= self.primary);
+        let following = self.mutations[after..].iter().map(key);
+        let neighbours = following.take_while(|key| region_end.is_empty() || *key < region_end);
+        std::iter::once(&self.primary).chain(neighbours).take(limit).cloned().collect()
     }
 
     /// Prewrites all keys, resolving conflicting locks, and returns the committer with the results.

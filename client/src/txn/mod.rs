@@ -162,9 +162,9 @@ impl Client {
     /// placement. If it only puts and deletes keys of one region, and does not call
     /// [`Transaction::start`], the leader orders it after concurrent commits without a conflict.
     ///
-    /// If a [serializable](Isolation::Serializable) transaction still conflicts after two attempts
-    /// and a second, its next attempts first lock the keys that it used, so that other writers wait.
-    /// The time limit is extended until one such attempt has been made.
+    /// If a [serializable](Isolation::Serializable) transaction keeps conflicting, its next
+    /// attempts first lock the keys that it used, so that other writers wait. For a slow transaction,
+    /// the time limit is extended until one such attempt has been made.
     ///
     /// ```no_run
     /// # async fn example(client: &quorate_client::Client) -> quorate_client::TxnResult<()> {
@@ -196,13 +196,19 @@ impl Client {
         let mut backoff = RetryDelays::new(self.inner.io.random());
         let mut contention = Contention::new(self);
         loop {
+            let attempted_at = self.inner.io.now();
             let error = match self.run_once(&body, &mut contention).await {
                 Ok(value) => return Ok(value),
                 Err(error) => error,
             };
-            let wait = backoff.next(BackoffKind::Ordinary, Duration::ZERO);
-            let elapsed = self.inner.io.now() - started_at;
-            let has_extra_time = contention.on_failure(&error, elapsed);
+            let now = self.inner.io.now();
+            let (elapsed, duration) = (now - started_at, now - attempted_at);
+            let wait = match matches!(error, TxnError::Conflict { .. }) {
+                // Leave room for many attempts within a short time limit.
+                true => backoff.after_conflict(duration).min(time_limit / 16),
+                false => backoff.next(BackoffKind::Ordinary, Duration::ZERO),
+            };
+            let has_extra_time = contention.on_failure(&error, duration);
             if !error.is_retryable() || (elapsed + wait >= time_limit && !has_extra_time) {
                 return Err(error);
             }
@@ -223,8 +229,9 @@ impl Client {
         let (io, time_limit) = (&self.inner.io, self.inner.options.deadline.min(MAX_TIMEOUT));
         let (end, mut backoff) = (io.now() + time_limit, RetryDelays::new(io.random()));
         let end = self.inner.end.map_or(end, |limit| limit.min(end));
-        let (started_at, mut contention) = (io.now(), Contention::new(self));
+        let mut contention = Contention::new(self);
         loop {
+            let attempted_at = io.now();
             let client = self.with_deadline(end.saturating_duration_since(io.now()));
             let attempt = client.run_once(&body, &mut contention);
             let Some(result) = io.timeout_at(end + DEADLINE_MARGIN, attempt).await else {
@@ -236,7 +243,7 @@ impl Client {
             let wait = backoff.next(BackoffKind::Ordinary, Duration::ZERO);
             match result {
                 Err(error) if error.is_retryable() && io.now() + wait + DEADLINE_MARGIN < end => {
-                    contention.on_failure(&error, io.now() - started_at);
+                    contention.on_failure(&error, io.now() - attempted_at);
                 }
                 result => return result,
             }

@@ -13,8 +13,10 @@ use futures::future::{BoxFuture, join_all};
 use super::{TxnError, TxnResult, TxnShared, pessimistic::LockMode};
 use crate::{base::options::Isolation, dispatch::client::Client};
 
-/// Conflicts after which a transaction may lock its keys.
+/// Conflicts after which a slow transaction locks its keys.
 const MIN_CONFLICTS: u32 = 2;
+/// Conflicts after which any transaction locks its keys.
+const MAX_CONFLICTS: u32 = 12;
 /// Locking takes this many rounds of requests, unless that exceeds [`MAX_CONCURRENT_LOCKS`]. A small
 /// set is therefore locked strictly in key order, which avoids deadlocks.
 const LOCK_ROUNDS: usize = 16;
@@ -22,7 +24,8 @@ const MAX_CONCURRENT_LOCKS: usize = 1_024;
 
 /// The conflicts of one transaction across its attempts.
 pub(super) struct Contention {
-    /// How long the transaction stays optimistic, or `None` if it always does.
+    /// The time left for failed attempts until the transaction counts as slow. `None` if it never
+    /// locks its keys.
     optimistic_for: Option<Duration>,
     conflicts: u32,
     is_starving: bool,
@@ -49,17 +52,18 @@ impl Contention {
         }
     }
 
-    /// Records a failed attempt, `elapsed` after the first one began. Returns true if the
+    /// Records a failed attempt that took `duration`. Returns true if the
     /// transaction is slow, has lost to another's commit and has yet to try with locks. It then gets
     /// another attempt even after its time limit.
-    pub(super) fn on_failure(&mut self, error: &TxnError, elapsed: Duration) -> bool {
-        let Some(optimistic_for) = self.optimistic_for else { return false };
+    pub(super) fn on_failure(&mut self, error: &TxnError, duration: Duration) -> bool {
+        let Some(optimistic_for) = &mut self.optimistic_for else { return false };
         if !error.is_retryable() || matches!(error, TxnError::Failed(_)) {
             return false;
         }
         self.conflicts += 1;
-        let (has_locked, is_slow) = (self.is_starving, elapsed >= optimistic_for);
-        self.is_starving = is_slow && self.conflicts >= MIN_CONFLICTS;
+        *optimistic_for = optimistic_for.saturating_sub(duration);
+        let (has_locked, is_slow) = (self.is_starving, optimistic_for.is_zero());
+        self.is_starving = self.conflicts >= if is_slow { MIN_CONFLICTS } else { MAX_CONFLICTS };
         let TxnError::Conflict { key } = error else { return false };
         self.keys.insert(key.clone());
         is_slow && !has_locked
@@ -115,7 +119,7 @@ impl TxnShared {
 mod tests {
     use super::*;
 
-    /// Returns, after a conflict at each time, whether the transaction locks and gets extra time.
+    /// Returns, after a lost attempt of each duration, whether it locks and gets extra time.
     fn decisions<const N: usize>(seconds: [u64; N]) -> [(bool, bool); N] {
         let (optimistic_for, keys) = (Some(Duration::from_secs(1)), BTreeSet::new());
         let mut contention = Contention { optimistic_for, conflicts: 0, is_starving: false, keys };
@@ -129,10 +133,11 @@ mod tests {
     #[test]
     fn a_short_transaction_stays_optimistic_for_a_while() {
         assert_eq!(decisions([0, 0, 0, 1]).map(|(locks, _)| locks), [false, false, false, true]);
+        assert_eq!(decisions([0; 12]).iter().position(|(locks, _)| *locks), Some(11));
     }
 
     #[test]
     fn a_slow_transaction_gets_time_for_one_attempt_with_locks() {
-        assert_eq!(decisions([60, 120, 180]), [(false, true), (true, true), (true, false)]);
+        assert_eq!(decisions([60; 3]), [(false, true), (true, true), (true, false)]);
     }
 }
