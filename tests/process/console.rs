@@ -225,7 +225,7 @@ async fn backups_and_slow_requests_are_shown(browser: &Browser, cluster: &Cluste
     go_to(browser, "overview").await;
     browser.wait_for_text("#backups", "No stream is running").await;
     let mut stream = isolated(Command::new(program()), cluster.home());
-    stream.args(["backup", "stream", "repo", "--interval=1s", "--placement"]);
+    stream.args(["backup", "stream", "repo", "--interval=1s", "--timeout=60", "--placement"]);
     stream.arg(cluster.placement_addresses().join(","));
     let stream = BackgroundCommand::start(stream);
     browser.wait_for_text("#backups", "current").await;
@@ -323,7 +323,8 @@ async fn a_lost_store_is_explained(browser: &Browser, cluster: &mut Cluster) {
     go_to(browser, "nodes").await;
     browser.wait_for_text(&format!("#links [data-key={store}]"), "unknown").await;
     let leaders = format!("#node-list [data-key={store}] [data-label=Leaders]");
-    browser.until(&format!("$('{leaders}').innerText === '0'")).await;
+    // A placement leader that was elected since has no count at all.
+    browser.until(&format!("['0', '–'].includes($('{leaders}').innerText)")).await;
 
     go_to(browser, "events").await;
     browser.wait_for_text("#event-log", "store-joined").await;
