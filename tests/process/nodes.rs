@@ -200,7 +200,7 @@ fn nodes_share_a_cluster_with_separate_processes_and_take_a_seat_twice() {
     succeeds(&a, FAST_MOVES);
     until("the node has given up its first seat", TIMEOUT, || {
         let listed = succeeds(&member, "node list -o plain");
-        if a.data.join("placement.removed").exists() {
+        if a.data.join("placement-removed").exists() {
             return Ok(());
         }
         let id = listed.split_whitespace().find_map(|word| word.strip_prefix("placement-"));

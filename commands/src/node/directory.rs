@@ -3,7 +3,7 @@
 //! ```text
 //! store/              the store's data directory
 //! placement/          the placement member's, while the node has a seat
-//! placement.removed/  that of the last seat that the node gave up; never read
+//! placement-removed/  that of the last seat that the node gave up; never read
 //! node.toml           the settings of the last start
 //! state.toml          a `NodeState`
 //! ```
@@ -116,7 +116,7 @@ impl NodeDir {
 
     /// Atomically moves aside the directory of a member that is not in the placement group.
     pub(super) fn retire_member(&self) -> CliResult {
-        let removed = self.path.join("placement.removed");
+        let removed = self.path.join("placement-removed");
         if removed.exists() {
             fs::remove_dir_all(&removed).map_err(|error| failure("remove", &removed, &error))?;
         }
