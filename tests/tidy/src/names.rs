@@ -39,7 +39,7 @@ const FOREIGN_FLAGS: [&str; 16] = [
     "--signal",
 ];
 /// Commands whose flags are not checked.
-const FOREIGN_COMMANDS: [&str; 3] = ["cargo install ", "helm ", "kubectl create "];
+const FOREIGN_COMMANDS: [&str; 4] = ["curl ", "cargo install ", "helm ", "kubectl create "];
 /// The prefix that [`joined`] gives to comments.
 const COMMENT: &str = "// ";
 /// File extensions, which distinguish file names from setting keys.
