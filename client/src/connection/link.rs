@@ -145,6 +145,10 @@ impl Connector {
         servers: BoxFuture<'a, Vec<String>>,
     ) -> BoxFuture<'a, Result<Link, String>> {
         Box::pin(async move {
+            // A relay would take a call without a target for its own.
+            if target.is_empty() {
+                return Err("the server has no address".to_owned());
+            }
             let link = self.race_gateways(target, servers).await?;
             if let Some(relay) = link.relay() {
                 info!(server = target, relay, "connected through a relay");
