@@ -104,10 +104,12 @@ impl PlacementDriver {
         Some(request.address.clone())
     }
 
-    /// Returns the `HOST:PORT` at which to reach a member.
+    /// Returns the `HOST:PORT` at which to reach a member. A removed member's address is free.
     pub fn address<'a>(&'a self, member: NodeId, state: &'a ClusterState) -> Option<&'a str> {
-        let is_removed = state.candidates().get(&member).is_some_and(|it| it.is_removed);
-        let provisional = self.work.provisional_addresses.get(&member).filter(|_| !is_removed);
+        if state.candidates().get(&member).is_some_and(|it| it.is_removed) {
+            return None;
+        }
+        let provisional = self.work.provisional_addresses.get(&member);
         provisional.map(|it| it.address.as_str()).or_else(|| self.registered_address(member, state))
     }
 

@@ -5,8 +5,8 @@ use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_placement::core::driver::{
     DriverEffect, DriverEvent, MemberResponse, MembershipStatus, RefusalKind,
 };
-use quorate_placement::core::replicated::command::{ANY_MOVE_SINCE, StoreJoinRequest};
-use quorate_proto::{LogIndex, NodeId, PeerId, StoreId, Term};
+use quorate_placement::core::replicated::command::{ANY_MOVE_SINCE, Command, StoreJoinRequest};
+use quorate_proto::{LogIndex, NodeId, PeerId, Role, StoreId, Term};
 use quorate_wire::peer::Whereabouts;
 use quorate_wire::placement::JoinPlacementRequest;
 
@@ -140,4 +140,17 @@ fn a_moved_store_is_refused_only_if_its_former_process_still_reports() {
     assert_eq!(node.request(moved.clone()).unwrap_err().kind, RefusalKind::Unavailable);
     node.advance(20_000);
     node.request(moved).unwrap();
+}
+
+#[test]
+fn a_removed_initial_member_is_no_longer_dialed() {
+    let mut node = TestMember::leader(6);
+    let steps = [&[Role::DemotingVoter; 2][..], &[Role::Learner; 2], &[Role::Learner]];
+    for (version, roles) in (0..).zip(steps) {
+        assert_eq!(node.driver.address(NodeId(3), &node.state), Some("m3:1"));
+        let roles = [Role::Voter].into_iter().chain(roles.iter().copied());
+        let members = (1..).map(NodeId).zip(roles).collect();
+        node.state.apply(Command::ChangeMembers { version, members });
+    }
+    assert_eq!(node.driver.address(NodeId(3), &node.state), None);
 }
