@@ -43,7 +43,7 @@ const FOREIGN_COMMANDS: [&str; 4] = ["curl ", "cargo install ", "helm ", "kubect
 /// The prefix that [`joined`] gives to comments.
 const COMMENT: &str = "// ";
 /// File extensions, which distinguish file names from setting keys.
-const FILE_EXTENSIONS: [&str; 7] = ["rs", "md", "sh", "toml", "proto", "txt", "members"];
+const FILE_EXTENSIONS: [&str; 8] = ["crt", "rs", "md", "sh", "toml", "proto", "txt", "members"];
 
 impl CliCommand {
     /// Returns the flags of this command and all its subcommands.
