@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/json"
 	"os"
+	"time"
 
 	"github.com/pingcap/log"
 	"github.com/tikv/client-go/v2/config"
@@ -11,16 +12,23 @@ import (
 	"github.com/tikv/client-go/v2/rawkv"
 	"github.com/tikv/client-go/v2/txnkv"
 	"github.com/tikv/client-go/v2/txnkv/transaction"
+	"github.com/tikv/pd/client/opt"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/keepalive"
 )
 
 // connectTiKV uses the client's default settings and no deadline. A short deadline would make the
 // client drop its routes, which hides a server that fails to redirect it.
 func connectTiKV(endpoints []string) handler {
+	return connectTiKVWith(endpoints)
+}
+
+func connectTiKVWith(endpoints []string, rawOptions ...rawkv.ClientOpt) handler {
 	logger, properties, err := log.InitLoggerWithWriteSyncer(&log.Config{Level: "info"}, os.Stderr, os.Stderr)
 	check(err)
 	log.ReplaceGlobals(logger, properties)
 	ctx := context.Background()
-	raw, err := rawkv.NewClientWithOpts(ctx, endpoints, rawkv.WithSecurity(config.GetGlobalConfig().Security))
+	raw, err := rawkv.NewClientWithOpts(ctx, endpoints, rawOptions...)
 	check(err)
 	raw.SetAtomicForCAS(true)
 	client, err := txnkv.NewClient(endpoints)
@@ -40,12 +48,15 @@ func connectTiKV(endpoints []string) handler {
 	}
 }
 
+// connectTiKVWithTLS also enables the keepalive that docs/kubernetes.md asks for.
 func connectTiKVWithTLS(arguments []string) handler {
 	certs := arguments[0]
 	config.UpdateGlobal(func(global *config.Config) {
 		global.Security = config.NewSecurity(certs+"/ca.crt", certs+"/admin.crt", certs+"/admin.key", nil)
 	})
-	return connectTiKV(arguments[1:])
+	pings := grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 3 * time.Second})
+	return connectTiKVWith(arguments[1:],
+		rawkv.WithSecurity(config.GetGlobalConfig().Security), rawkv.WithPDOptions(opt.WithGRPCDialOptions(pings)))
 }
 
 func swap(ctx context.Context, raw *rawkv.Client, in request, out *reply) error {
