@@ -149,7 +149,7 @@ class Rehearsal:
         def status() -> Any:
             found = json.loads(self.kubelet.pods["db-0"].execute("quorate", "status", "--output=json"))
             assert self.cluster_id in (None, found["cluster_id"]), "a second cluster was founded"
-            if found["survives_node_failures"] != 1 or sum(it["state"].lower() == "up" for it in found["nodes"]) != nodes:
+            if found["survives_node_failures"] != 1 or sum(it["state"] == "up" for it in found["nodes"]) != nodes:
                 raise RuntimeError(found)
             return found
 
