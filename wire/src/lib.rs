@@ -11,6 +11,7 @@ pub mod footprint;
 pub mod identity;
 pub mod legacy;
 pub mod metadata;
+pub mod range_set;
 pub mod readiness;
 pub mod route;
 pub mod settings;

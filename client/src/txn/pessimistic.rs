@@ -18,9 +18,7 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_proto::Tso;
-use quorate_wire::kvrpcpb::{
-    KeyError, LockInfo, Mutation, Op, PessimisticLockRequest, pessimistic_lock_request::WakeUpMode,
-};
+use quorate_wire::kvrpcpb::{KeyError, LockInfo, Mutation, Op, PessimisticLockRequest};
 
 use super::{
     TxnError, TxnResult, TxnShared,
@@ -30,10 +28,6 @@ use super::{
     resolve::LockResolver,
 };
 use crate::base::error::Error;
-
-/// Conflicts on its first lock after which a serializable transaction stops advancing its start.
-/// A key that is written in every round trip can be locked only by [`LockMode::DespiteChanges`].
-const MAX_ADVANCES: u32 = 100;
 
 /// The keys that a transaction has locked or tried to lock.
 #[derive(Clone, Debug, Default)]
@@ -49,46 +43,25 @@ pub(super) struct PessimisticLocks {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TxnStart {
     pub(super) start: Tso,
-    /// The timestamp of reads: `start`, or a later one after [`TxnShared::lock_before_reading`].
-    pub(super) read_ts: Tso,
     /// The start by the local clock, or slightly earlier. Lock TTLs are measured from it.
     pub(super) instant: Instant,
     /// True once the transaction has read something, after which its start timestamp cannot change.
     pub(super) is_fixed: bool,
 }
 
-impl TxnStart {
-    pub(super) fn new(start: Tso, instant: Instant) -> Self {
-        Self { start, read_ts: start, instant, is_fixed: false }
-    }
-}
-
-/// How a lock request treats a commit after the transaction's start.
-#[derive(Clone, Copy)]
-pub(super) enum LockMode {
-    /// The commit is a conflict.
-    IfUnchanged,
-    /// The key is locked anyway, so it must be read at a later timestamp.
-    DespiteChanges,
-}
-
 impl TxnShared {
-    /// Locks a key. With [`LockMode::IfUnchanged`], returns its committed value.
+    /// Locks a key and returns its committed value.
     pub(super) fn lock_pessimistic<'a>(
         self: &'a Arc<Self>,
         key: &'a Bytes,
-        mode: LockMode,
     ) -> BoxFuture<'a, TxnResult<Option<Bytes>>> {
         Box::pin(async move {
-            let wake_up_mode = match mode {
-                LockMode::IfUnchanged => WakeUpMode::Normal,
-                LockMode::DespiteChanges => WakeUpMode::ForceLock,
-            };
+            // Serialize lock requests, because the first may still move the start timestamp.
+            let _guard = self.lock_requests.lock().await;
             let client = &self.client;
             let mut attempt = client.inner.txn_retry_state("get_for_update");
-            let mut advances = 0;
             loop {
-                let TxnStart { start, read_ts, instant: at, .. } = *self.txn_start.lock();
+                let TxnStart { start, instant: at, .. } = *self.txn_start.lock();
                 // Record the key before sending the request. Whatever the response, the commit then
                 // fails if the key has changed, and ending the transaction releases the lock.
                 let (primary, is_first) = self.with_pending(|pending| {
@@ -106,13 +79,10 @@ impl TxnShared {
                     primary_lock: primary.clone(),
                     start_version: start.0,
                     lock_ttl: lock_ttl_ms(client, at),
-                    for_update_ts: read_ts.0,
+                    for_update_ts: start.0,
                     is_first_lock: is_first,
-                    return_values: wake_up_mode == WakeUpMode::Normal,
-                    wake_up_mode: wake_up_mode.into(),
-                    // With zero, readers cannot push the commit, and the expiry of the primary lock
-                    // is final, so a late copy of a forced request cannot hide the loss of a lock.
-                    min_commit_ts: if self.is_serializable() { 0 } else { start.next().0 },
+                    return_values: true,
+                    min_commit_ts: start.next().0,
                     ..PessimisticLockRequest::default()
                 };
                 let mut response = client.inner.call_one(&mut attempt, key, request).await?;
@@ -142,10 +112,7 @@ impl TxnShared {
                     Some(error) => {
                         let error = from_key_error("get_for_update", error);
                         let is_conflict = matches!(error, TxnError::Conflict { .. });
-                        advances += 1;
-                        let may_advance =
-                            is_first && !(self.is_serializable() && advances > MAX_ADVANCES);
-                        if !(is_conflict && may_advance && self.advance_start().await?) {
+                        if !(is_conflict && is_first && self.advance_start().await?) {
                             return Err(into_rollback(error));
                         }
                         if attempt.maybe_applied {
@@ -165,7 +132,7 @@ impl TxnShared {
         let mut txn_start = self.txn_start.lock();
         let can_advance = !txn_start.is_fixed;
         if can_advance {
-            *txn_start = TxnStart::new(start, at);
+            *txn_start = TxnStart { start, instant: at, is_fixed: false };
         }
         Ok(can_advance)
     }
@@ -193,8 +160,7 @@ impl TxnShared {
             lock_version: start.0,
             key,
             lock_type: Op::PessimisticLock.into(),
-            // A forced lock may have been taken at any later timestamp.
-            lock_for_update_ts: Tso::MAX.0,
+            lock_for_update_ts: start.0,
             ..LockInfo::default()
         };
         let locks: Vec<LockInfo> = keys.into_iter().map(lock).collect();

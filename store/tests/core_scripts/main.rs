@@ -31,6 +31,7 @@ mod read;
 mod recovery;
 mod report;
 mod request;
+mod reservations;
 mod split;
 mod split_plan;
 mod stale;

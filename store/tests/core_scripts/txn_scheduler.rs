@@ -29,7 +29,7 @@ pub(super) struct Store {
     pub(super) reads: ReadPath,
     pub(super) scheduler: TxnRuntime<&'static str>,
     pub(super) woken: Vec<&'static str>,
-    now: Instant,
+    pub(super) now: Instant,
 }
 
 impl Store {
@@ -55,7 +55,7 @@ impl Store {
         self.prewrite_key("a", start_version, use_async_commit)
     }
 
-    fn prewrite_key(
+    pub(super) fn prewrite_key(
         &self,
         key: &'static str,
         start_version: u64,
@@ -75,7 +75,7 @@ impl Store {
     }
 
     /// Returns a task that acquires a pessimistic lock on `a`.
-    fn lock(&self, start_version: u64) -> Box<TxnTask> {
+    pub(super) fn lock(&self, start_version: u64) -> Box<TxnTask> {
         let op = Op::PessimisticLock.into();
         parse(RequestCmd::PessimisticLock(Box::new(PessimisticLockRequest {
             context: Some(self.context()),
@@ -126,7 +126,7 @@ pub(super) fn parse(request: RequestCmd) -> Box<TxnTask> {
     }
 }
 
-fn result(step: TxnStep) -> ResponseCmd {
+pub(super) fn result(step: TxnStep) -> ResponseCmd {
     match step {
         TxnStep::Respond(Ok(RequestOutput::Wire(response))) => *response,
         other => panic!("{other:?}"),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_consensus::view::LostQuorum;
-use quorate_proto::{Peer, PeerId, Region, RegionId, StoreId, key};
+use quorate_proto::{Peer, PeerId, Region, RegionId, StoreId, Tso, key};
 use quorate_wire::errorpb;
 use quorate_wire::metapb;
 use thiserror::Error;
@@ -102,6 +102,17 @@ pub enum RegionError {
     /// A resource limit was reached (backpressure).
     #[error("{0}; try again later")]
     Busy(&'static str),
+    /// An older transaction has reserved a key that the request writes or locks.
+    #[error(
+        "{} is reserved by the serializable transaction that began at {}; try again later",
+        key::display(key), by.0
+    )]
+    Reserved {
+        /// The user key.
+        key: Bytes,
+        /// The start of that transaction's first attempt.
+        by: Tso,
+    },
     /// The replica is staler than a stale read allows, or its staleness is unknown.
     #[error("{peer} of {region} is staler than the read allows: read from the leader")]
     DataIsNotReady {
@@ -273,6 +284,12 @@ impl RegionError {
                     reason: error.message.clone(),
                     region_id: region.0,
                 });
+            }
+            RegionError::Reserved { .. } => {
+                // TiKV's clients retry this error after a short backoff. After `server_is_busy`, the
+                // Go client would sleep for seconds and the Rust client would fail.
+                error.read_index_not_ready = Some(errorpb::ReadIndexNotReady::default());
+                error.key_is_reserved = true;
             }
             RegionError::EmptyKey => error.raft_entry_too_large = Some(Default::default()),
             RegionError::EntryTooLarge { region, bytes: size }

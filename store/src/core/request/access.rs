@@ -40,7 +40,8 @@ impl ClientRequest {
         let (kind, mut request) = Self::parse(cmd)?;
         match (authorized, &mut request) {
             (Ok(()), Ok(Self::Transaction(task))) => {
-                task.restrict_lock_release(permissions.readable())
+                task.restrict_lock_release(permissions.readable());
+                task.restrict_reservation(permissions);
             }
             (Ok(()), Ok(Self::Read(read))) => read.extend_to(readable),
             (Ok(()), _) => {}
@@ -121,6 +122,8 @@ pub(crate) fn authorize(cmd: &mut RequestCmd, permissions: &Permissions) -> Acce
         RequestCmd::Get(req) => read.key(&req.key),
         RequestCmd::BatchGet(req) => read.keys(&req.keys),
         RequestCmd::Scan(req) => read.scan(&req.start_key, &req.end_key, req.reverse),
+        // Only a transaction that writes can starve. Its ranges are restricted after parsing.
+        RequestCmd::ScanLock(req) if req.reservation.is_some() => write.key(&req.start_key),
         RequestCmd::ScanLock(req) => read.range(&req.start_key, &req.end_key),
         RequestCmd::Prewrite(req) => {
             let keys = req.mutations.iter().map(|it| &it.key);

@@ -18,7 +18,9 @@ use super::unsupported::unsupported_command;
 use super::{ClientRequest, ReadRequest, RequestKind, keyspace, route};
 use crate::core::execution::read::TxnRead;
 use crate::core::execution::result::RequestFailure;
-use crate::core::execution::txn_scheduler::{BlindBatch, LockSelection, TxnCommand, TxnTask};
+use crate::core::execution::txn_scheduler::{
+    BlindBatch, LockSelection, Reserve, TxnCommand, TxnTask,
+};
 use crate::core::format::command::CommandError;
 use crate::core::mvcc::wire::{
     check_txn_keys, parse_blind_commit, parse_check_txn_status, parse_enum, parse_lock_ttl,
@@ -103,6 +105,10 @@ pub(super) fn parse(cmd: RequestCmd) -> (RequestKind, Result<ClientRequest, Requ
             (RequestKind::CheckSecondaryLocks, write(req.context, check))
         }
         RequestCmd::ScanLock(req) => {
+            if let Some(reservation) = &req.reservation {
+                let reserve = Reserve::parse(reservation).map(TxnCommand::Reserve);
+                return (RequestKind::ScanLock, write(req.context, reserve));
+            }
             let scan = range_of(&req.start_key, &req.end_key).map(|range| TxnCommand::ScanLocks {
                 max_ts: Tso(req.max_version),
                 range,
@@ -212,6 +218,7 @@ fn write_with_lock_wait(
     keyspace::check_version(context.api_version)?;
     let req = req.map_err(|error| RequestFailure::Invalid(error.to_string()))?;
     let mut transaction = TxnTask::new(region_context(&context), req, lock_wait);
+    transaction.first_start_ts = Tso(context.first_start_ts);
     transaction.record_timestamps(&context.committed_locks);
     Ok(ClientRequest::Transaction(Box::new(transaction)))
 }

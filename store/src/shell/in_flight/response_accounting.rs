@@ -46,6 +46,7 @@ pub(crate) fn outcome(response: &RequestResult) -> RequestOutcome {
         | RegionError::DiskFull { .. }
         | RegionError::NoQuorum { .. }
         | RegionError::ReadNotReady(_)
+        | RegionError::Reserved { .. }
         | RegionError::Merging(_) => RequestOutcome::Busy,
         RegionError::EntryTooLarge { .. }
         | RegionError::ResponseTooLarge { .. }

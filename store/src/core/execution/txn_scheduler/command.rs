@@ -17,6 +17,7 @@ use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use super::batch::BlindBatch;
 use super::key_deletion::KeyDeletion;
 use super::maintenance::{self, RunningMaintenance};
+use super::reservations::Reserve;
 use super::scheduler::LatchScope;
 use crate::core::mvcc::wire::{
     check_secondary_locks_response, check_txn_status_response, cleanup_response, commit_response,
@@ -69,6 +70,7 @@ pub(in crate::core) enum TxnCommand {
         /// Maximum response size.
         max_bytes: usize,
     },
+    Reserve(Reserve),
     Resolve(BTreeMap<Tso, Option<Tso>>, LockSelection),
     Lock(PessimisticLock),
     /// TiKV's `PessimisticRollback`.
@@ -162,7 +164,10 @@ impl TxnCommand {
     pub(super) fn may_scan_region(&self) -> bool {
         matches!(
             self,
-            TxnCommand::Maintenance(_) | TxnCommand::ScanLocks { .. } | TxnCommand::DeleteKeys(_)
+            TxnCommand::Maintenance(_)
+                | TxnCommand::ScanLocks { .. }
+                | TxnCommand::Reserve(_)
+                | TxnCommand::DeleteKeys(_)
         )
     }
 
@@ -181,6 +186,9 @@ impl TxnCommand {
         }
         if let TxnCommand::Blind(batch) = self {
             return batch.own().bytes();
+        }
+        if let TxnCommand::Reserve(request) = self {
+            return request.bytes();
         }
         self.keys().iter().map(|key| key.encoded().len()).sum()
     }
@@ -205,6 +213,7 @@ impl TxnCommand {
             TxnCommand::ScanLocks { .. }
             | TxnCommand::DeleteRange(_)
             | TxnCommand::DeleteKeys(_)
+            | TxnCommand::Reserve(_)
             | TxnCommand::Maintenance(_) => Vec::new(),
         }
     }
@@ -247,6 +256,7 @@ impl TxnCommand {
                 let commit = Arc::clone(batch.own());
                 return Ok((!named.is_empty()).then_some(LatchScope::Joinable(named, commit)));
             }
+            TxnCommand::Reserve(it) => return Ok(it.scope(region).map(LatchScope::Range)),
             TxnCommand::DeleteKeys(it) => return Ok(Some(LatchScope::Range(it.rest.clone()))),
             TxnCommand::Maintenance(task) => return Ok(Some(task.scope(region))),
             TxnCommand::Resolve(outcomes, LockSelection::Range { rest, page, .. }) => {
@@ -371,6 +381,10 @@ impl TxnCommand {
                 let response = ResponseCmd::ScanLock(Box::new(scan_lock_response(locks)));
                 Ok(Evaluation::Done(WriteBatch::new(), response))
             }
+            TxnCommand::Reserve(request) => {
+                let response = Box::new(scan_lock_response(request.locks(view)?));
+                Ok(Evaluation::Done(WriteBatch::new(), ResponseCmd::ScanLock(response)))
+            }
             TxnCommand::Resolve(outcomes, locked) => {
                 let reply = |it: Result<(), MvccError>| {
                     let error = it.err().map(key_error);
@@ -442,7 +456,7 @@ impl TxnCommand {
             TxnCommand::HeartBeat { .. } => ResponseCmd::TxnHeartBeat(Box::default()),
             TxnCommand::CheckStatus(_) => ResponseCmd::CheckTxnStatus(Box::default()),
             TxnCommand::CheckSecondaries { .. } => ResponseCmd::CheckSecondaryLocks(Box::default()),
-            TxnCommand::ScanLocks { .. } => {
+            TxnCommand::ScanLocks { .. } | TxnCommand::Reserve(_) => {
                 ResponseCmd::ScanLock(Box::<ScanLockResponse>::default())
             }
             TxnCommand::Resolve(..) => ResponseCmd::ResolveLock(Box::default()),

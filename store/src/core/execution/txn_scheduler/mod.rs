@@ -16,7 +16,8 @@
 //! latches (see `scheduler.rs`). So leadership need not be confirmed before proposing: a command
 //! that enters the log in a later term is rejected at apply time.
 //!
-//! Blind commits that queue on a latch run as one request (see `batch.rs`).
+//! Blind commits that queue on a latch run as one request (see `batch.rs`). A write to a key that
+//! an older transaction has reserved is refused before it queues (see `reservations.rs`).
 //!
 //! Requests that wait for a lock are woken in FIFO order when its key changes, and wait at most one
 //! second. If a wait lasts 50 ms, it is reported to placement's leader, which collects such waits
@@ -27,13 +28,14 @@ mod batch;
 mod command;
 mod key_deletion;
 mod maintenance;
+mod reservations;
 mod scheduler;
 mod task;
 
 use std::sync::Arc;
 
 use bytes::Bytes;
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use quorate_consensus::time::Instant;
 use quorate_engine::Engine;
 use quorate_proto::{KeyRange, RegionId, Tso};
@@ -43,6 +45,8 @@ pub(in crate::core) use self::batch::BlindBatch;
 pub(in crate::core) use self::command::{LockSelection, TxnCommand};
 pub(in crate::core) use self::maintenance::found_locks;
 pub use self::maintenance::{LOCK_BATCH, MaintenanceTask};
+use self::reservations::Reservations;
+pub(in crate::core) use self::reservations::Reserve;
 use self::scheduler::TxnScheduler;
 pub use self::task::TxnTask;
 use super::result::RequestResult;
@@ -55,6 +59,7 @@ pub struct TxnRuntime<W> {
     engine: Arc<dyn Engine>,
     concurrency: Arc<ConcurrencyManager>,
     scheduler: Mutex<TxnScheduler<W>>,
+    reservations: RwLock<Reservations>,
 }
 
 /// The next step of a transactional request.
@@ -92,7 +97,7 @@ impl<W: Clone> TxnRuntime<W> {
         concurrency: Arc<ConcurrencyManager>,
     ) -> Self {
         let scheduler = Mutex::new(TxnScheduler::new(Arc::clone(&concurrency)));
-        Self { directory, engine, concurrency, scheduler }
+        Self { directory, engine, concurrency, scheduler, reservations: RwLock::default() }
     }
 
     /// Registers `waker` to be woken by the next change in the region. A read that a memory lock

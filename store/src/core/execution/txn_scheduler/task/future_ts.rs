@@ -47,6 +47,7 @@ impl TxnTask {
             | TxnCommand::HeartBeat { .. }
             | TxnCommand::CheckSecondaries { .. }
             | TxnCommand::ScanLocks { .. }
+            | TxnCommand::Reserve(_)
             | TxnCommand::Unlock { .. }
             | TxnCommand::DeleteRange(_)
             | TxnCommand::DeleteKeys(_)

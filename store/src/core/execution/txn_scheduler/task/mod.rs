@@ -3,6 +3,7 @@
 
 mod blind;
 mod future_ts;
+mod reserved;
 
 use std::time::Duration;
 
@@ -42,6 +43,8 @@ const DEADLOCK_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug)]
 pub struct TxnTask {
     pub(in crate::core) context: Context,
+    /// For a retried transaction, the start of its first attempt. Otherwise zero.
+    pub(in crate::core) first_start_ts: Tso,
     cmd: TxnCommand,
     phase: TxnPhase,
     /// Maximum time to wait for other transactions' locks. It determines `wait_deadline`.
@@ -128,6 +131,7 @@ impl TxnTask {
     pub(in crate::core) fn new(context: Context, cmd: TxnCommand, lock_wait: Duration) -> Self {
         Self {
             context,
+            first_start_ts: Tso::ZERO,
             cmd,
             phase: TxnPhase::Start,
             lock_wait,
@@ -233,7 +237,7 @@ impl TxnTask {
             ReadMode::Blocking => &*runtime.engine,
         };
         let acquired = match std::mem::replace(&mut self.phase, TxnPhase::Start) {
-            TxnPhase::Start => self.acquire_latches(runtime, reader, clock.1, waker, to_wake),
+            TxnPhase::Start => self.acquire_latches(runtime, reader, clock, waker, to_wake),
             TxnPhase::Latching(admission, handle) => {
                 let status = runtime.scheduler.lock().status(handle);
                 match status {
@@ -249,7 +253,7 @@ impl TxnTask {
                     LatchStatus::TableClosed => {
                         let stale = RequestFailure::from(RegionError::StaleCommand);
                         self.complete_joined(&mut runtime.scheduler.lock(), Some(&stale), to_wake);
-                        self.acquire_latches(runtime, reader, clock.1, waker, to_wake)
+                        self.acquire_latches(runtime, reader, clock, waker, to_wake)
                     }
                 }
             }
@@ -269,7 +273,7 @@ impl TxnTask {
         &mut self,
         runtime: &TxnRuntime<W>,
         reader: &dyn Reader,
-        time_ms: u64,
+        (now, time_ms): TxnClock,
         waker: &W,
         to_wake: &mut Vec<W>,
     ) -> Result<(TxnAdmission, LatchHandle), TxnStep> {
@@ -297,6 +301,7 @@ impl TxnTask {
         admitted.check_leader().map_err(refuse)?;
         let keys = self.cmd.keys();
         admitted.check_keys(keys.iter().map(|key| key.encoded().as_ref())).map_err(refuse)?;
+        self.apply_reservations(runtime, now).map_err(refuse)?;
         admitted.local.sampler().record_writes(keys.iter().map(|key| key.encoded()));
         let scope = match memcomparable::round(&admitted.region.range) {
             Some(range) => self.cmd.scope(reader, &range, keys),
