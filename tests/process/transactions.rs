@@ -8,7 +8,7 @@ mod crashed_clients;
 mod edge_cases;
 mod hot_keys;
 mod missing_primary;
-mod serializable;
+pub(crate) mod serializable;
 
 use bytes::Bytes;
 use quorate_client::Transaction;

@@ -193,10 +193,19 @@ fn serializable_histories_have_no_dependency_cycle() {
     let commits: u64 = outcomes.iter().map(|outcome| outcome.transactions).sum();
     println!("{commits} commits in {count} seeds");
     assert!(count < 30 || commits > 10 * count, "the seeds covered too little");
-    for what in ["validating reads", "pushes after a validation", "locks taken in advance"] {
+    for what in ["validating reads", "pushes after a validation", "reservations"] {
         let seen: u64 = outcomes.iter().filter_map(|it| it.client_events.get(what)).sum();
         println!("{what}: {seen}");
         assert!(count < 30 || seen > count / 3, "too few {what}");
+    }
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
+fn slow_scans_and_constant_inserts_all_commit() {
+    for outcome in sweep_seeds(8, |seed| Some(Case::slow_scans(seed))) {
+        let commits = outcome.client_events.get("slow commits");
+        assert!(commits > Some(&2), "slow transactions committed only after the inserts had ended");
     }
 }
 

@@ -178,9 +178,17 @@ impl RetryState {
     /// Waits for another transaction's lock. Gives up if the next check might not finish in time,
     /// so that the caller can report the blocking lock instead of a generic timeout.
     pub(crate) async fn pause_for_lock(&mut self, io: &Io) -> Result<()> {
-        let check_time = (self.time_limit / 2).min(LAST_LOCK_CHECK);
-        self.pause_before(io, self.deadline - check_time, BackoffKind::Ordinary, Duration::ZERO)
-            .await
+        self.pause_before(io, self.last_check(), BackoffKind::Ordinary, Duration::ZERO).await
+    }
+
+    /// Waits for a reservation as for a lock. The delays are short, because a refusal is cheap and
+    /// others may in turn be waiting for this transaction's reservation.
+    pub(crate) async fn pause_for_reservation(&mut self, io: &Io) -> Result<()> {
+        self.pause_before(io, self.last_check(), BackoffKind::Election, Duration::ZERO).await
+    }
+
+    fn last_check(&self) -> Instant {
+        self.deadline - (self.time_limit / 2).min(LAST_LOCK_CHECK)
     }
 
     async fn pause_before(

@@ -157,6 +157,7 @@ impl Inner {
             RegionError::Busy(min_delay, _) => {
                 return attempt.pause(&self.io, BackoffKind::Ordinary, min_delay).await;
             }
+            RegionError::Reserved(_) => return attempt.pause_for_reservation(&self.io).await,
             RegionError::NoQuorum(reason) => {
                 return self.on_no_quorum(attempt, route, (peer, mode), reason).await;
             }

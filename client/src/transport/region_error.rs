@@ -18,6 +18,8 @@ pub(crate) enum RegionError {
     WrongStore,
     /// The store is overloaded. Holds the requested backoff and the store's message.
     Busy(Duration, String),
+    /// An older transaction has reserved a key. Holds the store's message.
+    Reserved(String),
     /// The store cannot reach a quorum of the region. Holds the store's message.
     NoQuorum(String),
     /// The replica is briefly unavailable, for example awaiting a lease, a merge or initialization.
@@ -49,6 +51,7 @@ impl RegionError {
             | Self::WrongRegion(_)
             | Self::WrongStore
             | Self::Busy(..)
+            | Self::Reserved(_)
             | Self::NoQuorum(_)
             | Self::NotReady(_)
             | Self::DataIsNotReady
@@ -82,6 +85,7 @@ impl RegionError {
             Self::Busy(_, why) => format!("the store is busy: {why}"),
             Self::StaleCommand => "the command was dropped after it was proposed".to_owned(),
             Self::NoQuorum(why)
+            | Self::Reserved(why)
             | Self::TooLarge(why)
             | Self::Permanent(why)
             | Self::Unknown(why) => why.clone(),
@@ -122,6 +126,9 @@ impl From<errorpb::Error> for RegionError {
         }
         if wire.stale_command.is_some() {
             return Self::StaleCommand;
+        }
+        if wire.key_is_reserved {
+            return Self::Reserved(wire.message);
         }
         if wire.read_index_not_ready.is_some() {
             return Self::NotReady("the replica cannot serve reads yet");

@@ -227,7 +227,13 @@ impl CommitDriver {
                     let lock_ttl = lock_ttl_ms(&self.client, self.txn_start.instant);
                     let request = commit.prewrite(mutations, &self.mutations);
                     let blind = self.is_blind && request.try_one_pc;
-                    PrewriteRequest { lock_ttl, blind, ..request }.command(context)
+                    PrewriteRequest {
+                        context: self.txn_start.context(),
+                        lock_ttl,
+                        blind,
+                        ..request
+                    }
+                    .command(context)
                 };
                 let spec = BatchSpec { key, bytes, max_items, make_request: make };
                 inner.run_parts(&attempt, std::mem::take(&mut to_prewrite), &spec).await

@@ -8,7 +8,7 @@
 //! Contended keys can be locked pessimistically ([`pessimistic`]).
 //!
 //! That gives snapshot isolation. A serializable transaction also records its reads ([`read_set`]),
-//! repeats them when it commits ([`validate`]), and locks its keys if it keeps losing conflicts
+//! repeats them when it commits ([`validate`]), and reserves its keys if it keeps losing conflicts
 //! ([`starvation`]).
 //!
 //! Requests use the ordinary retry loop ([`call`]). They are idempotent, so they are always retried
@@ -44,6 +44,7 @@ mod maintenance;
 mod pessimistic;
 mod read;
 mod read_set;
+mod reservation;
 mod resolve;
 mod snapshot;
 mod starvation;
@@ -61,7 +62,7 @@ pub use self::{
 
 use self::{
     commit_driver::CommitDriver,
-    pessimistic::{LockMode, PessimisticLocks, TxnStart},
+    pessimistic::{PessimisticLocks, TxnStart},
     read::TxnSnapshot,
     read_set::ReadSet,
     resolve::ResolvedLocks,
@@ -144,7 +145,12 @@ impl Client {
             self.inner.io.timestamps(1 + RESERVED_TIMESTAMPS, self.inner.options.deadline).await?;
         let shared = TxnShared {
             client: self.clone(),
-            txn_start: Mutex::new(TxnStart::new(start, at)),
+            txn_start: Mutex::new(TxnStart {
+                start,
+                first_start: None,
+                instant: at,
+                is_fixed: false,
+            }),
             resolved_locks: ResolvedLocks::default(),
             is_start_observed: AtomicBool::new(false),
             lock_requests: AsyncMutex::default(),
@@ -163,8 +169,8 @@ impl Client {
     /// [`Transaction::start`], the leader orders it after concurrent commits without a conflict.
     ///
     /// If a [serializable](Isolation::Serializable) transaction keeps conflicting, its next
-    /// attempts first lock the keys that it used, so that other writers wait. For a slow transaction,
-    /// the time limit is extended until one such attempt has been made.
+    /// attempts first reserve the keys and ranges that it used, so that younger writers wait. For a
+    /// slow transaction, the time limit is extended until four such attempts have been made.
     ///
     /// ```no_run
     /// # async fn example(client: &quorate_client::Client) -> quorate_client::TxnResult<()> {
@@ -251,7 +257,27 @@ impl Client {
         }
     }
 
+    /// Makes one attempt, under a reservation if the transaction is starving.
     async fn run_once<T, F>(
+        &self,
+        body: &impl Fn(Transaction) -> F,
+        contention: &mut Contention,
+    ) -> TxnResult<T>
+    where
+        F: Future<Output = TxnResult<T>>,
+    {
+        let reservation = match contention.next_reservation() {
+            Some(plan) => Some(self.reserve(plan).await?),
+            None => None,
+        };
+        let result = self.run_and_commit(body, contention).await;
+        if let Some(reservation) = reservation {
+            reservation.release(self).await;
+        }
+        result
+    }
+
+    async fn run_and_commit<T, F>(
         &self,
         body: &impl Fn(Transaction) -> F,
         contention: &mut Contention,
@@ -261,11 +287,9 @@ impl Client {
     {
         let transaction = self.begin().await?;
         let start = transaction.shared.txn_start.lock().start;
-        let mut reserved = Some(Tso(start.0 + u64::from(RESERVED_TIMESTAMPS)));
-        if let Some(keys) = contention.keys_to_lock() {
-            transaction.shared.lock_before_reading(keys).await?;
-            reserved = None;
-        }
+        transaction.shared.txn_start.lock().first_start = contention.first_start;
+        contention.first_start.get_or_insert(start);
+        let reserved = Some(Tso(start.0 + u64::from(RESERVED_TIMESTAMPS)));
         let mut body = pin!(body(transaction.clone()));
         // A body that suspends may be waiting for another transaction and must commit after it, so
         // it cannot use the reserved timestamp, which may be below that transaction's commit
@@ -274,7 +298,9 @@ impl Client {
             Poll::Ready(value) => (value, reserved),
             Poll::Pending => (body.await, None),
         };
-        contention.record_keys(&transaction.shared);
+        if let Some(pending) = &*transaction.shared.open.lock() {
+            contention.record_keys(pending);
+        }
         let value = value?;
         match transaction.commit_with_proposed_ts(offer).await {
             // `Ended` means that the body itself committed or rolled back.
@@ -287,11 +313,10 @@ impl Client {
 impl Transaction {
     /// Returns the start timestamp, which is the read snapshot and identifies the transaction, for
     /// example in `quorate txn locks`. [`Transaction::get_for_update`] may advance it until the
-    /// first read. If [`Client::transaction`] has locked keys in advance, their locks show an earlier
-    /// timestamp.
+    /// first read.
     pub fn start(&self) -> Timestamp {
         self.shared.is_start_observed.store(true, Ordering::Relaxed);
-        Timestamp::from_u64(self.shared.txn_start.lock().read_ts.0)
+        Timestamp::from_u64(self.shared.txn_start.lock().start.0)
     }
 
     /// Returns the value of `key`, or `None` if it is absent.
@@ -326,9 +351,7 @@ impl Transaction {
     pub async fn get_for_update(&self, key: impl Into<Bytes>) -> TxnResult<Option<Bytes>> {
         let key = key.into();
         check_key(&key)?;
-        // Serialize lock requests, because the first may still move the start timestamp.
-        let _guard = self.shared.lock_requests.lock().await;
-        let committed = self.shared.lock_pessimistic(&key, LockMode::IfUnchanged).await?;
+        let committed = self.shared.lock_pessimistic(&key).await?;
         Ok(self.shared.with_pending(|pending| pending.writes.get(&key))?.unwrap_or(committed))
     }
 
@@ -467,7 +490,7 @@ impl Transaction {
         let TxnShared { client, txn_start, resolved_locks, .. } = &*self.shared;
         let mut txn_start = txn_start.lock();
         txn_start.is_fixed = true;
-        TxnSnapshot { client, read_ts: txn_start.read_ts, resolved_locks }
+        TxnSnapshot { client, read_ts: txn_start.start, resolved_locks }
     }
 
     fn write<T>(&self, bytes: usize, update: impl FnOnce(&mut WriteBuffer) -> T) -> TxnResult<T> {

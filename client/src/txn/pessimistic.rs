@@ -18,7 +18,7 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_proto::Tso;
-use quorate_wire::kvrpcpb::{KeyError, LockInfo, Mutation, Op, PessimisticLockRequest};
+use quorate_wire::kvrpcpb::{KeyError, LockInfo, Mutation, Op, PessimisticLockRequest, TxnContext};
 
 use super::{
     TxnError, TxnResult, TxnShared,
@@ -28,6 +28,10 @@ use super::{
     resolve::LockResolver,
 };
 use crate::base::error::Error;
+
+/// Conflicts on its first lock after which a serializable transaction stops advancing its start.
+/// A key that is written in every round trip can be locked only with a reservation.
+const MAX_ADVANCES: u32 = 100;
 
 /// The keys that a transaction has locked or tried to lock.
 #[derive(Clone, Debug, Default)]
@@ -43,10 +47,20 @@ pub(super) struct PessimisticLocks {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TxnStart {
     pub(super) start: Tso,
+    /// For a retry, the start of the first attempt.
+    pub(super) first_start: Option<Tso>,
     /// The start by the local clock, or slightly earlier. Lock TTLs are measured from it.
     pub(super) instant: Instant,
     /// True once the transaction has read something, after which its start timestamp cannot change.
     pub(super) is_fixed: bool,
+}
+
+impl TxnStart {
+    /// Returns the context of a request that writes or locks keys.
+    pub(super) fn context(&self) -> Option<TxnContext> {
+        self.first_start
+            .map(|first| TxnContext { first_start_ts: first.0, ..TxnContext::default() })
+    }
 }
 
 impl TxnShared {
@@ -60,8 +74,9 @@ impl TxnShared {
             let _guard = self.lock_requests.lock().await;
             let client = &self.client;
             let mut attempt = client.inner.txn_retry_state("get_for_update");
+            let mut advances = 0;
             loop {
-                let TxnStart { start, instant: at, .. } = *self.txn_start.lock();
+                let txn_start @ TxnStart { start, instant: at, .. } = *self.txn_start.lock();
                 // Record the key before sending the request. Whatever the response, the commit then
                 // fails if the key has changed, and ending the transaction releases the lock.
                 let (primary, is_first) = self.with_pending(|pending| {
@@ -71,6 +86,7 @@ impl TxnShared {
                     (primary.clone(), pending.locks.keys.len() == 1)
                 })?;
                 let request = PessimisticLockRequest {
+                    context: txn_start.context(),
                     mutations: vec![Mutation {
                         op: Op::PessimisticLock.into(),
                         key: key.clone(),
@@ -82,7 +98,8 @@ impl TxnShared {
                     for_update_ts: start.0,
                     is_first_lock: is_first,
                     return_values: true,
-                    min_commit_ts: start.next().0,
+                    // With zero, readers cannot push the commit, which would void a validation.
+                    min_commit_ts: if self.is_serializable() { 0 } else { start.next().0 },
                     ..PessimisticLockRequest::default()
                 };
                 let mut response = client.inner.call_one(&mut attempt, key, request).await?;
@@ -112,7 +129,10 @@ impl TxnShared {
                     Some(error) => {
                         let error = from_key_error("get_for_update", error);
                         let is_conflict = matches!(error, TxnError::Conflict { .. });
-                        if !(is_conflict && is_first && self.advance_start().await?) {
+                        advances += 1;
+                        let may_advance =
+                            is_first && !(self.is_serializable() && advances > MAX_ADVANCES);
+                        if !(is_conflict && may_advance && self.advance_start().await?) {
                             return Err(into_rollback(error));
                         }
                         if attempt.maybe_applied {
@@ -132,7 +152,7 @@ impl TxnShared {
         let mut txn_start = self.txn_start.lock();
         let can_advance = !txn_start.is_fixed;
         if can_advance {
-            *txn_start = TxnStart { start, instant: at, is_fixed: false };
+            *txn_start = TxnStart { start, instant: at, ..*txn_start };
         }
         Ok(can_advance)
     }

@@ -54,11 +54,6 @@ impl ReadSet {
         }
     }
 
-    /// Returns the keys of point reads, and those that scans found.
-    pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
-        self.points.keys().chain(self.rows.keys())
-    }
-
     /// Returns the reads that a commit of `mutations` must validate, if any. Prewrite checks the
     /// mutations' own keys, and a transaction that changes nothing is ordered at its snapshot.
     ///

@@ -16,7 +16,7 @@ fn mutation(op: Op, key: &'static str) -> Mutation {
 fn every_change_of_a_range_names_its_key() {
     let mut reads = ReadSet::default();
     reads.record_range(b"a", b"f", &pairs("b=1 d= f=beyond"));
-    assert_eq!(Vec::from_iter(reads.keys().cloned()), ["b", "d"]);
+    assert_eq!(Vec::from_iter(reads.rows.keys().cloned()), ["b", "d"]);
     for (now, changed) in [
         ("b=1 d=", None),
         ("a=0 b=1 d=", Some("a")),
@@ -58,7 +58,7 @@ fn the_limit_applies_only_to_transactions_that_write() {
     };
     let put = [mutation(Op::Put, "z")];
     assert!(with_room_for_one([b"a", b"a"]).into_unchecked(&put).unwrap().is_some());
-    assert_eq!(with_room_for_one([b"a", b"b"]).keys().count(), 0);
+    assert_eq!(with_room_for_one([b"a", b"b"]).points.len(), 0);
     assert!(with_room_for_one([b"a", b"b"]).into_unchecked(&[]).unwrap().is_none());
     let error = with_room_for_one([b"a", b"b"]).into_unchecked(&put).unwrap_err();
     assert!(error.to_string().contains("at most 128 MiB"), "{error}");

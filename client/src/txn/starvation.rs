@@ -1,36 +1,50 @@
-//! Keeps a serializable transaction from losing every conflict.
+//! Decides when a serializable transaction is starving, and which keys it then reserves.
 //!
 //! A large or slow transaction cannot commit optimistically while others keep writing what it
-//! reads. So after repeated conflicts, an attempt first locks the keys that earlier attempts used,
-//! and takes its snapshot afterwards. There are no range locks, so a key that is newly inserted into
-//! a scanned range can still fail it.
+//! reads. So after repeated conflicts, an attempt first reserves the keys and ranges that earlier
+//! attempts used ([`reservation`](super::reservation)), and takes its snapshot afterwards.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{cmp::Reverse, time::Duration};
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, join_all};
+use quorate_proto::{KeyRange, Tso};
+use quorate_wire::range_set::RangeSet;
 
-use super::{TxnError, TxnResult, TxnShared, pessimistic::LockMode};
-use crate::{base::options::Isolation, dispatch::client::Client};
+use super::{PendingTxn, TxnError, reservation::ReservationPlan};
+use crate::{
+    base::options::{DEFAULT_DEADLINE, Isolation},
+    dispatch::client::Client,
+};
 
-/// Conflicts after which a slow transaction locks its keys.
+/// Conflicts after which a slow transaction reserves its keys.
 const MIN_CONFLICTS: u32 = 2;
-/// Conflicts after which any transaction locks its keys.
+/// Conflicts after which any transaction reserves its keys.
 const MAX_CONFLICTS: u32 = 12;
-/// Locking takes this many rounds of requests, unless that exceeds [`MAX_CONCURRENT_LOCKS`]. A small
-/// set is therefore locked strictly in key order, which avoids deadlocks.
-const LOCK_ROUNDS: usize = 16;
-const MAX_CONCURRENT_LOCKS: usize = 1_024;
+/// Attempts with a reservation that a slow transaction gets regardless of its time limit.
+const RESERVED_ATTEMPTS: u32 = 4;
+/// Maximum ranges of a reservation, and maximum bytes of a bound. Together they stay below the
+/// stores' size limit.
+const MAX_RANGES: usize = 512;
+const MAX_BOUND_BYTES: usize = 192;
 
 /// The conflicts of one transaction across its attempts.
+#[derive(Default)]
 pub(super) struct Contention {
+    /// The start of the first attempt. Only the reservations of older transactions delay this one.
+    pub(super) first_start: Option<Tso>,
     /// The time left for failed attempts until the transaction counts as slow. `None` if it never
-    /// locks its keys.
+    /// reserves its keys.
     optimistic_for: Option<Duration>,
+    longest_attempt: Duration,
     conflicts: u32,
-    is_starving: bool,
-    /// The keys that attempts have used since the first conflict.
-    keys: BTreeSet<Bytes>,
+    /// The keys of the last conflicts, newest first.
+    recent_conflicts: [Bytes; 4],
+    /// The keys that attempts have used since the first conflict, and one that they have written.
+    used: RangeSet,
+    write_key: Option<Bytes>,
+    /// The keys of the last reservation.
+    reserved: RangeSet,
+    reservations: u32,
 }
 
 impl Contention {
@@ -40,104 +54,94 @@ impl Contention {
             // One second by default. Short transactions on hot keys do better with backoff alone.
             Isolation::Serializable => Some(client.inner.txn_limits.lock_ttl / 3),
         };
-        Self { optimistic_for, conflicts: 0, is_starving: false, keys: BTreeSet::new() }
+        Self { optimistic_for, ..Self::default() }
     }
 
     /// Records the keys of an attempt whose body has ended.
-    pub(super) fn record_keys(&mut self, attempt: &TxnShared) {
-        if self.conflicts > 0
-            && let Some(pending) = &*attempt.open.lock()
-        {
-            self.keys.extend(pending.reads.keys().chain(pending.writes.keys()).cloned());
+    pub(super) fn record_keys(&mut self, PendingTxn { reads, writes, .. }: &PendingTxn) {
+        if self.conflicts > 0 {
+            let points = reads.points.keys().chain(writes.keys()).map(only);
+            let scans = reads.ranges.iter().cloned().map(|(start, end)| KeyRange { start, end });
+            self.add(points.chain(scans));
+            self.write_key = writes.keys().next().cloned().or(self.write_key.take());
         }
     }
 
-    /// Records a failed attempt that took `duration`. Returns true if the
-    /// transaction is slow, has lost to another's commit and has yet to try with locks. It then gets
-    /// another attempt even after its time limit.
+    /// Records a failed attempt that took `duration`. Returns true if the transaction is slow and a
+    /// reservation may yet help it. It then gets another attempt even after its time limit.
     pub(super) fn on_failure(&mut self, error: &TxnError, duration: Duration) -> bool {
         let Some(optimistic_for) = &mut self.optimistic_for else { return false };
         if !error.is_retryable() || matches!(error, TxnError::Failed(_)) {
             return false;
         }
-        self.conflicts += 1;
         *optimistic_for = optimistic_for.saturating_sub(duration);
-        let (has_locked, is_slow) = (self.is_starving, optimistic_for.is_zero());
-        self.is_starving = self.conflicts >= if is_slow { MIN_CONFLICTS } else { MAX_CONFLICTS };
-        let TxnError::Conflict { key } = error else { return false };
-        self.keys.insert(key.clone());
-        is_slow && !has_locked
+        let is_slow = optimistic_for.is_zero();
+        self.conflicts += 1;
+        self.longest_attempt = self.longest_attempt.max(duration);
+        let (TxnError::Conflict { key } | TxnError::Blocked { key, .. }) = error else {
+            return false;
+        };
+        self.add([self.range_around(key)]);
+        self.recent_conflicts.rotate_right(1);
+        self.recent_conflicts[0] = key.clone();
+        let waits_for_older = matches!(error, TxnError::Blocked { by, .. } if Some(Tso(by.as_u64())) < self.first_start);
+        let can_reserve = self.conflicts < MIN_CONFLICTS || self.write_key.is_some();
+        is_slow && can_reserve && !waits_for_older && self.reservations < RESERVED_ATTEMPTS
     }
 
-    /// Returns the keys that the next attempt must lock first, if any.
-    pub(super) fn keys_to_lock(&self) -> Option<&BTreeSet<Bytes>> {
-        self.is_starving.then_some(&self.keys)
+    /// Returns what the next attempt must reserve first, if anything.
+    pub(super) fn next_reservation(&mut self) -> Option<ReservationPlan> {
+        let is_slow = self.optimistic_for?.is_zero();
+        if self.conflicts < if is_slow { MIN_CONFLICTS } else { MAX_CONFLICTS } {
+            return None;
+        }
+        let (write_key, first_start) = (self.write_key.clone()?, self.first_start?);
+        self.reservations += 1;
+        self.reserved = self.used.clone();
+        let max_duration = DEFAULT_DEADLINE + 2 * self.longest_attempt;
+        Some(ReservationPlan { keys: self.used.clone(), write_key, first_start, max_duration })
+    }
+
+    /// Returns the range to reserve for a conflicting key. If the last reservation missed the key,
+    /// each attempt uses other keys, so this is its longest common prefix with a recent conflict.
+    fn range_around(&self, key: &Bytes) -> KeyRange {
+        let shared = self.recent_conflicts.iter().map(|other| shared_prefix(other, key));
+        match shared.max() {
+            Some(length @ 1..) if self.reservations > 0 && !self.reserved.contains(key) => {
+                KeyRange::with_prefix(&key[..length])
+            }
+            Some(_) | None => only(key),
+        }
+    }
+
+    /// Adds used ranges. If there are too many, it closes the gaps between the most similar keys.
+    fn add(&mut self, ranges: impl IntoIterator<Item = KeyRange>) {
+        self.used.extend(ranges.into_iter().map(with_short_bounds));
+        let Some(excess @ 1..) = self.used.ranges().len().checked_sub(MAX_RANGES) else { return };
+        let gap = |pair: &[KeyRange]| KeyRange::new(pair[0].end.clone(), pair[1].start.clone());
+        let mut gaps: Vec<KeyRange> = self.used.ranges().windows(2).map(gap).collect();
+        gaps.sort_by_cached_key(|gap| Reverse(shared_prefix(&gap.start, &gap.end)));
+        self.used.extend(gaps.into_iter().take(excess));
     }
 }
 
-impl TxnShared {
-    /// Locks `keys` in a transaction that has read nothing, and moves its snapshot past the locks.
-    pub(super) fn lock_before_reading<'a>(
-        self: &'a Arc<Self>,
-        keys: &'a BTreeSet<Bytes>,
-    ) -> BoxFuture<'a, TxnResult<()>> {
-        Box::pin(async move {
-            let concurrency = keys.len().div_ceil(LOCK_ROUNDS).min(MAX_CONCURRENT_LOCKS);
-            // A scan can find the empty key, which cannot be the primary of other keys.
-            let mut keys = keys.range(Bytes::from_static(b"\0")..).peekable();
-            while keys.peek().is_some() {
-                // The primary lock must exist before the locks that name it.
-                let has_primary = self.with_pending(|pending| pending.locks.primary.is_some())?;
-                let round = keys.by_ref().take(if has_primary { concurrency } else { 1 });
-                let requests: Vec<_> = round.map(|key| self.lock_if_permitted(key)).collect();
-                // Wait for all of them, or a lock could arrive after the rollback.
-                join_all(requests).await.into_iter().collect::<TxnResult<()>>()?;
-            }
-            let read_ts = self.client.inner.io.timestamp().await?;
-            let mut txn_start = self.txn_start.lock();
-            (txn_start.read_ts, txn_start.is_fixed) = (read_ts, true);
-            Ok(())
-        })
-    }
+fn only(key: &Bytes) -> KeyRange {
+    KeyRange::inclusive(key.clone(), key)
+}
 
-    /// Locks a key, unless the client's roles allow only reading it. It is then validated as usual.
-    async fn lock_if_permitted(self: &Arc<Self>, key: &Bytes) -> TxnResult<()> {
-        match self.lock_pessimistic(key, LockMode::DespiteChanges).await {
-            Err(TxnError::Failed(error)) if error.is_permission_denied() => {
-                self.with_pending(|pending| {
-                    pending.writes.forget(key);
-                    pending.locks.keys.remove(key);
-                    pending.locks.primary.take_if(|primary| primary == key);
-                })
-            }
-            result => result.map(drop),
-        }
+fn shared_prefix(a: &[u8], b: &[u8]) -> usize {
+    a.iter().zip(b).take_while(|(a, b)| a == b).count()
+}
+
+/// Widens a range until its bounds have at most [`MAX_BOUND_BYTES`].
+fn with_short_bounds(mut range: KeyRange) -> KeyRange {
+    range.start.truncate(MAX_BOUND_BYTES);
+    if range.end.len() > MAX_BOUND_BYTES {
+        range.end = KeyRange::with_prefix(&range.end[..MAX_BOUND_BYTES]).end;
     }
+    range
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns, after a lost attempt of each duration, whether it locks and gets extra time.
-    fn decisions<const N: usize>(seconds: [u64; N]) -> [(bool, bool); N] {
-        let (optimistic_for, keys) = (Some(Duration::from_secs(1)), BTreeSet::new());
-        let mut contention = Contention { optimistic_for, conflicts: 0, is_starving: false, keys };
-        seconds.map(|seconds| {
-            let conflict = TxnError::Conflict { key: "k".into() };
-            let has_extra_time = contention.on_failure(&conflict, Duration::from_secs(seconds));
-            (contention.keys_to_lock().is_some(), has_extra_time)
-        })
-    }
-
-    #[test]
-    fn a_short_transaction_stays_optimistic_for_a_while() {
-        assert_eq!(decisions([0, 0, 0, 1]).map(|(locks, _)| locks), [false, false, false, true]);
-        assert_eq!(decisions([0; 12]).iter().position(|(locks, _)| *locks), Some(11));
-    }
-
-    #[test]
-    fn a_slow_transaction_gets_time_for_one_attempt_with_locks() {
-        assert_eq!(decisions([60; 3]), [(false, true), (true, true), (true, false)]);
-    }
-}
+#[path = "starvation_tests.rs"]
+mod tests;

@@ -76,10 +76,6 @@ impl WriteBuffer {
         self.keys.entry(key).or_insert(BufferedWrite::Lock);
     }
 
-    pub(super) fn forget(&mut self, key: &Bytes) {
-        self.keys.remove(key);
-    }
-
     pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
         self.keys.keys()
     }

@@ -81,7 +81,7 @@ async fn clients_can_do_only_what_is_granted() {
     tikv_client_is_confined_to_its_prefix(certs, &members).await;
     a_scan_without_an_end_returns_the_readable_keys(&admin, &as_shop).await;
     a_reader_releases_locks_only_on_keys_that_it_may_read(&admin, &shop, &address).await;
-    a_starving_transaction_locks_only_what_it_may_write(&admin, &shop).await;
+    a_starving_transaction_reserves_a_key_that_it_may_only_read(&admin, &shop).await;
     only_an_administrator_splits(&as_admin, &as_shop, &address).await;
 
     for address in [&store.address, &member.address] {
@@ -369,15 +369,13 @@ async fn a_reader_releases_locks_only_on_keys_that_it_may_read(
     holder.rollback().unwrap();
 }
 
-async fn a_starving_transaction_locks_only_what_it_may_write(admin: &Client, shop: &Client) {
-    let change =
-        |txn: Transaction| async move { txn.put("shop/price", txn.start().as_u64().to_string()) };
+async fn a_starving_transaction_reserves_a_key_that_it_may_only_read(
+    admin: &Client,
+    shop: &Client,
+) {
     let body = |txn: Transaction| async move {
         txn.get("news/offer").await?;
-        txn.get("shop/price").await?;
-        if admin.txn_locks("shop/price", "shop/q", 1).await?.is_empty() {
-            admin.transaction(change).await?;
-        }
+        crate::transactions::serializable::change_unless_reserved(admin, "news/offer").await;
         txn.put("shop/bill", "paid")
     };
     let shop = shop.with_isolation(Isolation::Serializable).awaiting_lock_release();

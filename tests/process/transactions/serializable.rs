@@ -1,10 +1,11 @@
 //! Progress of serializable transactions under contention, and `quorate txn run`.
 
+use std::cell::Cell;
 use std::process::Command;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_client::{Client, Isolation, Transaction, TxnError, TxnResult};
+use quorate_client::{Client, Isolation, Transaction};
 use quorate_tests::process::{Cluster, ClusterShape, isolated, program, run_to_exit};
 use serde_json::{Value, json};
 
@@ -15,44 +16,59 @@ async fn start() -> (Cluster, Client) {
     (cluster, client)
 }
 
-/// Changes `key` to a value that it has not had before.
-async fn change(client: &Client, key: String) -> TxnResult<()> {
-    let txn = client.begin().await?;
-    txn.put(key, txn.start().as_u64().to_string())?;
-    txn.commit().await.map(drop)
+/// Gives `key` a value that it has not had before, unless it is reserved.
+pub(crate) async fn change_unless_reserved(client: &Client, key: &str) {
+    for attempt in 1.. {
+        let impatient = client.with_deadline(Duration::from_millis(200 * attempt));
+        let change = async {
+            let txn = impatient.begin().await?;
+            txn.put(key.to_owned(), txn.start().as_u64().to_string())?;
+            txn.commit().await
+        };
+        match change.await {
+            Err(error) if !error.to_string().contains(&format!("{key} is reserved")) => {
+                assert!(attempt < 30, "{error}");
+            }
+            _ => return,
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transaction_that_loses_every_race_still_commits() {
     let (_cluster, client) = start().await;
-    let client = &client;
-    let row = |number: u64| format!("row/{:03}", number % 200);
-    let fill = |txn: Transaction| async move { (0..200).try_for_each(|at| txn.put(row(at), "")) };
-    client.transaction(fill).await.unwrap();
-    let report = |txn: Transaction| async move {
-        let rows = txn.scan("row/", "row0", usize::MAX).await?;
-        // Every attempt is overtaken by a writer of some row, unless that writer has to wait.
-        let key = row(rand::random());
-        let impatient = client.with_deadline(Duration::from_secs(1));
-        while let Err(error) = change(&impatient, key.clone()).await {
-            if matches!(error, TxnError::Blocked { .. }) {
-                break;
-            }
-        }
-        txn.put("count", rows.len().to_string())
+    let client = &client.with_deadline(super::RECOVERY_TIMEOUT).awaiting_lock_release();
+    let (attempts, is_done) = (&Cell::new(0), Cell::new(false));
+    let new_key = |table: &str| format!("{table}/{}", rand::random::<u64>());
+    let count_rows = |txn: Transaction| async move {
+        assert!(attempts.replace(attempts.get() + 1) < 40, "the transaction starves");
+        let (rows, job) = (txn.scan("index/", "row0", usize::MAX).await?, new_key("todo"));
+        txn.get(job.clone()).await?;
+        // Every attempt is overtaken, unless these writers have to wait: by an update, by an insert,
+        // and on a key that no earlier attempt has read.
+        let keys = ["row/0".to_owned(), new_key("row"), job];
+        join_all(keys.iter().map(|key| change_unless_reserved(client, key))).await;
+        txn.put("count", rows.len().to_string())?;
+        Ok(rows.len().to_string())
     };
-    let read_forever = async {
-        loop {
+    // These writers hold a lock in one reserved region while they need the other.
+    let insert = |txn: Transaction| async move {
+        txn.get_for_update(new_key("index")).await?;
+        txn.put(new_key("row"), "")
+    };
+    let read_and_insert = async {
+        while !is_done.get() {
             client.begin().await.unwrap().get("count").await.unwrap();
+            client.transaction(insert).await.unwrap();
         }
     };
-    let patient = client.with_deadline(super::RECOVERY_TIMEOUT).awaiting_lock_release();
-    tokio::select! {
-        result = patient.transaction(report) => result.unwrap(),
-        () = read_forever => {}
-    }
-    assert_eq!(client.begin().await.unwrap().get("count").await.unwrap().unwrap(), "200");
-    assert_eq!(client.txn_locks("", "", 1).await.unwrap(), []);
+    let report = async {
+        let count = client.transaction(count_rows).await.unwrap();
+        is_done.set(true);
+        count
+    };
+    let (count, ()) = tokio::join!(report, read_and_insert);
+    assert_eq!(client.begin().await.unwrap().get("count").await.unwrap().unwrap(), count);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

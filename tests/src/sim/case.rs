@@ -132,6 +132,21 @@ impl Case {
         Self { settings, ..case }
     }
 
+    /// Creates a case in which slow serializable scans compete with constant inserts. Its faults are
+    /// splits and late requests.
+    pub fn slow_scans(seed: u64) -> Self {
+        let case = Self::serializable_races(seed);
+        let settings = SimSettings {
+            slow_scans: true,
+            txn_clients: 1,
+            stores: 3,
+            fault_phase: 15_000 * MS,
+            nemesis: (500 * MS, 4_000 * MS),
+            ..case.settings
+        };
+        Self { settings, ..case }
+    }
+
     /// Repeatedly corrupts the files of one store.
     #[must_use]
     pub fn with_damage(mut self) -> Self {

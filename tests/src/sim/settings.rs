@@ -130,6 +130,8 @@ pub(crate) struct SimSettings {
     pub(crate) change_feed: bool,
     /// Whether the last transactional client sends concurrent blind commits to a few keys.
     pub(crate) hot_keys: bool,
+    /// Whether the last transactional client runs slow scans against constant inserts.
+    pub(crate) slow_scans: bool,
     /// Whether disks become slow at the end: first all, then one.
     pub(crate) slow_disks: bool,
     /// When the cluster version is raised from an old one. If zero, it starts at the newest.
@@ -400,6 +402,7 @@ impl SimSettings {
             serializable: false,
             change_feed: false,
             hot_keys: false,
+            slow_scans: false,
             load_splits: false,
             raise_at: match txn_clients + single_writers == 0 {
                 true => pick(&mut rng_for("raise"), &[0, 3_000, 6_000, 8_000]) * MS,

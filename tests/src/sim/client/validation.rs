@@ -1,7 +1,6 @@
 //! Alters the requests of a serializable client: to let readers push its commits, and for the
 //! mutants of validation.
 
-use quorate_wire::kvrpcpb::pessimistic_lock_request::WakeUpMode;
 use quorate_wire::kvrpcpb::{IsolationLevel, TxnContext};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
@@ -48,9 +47,7 @@ impl ValidationFaults {
                     prewrite.max_commit_ts = 0;
                 }
             }
-            RequestCmd::PessimisticLock(lock) if lock.wake_up_mode() == WakeUpMode::ForceLock => {
-                sim.count("locks taken in advance");
-            }
+            RequestCmd::ScanLock(scan) if scan.reservation.is_some() => sim.count("reservations"),
             _ => {}
         }
     }

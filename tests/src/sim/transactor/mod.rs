@@ -9,6 +9,7 @@ pub(crate) mod probes;
 mod sdk;
 mod serializable;
 mod single_writer;
+mod starvation;
 mod workload;
 
 use std::cell::Cell;
@@ -60,6 +61,8 @@ impl TxnClientDriver {
         let driver = Self { host, is_busy: Rc::default() };
         if settings.hot_keys && number == settings.txn_clients {
             driver.start(hot_keys::run(sim));
+        } else if settings.slow_scans && number == settings.txn_clients {
+            driver.start(starvation::run(sim));
         } else if is_serializable {
             driver.start(serializable::run(number, settings.accounts, mutant, sim));
         } else if runs_sdk_transactions {

@@ -60,7 +60,7 @@ impl SerializableClient<'_> {
     async fn run_one(&self, record: &RefCell<OpenTxn>) -> TxnResult<Outcome> {
         let seed = self.sim.random_below(u64::MAX);
         if self.sim.once_in(4) {
-            // Retries may lock their keys in advance. The checker infers the commit timestamp.
+            // Retries may reserve their keys. The checker infers the commit timestamp.
             self.sdk.transaction(|txn| self.attempt(txn, record, seed)).await?;
             return Ok(Outcome::Unknown);
         }
