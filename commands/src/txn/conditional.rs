@@ -100,21 +100,27 @@ async fn first_false<'a>(
 
 impl Outcome<'_> {
     fn render(&self, format: Format) -> String {
-        let mut table = Table::new(&["key", "value"]);
-        for (key, value) in &self.values {
-            // Only JSON can tell an absent value from any text.
-            if value.is_some() || format == Format::Json {
-                let value = value.as_deref().map_or(Value::Null, output::escaped);
-                table.push(vec![output::escaped(key), value]);
-            }
-        }
+        // Only JSON can tell an absent value from any text.
+        let found = self.values.iter().filter_map(|(key, value)| Some((key, value.as_ref()?)));
         match format {
-            Format::Json => format!(
-                "{}\n",
-                json!({"succeeded": self.failed.is_none(), "values": table.to_json()})
-            ),
-            Format::Table | Format::Plain if table.is_empty() => String::new(),
-            Format::Table | Format::Plain => table.render(format),
+            Format::Json => {
+                let values = self.values.iter().map(|(key, value)| {
+                    json!({"key": key::display(key), "value": value.as_deref().map(key::display)})
+                });
+                let values: Value = values.collect();
+                format!("{}\n", json!({"succeeded": self.failed.is_none(), "values": values}))
+            }
+            // These are the lines of `kv scan`, where an empty value stays empty.
+            Format::Plain => found
+                .map(|(key, value)| key::display(key) + "\t" + &key::display(value) + "\n")
+                .collect(),
+            Format::Table => {
+                let mut table = Table::new(&["key", "value"]);
+                for (key, value) in found {
+                    table.push(vec![output::escaped(key), output::escaped(value)]);
+                }
+                if table.is_empty() { String::new() } else { table.render(format) }
+            }
         }
     }
 }

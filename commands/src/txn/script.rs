@@ -112,6 +112,16 @@ impl Script {
             ("get", [key]) => Operation::Get(parse_key(key)?),
             ("put", [key, value]) => Operation::Put(parse_key(key)?, parse_value(value)?),
             ("delete", [key]) => Operation::Delete(parse_key(key)?),
+            ("get" | "delete", [_, extra, ..]) | ("put", [_, _, extra, ..]) => {
+                return Err(format!(
+                    "unexpected word {extra:?}; put quotes around a key or value with spaces"
+                ));
+            }
+            ("if", [_, _, rest @ ..])
+                if rest.iter().any(|word| word == "and" || word == "then") =>
+            {
+                return Err("each condition, and `then`, needs a line of its own".to_owned());
+            }
             ("if", _) => return usage("`if KEY = VALUE`, `if KEY exists` or `if KEY absent`"),
             ("get", _) => return usage("`get KEY`"),
             ("put", _) => return usage("`put KEY VALUE`"),
@@ -137,18 +147,19 @@ impl Script {
 }
 
 fn split(line: &[u8]) -> Result<Vec<String>, String> {
-    if line.contains(&0) {
+    if line.iter().take(2).any(|byte| *byte == 0) && line.iter().any(|byte| *byte != 0) {
         return Err(BadLine::Utf16.to_string());
     }
-    let line = str::from_utf8(line).map_err(|_| BadLine::NotText.to_string())?;
-    // Each of several concatenated files may begin with a byte order mark.
-    let line = line.trim_start_matches(INVISIBLE);
-    let words = words(line)
+    if line.contains(&0) {
+        return Err("a zero byte: remove it, or write it as \\x00".to_owned());
+    }
+    let line = normalize(str::from_utf8(line).map_err(|_| BadLine::NotText.to_string())?);
+    let has_unquoted_space = words(&line.replace(INVISIBLE, " "))
+        != words(&line).map(|all| all.iter().map(|word| word.replace(INVISIBLE, " ")).collect());
+    let words = words(&line)
         .ok_or("a quote is not closed: close it, or write \" as \\x22 and ' as \\x27")?;
-    if words.iter().any(|word| word.contains(INVISIBLE)) {
-        return Err(
-            "a no-break or zero-width space: remove it, or write its bytes as \\xNN".to_owned()
-        );
+    if has_unquoted_space {
+        return Err("a no-break or zero-width space: remove it, or put quotes around it".to_owned());
     }
     let unquoted = line.split_whitespace().take(words.len());
     for word in unquoted.take_while(|word| !word.starts_with(['\'', '"'])) {
@@ -160,6 +171,23 @@ fn split(line: &[u8]) -> Result<Vec<String>, String> {
         }
     }
     Ok(words)
+}
+
+/// Removes what copying a line from a terminal or a web page adds to it.
+fn normalize(line: &str) -> String {
+    // Each of several concatenated files may begin with a byte order mark.
+    let mut line = line.trim_start_matches(|c: char| c.is_whitespace() || INVISIBLE.contains(&c));
+    let is_parameter = |c: char| c.is_ascii_digit() || c == ';';
+    // A code at the end alone may be part of a value.
+    if let Some(code) = line.strip_prefix("\x1b[")
+        && let Some(text) = code.trim_start_matches(is_parameter).strip_prefix('m')
+    {
+        line = text.trim_start().trim_end_matches("\x1b[0m").trim_end_matches("\x1b[m");
+    }
+    match line.trim_start_matches(char::is_alphabetic).starts_with('\u{a0}') {
+        true => line.replace('\u{a0}', " "),
+        false => line.to_owned(),
+    }
 }
 
 fn parse_test(operator: &str, operand: Option<&String>) -> Result<Test, String> {

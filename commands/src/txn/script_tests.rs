@@ -25,6 +25,8 @@ fn a_script_means_the_same_however_it_was_saved() {
         SAMPLE.replace('\n', "\r"),
         SAMPLE.replace('\n', " \t\n  "),
         SAMPLE.replace("then", "").replace("put ", "PUT\t"),
+        SAMPLE.replace(' ', "\u{a0}"),
+        SAMPLE.replace("delete a", " \x1b[1;32mdelete a\x1b[0m"),
         marked.clone(),
     ];
     let utf16 = [u16::to_le_bytes, u16::to_be_bytes]
@@ -41,7 +43,10 @@ fn mistakes_name_their_line_and_cause() {
         ("put a 1\nif a exists", "line 2: conditions must come before"),
         ("put a 1\nelse", "line 2: `else` can appear once"),
         ("if a exists\nelse\nthen", "line 3: `then` can appear once"),
-        ("put a two words", "expected `put KEY VALUE`"),
+        ("put a", "expected `put KEY VALUE`"),
+        ("put a two 日本", "unexpected word \"日本\""),
+        ("if a = 1 and b = 2", "a line of its own"),
+        ("put a b\0", "a zero byte"),
         ("if a=1", "expected `if KEY = VALUE`"),
         ("if a =", "and a value"),
         ("if a > 1,200", "needs an integer"),
@@ -57,6 +62,8 @@ fn mistakes_name_their_line_and_cause() {
         let error = Script::read(text.as_bytes()).unwrap_err();
         assert!(error.contains(expected), "{text}: {error}");
     }
+    let quoted = Script::read("put a '5\u{a0}€'".as_bytes()).unwrap();
+    assert_eq!(quoted.then, [Operation::Put("a".into(), "5\u{a0}€".into())]);
     assert!(Script::read(&b"put a \xe9"[..]).unwrap_err().contains("not UTF-8"));
     Script::read(r#"put a '{"b": ["“c”"]}' # “d”"#.as_bytes()).unwrap();
 }

@@ -102,6 +102,7 @@ async fn the_cli_runs_a_conditional_transaction_from_stdin() {
         run_to_exit(&mut shell, &[script])
     };
     assert_eq!(run("put stock 5\nput cart pen", "").with_code(0).stdout, "");
+    assert_eq!(run("put a ''\nput b -\nget a\nget b", "").with_code(0).stdout, "a\t\nb\t-\n");
     let order = "\u{feff}if stock >= 1\r\nif order absent\r\nput stock 4\r\nput order 'a pen'\r\n\
                  delete cart\r\nget order\r\nelse\r\nput late yes\r\nget stock\r\nget cart";
     assert_eq!(run(order, "").with_code(0).stdout, "order\ta pen\n");
