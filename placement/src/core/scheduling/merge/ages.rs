@@ -14,7 +14,7 @@ use crate::core::cluster::tree::RegionStatus;
 
 /// How long a boundary from a manual split is protected from merging.
 pub const MANUAL_SPLIT_PROTECTION: Duration = Duration::from_secs(3_600);
-/// Maximum number of remembered manual splits. The oldest is evicted.
+/// Maximum number of remembered manual splits, at keys and in half each. The oldest is evicted.
 pub const MAX_MANUAL_SPLITS: usize = 4_096;
 
 /// The ages of regions, and the recent manual splits.
@@ -25,16 +25,10 @@ pub struct RegionAges {
     /// Each region's version, and how many of its replicas were moved to the stores of a merge
     /// target at that version.
     moved: BTreeMap<RegionId, (u64, usize)>,
-    manual_splits: VecDeque<(ManualSplit, u64)>,
-}
-
-/// The boundary that a manual split created.
-#[derive(Debug)]
-enum ManualSplit {
-    /// A boundary at this key.
-    At(Bytes),
-    /// A boundary somewhere within this range.
-    Within(KeyRange),
+    /// The keys of manual splits, and when each was last requested.
+    split_keys: BTreeMap<Bytes, u64>,
+    /// The ranges that were manually split in half, and when, oldest first.
+    halved_ranges: VecDeque<(KeyRange, u64)>,
 }
 
 impl RegionAges {
@@ -74,24 +68,42 @@ impl RegionAges {
 
     /// Records a manual split of `range` at `keys`, or in half if there are none.
     pub fn record_manual_split(&mut self, range: KeyRange, keys: &[Bytes], now_ms: u64) {
-        let splits = match keys.is_empty() {
-            true => vec![ManualSplit::Within(range)],
-            false => keys.iter().cloned().map(ManualSplit::At).collect(),
-        };
-        self.manual_splits.extend(splits.into_iter().map(|split| (split, now_ms)));
-        let surplus = self.manual_splits.len().saturating_sub(MAX_MANUAL_SPLITS);
-        self.manual_splits.drain(..surplus);
+        if keys.is_empty() {
+            if self.halved_ranges.len() == MAX_MANUAL_SPLITS {
+                self.halved_ranges.pop_front();
+            }
+            self.halved_ranges.push_back((range, now_ms));
+        }
+        self.split_keys.extend(keys.iter().map(|key| (key.clone(), now_ms)));
+        if self.split_keys.len() > MAX_MANUAL_SPLITS {
+            let mut by_time = Vec::from_iter(std::mem::take(&mut self.split_keys));
+            by_time.sort_by_key(|(_, at_ms)| *at_ms);
+            self.split_keys = by_time.into_iter().rev().take(MAX_MANUAL_SPLITS).collect();
+        }
     }
 
     /// Returns whether `boundary` is, or may be, the result of a recent manual split.
     pub fn is_manual_boundary(&self, boundary: &[u8], now_ms: u64) -> bool {
         let protected_ms = u64::try_from(MANUAL_SPLIT_PROTECTION.as_millis()).unwrap_or(u64::MAX);
-        self.manual_splits.iter().any(|(split, at_ms)| {
-            now_ms.saturating_sub(*at_ms) < protected_ms
-                && match split {
-                    ManualSplit::At(key) => key == boundary,
-                    ManualSplit::Within(range) => range.can_split_at(boundary),
-                }
-        })
+        let is_recent = |at_ms: &u64| now_ms.saturating_sub(*at_ms) < protected_ms;
+        let mut halved = self.halved_ranges.iter();
+        self.split_keys.get(boundary).is_some_and(is_recent)
+            || halved.any(|(range, at_ms)| is_recent(at_ms) && range.can_split_at(boundary))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_split_key_is_evicted() {
+        let mut ages = RegionAges::default();
+        let keys: Vec<Bytes> = (0..=MAX_MANUAL_SPLITS).map(|it| it.to_string().into()).collect();
+        for (part, now_ms) in [(&keys[..2], 1), (&keys[..1], 2), (&keys[2..], 3)] {
+            ages.record_manual_split(KeyRange::new("", ""), part, now_ms);
+        }
+        let evicted: Vec<_> = keys.iter().filter(|key| !ages.is_manual_boundary(key, 3)).collect();
+        assert_eq!(evicted, [&keys[1]]);
     }
 }
