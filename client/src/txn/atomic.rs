@@ -27,7 +27,7 @@ use crate::{
     placement::Timestamp,
 };
 
-const OPERATION: &str = "write_atomic";
+const OPERATION: &str = "atomic write";
 
 /// A change of one transactional key for [`Client::write_atomic`]. It has at most one condition:
 /// the one that was set last.

@@ -3,8 +3,8 @@
 use std::cell::Cell;
 use std::future::ready;
 
-use futures::StreamExt;
 use futures::future::join_all;
+use futures::{FutureExt, StreamExt};
 use quorate_client::change_feed::{FeedEvent, FeedOptions};
 use quorate_client::{AtomicOutcome, AtomicWrite, Client, Transaction, TxnError, only};
 use quorate_tests::process::{Cluster, ClusterShape, eventually};
@@ -50,6 +50,26 @@ async fn writes_to_a_hot_key_are_batched_and_conflict_only_after_a_read() {
     .await;
     assert!(matches!(explicit.commit().await, Err(TxnError::Conflict { .. })));
 
+    // A closure is blind only if its writes cannot depend on its snapshot.
+    let uses: [fn(&Transaction); 4] = [
+        |_| {},
+        |txn| _ = txn.start(),
+        |txn| _ = txn.get("other").now_or_never(),
+        |txn| txn.insert("new", "").unwrap(),
+    ];
+    for (number, use_snapshot) in uses.into_iter().enumerate() {
+        let attempts = Cell::new(0);
+        let overtaken = |txn: Transaction| {
+            use_snapshot(&txn);
+            if attempts.replace(attempts.get() + 1) == 0 {
+                cluster.quorate(&["kv", "put", "--txn", "n", "rival"]).with_code(0);
+            }
+            ready(txn.put("n", "0"))
+        };
+        client.transaction(overtaken).await.unwrap();
+        assert_eq!(attempts.get() == 1, number == 0, "closure {number}");
+    }
+
     // Transactions that read the counter lose no atomic addition.
     let read_and_add = |locks: bool| {
         client.transaction(move |txn| async move {
@@ -68,7 +88,7 @@ async fn writes_to_a_hot_key_are_batched_and_conflict_only_after_a_read() {
     assert_eq!(kv("incr --txn n -6").with_code(0).stdout, "60\n");
     assert_eq!(kv("cas --txn n --absent x").with_code(4).stdout, "60\n");
     kv("cas --txn n --expect 60 text").with_code(0);
-    kv("incr --txn n").assert_fails(1, &["not a decimal integer"]);
+    kv("incr --txn n").assert_fails(1, &["not a decimal integer", "put one"]);
     assert_eq!(kv("get --txn n").with_code(0).stdout, "text\n");
     for line in ["incr --txn n --operation a", "cas --txn n --absent x --ttl 5"] {
         assert!(kv(line).stderr.contains("cannot be used with"), "{line}");

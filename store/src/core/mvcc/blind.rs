@@ -384,5 +384,7 @@ impl ValueUpdate {
 fn parse_number(value: Option<Bytes>) -> Result<i64, MvccError> {
     let Some(value) = value else { return Ok(0) };
     let number = str::from_utf8(&value).ok().and_then(|text| text.parse().ok());
-    number.ok_or(MvccError::Invalid("the value is not a decimal integer of 64 bits"))
+    number.ok_or(MvccError::Invalid(
+        "the value is not a decimal integer of 64 bits: put one, or delete the key",
+    ))
 }
