@@ -69,7 +69,7 @@ async fn transfers_keep_the_total_in_every_mode() {
         let line = format!("bench --workload transfer --ops 50 --clients 4 --warm-up 0 {more}");
         cluster.quorate(&line.split(' ').collect::<Vec<_>>())
     };
-    for mode in ["optimistic", "pessimistic", "serializable"] {
+    for mode in ["optimistic", "pessimistic", "lock-each", "serializable"] {
         let flags = "--target transactions --keys 10 --extra-reads 2";
         bench(&format!("{flags} --mode {mode} --prefix {mode}")).with_code(0);
         let accounts =

@@ -167,6 +167,8 @@ impl Client {
     /// commit timestamp may be one that was reserved before `body` ran, which saves a round trip to
     /// placement. If it only puts and deletes keys of one region, and does not call
     /// [`Transaction::start`], the leader orders it after concurrent commits without a conflict.
+    /// It is then not run again, so call [`Transaction::start`] if it writes a value that comes from
+    /// state outside the transaction, and must not overwrite a newer one.
     ///
     /// If a [serializable](Isolation::Serializable) transaction keeps conflicting, its next
     /// attempts first reserve the keys and ranges that it used, so that younger writers wait. For a
@@ -349,10 +351,29 @@ impl Transaction {
     /// As [`Self::get`]. Also [`TxnError::Conflict`] if `key` was changed after the transaction
     /// began, and [`TxnError::Deadlock`]; after these, the transaction cannot commit.
     pub async fn get_for_update(&self, key: impl Into<Bytes>) -> TxnResult<Option<Bytes>> {
-        let key = key.into();
-        check_key(&key)?;
-        let committed = self.shared.lock_pessimistic(&key).await?;
-        Ok(self.shared.with_pending(|pending| pending.writes.get(&key))?.unwrap_or(committed))
+        let key: Bytes = key.into();
+        Ok(self.batch_get_for_update([key]).await?.pop().flatten())
+    }
+
+    /// Like [`Self::get_for_update`] for several keys. Returns their values in the order of `keys`.
+    ///
+    /// It locks them in key order, and up to 64 keys of a region together. That takes one Raft round
+    /// trip, and holds none of those keys while it waits for another.
+    ///
+    /// # Errors
+    /// As [`Self::get_for_update`].
+    pub async fn batch_get_for_update(
+        &self,
+        keys: impl IntoIterator<Item = impl Into<Bytes>>,
+    ) -> TxnResult<Vec<Option<Bytes>>> {
+        let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
+        keys.iter().try_for_each(|key| check_key(key))?;
+        let committed = self.shared.lock_pessimistic(keys.clone()).await?;
+        self.shared.with_pending(|pending| {
+            let value =
+                |key| pending.writes.get(key).unwrap_or_else(|| committed.get(key).cloned());
+            keys.iter().map(value).collect()
+        })
     }
 
     /// Returns the first `limit` pairs of `[start, end)` in key order. An empty `end` is unbounded.

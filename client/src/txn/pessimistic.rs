@@ -10,7 +10,7 @@
 //! sending its own.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Weak},
     time::Instant,
 };
@@ -18,10 +18,13 @@ use std::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_proto::Tso;
-use quorate_wire::kvrpcpb::{KeyError, LockInfo, Mutation, Op, PessimisticLockRequest, TxnContext};
+use quorate_wire::kvrpcpb::{
+    KeyError, LockInfo, Mutation, Op, PessimisticLockRequest, PessimisticLockResponse, TxnContext,
+};
 
 use super::{
     TxnError, TxnResult, TxnShared,
+    call::RegionResponse,
     commit_driver::{heartbeat, heartbeat_interval, lock_ttl_ms},
     error::from_key_error,
     lock::TxnOutcome,
@@ -29,6 +32,9 @@ use super::{
 };
 use crate::base::error::Error;
 
+const OPERATION: &str = "get_for_update";
+/// Maximum keys in one lock request.
+const MAX_KEYS: usize = 64;
 /// Conflicts on its first lock after which a serializable transaction stops advancing its start.
 /// A key that is written in every round trip can be locked only with a reservation.
 const MAX_ADVANCES: u32 = 100;
@@ -64,84 +70,120 @@ impl TxnStart {
 }
 
 impl TxnShared {
-    /// Locks a key and returns its committed value.
+    /// Locks keys in key order, and returns the committed values of those that have one.
     pub(super) fn lock_pessimistic<'a>(
         self: &'a Arc<Self>,
-        key: &'a Bytes,
-    ) -> BoxFuture<'a, TxnResult<Option<Bytes>>> {
+        mut keys: Vec<Bytes>,
+    ) -> BoxFuture<'a, TxnResult<BTreeMap<Bytes, Bytes>>> {
+        keys.sort_unstable();
+        keys.dedup();
         Box::pin(async move {
             // Serialize lock requests, because the first may still move the start timestamp.
             let _guard = self.lock_requests.lock().await;
-            let client = &self.client;
-            let mut attempt = client.inner.txn_retry_state("get_for_update");
-            let mut advances = 0;
-            loop {
-                let txn_start @ TxnStart { start, instant: at, .. } = *self.txn_start.lock();
-                // Record the key before sending the request. Whatever the response, the commit then
-                // fails if the key has changed, and ending the transaction releases the lock.
-                let (primary, is_first) = self.with_pending(|pending| {
-                    pending.writes.lock(key.clone());
-                    pending.locks.keys.insert(key.clone());
-                    let primary = pending.locks.primary.get_or_insert_with(|| key.clone());
-                    (primary.clone(), pending.locks.keys.len() == 1)
-                })?;
-                let request = PessimisticLockRequest {
-                    context: txn_start.context(),
-                    mutations: vec![Mutation {
-                        op: Op::PessimisticLock.into(),
-                        key: key.clone(),
-                        ..Mutation::default()
-                    }],
-                    primary_lock: primary.clone(),
-                    start_version: start.0,
-                    lock_ttl: lock_ttl_ms(client, at),
-                    for_update_ts: start.0,
-                    is_first_lock: is_first,
-                    return_values: true,
-                    // With zero, readers cannot push the commit, which would void a validation.
-                    min_commit_ts: if self.is_serializable() { 0 } else { start.next().0 },
-                    ..PessimisticLockRequest::default()
+            let (mut rest, mut found) = (&keys[..], BTreeMap::new());
+            while !rest.is_empty() {
+                let (count, response) = self.lock_prefix(&rest[..rest.len().min(MAX_KEYS)]).await?;
+                let results = response.values.into_iter().zip(response.not_founds);
+                for (key, (value, not_found)) in rest.iter().zip(results) {
+                    found.extend((!not_found).then(|| (key.clone(), value)));
+                }
+                rest = &rest[count..];
+            }
+            Ok(found)
+        })
+    }
+
+    /// Locks as many of the sorted `keys` as one request can. Returns their number and the response.
+    async fn lock_prefix(
+        self: &Arc<Self>,
+        mut keys: &[Bytes],
+    ) -> TxnResult<(usize, PessimisticLockResponse)> {
+        let client = &self.client;
+        let mut attempt = client.inner.txn_retry_state(OPERATION);
+        let (requested, mut advances) = (keys, 0);
+        loop {
+            let txn_start = *self.txn_start.lock();
+            // Record the keys before sending the request. Whatever the response, the commit then
+            // fails if one has changed, and ending the transaction releases the locks.
+            let (primary, is_first) = self.with_pending(|pending| {
+                keys.iter().for_each(|key| pending.writes.lock(key.clone()));
+                pending.locks.keys.extend(keys.iter().cloned());
+                let primary = pending.locks.primary.get_or_insert_with(|| keys[0].clone());
+                (primary.clone(), pending.locks.keys.len() == requested.len())
+            })?;
+            let request = |region_end: &Bytes| PessimisticLockRequest {
+                primary_lock: primary.clone(),
+                is_first_lock: is_first,
+                ..self.lock_request(txn_start, keys_before(keys, region_end))
+            };
+            let (mut response, sent) =
+                match client.inner.call(&mut attempt, &keys[0], request).await? {
+                    RegionResponse::Response(response, end) => (response, keys_before(keys, &end)),
+                    RegionResponse::TooLarge(reason) => {
+                        return Err(Error::Refused { operation: OPERATION, reason }.into());
+                    }
                 };
-                let mut response = client.inner.call_one(&mut attempt, key, request).await?;
-                match response.errors.pop() {
-                    None => {
-                        self.txn_start.lock().is_fixed = true;
-                        let had_heartbeat_task = self.with_pending(|pending| {
-                            std::mem::replace(&mut pending.locks.has_heartbeat_task, true)
-                        });
-                        match had_heartbeat_task {
-                            Ok(true) => {}
-                            Ok(false) => self.keep_alive(start, at, primary),
-                            // The transaction ended while the request was in flight.
-                            Err(ended) => {
-                                self.release_locks(start, [key.clone()]);
-                                return Err(ended);
-                            }
-                        }
-                        let found = response.not_founds.first().is_some_and(|not_found| !not_found);
-                        return Ok(response.values.into_iter().next().filter(|_| found));
+            match response.errors.pop() {
+                None => {
+                    self.on_locked(txn_start, primary, sent)?;
+                    return Ok((sent.len(), response));
+                }
+                Some(KeyError { locked: Some(lock), .. }) => {
+                    client.resolve_locks(&mut attempt, vec![lock], LockResolver::Writer).await?;
+                }
+                // The values may be too large for one response.
+                Some(error) if !error.abort.is_empty() && sent.len() > 1 => {
+                    keys = &sent[..sent.len() / 2];
+                }
+                Some(error) => {
+                    let error = from_key_error(OPERATION, error);
+                    let is_conflict = matches!(error, TxnError::Conflict { .. });
+                    advances += 1;
+                    let may_advance =
+                        is_first && !(self.is_serializable() && advances > MAX_ADVANCES);
+                    if !(is_conflict && may_advance && self.advance_start().await?) {
+                        return Err(into_rollback(error));
                     }
-                    Some(KeyError { locked: Some(lock), .. }) => {
-                        client
-                            .resolve_locks(&mut attempt, vec![lock], LockResolver::Writer)
-                            .await?;
-                    }
-                    Some(error) => {
-                        let error = from_key_error("get_for_update", error);
-                        let is_conflict = matches!(error, TxnError::Conflict { .. });
-                        advances += 1;
-                        let may_advance =
-                            is_first && !(self.is_serializable() && advances > MAX_ADVANCES);
-                        if !(is_conflict && may_advance && self.advance_start().await?) {
-                            return Err(into_rollback(error));
-                        }
-                        if attempt.maybe_applied {
-                            self.release_locks(start, [key.clone()]);
-                        }
+                    if attempt.maybe_applied {
+                        self.release_locks(txn_start.start, requested.iter().cloned());
                     }
                 }
             }
-        })
+        }
+    }
+
+    fn lock_request(&self, txn_start: TxnStart, keys: &[Bytes]) -> PessimisticLockRequest {
+        let (start, op) = (txn_start.start, Op::PessimisticLock.into());
+        let lock = |key: &Bytes| Mutation { op, key: key.clone(), ..Mutation::default() };
+        PessimisticLockRequest {
+            context: txn_start.context(),
+            mutations: keys.iter().map(lock).collect(),
+            start_version: start.0,
+            lock_ttl: lock_ttl_ms(&self.client, txn_start.instant),
+            for_update_ts: start.0,
+            return_values: true,
+            // With zero, readers cannot push the commit, which would void a validation.
+            min_commit_ts: if self.is_serializable() { 0 } else { start.next().0 },
+            ..PessimisticLockRequest::default()
+        }
+    }
+
+    /// Fixes the start timestamp and keeps the new locks alive. Releases them if the transaction
+    /// ended while their request was in flight.
+    fn on_locked(
+        self: &Arc<Self>,
+        txn_start: TxnStart,
+        primary: Bytes,
+        keys: &[Bytes],
+    ) -> TxnResult<()> {
+        self.txn_start.lock().is_fixed = true;
+        let had_heartbeat_task = self
+            .with_pending(|pending| std::mem::replace(&mut pending.locks.has_heartbeat_task, true))
+            .inspect_err(|_| self.release_locks(txn_start.start, keys.iter().cloned()))?;
+        if !had_heartbeat_task {
+            self.keep_alive(txn_start.start, txn_start.instant, primary);
+        }
+        Ok(())
     }
 
     /// Replaces the start timestamp with a fresh one. Returns false if the transaction has already
@@ -193,6 +235,11 @@ impl TxnShared {
             client.release(&attempt, locks, TxnOutcome::RolledBack).await;
         });
     }
+}
+
+/// Returns those of the sorted `keys` that lie before `end`. An empty `end` is unbounded.
+fn keys_before<'a>(keys: &'a [Bytes], end: &Bytes) -> &'a [Bytes] {
+    &keys[..keys.partition_point(|key| end.is_empty() || key < end)]
 }
 
 /// Converts a store's rejection to `RolledBack`, because the rejection affects the whole

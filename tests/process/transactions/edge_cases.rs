@@ -125,3 +125,25 @@ async fn gc_removes_old_versions_and_locks() {
     assert!(!old.commit().await.unwrap_err().is_undetermined());
     assert_eq!(client.begin().await.unwrap().get(account(1)).await.unwrap().unwrap(), "new");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_batch_of_locks_may_exceed_a_region_a_request_and_a_response() {
+    let (cluster, _) = start().await;
+    let client = cluster.client().await.with_deadline(3 * RECOVERY_TIMEOUT);
+    let large = Bytes::from(vec![b'v'; MAX_VALUE_BYTES]);
+    put(&client, "z1", large.clone()).await;
+    put(&client, "z2", large.clone()).await;
+    let txn = client.begin().await.unwrap();
+    // The first request may still move the start past this commit.
+    put(&client, account(0), "").await;
+    txn.put(account(9), "own").unwrap();
+    let mut keys = vec![b"z2".to_vec(), account(9), account(0), b"z1".to_vec(), account(0)];
+    keys.extend((0..70).map(|number| format!("y{number}").into_bytes()));
+    let mut expected =
+        [large.clone(), "own".into(), "".into(), large, "".into()].map(Some).to_vec();
+    expected.resize(keys.len(), None);
+    assert!(txn.batch_get_for_update(keys).await.unwrap() == expected);
+    assert_eq!(client.txn_locks("", "", 100).await.unwrap().len(), 74);
+    assert_eq!(txn.batch_get_for_update([""; 0]).await.unwrap(), []);
+    txn.commit().await.unwrap();
+}

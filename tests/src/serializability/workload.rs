@@ -40,6 +40,10 @@ async fn read(txn: &Transaction, keys: &[Key], rng: &mut SmallRng) -> TxnResult<
     let first = rng.random_range(0..keys.len());
     let key = keys[first].clone();
     let value = match rng.random_range(0..10) {
+        0 if rng.random() => {
+            let other = keys[rng.random_range(0..keys.len())].clone();
+            txn.batch_get_for_update([key.clone(), other]).await?.swap_remove(0)
+        }
         0 => txn.get_for_update(key.clone()).await?,
         1..7 => txn.get(key.clone()).await?,
         _ => {

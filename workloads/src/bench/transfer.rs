@@ -17,8 +17,10 @@ use super::target::wire::{self, request_op, response_op};
 pub(super) enum TransferMode {
     /// Snapshot isolation, with retries after conflicts
     Optimistic,
-    /// Snapshot isolation, with both accounts locked in key order
+    /// Snapshot isolation, with both accounts locked in one call
     Pessimistic,
+    /// Like pessimistic, but with one call for each account, in key order
+    LockEach,
     /// Like optimistic, but serializable
     Serializable,
 }
@@ -28,6 +30,7 @@ impl TransferMode {
         match self {
             Self::Optimistic => "optimistic",
             Self::Pessimistic => "pessimistic",
+            Self::LockEach => "lock-each",
             Self::Serializable => "serializable",
         }
     }
@@ -74,7 +77,9 @@ pub(super) async fn on_quorate(
     accounts: &[Bytes],
 ) -> Result<(), String> {
     let client = client.with_isolation(match mode {
-        TransferMode::Optimistic | TransferMode::Pessimistic => Isolation::Snapshot,
+        TransferMode::Optimistic | TransferMode::Pessimistic | TransferMode::LockEach => {
+            Isolation::Snapshot
+        }
         TransferMode::Serializable => Isolation::Serializable,
     });
     client.transaction(|txn| attempt(txn, mode, accounts)).await.map_err(|error| error.to_string())
@@ -83,6 +88,8 @@ pub(super) async fn on_quorate(
 async fn attempt(txn: Transaction, mode: TransferMode, accounts: &[Bytes]) -> TxnResult<()> {
     let mut balances = Vec::new();
     if mode == TransferMode::Pessimistic {
+        balances = txn.batch_get_for_update(accounts[..2].to_vec()).await?;
+    } else if mode == TransferMode::LockEach {
         balances.resize(2, None);
         for at in if accounts[0] < accounts[1] { [0, 1] } else { [1, 0] } {
             balances[at] = txn.get_for_update(accounts[at].clone()).await?;
