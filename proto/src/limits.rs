@@ -77,6 +77,9 @@ pub const BACKGROUND_PERCENT: &str = "quorate-background-percent";
 /// Maximum bytes of keys and values that one read returns, unless its response is streamed. `TiKV`
 /// has no such limit, and its clients have a configurable maximum response size.
 pub const MAX_READ_BYTES: usize = MAX_FRAME_BYTES - 64 * 1024;
+
+/// Maximum reads of a serializable transaction that a leader validates in its one-phase commit.
+pub const MAX_VALIDATED_READS: usize = 64;
 /// Maximum size of a response whose size the server can choose, such as a page of results. It stays
 /// below 4 MiB, which all `TiKV` clients accept by default.
 pub const MAX_ANSWER_BYTES: usize = 4 * 1024 * 1024 - 64 * 1024;

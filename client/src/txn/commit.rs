@@ -9,7 +9,7 @@
 //!
 //! A transaction whose reads need validation must commit at a timestamp for which they were
 //! validated. It therefore never uses async commit, and uses 1PC only at the timestamp that it
-//! proposes. If the store cannot use that, it locks the keys for 2PC.
+//! proposes, or if the leader validates them. If the store can do neither, it locks the keys for 2PC.
 //!
 //! With 1PC and async commit, any prewrite whose response is lost may have committed the
 //! transaction. With 2PC, this is true only of the request that commits the primary. In those cases
@@ -23,7 +23,7 @@ use bytes::Bytes;
 use quorate_proto::Tso;
 use quorate_wire::kvrpcpb::{
     Assertion, AssertionLevel, CommitResponse, KeyError, LockInfo, Mutation, Op, PrewriteRequest,
-    PrewriteResponse, prewrite_request::PessimisticAction,
+    PrewriteResponse, ValidatedRead, prewrite_request::PessimisticAction,
 };
 
 use super::{
@@ -80,6 +80,8 @@ pub(super) struct Committer {
     commit_ts: Option<Tso>,
     /// True if the transaction's reads must be validated for its commit timestamp.
     validates_reads: bool,
+    /// The reads that the leader must validate before it commits in one phase.
+    delegated_reads: Vec<ValidatedRead>,
     /// Number of commit timestamps that readers have made unusable.
     pushes: u32,
     /// True if a 1PC prewrite got no response, and its keys were then prewritten in several parts.
@@ -113,6 +115,7 @@ impl Committer {
             proposed_commit_ts: None,
             commit_ts: None,
             validates_reads: false,
+            delegated_reads: Vec::new(),
             pushes: 0,
             lost_1pc_before_split: false,
             maybe_applied: false,
@@ -137,6 +140,12 @@ impl Committer {
         if !self.can_propose_commit_ts() {
             self.protocol = CommitProtocol::TwoPhases;
         }
+    }
+
+    /// Makes a 1PC prewrite carry `reads`, which the client has not validated. A store before 0.1.3
+    /// ignores them, but also the proposed timestamp, and so falls back to 2PC.
+    pub(super) fn delegate_validation(&mut self, reads: Vec<ValidatedRead>) {
+        self.delegated_reads = reads;
     }
 
     /// Returns true if the store can use a commit timestamp that the client proposes.
@@ -201,6 +210,7 @@ impl Committer {
             use_async_commit: self.protocol == CommitProtocol::Async,
             secondaries: secondaries.map(|mutation| mutation.key.clone()).collect(),
             try_one_pc,
+            reads: if try_one_pc { self.delegated_reads.clone() } else { Vec::new() },
             assertion_level: level.into(),
             mutations,
             ..PrewriteRequest::default()

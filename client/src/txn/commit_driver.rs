@@ -218,7 +218,7 @@ impl CommitDriver {
             commit.require_validation();
         }
         if commit.can_propose_commit_ts() {
-            commit.propose_commit_ts(self.one_phase_commit_ts().await?);
+            self.propose_commit_ts(&mut commit, &attempt).await?;
         }
         let mut to_prewrite = self.mutations.clone();
         while !to_prewrite.is_empty() {
@@ -267,20 +267,29 @@ impl CommitDriver {
         Ok(commit)
     }
 
-    /// Returns the commit timestamp to propose for 1PC, after validating any reads for it.
-    async fn one_phase_commit_ts(&self) -> TxnResult<Tso> {
-        let inner = &self.client.inner;
-        match (&self.unchecked_reads, self.proposed_commit_ts) {
-            (None, Some(offer)) => Ok(offer),
-            (None, None) => Ok(inner.io.timestamps(1, inner.options.deadline).await?),
+    /// Chooses the timestamp to propose for 1PC. Validates any reads for it, unless the leader can.
+    async fn propose_commit_ts(
+        &self,
+        commit: &mut Committer,
+        attempt: &RetryState,
+    ) -> TxnResult<()> {
+        let (client, inner) = (&self.client, &self.client.inner);
+        let at = match (&self.unchecked_reads, self.proposed_commit_ts) {
+            (None, Some(offer)) => offer,
+            (None, None) => inner.io.timestamps(1, inner.options.deadline).await?,
             (Some(reads), _) => {
                 // The store accepts only a timestamp above all reads, including these. No other
                 // transaction can commit at either of two consecutive timestamps.
                 let at = inner.io.timestamps(2, inner.options.deadline).await?;
-                self.client.validate(reads, at, None).await?;
-                Ok(at.next())
+                match client.reads_for_leader(attempt, reads, &self.primary).await? {
+                    Some(reads) => commit.delegate_validation(reads),
+                    None => client.validate(reads, at, None).await?,
+                }
+                at.next()
             }
-        }
+        };
+        commit.propose_commit_ts(at);
+        Ok(())
     }
 
     async fn keep_alive(&self) {

@@ -5,7 +5,8 @@
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, stream};
-use quorate_proto::Tso;
+use quorate_proto::{Tso, limits::MAX_VALIDATED_READS};
+use quorate_wire::kvrpcpb::ValidatedRead;
 
 use super::{
     error::{TxnError, TxnResult},
@@ -13,12 +14,39 @@ use super::{
     read_set::ReadSet,
     resolve::ResolvedLocks,
 };
-use crate::dispatch::client::Client;
+use crate::dispatch::{
+    client::Client,
+    execute::{RegionLookup, RetryState},
+};
 
 /// Maximum concurrent point reads. They share the messages of each store's stream.
 const CONCURRENT_GETS: usize = 64;
 
 impl Client {
+    /// Returns `reads` in the form that a leader validates, if they are a few point reads in the
+    /// region of `primary`.
+    pub(super) fn reads_for_leader<'a>(
+        &'a self,
+        attempt: &'a RetryState,
+        reads: &'a ReadSet,
+        primary: &'a Bytes,
+    ) -> BoxFuture<'a, TxnResult<Option<Vec<ValidatedRead>>>> {
+        Box::pin(async move {
+            if !reads.ranges.is_empty() || reads.points.len() > MAX_VALIDATED_READS {
+                return Ok(None);
+            }
+            let mode = attempt.key_mode();
+            let lookup = RegionLookup::At(mode.routing_key(primary));
+            let route = self.inner.route(&mut attempt.for_part(), &lookup).await?;
+            let reads = reads.points.iter().map(|(key, hash)| {
+                let value_hash = hash.map_or(Bytes::new(), |it| it.as_bytes().to_vec().into());
+                let is_inside = route.region.range.contains(&mode.routing_key(key));
+                is_inside.then(|| ValidatedRead { key: key.clone(), value_hash })
+            });
+            Ok(reads.collect())
+        })
+    }
+
     /// Checks that `reads` have the same results at `at`. `prewritten` is the transaction's start
     /// timestamp if it has locked its writes.
     ///

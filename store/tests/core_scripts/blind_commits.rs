@@ -23,10 +23,14 @@ use super::txn_scheduler::{NOW, Store, parse, prewrite_response};
 use super::world::{child, dump, stamp};
 
 /// The first timestamp that placement returns.
-const FRESH: u64 = 1_000;
+pub(super) const FRESH: u64 = 1_000;
 const ALWAYS: Condition = Condition::Always(true);
 
-fn puts(start_version: u64, keys: &[&'static str], value: impl Into<Bytes>) -> PrewriteRequest {
+pub(super) fn puts(
+    start_version: u64,
+    keys: &[&'static str],
+    value: impl Into<Bytes>,
+) -> PrewriteRequest {
     let value = value.into();
     let put = |key: &&'static str| Mutation {
         key: (*key).into(),
@@ -54,19 +58,19 @@ fn add(start: u64) -> PrewriteRequest {
 }
 
 /// A store, with a timestamp oracle and counts of the round trips.
-struct Leader {
-    store: Store,
+pub(super) struct Leader {
+    pub(super) store: Store,
     next_ts: u64,
-    proposals: usize,
+    pub(super) proposals: usize,
     fetches: usize,
 }
 
 impl Leader {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self { store: Store::with_timestamp(), next_ts: FRESH, proposals: 0, fetches: 0 }
     }
 
-    fn task(&self, request: PrewriteRequest) -> TxnTask {
+    pub(super) fn task(&self, request: PrewriteRequest) -> TxnTask {
         let request = PrewriteRequest { context: Some(self.store.context()), ..request };
         *parse(RequestCmd::Prewrite(request.into()))
     }
@@ -92,7 +96,7 @@ impl Leader {
         tasks
     }
 
-    fn step(&mut self, task: &mut TxnTask, step: TxnStep) -> TxnStep {
+    pub(super) fn step(&mut self, task: &mut TxnTask, step: TxnStep) -> TxnStep {
         let store = &mut self.store;
         match step {
             TxnStep::Continue => store.advance(task, "running"),
@@ -113,14 +117,14 @@ impl Leader {
     }
 
     /// Runs a task until it waits or responds.
-    fn run(&mut self, task: &mut TxnTask, mut step: TxnStep) -> TxnStep {
+    pub(super) fn run(&mut self, task: &mut TxnTask, mut step: TxnStep) -> TxnStep {
         while !matches!(step, TxnStep::Wait | TxnStep::Respond(_)) {
             step = self.step(task, step);
         }
         step
     }
 
-    fn alone(&mut self, request: PrewriteRequest) -> PrewriteResponse {
+    pub(super) fn alone(&mut self, request: PrewriteRequest) -> PrewriteResponse {
         let mut task = self.task(request);
         prewrite_response(self.run(&mut task, TxnStep::Continue))
     }

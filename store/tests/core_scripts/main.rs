@@ -37,5 +37,6 @@ mod split_plan;
 mod stale;
 mod transactions;
 mod txn_scheduler;
+mod validated_reads;
 mod watched;
 mod world;

@@ -17,7 +17,7 @@ use quorate_engine::WriteBatch;
 use quorate_proto::Tso;
 
 use super::changes::{TxnEffect, commit_one_phase, put_lock, remove_lock};
-use super::failure::{Assertion, LockInfo, MvccError, TxnFailure};
+use super::failure::{Assertion, ConflictReason, LockInfo, MvccError, TxnFailure};
 use super::key::Key;
 use super::memory_locks::PendingCommit;
 use super::prewrite_check::{KeyCheckResult, PlannedLock, check};
@@ -313,7 +313,7 @@ impl PendingPrewrite {
     }
 
     /// Returns the lowest commit timestamp that the request and its locks allow.
-    fn min_commit_ts(&self) -> Tso {
+    pub(in crate::core) fn min_commit_ts(&self) -> Tso {
         let request = &self.request;
         let after = request.start_ts.max(request.for_update_ts.unwrap_or_default()).next();
         let highest = self.planned_locks.iter().map(|planned| planned.min_commit_ts).max();
@@ -342,7 +342,7 @@ impl PendingPrewrite {
     }
 
     /// Locks all keys: for async commit if `async_ts` is set, and otherwise for 2PC.
-    fn lock(self, async_ts: Option<Tso>) -> TxnEffect<PrewriteOutcome> {
+    pub(in crate::core) fn lock(self, async_ts: Option<Tso>) -> TxnEffect<PrewriteOutcome> {
         // Readers cannot push a lock without `min_commit_ts`. A push would void the next validation.
         let is_unpushable = self.allows_one_commit_ts() && self.request.for_update_ts.is_none();
         let request = self.request;
@@ -379,7 +379,20 @@ impl PendingPrewrite {
         TxnEffect { writes, output }
     }
 
-    fn commit(self, commit_ts: Tso) -> TxnEffect<PrewriteOutcome> {
+    /// Returns the error for a key that the transaction has read and another one has changed.
+    pub(in crate::core) fn read_conflict(self, key: Bytes) -> MvccError {
+        MvccError::WriteConflict {
+            start_ts: self.request.start_ts,
+            conflict_start_ts: Tso::ZERO,
+            conflict_commit_ts: Tso::ZERO,
+            key,
+            primary: self.request.primary,
+            reason: ConflictReason::Optimistic,
+        }
+    }
+
+    /// Commits all keys in one phase, regardless of `max_commit_ts`.
+    pub(in crate::core) fn commit(self, commit_ts: Tso) -> TxnEffect<PrewriteOutcome> {
         assert!(commit_ts > self.request.start_ts, "commit_ts must be above start_ts");
         assert!(
             self.prior_min_commit_ts.is_zero(),

@@ -126,6 +126,7 @@ pub(crate) fn authorize(cmd: &mut RequestCmd, permissions: &Permissions) -> Acce
         RequestCmd::ScanLock(req) if req.reservation.is_some() => write.key(&req.start_key),
         RequestCmd::ScanLock(req) => read.range(&req.start_key, &req.end_key),
         RequestCmd::Prewrite(req) => {
+            req.reads.iter().try_for_each(|it| read.key(&it.key))?;
             let keys = req.mutations.iter().map(|it| &it.key);
             write.keys(keys.chain([&req.primary_lock]).chain(&req.secondaries))
         }

@@ -39,6 +39,7 @@ fn every_key_and_range_is_authorized() {
             |(start, end)| KeyRange { start_key: Bytes::from(start), end_key: Bytes::from(end) };
         let ranges = || [("w", "x"), (key, end)].map(range);
         let mutations = || keys().map(|key| Mutation { key, ..Default::default() });
+        let reads = keys().map(|key| ValidatedRead { key, ..Default::default() });
         let cursor = Cursor { start: key.into(), end: end.into(), ..Default::default() };
         for read in [
             request!(RawGet RawGetRequest key: key),
@@ -50,6 +51,7 @@ fn every_key_and_range_is_authorized() {
             request!(RawChecksum RawChecksumRequest ranges: ranges()),
             request!(Watch WatchRequest cursor: cursor),
             request!(Get GetRequest key: key),
+            request!(Prewrite PrewriteRequest primary_lock: "w", reads: reads),
             request!(BatchGet BatchGetRequest keys: keys()),
             request!(Scan ScanRequest start_key: end, end_key: key, reverse: true),
             request!(ScanLock ScanLockRequest start_key: key, end_key: end),

@@ -53,13 +53,17 @@ pub(super) fn parse(cmd: RequestCmd) -> (RequestKind, Result<ClientRequest, Requ
             (RequestKind::TxnScan, read(&context, TxnRead::Scan(at, req)))
         }
         RequestCmd::Prewrite(req) => {
-            // Clone the context, because `parse_prewrite` reads its retry flag.
-            let context = req.context.clone();
+            // Clone the context and the reads, because `parse_prewrite` needs them too.
+            let (context, reads) = (req.context.clone(), req.reads.clone());
             let prewrite = match req.blind || req.atomic.is_some() {
                 true => parse_blind_commit(*req).map(BlindBatch::new).map(TxnCommand::Blind),
                 false => parse_prewrite(*req).map(TxnCommand::Prewrite),
             };
-            (RequestKind::Prewrite, write(context, prewrite))
+            let mut request = write(context, prewrite);
+            if let Ok(ClientRequest::Transaction(task)) = &mut request {
+                task.reads = reads;
+            }
+            (RequestKind::Prewrite, request)
         }
         RequestCmd::Commit(req) => {
             let req = *req;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_proto::limits::{
-    MAX_ENTRY_BYTES, MAX_KEY_BYTES, OutOfBounds, check_bound, check_value,
+    MAX_ENTRY_BYTES, MAX_KEY_BYTES, MAX_VALIDATED_READS, OutOfBounds, check_bound, check_value,
 };
 use quorate_proto::{KeyRange, Tso, memcomparable};
 use quorate_wire::kvrpcpb::{
@@ -101,6 +101,7 @@ pub fn parse_prewrite(request: PrewriteRequest) -> Result<Prewrite, MvccError> {
     if !request.txn_file_chunks.is_empty() {
         return Err(MvccError::Invalid("file-based transactions are not supported"));
     }
+    check_reads(&request)?;
     let is_retry = request.context.as_ref().is_some_and(|context| context.is_retry_request);
     let assertion_level = match parse_enum("assertion_level", request.assertion_level)? {
         kvrpcpb::AssertionLevel::Off => AssertionLevel::Off,
@@ -153,6 +154,21 @@ pub fn parse_prewrite(request: PrewriteRequest) -> Result<Prewrite, MvccError> {
         assertion_level,
         is_retry,
     })
+}
+
+/// Checks the limits of a prewrite's reads, and that its kind of commit can validate them.
+fn check_reads(request: &PrewriteRequest) -> Result<(), MvccError> {
+    let is_supported =
+        request.try_one_pc && request.for_update_ts == 0 && request.max_commit_ts != 0;
+    if !request.reads.is_empty() && !is_supported {
+        let reason =
+            "a prewrite with reads needs try_one_pc and max_commit_ts, without for_update_ts";
+        return Err(MvccError::Invalid(reason));
+    }
+    if request.reads.len() > MAX_VALIDATED_READS {
+        return Err(MvccError::Invalid("too many reads for one prewrite: send at most 64"));
+    }
+    Ok(request.reads.iter().try_for_each(|read| check_key_len(&read.key))?)
 }
 
 fn parse_mutation(mutation: kvrpcpb::Mutation) -> Result<Mutation, MvccError> {

@@ -4,6 +4,7 @@
 mod blind;
 mod future_ts;
 mod reserved;
+mod validation;
 
 use std::time::Duration;
 
@@ -13,10 +14,11 @@ use quorate_consensus::view::Lease;
 use quorate_engine::{EngineError, NonBlocking, Reader, WriteBatch};
 use quorate_proto::limits::TRANSACTIONS_SINCE;
 use quorate_proto::{KeyRange, Region, RegionId, StoreId, Term, Tso, memcomparable};
-use quorate_wire::kvrpcpb::Context;
+use quorate_wire::kvrpcpb::{Context, ValidatedRead};
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use self::blind::LockedBatch;
+use self::validation::UnvalidatedCommit;
 use super::abandoned::abandoned_primary;
 use super::command::{Evaluation, TxnCommand, prewrite_result};
 use super::key_deletion::KeyDeletion;
@@ -46,6 +48,8 @@ pub struct TxnTask {
     /// For a retried transaction, the start of its first attempt. Otherwise zero.
     pub(in crate::core) first_start_ts: Tso,
     cmd: TxnCommand,
+    /// The reads on which a one-phase commit depends: see [`validation`].
+    pub(in crate::core) reads: Vec<ValidatedRead>,
     phase: TxnPhase,
     /// Maximum time to wait for other transactions' locks. It determines `wait_deadline`.
     lock_wait: Duration,
@@ -74,6 +78,8 @@ enum TxnPhase {
     Opening(LatchHandle),
     /// An async commit or 1PC prewrite waits for a timestamp to derive its commit timestamp from.
     AwaitingTimestamp(TxnAdmission, LatchHandle, MemoryLockId, PendingPrewrite),
+    /// A one-phase commit is about to repeat its reads.
+    Validating(UnvalidatedCommit),
     /// A batch of blind commits waits for its commit timestamps.
     AwaitingTimestamps(LockedBatch),
     /// The request waits for a timestamp to record as the end time of the region's `HistoryGap`s
@@ -133,6 +139,7 @@ impl TxnTask {
             context,
             first_start_ts: Tso::ZERO,
             cmd,
+            reads: Vec::new(),
             phase: TxnPhase::Start,
             lock_wait,
             wait_deadline: None,
@@ -179,7 +186,8 @@ impl TxnTask {
 
     /// Returns the bytes of keys and values that the task holds.
     pub fn bytes(&self) -> usize {
-        self.cmd.bytes()
+        let reads = self.reads.iter().map(|read| read.key.len() + read.value_hash.len());
+        self.cmd.bytes() + reads.sum::<usize>()
     }
 
     /// Returns true for a prewrite.
@@ -256,6 +264,9 @@ impl TxnTask {
                         self.acquire_latches(runtime, reader, clock, waker, to_wake)
                     }
                 }
+            }
+            TxnPhase::Validating(commit) => {
+                Err(self.validate(runtime, reader, commit, clock, to_wake))
             }
             phase => panic!("cannot advance a request in phase {phase:?}"),
         };
@@ -590,6 +601,13 @@ impl TxnTask {
             runtime.scheduler.lock().remove_memory_lock(handle, memory_lock, to_wake);
             return self.fail(runtime, handle, no_timestamp.into(), to_wake);
         };
+        if !self.reads.is_empty() {
+            let commit_ts = prewrite.min_commit_ts().max(timestamp);
+            runtime.scheduler.lock().set_commit_ts(handle, memory_lock, commit_ts);
+            let commit = UnvalidatedCommit { admission, handle, memory_lock, prewrite, commit_ts };
+            self.phase = TxnPhase::Validating(commit);
+            return TxnStep::Continue;
+        }
         let effect = prewrite.finish_at(timestamp);
         if let PrewriteOutcome::Async(commit_ts) | PrewriteOutcome::Committed(commit_ts) =
             effect.output
