@@ -193,7 +193,12 @@ fn serializable_histories_have_no_dependency_cycle() {
     let commits: u64 = outcomes.iter().map(|outcome| outcome.transactions).sum();
     println!("{commits} commits in {count} seeds");
     assert!(count < 30 || commits > 10 * count, "the seeds covered too little");
-    for what in ["validating reads", "pushes after a validation", "reservations"] {
+    for what in [
+        "validating reads",
+        "validations by the leader",
+        "pushes after a validation",
+        "reservations",
+    ] {
         let seen: u64 = outcomes.iter().filter_map(|it| it.client_events.get(what)).sum();
         println!("{what}: {seen}");
         assert!(count < 30 || seen > count / 3, "too few {what}");

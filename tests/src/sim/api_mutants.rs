@@ -2,6 +2,8 @@
 //! injected by altering requests, responses, Raft commands and placement's instructions to stores
 //! in transit. Most reproduce bugs that other systems have had.
 
+use std::collections::BTreeSet;
+
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use quorate_engine::Cf;
@@ -149,6 +151,9 @@ pub(super) fn mutate_proposal(data: Bytes, cx: &SimContext) -> Bytes {
         Mutant::AppliedInAnyTerm,
         Mutant::SafePointNotEnforced,
         Mutant::GcResurrectsDeletedValue,
+        Mutant::BatchCoalescesVersions,
+        Mutant::BatchIgnoresPredecessors,
+        Mutant::AdditionAppliedTwice,
     ];
     if !command_mutants.into_iter().any(|mutant| cx.has_mutant(mutant)) {
         return data;
@@ -156,9 +161,36 @@ pub(super) fn mutate_proposal(data: Bytes, cx: &SimContext) -> Bytes {
     let mut changed = BytesMut::new();
     for mut command in Commands::new(data).flatten() {
         mutate_command(&mut command, cx);
+        mutate_batch(&mut command.writes, cx);
         command.encode_length_delimited(&mut changed).expect("the buffer grows as needed");
     }
     changed.freeze()
+}
+
+/// Mutates the commit records of a batch of blind commits. A record's key ends with its commit
+/// timestamp, and its value has a kind, the start timestamp and then the user's value.
+fn mutate_batch(writes: &mut Vec<Write>, cx: &SimContext) {
+    let committed_key = |write: &Write| {
+        (is_in(write, Cf::Write) && !write.delete).then(|| write.key.slice(..write.key.len() - 8))
+    };
+    if cx.has_mutant(Mutant::BatchCoalescesVersions) {
+        let mut seen = BTreeSet::new();
+        writes.reverse();
+        writes.retain(|write| committed_key(write).is_none_or(|key| seen.insert(key)));
+        writes.reverse();
+    }
+    let is_sum =
+        |write: &Write| committed_key(write).is_some_and(|key| key.starts_with(b"counter"));
+    let mut first_sum = None;
+    for write in writes.iter_mut().filter(|write| is_sum(write)) {
+        if cx.has_mutant(Mutant::BatchIgnoresPredecessors) {
+            let sum = first_sum.get_or_insert_with(|| write.value.slice(9..));
+            write.value = [&write.value[..9], &sum[..]].concat().into();
+        }
+        if cx.has_mutant(Mutant::AdditionAppliedTwice) {
+            write.value = [&write.value[..1], &[0; 8], &write.value[9..]].concat().into();
+        }
+    }
 }
 
 fn mutate_command(command: &mut Command, cx: &SimContext) {

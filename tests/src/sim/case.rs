@@ -316,6 +316,9 @@ impl Case {
         if matches!(mutant.needs(), Some(Need::Serializable)) {
             self.settings = Self::serializable_races(self.seed).settings;
         }
+        if matches!(mutant.needs(), Some(Need::HotKeys)) && !self.settings.hot_keys {
+            self = self.clone().with_hot_keys().unwrap_or(self);
+        }
         self.mutant = Some(mutant);
         self.settings.consistency |=
             matches!(mutant, Mutant::ChecksumAfterBatch | Mutant::ChecksumOfRawOnly);

@@ -22,6 +22,8 @@ pub(crate) enum Need {
     Transactions,
     /// Serializable transactions, which enabling the mutant adds to any run.
     Serializable,
+    /// Batches of blind commits, which enabling the mutant adds to a run with transactions.
+    HotKeys,
     Gc,
     SingleWriters,
     DiskFaults,
@@ -37,7 +39,7 @@ impl Need {
     pub(crate) fn is_met_by(self, settings: &SimSettings) -> bool {
         match self {
             Need::Serializable => true,
-            Need::Transactions => settings.txn_clients > 0,
+            Need::Transactions | Need::HotKeys => settings.txn_clients > 0,
             Need::Gc => settings.txn_clients > 0 && settings.retention_ms > 0,
             Need::SingleWriters => settings.single_writers > 0,
             Need::DiskFaults => settings.fault_weights.disk > 0,
@@ -271,6 +273,14 @@ mutants! {
     ValidationReusesResolvedLocks(Serializable) => "DependencyCycle" | "StaleAtCommit",
     /// A 1PC commits at a later timestamp than the one for which its reads were validated.
     ValidatedTimestampIgnored(Serializable) => "DependencyCycle" | "StaleAtCommit",
+    /// A leader commits in one phase without repeating the reads that the prewrite carries.
+    LeaderSkipsValidation(Serializable) => "DependencyCycle" | "StaleAtCommit",
+    /// A batch of blind commits stores only the last version of each key.
+    BatchCoalescesVersions(HotKeys) => "Torn" | "WrongRead" | "a feed delivered",
+    /// Each addition of a batch stores the sum of the first, as if it had not seen its predecessors.
+    BatchIgnoresPredecessors(HotKeys) => "additions were applied",
+    /// A repeated addition does not find the commit record of its first attempt.
+    AdditionAppliedTwice(HotKeys) => "additions were applied",
     /// A scan leaves out the keys that are locked.
     ScanSkipsLocks(Transactions) => "WrongRead" | "read a wrong total",
     /// A membership check trusts a lagging placement member that has not applied a promotion yet.

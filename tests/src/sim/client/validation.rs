@@ -43,7 +43,13 @@ impl ValidationFaults {
                 if self.is_pushable && prewrite.min_commit_ts == 0 {
                     prewrite.min_commit_ts = prewrite.start_version + 1;
                 }
-                if self.mutant == Some(Mutant::ValidatedTimestampIgnored) {
+                let mut unchecked = Mutant::ValidatedTimestampIgnored;
+                if !prewrite.reads.is_empty() {
+                    sim.count("validations by the leader");
+                    unchecked = Mutant::LeaderSkipsValidation;
+                }
+                if self.mutant == Some(unchecked) {
+                    prewrite.reads.clear();
                     prewrite.max_commit_ts = 0;
                 }
             }
