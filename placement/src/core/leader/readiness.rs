@@ -140,11 +140,14 @@ impl Leader {
             return Err(NotReady::Unconfirmed);
         }
         self.check_links(store, &stores)?;
+        let seat = state.seat_of(store);
+        self.check_member_links(Some(store), seat.map(|it| it.id), group, state, now)?;
+        let has_vote = seat.is_some_and(|it| it.role == Role::Voter);
         for old in state.stores().values().filter(|it| self.may_replace(request, it, &stores, now))
         {
             let mut regions = self.tree.hosted_by(old.id).take(REGIONS_PER_STEP);
             if regions.any(|info| votes(info, old.id) && !is_full_voter(info, store))
-                || state.seat_of(old.id).is_some_and(PlacementMember::votes)
+                || (state.seat_of(old.id).is_some_and(PlacementMember::votes) && !has_vote)
             {
                 return Err(NotReady::Replacing(old.id));
             }
@@ -183,6 +186,41 @@ impl Leader {
         }
     }
 
+    /// Checks the links from stores to placement's running voters, for the process that consists of
+    /// `store`, `member` or both. Between nodes, placement's own messages take the same paths.
+    ///
+    /// # Errors
+    /// The process is the end of a broken link that has more of them. A tie counts against the
+    /// member, so that its restart makes no store unready.
+    pub fn check_member_links(
+        &self,
+        store: Option<StoreId>,
+        member: Option<NodeId>,
+        group: &PlacementGroup<'_>,
+        state: &ClusterState,
+        now: Instant,
+    ) -> Result<(), NotReady> {
+        let mut broken = Vec::new();
+        for from in state.stores().keys().copied() {
+            let addresses = self.unreachable_members(from, now);
+            let unreachable = group.voters().filter(|it| addresses.contains(&it.address));
+            broken.extend(unreachable.filter(|it| !group.is_silent(it.id)).map(|to| (from, to)));
+        }
+        for (from, to) in &broken {
+            let blames_store = || {
+                broken.iter().filter(|it| it.0 == *from).count()
+                    > broken.iter().filter(|it| it.1.id == to.id).count()
+            };
+            if store == Some(*from) && blames_store() {
+                return Err(NotReady::LinkBroken(to.name.clone()));
+            }
+            if member == Some(to.id) && !blames_store() {
+                return Err(NotReady::LinkBroken(from.to_string()));
+            }
+        }
+        Ok(())
+    }
+
     /// Returns whether an orchestrator may have started the requesting store in place of `old`.
     fn may_replace(
         &self,
@@ -193,7 +231,7 @@ impl Leader {
     ) -> bool {
         let (store, uptime) = (StoreId(request.store_id), Duration::from_millis(request.uptime_ms));
         let stopped_earlier = self.stores.last(old.id).is_none_or(|it| now.since(it.at) >= uptime);
-        // A replacement that restarts is no longer new, but it is still the newest store.
+        // A replacement that restarts before its first probe is no longer new, but still the newest.
         let is_newest = stores.live.last() == Some(&store);
         old.id < store
             && !stores.live.contains(&old.id)

@@ -224,15 +224,19 @@ impl Nodes {
         assert!(events.iter().any(|text| text.contains(part)), "{part}: {events:#?}");
     }
 
+    fn unready(&self) -> Vec<u64> {
+        let Cluster { leader, machine, now, .. } = &self.cluster;
+        let members = machine.state.members().values().collect();
+        let group = PlacementGroup { members, progress: self.progress() };
+        let check = |it| leader.store_readiness(&it, RegionId(0), &group, &machine.state, *now);
+        let stores = self.running.keys().copied();
+        stores.filter(|it| check(super::readiness::request(*it)).is_err()).collect()
+    }
+
     fn run_until_all_are_ready(&mut self) {
         for _ in 0..1_200 {
             self.tick();
-            let Cluster { leader, machine, now, .. } = &self.cluster;
-            let members = machine.state.members().values().collect();
-            let group = PlacementGroup { members, progress: self.progress() };
-            let mut requests = self.running.keys().map(|it| super::readiness::request(*it));
-            let check = |it| leader.store_readiness(&it, RegionId(0), &group, &machine.state, *now);
-            if requests.all(|it| check(it).is_ok()) {
+            if self.unready().is_empty() {
                 return;
             }
         }
@@ -275,6 +279,27 @@ fn three_nodes_are_ready_only_once_all_of_them_vote_everywhere() {
     nodes.run_until_all_are_ready();
     assert_eq!(nodes.seats(Role::Voter), [b, c, new]);
     assert!(nodes.cluster.regions.keys().all(|it| nodes.cluster.voters(*it) == [b, c, new]));
+}
+
+#[test]
+fn a_broken_link_to_a_placement_follower_makes_one_end_unready() {
+    let (mut nodes, [_, b, _, d]) = Nodes::grown();
+    nodes.run_until_all_are_ready();
+    for (machines, unready) in [(vec![2], vec![b]), (vec![2, 3], vec![d]), (vec![], vec![])] {
+        let mut report = nodes.cluster.make_report(d, &[], false, Vec::new());
+        report.unreachable_members = machines.into_iter().map(address).collect();
+        nodes.cluster.deliver_report(report);
+        assert_eq!(nodes.unready(), unready);
+    }
+}
+
+#[test]
+fn two_nodes_stay_ready_once_the_third_is_down() {
+    let (mut nodes, [_, b, _]) = Nodes::grown();
+    nodes.cluster.set("store.down_ms", "60000");
+    nodes.lose(b);
+    nodes.run_seconds(70);
+    assert_eq!(nodes.unready(), [0; 0]);
 }
 
 #[test]

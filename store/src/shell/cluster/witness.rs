@@ -173,11 +173,11 @@ async fn report_to(
             _ => Bytes::new(),
         };
         let result = member.observe(addresses, ObserveRequest { padding, ..request.clone() }).await;
-        if result.is_ok() {
-            successes += 1;
+        successes = if result.is_ok() { successes + 1 } else { 0 };
+        // A member of an early release lacks the call, but is reachable.
+        if result.as_ref().err().is_none_or(|status| status.code() == Code::Unimplemented) {
             addresses.unreachable_members.lock().remove(&member.address);
         } else {
-            successes = 0;
             addresses.unreachable_members.lock().insert(member.address.clone());
         }
         match result {

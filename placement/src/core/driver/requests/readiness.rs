@@ -1,6 +1,6 @@
 //! Handles the readiness requests of stores and placement members.
 
-use quorate_proto::RegionId;
+use quorate_proto::{NodeId, RegionId};
 use quorate_wire::placement::{ReadinessRequest, ReadinessResponse};
 
 use super::RequestResult;
@@ -30,7 +30,11 @@ impl LeaderRequest for CheckReadiness {
         let members = ctx.local.members(ctx.state).collect();
         let group = PlacementGroup { members, progress: ctx.raft_progress() };
         let step = match request.store_id {
-            0 => group.member_readiness(request).map(|()| None),
+            0 => group.member_readiness(request).and_then(|()| {
+                let member = Some(NodeId(request.member_id));
+                ctx.leader.check_member_links(None, member, &group, ctx.state, ctx.at.now)?;
+                Ok(None)
+            }),
             _ => ctx.leader.store_readiness(request, self.examined, &group, ctx.state, ctx.at.now),
         };
         if let Ok(Some(examined)) = step {
