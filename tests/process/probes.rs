@@ -39,3 +39,46 @@ async fn a_cut_off_store_is_not_ready_and_stopped_stores_return_one_by_one() {
     cluster.stores[1].kill();
     cluster.client().await.put("key", "value").await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replacement_is_unready_on_both_ports_even_after_a_restart() {
+    let mut cluster = Cluster::start(ClusterShape::default()).await;
+    let lost = cluster.store_ids()[2];
+    let region = cluster.covering_regions().await[0].region.id.to_string();
+    cluster.stores[2].kill();
+    let await_refusal = |process: &TestProcess| {
+        until("the node waits for the lost store", TIMEOUT, || {
+            let page = process.page("/ready").map_err(|error| error.to_string())?;
+            assert_eq!(page.status, 503);
+            page.body.contains(&format!("{lost} to return")).then_some(()).ok_or(page.body)
+        });
+    };
+    until("placement has noticed the loss", TIMEOUT, || {
+        let status = cluster.quorate(&["status"]);
+        let shows = |state| status.stdout.contains(&format!("{lost} {state}"));
+        (shows("silent") || shows("suspect")).then_some(()).ok_or(format!("{status:?}"))
+    });
+    let join = format!("--join={}", cluster.placement_addresses().join(","));
+    let mut node = crate::nodes::node(cluster.home(), "new", &join);
+    node.start();
+    await_refusal(&node);
+    until("the node has a replica", TIMEOUT, || {
+        let health = node.health().map_err(|error| error.to_string())?;
+        if health["regions"] != 0 {
+            return Ok(());
+        }
+        let store = format!("s{}", health["id"]);
+        let output = cluster.quorate(&["region", "add-replica", &region, &store, "--learner"]);
+        Err(format!("{output:?}"))
+    });
+    node.terminate();
+    assert!(node.wait_for_exit(TIMEOUT).success());
+    node.start();
+    await_refusal(&node);
+
+    let port: u16 = node.address.rsplit(':').next().unwrap().parse().unwrap();
+    node.status_address = format!("127.0.0.1:{}", port + 1);
+    await_refusal(&node);
+    cluster.stores[2].start();
+    await_ready(&node);
+}

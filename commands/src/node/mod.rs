@@ -58,6 +58,7 @@ pub fn run(
     let (mut seat_thread, mut joined) = (None, Arc::default());
     let store_settings = Arc::new(StoreSettings(settings.clone()));
     let store_result = quorate_store::run_linked(store, store_settings, |store: StoreLink| {
+        quorate_server::status::share_readiness(store.pages.clone());
         joined = Arc::clone(&store.joined);
         let orders = watch::Sender::new(None);
         let node = Arc::new(NodeContext { addresses, dir, member, settings, store, orders });

@@ -8,4 +8,4 @@ pub mod supervisor;
 
 pub use health::ProcessHealth;
 pub use pages::{StatusPages, serve_pages};
-pub use probes::RaftStart;
+pub use probes::{RaftStart, share_readiness};

@@ -3,7 +3,7 @@
 //! They need no client certificate. A caller without the monitor role therefore gets no reason, and
 //! all callers share one rate-limited request to placement.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use axum::Router;
@@ -13,7 +13,7 @@ use axum::routing::get;
 use quorate_proto::access::Requirement;
 use quorate_wire::placement::ReadinessRequest;
 use serde::Deserialize;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::{Instant, timeout};
 
 use super::StatusPages;
@@ -25,6 +25,15 @@ const VERDICT_TIMEOUT: Duration = Duration::from_secs(2);
 const VERDICT_LIFETIME: Duration = Duration::from_millis(200);
 /// Time for a missed liveness heartbeat to reach a process's reports.
 const DETECTION_MARGIN: Duration = Duration::from_secs(1);
+
+/// The server that `/ready` describes on all ports, if the process has several servers.
+static MAIN_SERVER: OnceLock<Weak<dyn StatusPages>> = OnceLock::new();
+
+/// Makes every `/ready` of this process report the verdict of `pages`, because an orchestrator can
+/// only stop a process as a whole. Only the first call has an effect.
+pub fn share_readiness(pages: Weak<dyn StatusPages>) {
+    MAIN_SERVER.get_or_init(|| pages);
+}
 
 /// The start of a process's Raft node. A node assumes that its links work until their heartbeats
 /// time out, so its first reports prove nothing.
@@ -54,8 +63,10 @@ impl RaftStart {
 
 struct Probes {
     pages: Arc<dyn StatusPages>,
-    latest: Mutex<Option<(Instant, Result<(), String>)>>,
+    latest: Arc<Mutex<LatestVerdict>>,
 }
+
+type LatestVerdict = Option<(Instant, Result<(), String>)>;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -67,7 +78,7 @@ pub(super) fn routes(pages: Arc<dyn StatusPages>) -> Router {
     Router::new()
         .route("/live", get(|| async { "live\n" }))
         .route("/ready", get(ready))
-        .with_state(Arc::new(Probes { pages, latest: Mutex::default() }))
+        .with_state(Arc::new(Probes { pages, latest: Arc::default() }))
 }
 
 async fn ready(
@@ -77,8 +88,14 @@ async fn ready(
 ) -> (StatusCode, String) {
     let mut result = probes.pages.ready();
     if result.is_ok() && query.local == 0 {
-        let verdict = timeout(VERDICT_TIMEOUT, probes.verdict()).await;
-        result = verdict.unwrap_or_else(|_| Err("no response from placement's leader".to_owned()));
+        // A caller that disconnects must not cancel the request, which would defeat the rate limit.
+        let verdict = async {
+            let latest = Arc::clone(&probes.latest).lock_owned().await;
+            let request = timeout(VERDICT_TIMEOUT, async move { probes.verdict(latest).await });
+            tokio::spawn(request).await.ok()?.ok()
+        };
+        let verdict = timeout(VERDICT_TIMEOUT, verdict).await.ok().flatten();
+        result = verdict.unwrap_or_else(|| Err("no response from placement's leader".to_owned()));
     }
     match result {
         Ok(()) => (StatusCode::OK, "ready\n".to_owned()),
@@ -90,14 +107,18 @@ async fn ready(
 }
 
 impl Probes {
-    async fn verdict(&self) -> Result<(), String> {
-        let mut latest = self.latest.lock().await;
+    async fn verdict(&self, mut latest: OwnedMutexGuard<LatestVerdict>) -> Result<(), String> {
         if let Some((at, verdict)) = &*latest
             && at.elapsed() < VERDICT_LIFETIME
         {
             return verdict.clone();
         }
-        let verdict = self.pages.ready_in_cluster().await;
+        let pages = match MAIN_SERVER.get() {
+            Some(main) => main.upgrade().ok_or("stopping")?,
+            None => Arc::clone(&self.pages),
+        };
+        pages.ready()?;
+        let verdict = pages.ready_in_cluster().await;
         *latest = Some((Instant::now(), verdict.clone()));
         verdict
     }

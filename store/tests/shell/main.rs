@@ -164,7 +164,13 @@ async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cl
     let mut health = HealthClient::new(connect(&join.address).await);
     let response = health.check(HealthCheckRequest::default()).await.unwrap().into_inner();
     assert_eq!(response.status, 1, "expected the health status SERVING");
-    assert!(http(&join.status_address, "/ready").await.starts_with("HTTP/1.1 200"));
+    // Like an older release, the fake placement lacks the call. A probe can time out.
+    let ready = async {
+        while !http(&join.status_address, "/ready").await.starts_with("HTTP/1.1 200") {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, ready).await.expect("the store should become ready");
     let page = http(&join.status_address, "/health?regions=1").await;
     assert!(page.contains("\"id\":1") && page.contains("\"is_leader\":true"), "{page}");
     let page = http(&join.status_address, "/metrics").await;

@@ -1,11 +1,12 @@
 //! The parts of a store that the rest of its process can use, if that process is a node.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, OnceLock, Weak};
 
 use quorate_client::PlacementClient;
 use quorate_proto::StoreId;
 use quorate_server::forward::ForwardingPolicy;
 use quorate_server::security::Security;
+use quorate_server::status::StatusPages;
 
 /// A link to a store that has bound its addresses and locked its data directory.
 #[derive(Clone)]
@@ -15,6 +16,8 @@ pub struct StoreLink {
     pub security: Arc<Security>,
     /// Relays calls to any store of the cluster, including this one.
     pub forwarding: Arc<dyn ForwardingPolicy>,
+    /// The store's status pages. A node's store is ready only if its placement member is.
+    pub pages: Weak<dyn StatusPages>,
     /// Whether the data directory had no store id when it was opened.
     pub is_new: bool,
     /// The store's id and placement client. Set once the store serves and has found placement.

@@ -40,7 +40,7 @@ use crate::core::state::cluster_cache::ClusterCache;
 use crate::core::{Applier, StoreMachine};
 use crate::error::StoreError;
 use crate::shell::admin::performance::PerformanceService;
-use crate::shell::admin::readiness::Readiness;
+use crate::shell::admin::readiness::{Newness, Readiness};
 use crate::shell::admin::recovery::StoreRecoveryService;
 use crate::shell::admin::settings::DynamicSettings;
 use crate::shell::admin::status_pages::{RunningComponents, StorePages, StorePhase};
@@ -243,6 +243,7 @@ impl Store {
         StoreLink {
             security: Arc::clone(&self.joiner.security),
             forwarding: Arc::new(StoreForwarding::new(String::new(), addresses, connections)),
+            pages: Arc::<StorePages>::downgrade(&self.pages),
             is_new: self.identity.store.0 == 0,
             joined: Arc::default(),
         }
@@ -271,7 +272,7 @@ impl Store {
                 return Ok(());
             }
         };
-        let is_new = groups.is_empty();
+        let newness = Newness::load(Arc::clone(&self.engine), groups.is_empty())?;
         let running = self.start(applier, groups, placement)?;
         self.stop_on_raft_failure(&running);
         let health = ProcessHealth::serving(&SERVICES).await;
@@ -281,7 +282,7 @@ impl Store {
         })?;
         let connections = incoming.open();
         let (stop_accepting, server) = self.serve(&running, incoming, &health);
-        self.publish_status(&running, connections, is_new);
+        self.publish_status(&running, connections, newness);
         let (id, placement) = (self.identity.store, Arc::clone(&running.placement));
         tokio::spawn(async move {
             let client = placement.client().await;
@@ -523,7 +524,12 @@ impl Store {
         });
     }
 
-    fn publish_status(&self, running: &RunningStore, connections: Arc<AtomicUsize>, is_new: bool) {
+    fn publish_status(
+        &self,
+        running: &RunningStore,
+        connections: Arc<AtomicUsize>,
+        newness: Newness,
+    ) {
         let node = Arc::clone(&running.node);
         self.pages.set_running(RunningComponents {
             handler: Arc::clone(&running.handler),
@@ -536,7 +542,7 @@ impl Store {
                 cluster_id: self.identity.cluster_id,
                 store: self.identity.store,
                 start: RaftStart::now(self.config.raft.node_silence_ms),
-                is_new: is_new.into(),
+                newness: Arc::new(newness.into()),
             }),
         });
     }
