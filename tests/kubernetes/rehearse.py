@@ -52,7 +52,9 @@ class Rehearsal:
         files = [f"--from-file={self.certs / it}" for it in ("ca.crt", "tls.crt", "tls.key")]
         run("kubectl", "create", "secret", "generic", "db-tls", *files)
         values = "image=quorate,zoneSpreading=DoNotSchedule,extraArgs={--memory-mib=512}"
-        run("helm", "install", "db", CHART, "--set", values)
+        # No pod has run yet, so the upgrade must renew the job that founds the cluster.
+        run("helm", "install", "db", CHART, "--set", f"{values},nodes=0,nodeSelector.disk=mistyped")
+        run("helm", "upgrade", "db", CHART, "--set", values)
         self.await_rollout()
         self.cluster_id = self.healthy_status(3)["cluster_id"]
         assert self.until("the stores are listed", self.zones) == ["a", "b", "c"]
@@ -81,6 +83,11 @@ class Rehearsal:
         end, new = time.monotonic() + STALE_NAME_SECONDS, self.kubelet.pods["db-2"]
         self.until("the name is due", lambda: new.is_ready or time.monotonic() > end)
         assert not new.is_ready and not old["db-1"].deleted.is_set(), "a pod that nobody reaches is ready"
+        try:
+            self.upgrade("image=quorate:next")
+            raise AssertionError("an upgrade may restart pods although one is unready")
+        except RuntimeError as error:
+            assert "only 2 of 3 pods are ready" in str(error), error
         self.kubelet.updates_names = True
         self.await_rollout()
         self.kubelet.before_start = lambda: None
@@ -96,6 +103,7 @@ class Rehearsal:
         self.upgrade("nodes=3")
         self.await_rollout()
         run("kubectl", "delete", "pvc", "data-db-3", "data-db-4")
+        assert not run("kubectl", "get", "jobs", "--output=name"), "an upgrade has kept or renewed the job"
         assert not first.deleted.is_set(), "scaling has restarted a pod"
 
     def full_stop(self) -> None:

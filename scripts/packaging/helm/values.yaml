@@ -4,8 +4,10 @@ imagePullSecrets: []
 
 # The number of pods. Before you lower it, remove the last nodes with `quorate node remove`.
 nodes: 3
-# Whether `helm install` founds the cluster. An upgrade never does.
+# Whether `helm install` founds the cluster. An upgrade only retries an unfinished attempt.
 init: true
+# Whether an upgrade may restart pods while some are unready. That can interrupt all writes.
+allowUnready: false
 # Further flags of `quorate start`.
 extraArgs: []
 

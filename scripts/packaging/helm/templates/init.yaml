@@ -1,9 +1,17 @@
 {{- /* This is not a hook: `helm install --wait` runs those only after the pods are ready. */}}
-{{- if and .Values.init .Release.IsInstall }}
+{{- /* An upgrade replaces a job that has not succeeded, such as one with a mistyped image. */}}
+{{- $isDue := .Release.IsInstall }}
+{{- $name := printf "%s-init-" .Release.Name }}
+{{- range (lookup "batch/v1" "Job" .Release.Namespace "").items }}
+{{- if and (regexMatch (printf "^%s[0-9]+$" $name) .metadata.name) (not (dig "status" "succeeded" 0 .)) }}
+{{- $isDue = true }}
+{{- end }}
+{{- end }}
+{{- if and .Values.init $isDue }}
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ .Release.Name }}-init
+  name: {{ $name }}{{ .Release.Revision }}
   labels: {{ include "quorate.labels" (list . "init") }}
 spec:
   template:

@@ -1,6 +1,16 @@
 {{- if not (regexMatch "^[0-9]+$" (toString .Values.nodes)) }}
 {{- fail "nodes must be a whole number" }}
 {{- end }}
+{{- /* A StatefulSet replaces its last pod even if another is unready, which can cost the quorum. */}}
+{{- $podValues := omit .Values "nodes" "init" "backup" "allowUnready" | toJson | sha256sum }}
+{{- $revision := printf "%s-%s" .Chart.Version $podValues }}
+{{- with lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
+{{- $ready := dig "status" "readyReplicas" 0 . | int }}
+{{- $restarts := ne $revision (dig "metadata" "annotations" "quorate/pod-revision" "" .) }}
+{{- if and $restarts (gt $ready 0) (lt $ready (int .spec.replicas)) (not $.Values.allowUnready) }}
+{{- fail (printf "only %d of %d pods are ready, so restarting another may stop all writes; wait, roll back, or set allowUnready=true" $ready (int .spec.replicas)) }}
+{{- end }}
+{{- end }}
 {{- $labels := include "quorate.labels" (list . "node") }}
 {{- $scheme := ternary "HTTPS" "HTTP" .Values.tls.enabled -}}
 apiVersion: apps/v1
@@ -8,6 +18,7 @@ kind: StatefulSet
 metadata:
   name: {{ quote .Release.Name }}
   labels: {{ $labels }}
+  annotations: {quorate/pod-revision: {{ quote $revision }}}
 spec:
   serviceName: {{ quote .Release.Name }}
   replicas: {{ .Values.nodes }}
