@@ -1,7 +1,9 @@
 //! Tests that the merge checker merges small regions, converges, and explains what it skips.
 
+use bytes::Bytes;
 use quorate_placement::core::changes::operators::{OperatorCandidate, OperatorGoal};
-use quorate_proto::{RegionId, StoreId};
+use quorate_placement::core::scheduling::merge::ages::{MAX_MANUAL_SPLITS, RegionAges};
+use quorate_proto::{KeyRange, RegionId, StoreId};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 
@@ -198,6 +200,17 @@ fn a_manual_split_is_not_merged_for_an_hour() {
     assert!(cluster.executed.is_empty());
     cluster.run_seconds(20 * MINUTE);
     assert_eq!(cluster.executed, ["r500 freezes for r100", "r100 absorbs r500"]);
+}
+
+#[test]
+fn the_oldest_split_key_is_evicted() {
+    let mut ages = RegionAges::default();
+    let keys: Vec<Bytes> = (0..=MAX_MANUAL_SPLITS).map(|it| it.to_string().into()).collect();
+    for (part, now_ms) in [(&keys[..2], 1), (&keys[..1], 2), (&keys[2..], 3)] {
+        ages.record_manual_split(KeyRange::new("", ""), part, now_ms);
+    }
+    let evicted: Vec<_> = keys.iter().filter(|key| !ages.is_manual_boundary(key, 3)).collect();
+    assert_eq!(evicted, [&keys[1]]);
 }
 
 #[test]

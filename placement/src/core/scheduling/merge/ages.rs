@@ -91,19 +91,3 @@ impl RegionAges {
             || halved.any(|(range, at_ms)| is_recent(at_ms) && range.can_split_at(boundary))
     }
 }
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_oldest_split_key_is_evicted() {
-        let mut ages = RegionAges::default();
-        let keys: Vec<Bytes> = (0..=MAX_MANUAL_SPLITS).map(|it| it.to_string().into()).collect();
-        for (part, now_ms) in [(&keys[..2], 1), (&keys[..1], 2), (&keys[2..], 3)] {
-            ages.record_manual_split(KeyRange::new("", ""), part, now_ms);
-        }
-        let evicted: Vec<_> = keys.iter().filter(|key| !ages.is_manual_boundary(key, 3)).collect();
-        assert_eq!(evicted, [&keys[1]]);
-    }
-}
