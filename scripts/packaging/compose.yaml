@@ -1,8 +1,8 @@
-# Three nodes on one machine: see docs/install.md. After the first start, found the cluster with
-#   docker compose exec node-1 quorate init
+# Three placement members and three stores on one machine: see docs/install.md.
+# Existing volumes depend on these names. For a new cluster, prefer compose-nodes.yaml.
 # No port is published: clients dial the stores by these names, so they must run in this network.
 
-x-node: &node
+x-process: &process
   build:
     context: ../..
     dockerfile: scripts/packaging/Dockerfile
@@ -10,11 +10,10 @@ x-node: &node
   environment:
     QUORATE_DATA: /var/lib/quorate/data
     QUORATE_STATUS_ADDRESS: 0.0.0.0:2380
-    QUORATE_JOIN: node-1:2379,node-2:2379,node-3:2379
-    # For the commands that `docker compose exec` runs.
-    QUORATE_PLACEMENT: node-1:2379,node-2:2379,node-3:2379
+    QUORATE_MEMBERS: 1=placement-1:2379,2=placement-2:2379,3=placement-3:2379
+    QUORATE_PLACEMENT: placement-1:2379,placement-2:2379,placement-3:2379
   healthcheck:
-    test: curl -fsS http://localhost:2382/ready
+    test: curl -fsS http://localhost:2380/ready
     interval: 5s
     start_period: 60s
   restart: unless-stopped
@@ -27,20 +26,35 @@ x-node: &node
   security_opt: ["no-new-privileges:true"]
 
 services:
-  node-1:
-    <<: *node
-    command: start --advertise node-1:2379
-    volumes: ["node-1:/var/lib/quorate"]
-  node-2:
-    <<: *node
-    command: start --advertise node-2:2379
-    volumes: ["node-2:/var/lib/quorate"]
-  node-3:
-    <<: *node
-    command: start --advertise node-3:2379
-    volumes: ["node-3:/var/lib/quorate"]
+  placement-1:
+    <<: *process
+    command: placement --id 1 --listen 0.0.0.0:2379
+    volumes: ["placement-1:/var/lib/quorate"]
+  placement-2:
+    <<: *process
+    command: placement --id 2 --listen 0.0.0.0:2379
+    volumes: ["placement-2:/var/lib/quorate"]
+  placement-3:
+    <<: *process
+    command: placement --id 3 --listen 0.0.0.0:2379
+    volumes: ["placement-3:/var/lib/quorate"]
+  store-1:
+    <<: *process
+    command: store --listen 0.0.0.0:20160 --advertise store-1:20160
+    volumes: ["store-1:/var/lib/quorate"]
+  store-2:
+    <<: *process
+    command: store --listen 0.0.0.0:20160 --advertise store-2:20160
+    volumes: ["store-2:/var/lib/quorate"]
+  store-3:
+    <<: *process
+    command: store --listen 0.0.0.0:20160 --advertise store-3:20160
+    volumes: ["store-3:/var/lib/quorate"]
 
 volumes:
-  node-1:
-  node-2:
-  node-3:
+  placement-1:
+  placement-2:
+  placement-3:
+  store-1:
+  store-2:
+  store-3:

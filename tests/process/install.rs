@@ -204,12 +204,17 @@ fn the_package_is_installed_serves_and_is_purged() {
 
 #[test]
 fn the_commands_of_the_compose_file_make_a_cluster() {
-    assert_makes_a_cluster(include_str!("../../scripts/packaging/compose.yaml"), 3);
+    assert_makes_a_cluster(include_str!("../../scripts/packaging/compose-nodes.yaml"), 3);
 }
 
 #[test]
 fn the_compose_file_with_separate_processes_makes_a_cluster() {
-    assert_makes_a_cluster(include_str!("../../scripts/packaging/compose-separate.yaml"), 6);
+    let file = include_str!("../../scripts/packaging/compose.yaml");
+    // Under other names, an upgrade would start on empty volumes.
+    for volume in (1..=3).flat_map(|n| [format!("placement-{n}"), format!("store-{n}")]) {
+        assert!(file.contains(&format!("\"{volume}:/var/lib/quorate\"")), "{volume}");
+    }
+    assert_makes_a_cluster(file, 6);
 }
 
 fn assert_makes_a_cluster(file: &'static str, containers: usize) {
