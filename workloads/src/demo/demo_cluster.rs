@@ -339,10 +339,18 @@ impl<P> DemoCluster<P> {
     /// # Errors
     /// The stores are not balanced in time.
     pub(super) async fn wait_until_balanced(&self) -> CliResult {
+        self.wait_for_spread(Spread::is_even).await
+    }
+
+    /// Waits until the spread of replicas and leaders satisfies `is_done`.
+    ///
+    /// # Errors
+    /// The time limit passes first.
+    pub(super) async fn wait_for_spread(&self, is_done: fn(&Spread) -> bool) -> CliResult {
         let ids = self.store_ids().await?;
         loop {
             let spread = Spread::of(&self.regions().await?, &ids);
-            if spread.is_even() {
+            if is_done(&spread) {
                 return Ok(());
             }
             self.check_deadline(&format!("the stores are balanced ({})", spread.summary()))?;

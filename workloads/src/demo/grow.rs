@@ -10,6 +10,7 @@ use quorate_proto::StoreId;
 use quorate_proto::wire::placement::RemoveStoreRequest;
 
 use super::demo_cluster::{DemoCluster, NODE_MEMORY};
+use super::spread::Spread;
 use super::{DemoArgs, DemoOutcome, Faults};
 use crate::load::CheckedLoad;
 
@@ -33,8 +34,8 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     wait_for_groups(&mut cluster, &load, 3, 0).await?;
     add_node(&mut cluster).await?;
     add_node(&mut cluster).await?;
-    cluster.wait_until_balanced().await?;
-    cluster.screen.println("5 nodes: each has its share of replicas and leaders");
+    cluster.wait_for_spread(Spread::is_shared).await?;
+    cluster.screen.println("5 nodes: each has its share of the replicas, and leads some");
     for _ in 0..2 {
         remove_oldest_node(&mut cluster, &load).await?;
     }

@@ -62,13 +62,21 @@ impl Spread {
     /// Returns whether the stores' voter counts and leader counts each differ by at most one, or by
     /// at most a tenth of the mean.
     pub(super) fn is_even(&self) -> bool {
-        let even = |field: fn(&StoreCounts) -> u64| {
-            let counts = self.stores.values().map(field);
-            let (min, max) = (counts.clone().min(), counts.clone().max());
-            let difference = max.unwrap_or(0) - min.unwrap_or(0);
-            difference <= (counts.sum::<u64>() / self.stores.len().max(1) as u64 / 10).max(1)
-        };
-        even(|counts| counts.voters) && even(|counts| counts.leaders)
+        self.is_even_in(|counts| counts.voters) && self.is_even_in(|counts| counts.leaders)
+    }
+
+    /// Returns whether the voter counts are even and every store leads. With few regions on many
+    /// stores, the leader counts can stay uneven: the store with the most may lead no region that
+    /// has a voter on the store with the fewest.
+    pub(super) fn is_shared(&self) -> bool {
+        self.is_even_in(|counts| counts.voters) && self.stores.values().all(|it| it.leaders > 0)
+    }
+
+    fn is_even_in(&self, field: fn(&StoreCounts) -> u64) -> bool {
+        let counts = self.stores.values().map(field);
+        let (min, max) = (counts.clone().min(), counts.clone().max());
+        let difference = max.unwrap_or(0) - min.unwrap_or(0);
+        difference <= (counts.sum::<u64>() / self.stores.len().max(1) as u64 / 10).max(1)
     }
 
     /// Renders one row of bars per store.
@@ -167,6 +175,18 @@ mod tests {
         assert_eq!(Spread::of(&regions, &stores[..3]).leader_skew(), 0.0);
         assert_eq!(spread.rows().len(), 4);
         assert!(!spread.is_even() && Spread::of(&regions, &stores[..3]).is_even());
+    }
+
+    #[test]
+    fn stores_share_the_data_if_all_have_their_voters_and_a_leader() {
+        let spread = |counts: [(u64, u64); 3]| {
+            let counts =
+                counts.map(|(voters, leaders)| StoreCounts { voters, learners: 0, leaders });
+            Spread { stores: (1..).map(StoreId).zip(counts).collect() }
+        };
+        assert!(spread([(6, 3), (6, 2), (6, 1)]).is_shared());
+        assert!(!spread([(6, 3), (6, 3), (6, 0)]).is_shared());
+        assert!(!spread([(7, 2), (6, 2), (5, 2)]).is_shared());
     }
 
     #[test]
