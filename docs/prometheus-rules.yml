@@ -8,6 +8,7 @@
 #     - job_name: quorate-backup   # only with a continuous backup
 #       static_configs: [{ targets: ["10.0.0.7:20190"] }]
 #
+# A node is a target of the first two jobs, on ports 2380 and 2382.
 # The rules need these job names. Leader-only metrics are multiplied by
 # quorate_placement_leading, which is 0 on followers. For each alert's runbook, see docs/troubleshooting.md.
 groups:
@@ -31,8 +32,10 @@ groups:
           description: Their keys are unavailable. See `quorate status`.
 
       - alert: QuoratePlacementQuorumLost
+        # The targets may include nodes without a seat, whose loss leaves a leader in place.
         expr: >
           2 * sum(up{job="quorate-placement"}) <= count(up{job="quorate-placement"})
+          unless sum(quorate_placement_leading) > 0
         for: 15s
         labels: { severity: critical }
         annotations:

@@ -166,7 +166,7 @@ pub(super) fn write(context: &ServiceContext, engine: &dyn Engine, page: &mut Ex
         page.gauge("quorate_placement_gc_safe_point_timestamp_seconds", help, seconds);
 
         let states = leader.into_iter().flat_map(|leader| {
-            state.stores().values().map(|store| (leader.state_name(store, at.now), 1))
+            leader.store_state_names(state, at.now).into_iter().map(|name| (name, 1))
         });
         let help = "stores by state (leader only)";
         let names = [&StoreState::NAMES[..], &[SILENT]].concat();

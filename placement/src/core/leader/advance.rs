@@ -18,6 +18,7 @@ use crate::core::changes::operators::{
 };
 use crate::core::cluster::events::{PendingEvent, Severity};
 use crate::core::cluster::rule::RuleRole;
+use crate::core::cluster::stores::PersistedStoreState;
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::replicated::command::PLANS_SINCE;
 use crate::core::replicated::state::ClusterState;
@@ -245,6 +246,15 @@ impl Leader {
             }
             None => {}
         }
+        if let Some(to) = dead_target(state, info, operator)
+            && !group.is_joint()
+            && !self.operators.may_enter_joint(region)
+        {
+            let why = format!("{to} was declared dead");
+            self.history.record(region, &operator.proposer, why, now_ms);
+            // Unlike a failure, this does not delay the region's next operator.
+            return self.abort_operator(region, OperatorOutcome::Cancelled, now_ms);
+        }
         if self.has_timed_out(group, operator, now_ms) {
             return self.abort_operator(region, OperatorOutcome::TimedOut, now_ms);
         }
@@ -431,6 +441,14 @@ impl Leader {
             }
         }
     }
+}
+
+/// Returns the store of the operator's new learner, if that store was declared dead.
+fn dead_target(state: &ClusterState, info: &RegionStatus, operator: &Operator) -> Option<StoreId> {
+    let to = operator.goal.moves_replica().1?;
+    let store = state.stores().get(&to)?;
+    let is_dead = matches!(store.persisted_state, PersistedStoreState::Leaving { dead: true, .. });
+    (is_dead && info.region.peer_on(to)?.role == Role::Learner).then_some(to)
 }
 
 /// `None` while the operator is running; otherwise success, or the reason for its failure.

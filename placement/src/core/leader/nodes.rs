@@ -8,7 +8,7 @@ use quorate_wire::placement_state::RegisterNode;
 use super::{Leader, MAX_VOTERS, RaftProgress, RemoveRefusal};
 use crate::core::cluster::events::{PendingEvent, Severity};
 use crate::core::cluster::nodes::{MIN_REDUNDANT_NODES, NodeInfo, Seat};
-use crate::core::cluster::stores::{PersistedStoreState, StoreInfo};
+use crate::core::cluster::stores::{PersistedStoreState, StoreInfo, StoreState};
 use crate::core::replicated::command::Command;
 use crate::core::replicated::state::ClusterState;
 
@@ -107,6 +107,18 @@ impl Leader {
             }
         };
         state.nodes().values().filter(is_listed).map(status).collect()
+    }
+
+    /// Returns the state of each store for the metrics. A node that has been replaced counts as
+    /// left, because no process is missing.
+    pub fn store_state_names(&self, state: &ClusterState, now: Instant) -> Vec<&'static str> {
+        let names = state.stores().values().map(|store| {
+            match state.nodes().contains_key(&store.id) && self.is_retired(state, store) {
+                true => StoreState::Left.name(),
+                false => self.state_name(store, now),
+            }
+        });
+        names.collect()
     }
 
     /// Returns whether a store was removed, or has lost its data and been replaced everywhere.

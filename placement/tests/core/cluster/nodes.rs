@@ -366,6 +366,21 @@ fn a_removal_waits_for_the_seat_and_an_ignored_offer_goes_to_another_node() {
 }
 
 #[test]
+fn the_removal_of_a_dead_node_does_not_wait_for_its_learners_to_catch_up() {
+    let mut nodes = Nodes::founded();
+    let b = nodes.add(2, "a");
+    nodes.cluster.stores.get_mut(&b).unwrap().stuck = true;
+    nodes.run_seconds(5);
+    assert_eq!(nodes.cluster.learners(FIRST), [b]);
+    nodes.lose(b);
+    let persisted_state = PersistedStoreState::Leaving { dead: true, to: None };
+    nodes.cluster.machine.apply(Command::ChangeStore { store: StoreId(b), persisted_state });
+    nodes.run_seconds(20);
+    let store = &nodes.cluster.machine.state.stores()[&StoreId(b)];
+    assert_eq!(store.persisted_state, PersistedStoreState::Left, "{:#?}", nodes.cluster.events());
+}
+
+#[test]
 fn a_silent_node_keeps_its_seat_until_it_is_down() {
     let (mut nodes, [a, b, c, d]) = Nodes::grown();
     nodes.cluster.set("store.down_ms", "60000");
@@ -386,6 +401,8 @@ fn a_node_with_an_empty_disk_replaces_its_former_self() {
     nodes.assert_seats(&[b, c, new], &[]);
     nodes.cluster.assert_all_on([b, c, new]);
     assert_eq!(nodes.cluster.leader.node_statuses(&nodes.cluster.machine.state).len(), 3);
+    let Cluster { leader, machine, now, .. } = &nodes.cluster;
+    assert_eq!(leader.store_state_names(&machine.state, *now), ["Left", "Up", "Up", "Up"]);
     // Only the member's directory is lost.
     nodes.kill_member(new);
     nodes.run_seconds(30);
