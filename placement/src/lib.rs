@@ -25,4 +25,4 @@ pub use shell::pd_http;
 pub use shell::recovery::MemberDataDir;
 #[doc(hidden)]
 pub use shell::recovery::MemberDataDir as MemberFolder;
-pub use shell::{ExtraPages, run, run_with};
+pub use shell::{ExtraPages, run, run_in_node, run_with};

@@ -80,8 +80,9 @@ async fn wait_for_seat(node: &Arc<NodeContext>, stopping: watch::Receiver<bool>)
 fn run_member(node: &NodeContext, stopping: watch::Receiver<bool>) -> CliResult {
     let config = PlacementConfig { join: seeds(node), ..node.member.clone() };
     let (config, settings) = MemberSettings::open(&config, node.settings.clone())?;
+    let (settings, store) = (Arc::new(settings), node.addresses.store.advertise.clone());
     let member =
-        quorate_placement::run_with(config, admin::console, Arc::new(settings), stopped(stopping));
+        quorate_placement::run_in_node(config, admin::console, settings, store, stopped(stopping));
     match on_new_runtime(node, Box::pin(supervisor::unreported(member)))? {
         Ok(()) => Ok(()),
         Err(PlacementError::Left(_)) => {

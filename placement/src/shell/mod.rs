@@ -62,8 +62,8 @@ use quorate_server::security::Security;
 use quorate_server::status::{ProcessHealth, RaftStart, StatusPages as _, serve_pages, supervisor};
 
 use crate::config::{OPEN_FILES, PlacementConfig};
-use crate::core::driver::PlacementDriver;
 use crate::core::driver::requests::group::TransferPlacementLeader;
+use crate::core::driver::{LocalMember, PlacementDriver};
 use crate::core::replicated::state::ClusterState;
 use crate::error::PlacementError;
 use bootstrap::{BootstrapService, Sockets};
@@ -87,7 +87,7 @@ pub async fn run(
     config: PlacementConfig,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), PlacementError> {
-    start(config, |_, _| axum::Router::new(), None, Box::pin(shutdown)).await
+    start(config, |_, _| axum::Router::new(), None, None, Box::pin(shutdown)).await
 }
 
 /// Like [`run`], with additional pages on the status address and dynamic configuration.
@@ -100,7 +100,22 @@ pub async fn run_with(
     source: Arc<dyn ConfigSource<PlacementConfig>>,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), PlacementError> {
-    start(config, extra, Some(source), Box::pin(shutdown)).await
+    start(config, extra, Some(source), None, Box::pin(shutdown)).await
+}
+
+/// Like [`run_with`], in a process whose store advertises `own_store`. If this member founds a
+/// cluster, that store gets the first regions.
+///
+/// # Errors
+/// See [`run`].
+pub async fn run_in_node(
+    config: PlacementConfig,
+    extra: ExtraPages,
+    source: Arc<dyn ConfigSource<PlacementConfig>>,
+    own_store: String,
+    shutdown: impl Future<Output = ()> + Send + 'static,
+) -> Result<(), PlacementError> {
+    start(config, extra, Some(source), Some(own_store), Box::pin(shutdown)).await
 }
 
 type MemberConfigSource = Option<Arc<dyn ConfigSource<PlacementConfig>>>;
@@ -111,15 +126,17 @@ fn start(
     config: PlacementConfig,
     extra: ExtraPages,
     source: MemberConfigSource,
+    own_store: Option<String>,
     shutdown: Boxed<()>,
 ) -> Boxed<Result<(), PlacementError>> {
-    Box::pin(run_member(config, extra, source, shutdown))
+    Box::pin(run_member(config, extra, source, own_store, shutdown))
 }
 
 async fn run_member(
     config: PlacementConfig,
     extra: ExtraPages,
     source: MemberConfigSource,
+    own_store: Option<String>,
     mut shutdown: Boxed<()>,
 ) -> Result<(), PlacementError> {
     config.check().map_err(PlacementError::Config)?;
@@ -161,7 +178,8 @@ async fn run_member(
         BootstrapService::bootstrapped(start.me.id, start.fingerprint, &start.dir_ids);
     check_initial_stores(&config, &start.state)?;
 
-    let (local, applied, fingerprint) = (start.local(&config), start.applied, start.fingerprint);
+    let local = LocalMember { own_store, ..start.local(&config) };
+    let (applied, fingerprint) = (start.applied, start.fingerprint);
     let (context, event_rx) =
         ServiceContext::new(local, start.membership, start.state, &config, &security);
     if let Some(founding) = start.founding {

@@ -97,6 +97,7 @@ pub(super) fn local(
     let listed = config.group().unwrap_or_default().into_iter().map(|member| member.address);
     LocalMember {
         me: me.clone(),
+        own_store: None,
         fingerprint,
         data_id: 0,
         known_address: me.address.clone(),

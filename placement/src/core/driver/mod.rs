@@ -146,6 +146,8 @@ pub struct DriverOptions {
 pub struct LocalMember {
     /// This member, with its current address.
     pub me: PlacementMember,
+    /// The address of the store in this member's process, if that is a node.
+    pub own_store: Option<String>,
     /// A hash of the initial member list, by which members recognize their group.
     pub fingerprint: u64,
     /// The random id of this member's data directory; 0 for an initial member.

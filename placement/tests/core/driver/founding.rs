@@ -1,9 +1,24 @@
-//! Tests of which calls keep a sole member from founding a cluster.
+//! Tests of the founding of a cluster by a sole member.
 
 use quorate_consensus::time::Instant;
 use quorate_placement::core::driver::founding::{Founding, PROBATION, ReceivedCall};
+use quorate_placement::core::driver::{MembershipStatus, RefusalKind};
+use quorate_placement::core::replicated::command::CLUSTER_VERSION;
 use quorate_wire::footprint::request_type;
 use quorate_wire::identity::Recipient;
+
+use super::TestMember;
+use crate::support::store_join_request;
+
+#[test]
+fn the_store_of_a_founding_node_joins_first() {
+    let own = Some(store_join_request(1).address);
+    let mut node = TestMember::with_store(own, CLUSTER_VERSION, MembershipStatus::NoCheckNeeded, 0);
+    node.elect(6);
+    assert_eq!(node.request(store_join_request(2)).unwrap_err().kind, RefusalKind::Unavailable);
+    assert_eq!(node.request(store_join_request(1)).unwrap().store_id, 1);
+    node.request(store_join_request(2)).unwrap();
+}
 
 #[test]
 fn only_the_processes_of_an_existing_cluster_prevent_a_founding() {

@@ -72,6 +72,15 @@ impl TestMember {
     }
 
     fn of_version(version: u32, membership: MembershipStatus, data_id: u64) -> Self {
+        Self::with_store(None, version, membership, data_id)
+    }
+
+    fn with_store(
+        own_store: Option<String>,
+        version: u32,
+        membership: MembershipStatus,
+        data_id: u64,
+    ) -> Self {
         let view = GroupView::new(GROUP, PeerId(1));
         let options = DriverOptions {
             cluster_id: 9,
@@ -81,6 +90,7 @@ impl TestMember {
             save_interval: Duration::from_secs(2),
         };
         let local = LocalMember {
+            own_store,
             me: member(1),
             fingerprint: 3,
             data_id,

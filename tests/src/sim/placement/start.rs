@@ -64,6 +64,7 @@ impl MemberRole {
             save_interval: Duration::from_secs(1),
         };
         let local = LocalMember {
+            own_store: None,
             known_address: me.address.clone(),
             claimed_addresses: cx.moves.get(&id).cloned().unwrap_or_default(),
             me: command::PlacementMember { address: member_address(id, cx), ..me },

@@ -45,6 +45,13 @@ impl LeaderRequest for StoreJoinRequest {
     fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let state = ctx.state;
         state.may_join(self)?;
+        // The first store gets the regions' only voters. On another machine than placement's only
+        // voter, the failure of either would stop the cluster.
+        let is_other = ctx.local.own_store.as_ref().is_some_and(|own| *own != self.address);
+        if is_other && state.stores().is_empty() {
+            let reason = "the store of the founding node joins first; try again".to_owned();
+            return Err(PlacementRefusal::new(RefusalKind::Unavailable, reason));
+        }
         if let Err(conflict) = ctx.leader.may_use_address(state, self, ctx.at.now) {
             // The stream of a machine that has vanished stays open for a while. A returning store
             // is refused for good only if the other process reports after this request.
