@@ -1,12 +1,12 @@
 //! `quorate init`, and the service that it calls: founds a cluster on a node that waits for one.
 //!
 //! The node first checks its `join` addresses, and founds nothing if one of them has a cluster or
-//! is about to found one. Addresses that do not respond are ignored.
+//! is about to found one. Addresses that do not respond for a few seconds are ignored.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::try_join_all;
 use quorate_client::{Dialer, PlacementClient, PlacementOptions};
 use quorate_proto::access::Requirement;
 use quorate_server::listen::Caller;
@@ -96,6 +96,21 @@ async fn call(dialer: &Dialer, address: &str, check_for: u64) -> Result<(), Stat
     }
 }
 
+/// Repeats a check until the other node agrees or objects. One failure proves nothing: a node that
+/// has just decided to found a cluster closes its port until its placement member listens.
+async fn until_verdict<F>(mut check: impl FnMut() -> F) -> Result<(), Status>
+where
+    F: Future<Output = Result<(), Status>>,
+{
+    loop {
+        match check().await {
+            Err(status) if !matches!(status.code(), Code::AlreadyExists | Code::Aborted) => {}
+            verdict => return verdict,
+        }
+        sleep(Duration::from_millis(RETRY_MS.start)).await;
+    }
+}
+
 /// Implements the `NodeInit` gRPC service.
 pub(super) struct InitService {
     node: Arc<NodeContext>,
@@ -121,17 +136,13 @@ impl InitService {
     }
 
     async fn found(&self) -> Result<(), Status> {
-        let dialer = self.node.store.security.dialer();
+        let dialer = &self.node.store.security.dialer();
         let mut checks = Vec::new();
         for address in &self.node.addresses.join {
-            checks.push(timeout(CHECK_TIMEOUT, call(&dialer, address, self.id)));
+            checks.push(until_verdict(move || call(dialer, address, self.id)));
         }
-        for response in join_all(checks).await {
-            if let Ok(Err(status)) = response
-                && matches!(status.code(), Code::AlreadyExists | Code::Aborted)
-            {
-                return Err(status);
-            }
+        if let Ok(Err(objection)) = timeout(CHECK_TIMEOUT, try_join_all(checks)).await {
+            return Err(objection);
         }
         self.check_new()?;
         self.node.dir.set_state(NodeState::Founding).map_err(|it| Status::internal(it.message))?;
@@ -159,5 +170,18 @@ impl NodeInit for InitService {
             }
         }
         Ok(Response::new(InitResponse {}))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_node_that_is_starting_its_member_is_asked_again() {
+        let mut codes = [Code::Cancelled, Code::Unavailable, Code::AlreadyExists].into_iter();
+        let check =
+            || std::future::ready(codes.next().map_or(Ok(()), |it| Err(Status::new(it, ""))));
+        assert_eq!(until_verdict(check).await.map_err(|it| it.code()), Err(Code::AlreadyExists));
     }
 }
