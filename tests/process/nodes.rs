@@ -138,6 +138,11 @@ fn a_node_restarts_with_its_command_line_or_only_its_directory() {
     start(&mut a);
     stop(&mut a);
 
+    for command in ["placement".to_owned(), format!("store --placement={}", a.address)] {
+        let addresses = format!("--listen={} --status-address={}", a.address, a.status_address);
+        quorate(dir.path(), &format!("{command} --data=a {addresses}"))
+            .assert_fails(1, &["directory of a node"]);
+    }
     a.set_arguments(vec!["start".to_owned(), "--data=a".to_owned()]);
     start(&mut a);
     assert_eq!(succeeds(&a, "kv get hello"), "world\n");
@@ -177,8 +182,11 @@ fn nodes_with_one_command_line_found_one_cluster_under_tls() {
     succeeds(a, &format!("{FAST_MOVES} {admin}"));
     succeeds(a, &format!("kv put hello world {admin}"));
     await_voters(&[a, b, c], &admin);
+    let listed = succeeds(a, &format!("node list -o plain {admin}"));
+    assert!(listed.contains(&format!("{}\ts1\t", a.address)), "the founder is not first: {listed}");
     assert!(through(b, &init).with_code(0).stdout.ends_with(&existing));
 
+    succeeds(b, &format!("may-stop node/{} {admin}", a.address));
     a.kill();
     fs::remove_dir_all(&a.data).unwrap();
     start(a);
@@ -212,6 +220,7 @@ fn nodes_share_a_cluster_with_separate_processes_and_take_a_seat_twice() {
     store.start();
     let b = joined(home, "b", &a);
     await_voters(&[&a, &b], "");
+    succeeds(&b, "may-stop placement/1");
     member.kill();
     store.kill();
     succeeds(&b, "kv put hello world");

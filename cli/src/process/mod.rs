@@ -43,6 +43,7 @@ pub(crate) fn start(matches: &ArgMatches) -> CliResult {
 pub(crate) async fn run_placement(matches: &ArgMatches) -> CliResult {
     cpu_features::check()?;
     let (config, source) = load_settings::<PlacementConfig>(matches)?;
+    node::check_not_a_node(&config.data)?;
     let result =
         quorate_placement::run_with(config, admin::console, source, shutdown_signal()).await;
     exit_result(result.map_err(|error| error.to_string()))
@@ -56,6 +57,7 @@ pub(crate) fn store(matches: &ArgMatches) -> CliResult {
     cpu_features::check()?;
     let (node, source) = load_settings::<StoreConfig>(matches)?;
     let config = node.clone();
+    node::check_not_a_node(&config.data)?;
     let result = quorate_store::run_with(node, source, async move {
         joined::announce(&config);
         shutdown_signal().await;

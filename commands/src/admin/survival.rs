@@ -69,7 +69,7 @@ fn growth(report: &ClusterReport, survived: u64) -> Option<String> {
     let mut steps = Vec::new();
     if machines < needed {
         let (more, seed) = (plural(needed - machines, "node"), &nodes.first()?.address);
-        steps.push(format!("add {more} with `quorate start --join {seed}`"));
+        steps.push(format!("add {more} with `quorate start --advertise HOST --join {seed}`"));
     }
     if (status.replicas as usize) < needed {
         steps.push(format!("run `quorate settings set replicas={needed}`"));

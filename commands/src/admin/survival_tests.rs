@@ -39,7 +39,12 @@ fn each_step_of_growth_has_its_advice() {
         assert!(health.advice[0].contains(advice), "{:?}", health.advice);
     };
     let fragile = "HEALTHY · survives no node failure";
-    check(&["voter"], 0, fragile, "add 2 nodes with `quorate start --join h1:2379`");
+    check(
+        &["voter"],
+        0,
+        fragile,
+        "add 2 nodes with `quorate start --advertise HOST --join h1:2379`",
+    );
     check(&["voter", "learner"], 0, fragile, "to survive 1 node failure, add 1 node with");
     check(&["voter"; 3], 0, "DEGRADED · replicas are missing · survives no", "wait");
     check(&["voter", "learner", "learner"], 1, fragile, "wait");

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use crate::exit::{CliFailure, CliResult};
 use crate::settings::node::SAVED_FILE;
 
+const STORE_DIR: &str = "store";
 const STATE_FILE: &str = "state.toml";
 /// The first file that the engine writes to a data directory.
 const ENGINE_FILE: &str = "FORMAT";
@@ -93,13 +94,14 @@ impl NodeDir {
     pub(super) fn refusal(&self) -> CliFailure {
         CliFailure::error(format!(
             "an existing cluster has a node at this address, so no second one was founded: start \
-             with --join HOST instead of --init; if that cluster is gone, remove {} first",
+             with --join HOST instead of --init; if this node was its only voter, see \
+             `quorate recover --help`; if that cluster is gone, remove {} first",
             self.path.display()
         ))
     }
 
     pub(super) fn store(&self) -> PathBuf {
-        self.path.join("store")
+        self.path.join(STORE_DIR)
     }
 
     pub(super) fn member(&self) -> PathBuf {
@@ -148,6 +150,22 @@ impl NodeDir {
         }
         write_durably(&file, text.as_bytes()).map_err(|error| failure("write", &file, &error))
     }
+}
+
+/// Checks that a separate store or placement member is not about to create its files in a node's
+/// directory, after which the node could not start.
+///
+/// # Errors
+/// `path` is the data directory of a node.
+pub fn check_not_a_node(path: &Path) -> CliResult {
+    let is_node = path.join(SAVED_FILE).exists() && path.join(STORE_DIR).join(ENGINE_FILE).exists();
+    if is_node && !path.join(ENGINE_FILE).exists() {
+        return Err(CliFailure::error(format!(
+            "{} is the data directory of a node; run it with `quorate start`",
+            path.display()
+        )));
+    }
+    Ok(())
 }
 
 fn failure(action: &str, path: &Path, error: &impl std::fmt::Display) -> CliFailure {

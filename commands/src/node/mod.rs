@@ -25,6 +25,7 @@ use tokio::sync::{oneshot, watch};
 
 use self::context::NodeContext;
 use self::directory::NodeDir;
+pub use self::directory::check_not_a_node;
 pub use self::init::{InitArgs, init};
 use crate::exit::{CliFailure, CliResult};
 use crate::settings::dynamic::RunningSettings;

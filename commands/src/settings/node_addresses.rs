@@ -48,7 +48,7 @@ impl NodeAddresses {
         let default_host = if ip(&host).is_some() { host.as_str() } else { "0.0.0.0" };
         let (listen_host, listen_port) = parse("listen", &given.listen, port)?
             .unwrap_or_else(|| (default_host.to_owned(), port));
-        let is_protected = has_tls || ip(&listen_host).is_some_and(|ip| ip.is_loopback());
+        let is_protected = has_tls || is_loopback(&listen_host);
         let default_host = if is_protected { listen_host.as_str() } else { LOOPBACK };
         let (status_host, status_port) =
             parse("status_address", &given.status_address, listen_port + 1)?
@@ -62,6 +62,17 @@ impl NodeAddresses {
         let console = format_address(if is_wildcard { &host } else { &status_host }, status_port);
         let mut join = join.iter().map(|it| dialable("join", it)).collect::<Result<Vec<_>, _>>()?;
         join.retain(|address| *address != own);
+        let is_local = |address: &&String| {
+            listen::host_and_port(address).is_ok_and(|(host, _)| is_loopback(host))
+        };
+        if given.advertise.is_empty()
+            && given.listen.is_empty()
+            && let Some(remote) = join.iter().find(|address| !is_local(address))
+        {
+            return Err(format!(
+                "to join {remote}, add --advertise HOST, at which the other nodes reach this one"
+            ));
+        }
         Ok(Self { node: server(0), store: server(STORE_OFFSET), console, join })
     }
 }
@@ -110,6 +121,10 @@ fn format_address(host: &str, port: u16) -> String {
 fn ip(host: &str) -> Option<IpAddr> {
     let host = if host == "localhost" { LOOPBACK } else { host };
     host.parse().ok()
+}
+
+fn is_loopback(host: &str) -> bool {
+    ip(host).is_some_and(|ip| ip.is_loopback())
 }
 
 fn unusable(setting: &str, text: &str, reason: &str) -> String {

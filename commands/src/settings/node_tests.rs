@@ -51,6 +51,7 @@ fn unusable_addresses_are_rejected() {
         ("advertise=2379", "host is missing"),
         ("advertise=::1", "brackets"),
         ("join=http://a", "scheme"),
+        ("join=localhost:10,a", "to join a:2379, add --advertise"),
     ] {
         let error = config(flags).validate().unwrap_err();
         assert!(error.contains(reason), "{flags}: {error}");
