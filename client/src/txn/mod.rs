@@ -19,7 +19,7 @@
 use std::{
     pin::pin,
     sync::{
-        Arc,
+        Arc, OnceLock,
         atomic::{AtomicBool, Ordering},
     },
     task::Poll,
@@ -120,9 +120,12 @@ struct TxnShared {
     lock_requests: AsyncMutex<()>,
     /// The buffered writes and pessimistic locks, or `None` after the transaction has ended.
     open: Mutex<Option<PendingTxn>>,
+    /// A copy of `open` if the body of a serializable retry has called `commit` itself, so that the
+    /// next attempt can reserve its keys.
+    submitted: OnceLock<Box<PendingTxn>>,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 struct PendingTxn {
     writes: WriteBuffer,
     /// Total bytes written, including overwritten values.
@@ -155,6 +158,7 @@ impl Client {
             is_start_observed: AtomicBool::new(false),
             lock_requests: AsyncMutex::default(),
             open: Mutex::new(Some(PendingTxn::default())),
+            submitted: OnceLock::new(),
         };
         Ok(Transaction { shared: Arc::new(shared) })
     }
@@ -300,7 +304,8 @@ impl Client {
             Poll::Ready(value) => (value, reserved),
             Poll::Pending => (body.await, None),
         };
-        if let Some(pending) = &*transaction.shared.open.lock() {
+        let submitted = transaction.shared.submitted.get().map(|pending| &**pending);
+        if let Some(pending) = transaction.shared.open.lock().as_ref().or(submitted) {
             contention.record_keys(pending);
         }
         let value = value?;
@@ -459,6 +464,10 @@ impl Transaction {
     /// [`TxnError::AlreadyExists`] or [`TxnError::Failed`], nothing is applied. After
     /// [`TxnError::Undetermined`], either all writes or none are applied.
     pub async fn commit(self) -> TxnResult<Timestamp> {
+        if self.shared.is_serializable() && self.shared.txn_start.lock().first_start.is_some() {
+            let copy = self.shared.with_pending(|pending| Box::new(pending.clone()))?;
+            self.shared.submitted.get_or_init(|| copy);
+        }
         self.commit_with_proposed_ts(None).await
     }
 

@@ -21,7 +21,7 @@ const ENTRY_BYTES: usize = 100;
 
 /// The reads of one transaction. At its size limit it forgets them all, because a transaction that
 /// stays read-only does not need them.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct ReadSet {
     /// The result of each point read.
     pub(super) points: BTreeMap<Bytes, Option<Hash>>,

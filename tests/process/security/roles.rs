@@ -376,7 +376,9 @@ async fn a_starving_transaction_reserves_a_key_that_it_may_only_read(
     let body = |txn: Transaction| async move {
         txn.get("news/offer").await?;
         crate::transactions::serializable::change_unless_reserved(admin, "news/offer").await;
-        txn.put("shop/bill", "paid")
+        txn.put("shop/bill", "paid")?;
+        // A body may commit by itself, to learn its commit timestamp.
+        txn.commit().await
     };
     let shop = shop.with_isolation(Isolation::Serializable).awaiting_lock_release();
     shop.transaction(body).await.unwrap();
