@@ -155,7 +155,7 @@ class Comparison:
 
     def transfers(self) -> Iterator[str]:
         self._begin("transfers; the workload is named ACCOUNTS/REGIONS, and +2 reads two more accounts")
-        modes, wide = ["optimistic", "pessimistic", "serializable"], ["optimistic+2", "serializable+2"]
+        modes, wide = ["optimistic", "pessimistic", "lock-each", "serializable"], ["optimistic+2", "serializable+2"]
         for number, (accounts, regions) in enumerate([(10, 1), (10_000, 1), (10_000, 10)]):
             flags = {"workload": "transfer", "keys": accounts, "prefix": f"tr{number}"}
             ours = self.systems["transactions"].with_flags(**flags)
