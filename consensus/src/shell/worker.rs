@@ -122,7 +122,7 @@ pub(super) fn run<M: StateMachine>(
     let Some(mut running) = slot.take() else { return Ok(()) };
     node.worker_status.has_started.store(true, Ordering::Relaxed);
     // A thread that takes over runs a turn first, because none may have run for a while.
-    let mut has_taken_over = true;
+    let mut needs_turn = true;
     while slot.take_outcomes(&mut finished) {
         for FinishedJob { outcome, kind, start, took } in finished.drain(..) {
             if let Some(speed) = running.speed(kind) {
@@ -144,7 +144,10 @@ pub(super) fn run<M: StateMachine>(
             std::thread::sleep(HUNG_POLL);
             continue;
         }
-        if !has_taken_over && let Some(mut job) = running.worker.take_job(now) {
+        if !needs_turn && running.worker.try_postpone_sync() {
+            needs_turn = !mailbox.is_empty();
+        }
+        if !needs_turn && let Some(mut job) = running.worker.take_job(now) {
             node.report_applying(&mut job, &running, now);
             let kind = match &job {
                 DiskJob::Write(persist, _) if persist.sync => JobKind::SyncedWrite,
@@ -161,8 +164,8 @@ pub(super) fn run<M: StateMachine>(
                 start: now,
                 took: clock::now().since(now),
             });
-            has_taken_over = resumed.is_none();
-            if has_taken_over {
+            needs_turn = resumed.is_none();
+            if needs_turn {
                 mailbox.interrupt();
             }
             let Some(next) = resumed.or_else(|| slot.take()) else { break };
@@ -173,8 +176,8 @@ pub(super) fn run<M: StateMachine>(
         if worker.has_ended() && mailbox.is_empty() {
             break;
         }
-        let wait = worker.sleeps_until().filter(|_| !has_taken_over).map(|until| until.since(now));
-        has_taken_over = false;
+        let wait = worker.sleeps_until().filter(|_| !needs_turn).map(|until| until.since(now));
+        needs_turn = false;
         mailbox.take(&mut msgs, wait);
         let now = clock::now();
         node.worker_status.record_turn(now, worker.writing_since());

@@ -12,6 +12,9 @@ use super::disk_job::{DiskJob, Lane};
 use crate::multi_raft::{ApplyTask, PersistTask};
 use crate::time::Instant;
 
+/// A write of this many bytes is not postponed, because its size dominates its cost.
+const LARGE_WRITE_BYTES: usize = 64 << 10;
+
 /// A queued job of the state machine. These run one at a time, concurrently with log writes.
 struct MachineJob<T> {
     job: DiskJob<T>,
@@ -25,6 +28,8 @@ pub(super) struct DiskQueue<T> {
     /// The merged log writes that have not started, and the number of entries that each of their
     /// truncations removes.
     next_write: Option<(PersistTask, Vec<u64>)>,
+    /// Whether `next_write` was postponed.
+    is_postponed: bool,
     machine_jobs: VecDeque<MachineJob<T>>,
     /// The numbers of the last queued and the last durable write.
     last_write: u64,
@@ -40,6 +45,7 @@ impl<T> DiskQueue<T> {
     pub(super) fn new() -> Self {
         Self {
             next_write: None,
+            is_postponed: false,
             machine_jobs: VecDeque::new(),
             last_write: 0,
             written: 0,
@@ -106,18 +112,33 @@ impl<T> DiskQueue<T> {
         self.machine_jobs.front().filter(|next| is_lane_free && next.after_write <= self.written)
     }
 
+    fn may_start_write(&self) -> bool {
+        self.log_busy_since.is_none()
+            && !self.startable_machine_job().is_some_and(|next| next.has_waiting_clients)
+    }
+
+    /// See [`Worker::try_postpone_sync`](super::Worker::try_postpone_sync).
+    pub(super) fn try_postpone_sync(&mut self) -> bool {
+        let Some((write, _)) = &self.next_write else { return false };
+        let may_wait = write.sync
+            && write.batch.bytes() < LARGE_WRITE_BYTES
+            && !self.is_postponed
+            && self.may_start_write();
+        self.is_postponed |= may_wait;
+        may_wait
+    }
+
     /// Starts the most urgent job that may run now: one that clients are waiting for, then the log
     /// write, then any other.
     pub(super) fn take(&mut self, now: Instant) -> Option<DiskJob<T>> {
-        let has_waiting_clients = self.startable_machine_job().map(|next| next.has_waiting_clients);
-        if has_waiting_clients != Some(true)
-            && self.log_busy_since.is_none()
+        if self.may_start_write()
             && let Some((persist, truncated)) = self.next_write.take()
         {
             self.log_busy_since = Some(now);
+            self.is_postponed = false;
             return Some(DiskJob::Write(persist, truncated));
         }
-        has_waiting_clients?;
+        self.startable_machine_job()?;
         self.machine_busy_since = Some(now);
         self.machine_jobs.pop_front().map(|next| next.job)
     }
@@ -200,6 +221,35 @@ mod tests {
         assert!(!queue.is_idle());
         queue.finish_write(3);
         assert!(queue.is_idle());
+    }
+
+    #[test]
+    fn each_sync_is_postponed_once() {
+        let mut queue = DiskQueue::new();
+        for first in [1, 6] {
+            for number in first..first + 5 {
+                write(&mut queue, number, true);
+                assert_eq!(queue.try_postpone_sync(), number == first);
+            }
+            assert_eq!(take(&mut queue), format!("write {}: 5 ops, sync true", first + 4));
+            queue.finish_write(first + 4);
+        }
+    }
+
+    #[test]
+    fn only_a_small_sync_is_postponed() {
+        let mut queue = DiskQueue::new();
+        write(&mut queue, 1, false);
+        assert!(!queue.try_postpone_sync());
+        write(&mut queue, 2, true);
+        queue.push_apply(tasks(1), true);
+        assert!(!queue.try_postpone_sync(), "clients are waiting for the apply");
+        take(&mut queue);
+        assert!(queue.try_postpone_sync());
+        take(&mut queue);
+        queue.finish_write(2);
+        (3..1_000).for_each(|number| write(&mut queue, number, true));
+        assert!(!queue.try_postpone_sync());
     }
 
     #[test]

@@ -257,6 +257,12 @@ impl<T> Worker<T> {
         Ok(())
     }
 
+    /// Returns true if the next job is an fsync that may wait for another turn, whose writes then
+    /// share it. Returns true at most once for each fsync (`docs/adr/0068`).
+    pub fn try_postpone_sync(&mut self) -> bool {
+        self.disk.try_postpone_sync()
+    }
+
     /// Starts a job whose lane is free. Call it between turns, until it returns `None`.
     pub fn take_job(&mut self, now: Instant) -> Option<DiskJob<T>> {
         assert!(self.steps.is_empty(), "take_job was called during a turn");
