@@ -1,0 +1,184 @@
+//! The errors of etcd's API. Clients compare their texts, so those of etcd are kept exactly.
+
+use quorate_client::{Error as SdkError, TxnError, change_feed::FeedError, history::is_fork};
+use thiserror::Error as ThisError;
+
+/// The result of a request.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// The error of a request, which displays as the text that the client receives. Except after
+/// [`Error::Undetermined`], the request has changed nothing.
+#[derive(Clone, Debug, PartialEq, Eq, ThisError)]
+#[allow(missing_docs, reason = "most variants are described by their texts")]
+pub enum Error {
+    #[error("etcdserver: key is not provided")]
+    EmptyKey,
+    #[error("etcdserver: key not found")]
+    KeyNotFound,
+    #[error("etcdserver: value is provided")]
+    ValueProvided,
+    #[error("etcdserver: lease is provided")]
+    LeaseProvided,
+    #[error("etcdserver: too many operations in txn request")]
+    TooManyOps,
+    #[error("etcdserver: duplicate key given in txn request")]
+    DuplicateKey,
+    #[error("etcdserver: invalid sort option")]
+    InvalidSortOption,
+    #[error("etcdserver: mvcc: required revision has been compacted")]
+    Compacted,
+    #[error("etcdserver: mvcc: required revision is a future revision")]
+    FutureRevision,
+    #[error("etcdserver: mvcc: database space exceeded")]
+    NoSpace,
+    #[error("etcdserver: requested lease not found")]
+    LeaseNotFound,
+    #[error("etcdserver: lease already exists")]
+    LeaseExists,
+    #[error("etcdserver: too large lease TTL")]
+    LeaseTtlTooLarge,
+    #[error("etcdserver: request is too large")]
+    RequestTooLarge,
+    #[error("etcdserver: too many requests")]
+    TooManyRequests,
+    #[error("etcdserver: permission denied")]
+    PermissionDenied,
+    #[error("etcdserver: authentication is not enabled")]
+    AuthNotEnabled,
+    #[error("etcdserver: no leader")]
+    NoLeader,
+    #[error("etcdserver: server stopped")]
+    Stopped,
+    /// The cluster did not serve the request in time. The cause is only for the log.
+    #[error("etcdserver: request timed out")]
+    Timeout(String),
+    /// A write may have been applied, or may still be. The cause is only for the log.
+    #[error("etcdserver: request timed out")]
+    Undetermined(String),
+    /// A stored record cannot be parsed. The description is only for the log.
+    #[error("etcdserver: corrupt cluster")]
+    Corrupt(String),
+    /// The gateway waits for an operator, for example after a restore.
+    #[error("{0}")]
+    NotServing(String),
+    /// Any other error, with its complete text.
+    #[error("{1}")]
+    Other(Code, String),
+}
+
+/// The gRPC status codes that the gateway sends.
+///
+/// `Cancelled` and `DeadlineExceeded` are absent on purpose: if its own deadline has not passed,
+/// etcd's Go client repeats even a write that fails with one of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(missing_docs, reason = "gRPC defines them")]
+pub enum Code {
+    Unknown = 2,
+    InvalidArgument = 3,
+    NotFound = 5,
+    PermissionDenied = 7,
+    ResourceExhausted = 8,
+    FailedPrecondition = 9,
+    OutOfRange = 11,
+    Unimplemented = 12,
+    Internal = 13,
+    Unavailable = 14,
+    DataLoss = 15,
+    Unauthenticated = 16,
+}
+
+impl Error {
+    /// Returns the status code that etcd sends with this error.
+    pub fn code(&self) -> Code {
+        match self {
+            Self::EmptyKey
+            | Self::KeyNotFound
+            | Self::ValueProvided
+            | Self::LeaseProvided
+            | Self::TooManyOps
+            | Self::DuplicateKey
+            | Self::InvalidSortOption
+            | Self::RequestTooLarge => Code::InvalidArgument,
+            Self::Compacted | Self::FutureRevision | Self::LeaseTtlTooLarge => Code::OutOfRange,
+            Self::NoSpace | Self::TooManyRequests => Code::ResourceExhausted,
+            Self::LeaseNotFound => Code::NotFound,
+            Self::LeaseExists | Self::AuthNotEnabled => Code::FailedPrecondition,
+            Self::PermissionDenied => Code::PermissionDenied,
+            Self::NoLeader
+            | Self::Stopped
+            | Self::Timeout(_)
+            | Self::Undetermined(_)
+            | Self::NotServing(_) => Code::Unavailable,
+            Self::Corrupt(_) => Code::DataLoss,
+            Self::Other(code, _) => *code,
+        }
+    }
+
+    /// Returns true if the request may have been applied.
+    pub fn is_undetermined(&self) -> bool {
+        matches!(self, Self::Undetermined(_))
+    }
+
+    /// Converts the error of a step that follows a commit, which must not report a definite failure.
+    pub fn after_commit(self) -> Self {
+        Self::Undetermined(format!("failed after its commit: {self:?}"))
+    }
+}
+
+impl From<SdkError> for Error {
+    fn from(error: SdkError) -> Self {
+        let text = error.to_string();
+        match &error {
+            _ if error.may_have_written() => Self::Undetermined(text),
+            _ if is_fork(&error) => Self::NotServing(text),
+            SdkError::Undetermined { .. } => Self::Undetermined(text),
+            SdkError::Partial { first, .. } => Self::from((**first).clone()),
+            SdkError::Refused { reason, .. } | SdkError::Timeout { last: reason, .. }
+                if reason.contains("disk full") =>
+            {
+                Self::NoSpace
+            }
+            SdkError::Refused { reason, .. } if reason.contains("safe point") => Self::Compacted,
+            SdkError::Refused { .. } => Self::Other(Code::FailedPrecondition, text),
+            SdkError::Timeout { .. } | SdkError::Unavailable { .. } => Self::Timeout(text),
+            SdkError::NoQuorum { .. } => Self::NoLeader,
+            SdkError::WrongCluster { .. } => Self::NotServing(text),
+            SdkError::InvalidArgument(_) => Self::Other(Code::InvalidArgument, text),
+        }
+    }
+}
+
+impl From<TxnError> for Error {
+    fn from(error: TxnError) -> Self {
+        let text = error.to_string();
+        match error {
+            // Only the commit itself can leave a transaction's outcome unknown.
+            TxnError::Failed(error) if error.may_have_written() => Self::Timeout(text),
+            TxnError::Failed(error) => error.into(),
+            TxnError::Stopped(reason) => {
+                reason.downcast_ref().cloned().unwrap_or(Self::Other(Code::Internal, text))
+            }
+            _ if error.is_undetermined() => Self::Undetermined(text),
+            _ if error.is_retryable() => Self::Timeout(text),
+            _ => Self::Other(Code::Internal, text),
+        }
+    }
+}
+
+/// Lets `?` abort the body of a transaction. The reverse conversion restores the error.
+impl From<Error> for TxnError {
+    fn from(error: Error) -> Self {
+        Self::stop(error)
+    }
+}
+
+impl From<FeedError> for Error {
+    fn from(error: FeedError) -> Self {
+        match error {
+            FeedError::TooOld { .. } | FeedError::HistoryGap { .. } => Self::Compacted,
+            FeedError::Failed(error) => error.into(),
+            _ if error.is_retryable() => Self::Timeout(error.to_string()),
+            _ => Self::NotServing(error.to_string()),
+        }
+    }
+}

@@ -1,0 +1,7 @@
+//! A gateway that serves etcd's v3 API from a Quorate cluster (`docs/etcd.md`).
+//!
+//! The gateway is a client of the SDK, and stores know nothing about it. [`core`] has its logic,
+//! which the simulator also runs, and takes and returns the messages of [`pb`].
+
+pub mod core;
+pub mod pb;
