@@ -1,17 +1,13 @@
 //! Runs a [`Client`] in a simulated [`Environment`] (ADR 74). **Not part of the stable API.**
 //!
-//! Raw operations and transactions work unchanged. Calls that need a gRPC connection or a Tokio
-//! task of their own panic: [`Client::placement`], ingestion, and the drivers of watches and change
-//! feeds. The functions here expose the steps of those two drivers instead.
+//! Raw operations, transactions and change feeds work unchanged. Calls that need a gRPC connection
+//! or a Tokio task of their own panic: [`Client::placement`], ingestion, and the driver of watches.
+//! [`poll_changes`] exposes that driver's step instead.
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use quorate_proto::{Tso, wire::raw::WatchResponse};
-use quorate_wire::{
-    kvrpcpb::LockInfo,
-    raw::{Cursor, OperationId},
-};
+use quorate_proto::wire::raw::WatchResponse;
+use quorate_wire::raw::{Cursor, OperationId};
 
 pub use crate::{
     base::limits::TxnLimits,
@@ -19,10 +15,8 @@ pub use crate::{
 };
 use crate::{
     base::{error::Result, options::ClientOptions},
-    dispatch::{client::Client, execute::RegionLookup},
-    router::{Route, routers::KeyMode},
+    dispatch::client::Client,
     transport::io::Io,
-    txn::TxnOutcome,
 };
 
 /// Creates a client that runs in `environment`.
@@ -47,25 +41,4 @@ pub async fn poll_changes(
 ) -> Result<WatchResponse> {
     let page = client.poll_changes(cursor, limit_bytes, false).await?;
     Ok(WatchResponse { changes: page.changes, next: page.next, ..WatchResponse::default() })
-}
-
-/// Returns the route of a transactional key, from the cache if possible.
-pub async fn txn_route(client: &Client, key: &Bytes) -> Result<Arc<Route>> {
-    let lookup = RegionLookup::At(KeyMode::Transactional.routing_key(key));
-    client.inner.route(&mut client.inner.txn_retry_state("route"), &lookup).await
-}
-
-/// Brings the cached route of a transactional key up to date, by reading the key at `at`.
-pub async fn refresh_txn_route(client: &Client, key: Bytes, at: Tso) -> Result<()> {
-    client.refresh_txn_route("route", key, at).await
-}
-
-/// Resolves the locks that block a change feed. Returns the start timestamps of the live
-/// transactions that were pushed past `now`.
-pub async fn resolve_or_push(client: &Client, locks: Vec<LockInfo>, now: Tso) -> Vec<Tso> {
-    let outcomes = client.resolve_or_push(locks, now).await.into_iter();
-    outcomes
-        .filter(|(_, outcome)| matches!(outcome, Ok(TxnOutcome::Alive { pushed: true })))
-        .map(|(lock, _)| Tso(lock.lock_version))
-        .collect()
 }

@@ -6,57 +6,45 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    pin::pin,
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use futures::{
-    StreamExt as _, TryStreamExt as _,
-    future::{BoxFuture, join_all},
+    FutureExt as _, StreamExt as _, TryStreamExt as _,
+    future::{BoxFuture, join_all, select},
     stream,
 };
-use quorate_proto::{
-    KeyRange, StoreId, Tso, history::tag_of, key, limits::MAX_FEED_RESPONSE_BYTES,
-};
+use quorate_proto::{KeyRange, StoreId, Tso, history::tag_of, key};
 use quorate_wire::{
-    change_feed::{
-        ReadRequest, Retry, feed_source_client::FeedSourceClient,
-        read_response::Result as ReadResult,
-    },
+    change_feed::{ReadRequest, Retry, read_response::Result as ReadResult},
     kvrpcpb::LockInfo,
 };
-use tokio::{
-    sync::mpsc,
-    task::JoinSet,
-    time::{Instant, sleep, sleep_until, timeout},
-};
-use tonic::{Code, Status};
 
-use super::{FeedError, FeedEvent, FeedMerger, FeedOptions, NextRound, PageBudget};
+use super::{
+    FeedError, FeedEvent, FeedMerger, FeedOptions, NextRound, PageBudget,
+    pacer::{Pacer, ROUND_INTERVAL},
+};
 use crate::{
     base::{
         error::{Error, Result},
         options::MAX_TIMEOUT,
     },
-    connection::{link::Link, path::PathHealth},
     dispatch::{client::Client, execute::RegionLookup},
     history::HistoryGuard,
     placement::Timestamp,
     raw::scan::lower_end,
     router::routers::KeyMode,
+    transport::{
+        feed::{Notify, mpsc},
+        io::Io,
+    },
     txn::TxnOutcome,
 };
 
 const OPERATION: &str = "change_feed";
-/// Minimum time between two rounds without a backlog. It trades latency for CPU.
-const ROUND_INTERVAL: Duration = Duration::from_millis(10);
-/// Slow rounds indicate busy stores. The interval then grows to this multiple of a round's average
-/// duration, up to [`BUSY_INTERVAL`], which leaves more CPU to writers.
-const ROUND_TIME_MULTIPLIER: u32 = 6;
-const BUSY_INTERVAL: Duration = Duration::from_millis(35);
-/// Added to the interval for each region, because a round checks them all.
-const INTERVAL_PER_REGION: Duration = Duration::from_micros(20);
 /// Time between two rounds while nothing changes, or while the feed is blocked.
 const IDLE_INTERVAL: Duration = Duration::from_millis(200);
 /// How long locks may block the feed before their transactions are checked.
@@ -76,18 +64,20 @@ pub(super) struct FeedDriver {
     client: Client,
     range: KeyRange,
     merger: FeedMerger,
-    history: HistoryGuard,
+    /// `None` in the simulator, whose history never forks.
+    history: Option<HistoryGuard>,
     budget: Option<Arc<dyn PageBudget>>,
     /// The first watched key of each region, by region id. Empty if the routes must be rebuilt.
     first_keys: BTreeMap<u64, Bytes>,
     /// Timeout of one read. It grows while reads are slow.
     read_timeout: Duration,
-    /// A moving average of the time that the reads of a round take.
-    round_time: Duration,
-    /// The running long polls. When one returns, the others keep running: cancelling them would
-    /// reset one HTTP/2 stream per store each time.
-    long_polls: JoinSet<StoreId>,
+    pacer: Pacer,
+    /// The stores with a running long poll. When one returns, the others keep running: cancelling
+    /// them would reset one HTTP/2 stream per store each time.
     polled_stores: BTreeSet<StoreId>,
+    /// Each long poll sends its store here when it returns.
+    poll_sender: mpsc::UnboundedSender<StoreId>,
+    ended_polls: mpsc::UnboundedReceiver<StoreId>,
 }
 
 /// The outcome of a round of reads.
@@ -110,7 +100,8 @@ impl FeedDriver {
         budget: Option<Arc<dyn PageBudget>>,
     ) -> BoxFuture<'_, Result<(Self, Timestamp), FeedError>> {
         Box::pin(async move {
-            let (started_at, now) = (Instant::now(), client.placement().timestamp().await?);
+            let io = &client.inner.io;
+            let (started_at, now) = (io.now(), Timestamp::from_u64(io.timestamp().await?.0));
             let mut after = options.after.unwrap_or(now);
             if after > now {
                 let (after, now) = (after.as_u64(), now.as_u64());
@@ -133,10 +124,10 @@ impl FeedDriver {
                     }
                     Err(error) => return Err(error),
                 };
-                if started_at.elapsed() >= client.inner.options.deadline {
+                if io.now() - started_at >= client.inner.options.deadline {
                     return Err(FeedError::Stalled { reason });
                 }
-                sleep(ROUND_INTERVAL).await;
+                io.sleep(ROUND_INTERVAL).await;
             }
         })
     }
@@ -148,46 +139,49 @@ impl FeedDriver {
         options: FeedOptions,
         budget: Option<Arc<dyn PageBudget>>,
     ) -> Self {
-        let ids = (client.cluster_id(), rand::random());
+        let is_real = matches!(client.inner.io, Io::Network { .. });
+        let ids = (if is_real { client.cluster_id() } else { 0 }, client.inner.io.random());
+        let (poll_sender, ended_polls) = mpsc::unbounded_channel();
         Self {
             client: client.clone(),
-            history: HistoryGuard::new(client, Tso::ZERO),
+            history: is_real.then(|| HistoryGuard::new(client, Tso::ZERO)),
             merger: FeedMerger::new(ids, range.clone(), Tso(after.as_u64()), options),
             range,
             budget,
             first_keys: BTreeMap::new(),
             read_timeout: client.inner.options.read_attempt.min(MAX_TIMEOUT),
-            round_time: Duration::ZERO,
-            long_polls: JoinSet::new(),
+            pacer: Pacer::default(),
             polled_stores: BTreeSet::new(),
+            poll_sender,
+            ended_polls,
         }
     }
 
     /// Fails if `after` was issued in another history.
     async fn check_start(&self, after: Tso) -> Result<(), FeedError> {
-        let history = self.history.check(after).await?;
+        let Some(guard) = &self.history else { return Ok(()) };
+        let history = guard.check(after).await?;
         // Subtracting a duration from a fresh timestamp keeps its tag, but can leave its era.
         let is_relative = tag_of(after).is_some() && tag_of(after) == history.tag();
         if history.excludes(after) && !is_relative { Err(FeedError::Forked) } else { Ok(()) }
     }
 
     /// Runs the feed until it fails permanently or the receiver of `batches` is dropped.
-    pub(super) fn spawn(mut self, batches: mpsc::Sender<EventBatch>) {
-        let runtime = self.client.inner.io.directory().runtime().clone();
-        runtime.spawn(async move {
-            tokio::select! {
-                _ = self.run(&batches) => {}
-                () = batches.closed() => {}
-            }
+    /// `requests` signals that the consumer wants a round.
+    pub(super) fn spawn(mut self, batches: mpsc::Sender<EventBatch>, requests: Arc<Notify>) {
+        self.client.inner.io.clone().spawn(async move {
+            select(pin!(batches.closed()), pin!(self.run(&batches, &requests))).await;
         });
     }
 
-    async fn run(&mut self, batches: &mpsc::Sender<EventBatch>) -> Option<()> {
+    async fn run(&mut self, batches: &mpsc::Sender<EventBatch>, requests: &Notify) -> Option<()> {
+        let io = self.client.inner.io.clone();
         // The time spent in rounds without progress, and how much of it has been reported.
         let (mut stalled, mut reported) = (Duration::ZERO, Duration::ZERO);
         loop {
             // Waiting here is the backpressure of a slow consumer.
-            let Ok(slot) = timeout(KEEPALIVE_INTERVAL, batches.reserve()).await else {
+            let Some(slot) = io.timeout_at(io.now() + KEEPALIVE_INTERVAL, batches.reserve()).await
+            else {
                 // This round keeps the stores' indexes from expiring. Ignore its error: a lasting
                 // one recurs in the first round after the consumer reads again.
                 let _ = self.round(false).await;
@@ -198,7 +192,9 @@ impl FeedDriver {
                 slot.send(Err(error));
                 continue;
             }
-            let started_at = Instant::now();
+            // This round serves all requests so far.
+            requests.notified().now_or_never();
+            let started_at = io.now();
             let outcome = match self.round(stalled >= LOCK_CHECK_DELAY).await {
                 Ok(outcome) => outcome,
                 Err(error) if error.is_retryable() => RoundOutcome::Blocked(error.to_string()),
@@ -212,7 +208,7 @@ impl FeedDriver {
             let mut has_advanced = !events.is_empty();
             if has_advanced {
                 slot.send(Ok(events));
-            } else if stalled + started_at.elapsed() - reported
+            } else if stalled + (io.now() - started_at) - reported
                 >= self.client.inner.options.deadline
             {
                 let reason = match &outcome {
@@ -222,22 +218,27 @@ impl FeedDriver {
                     }
                 };
                 slot.send(Err(FeedError::Stalled { reason: reason.to_owned() }));
-                reported = stalled + started_at.elapsed();
+                reported = stalled + (io.now() - started_at);
             }
             match (outcome, self.merger.next_round()) {
                 (RoundOutcome::Read, NextRound::Now) => has_advanced = true,
                 (RoundOutcome::Read, next) => {
-                    if next == NextRound::OnChange && !has_commits {
-                        self.wait_for_changes().await;
-                    }
-                    sleep_until(started_at + self.interval()).await;
+                    let pause = self.pacer.pause_after(started_at, self.first_keys.len());
+                    let usual_wait = async {
+                        if next == NextRound::OnChange && !(has_commits && pause.is_busy) {
+                            self.wait_for_changes().await;
+                        }
+                        sleep_until(&io, pause.due).await;
+                    };
+                    select(pin!(requests.notified()), pin!(usual_wait)).await;
+                    sleep_until(&io, pause.earliest).await;
                 }
                 (RoundOutcome::Rerouted(_), _) => {}
                 (RoundOutcome::Blocked(_), _) => {
-                    sleep((stalled / 8).clamp(ROUND_INTERVAL, IDLE_INTERVAL)).await;
+                    io.sleep((stalled / 8).clamp(ROUND_INTERVAL, IDLE_INTERVAL)).await;
                 }
             }
-            stalled += started_at.elapsed();
+            stalled += io.now() - started_at;
             if has_advanced {
                 (stalled, reported) = (Duration::ZERO, Duration::ZERO);
             }
@@ -246,8 +247,9 @@ impl FeedDriver {
 
     async fn wait_for_memory(&self) -> Result<(), FeedError> {
         let Some(budget) = &self.budget else { return Ok(()) };
-        let ready = timeout(MEMORY_TIMEOUT, budget.ready()).await;
-        ready.map_err(|_| FeedError::Stalled { reason: NO_MEMORY.to_owned() })
+        let io = &self.client.inner.io;
+        let ready = io.timeout_at(io.now() + MEMORY_TIMEOUT, budget.ready()).await;
+        ready.ok_or_else(|| FeedError::Stalled { reason: NO_MEMORY.to_owned() })
     }
 
     /// Replaces a page for which there is no memory by a request to retry.
@@ -263,23 +265,23 @@ impl FeedDriver {
         ReadResult::Retry(Retry { reason: NO_MEMORY.to_owned(), region_ids: Vec::new() })
     }
 
-    fn interval(&self) -> Duration {
-        (self.round_time * ROUND_TIME_MULTIPLIER).clamp(ROUND_INTERVAL, BUSY_INTERVAL)
-            + INTERVAL_PER_REGION * self.first_keys.len() as u32
-    }
-
     /// Reads one page from each store. With `checks_locks`, also resolves blocking locks.
     async fn round(&mut self, checks_locks: bool) -> Result<RoundOutcome, FeedError> {
         if self.first_keys.is_empty() {
             self.build_routes().await?;
         }
-        let to_ts = self.history.timestamp().await?;
+        let io = &self.client.inner.io;
+        let to_ts = match &self.history {
+            Some(guard) => guard.timestamp().await?,
+            None => io.timestamp().await?,
+        };
         let requests = self.merger.start_round(to_ts, checks_locks);
-        let started_at = Instant::now();
+        let started_at = io.now();
         let responses = join_all(requests.into_iter().map(|request| self.read(request))).await;
-        self.round_time = (self.round_time * 7 + started_at.elapsed()) / 8;
+        let duration = io.now() - started_at;
+        self.pacer.on_reads(duration);
         let shortest = self.client.inner.options.read_attempt;
-        self.read_timeout = (started_at.elapsed() * 2).max(shortest).min(MAX_TIMEOUT);
+        self.read_timeout = (duration * 2).max(shortest).min(MAX_TIMEOUT);
         let (mut locks, mut stale, mut obstacle) = (Vec::new(), Vec::new(), None);
         for (store, response) in responses {
             match response {
@@ -348,41 +350,9 @@ impl FeedDriver {
         Ok(self.merger.set_routes(routes.iter().map(|(route, leader)| (&*route.region, *leader))))
     }
 
-    /// Sends a read. If the store does not respond, all of its routes count as stale.
     async fn read(&self, request: ReadRequest) -> (StoreId, ReadResult) {
         let store = StoreId(request.store_id);
-        let region_ids = request.regions.iter().map(|region| region.id).collect();
-        let call = async {
-            // Refreshing a route needs the store's lane. Keep it probed, so that both connections
-            // detect a failure at the same time.
-            self.client.inner.io.connect(store);
-            let (link, mut source) = connect(&self.client, store).await?;
-            let response = tokio::select! {
-                response = source.read(request) => response?.into_inner(),
-                () = link.until(|state| state.health == PathHealth::Silent) => {
-                    link.retire();
-                    return Err(Status::unavailable("the store does not respond"));
-                }
-            };
-            response.result.ok_or_else(|| Status::unknown("unrecognized change feed response"))
-        };
-        let status = match timeout(self.read_timeout, call).await {
-            Ok(Ok(result)) => return (store, self.admit(result)),
-            Ok(Err(status)) => status,
-            Err(_) => Status::unavailable(format!("no response within {:?}", self.read_timeout)),
-        };
-        let reason = status.message().to_owned();
-        let result = match status.code() {
-            Code::PermissionDenied | Code::Unauthenticated => ReadResult::Invalid(reason),
-            Code::Unimplemented => {
-                ReadResult::Invalid(format!("{store} lacks change feeds: upgrade the cluster"))
-            }
-            _ => {
-                self.client.inner.io.directory().forget_channel(store);
-                ReadResult::Retry(Retry { reason, region_ids })
-            }
-        };
-        (store, result)
+        (store, self.admit(self.client.inner.io.read_feed(request, self.read_timeout).await))
     }
 
     /// Releases the locks of finished or abandoned transactions, and pushes the `min_commit_ts` of
@@ -411,30 +381,30 @@ impl FeedDriver {
 
     /// Waits until a store may have changes, for at most [`IDLE_INTERVAL`].
     async fn wait_for_changes(&mut self) {
-        while let Some(Ok(store)) = self.long_polls.try_join_next() {
+        let io = &self.client.inner.io;
+        while let Ok(store) = self.ended_polls.try_recv() {
             self.polled_stores.remove(&store);
         }
         for (store, request) in self.merger.long_polls() {
             if self.polled_stores.insert(store) {
-                let client = self.client.clone();
-                self.long_polls.spawn(async move {
-                    // Ignore any error: the next read gets it too, and handles it.
-                    let _ = async { connect(&client, store).await?.1.wait(request).await }.await;
-                    store
+                let (client, ended) = (self.client.clone(), self.poll_sender.clone());
+                io.spawn(async move {
+                    let poll = client.inner.io.wait_for_feed(store, request);
+                    select(pin!(ended.closed()), pin!(poll)).await;
+                    let _ = ended.send(store);
                 });
             }
         }
-        if let Ok(Some(Ok(store))) = timeout(IDLE_INTERVAL, self.long_polls.join_next()).await {
+        let ended = io.timeout_at(io.now() + IDLE_INTERVAL, self.ended_polls.recv()).await;
+        if let Some(store) = ended.flatten() {
             self.polled_stores.remove(&store);
         }
     }
 }
 
-async fn connect(
-    client: &Client,
-    store: StoreId,
-) -> Result<(Link, FeedSourceClient<Link>), Status> {
-    let link = client.inner.io.directory().channel(store).await.map_err(Status::unavailable)?;
-    let source = FeedSourceClient::new(link.clone());
-    Ok((link, source.max_decoding_message_size(MAX_FEED_RESPONSE_BYTES)))
+/// Sets no timer if `deadline` has passed, because timers round up to a millisecond.
+async fn sleep_until(io: &Io, deadline: Instant) {
+    if let Some(rest) = deadline.checked_duration_since(io.now()) {
+        io.sleep(rest).await;
+    }
 }

@@ -19,7 +19,7 @@ use quorate_wire::change_feed::{
 use super::{Commit, FeedEvent, FeedOptions, KeyChange};
 use crate::placement::Timestamp;
 
-/// The state of one feed. Public only for the simulator: this is not a stable API.
+/// The state of one feed. Public only for the stores' tests: this is not a stable API.
 #[derive(Debug)]
 pub struct FeedMerger {
     /// The fields that all requests share.
@@ -191,7 +191,9 @@ impl FeedMerger {
         });
         let Change { key, value, previous, start_ts } = entry.change.unwrap_or_default();
         let start_ts = Timestamp::from_u64(start_ts);
-        commit.changes.push(KeyChange { key, value, previous, start_ts });
+        let previous_commit_ts =
+            (entry.previous_commit_ts > 0).then_some(Timestamp::from_u64(entry.previous_commit_ts));
+        commit.changes.push(KeyChange { key, value, previous, previous_commit_ts, start_ts });
         *bytes += added;
     }
 

@@ -23,6 +23,7 @@ mod budget;
 mod driver;
 mod error;
 mod merger;
+mod pacer;
 
 use std::{
     pin::Pin,
@@ -33,7 +34,6 @@ use std::{
 use bytes::Bytes;
 use futures::Stream;
 use quorate_proto::KeyRange;
-use tokio::sync::mpsc;
 
 #[doc(hidden)]
 pub use self::budget::PageBudget;
@@ -45,6 +45,7 @@ use crate::{
     base::{error::Error, limits::check_range, range::IntoKeyRange},
     dispatch::client::Client,
     placement::Timestamp,
+    transport::feed::{Notify, mpsc},
 };
 
 /// The options of [`Client::change_feed`].
@@ -116,6 +117,8 @@ pub struct KeyChange {
     /// The value before the commit. `None` if there was none, or without
     /// [`FeedOptions::previous_values`].
     pub previous: Option<Bytes>,
+    /// The commit timestamp of `previous`. Stores before 0.1.4 do not report it.
+    pub previous_commit_ts: Option<Timestamp>,
     /// The start timestamp, which identifies the transaction.
     pub start_ts: Timestamp,
 }
@@ -129,6 +132,19 @@ pub struct ChangeFeed {
     batches: mpsc::Receiver<EventBatch>,
     events: std::vec::IntoIter<FeedEvent>,
     position: Timestamp,
+    trigger: FeedTrigger,
+}
+
+/// Makes a [`ChangeFeed`] read the stores early. See [`ChangeFeed::trigger`].
+#[derive(Clone, Debug)]
+pub struct FeedTrigger(Arc<Notify>);
+
+impl FeedTrigger {
+    /// Makes the feed read up to a fresh timestamp now, so that a [`FeedEvent::Resolved`] above all
+    /// earlier timestamps follows without the usual pause. Calls in quick succession share a read.
+    pub fn request_round(&self) {
+        self.0.notify_one();
+    }
 }
 
 impl Client {
@@ -158,8 +174,9 @@ impl Client {
         }
         let (driver, position) = FeedDriver::open(self, range, options, budget).await?;
         let (sender, batches) = mpsc::channel(1);
-        driver.spawn(sender);
-        Ok(ChangeFeed { batches, events: Vec::new().into_iter(), position })
+        let trigger = FeedTrigger(Arc::default());
+        driver.spawn(sender, Arc::clone(&trigger.0));
+        Ok(ChangeFeed { batches, events: Vec::new().into_iter(), position, trigger })
     }
 }
 
@@ -168,6 +185,11 @@ impl ChangeFeed {
     /// starts [after](FeedOptions::after) it continues with the next commit.
     pub fn position(&self) -> Timestamp {
         self.position
+    }
+
+    /// Returns a handle with which any task can ask this feed for a resolved timestamp.
+    pub fn trigger(&self) -> FeedTrigger {
+        self.trigger.clone()
     }
 }
 

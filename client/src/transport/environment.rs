@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_proto::{StoreId, Tso};
+use quorate_wire::change_feed::{ReadRequest, WaitRequest, read_response::Result as ReadResult};
 use quorate_wire::tikvpb::{
     batch_commands_request::request::Cmd as RequestCmd,
     batch_commands_response::response::Cmd as ResponseCmd,
@@ -38,6 +39,18 @@ pub trait Environment: Send + Sync {
     fn region(&self, key: Bytes, deadline: Instant) -> BoxFuture<'_, Result<RegionInfo>>;
     /// Looks up the region that contains the keys just below `end`, which is unbounded if empty.
     fn region_below(&self, end: Bytes, deadline: Instant) -> BoxFuture<'_, Result<RegionInfo>>;
+    /// Sends a read of a change feed, and waits for its response until `deadline` at the latest.
+    fn read_feed(
+        &self,
+        _request: ReadRequest,
+        _deadline: Instant,
+    ) -> BoxFuture<'_, Result<ReadResult, SendError>> {
+        Box::pin(std::future::ready(Err(SendError::Unreachable)))
+    }
+    /// Makes a long poll of a change feed. Without long polls, a feed reads periodically.
+    fn wait_for_feed(&self, _store: StoreId, _request: WaitRequest) -> BoxFuture<'_, ()> {
+        Box::pin(std::future::pending())
+    }
 }
 
 /// The reason why a request got no response.

@@ -3,6 +3,7 @@
 
 pub(crate) mod command;
 pub(crate) mod environment;
+pub(crate) mod feed;
 pub(crate) mod io;
 pub(crate) mod lane;
 pub(crate) mod region_error;

@@ -8,8 +8,8 @@ use quorate_proto::KeyRange;
 
 use crate::snapshot_isolation::Version;
 
-/// A commit timestamp, a key, its new value and its previous value.
-type Change = (u64, Bytes, Option<Bytes>, Option<Bytes>);
+/// A commit timestamp, a key, its new value, and its previous value with its commit timestamp.
+type Change = (u64, Bytes, Option<Bytes>, Option<(Bytes, u64)>);
 
 /// What the consumer of one feed has received, over all of its restarts.
 #[derive(Debug)]
@@ -34,7 +34,10 @@ impl FeedLog {
             FeedEvent::Resolved(at) if at.as_u64() >= self.position => self.position = at.as_u64(),
             FeedEvent::Commit(commit) if commit.commit_ts.as_u64() > self.position => {
                 let (at, changes) = (commit.commit_ts.as_u64(), commit.changes.into_iter());
-                self.changes.extend(changes.map(|it| (at, it.key, it.value, it.previous)));
+                self.changes.extend(changes.map(|it| {
+                    let previous_ts = it.previous_commit_ts.map_or(0, |ts| ts.as_u64());
+                    (at, it.key, it.value, it.previous.zip(Some(previous_ts)))
+                }));
                 if !commit.is_partial {
                     self.position = at;
                 }
@@ -54,7 +57,7 @@ impl FeedLog {
         let (mut expected, mut newest) = (BTreeSet::new(), BTreeMap::new());
         for Version { key, commit_ts, value } in versions {
             let value = value.clone().map(Bytes::from);
-            let previous = newest.insert(key, value.clone()).flatten();
+            let previous = newest.insert(key, value.clone().zip(Some(*commit_ts))).flatten();
             if self.range.contains(key) && (self.after + 1..=self.position).contains(commit_ts) {
                 expected.insert((*commit_ts, Bytes::from(key.clone()), value, previous));
             }

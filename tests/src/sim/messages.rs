@@ -161,7 +161,12 @@ pub(crate) enum Body {
         call: u64,
         request: Box<change_feed::ReadRequest>,
     },
-    /// The response to a read of a change feed.
+    /// A long poll of a change feed.
+    FeedWait {
+        call: u64,
+        request: Box<change_feed::WaitRequest>,
+    },
+    /// The response to a read of a change feed, or an empty one to a long poll.
     FeedResponse {
         call: u64,
         result: Box<change_feed::read_response::Result>,

@@ -23,16 +23,15 @@ const BANNED_IN_CORES: [(&str, &str); 14] = [
 const SHELLS: [&str; 3] = ["consensus/src/shell/", "engine/src/rocks/", "engine/src/writeback.rs"];
 
 /// The parts of `client/src` that may do IO. The rest reaches the outside only through `io.rs`.
-const CLIENT_SHELLS: [&str; 14] = [
+const CLIENT_SHELLS: [&str; 13] = [
     "bulk/ingest.rs",
-    "change_feed/driver.rs",
-    "change_feed/mod.rs",
     "connection/grpc.rs",
     "connection/link.rs",
     "dispatch/client.rs",
     "history.rs",
     "placement/",
     "raw_kv/fake/",
+    "transport/feed.rs",
     "transport/io.rs",
     "transport/lane/",
     "transport/stores.rs",

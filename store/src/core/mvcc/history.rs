@@ -6,7 +6,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use quorate_engine::{Cf, EngineError};
 use quorate_proto::{KeyRange, Tso, memcomparable};
-use quorate_wire::change_feed::{Change, Position};
+use quorate_wire::change_feed::{Change, Position, page::Entry};
 
 use super::failure::LockInfo;
 use super::key::{Key, key_of};
@@ -128,7 +128,7 @@ pub(in crate::core) fn read_change(
     view: &MvccReader<'_>,
     at: &Position,
     with_previous: bool,
-) -> Result<Option<Change>, EngineError> {
+) -> Result<Option<Entry>, EngineError> {
     let (key, commit_ts) = (Key::new(&at.key), Tso(at.commit_ts));
     let Some(stored) = view.reader.get(Cf::Write, &key.write_key(commit_ts))? else {
         return Ok(None);
@@ -141,8 +141,10 @@ pub(in crate::core) fn read_change(
         WriteKind::Lock => return Ok(None),
     };
     let previous = if with_previous { view.version(&key, commit_ts.prev())? } else { None };
+    let previous_commit_ts = previous.as_ref().map_or(0, |version| version.commit_ts.0);
     let previous = previous.map(|version| view.value(&key, version)).transpose()?;
-    Ok(Some(Change { key: at.key.clone(), value, previous, start_ts: start_ts.0 }))
+    let change = Some(Change { key: at.key.clone(), value, previous, start_ts: start_ts.0 });
+    Ok(Some(Entry { commit_ts: at.commit_ts, change, previous_commit_ts }))
 }
 
 /// Returns the lock on a user key if it is a [`PendingChange`]. A pessimistic lock may name a former

@@ -10,6 +10,8 @@ use parking_lot::Mutex;
 use quorate_client::simulation::{self, Environment, SendError, TxnLimits};
 use quorate_client::{Client, ClientOptions, Error, RegionInfo, Result};
 use quorate_proto::{StoreId, Tso};
+use quorate_wire::change_feed::read_response::Result as ReadResult;
+use quorate_wire::change_feed::{ReadRequest, Retry, WaitRequest};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
@@ -23,6 +25,8 @@ use crate::sim::mutant::Mutant;
 
 /// The lock TTL in milliseconds, beyond the transaction's current age.
 pub(crate) const TTL_MS: u64 = 300;
+/// How long a long poll of a change feed lasts.
+const LONG_POLL_TIMEOUT: u64 = 5_000 * MS;
 /// No region boundary in a run is longer.
 const MAX_BOUNDARY_BYTES: usize = 64;
 
@@ -42,6 +46,9 @@ pub(crate) struct ClientFaults {
     pub(crate) pinned_to: Option<StoreId>,
     /// Whether the next connection attempt fails, so that the client tries another replica.
     pub(crate) fails_to_connect: bool,
+    /// Whether a feed usually keeps its routes to a store that does not respond, so that reads also
+    /// reach a leader that was deposed while it was paused.
+    pub(crate) keeps_feed_routes: bool,
     /// Set if the client runs serializable transactions.
     pub(crate) validation: Option<ValidationFaults>,
     /// How many more requests the client sends to stores before it crashes.
@@ -249,6 +256,34 @@ impl Environment for SdkEnvironment {
             key.resize(MAX_BOUNDARY_BYTES, 0xff);
         }
         self.region(key.into(), deadline)
+    }
+
+    fn read_feed(
+        &self,
+        request: ReadRequest,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<ReadResult, SendError>> {
+        Box::pin(async move {
+            if self.faults.lock().requests_left == Some(0) {
+                return pending().await;
+            }
+            // The upper limit stands for the health checks, which end a call to a silent store.
+            let timeout =
+                self.virtual_time(deadline).saturating_sub(self.sim.now()).min(REQUEST_TIMEOUT);
+            match self.sim.io(IoRequest::Feed(request.into()), timeout).await {
+                Some(Body::FeedResponse { result, .. }) => Ok(*result),
+                Some(_) => Err(SendError::Unreachable),
+                None if self.faults.lock().keeps_feed_routes && !self.sim.once_in(6) => {
+                    Ok(ReadResult::Retry(Retry::default()))
+                }
+                None => Err(SendError::TimedOut),
+            }
+        })
+    }
+
+    fn wait_for_feed(&self, store: StoreId, request: WaitRequest) -> BoxFuture<'_, ()> {
+        let poll = IoRequest::FeedWait(store, request.into());
+        Box::pin(async move { drop(self.sim.io(poll, LONG_POLL_TIMEOUT).await) })
     }
 }
 

@@ -9,7 +9,7 @@ use futures::future::BoxFuture;
 use futures::task::LocalSpawnExt;
 use parking_lot::{Mutex, MutexGuard};
 use quorate_proto::{NodeId, StoreId};
-use quorate_wire::change_feed::ReadRequest;
+use quorate_wire::change_feed::{ReadRequest, WaitRequest};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use rand::rngs::SmallRng;
 
@@ -30,6 +30,7 @@ pub(crate) enum IoRequest {
     Placement(Box<PdRequest>),
     Store(StoreId, Box<RequestCmd>),
     Feed(Box<ReadRequest>),
+    FeedWait(StoreId, Box<WaitRequest>),
     Sleep,
 }
 
@@ -256,6 +257,9 @@ impl ClientHost {
                 }
                 IoRequest::Feed(request) => {
                     (NodeId(request.store_id), Body::FeedRequest { call, request })
+                }
+                IoRequest::FeedWait(store, request) => {
+                    (store.into(), Body::FeedWait { call, request })
                 }
                 IoRequest::Sleep => continue,
             };

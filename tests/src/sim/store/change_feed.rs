@@ -2,14 +2,17 @@
 //! simulator events, so that other events can occur in between.
 
 use std::sync::Arc;
+use std::task::Waker;
 
 use quorate_consensus::multi_raft::RaftEvent;
 use quorate_engine::EngineError;
-use quorate_proto::{NodeId, RegionId};
+use quorate_proto::{KeyRange, NodeId, RegionId, Tso};
 use quorate_store::core::execution::change_feed::{FeedLimits, FeedRead};
 use quorate_store::core::execution::txn_scheduler::TxnRuntime;
+use quorate_store::core::mvcc::{MvccReader, scan_locks};
+use quorate_wire::change_feed::read_request::PushedTxn;
 use quorate_wire::change_feed::read_response::Result as ReadResult;
-use quorate_wire::change_feed::{ReadRequest, Retry};
+use quorate_wire::change_feed::{Position, ReadRequest, Retry, WaitRequest};
 
 use super::StoreRole;
 use super::serving::ServingJob;
@@ -27,6 +30,9 @@ pub(super) struct PendingFeedRead {
     read: FeedRead,
     running_tasks: usize,
 }
+
+/// A long poll: its caller, and the position from which it waits for changes.
+pub(super) struct FeedWait((NodeId, u64), Position);
 
 /// Returns a store's change feed limits. On every second store they are so small that entries are
 /// evicted from the feeds' in-memory indexes, and a scan needs several reads.
@@ -50,6 +56,16 @@ impl StoreRole {
             for route in &mut request.regions {
                 let region = self.directory.get(RegionId(route.id)).and_then(|it| it.region());
                 route.version = region.map_or(route.version, |it| it.epoch.version);
+            }
+        }
+        if host.cx.has_mutant(Mutant::FeedPassesLocks) {
+            let reader = MvccReader { reader: host.disk, safe_point: Tso::ZERO };
+            let page = scan_locks(&reader, &KeyRange::new("", ""), 16, |_| true);
+            for (_, lock) in page.into_iter().flat_map(|page| page.locks) {
+                request.pushed.push(PushedTxn {
+                    start_ts: lock.start_ts.0,
+                    min_commit_ts: request.to_ts + 1,
+                });
             }
         }
         let without_memory_locks =
@@ -77,6 +93,27 @@ impl StoreRole {
         for task in tasks {
             self.begin_task(TaskOrigin::Feed(number), Expected::Any, Box::new(task), host);
         }
+    }
+
+    pub(crate) fn wait_for_feed(
+        &mut self,
+        caller: (NodeId, u64),
+        request: WaitRequest,
+        host: &mut Host<'_>,
+    ) {
+        self.feed_waits.insert(request.feed_id, FeedWait(caller, request.from.unwrap_or_default()));
+        self.end_feed_waits(host);
+    }
+
+    /// Responds to the long polls whose feeds may have changes.
+    pub(super) fn end_feed_waits(&mut self, host: &mut Host<'_>) {
+        self.feed_waits.retain(|feed_id, FeedWait(caller, from)| {
+            let is_ready = self.feeds.poll_changes(*feed_id, from, Waker::noop()).is_ready();
+            if is_ready {
+                respond(*caller, ReadResult::Retry(Retry::default()), host);
+            }
+            !is_ready
+        });
     }
 
     /// Handles the end of one of a read's per-region tasks, such as a leadership check.

@@ -44,7 +44,7 @@ use quorate_wire::placement::StoreReport;
 
 use self::background::RequestPurpose;
 pub(crate) use self::background::{store_address, store_join_request};
-use self::change_feed::PendingFeedRead;
+use self::change_feed::{FeedWait, PendingFeedRead};
 pub(crate) use self::ingesting::SimIngestion;
 use self::serving::{ServingJob, SimCaller, TokenWaiter};
 use self::transactions::Task;
@@ -70,6 +70,8 @@ pub(crate) struct StoreRole {
     polls: BTreeMap<RegionId, WatchPolls<SimCaller>>,
     feeds: ChangeFeeds,
     feed_reads: BTreeMap<u64, PendingFeedRead>,
+    /// The latest long poll of each feed.
+    feed_waits: BTreeMap<u64, FeedWait>,
     /// Whether a graceful shutdown is in progress.
     pub(crate) is_stopping: bool,
     /// For an injected bug (`Mutant`): the previous timestamp fetched for a transaction.
@@ -144,6 +146,7 @@ impl StoreRole {
                 change_feed::limits(node),
             ),
             feed_reads: BTreeMap::new(),
+            feed_waits: BTreeMap::new(),
             transactions: TxnRuntime::new(Arc::clone(&directory), engine, concurrency_state),
             tasks: BTreeMap::new(),
             polls: BTreeMap::new(),
@@ -233,6 +236,7 @@ impl StoreRole {
             }
         }
         let outcome = outcome?;
+        self.end_feed_waits(host);
         for progress in &outcome.progress {
             self.check((progress.group, progress.index.0, false), host)?;
         }

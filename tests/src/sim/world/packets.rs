@@ -33,6 +33,7 @@ impl World {
                 | Body::StaleResponse { .. }
                 | Body::KvRequest { .. }
                 | Body::FeedRequest { .. }
+                | Body::FeedWait { .. }
                 | Body::FeedResponse { .. }
                 | Body::KvResponse { .. }
                 | Body::PdRequest { .. } => {}
@@ -90,6 +91,11 @@ impl World {
                 let response = response.as_deref();
                 process
                     .with_store(cx, |store, host| store.on_barrier_response(call, response, host));
+            }
+            Body::FeedWait { call, request } => {
+                process.with_store(cx, |store, host| {
+                    store.wait_for_feed((from, call), *request, host)
+                });
             }
             Body::FeedRequest { call, request } => {
                 process.with_store(cx, |store, host| store.read_feed(from, call, *request, host));
@@ -164,7 +170,9 @@ impl World {
                 let body = Body::PdResponse { call, reply: PdReply::NotLeader(None) };
                 self.cx.send(to, from, LinkLane::Services, body);
             }
-            Body::KvRequest { call, .. } | Body::FeedRequest { call, .. } => {
+            Body::KvRequest { call, .. }
+            | Body::FeedRequest { call, .. }
+            | Body::FeedWait { call, .. } => {
                 let body = Body::KvResponse { call, response: None };
                 self.cx.send(to, from, LinkLane::Services, body);
             }

@@ -295,11 +295,11 @@ fn read_page(read: &FeedRead, reader: &MvccReader<'_>) -> Result<ReadResult, Eng
             (next, has_more) = (at, true);
             break;
         }
-        let Some(change) = read_change(reader, &at, request.previous_values)? else {
+        let Some(entry) = read_change(reader, &at, request.previous_values)? else {
             return Ok(retry("a commit record was removed during the read"));
         };
-        bytes += size_of::<page::Entry>() + change.encoded_len();
-        entries.push(page::Entry { commit_ts: at.commit_ts, change: Some(change) });
+        bytes += size_of::<page::Entry>() + entry.encoded_len();
+        entries.push(entry);
     }
     let mut locks = Vec::new();
     for key in locked_keys {

@@ -1,0 +1,23 @@
+//! Tests of the spacing of a feed's rounds.
+
+use super::*;
+
+/// Runs rounds as early as allowed, and returns the milliseconds between them.
+fn gaps(pacer: &mut Pacer, now: &mut Instant) -> [u128; 9] {
+    std::array::from_fn(|_| {
+        let (started_at, pause) = (*now, pacer.pause_after(*now, 0));
+        *now = pause.due.max(pause.earliest);
+        (*now - started_at).as_millis()
+    })
+}
+
+#[test]
+fn rounds_are_early_only_after_idleness() {
+    let (mut pacer, mut now) = (Pacer::default(), Instant::now());
+    gaps(&mut pacer, &mut now);
+    assert_eq!(gaps(&mut pacer, &mut now), [10; 9]);
+    now += Duration::from_secs(60);
+    assert_eq!(gaps(&mut pacer, &mut now), [2, 2, 2, 2, 2, 2, 8, 10, 10]);
+    pacer.on_reads(Duration::from_secs(1));
+    assert_eq!(gaps(&mut pacer, &mut now), [BUSY_INTERVAL.as_millis(); 9]);
+}

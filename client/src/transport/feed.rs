@@ -1,0 +1,73 @@
+//! The calls of a change feed to a store, over gRPC or in a simulated environment.
+
+use std::time::Duration;
+
+use quorate_proto::{StoreId, limits::MAX_FEED_RESPONSE_BYTES};
+use quorate_wire::change_feed::{
+    ReadRequest, Retry, WaitRequest, feed_source_client::FeedSourceClient,
+    read_response::Result as ReadResult,
+};
+// These need no runtime, so deterministic code may use them.
+pub(crate) use tokio::sync::{Notify, mpsc};
+use tonic::{Code, Status};
+
+use super::io::Io;
+use crate::connection::{link::Link, path::PathHealth};
+
+impl Io {
+    /// Sends a read. If the store does not respond, the result marks all of its routes as stale.
+    pub(crate) async fn read_feed(&self, request: ReadRequest, timeout: Duration) -> ReadResult {
+        let (store, deadline) = (StoreId(request.store_id), self.now() + timeout);
+        let region_ids = request.regions.iter().map(|region| region.id).collect();
+        if let Self::Simulated(environment) = self {
+            return environment.read_feed(request, deadline).await.unwrap_or_else(|error| {
+                ReadResult::Retry(Retry { reason: format!("{error:?}"), region_ids })
+            });
+        }
+        let call = async {
+            // Refreshing a route needs the store's lane. Keep it probed, so that both connections
+            // detect a failure at the same time.
+            self.connect(store);
+            let (link, mut source) = self.feed_source(store).await?;
+            let response = tokio::select! {
+                response = source.read(request) => response?.into_inner(),
+                () = link.until(|state| state.health == PathHealth::Silent) => {
+                    link.retire();
+                    return Err(Status::unavailable("the store does not respond"));
+                }
+            };
+            response.result.ok_or_else(|| Status::unknown("unrecognized change feed response"))
+        };
+        let status = match self.timeout_at(deadline, call).await {
+            Some(Ok(result)) => return result,
+            Some(Err(status)) => status,
+            None => Status::unavailable(format!("no response within {timeout:?}")),
+        };
+        let reason = status.message().to_owned();
+        match status.code() {
+            Code::PermissionDenied | Code::Unauthenticated => ReadResult::Invalid(reason),
+            Code::Unimplemented => {
+                ReadResult::Invalid(format!("{store} lacks change feeds: upgrade the cluster"))
+            }
+            _ => {
+                self.directory().forget_channel(store);
+                ReadResult::Retry(Retry { reason, region_ids })
+            }
+        }
+    }
+
+    /// Makes a long poll. Ignores any error: the next read gets it too, and handles it.
+    pub(crate) async fn wait_for_feed(&self, store: StoreId, request: WaitRequest) {
+        if let Self::Simulated(environment) = self {
+            environment.wait_for_feed(store, request).await;
+        } else if let Ok((_, mut source)) = self.feed_source(store).await {
+            let _ = source.wait(request).await;
+        }
+    }
+
+    async fn feed_source(&self, store: StoreId) -> Result<(Link, FeedSourceClient<Link>), Status> {
+        let link = self.directory().channel(store).await.map_err(Status::unavailable)?;
+        let source = FeedSourceClient::new(link.clone());
+        Ok((link, source.max_decoding_message_size(MAX_FEED_RESPONSE_BYTES)))
+    }
+}
