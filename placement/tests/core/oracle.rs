@@ -236,3 +236,17 @@ proptest! {
         prop_assert!(oracle.allocate(1, at).is_ok());
     }
 }
+
+#[test]
+fn throttled_blocks_do_not_drive_the_clock_ahead() {
+    // The lead that a failover leaves delays no request.
+    let (mut now, lead_ms) = (at(START_MS), CEILING_AHEAD_MS);
+    let mut oracle = TimestampOracle::new(START_MS + lead_ms, u64::MAX, now);
+    assert_eq!(oracle.throttle(100_000, now), Duration::ZERO);
+    for _ in 0..1_000 {
+        assert_eq!(oracle.throttle(3, now), Duration::ZERO);
+        let delay = oracle.throttle(100_000, now);
+        advance_clocks(&mut now, delay.as_millis() as u64);
+        assert!(oracle.allocate(100_000, now).unwrap().physical_ms < now.wall_ms + lead_ms + 60);
+    }
+}

@@ -39,6 +39,11 @@ const MIN_HEADROOM_MS: u64 = 500;
 /// failover can add are thus absorbed in about three minutes.
 const SLOWDOWN_DIVISOR: u32 = 64;
 
+/// How far allocations may drive the physical part ahead of the clocks before large requests wait.
+const MAX_BORROWED_MS: u64 = 50;
+/// The smallest request that is throttled.
+const THROTTLED_COUNT: u64 = 1_024;
+
 /// A reading of both clocks.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClockReading {
@@ -153,6 +158,13 @@ impl TimestampOracle {
         self.physical_ms
     }
 
+    /// Returns how long a request for `count` timestamps should wait. Each exhausted millisecond
+    /// advances the physical part, so large requests could otherwise drive it ahead without bound.
+    pub fn throttle(&self, count: u64, at: ClockReading) -> Duration {
+        let excess_ms = self.physical_ms.saturating_sub(self.clocks_at(at) + MAX_BORROWED_MS);
+        Duration::from_millis(if count < THROTTLED_COUNT { 0 } else { excess_ms })
+    }
+
     /// Returns a new ceiling to propose, once half of the headroom is used.
     pub fn next_ceiling(&self, at: ClockReading) -> Option<u64> {
         let now = self.physical_at(at);
@@ -181,10 +193,15 @@ impl TimestampOracle {
 
     /// Returns the physical part at `at`, ignoring the ceiling.
     fn physical_at(&self, at: ClockReading) -> u64 {
+        self.clocks_at(at).max(self.physical_ms)
+    }
+
+    /// Returns the physical part that the clocks alone would give.
+    fn clocks_at(&self, at: ClockReading) -> u64 {
         let (from_ms, since) = self.anchor;
         let passed = at.now.since(since);
         let monotonic_ms = from_ms + (passed - passed / SLOWDOWN_DIVISOR).as_millis() as u64;
-        at.wall_ms.max(monotonic_ms).max(self.physical_ms)
+        at.wall_ms.max(monotonic_ms)
     }
 
     fn advance(&mut self, at: ClockReading) {

@@ -22,6 +22,10 @@ impl LeaderRequest for Timestamps {
     type Response = Vec<GrantedTimestamp>;
 
     fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        let delay = ctx.oracle.throttle(self.0.iter().sum(), ctx.at);
+        if ctx.waited < delay {
+            return Ok(RequestStep::Wait(delay - ctx.waited));
+        }
         ctx.leader.issued_timestamps = true;
         ctx.oracle.set_tag(ctx.state.era_tag());
         let granted = self.0.iter().map(|count| ctx.oracle.allocate(*count, ctx.at));
