@@ -72,17 +72,20 @@ pub use base::error::{Error, Result};
 pub use base::options::{ClientOptions, Isolation, ReadFrom, ReadOptions};
 pub use base::range::{IntoKeyRange, only, prefix};
 pub use dispatch::client::{Client, KvPair, RegionRoute};
+#[doc(hidden)]
+pub use dispatch::client_io::ClientIo;
 pub use placement::{PlacementClient, PlacementOptions, RegionInfo, Timestamp};
 pub use quorate_proto::tls::{CertificateError, Dialer, TlsFiles};
 pub use quorate_proto::{KeyRange, checksum::Checksum};
+pub use quorate_wire::alignment::MAX_SEQUENCE_VALUES;
 pub use raw::operation::{Operation, OperationStatus};
 pub use raw::scan::Scan;
 pub use raw::single::{Swap, Ttl};
 pub use raw_kv::fake::{Fake, FakeWatch};
 pub use raw_kv::{RawKv, WatchStream};
 pub use txn::{
-    AtomicOutcome, AtomicWrite, KeyVersion, ResolvedTransaction, Snapshot, Transaction, TxnError,
-    TxnLock, TxnResult,
+    AtomicOutcome, AtomicWrite, KeyVersion, PageOptions, ResolvedTransaction, SequenceOutcome,
+    Snapshot, Transaction, TxnError, TxnLock, TxnResult, Versioned, VersionedPage,
 };
 pub use watch::{Revision, WatchEvent, Watcher};
 

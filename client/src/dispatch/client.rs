@@ -13,7 +13,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_proto::{Peer, Region, RegionId};
 use quorate_wire::{
-    kvrpcpb, raw::OperationId, tikvpb::batch_commands_request::request::Cmd as RequestCmd,
+    alignment::Alignment, kvrpcpb, raw::OperationId,
+    tikvpb::batch_commands_request::request::Cmd as RequestCmd,
 };
 use tokio::runtime::Handle;
 
@@ -82,6 +83,8 @@ pub(crate) struct Inner {
     /// See [`with_operation_id`](crate::simulation::with_operation_id).
     pub(crate) fixed_operation_id: Option<Box<OperationId>>,
     pub(crate) isolation: Isolation,
+    /// See [`Client::with_aligned_commits`].
+    pub(crate) alignment: Alignment,
     pub(crate) txn_limits: TxnLimits,
     pub(crate) io: Io,
     pub(crate) routers: Arc<Routers>,
@@ -228,6 +231,7 @@ impl Client {
                 awaits_lock_release: false,
                 fixed_operation_id: None,
                 isolation: Isolation::default(),
+                alignment: Alignment::default(),
                 txn_limits,
                 routers,
                 lookup_permits: Semaphore::new(MAX_LOOKUPS).into(),
@@ -270,6 +274,22 @@ impl Client {
     #[must_use]
     pub fn with_isolation(&self, isolation: Isolation) -> Client {
         self.clone_with(|inner| inner.isolation = isolation)
+    }
+
+    /// Returns a clone whose commit timestamps are multiples of 2^`shift`. No two aligned commits
+    /// share a timestamp, so `timestamp >> shift` is a short, unique version number. A timestamp
+    /// from after such a commit still sees it when rounded down. A `shift` of 0 turns this off.
+    ///
+    /// Below `cluster_version` 15, such commits may be refused.
+    ///
+    /// # Errors
+    /// [`Error::InvalidArgument`] if `shift` exceeds 11.
+    pub fn with_aligned_commits(&self, shift: u32) -> Result<Client> {
+        let alignment = Alignment::new(shift).ok_or_else(|| {
+            let max = Alignment::MAX_SHIFT;
+            Error::InvalidArgument(format!("the shift must be at most {max}, not {shift}"))
+        })?;
+        Ok(self.clone_with(|inner| inner.alignment = alignment))
     }
 
     /// Returns a clone that sends each write at most once, without an operation id. That is

@@ -66,7 +66,7 @@ impl<F: Fn(StoreId, usize) -> Reply + Send + Sync> Environment for ScriptedStore
         std::future::ready(reply.map(ResponseCmd::RawPut)).boxed()
     }
 
-    fn timestamps(&self, _: u8, _: Duration) -> BoxFuture<'_, Result<Tso>> {
+    fn timestamps(&self, _: u32, _: Duration) -> BoxFuture<'_, Result<Tso>> {
         panic!("a put needs no timestamp");
     }
 

@@ -2,6 +2,7 @@
 //! operation on one region, and [`parts`] divides a batch among regions.
 
 pub(crate) mod client;
+pub(crate) mod client_io;
 pub(crate) mod execute;
 pub(crate) mod parts;
 mod retry;

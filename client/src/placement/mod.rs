@@ -220,12 +220,12 @@ impl PlacementClient {
 
     /// Like [`Self::timestamp`], but returns the first of `count`. This is not a stable API.
     #[doc(hidden)]
-    pub async fn consecutive_timestamps(&self, count: u8) -> Result<Timestamp> {
+    pub async fn consecutive_timestamps(&self, count: u32) -> Result<Timestamp> {
         self.timestamps(count, self.core.options().deadline).await
     }
 
     /// Allocates `count` consecutive timestamps and returns the first.
-    pub(crate) async fn timestamps(&self, count: u8, timeout: Duration) -> Result<Timestamp> {
+    pub(crate) async fn timestamps(&self, count: u32, timeout: Duration) -> Result<Timestamp> {
         let left = self.end.map_or(timeout, |end| end.saturating_duration_since(Instant::now()));
         self.tso.next(count, timeout.min(left)).await
     }

@@ -7,6 +7,7 @@ use std::{
 };
 
 use quorate_proto::wire::pdpb::{self, pd_client::PdClient};
+use quorate_wire::alignment::MAX_TIMESTAMPS;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
@@ -23,14 +24,13 @@ use crate::{
 
 /// Capacity of the request queue. Further callers wait for space.
 const QUEUE_CAPACITY: usize = 65_536;
-/// Maximum callers per batch. Their timestamps, a few each, must fit in the 2¹⁸ logical values of
-/// one millisecond.
+/// Maximum callers per batch.
 const MAX_BATCH: usize = 10_000;
 /// Timeout of one response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A request for a number of consecutive timestamps, and the channel that receives the first.
-type TimestampCaller = (u8, oneshot::Sender<Timestamp>);
+type TimestampCaller = (u32, oneshot::Sender<Timestamp>);
 
 /// The queue of timestamp requests.
 #[derive(Clone)]
@@ -55,7 +55,7 @@ impl TimestampQueue {
     }
 
     /// Allocates `count` consecutive timestamps and returns the first.
-    pub(super) async fn next(&self, count: u8, timeout: Duration) -> Result<Timestamp> {
+    pub(super) async fn next(&self, count: u32, timeout: Duration) -> Result<Timestamp> {
         let (caller, timestamp) = oneshot::channel();
         let request = async {
             self.callers.send((count, caller)).await.ok()?;
@@ -83,16 +83,15 @@ async fn serve(client: Weak<LeaderClient>, mut callers: mpsc::Receiver<Timestamp
                 break;
             }
             let Some(client) = client.upgrade() else { return };
-            let count = waiting.iter().map(|(count, _)| u32::from(*count)).sum();
+            let (served, count) = next_request(&waiting);
             match batch(&client, &mut stream, count).await {
                 Ok(mut next) => {
-                    for (count, caller) in waiting.drain(..) {
+                    for (count, caller) in waiting.drain(..served) {
                         // A caller that has cancelled leaves a gap, which is harmless.
                         let _ = caller.send(next);
                         next.logical += u64::from(count);
                     }
                     backoff = RetryDelays::new(rand::random());
-                    break;
                 }
                 Err(reason) => {
                     debug!(%reason, "timestamp request failed");
@@ -103,6 +102,18 @@ async fn serve(client: Weak<LeaderClient>, mut callers: mpsc::Receiver<Timestamp
             }
         }
     }
+}
+
+/// Returns how many of the first callers fit into one request, and their number of timestamps.
+fn next_request(waiting: &[TimestampCaller]) -> (usize, u32) {
+    let mut total = 0u32;
+    for (index, (count, _)) in waiting.iter().enumerate() {
+        if index > 0 && total.saturating_add(*count) > MAX_TIMESTAMPS {
+            return (index, total);
+        }
+        total += count;
+    }
+    (waiting.len(), total)
 }
 
 /// Requests `count` timestamps and returns the first.

@@ -34,7 +34,7 @@ pub trait Environment: Send + Sync {
         deadline: Instant,
     ) -> BoxFuture<'_, Result<ResponseCmd, SendError>>;
     /// Allocates `count` consecutive timestamps and returns the first.
-    fn timestamps(&self, count: u8, timeout: Duration) -> BoxFuture<'_, Result<Tso>>;
+    fn timestamps(&self, count: u32, timeout: Duration) -> BoxFuture<'_, Result<Tso>>;
     /// Looks up the region that contains `key`.
     fn region(&self, key: Bytes, deadline: Instant) -> BoxFuture<'_, Result<RegionInfo>>;
     /// Looks up the region that contains the keys just below `end`, which is unbounded if empty.

@@ -142,7 +142,7 @@ impl Io {
     }
 
     /// Allocates `count` consecutive timestamps and returns the first.
-    pub(crate) async fn timestamps(&self, count: u8, timeout: Duration) -> Result<Tso> {
+    pub(crate) async fn timestamps(&self, count: u32, timeout: Duration) -> Result<Tso> {
         match self {
             Self::Network { placement, .. } => {
                 Ok(Tso(placement.timestamps(count, timeout).await?.as_u64()))

@@ -13,8 +13,9 @@ use quorate_wire::kvrpcpb::{
 };
 
 use super::{
-    DEADLINE_MARGIN, RESERVED_TIMESTAMPS,
-    error::{TxnError, TxnResult, from_key_error},
+    DEADLINE_MARGIN,
+    commit::with_alignment,
+    error::{TxnError, TxnResult, from_key_error, unsupported},
     lock::TxnOutcome,
     resolve::LockResolver,
 };
@@ -58,6 +59,13 @@ pub enum AtomicOutcome {
     },
 }
 
+/// The first start timestamp of an atomic write, and the first commit timestamp that it proposes.
+#[derive(Clone, Copy)]
+pub(super) struct AtomicTimestamps {
+    pub(super) start: Tso,
+    offer: Tso,
+}
+
 impl AtomicWrite {
     /// Sets `key` to `value`.
     pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
@@ -90,7 +98,7 @@ impl AtomicWrite {
         Self { condition: Condition::CommitTs(at.as_u64()), ..self }
     }
 
-    fn new(key: Bytes, update: Update) -> Self {
+    pub(super) fn new(key: Bytes, update: Update) -> Self {
         Self { key, update, condition: Condition::Always(true) }
     }
 
@@ -129,7 +137,7 @@ impl Client {
     /// release before 0.1.3. Nothing is written unless the error is [`TxnError::Undetermined`].
     pub async fn write_atomic(&self, write: AtomicWrite) -> TxnResult<AtomicOutcome> {
         write.check()?;
-        self.run_atomic(write).await
+        self.run_atomic(self.allocate_atomic(1).await?, write).await
     }
 
     /// Like [`Self::write_atomic`], but reports a write as undetermined if it is still running after
@@ -146,12 +154,25 @@ impl Client {
         })
     }
 
-    fn run_atomic(&self, write: AtomicWrite) -> BoxFuture<'_, TxnResult<AtomicOutcome>> {
+    /// Allocates a start and a commit timestamp for each of `versions`.
+    pub(super) async fn allocate_atomic(&self, versions: u32) -> TxnResult<AtomicTimestamps> {
+        // Stores ignore a proposal of `start + 1`, so one timestamp stays unused.
+        let (alignment, before_commits) = (self.inner.alignment, versions + 1);
+        let count = before_commits + versions * alignment.block();
+        let start = self.inner.io.timestamps(count, self.inner.options.deadline).await?;
+        let offer = alignment.round_up(Tso(start.0 + u64::from(before_commits)));
+        Ok(AtomicTimestamps { start, offer })
+    }
+
+    pub(super) fn run_atomic(
+        &self,
+        timestamps: AtomicTimestamps,
+        write: AtomicWrite,
+    ) -> BoxFuture<'_, TxnResult<AtomicOutcome>> {
         Box::pin(async move {
-            let (io, deadline) = (&self.inner.io, self.inner.options.deadline);
-            let start = io.timestamps(1 + RESERVED_TIMESTAMPS, deadline).await?;
+            let start = timestamps.start;
             let mut attempt = self.inner.txn_retry_state(OPERATION);
-            let result = self.send_atomic(&mut attempt, start, &write).await;
+            let result = self.send_atomic(&mut attempt, timestamps, &write).await;
             if !attempt.maybe_applied || matches!(result, Ok(AtomicOutcome::Committed { .. })) {
                 return result;
             }
@@ -173,18 +194,19 @@ impl Client {
     async fn send_atomic(
         &self,
         attempt: &mut RetryState,
-        start: Tso,
+        AtomicTimestamps { start, offer }: AtomicTimestamps,
         AtomicWrite { key, update, condition }: &AtomicWrite,
     ) -> TxnResult<AtomicOutcome> {
         let (update, condition) = (Some(update.clone()), Some(condition.clone()));
         let request = PrewriteRequest {
             primary_lock: key.clone(),
             start_version: start.0,
-            min_commit_ts: start.0 + u64::from(RESERVED_TIMESTAMPS),
+            min_commit_ts: offer.0,
             try_one_pc: true,
             atomic: Some(kvrpcpb::AtomicWrite { update, condition }),
             ..PrewriteRequest::default()
         };
+        let request = with_alignment(request, self.inner.alignment);
         let response = loop {
             let mut response = self.inner.call_one(attempt, key, request.clone()).await?;
             match response.errors.pop() {
@@ -201,10 +223,7 @@ impl Client {
                 Ok(AtomicOutcome::Mismatch { found })
             }
             // An older store sees a prewrite without mutations, and writes nothing.
-            (None, 0) => {
-                let reason = "the store does not support atomic writes: upgrade the cluster".into();
-                Err(Error::Refused { operation: OPERATION, reason }.into())
-            }
+            (None, 0) => Err(unsupported(OPERATION, "atomic writes")),
             (None, at) => {
                 Ok(AtomicOutcome::Committed { at: Timestamp::from_u64(at), sum: response.sum })
             }

@@ -21,6 +21,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use quorate_proto::Tso;
+use quorate_wire::alignment::Alignment;
 use quorate_wire::kvrpcpb::{
     Assertion, AssertionLevel, CommitResponse, KeyError, LockInfo, Mutation, Op, PrewriteRequest,
     PrewriteResponse, ValidatedRead, prewrite_request::PessimisticAction,
@@ -393,6 +394,18 @@ impl Committer {
         let start = crate::placement::Timestamp::from_u64(self.start.0);
         CommitStep::Failed(TxnError::Undetermined { start, cause })
     }
+}
+
+/// Makes a 1PC prewrite ask for an aligned timestamp. An older store then sees a 2PC prewrite, so it
+/// cannot choose an unaligned one.
+pub(super) fn with_alignment(
+    mut request: PrewriteRequest,
+    alignment: Alignment,
+) -> PrewriteRequest {
+    if request.try_one_pc && alignment.is_required() {
+        (request.try_one_pc, request.aligned_one_pc) = (false, alignment.shift());
+    }
+    request
 }
 
 #[cfg(test)]

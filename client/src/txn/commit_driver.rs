@@ -17,7 +17,7 @@ use tracing::debug;
 
 use super::{
     call::{RegionResponse, TxnCall},
-    commit::{CommitStep, Committer},
+    commit::{CommitStep, Committer, with_alignment},
     error::TxnResult,
     pessimistic::TxnStart,
     read_set::ReadSet,
@@ -32,7 +32,7 @@ use crate::dispatch::{
 
 /// Number of transaction heartbeats within the TTL of a lock.
 const HEARTBEATS_PER_TTL: u32 = 3;
-/// Maximum keys in the request that commits the primary of a validated transaction.
+/// Maximum keys in the request that commits the primary of a validated or aligned transaction.
 const PRIMARY_BATCH_KEYS: usize = 64;
 
 /// A transaction that is being committed.
@@ -161,8 +161,17 @@ impl CommitDriver {
         }
     }
 
+    async fn fresh_commit_ts(&self) -> Result<Tso, Error> {
+        let (inner, alignment) = (&self.client.inner, self.client.inner.alignment);
+        if !alignment.is_required() {
+            return inner.io.timestamp().await;
+        }
+        let first = inner.io.timestamps(alignment.block(), inner.options.deadline).await?;
+        Ok(alignment.round_up(first))
+    }
+
     async fn commit_primary(&self, commit: &mut Committer) -> CommitStep {
-        let at = match self.client.inner.io.timestamp().await {
+        let at = match self.fresh_commit_ts().await {
             Ok(at) => at,
             Err(error) => return commit.abandon(error.into()),
         };
@@ -187,10 +196,13 @@ impl CommitDriver {
         commit.on_primary_result(at, attempt.maybe_applied, response)
     }
 
-    /// Returns the keys to commit first. Readers wait for the locks of a validated transaction, so
-    /// the keys that follow its primary in the same region are released in the same write.
+    /// Returns the keys to commit first. Readers wait for the locks of a validated transaction, and
+    /// readers of commit timestamps for those of an aligned one. So the keys that follow its primary
+    /// in the same region are released in the same write.
     fn primary_batch(&self, region_end: &Bytes) -> Vec<Bytes> {
-        let limit = if self.unchecked_reads.is_some() { PRIMARY_BATCH_KEYS } else { 1 };
+        let delays_readers =
+            self.unchecked_reads.is_some() || self.client.inner.alignment.is_required();
+        let limit = if delays_readers { PRIMARY_BATCH_KEYS } else { 1 };
         let after = self.mutations.partition_point(|mutation| mutation.key <= self.primary);
         let following = self.mutations[after..].iter().map(key);
         let neighbours = following.take_while(|key| region_end.is_empty() || *key < region_end);
@@ -204,15 +216,24 @@ impl CommitDriver {
         let max_items = WRITE_ITEMS.min(PART_BYTES / self.primary.len().max(1));
         let mut attempt = self.retry_state();
         let spec = BatchSpec { key, bytes, max_items, make_request: () };
-        let mut parts = 1;
+        let is_aligned = inner.alignment.is_required();
+        let (mut parts, mut to_prewrite, mut secondaries) = (1, self.mutations.clone(), Vec::new());
         if self.mutations.len() > 1 {
-            let (partitions, failed) =
+            let (mut partitions, failed) =
                 inner.partition(&attempt, self.mutations.clone(), &spec).await;
             failed.map(|part| part.result).transpose()?;
             parts = partitions.len();
+            // A lock without its primary cannot be pushed, and would delay change feeds.
+            let has_primary = |part: &Vec<Mutation>| part.iter().any(|it| it.key == self.primary);
+            if is_aligned && let Some(index) = partitions.iter().position(has_primary) {
+                to_prewrite = partitions.remove(index);
+                secondaries = partitions.concat();
+            }
         }
         let (start, held) = (self.txn_start.start, self.locked_keys.clone());
-        let mut commit = Committer::new(start, &self.mutations, parts, inner.txn_limits.async_keys)
+        // The timestamp of an async commit is derived from its locks, and may not be unique.
+        let async_keys = if is_aligned { 0 } else { inner.txn_limits.async_keys };
+        let mut commit = Committer::new(start, &self.mutations, parts, async_keys)
             .with_pessimistic_locks(self.primary.clone(), held);
         if self.unchecked_reads.is_some() {
             commit.require_validation();
@@ -220,20 +241,19 @@ impl CommitDriver {
         if commit.can_propose_commit_ts() {
             self.propose_commit_ts(&mut commit, &attempt).await?;
         }
-        let mut to_prewrite = self.mutations.clone();
         while !to_prewrite.is_empty() {
             let parts = {
                 let make = |mutations: &[Mutation], context| {
                     let lock_ttl = lock_ttl_ms(&self.client, self.txn_start.instant);
                     let request = commit.prewrite(mutations, &self.mutations);
                     let blind = self.is_blind && request.try_one_pc;
-                    PrewriteRequest {
+                    let request = PrewriteRequest {
                         context: self.txn_start.context(),
                         lock_ttl,
                         blind,
                         ..request
-                    }
-                    .command(context)
+                    };
+                    with_alignment(request, inner.alignment).command(context)
                 };
                 let spec = BatchSpec { key, bytes, max_items, make_request: make };
                 inner.run_parts(&attempt, std::mem::take(&mut to_prewrite), &spec).await
@@ -253,6 +273,9 @@ impl CommitDriver {
             commit.on_conflicting_locks(&locks);
             if commit.has_failed() {
                 break;
+            }
+            if to_prewrite.is_empty() {
+                to_prewrite = std::mem::take(&mut secondaries);
             }
             to_prewrite.sort_unstable_by(|a, b| a.key.cmp(&b.key));
             if !locks.is_empty()
@@ -274,18 +297,22 @@ impl CommitDriver {
         attempt: &RetryState,
     ) -> TxnResult<()> {
         let (client, inner) = (&self.client, &self.client.inner);
+        let (alignment, deadline) = (inner.alignment, inner.options.deadline);
         let at = match (&self.unchecked_reads, self.proposed_commit_ts) {
-            (None, Some(offer)) => offer,
-            (None, None) => inner.io.timestamps(1, inner.options.deadline).await?,
+            (None, Some(offer)) if !alignment.is_required() => offer,
+            (None, _) => {
+                alignment.round_up(inner.io.timestamps(alignment.block(), deadline).await?)
+            }
             (Some(reads), _) => {
                 // The store accepts only a timestamp above all reads, including these. No other
                 // transaction can commit at either of two consecutive timestamps.
-                let at = inner.io.timestamps(2, inner.options.deadline).await?;
+                let first = inner.io.timestamps(1 + alignment.block(), deadline).await?;
+                let at = alignment.round_up(first.next());
                 match client.reads_for_leader(attempt, reads, &self.primary).await? {
                     Some(reads) => commit.delegate_validation(reads),
-                    None => client.validate(reads, at, None).await?,
+                    None => client.validate(reads, at.prev(), None).await?,
                 }
-                at.next()
+                at
             }
         };
         commit.propose_commit_ts(at);

@@ -89,6 +89,14 @@ impl TxnError {
         Self::Stopped(Arc::from(reason.into()))
     }
 
+    /// Returns the region's GC safe point if a request failed because its timestamp is behind it.
+    pub fn safe_point(&self) -> Option<Timestamp> {
+        // TiKV's protocol has only a message for this error.
+        let Self::Failed(Error::Refused { reason, .. }) = self else { return None };
+        let (_, rest) = reason.split_once(" is too old: versions up to ")?;
+        rest.split(' ').next()?.parse().ok().map(Timestamp::from_u64)
+    }
+
     /// Returns true if the transaction may have committed despite the error.
     pub fn is_undetermined(&self) -> bool {
         match self {
@@ -158,6 +166,12 @@ pub(super) fn from_key_error(operation: &'static str, error: kvrpcpb::KeyError) 
     if reason.starts_with("pessimistic lock not found") {
         return TxnError::RolledBack { reason };
     }
+    Error::Refused { operation, reason }.into()
+}
+
+/// Returns the error for a response from a store that does not know `feature`.
+pub(super) fn unsupported(operation: &'static str, feature: &str) -> TxnError {
+    let reason = format!("the store does not support {feature}: upgrade the cluster");
     Error::Refused { operation, reason }.into()
 }
 

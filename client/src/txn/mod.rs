@@ -46,9 +46,11 @@ mod read;
 mod read_set;
 mod reservation;
 mod resolve;
+mod sequence;
 mod snapshot;
 mod starvation;
 mod validate;
+mod versioned;
 mod writes;
 
 pub(crate) use self::lock::TxnOutcome;
@@ -57,14 +59,16 @@ pub use self::{
     error::{TxnError, TxnResult},
     inspect::{KeyVersion, TxnLock},
     maintenance::ResolvedTransaction,
+    sequence::SequenceOutcome,
     snapshot::Snapshot,
+    versioned::{PageOptions, Versioned, VersionedPage},
 };
 
 use self::{
     commit_driver::CommitDriver,
     pessimistic::{PessimisticLocks, TxnStart},
     read::TxnSnapshot,
-    read_set::ReadSet,
+    read_set::{Fingerprint, ReadSet},
     resolve::ResolvedLocks,
     starvation::Contention,
     writes::WriteBuffer,
@@ -91,7 +95,7 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(500);
 /// Number of extra timestamps reserved after the start timestamp. The last can be proposed as the
 /// commit timestamp. `start + 1` cannot be proposed: the proposal is sent in `min_commit_ts`, where
 /// stores ignore that value because other clients send it without having reserved it.
-const RESERVED_TIMESTAMPS: u8 = 2;
+const RESERVED_TIMESTAMPS: u32 = 2;
 /// Maximum bytes of keys and values that one transaction may write.
 const MAX_BYTES: usize = 64 * 1024 * 1024;
 
@@ -203,6 +207,21 @@ impl Client {
     where
         F: Future<Output = TxnResult<T>>,
     {
+        Ok(self.transaction_with_commit_ts(body).await?.0)
+    }
+
+    /// Like [`Self::transaction`], but also returns the commit timestamp. That is the start timestamp
+    /// if there were no writes, or if `body` ended the transaction itself.
+    ///
+    /// # Errors
+    /// As [`Self::transaction`].
+    pub async fn transaction_with_commit_ts<T, F>(
+        &self,
+        body: impl Fn(Transaction) -> F,
+    ) -> TxnResult<(T, Timestamp)>
+    where
+        F: Future<Output = TxnResult<T>>,
+    {
         let started_at = self.inner.io.now();
         let time_limit = self.inner.options.deadline.saturating_mul(DEADLINE_MULTIPLIER);
         let mut backoff = RetryDelays::new(self.inner.io.random());
@@ -257,7 +276,7 @@ impl Client {
                 Err(error) if error.is_retryable() && io.now() + wait + DEADLINE_MARGIN < end => {
                     contention.on_failure(&error, io.now() - attempted_at);
                 }
-                result => return result,
+                result => return result.map(|(value, _)| value),
             }
             io.sleep(wait).await;
         }
@@ -268,7 +287,7 @@ impl Client {
         &self,
         body: &impl Fn(Transaction) -> F,
         contention: &mut Contention,
-    ) -> TxnResult<T>
+    ) -> TxnResult<(T, Timestamp)>
     where
         F: Future<Output = TxnResult<T>>,
     {
@@ -287,7 +306,7 @@ impl Client {
         &self,
         body: &impl Fn(Transaction) -> F,
         contention: &mut Contention,
-    ) -> TxnResult<T>
+    ) -> TxnResult<(T, Timestamp)>
     where
         F: Future<Output = TxnResult<T>>,
     {
@@ -310,8 +329,9 @@ impl Client {
         }
         let value = value?;
         match transaction.commit_with_proposed_ts(offer).await {
+            Ok(at) => Ok((value, at)),
             // `Ended` means that the body itself committed or rolled back.
-            Ok(_) | Err(TxnError::Ended) => Ok(value),
+            Err(TxnError::Ended) => Ok((value, Timestamp::from_u64(start.0))),
             Err(error) => Err(error),
         }
     }
@@ -339,8 +359,8 @@ impl Transaction {
         }
         let value = self.snapshot().get(&key).await?;
         if self.shared.is_serializable() {
-            self.shared
-                .with_pending(|pending| pending.reads.record_point(&key, value.as_deref()))?;
+            let found = value.as_deref().map(Fingerprint::of_value);
+            self.shared.with_pending(|pending| pending.reads.record_point(&key, found))?;
         }
         Ok(value)
     }

@@ -3,12 +3,13 @@
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_proto::{Region, Tso, limits};
-use quorate_wire::kvrpcpb::{GetRequest, KeyError, LockInfo, ScanRequest};
+use quorate_wire::kvrpcpb::{GetRequest, KeyError, LockInfo, ScanPage, ScanRequest, ScanResponse};
 
 use super::{
     call::RegionResponse,
-    error::{TxnResult, from_key_error},
+    error::{TxnResult, from_key_error, unsupported},
     resolve::{LockResolver, ResolvedLocks},
+    versioned::Versioned,
 };
 use crate::{
     base::error::Error,
@@ -16,8 +17,12 @@ use crate::{
         client::{Client, KvPair},
         execute::RetryState,
     },
+    placement::Timestamp,
     raw::scan::{key_after, lower_end},
 };
+
+/// Maximum concurrent point reads. They share the messages of each store's stream.
+pub(super) const CONCURRENT_GETS: usize = 64;
 
 /// A read view at one timestamp.
 pub(super) struct TxnSnapshot<'a> {
@@ -29,36 +34,63 @@ pub(super) struct TxnSnapshot<'a> {
 impl TxnSnapshot<'_> {
     /// Returns the value of a key, resolving locks as necessary.
     pub(super) async fn get(&self, key: &Bytes) -> TxnResult<Option<Bytes>> {
+        Ok(self.read_key(key, false).await?.map(|found| found.value))
+    }
+
+    /// Like [`Self::get`], with the commit timestamp.
+    pub(super) async fn get_versioned(&self, key: &Bytes) -> TxnResult<Option<Versioned>> {
+        match self.read_key(key, true).await? {
+            Some(found) if found.commit_ts.as_u64() == 0 => {
+                Err(unsupported("get", "commit timestamps"))
+            }
+            found => Ok(found),
+        }
+    }
+
+    async fn read_key(&self, key: &Bytes, need_commit_ts: bool) -> TxnResult<Option<Versioned>> {
         let mut attempt = self.client.inner.txn_retry_state("get");
         loop {
             let context = Some(self.resolved_locks.context());
-            let request = GetRequest {
-                context,
-                key: key.clone(),
-                version: self.read_ts.0,
-                need_commit_ts: false,
-            };
+            let request =
+                GetRequest { context, key: key.clone(), version: self.read_ts.0, need_commit_ts };
             let response = self.client.inner.call_one(&mut attempt, key, request).await?;
             match response.error {
-                None => return Ok((!response.not_found).then_some(response.value)),
-                Some(error) => self.resolve_locks(&mut attempt, [*error]).await?,
+                None if response.not_found => return Ok(None),
+                None => {
+                    let commit_ts = Timestamp::from_u64(response.commit_ts);
+                    return Ok(Some(Versioned { value: response.value, commit_ts }));
+                }
+                Some(error) => self.resolve_locks(&mut attempt, [*error], need_commit_ts).await?,
             }
         }
     }
 
     /// Returns one page of pairs from the region of `start`, and the start of the next page (`None`
     /// at the end). With `reverse`, reads downwards from `end` and returns the end of the next page.
-    pub(super) fn page<'a>(
+    pub(super) async fn page(
+        &self,
+        start: &Bytes,
+        end: &Bytes,
+        limit: usize,
+        reverse: bool,
+    ) -> TxnResult<(Vec<KvPair>, Option<Bytes>)> {
+        let max_page = self.client.inner.options.scan_page.clamp(1, limits::MAX_SCAN_LIMIT);
+        let limit = u32::try_from(limit).unwrap_or(max_page).clamp(1, max_page);
+        let (response, next) = self.scan_region(start, end, limit, reverse, None).await?;
+        Ok((response.pairs.into_iter().map(|pair| (pair.key, pair.value)).collect(), next))
+    }
+
+    /// Like [`Self::page`], but returns the store's response.
+    pub(super) fn scan_region<'a>(
         &'a self,
         start: &'a Bytes,
         end: &'a Bytes,
-        limit: usize,
+        mut limit: u32,
         reverse: bool,
-    ) -> BoxFuture<'a, TxnResult<(Vec<KvPair>, Option<Bytes>)>> {
+        page: Option<ScanPage>,
+    ) -> BoxFuture<'a, TxnResult<(ScanResponse, Option<Bytes>)>> {
         Box::pin(async move {
             let mut attempt = self.client.inner.txn_retry_state("scan");
-            let max_page = self.client.inner.options.scan_page.clamp(1, limits::MAX_SCAN_LIMIT);
-            let mut limit = u32::try_from(limit).unwrap_or(max_page).clamp(1, max_page);
             let (from, first_key) =
                 if reverse { (end, last_key_below(end)) } else { (start, start.clone()) };
             let boundary: fn(&Region) -> &Bytes = match reverse {
@@ -79,10 +111,11 @@ impl TxnSnapshot<'_> {
                     reverse,
                     limit,
                     version: self.read_ts.0,
+                    page,
                     ..ScanRequest::default()
                 };
                 let call = self.client.inner.call_towards(&mut attempt, &first_key, boundary, make);
-                let (response, boundary) = match call.await? {
+                let (mut response, boundary) = match call.await? {
                     RegionResponse::Response(response, boundary) => (response, boundary),
                     RegionResponse::TooLarge(_) if limit > 1 => {
                         limit = (limit / 8).max(1);
@@ -94,23 +127,28 @@ impl TxnSnapshot<'_> {
                 };
                 let errors =
                     response.pairs.iter().filter_map(|pair| pair.error.as_deref().cloned());
-                let errors: Vec<KeyError> = response.error.into_iter().chain(errors).collect();
+                let errors: Vec<KeyError> =
+                    response.error.take().into_iter().chain(errors).collect();
                 if !errors.is_empty() {
-                    self.resolve_locks(&mut attempt, errors).await?;
+                    self.resolve_locks(&mut attempt, errors, page.is_some()).await?;
                     continue;
                 }
-                let full = response.pairs.len() >= limit as usize;
-                let next = match response.pairs.last() {
-                    Some(last) if full && reverse => last.key.clone(),
-                    Some(last) if full => key_after(&last.key),
-                    Some(_) | None => stop(&boundary),
+                let last_key = match &response.page {
+                    Some(end) => end.last_key.as_ref(),
+                    None if page.is_some() => return Err(unsupported("scan", "pages and counts")),
+                    None if response.pairs.len() < limit as usize => None,
+                    None => response.pairs.last().map(|pair| &pair.key),
                 };
-                let pairs = response.pairs.into_iter().map(|pair| (pair.key, pair.value)).collect();
+                let next = match last_key {
+                    Some(key) if reverse => key.clone(),
+                    Some(key) => key_after(key),
+                    None => stop(&boundary),
+                };
                 let is_last_page = match reverse {
                     false => next.is_empty() || (!end.is_empty() && next >= *end),
                     true => next <= *start,
                 };
-                return Ok((pairs, (!is_last_page).then_some(next)));
+                return Ok((response, (!is_last_page).then_some(next)));
             }
         })
     }
@@ -120,6 +158,7 @@ impl TxnSnapshot<'_> {
         &self,
         attempt: &mut RetryState,
         errors: impl IntoIterator<Item = KeyError>,
+        needs_commit_ts: bool,
     ) -> TxnResult<()> {
         let mut locks: Vec<LockInfo> = Vec::new();
         for mut error in errors {
@@ -132,7 +171,11 @@ impl TxnSnapshot<'_> {
         Box::pin(self.client.resolve_locks(
             attempt,
             locks,
-            LockResolver::Reader(self.read_ts, self.resolved_locks),
+            LockResolver::Reader {
+                at: self.read_ts,
+                resolved_locks: self.resolved_locks,
+                needs_commit_ts,
+            },
         ))
         .await
     }

@@ -1,10 +1,10 @@
-//! What a serializable transaction has read: keys, ranges, and a hash of each value that it found.
+//! What a serializable transaction has read: keys, ranges, and a fingerprint of each value.
 //!
 //! The set describes the stored data, without the transaction's own writes. Its hashes are
 //! cryptographic, so that no choice of values can hide a change.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, btree_map::Range},
     ops::Bound,
 };
 
@@ -12,45 +12,97 @@ use blake3::{Hash, hash};
 use bytes::Bytes;
 use quorate_wire::kvrpcpb::{Mutation, Op};
 
-use crate::{base::error::Error, dispatch::client::KvPair};
+use super::versioned::Versioned;
+use crate::{base::error::Error, dispatch::client::KvPair, placement::Timestamp};
 
 /// Maximum size of a read set. Values do not count.
 const MAX_BYTES: usize = 128 * 1024 * 1024;
 /// The bytes that a key or a range counts for, besides its length.
 const ENTRY_BYTES: usize = 100;
 
+/// What must be unchanged about a value that was read.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Fingerprint {
+    Value(Hash),
+    /// The commit timestamp, which also determines the value.
+    Version(Timestamp),
+}
+
+impl Fingerprint {
+    pub(super) fn of_value(value: &[u8]) -> Self {
+        Self::Value(hash(value))
+    }
+
+    pub(super) fn of_version(found: &Versioned) -> Self {
+        Self::Version(found.commit_ts)
+    }
+
+    pub(super) fn is_version(&self) -> bool {
+        matches!(self, Self::Version(_))
+    }
+
+    /// Returns true if a value, with its commit timestamp if that was read, has this fingerprint.
+    pub(super) fn matches(&self, value: &[u8], commit_ts: Option<Timestamp>) -> bool {
+        match self {
+            Self::Value(before) => *before == hash(value),
+            Self::Version(before) => Some(*before) == commit_ts,
+        }
+    }
+}
+
 /// The reads of one transaction. At its size limit it forgets them all, because a transaction that
 /// stays read-only does not need them.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ReadSet {
     /// The result of each point read.
-    pub(super) points: BTreeMap<Bytes, Option<Hash>>,
+    pub(super) points: BTreeMap<Bytes, Option<Fingerprint>>,
     /// The start and end of each scanned page. An empty end is unbounded.
     pub(super) ranges: BTreeSet<(Bytes, Bytes)>,
     /// All pairs in `ranges`.
-    rows: BTreeMap<Bytes, Hash>,
+    rows: BTreeMap<Bytes, Fingerprint>,
     bytes: usize,
 }
 
 impl ReadSet {
-    pub(super) fn record_point(&mut self, key: &[u8], value: Option<&[u8]>) {
-        if !self.points.contains_key(key) && self.reserve(key.len()) {
+    /// Records a point read. Here and in ranges, a version replaces a hash, because it is stricter.
+    pub(super) fn record_point(&mut self, key: &[u8], found: Option<Fingerprint>) {
+        if let Some(known) = self.points.get_mut(key) {
+            *known = found.filter(Fingerprint::is_version).or(*known);
+        } else if self.reserve(key.len()) {
             // Keys are copied, because a slice would keep a whole response in memory.
-            self.points.insert(Bytes::copy_from_slice(key), value.map(hash));
+            self.points.insert(Bytes::copy_from_slice(key), found);
         }
     }
 
     /// Records a scan of `[start, end)`. Ignores the pairs beyond `end`.
     pub(super) fn record_range(&mut self, start: &[u8], end: &[u8], pairs: &[KvPair]) {
-        let range = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
-        if self.ranges.contains(&range) || !self.reserve(start.len() + end.len()) {
-            return;
-        }
-        self.ranges.insert(range);
+        self.record_bounds(start, end);
         for (key, value) in pairs.iter().take_while(|(key, _)| end.is_empty() || &key[..] < end) {
             if !self.rows.contains_key(key) && self.reserve(key.len()) {
-                self.rows.insert(Bytes::copy_from_slice(key), hash(value));
+                self.rows.insert(Bytes::copy_from_slice(key), Fingerprint::of_value(value));
             }
+        }
+    }
+
+    /// Records a scan of `[start, end)` that returned commit timestamps.
+    pub(super) fn record_versions(
+        &mut self,
+        start: &[u8],
+        end: &[u8],
+        rows: &[(Bytes, Versioned)],
+    ) {
+        self.record_bounds(start, end);
+        for (key, found) in rows {
+            if self.rows.contains_key(key) || self.reserve(key.len()) {
+                self.rows.insert(Bytes::copy_from_slice(key), Fingerprint::of_version(found));
+            }
+        }
+    }
+
+    fn record_bounds(&mut self, start: &[u8], end: &[u8]) {
+        let range = (Bytes::copy_from_slice(start), Bytes::copy_from_slice(end));
+        if !self.ranges.contains(&range) && self.reserve(start.len() + end.len()) {
+            self.ranges.insert(range);
         }
     }
 
@@ -77,23 +129,28 @@ impl ReadSet {
     }
 
     /// Returns the first key that was inserted, changed or deleted in `[start, end)`, which lies in
-    /// a recorded range and now holds `pairs`.
-    pub(super) fn first_change(
+    /// a recorded range and now holds `rows`.
+    pub(super) fn first_change<'a>(
         &self,
         start: &Bytes,
         end: &Bytes,
-        pairs: &[KvPair],
+        rows: impl Iterator<Item = (&'a Bytes, &'a Bytes, Option<Timestamp>)>,
     ) -> Option<Bytes> {
-        let upper = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
-        let mut before = self.rows.range::<Bytes, _>((Bound::Included(start), upper));
-        for (key, value) in pairs {
+        let mut before = self.rows_in(start, end);
+        for (key, value, commit_ts) in rows {
             match before.next() {
-                Some(row) if row == (key, &hash(value)) => {}
+                Some((old_key, old)) if old_key == key && old.matches(value, commit_ts) => {}
                 Some((old_key, _)) => return Some(old_key.min(key).clone()),
                 None => return Some(key.clone()),
             }
         }
         before.next().map(|(key, _)| key.clone())
+    }
+
+    /// Returns the scanned rows in `[start, end)`.
+    pub(super) fn rows_in(&self, start: &Bytes, end: &Bytes) -> Range<'_, Bytes, Fingerprint> {
+        let upper = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
+        self.rows.range::<Bytes, _>((Bound::Included(start), upper))
     }
 
     /// Counts a new entry. Returns false, and empties the set, if it exceeds the limit.

@@ -17,6 +17,10 @@ fn every_change_of_a_range_names_its_key() {
     let mut reads = ReadSet::default();
     reads.record_range(b"a", b"f", &pairs("b=1 d= f=beyond"));
     assert_eq!(Vec::from_iter(reads.rows.keys().cloned()), ["b", "d"]);
+    let first_change = |start: &'static str, end: &'static str, now| {
+        let now = pairs(now);
+        reads.first_change(&start.into(), &end.into(), now.iter().map(|it| (&it.0, &it.1, None)))
+    };
     for (now, changed) in [
         ("b=1 d=", None),
         ("a=0 b=1 d=", Some("a")),
@@ -27,12 +31,12 @@ fn every_change_of_a_range_names_its_key() {
         ("b=1", Some("d")),
         ("", Some("b")),
     ] {
-        let found = reads.first_change(&"a".into(), &"f".into(), &pairs(now));
+        let found = first_change("a", "f", now);
         assert_eq!(found, changed.map(Bytes::from), "{now}");
     }
     // A split divides the range into two pages.
-    assert_eq!(reads.first_change(&"a".into(), &"d".into(), &pairs("b=1")), None);
-    assert_eq!(reads.first_change(&"d".into(), &"f".into(), &pairs("d=")), None);
+    assert_eq!(first_change("a", "d", "b=1"), None);
+    assert_eq!(first_change("d", "f", "d="), None);
 }
 
 #[test]
@@ -40,7 +44,7 @@ fn only_reads_that_prewrite_does_not_check_are_validated() {
     let needs_validation = |mutations: &[Mutation]| {
         let mut reads = ReadSet::default();
         reads.record_point(b"a", None);
-        reads.record_point(b"b", Some(b"1"));
+        reads.record_point(b"b", Some(Fingerprint::of_value(b"1")));
         reads.into_unchecked(mutations).unwrap().is_some()
     };
     assert!(needs_validation(&[mutation(Op::Put, "a")]));

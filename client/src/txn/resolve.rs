@@ -87,7 +87,12 @@ impl ResolvedLocks {
 #[derive(Clone, Copy)]
 pub(super) enum LockResolver<'a> {
     /// A read at this timestamp.
-    Reader(Tso, &'a ResolvedLocks),
+    Reader {
+        at: Tso,
+        resolved_locks: &'a ResolvedLocks,
+        /// True if the read cannot take a value from a lock, which has no commit timestamp.
+        needs_commit_ts: bool,
+    },
     /// A prewrite or a pessimistic lock request.
     Writer,
 }
@@ -110,21 +115,22 @@ impl Client {
             for locks in by_transaction(locks) {
                 let start = locks[0].lock_version;
                 let read_ts = match caller {
-                    LockResolver::Reader(at, _) => at,
+                    LockResolver::Reader { at, .. } => at,
                     LockResolver::Writer => Tso::ZERO,
                 };
                 let outcome = self.resolve_txn_status(attempt, &locks[0], read_ts, now).await?;
                 let can_bypass = match caller {
-                    LockResolver::Reader(at, resolved_locks) => {
-                        resolved_locks.add(start, outcome, at)
+                    LockResolver::Reader { at, resolved_locks, needs_commit_ts } => {
+                        let is_visible = matches!(outcome, TxnOutcome::Committed(it) if it <= at);
+                        !(needs_commit_ts && is_visible) && resolved_locks.add(start, outcome, at)
                     }
                     LockResolver::Writer => false,
                 };
                 match outcome {
                     TxnOutcome::Alive { .. } if can_bypass => {}
                     TxnOutcome::Alive { .. } => {
-                        if let LockResolver::Reader(_, reader) = caller
-                            && !reader.may_wait_for(start)
+                        if let LockResolver::Reader { resolved_locks, .. } = caller
+                            && !resolved_locks.may_wait_for(start)
                         {
                             return Err(blocked_by(&locks[0]));
                         }

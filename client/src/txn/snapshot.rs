@@ -84,7 +84,7 @@ impl Snapshot {
         Ok(found)
     }
 
-    fn reader(&self) -> TxnSnapshot<'_> {
+    pub(super) fn reader(&self) -> TxnSnapshot<'_> {
         let Self { client, at, resolved_locks } = self;
         TxnSnapshot { client, read_ts: Tso(at.as_u64()), resolved_locks }
     }

@@ -5,22 +5,20 @@
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, stream};
-use quorate_proto::{Tso, limits::MAX_VALIDATED_READS};
+use quorate_proto::{KeyRange, Tso, limits::MAX_VALIDATED_READS};
 use quorate_wire::kvrpcpb::ValidatedRead;
 
 use super::{
     error::{TxnError, TxnResult},
-    read::TxnSnapshot,
-    read_set::ReadSet,
+    read::{CONCURRENT_GETS, TxnSnapshot},
+    read_set::{Fingerprint, ReadSet},
     resolve::ResolvedLocks,
+    versioned::PageOptions,
 };
 use crate::dispatch::{
     client::Client,
     execute::{RegionLookup, RetryState},
 };
-
-/// Maximum concurrent point reads. They share the messages of each store's stream.
-const CONCURRENT_GETS: usize = 64;
 
 impl Client {
     /// Returns `reads` in the form that a leader validates, if they are a few point reads in the
@@ -38,10 +36,18 @@ impl Client {
             let mode = attempt.key_mode();
             let lookup = RegionLookup::At(mode.routing_key(primary));
             let route = self.inner.route(&mut attempt.for_part(), &lookup).await?;
-            let reads = reads.points.iter().map(|(key, hash)| {
-                let value_hash = hash.map_or(Bytes::new(), |it| it.as_bytes().to_vec().into());
+            let reads = reads.points.iter().map(|(key, found)| {
+                let (value_hash, commit_ts) = match found {
+                    None => (Bytes::new(), 0),
+                    Some(Fingerprint::Value(hash)) => (hash.as_bytes().to_vec().into(), 0),
+                    // An older store would ignore `commit_ts`, but refuses an aligned request.
+                    Some(Fingerprint::Version(_)) if !self.inner.alignment.is_required() => {
+                        return None;
+                    }
+                    Some(Fingerprint::Version(at)) => (Bytes::new(), at.as_u64()),
+                };
                 let is_inside = route.region.range.contains(&mode.routing_key(key));
-                is_inside.then(|| ValidatedRead { key: key.clone(), value_hash })
+                is_inside.then(|| ValidatedRead { key: key.clone(), value_hash, commit_ts })
             });
             Ok(reads.collect())
         })
@@ -74,12 +80,24 @@ impl TxnSnapshot<'_> {
         let points = stream::iter(&reads.points).map(Ok);
         points
             .try_for_each_concurrent(CONCURRENT_GETS, move |(key, before)| async move {
-                match self.get(key).await?.as_deref().map(blake3::hash) == *before {
+                match self.is_unchanged(key, *before).await? {
                     true => Ok(()),
                     false => Err(TxnError::Conflict { key: key.clone() }),
                 }
             })
             .boxed()
+    }
+
+    async fn is_unchanged(&self, key: &Bytes, before: Option<Fingerprint>) -> TxnResult<bool> {
+        Ok(match before {
+            None => self.get(key).await?.is_none(),
+            Some(hash @ Fingerprint::Value(_)) => {
+                self.get(key).await?.is_some_and(|value| hash.matches(&value, None))
+            }
+            Some(Fingerprint::Version(at)) => {
+                self.get_versioned(key).await?.is_some_and(|found| found.commit_ts == at)
+            }
+        })
     }
 
     fn check_ranges<'a>(&'a self, reads: &'a ReadSet) -> BoxFuture<'a, TxnResult<()>> {
@@ -93,13 +111,27 @@ impl TxnSnapshot<'_> {
     }
 
     async fn check_range(&self, reads: &ReadSet, start: &Bytes, end: &Bytes) -> TxnResult<()> {
+        let has_versions = reads.rows_in(start, end).any(|(_, row)| row.is_version());
+        let has_hashes = reads.rows_in(start, end).any(|(_, row)| !row.is_version());
+        let options =
+            PageOptions { value_prefix: (!has_hashes).then_some(0), ..Default::default() };
         let mut cursor = Some(start.clone());
         while let Some(from) = cursor {
-            let (pairs, next) = self.page(&from, end, usize::MAX, false).await?;
-            if let Some(key) = reads.first_change(&from, next.as_ref().unwrap_or(end), &pairs) {
+            let change = if has_versions {
+                let page =
+                    self.versioned_page(KeyRange::new(from.clone(), end.clone()), options).await?;
+                cursor = page.rest.map(|rest| rest.start);
+                let rows = page.rows.iter().map(|(key, it)| (key, &it.value, Some(it.commit_ts)));
+                reads.first_change(&from, cursor.as_ref().unwrap_or(end), rows)
+            } else {
+                let (pairs, next) = self.page(&from, end, usize::MAX, false).await?;
+                cursor = next;
+                let rows = pairs.iter().map(|(key, value)| (key, value, None));
+                reads.first_change(&from, cursor.as_ref().unwrap_or(end), rows)
+            };
+            if let Some(key) = change {
                 return Err(TxnError::Conflict { key });
             }
-            cursor = next;
         }
         Ok(())
     }

@@ -48,7 +48,7 @@ pub(super) fn puts(
 }
 
 /// Returns an atomic write of the key `a`.
-fn atomic(start: u64, update: Update, condition: Condition) -> PrewriteRequest {
+pub(super) fn atomic(start: u64, update: Update, condition: Condition) -> PrewriteRequest {
     let atomic = Some(AtomicWrite { update: Some(update), condition: Some(condition) });
     PrewriteRequest { atomic, blind: false, ..puts(start, &[], "") }
 }
@@ -129,7 +129,7 @@ impl Leader {
         prewrite_response(self.run(&mut task, TxnStep::Continue))
     }
 
-    fn together(
+    pub(super) fn together(
         &mut self,
         requests: impl IntoIterator<Item = PrewriteRequest>,
     ) -> Vec<PrewriteResponse> {
@@ -146,7 +146,7 @@ impl Leader {
     }
 }
 
-fn commit_timestamps(responses: &[PrewriteResponse]) -> Vec<u64> {
+pub(super) fn commit_timestamps(responses: &[PrewriteResponse]) -> Vec<u64> {
     responses.iter().map(|response| response.one_pc_commit_ts).collect()
 }
 

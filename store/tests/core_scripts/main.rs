@@ -4,6 +4,7 @@
 
 mod agent;
 mod agent_orders;
+mod aligned_commits;
 mod apply;
 mod blind_commits;
 mod change_feed;

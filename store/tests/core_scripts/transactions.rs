@@ -42,6 +42,8 @@ pub(crate) fn puts(start: u64, pairs: &[(&str, &str)]) -> Prewrite {
         mode: CommitMode::OnePhase { max_commit_ts: Tso::ZERO },
         assertion_level: Default::default(),
         is_retry: false,
+        alignment: Default::default(),
+        reads: Vec::new(),
     }
 }
 

@@ -34,8 +34,12 @@ pub(super) struct Store {
 
 impl Store {
     pub(super) fn new() -> Self {
+        Self::at_version(KNOWN_VERSION)
+    }
+
+    pub(super) fn at_version(cluster_version: u32) -> Self {
         let world = World::new(vec![region(1, "", "")]);
-        world.directory().set_cluster_version(KNOWN_VERSION);
+        world.directory().set_cluster_version(cluster_version);
         world.lead(1);
         world.local(1).view().grant(Instant::from_millis(1_400), Instant::from_millis(1_300));
         let engine = Arc::new(world.engine.clone());

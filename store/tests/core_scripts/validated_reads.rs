@@ -24,6 +24,7 @@ fn commit(
         reads: vec![ValidatedRead {
             key: read.into(),
             value_hash: value.map(hash).unwrap_or_default(),
+            commit_ts: 0,
         }],
         min_commit_ts: start + 10,
         max_commit_ts: start + 10,

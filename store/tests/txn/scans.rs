@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 use quorate_proto::{KeyRange, Tso};
 use quorate_store::core::mvcc::*;
+use quorate_wire::kvrpcpb::{KvPair, ScanPage};
 
 use crate::world::{Txn, World, key, long_value, text, ts};
 
@@ -227,4 +228,33 @@ fn rc_check_ts_fails_on_any_newer_change_among_the_keys_read() {
         assert_eq!(run(&world, &at, &request("", "", 2)), "a=v b=v");
         assert_eq!(run(&world, &at, &reverse(1)), "d=v");
     }
+}
+
+#[test]
+fn a_page_is_bounded_and_says_where_it_ends() {
+    let world = world();
+    world.write(30, "c", &long_value('x'), 40);
+    world.prewrite(&Txn::put(45, "e", "v")).unwrap();
+    let read = |start, limit, page| {
+        let (at, scan) = (ReadAt::new(ts(50)), request(start, "", limit));
+        let response = wire::read_page(&world.view(), &at, scan, page).unwrap();
+        let show = |it: &KvPair| match it.error {
+            Some(_) => format!("{}! ", text(&it.key)),
+            None => {
+                format!("{}:{}@{} ", text(&it.key), it.value.len(), Tso(it.commit_ts).physical_ms())
+            }
+        };
+        let (pairs, end) =
+            (String::from_iter(response.pairs.iter().map(show)), response.page.unwrap());
+        format!("{pairs}{} to {}", end.count, text(&end.last_key.unwrap_or("end".into())))
+    };
+    let page = |value_prefix| ScanPage { max_bytes: 1_000, value_prefix, count_only: false };
+    assert_eq!(read("", 9, page(None)), "a:1@20 1 to a");
+    assert_eq!(read("b", 9, page(None)), format!("c:{}@40 1 to c", long_value('x').len()));
+    assert_eq!(read("", 9, page(Some(2))), "a:1@20 c:2@40 d:2@40 e! 4 to end");
+    assert_eq!(read("", 2, page(Some(0))), "a:0@20 c:0@40 2 to c");
+    let count = ScanPage { count_only: true, ..ScanPage::default() };
+    assert_eq!(read("", 3, count), "3 to d");
+    assert_eq!(read("", 9, count), "e! 4 to end");
+    assert_eq!(read("f", 9, count), "0 to end");
 }

@@ -42,6 +42,8 @@ impl Txn {
             mode: CommitMode::TwoPhase,
             assertion_level: AssertionLevel::Off,
             is_retry: false,
+            alignment: Default::default(),
+            reads: Vec::new(),
         })
     }
 

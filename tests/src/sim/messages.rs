@@ -199,7 +199,7 @@ pub(crate) enum PdRequest {
     /// Allocates ids for a split.
     SplitIds(wire::AskSplitRequest),
     /// Allocates consecutive timestamps. The response holds the lowest.
-    Timestamps(u8),
+    Timestamps(u32),
     /// Reports a wait-for edge to the deadlock detector.
     Deadlock(LockWait),
     /// Reports the results of a store's disk probe.

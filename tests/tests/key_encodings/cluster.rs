@@ -166,6 +166,8 @@ impl ModelCluster {
             mode: CommitMode::OnePhase { max_commit_ts: Tso::ZERO },
             assertion_level: Default::default(),
             is_retry: false,
+            alignment: Default::default(),
+            reads: Vec::new(),
         };
         let view = MvccReader { reader: &self.engine, safe_point: Tso::ZERO };
         let PrewriteStep::NeedsTimestamp(pending) = prewrite(&view, request).unwrap() else {

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_engine::{EngineError, WriteBatch};
 use quorate_proto::Tso;
+use quorate_wire::alignment::Alignment;
 
 use super::changes::{TxnEffect, commit_one_phase};
 use super::failure::{ConflictReason, LockInfo, MvccError, TxnFailure};
@@ -35,7 +36,9 @@ pub struct BlindCommit {
     pub start_ts: Tso,
     /// The commit timestamp that the client has allocated and proposes.
     pub proposed_commit_ts: Option<Tso>,
-    /// The writes. A condition or an addition is always the only write.
+    /// The alignment of the commit timestamp.
+    pub alignment: Alignment,
+    /// The writes. A condition, an addition or a sequence is always the only write.
     pub writes: Vec<BlindWrite>,
 }
 
@@ -68,6 +71,9 @@ pub enum ValueUpdate {
     Set(Option<Bytes>),
     /// Add to a decimal integer. A key without a value counts as 0.
     Add(i64),
+    /// Commit these values in turn, at consecutive aligned timestamps. Long values are stored under
+    /// their start timestamps, so those are consecutive too.
+    Sequence(Vec<Option<Bytes>>),
 }
 
 /// The outcome of a blind commit. Only a committed one writes anything.
@@ -131,7 +137,7 @@ pub fn plan_blind_commits(
     view: &MvccReader<'_>,
     batch: &[Arc<BlindCommit>],
 ) -> Result<BlindPlan, EngineError> {
-    let mut starts: Vec<Tso> = batch.iter().map(|commit| commit.start_ts).collect();
+    let mut starts: Vec<Tso> = batch.iter().flat_map(|commit| commit.starts()).collect();
     starts.sort_unstable();
     let mut planner = Planner { view, starts, keys: BTreeMap::new(), plan: BlindPlan::default() };
     for commit in batch {
@@ -173,6 +179,7 @@ impl<'a> Planner<'a> {
             return Ok(outcome);
         }
         self.view.check_start(commit.start_ts)?;
+        self.check_unused_starts(commit)?;
         let locks = self.conflicting_locks(commit)?;
         if !locks.is_empty() {
             return Ok(PlannedOutcome::Known(BlindOutcome::Locked(locks)));
@@ -194,8 +201,8 @@ impl<'a> Planner<'a> {
         let index = self.plan.commits.len();
         for write in &commit.writes {
             let state = self.keys.get_mut(&write.key).expect("the key was loaded");
-            state.planned = Some((write.update.new_value(sum), index));
-            self.plan.after = self.plan.after.max(state.newest_commit_ts).max(commit.start_ts);
+            state.planned = Some((write.update.new_value(sum, commit.versions() - 1), index));
+            self.plan.after = self.plan.after.max(state.newest_commit_ts).max(commit.last_start());
         }
         self.plan.commits.push((Arc::clone(commit), sum));
         Ok(PlannedOutcome::Committed(index))
@@ -204,17 +211,15 @@ impl<'a> Planner<'a> {
     /// Returns the outcome of an attempt that has committed before this batch or within it.
     fn earlier_attempt(&self, commit: &BlindCommit) -> Result<Option<PlannedOutcome>, TxnFailure> {
         // Compare the keys too: a client must not learn or decide the outcome for others' keys.
-        let is_shared = |write: &BlindWrite| commit.writes.iter().any(|it| it.key == write.key);
-        let is_same = |other: &BlindCommit| {
-            other.start_ts == commit.start_ts && other.writes.iter().any(is_shared)
-        };
+        let is_same =
+            |other: &BlindCommit| other.start_ts == commit.start_ts && other.shares_key(commit);
         if let Some(index) = self.plan.commits.iter().position(|(other, _)| is_same(other)) {
             return Ok(Some(PlannedOutcome::Committed(index)));
         }
         for BlindWrite { key, update, .. } in &commit.writes {
             let Some(&at) = self.keys[key].earlier_attempts.get(&commit.start_ts) else { continue };
             let sum = match update {
-                ValueUpdate::Set(_) => None,
+                ValueUpdate::Set(_) | ValueUpdate::Sequence(_) => None,
                 ValueUpdate::Add(_) => {
                     Some(parse_number(self.stored(key, at)?.map(|it| it.value))?)
                 }
@@ -222,6 +227,22 @@ impl<'a> Planner<'a> {
             return Ok(Some(PlannedOutcome::Known(BlindOutcome::Committed(at, sum))));
         }
         Ok(None)
+    }
+
+    /// Refuses a start timestamp that a sequence shares with another commit of its key. Both would
+    /// store their long values under the same key.
+    fn check_unused_starts(&self, commit: &BlindCommit) -> Result<(), MvccError> {
+        let (first, last) = (commit.start_ts, commit.last_start());
+        let is_stored = |write: &BlindWrite| {
+            self.keys[&write.key].earlier_attempts.range(first..=last).next().is_some()
+        };
+        let is_planned = self.plan.commits.iter().any(|(other, _)| {
+            other.start_ts <= last && first <= other.last_start() && other.shares_key(commit)
+        });
+        match is_planned || commit.writes.iter().any(is_stored) {
+            true => Err(MvccError::Invalid("each value of a sequence needs its own start_ts")),
+            false => Ok(()),
+        }
     }
 
     /// Returns the locks of other transactions. Fails if this one was rolled back, or has continued
@@ -285,9 +306,24 @@ impl<'a> Planner<'a> {
 }
 
 impl BlindPlan {
-    /// Returns the number of commit timestamps that the batch needs.
+    /// Returns the number of requests that write.
     pub fn commit_count(&self) -> usize {
         self.commits.len()
+    }
+
+    /// Returns the number of consecutive timestamps that contain all of the batch's.
+    pub fn timestamp_count(&self) -> u32 {
+        self.commits.iter().map(|(commit, _)| commit.timestamp_count()).sum()
+    }
+
+    /// Returns each commit's first timestamp among [`Self::timestamp_count`] from `next`.
+    pub fn timestamps_from(&self, mut next: Tso) -> Vec<Tso> {
+        let firsts = self.commits.iter().map(|(commit, _)| {
+            let first = commit.alignment.round_up(next);
+            next = commit.last_commit_ts(first).next();
+            first
+        });
+        firsts.collect()
     }
 
     /// Returns true if the first commit can have this timestamp.
@@ -311,11 +347,14 @@ impl BlindPlan {
         let (mut writes, mut previous) = (WriteBatch::with_capacity(timestamps.len()), self.after);
         for ((commit, sum), &commit_ts) in self.commits.iter().zip(timestamps) {
             assert!(commit_ts > previous, "commit timestamps must increase");
-            previous = commit_ts;
-            for BlindWrite { key, update, .. } in &commit.writes {
-                let value = update.new_value(*sum);
-                let kind = if value.is_some() { LockKind::Put } else { LockKind::Delete };
-                commit_one_phase(&mut writes, key, (commit.start_ts, commit_ts), kind, value);
+            previous = commit.last_commit_ts(commit_ts);
+            for (version, start_ts) in (0..).zip(commit.starts()) {
+                let at = (start_ts, commit.alignment.nth(commit_ts, version));
+                for BlindWrite { key, update, .. } in &commit.writes {
+                    let value = update.new_value(*sum, version);
+                    let kind = if value.is_some() { LockKind::Put } else { LockKind::Delete };
+                    commit_one_phase(&mut writes, key, at, kind, value);
+                }
             }
         }
         let finish = |outcome| match outcome {
@@ -324,7 +363,8 @@ impl BlindPlan {
                 BlindOutcome::Committed(timestamps[index], self.commits[index].1)
             }
             PlannedOutcome::Mismatch(value, index) => {
-                BlindOutcome::Mismatch(Some(FoundValue { value, commit_ts: timestamps[index] }))
+                let commit_ts = self.commits[index].0.last_commit_ts(timestamps[index]);
+                BlindOutcome::Mismatch(Some(FoundValue { value, commit_ts }))
             }
         };
         TxnEffect { writes, output: self.outcomes.into_iter().map(finish).collect() }
@@ -351,7 +391,10 @@ impl PendingCommit for BlindPlan {
     /// Returns the first proposal if every commit has one and they are in order.
     fn proposed_commit_ts(&self) -> Option<Tso> {
         self.commits.iter().try_fold(self.after, |previous, (commit, _)| {
-            commit.proposed_commit_ts.filter(|at| *at > previous)
+            commit
+                .proposed_commit_ts
+                .filter(|at| *at > previous)
+                .map(|at| commit.last_commit_ts(at))
         })?;
         self.proposed_timestamps().next()
     }
@@ -363,19 +406,59 @@ impl BlindCommit {
         /// Covers a sum, the timestamps and the encoding of two records.
         const FIXED: usize = 96;
         let write_bytes = |BlindWrite { key, condition, update, .. }: &BlindWrite| {
-            let value = if let ValueUpdate::Set(Some(it)) = update { it.len() } else { 0 };
+            let value: usize = update.values().iter().flatten().map(Bytes::len).sum();
             let expected =
                 if let Some(WriteCondition::Value(Some(it))) = condition { it.len() } else { 0 };
-            FIXED + 2 * key.encoded().len() + value + expected
+            (FIXED + 2 * key.encoded().len()) * self.versions() as usize + value + expected
         };
         self.writes.iter().map(write_bytes).sum()
+    }
+
+    /// Returns the number of consecutive timestamps that contain the commit's own.
+    pub fn timestamp_count(&self) -> u32 {
+        self.versions() * self.alignment.block()
+    }
+
+    /// Returns the number of versions that each key gets.
+    fn versions(&self) -> u32 {
+        self.writes.first().map_or(0, |write| write.update.values().len() as u32).max(1)
+    }
+
+    fn starts(&self) -> impl Iterator<Item = Tso> {
+        (self.start_ts.0..=self.last_start().0).map(Tso)
+    }
+
+    fn last_start(&self) -> Tso {
+        Tso(self.start_ts.0.saturating_add(u64::from(self.versions() - 1)))
+    }
+
+    fn last_commit_ts(&self, first: Tso) -> Tso {
+        self.alignment.nth(first, self.versions() - 1)
+    }
+
+    fn shares_key(&self, other: &Self) -> bool {
+        self.writes.iter().any(|write| other.writes.iter().any(|it| it.key == write.key))
     }
 }
 
 impl ValueUpdate {
-    fn new_value(&self, sum: Option<i64>) -> Option<Bytes> {
+    /// Returns false if the update only deletes.
+    pub fn stores_values(&self) -> bool {
+        matches!(self, Self::Add(_)) || self.values().iter().any(Option::is_some)
+    }
+
+    /// Returns the values that the request carries.
+    fn values(&self) -> &[Option<Bytes>] {
         match self {
-            Self::Set(value) => value.clone(),
+            Self::Set(value) => std::slice::from_ref(value),
+            Self::Add(_) => &[],
+            Self::Sequence(values) => values,
+        }
+    }
+
+    fn new_value(&self, sum: Option<i64>, version: u32) -> Option<Bytes> {
+        match self {
+            Self::Set(_) | Self::Sequence(_) => self.values()[version as usize].clone(),
             Self::Add(_) => sum.map(|sum| sum.to_string().into()),
         }
     }

@@ -204,7 +204,7 @@ pub enum MvccError {
         commit_ts: Tso,
     },
     /// The timestamp is behind the safe point, so the versions it needs may have been
-    /// garbage-collected.
+    /// garbage-collected. The SDK parses the safe point from this message.
     #[error(
         "timestamp {ts} is too old: versions up to {safe_point} are collected; begin a new \
          transaction, or raise gc.retention_ms"
@@ -225,6 +225,14 @@ pub enum MvccError {
         field: &'static str,
         /// Its value.
         value: i32,
+    },
+    /// A quantity in the request exceeds its limit.
+    #[error("{what} must be at most {max}")]
+    Exceeds {
+        /// The quantity.
+        what: &'static str,
+        /// Its limit.
+        max: usize,
     },
     /// The request violates the protocol or a limit.
     #[error("{0}")]

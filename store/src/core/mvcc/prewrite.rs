@@ -15,6 +15,8 @@
 use bytes::Bytes;
 use quorate_engine::WriteBatch;
 use quorate_proto::Tso;
+use quorate_wire::alignment::Alignment;
+use quorate_wire::kvrpcpb::ValidatedRead;
 
 use super::changes::{TxnEffect, commit_one_phase, put_lock, remove_lock};
 use super::failure::{Assertion, ConflictReason, LockInfo, MvccError, TxnFailure};
@@ -124,6 +126,10 @@ pub struct Prewrite {
     pub assertion_level: AssertionLevel,
     /// Whether the client has sent this request before.
     pub is_retry: bool,
+    /// The alignment of a one-phase commit's timestamp.
+    pub alignment: Alignment,
+    /// The reads that must have the same results at a one-phase commit's timestamp.
+    pub reads: Vec<ValidatedRead>,
 }
 
 /// The outcome of a prewrite.
@@ -258,6 +264,8 @@ impl PendingPrewrite {
             mode: CommitMode::OnePhase { max_commit_ts: Tso::ZERO },
             assertion_level: AssertionLevel::Off,
             is_retry: false,
+            alignment: Alignment::default(),
+            reads: Vec::new(),
         };
         let delete = |key| PlannedLock {
             key,
@@ -301,6 +309,7 @@ impl PendingCommit for PendingPrewrite {
         let is_proposal = is_unbounded_1pc || self.allows_one_commit_ts();
         (is_proposal && for_update_ts.is_none() && *min_commit_ts > start_ts.next())
             .then_some(*min_commit_ts)
+            .filter(|at| self.request.alignment.allows(*at))
     }
 }
 
@@ -312,8 +321,23 @@ impl PendingPrewrite {
         !at.is_zero() && self.request.mode == CommitMode::OnePhase { max_commit_ts: at }
     }
 
+    /// Returns the request.
+    pub(in crate::core) fn request(&self) -> &Prewrite {
+        &self.request
+    }
+
+    /// Returns the commit timestamp for the block that starts at `fresh`, or `None` if the request
+    /// needs an aligned timestamp beyond that block.
+    pub(in crate::core) fn commit_ts(&self, fresh: Tso) -> Option<Tso> {
+        let alignment = self.request.alignment;
+        match alignment.is_required() {
+            true => Some(alignment.round_up(fresh)).filter(|at| *at >= self.min_commit_ts()),
+            false => Some(self.min_commit_ts().max(fresh)),
+        }
+    }
+
     /// Returns the lowest commit timestamp that the request and its locks allow.
-    pub(in crate::core) fn min_commit_ts(&self) -> Tso {
+    fn min_commit_ts(&self) -> Tso {
         let request = &self.request;
         let after = request.start_ts.max(request.for_update_ts.unwrap_or_default()).next();
         let highest = self.planned_locks.iter().map(|planned| planned.min_commit_ts).max();
@@ -326,7 +350,7 @@ impl PendingPrewrite {
     /// Completes the prewrite with a timestamp above all reads that missed its memory locks, such
     /// as one fetched from placement after they were added.
     pub fn finish_at(self, fresh: Tso) -> TxnEffect<PrewriteOutcome> {
-        let commit_ts = self.min_commit_ts().max(fresh);
+        let Some(commit_ts) = self.commit_ts(fresh) else { return self.lock(None) };
         let is_within = |max: Tso| max.is_zero() || commit_ts <= max;
         match self.request.mode {
             CommitMode::Async { max_commit_ts, .. } if is_within(max_commit_ts) => {

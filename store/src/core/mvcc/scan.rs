@@ -139,7 +139,7 @@ fn page(
     range: &KeyRange,
     wanted: usize,
 ) -> Result<ScanPage, TxnFailure> {
-    let versions = versions(view, at.ts, range, scan.reverse, wanted)?;
+    let versions = versions(view, at.ts, range, scan, wanted)?;
     let last = versions.last().filter(|_| versions.len() >= wanted).map(|(key, _)| key.clone());
     let mut page: Vec<_> =
         versions.into_iter().map(|(key, version)| (key, UnreadRow::Version(version))).collect();
@@ -225,14 +225,22 @@ fn versions(
     view: &MvccReader<'_>,
     at: Tso,
     range: &KeyRange,
-    reverse: bool,
+    &TxnScan { reverse, key_only, .. }: &TxnScan,
     limit: usize,
 ) -> Result<Vec<(Key, Version)>, EngineError> {
     let direction = if reverse { Direction::Reverse } else { Direction::Forward };
     let (mut found, mut range) = (Vec::new(), range.clone());
     loop {
-        let mut run =
-            VersionRun { at, reverse, limit, found: &mut found, key: None, seen: 0, value: None };
+        let mut run = VersionRun {
+            at,
+            reverse,
+            key_only,
+            limit,
+            found: &mut found,
+            key: None,
+            seen: 0,
+            value: None,
+        };
         let (mut visit_error, mut needs_seek) = (None, false);
         let visit = &mut |stored: &[u8], value: &[u8]| match run.visit(stored, value) {
             Ok(ScanNext::More) => ControlFlow::Continue(()),
@@ -265,6 +273,7 @@ fn versions(
 struct VersionRun<'a> {
     at: Tso,
     reverse: bool,
+    key_only: bool,
     limit: usize,
     found: &'a mut Vec<(Key, Version)>,
     /// The current key.
@@ -304,6 +313,7 @@ impl VersionRun<'_> {
             WriteKind::Lock => return Ok(ScanNext::More),
             WriteKind::Delete => None,
             WriteKind::Put(None) => Some(ValueLocation::Separate),
+            WriteKind::Put(Some(_)) if self.key_only => Some(ValueLocation::Inline(Bytes::new())),
             WriteKind::Put(Some(value)) => {
                 Some(ValueLocation::Inline(Bytes::copy_from_slice(value)))
             }

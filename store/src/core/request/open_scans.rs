@@ -31,7 +31,7 @@ pub(super) fn restrict_to_readable(
         RequestCmd::RawScan(req) if !req.reverse => {
             (req.context.map(|it| it.api_version), &req.start_key, &mut req.end_key)
         }
-        RequestCmd::Scan(req) if !req.reverse => {
+        RequestCmd::Scan(req) if !req.reverse && req.page.is_none() => {
             (req.context.as_ref().map(|it| it.api_version), &req.start_key, &mut req.end_key)
         }
         _ => return Vec::new(),

@@ -75,7 +75,9 @@ impl ReadRequest {
         if !self.readable.is_empty() {
             return false;
         }
-        match self.op {
+        match &self.op {
+            // Such a scan bounds its own size.
+            ReadOp::Transactional(TxnRead::Scan(_, req)) if req.page.is_some() => return false,
             ReadOp::Scan(_)
             | ReadOp::BatchScan(_)
             | ReadOp::BatchGet(_)

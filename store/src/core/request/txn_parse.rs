@@ -49,21 +49,17 @@ pub(super) fn parse(cmd: RequestCmd) -> (RequestKind, Result<ClientRequest, Requ
         }
         RequestCmd::Scan(mut req) => {
             let context = req.context.take().unwrap_or_default();
-            let at = read_at(&context, req.version);
+            let at = read_at(&context, req.version).with_commit_ts(req.page.is_some());
             (RequestKind::TxnScan, read(&context, TxnRead::Scan(at, req)))
         }
         RequestCmd::Prewrite(req) => {
-            // Clone the context and the reads, because `parse_prewrite` needs them too.
-            let (context, reads) = (req.context.clone(), req.reads.clone());
+            // Clone the context, because `parse_prewrite` needs it too.
+            let context = req.context.clone();
             let prewrite = match req.blind || req.atomic.is_some() {
                 true => parse_blind_commit(*req).map(BlindBatch::new).map(TxnCommand::Blind),
                 false => parse_prewrite(*req).map(TxnCommand::Prewrite),
             };
-            let mut request = write(context, prewrite);
-            if let Ok(ClientRequest::Transaction(task)) = &mut request {
-                task.reads = reads;
-            }
-            (RequestKind::Prewrite, request)
+            (RequestKind::Prewrite, write(context, prewrite))
         }
         RequestCmd::Commit(req) => {
             let req = *req;

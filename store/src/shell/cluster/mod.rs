@@ -155,7 +155,7 @@ impl PlacementHandle {
         }
     }
 
-    async fn timestamps(&self, count: u8) -> Option<Tso> {
+    async fn timestamps(&self, count: u32) -> Option<Tso> {
         // The future that connects is large; box it so that commits do not have to copy it.
         let client = match self.client.get() {
             Some(client) => client,
@@ -189,7 +189,7 @@ impl PlacementHandle {
 }
 
 impl ClusterServices for PlacementHandle {
-    fn fetch_timestamps(&self, count: u8) -> BoxFuture<'_, Option<Tso>> {
+    fn fetch_timestamps(&self, count: u32) -> BoxFuture<'_, Option<Tso>> {
         Box::pin(async move {
             tokio::select! {
                 biased;

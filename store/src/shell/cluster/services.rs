@@ -16,7 +16,7 @@ pub(crate) trait ClusterServices: Send + Sync + 'static {
         self.fetch_timestamps(1)
     }
     /// Allocates `count` consecutive timestamps like [`Self::fetch_timestamp`], and returns the first.
-    fn fetch_timestamps(&self, count: u8) -> BoxFuture<'_, Option<Tso>>;
+    fn fetch_timestamps(&self, count: u32) -> BoxFuture<'_, Option<Tso>>;
     /// Commits or rolls back the transactions that own `locks`, and releases the locks. A lock that
     /// cannot be resolved is left for the next request that encounters it.
     fn end_transactions(&self, locks: Vec<LockInfo>) -> BoxFuture<'_, ()>;

@@ -231,7 +231,7 @@ impl Environment for SdkEnvironment {
         Box::pin(self.alter_and_exchange(store, request, self.virtual_time(deadline)))
     }
 
-    fn timestamps(&self, count: u8, timeout: Duration) -> BoxFuture<'_, Result<Tso>> {
+    fn timestamps(&self, count: u32, timeout: Duration) -> BoxFuture<'_, Result<Tso>> {
         let until = self.sim.now() + timeout.as_nanos() as u64;
         Box::pin(async move {
             self.sim.timestamps(count, until).await.map(Tso).ok_or_else(placement_unavailable)

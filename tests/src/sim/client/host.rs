@@ -106,7 +106,7 @@ impl SimHandle {
     }
 
     /// Fetches `count` consecutive timestamps and returns the first.
-    pub(crate) async fn timestamps(&self, count: u8, until: u64) -> Option<u64> {
+    pub(crate) async fn timestamps(&self, count: u32, until: u64) -> Option<u64> {
         let parse = |reply| if let PdReply::Timestamp(first) = reply { Some(first) } else { None };
         self.ask_placement(PdRequest::Timestamps(count), until, parse).await
     }

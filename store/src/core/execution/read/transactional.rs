@@ -10,12 +10,11 @@ use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use super::{AdmittedRead, ReadError, ReadMode, ReadPath};
 
 use crate::core::format::region_error::RegionError;
-use crate::core::mvcc::wire::{batch_get_response, get_response, parse_scan, scan_response};
+use crate::core::mvcc::wire::{
+    COMMIT_TS_BYTES, batch_get_response, get_response, parse_scan, read_page, scan_response,
+};
 use crate::core::mvcc::{self, Key, Leadership, MvccError, MvccReader, ReadAt, TxnFailure};
 use crate::core::state::directory::AdmittedRegion;
-
-/// Maximum encoded size of `KvPair.commit_ts`.
-const COMMIT_TS_BYTES: usize = 11;
 
 /// A transactional read.
 #[derive(Debug, Clone)]
@@ -138,11 +137,16 @@ impl ReadPath {
                 let scan = parse_scan(req, &admitted.region.range, permit.max_bytes);
 
                 let snapshot = self.engine.snapshot();
-                let found = self.with_view(admitted, at, &*snapshot, mode, |view| {
-                    mvcc::scan(view, at, &scan)
-                })?;
+                let found =
+                    self.with_view(admitted, at, &*snapshot, mode, |view| match req.page {
+                        Some(page) => read_page(view, at, scan, page).map(Some),
+                        None => {
+                            Ok(mvcc::scan(view, at, &scan)?.map(|rows| scan_response(Ok(rows))))
+                        }
+                    })?;
                 check_size(permit, !matches!(found, Ok(None)))?;
-                ResponseCmd::Scan(Box::new(scan_response(found.map(Option::unwrap_or_default))))
+                let failed = |error| scan_response(Err(error));
+                ResponseCmd::Scan(Box::new(found.map_or_else(failed, Option::unwrap_or_default)))
             }
         };
         admitted.local.stats().record_read(read.max_keys().min(1));

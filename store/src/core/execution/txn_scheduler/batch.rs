@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use quorate_engine::WriteBatch;
 use quorate_proto::Tso;
+use quorate_wire::alignment::MAX_TIMESTAMPS;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::scheduler::{LatchHandle, TxnScheduler};
@@ -15,8 +16,8 @@ use crate::core::execution::result::RequestFailure;
 use crate::core::mvcc::wire::blind_commit_response;
 use crate::core::mvcc::{BlindCommit, BlindPlan, BlindWrite};
 
-/// Maximum commits in a batch: the number of timestamps that one request to placement allocates.
-const MAX_COMMITS: usize = u8::MAX as usize;
+/// Maximum commits in a batch.
+const MAX_COMMITS: usize = 255;
 /// Maximum bytes of a batch of several commits, far below the size limit of a log entry.
 const MAX_BYTES: usize = 1 << 20;
 
@@ -59,10 +60,14 @@ impl BlindBatch {
         to_wake: &mut Vec<W>,
     ) -> Option<LatchHandle> {
         let mut bytes: usize = self.commits.iter().map(|commit| commit.bytes()).sum();
+        let mut timestamps: u32 = self.commits.iter().map(|it| it.timestamp_count()).sum();
         scheduler.join_waiters(handle, |waiter, commit| {
-            let fits = self.commits.len() < MAX_COMMITS && bytes + commit.bytes() <= MAX_BYTES;
+            let fits = self.commits.len() < MAX_COMMITS
+                && bytes + commit.bytes() <= MAX_BYTES
+                && timestamps + commit.timestamp_count() <= MAX_TIMESTAMPS;
             if fits {
                 bytes += commit.bytes();
+                timestamps += commit.timestamp_count();
                 self.commits.push(Arc::clone(commit));
                 self.joined.push(waiter);
             }

@@ -171,6 +171,12 @@ impl TxnCommand {
         )
     }
 
+    /// Returns true for a one-phase commit that needs an aligned timestamp.
+    pub(super) fn is_aligned(&self) -> bool {
+        matches!(self, TxnCommand::Prewrite(it) if it.alignment.is_required())
+            || matches!(self, TxnCommand::Blind(it) if it.own().alignment.is_required())
+    }
+
     /// Returns the approximate memory use in bytes.
     pub(super) fn bytes(&self) -> usize {
         let mutation_bytes = |mutation: &mvcc::Mutation| match &mutation.kind {
@@ -182,7 +188,8 @@ impl TxnCommand {
             }
         };
         if let TxnCommand::Prewrite(req) = self {
-            return req.mutations.iter().map(mutation_bytes).sum();
+            let reads = req.reads.iter().map(|read| read.key.len() + read.value_hash.len());
+            return req.mutations.iter().map(mutation_bytes).chain(reads).sum();
         }
         if let TxnCommand::Blind(batch) = self {
             return batch.own().bytes();

@@ -3,9 +3,13 @@
 use bytes::Bytes;
 use quorate_proto::Tso;
 use quorate_proto::limits::check_value;
+use quorate_wire::alignment::{MAX_SEQUENCE_BYTES, MAX_SEQUENCE_VALUES};
 use quorate_wire::kvrpcpb::atomic_write::{Condition, Update};
-use quorate_wire::kvrpcpb::{AtomicMismatch, AtomicWrite, PrewriteRequest, PrewriteResponse};
+use quorate_wire::kvrpcpb::{
+    AtomicMismatch, AtomicWrite, PrewriteRequest, PrewriteResponse, ValueSequence,
+};
 
+use super::requests::check_limit;
 use super::{parse_prewrite, prewrite_response};
 use crate::core::mvcc::{
     Assertion, BlindCommit, BlindOutcome, BlindWrite, CommitMode, Key, Mutation, MutationKind,
@@ -18,8 +22,16 @@ use crate::core::mvcc::{
 /// The request exceeds a limit or violates the protocol.
 pub fn parse_blind_commit(mut request: PrewriteRequest) -> Result<BlindCommit, MvccError> {
     let atomic = request.atomic.take();
-    let Prewrite { start_ts, primary, min_commit_ts, for_update_ts, mutations, mode, .. } =
-        parse_prewrite(request)?;
+    let Prewrite {
+        start_ts,
+        primary,
+        min_commit_ts,
+        for_update_ts,
+        mutations,
+        mode,
+        alignment,
+        ..
+    } = parse_prewrite(request)?;
     if for_update_ts.is_some() || mode != (CommitMode::OnePhase { max_commit_ts: Tso::ZERO }) {
         let reason = "a blind commit needs try_one_pc, without for_update_ts or max_commit_ts";
         return Err(MvccError::Invalid(reason));
@@ -29,8 +41,9 @@ pub fn parse_blind_commit(mut request: PrewriteRequest) -> Result<BlindCommit, M
         Some(atomic) if mutations.is_empty() => vec![parse_atomic(primary, atomic)?],
         Some(_) => return Err(MvccError::Invalid("an atomic write cannot have mutations")),
     };
-    let proposed_commit_ts = (min_commit_ts > start_ts.next()).then_some(min_commit_ts);
-    Ok(BlindCommit { start_ts, proposed_commit_ts, writes })
+    let proposed_commit_ts =
+        Some(min_commit_ts).filter(|at| *at > start_ts.next() && alignment.allows(*at));
+    Ok(BlindCommit { start_ts, proposed_commit_ts, alignment, writes })
 }
 
 fn parse_mutation(mutation: Mutation) -> Result<BlindWrite, MvccError> {
@@ -48,6 +61,7 @@ fn parse_atomic(user_key: Bytes, atomic: AtomicWrite) -> Result<BlindWrite, Mvcc
         Some(Update::Put(value)) => ValueUpdate::Set(checked(value)?),
         Some(Update::Delete(_)) => ValueUpdate::Set(None),
         Some(Update::Add(by)) => ValueUpdate::Add(by),
+        Some(Update::Sequence(sequence)) => parse_sequence(sequence)?,
         None => return Err(MvccError::Invalid("the atomic write has no supported update")),
     };
     let condition = match atomic.condition {
@@ -58,6 +72,21 @@ fn parse_atomic(user_key: Bytes, atomic: AtomicWrite) -> Result<BlindWrite, Mvcc
         None => return Err(MvccError::Invalid("the atomic write has no supported condition")),
     };
     Ok(BlindWrite { key: Key::new(&user_key), user_key, condition, update })
+}
+
+fn parse_sequence(sequence: ValueSequence) -> Result<ValueUpdate, MvccError> {
+    check_limit("the number of values in a sequence", sequence.values.len(), MAX_SEQUENCE_VALUES)?;
+    let values: Vec<_> = sequence.values.into_iter().map(|it| it.value).collect();
+    values.iter().flatten().try_for_each(|value| check_value(value))?;
+    match &values[..] {
+        [] => Err(MvccError::Invalid("a sequence needs a value")),
+        [only] => Ok(ValueUpdate::Set(only.clone())),
+        _ => {
+            let bytes = values.iter().flatten().map(Bytes::len).sum();
+            check_limit("the bytes of a sequence", bytes, MAX_SEQUENCE_BYTES)?;
+            Ok(ValueUpdate::Sequence(values))
+        }
+    }
 }
 
 /// Builds the response to a blind commit.

@@ -5,16 +5,18 @@
 //! region errors earlier.
 
 mod blind;
+mod page;
 mod requests;
 mod responses;
 
 pub use self::blind::{blind_commit_response, parse_blind_commit};
+pub use self::page::read_page;
 pub use self::requests::{
     check_txn_keys, clip_to_region, parse_check_txn_status, parse_enum, parse_lock_ttl,
     parse_outcomes, parse_pessimistic_lock, parse_prewrite, parse_scan, read_at, region_context,
 };
 pub use self::responses::{
-    batch_get_response, check_secondary_locks_response, check_txn_status_response,
+    COMMIT_TS_BYTES, batch_get_response, check_secondary_locks_response, check_txn_status_response,
     cleanup_response, commit_response, get_response, heart_beat_response, key_error,
     pessimistic_lock_response, prewrite_response, scan_lock_response, scan_response,
 };

@@ -7,6 +7,7 @@ use quorate_proto::limits::{
     MAX_ENTRY_BYTES, MAX_KEY_BYTES, MAX_VALIDATED_READS, OutOfBounds, check_bound, check_value,
 };
 use quorate_proto::{KeyRange, Tso, memcomparable};
+use quorate_wire::alignment::Alignment;
 use quorate_wire::kvrpcpb::{
     self, CheckTxnStatusRequest, Context, IsolationLevel, Op, PessimisticLockRequest,
     PrewriteRequest, ResolveLockRequest, ScanRequest, TxnContext, pessimistic_lock_request,
@@ -96,11 +97,15 @@ pub fn clip_to_region(range: KeyRange, region: &KeyRange) -> KeyRange {
 ///
 /// # Errors
 /// The request exceeds a limit or violates the protocol.
-pub fn parse_prewrite(request: PrewriteRequest) -> Result<Prewrite, MvccError> {
+pub fn parse_prewrite(mut request: PrewriteRequest) -> Result<Prewrite, MvccError> {
     check_locks(request.mutations.len(), &request.primary_lock)?;
     if !request.txn_file_chunks.is_empty() {
         return Err(MvccError::Invalid("file-based transactions are not supported"));
     }
+    let too_coarse =
+        MvccError::Exceeds { what: "aligned_one_pc", max: Alignment::MAX_SHIFT as usize };
+    let alignment = Alignment::new(request.aligned_one_pc).ok_or(too_coarse)?;
+    request.try_one_pc |= alignment.is_required();
     check_reads(&request)?;
     let is_retry = request.context.as_ref().is_some_and(|context| context.is_retry_request);
     let assertion_level = match parse_enum("assertion_level", request.assertion_level)? {
@@ -153,6 +158,8 @@ pub fn parse_prewrite(request: PrewriteRequest) -> Result<Prewrite, MvccError> {
         mode,
         assertion_level,
         is_retry,
+        alignment,
+        reads: request.reads,
     })
 }
 
@@ -165,9 +172,7 @@ fn check_reads(request: &PrewriteRequest) -> Result<(), MvccError> {
             "a prewrite with reads needs try_one_pc and max_commit_ts, without for_update_ts";
         return Err(MvccError::Invalid(reason));
     }
-    if request.reads.len() > MAX_VALIDATED_READS {
-        return Err(MvccError::Invalid("too many reads for one prewrite: send at most 64"));
-    }
+    check_limit("the number of a prewrite's reads", request.reads.len(), MAX_VALIDATED_READS)?;
     Ok(request.reads.iter().try_for_each(|read| check_key_len(&read.key))?)
 }
 
@@ -196,6 +201,10 @@ fn parse_mutation(mutation: kvrpcpb::Mutation) -> Result<Mutation, MvccError> {
         pessimistic: PessimisticAction::Skip,
         expected_for_update_ts: None,
     })
+}
+
+pub(super) fn check_limit(what: &'static str, found: usize, max: usize) -> Result<(), MvccError> {
+    if found > max { Err(MvccError::Exceeds { what, max }) } else { Ok(()) }
 }
 
 fn check_key_count(keys: usize) -> Result<(), MvccError> {

@@ -15,6 +15,9 @@ use crate::core::mvcc::{
     WaitFor,
 };
 
+/// Maximum encoded size of `KvPair.commit_ts`.
+pub const COMMIT_TS_BYTES: usize = 11;
+
 /// Converts a lock to its wire form.
 fn lock_info(info: LockInfo) -> kvrpcpb::LockInfo {
     let LockInfo { key, lock } = info;
@@ -153,6 +156,7 @@ pub fn key_error(error: MvccError) -> KeyError {
         | MvccError::Committed { .. }
         | MvccError::TooOld { .. }
         | MvccError::Limit(_)
+        | MvccError::Exceeds { .. }
         | MvccError::UnknownValue { .. }
         | MvccError::Invalid(_) => KeyError { abort: message, ..KeyError::default() },
     }
@@ -190,7 +194,7 @@ pub fn scan_response(rows: Result<Vec<Row>, MvccError>) -> ScanResponse {
     ScanResponse { pairs, error, ..ScanResponse::default() }
 }
 
-fn pairs(
+pub(super) fn pairs(
     rows: Result<Vec<Row>, MvccError>,
     with_commit_ts: bool,
 ) -> (Vec<KvPair>, Option<KeyError>) {

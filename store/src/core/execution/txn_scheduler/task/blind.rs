@@ -20,9 +20,12 @@ pub(super) struct LockedBatch {
 
 impl TxnTask {
     /// Returns the number of consecutive timestamps that [`TxnStep::FetchTimestamp`] asks for.
-    pub fn timestamp_count(&self) -> u8 {
+    pub fn timestamp_count(&self) -> u32 {
+        if let TxnPhase::AwaitingTimestamp(.., prewrite) = &self.phase {
+            return prewrite.request().alignment.block();
+        }
         let TxnPhase::AwaitingTimestamps(batch) = &self.phase else { return 1 };
-        batch.plan.commit_count().try_into().expect("the size of a batch is limited")
+        batch.plan.timestamp_count()
     }
 
     /// Returns true if the request got its result from another request's batch.
@@ -63,7 +66,7 @@ impl TxnTask {
     ) -> TxnStep {
         let error = match first {
             Ok(first) if batch.plan.can_start_at(first) => {
-                let all: Vec<Tso> = (first.0..).take(batch.plan.commit_count()).map(Tso).collect();
+                let all = batch.plan.timestamps_from(first);
                 return self.propose_batch(runtime, batch, &all, time_ms, to_wake);
             }
             // A commit above that timestamp would be invisible to the next reader.

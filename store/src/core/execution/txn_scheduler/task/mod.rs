@@ -12,9 +12,9 @@ use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::Lease;
 use quorate_engine::{EngineError, NonBlocking, Reader, WriteBatch};
-use quorate_proto::limits::TRANSACTIONS_SINCE;
+use quorate_proto::limits::{ALIGNED_COMMITS_SINCE, TRANSACTIONS_SINCE};
 use quorate_proto::{KeyRange, Region, RegionId, StoreId, Term, Tso, memcomparable};
-use quorate_wire::kvrpcpb::{Context, ValidatedRead};
+use quorate_wire::kvrpcpb::Context;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use self::blind::LockedBatch;
@@ -32,7 +32,7 @@ use crate::core::format::region_error::RegionError;
 use crate::core::mvcc::wire::scan_lock_response;
 use crate::core::mvcc::{
     Key, Leadership, MemoryLockId, MutationKind, MvccReader, PendingPrewrite, PrewriteOutcome,
-    ValueUpdate, WaitFor,
+    WaitFor,
 };
 use crate::core::state::directory::AdmittedRegion;
 
@@ -48,8 +48,6 @@ pub struct TxnTask {
     /// For a retried transaction, the start of its first attempt. Otherwise zero.
     pub(in crate::core) first_start_ts: Tso,
     cmd: TxnCommand,
-    /// The reads on which a one-phase commit depends: see [`validation`].
-    pub(in crate::core) reads: Vec<ValidatedRead>,
     phase: TxnPhase,
     /// Maximum time to wait for other transactions' locks. It determines `wait_deadline`.
     lock_wait: Duration,
@@ -139,7 +137,6 @@ impl TxnTask {
             context,
             first_start_ts: Tso::ZERO,
             cmd,
-            reads: Vec::new(),
             phase: TxnPhase::Start,
             lock_wait,
             wait_deadline: None,
@@ -186,8 +183,7 @@ impl TxnTask {
 
     /// Returns the bytes of keys and values that the task holds.
     pub fn bytes(&self) -> usize {
-        let reads = self.reads.iter().map(|read| read.key.len() + read.value_hash.len());
-        self.cmd.bytes() + reads.sum::<usize>()
+        self.cmd.bytes()
     }
 
     /// Returns true for a prewrite.
@@ -203,7 +199,7 @@ impl TxnTask {
     /// Returns true for a prewrite that stores a value.
     pub fn stores_values(&self) -> bool {
         if let TxnCommand::Blind(batch) = &self.cmd {
-            return batch.writes().any(|write| write.update != ValueUpdate::Set(None));
+            return batch.writes().any(|write| write.update.stores_values());
         }
         let TxnCommand::Prewrite(prewrite) = &self.cmd else { return false };
         prewrite.mutations.iter().any(|mutation| match mutation.kind {
@@ -289,17 +285,22 @@ impl TxnTask {
         to_wake: &mut Vec<W>,
     ) -> Result<(TxnAdmission, LatchHandle), TxnStep> {
         let refuse = |error: RegionError| TxnStep::Respond(Err(error.into()));
+        let (feature, since) = match self.cmd.is_aligned() {
+            // An older leader would refuse the retry of such a request.
+            true => ("aligned commits", ALIGNED_COMMITS_SINCE),
+            // Older stores would treat MVCC writes as raw data.
+            false => ("transactions", TRANSACTIONS_SINCE),
+        };
         match runtime.directory.version() {
             0 => {
                 return Err(refuse(RegionError::Busy(
                     "this store has not received the cluster version yet",
                 )));
             }
-            // Older stores would treat MVCC writes as raw data.
-            version if version < TRANSACTIONS_SINCE => {
+            version if version < since => {
                 return Err(TxnStep::Respond(Err(RequestFailure::Invalid(format!(
-                    "transactions need a newer cluster version: upgrade all processes, then run \
-                     `quorate settings set cluster_version={TRANSACTIONS_SINCE}`"
+                    "{feature} need a newer cluster version: upgrade all processes, then run \
+                     `quorate settings set cluster_version={since}`"
                 )))));
             }
             _ => {}
@@ -601,8 +602,9 @@ impl TxnTask {
             runtime.scheduler.lock().remove_memory_lock(handle, memory_lock, to_wake);
             return self.fail(runtime, handle, no_timestamp.into(), to_wake);
         };
-        if !self.reads.is_empty() {
-            let commit_ts = prewrite.min_commit_ts().max(timestamp);
+        if !prewrite.request().reads.is_empty()
+            && let Some(commit_ts) = prewrite.commit_ts(timestamp)
+        {
             runtime.scheduler.lock().set_commit_ts(handle, memory_lock, commit_ts);
             let commit = UnvalidatedCommit { admission, handle, memory_lock, prewrite, commit_ts };
             self.phase = TxnPhase::Validating(commit);

@@ -51,7 +51,7 @@ impl TxnTask {
         to_wake: &mut Vec<W>,
     ) -> TxnStep {
         let lease = commit.admission.admitted.local.view().lease(now);
-        let validation = commit.repeat(&self.reads, &runtime.concurrency, reader);
+        let validation = commit.repeat(&runtime.concurrency, reader);
         if matches!(validation, Err(EngineError::Incomplete | EngineError::TooLarge)) {
             self.phase = TxnPhase::Validating(commit);
             return TxnStep::ContinueBlocking;
@@ -84,7 +84,6 @@ impl TxnTask {
 impl UnvalidatedCommit {
     fn repeat(
         &self,
-        reads: &[ValidatedRead],
         concurrency: &ConcurrencyManager,
         reader: &dyn Reader,
     ) -> Result<Validation, EngineError> {
@@ -92,7 +91,8 @@ impl UnvalidatedCommit {
         let (region, at) = (&admitted.region, ReadAt::new(self.commit_ts));
         let leadership = Leadership { term: *term, version: region.epoch.version };
         let view = MvccReader { reader, safe_point: admitted.local.safe_point() };
-        for ValidatedRead { key: user_key, value_hash } in reads {
+        for ValidatedRead { key: user_key, value_hash, commit_ts } in &self.prewrite.request().reads
+        {
             let key = Key::new(user_key);
             if !region.range.contains(key.encoded()) {
                 return Ok(Validation::Unknown);
@@ -104,6 +104,9 @@ impl UnvalidatedCommit {
             let is_unchanged = match mvcc::get(&view, &at, user_key) {
                 // GC may have removed versions during the read.
                 _ if at.ts < admitted.local.safe_point() => return Ok(Validation::Unknown),
+                Ok(found) if *commit_ts != 0 => {
+                    found.is_some_and(|it| it.commit_ts.0 == *commit_ts)
+                }
                 Ok(Some(found)) => blake3::hash(&found.value) == value_hash[..],
                 Ok(None) => value_hash.is_empty(),
                 Err(TxnFailure::Txn(_)) => return Ok(Validation::Unknown),

@@ -1,0 +1,82 @@
+//! Sequences: successive values of one key that commit together, each at its own timestamp (ADR 98).
+
+use bytes::Bytes;
+use quorate_proto::Tso;
+use quorate_wire::{
+    alignment::{MAX_SEQUENCE_BYTES, MAX_SEQUENCE_VALUES},
+    kvrpcpb::{SequenceValue, ValueSequence, atomic_write::Update},
+};
+
+use super::{AtomicOutcome, AtomicWrite, TxnResult, Versioned};
+use crate::{
+    base::{error::Error, limits::check_pair},
+    dispatch::client::Client,
+    placement::Timestamp,
+};
+
+/// The result of [`Client::write_sequence`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SequenceOutcome {
+    /// The values are committed, at these increasing timestamps.
+    Committed(Vec<Timestamp>),
+    /// The key was not in the expected state, and nothing was written.
+    Mismatch {
+        /// The key's value, or `None` if it was absent.
+        found: Option<Versioned>,
+        /// A timestamp from the start of the call. The key had a found value at the later of this
+        /// and its commit timestamp.
+        start: Timestamp,
+    },
+}
+
+impl Client {
+    /// Commits `values` as successive versions of `key`, where `None` deletes it. The key's current
+    /// value must have been committed at `expected`, or be absent if that is `None`.
+    ///
+    /// Like an [atomic write](Self::write_atomic), this takes one Raft round trip and is applied
+    /// entirely and once, or not at all. A caller can thus batch updates of a hot key that each
+    /// depend on the previous value.
+    ///
+    /// # Errors
+    /// As [`Self::write_atomic`]; a store before 0.1.4 refuses. [`Error::InvalidArgument`] unless
+    /// there are 1 to [`MAX_SEQUENCE_VALUES`] values, or if several exceed 4 MiB together.
+    pub async fn write_sequence(
+        &self,
+        key: impl Into<Bytes>,
+        expected: Option<Timestamp>,
+        values: Vec<Option<Bytes>>,
+    ) -> TxnResult<SequenceOutcome> {
+        let key = key.into();
+        check(&key, &values)?;
+        let count = values.len() as u32;
+        let values = values.into_iter().map(|value| SequenceValue { value }).collect();
+        let write = AtomicWrite::new(key, Update::Sequence(ValueSequence { values }));
+        let write = match expected {
+            Some(at) => write.if_committed_at(at),
+            None => write.if_absent(),
+        };
+        let timestamps = self.allocate_atomic(count).await?;
+        Ok(match self.run_atomic(timestamps, write).await? {
+            AtomicOutcome::Committed { at, .. } => {
+                let all = (0..count).map(|index| self.inner.alignment.nth(Tso(at.as_u64()), index));
+                SequenceOutcome::Committed(all.map(|at| Timestamp::from_u64(at.0)).collect())
+            }
+            AtomicOutcome::Mismatch { found } => SequenceOutcome::Mismatch {
+                found: found.map(|(value, commit_ts)| Versioned { value, commit_ts }),
+                start: Timestamp::from_u64(timestamps.start.0),
+            },
+        })
+    }
+}
+
+fn check(key: &[u8], values: &[Option<Bytes>]) -> Result<(), Error> {
+    let bytes: usize = values.iter().flatten().map(Bytes::len).sum();
+    let count = values.len();
+    if !(1..=MAX_SEQUENCE_VALUES).contains(&count) || (count > 1 && bytes > MAX_SEQUENCE_BYTES) {
+        return Err(Error::InvalidArgument(format!(
+            "a sequence has 1 to {MAX_SEQUENCE_VALUES} values of at most {MAX_SEQUENCE_BYTES} \
+             bytes together, not {count} of {bytes}"
+        )));
+    }
+    values.iter().try_for_each(|value| check_pair(key, value.as_deref().unwrap_or_default()))
+}
