@@ -9,6 +9,7 @@ mod edge_cases;
 mod hot_keys;
 mod missing_primary;
 pub(crate) mod serializable;
+mod versions;
 
 use bytes::Bytes;
 use quorate_client::Transaction;

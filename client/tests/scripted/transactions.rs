@@ -400,3 +400,29 @@ async fn versions_with_adjacent_commit_timestamps_are_all_listed() {
     let versions = cluster.client().await.key_versions("a", 100).await.unwrap();
     assert_eq!(Vec::from_iter(versions.iter().map(|it| it.committed.as_u64())), [10, 9, 5]);
 }
+
+#[tokio::test]
+async fn an_older_store_cannot_ignore_an_alignment_or_a_page() {
+    let cluster = MockCluster::new(&["g", "p"]);
+    let client = cluster.client().await.with_aligned_commits(11).unwrap();
+    assert!(client.with_aligned_commits(12).is_err());
+    for keys in [&KEYS[..1], &KEYS] {
+        let txn = client.begin().await.unwrap();
+        keys.iter().for_each(|key| txn.put(*key, "1").unwrap());
+        let at = txn.commit().await.unwrap();
+        assert_eq!(at.as_u64() % 2_048, 0);
+        let refusal = client.snapshot(at).count(Default::default()).await.unwrap_err();
+        assert!(refusal.to_string().contains("upgrade the cluster"), "{refusal}");
+    }
+}
+
+#[tokio::test]
+async fn an_aligned_commit_locks_nothing_before_its_primary() {
+    let cluster = MockCluster::new(&["g", "p"]);
+    let client = cluster.client().await;
+    let txn = client.with_aligned_commits(11).unwrap().begin().await.unwrap();
+    KEYS.iter().for_each(|key| txn.put(*key, "1").unwrap());
+    write(&client, &KEYS[..1], "2").await;
+    assert!(matches!(txn.commit().await, Err(TxnError::Conflict { .. })));
+    assert!(cluster.state().mvcc.locked_keys().is_empty());
+}

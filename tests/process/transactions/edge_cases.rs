@@ -120,8 +120,9 @@ async fn gc_removes_old_versions_and_locks() {
     cluster.quorate(&["settings", "set", "gc.retention_ms=3600000"]).with_code(0);
     assert!(cluster.quorate(&["status"]).stdout.contains("safe point"));
     assert_eq!(client.txn_locks("", "", 10).await.unwrap(), []);
-    let refused = old.get(account(1)).await.unwrap_err().to_string();
-    assert!(refused.contains("is too old"), "{refused}");
+    let refused = old.get(account(1)).await.unwrap_err();
+    assert!(refused.to_string().contains("is too old"), "{refused}");
+    assert!(refused.safe_point() > Some(old.start()), "{refused}");
     assert!(!old.commit().await.unwrap_err().is_undetermined());
     assert_eq!(client.begin().await.unwrap().get(account(1)).await.unwrap().unwrap(), "new");
 }
