@@ -1,4 +1,20 @@
-//! The gateway's logic. It reaches time, randomness and tasks only through the SDK's client.
+//! The gateway's logic. It reaches time, randomness and tasks only through the SDK's client, so the
+//! simulator runs it unchanged. All durable state is in transactional keys.
+//!
+//! Each layer imports only from those below it:
+//!
+//! 1. [`gateway`] composes the services.
+//! 2. The services with background work: watches, leases and the epoch.
+//! 3. [`kv`] reads and writes keys.
+//! 4. [`context`] is the state that all services share.
+//! 5. [`record`], [`layout`] and [`revision`] define the stored format.
+//! 6. [`limits`] and [`error`].
 
+pub mod context;
 pub mod error;
+pub mod gateway;
+pub mod kv;
+pub mod layout;
 pub mod limits;
+pub mod record;
+pub mod revision;

@@ -1,0 +1,33 @@
+//! The composition of a gateway's services.
+
+use std::sync::Arc;
+
+use quorate_client::Client;
+
+use super::{
+    context::{Context, Identity},
+    kv::Kv,
+    limits::Limits,
+};
+
+/// etcd's services on one SDK client. Any number of gateways can serve the same data.
+pub struct Gateway {
+    /// The state that the services share.
+    pub context: Arc<Context>,
+    /// The KV service.
+    pub kv: Arc<Kv>,
+}
+
+impl Gateway {
+    /// Creates a gateway, which serves only while [`Self::run`] is polled.
+    pub fn new(client: &Client, identity: Identity, limits: Limits) -> Self {
+        let context = Context::new(client, identity, limits);
+        let kv = Kv::new(Arc::clone(&context));
+        Self { context, kv }
+    }
+
+    /// Does the background work. Never returns.
+    pub async fn run(&self) {
+        futures::join!(std::future::pending::<()>());
+    }
+}

@@ -1,0 +1,156 @@
+//! The KV service (ADR 97).
+//!
+//! A put or a deletion is a transaction of one operation. `check`, `range` and `plan` hold etcd's
+//! semantics, and read only through a `view`. A request takes one of three paths:
+//!
+//! - If it cannot write, it reads a snapshot (`stored`).
+//! - If it uses one key, it joins that key's `queue`, and commits in a `sequence`.
+//! - Otherwise it is a serializable transaction (`stored`).
+//!
+//! Any call may be dropped. A write that has begun to commit then finishes in the background.
+
+use std::sync::Arc;
+
+use prost::Message;
+use quorate_client::Timestamp;
+
+mod cache;
+mod check;
+mod plan;
+mod queue;
+mod range;
+mod sequence;
+mod stored;
+mod view;
+
+#[cfg(test)]
+mod model;
+#[cfg(test)]
+mod tests;
+
+use self::{
+    check::{Footprint, check_range, check_txn},
+    plan::Plan,
+    queue::Queues,
+    stored::{OPTIMISTIC_ATTEMPTS, Storage},
+    view::View,
+};
+use super::{
+    context::{Context, NEVER_COMPACTED},
+    error::{Error, Result},
+    layout,
+    limits::MAX_REQUEST_BYTES,
+    record::{decode_compaction, encode_compaction},
+    revision::MAX_REVISION,
+};
+use crate::pb::{self, request_op::Request, response_op::Response};
+
+/// Writes end this long before the last revision, because placement's clock may be ahead.
+const CLOCK_MARGIN_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// The KV service. Its methods fail with etcd's errors.
+pub struct Kv {
+    context: Arc<Context>,
+    storage: Arc<Storage>,
+    queues: Arc<Queues>,
+}
+
+impl Kv {
+    /// Creates the service.
+    pub fn new(context: Arc<Context>) -> Arc<Self> {
+        let storage = Arc::new(Storage::new(Arc::clone(&context)));
+        Arc::new(Self { context, queues: Arc::new(Queues::new(Arc::clone(&storage))), storage })
+    }
+
+    /// Reads a range. The read is linearizable, even if the request allows a stale one.
+    pub async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse> {
+        check_range(&request)?;
+        let (view, mut memory) =
+            (self.storage.newest().await?, self.context.responses.reservation());
+        let response = match request.revision {
+            ..=0 => range::evaluate(&request, &view, &mut memory).await?,
+            1.. => view.historical(&request, &mut memory).await?,
+        };
+        Ok(pb::RangeResponse { header: self.context.header(view.revision), ..response })
+    }
+
+    /// Sets a key.
+    pub async fn put(&self, request: pb::PutRequest) -> Result<pb::PutResponse> {
+        let (header, response) = self.single(Request::RequestPut(request)).await?;
+        let Response::ResponsePut(response) = response else {
+            unreachable!("a put has the response of a put")
+        };
+        Ok(pb::PutResponse { header, ..response })
+    }
+
+    /// Deletes a range at one revision.
+    pub async fn delete_range(
+        &self,
+        request: pb::DeleteRangeRequest,
+    ) -> Result<pb::DeleteRangeResponse> {
+        let (header, response) = self.single(Request::RequestDeleteRange(request)).await?;
+        let Response::ResponseDeleteRange(response) = response else {
+            unreachable!("a deletion has the response of a deletion")
+        };
+        Ok(pb::DeleteRangeResponse { header, ..response })
+    }
+
+    /// Runs a transaction. All its writes have one revision.
+    pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse> {
+        let footprint = check_txn(&request)?;
+        if footprint != Footprint::ReadOnly {
+            self.check_write(&request)?;
+        }
+        let response = match footprint {
+            Footprint::ReadOnly => Box::pin(self.read_only(&request)).await?,
+            Footprint::OneKey(key) => self.queues.submit(key, request).await?,
+            Footprint::ManyKeys => self.storage.transact(request, OPTIMISTIC_ATTEMPTS).await?,
+        };
+        let header = response.header.and_then(|header| self.context.header(header.revision));
+        Ok(pb::TxnResponse { header, ..response })
+    }
+
+    /// Makes the history below a revision unreadable on all gateways. Only GC frees its space.
+    pub async fn compact(&self, request: pb::CompactionRequest) -> Result<pb::CompactionResponse> {
+        let (revisions, revision) = (self.context.revisions()?, request.revision);
+        let compaction = self.context.transact(move |transaction| async move {
+            let stored = transaction.get(layout::compaction_key()).await?;
+            if revision <= stored.as_deref().map_or(Ok(NEVER_COMPACTED), decode_compaction)? {
+                return Err(Error::Compacted);
+            }
+            if revision > revisions.revision(transaction.start()) {
+                return Err(Error::FutureRevision);
+            }
+            Ok(transaction.put(layout::compaction_key(), encode_compaction(revision))?)
+        });
+        let ((), commit) = compaction.await?;
+        Ok(pb::CompactionResponse { header: self.context.header(revisions.revision(commit)) })
+    }
+
+    async fn single(&self, operation: Request) -> Result<(Option<pb::ResponseHeader>, Response)> {
+        let success = vec![pb::RequestOp { request: Some(operation) }];
+        let mut txn = self.txn(pb::TxnRequest { success, ..Default::default() }).await?;
+        let response = txn.responses.pop().and_then(|operation| operation.response);
+        Ok((txn.header, response.expect("every operation has a response")))
+    }
+
+    async fn read_only(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse> {
+        let view = self.storage.newest().await?;
+        let plan = Plan::new(request, &view, self.context.responses.reservation()).await?;
+        plan.respond(&view, view.revision).await
+    }
+
+    fn check_write(&self, request: &pb::TxnRequest) -> Result<()> {
+        if request.encoded_len() > MAX_REQUEST_BYTES {
+            return Err(Error::RequestTooLarge);
+        }
+        let physical_ms = self.context.io().wall_ms() + CLOCK_MARGIN_MS;
+        if self.context.revisions()?.revision(Timestamp { physical_ms, logical: 0 }) > MAX_REVISION
+        {
+            let text =
+                "revisions would exceed 10^14: check the clock, or copy the keys to a new cluster";
+            return Err(Error::NotServing(text.to_owned()));
+        }
+        Ok(())
+    }
+}

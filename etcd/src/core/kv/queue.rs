@@ -1,0 +1,235 @@
+//! Serves the transactions that use only one key, with one task for each busy key.
+//!
+//! The task guesses the key's state, evaluates the waiting requests against it, and commits their
+//! writes on the condition that the guess is right. If it is wrong, the store returns the real state.
+//! A response always rests on a commit or a read that began after its request arrived.
+
+use std::{
+    collections::{BTreeMap, VecDeque, btree_map::Entry},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use bytes::Bytes;
+use futures::{FutureExt, channel::oneshot};
+use parking_lot::Mutex;
+use quorate_client::{SequenceOutcome, Timestamp, TxnError, Versioned};
+
+use super::{
+    cache::Guesses,
+    sequence::{OneKey, Sequence},
+    stored::{OPTIMISTIC_ATTEMPTS, Storage},
+};
+use crate::{
+    core::{
+        error::{Error, Result},
+        layout,
+        revision::Revisions,
+    },
+    pb,
+};
+
+/// A request that has waited for this long fails instead of joining another attempt.
+const MAX_WAIT: Duration = Duration::from_secs(20);
+/// Consecutive races that a key's task may lose to other gateways before it locks the key.
+const MAX_LOSSES: u32 = 6;
+
+/// The queues of all keys.
+pub(super) struct Queues {
+    storage: Arc<Storage>,
+    state: Mutex<State>,
+}
+
+struct State {
+    /// For each stored key that has a task, the requests that it has not yet taken.
+    arrivals: BTreeMap<Bytes, Vec<Waiter>>,
+    guesses: Guesses,
+}
+
+struct Waiter {
+    request: pb::TxnRequest,
+    deadline: Instant,
+    caller: oneshot::Sender<Result<pb::TxnResponse>>,
+}
+
+impl Waiter {
+    fn respond(self, result: Result<pb::TxnResponse>) {
+        // The caller may have gone.
+        let _ = self.caller.send(result);
+    }
+}
+
+impl Queues {
+    pub(super) fn new(storage: Arc<Storage>) -> Self {
+        let guesses = Guesses::new(storage.context.limits.cache_bytes);
+        Self { storage, state: Mutex::new(State { arrivals: BTreeMap::new(), guesses }) }
+    }
+
+    /// Serves a checked request that uses only `key`.
+    pub(super) async fn submit(
+        self: &Arc<Self>,
+        key: Bytes,
+        request: pb::TxnRequest,
+    ) -> Result<pb::TxnResponse> {
+        let (io, stored_key) = (self.storage.context.io(), layout::data_key(&key));
+        let (caller, result) = oneshot::channel();
+        let waiter = Waiter { request, deadline: io.now() + MAX_WAIT, caller };
+        let is_first = match self.state.lock().arrivals.entry(stored_key.clone()) {
+            Entry::Occupied(entry) => {
+                entry.into_mut().push(waiter);
+                false
+            }
+            Entry::Vacant(entry) => {
+                entry.insert(vec![waiter]);
+                true
+            }
+        };
+        if is_first {
+            let guess = self.state.lock().guesses.take(&stored_key);
+            let (queues, waiting) = (Arc::clone(self), VecDeque::new());
+            let task =
+                KeyTask { queues, key, stored_key, waiting, guess, is_stale: false, losses: 0 };
+            io.spawn(task.run().boxed());
+        }
+        result.await.map_err(|_| Error::Stopped.after_commit())?
+    }
+}
+
+struct KeyTask {
+    queues: Arc<Queues>,
+    key: Bytes,
+    stored_key: Bytes,
+    waiting: VecDeque<Waiter>,
+    /// The presumed newest version, or `None` if the key is presumed absent.
+    guess: Option<Versioned>,
+    /// True if the guess is probably wrong, so that a read is cheaper than an attempt.
+    is_stale: bool,
+    losses: u32,
+}
+
+impl KeyTask {
+    async fn run(mut self) {
+        while self.take_arrivals() {
+            let now = self.queues.storage.context.io().now();
+            self.respond_if(|waiter| {
+                let is_over = waiter.caller.is_canceled() || waiter.deadline <= now;
+                is_over.then(|| Err(Error::Timeout("the key's queue did not advance".to_owned())))
+            });
+            if !self.waiting.is_empty()
+                && let Err(error) = self.advance().await
+            {
+                self.guess = None;
+                self.respond_if(|_| Some(Err(error.clone())));
+            }
+        }
+    }
+
+    /// Returns false, and gives up the key, if no request is left.
+    fn take_arrivals(&mut self) -> bool {
+        let mut state = self.queues.state.lock();
+        if let Some(arrivals) = state.arrivals.get_mut(&self.stored_key) {
+            self.waiting.extend(arrivals.drain(..));
+        }
+        if self.waiting.is_empty() {
+            state.arrivals.remove(&self.stored_key);
+            if let Some(guess) = self.guess.take() {
+                state.guesses.insert(self.stored_key.clone(), guess);
+            }
+        }
+        !self.waiting.is_empty()
+    }
+
+    /// Makes one attempt. After an error, none of the requests that still wait has written.
+    async fn advance(&mut self) -> Result<()> {
+        let revisions = self.queues.storage.context.revisions()?;
+        let state = self.guessed_state(revisions)?;
+        let sequence = state.clone().sequence(self.waiting.iter().map(|waiter| &waiter.request));
+        if self.is_stale || (sequence.requests > 0 && sequence.values.is_empty()) {
+            self.read(revisions).boxed().await
+        } else if sequence.requests == 0 || self.losses >= MAX_LOSSES {
+            self.transact_first().await;
+            Ok(())
+        } else {
+            self.commit(sequence, state, revisions).await
+        }
+    }
+
+    async fn read(&mut self, revisions: Revisions) -> Result<()> {
+        let view = self.queues.storage.newest().await?;
+        let (found, revision) = (view.get(self.stored_key.clone()).await?, view.revision);
+        self.on_read(found, revision, revisions)
+    }
+
+    /// Adopts the key's state at a fresh revision, and responds to all requests that would leave it
+    /// unchanged. The waiting requests are concurrent, so these may overtake the others.
+    fn on_read(&mut self, found: Option<Versioned>, at: i64, revisions: Revisions) -> Result<()> {
+        // A slice would keep the store's whole response in the cache.
+        self.guess = found.map(|it| Versioned { value: Bytes::copy_from_slice(&it.value), ..it });
+        self.is_stale = false;
+        let state = self.guessed_state(revisions)?;
+        self.respond_if(|waiter| state.read(&waiter.request, at));
+        Ok(())
+    }
+
+    async fn transact_first(&mut self) {
+        let Some(Waiter { request, caller, .. }) = self.waiting.pop_front() else { return };
+        let optimistic_attempts = if self.losses >= MAX_LOSSES { 0 } else { OPTIMISTIC_ATTEMPTS };
+        let _ = caller.send(self.queues.storage.transact(request, optimistic_attempts).await);
+        (self.guess, self.is_stale, self.losses) = (None, true, 0);
+    }
+
+    async fn commit(
+        &mut self,
+        sequence: Sequence,
+        state: OneKey,
+        revisions: Revisions,
+    ) -> Result<()> {
+        let (client, Sequence { requests, values }) =
+            (&self.queues.storage.context.client, sequence);
+        let expected = self.guess.take().map(|guess| guess.commit_ts);
+        let last_value = values.last().cloned().flatten();
+        let revision = |at: Timestamp| revisions.revision(at);
+        match client.write_sequence(self.stored_key.clone(), expected, values).await {
+            Ok(SequenceOutcome::Committed(commits)) => {
+                let last = last_value.zip(commits.last().copied());
+                self.guess = last.map(|(value, commit_ts)| Versioned { value, commit_ts });
+                self.losses = 0;
+                let mut replay = state.replay(commits.into_iter().map(revision).collect());
+                for waiter in self.waiting.drain(..requests) {
+                    let response = replay(&waiter.request);
+                    waiter.respond(response);
+                }
+            }
+            Ok(SequenceOutcome::Mismatch { found, start }) => {
+                self.losses += 1;
+                // An absence comes without a timestamp, so it is only the next guess.
+                if let Some(found) = found {
+                    let at = revision(start.max(found.commit_ts));
+                    self.on_read(Some(found), at, revisions)?;
+                }
+            }
+            // The response was lost, and the SDK has ensured that nothing is written.
+            Err(TxnError::RolledBack { .. }) => self.is_stale = true,
+            Err(error) => {
+                let error = Error::from(error);
+                self.waiting.drain(..requests).for_each(|it| it.respond(Err(error.clone())));
+            }
+        }
+        Ok(())
+    }
+
+    fn guessed_state(&self, revisions: Revisions) -> Result<OneKey> {
+        let decode = |guess| self.queues.storage.decode(self.key.clone(), guess, revisions);
+        self.guess.clone().map(decode).transpose().map(OneKey)
+    }
+
+    fn respond_if(&mut self, response: impl Fn(&Waiter) -> Option<Result<pb::TxnResponse>>) {
+        for _ in 0..self.waiting.len() {
+            let Some(waiter) = self.waiting.pop_front() else { return };
+            match response(&waiter) {
+                Some(result) => waiter.respond(result),
+                None => self.waiting.push_back(waiter),
+            }
+        }
+    }
+}

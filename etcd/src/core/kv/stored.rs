@@ -1,0 +1,282 @@
+//! Views of the data in the cluster, and the commit of a plan as a serializable transaction.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicU32, Ordering},
+};
+
+use bytes::Bytes;
+use futures::{FutureExt, future::BoxFuture};
+use parking_lot::Mutex;
+use quorate_client::{PageOptions, Snapshot, Transaction, Versioned};
+use quorate_proto::KeyRange;
+use tokio::sync::Semaphore;
+
+use super::{
+    cache::Counts,
+    check::visit_operations,
+    plan::Plan,
+    range,
+    sequence::OneKey,
+    view::{Keys, Page, Scan, View},
+};
+use crate::{
+    core::{
+        context::{Context, NEVER_COMPACTED},
+        error::{Error, Result},
+        layout::{self, StoredKey},
+        limits::Reservation,
+        record::{MAX_HEADER_BYTES, Record, decode_compaction},
+        revision::Revisions,
+    },
+    pb::{self, request_op::Request},
+};
+
+/// The attempts of an ordinary transaction before it locks the keys that it may write.
+pub(super) const OPTIMISTIC_ATTEMPTS: u32 = 2;
+
+/// The gateway's access to the stored keys.
+pub(super) struct Storage {
+    pub(super) context: Arc<Context>,
+    counts: Mutex<Counts>,
+    /// Limits the pages in flight, whose memory is reserved only when they have arrived.
+    scans: Semaphore,
+}
+
+/// The stored data at one revision.
+pub(super) struct StoredView<'a> {
+    storage: &'a Storage,
+    revisions: Revisions,
+    pub(super) revision: i64,
+    snapshot: Snapshot,
+    /// The transaction whose commit validates the pages and leases that were read.
+    transaction: Option<&'a Transaction>,
+}
+
+impl Storage {
+    pub(super) fn new(context: Arc<Context>) -> Self {
+        let pages = context.limits.response_bytes / 4 / PageOptions::default().max_bytes;
+        Self { context, counts: Mutex::default(), scans: Semaphore::new(pages.max(1)) }
+    }
+
+    /// Returns a view that contains all acknowledged writes.
+    pub(super) async fn newest(&self) -> Result<StoredView<'_>> {
+        let revisions = self.context.revisions()?;
+        Ok(self.view(revisions, revisions.revision(self.context.io().timestamp().await?)))
+    }
+
+    fn view(&self, revisions: Revisions, revision: i64) -> StoredView<'_> {
+        let snapshot = self.context.client.snapshot(revisions.timestamp(revision));
+        StoredView { storage: self, revisions, revision, snapshot, transaction: None }
+    }
+
+    /// Decodes a pair. Stops the gateway if the pair shows that the data is being replaced.
+    pub(super) fn decode(
+        &self,
+        key: Bytes,
+        Versioned { value, commit_ts }: Versioned,
+        revisions: Revisions,
+    ) -> Result<pb::KeyValue> {
+        let (record, revision) = (Record::decode(value)?, revisions.revision(commit_ts));
+        let is_foreign =
+            record.mod_revision.is_some() || revisions.timestamp(revision) != commit_ts;
+        if is_foreign && commit_ts > revisions.origin {
+            let reason = "a key was restored, or was not written through a gateway";
+            self.context.invalidate(revisions, reason);
+            return Err(Error::NotServing(reason.to_owned()));
+        }
+        Ok(record.into_key_value(key, revision))
+    }
+
+    /// Serves any checked request. After `optimistic_attempts`, it first locks the single keys that
+    /// it may write, because it would rarely win against a queue of writes to one of them.
+    pub(super) fn transact(
+        self: &Arc<Self>,
+        request: pb::TxnRequest,
+        optimistic_attempts: u32,
+    ) -> BoxFuture<'_, Result<pb::TxnResponse>> {
+        Box::pin(async move {
+            let revisions = self.context.revisions()?;
+            let (storage, request) = (Arc::clone(self), Arc::new(request));
+            let attempts = AtomicU32::new(0);
+            let body = move |transaction: Transaction| {
+                let (storage, request) = (Arc::clone(&storage), Arc::clone(&request));
+                let locks = attempts.fetch_add(1, Ordering::Relaxed) >= optimistic_attempts;
+                async move {
+                    if locks {
+                        transaction.batch_get_for_update(written_keys(&request)).await?;
+                    }
+                    storage.attempt(&request, revisions, transaction).await
+                }
+                .boxed()
+            };
+            let ((plan, start), commit) = self.context.transact(body).await?;
+            if plan.changes.is_empty() {
+                return plan.respond(&self.view(revisions, start), start).await;
+            }
+            let before = revisions.revision(commit) - 1;
+            plan.respond(&self.view(revisions, before), before).await.map_err(Error::after_commit)
+        })
+    }
+
+    /// Buffers the request's writes in `transaction`. Returns its plan and the revision that it read.
+    async fn attempt(
+        &self,
+        request: &pb::TxnRequest,
+        revisions: Revisions,
+        transaction: Transaction,
+    ) -> Result<(Plan, i64)> {
+        let start = revisions.revision(transaction.start());
+        let view = StoredView { transaction: Some(&transaction), ..self.view(revisions, start) };
+        let plan = Plan::new(request, &view, self.context.responses.reservation()).await?;
+        write(&plan, &transaction)?;
+        Ok((plan, start))
+    }
+}
+
+fn written_keys(request: &pb::TxnRequest) -> Vec<Bytes> {
+    let mut keys = Vec::new();
+    visit_operations(request, &mut |operation| match operation {
+        Request::RequestPut(it) => keys.push(layout::data_key(&it.key)),
+        Request::RequestDeleteRange(it) if it.range_end.is_empty() => {
+            keys.push(layout::data_key(&it.key));
+        }
+        Request::RequestDeleteRange(_) | Request::RequestRange(_) | Request::RequestTxn(_) => {}
+    });
+    keys
+}
+
+fn write(plan: &Plan, transaction: &Transaction) -> Result<()> {
+    for (run, keys) in (0..=u16::MAX).zip(plan.write_order().chunk_by(|a, b| a <= b)).skip(1) {
+        keys.iter().try_for_each(|key| transaction.delete(layout::order_key(key, run)))?;
+    }
+    for (key, change) in &plan.changes {
+        match &change.record {
+            Some(record) => transaction.put(layout::data_key(key), record.encode())?,
+            None => transaction.delete(layout::data_key(key))?,
+        }
+        let Some((old, new)) = change.lease_change() else { continue };
+        if old != 0 {
+            transaction.delete(layout::index_key(old, key))?;
+        }
+        if new != 0 {
+            transaction.put(layout::index_key(new, key), layout::INDEX_VALUE)?;
+        }
+    }
+    Ok(())
+}
+
+impl StoredView<'_> {
+    pub(super) async fn get(&self, stored_key: Bytes) -> Result<Option<Versioned>> {
+        Ok(match self.transaction {
+            Some(transaction) => transaction.get_versioned(stored_key).boxed().await?,
+            None => self.snapshot.get_versioned(stored_key).await?,
+        })
+    }
+
+    async fn point(&self, key: Bytes, scan: Scan) -> Result<Page> {
+        let stored = self.get(layout::data_key(&key)).await?;
+        let pair = stored.map(|stored| self.pair(key, stored, scan)).transpose()?;
+        Ok(Page { pairs: Vec::from_iter(pair), rest: None })
+    }
+
+    async fn scan(&self, range: KeyRange, scan: Scan) -> Result<Page> {
+        let (range, Scan { limit, reverse, with_values }) = (layout::data_range(&range), scan);
+        let value_prefix = (!with_values).then_some(MAX_HEADER_BYTES);
+        let options = PageOptions { limit, reverse, value_prefix, ..PageOptions::default() };
+        let _permit = self.storage.scans.acquire().await;
+        let page = match self.transaction {
+            Some(transaction) => transaction.scan_versioned(range, options).await?,
+            None => self.snapshot.scan_versioned(range, options).await?,
+        };
+        let mut pairs = Vec::with_capacity(page.rows.len());
+        for (key, stored) in page.rows {
+            if let Some(StoredKey::Data(key)) = layout::parse(&key) {
+                pairs.push(self.pair(Bytes::copy_from_slice(&key), stored, scan)?);
+            }
+        }
+        let rest = page.rest.filter(|rest| rest.start < rest.end);
+        Ok(Page { pairs, rest: rest.as_ref().map(layout::client_range) })
+    }
+
+    /// Decodes a pair and copies its value, because a slice would keep a whole response in memory.
+    fn pair(&self, key: Bytes, stored: Versioned, scan: Scan) -> Result<pb::KeyValue> {
+        let pair = self.storage.decode(key, stored, self.revisions)?;
+        let value =
+            if scan.with_values { Bytes::copy_from_slice(&pair.value) } else { Bytes::new() };
+        Ok(pb::KeyValue { value, ..pair })
+    }
+
+    /// Reads at the request's revision, whether or not a client has compacted it.
+    async fn retained(
+        &self,
+        request: &pb::RangeRequest,
+        memory: &mut Reservation,
+    ) -> Result<pb::RangeResponse> {
+        if request.revision >= self.revisions.base {
+            let past = self.storage.view(self.revisions, request.revision);
+            match range::evaluate(request, &past, memory).await {
+                Err(Error::Compacted) => {}
+                result => return result,
+            }
+        }
+        // GC keeps a key's newest version, which is also its state at all revisions since. So a
+        // client can read a key at its modification revision, however old that is.
+        if request.range_end.is_empty() {
+            let newest = self.storage.view(self.revisions, self.revision);
+            let pair = newest.point(request.key.clone(), Scan::all(true)).await?.pairs.pop();
+            if pair.as_ref().is_some_and(|pair| pair.mod_revision <= request.revision) {
+                return range::evaluate(request, &OneKey(pair), memory).await;
+            }
+        }
+        Err(Error::Compacted)
+    }
+}
+
+impl Keys for StoredView<'_> {
+    fn page(&self, range: KeyRange, scan: Scan) -> BoxFuture<'_, Result<Page>> {
+        match range.end.strip_suffix(&[0]) == Some(&range.start) {
+            true => self.point(range.start, scan).boxed(),
+            false => self.scan(range, scan).boxed(),
+        }
+    }
+
+    fn count(&self, range: KeyRange) -> BoxFuture<'_, Result<i64>> {
+        Box::pin(async move {
+            let (at, range) = (self.snapshot.timestamp(), layout::data_range(&range));
+            let known = self.storage.counts.lock().take(at, &range);
+            let count = match known {
+                Some((count, excess)) => count.saturating_sub(self.snapshot.count(excess).await?),
+                None => self.snapshot.count(range.clone()).await?,
+            };
+            self.storage.counts.lock().insert(at, range, count);
+            Ok(count.cast_signed())
+        })
+    }
+}
+
+impl View for StoredView<'_> {
+    fn has_lease(&self, lease: i64) -> BoxFuture<'_, Result<bool>> {
+        Box::pin(async move { Ok(self.get(layout::grant_key(lease)).await?.is_some()) })
+    }
+
+    fn historical<'a>(
+        &'a self,
+        request: &'a pb::RangeRequest,
+        memory: &'a mut Reservation,
+    ) -> BoxFuture<'a, Result<pb::RangeResponse>> {
+        Box::pin(async move {
+            if request.revision > self.revision {
+                return Err(Error::FutureRevision);
+            }
+            let compacted = self.get(layout::compaction_key()).await?;
+            let compacted =
+                compacted.map_or(Ok(NEVER_COMPACTED), |it| decode_compaction(&it.value))?;
+            match request.revision {
+                revision if revision < compacted => Err(Error::Compacted),
+                ..0 => Ok(pb::RangeResponse::default()),
+                0.. => self.retained(request, memory).await,
+            }
+        })
+    }
+}

@@ -1,0 +1,197 @@
+//! Compares the evaluator with the model, and tests its checks and its use of memory.
+
+use bytes::Bytes;
+use futures::{
+    FutureExt,
+    executor::block_on,
+    future::{BoxFuture, err, ok},
+};
+use quorate_proto::KeyRange;
+use rand::{SeedableRng, rngs::SmallRng};
+
+use super::{
+    model::{Generator, LEASES, Model},
+    sequence::OneKey,
+    view::{Keys, Page, Scan},
+    *,
+};
+use crate::core::{
+    error::Code,
+    limits::{Budget, Reservation},
+    record::Record,
+};
+
+/// Serves pages of at most three pairs, which also end at region boundaries.
+impl Keys for Model {
+    fn page(&self, mut range: KeyRange, scan: Scan) -> BoxFuture<'_, Result<Page>> {
+        let mut pairs = Vec::from_iter(self.pairs.values().filter(|it| range.contains(&it.key)));
+        let mut cuts = vec![Bytes::from("d"), Bytes::from("h")];
+        if scan.reverse {
+            pairs.reverse();
+        }
+        cuts.extend(
+            pairs.get(scan.limit.min(3) - usize::from(scan.reverse)).map(|it| it.key.clone()),
+        );
+        let cuts =
+            Vec::from_iter(cuts.into_iter().filter(|cut| range.can_split_at(cut))).into_iter();
+        let rest =
+            if scan.reverse { cuts.max() } else { cuts.min() }.map(|cut| match scan.reverse {
+                true => KeyRange::new(std::mem::replace(&mut range.start, cut.clone()), cut),
+                false => KeyRange::new(cut.clone(), std::mem::replace(&mut range.end, cut)),
+            });
+        let mut pairs =
+            Vec::from_iter(pairs.into_iter().filter(|it| range.contains(&it.key)).cloned());
+        pairs.iter_mut().filter(|_| !scan.with_values).for_each(|pair| pair.value.clear());
+        ok(Page { pairs, rest }).boxed()
+    }
+
+    fn count(&self, range: KeyRange) -> BoxFuture<'_, Result<i64>> {
+        ok(self.pairs.keys().filter(|key| range.contains(key)).count() as i64).boxed()
+    }
+}
+
+impl View for Model {
+    fn has_lease(&self, lease: i64) -> BoxFuture<'_, Result<bool>> {
+        ok(LEASES.contains(&lease)).boxed()
+    }
+
+    fn historical<'a>(
+        &'a self,
+        _: &'a pb::RangeRequest,
+        _: &'a mut Reservation,
+    ) -> BoxFuture<'a, Result<pb::RangeResponse>> {
+        err(Error::Compacted).boxed()
+    }
+}
+
+fn valid_txn(generator: &mut Generator, model: &Model) -> pb::TxnRequest {
+    generator.revision = model.revision;
+    std::iter::repeat_with(|| generator.txn(2)).find(|txn| check_txn(txn).is_ok()).expect("endless")
+}
+
+fn txn(operations: impl IntoIterator<Item = Request>) -> pb::TxnRequest {
+    let success = operations.into_iter().map(|it| pb::RequestOp { request: Some(it) }).collect();
+    pb::TxnRequest { success, ..Default::default() }
+}
+
+fn put(key: impl Into<Bytes>) -> Request {
+    let (key, value) = (key.into(), Bytes::from_static(&[0; 1_000]));
+    Request::RequestPut(pb::PutRequest { key, value, ..Default::default() })
+}
+
+fn delete(key: &'static str, end: &'static str) -> Request {
+    let (key, range_end) = (key.into(), end.into());
+    Request::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false })
+}
+
+#[test]
+fn transactions_match_the_model() {
+    for seed in 0..40 {
+        let mut generator = Generator { rng: SmallRng::seed_from_u64(seed), keys: 12, revision: 0 };
+        let mut model = Model::default();
+        for _ in 0..200 {
+            let (request, before) = (valid_txn(&mut generator, &model), model.clone());
+            let expected = model.txn(&request);
+            let plan = block_on(Plan::new(&request, &before, Budget::new(1 << 20).reservation()));
+            let response = plan.and_then(|plan| {
+                assert_eq!(plan.write_order(), Vec::from_iter(&model.written), "seed {seed}");
+                let mut pairs = before.pairs.clone();
+                for (key, change) in plan.changes.clone() {
+                    assert_eq!(
+                        change.old_lease,
+                        pairs.remove(&key).map(|it| it.lease),
+                        "seed {seed}"
+                    );
+                    let pair =
+                        change.record.map(|it| it.into_key_value(key.clone(), model.revision));
+                    pairs.extend(pair.map(|pair| (key, pair)));
+                }
+                assert_eq!(pairs, model.pairs, "seed {seed}: {request:?}");
+                block_on(plan.respond(&before, before.revision))
+            });
+            assert_eq!(response, expected, "seed {seed}: {request:?}");
+        }
+    }
+}
+
+#[test]
+fn a_sequence_equals_its_requests_one_at_a_time() {
+    let mut longest = 0;
+    for seed in 0..40 {
+        let mut generator = Generator { rng: SmallRng::seed_from_u64(seed), keys: 1, revision: 0 };
+        let mut model = Model::default();
+        for _ in 0..40 {
+            let requests = [(); 8].map(|()| valid_txn(&mut generator, &model));
+            let (state, before) = (OneKey(model.pairs.values().next().cloned()), model.revision);
+            let sequence = state.clone().sequence(&requests);
+            if sequence.values.is_empty() {
+                let expected = Some(model.txn(&requests[0])).filter(|_| sequence.requests > 0);
+                assert_eq!(state.read(&requests[0], before), expected, "seed {seed}");
+                continue;
+            }
+            longest = longest.max(sequence.values.len());
+            let mut replay = state.replay((before + 1..).take(sequence.values.len()).collect());
+            let mut values = sequence.values.into_iter();
+            for request in &requests[..sequence.requests] {
+                let lease = |model: &Model| model.pairs.values().map(|it| it.lease).sum::<i64>();
+                let old_lease = lease(&model);
+                assert_eq!(replay(request), model.txn(request), "seed {seed}: {request:?}");
+                assert_eq!(lease(&model), old_lease, "seed {seed}: the index would be wrong");
+                if !model.written.is_empty() {
+                    let stored = values.next().expect("a value").map(|it| {
+                        Record::decode(it)
+                            .expect("a record")
+                            .into_key_value("a".into(), model.revision)
+                    });
+                    assert_eq!(stored.as_ref(), model.pairs.values().next(), "seed {seed}");
+                }
+            }
+            assert_eq!(values.next(), None, "seed {seed}");
+        }
+    }
+    assert!(longest >= 4, "writes are not batched");
+}
+
+#[test]
+fn requests_are_checked_and_classified() {
+    let nested = |operation| Request::RequestTxn(txn([operation]));
+    let either = pb::TxnRequest { failure: txn([put("a")]).success, ..txn([put("a")]) };
+    let many = |count| (0..count).map(|key: u8| put(vec![key]));
+    for (request, expected) in [
+        (txn([]), Ok(Footprint::ReadOnly)),
+        (txn([Request::RequestTxn(either)]), Ok(Footprint::OneKey("a".into()))),
+        (txn([put("a"), put("a")]), Err(Error::DuplicateKey)),
+        (txn([put("a"), nested(put("a"))]), Err(Error::DuplicateKey)),
+        (txn([put("b"), nested(delete("a", "c"))]), Err(Error::DuplicateKey)),
+        (txn([nested(delete("a", "")), nested(put("a"))]), Err(Error::DuplicateKey)),
+        (txn([nested(put("a")), nested(delete("a", ""))]), Ok(Footprint::OneKey("a".into()))),
+        (txn([put("a"), delete("a", "\0")]), Ok(Footprint::ManyKeys)),
+        (txn([put("c"), delete("a", "c")]), Ok(Footprint::ManyKeys)),
+        (txn([nested(put(""))]), Err(Error::EmptyKey)),
+        (txn(many(128)), Ok(Footprint::ManyKeys)),
+        (txn(many(129)), Err(Error::TooManyOps)),
+        (txn([Request::RequestTxn(txn(many(128)))]), Err(Error::TooManyOps)),
+    ] {
+        assert_eq!(check_txn(&request), expected, "{request:?}");
+    }
+    for key in [vec![1; layout::MAX_KEY_BYTES + 1].into(), layout::order_key(b"a", 1)] {
+        assert_eq!(check_txn(&txn([put(key)])).map_err(|it| it.code()), Err(Code::InvalidArgument));
+    }
+}
+
+#[test]
+fn only_what_a_request_keeps_counts_against_the_budget() {
+    let (mut model, budget) = (Model::default(), Budget::new(40_000));
+    model.txn(&txn((1..=100).map(|key| put(vec![key])))).expect("a commit");
+    let run = |operation| {
+        let plan = block_on(Plan::new(&txn([operation]), &model, budget.reservation()));
+        plan.and_then(|plan| block_on(plan.respond(&model, 1))).map(drop).map_err(|it| it.code())
+    };
+    let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
+    let sorted = pb::RangeRequest { sort_target: 4, sort_order: 2, limit: 5, ..all.clone() };
+    assert_eq!(run(Request::RequestRange(all.clone())), Err(Code::ResourceExhausted));
+    assert_eq!(run(delete("\0", "\0")), Err(Code::ResourceExhausted));
+    assert_eq!(run(Request::RequestRange(sorted)), Ok(()));
+    assert_eq!(run(Request::RequestRange(pb::RangeRequest { keys_only: true, ..all })), Ok(()));
+    assert_eq!(budget.used(), 0);
+}
