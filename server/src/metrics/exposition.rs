@@ -62,7 +62,7 @@ impl Exposition {
     }
 
     /// Adds the standard Prometheus metrics for the process's CPU and memory.
-    pub(crate) fn add_process_metrics(&mut self) {
+    pub fn add_process_metrics(&mut self) {
         let cpu = usage::processor_time().as_secs_f64();
         self.counter("process_cpu_seconds_total", "CPU time used.", cpu);
         if let Some(resident) = usage::resident_bytes() {

@@ -156,7 +156,8 @@ impl Security {
         }
     }
 
-    pub(super) fn write_metrics(&self, page: &mut Exposition) {
+    /// Adds the metrics of TLS and access control to `page`.
+    pub fn write_metrics(&self, page: &mut Exposition) {
         let status = self.status();
         page.gauge(
             "quorate_tls_certificate_expiry_timestamp_seconds",
