@@ -4,4 +4,5 @@
 //! which the simulator also runs, and takes and returns the messages of [`pb`].
 
 pub mod core;
+pub mod import;
 pub mod pb;

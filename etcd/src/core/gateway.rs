@@ -6,7 +6,9 @@ use quorate_client::Client;
 
 use super::{
     context::{Context, Identity},
+    epoch,
     kv::Kv,
+    lease::Leases,
     limits::Limits,
 };
 
@@ -16,6 +18,8 @@ pub struct Gateway {
     pub context: Arc<Context>,
     /// The KV service.
     pub kv: Arc<Kv>,
+    /// The Lease service.
+    pub leases: Arc<Leases>,
 }
 
 impl Gateway {
@@ -23,11 +27,12 @@ impl Gateway {
     pub fn new(client: &Client, identity: Identity, limits: Limits) -> Self {
         let context = Context::new(client, identity, limits);
         let kv = Kv::new(Arc::clone(&context));
-        Self { context, kv }
+        let leases = Leases::new(Arc::clone(&context));
+        Self { context, kv, leases }
     }
 
     /// Does the background work. Never returns.
     pub async fn run(&self) {
-        futures::join!(std::future::pending::<()>());
+        futures::join!(epoch::run(&self.context), self.leases.run());
     }
 }

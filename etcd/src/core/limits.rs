@@ -35,6 +35,8 @@ pub struct Limits {
     pub cache_bytes: usize,
     /// Maximum watchers, at about 512 bytes each.
     pub watchers: usize,
+    /// Maximum leases, whose timers take about 128 bytes each.
+    pub leases: usize,
     /// Maximum open streams and calls that wait for a lock or an election.
     pub streams: usize,
     /// Maximum client connections.
@@ -53,6 +55,7 @@ impl Limits {
             feed_bytes: bytes / 8,
             cache_bytes: bytes / 64,
             watchers: bytes / 16 / 512,
+            leases: bytes / 16 / 128,
             streams: bytes / 8 / (4 << 10),
             connections: bytes / 8 / (32 << 10),
         }

@@ -11,10 +11,12 @@
 //! 6. [`limits`] and [`error`].
 
 pub mod context;
+pub mod epoch;
 pub mod error;
 pub mod gateway;
 pub mod kv;
 pub mod layout;
+pub mod lease;
 pub mod limits;
 pub mod record;
 pub mod revision;

@@ -1,0 +1,119 @@
+//! The epoch: a period in which the data has changed only through gateways (`docs/adr/0100`).
+//!
+//! Its record gives the numbering of revisions. A restore, a recovery or any other change that bypasses
+//! them *breaks* the epoch, because clients' caches no longer follow from their watches.
+//! The first gateway to notice closes the record, and none serves until a [`reset`] has opened a new
+//! epoch, in which all earlier revisions are compacted. Only evidence breaks an epoch: a timeout
+//! never does.
+
+mod claim;
+mod history;
+mod reset;
+mod state;
+
+use std::time::Duration;
+
+use tracing::{debug, info, warn};
+
+pub(crate) use self::claim::{Claim, Writes, refusal};
+pub use self::history::is_lost;
+pub use self::reset::{Reset, ResetOptions, reset};
+pub(crate) use self::state::Closure;
+use self::state::{DELETED, Epoch, RESTORED};
+use super::context::Context;
+use super::error::{Error, Result};
+use super::layout::{self, StoredKey};
+use super::revision::Revisions;
+
+/// Interval at which a gateway reads the record.
+pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Returns true for the records that gateways write even if they have no clients.
+pub fn is_bookkeeping(key: &bytes::Bytes) -> bool {
+    matches!(layout::parse(key), Some(StoredKey::Epoch | StoredKey::Member(_)))
+}
+
+/// Founds the first epoch if necessary, and tells `context` whether to serve. Never returns.
+pub async fn run(context: &Context) {
+    let mut monitor = Monitor { context, served: None, published: None };
+    loop {
+        match monitor.poll().await {
+            Ok(()) => {}
+            Err(error) if monitor.served.is_some() => debug!(?error, "cannot read the epoch"),
+            Err(Error::NoLeader) => {}
+            Err(Error::Timeout(cause) | Error::Undetermined(cause)) => {
+                warn!(cause, "waiting for the cluster");
+            }
+            Err(error) => monitor.publish(Err(Error::NotServing(error.to_string()))),
+        }
+        context.io().sleep(POLL_INTERVAL).await;
+    }
+}
+
+struct Monitor<'a> {
+    context: &'a Context,
+    /// The last epoch that this gateway has accepted.
+    served: Option<Epoch>,
+    published: Option<Result<Revisions>>,
+}
+
+impl Monitor<'_> {
+    async fn poll(&mut self) -> Result<()> {
+        let (context, cluster_id) = (self.context, self.context.identity.cluster_id);
+        let stored = claim::read(&context.client.begin().await?, cluster_id).await?;
+        let mut epoch = match (&self.served, stored) {
+            (None, None) => return claim::found(context).await,
+            (None, Some(stored)) => stored,
+            (Some(served), stored) => {
+                let reason = match context.revisions() {
+                    Ok(_) if stored.as_ref() == Some(served) => return Ok(()),
+                    Ok(revisions) => {
+                        context.invalidate(revisions, "the epoch has ended");
+                        RESTORED.to_owned()
+                    }
+                    Err(error) => error.to_string(),
+                };
+                record_break(context, served, &reason).await?
+            }
+        };
+        if let Ok(Revisions { origin, .. }) = epoch.service() {
+            if let Some(reason) = history::find_break(context, origin).await? {
+                epoch = record_break(context, &epoch, reason).await?;
+                // A reset may have opened a newer epoch, which the next poll checks.
+                if epoch.closure.is_none() {
+                    return Ok(());
+                }
+            } else {
+                self.served = Some(epoch.clone());
+            }
+        }
+        self.publish(epoch.service());
+        Ok(())
+    }
+
+    fn publish(&mut self, service: Result<Revisions>) {
+        if self.published.as_ref() != Some(&service) {
+            match &service {
+                Ok(revisions) => info!(first_revision = revisions.base, "serving etcd's API"),
+                Err(error) => warn!("{error}"),
+            }
+            self.context.set_revisions(service.clone());
+            self.published = Some(service);
+        }
+    }
+}
+
+/// Closes the stored epoch, unless it is newer than the broken one, and returns it.
+async fn record_break(context: &Context, broken: &Epoch, reason: &str) -> Result<Epoch> {
+    let cluster_id = context.identity.cluster_id;
+    let recorded = context.client.transaction(|txn| async move {
+        let stored = claim::read(&txn, cluster_id).await?;
+        let epoch = stored.clone().unwrap_or_else(|| Epoch::new(cluster_id).broken(DELETED));
+        let epoch = epoch.after_break(broken, reason);
+        if stored.as_ref() != Some(&epoch) {
+            claim::write(&txn, &epoch)?;
+        }
+        Ok(epoch)
+    });
+    Ok(recorded.await?)
+}

@@ -1,0 +1,159 @@
+//! The epoch record, and the decisions that follow from it.
+//!
+//! A *slot* is a timestamp without the bits that aligned commits leave zero. Within an epoch, a
+//! revision is its slot plus a constant *offset*.
+
+use prost::Message;
+use quorate_client::{Timestamp, Versioned};
+
+use crate::core::error::{Error, Result};
+use crate::core::layout::FORMAT;
+use crate::core::revision::{Revisions, SHIFT};
+
+const SLOTS_PER_MS: i64 = 1 << (18 - SHIFT);
+/// The offset of an epoch that began on 1 January 2026, before any real one. It exceeds the offsets
+/// of epochs that have left no record.
+pub(super) const CALENDAR_OFFSET: i64 = -1_767_225_600_000 * SLOTS_PER_MS;
+/// How far the clock of the cluster that a backup comes from may have been ahead: one day.
+const CLOCK_ERROR: i64 = 86_400_000 * SLOTS_PER_MS;
+
+pub(super) const RESTORED: &str = "the data was restored from a backup";
+pub(super) const DELETED: &str = "the epoch record was deleted or lost";
+
+/// The stored record.
+#[derive(Clone, PartialEq, Eq, Message)]
+pub(crate) struct Epoch {
+    #[prost(uint32, tag = "1")]
+    format: u32,
+    #[prost(uint32, tag = "2")]
+    shift: u32,
+    #[prost(fixed64, tag = "3")]
+    cluster_id: u64,
+    /// The commit timestamp of the seal. A restore changes that, and keeps this copy.
+    #[prost(uint64, tag = "4")]
+    pub(super) seal: u64,
+    /// The epoch's first revision, or 0 if commit timestamps no longer give the revisions of keys.
+    #[prost(int64, tag = "5")]
+    pub(super) base: i64,
+    /// The timestamp of `base`. It is stored as 0 by the commit that has this timestamp.
+    #[prost(uint64, tag = "6")]
+    origin: u64,
+    /// An upper bound of the offsets of all revisions that clients have seen.
+    #[prost(sint64, tag = "7")]
+    pub(super) offset: i64,
+    /// Identifies the reset or import that may write. A later one takes over.
+    #[prost(fixed64, tag = "8")]
+    pub(super) owner: u64,
+    /// Why gateways do not serve.
+    #[prost(oneof = "Closure", tags = "9, 10")]
+    pub(crate) closure: Option<Closure>,
+}
+
+#[derive(Clone, PartialEq, Eq, prost::Oneof)]
+pub(crate) enum Closure {
+    /// A reset is needed, for this reason.
+    #[prost(string, tag = "9")]
+    Broken(String),
+    /// The import from this address is unfinished.
+    #[prost(string, tag = "10")]
+    Importing(String),
+}
+
+impl Epoch {
+    pub(super) fn new(cluster_id: u64) -> Self {
+        let (format, offset) = (FORMAT.into(), CALENDAR_OFFSET);
+        Self { format, shift: SHIFT, cluster_id, offset, ..Self::default() }
+    }
+
+    /// Interprets a stored record, given the commit timestamp that the seal has now.
+    pub(super) fn parse(row: &Versioned, seal: Option<Timestamp>, cluster_id: u64) -> Result<Self> {
+        let Some(mut epoch) = Self::decode(&row.value[..]).ok().filter(|it| it.format != 0) else {
+            return Ok(Self::new(cluster_id).broken("the epoch record is damaged"));
+        };
+        if (epoch.format, epoch.shift) != (FORMAT.into(), SHIFT) {
+            let text = format!("the etcd data has format {}: use a newer release", epoch.format);
+            return Err(Error::NotServing(text));
+        }
+        let is_local = epoch.cluster_id == cluster_id;
+        if !is_local {
+            (epoch.cluster_id, epoch.offset) =
+                (cluster_id, epoch.offset.saturating_add(CLOCK_ERROR));
+        }
+        if !is_local || !is_aligned(row.commit_ts) || seal.map_or(0, |at| at.as_u64()) != epoch.seal
+        {
+            return Ok(Self { base: 0, ..epoch.broken(RESTORED) });
+        }
+        if epoch.origin == 0 {
+            epoch.origin = row.commit_ts.as_u64();
+        }
+        Ok(epoch)
+    }
+
+    /// Requires a reset, unless the epoch is closed already.
+    pub(super) fn broken(mut self, reason: &str) -> Self {
+        self.closure.get_or_insert_with(|| Closure::Broken(reason.to_owned()));
+        self
+    }
+
+    /// Returns this stored record after a gateway has found the history of `served` broken.
+    pub(super) fn after_break(self, served: &Self, reason: &str) -> Self {
+        if self.closure.is_none() && self.origin > served.origin {
+            return self;
+        }
+        Self { offset: self.offset.max(served.offset), ..self.broken(reason) }
+    }
+
+    /// Returns the numbering of the keys' commit timestamps, if it is known.
+    pub(super) fn numbering(&self) -> Option<Revisions> {
+        (self.base > 0)
+            .then(|| Revisions { base: self.base, origin: Timestamp::from_u64(self.origin) })
+    }
+
+    /// Returns the revisions to serve, or the refusal for clients and operators.
+    pub(super) fn service(&self) -> Result<Revisions> {
+        match &self.closure {
+            None => self.numbering().ok_or_else(|| Error::Corrupt("the epoch record".to_owned())),
+            Some(Closure::Broken(reason)) => Err(Error::NotServing(format!(
+                "the etcd API is stopped because clients may have a stale view ({reason}): run \
+                 `quorate etcd reset` once the restore or recovery has finished"
+            ))),
+            Some(Closure::Importing(source)) => Err(Error::NotServing(format!(
+                "the import from {source} is unfinished: wait for it, run `quorate etcd import` \
+                 again, or discard it with `quorate etcd reset --force`"
+            ))),
+        }
+    }
+
+    /// Returns a revision above all that clients can have seen by `now`.
+    pub(super) fn unseen_revision(&self, now: Timestamp) -> i64 {
+        // A client that resumes after the last revision must find that one compacted too.
+        self.offset.saturating_add(slot(now) + 2).max(2)
+    }
+
+    /// Returns the lowest revision at which an import may start. The clients of an empty cluster
+    /// have seen revisions too.
+    pub(crate) fn lowest_import_revision(&self, now: Timestamp) -> i64 {
+        match self.numbering() {
+            Some(revisions) => revisions.revision(now) + 2,
+            None => self.unseen_revision(now),
+        }
+    }
+
+    /// Returns the record of the next epoch, which starts at `base` some time after `now`.
+    pub(super) fn successor(&self, base: i64, seal: Timestamp, now: Timestamp) -> Self {
+        let offset = self.offset.max(base - slot(now));
+        Self { base, seal: seal.as_u64(), offset, ..Self::new(self.cluster_id) }
+    }
+}
+
+fn slot(at: Timestamp) -> i64 {
+    (at.as_u64() >> SHIFT).cast_signed()
+}
+
+pub(super) fn is_aligned(at: Timestamp) -> bool {
+    at.as_u64().trailing_zeros() >= SHIFT
+}
+
+#[cfg(test)]
+#[path = "state_tests.rs"]
+mod tests;

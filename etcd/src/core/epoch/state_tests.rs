@@ -1,0 +1,77 @@
+//! Tests of the decisions about epochs.
+
+use super::*;
+
+const CLUSTER: u64 = 7;
+
+/// Returns an aligned timestamp, in seconds after a day in 2027.
+fn at(seconds: u64) -> Timestamp {
+    Timestamp::from_u64(((1_800_000_000 + seconds) * 1_000) << 18)
+}
+
+fn parse(
+    epoch: &Epoch,
+    commit_ts: Timestamp,
+    seal: Option<Timestamp>,
+    cluster: u64,
+) -> Result<Epoch> {
+    Epoch::parse(&Versioned { value: epoch.encode_to_vec().into(), commit_ts }, seal, cluster)
+}
+
+fn opened(before: &Epoch, base: i64, seconds: u64) -> Result<Epoch> {
+    let record = before.successor(base, at(seconds), at(seconds));
+    parse(&record, at(seconds + 1), Some(at(seconds)), CLUSTER)
+}
+
+#[test]
+fn only_the_original_record_and_seal_are_served() -> Result<()> {
+    let record = Epoch::new(CLUSTER).successor(1, at(1), at(1));
+    let original = parse(&record, at(2), Some(at(1)), CLUSTER)?;
+    assert_eq!(original.service()?, Revisions { base: 1, origin: at(2) });
+    for (commit_ts, seal, cluster) in [
+        (at(9), Some(at(9)), CLUSTER),
+        (at(2), None, CLUSTER),
+        (at(2), Some(at(1)), CLUSTER + 1),
+        (Timestamp::from_u64(at(9).as_u64() + 1), Some(at(1)), CLUSTER),
+    ] {
+        let restored = parse(&record, commit_ts, seal, cluster)?;
+        assert!(restored.service().is_err_and(|it| it.to_string().contains("quorate etcd reset")));
+        assert_eq!(restored.numbering(), None);
+    }
+    assert!(parse(&Epoch { format: 99, ..record }, at(2), Some(at(1)), CLUSTER).is_err());
+    Ok(())
+}
+
+#[test]
+fn a_late_gateway_breaks_neither_a_newer_epoch_nor_an_import() -> Result<()> {
+    let first = opened(&Epoch::new(CLUSTER), 1, 0)?;
+    let second = opened(&first, 1 << 45, 10)?;
+    assert_eq!(second.clone().after_break(&first, "gap"), second);
+    let importing = Epoch { closure: Some(Closure::Importing("a:1".into())), ..first.clone() };
+    assert_eq!(importing.clone().after_break(&first, "gap"), importing);
+    for stored in [first, second.clone()] {
+        let broken = stored.after_break(&second, "gap");
+        assert!(broken.service().is_err());
+        assert!(broken.unseen_revision(at(20)) > second.service()?.revision(at(20)) + 1);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_backup_from_before_other_resets_still_gives_unseen_revisions() -> Result<()> {
+    let backup = opened(&Epoch::new(CLUSTER), 1, 0)?;
+    let mut latest = backup.clone();
+    for seconds in [10, 20, 30] {
+        latest = opened(&latest, latest.unseen_revision(at(seconds)), seconds)?;
+    }
+    assert!(backup.unseen_revision(at(41)) > latest.service()?.revision(at(40)) + 1);
+    Ok(())
+}
+
+#[test]
+fn a_cluster_whose_clock_is_behind_gives_unseen_revisions() -> Result<()> {
+    let backup = opened(&Epoch::new(CLUSTER), 1 << 45, 50_000)?;
+    let restored = parse(&backup, at(0), Some(at(0)), CLUSTER + 1)?;
+    assert!(restored.unseen_revision(at(1)) > backup.service()?.revision(at(60_000)) + 1);
+    Ok(())
+}
