@@ -108,7 +108,7 @@ async fn pages_cover_a_range_and_reads_of_versions_conflict_with_rewrites() {
                 "value" => drop(txn.get(rewritten).await.unwrap()),
                 "values" => drop(txn.scan("b", "", 9).await.unwrap()),
                 "version" => drop(txn.get_versioned(rewritten).await.unwrap()),
-                _ => drop(txn.scan_versioned(KeyRange::new("b", ""), options).await.unwrap()),
+                _ => drop(txn.scan_versioned(KeyRange::new("b", "zz"), options).await.unwrap()),
             }
         }
         put(&client, &[rewritten]).await;
