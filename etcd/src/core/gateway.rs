@@ -5,11 +5,13 @@ use std::sync::Arc;
 use quorate_client::Client;
 
 use super::{
+    concurrency::Concurrency,
     context::{Context, Identity},
     epoch,
     kv::Kv,
     lease::Leases,
     limits::Limits,
+    watch::Watches,
 };
 
 /// etcd's services on one SDK client. Any number of gateways can serve the same data.
@@ -20,6 +22,10 @@ pub struct Gateway {
     pub kv: Arc<Kv>,
     /// The Lease service.
     pub leases: Arc<Leases>,
+    /// The Watch service.
+    pub watches: Arc<Watches>,
+    /// The Lock and Election services.
+    pub concurrency: Arc<Concurrency>,
 }
 
 impl Gateway {
@@ -28,11 +34,22 @@ impl Gateway {
         let context = Context::new(client, identity, limits);
         let kv = Kv::new(Arc::clone(&context));
         let leases = Leases::new(Arc::clone(&context));
-        Self { context, kv, leases }
+        let watches = Watches::new(Arc::clone(&context));
+        let concurrency = Arc::new(Concurrency {
+            context: Arc::clone(&context),
+            kv: Arc::clone(&kv),
+            leases: Arc::clone(&leases),
+            watches: Arc::clone(&watches),
+        });
+        Self { context, kv, leases, watches, concurrency }
     }
 
     /// Does the background work. Never returns.
     pub async fn run(&self) {
-        futures::join!(epoch::run(&self.context), self.leases.run());
+        futures::join!(
+            epoch::run(&self.context),
+            self.leases.run(),
+            self.watches.run(&self.leases)
+        );
     }
 }

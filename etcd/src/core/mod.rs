@@ -4,12 +4,13 @@
 //! Each layer imports only from those below it:
 //!
 //! 1. [`gateway`] composes the services.
-//! 2. The services with background work: watches, leases and the epoch.
+//! 2. [`concurrency`], then the services with background work: [`watch`], [`lease`] and [`epoch`].
 //! 3. [`kv`] reads and writes keys.
 //! 4. [`context`] is the state that all services share.
 //! 5. [`record`], [`layout`] and [`revision`] define the stored format.
 //! 6. [`limits`] and [`error`].
 
+pub mod concurrency;
 pub mod context;
 pub mod epoch;
 pub mod error;
@@ -20,3 +21,4 @@ pub mod lease;
 pub mod limits;
 pub mod record;
 pub mod revision;
+pub mod watch;

@@ -1,0 +1,254 @@
+//! Runs the change feeds: the one that fills the ring and informs the leases, and those of sweeps.
+
+use std::{future::poll_fn, time::Duration};
+
+use futures::{
+    FutureExt, StreamExt,
+    future::{join_all, select_all},
+};
+use quorate_client::{
+    Timestamp,
+    change_feed::{ChangeFeed, FeedError, FeedEvent, FeedOptions},
+};
+use quorate_proto::KeyRange;
+use tracing::{debug, warn};
+
+use super::{
+    catch_up::{SWEEPS, Sweep},
+    log::{Batch, Log},
+    service::{RETRY_DELAY, Source, TICK, Watches},
+};
+use crate::core::{
+    error::Error,
+    layout::{self, StoredKey},
+    lease::Leases,
+    limits::MAX_MESSAGE_BYTES,
+    revision::Revisions,
+};
+
+/// How far in the past the ring starts, for the clients of a gateway that has just restarted.
+const LOOKBACK_MS: u64 = 5_000;
+/// A client that GC has overtaken restarts this far after the safe point, which keeps moving.
+const SAFE_POINT_MARGIN_MS: u64 = 60_000;
+/// How long a window waits for slow readers if other watchers wait too, and otherwise.
+const SHORT_GRACE: Duration = Duration::from_millis(200);
+const LONG_GRACE: Duration = Duration::from_secs(5);
+const READER_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// After this many windows, a sweep gives up its slot if another needs it.
+const WINDOWS_PER_TURN: usize = 16;
+/// The pause between two sweeps of a slot. It limits the load on stores, and lets watchers gather.
+const SWEEP_PAUSE: Duration = Duration::from_millis(200);
+const FOREIGN_WRITE: &str = "the data was changed by something other than a gateway";
+
+/// The reason why a feed has ended.
+enum End {
+    /// GC's safe point has passed its position.
+    TooOld(Timestamp),
+    /// The data has changed in a way that events cannot describe.
+    Broken(String),
+    /// Another feed can continue at its position.
+    Interrupted(String),
+}
+
+impl From<FeedError> for End {
+    fn from(error: FeedError) -> Self {
+        match error {
+            FeedError::TooOld { safe_point } => Self::TooOld(safe_point),
+            FeedError::HistoryGap { .. } => Self::Broken(
+                "a restore, a recovery or a range deletion has changed the data".into(),
+            ),
+            FeedError::Forked => Self::Broken("the cluster has lost a part of its history".into()),
+            error => Self::Interrupted(error.to_string()),
+        }
+    }
+}
+
+impl Watches {
+    /// Delivers changes to the watchers and to `leases`. Never returns.
+    pub async fn run(&self, leases: &Leases) {
+        loop {
+            let Ok(revisions) = self.context.revisions() else {
+                self.context.io().sleep(RETRY_DELAY).await;
+                continue;
+            };
+            let sweeps = join_all((0..SWEEPS).map(|slot| self.run_sweeps(slot, revisions)));
+            let feed = self.run_feed(revisions, leases);
+            select_all([self.run_ticks(revisions).boxed(), feed.boxed(), sweeps.map(drop).boxed()])
+                .await;
+            // Clients resume on a new stream, and then learn if their revision is compacted.
+            *self.source.lock() = None;
+            self.hub.lock().reset(&self.context.revisions().err().unwrap_or(Error::Stopped));
+        }
+    }
+
+    /// Ticks until the epoch ends. A paused process misses ticks, and so does not seem cut off.
+    async fn run_ticks(&self, revisions: Revisions) {
+        while self.context.revisions() == Ok(revisions) {
+            self.hub.lock().tick();
+            self.context.io().sleep(TICK).await;
+        }
+    }
+
+    /// Fills the ring, for as long as that is possible without missing an event.
+    async fn run_feed(&self, revisions: Revisions, leases: &Leases) {
+        let (io, limits) = (self.context.io(), self.context.limits);
+        let now = loop {
+            match io.timestamp().await {
+                Ok(now) => break now,
+                Err(_) => io.sleep(RETRY_DELAY).await,
+            }
+        };
+        let mut after =
+            start_of_ms(now.physical_ms.saturating_sub(LOOKBACK_MS)).max(revisions.origin);
+        let mut has_opened = false;
+        loop {
+            let end = match self.open_feed(layout::all(), after, limits.feed_bytes / 8).await {
+                Ok(mut feed) => {
+                    if !std::mem::replace(&mut has_opened, true) {
+                        self.hub.lock().ring = Log::starting_at(revisions.revision(after) + 1);
+                    }
+                    let (opened, trigger) = (revisions.revision(now), feed.trigger());
+                    *self.source.lock() = Some(Source { revisions, opened, trigger });
+                    leases.on_feed_start();
+                    loop {
+                        match read(&mut feed, revisions, limits.ring_bytes / 2, Some(leases)).await
+                        {
+                            Ok(batch) => self.hub.lock().publish(batch),
+                            Err(end) => break end,
+                        }
+                        after = feed.position();
+                        leases.on_progress();
+                    }
+                }
+                Err(end) => end,
+            };
+            match end {
+                End::TooOld(_) if !has_opened && after < now => after = now,
+                End::TooOld(_) => {
+                    return warn!("GC has overtaken the change feed; ending all watch streams");
+                }
+                End::Broken(reason) => return self.context.invalidate(revisions, &reason),
+                End::Interrupted(reason) => {
+                    warn!(%reason, "reopening the change feed");
+                    io.sleep(TICK).await;
+                }
+            }
+        }
+    }
+
+    async fn run_sweeps(&self, slot: usize, revisions: Revisions) {
+        loop {
+            let sweep = poll_fn(|cx| self.hub.lock().poll_sweep(slot, cx.waker())).await;
+            match self.sweep(slot, sweep, revisions).await {
+                Ok(()) => {}
+                Err(End::TooOld(safe_point)) => {
+                    let later = |ms| revisions.revision(start_of_ms(safe_point.physical_ms + ms));
+                    self.hub.lock().compact(slot, later(1), later(SAFE_POINT_MARGIN_MS));
+                }
+                Err(End::Broken(reason)) => self.context.invalidate(revisions, &reason),
+                Err(End::Interrupted(reason)) => debug!(%reason, "a catch-up feed has failed"),
+            }
+            self.hub.lock().catch_up.end_sweep(slot);
+            self.context.io().sleep(SWEEP_PAUSE).await;
+        }
+    }
+
+    async fn sweep(&self, slot: usize, sweep: Sweep, revisions: Revisions) -> Result<(), End> {
+        let (io, share) = (self.context.io(), self.context.limits.feed_bytes / SWEEPS);
+        let Sweep { mut range, mut first } = sweep;
+        // The order marker of a key follows that key and a zero byte.
+        if range.end.contains(&0) {
+            range.end = KeyRange::with_prefix(&range.end).end;
+        }
+        let mut range = layout::data_range(&range);
+        // Bounds that are too long are shortened, and may have become equal.
+        range.start.truncate(layout::MAX_KEY_BYTES);
+        let after = start_of_ms(revisions.timestamp(first - 1).physical_ms).max(revisions.origin);
+        let mut feed = self.open_feed(range, after, share / 16).await?;
+        for count in 1.. {
+            let mut window = Log::starting_at(first);
+            let target = self.stats().resolved.max(first);
+            while window.resolved < target && window.bytes <= share / 8 {
+                window.push(read(&mut feed, revisions, share / 2, None).await?);
+            }
+            first = window.resolved + 1;
+            self.hub.lock().offer(slot, window);
+            let offered_at = io.now();
+            while self.hub.lock().has_readers(slot) {
+                let grace = if self.stats().catching_up > 0 { SHORT_GRACE } else { LONG_GRACE };
+                if io.now() >= offered_at + grace {
+                    break;
+                }
+                io.sleep(READER_POLL_INTERVAL).await;
+            }
+            let catch_up = &mut self.hub.lock().catch_up;
+            if (count >= WINDOWS_PER_TURN && catch_up.is_contended()) || !catch_up.advance(slot) {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    async fn open_feed(
+        &self,
+        range: KeyRange,
+        after: Timestamp,
+        bytes: usize,
+    ) -> Result<ChangeFeed, End> {
+        let options = FeedOptions::default().after(after).previous_values(true).buffer_bytes(bytes);
+        Ok(self.context.client.change_feed(range, options).await?)
+    }
+}
+
+/// Reads up to the next complete revision, and passes renewals to `leases`.
+async fn read(
+    feed: &mut ChangeFeed,
+    revisions: Revisions,
+    max_bytes: usize,
+    leases: Option<&Leases>,
+) -> Result<Batch, End> {
+    // The largest put always fits, with its previous value.
+    let max_bytes = max_bytes.max(2 * MAX_MESSAGE_BYTES);
+    let foreign = || End::Broken(FOREIGN_WRITE.to_owned());
+    let mut batch = Batch::new(0);
+    loop {
+        let commit = match feed.next().await {
+            Some(Ok(FeedEvent::Commit(commit))) => commit,
+            Some(Ok(FeedEvent::Resolved(at))) => return Ok(Batch::new(revisions.revision(at))),
+            Some(Ok(_)) => continue,
+            Some(Err(error)) if error.is_retryable() => {
+                warn!(%error, "watches are delayed");
+                continue;
+            }
+            Some(Err(error)) => return Err(error.into()),
+            None => return Err(End::Interrupted("the change feed has ended".to_owned())),
+        };
+        batch.revision = revisions.revision(commit.commit_ts);
+        if revisions.timestamp(batch.revision) != commit.commit_ts {
+            return Err(foreign());
+        }
+        for change in &commit.changes {
+            match (layout::parse(&change.key), leases) {
+                (Some(StoredKey::Data(key)), _) => {
+                    batch.add_change(&key, change, revisions, max_bytes).map_err(|_| foreign())?;
+                }
+                (Some(StoredKey::Renewal(id)), Some(leases)) => {
+                    leases.on_renewal(id, change.value.as_deref(), commit.commit_ts);
+                }
+                (Some(StoredKey::Epoch), _) => {
+                    return Err(End::Broken("the epoch has ended".into()));
+                }
+                _ => {}
+            }
+        }
+        if !commit.is_partial {
+            return Ok(batch);
+        }
+    }
+}
+
+/// Returns a timestamp at which a feed can start although placement never issued it. Other logical
+/// parts could be mistaken for the tag of a foreign history (ADR 75).
+fn start_of_ms(physical_ms: u64) -> Timestamp {
+    Timestamp { physical_ms, logical: 0 }
+}

@@ -1,0 +1,497 @@
+//! The streams and watchers of a gateway, as a state machine without IO.
+//!
+//! A watcher is a cursor into the *ring*, the log of the most recent events. A new event only puts
+//! its watchers into their streams' queues, and a response is built when a stream is polled. A
+//! client that does not read therefore accumulates nothing: its cursors fall behind the ring, and
+//! [catch up](super::catch_up) once it reads again.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::RangeInclusive,
+    task::{Poll, Waker},
+};
+
+use super::{
+    catch_up::{CatchUp, Sweep},
+    intervals::Intervals,
+    log::{Batch, Log, key_of},
+    watcher::{State, StreamId, Watcher, WatcherId, Watchers},
+};
+use crate::{
+    core::{
+        error::{Error, Result},
+        limits::Limits,
+    },
+    pb,
+};
+
+/// The watch id of a response that concerns no single watcher.
+pub(super) const NO_WATCHER: i64 = -1;
+/// Ticks between periodic progress notifications.
+pub(super) const PROGRESS_TICKS: u64 = 10;
+/// Ticks without news from the feed after which the gateway counts as cut off. This outlasts an
+/// election followed by the expiry of an abandoned lock.
+pub(super) const CUT_OFF_TICKS: u64 = 16;
+/// Maximum unanswered progress requests of a stream. Further ones share the last response.
+const MAX_PROGRESS_REQUESTS: usize = 64;
+
+/// A client's request, with what had to be read for it.
+pub(super) enum Command {
+    /// Adds a watcher, under a free id if `id` is 0. Revisions below `compacted` are refused.
+    Create {
+        id: i64,
+        watcher: Watcher,
+        compacted: i64,
+    },
+    Refuse {
+        reason: String,
+        now: i64,
+    },
+    Cancel {
+        id: i64,
+    },
+    /// Requests a progress notification of at least the revision `now`.
+    Progress {
+        now: i64,
+    },
+}
+
+/// The state of a gateway's watches, for metrics.
+#[derive(Clone, Copy, Debug)]
+pub struct WatchStats {
+    /// Open streams, including those of waiting Lock and Election calls.
+    pub streams: usize,
+    /// Watchers on all streams.
+    pub watchers: usize,
+    /// Watchers that wait for a catch-up feed.
+    pub catching_up: usize,
+    /// Memory of the recent events.
+    pub buffered_bytes: usize,
+    /// Events sent since the gateway started.
+    pub events_sent: u64,
+    /// The revision up to which the gateway has received all events.
+    pub resolved: i64,
+}
+
+pub(super) struct Hub {
+    header: pb::ResponseHeader,
+    limits: Limits,
+    pub(super) ring: Log,
+    pub(super) catch_up: CatchUp,
+    streams: BTreeMap<StreamId, Stream>,
+    next_stream: StreamId,
+    watchers: Watchers,
+    intervals: Intervals<WatcherId>,
+    /// The held watchers, by the revision that they wait for.
+    held: BTreeSet<(i64, WatcherId)>,
+    /// The sum of the watchers' weights.
+    weight: usize,
+    /// The streams whose progress notification waits for the feed.
+    awaiting_feed: BTreeSet<StreamId>,
+    /// The highest revision that is known to have been current.
+    now: i64,
+    ticks: u64,
+    silent_ticks: u64,
+    events_sent: u64,
+}
+
+#[derive(Default)]
+struct Stream {
+    requires_leader: bool,
+    /// The tick at which it was opened.
+    opened_at: u64,
+    next_id: i64,
+    /// Responses that precede all others. The fragments of a response are adjacent.
+    outbox: VecDeque<pb::WatchResponse>,
+    /// The watchers that may have something to send, which take turns.
+    ready: VecDeque<i64>,
+    /// The lowest revision that answers each progress request.
+    progress: VecDeque<i64>,
+    failure: Option<Error>,
+    response_waker: Option<Waker>,
+    request_waker: Option<Waker>,
+}
+
+impl Stream {
+    fn schedule(&mut self, id: i64, watcher: &mut Watcher) {
+        watcher.state = State::Ready;
+        self.ready.push_back(id);
+        wake(&mut self.response_waker);
+    }
+
+    fn fail(&mut self, error: &Error) {
+        self.failure.get_or_insert_with(|| error.clone());
+        wake(&mut self.response_waker);
+    }
+}
+
+impl Hub {
+    pub(super) fn new(header: pb::ResponseHeader, limits: Limits) -> Self {
+        Self {
+            header,
+            limits,
+            ring: Log::default(),
+            catch_up: CatchUp::default(),
+            streams: BTreeMap::new(),
+            next_stream: 0,
+            watchers: BTreeMap::new(),
+            intervals: Intervals::default(),
+            held: BTreeSet::new(),
+            weight: 0,
+            awaiting_feed: BTreeSet::new(),
+            now: 0,
+            ticks: 0,
+            silent_ticks: 0,
+            events_sent: 0,
+        }
+    }
+
+    /// Ends all streams with `error`, and forgets all events.
+    pub(super) fn reset(&mut self, error: &Error) {
+        let mut streams = std::mem::take(&mut self.streams);
+        streams.values_mut().for_each(|stream| stream.fail(error));
+        let Self { next_stream, ticks, events_sent, .. } = *self;
+        *self = Self {
+            streams,
+            next_stream,
+            ticks,
+            events_sent,
+            ..Self::new(self.header, self.limits)
+        };
+    }
+
+    pub(super) fn open(&mut self, requires_leader: bool) -> Result<StreamId> {
+        if requires_leader && self.is_cut_off() {
+            return Err(Error::NoLeader);
+        }
+        if self.streams.len() >= self.limits.streams {
+            return Err(Error::TooManyRequests);
+        }
+        self.next_stream += 1;
+        self.streams.insert(
+            self.next_stream,
+            Stream { requires_leader, opened_at: self.ticks, ..Stream::default() },
+        );
+        Ok(self.next_stream)
+    }
+
+    pub(super) fn close(&mut self, stream: StreamId) {
+        self.streams.remove(&stream);
+        self.awaiting_feed.remove(&stream);
+        while let Some((&id, _)) = self.watchers.range(ids_of(stream)).next() {
+            self.remove(id);
+        }
+    }
+
+    pub(super) fn fail(&mut self, stream: StreamId, error: &Error) {
+        if let Some(stream) = self.streams.get_mut(&stream) {
+            stream.fail(error);
+        }
+    }
+
+    /// Is ready once the responses to the stream's earlier commands have been taken.
+    pub(super) fn poll_room(&mut self, stream: StreamId, waker: &Waker) -> Poll<()> {
+        match self.streams.get_mut(&stream) {
+            Some(stream) if !stream.outbox.is_empty() => {
+                stream.request_waker = Some(waker.clone());
+                Poll::Pending
+            }
+            _ => Poll::Ready(()),
+        }
+    }
+
+    pub(super) fn apply(&mut self, stream_id: StreamId, command: Command) {
+        let Some(stream) = self.streams.get_mut(&stream_id) else { return };
+        wake(&mut stream.response_waker);
+        match command {
+            Command::Create { id, watcher, compacted } => {
+                let now = watcher.created;
+                self.now = self.now.max(now);
+                if let Err(reason) = self.create((stream_id, id), watcher, compacted) {
+                    self.apply(stream_id, Command::Refuse { reason, now });
+                }
+            }
+            Command::Refuse { reason, now } => stream.outbox.push_back(pb::WatchResponse {
+                created: true,
+                canceled: true,
+                cancel_reason: reason,
+                ..response(self.header, NO_WATCHER, now)
+            }),
+            Command::Cancel { id } if self.watchers.contains_key(&(stream_id, id)) => {
+                let response = response(self.header, id, self.now);
+                stream.outbox.push_back(pb::WatchResponse { canceled: true, ..response });
+                stream.ready.retain(|ready| *ready != id);
+                self.remove((stream_id, id));
+            }
+            Command::Cancel { .. } => {}
+            Command::Progress { now } => {
+                self.now = self.now.max(now);
+                // etcd ignores the request without watchers, or if one starts in the future.
+                if latest_start(&self.watchers, stream_id).is_some_and(|start| start <= now + 1) {
+                    stream.progress.truncate(MAX_PROGRESS_REQUESTS - 1);
+                    stream.progress.push_back(now);
+                }
+            }
+        }
+    }
+
+    fn create(
+        &mut self,
+        (stream_id, mut id): WatcherId,
+        mut watcher: Watcher,
+        compacted: i64,
+    ) -> Result<(), String> {
+        let Some(stream) = self.streams.get_mut(&stream_id) else { return Ok(()) };
+        if self.weight + watcher.weight() > self.limits.watchers {
+            return Err(Error::TooManyRequests.to_string());
+        }
+        if id == 0 {
+            while self.watchers.contains_key(&(stream_id, stream.next_id)) {
+                stream.next_id += 1;
+            }
+            id = stream.next_id;
+            stream.next_id += 1;
+        } else if self.watchers.contains_key(&(stream_id, id)) {
+            return Err("mvcc: duplicate watch ID provided on the WatchStream".to_owned());
+        }
+        let response = response(self.header, id, watcher.created);
+        stream.outbox.push_back(pb::WatchResponse { created: true, ..response });
+        watcher.last = self.ring.resolved;
+        if watcher.start < compacted {
+            watcher.state = State::Compacted;
+            stream.outbox.push_back(compaction(self.header, id, compacted));
+        } else if watcher.next <= watcher.created && self.ring.resolved < watcher.created {
+            watcher.state = State::Held;
+            self.held.insert((watcher.created, (stream_id, id)));
+        } else if watcher.has_backlog() {
+            stream.schedule(id, &mut watcher);
+        }
+        self.weight += watcher.weight();
+        self.intervals.insert(&watcher.range, (stream_id, id));
+        self.watchers.insert((stream_id, id), Box::new(watcher));
+        Ok(())
+    }
+
+    fn remove(&mut self, id: WatcherId) {
+        let Some(watcher) = self.watchers.remove(&id) else { return };
+        self.weight -= watcher.weight();
+        self.held.remove(&(watcher.created, id));
+        self.intervals.remove(&watcher.range, id);
+        self.catch_up.remove(id);
+    }
+
+    /// Adds the feed's next revision. An empty batch reports progress.
+    pub(super) fn publish(&mut self, batch: Batch) {
+        self.silent_ticks = 0;
+        if batch.revision <= self.ring.resolved {
+            return;
+        }
+        let mut notify = |(stream, id): WatcherId, watcher: &mut Watcher| {
+            watcher.on_event(batch.revision);
+            if watcher.state == State::Idle
+                && watcher.has_backlog()
+                && let Some(stream) = self.streams.get_mut(&stream)
+            {
+                stream.schedule(id, watcher);
+            }
+        };
+        // For a large revision, one search per watcher costs less than one per event.
+        let mut budget = self.watchers.len();
+        'events: for event in &batch.events {
+            for id in self.intervals.candidates(key_of(event)) {
+                if budget == 0 {
+                    break 'events;
+                }
+                budget -= 1;
+                if let Some(watcher) = self.watchers.get_mut(&id).filter(|it| it.wants(event)) {
+                    notify(id, watcher);
+                }
+            }
+        }
+        if (budget == 0 && batch.events.len() > 1) || batch.dropped.is_some() {
+            let affected = self.watchers.iter_mut().filter(|(_, it)| it.is_affected_by(&batch));
+            affected.for_each(|(id, watcher)| notify(*id, watcher));
+        }
+        self.now = self.now.max(batch.revision);
+        self.ring.push(batch);
+        self.ring.trim(self.limits.ring_bytes);
+        while self.held.first().is_some_and(|(created, _)| *created <= self.ring.resolved)
+            && let Some((_, id)) = self.held.pop_first()
+            && let Some((stream, watcher)) =
+                self.streams.get_mut(&id.0).zip(self.watchers.get_mut(&id))
+        {
+            stream.schedule(id.1, watcher);
+        }
+        while let Some(id) = self.awaiting_feed.pop_first() {
+            self.streams.entry(id).and_modify(|stream| wake(&mut stream.response_waker));
+        }
+    }
+
+    /// Returns the stream's next response.
+    pub(super) fn poll(&mut self, id: StreamId, waker: &Waker) -> Poll<Result<pb::WatchResponse>> {
+        loop {
+            let stream = self.streams.get_mut(&id).ok_or(Error::Stopped)?;
+            if let Some(error) = &stream.failure {
+                return Poll::Ready(Err(error.clone()));
+            }
+            if let Some(response) = stream.outbox.pop_front() {
+                wake(&mut stream.request_waker);
+                self.events_sent += response.events.len() as u64;
+                return Poll::Ready(Ok(response));
+            }
+            if let Some(watcher) = stream.ready.pop_front() {
+                self.serve((id, watcher));
+                continue;
+            }
+            // Unless a watcher is behind, the stream has received exactly the resolved revisions.
+            if let Some(&wanted) = stream.progress.front()
+                && !self.catch_up.has_any(ids_of(id))
+            {
+                let resolved = self.ring.resolved;
+                if wanted <= resolved {
+                    match latest_start(&self.watchers, id) {
+                        Some(start) if start <= resolved => {
+                            stream.progress.pop_front();
+                            return Poll::Ready(Ok(response(self.header, NO_WATCHER, resolved)));
+                        }
+                        Some(start) if start <= self.now + 1 => {}
+                        _ => stream.progress.clear(),
+                    }
+                }
+                self.awaiting_feed.insert(id);
+            }
+            stream.response_waker = Some(waker.clone());
+            return Poll::Pending;
+        }
+    }
+
+    /// Gives a ready watcher its turn, in which it sends at most one response.
+    fn serve(&mut self, (stream_id, id): WatcherId) {
+        let Some(stream) = self.streams.get_mut(&stream_id) else { return };
+        let Some(watcher) = self.watchers.get_mut(&(stream_id, id)) else { return };
+        watcher.state = State::Idle;
+        if watcher.has_backlog() {
+            let ring = (watcher.next >= self.ring.first).then_some(&self.ring);
+            let Some(log) = ring.or_else(|| self.catch_up.window_for(watcher)) else {
+                watcher.state = State::Behind;
+                return self.catch_up.add((stream_id, id), watcher);
+            };
+            match watcher.read(log) {
+                Ok((_, events)) if events.is_empty() => {}
+                Ok((revision, events)) => {
+                    let response = response(self.header, id, revision);
+                    watcher.send(response, events, |response| stream.outbox.push_back(response));
+                }
+                Err(too_large) => {
+                    watcher.state = State::Compacted;
+                    return stream.outbox.push_back(compaction(self.header, id, too_large + 1));
+                }
+            }
+        }
+        if watcher.has_backlog() {
+            stream.schedule(id, watcher);
+        } else if watcher.take_progress(self.ring.resolved) {
+            stream.outbox.push_back(response(self.header, id, self.ring.resolved));
+        }
+    }
+
+    /// Advances time by one tick.
+    pub(super) fn tick(&mut self) {
+        self.ticks += 1;
+        self.silent_ticks += 1;
+        let is_cut_off = self.is_cut_off();
+        for (&id, stream) in &mut self.streams {
+            if is_cut_off && stream.requires_leader {
+                stream.fail(&Error::NoLeader);
+            }
+            if (self.ticks - stream.opened_at).is_multiple_of(PROGRESS_TICKS) {
+                for (&(_, id), watcher) in self.watchers.range_mut(ids_of(id)) {
+                    if watcher.end_period() && watcher.state == State::Idle {
+                        stream.schedule(id, watcher);
+                    }
+                }
+            }
+        }
+    }
+
+    pub(super) fn is_cut_off(&self) -> bool {
+        self.silent_ticks >= CUT_OFF_TICKS
+    }
+
+    /// Starts a sweep in the free `slot`, once a watcher needs one.
+    pub(super) fn poll_sweep(&mut self, slot: usize, waker: &Waker) -> Poll<Sweep> {
+        self.catch_up.poll_sweep(slot, &self.watchers, waker)
+    }
+
+    /// Lets watchers read the next window of a sweep.
+    pub(super) fn offer(&mut self, slot: usize, window: Log) {
+        for id in self.catch_up.offer(slot, window, &self.watchers) {
+            if let Some((stream, watcher)) =
+                self.streams.get_mut(&id.0).zip(self.watchers.get_mut(id))
+            {
+                watcher.windows += 1;
+                stream.schedule(id.1, watcher);
+            }
+        }
+    }
+
+    /// Returns true if a watcher has yet to finish the window in `slot`.
+    pub(super) fn has_readers(&mut self, slot: usize) -> bool {
+        self.catch_up.has_readers(slot, &self.watchers)
+    }
+
+    /// Cancels the watchers of a sweep that need a revision up to `lost`, and tells them to start
+    /// again at `restart` or at the ring, whichever comes first.
+    pub(super) fn compact(&mut self, slot: usize, lost: i64, restart: i64) {
+        for id in self.catch_up.followers(slot).collect::<Vec<_>>() {
+            if let Some(watcher) = self.watchers.get_mut(&id).filter(|it| it.next <= lost)
+                && let Some(stream) = self.streams.get_mut(&id.0)
+            {
+                watcher.state = State::Compacted;
+                self.catch_up.remove(id);
+                stream.outbox.push_back(compaction(
+                    self.header,
+                    id.1,
+                    restart.min(self.ring.first),
+                ));
+                wake(&mut stream.response_waker);
+            }
+        }
+    }
+
+    pub(super) fn stats(&self) -> WatchStats {
+        WatchStats {
+            streams: self.streams.len(),
+            watchers: self.watchers.len(),
+            catching_up: self.catch_up.waiting(),
+            buffered_bytes: self.ring.bytes,
+            events_sent: self.events_sent,
+            resolved: self.ring.resolved,
+        }
+    }
+}
+
+fn ids_of(stream: StreamId) -> RangeInclusive<WatcherId> {
+    (stream, i64::MIN)..=(stream, i64::MAX)
+}
+
+/// Returns the highest start or creation revision of a stream's running watchers.
+fn latest_start(watchers: &Watchers, stream: StreamId) -> Option<i64> {
+    let running = watchers.range(ids_of(stream)).filter(|(_, it)| it.state != State::Compacted);
+    running.map(|(_, watcher)| watcher.start.max(watcher.created)).max()
+}
+
+fn response(header: pb::ResponseHeader, watch_id: i64, revision: i64) -> pb::WatchResponse {
+    let header = Some(pb::ResponseHeader { revision, ..header });
+    pb::WatchResponse { header, watch_id, ..Default::default() }
+}
+
+fn compaction(header: pb::ResponseHeader, id: i64, compact_revision: i64) -> pb::WatchResponse {
+    pb::WatchResponse { canceled: true, compact_revision, ..response(header, id, 0) }
+}
+
+fn wake(waker: &mut Option<Waker>) {
+    if let Some(waker) = waker.take() {
+        waker.wake();
+    }
+}

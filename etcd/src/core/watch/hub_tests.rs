@@ -1,0 +1,436 @@
+//! Tests of the hub. Streams and sweeps run only once they are woken, so a lost wake-up fails too.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    task::{Poll, Wake, Waker},
+};
+
+use bytes::Bytes;
+use prost::Message as _;
+use quorate_proto::KeyRange;
+use rand::{Rng, SeedableRng, rngs::StdRng};
+
+use super::{
+    catch_up::{SWEEPS, Sweep},
+    hub::{CUT_OFF_TICKS, Command, Hub, NO_WATCHER, PROGRESS_TICKS},
+    log::{Batch, Log, key_of},
+    watcher::{StreamId, Watcher},
+};
+use crate::{
+    core::{
+        error::Error,
+        layout,
+        limits::{Limits, MAX_MESSAGE_BYTES},
+    },
+    pb::{self, WatchCreateRequest as Create},
+};
+
+/// Returns a hub whose feed has started after revision 10, and a stream.
+fn start(limits: Limits) -> (Hub, StreamId) {
+    let mut hub = Hub::new(pb::ResponseHeader::default(), limits);
+    hub.ring = Log::starting_at(11);
+    let stream = hub.open(false).unwrap();
+    (hub, stream)
+}
+
+fn keys(key: &'static str, range_end: &'static str) -> Create {
+    Create { key: key.into(), range_end: range_end.into(), ..Create::default() }
+}
+
+fn create(request: &Create, now: i64) -> Command {
+    Command::Create {
+        id: request.watch_id,
+        watcher: Watcher::new(request, now).unwrap(),
+        compacted: 0,
+    }
+}
+
+fn put(key: Bytes, mod_revision: i64, size: usize) -> pb::Event {
+    let kv = pb::KeyValue { key, mod_revision, value: vec![0; size].into(), ..Default::default() };
+    pb::Event { r#type: 0, kv: Some(kv.clone()), prev_kv: Some(kv) }
+}
+
+/// Returns a revision that puts each letter of `keys`.
+fn puts(revision: i64, keys: &str, size: usize, max_bytes: usize) -> Batch {
+    let mut batch = Batch::new(revision);
+    keys.bytes().for_each(|key| batch.add(put(vec![key].into(), revision, size), max_bytes));
+    batch
+}
+
+/// Takes the waiting responses, each as `ID@REVISION` and its contents.
+fn drain(hub: &mut Hub, stream: StreamId) -> Vec<String> {
+    let mut lines = Vec::new();
+    while let Poll::Ready(response) = hub.poll(stream, Waker::noop()) {
+        let it = response.unwrap();
+        assert!(!it.fragment || it.encoded_len() < MAX_MESSAGE_BYTES);
+        let contents = match (it.created, it.canceled) {
+            (true, true) => it.cancel_reason,
+            (true, false) => "created".to_owned(),
+            (false, true) => format!("canceled {}", it.compact_revision),
+            _ if it.events.is_empty() => "progress".to_owned(),
+            _ => it.events.iter().map(|event| char::from(key_of(event)[0])).collect(),
+        };
+        let more = if it.fragment { "+" } else { "" };
+        lines.push(format!("{}@{} {contents}{more}", it.watch_id, it.header.unwrap().revision));
+    }
+    lines
+}
+
+#[test]
+fn ids_are_unique_and_limits_refuse_at_once() {
+    let (mut hub, stream) = start(Limits { watchers: 3, streams: 1, ..Limits::default() });
+    assert_eq!(hub.open(false), Err(Error::TooManyRequests));
+    for watch_id in [1, 1, 0, 0, 0] {
+        hub.apply(stream, create(&Create { watch_id, ..keys("a", "") }, 10));
+    }
+    hub.apply(stream, Command::Cancel { id: 7 });
+    hub.apply(stream, Command::Cancel { id: 0 });
+    hub.apply(stream, create(&Create { key: vec![1; 4096].into(), ..Create::default() }, 10));
+    hub.apply(stream, create(&keys("a", ""), 10));
+    let duplicate = "-1@10 mvcc: duplicate watch ID provided on the WatchStream";
+    let full = "-1@10 etcdserver: too many requests";
+    assert_eq!(
+        drain(&mut hub, stream),
+        [
+            "1@10 created",
+            duplicate,
+            "0@10 created",
+            "2@10 created",
+            full,
+            "0@10 canceled 0",
+            full,
+            "3@10 created"
+        ]
+    );
+}
+
+#[test]
+fn history_comes_in_one_response_and_new_revisions_in_one_each() {
+    let (mut hub, stream) = start(Limits::default());
+    hub.publish(puts(11, "a", 1, usize::MAX));
+    hub.apply(stream, create(&Create { start_revision: 11, ..keys("a", "z") }, 12));
+    assert_eq!(drain(&mut hub, stream), ["0@12 created"]);
+    hub.publish(puts(12, "b", 1, usize::MAX));
+    assert_eq!(drain(&mut hub, stream), ["0@12 ab"]);
+    let mut reordered = puts(13, "cde", 1, usize::MAX);
+    reordered.ordinals.insert("c".into(), 1);
+    hub.publish(reordered);
+    hub.publish(puts(14, "f", 1, usize::MAX));
+    assert_eq!(drain(&mut hub, stream), ["0@13 dec", "0@14 f"]);
+}
+
+#[test]
+fn a_revision_is_split_only_into_adjacent_fragments() {
+    let (mut hub, stream) = start(Limits::default());
+    for fragment in [true, false] {
+        hub.apply(stream, create(&Create { fragment, ..keys("a", "z") }, 10));
+    }
+    hub.publish(puts(11, "abcde", 900_000, usize::MAX));
+    assert_eq!(drain(&mut hub, stream)[2..], ["0@11 ab+", "0@11 cd+", "0@11 e", "1@11 abcde"]);
+}
+
+#[test]
+fn a_huge_revision_cancels_only_the_watchers_that_need_its_dropped_part() {
+    let (mut hub, stream) = start(Limits::default());
+    let with_previous = |key| Create { prev_kv: true, ..keys(key, "") };
+    for request in [with_previous("a"), keys("a", "c"), keys("d", ""), with_previous("x")] {
+        hub.apply(stream, create(&request, 10));
+    }
+    hub.publish(puts(11, "abcde", 10_000, 25_000));
+    assert!(hub.stats().buffered_bytes <= 25_000);
+    hub.publish(puts(12, "dx", 1, 25_000));
+    assert_eq!(
+        drain(&mut hub, stream)[4..],
+        ["0@0 canceled 12", "1@11 ab", "2@0 canceled 12", "3@12 x"]
+    );
+}
+
+#[test]
+fn periodic_progress_skips_active_and_future_watchers() {
+    let (mut hub, stream) = start(Limits::default());
+    for (key, start_revision, progress_notify) in
+        [("a", 0, true), ("b", 0, true), ("b", i64::MAX, true), ("b", 0, false)]
+    {
+        hub.apply(stream, create(&Create { start_revision, progress_notify, ..keys(key, "") }, 10));
+    }
+    hub.apply(stream, Command::Progress { now: 10 });
+    hub.publish(puts(11, "a", 1, usize::MAX));
+    assert_eq!(drain(&mut hub, stream)[4..], ["0@11 a"]);
+    hub.publish(Batch::new(12));
+    for expected in ["1@12 progress", "0@12 progress"] {
+        (0..PROGRESS_TICKS).for_each(|_| hub.tick());
+        assert_eq!(drain(&mut hub, stream), [expected]);
+    }
+}
+
+#[test]
+fn a_silent_feed_ends_streams_that_require_a_leader_and_a_reset_ends_all() {
+    let (mut hub, lenient) = start(Limits::default());
+    let strict = hub.open(true).unwrap();
+    for _ in 0..CUT_OFF_TICKS {
+        assert!(hub.poll(strict, Waker::noop()).is_pending());
+        hub.tick();
+    }
+    assert_eq!(hub.poll(strict, Waker::noop()), Poll::Ready(Err(Error::NoLeader)));
+    assert_eq!(hub.open(true), Err(Error::NoLeader));
+    assert!(hub.poll(lenient, Waker::noop()).is_pending());
+    hub.publish(Batch::new(11));
+    hub.open(true).unwrap();
+    hub.reset(&Error::Stopped);
+    assert_eq!(hub.poll(lenient, Waker::noop()), Poll::Ready(Err(Error::Stopped)));
+}
+
+#[test]
+fn thousands_of_watchers_share_a_sweep_and_gc_cancels_only_the_oldest() {
+    let (mut hub, stream) = start(Limits::default());
+    for start_revision in (0..5_000).map(|number| 5 + number % 5).chain([4]) {
+        hub.apply(stream, create(&Create { start_revision, ..keys("a", "") }, 10));
+    }
+    drain(&mut hub, stream);
+    assert!(matches!(hub.poll_sweep(0, Waker::noop()), Poll::Ready(Sweep { first: 4, .. })));
+    assert!(hub.poll_sweep(1, Waker::noop()).is_pending());
+    hub.compact(0, 4, 99);
+    hub.catch_up.end_sweep(0);
+    assert_eq!(drain(&mut hub, stream), ["5000@0 canceled 11"]);
+    assert!(matches!(hub.poll_sweep(1, Waker::noop()), Poll::Ready(Sweep { first: 5, .. })));
+    let mut window = Log::starting_at(5);
+    window.push(puts(10, "a", 1, usize::MAX));
+    hub.offer(1, window);
+    assert!(hub.has_readers(1));
+    assert_eq!(drain(&mut hub, stream).len(), 5_000);
+    assert!(!hub.has_readers(1) && !hub.catch_up.advance(1));
+}
+
+#[test]
+fn random_watchers_get_exactly_their_events_and_honest_progress() {
+    let (mut events, mut windows) = (0, 0);
+    for seed in 0..60 {
+        println!("seed {seed}");
+        let mut world = World::new(seed);
+        (0..1_000).for_each(|_| world.step());
+        world.finish();
+        events += world.hub.stats().events_sent;
+        windows += world.windows;
+    }
+    assert!(events > 10_000 && windows > 1_000, "{events} events, {windows} windows");
+}
+
+/// Whether a task waits to be woken.
+#[derive(Default)]
+struct Asleep(AtomicBool);
+
+impl Wake for Asleep {
+    fn wake(self: Arc<Self>) {
+        self.0.store(false, Relaxed);
+    }
+}
+
+impl Asleep {
+    fn poll<T>(self: &Arc<Self>, poll: impl FnOnce(&Waker) -> Poll<T>) -> Option<T> {
+        if self.0.swap(true, Relaxed) {
+            return None;
+        }
+        let Poll::Ready(output) = poll(&Arc::clone(self).into()) else { return None };
+        self.0.store(false, Relaxed);
+        Some(output)
+    }
+}
+
+/// The client of one stream. It keeps each watcher's request as it would send it to resume.
+#[derive(Default)]
+struct Client {
+    stream: StreamId,
+    task: Arc<Asleep>,
+    creating: VecDeque<Create>,
+    watchers: BTreeMap<i64, Create>,
+    progress: i64,
+}
+
+struct World {
+    rng: StdRng,
+    hub: Hub,
+    ring_bytes: usize,
+    /// The events of each revision. The feed lags behind them.
+    history: Vec<Vec<pb::Event>>,
+    clients: [Client; 3],
+    sweeps: [(Arc<Asleep>, Option<Sweep>); SWEEPS],
+    windows: usize,
+}
+
+impl World {
+    fn new(seed: u64) -> Self {
+        let ring_bytes = [0, 4_000, 60_000, 1 << 20][seed as usize % 4];
+        let (mut hub, _) = start(Limits { ring_bytes, ..Limits::default() });
+        let clients =
+            [(); 3].map(|()| Client { stream: hub.open(false).unwrap(), ..Client::default() });
+        let (rng, history) = (StdRng::seed_from_u64(seed), vec![Vec::new(); 11]);
+        Self { rng, hub, ring_bytes, history, clients, sweeps: Default::default(), windows: 0 }
+    }
+
+    fn now(&self) -> i64 {
+        self.history.len() as i64 - 1
+    }
+
+    fn key(&mut self) -> Bytes {
+        let len = self.rng.random_range(1..4);
+        (0..len).map(|_| [0, 1, 255][self.rng.random_range(0..3)]).collect()
+    }
+
+    fn step(&mut self) {
+        let (number, now) = (self.rng.random_range(0..3), self.now());
+        let stream = self.clients[number].stream;
+        match self.rng.random_range(0..100) {
+            0..20 => self.write(),
+            20..42 => self.feed(),
+            42..46 => self.add_watcher(number),
+            46..48 => self.hub.apply(stream, Command::Cancel { id: self.rng.random_range(0..8) }),
+            48..52 => self.hub.apply(stream, Command::Progress { now }),
+            52..60 => self.hub.tick(),
+            60..75 => {
+                let slot = self.rng.random_range(0..SWEEPS);
+                self.sweep(slot);
+            }
+            _ => (0..[1, 3, 30][number]).for_each(|_| _ = self.receive(number)),
+        }
+    }
+
+    fn write(&mut self) {
+        let mut events = BTreeMap::new();
+        for _ in 0..[0, 1, 1, 2, 12][self.rng.random_range(0..5)] {
+            let (key, r#type) = (self.key(), self.rng.random_range(0..2));
+            events.insert(key.clone(), pb::Event { r#type, ..put(key, self.now() + 1, 0) });
+        }
+        self.history.push(events.into_values().collect());
+    }
+
+    fn batch(&self, revision: i64, range: &KeyRange) -> Batch {
+        let mut batch = Batch::new(revision);
+        let events = self.history[revision as usize].iter().filter(|it| range.contains(key_of(it)));
+        events.for_each(|event| batch.add(event.clone(), usize::MAX));
+        batch
+    }
+
+    fn feed(&mut self) {
+        let revision = self.now().min(self.hub.stats().resolved + 1);
+        self.hub.publish(self.batch(revision, &KeyRange::default()));
+        assert!(self.hub.stats().buffered_bytes <= self.ring_bytes);
+    }
+
+    fn add_watcher(&mut self, number: usize) {
+        let (key, now) = (self.key(), self.now());
+        let ends = [Bytes::new(), KeyRange::with_prefix(&key).end, self.key()];
+        let starts = [0, self.rng.random_range(1..now), now + self.rng.random_range(-5..5)];
+        let request = Create {
+            key,
+            range_end: ends[self.rng.random_range(0..3)].clone(),
+            start_revision: starts[self.rng.random_range(0..3)],
+            progress_notify: self.rng.random(),
+            prev_kv: self.rng.random(),
+            filters: (0..2).filter(|_| self.rng.random_bool(0.2)).collect(),
+            watch_id: self.rng.random_range(-8..8_i64).max(0),
+            fragment: self.rng.random(),
+        };
+        if Watcher::new(&request, now).is_ok() {
+            self.hub.apply(self.clients[number].stream, create(&request, now));
+            self.clients[number].creating.push_back(request);
+        }
+    }
+
+    /// Takes a sweep's next step, without waiting for readers. Returns false if the slot is idle.
+    fn sweep(&mut self, slot: usize) -> bool {
+        let (task, sweep) = &mut self.sweeps[slot];
+        let Some(Sweep { range, first }) = sweep.take() else {
+            *sweep = task.poll(|waker| self.hub.poll_sweep(slot, waker));
+            return sweep.is_some();
+        };
+        if self.rng.random_bool(0.1) || !self.hub.catch_up.advance(slot) {
+            self.hub.catch_up.end_sweep(slot);
+            return true;
+        }
+        let last = self.now().min(first + self.rng.random_range(0..50));
+        let mut window = Log::starting_at(first);
+        (first..=last).for_each(|revision| window.push(self.batch(revision, &range)));
+        self.hub.offer(slot, window);
+        self.sweeps[slot].1 = Some(Sweep { range, first: last + 1 });
+        self.windows += 1;
+        true
+    }
+
+    /// Checks a client's next response. Returns false if there is none.
+    fn receive(&mut self, number: usize) -> bool {
+        let client = &mut self.clients[number];
+        let Some(response) = client.task.poll(|waker| self.hub.poll(client.stream, waker)) else {
+            return false;
+        };
+        let response = response.unwrap();
+        let (id, revision) = (response.watch_id, response.header.unwrap().revision);
+        if response.created {
+            let mut request = client.creating.pop_front().unwrap();
+            if request.start_revision == 0 {
+                request.start_revision = revision + 1;
+            }
+            assert!(response.canceled || client.watchers.insert(id, request).is_none());
+        } else if response.canceled {
+            assert_eq!(response.compact_revision, 0);
+            client.watchers.remove(&id).unwrap();
+        } else if id == NO_WATCHER {
+            client.progress = revision;
+            for watcher in client.watchers.values_mut() {
+                assert_eq!(advance(watcher, &self.history, revision), []);
+            }
+        } else {
+            let watcher = client.watchers.get_mut(&id).unwrap();
+            assert!(watcher.progress_notify || !response.events.is_empty());
+            assert_eq!(response.events, advance(watcher, &self.history, revision));
+        }
+        true
+    }
+
+    fn settle(&mut self) {
+        (0..self.now()).for_each(|_| self.feed());
+        while (0..3).any(|number| self.receive(number)) || (0..SWEEPS).any(|slot| self.sweep(slot))
+        {
+        }
+    }
+
+    /// Checks that all events arrive, and that progress requests are answered.
+    fn finish(&mut self) {
+        (0..5).for_each(|_| self.write());
+        self.settle();
+        let now = self.now();
+        for client in &mut self.clients {
+            for watcher in client.watchers.values_mut() {
+                assert_eq!(advance(watcher, &self.history, now), []);
+            }
+            self.hub.apply(client.stream, Command::Progress { now: now + 1 });
+        }
+        self.settle();
+        self.write();
+        self.settle();
+        for client in &self.clients {
+            assert!(client.watchers.is_empty() || client.progress == now + 1);
+            self.hub.close(client.stream);
+        }
+        assert_eq!((self.hub.stats().watchers, self.hub.stats().catching_up), (0, 0));
+    }
+}
+
+/// Returns the events that `watcher` expects up to `revision`, and moves it past them.
+fn advance(watcher: &mut Create, history: &[Vec<pb::Event>], revision: i64) -> Vec<pb::Event> {
+    let first = std::mem::replace(&mut watcher.start_revision, revision + 1);
+    assert!(first <= revision + 1, "revision {revision} would make the client repeat events");
+    let range = layout::span(&watcher.key, &watcher.range_end).unwrap();
+    history[first as usize..=revision as usize]
+        .iter()
+        .flatten()
+        .filter(|it| range.contains(key_of(it)) && !watcher.filters.contains(&it.r#type))
+        .map(|it| pb::Event {
+            prev_kv: it.prev_kv.clone().filter(|_| watcher.prev_kv),
+            ..it.clone()
+        })
+        .collect()
+}
