@@ -171,6 +171,11 @@ impl FeedDriver {
     pub(super) fn spawn(mut self, batches: mpsc::Sender<EventBatch>, requests: Arc<Notify>) {
         self.client.inner.io.clone().spawn(async move {
             select(pin!(batches.closed()), pin!(self.run(&batches, &requests))).await;
+            if batches.is_closed() {
+                // Otherwise the stores would keep filling their indexes until those expire.
+                let (io, reads) = (&self.client.inner.io, self.merger.close().into_iter());
+                join_all(reads.map(|request| io.read_feed(request, self.read_timeout))).await;
+            }
         });
     }
 

@@ -121,6 +121,12 @@ impl FeedMerger {
         self.sources.iter().map(request).collect()
     }
 
+    /// Ends the feed. Returns a read of no regions for each store, which empties its index.
+    pub fn close(mut self) -> Vec<ReadRequest> {
+        let requests = self.start_round(self.to_ts, false).into_iter();
+        requests.map(|it| ReadRequest { regions: Vec::new(), limit_bytes: 0, ..it }).collect()
+    }
+
     /// Returns the page size: a quarter of each store's share of `buffer_bytes`. A store's buffer
     /// holds up to two pages, and about two more are queued as events for the consumer.
     fn page_bytes(&self) -> usize {
