@@ -88,3 +88,8 @@ impl Cf {
         parts
     }
 }
+
+/// Returns the timestamp at the end of a key of [`Cf::Write`], or 0 if the key is too short.
+pub fn commit_ts_of(key: &[u8]) -> u64 {
+    key.last_chunk().map_or(0, |version| !u64::from_be_bytes(*version))
+}

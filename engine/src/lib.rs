@@ -32,12 +32,13 @@ pub mod writeback;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
+use quorate_proto::KeyRange;
 
 pub use self::batch::{Op, WriteBatch};
 pub use self::damage::{Damage, LogDamageHandler, ScrubStep};
 pub use self::debt::{Backlog, WriteDebt};
 pub use self::error::EngineError;
-pub use self::family::Cf;
+pub use self::family::{Cf, commit_ts_of};
 pub use self::memory::MemoryEngine;
 pub use self::nonblocking::NonBlocking;
 pub use self::rocks::{RocksEngine, RocksOptions, write_durably};
@@ -247,6 +248,15 @@ pub trait Engine: Reader + Send + Sync + 'static {
     fn ingest_overwriting(&self, name: &str) -> Result<(), EngineError> {
         let reason = "this engine can only ingest whole regions".to_owned();
         Err(EngineError::BadStaged { name: name.to_owned(), reason })
+    }
+
+    /// Returns the range of a finished staged file's keys in [`Cf::Write`], if it has any, and
+    /// their highest timestamp, which is `u64::MAX` if it is unknown.
+    ///
+    /// # Errors
+    /// As [`Engine::ingest`].
+    fn staged_commits(&self, _name: &str) -> Result<Option<(KeyRange, u64)>, EngineError> {
+        Ok(Some((KeyRange::default(), u64::MAX)))
     }
 
     /// Flushes the memtables that overlap a staged file, so that its [`Engine::ingest`] does not

@@ -22,12 +22,13 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_proto::KeyRange;
 
 use self::stage::{MemoryStage, StagedRecord};
 use self::versions::{Entry, Versions};
 use crate::{
     Cf, Damage, Direction, Engine, EngineError, EngineStats, Op, Reader, ResumedStage, ScrubStep,
-    Stage, WriteBatch, check_staged_name,
+    Stage, WriteBatch, check_staged_name, commit_ts_of,
 };
 
 /// An in-memory sorted store with a simulated disk. Clones share the same engine.
@@ -250,6 +251,15 @@ impl Engine for MemoryEngine {
 
     fn ingest_overwriting(&self, name: &str) -> Result<(), EngineError> {
         self.state.lock().ingest(name, &[])
+    }
+
+    fn staged_commits(&self, name: &str) -> Result<Option<(KeyRange, u64)>, EngineError> {
+        let file = self.state.lock().staged.get(name).cloned();
+        let file = file.ok_or_else(|| EngineError::NotStaged { name: name.to_owned() })?;
+        let keys = || file.iter().filter(|(cf, ..)| *cf == Cf::Write).map(|(_, key, _)| &key[..]);
+        let ends = keys().next().zip(keys().next_back());
+        let range = ends.map(|(first, last)| KeyRange::new(first.to_vec(), [last, &[0]].concat()));
+        Ok(range.zip(keys().map(commit_ts_of).max()))
     }
 
     fn prepare_ingest(&self, name: &str) -> Result<(), EngineError> {

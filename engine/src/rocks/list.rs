@@ -30,6 +30,9 @@ pub(super) struct SegmentList {
     pub(super) note: Bytes,
     /// The non-empty column families, in the order of [`Cf::REGIONAL`].
     pub(super) parts: Vec<StagedFamily>,
+    /// The highest timestamp in [`Cf::Write`]. Releases before 0.1.4 ignore it and do not write it,
+    /// which makes it `u64::MAX`.
+    pub(super) max_commit_ts: u64,
 }
 
 /// The segments of one column family.
@@ -76,6 +79,7 @@ impl SegmentList {
                 out.put_u32_le(segment.crc);
             }
         }
+        out.put_u64_le(self.max_commit_ts);
         let crc = crc32fast::hash(&out);
         out.put_u32_le(crc);
         out
@@ -100,7 +104,8 @@ impl SegmentList {
                 (take_prefixed(&mut body)?.to_vec(), take_prefixed(&mut body)?.to_vec());
             parts.push(StagedFamily { cf, first, last, segments: take_segments(&mut body)? });
         }
-        Some(Self { entries, bytes, note, parts })
+        let max_commit_ts = body.try_get_u64_le().unwrap_or(u64::MAX);
+        Some(Self { entries, bytes, note, parts, max_commit_ts })
     }
 
     /// Decodes format 1, which has no column families.
@@ -113,7 +118,7 @@ impl SegmentList {
         let segments = take_segments(&mut body)?;
         let part = StagedFamily { cf: Cf::Data, first, last, segments };
         let parts = if entries == 0 { Vec::new() } else { vec![part] };
-        Some(Self { entries, bytes, note, parts })
+        Some(Self { entries, bytes, note, parts, max_commit_ts: 0 })
     }
 
     /// Reads a list. Returns `None` if it is missing, and `InvalidData` if it is damaged.
@@ -281,11 +286,18 @@ mod tests {
         let list = SegmentList {
             entries: 3,
             bytes: 12,
+            max_commit_ts: 9,
             note: Bytes::from_static(b"note"),
             parts: vec![part(Cf::Data, segments), part(Cf::Write, Vec::new())],
         };
         let encoded = list.encode();
-        assert_eq!(SegmentList::decode(&encoded), Some(list));
+        assert_eq!(SegmentList::decode(&encoded), Some(list.clone()));
+        let mut older = encoded[..encoded.len() - 12].to_vec();
+        older.put_u32_le(crc32fast::hash(&older));
+        assert_eq!(
+            SegmentList::decode(&older),
+            Some(SegmentList { max_commit_ts: u64::MAX, ..list })
+        );
         for at in 0..encoded.len() {
             let mut damaged = encoded.clone();
             damaged[at] ^= 1;

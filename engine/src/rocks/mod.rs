@@ -47,6 +47,7 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_proto::KeyRange;
 use rocksdb::{Cache, ColumnFamily, DB, ReadOptions, ReadTier, WriteOptions, properties};
 
 pub use self::open::write_durably;
@@ -420,6 +421,14 @@ impl Engine for RocksEngine {
 
     fn ingest_overwriting(&self, name: &str) -> Result<(), EngineError> {
         ingest::ingest(self, name, &[])
+    }
+
+    fn staged_commits(&self, name: &str) -> Result<Option<(KeyRange, u64)>, EngineError> {
+        check_staged_name(name);
+        let list = stage::load_finished(&self.shared, name)?;
+        let part = list.parts.into_iter().find(|part| part.cf == Cf::Write);
+        let range = part.map(|part| KeyRange::new(part.first, [&part.last[..], &[0]].concat()));
+        Ok(range.zip(Some(list.max_commit_ts)))
     }
 
     fn prepare_ingest(&self, name: &str) -> Result<(), EngineError> {

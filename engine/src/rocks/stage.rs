@@ -26,7 +26,7 @@ use super::list::{
     self, SegmentList, StagedFamily, StagedSegment, done_path, open_path, segment_path,
 };
 use super::open::sync_dir;
-use crate::{Cf, EngineError, Stage, StagedFile, writeback};
+use crate::{Cf, EngineError, Stage, StagedFile, commit_ts_of, writeback};
 
 /// A staged file being written.
 pub(super) struct RocksStage {
@@ -201,6 +201,9 @@ impl Stage for RocksStage {
         if let Some(part) = self.list.parts.last_mut() {
             part.last.clear();
             part.last.extend_from_slice(key);
+        }
+        if cf == Cf::Write {
+            self.list.max_commit_ts = self.list.max_commit_ts.max(commit_ts_of(key));
         }
         self.list.entries += 1;
         self.list.bytes += (key.len() + value.len()) as u64;

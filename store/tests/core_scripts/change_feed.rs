@@ -1,6 +1,7 @@
 //! Tests of the change feed's reads, with the SDK's `FeedMerger` as the client.
 
 mod range_deletion;
+mod recent_data;
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -142,6 +143,9 @@ fn every_commit_is_delivered_once_and_in_order_with_any_amount_of_memory() {
                     running.retain(|(_, _, keys)| !keys.is_empty());
                 }
                 26 => feed.feeds.expire(NOW + Duration::from_secs(60)),
+                30 if seed % 3 > 0 => {
+                    feed.feeds.maintain_commit_log(seed * 100).unwrap();
+                }
                 27..30 => {
                     let undecided = running.iter().filter(|(_, outcome, _)| outcome.is_none());
                     undecided.for_each(|(start, ..)| feed.merger.on_pushed(Tso(*start), Tso(now)));
@@ -321,4 +325,16 @@ fn a_caller_gets_half_of_the_feeds_that_others_leave() {
     );
     let later = NOW + Duration::from_secs(2);
     assert_eq!(open_all(Some("two"), later), 512, "a caller displaces only its own idle feeds");
+}
+
+#[test]
+fn a_closed_feed_frees_its_index() {
+    let mut store = Store::new();
+    let mut feed = Feed::of_all_keys(&store, 0);
+    store.lock_keys(10, &["a".into()]);
+    assert!(feed.read_page(&store, 20) == Ok(10) && feed.feeds.index_bytes() > 0);
+    let read = feed.feeds.admit(feed.merger.close().remove(0), &store.scheduler, NOW).unwrap();
+    feed.feeds.execute(&read).unwrap();
+    store.unlock_key(10, "a", 21);
+    assert_eq!(feed.feeds.index_bytes(), 0);
 }

@@ -181,6 +181,57 @@ async fn unread_feeds_stay_within_the_memory_budget_and_block_no_other_feed() {
     assert!(peak.parse::<u64>().unwrap() < 512 << 10);
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn feeds_start_and_fail_over_without_reading_old_data() {
+    const OLD_KEYS: u64 = 10_000;
+    let mut cluster = Cluster::start(ClusterShape::small()).await;
+    let client = cluster.client().await;
+    let key = |number: u64| format!("k{number:05}");
+    let scanned = |cluster: &Cluster| {
+        let page = cluster.stores[0].page("/metrics").unwrap().body;
+        let name = "quorate_store_change_feed_scanned_records_total ";
+        page.lines().find_map(|line| line.strip_prefix(name)).unwrap().parse::<u64>().unwrap()
+    };
+    let mut ingestion = Ingestion::transactional(&client);
+    let record = |it| BulkRecord { key: key(it).into(), value: "v".into(), expires_ms: None };
+    ingestion.add((0..OLD_KEYS).map(record).collect()).await.unwrap();
+    ingestion.finish().await.unwrap();
+    let old = put_all(&client, (0..OLD_KEYS).map(|it| (key(it), "old".to_owned()))).await;
+    eventually("the store uses its commit log", RECOVERY_TIMEOUT, || async {
+        let before = scanned(&cluster);
+        catch_up(&client, &mut client.change_feed(.., FeedOptions::default()).await.unwrap()).await;
+        let count = scanned(&cluster) - before;
+        if count == 0 { Ok(()) } else { Err(format!("{count} records were read")) }
+    })
+    .await;
+
+    let mut feed =
+        client.change_feed(.., FeedOptions::default().previous_values(true)).await.unwrap();
+    let started = feed.position();
+    let first = put(&client, &key(10), "new").await;
+    cluster.stores[0].kill();
+    cluster.stores[0].start();
+    cluster.wait_healthy().await;
+    cluster.split(client.placement(), vec![key(OLD_KEYS / 2).into()]).await;
+    let second = put(&client, &key(OLD_KEYS - 10), "new").await;
+    for commit_ts in [first, second] {
+        let commit = loop {
+            match next_commit(&mut feed).await {
+                Err(error) if error.is_retryable() => {}
+                commit => break commit.unwrap(),
+            }
+        };
+        assert_eq!(
+            (commit.commit_ts, commit.changes[0].previous_commit_ts),
+            (commit_ts, Some(old))
+        );
+    }
+    let events = grpc_watch(&cluster, started).await.unwrap();
+    assert!(events.any(|event| async move { matches!(event, Event::Commit(_)) }).await);
+    kv(&cluster, &format!("watch --txn --after {} --limit 2", started.as_u64()), 0);
+    assert!((4..OLD_KEYS / 10).contains(&scanned(&cluster)), "{} records", scanned(&cluster));
+}
+
 async fn grpc_watch(
     cluster: &Cluster,
     after: Timestamp,

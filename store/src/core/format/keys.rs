@@ -2,7 +2,7 @@
 //!
 //! [`Cf::Meta`] holds, under one-letter prefixes, the store's identity (`i`) and each region's
 //! state (`r`, then the region id), apply state (`a`) and quarantine marker (`q`). Ids are eight
-//! bytes, big-endian, so a scan returns them in order.
+//! bytes, big-endian, so a scan returns them in order. Module `commit_log` has its keys there too.
 //!
 //! [`Cf::Data`] holds raw user keys unchanged. See [`super::value`] for its values, and
 //! [`crate::core::mvcc`] and [`crate::core::state::journal`] for the other column families.

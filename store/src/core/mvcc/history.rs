@@ -93,6 +93,7 @@ pub(in crate::core) struct CommitPage {
     pub(in crate::core) positions: Vec<Position>,
     /// The bytes of all records that were scanned.
     pub(in crate::core) scanned_bytes: usize,
+    pub(in crate::core) scanned_records: usize,
     /// The range not scanned yet, or `None` at the end.
     pub(in crate::core) rest: Option<KeyRange>,
 }
@@ -111,6 +112,7 @@ pub(in crate::core) fn scan_commits(
             return ControlFlow::Break(());
         }
         page.scanned_bytes += stored.len() + value.len();
+        page.scanned_records += 1;
         match commit_position(stored, value, min_ts) {
             Ok(position) => page.positions.extend(position),
             Err(error) => {

@@ -34,6 +34,7 @@ use quorate_wire::command::{ApplyState, PeerState, RegionState, SnapshotRef, Sna
 
 use super::apply::{AppliedRegion, Applier};
 use crate::core::format::keys::{self, corrupt};
+use crate::core::state::commit_log;
 use crate::core::state::directory::{
     LocalRegion, MergedRegion, PendingMerge, ReplicaState, members,
 };
@@ -231,6 +232,7 @@ impl Applier {
     ) -> Result<(), EngineError> {
         self.ingest_despite_damage(id, region)?;
         let mut batch = WriteBatch::new();
+        commit_log::record_ingested(self.engine.as_ref(), id, &mut batch)?;
         let state = replicated_state(region, local.peer(), merging, &merged_regions);
         keys::put_region_state(&mut batch, region.id, &state);
         keys::put_apply_state(&mut batch, region.id, applied);

@@ -5,12 +5,14 @@
 //! * [`journal`]: the deduplication table and the recorded changes of watched raw keys.
 //! * `feed_cache`, `history_gaps`: the unread commits of change feeds, and the changes that they
 //!   cannot report.
+//! * `commit_log`: the keys of recent commits, by timestamp.
 //! * `shares`: divides the limits of watches and change feeds among callers.
 //! * `key_sampler`: the keys of recent requests, for splits by load.
 //! * [`cluster_cache`], [`placement_time`]: store addresses, the cluster version and placement's
 //!   clock.
 
 pub mod cluster_cache;
+pub(crate) mod commit_log;
 pub mod directory;
 pub(crate) mod feed_cache;
 pub(crate) mod history_gaps;

@@ -209,6 +209,8 @@ fn write_running(page: &mut Exposition, running: &RunningComponents) {
     let all = running.handler.directory().all();
     let merging = all.iter().filter(|local| local.merging().is_some()).count();
     let feeds = &running.handler.feeds;
+    let help = "Locks and commits that change feeds have read to start or to fail over.";
+    page.counter("quorate_store_change_feed_scanned_records_total", help, feeds.scanned_records());
     let gauges: [(&str, &str, u64); 10] = [
         ("quorate_store_regions", "Regions with data on this store.", regions),
         ("quorate_store_leaders", "Regions that this store leads.", leaders),

@@ -78,6 +78,10 @@ impl StoreRole {
             });
         let transactions = without_memory_locks.as_ref().unwrap_or(&self.transactions);
         self.feeds.expire(host.now);
+        if call.is_multiple_of(4) {
+            // Other reads and writes report a damaged or failed disk.
+            let _ = self.feeds.maintain_commit_log(limits(host.node).scan_bytes as u64 / 4);
+        }
         let mut read = match self.feeds.admit(request, transactions, host.now) {
             Ok(read) => read,
             Err(refusal) => return respond(caller, refusal, host),

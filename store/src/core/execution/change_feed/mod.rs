@@ -12,12 +12,13 @@ mod read;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_consensus::time::Instant;
-use quorate_engine::Engine;
+use quorate_engine::{Engine, EngineError};
 use quorate_proto::{KeyRange, RegionId, StoreId};
 use quorate_wire::change_feed::Position;
 
@@ -27,9 +28,11 @@ use super::txn_scheduler::{MaintenanceTask, TxnTask};
 use crate::core::state::directory::{LocalRegion, RegionDirectory};
 use crate::core::state::feed_cache::CachedFeed;
 use crate::core::state::feed_cache::index::FeedIndex;
-use crate::core::state::history_gaps;
 use crate::core::state::shares::SharedLimit;
+use crate::core::state::{commit_log, history_gaps};
 
+/// The first cluster version that keeps releases without a `commit_log` out of a data directory.
+const COMMIT_LOG_SINCE: u32 = 15;
 /// Maximum number of feeds that read from one store.
 const MAX_FEEDS: usize = 4_096;
 /// Maximum number of indexed regions, summed over all indexes.
@@ -56,6 +59,7 @@ pub struct ChangeFeeds {
     feed_slots: Arc<SharedLimit>,
     region_slots: Arc<SharedLimit>,
     scan_bytes: usize,
+    scanned_records: AtomicU64,
     /// The feeds by id, each with the time of its last read.
     feeds: Mutex<BTreeMap<u64, (Arc<CachedFeed>, Instant)>>,
 }
@@ -74,6 +78,7 @@ impl ChangeFeeds {
             feed_slots: SharedLimit::new(MAX_FEEDS),
             region_slots: SharedLimit::new(MAX_INDEXED_REGIONS),
             scan_bytes: limits.scan_bytes,
+            scanned_records: AtomicU64::new(0),
             feeds: Mutex::default(),
         }
     }
@@ -86,6 +91,27 @@ impl ChangeFeeds {
     /// Returns the memory that the entries of all indexes use.
     pub fn index_bytes(&self) -> usize {
         self.memory.used()
+    }
+
+    /// Returns how many locks and commits have been read to fill indexes.
+    pub fn scanned_records(&self) -> u64 {
+        self.scanned_records.load(Ordering::Relaxed)
+    }
+
+    /// Truncates the store's log of recent commits to about `max_bytes`, and continues its survey
+    /// of the data of older releases. May block on the disk. Call it every few seconds, or sooner
+    /// if it returns true, but not concurrently.
+    ///
+    /// # Errors
+    /// The engine failed.
+    pub fn maintain_commit_log(&self, max_bytes: u64) -> Result<bool, EngineError> {
+        let safe_point =
+            || self.directory.all().iter().map(|it| it.safe_point().0).max().unwrap_or(0);
+        commit_log::truncate(&*self.engine, safe_point, max_bytes)?;
+        match self.directory.version() {
+            COMMIT_LOG_SINCE.. => commit_log::survey(&*self.engine, self.scan_bytes),
+            version => Ok(version == 0),
+        }
     }
 
     /// Drops the indexes of feeds that have stopped reading. Call it every few seconds.

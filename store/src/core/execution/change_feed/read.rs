@@ -8,6 +8,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use prost::Message as _;
 use quorate_consensus::time::Instant;
@@ -250,8 +251,10 @@ impl ChangeFeeds {
             return Ok(retry(TOO_MANY_FEEDS));
         }
         let reader = MvccReader { reader: &*self.engine, safe_point: Tso::ZERO };
-        let page = scan::fill(&read.feed.index, &reader, self.scan_bytes)
-            .and_then(|()| read_page(read, &reader));
+        let page = scan::fill(&read.feed.index, &reader, self.scan_bytes).and_then(|records| {
+            self.scanned_records.fetch_add(records as u64, Ordering::Relaxed);
+            read_page(read, &reader)
+        });
         // GC, a range deletion or a snapshot may have removed records meanwhile.
         read.refusal().map_or(page, Ok)
     }

@@ -53,6 +53,7 @@ pub use self::shared::SharedApplier;
 use self::split::AppliedSplit;
 use crate::core::format::keys;
 use crate::core::format::region_error::RegionError;
+use crate::core::state::commit_log::with_commits_listed;
 use crate::core::state::directory::{
     LocalRegion, MergedRegion, PendingMerge, RegionDirectory, new_group,
 };
@@ -203,7 +204,7 @@ impl Applier {
             }
         }
         if !pending.batch.is_empty() {
-            self.engine.write(pending.batch)?;
+            self.engine.write(with_commits_listed(pending.batch))?;
         }
         for progress in &outcome.progress {
             self.slots.entry(progress.group).and_modify(|slot| slot.on_written());
@@ -251,9 +252,10 @@ impl Applier {
                 continue;
             }
             slot.save(&mut pending.batch);
+            let batch = with_commits_listed(pending.take());
             match std::mem::take(&mut pending.must_sync) {
-                true => self.engine.write_synced(pending.take())?,
-                false => self.engine.write(pending.take())?,
+                true => self.engine.write_synced(batch)?,
+                false => self.engine.write(batch)?,
             }
             if std::mem::take(&mut pending.has_files)
                 && super::ingest::complete(self.engine.as_ref())?

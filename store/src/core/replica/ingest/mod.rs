@@ -24,6 +24,7 @@ use quorate_wire::command::{IngestFiles, PeerState};
 pub use self::writer::{IngestError, IngestPlan, IngestWriter};
 use crate::core::format::command::{self, Stamp};
 use crate::core::format::keys::{self, corrupt};
+use crate::core::state::commit_log;
 use crate::core::state::directory::RegionDirectory;
 
 /// Key in [`Cf::Meta`] of the marker that lists the files being ingested.
@@ -70,6 +71,7 @@ pub(in crate::core) fn complete(engine: &dyn Engine) -> Result<bool, EngineError
             }
             (result, _) => result?,
         }
+        commit_log::record_ingested(engine, name, &mut batch)?;
     }
     batch.delete(Cf::Meta, MARKER_KEY);
     engine.write_synced(batch)?;

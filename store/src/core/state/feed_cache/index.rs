@@ -15,6 +15,7 @@ use bytes::Bytes;
 use quorate_proto::{KeyRange, Region, RegionId, Tso};
 use quorate_wire::change_feed::{Position, ReadRequest};
 
+use super::log_pass::LogPass;
 use super::scan::ScanCursor;
 use crate::core::mvcc::Leadership;
 use crate::core::mvcc::history::{HistoryUpdate, PendingChange};
@@ -52,6 +53,8 @@ pub(in crate::core) struct FeedIndex {
     locks_by_key: BTreeMap<Bytes, PendingChange>,
     /// While a page of locks is being scanned: the keys whose locks have changed meanwhile.
     changed_locks: Option<BTreeSet<Bytes>>,
+    /// The pass that runs beside the unfinished scans. A new scan discards it.
+    pub(super) log_pass: Option<LogPass>,
     /// The `min_commit_ts` to which the feed's client has raised (*pushed*) the primary locks of
     /// running transactions, keyed by start timestamp.
     pushed: BTreeMap<Tso, Tso>,
@@ -73,6 +76,7 @@ impl FeedIndex {
             locks: BTreeMap::new(),
             locks_by_key: BTreeMap::new(),
             changed_locks: None,
+            log_pass: None,
             pushed: BTreeMap::new(),
             read_ts: Tso::ZERO,
             waker: None,
@@ -166,19 +170,37 @@ impl FeedIndex {
         let scan = Some(ScanCursor::new(range));
         let region = IndexedRegion { leadership: Some(leadership), scan, evicted_from: None };
         self.regions.insert(id, region);
+        self.log_pass = None;
         true
     }
 
-    /// Returns the next step of the first unfinished scan at or after region `first`, and the
-    /// lowest commit timestamp that it must find.
+    /// Returns the next step of the first unfinished scan of locks, or else of commits, at or after
+    /// region `first`, and the lowest commit timestamp that it must find.
     pub(in crate::core) fn next_scan(
         &mut self,
         first: RegionId,
+        of_locks: bool,
     ) -> Option<(RegionId, ScanCursor, u64)> {
-        let mut regions = self.regions.range(first..);
-        let (id, cursor) = regions.find_map(|(id, it)| Some((*id, it.scan.clone()?)))?;
-        self.changed_locks = matches!(cursor, ScanCursor::Locks { .. }).then(BTreeSet::new);
-        Some((id, cursor, self.retained_from.commit_ts))
+        let mut scans =
+            self.regions.range(first..).filter_map(|(id, it)| Some((*id, it.scan.as_ref()?)));
+        let (id, cursor) =
+            scans.find(|(_, it)| matches!(it, ScanCursor::Locks { .. }) == of_locks)?;
+        self.changed_locks = of_locks.then(BTreeSet::new);
+        Some((id, cursor.clone(), self.retained_from.commit_ts))
+    }
+
+    /// Returns the ranges whose locks are scanned, but whose commits are not.
+    pub(super) fn commit_scans(&self) -> impl Iterator<Item = (RegionId, &KeyRange)> {
+        self.regions.iter().filter_map(|(id, region)| match region.scan.as_ref()? {
+            ScanCursor::Commits(rest) => Some((*id, rest)),
+            ScanCursor::Locks { .. } => None,
+        })
+    }
+
+    /// Returns true if the region is being scanned, and a commit at `commit_ts` may be kept.
+    pub(super) fn needs_commit(&self, id: RegionId, commit_ts: u64) -> bool {
+        self.regions.get(&id).is_some_and(|region| region.scan.is_some())
+            && !self.is_evicted(id, &Position { commit_ts, key: Bytes::new() })
     }
 
     /// Adds what a step of a scan has found. `next` is the scan's next step.
@@ -249,7 +271,7 @@ impl FeedIndex {
         self.wake();
     }
 
-    fn add_commit(&mut self, region: RegionId, at: Position) {
+    pub(super) fn add_commit(&mut self, region: RegionId, at: Position) {
         if at >= self.retained_from
             && !self.is_evicted(region, &at)
             && !self.commits.contains_key(&at)

@@ -1,10 +1,11 @@
 //! What a store caches for each change feed that reads from it.
 //!
 //! `index` has a feed's unread commits and locks in timestamp order, because the engine has them in
-//! key order. `scan` fills it from the engine, and `subscribers` updates it when writes are
-//! applied.
+//! key order. `scan` and `log_pass` fill it from the engine, and `subscribers` updates it when
+//! writes are applied.
 
 pub(crate) mod index;
+mod log_pass;
 pub(crate) mod scan;
 pub(crate) mod subscribers;
 

@@ -36,6 +36,12 @@ const CONCURRENT_TASKS: usize = 256;
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the in-memory caches of idle feeds are dropped.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(5);
+/// The disk space for the log of recent commits.
+const COMMIT_LOG_BYTES: u64 = 32 << 20;
+/// Interval at which that log is truncated.
+const TRUNCATION_INTERVAL: Duration = Duration::from_secs(5);
+/// Pause between the steps in which the log surveys the data of older releases.
+const SURVEY_PAUSE: Duration = Duration::from_millis(100);
 /// How long the response to a range deletion or an ingestion waits for the end timestamp of its
 /// `HistoryGap` to be recorded.
 const CLOSE_GAPS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -55,6 +61,7 @@ impl FeedSourceService {
                 expiry_handler.feeds.expire(clock::now());
             }
         });
+        handler.fatal.spawn(Arc::clone(handler).maintain_commit_log());
         let readers = Arc::new(Semaphore::new(CONCURRENT_READS));
         Delivery(FeedSourceServer::new(Self {
             handler: Arc::clone(handler),
@@ -122,6 +129,22 @@ impl FeedSourceService {
 }
 
 impl RequestHandler {
+    async fn maintain_commit_log(self: Arc<Self>) {
+        loop {
+            let handler = Arc::clone(&self);
+            let step = self
+                .runtime
+                .spawn_blocking(move || handler.feeds.maintain_commit_log(COMMIT_LOG_BYTES));
+            let has_more = match step.await {
+                Ok(result) => {
+                    result.inspect_err(|it| self.fatal.report_engine_error(it)) == Ok(true)
+                }
+                Err(error) => return self.fatal.report_panic(&error),
+            };
+            sleep(if has_more { SURVEY_PAUSE } else { TRUNCATION_INTERVAL }).await;
+        }
+    }
+
     /// Runs internal tasks, and returns the regions in which they have succeeded.
     async fn run_feed_tasks(self: &Arc<Self>, tasks: Vec<TxnTask>) -> Vec<RegionId> {
         if self.raft.is_stalled() {
