@@ -11,8 +11,10 @@
 #   feed          transactions with a change feed against none, and the feed's latency
 #   expiry        scans of a region after 90 % of its keys expired, against one that never had them
 #   versions      scans of keys with old versions, before and after GC
+#   gateway       etcd's API against etcd, with 64 connections. Its workloads are put, cas, get, hot-key,
+#                 lease (puts with a lease), and watch (the latency of events with 10,000 watchers)
 #   --against P   compare with the binary P, such as an older quorate, instead of etcd (raw only)
-#   --parts L     parts to run (default "raw transactions transfers cas ids watchers feed expiry versions"),
+#   --parts L     parts to run (default: all of the above),
 #                 or only "tls": TLS and a prefix role against plaintext, with 64 clients
 #   --rounds N    rounds (default 3)
 #   --seconds N   length of each measured run (default 10)
@@ -20,7 +22,8 @@
 #                 throughput. 100 works well; from about 300, paused clusters hold elections
 #   --quick       one round of 3 seconds
 #   --clients L   list of client counts (default "1 64 256")
-#   --workloads L list of workloads (default "put get")
+#   --workloads L list of workloads (default "put get"; for the part gateway, all of its own)
+#   --gateways N  number of gateways (default 3)
 #   --keys N      number of keys, of 16 B each (default 100000)
 #   --regions N   number of regions that hold them (default 100)
 #   --value-size N  bytes per value (default 256)

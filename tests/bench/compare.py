@@ -4,29 +4,46 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from signal import SIGSTOP
+from statistics import median
 
 from cluster import Cluster, start_cluster
 from environment import ROOT, Environment, run, say, signal_all, wait_until
-from etcd import Etcd
+from etcd import Etcd, start_gateways
 from options import ScriptParser
 from rounds import Rounds
 
 REGIONS = 100
 # The methods of `Comparison` that run by default, in order. Each yields its part of the final report.
-PARTS = ["raw", "transactions", "transfers", "cas", "ids", "watchers", "feed", "expiry", "versions"]
+PARTS = ["raw", "transactions", "transfers", "cas", "ids", "watchers", "feed", "expiry", "versions", "gateway"]
+# The generator's flags for each throughput workload of the part gateway.
+GATEWAY_WORKLOADS: dict[str, dict[str, object]] = {
+    "put": {},
+    "cas": {"keys": 10_000},
+    "get": {},
+    "hot-key": {"workload": "put", "keys": 1},
+    "lease": {"workload": "put", "lease": True, "prefix": "lea"},
+}
 
 
 def parse(arguments: list[str]) -> argparse.Namespace:
     parser = ScriptParser(
-        "scripts/bench.sh", rounds=3, seconds=10.0, keys=100_000, value_size=256, slice_ms=None, sync_ms=None
+        "scripts/bench.sh",
+        rounds=3,
+        seconds=10.0,
+        keys=100_000,
+        value_size=256,
+        slice_ms=None,
+        sync_ms=None,
+        gateways=3,
     )
-    for flag, default in (("--parts", None), ("--clients", "1 64 256"), ("--workloads", "put get")):
+    for flag, default in (("--parts", None), ("--clients", "1 64 256"), ("--workloads", None)):
         parser.add_argument(flag, type=str.split, default=default)
     for flag in ("--against", "--etcd", "--plot"):
         parser.add_argument(flag, type=lambda path: Path(path).resolve())
@@ -39,6 +56,8 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     for part in set(options.parts or ()) - set(allowed):
         parser.error(f"part {part} is unknown, cannot run against {options.other}, or must run alone")
     options.parts = [part for part in allowed if part in (options.parts or allowed)]
+    options.gateway_workloads = options.workloads or [*GATEWAY_WORKLOADS, "watch"]
+    options.workloads = options.workloads or ["put", "get"]
     for is_invalid, message in (
         (options.slice_ms and not 10 <= options.slice_ms <= 999, "--slice-ms takes a number from 10 to 999"),
         (not 100 <= options.keys < 10**12, "--keys takes a number from 100"),
@@ -55,7 +74,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
 
 
 def measure(environment: Environment, options: argparse.Namespace) -> None:
-    needs_etcd = options.other == "etcd" and {"raw", "transactions", "transfers"} & set(options.parts)
+    needs_etcd = options.other == "etcd" and {"raw", "transactions", "transfers", "gateway"} & set(options.parts)
     etcd = Etcd(options.etcd) if needs_etcd else None
     if options.against:
         run(options.against, "--version")
@@ -230,6 +249,35 @@ class Comparison:
         self.cluster.command("settings", "set", "gc.retention_ms=3600000")
         after = scans.measure(seconds=self.options.seconds).per_second
         yield f"scans of 100 keys, with {versions} versions each: {before}/s; after GC: {after}/s"
+
+    def gateway(self) -> Iterator[str]:
+        self.rounds.run_alone("quorate")
+        say("loading the same keys through etcd's API")
+        workloads = self.options.gateway_workloads
+        with start_gateways(self.cluster, self.options.gateways) as (ours, _):
+            ours = ours.with_flags(keys=self.options.keys, value_size=self.options.value_size)
+            ours.prepare(load=True, verbose=True)
+            # Each client gets a connection of its own.
+            loads = {
+                "gateway": ours.with_flags(connections=math.ceil(64 / self.options.gateways)),
+                "etcd-members": self.systems["etcd"].with_flags(connections=math.ceil(64 / 3)),
+            }
+            for workload in (it for it in workloads if it != "watch"):
+                flags = GATEWAY_WORKLOADS.get(workload, {})
+                self.systems |= {name: load.with_flags(**flags) for name, load in loads.items()}
+                # With time slices, the feeds' intervals and backoff delays would pass during the pauses.
+                self.rounds.measure((workload, 64, list(loads)), may_slice=False)
+            yield self.rounds.ratios(*loads)
+            self.systems |= loads
+            watchers = min(10_000, self.options.keys)
+            for rate in (1000, None) if "watch" in workloads else ():
+                for name, runs in self.rounds.repeat(list(loads), workload="put", watchers=watchers, rate=rate).items():
+                    p50, p99 = ([run.delivery_ms(it) for run in runs] for it in ("p50", "p99"))
+                    yield (
+                        f"{name:<12} {watchers} watchers, {median(run.per_second for run in runs):6.0f} puts/s, ms from"
+                        f" write to event: p50 {median(p50):.1f}  p99 {median(p99):.1f} ({min(p99):.1f} to {max(p99):.1f})"
+                    )
+        del self.systems["gateway"]
 
     def _collected_ms(self) -> int:
         collection = json.loads(self.cluster.command("status", "-o", "json"))["collection"]

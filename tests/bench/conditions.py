@@ -17,7 +17,8 @@ from dataclasses import dataclass
 
 from cluster import Cluster, start_cluster
 from environment import Environment
-from load import Run
+from etcd import start_gateways
+from load import Load, Run
 from options import positive
 
 GIB = 1 << 30
@@ -26,6 +27,10 @@ KEY_BYTES = 16
 FEW_KEYS = 20_000
 # Values from this size on have a stricter target for write amplification.
 LARGE_VALUE_BYTES = 4096
+# Keys per page of the workload `list`.
+PAGE_KEYS = 500
+# The default of `quorate etcd serve --memory-mib`.
+GATEWAY_MEMORY_MIB = 1024
 
 
 @dataclass(frozen=True)
@@ -161,6 +166,53 @@ def memory(
     ]
 
 
+def big_etcd(
+    environment: Environment, *, gib: float = 12, value_size: int = 16384, memory_mib: int = 1024, seconds: float = 10
+) -> list[Figure]:
+    """A single store serves more than etcd's advised limit through a gateway. Lists and watches should stay fast."""
+    keys = _key_count(gib, value_size)
+
+    def seconds_per_key(load: Load, count: int) -> float:
+        start = time.monotonic()
+        run = load.measure(workload="list", keys=count, clients=1, ops=math.ceil(count / PAGE_KEYS), warm_up=0)
+        elapsed = time.monotonic() - start
+        print(f"  list of {count} keys in {elapsed:.1f} s, pages: {run}")
+        return elapsed / count
+
+    def event_p99_ms(load: Load) -> float:
+        run = load.measure(
+            workload="put", keys=keys, value_size=value_size, watchers=min(keys, 10_000), rate=200, seconds=seconds
+        )
+        print(f"  from write to event: p50 {run.delivery_ms('p50'):.1f}  p99 {run.delivery_ms('p99'):.1f} ms")
+        return run.delivery_ms("p99")
+
+    with _start(environment, stores=1, memory_mib=memory_mib) as cluster, start_gateways(cluster, 1) as started:
+        load, gateway, start = started[0].with_flags(timeout=60), started[1][0], time.monotonic()
+        load.prepare(keys=keys, value_size=value_size, load=True)
+        store = cluster.stores[0]
+        print(
+            f"  loaded {keys} keys in {time.monotonic() - start:.0f} s:"
+            f" {store.metric('quorate_store_regions'):.0f} regions, {store.disk_bytes() / GIB:.1f} GiB on disk"
+        )
+        part, whole = (seconds_per_key(load, count) for count in (math.ceil(keys / 8), keys))
+        before, store_peak = event_p99_ms(load), store.peak_resident_mib()
+        store.stop()
+        start = time.monotonic()
+        cluster.up(f"memory_mib = {memory_mib}", placements=1, stores=1, same_session=True)
+        load.with_flags(keys=keys, watchers=1).wait_for_writes("the gateway")
+        print(f"  first event {time.monotonic() - start:.1f} s after the store was started again")
+        after, store = event_p99_ms(load), cluster.stores[0]
+        scanned = store.metric("quorate_store_change_feed_scanned_records_total")
+        return [
+            Figure("time per key of the whole list against an eighth", whole / part, at_most=2),
+            Figure("p99 from write to event in ms", before, at_most=50),
+            Figure("the same after the restart", after, at_most=50),
+            Figure("records that the feed read to resume", scanned, at_most=1000),
+            Figure("peak memory of the store in MiB", max(store_peak, store.peak_resident_mib()), at_most=memory_mib),
+            Figure("peak memory of the gateway in MiB", gateway.peak_resident_mib(), at_most=GATEWAY_MEMORY_MIB),
+        ]
+
+
 def hot_range(environment: Environment, *, seconds: float = 60) -> list[Figure]:
     """All load is on one small region. It should be split, and its parts led by different stores."""
     load = {"workload": "b", "distribution": "uniform", "keys": FEW_KEYS}
@@ -229,6 +281,7 @@ CONDITIONS: dict[str, Callable[..., list[Figure]]] = {
     "far-stores": far_stores,
     "big-data": big_data,
     "memory": memory,
+    "big-etcd": big_etcd,
     "hot-range": hot_range,
     "hot-keys": hot_keys,
     "many-regions": many_regions,

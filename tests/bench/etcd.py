@@ -1,4 +1,4 @@
-"""Builds and starts the etcd that Quorate is compared with."""
+"""Builds and starts the etcd that Quorate is compared with, and starts Quorate's gateways."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from environment import HOST, BenchmarkError, Environment, build_step, run, spawn, to_arguments
+from cluster import Cluster, Server
+from environment import HOST, BenchmarkError, Environment, build_step, run, spawn, to_arguments, wait_until
 from load import Load
 
 
@@ -43,8 +44,26 @@ class Etcd:
                 )
                 log = cleanup.enter_context((environment.work / f"{name}.log").open("w"))
                 pids.append(cleanup.enter_context(spawn(*launcher, self.program, *flags, stderr=log)).pid)
-            target = {"target": "etcd", "endpoints": ",".join(clients), "pids": ",".join(map(str, pids))}
-            yield Load([environment.quorate], pids, target)
+            yield _load(environment, clients, pids)
+
+
+@contextmanager
+def start_gateways(cluster: Cluster, count: int) -> Iterator[tuple[Load, list[Server]]]:
+    """Serves etcd's API for a cluster, and kills the gateways afterwards."""
+    with ExitStack() as cleanup:
+        addresses, gateways = [_reserve_address(cleanup) for _ in range(count)], []
+        for number, address in enumerate(addresses):
+            name = f"gateway-{number}"
+            log = cleanup.enter_context((cluster.directory / "logs" / f"{name}.log").open("a"))
+            process = cleanup.enter_context(spawn(*cluster.client, "etcd", "serve", "--listen", address, stderr=log))
+            gateways.append(Server(process.pid, int(address.split(":")[1]), address, cluster.directory / name))
+        wait_until(lambda: all(gateway.is_ready() for gateway in gateways), "a gateway is not ready", interval=0.02)
+        yield _load(cluster.environment, addresses, cluster.pids + [it.pid for it in gateways]), gateways
+
+
+def _load(environment: Environment, endpoints: list[str], pids: list[int]) -> Load:
+    target = {"target": "etcd", "endpoints": ",".join(endpoints), "pids": ",".join(map(str, pids))}
+    return Load([environment.quorate], pids, target)
 
 
 def _reserve_address(cleanup: ExitStack) -> str:

@@ -20,6 +20,10 @@ class Run:
         self.p50_ms, self.p99_ms, self.max_ms = (report["latency_us"][name] / 1000 for name in ("p50", "p99", "max"))
         self.cpu_us_per_operation = report["cpu_us_per_operation"]["system"]
 
+    def delivery_ms(self, percentile: str) -> float:
+        """Returns the time from the start of a write to its event."""
+        return self.report["delivery_latency_us"][percentile] / 1000
+
     def __str__(self) -> str:
         return (
             f"{self.per_second:7.0f} op/s  p50 {self.p50_ms:7.2f}  p99 {self.p99_ms:7.2f}  max {self.max_ms:5.0f} ms"

@@ -50,6 +50,12 @@ class Rounds:
                 for name, run in runs(names if number % 2 else names[::-1], flags):
                     self._record(Row(number, workload, str(clients), name, run.per_second * shares), run, shares > 1)
 
+    def repeat(self, names: list[str], **flags: object) -> dict[str, list[Run]]:
+        """Returns each system's run of every round, without time slices."""
+        flags["seconds"] = self.seconds
+        rounds = [dict(self._in_sequence(names[:: (-1) ** number], flags)) for number in range(self.count)]
+        return {name: [runs[name] for runs in rounds] for name in names}
+
     def run_alone(self, name: str) -> None:
         """Pauses every cluster except that of this system."""
         own = self.systems[name].pids

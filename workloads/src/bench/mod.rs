@@ -5,6 +5,7 @@
 //! CPU time is reported with the results.
 
 mod compare;
+mod etcd;
 mod keys;
 mod load;
 mod pace;
@@ -94,6 +95,9 @@ pub struct BenchArgs {
     /// Write without the operation ids that deduplicate retries, as TiKV's clients do
     #[arg(long)]
     no_operation_ids: bool,
+    /// Attach all written keys to one lease, which deletes them after a day (only for etcd)
+    #[arg(long)]
+    lease: bool,
     /// Number of watchers, which use a separate set of connections. With transactions, each is a
     /// change feed
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u64).range(1..=10_000))]
@@ -181,15 +185,10 @@ pub async fn bench(args: BenchArgs) -> CliResult {
     let (warm_up, time) =
         (to_duration(args.warm_up, "warm-up")?, to_duration(args.seconds, "seconds")?);
     let processes = monitored(&args)?;
-    let targets = BenchTarget::connect(
-        args.target,
-        &args.connection,
-        &args.endpoints,
-        usize::from(args.clients),
-        usize::from(args.connections),
-        !args.no_operation_ids,
-    )
-    .await?;
+    let mut targets = connect(&args).await?;
+    if args.lease {
+        share_lease(&mut targets).await.map_err(CliFailure::error)?;
+    }
     let keys = BenchKeys::new(&args.prefix, args.keys, rand::random());
     let generator = KeyGenerator::new(args.seed, keys, distribution, args.value_size);
     prepare(&args, &targets, &generator).await?;
@@ -209,13 +208,14 @@ pub async fn bench(args: BenchArgs) -> CliResult {
         ("value_bytes", json!(args.value_size)),
     ];
     if args.workload == Workload::Transfer {
-        let is_etcd = matches!(args.target, System::Etcd | System::EtcdTransactions);
-        let mode = if is_etcd { "compare-and-retry" } else { args.transfer.mode.name() };
+        let mode =
+            if args.target.is_etcd() { "compare-and-retry" } else { args.transfer.mode.name() };
         parameters
             .extend([("mode", json!(mode)), ("extra_reads", json!(args.transfer.extra_reads))]);
     }
     parameters.extend(args.rate.map(|rate| ("rate", json!(rate))));
     parameters.extend(args.no_operation_ids.then_some(("operation_ids", json!(false))));
+    parameters.extend(args.lease.then_some(("lease", json!(true))));
     if let Some(watchers) = args.watchers {
         parameters.extend([("watchers", json!(watchers)), ("watch", json!(args.watch.name()))]);
     }
@@ -223,6 +223,23 @@ pub async fn bench(args: BenchArgs) -> CliResult {
     output::emit(&report.render(args.output_args.format()))?;
     output::note(&report.summary_line());
     check_result(&report)
+}
+
+async fn connect(args: &BenchArgs) -> CliResult<Vec<BenchTarget>> {
+    BenchTarget::connect(
+        args.target,
+        &args.connection,
+        &args.endpoints,
+        usize::from(args.clients),
+        usize::from(args.connections),
+        !args.no_operation_ids,
+    )
+    .await
+}
+
+async fn share_lease(targets: &mut [BenchTarget]) -> Result<(), String> {
+    let lease = targets[0].etcd()?.grant_lease().await?;
+    targets.iter_mut().try_for_each(|target| target.etcd().map(|client| client.lease = lease))
 }
 
 /// Validates the arguments before connecting.
@@ -234,17 +251,18 @@ fn check(args: &BenchArgs) -> Result<(), String> {
         ));
     }
     let is_cas = args.workload == Workload::Cas;
-    for (is_given, flag) in [
-        (is_cas, "--workload cas"),
-        (args.no_operation_ids, "--no-operation-ids"),
-        (args.expiring > 0, "--expiring"),
-    ] {
+    for (is_given, flag) in
+        [(args.no_operation_ids, "--no-operation-ids"), (args.expiring > 0, "--expiring")]
+    {
         if is_given && args.target != System::Quorate {
             return Err(format!("{flag} needs --target quorate"));
         }
     }
-    if args.watchers.is_some() && matches!(args.target, System::Etcd | System::EtcdTransactions) {
-        return Err("--watchers needs --target quorate or --target transactions".to_owned());
+    if is_cas && args.target != System::Quorate && !args.target.is_etcd() {
+        return Err("--workload cas needs --target quorate or --target etcd".to_owned());
+    }
+    if (args.lease || args.workload == Workload::List) && !args.target.is_etcd() {
+        return Err("--lease and --workload list need --target etcd".to_owned());
     }
     if args.watchers > Some(keys) {
         return Err(format!("each watcher needs a key of its own: raise --keys (now {keys})"));
@@ -292,6 +310,9 @@ async fn measure(
     let watcher_set =
         Arc::new(WatcherSet::new(generator.space(), watchers, args.watch, is_transactional)?);
     let _readers = match args.watchers {
+        Some(_) if args.target.is_etcd() => Some(
+            watcher_set.listen_to_etcd(connect(args).await?).await.map_err(CliFailure::error)?,
+        ),
         Some(_) => Some(watcher_set.listen(&args.connection.client().await?).await?),
         None => None,
     };

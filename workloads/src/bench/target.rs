@@ -4,24 +4,13 @@
 //! HTTP/2 connection to each process and multiplexes any number of requests. etcd's clients are
 //! spread over the endpoints.
 
-use std::time::Duration;
-
 use bytes::Bytes;
 use quorate_client::{Client, Transaction, TxnResult};
 use quorate_commands::cluster::find::ConnectArgs;
-use quorate_commands::exit::{CliFailure, CliResult};
-use tonic::transport::{Channel, Endpoint};
+use quorate_commands::exit::CliResult;
 
-use self::wire::kv_client::KvClient;
-use self::wire::request_op::Request as EtcdRequest;
-use self::wire::response_op::Response as EtcdResponse;
+use super::etcd::EtcdTarget;
 use super::transfer::{self, TransferMode};
-
-/// Generated types for the subset of etcd's protocol in `etcd.proto`.
-#[allow(missing_docs, unreachable_pub, clippy::all)]
-pub(super) mod wire {
-    tonic::include_proto!("etcdserverpb");
-}
 
 /// The system to benchmark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -32,13 +21,17 @@ pub(crate) enum System {
     Transactions,
     /// Like transactions, but 100 reads share one transaction and its timestamp.
     Snapshots,
-    /// etcd, version 3, at `--endpoints`.
+    /// etcd, version 3, or Quorate's gateways, at `--endpoints`.
     Etcd,
     /// etcd, with one etcd transaction per operation.
     EtcdTransactions,
 }
 
 impl System {
+    pub(super) fn is_etcd(self) -> bool {
+        matches!(self, Self::Etcd | Self::EtcdTransactions)
+    }
+
     /// Returns the name used in reports.
     pub(super) fn name(self) -> &'static str {
         match self {
@@ -58,10 +51,8 @@ pub(super) enum BenchTarget {
     Quorate(Client),
     /// The SDK's transactional API.
     Transactions(TxnTarget),
-    /// Any endpoint; etcd forwards to its leader.
-    Etcd(KvClient<Channel>),
-    /// Like `Etcd`, with each operation wrapped in a transaction.
-    EtcdTransactions(KvClient<Channel>),
+    /// etcd's API.
+    Etcd(Box<EtcdTarget>),
 }
 
 /// A client whose reads share a transaction.
@@ -117,11 +108,12 @@ impl BenchTarget {
             System::Etcd | System::EtcdTransactions => {
                 for _ in 0..connections {
                     for endpoint in endpoints {
-                        let client = etcd(endpoint, connection.timeout().as_secs()).await?;
-                        sets.push(match system {
-                            System::EtcdTransactions => Self::EtcdTransactions(client),
-                            _ => Self::Etcd(client),
-                        });
+                        let target = EtcdTarget::connect(
+                            endpoint,
+                            connection.timeout(),
+                            system == System::EtcdTransactions,
+                        );
+                        sets.push(Self::Etcd(Box::new(target.await?)));
                     }
                 }
             }
@@ -133,8 +125,18 @@ impl BenchTarget {
     pub(super) fn raw(&self) -> Result<&Client, String> {
         match self {
             Self::Quorate(client) => Ok(client),
-            Self::Transactions(_) | Self::Etcd(_) | Self::EtcdTransactions(_) => {
+            Self::Transactions(_) | Self::Etcd(_) => {
                 Err("this operation needs --target quorate".to_owned())
+            }
+        }
+    }
+
+    /// Returns the client of etcd's API, for operations that only it has.
+    pub(super) fn etcd(&mut self) -> Result<&mut EtcdTarget, String> {
+        match self {
+            Self::Etcd(client) => Ok(client),
+            Self::Quorate(_) | Self::Transactions(_) => {
+                Err("this operation needs --target etcd".to_owned())
             }
         }
     }
@@ -150,13 +152,7 @@ impl BenchTarget {
                 let put = |txn: Transaction| async move { txn.put(key.clone(), value.clone()) };
                 client.transaction(put).await.map_err(|error| error.to_string())
             }
-            Self::Etcd(client) => {
-                let request = wire::PutRequest { key, value };
-                client.put(request).await.map(|_| ()).map_err(|status| status.to_string())
-            }
-            Self::EtcdTransactions(client) => {
-                transact(client, EtcdRequest::Put(wire::PutRequest { key, value })).await.map(drop)
-            }
+            Self::Etcd(client) => client.put(key, value).await,
         }
     }
 
@@ -171,9 +167,7 @@ impl BenchTarget {
             Self::Transactions(target) => {
                 transfer::on_quorate(&target.client, mode, accounts).await
             }
-            Self::Etcd(client) | Self::EtcdTransactions(client) => {
-                transfer::on_etcd(client, accounts).await
-            }
+            Self::Etcd(client) => transfer::on_etcd(client, accounts).await,
         }
     }
 
@@ -189,15 +183,7 @@ impl BenchTarget {
                 let read: TxnResult<_> = read.await;
                 read.map(|value| value.is_some()).map_err(|error| error.to_string())
             }
-            Self::Etcd(client) => {
-                let request = wire::RangeRequest { key, ..wire::RangeRequest::default() };
-                range(client, request).await
-            }
-            Self::EtcdTransactions(client) => {
-                let request = wire::RangeRequest { key, ..wire::RangeRequest::default() };
-                let found = transact(client, EtcdRequest::Range(request)).await?;
-                Ok(matches!(found, Some(EtcdResponse::Range(found)) if !found.kvs.is_empty()))
-            }
+            Self::Etcd(client) => Ok(client.get(key).await?.is_some()),
         }
     }
 
@@ -213,49 +199,7 @@ impl BenchTarget {
                 let read: TxnResult<_> = read.await;
                 read.map(|pairs| !pairs.is_empty()).map_err(|error| error.to_string())
             }
-            Self::Etcd(client) | Self::EtcdTransactions(client) => {
-                // In etcd, a range end of one zero byte means unbounded.
-                let (range_end, limit) = (Bytes::from_static(&[0]), limit as i64);
-                range(client, wire::RangeRequest { key, range_end, limit, serializable: false })
-                    .await
-            }
+            Self::Etcd(client) => client.scan(key, limit).await,
         }
     }
-}
-
-async fn range(
-    client: &mut KvClient<Channel>,
-    request: wire::RangeRequest,
-) -> Result<bool, String> {
-    let response = client.range(request).await.map_err(|status| status.to_string())?;
-    Ok(!response.into_inner().kvs.is_empty())
-}
-
-/// Runs one operation as an unconditional etcd transaction.
-async fn transact(
-    client: &mut KvClient<Channel>,
-    op: EtcdRequest,
-) -> Result<Option<EtcdResponse>, String> {
-    let request = wire::TxnRequest {
-        success: vec![wire::RequestOp { request: Some(op) }],
-        ..Default::default()
-    };
-    let response = client.txn(request).await.map_err(|status| status.to_string())?;
-    Ok(response.into_inner().responses.pop().and_then(|op| op.response))
-}
-
-async fn etcd(endpoint: &str, timeout: u64) -> CliResult<KvClient<Channel>> {
-    let unavailable = |error: &dyn std::fmt::Display| {
-        CliFailure::unavailable(format!(
-            "etcd at {endpoint}: {error}; check --endpoints HOST:PORT,…"
-        ))
-    };
-    let channel = Endpoint::from_shared(format!("http://{endpoint}"))
-        .map_err(|error| unavailable(&error))?
-        .tcp_nodelay(true)
-        .timeout(Duration::from_secs(timeout))
-        .connect()
-        .await
-        .map_err(|error| unavailable(&error))?;
-    Ok(KvClient::new(channel))
 }

@@ -6,11 +6,10 @@
 use bytes::Bytes;
 use futures::future::try_join_all;
 use quorate_client::{Client, Isolation, Transaction, TxnError, TxnResult};
-use tonic::transport::Channel;
+use quorate_etcd::pb::{self, request_op, response_op};
 
+use super::etcd::{EtcdTarget, has_revision};
 use super::keys::KeyGenerator;
-use super::target::wire::kv_client::KvClient;
-use super::target::wire::{self, request_op, response_op};
 
 /// How Quorate's transfers handle concurrency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -106,38 +105,31 @@ async fn attempt(txn: Transaction, mode: TransferMode, accounts: &[Bytes]) -> Tx
 
 /// Reads all accounts in one request, and writes if their revisions are unchanged. A failed
 /// comparison returns the new values and is retried at once.
-pub(super) async fn on_etcd(
-    client: &mut KvClient<Channel>,
-    accounts: &[Bytes],
-) -> Result<(), String> {
-    let op = |request| wire::RequestOp { request: Some(request) };
-    let range = |key| request_op::Request::Range(wire::RangeRequest { key, ..Default::default() });
+pub(super) async fn on_etcd(client: &mut EtcdTarget, accounts: &[Bytes]) -> Result<(), String> {
+    let op = |request| pb::RequestOp { request: Some(request) };
+    let range =
+        |key| request_op::Request::RequestRange(pb::RangeRequest { key, ..Default::default() });
     let reads: Vec<_> = accounts.iter().cloned().map(range).map(op).collect();
-    let mut request = wire::TxnRequest { success: reads.clone(), ..Default::default() };
+    let mut request = pb::TxnRequest { success: reads.clone(), ..Default::default() };
     loop {
         let is_write = !request.compare.is_empty();
-        let response = client.txn(request).await.map_err(|status| status.to_string())?.into_inner();
+        let response = client.txn(request).await?;
         if is_write && response.succeeded {
             return Ok(());
         }
-        request = wire::TxnRequest { failure: reads.clone(), ..Default::default() };
+        request = pb::TxnRequest { failure: reads.clone(), ..Default::default() };
         let (mut results, mut amounts) = (response.responses.into_iter(), AMOUNTS.into_iter());
         for key in accounts {
-            let Some(response_op::Response::Range(mut found)) =
+            let Some(response_op::Response::ResponseRange(mut found)) =
                 results.next().and_then(|it| it.response)
             else {
                 return Err("etcd did not return every account".to_owned());
             };
-            let wire::KeyValue { mod_revision, value, .. } = found.kvs.pop().unwrap_or_default();
-            let target = wire::compare::CompareTarget::Mod.into();
-            request.compare.push(wire::Compare {
-                target,
-                key: key.clone(),
-                mod_revision: Some(mod_revision),
-            });
+            let pb::KeyValue { mod_revision, value, .. } = found.kvs.pop().unwrap_or_default();
+            request.compare.push(has_revision(key.clone(), mod_revision));
             if let Some(amount) = amounts.next() {
-                let put = wire::PutRequest { key: key.clone(), value: add(&value, amount)? };
-                request.success.push(op(request_op::Request::Put(put)));
+                let put = client.put_request(key.clone(), add(&value, amount)?);
+                request.success.push(op(request_op::Request::RequestPut(put)));
             }
         }
     }

@@ -14,10 +14,12 @@ use parking_lot::Mutex;
 use quorate_client::change_feed::{FeedError, FeedEvent, FeedOptions};
 use quorate_client::{Client, WatchEvent};
 use quorate_commands::exit::{CliFailure, CliResult};
+use quorate_etcd::pb::WatchResponse;
 use tokio::task::JoinSet;
 
 use super::keys::BenchKeys;
 use super::load::latency_histogram;
+use super::target::BenchTarget;
 
 /// Maximum number of watches opened concurrently.
 const MAX_CONCURRENT_OPENS: usize = 32;
@@ -53,7 +55,7 @@ pub(super) struct WatcherSet {
     expected: AtomicU64,
     delivered: AtomicU64,
     first_error: Mutex<Option<String>>,
-    /// Set if the watchers are change feeds.
+    /// Set if the watchers are change feeds or etcd's.
     feed_timer: Option<Mutex<DeliveryTimer>>,
 }
 
@@ -101,6 +103,21 @@ impl WatcherSet {
         let mut readers = JoinSet::new();
         while let Some(watch) = watches.next().await {
             readers.spawn(watch?.collect());
+        }
+        Ok(readers)
+    }
+
+    /// Like [`Self::listen`], with an equal share of the watchers on one stream of each target.
+    pub(super) async fn listen_to_etcd(
+        self: &Arc<Self>,
+        targets: Vec<BenchTarget>,
+    ) -> Result<JoinSet<()>, String> {
+        let mut readers = JoinSet::new();
+        for (ranges, mut target) in
+            self.ranges.chunks(self.ranges.len().div_ceil(targets.len())).zip(targets)
+        {
+            let (responses, set) = (target.etcd()?.watch(ranges).await?, Arc::clone(self));
+            readers.spawn(responses.map(move |response| set.count_etcd(response)).collect());
         }
         Ok(readers)
     }
@@ -157,18 +174,34 @@ impl WatcherSet {
     }
 
     fn count_commit(&self, event: Result<FeedEvent, FeedError>) {
-        match (event, &self.feed_timer) {
-            (Ok(FeedEvent::Commit(commit)), Some(timer)) => {
-                for change in commit.changes {
-                    timer.lock().on_delivered(change.key);
-                    self.delivered.fetch_add(1, Relaxed);
-                }
+        match event {
+            Ok(FeedEvent::Commit(commit)) => {
+                commit.changes.into_iter().for_each(|it| self.count_timed(it.key))
             }
-            (Ok(_), _) => {}
-            (Err(error), _) => {
+            Ok(_) => {}
+            Err(error) => {
                 self.first_error.lock().get_or_insert(error.to_string());
             }
         }
+    }
+
+    fn count_etcd(&self, response: tonic::Result<WatchResponse>) {
+        let first_error = match response {
+            Ok(response) if response.canceled => format!("canceled: {}", response.cancel_reason),
+            Ok(response) => {
+                let pairs = response.events.into_iter().filter_map(|event| event.kv);
+                return pairs.for_each(|pair| self.count_timed(pair.key));
+            }
+            Err(status) => status.to_string(),
+        };
+        self.first_error.lock().get_or_insert(first_error);
+    }
+
+    fn count_timed(&self, key: Bytes) {
+        if let Some(timer) = &self.feed_timer {
+            timer.lock().on_delivered(key);
+        }
+        self.delivered.fetch_add(1, Relaxed);
     }
 
     fn count(&self, event: quorate_client::Result<WatchEvent>) {

@@ -16,6 +16,8 @@ use super::watchers::WatcherSet;
 
 /// Keys per scan, and the maximum for YCSB E.
 const SCAN_LENGTH: usize = 100;
+const UNEXPECTED_VALUE: &str = "compare-and-swap found an unexpected value; if another client \
+    writes these keys, choose others with --prefix";
 
 /// The mix of operations that clients run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -26,6 +28,8 @@ pub(super) enum Workload {
     Get,
     /// Only scans, of 100 keys each
     Scan,
+    /// Lists all keys at one revision through etcd's API; an operation is a page of 500
+    List,
     /// Reads and writes, see --reads
     Mixed,
     /// Only successful compare-and-swaps: each client has its own keys
@@ -53,6 +57,7 @@ impl Workload {
             Self::Put => ("put", 0, Distribution::Uniform),
             Self::Get => ("get", 100, Distribution::Uniform),
             Self::Scan => ("scan", 100, Distribution::Uniform),
+            Self::List => ("list", 100, Distribution::Uniform),
             Self::Mixed => ("mixed", reads, Distribution::Uniform),
             Self::Cas => ("cas", 0, Distribution::Uniform),
             Self::Transfer => ("transfer", 0, Distribution::Uniform),
@@ -85,7 +90,11 @@ impl BenchClient {
         numbers: impl Iterator<Item = u64>,
     ) -> Result<(), String> {
         for key in numbers.map(|number| self.generator.space().key(number)) {
-            let value = self.target.raw()?.get(key.clone()).await.map_err(|e| e.to_string())?;
+            let value = if let BenchTarget::Etcd(client) = &mut self.target {
+                client.load_revision(key.clone()).await.map(|()| None)?
+            } else {
+                self.target.raw()?.get(key.clone()).await.map_err(|e| e.to_string())?
+            };
             // Copy the value, because a slice would keep the whole response in memory.
             self.owned_pairs.push((key, value.as_deref().map(Bytes::copy_from_slice)));
         }
@@ -94,10 +103,14 @@ impl BenchClient {
 
     /// Performs one read. Returns whether it found anything.
     pub(super) async fn read(&mut self) -> Result<bool, String> {
-        use Workload::{A, B, C, Cas, D, E, F, Get, Mixed, Put, Scan, Transfer};
+        use Workload::{A, B, C, Cas, D, E, F, Get, List, Mixed, Put, Scan, Transfer};
         let key = self.generator.key();
         match self.workload {
             Scan => self.target.scan(key, SCAN_LENGTH).await,
+            List => {
+                let keys = self.generator.space();
+                self.target.etcd()?.list_page(keys.key(0)..keys.key(keys.loaded)).await
+            }
             E => self.target.scan(key, self.generator.random_below(SCAN_LENGTH) + 1).await,
             Put | Get | Mixed | Cas | Transfer | A | B | C | D | F => self.target.get(key).await,
         }
@@ -105,7 +118,7 @@ impl BenchClient {
 
     /// Performs one write. Returns false if the read of a read-modify-write found nothing.
     pub(super) async fn write(&mut self) -> Result<bool, String> {
-        use Workload::{A, B, C, Cas, D, E, F, Get, Mixed, Put, Scan, Transfer};
+        use Workload::{A, B, C, Cas, D, E, F, Get, List, Mixed, Put, Scan, Transfer};
         match self.workload {
             Cas => self.swap().await.map(|()| true),
             Transfer => {
@@ -125,7 +138,7 @@ impl BenchClient {
                 let found = self.target.get(key.clone()).await?;
                 self.put(key).await.map(|()| found)
             }
-            Put | Get | Scan | Mixed | A | B | C => {
+            Put | Get | Scan | List | Mixed | A | B | C => {
                 let key = self.generator.key();
                 self.put(key).await.map(|()| true)
             }
@@ -142,14 +155,16 @@ impl BenchClient {
             (self.generator.random_below(self.owned_pairs.len()), self.generator.value());
         let (key, known) = &mut self.owned_pairs[at];
         self.watcher_set.expect_write(key);
+        if let BenchTarget::Etcd(client) = &mut self.target {
+            let is_swapped = client.swap(key.clone(), value).await?;
+            return if is_swapped { Ok(()) } else { Err(UNEXPECTED_VALUE.to_owned()) };
+        }
         let expected = known.replace(value.clone());
         match self.target.raw()?.compare_and_swap(key.clone(), expected, value).await {
             Ok(Swap::Swapped) => Ok(()),
             Ok(Swap::Found(found)) => {
                 *known = found;
-                Err("compare-and-swap found an unexpected value; if another client writes these \
-                     keys, choose others with --prefix"
-                    .to_owned())
+                Err(UNEXPECTED_VALUE.to_owned())
             }
             Err(error) => Err(error.to_string()),
         }
