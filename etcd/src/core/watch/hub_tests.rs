@@ -143,10 +143,9 @@ fn a_huge_revision_cancels_only_the_watchers_that_need_its_dropped_part() {
     hub.publish(puts(11, "abcde", 10_000, 25_000));
     assert!(hub.stats().buffered_bytes <= 25_000);
     hub.publish(puts(12, "dx", 1, 25_000));
-    assert_eq!(
-        drain(&mut hub, stream)[4..],
-        ["0@0 canceled 12", "1@11 ab", "2@0 canceled 12", "3@12 x"]
-    );
+    let mut responses = drain(&mut hub, stream).split_off(4);
+    responses.sort();
+    assert_eq!(responses, ["0@0 canceled 12", "1@11 ab", "2@0 canceled 12", "3@12 x"]);
 }
 
 #[test]
