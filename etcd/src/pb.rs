@@ -1,15 +1,21 @@
-//! etcd's messages and gRPC services, from all its protobuf packages.
+//! etcd's messages and gRPC clients, from all its protobuf packages.
 
 #![allow(missing_docs, clippy::all, clippy::unwrap_used)]
 
 macro_rules! packages {
-    ($($name:ident),*) => {$(
+    ($($name:ident: $package:literal,)*) => {$(
         mod $name {
-            include!(concat!(env!("OUT_DIR"), "/", stringify!($name), ".rs"));
-            include!(concat!(env!("OUT_DIR"), "/", stringify!($name), ".serde.rs"));
+            include!(concat!(env!("OUT_DIR"), "/", $package, ".rs"));
+            include!(concat!(env!("OUT_DIR"), "/", $package, ".serde.rs"));
         }
         pub use $name::*;
     )*};
 }
 
-packages!(mvccpb, etcdserverpb, v3lockpb, v3electionpb);
+packages! {
+    mvccpb: "mvccpb",
+    etcdserverpb: "etcdserverpb",
+    v3lockpb: "v3lockpb",
+    v3electionpb: "v3electionpb",
+    health: "grpc.health.v1",
+}

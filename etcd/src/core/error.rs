@@ -138,7 +138,6 @@ impl From<SdkError> for Error {
             {
                 Self::NoSpace
             }
-            SdkError::Refused { reason, .. } if reason.contains("safe point") => Self::Compacted,
             SdkError::Refused { .. } => Self::Other(Code::FailedPrecondition, text),
             SdkError::Timeout { .. } | SdkError::Unavailable { .. } => Self::Timeout(text),
             SdkError::NoQuorum { .. } => Self::NoLeader,
@@ -152,6 +151,7 @@ impl From<TxnError> for Error {
     fn from(error: TxnError) -> Self {
         let text = error.to_string();
         match error {
+            _ if error.safe_point().is_some() => Self::Compacted,
             // Only the commit itself can leave a transaction's outcome unknown.
             TxnError::Failed(error) if error.may_have_written() => Self::Timeout(text),
             TxnError::Failed(error) => error.into(),
@@ -180,5 +180,30 @@ impl From<FeedError> for Error {
             _ if error.is_retryable() => Self::Timeout(error.to_string()),
             _ => Self::NotServing(error.to_string()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_client::Timestamp;
+
+    use super::*;
+
+    #[test]
+    fn an_unknown_outcome_is_etcds_timeout_whatever_its_cause() {
+        let cause = || "disk full".to_owned();
+        for error in [
+            SdkError::Undetermined { operation: "put", cause: cause() }.into(),
+            TxnError::Undetermined { start: Timestamp::from_u64(1), cause: cause() }.into(),
+            Error::TooManyRequests.after_commit(),
+        ] {
+            assert!(Error::from(TxnError::from(error.clone())).is_undetermined());
+            assert_eq!(error.code(), Code::Unavailable);
+            assert_eq!(error.to_string(), "etcdserver: request timed out");
+        }
+        assert_eq!(
+            Error::from(SdkError::Refused { operation: "put", reason: cause() }),
+            Error::NoSpace
+        );
     }
 }

@@ -3,13 +3,14 @@
 //!
 //! Each layer imports only from those below it:
 //!
-//! 1. [`gateway`] composes the services.
+//! 1. [`gateway`] composes the services. The shell also uses [`members`] and [`access`].
 //! 2. [`concurrency`], then the services with background work: [`watch`], [`lease`] and [`epoch`].
 //! 3. [`kv`] reads and writes keys.
 //! 4. [`context`] is the state that all services share.
 //! 5. [`record`], [`layout`] and [`revision`] define the stored format.
 //! 6. [`limits`] and [`error`].
 
+pub mod access;
 pub mod concurrency;
 pub mod context;
 pub mod epoch;
@@ -19,6 +20,7 @@ pub mod kv;
 pub mod layout;
 pub mod lease;
 pub mod limits;
+pub mod members;
 pub mod record;
 pub mod revision;
 pub mod watch;

@@ -1,0 +1,170 @@
+//! One call: reads and authorizes its requests, and sends its responses.
+//!
+//! A call has no deadline of its own. Its client cancels it, which drops its future.
+
+use std::sync::Arc;
+use std::task::{Poll, ready};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+use prost::Message;
+use serde::Serialize;
+
+use super::inbound::{Inbound, Request};
+use super::node::Backend;
+use super::outbound::{Messages, Protocol, Response};
+use super::peer::Peer;
+use crate::core::error::{Code, Error, Result};
+use crate::core::limits::Reservation;
+
+/// Interval at which a paused stream checks whether there is memory for its next message.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// The work of a call, up to the head of its response.
+pub(super) type Reply<'a> = BoxFuture<'a, Result<Response>>;
+
+/// A call from a client that has some role.
+pub(super) struct Call<'a> {
+    pub(super) peer: &'a Arc<Peer>,
+    pub(super) backend: &'a Arc<Backend>,
+    pub(super) protocol: Protocol,
+    pub(super) inbound: &'a mut Inbound,
+    /// Whether the client prefers an error to waiting while the gateway is cut off.
+    pub(super) requires_leader: bool,
+    /// The caller's count of revocations before any request was authorized.
+    pub(super) revocations: u64,
+}
+
+/// Whether a stream waits for memory before it produces a message.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pace {
+    WithinBudget,
+    /// For small responses whose delay would do harm.
+    Immediate,
+}
+
+impl<'a> Call<'a> {
+    /// Serves a call with one request and one response.
+    pub(super) fn unary<T: Request, R: Message + Serialize, F>(
+        mut self,
+        serve: impl FnOnce(T) -> F + Send + 'a,
+    ) -> Reply<'a>
+    where
+        F: Future<Output = Result<R>> + Send,
+    {
+        Box::pin(async move {
+            let request = self.request().await?;
+            // A write cannot be refused once it has its response, so responses may overdraw.
+            let memory = &self.backend.gateway.context.responses;
+            if memory.used() > memory.capacity() {
+                return Err(Error::TooManyRequests);
+            }
+            let response = self.protocol.encode(&serve(request).await?, false)?;
+            Ok(self.protocol.success(Some(self.peer.unsent.charge(response, memory)), None))
+        })
+    }
+
+    /// Serves a unary call that may wait without limit, and therefore counts as a stream.
+    pub(super) fn waiting<T: Request, R: Message + Serialize, F>(
+        self,
+        serve: impl FnOnce(T) -> F + Send + 'a,
+    ) -> Reply<'a>
+    where
+        F: Future<Output = Result<R>> + Send,
+    {
+        let (slot, node) = (self.stream_slot(), &self.peer.node);
+        self.unary(move |request| async move {
+            let _slot = slot?;
+            tokio::select! {
+                response = serve(request) => response,
+                () = node.stopping() => Err(Error::Stopped),
+            }
+        })
+    }
+
+    /// Reads and authorizes the call's only request.
+    pub(super) async fn request<T: Request>(&mut self) -> Result<T> {
+        let request = self.inbound.only().await?;
+        self.peer.authorize(&request).await?;
+        Ok(request)
+    }
+
+    /// Takes the call's stream of requests. It continues only after the error of a denied request.
+    pub(super) fn requests<T: Request>(&mut self) -> BoxStream<'static, Result<T>> {
+        let empty = Inbound::new(self.protocol, None, &self.peer.node.requests);
+        let state = (std::mem::replace(self.inbound, empty), Arc::clone(self.peer));
+        let requests = stream::try_unfold(state, |(mut inbound, peer)| async move {
+            let Some(request) = inbound.next::<T>().await? else { return Ok(None) };
+            let verdict = peer.authorize(&request).await;
+            Ok(Some((verdict.map(|()| request), (inbound, peer))))
+        });
+        requests.map(|request: Result<_>| request?).fuse().boxed()
+    }
+
+    /// Responds with a stream.
+    pub(super) async fn stream<R: Message + Serialize + 'static>(
+        self,
+        responses: BoxStream<'static, Result<R>>,
+        pace: Pace,
+    ) -> Result<Response> {
+        let protocol = self.protocol;
+        let encoded = responses.map(move |response| protocol.encode(&response?, true));
+        let mut messages = self.supervise(encoded.boxed(), pace)?;
+        // In JSON, an error before the first message determines the HTTP status.
+        let first = if protocol == Protocol::Json { messages.try_next().await? } else { None };
+        let node = Arc::clone(&self.peer.node);
+        let rest = messages.inspect_err(move |error| node.record_failure(error));
+        Ok(protocol.success(first, Some(rest.boxed())))
+    }
+
+    /// Keeps a stream within the memory budget, and ends it if it may no longer be served.
+    fn supervise(
+        &self,
+        mut encoded: BoxStream<'static, Result<Vec<u8>>>,
+        pace: Pace,
+    ) -> Result<Messages> {
+        let (slot, peer, revocations) =
+            (self.stream_slot()?, Arc::clone(self.peer), self.revocations);
+        let memory = self.backend.gateway.context.responses.clone();
+        let (mut interruption, mut pause) = (self.interruption(), None);
+        let messages = stream::poll_fn(move |cx| {
+            let _held = &slot;
+            if let Poll::Ready(error) = interruption.poll_unpin(cx) {
+                return Poll::Ready(Some(Err(error)));
+            }
+            while pace == Pace::WithinBudget && peer.unsent.must_pause(&memory) {
+                ready!(
+                    pause.get_or_insert_with(|| Box::pin(tokio::time::sleep(PAUSE))).poll_unpin(cx)
+                );
+                pause = None;
+            }
+            let message = ready!(encoded.poll_next_unpin(cx)?);
+            if peer.revocations() != revocations {
+                // Clients reconnect after this code, and resume the watches that are still allowed.
+                let text = "a role of this client was revoked; open the stream again";
+                return Poll::Ready(Some(Err(Error::Other(Code::Unavailable, text.into()))));
+            }
+            Poll::Ready(message.map(|message| Ok(peer.unsent.charge(message, &memory))))
+        });
+        Ok(messages.fuse().boxed())
+    }
+
+    /// Waits until the client should move its stream to another gateway.
+    fn interruption(&self) -> BoxFuture<'static, Error> {
+        let (node, backend) = (Arc::clone(&self.peer.node), Arc::clone(self.backend));
+        let requires_leader = self.requires_leader;
+        Box::pin(async move {
+            tokio::select! {
+                () = node.stopping() => Error::Stopped,
+                () = backend.gateway.watches.cut_off(), if requires_leader => Error::NoLeader,
+            }
+        })
+    }
+
+    fn stream_slot(&self) -> Result<Reservation> {
+        let mut slot = self.peer.node.streams.reservation();
+        slot.grow(1).map(|()| slot)
+    }
+}

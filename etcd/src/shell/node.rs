@@ -1,0 +1,134 @@
+//! The state that all connections of a gateway share.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quorate_server::metrics::{Counter, Gauge, LatencyHistogram};
+use quorate_wire::placement::ListRegionsRequest;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use crate::core::error::{Error, Result};
+use crate::core::gateway::Gateway;
+use crate::core::layout;
+use crate::core::limits::{Budget, Limits};
+use crate::core::members::Members;
+use crate::pb;
+
+/// Minimum interval between two warnings about failed requests.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// Time after which `Status` reports the last known size.
+const SIZE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The size that is reported for no data. etcdctl divides by the size.
+const MIN_SIZE: u64 = 4_096;
+
+/// A gateway, from the moment that it listens.
+pub(super) struct Node {
+    /// Set once the gateway has reached its cluster.
+    pub(super) backend: OnceLock<Arc<Backend>>,
+    pub(super) limits: Limits,
+    pub(super) requests: Budget,
+    pub(super) streams: Budget,
+    pub(super) is_stopping: watch::Sender<bool>,
+    pub(super) counters: Counters,
+    /// The durations of calls, in the order of the routes.
+    pub(super) durations: Vec<LatencyHistogram>,
+    /// The number of failed calls with each status code.
+    pub(super) failures: Mutex<BTreeMap<String, u64>>,
+    next_warning: Mutex<Instant>,
+}
+
+quorate_server::metrics! {
+    /// The metrics that no other state holds.
+    pub(super) struct Counters {
+        connections: Gauge = "quorate_etcd_connections", "Open client connections.";
+        evictions: Counter = "quorate_etcd_evicted_connections_total",
+            "Connections that were closed because their unread responses held scarce memory.";
+        undetermined: Counter = "quorate_etcd_undetermined_total", "Writes with an unknown outcome.";
+    }
+}
+
+/// The services of a gateway that has reached its cluster.
+pub(super) struct Backend {
+    pub(super) gateway: Gateway,
+    pub(super) members: Members,
+    /// The size of the data at the last measurement.
+    pub(super) size: Mutex<u64>,
+}
+
+impl Node {
+    pub(super) fn new(limits: Limits, routes: usize) -> Self {
+        Self {
+            backend: OnceLock::new(),
+            limits,
+            requests: Budget::new(limits.request_bytes),
+            streams: Budget::new(limits.streams),
+            is_stopping: watch::Sender::new(false),
+            counters: Counters::default(),
+            durations: (0..routes).map(|_| LatencyHistogram::default()).collect(),
+            failures: Mutex::default(),
+            next_warning: Mutex::new(Instant::now()),
+        }
+    }
+
+    pub(super) fn backend(&self) -> Result<&Arc<Backend>> {
+        let starting = || Error::NotServing("the gateway has not reached its cluster yet".into());
+        self.backend.get().ok_or_else(starting)
+    }
+
+    /// Checks that the gateway serves. A change feed that advances shows that all regions do.
+    pub(super) fn health(&self) -> Result<()> {
+        let Backend { gateway, members, .. } = &**self.backend()?;
+        gateway.context.revisions()?;
+        if !members.has_started() || gateway.watches.is_cut_off() {
+            return Err(Error::NoLeader);
+        }
+        Ok(())
+    }
+
+    /// Waits until the gateway begins to shut down.
+    pub(super) async fn stopping(&self) {
+        self.is_stopping.subscribe().wait_for(|is_stopping| *is_stopping).await.ok();
+    }
+
+    /// Counts a failed call, and logs a cause that etcd's error text omits.
+    pub(super) fn record_failure(&self, error: &Error) {
+        *self.failures.lock().entry(format!("{:?}", error.code())).or_default() += 1;
+        self.counters.undetermined.add(error.is_undetermined().into());
+        if let Error::Timeout(cause) | Error::Undetermined(cause) | Error::Corrupt(cause) = error {
+            let (now, mut next) = (Instant::now(), self.next_warning.lock());
+            if now >= *next {
+                *next = now + WARNING_INTERVAL;
+                tracing::warn!(%error, cause, "an etcd request failed");
+            }
+        }
+    }
+}
+
+impl Backend {
+    pub(super) async fn status(&self, _: pb::StatusRequest) -> Result<pb::StatusResponse> {
+        let (status, _) =
+            tokio::join!(self.members.status(), timeout(SIZE_TIMEOUT, self.measure()));
+        let size = i64::try_from(MIN_SIZE.max(*self.size.lock())).unwrap_or(i64::MAX);
+        Ok(pb::StatusResponse { db_size: size, db_size_in_use: size, ..status })
+    }
+
+    /// Adds up the approximate sizes of the regions that hold the data.
+    async fn measure(&self) -> Result<()> {
+        let (placement, range) = (self.gateway.context.client.placement(), layout::all());
+        let (start_key, end_key, mut size) = (range.start, range.end, 0);
+        let mut request =
+            ListRegionsRequest { start_key, end_key, limit: u32::MAX, ..Default::default() };
+        loop {
+            let page = placement.list_regions(request.clone()).await?;
+            size += page.regions.iter().map(|region| region.approximate_bytes).sum::<u64>();
+            request.offset += page.regions.len() as u32;
+            if page.regions.is_empty() || u64::from(request.offset) >= page.total {
+                *self.size.lock() = size;
+                return Ok(());
+            }
+        }
+    }
+}

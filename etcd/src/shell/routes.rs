@@ -1,0 +1,258 @@
+//! The methods of etcd's API, by their gRPC and JSON paths.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use hyper::body::Incoming;
+use hyper::http::request::Parts;
+use hyper::{Method, Request};
+use quorate_proto::access::Requirement;
+
+use super::call::{Call, Pace, Reply};
+use super::inbound::Inbound;
+use super::node::Node;
+use super::outbound::{Protocol, Response};
+use super::peer::Peer;
+use crate::core::error::{Code, Error, Result};
+use crate::core::gateway::Gateway;
+use crate::core::lease::MAX_RENEWALS;
+use crate::pb::{self, alarm_request::AlarmAction, health_check_response::ServingStatus};
+
+/// Interval at which a health stream looks for a change.
+const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
+/// The starts of the JSON paths that etcd has beyond [`ROUTES`].
+const UNIMPLEMENTED: [&str; 3] = ["auth/", "cluster/member/", "maintenance/"];
+
+type Handler = for<'a> fn(Call<'a>, &'a Gateway) -> Reply<'a>;
+
+/// A method.
+pub(super) struct Route {
+    grpc: &'static str,
+    /// The paths below `/v3/`.
+    json: &'static [&'static str],
+    is_streamed: bool,
+    handler: Handler,
+}
+
+impl Route {
+    /// Returns the name in metrics, such as `KV/Range`.
+    pub(super) fn name(&self) -> &'static str {
+        self.grpc.rsplit('.').next().unwrap_or_default()
+    }
+}
+
+const fn unary(grpc: &'static str, json: &'static [&'static str], handler: Handler) -> Route {
+    Route { grpc, json, is_streamed: false, handler }
+}
+
+const fn streamed(grpc: &'static str, json: &'static [&'static str], handler: Handler) -> Route {
+    Route { grpc, json, is_streamed: true, handler }
+}
+
+/// All methods, the most frequent first.
+pub(super) static ROUTES: &[Route] = &[
+    unary("/etcdserverpb.KV/Range", &["kv/range"], |call, to| call.unary(|it| to.kv.range(it))),
+    unary("/etcdserverpb.KV/Txn", &["kv/txn"], |call, to| call.unary(|it| to.kv.txn(it))),
+    unary("/etcdserverpb.KV/Put", &["kv/put"], |call, to| call.unary(|it| to.kv.put(it))),
+    unary("/etcdserverpb.KV/DeleteRange", &["kv/deleterange"], |call, to| {
+        call.unary(|it| to.kv.delete_range(it))
+    }),
+    unary("/etcdserverpb.KV/Compact", &["kv/compaction"], |call, to| {
+        call.unary(|it| to.kv.compact(it))
+    }),
+    streamed("/etcdserverpb.Watch/Watch", &["watch"], |call, to| Box::pin(watch(call, to))),
+    streamed("/etcdserverpb.Lease/LeaseKeepAlive", &["lease/keepalive"], keep_alive),
+    unary("/etcdserverpb.Lease/LeaseGrant", &["lease/grant"], |call, to| {
+        call.unary(|it| to.leases.grant(it))
+    }),
+    unary("/etcdserverpb.Lease/LeaseRevoke", &["lease/revoke", "kv/lease/revoke"], |call, to| {
+        call.unary(|it| to.leases.revoke(it))
+    }),
+    unary(
+        "/etcdserverpb.Lease/LeaseTimeToLive",
+        &["lease/timetolive", "kv/lease/timetolive"],
+        |call, to| call.unary(|it| to.leases.time_to_live(it)),
+    ),
+    unary("/etcdserverpb.Lease/LeaseLeases", &["lease/leases", "kv/lease/leases"], |call, to| {
+        call.unary(|_: pb::LeaseLeasesRequest| to.leases.list())
+    }),
+    unary("/v3lockpb.Lock/Lock", &["lock/lock"], |call, to| {
+        call.waiting(|it| to.concurrency.lock(it))
+    }),
+    unary("/v3lockpb.Lock/Unlock", &["lock/unlock"], |call, to| {
+        call.unary(|it| to.concurrency.unlock(it))
+    }),
+    unary("/v3electionpb.Election/Campaign", &["election/campaign"], |call, to| {
+        call.waiting(|it| to.concurrency.campaign(it))
+    }),
+    unary("/v3electionpb.Election/Proclaim", &["election/proclaim"], |call, to| {
+        call.unary(|it| to.concurrency.proclaim(it))
+    }),
+    unary("/v3electionpb.Election/Leader", &["election/leader"], |call, to| {
+        call.unary(|it| to.concurrency.leader(it))
+    }),
+    unary("/v3electionpb.Election/Resign", &["election/resign"], |call, to| {
+        call.unary(|it| to.concurrency.resign(it))
+    }),
+    streamed("/v3electionpb.Election/Observe", &["election/observe"], |call, to| {
+        Box::pin(observe(call, to))
+    }),
+    unary("/etcdserverpb.Cluster/MemberList", &["cluster/member/list"], |call, _| {
+        let members = &call.backend.members;
+        call.unary(|it| members.list(it))
+    }),
+    unary("/etcdserverpb.Maintenance/Status", &["maintenance/status"], |call, _| {
+        let backend = call.backend;
+        call.unary(|it| backend.status(it))
+    }),
+    unary("/etcdserverpb.Maintenance/Alarm", &["maintenance/alarm"], |call, to| {
+        call.unary(|it| alarm(it, to))
+    }),
+    // Stores reclaim space continuously.
+    unary("/etcdserverpb.Maintenance/Defragment", &["maintenance/defragment"], |call, _| {
+        call.unary(|_: pb::DefragmentRequest| async { Ok(pb::DefragmentResponse::default()) })
+    }),
+    unary("/etcdserverpb.Auth/AuthStatus", &["auth/status"], |call, to| {
+        call.unary(|it| auth_status(it, to))
+    }),
+    // After this error, a client that was given a password continues without one.
+    unary("/etcdserverpb.Auth/Authenticate", &["auth/authenticate"], |call, _| {
+        call.unary(|_: pb::AuthenticateRequest| async {
+            Err::<pb::AuthenticateResponse, _>(Error::AuthNotEnabled)
+        })
+    }),
+    unary("/grpc.health.v1.Health/Check", &[], |call, _| {
+        let health = health(&call.peer.node);
+        call.unary(move |_: pb::HealthCheckRequest| async move { Ok(health) })
+    }),
+    streamed("/grpc.health.v1.Health/Watch", &[], watch_health),
+];
+
+/// Returns the part of a path of the JSON API that follows its version.
+pub(super) fn json_path(path: &str) -> Option<&str> {
+    path.strip_prefix("/v3/").or_else(|| path.strip_prefix("/v3beta/"))
+}
+
+/// Serves a call.
+pub(super) async fn serve(
+    peer: Arc<Peer>,
+    protocol: Protocol,
+    request: Request<Incoming>,
+) -> Response {
+    let (node, started) = (&peer.node, Instant::now());
+    let (head, body) = request.into_parts();
+    let (index, requires_leader) = (find(protocol, &head), requires_leader(protocol, &head));
+    drop(head);
+    let is_streamed = index.as_ref().is_ok_and(|index| ROUTES[*index].is_streamed);
+    let mut inbound = Inbound::new(protocol, Some(body), &node.requests);
+    let served = async {
+        let (index, revocations) = (index?, peer.revocations());
+        peer.check(|permissions| permissions.check(Requirement::AnyRole))?;
+        let backend = node.backend()?;
+        if requires_leader && backend.gateway.watches.is_cut_off() {
+            return Err(Error::NoLeader);
+        }
+        let (peer, inbound) = (&peer, &mut inbound);
+        let call = Call { peer, backend, protocol, inbound, requires_leader, revocations };
+        let response = (ROUTES[index].handler)(call, &backend.gateway).await;
+        node.durations[index].record(started.elapsed());
+        response
+    };
+    match served.await {
+        Ok(response) => response,
+        Err(error) => {
+            node.record_failure(&error);
+            inbound.abandon().await;
+            protocol.failure(&error, is_streamed)
+        }
+    }
+}
+
+fn find(protocol: Protocol, head: &Parts) -> Result<usize> {
+    let path = head.uri.path();
+    if protocol == Protocol::Grpc {
+        return ROUTES.iter().position(|it| it.grpc == path).ok_or_else(|| unimplemented(path));
+    }
+    let name = json_path(path).unwrap_or_default();
+    match ROUTES.iter().position(|route| route.json.contains(&name)) {
+        Some(index) if head.method == Method::POST => Ok(index),
+        Some(_) => Err(Error::Other(Code::Unimplemented, "Method Not Allowed".into())),
+        None if UNIMPLEMENTED.iter().any(|start| name.starts_with(start)) => {
+            Err(unimplemented(path))
+        }
+        None => Err(Error::Other(Code::NotFound, "Not Found".into())),
+    }
+}
+
+fn requires_leader(protocol: Protocol, head: &Parts) -> bool {
+    let name = if protocol == Protocol::Grpc { "hasleader" } else { "grpc-metadata-hasleader" };
+    head.headers.get(name).is_some_and(|value| value == "true")
+}
+
+fn unimplemented(what: &str) -> Error {
+    let text = format!("Quorate's etcd gateway does not implement {what:.200}; see docs/etcd.md");
+    Error::Other(Code::Unimplemented, text)
+}
+
+async fn watch(mut call: Call<'_>, gateway: &Gateway) -> Result<Response> {
+    // The core ends a watch stream itself if the gateway is cut off.
+    let requires_leader = std::mem::take(&mut call.requires_leader);
+    let responses = gateway.watches.open(call.requests(), requires_leader)?;
+    call.stream(responses, Pace::WithinBudget).await
+}
+
+async fn observe(mut call: Call<'_>, gateway: &Gateway) -> Result<Response> {
+    let responses = gateway.concurrency.observe(call.request().await?);
+    call.stream(responses, Pace::WithinBudget).await
+}
+
+/// Renews the leases of all requests that have arrived in one commit.
+fn keep_alive<'a>(mut call: Call<'a>, gateway: &'a Gateway) -> Reply<'a> {
+    let leases = Arc::clone(&gateway.leases);
+    let ids = call.requests().map_ok(|request: pb::LeaseKeepAliveRequest| request.id);
+    let batches = ids.ready_chunks(MAX_RENEWALS).then(move |batch| {
+        let leases = Arc::clone(&leases);
+        // A refused request ends the stream, but must not let the client's other leases expire.
+        let ids: Vec<i64> = batch.iter().flatten().copied().collect();
+        let refusal = batch.into_iter().find_map(Result::err);
+        Box::pin(async move {
+            let renewed = if ids.is_empty() { Vec::new() } else { leases.keep_alive(ids).await? };
+            Ok::<_, Error>(stream::iter(renewed.into_iter().map(Ok).chain(refusal.map(Err))))
+        })
+    });
+    Box::pin(call.stream(batches.try_flatten().boxed(), Pace::Immediate))
+}
+
+/// Lists no alarms: a full disk refuses writes only until there is space again.
+async fn alarm(request: pb::AlarmRequest, gateway: &Gateway) -> Result<pb::AlarmResponse> {
+    if request.action() == AlarmAction::Activate {
+        return Err(unimplemented("the activation of alarms"));
+    }
+    let header = gateway.context.header(gateway.context.current_revision().await?);
+    Ok(pb::AlarmResponse { header, alarms: Vec::new() })
+}
+
+async fn auth_status(
+    _: pb::AuthStatusRequest,
+    gateway: &Gateway,
+) -> Result<pb::AuthStatusResponse> {
+    let header = gateway.context.header(gateway.context.current_revision().await?);
+    Ok(pb::AuthStatusResponse { header, enabled: false, auth_revision: 1 })
+}
+
+fn health(node: &Node) -> pb::HealthCheckResponse {
+    let status = node.health().map_or(ServingStatus::NotServing, |()| ServingStatus::Serving);
+    pb::HealthCheckResponse { status: status.into() }
+}
+
+fn watch_health<'a>(call: Call<'a>, _: &'a Gateway) -> Reply<'a> {
+    let changes = stream::unfold((Arc::clone(&call.peer.node), None), |(node, sent)| async move {
+        while sent == Some(health(&node)) {
+            tokio::time::sleep(HEALTH_INTERVAL).await;
+        }
+        let current = health(&node);
+        Some((Ok(current), (node, Some(current))))
+    });
+    Box::pin(call.stream(changes.boxed(), Pace::Immediate))
+}
