@@ -13,7 +13,7 @@ set -euo pipefail
 # shellcheck source=scripts/lib/phases.sh
 . "$QUORATE_ROOT/scripts/lib/phases.sh"
 
-previous_release=321d519
+previous_release=1fae998
 mutant_tests=(mutants_are_noticed pinned_cases_show_their_bugs)
 
 ci=false full=false

@@ -64,6 +64,11 @@ fn check_cluster_and_restored_backup(up: &UpCluster) {
 }
 
 #[test]
+fn version_14_cluster_keeps_its_data_through_the_upgrade() {
+    check_upgrade_with_feed("1fae998");
+}
+
+#[test]
 fn version_13_cluster_keeps_its_data_through_the_upgrade() {
     check_upgrade_with_feed("321d519");
 }
