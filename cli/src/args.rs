@@ -2,8 +2,9 @@
 
 use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches as _, Subcommand as _};
 use quorate_commands::dispatch::{ClientCommand, PlacementCommand, StoreCommand, block_on};
+use quorate_commands::etcd::EtcdCommand;
 use quorate_commands::exit::{CliFailure, CliResult, Code};
-use quorate_commands::settings::{self, NodeConfig, Settings};
+use quorate_commands::settings::{self, EtcdConfig, NodeConfig, Settings};
 use quorate_commands::{admin, output};
 use quorate_placement::PlacementConfig;
 use quorate_store::StoreConfig;
@@ -11,8 +12,8 @@ use quorate_workloads::WorkloadCommand;
 
 use crate::{help, manual, process};
 
-// All commands except `start`, `placement`, `store` and `config`. Those have flags generated from
-// the settings, so `command` adds them. (A doc comment would become the program's help text.)
+// All commands except `start`, `placement`, `store`, `etcd` and `config`. Those have flags generated
+// from the settings, so `command` adds them. (A doc comment would become the program's help text.)
 #[derive(Debug, clap::Subcommand)]
 enum TopCommand {
     #[command(flatten)]
@@ -60,6 +61,12 @@ pub(crate) fn command() -> Command {
         PlacementCommand::augment_subcommands(process_command::<PlacementConfig>("placement"))
             .about("Run a placement member, or transfer placement's leadership")
             .args_conflicts_with_subcommands(true);
+    let serve =
+        process_command::<EtcdConfig>("serve").about("Run a gateway that serves etcd's API");
+    let etcd = EtcdCommand::augment_subcommands(Command::new("etcd").subcommand(serve))
+        .about("Serve etcd's v3 API, or import an etcd cluster")
+        .subcommand_required(true)
+        .arg_required_else_help(true);
     let show_command =
         |name, about| Command::new(name).about(about).args(settings::show::own_flags());
     let show = Command::new("show")
@@ -81,7 +88,7 @@ pub(crate) fn command() -> Command {
         .about("View and change the settings of individual processes; see also `quorate settings list`")
         .subcommand_required(true)
         .subcommand(show);
-    TopCommand::augment_subcommands(root).subcommands([start, placement, store, config])
+    TopCommand::augment_subcommands(root).subcommands([start, placement, store, etcd, config])
 }
 
 fn process_command<S: Settings>(name: &'static str) -> Command {
@@ -106,6 +113,10 @@ pub(crate) fn run(matches: &ArgMatches) -> CliResult {
             parsed(StoreCommand::from_arg_matches(matches))?.run()
         }
         Some(("store", matches)) => process::store(matches),
+        Some(("etcd", matches)) => match matches.subcommand_matches("serve") {
+            Some(matches) => process::serve_etcd(matches),
+            None => parsed(EtcdCommand::from_arg_matches(matches))?.run(),
+        },
         Some(("config", matches)) => config(matches),
         Some(_) | None => match parsed(TopCommand::from_arg_matches(matches))? {
             TopCommand::Client(command) => command.run(),

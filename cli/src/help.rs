@@ -7,7 +7,7 @@ use clap::Command;
 /// The top-level commands by task.
 const GROUPS: &[(&str, &[&str])] = &[
     ("Try it locally", &["up", "down", "rolling-restart", "demo"]),
-    ("Run servers", &["start", "init", "node", "store", "placement"]),
+    ("Run servers", &["start", "init", "node", "store", "placement", "etcd"]),
     ("Use data", &["kv", "txn", "keyspace"]),
     ("Inspect", &["status", "top", "events", "may-stop", "bench"]),
     ("Manage replicas", &["region", "member", "operator", "scheduler"]),
@@ -29,6 +29,7 @@ const EXAMPLES: &[&str] = &[
     "store remove s2 --watch",
     "store replace s3 --with s5",
     "placement --join db1:2379 --listen db4:2379 --data data/placement",
+    "etcd serve --placement db1:2379 --listen db4:22379",
     "kv put hello world",
     "kv get hello",
     "kv delete hello",
@@ -103,8 +104,9 @@ const EXAMPLES: &[&str] = &[
 
 /// For commands with many flags, those that `-h` shows.
 const COMMON_FLAGS: &[(&str, &[&str])] = &[
-    ("up", &["data", "placements", "stores", "memory-mib", "ephemeral", "tls"]),
+    ("up", &["data", "placements", "stores", "memory-mib", "ephemeral", "tls", "etcd"]),
     ("start", &["config", "data", "advertise", "init", "join", "tls-dir", "memory-mib"]),
+    ("etcd serve", &["config", "placement", "listen", "advertise", "memory-mib"]),
     ("config show node", &["config", "data", "origin", "output"]),
     ("store", &["config", "placement", "listen", "advertise", "data", "memory-mib"]),
     ("placement", &["config", "id", "members", "join", "listen", "advertise", "data"]),

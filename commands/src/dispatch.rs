@@ -6,7 +6,7 @@
 use futures::future::LocalBoxFuture;
 
 use crate::exit::{CliFailure, CliResult};
-use crate::{admin, backup, cert, cluster, kv, node, txn};
+use crate::{admin, backup, cert, cluster, etcd, kv, node, txn};
 
 // The top-level commands of this crate.
 #[derive(Debug, clap::Subcommand)]
@@ -143,6 +143,13 @@ impl PlacementCommand {
         match self {
             Self::TransferLeader(args) => block_on(admin::transfer_leader(&args)),
         }
+    }
+}
+
+impl etcd::EtcdCommand {
+    /// Runs the command to completion.
+    pub fn run(self) -> CliResult {
+        block_on(etcd::run(self))
     }
 }
 

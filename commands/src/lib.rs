@@ -19,6 +19,8 @@ mod cutoff;
 #[allow(missing_docs, reason = "clap would show doc comments of its types as help")]
 pub mod dispatch;
 mod duration;
+#[allow(missing_docs, reason = "clap would show doc comments of its types as help")]
+pub mod etcd;
 pub mod exit;
 pub mod kv;
 pub mod logging;

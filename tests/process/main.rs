@@ -31,6 +31,7 @@ mod data;
 mod demos;
 mod disk;
 mod dynamic;
+mod etcd;
 mod exits;
 mod extreme_values;
 mod fields;

@@ -1,4 +1,4 @@
-//! `quorate start`, `quorate placement` and `quorate store`: runs a server process.
+//! `quorate start`, `placement`, `store` and `etcd serve`: runs a server process.
 //!
 //! Loads the settings, starts logging, and runs the node until it fails or is signalled. SIGTERM or
 //! SIGINT starts a graceful shutdown that transfers leaders and drains requests; a second one exits
@@ -14,8 +14,8 @@ use std::sync::Arc;
 use clap::ArgMatches;
 use quorate_commands::exit::{CliFailure, CliResult, exit_process};
 use quorate_commands::settings::dynamic::RunningSettings;
-use quorate_commands::settings::{Layered, Layers, NodeConfig, Settings};
-use quorate_commands::{admin, logging, node};
+use quorate_commands::settings::{EtcdConfig, Layered, Layers, NodeConfig, Settings};
+use quorate_commands::{admin, etcd, logging, node};
 use quorate_placement::PlacementConfig;
 use quorate_server::status::supervisor;
 use quorate_store::StoreConfig;
@@ -63,6 +63,15 @@ pub(crate) fn store(matches: &ArgMatches) -> CliResult {
         shutdown_signal().await;
     });
     exit_result(result.map_err(|error| error.to_string()))
+}
+
+/// Runs an etcd gateway until it stops.
+///
+/// # Errors
+/// The settings are invalid, or the gateway fails.
+pub(crate) fn serve_etcd(matches: &ArgMatches) -> CliResult {
+    let (config, _) = load_settings::<EtcdConfig>(matches)?;
+    exit_result(etcd::serve(config, Box::pin(shutdown_signal())).map_err(|failure| failure.message))
 }
 
 /// Loads this process's settings and starts logging accordingly.

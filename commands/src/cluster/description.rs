@@ -29,6 +29,8 @@ pub enum ProcessRole {
     Placement,
     /// A store.
     Store,
+    /// An etcd gateway, which has no data.
+    Etcd,
 }
 
 impl fmt::Display for ProcessRole {
@@ -36,12 +38,12 @@ impl fmt::Display for ProcessRole {
         f.write_str(match self {
             Self::Placement => "placement",
             Self::Store => "store",
+            Self::Etcd => "etcd",
         })
     }
 }
 
-/// One process of the cluster. This module calls it a *member*, whether it is a store or a
-/// placement member.
+/// One process of the cluster. This module calls it a *member*, whatever its role.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ProcessDescription {
@@ -59,13 +61,15 @@ pub struct ProcessDescription {
 }
 
 impl ProcessDescription {
-    /// Describes a member that has not started yet, on loopback `port` and `port + 1`.
+    /// Describes a member that has not started yet, on loopback `port` and `port + 1`. A gateway
+    /// serves its status pages on `port`, as etcd does.
     pub(crate) fn on_port(role: ProcessRole, number: u16, port: u16) -> Self {
+        let status_port = if role == ProcessRole::Etcd { port } else { port + 1 };
         Self {
             role,
             number,
             address: format!("127.0.0.1:{port}"),
-            status_address: format!("127.0.0.1:{}", port + 1),
+            status_address: format!("127.0.0.1:{status_port}"),
             process: None,
         }
     }

@@ -43,10 +43,11 @@ pub fn down(args: &DownArgs) -> CliResult {
     };
     let _lock = DirLock::take(&dir)?;
     let started_at = Instant::now();
-    // Stop stores first, so that placement is still up while they transfer their leaders. Stop one
+    let gateways = running(&cluster, ProcessRole::Etcd);
+    let mut still_running = stop(&gateways, args.force)?;
+    // Stop stores next, so that placement is still up while they transfer their leaders. Stop one
     // store at a time, so that its leaders can move to the stores that still run.
     let stores = running(&cluster, ProcessRole::Store);
-    let mut still_running = Vec::new();
     for store in &stores {
         still_running.extend(stop(&[store], args.force)?);
     }
@@ -60,7 +61,7 @@ pub fn down(args: &DownArgs) -> CliResult {
             still_running.join(", ")
         )));
     }
-    let stopped = stores.len() + members.len();
+    let stopped = gateways.len() + stores.len() + members.len();
     if cluster.ephemeral {
         discard(&dir, &cluster)?;
     }

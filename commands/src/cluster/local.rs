@@ -111,6 +111,10 @@ impl LocalCluster {
         for member in missing(self, ProcessRole::Placement) {
             self.start(&member.name())?;
         }
+        // A gateway waits for the cluster by itself.
+        for member in missing(self, ProcessRole::Etcd) {
+            self.start(&member.name())?;
+        }
         if missing(self, ProcessRole::Store).is_empty() {
             return Ok(());
         }
@@ -147,6 +151,7 @@ impl LocalCluster {
                 let mut members = status.members.iter();
                 members.len() > 0 && members.all(|it| it.address != member.address)
             }
+            ProcessRole::Etcd => false,
         };
         let removed: Vec<ProcessDescription> =
             self.cluster.members.iter().filter(has_left).cloned().collect();
@@ -203,6 +208,7 @@ impl LocalCluster {
             .unwrap_or(match role {
                 ProcessRole::Placement => ports::PLACEMENT_PORT,
                 ProcessRole::Store => ports::STORE_PORT,
+                ProcessRole::Etcd => ports::ETCD_PORT,
             });
         let port = ports::choose_additional(base, &taken).ok_or_else(|| {
             CliFailure::error(format!("no free port found from {base} up; stop unneeded servers"))

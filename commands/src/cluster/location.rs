@@ -23,7 +23,11 @@ impl ProcessLocation {
     /// Locates the process of a member with data directory `data` and log file `log`. Returns
     /// `Here` if the OS does not reveal the process's arguments.
     pub(super) fn of(pid: u32, data: &Path, log: &Path) -> Self {
-        let Some(started_with) = data_dir_of(pid) else { return Self::Here };
+        let Some(started_with) = data_dir_of(pid) else {
+            // A gateway has only its log.
+            let is_ours = uses_files(pid, data, log).unwrap_or(true);
+            return if is_ours { Self::Here } else { Self::Elsewhere };
+        };
         let (theirs, ours) = (started_with.metadata(), data.metadata());
         let is_in_place = matches!((&theirs, &ours), (Ok(a), Ok(b)) if is_same(a, b));
         // Open files follow a renamed directory, so they are better evidence than the path.

@@ -10,6 +10,7 @@ use quorate_store::config::MIN_MEMORY_MIB;
 
 use super::description::{ClusterDescription, ProcessRole};
 use crate::exit::{CliFailure, CliResult};
+use crate::settings::etcd::memory_share;
 use crate::settings::memory::KEY;
 use crate::settings::{Layers, Origin};
 
@@ -29,11 +30,17 @@ pub(super) fn parse(text: &str) -> Result<u64, String> {
 pub(super) fn set_total(cluster: &mut ClusterDescription, mib: Option<u64>) -> CliResult<bool> {
     let Some(mib) = mib else { return Ok(false) };
     let (members, stores) = counts(cluster);
-    let needed = members * PLACEMENT_MIB + stores * MIN_MEMORY_MIB;
+    let gateway = gateway_mib(cluster, 0);
+    let needed = members * PLACEMENT_MIB + stores * MIN_MEMORY_MIB + gateway;
     if (1..needed).contains(&mib) {
+        let gateway = if gateway > 0 {
+            format!(", plus {gateway} for the etcd gateway")
+        } else {
+            String::new()
+        };
         return Err(CliFailure::error(format!(
             "--memory-mib is {mib}, but this cluster needs {needed} MiB: {PLACEMENT_MIB} for each \
-             placement member and {MIN_MEMORY_MIB} for each store"
+             placement member and {MIN_MEMORY_MIB} for each store{gateway}"
         )));
     }
     let total = Some(mib).filter(|mib| *mib > 0);
@@ -49,10 +56,27 @@ pub(super) fn store_flag(cluster: &ClusterDescription, config: &Path) -> Option<
     if settings.iter().any(|setting| setting.key == KEY && setting.origin != Origin::Default) {
         return None;
     }
-    let total = cluster.memory_mib.unwrap_or_else(|| Machine::current().default_memory_mib());
+    let total = total_mib(cluster);
     let (members, stores) = counts(cluster);
-    let share = total.saturating_sub(members * PLACEMENT_MIB) / stores.max(1);
+    let share =
+        total.saturating_sub(members * PLACEMENT_MIB + gateway_mib(cluster, total)) / stores.max(1);
     Some(format!("--memory-mib={}", share.clamp(MIN_MEMORY_MIB, TEBIBYTE_MIB)))
+}
+
+/// Returns the flag that gives the etcd gateway its share of the memory.
+pub(super) fn gateway_flag(cluster: &ClusterDescription) -> String {
+    format!("--memory-mib={}", gateway_mib(cluster, total_mib(cluster)))
+}
+
+fn total_mib(cluster: &ClusterDescription) -> u64 {
+    cluster.memory_mib.unwrap_or_else(|| Machine::current().default_memory_mib())
+}
+
+/// Returns the etcd gateway's share of `total`, or 0 if the cluster has none.
+fn gateway_mib(cluster: &ClusterDescription, total: u64) -> u64 {
+    let (members, stores) = counts(cluster);
+    let share = memory_share(total, members * PLACEMENT_MIB + stores * MIN_MEMORY_MIB);
+    cluster.members_with_role(ProcessRole::Etcd).next().map_or(0, |_| share)
 }
 
 /// Returns the numbers of placement members and of stores.

@@ -10,6 +10,7 @@ mod add;
 mod config;
 pub mod description;
 mod down;
+mod etcd;
 pub mod find;
 pub mod local;
 mod location;

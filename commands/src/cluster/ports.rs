@@ -3,6 +3,8 @@
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 
+pub(crate) use crate::settings::etcd::DEFAULT_PORT as ETCD_PORT;
+
 /// First port tried for placement: PD's default, which TiKV's clients expect.
 pub(crate) const PLACEMENT_PORT: u16 = 2379;
 /// First port tried for stores.

@@ -63,7 +63,7 @@ pub async fn restart(args: &RestartArgs) -> CliResult {
         ));
     }
     local.forget_removed(started_at + Duration::from_secs(args.wait)).await?;
-    let names: Vec<String> = [ProcessRole::Store, ProcessRole::Placement]
+    let names: Vec<String> = [ProcessRole::Etcd, ProcessRole::Store, ProcessRole::Placement]
         .into_iter()
         .filter(|role| match args.only {
             Some(Only::Stores) => *role == ProcessRole::Store,
@@ -168,8 +168,12 @@ async fn stop_blocker(
     if !health.is_settled() {
         return Ok(health.problems.first().cloned());
     }
+    let member = local.member(next)?;
+    if member.role == ProcessRole::Etcd {
+        return Ok(None);
+    }
     let placement = client(local, deadline).await?;
-    match check_stop(&placement, &local.member(next)?.address).await? {
+    match check_stop(&placement, &member.address).await? {
         StopSafety::Safe(_) => Ok(None),
         // The process is a Raft group's only voter. Waiting cannot help, so proceed.
         StopSafety::OnlyVoter(reason) => {

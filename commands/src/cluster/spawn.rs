@@ -54,7 +54,7 @@ pub enum Attachment {
 }
 
 impl Launch<'_> {
-    /// Starts a store or a placement member.
+    /// Starts a member.
     ///
     /// # Errors
     /// The process cannot be started, or exits immediately.
@@ -71,12 +71,17 @@ impl Launch<'_> {
 
     fn arguments(&self, member: &ProcessDescription) -> Vec<String> {
         let data = ClusterDescription::data_dir_of(self.dir, member);
-        let mut arguments = vec![
-            member.role.to_string(),
-            format!("--listen={}", member.address),
-            format!("--status-address={}", member.status_address),
-            format!("--data={}", data.display()),
-        ];
+        let listen = format!("--listen={}", member.address);
+        let mut arguments = match member.role {
+            ProcessRole::Etcd => vec![member.role.to_string(), "serve".to_owned(), listen],
+            ProcessRole::Placement | ProcessRole::Store => vec![
+                member.role.to_string(),
+                listen,
+                format!("--status-address={}", member.status_address),
+                format!("--data={}", data.display()),
+            ],
+        };
+        let placement = format!("--placement={}", self.cluster.placement_addresses().join(","));
         let config = self.dir.join(format!("{}.toml", member.role));
         match member.role {
             ProcessRole::Placement => {
@@ -92,9 +97,11 @@ impl Launch<'_> {
                 arguments.push(format!("--initial-stores={replicas}"));
                 arguments.push(format!("--replicas={replicas}"));
             }
+            ProcessRole::Etcd => {
+                arguments.extend([placement, super::memory::gateway_flag(self.cluster)])
+            }
             ProcessRole::Store => {
-                arguments
-                    .push(format!("--placement={}", self.cluster.placement_addresses().join(",")));
+                arguments.push(placement);
                 arguments.extend(super::memory::store_flag(self.cluster, &config));
             }
         }

@@ -6,7 +6,7 @@ use std::sync::Once;
 
 use quorate_client::{CertificateError, Dialer, TlsFiles};
 use quorate_placement::PlacementConfig;
-use quorate_server::security::TlsMode;
+use quorate_server::security::{TlsConfig, TlsMode};
 use quorate_store::StoreConfig;
 
 use super::config::RoleSettings;
@@ -154,13 +154,23 @@ pub(super) fn prepare(cluster: &mut ClusterDescription, dir: &Path, wanted: bool
 
 /// Returns the TLS flags for each of the cluster's processes.
 pub(super) fn node_flags(dir: &Path) -> [String; 3] {
-    let certs = CertificateDir(dir);
-    [
-        ("--tls-ca", certs.cert_path(cert::AUTHORITY)),
-        ("--tls-cert", certs.cert_path(NODE)),
-        ("--tls-key", certs.key(NODE)),
-    ]
-    .map(|(flag, file)| format!("{flag}={}", file.display()))
+    let [ca, cert, key] = node_files(CertificateDir(dir));
+    [format!("--tls-ca={ca}"), format!("--tls-cert={cert}"), format!("--tls-key={key}")]
+}
+
+/// Gives a process without TLS settings the certificate of the cluster's own processes, if any.
+pub(crate) fn default_to_node_certificate(tls: &mut TlsConfig, cluster: &ClusterDescription) {
+    if let Some(certs) = cluster.certificate_dir().map(CertificateDir)
+        && *tls == TlsConfig::default()
+    {
+        [tls.ca, tls.cert, tls.key] = node_files(certs);
+    }
+}
+
+/// Returns the authority, certificate and key of the cluster's processes.
+fn node_files(certs: CertificateDir<'_>) -> [String; 3] {
+    [certs.cert_path(cert::AUTHORITY), certs.cert_path(NODE), certs.key(NODE)]
+        .map(|file| file.display().to_string())
 }
 
 /// Returns the TLS line of the `quorate up` summary.

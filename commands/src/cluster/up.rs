@@ -15,7 +15,7 @@ use super::local::LocalCluster;
 use super::location::ProcessLocation;
 use super::lock::DirLock;
 use super::spawn::Attachment;
-use super::{memory, ports};
+use super::{etcd, memory, ports};
 use crate::exit::{CliFailure, CliResult};
 use crate::output;
 
@@ -41,6 +41,12 @@ pub struct UpArgs {
     /// Require TLS from now on, with certificates created in DIR/certs; later commands use them
     #[arg(long)]
     tls: bool,
+    /// Serve etcd's API from now on
+    #[arg(long)]
+    etcd: bool,
+    /// Port of etcd's API [default: 22379, or a free one]
+    #[arg(long, value_name = "PORT", requires = "etcd", value_parser = clap::value_parser!(u16).range(1..))]
+    etcd_port: Option<u16>,
     /// First port of the placement members, in steps of 10 [default: 2379, or free ones]
     #[arg(long, value_name = "PORT")]
     placement_port: Option<u16>,
@@ -88,6 +94,9 @@ pub async fn up(args: UpArgs) -> CliResult {
             plan(&args)?
         }
     };
+    if args.etcd {
+        etcd::add(&mut cluster, args.etcd_port)?;
+    }
     let is_resized = memory::set_total(&mut cluster, args.memory_mib)?;
     super::tls::prepare(&mut cluster, &dir, args.tls)?;
     let has_new_placement_config =
@@ -319,7 +328,9 @@ fn summary(cluster: &ClusterDescription, status: &StatusResponse, data: &str) ->
         };
         let addresses = match role {
             ProcessRole::Placement => cluster.placement_addresses(),
-            ProcessRole::Store => members.iter().map(|member| member.address.clone()).collect(),
+            ProcessRole::Store | ProcessRole::Etcd => {
+                members.iter().map(|member| member.address.clone()).collect()
+            }
         };
         format!("✔ {name:<16} {what:<25} {}\n", addresses.join(" "))
     };
@@ -333,10 +344,16 @@ fn summary(cluster: &ClusterDescription, status: &StatusResponse, data: &str) ->
     let console = cluster.members_with_role(ProcessRole::Placement).next();
     let console =
         console.map(|member| format!("Console {scheme}://{}/console/\n", member.status_address));
+    let gateway = cluster.members_with_role(ProcessRole::Etcd).next();
+    let gateway = gateway.map(|gateway| match etcd::refusal(cluster, gateway) {
+        None => line(ProcessRole::Etcd, "etcd's v3 API"),
+        Some(reason) => format!("! {:<16} {}: {reason}\n", gateway.name(), gateway.address),
+    });
     format!(
-        "{}{}{}Data    {data} ({retention})\nTry     {program} kv put hello world      Stop  {program} down\n",
+        "{}{}{}{}Data    {data} ({retention})\nTry     {program} kv put hello world      Stop  {program} down\n",
         line(ProcessRole::Placement, &leader),
         line(ProcessRole::Store, &regions),
+        gateway.unwrap_or_default(),
         console.unwrap_or_default() + &super::tls::summary(cluster, data),
     )
 }

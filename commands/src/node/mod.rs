@@ -4,7 +4,8 @@
 //! The store runs on the calling thread. A second thread serves the node's own address (`seat`),
 //! with a placement member or else with a `gateway`. Placement decides which nodes have seats; the
 //! node only reports to it and follows its orders. If either thread fails, the process stops. The
-//! store stops first, so that placement still serves while the store hands over its leaders.
+//! store stops first, so that placement still serves while the store hands over its leaders. An
+//! etcd gateway, if there is one, runs on a third thread and stops before both.
 
 mod certificate;
 mod context;
@@ -16,7 +17,7 @@ mod seat;
 
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt as _};
 use quorate_placement::PlacementConfig;
 use quorate_placement::core::replicated::command::JoinRefusal;
 use quorate_server::listen;
@@ -31,7 +32,7 @@ use crate::exit::{CliFailure, CliResult};
 use crate::settings::dynamic::RunningSettings;
 use crate::settings::node::{StoreSettings, saved_text};
 use crate::settings::node_addresses::NodeAddresses;
-use crate::settings::{NodeConfig, Settings as _};
+use crate::settings::{EtcdConfig, NodeConfig, Settings as _};
 
 /// File descriptors for a placement member's engine and outgoing connections.
 const MEMBER_DESCRIPTORS: u32 = 1_024;
@@ -49,14 +50,15 @@ pub fn run(
 ) -> CliResult {
     config.validate().map_err(CliFailure::error)?;
     let addresses = config.addresses().map_err(CliFailure::error)?;
-    let dir = NodeDir::open(config.dir())?;
+    let dir = NodeDir::open(&config.base.data)?;
     dir.check_start(init, !config.join.is_empty())?;
     let (store, member) = server_configs(config, &addresses, &dir).map_err(CliFailure::error)?;
-    check_resources(&store, &addresses).map_err(CliFailure::error)?;
+    let etcd = config.etcd_gateway().map_err(CliFailure::error)?;
+    check_resources(&store, &addresses, etcd.as_ref()).map_err(CliFailure::error)?;
     let saved_settings = saved_text(settings.layers())?;
 
     let (stop_seat, stopping) = watch::channel(false);
-    let (mut seat_thread, mut joined) = (None, Arc::default());
+    let (mut seat_thread, mut etcd_thread, mut joined) = (None, None, Arc::default());
     let store_settings = Arc::new(StoreSettings(settings.clone()));
     let store_result = quorate_store::run_linked(store, store_settings, |store: StoreLink| {
         quorate_server::status::share_readiness(store.pages.clone());
@@ -71,12 +73,25 @@ pub fn run(
                 seat_node.dir.save_settings(&saved_settings)?;
                 seat::serve(&seat_node, init, &stopping)
             }));
+        let (stop_etcd, etcd_stopping) = oneshot::channel::<()>();
+        let (mut etcd_ended, etcd_running) = oneshot::channel::<()>();
+        let security = Arc::clone(&node.store.security);
+        etcd_thread = etcd.map(|etcd| {
+            std::thread::Builder::new().name("etcd".to_owned()).spawn(move || {
+                let _running = etcd_running;
+                crate::etcd::run_gateway(etcd, Some(security), etcd_stopping.map(drop).boxed())
+            })
+        });
+        let has_etcd = etcd_thread.is_some();
         Box::pin(async move {
             tokio::select! {
+                () = etcd_ended.closed(), if has_etcd => {}
                 () = shutdown => {}
                 () = report::until_removed(&node) => {}
                 _ = seat_ended => {}
             }
+            drop(stop_etcd);
+            etcd_ended.closed().await;
         })
     });
     stop_seat.send_replace(true);
@@ -92,10 +107,9 @@ pub fn run(
         // Do not wait for the member, whose disk may hang too.
         Err(error) => return Err(CliFailure::error(error.to_string())),
     }
-    let seat_thread = seat_thread
-        .transpose()
-        .map_err(|error| CliFailure::error(format!("cannot start a thread: {error}")))?;
-    seat_thread.map_or(Ok(()), |thread| {
+    seat_thread.into_iter().chain(etcd_thread).try_for_each(|thread| {
+        let thread =
+            thread.map_err(|error| CliFailure::error(format!("cannot start a thread: {error}")))?;
         thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
     })
 }
@@ -136,9 +150,13 @@ fn server_configs(
     Ok((store, member))
 }
 
-/// Checks the ports and file descriptors of both servers, so that the store does not join a cluster
+/// Checks the ports and file descriptors of all servers, so that the store does not join a cluster
 /// in a process that cannot run.
-fn check_resources(store: &StoreConfig, addresses: &NodeAddresses) -> Result<(), String> {
+fn check_resources(
+    store: &StoreConfig,
+    addresses: &NodeAddresses,
+    etcd: Option<&EtcdConfig>,
+) -> Result<(), String> {
     let connections = store.limits.connections;
     let files = store.engine.open_files.saturating_add(MEMBER_DESCRIPTORS);
     listen::reserve_descriptors_for(2, connections, files)?;
@@ -154,5 +172,12 @@ fn check_resources(store: &StoreConfig, addresses: &NodeAddresses) -> Result<(),
             })?);
         }
     }
-    Ok(())
+    match etcd.map(|etcd| (etcd, listen::bind("etcd.listen", &etcd.listen))) {
+        Some((etcd, Err(listen::ListenError::PortInUse { .. }))) => Err(format!(
+            "{} is in use, or is one of the node's four ports; choose another with --etcd-listen",
+            etcd.listen
+        )),
+        Some((_, Err(error))) => Err(error.to_string()),
+        Some((_, Ok(_))) | None => Ok(()),
+    }
 }

@@ -148,6 +148,8 @@ impl RunningSettings {
         let next = with_changes::<S>(layers.clone(), &request.changes)?;
         let Layered { node, log, settings } = next.clone().apply::<S>()?;
         node.validate().map_err(CliFailure::error)?;
+        let dir =
+            node.dir().ok_or_else(|| CliFailure::error("this process cannot save settings"))?;
         let filter = logging::filter(&log.level)?;
         let (cache, max) = (cache_mib(&settings), self.max_cache_mib);
         if cache != cache_mib(&before) && !(1..=max).contains(&cache) {
@@ -157,11 +159,11 @@ impl RunningSettings {
                  removing the setting from {}",
                 RocksEngine::CACHE_GROWTH,
                 flag(CACHE_KEY),
-                node.dir().join(FILE).display()
+                dir.join(FILE).display()
             )));
         }
         if !request.dry_run && settings != before {
-            save(node.dir(), &next.overrides)?;
+            save(dir, &next.overrides)?;
             *layers = next;
             if let Some(log) = &self.log {
                 log.set(filter);

@@ -31,7 +31,8 @@ pub(super) fn derive<S: Settings>(
     table: &mut Table,
     origins: &BTreeMap<String, Origin>,
 ) -> CliResult {
-    let Some(given) = table.get(KEY).and_then(Value::as_integer) else { return Ok(()) };
+    let given = table.get(KEY).and_then(Value::as_integer).filter(|_| applies::<S>());
+    let Some(given) = given else { return Ok(()) };
     let (machine, min) = (Machine::current(), S::MIN_MEMORY_MIB);
     let mib = match u64::try_from(given) {
         Ok(0) => machine.default_memory_mib().clamp(min, TEBIBYTE_MIB),
@@ -45,7 +46,8 @@ pub(super) fn derive<S: Settings>(
         }
     };
     set(table, KEY, Value::Integer(mib as i64));
-    let derived = to_table(S::for_memory(mib, &machine))?;
+    let rest = S::reserve_memory(table, mib).map_err(CliFailure::error)?;
+    let derived = to_table(S::for_memory(rest, &machine))?;
     for key in S::DERIVED.iter().filter(|key| !origins.contains_key(**key)) {
         if let Some(value) = get(&derived, key) {
             set(table, key, value.clone());

@@ -8,6 +8,7 @@
 //! most similar valid key. Some defaults of a store depend on its memory (module `memory`).
 
 pub mod dynamic;
+pub(crate) mod etcd;
 mod file;
 pub(crate) mod memory;
 pub(crate) mod node;
@@ -32,6 +33,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
+pub use self::etcd::EtcdConfig;
 pub use self::memory::MEMORY_HELP;
 pub use self::node::NodeConfig;
 use self::value::assign;
@@ -74,8 +76,12 @@ pub trait Settings: Default + Serialize + DeserializeOwned + 'static {
     fn for_memory(_memory_mib: u64, _machine: &Machine) -> Self {
         Self::default()
     }
-    /// Returns the data directory.
-    fn dir(&self) -> &Path;
+    /// Takes the memory of optional servers out of `memory_mib`, and returns the rest.
+    fn reserve_memory(_table: &mut Table, memory_mib: u64) -> Result<u64, String> {
+        Ok(memory_mib)
+    }
+    /// Returns the data directory, if the process has one.
+    fn dir(&self) -> Option<&Path>;
     /// Checks the bounds, and describes the first value that violates them.
     fn validate(&self) -> Result<(), String>;
 }
@@ -89,8 +95,8 @@ impl Settings for StoreConfig {
     fn for_memory(memory_mib: u64, machine: &Machine) -> Self {
         StoreConfig::for_memory(memory_mib, machine)
     }
-    fn dir(&self) -> &Path {
-        &self.data
+    fn dir(&self) -> Option<&Path> {
+        Some(&self.data)
     }
     fn validate(&self) -> Result<(), String> {
         self.check()
@@ -101,8 +107,8 @@ impl Settings for PlacementConfig {
     const HELP: &'static [(&'static str, &'static str)] = quorate_placement::config::HELP;
     const DYNAMIC: &'static [&'static str] = quorate_placement::config::DYNAMIC;
     const RANGES: &'static [SettingRange<Self>] = quorate_placement::config::RANGES;
-    fn dir(&self) -> &Path {
-        &self.data
+    fn dir(&self) -> Option<&Path> {
+        Some(&self.data)
     }
     fn validate(&self) -> Result<(), String> {
         self.check()
@@ -243,7 +249,8 @@ impl Layers {
             Some(path) => Some((path.clone(), file::read(&path)?)),
             None => None,
         };
-        Ok(Self { saved, overrides: dynamic::load::<S>(config.dir())?, ..given })
+        let overrides = config.dir().map(dynamic::load::<S>).transpose()?.unwrap_or_default();
+        Ok(Self { saved, overrides, ..given })
     }
 
     /// Returns layers that consist only of a configuration file.
@@ -320,7 +327,9 @@ impl Layers {
         };
         let log = table.remove("log").unwrap_or_else(|| Value::Table(Table::new()));
         let log = LogSettings::deserialize(log).map_err(invalid)?;
-        table.remove(memory::KEY);
+        if memory::applies::<S>() {
+            table.remove(memory::KEY);
+        }
         let node = S::deserialize(table).map_err(invalid)?;
         Ok(Layered { node, log, settings })
     }

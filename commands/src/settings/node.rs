@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use toml::{Table, Value};
 
 use super::dynamic::{self, RunningSettings};
+use super::etcd::{self, EtcdConfig, EtcdSection};
 use super::node_addresses::NodeAddresses;
 use super::{Layers, Origin, Settings, defaults, flatten, format_flag_value, get, to_table};
 use crate::exit::CliResult;
@@ -33,6 +34,8 @@ pub struct NodeConfig {
     pub(crate) join: Vec<String>,
     /// `tls.dir`
     pub(crate) tls_dir: String,
+    /// The section `etcd`.
+    pub(crate) etcd: EtcdSection,
     /// All other settings. The addresses and `data` are the node's, and `placement` is unused.
     pub(crate) base: StoreConfig,
 }
@@ -47,10 +50,25 @@ impl NodeConfig {
         NodeAddresses::new(&self.base, &self.join, has_tls)
     }
 
+    /// Returns the settings of the node's etcd gateway, if it has one.
+    ///
+    /// # Errors
+    /// An address is invalid.
+    pub(crate) fn etcd_gateway(&self) -> Result<Option<EtcdConfig>, String> {
+        let addresses = self.addresses()?;
+        Ok(addresses.etcd(&self.etcd)?.map(|(listen, advertise)| EtcdConfig {
+            listen,
+            advertise,
+            placement: vec![addresses.node.advertise],
+            memory_mib: self.etcd.memory_mib,
+            ..EtcdConfig::default()
+        }))
+    }
+
     fn with_defaults(store: StoreConfig) -> Self {
-        let (listen, status_address, join, tls_dir) = Default::default();
+        let (listen, status_address, join, tls_dir, etcd) = Default::default();
         let base = StoreConfig { listen, status_address, data: "data/node".into(), ..store };
-        Self { join, tls_dir, base }
+        Self { join, tls_dir, etcd, base }
     }
 }
 
@@ -80,6 +98,15 @@ impl Settings for NodeConfig {
             "tls.dir",
             "directory with ca.crt and a node certificate for the advertised host; replaces tls.ca, tls.cert and tls.key",
         ),
+        (
+            "etcd.listen",
+            "HOST or HOST:PORT on which to serve etcd's API; the default port is 22379 (empty: off)",
+        ),
+        (
+            "etcd.advertise",
+            "HOST or HOST:PORT at which etcd's clients reach this node (empty: etcd.listen, with the advertised host in place of a wildcard)",
+        ),
+        ("etcd.memory_mib", "the part of memory_mib for etcd's API; at least 128 (0: a quarter)"),
     ];
     const DYNAMIC: &'static [&'static str] = StoreConfig::DYNAMIC;
     // `validate` checks the store's ranges.
@@ -98,13 +125,31 @@ impl Settings for NodeConfig {
         Self::with_defaults(StoreConfig::for_memory(memory_mib.saturating_sub(MEMBER_MIB), machine))
     }
     fn saved_file(&self) -> Option<PathBuf> {
-        self.base.advertise.is_empty().then(|| self.dir().join(SAVED_FILE))
+        self.base.advertise.is_empty().then(|| self.base.data.join(SAVED_FILE))
     }
-    fn dir(&self) -> &Path {
-        &self.base.data
+    fn reserve_memory(table: &mut Table, memory_mib: u64) -> Result<u64, String> {
+        if get(table, "etcd.listen").and_then(Value::as_str).is_none_or(str::is_empty) {
+            return Ok(memory_mib);
+        }
+        let (key, min) = ("etcd.memory_mib", Self::MIN_MEMORY_MIB);
+        let share = match get(table, key).and_then(Value::as_integer) {
+            Some(0) | None => etcd::memory_share(memory_mib, min),
+            Some(given) => u64::try_from(given).map_err(|_| format!("{key} is negative"))?,
+        };
+        etcd::check_memory(key, share)?;
+        super::set(table, key, Value::Integer(share as i64));
+        memory_mib.checked_sub(share).filter(|rest| *rest >= min).ok_or_else(|| {
+            format!(
+                "memory_mib is {memory_mib}; with {share} for etcd's API, use at least {}",
+                min + share
+            )
+        })
+    }
+    fn dir(&self) -> Option<&Path> {
+        Some(&self.base.data)
     }
     fn validate(&self) -> Result<(), String> {
-        self.addresses()?;
+        self.addresses()?.etcd(&self.etcd)?;
         self.base.check()
     }
 }
@@ -115,6 +160,8 @@ impl Serialize for NodeConfig {
         table.remove("placement");
         table.insert("join".to_owned(), self.join.clone().into());
         super::set(&mut table, "tls.dir", self.tls_dir.clone().into());
+        let etcd = Value::try_from(&self.etcd).map_err(serde::ser::Error::custom)?;
+        table.insert("etcd".to_owned(), etcd);
         table.serialize(serializer)
     }
 }
@@ -124,11 +171,13 @@ impl TryFrom<Table> for NodeConfig {
 
     fn try_from(mut table: Table) -> Result<Self, Self::Error> {
         let join = table.remove("join").map(Vec::<String>::deserialize);
+        let etcd = table.remove("etcd").map(EtcdSection::deserialize);
         let tls = table.get_mut("tls").and_then(Value::as_table_mut);
         let tls_dir = tls.and_then(|tls| tls.remove("dir")).map(String::deserialize);
         Ok(Self {
             join: join.transpose()?.unwrap_or_default(),
             tls_dir: tls_dir.transpose()?.unwrap_or_default(),
+            etcd: etcd.transpose()?.unwrap_or_default(),
             base: StoreConfig::deserialize(table)?,
         })
     }

@@ -8,6 +8,8 @@ use std::net::{IpAddr, Ipv6Addr};
 use quorate_server::listen;
 use quorate_store::StoreConfig;
 
+use super::etcd::{self, EtcdSection};
+
 /// A node's first port if none is given. It is PD's, which TiKV's clients expect.
 const DEFAULT_PORT: u16 = 2379;
 /// The distance from the ports of the placement member to those of the store.
@@ -74,6 +76,21 @@ impl NodeAddresses {
             ));
         }
         Ok(Self { node: server(0), store: server(STORE_OFFSET), console, join })
+    }
+
+    /// Returns the listen address and the advertised address of etcd's API, if it is on.
+    pub(super) fn etcd(&self, given: &EtcdSection) -> Result<Option<(String, String)>, String> {
+        let Some((host, port)) = parse("etcd.listen", &given.listen, etcd::DEFAULT_PORT)? else {
+            return Ok(None);
+        };
+        let advertise = match listen::host_and_port(&self.node.advertise) {
+            _ if !given.advertise.is_empty() => with_port(&given.advertise, port),
+            Ok((own, _)) if ip(&host).is_some_and(|ip| ip.is_unspecified()) => {
+                format_address(own, port)
+            }
+            _ => format_address(&host, port),
+        };
+        Ok(Some((format_address(&host, port), dialable("etcd.advertise", &advertise)?)))
     }
 }
 

@@ -75,3 +75,15 @@ fn saved_settings_are_the_lowest_layer_and_have_absolute_paths() {
     assert_eq!(restarted, NodeConfig { tls_dir, ..config("advertise=a join=c labels=zone=x") });
     assert_eq!(restarted.saved_file(), None, "a start with advertise names all its settings");
 }
+
+#[test]
+fn an_etcd_gateway_takes_its_memory_and_its_host_from_the_node() {
+    assert_eq!(config("advertise=a").etcd_gateway(), Ok(None));
+    let node = config("advertise=a memory_mib=2048 etcd.listen=0.0.0.0");
+    let gateway = node.etcd_gateway().unwrap().unwrap();
+    assert_eq!((&*gateway.listen, &*gateway.advertise), ("0.0.0.0:22379", "a:22379"));
+    assert_eq!(gateway.memory_mib, 512);
+    assert_eq!(node.base.engine, config("memory_mib=1536").base.engine);
+    let error = layers("memory_mib=500 etcd.listen=a").apply::<NodeConfig>().unwrap_err();
+    assert!(error.message.contains("use at least 512"), "{}", error.message);
+}

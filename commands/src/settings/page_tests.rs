@@ -92,6 +92,7 @@ fn settings_page_lists_every_setting() {
         ("cluster", cluster_table()),
         ("dynamic", dynamic_table()),
         ("node", process_table::<NodeConfig>(NodeConfig::HELP.iter())),
+        ("etcd", process_table::<EtcdConfig>(EtcdConfig::HELP.iter())),
         ("store", process_table::<StoreConfig>(help::<StoreConfig>())),
         ("placement", process_table::<PlacementConfig>(help::<PlacementConfig>())),
         ("store ranges", ranges_table::<StoreConfig>()),

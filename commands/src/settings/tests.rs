@@ -33,8 +33,8 @@ impl Default for Raft {
 impl Settings for TestSettings {
     const DYNAMIC: &'static [&'static str] = &[];
     const RANGES: &'static [SettingRange<Self>] = &[];
-    fn dir(&self) -> &Path {
-        Path::new("data")
+    fn dir(&self) -> Option<&Path> {
+        None
     }
     fn validate(&self) -> Result<(), String> {
         Ok(())

@@ -131,6 +131,19 @@ impl Cluster {
         self.store_ids()[self.stores.len() - 1]
     }
 
+    /// Starts an etcd gateway, and waits until it serves or needs an operator.
+    ///
+    /// # Panics
+    /// If that takes longer than a minute.
+    pub fn start_gateway(&self, number: usize, flags: &[&str]) -> TestProcess {
+        let mut all = vec![format!("--placement={}", self.placement_addresses().join(","))];
+        all.extend(flags.iter().map(|flag| (*flag).to_owned()));
+        let mut gateway = TestProcess::gateway(self.home(), number, all);
+        gateway.start();
+        gateway.wait_ready(HEALTH_TIMEOUT);
+        gateway
+    }
+
     /// Returns the directory that holds the data, the logs and the test's own files.
     pub fn home(&self) -> &Path {
         self.home.as_ref().expect("the directory lives as long as the cluster").path()

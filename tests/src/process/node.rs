@@ -67,6 +67,16 @@ impl TestProcess {
         )
     }
 
+    /// Prepares an etcd gateway on a free port without starting it.
+    pub fn gateway(home: &Path, number: usize, flags: Vec<String>) -> TestProcess {
+        let mut gateway = TestProcess::new(home, "etcd", number, Vec::new());
+        gateway.status_address = gateway.address.clone();
+        gateway.arguments =
+            vec!["etcd".to_owned(), "serve".to_owned(), format!("--listen={}", gateway.address)];
+        flags.iter().for_each(|flag| gateway.replace_flag(flag));
+        gateway
+    }
+
     /// Like [`TestProcess::new`], with an explicit name and addresses.
     pub fn at(
         home: &Path,

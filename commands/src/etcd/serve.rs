@@ -1,0 +1,83 @@
+//! Runs an etcd gateway on a runtime of its own, for `quorate etcd serve` and for a node.
+
+use std::num::NonZero;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use quorate_client::{Client, ClientOptions, Dialer, PlacementClient, PlacementOptions};
+use quorate_etcd::shell::{Config, Server};
+use quorate_server::listen;
+use quorate_server::security::Security;
+use tokio::runtime::Builder;
+
+use crate::cluster::{find, tls};
+use crate::exit::{CliFailure, CliResult};
+use crate::settings::{EtcdConfig, Settings as _};
+
+/// The pause between attempts to reach placement.
+const RETRY: Duration = Duration::from_millis(500);
+const MAX_THREADS: usize = 8;
+
+/// Runs a gateway process until `shutdown` resolves.
+///
+/// # Errors
+/// The settings are invalid, or the gateway fails.
+pub fn serve(mut config: EtcdConfig, shutdown: BoxFuture<'static, ()>) -> CliResult {
+    config.validate().map_err(CliFailure::error)?;
+    if config.placement.is_empty() {
+        let (_, cluster) = find::local()?;
+        config.placement = cluster.placement_addresses();
+        tls::default_to_node_certificate(&mut config.tls, &cluster);
+    }
+    run_gateway(config, None, shutdown)
+}
+
+/// Runs a gateway, and blocks until it has stopped. In a node, it uses the store's certificates
+/// and roles instead of `config.tls`.
+pub(crate) fn run_gateway(
+    config: EtcdConfig,
+    store_security: Option<Arc<Security>>,
+    shutdown: BoxFuture<'static, ()>,
+) -> CliResult {
+    let EtcdConfig { listen, advertise, placement, memory_mib, tls } = config;
+    let owns_security = store_security.is_none();
+    // Binding reports an invalid address.
+    let open = || Security::open(&tls, listen::resolve_all(&listen).unwrap_or_default());
+    let security = store_security.map_or_else(open, Ok).map_err(CliFailure::error)?;
+    let client = connect(security.dialer(), placement);
+    let advertise = Some(advertise).filter(|address| !address.is_empty());
+    let server = Server::bind(Config { listen, advertise, memory_mib, security, owns_security })
+        .map_err(CliFailure::error)?;
+    // Half of the cores, because a store usually runs on the same machine.
+    let threads = std::thread::available_parallelism().map_or(1, NonZero::get) / 2;
+    let mut builder =
+        if threads > 1 { Builder::new_multi_thread() } else { Builder::new_current_thread() };
+    builder.worker_threads(threads.clamp(1, MAX_THREADS)).thread_name("etcd").enable_all();
+    let failed = |error| CliFailure::error(format!("the etcd gateway failed: {error}"));
+    let runtime = builder.build().map_err(failed)?;
+    let result = runtime.block_on(server.serve(client, shutdown));
+    runtime.shutdown_background();
+    result.map_err(failed)
+}
+
+/// Retries until placement responds, because the cluster may start later than the gateway.
+async fn connect(dialer: Dialer, addresses: Vec<String>) -> Client {
+    let mut last_error = String::new();
+    loop {
+        let attempt = async {
+            let options = PlacementOptions::default();
+            let placement = PlacementClient::connect_with(dialer.clone(), 0, &addresses, options);
+            Client::with_placement(placement.await?, ClientOptions::default()).await
+        };
+        match attempt.await.map_err(|error| error.to_string()) {
+            Ok(client) => return client,
+            Err(error) if error != last_error => {
+                tracing::warn!(error, "the etcd gateway cannot reach placement; retrying");
+                last_error = error;
+            }
+            Err(_) => {}
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+}

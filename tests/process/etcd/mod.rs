@@ -1,0 +1,15 @@
+//! etcd's API, on gateway processes.
+
+mod deployment;
+
+use quorate_tests::process::TestProcess;
+use tonic::transport::{Channel, Endpoint};
+
+/// Returns a channel that connects on first use, and again after a restart.
+fn channel(gateway: &TestProcess) -> Channel {
+    channel_to(&gateway.address)
+}
+
+fn channel_to(address: &str) -> Channel {
+    Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy()
+}
