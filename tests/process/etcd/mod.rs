@@ -1,6 +1,7 @@
 //! etcd's API, on gateway processes.
 
 mod deployment;
+mod kv;
 
 use quorate_tests::process::TestProcess;
 use tonic::transport::{Channel, Endpoint};
