@@ -1,5 +1,6 @@
 //! Test infrastructure: the deterministic simulator, history checkers and the end-to-end harness.
 
+pub mod etcd;
 pub mod linearize;
 pub mod process;
 pub mod serializability;
