@@ -216,6 +216,42 @@ fn slow_scans_and_constant_inserts_all_commit() {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
+fn etcd_gateways_keep_their_guarantees() {
+    let outcomes = sweep_seeds(12, |seed| Some(Case::etcd(seed)));
+    let count = outcomes.len() as u64;
+    let sum = |field: fn(&SeedOutcome) -> u64| outcomes.iter().map(field).sum::<u64>();
+    let event = |what: &'static str, min: u64| {
+        (what, outcomes.iter().filter_map(|it| it.client_events.get(what)).sum::<u64>(), min)
+    };
+    for (what, seen, min) in [
+        ("regions", sum(|outcome| outcome.regions), 3 * count),
+        ("merges", sum(|outcome| outcome.merges), count / 2),
+        event("gateway crashes", count),
+        event("gateway pauses", count / 2),
+        event("reads", 20 * count),
+        event("writes", 20 * count),
+        event("failed comparisons", count),
+        event("applied writes with unknown outcomes", count / 4),
+        event("watch events", 100 * count),
+        event("progress notifications", 10 * count),
+        event("resumed watches", 5 * count),
+        event("compacted watches", count / 4),
+        event("expired leases", count),
+        event("locks", count),
+    ] {
+        println!("{what}: {seen} in {count} seeds (minimum {min})");
+        assert!(count < 12 || seen >= min, "the seeds covered too few {what}");
+    }
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
+fn etcd_gateways_replay_exactly() {
+    assert_eq!(run(Case::etcd(0)).hash, run(Case::etcd(0)).hash);
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn damaged_replicas_are_rebuilt() {
     let outcomes = sweep(|seed| Some(Case::from_seed(seed).with_damage()));
     let count = outcomes.len() as u64;

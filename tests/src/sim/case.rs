@@ -147,6 +147,36 @@ impl Case {
         Self { settings, ..case }
     }
 
+    /// Creates a case with etcd gateways, which crash and pause while the regions of their keys split
+    /// and merge. Two seeds in three also have their usual faults. The others commit much more.
+    pub fn etcd(seed: u64) -> Self {
+        let case =
+            if seed.is_multiple_of(3) { Self::failover(seed) } else { Self::from_seed(seed) };
+        let drawn = case.settings;
+        let settings = SimSettings {
+            etcd: true,
+            failover: false,
+            final_scenario: false,
+            txn_clients: 1,
+            single_writers: 0,
+            clients: 2,
+            pinned_clients: false,
+            think_time: (100 * MS, 500 * MS),
+            split_keys: 1_000,
+            fault_phase: 15_000 * MS,
+            // A lock needs several commits between two faults.
+            nemesis: (500 * MS, 3_000 * MS),
+            provocations: (200 * MS, 1_500 * MS),
+            fault_weights: FaultWeights { merge: 2, ..drawn.fault_weights },
+            delay: (MS / 10, drawn.delay.1.min(5 * MS)),
+            snapshots: SnapshotSettings { chunk_bytes: 4_000, rate: 0, ..drawn.snapshots },
+            retention_ms: 3 * drawn.retention_ms,
+            raise_at: drawn.raise_at / 2,
+            ..drawn
+        };
+        Self { settings, ..case }
+    }
+
     /// Repeatedly corrupts the files of one store.
     #[must_use]
     pub fn with_damage(mut self) -> Self {
@@ -315,6 +345,9 @@ impl Case {
         }
         if matches!(mutant.needs(), Some(Need::Serializable)) {
             self.settings = Self::serializable_races(self.seed).settings;
+        }
+        if matches!(mutant.needs(), Some(Need::Etcd)) {
+            self.settings = Self::etcd(self.seed).settings;
         }
         if matches!(mutant.needs(), Some(Need::HotKeys)) && !self.settings.hot_keys {
             self = self.clone().with_hot_keys().unwrap_or(self);

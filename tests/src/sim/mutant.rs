@@ -24,6 +24,8 @@ pub(crate) enum Need {
     Serializable,
     /// Batches of blind commits, which enabling the mutant adds to a run with transactions.
     HotKeys,
+    /// Gateways for etcd's API, which enabling the mutant adds to any run.
+    Etcd,
     Gc,
     SingleWriters,
     DiskFaults,
@@ -38,7 +40,7 @@ pub(crate) enum Need {
 impl Need {
     pub(crate) fn is_met_by(self, settings: &SimSettings) -> bool {
         match self {
-            Need::Serializable => true,
+            Need::Serializable | Need::Etcd => true,
             Need::Transactions | Need::HotKeys => settings.txn_clients > 0,
             Need::Gc => settings.txn_clients > 0 && settings.retention_ms > 0,
             Need::SingleWriters => settings.single_writers > 0,
@@ -306,4 +308,16 @@ mutants! {
     FeedIgnoresSplits(Transactions) => "a feed delivered" | "sent stale",
     /// A change feed resumes after the events that it has fetched, even if they were not consumed.
     FeedResumesAfterUnreadEvents(Transactions) => "a feed delivered" | "sent stale",
+    /// An etcd gateway reads at the revision that its feed has reached, not at a fresh one.
+    RangeReadsAtFeedPosition(Etcd) => "its revision was outdated",
+    /// An etcd transaction commits although a key that it has only compared has changed.
+    ComparisonsNotValidated(Etcd) => "an etcd call is not linearizable",
+    /// A resumed etcd watch starts at the current revision.
+    WatchSkipsCatchUp(Etcd) => "a watch missed",
+    /// A progress notification carries the current revision, although events are still on their way.
+    ProgressAtCurrentRevision(Etcd) => "progress ran ahead",
+    /// A keep-alive is acknowledged, but not stored.
+    KeepAliveNotStored(Etcd) => "expired early",
+    /// A lock is granted as soon as its key is written.
+    LockIgnoresQueue(Etcd) => "a lock has two holders",
 }

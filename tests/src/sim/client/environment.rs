@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use futures::channel::oneshot;
+use futures::channel::{mpsc, oneshot};
 use futures::future::{BoxFuture, pending};
 use parking_lot::Mutex;
 use quorate_client::simulation::{self, Environment, SendError, TxnLimits};
@@ -51,6 +51,8 @@ pub(crate) struct ClientFaults {
     pub(crate) keeps_feed_routes: bool,
     /// Set if the client runs serializable transactions.
     pub(crate) validation: Option<ValidationFaults>,
+    /// Receives the client's tasks, if they are paused and killed with its process.
+    pub(crate) spawner: Option<mpsc::UnboundedSender<BoxFuture<'static, ()>>>,
     /// How many more requests the client sends to stores before it crashes.
     requests_left: Option<u64>,
     /// Dropped at the crash.
@@ -219,7 +221,11 @@ impl Environment for SdkEnvironment {
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
-        self.sim.spawn(task);
+        let spawner = self.faults.lock().spawner.clone();
+        match spawner {
+            Some(spawner) => drop(spawner.unbounded_send(task)),
+            None => self.sim.spawn(task),
+        }
     }
 
     fn send(

@@ -20,6 +20,7 @@ use crate::sim::feed_checker::FeedLog;
 use crate::sim::messages::{Body, PdReply, PdRequest, SimEvent};
 use crate::sim::placement::MEMBER_ID_BASE;
 use crate::sim::random::{LinkLane, happens, random_in};
+use crate::sim::transactor::EtcdRun;
 use crate::snapshot_isolation::Transaction;
 
 /// The usual timeout of one request.
@@ -58,6 +59,7 @@ pub(crate) struct SharedState {
     pub(crate) stopped: bool,
     pub(crate) history: Vec<Transaction>,
     pub(crate) feeds: Vec<FeedLog>,
+    pub(crate) etcd: Option<EtcdRun>,
     pub(crate) committed: u64,
     /// Transactions aborted by deadlock detection.
     pub(crate) deadlocks: u64,
@@ -197,6 +199,7 @@ impl ClientHost {
             stopped: false,
             history: Vec::new(),
             feeds: Vec::new(),
+            etcd: None,
             committed: 0,
             deadlocks: 0,
             client_commit_ts_used: 0,

@@ -1,8 +1,9 @@
 //! Clients that run as one long task: the transactional [`workload`] on the SDK ([`sdk`]) and on a
-//! model of TiKV's Go client ([`go`]), raw [`single_writer`]s, and the consumer of the
-//! [`change_feed`].
+//! model of TiKV's Go client ([`go`]), raw [`single_writer`]s, the consumer of the
+//! [`change_feed`], and the [`etcd`] gateways with their clients.
 
 mod change_feed;
+mod etcd;
 mod go;
 mod hot_keys;
 pub(crate) mod probes;
@@ -19,6 +20,7 @@ use quorate_proto::NodeId;
 use quorate_wire::kvrpcpb::LockInfo;
 
 use self::change_feed::FeedConsumer;
+pub(crate) use self::etcd::EtcdRun;
 use self::go::GoClient;
 pub(crate) use self::single_writer::SINGLE_WRITER_MARKER;
 use self::single_writer::SingleWriter;
@@ -50,7 +52,9 @@ impl TxnClientDriver {
         mutant: Option<Mutant>,
     ) -> Self {
         let is_serializable = settings.serializable && number <= settings.txn_clients;
-        let runs_sdk_transactions = is_serializable || (2..=settings.txn_clients).contains(&number);
+        let runs_gateways = settings.etcd && number == 1;
+        let runs_sdk_transactions =
+            is_serializable || runs_gateways || (2..=settings.txn_clients).contains(&number);
         let host = ClientHost::new(
             NodeId(FIRST_TXN_CLIENT + number),
             stream(seed, &format!("transactor {number}")),
@@ -59,7 +63,9 @@ impl TxnClientDriver {
         );
         let sim = host.sim.clone();
         let driver = Self { host, is_busy: Rc::default() };
-        if settings.hot_keys && number == settings.txn_clients {
+        if runs_gateways {
+            driver.start(etcd::run(settings.retention_ms > 0, mutant, sim));
+        } else if settings.hot_keys && number == settings.txn_clients {
             driver.start(hot_keys::run(sim));
         } else if settings.slow_scans && number == settings.txn_clients {
             driver.start(starvation::run(sim));
@@ -119,6 +125,10 @@ impl TxnClientDriver {
 
     pub(crate) fn take_feeds(&self) -> Vec<FeedLog> {
         std::mem::take(&mut self.host.sim.state().feeds)
+    }
+
+    pub(crate) fn take_etcd_run(&self) -> Option<EtcdRun> {
+        self.host.sim.state().etcd.take()
     }
 
     pub(crate) fn history(&self) -> Vec<Transaction> {

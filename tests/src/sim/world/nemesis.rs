@@ -13,6 +13,7 @@ use quorate_wire::placement::TransferLeaderRequest;
 
 use super::World;
 use super::faults::{Fault, VotePromiseAttack};
+use crate::etcd::region_boundaries;
 use crate::sim::event_queue::MS;
 use crate::sim::messages::{Body, PdRequest, SimEvent};
 use crate::sim::placement::GROUP;
@@ -59,6 +60,7 @@ impl World {
             (2 * weights.leave, World::decommission_random_store),
             (weights.rules, World::change_rules),
             (weights.scatter, World::scatter_regions),
+            (if self.cx.settings.etcd { 16 } else { 0 }, World::split_at_random_key),
         ]);
     }
 
@@ -100,9 +102,18 @@ impl World {
         self.cx.settings.key(number)
     }
 
+    /// Returns a key at which to aim a fault or a split.
+    fn target_key(&mut self) -> Bytes {
+        if !self.cx.settings.etcd {
+            return self.random_key();
+        }
+        let mut keys = region_boundaries();
+        keys.swap_remove(self.cx.random_index(StreamId::Nemesis, keys.len()))
+    }
+
     /// Returns the region of a random key.
     pub(super) fn random_region(&mut self) -> Option<Arc<Region>> {
-        let key = self.random_key();
+        let key = self.target_key();
         self.cx.checks.region_of(&key)
     }
 
@@ -244,7 +255,7 @@ impl World {
 
     /// Requests a split at a random key.
     pub(super) fn split_at_random_key(&mut self) {
-        let at = self.random_key();
+        let at = self.target_key();
         if self.cx.checks.regions().count() < MAX_REGIONS {
             self.ask_placement(&PdRequest::Split(at));
         }

@@ -1,5 +1,5 @@
 //! Finishes all transactions, checks their history for its isolation level, and compares the change
-//! feed with the committed versions.
+//! feed and the history of etcd's API with the committed versions.
 
 use super::World;
 use crate::serializability;
@@ -38,7 +38,12 @@ impl World {
         if !self.wait_or_fail(60_000 * MS, "the end of all transactions", is_idle) {
             return;
         }
-        if let Some(first) =
+        if let Some(run) = self.txn_clients.first().and_then(TxnClientDriver::take_etcd_run) {
+            match run.check(&self.cx.checks.versions) {
+                Ok(coverage) => self.cx.client_events.extend(coverage),
+                Err(violation) => self.cx.checks.fail(|| violation),
+            }
+        } else if let Some(first) =
             self.txn_clients.first_mut().filter(|_| self.cx.settings.single_writers == 0)
         {
             first.sweep(self.cx.settings.accounts, &mut self.cx);
