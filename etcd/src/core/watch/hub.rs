@@ -15,7 +15,7 @@ use super::{
     catch_up::{CatchUp, Sweep},
     intervals::Intervals,
     log::{Batch, Log, key_of},
-    watcher::{State, StreamId, Watcher, WatcherId, Watchers},
+    watcher::{Delivery, State, StreamId, Watcher, WatcherId, Watchers},
 };
 use crate::{
     core::{
@@ -101,7 +101,9 @@ struct Stream {
     /// The tick at which it was opened.
     opened_at: u64,
     next_id: i64,
-    /// Responses that precede all others. The fragments of a response are adjacent.
+    /// The events that are being sent. No other response may come between their fragments.
+    delivery: Delivery,
+    /// Responses without events, which precede the next delivery.
     outbox: VecDeque<pb::WatchResponse>,
     /// The watchers that may have something to send, which take turns.
     ready: VecDeque<i64>,
@@ -334,7 +336,7 @@ impl Hub {
             if let Some(error) = &stream.failure {
                 return Poll::Ready(Err(error.clone()));
             }
-            if let Some(response) = stream.outbox.pop_front() {
+            if let Some(response) = stream.delivery.next().or_else(|| stream.outbox.pop_front()) {
                 wake(&mut stream.request_waker);
                 self.events_sent += response.events.len() as u64;
                 return Poll::Ready(Ok(response));
@@ -377,10 +379,8 @@ impl Hub {
                 return self.catch_up.add((stream_id, id), watcher);
             };
             match watcher.read(log) {
-                Ok((_, events)) if events.is_empty() => {}
                 Ok((revision, events)) => {
-                    let response = response(self.header, id, revision);
-                    watcher.send(response, events, |response| stream.outbox.push_back(response));
+                    stream.delivery = watcher.deliver(response(self.header, id, revision), events);
                 }
                 Err(too_large) => {
                     watcher.state = State::Compacted;

@@ -1,6 +1,10 @@
 //! Events in memory: those of one revision, and those of an interval of revisions.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    ops::Range,
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use quorate_client::change_feed::KeyChange;
@@ -89,10 +93,10 @@ impl Batch {
         }
     }
 
-    /// Returns the events in `range`, in key order.
-    pub(super) fn within(&self, range: &KeyRange) -> &[pb::Event] {
-        let rest = &self.events[self.events.partition_point(|it| *key_of(it) < range.start)..];
-        &rest[..rest.partition_point(|event| range.contains(key_of(event)))]
+    /// Returns the positions of the events in `range`.
+    pub(super) fn within(&self, range: &KeyRange) -> Range<usize> {
+        let first = self.events.partition_point(|event| *key_of(event) < range.start);
+        first..first + self.events[first..].partition_point(|event| range.contains(key_of(event)))
     }
 
     pub(super) fn has_dropped(&self, range: &KeyRange) -> bool {
@@ -106,7 +110,7 @@ pub(super) struct Log {
     pub(super) first: i64,
     pub(super) resolved: i64,
     pub(super) bytes: usize,
-    batches: VecDeque<Batch>,
+    batches: VecDeque<Arc<Batch>>,
     /// The key and revision of each event, so that a watcher of few keys resumes without a scan.
     by_key: BTreeSet<(Bytes, i64)>,
     /// The revisions with dropped events, which `by_key` lacks.
@@ -132,7 +136,7 @@ impl Log {
         batch.events.shrink_to_fit();
         self.by_key.extend(batch.events.iter().map(|it| (key_of(it).clone(), batch.revision)));
         self.bytes += batch.bytes;
-        self.batches.push_back(batch);
+        self.batches.push_back(Arc::new(batch));
     }
 
     /// Evicts the oldest revisions until at most `max_bytes` remain.
@@ -155,7 +159,7 @@ impl Log {
         range: &KeyRange,
         from: i64,
         to: i64,
-    ) -> Box<dyn Iterator<Item = &Batch> + '_> {
+    ) -> Box<dyn Iterator<Item = &Arc<Batch>> + '_> {
         let position = |revision| self.batches.partition_point(|it| it.revision < revision);
         let span = position(from)..position(to + 1);
         if span.len() > SHORT_SCAN {

@@ -1,6 +1,9 @@
 //! One watcher: its options, its cursor, and the responses that it reads from a log.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -113,7 +116,8 @@ impl Watcher {
     }
 
     pub(super) fn is_affected_by(&self, batch: &Batch) -> bool {
-        batch.has_dropped(&self.range) || batch.within(&self.range).iter().any(|it| self.wants(it))
+        batch.has_dropped(&self.range)
+            || batch.within(&self.range).any(|at| self.wants(&batch.events[at]))
     }
 
     pub(super) fn has_backlog(&self) -> bool {
@@ -151,7 +155,7 @@ impl Watcher {
 
     /// Advances through `log`, which contains `next`, by one response. Returns the response's
     /// revision and events, or fails with a revision that was too large to keep.
-    pub(super) fn read(&mut self, log: &Log) -> Result<(i64, Vec<pb::Event>), i64> {
+    pub(super) fn read(&mut self, log: &Log) -> Result<(i64, Vec<EventRef>), i64> {
         let to = self.last.min(log.resolved);
         let mut batches =
             log.search(&self.range, self.next, to).filter(|batch| self.is_affected_by(batch));
@@ -161,7 +165,7 @@ impl Watcher {
         let (mut events, mut bytes, mut revision, mut next) = (Vec::new(), 0, 0, to + 1);
         for (count, batch) in ahead.into_iter().chain(batches).enumerate() {
             let more = if count < limit { self.select(batch) } else { None };
-            bytes += more.iter().flatten().map(pb::Event::encoded_len).sum::<usize>();
+            bytes += more.iter().flatten().map(|it| it.get().encoded_len()).sum::<usize>();
             match more {
                 Some(more) if count == 0 => events = more,
                 None if count == 0 => return Err(batch.revision),
@@ -181,43 +185,60 @@ impl Watcher {
     }
 
     /// Returns its events of `batch` in the order of their writes, unless a part was dropped.
-    fn select(&self, batch: &Batch) -> Option<Vec<pb::Event>> {
+    fn select(&self, batch: &Arc<Batch>) -> Option<Vec<EventRef>> {
         if batch.has_dropped(&self.range) || (self.prev_kv && batch.lacks_previous) {
             return None;
         }
-        let copy = |event: &pb::Event| pb::Event {
-            r#type: event.r#type,
-            kv: event.kv.clone(),
-            prev_kv: event.prev_kv.as_ref().filter(|_| self.prev_kv).cloned(),
-        };
-        let wanted = batch.within(&self.range).iter().filter(|event| self.wants(event));
-        let mut events: Vec<_> = wanted.map(copy).collect();
-        events.sort_by_key(|event| batch.ordinals.get(key_of(event)).copied().unwrap_or(0));
+        let wanted = batch.within(&self.range).filter(|at| self.wants(&batch.events[*at]));
+        let mut events: Vec<_> = wanted.map(|at| EventRef(Arc::clone(batch), at)).collect();
+        events.sort_by_key(|event| batch.ordinals.get(key_of(event.get())).copied().unwrap_or(0));
         Some(events)
     }
 
-    /// Sends `events` in the empty `response`, or in fragments if the client allows that.
-    pub(super) fn send(
-        &self,
-        mut response: pb::WatchResponse,
-        events: Vec<pb::Event>,
-        mut send: impl FnMut(pb::WatchResponse),
-    ) {
-        if !self.fragment {
-            return send(pb::WatchResponse { events, ..response });
-        }
-        response.fragment = true;
-        let empty = response.clone();
-        let mut bytes = empty.encoded_len();
-        for event in events {
-            let size = 1 + prost::length_delimiter_len(event.encoded_len()) + event.encoded_len();
-            if bytes + size >= MAX_MESSAGE_BYTES && !response.events.is_empty() {
-                send(std::mem::replace(&mut response, empty.clone()));
-                bytes = empty.encoded_len();
+    /// Prepares to send `events` in copies of the empty `response`.
+    pub(super) fn deliver(&self, response: pb::WatchResponse, events: Vec<EventRef>) -> Delivery {
+        Delivery { response, events: events.into(), prev_kv: self.prev_kv, fragment: self.fragment }
+    }
+}
+
+/// An event of a batch, which all watchers share.
+pub(super) struct EventRef(Arc<Batch>, usize);
+
+impl EventRef {
+    fn get(&self) -> &pb::Event {
+        &self.0.events[self.1]
+    }
+}
+
+/// Yields one response, or its fragments, which are built only as the client takes them.
+#[derive(Default)]
+pub(super) struct Delivery {
+    response: pb::WatchResponse,
+    events: VecDeque<EventRef>,
+    prev_kv: bool,
+    fragment: bool,
+}
+
+impl Iterator for Delivery {
+    type Item = pb::WatchResponse;
+
+    fn next(&mut self) -> Option<pb::WatchResponse> {
+        self.events.front()?;
+        let mut response = pb::WatchResponse { fragment: true, ..self.response.clone() };
+        let mut bytes = response.encoded_len();
+        while let Some(pb::Event { r#type, kv, prev_kv }) = self.events.front().map(EventRef::get) {
+            let prev_kv = prev_kv.as_ref().filter(|_| self.prev_kv).cloned();
+            let event = pb::Event { r#type: *r#type, kv: kv.clone(), prev_kv };
+            if self.fragment {
+                bytes += 1 + prost::length_delimiter_len(event.encoded_len()) + event.encoded_len();
+                if bytes >= MAX_MESSAGE_BYTES && !response.events.is_empty() {
+                    return Some(response);
+                }
             }
-            bytes += size;
             response.events.push(event);
+            self.events.pop_front();
         }
-        send(pb::WatchResponse { fragment: false, ..response });
+        self.events.shrink_to_fit();
+        Some(pb::WatchResponse { fragment: false, ..response })
     }
 }
