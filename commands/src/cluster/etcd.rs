@@ -9,7 +9,7 @@ use crate::exit::{CliFailure, CliResult};
 /// # Errors
 /// The port is in use, or the gateway is running on another one.
 pub(super) fn add(cluster: &mut ClusterDescription, port: Option<u16>) -> CliResult {
-    if let Some(gateway) = cluster.members_with_role(ProcessRole::Etcd).next() {
+    if let Some(gateway) = cluster.members.iter().find(|it| it.role == ProcessRole::Etcd) {
         if port.is_none() || gateway.ports().next() == port {
             return Ok(());
         }
