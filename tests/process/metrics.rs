@@ -69,7 +69,9 @@ async fn metrics_page_lists_every_metric() {
     let workspace = Workspace::open().unwrap();
     let pages = workspace.texts("md").unwrap();
     let (_, manual) = pages.iter().find(|(path, _)| path == PATH).unwrap();
-    let nodes = [("store", &cluster.stores[0]), ("placement", &cluster.placements[0])];
+    let gateway = cluster.start_gateway(1, &[]);
+    let nodes =
+        [("store", &cluster.stores[0]), ("placement", &cluster.placements[0]), ("etcd", &gateway)];
     let tables = nodes.map(|(name, node)| {
         let old = tables::table(manual, name).unwrap_or_default();
         (name, generate_table(&node.page("/metrics").unwrap().body, old))

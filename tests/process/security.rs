@@ -1,6 +1,7 @@
 //! TLS and roles as an operator sets them up: certificates, their renewal, and enabling TLS under
 //! load.
 
+mod etcd;
 mod foreign;
 mod forwarding;
 mod keyspaces;

@@ -2,6 +2,7 @@
 
 mod deployment;
 mod kv;
+mod serving;
 
 use quorate_tests::process::TestProcess;
 use tonic::transport::{Channel, Endpoint};

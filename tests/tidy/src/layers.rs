@@ -1,7 +1,14 @@
 //! The direction of imports between the layers of a crate.
 
 /// The directories whose modules are layers, each with its layers, lowest first.
-pub const STACKS: [(&str, &[&str]); 5] = [
+pub const STACKS: [(&str, &[&str]); 6] = [
+    (
+        "etcd/src/shell/",
+        &[
+            "grpc", "json", "outbound", "inbound", "node", "peer", "call", "routes", "pages",
+            "server",
+        ],
+    ),
     (
         "placement/src/core/",
         &["cluster", "changes", "replicated", "scheduling", "health", "leader", "driver"],

@@ -4,7 +4,6 @@
 //! flow control window, and block the requests that it waits for.
 
 #[cfg(test)]
-#[path = "inbound_tests.rs"]
 mod tests;
 
 use std::any::TypeId;

@@ -1,0 +1,179 @@
+//! The gateway's port: JSON, status pages, members, limits and shutdown.
+
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use futures::{future::try_join_all, stream};
+use quorate_etcd::core::limits::{Limits, MIN_MEMORY_MIB};
+use quorate_etcd::pb::{
+    self, kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
+};
+use quorate_tests::process::{Cluster, ClusterShape, TestProcess, until};
+use serde_json::{Value, json};
+use tonic::{Code, codec::CompressionEncoding};
+
+use super::channel;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// An HTTP/1.1 connection that shows the chunks of a response.
+struct Http(BufReader<TcpStream>);
+
+impl Http {
+    fn to(gateway: &TestProcess) -> Self {
+        let socket = TcpStream::connect(&gateway.address).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+        Self(BufReader::new(socket))
+    }
+
+    fn send(&mut self, path: &str, length: usize, body: &str) -> std::io::Result<()> {
+        let text =
+            format!("POST {path} HTTP/1.1\r\nHost: a\r\nContent-Length: {length}\r\n\r\n{body}");
+        self.0.get_mut().write_all(text.as_bytes())
+    }
+
+    /// Returns the status, and the body or its first chunk.
+    fn post(&mut self, path: &str, body: &str) -> (u16, Value) {
+        self.send(path, body.len(), body).unwrap();
+        let head: Vec<_> =
+            (&mut self.0).lines().map(Result::unwrap).take_while(|it| !it.is_empty()).collect();
+        let body = match head.iter().find_map(|line| line.strip_prefix("Content-Length: ")) {
+            Some(length) => serde_json::from_str(&self.read(length.parse().unwrap())).unwrap(),
+            None => self.chunk().unwrap(),
+        };
+        (head[0][9..12].parse().unwrap(), body)
+    }
+
+    fn chunk(&mut self) -> Option<Value> {
+        let length = (&mut self.0).lines().next().unwrap().unwrap();
+        let chunk = self.read(u64::from_str_radix(&length, 16).unwrap() + 2);
+        (length != "0")
+            .then(|| serde_json::from_str(chunk.strip_suffix("\n\r\n").unwrap()).unwrap())
+    }
+
+    fn read(&mut self, length: u64) -> String {
+        std::io::read_to_string((&mut self.0).take(length)).unwrap()
+    }
+}
+
+fn await_use(gateway: &TestProcess, resource: &str, is_wanted: impl Fn(usize) -> bool) {
+    let name = format!("quorate_etcd_used{{resource=\"{resource}\"}} ");
+    until(&name, TIMEOUT, || {
+        let page = gateway.page("/metrics").map_err(|error| error.to_string())?.body;
+        let used = page.lines().find_map(|line| line.strip_prefix(&name)).unwrap();
+        if is_wanted(used.parse().unwrap()) { Ok(()) } else { Err(used.to_owned()) }
+    });
+}
+
+#[test]
+fn a_gateway_without_a_cluster_is_live_and_refuses_calls() {
+    let home = tempfile::tempdir().unwrap();
+    let mut gateway = TestProcess::gateway(home.path(), 1, vec!["--placement=127.0.0.1:0".into()]);
+    gateway.start();
+    let version =
+        until("/version", TIMEOUT, || gateway.page("/version").map_err(|it| it.to_string()));
+    assert!(version.body.contains(r#""etcdcluster":"3.6.0""#));
+    for (path, status) in [("/livez", 200), ("/health", 503), ("/ready?local=1", 503), ("/v2", 404)]
+    {
+        assert_eq!(gateway.page(path).unwrap().status, status, "{path}");
+    }
+    assert_eq!(Http::to(&gateway).post("/v3/kv/range", "{}").1["code"], 14);
+    assert_eq!(Http::to(&gateway).post("/v3/watch", "{}").1["error"]["code"], 14);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn json_clients_are_served_until_their_gateway_stops() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    let [gateway, mut other] = [1, 2].map(|number| cluster.start_gateway(number, &[]));
+    let mut watch = Http::to(&other);
+    let (_, created) = watch.post("/v3/watch", r#"{"create_request":{"key":"YQ=="}}"#);
+    assert_eq!(created["result"]["created"], true);
+
+    let mut http = Http::to(&gateway);
+    assert_eq!(http.post("/v3/lease/grant", r#"{"TTL":"600","ID":7}"#).1["ID"], "7");
+    let (_, put) = http.post("/v3beta/kv/put", r#"{"key":"YQ==","value":null,"lease":7}"#);
+    let at = put["header"]["revision"].as_str().unwrap();
+    let kv = json!({ "key": "YQ==", "create_revision": at, "mod_revision": at, "version": "1", "lease": "7" });
+    assert_eq!(watch.chunk().unwrap()["result"]["events"], json!([{ "kv": kv }]));
+    let range = r#"{"key":"AA==","rangeEnd":"AA==","sort_order":"DESCEND","sort_target":3}"#;
+    assert_eq!(http.post("/v3/kv/range", range).1["kvs"], json!([kv]));
+    assert_eq!(http.post("/v3/lease/keepalive", r#"{"ID":7}{"ID":8}"#).1["result"]["TTL"], "600");
+    assert_eq!(http.chunk().unwrap()["result"]["ID"], "8");
+    assert_eq!(http.chunk(), None);
+
+    for (path, body, status, code, text) in [
+        ("kv/range", "", 400, 3, "etcdserver: key is not provided"),
+        ("kv/range", "{", 400, 3, "unexpected EOF"),
+        ("kv/range", r#"{"key":"YQ==","sort_order":9}"#, 400, 3, "invalid sort option"),
+        ("kv/lease/revoke", r#"{"ID":8}"#, 404, 5, "etcdserver: requested lease not found"),
+        ("auth/authenticate", "{}", 400, 9, "etcdserver: authentication is not enabled"),
+        ("maintenance/snapshot", "{}", 501, 12, "does not implement /v3/maintenance/snapshot"),
+        ("nothing", "{}", 404, 5, "Not Found"),
+    ] {
+        let (found, error) = http.post(&format!("/v3/{path}"), body);
+        assert_eq!((found, &error["code"]), (status, &json!(code)), "{path}: {error}");
+        assert!(error["message"].as_str().unwrap().contains(text), "{error}");
+    }
+
+    let mut await_members = |count| {
+        until("the members and their leader", TIMEOUT, || {
+            let members = http.post("/v3/cluster/member/list", "").1["members"].take();
+            let leader = http.post("/v3/maintenance/status", "").1["leader"].take();
+            let is_right = members.as_array().unwrap().len() == count && members[0]["ID"] == leader;
+            if is_right { Ok(members) } else { Err(members.to_string()) }
+        })
+    };
+    await_members(2);
+    other.terminate();
+    assert_eq!(watch.chunk().unwrap()["error"]["message"], "etcdserver: server stopped");
+    assert!(other.wait_for_exit(TIMEOUT).success());
+    assert_eq!(await_members(1)[0]["clientURLs"], json!([format!("http://{}", gateway.address)]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_beyond_a_limit_are_refused_and_their_memory_returns() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    let gateway = cluster.start_gateway(1, &[&format!("--memory-mib={MIN_MEMORY_MIB}")]);
+    let limits = Limits::for_memory_mib(MIN_MEMORY_MIB);
+    let mut kv = KvClient::new(channel(&gateway)).send_compressed(CompressionEncoding::Gzip);
+    let put = |kib: usize| pb::PutRequest {
+        key: "a".into(),
+        value: vec![1; kib << 10].into(),
+        ..Default::default()
+    };
+    assert_eq!(kv.put(put(1_536)).await.unwrap_err().message(), "etcdserver: request is too large");
+    assert_eq!(kv.put(put(2_048)).await.unwrap_err().code(), Code::ResourceExhausted);
+
+    // Incomplete requests take the memory for large requests, but not that for small ones.
+    let start = format!("{{\"value\":\"{}", "A".repeat(3 << 20));
+    let mut uploads = [Http::to(&gateway), Http::to(&gateway)];
+    uploads.iter_mut().for_each(|http| http.send("/v3/kv/put", 4 << 20, &start).unwrap());
+    await_use(&gateway, "request_bytes", |used| used >= limits.request_bytes / 4 * 3);
+    assert_eq!(kv.put(put(1_500)).await.unwrap_err().message(), "etcdserver: too many requests");
+    kv.put(put(1)).await.unwrap();
+    drop(uploads);
+    await_use(&gateway, "request_bytes", |used| used == 0);
+    kv.put(put(1_500)).await.unwrap();
+
+    // A response stays charged while its client does not read it.
+    let ranges =
+        json!({ "success": vec![json!({ "request_range": { "key": "YQ==" } }); 8] }).to_string();
+    let mut unread = Http::to(&gateway);
+    unread.send("/v3/kv/txn", ranges.len(), &ranges).unwrap();
+    await_use(&gateway, "response_bytes", |used| used > 15 << 20);
+    drop(unread);
+    await_use(&gateway, "response_bytes", |used| used == 0);
+
+    let leases = LeaseClient::new(channel(&gateway));
+    let open = |_| async { leases.clone().lease_keep_alive(stream::pending()).await };
+    let streams = try_join_all((1..limits.streams).map(open)).await.unwrap();
+    let mut last = Http::to(&gateway);
+    assert_eq!(last.post("/v3/watch", r#"{"create_request":{"key":"Yg=="}}"#).0, 200);
+    let mut watches = WatchClient::new(channel(&gateway));
+    assert_eq!(watches.watch(stream::empty()).await.unwrap_err().code(), Code::ResourceExhausted);
+    kv.put(put(1)).await.unwrap();
+    drop(last);
+    await_use(&gateway, "streams", |used| used == streams.len());
+    watches.watch(stream::empty()).await.unwrap();
+}
