@@ -46,6 +46,7 @@ use quorate_store::core::state::journal::watch_log::RETENTION_BYTES;
 use serde_json::Value;
 use tokio::{task::JoinHandle, time::Instant};
 
+pub(crate) use self::restore::CHECKPOINT_KEY as RESTORE_CHECKPOINT_KEY;
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Format, OutputArgs, Table};
 
@@ -53,7 +54,7 @@ use crate::output::{self, Format, OutputArgs, Table};
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
 /// Deadline for scanning one page of keys or restoring one chunk, unless `--timeout` is given. It
 /// outlasts locks and elections.
-const STEP_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Maximum number of concurrent chunk transfers.
 const MAX_TRANSFERS: usize = 4;
 
@@ -139,7 +140,7 @@ impl ByteThrottle {
 }
 
 /// Fails if the cluster version is below `needed`. Returns a lower bound of the version.
-async fn require_version(client: &Client, needed: u32) -> CliResult<u32> {
+pub(crate) async fn require_version(client: &Client, needed: u32) -> CliResult<u32> {
     let version = match client.placement().status().await {
         Ok(status) => status.cluster_version,
         // Reading the status requires the `monitor` role. A permission error shows that the cluster
@@ -168,7 +169,7 @@ fn with_resume_hint(failure: CliFailure) -> CliFailure {
 }
 
 /// Prints the result: a sentence in table format, otherwise one row or JSON object.
-fn report(
+pub(crate) fn report(
     output_args: OutputArgs,
     sentence: &str,
     fields: Vec<(&'static str, Value)>,

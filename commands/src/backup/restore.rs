@@ -12,6 +12,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::bulk::{BulkRecord, Ingestion};
 use quorate_client::{Client, ClientOptions, KeyRange, Swap, Timestamp};
+use quorate_etcd::core::{epoch, layout};
 use quorate_proto::limits::{MAX_KEY_BYTES, ROLES_AND_RESTORE_SINCE};
 use quorate_proto::{Tso, key, wire::placement::SplitRegionRequest};
 use serde::{Deserialize, Serialize};
@@ -34,7 +35,7 @@ use crate::kv::{self, as_of::AsOf, progress::FileProgress};
 use crate::output::{self, OutputArgs};
 
 /// The key of the restore checkpoint, appended to the restore's prefix.
-pub(super) const CHECKPOINT_KEY: &[u8] = b"\0quorate/unfinished-restore";
+pub(crate) const CHECKPOINT_KEY: &[u8] = b"\0quorate/unfinished-restore";
 /// Split keys per request: the most that a region accepts in one split.
 const SPLIT_KEYS: usize = 64;
 /// Minimum span size for SST ingestion. Smaller spans use ordinary writes.
@@ -213,6 +214,11 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
         .await
         .map_err(|error| with_resume_hint(error.into()))?;
 
+    let has_epoch = async { job.client.begin().await?.get(layout::epoch_key()).await };
+    if job.prefix.is_empty() && matches!(has_epoch.await, Ok(Some(_))) {
+        output::note("to serve restored data through etcd's API, run `quorate etcd reset`");
+    }
+
     let (keys, bytes) = (manifest.sum(|chunk| chunk.keys), manifest.sum(|chunk| chunk.bytes));
     let mut sentence = format!(
         "restored {}: {} ({expired} expired since), {} in {}",
@@ -332,7 +338,12 @@ impl RestoreJob<'_> {
     async fn check_empty(&self) -> CliResult {
         let KeyRange { start, end } = quorate_client::prefix(&self.prefix);
         let raw = self.client.scan(start.clone(), end.clone(), 1).await?;
-        let transactional = self.client.begin().await?.scan(start, end, 1).await?;
+        let txn = self.client.begin().await?;
+        let mut transactional = txn.scan(start, end.clone(), 1).await?;
+        // A new cluster may already have etcd gateways.
+        while let Some((key, _)) = transactional.pop_if(|(key, _)| epoch::is_bookkeeping(key)) {
+            transactional = txn.scan(quorate_client::only(&key).end, end.clone(), 1).await?;
+        }
         let Some((key, _)) = raw.first().or(transactional.first()) else { return Ok(()) };
         let options = match self.plan {
             Some(_) => "or pass an unused --into-prefix",

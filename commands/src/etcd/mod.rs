@@ -1,16 +1,33 @@
 //! `quorate etcd`: serves etcd's API, and manages its data.
 
+mod import;
+mod reset;
 mod serve;
 
 pub(crate) use self::serve::run_gateway;
 pub use self::serve::serve;
+pub use self::{import::EtcdImportArgs, reset::EtcdResetArgs};
 use crate::exit::CliResult;
 
 // The subcommands apart from `serve`, whose flags are generated from its settings.
 #[derive(Debug, clap::Subcommand)]
-pub enum EtcdCommand {}
+pub enum EtcdCommand {
+    /// Copy a live etcd with its revisions and leases, and verify the copy
+    ///
+    /// The command follows the source's writes until they stop. Gateways serve only after it has
+    /// finished. After an interruption, run it again.
+    Import(EtcdImportArgs),
+    /// Let gateways serve again after a restore or a recovery
+    ///
+    /// This compacts all earlier revisions, so that clients list again. It also revokes all leases,
+    /// and deletes their keys.
+    Reset(EtcdResetArgs),
+}
 
 /// Runs the command.
 pub(crate) async fn run(command: EtcdCommand) -> CliResult {
-    match command {}
+    match command {
+        EtcdCommand::Import(args) => import::run(args).await,
+        EtcdCommand::Reset(args) => reset::run(args).await,
+    }
 }

@@ -275,7 +275,7 @@ impl Job<'_> {
             let wanted = (keys, leases);
             return Err(mismatch(&format!("it has {stored:?} keys and leases, not {wanted:?}")));
         }
-        let done = Imported { keys, leases, source_revision, revision: source_revision + 1 };
+        let done = Imported { keys, leases, source_revision, revision: source_revision };
         Ok(matches!(self.stage, Stage::Finish).then_some(done))
     }
 }

@@ -1,0 +1,138 @@
+//! `etcd import`: copies a live etcd into the cluster.
+
+use std::cell::Cell;
+use std::mem::discriminant;
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
+
+use quorate_etcd::import::{self, Progress, Source};
+use quorate_etcd::pb::AuthenticateRequest;
+use quorate_proto::tls::{self, Dialer, TlsFiles};
+use serde_json::json;
+
+use super::reset::{connect, failure, wait_for_gateways};
+use crate::cluster::find::ConnectArgs;
+use crate::exit::{CliFailure, CliResult};
+use crate::output::{self, OutputArgs, plural};
+use crate::{backup, duration};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time between two messages about the same stage.
+const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Arguments of `etcd import`.
+#[derive(Debug, clap::Args)]
+pub struct EtcdImportArgs {
+    /// Client address of one member of the etcd to import: HOST:PORT, or an http or https URL
+    endpoint: String,
+    /// Cut over once the source has had no writes for this long
+    #[arg(long, value_name = "DURATION", default_value = "5s",
+          value_parser = |text: &str| duration::parse(text).ok_or("expected a duration such as 5s"))]
+    idle: Duration,
+    /// Keep following the source until this file exists
+    #[arg(long, value_name = "FILE")]
+    cut_over_file: Option<PathBuf>,
+    /// Connect to the source with TLS, and trust the authorities in this PEM file
+    #[arg(long, value_name = "FILE")]
+    source_ca: Option<PathBuf>,
+    /// Client certificate for the source
+    #[arg(long, value_name = "FILE", requires_all = ["source_ca", "source_key"])]
+    source_cert: Option<PathBuf>,
+    /// Private key of that certificate
+    #[arg(long, value_name = "FILE", requires = "source_cert")]
+    source_key: Option<PathBuf>,
+    /// A user of the source who may read all keys; the password is taken from ETCDCTL_PASSWORD
+    #[arg(long, value_name = "NAME")]
+    source_user: Option<String>,
+    #[command(flatten)]
+    output_args: OutputArgs,
+    #[command(flatten)]
+    connection: ConnectArgs,
+}
+
+pub(super) async fn run(args: EtcdImportArgs) -> CliResult {
+    let (source, client) = (args.source()?, connect(&args.connection).await?);
+    let may_cut_over =
+        |idle| idle >= args.idle && args.cut_over_file.as_ref().is_none_or(|file| file.exists());
+    let reported = Cell::new(None::<(_, Instant)>);
+    let report = |progress: Progress| {
+        let stage = discriminant(&progress);
+        if reported.get().is_none_or(|(last, at)| last != stage || at.elapsed() > REPORT_INTERVAL) {
+            reported.set(Some((stage, Instant::now())));
+            output::note(&args.describe(progress));
+        }
+    };
+    let done = import::import(&client, source, &may_cut_over, &report).await.map_err(|error| {
+        if reported.get().is_some() {
+            output::note(
+                "the import is unfinished: run it again to resume, or discard it with `quorate \
+                 etcd reset --force`",
+            );
+        }
+        failure(error)
+    })?;
+    wait_for_gateways().await;
+    let sentence = format!(
+        "imported and verified {} and {} as of revision {}; gateways continue at revision {}. Point \
+         the clients at them now: later writes to the source are not copied",
+        plural(done.keys, "key"),
+        plural(done.leases, "lease"),
+        done.source_revision,
+        done.revision
+    );
+    let fields = vec![
+        ("keys", json!(done.keys)),
+        ("leases", json!(done.leases)),
+        ("source_revision", json!(done.source_revision)),
+        ("revision", json!(done.revision)),
+    ];
+    backup::report(args.output_args, &sentence, fields)
+}
+
+impl EtcdImportArgs {
+    fn source(&self) -> CliResult<Source> {
+        let (scheme, address) = self.endpoint.split_once("://").unwrap_or(("", &self.endpoint));
+        let address = address.trim_end_matches('/');
+        let invalid =
+            || CliFailure::error("the endpoint must be one HOST:PORT, or an http or https URL");
+        let endpoint = tls::endpoint(address).ok().filter(|it| it.uri().port().is_some());
+        let endpoint =
+            endpoint.filter(|_| !address.contains([',', '/', '@'])).ok_or_else(invalid)?;
+        let dialer = match (scheme, &self.source_ca) {
+            ("" | "http", None) => Dialer::default(),
+            ("" | "https", Some(ca)) => {
+                let files = match self.source_cert.as_ref().zip(self.source_key.as_ref()) {
+                    Some((cert, key)) => TlsFiles::new(ca).with_identity(cert, key),
+                    None => TlsFiles::new(ca),
+                };
+                Dialer::tls(files).map_err(|error| CliFailure::error(error.to_string()))?
+            }
+            ("https", None) => return Err(CliFailure::error("an https URL needs --source-ca")),
+            ("http", Some(_)) => return Err(CliFailure::error("--source-ca needs an https URL")),
+            _ => return Err(invalid()),
+        };
+        let login = self.source_user.clone().map(|name| match std::env::var("ETCDCTL_PASSWORD") {
+            Ok(password) => Ok(AuthenticateRequest { name, password }),
+            Err(_) => Err(CliFailure::error("--source-user needs a password in ETCDCTL_PASSWORD")),
+        });
+        let channel = dialer.connect_lazy(&endpoint.connect_timeout(CONNECT_TIMEOUT));
+        Ok(Source::new(address.to_owned(), channel, login.transpose()?))
+    }
+
+    fn describe(&self, progress: Progress) -> String {
+        match progress {
+            Progress::Copying(keys) => format!("copying: {} left", plural(keys, "key")),
+            Progress::Verifying(keys) => format!("verifying: {} left", plural(keys, "key")),
+            Progress::Retrying(reason) => format!("retrying: {reason}"),
+            Progress::Following => {
+                let file = self.cut_over_file.as_ref();
+                format!(
+                    "following the source: stop its clients{}; the cut-over begins after {} without \
+                     writes",
+                    file.map_or(String::new(), |file| format!(" and create {}", file.display())),
+                    output::format_duration(self.idle)
+                )
+            }
+        }
+    }
+}

@@ -1,0 +1,86 @@
+//! `etcd reset`: lets gateways serve again after a restore or a recovery.
+
+use quorate_client::Client;
+use quorate_etcd::core::epoch::{self, ResetOptions};
+use quorate_etcd::core::error::Error;
+use quorate_etcd::core::revision::MAX_REVISION;
+use quorate_proto::limits::ALIGNED_COMMITS_SINCE;
+use serde_json::json;
+
+use crate::backup;
+use crate::cluster::find::ConnectArgs;
+use crate::exit::{CliFailure, CliResult};
+use crate::output::{OutputArgs, plural};
+
+/// Arguments of `etcd reset`.
+#[derive(Debug, clap::Args)]
+pub struct EtcdResetArgs {
+    /// Reset even if no restore or recovery was detected, and discard an unfinished import
+    #[arg(long)]
+    force: bool,
+    /// Also continue above this revision
+    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..MAX_REVISION / 10 * 9))]
+    above: Option<i64>,
+    #[command(flatten)]
+    output_args: OutputArgs,
+    #[command(flatten)]
+    connection: ConnectArgs,
+}
+
+pub(super) async fn run(args: EtcdResetArgs) -> CliResult {
+    let client = connect(&args.connection).await?;
+    let options = ResetOptions { force: args.force, above: args.above.unwrap_or(0) };
+    let reset = epoch::reset(&client, options).await.map_err(failure)?;
+    let done = reset.unwrap_or_default();
+    let sentence = if reset.is_some() {
+        wait_for_gateways().await;
+        format!(
+            "reset etcd's API: it continues at revision {} with {}, and all earlier revisions are \
+             compacted; revoked {} and deleted {}",
+            done.revision,
+            plural(done.keys, "key"),
+            plural(done.revoked_leases, "lease"),
+            plural(done.deleted_keys, "key")
+        )
+    } else {
+        "etcd's API needs no reset; --force resets it anyway".to_owned()
+    };
+    let fields = vec![
+        ("reset", json!(reset.is_some())),
+        ("revision", json!(reset.map(|done| done.revision))),
+        ("keys", json!(reset.map(|done| done.keys))),
+        ("deleted_keys", json!(done.deleted_keys)),
+        ("revoked_leases", json!(done.revoked_leases)),
+    ];
+    backup::report(args.output_args, &sentence, fields)
+}
+
+/// Connects to a cluster in which a new epoch may begin.
+pub(super) async fn connect(connection: &ConnectArgs) -> CliResult<Client> {
+    let client = connection.client().await?;
+    backup::require_version(&client, ALIGNED_COMMITS_SINCE).await?;
+    if client.get(backup::RESTORE_CHECKPOINT_KEY).await?.is_some() {
+        return Err(CliFailure::error(
+            "a restore into this cluster is unfinished: wait for it, or run it again",
+        ));
+    }
+    Ok(client.with_deadline(connection.given_timeout().unwrap_or(backup::STEP_TIMEOUT)))
+}
+
+/// Gives running gateways time to find the new epoch, so that a script can use them at once.
+pub(super) async fn wait_for_gateways() {
+    tokio::time::sleep(3 * epoch::POLL_INTERVAL).await;
+}
+
+/// Shows the causes that etcd's error texts omit.
+pub(super) fn failure(error: Error) -> CliFailure {
+    if let Error::Timeout(cause) | Error::Undetermined(cause) = &error {
+        CliFailure::unavailable(format!("{cause}; run the command again"))
+    } else if let Error::Corrupt(what) = &error {
+        CliFailure::error(format!("the etcd data is damaged: {what}"))
+    } else if error == Error::NoLeader {
+        CliFailure::unavailable("a region has no quorum; see `quorate status`")
+    } else {
+        CliFailure::error(error.to_string())
+    }
+}
