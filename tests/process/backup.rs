@@ -4,7 +4,7 @@ mod clocks;
 mod encryption;
 mod forks;
 mod latest;
-mod point_in_time;
+pub(crate) mod point_in_time;
 mod pruning;
 mod released;
 

@@ -28,7 +28,7 @@ fn await_output(cluster: &Cluster, line: &str, code: i32, message: &str) -> Comm
 
 /// Makes a plan and runs the printed apply command. Replans if a surviving replica changed in
 /// between.
-fn recover(cluster: &Cluster, lost: &str) -> (Vec<Value>, String) {
+pub(crate) fn recover(cluster: &Cluster, lost: &str) -> (Vec<Value>, String) {
     until("a plan is carried out", TIMEOUT, || {
         let plan = await_output(
             cluster,

@@ -14,13 +14,13 @@ pub(super) const STREAM: &str = "stream repo --interval 200ms";
 const RAW_MARGIN_MS: u64 = 250;
 
 /// A running `backup stream`, which is killed on drop.
-pub(super) struct Stream {
+pub(crate) struct Stream {
     process: BackgroundCommand,
     log: tempfile::NamedTempFile,
 }
 
 impl Stream {
-    pub(super) fn start(cluster: &Cluster, line: &str) -> Self {
+    pub(crate) fn start(cluster: &Cluster, line: &str) -> Self {
         Self::of(command(cluster, line))
     }
 
@@ -37,14 +37,14 @@ impl Stream {
         assert!(fs::read_to_string(&self.log).unwrap().contains(message), "missing {message:?}");
     }
 
-    pub(super) fn wait_for(&self, message: &str) {
+    pub(crate) fn wait_for(&self, message: &str) {
         until("the stream prints a message", TIMEOUT, || {
             let log = fs::read_to_string(&self.log).unwrap();
             log.contains(message).then_some(()).ok_or(log)
         });
     }
 
-    pub(super) fn stop(self) {
+    pub(crate) fn stop(self) {
         // SAFETY: the pid is that of a child process that has not been reaped yet.
         assert_eq!(unsafe { libc::kill(self.process.id().cast_signed(), libc::SIGTERM) }, 0);
         self.assert_exits(0, "the change log ends at");
@@ -88,7 +88,7 @@ fn windows_until(at: u64, list: impl Fn(&str) -> CommandOutput) -> Vec<RangeIncl
     })
 }
 
-pub(super) async fn caught_up(cluster: &Cluster, client: &Client) -> Vec<RangeInclusive<u64>> {
+pub(crate) async fn caught_up(cluster: &Cluster, client: &Client) -> Vec<RangeInclusive<u64>> {
     windows_until(now(client).await, |line| backup(cluster, line))
 }
 

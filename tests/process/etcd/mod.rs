@@ -1,8 +1,12 @@
 //! etcd's API, on gateway processes.
 
 mod deployment;
+mod epochs;
+mod import;
 mod kv;
+mod leases;
 mod serving;
+mod session;
 
 use quorate_tests::process::TestProcess;
 use tonic::transport::{Channel, Endpoint};

@@ -1,0 +1,129 @@
+//! After a restore, a recovery or a fork, no client keeps a stale view. An outage needs no reset.
+
+use quorate_tests::process::{Cluster, ClusterShape, TestProcess};
+use serde_json::Value;
+
+use super::session::{LONG_TTL, Session, TIMEOUT, next, start};
+use crate::backup::point_in_time::{Stream, caught_up};
+use crate::{recovery, retried, run_cli};
+
+const ADVICE: &str = "run `quorate etcd reset`";
+
+fn reset(cluster: &Cluster) -> Value {
+    let output = run_cli(cluster, "etcd reset -o json --timeout 60").with_code(0);
+    serde_json::from_str(&output.stdout).unwrap()
+}
+
+async fn destroy(cluster: &Cluster, start: &'static str, end: &'static str) {
+    cluster.client().await.with_deadline(TIMEOUT).destroy_txn_range(start, end).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restores_need_a_reset_which_compacts_all_that_clients_have_seen() {
+    let repository = tempfile::tempdir().unwrap();
+    let link =
+        |it: &Cluster| std::os::unix::fs::symlink(&repository, it.home().join("repo")).unwrap();
+    let (cluster, gateway, session) = start().await;
+    link(&cluster);
+    session.grant(1, LONG_TTL).await;
+    for (key, lease) in [("a", 0), ("a", 0), ("lock", 1)] {
+        session.put(key, lease).await;
+    }
+    let saved = session.list().await.remove(0);
+    let stream = Stream::start(&cluster, "stream repo --interval 200ms");
+    stream.wait_for("builds on backup");
+    session.put("logged", 0).await;
+    caught_up(&cluster, &cluster.client().await).await;
+    stream.stop();
+    let seen = session.put("a", 0).await;
+    assert_eq!(reset(&cluster)["reset"], false);
+
+    let mut watch = session.watch(seen + 1).await;
+    run_cli(&cluster, "backup restore repo latest").assert_fails(1, &["not empty"]);
+    run_cli(&cluster, "backup restore repo latest --overwrite").with_code(0);
+    next(&mut watch).await.unwrap_err();
+    session.wait_for_refusal(ADVICE).await;
+    let done = reset(&cluster);
+    assert!(done["deleted_keys"] == 1 && done["revoked_leases"] == 1, "{done}");
+    session.assert_compacted(seen).await;
+    let restored = session.list().await.remove(0);
+    assert_eq!(
+        (restored.version, restored.create_revision),
+        (saved.version, saved.create_revision)
+    );
+    assert!(restored.mod_revision > seen);
+    let seen = session.put("lost", 0).await;
+    drop((gateway, cluster));
+
+    // A new cluster counts as empty although its gateway has founded an epoch.
+    let (cluster, _gateway, session) = start().await;
+    link(&cluster);
+    run_cli(&cluster, "backup restore repo --at latest").with_code(0);
+    session.wait_for_refusal(ADVICE).await;
+    let (client, checkpoint) = (cluster.client().await, "\0quorate/unfinished-restore");
+    retried("put", TIMEOUT, || client.put(checkpoint, "{}")).await;
+    run_cli(&cluster, "etcd reset").assert_fails(1, &["restore into this cluster is unfinished"]);
+    retried("delete", TIMEOUT, || client.delete(checkpoint)).await;
+    assert_eq!(reset(&cluster)["keys"], 2);
+    session.assert_compacted(seen).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn recoveries_and_range_deletions_are_found_by_a_gateway_that_starts_later() {
+    let mut cluster = Cluster::start(ClusterShape { placements: 1, ..Default::default() }).await;
+    let mut gateway = cluster.start_gateway(1, &[]);
+    let (session, ids) = (Session::new(&gateway), cluster.store_ids());
+    // From now on, the first store has every acknowledged write.
+    cluster.stores[2].kill();
+    session.put("b", 0).await;
+    let (seen, before) = (session.put("a", 0).await, session.list().await);
+    gateway.kill();
+    cluster.stores[1].kill();
+    recovery::recover(&cluster, &format!("{},{}", ids[1], ids[2]));
+    gateway.start();
+    session.wait_for_refusal(ADVICE).await;
+    reset(&cluster);
+    session.assert_compacted(seen).await;
+    assert_eq!(session.list().await, before);
+
+    let seen = session.put("c", 0).await;
+    gateway.kill();
+    destroy(&cluster, "__etcd/k/b", "__etcd/k/c").await;
+    assert_eq!(reset(&cluster)["keys"], 2);
+    destroy(&cluster, "__etcd/", "__etcd0").await;
+    gateway.start();
+    session.assert_compacted(seen).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn racing_gateways_share_an_epoch_which_survives_an_outage_but_not_a_fork() {
+    let mut cluster = Cluster::start(ClusterShape::small()).await;
+    let mut gateways = [1, 2].map(|number| {
+        let placement = format!("--placement={}", cluster.placement_addresses()[0]);
+        TestProcess::gateway(cluster.home(), number, vec![placement])
+    });
+    gateways.iter_mut().for_each(TestProcess::start);
+    let sessions = gateways.each_ref().map(Session::new);
+    let mut watch = sessions[1].watch(sessions[0].put("a", 0).await + 1).await;
+    for change in [TestProcess::kill, TestProcess::start] {
+        cluster.placements.iter_mut().chain(&mut cluster.stores).for_each(change);
+        change(&mut gateways[0]);
+    }
+    let seen = sessions[0].put("b", 0).await;
+    assert!(!next(&mut watch).await.unwrap().events.is_empty());
+    assert_eq!(sessions[0].list().await, sessions[1].list().await);
+
+    gateways[0].kill();
+    gateways[1].pause();
+    let placement = cluster.placement().await;
+    retried("fork", TIMEOUT, || placement.fork_history()).await;
+    gateways[0].start();
+    sessions[0].wait_for_refusal(ADVICE).await;
+    reset(&cluster);
+    // This gateway has missed the whole reset, and must not break the new epoch.
+    gateways[1].resume();
+    while next(&mut watch).await.is_ok() {}
+    for session in sessions.iter().rev() {
+        session.assert_compacted(seen).await;
+    }
+}

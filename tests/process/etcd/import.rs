@@ -1,0 +1,72 @@
+//! `etcd import`, with another cluster's gateway as the source.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::Command;
+
+use quorate_etcd::pb;
+use quorate_tests::process::{BackgroundCommand, TestProcess, isolated, program, until};
+
+use super::session::{LONG_TTL, Session, TIMEOUT, start};
+use crate::run_cli;
+
+/// Starts a second cluster. Waiting for a second `ClusterPermit` could deadlock.
+fn start_source(home: &Path) -> [TestProcess; 3] {
+    let flags = ["--id=1", "--initial-stores=1", "--replicas=1"].map(String::from);
+    let mut placement = TestProcess::new(home, "placement", 9, flags.to_vec());
+    placement.replace_flag(&format!("--members=1={}", placement.address));
+    let flags = vec![format!("--placement={}", placement.address)];
+    let store = TestProcess::new(home, "store", 9, flags.clone());
+    let mut processes = [placement, store, TestProcess::gateway(home, 9, flags)];
+    processes.iter_mut().for_each(TestProcess::start);
+    processes
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_resumes_follows_writes_and_serves_only_a_complete_copy() {
+    let (cluster, gateway, target) = start().await;
+    let [_placement, _store, source_gateway] = &start_source(cluster.home());
+    let source = Session::new(source_gateway);
+    source.grant(1, LONG_TTL).await;
+    source.grant(-2, LONG_TTL + 2).await;
+    source.fill("plain/", 3, 0).await;
+    source.fill("leased/", 1, 1).await;
+    let (log, go) = (cluster.home().join("import.log"), cluster.home().join("go"));
+    let line = format!("etcd import http://{} --idle 0s", source_gateway.address);
+    let follow = || {
+        let mut command = isolated(Command::new(program()), cluster.home());
+        command.args(line.split(' ')).arg("--cut-over-file").arg(&go);
+        command.args(["--placement", &cluster.placement_addresses()[0]]);
+        command.stderr(File::create(&log).unwrap());
+        let process = BackgroundCommand::start(command);
+        until("the import follows", TIMEOUT, || {
+            let text = fs::read_to_string(&log).unwrap();
+            text.contains("following").then_some(()).ok_or(text)
+        });
+        process
+    };
+    run_cli(&cluster, &format!("etcd import {}", gateway.address))
+        .assert_fails(1, &["target cluster"]);
+    drop(follow());
+    target.wait_for_refusal("is unfinished").await;
+    run_cli(&cluster, "etcd reset").assert_fails(1, &["is unfinished"]);
+
+    source.put("leased/0/1", -2).await;
+    source.revoke(1).await;
+    let revision = source.put("plain/0/1", -2).await;
+    source.kv().compact(pb::CompactionRequest { revision, physical: true }).await.unwrap();
+    let mut import = follow();
+    source.put("plain/0/1", 0).await;
+    let seen = source.put("late", -2).await;
+    fs::write(&go, "").unwrap();
+    let status = until("the import ends", TIMEOUT, || import.exit_status());
+    assert!(status.success(), "{:?}", fs::read_to_string(&log));
+
+    assert_eq!(target.list().await, source.list().await);
+    target.assert_compacted(seen - 1).await;
+    let lease = target.lease(-2).await;
+    assert_eq!((lease.granted_ttl, target.lease(1).await.ttl), (LONG_TTL + 2, -1));
+    assert_eq!(lease.keys, ["late", "leased/0/1"]);
+    run_cli(&cluster, &line).assert_fails(1, &["already has"]);
+    assert!(target.put("new", -2).await > seen);
+}
