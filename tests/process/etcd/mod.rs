@@ -1,5 +1,6 @@
 //! etcd's API, on gateway processes.
 
+mod concurrency;
 mod deployment;
 mod epochs;
 mod import;
@@ -7,6 +8,7 @@ mod kv;
 mod leases;
 mod serving;
 mod session;
+mod watches;
 
 use quorate_tests::process::TestProcess;
 use tonic::transport::{Channel, Endpoint};
