@@ -11,6 +11,8 @@
 #   --replicas N    replicas and placement members: 3 (default), or 5 on 5 hosts
 #   --seconds N     a fault lasts this long, and then until every operation has succeeded (default 3)
 #   --timeout N     seconds to wait for that (default 60)
+#   --gateways      load etcd's API instead: host N also runs gateway gN (together: gateways), one is
+#                   killed at each fault, and the regions of their keys split and merge
 #   --against-etcd  measure etcd's writes instead; by default after power loss and isolation
 #   --etcd FILE     the same with this etcd binary, instead of building one
 #
@@ -41,20 +43,25 @@ single_faults=(
     drop:c:s2 drop:s2:c drop:c:p1 drop:p1:c
     mtu:h1:rest mtu:s2:stores loss:h2:rest ahead:h1 behind:h1 cut:all:all power:all
 )
+gateway_faults=(
+    kill:gateways pause:g1 power:g2 cut:g3:rest drop:g1:s2 cut:c:g2
+    kill:h1 power:h2 cut:h1:rest loss:h3:rest ahead:h1 power:all
+)
 double_faults=(power:h1+h4 cut:h1+h4:rest cut:h1+h4:h2+h5 "power:s5,cut:s1:s3+s4" ahead:h1+h2)
 
-hosts="" replicas=3 seconds=3 timeout=60 against_etcd=false etcd="" faults=()
+hosts="" replicas=3 seconds=3 timeout=60 gateways=false against_etcd=false etcd="" faults=()
 while [ $# -gt 0 ]; do
-    [ "$1" = --against-etcd ] || needs_value "$1" $#
+    [ "$1" = --against-etcd ] || [ "$1" = --gateways ] || needs_value "$1" $#
     case "$1" in
     --quick) faults+=("${quick_faults[@]}"); shift ;;
     --hosts) hosts="$2"; shift 2 ;;
     --replicas) replicas="$2" hosts="${hosts:-$2}"; shift 2 ;;
     --seconds) seconds="$2"; shift 2 ;;
     --timeout) timeout="$2"; shift 2 ;;
+    --gateways) gateways=true; shift ;;
     --against-etcd) against_etcd=true; shift ;;
     --etcd) against_etcd=true etcd="$(realpath -e "$2")"; shift 2 ;;
-    -h | --help) sed -n '2,28s/^# \{0,1\}//p' "$0"; exit 0 ;;
+    -h | --help) sed -n '2,30s/^# \{0,1\}//p' "$0"; exit 0 ;;
     -*) fail "unknown option $1: see --help" ;;
     *) faults+=("$1"); shift ;;
     esac
@@ -70,7 +77,7 @@ fi
 run() {
     as_root env PATH="$PATH" TMPDIR="$work" QUORATE_KEEP="${QUORATE_KEEP:-}" \
         QUORATE_PROGRAM="$(realpath "$QUORATE")" "$harness" \
-        "$1" "$2" "$seconds" "$timeout" "$work/faultclient" "$etcd" "${@:3}" || passed=false
+        "$1" "$2" "$seconds" "$timeout" "$work/faultclient" "$etcd" "$gateways" "${@:3}" || passed=false
 }
 
 passed=true
@@ -78,6 +85,8 @@ if [ ${#faults[@]} -gt 0 ]; then
     run "${hosts:-3}" "$replicas" "${faults[@]}"
 elif "$against_etcd"; then
     run "${hosts:-3}" "$replicas" power:h1{,,} cut:h1:rest{,,}
+elif "$gateways"; then
+    run "${hosts:-3}" "$replicas" "${gateway_faults[@]}"
 elif [ "$replicas" = 5 ]; then
     run "$hosts" 5 "${double_faults[@]}"
 elif [ -n "$hosts" ]; then
@@ -86,5 +95,7 @@ else
     run 3 3 "${single_faults[@]}"
     run 5 3 "${single_faults[@]}"
     run 5 5 "${double_faults[@]}"
+    gateways=true
+    run 3 3 "${gateway_faults[@]}"
 fi
 "$passed"

@@ -24,7 +24,7 @@ pub(crate) enum ProcessFault {
 /// The clients that must make progress while a fault lasts.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RequiredClients {
-    /// No majority is left.
+    /// No majority, or no gateway, is left.
     None,
     /// Only a link of the clients has failed, so no server's response can steer client-go.
     Sdk,
@@ -44,7 +44,7 @@ impl Fault {
                 _ => None,
             };
             added.ok_or_else(|| format!("{part:?} is not a fault of this cluster: see --help"))?;
-            if matches!(words[..], [_, "all"] | [_, "all", "all"]) {
+            if matches!(words[..], [_, "all" | "gateways"] | [_, "all", "all"]) {
                 fault.required_clients = RequiredClients::None;
             } else if words.contains(&"c") {
                 fault.required_clients = fault.required_clients.min(RequiredClients::Sdk);
@@ -125,6 +125,7 @@ fn select(names: &str, servers: &[Node]) -> Option<Vec<Node>> {
                 Node::Clients => return name == "c",
                 Node::Member(host) => ('p', "members", host),
                 Node::Store(host) => ('s', "stores", host),
+                Node::Gateway(host) => ('g', "gateways", host),
             };
             ["all", group, &format!("{letter}{host}"), &format!("h{host}")].contains(&name)
         };

@@ -14,6 +14,7 @@ mod disk;
 mod driven;
 mod etcd;
 mod fault;
+mod gateways;
 mod layout;
 mod network;
 mod progress;
@@ -27,6 +28,7 @@ use std::process::{Command, ExitCode};
 use std::time::Duration;
 
 use fault::Fault;
+use network::Node;
 
 /// The options of a run, as `scripts/faults.sh` describes them.
 struct Options {
@@ -40,12 +42,16 @@ struct Options {
     timeout: Duration,
     go_client: PathBuf,
     etcd: Option<PathBuf>,
+    /// Whether the load uses etcd's API, through a gateway on each host.
+    has_gateways: bool,
+    servers: Vec<Node>,
     faults: Vec<Fault>,
 }
 
 impl Options {
     fn parse(arguments: &[String]) -> Result<Self, String> {
-        let [hosts, replicas, hold, timeout, go_client, etcd, faults @ ..] = arguments else {
+        let [hosts, replicas, hold, timeout, go_client, etcd, gateways, faults @ ..] = arguments
+        else {
             return Err("run this program through scripts/faults.sh".to_owned());
         };
         let number = |text: &str| text.parse::<u16>().map_err(|error| format!("{text:?}: {error}"));
@@ -53,7 +59,8 @@ impl Options {
         if !matches!((hosts, replicas), (3 | 5, 3) | (5, 5)) {
             return Err("use 3 hosts with 3 replicas, or 5 hosts with 3 or 5".to_owned());
         }
-        let servers = network::servers(hosts, replicas);
+        let (mut servers, has_gateways) = (network::servers(hosts, replicas), gateways == "true");
+        servers.extend((1..=hosts).filter(|_| has_gateways).map(Node::Gateway));
         let faults = faults.iter().map(|name| Fault::parse(name, &servers));
         Ok(Self {
             hosts,
@@ -63,6 +70,8 @@ impl Options {
             go_client: go_client.into(),
             etcd: (!etcd.is_empty()).then(|| etcd.into()),
             faults: faults.collect::<Result<_, _>>()?,
+            has_gateways,
+            servers,
         })
     }
 }
@@ -79,10 +88,11 @@ fn run() -> Result<(), String> {
         return runtime.block_on(driven::run(isolated, go_client.as_ref(), driver.args(rest)));
     }
     let options = Options::parse(&arguments)?;
-    let mut testbed = testbed::Testbed::new(isolated, options.hosts, options.replicas);
+    let mut testbed = testbed::Testbed::new(isolated, options.servers.clone());
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let failures = match &options.etcd {
         Some(program) => runtime.block_on(etcd::run(&options, &mut testbed, program)),
+        None if options.has_gateways => runtime.block_on(gateways::run(&options, &mut testbed)),
         None => runtime.block_on(quorate::run(&options, &mut testbed)),
     };
     if failures.is_empty() { Ok(()) } else { Err(failures.join(" ")) }

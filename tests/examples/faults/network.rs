@@ -13,12 +13,13 @@ use crate::system::{self, Isolated};
 /// The port on which every server listens.
 pub(crate) const PORT: u16 = 23000;
 
-/// An endpoint of the network. Host N, counted from 1, runs member N and store N.
+/// An endpoint of the network. Host N, counted from 1, runs member N, store N and gateway N.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Node {
     Clients,
     Member(usize),
     Store(usize),
+    Gateway(usize),
 }
 
 pub(crate) fn servers(stores: usize, members: usize) -> Vec<Node> {
@@ -32,6 +33,7 @@ impl Node {
             Self::Clients => "clients".to_owned(),
             Self::Member(host) => format!("placement-{host}"),
             Self::Store(host) => format!("store-{host}"),
+            Self::Gateway(host) => format!("etcd-{host}"),
         }
     }
 
@@ -52,6 +54,7 @@ impl Node {
             Self::Clients => 1,
             Self::Member(host) => 10 + host,
             Self::Store(host) => 20 + host,
+            Self::Gateway(host) => 30 + host,
         }
     }
 }

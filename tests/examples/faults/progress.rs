@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use quorate_tests::etcd::Activity;
 use tokio::task::JoinSet;
 
 /// Timeout for anything that must happen without a fault.
@@ -26,6 +27,7 @@ pub(crate) enum Kind {
     Admin,
     /// A merge or the move of a replica, from its request to its end.
     Operator,
+    Gateway(Activity),
 }
 
 impl Kind {
@@ -35,6 +37,7 @@ impl Kind {
             Self::Read(_) | Self::Write(_) | Self::Feed => 200,
             Self::Txn(_) | Self::Operator => 500,
             Self::Admin => 1000,
+            Self::Gateway(_) => 0,
         })
     }
 }

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 
 use crate::disk::Disk;
 use crate::fault::{Fault, ProcessFault};
-use crate::network::{self, Network, Node, PORT};
+use crate::network::{Network, Node, PORT};
 use crate::system::Isolated;
 
 /// The error of a wrong clock.
@@ -28,8 +28,8 @@ struct Machine {
 }
 
 impl Testbed {
-    pub(crate) fn new(isolated: Isolated, stores: usize, members: usize) -> Self {
-        let (home, servers) = (TempDir::new().unwrap(), network::servers(stores, members));
+    pub(crate) fn new(isolated: Isolated, servers: Vec<Node>) -> Self {
+        let home = TempDir::new().unwrap();
         let machine = |node: &Node| {
             let dir = home.path().join(node.name());
             std::fs::create_dir(&dir).unwrap();
@@ -44,10 +44,14 @@ impl Testbed {
     pub(crate) fn install(&mut self, process: &mut TestProcess) {
         let (node, machine) = self.machines.iter().find(|it| it.0.name() == process.name).unwrap();
         process.set_launcher(self.network.plug(*node));
+        machine.clock.install(process);
+        if matches!(node, Node::Gateway(_)) {
+            (process.address, process.status_address) = (node.address(PORT), node.address(PORT));
+            return process.replace_flag(&format!("--listen={}", node.address(PORT)));
+        }
         process.move_to((node.address(PORT), node.address(PORT + 1)));
         process.data = machine.disk.path.join("data");
         process.replace_flag(&format!("--data={}", process.data.display()));
-        machine.clock.install(process);
     }
 
     pub(crate) async fn inject(&self, fault: &Fault, processes: Vec<&mut TestProcess>) {

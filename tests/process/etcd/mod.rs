@@ -3,6 +3,7 @@
 mod concurrency;
 mod deployment;
 mod epochs;
+mod faults;
 mod import;
 mod kv;
 mod leases;
