@@ -218,7 +218,7 @@ impl Client<'_> {
                     let update = |_| async move { Client { load, gateway }.update(number).await };
                     join_all((0..3).map(update)).await;
                 }
-                6 if load.once_in(4) => {
+                6 if load.once_in(2) => {
                     // The first watcher must receive the whole log.
                     let revision = load.recent_revision().min(load.positions[0].load(Relaxed));
                     let _ = self.call(Request::Compact { revision }).await;

@@ -148,13 +148,14 @@ impl Case {
     }
 
     /// Creates a case with etcd gateways, which crash and pause while the regions of their keys split
-    /// and merge. Two seeds in three also have their usual faults. The others commit much more.
+    /// and merge. Two seeds in three also have their usual faults.
     pub fn etcd(seed: u64) -> Self {
         let case =
             if seed.is_multiple_of(3) { Self::failover(seed) } else { Self::from_seed(seed) };
         let drawn = case.settings;
         let settings = SimSettings {
             etcd: true,
+            prompt_gateways: seed % 4 != 3,
             failover: false,
             final_scenario: false,
             txn_clients: 1,
@@ -163,7 +164,7 @@ impl Case {
             pinned_clients: false,
             think_time: (100 * MS, 500 * MS),
             split_keys: 1_000,
-            fault_phase: 15_000 * MS,
+            fault_phase: 12_000 * MS,
             // A lock needs several commits between two faults.
             nemesis: (500 * MS, 3_000 * MS),
             provocations: (200 * MS, 1_500 * MS),

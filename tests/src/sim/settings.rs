@@ -134,6 +134,8 @@ pub(crate) struct SimSettings {
     pub(crate) slow_scans: bool,
     /// Whether the only transactional client runs etcd gateways and their workload.
     pub(crate) etcd: bool,
+    /// Whether only the network delays the gateways' requests, so that they commit much more.
+    pub(crate) prompt_gateways: bool,
     /// Whether disks become slow at the end: first all, then one.
     pub(crate) slow_disks: bool,
     /// When the cluster version is raised from an old one. If zero, it starts at the newest.
@@ -406,6 +408,7 @@ impl SimSettings {
             hot_keys: false,
             slow_scans: false,
             etcd: false,
+            prompt_gateways: false,
             load_splits: false,
             raise_at: match txn_clients + single_writers == 0 {
                 true => pick(&mut rng_for("raise"), &[0, 3_000, 6_000, 8_000]) * MS,

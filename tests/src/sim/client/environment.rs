@@ -49,6 +49,8 @@ pub(crate) struct ClientFaults {
     /// Whether a feed usually keeps its routes to a store that does not respond, so that reads also
     /// reach a leader that was deposed while it was paused.
     pub(crate) keeps_feed_routes: bool,
+    /// Whether prewrites are always sent at once.
+    pub(crate) is_prompt: bool,
     /// Set if the client runs serializable transactions.
     pub(crate) validation: Option<ValidationFaults>,
     /// Receives the client's tasks, if they are paused and killed with its process.
@@ -169,7 +171,7 @@ impl SdkEnvironment {
         let mut one_phase = None;
         if let RequestCmd::Prewrite(prewrite) = &request {
             one_phase = Some((prewrite.start_version, prewrite.min_commit_ts));
-            if self.sim.once_in(4) {
+            if !self.faults.lock().is_prompt && self.sim.once_in(4) {
                 // Let reads pass a proposed commit timestamp, or secondaries pass their primary.
                 self.sim.sleep(self.sim.random_below(TTL_MS)).await;
             }

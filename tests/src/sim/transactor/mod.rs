@@ -58,13 +58,17 @@ impl TxnClientDriver {
         let host = ClientHost::new(
             NodeId(FIRST_TXN_CLIENT + number),
             stream(seed, &format!("transactor {number}")),
-            if runs_sdk_transactions { LateRequests::Delayed } else { LateRequests::Duplicated },
+            match runs_sdk_transactions {
+                true if settings.prompt_gateways => LateRequests::None,
+                true => LateRequests::Delayed,
+                false => LateRequests::Duplicated,
+            },
             move |call| SimEvent::TxnClient { client: number, call },
         );
         let sim = host.sim.clone();
         let driver = Self { host, is_busy: Rc::default() };
         if runs_gateways {
-            driver.start(etcd::run(settings.retention_ms > 0, mutant, sim));
+            driver.start(etcd::run(settings.clone(), mutant, sim));
         } else if settings.hot_keys && number == settings.txn_clients {
             driver.start(hot_keys::run(sim));
         } else if settings.slow_scans && number == settings.txn_clients {

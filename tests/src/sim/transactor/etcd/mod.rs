@@ -25,6 +25,7 @@ use crate::etcd::{
 };
 use crate::sim::client::host::SimHandle;
 use crate::sim::mutant::Mutant;
+use crate::sim::settings::SimSettings;
 use crate::snapshot_isolation::Version;
 
 const GATEWAYS: u64 = 3;
@@ -54,13 +55,14 @@ impl EtcdRun {
     }
 }
 
-pub(super) async fn run(has_gc: bool, mutant: Option<Mutant>, sim: SimHandle) {
-    let new_process = |id| GatewayProcess::new(id, mutant, sim.clone());
+pub(super) async fn run(settings: SimSettings, mutant: Option<Mutant>, sim: SimHandle) {
+    let new_process = |id| GatewayProcess::new(id, settings.prompt_gateways, mutant, sim.clone());
     let gateways: Arc<[GatewayProcess]> = (1..=GATEWAYS).map(new_process).collect();
     let workload =
         Workload::new(SimEndpoints { gateways: Arc::clone(&gateways), mutant, sim: sim.clone() });
     let clients = async {
         let end = workload.run().await;
+        let has_gc = settings.retention_ms > 0;
         let history = History { has_gc, ..std::mem::take(&mut *workload.history.lock()) };
         let revisions = gateways[0].revisions().await;
         sim.state().etcd = Some(EtcdRun { history, revisions, end });

@@ -24,14 +24,15 @@ const MAX_OUTAGE_MS: u64 = 4_000;
 
 pub(super) struct GatewayProcess {
     id: u64,
+    is_prompt: bool,
     mutant: Option<Mutant>,
     sim: SimHandle,
     running: Mutex<Option<Arc<Gateway>>>,
 }
 
 impl GatewayProcess {
-    pub(super) fn new(id: u64, mutant: Option<Mutant>, sim: SimHandle) -> Self {
-        Self { id, mutant, sim, running: Mutex::default() }
+    pub(super) fn new(id: u64, is_prompt: bool, mutant: Option<Mutant>, sim: SimHandle) -> Self {
+        Self { id, is_prompt, mutant, sim, running: Mutex::default() }
     }
 
     /// Runs a task in the process, or drops it if the process is down.
@@ -70,6 +71,7 @@ impl GatewayProcess {
         let (sim, environment) = (&self.sim, SdkEnvironment::new(&self.sim));
         let (spawner, tasks) = mpsc::unbounded();
         environment.faults.lock().spawner = Some(spawner);
+        environment.faults.lock().is_prompt = self.is_prompt;
         if self.mutant == Some(Mutant::ComparisonsNotValidated) {
             let faults = ValidationFaults::new(Some(Mutant::LeaderSkipsValidation), false);
             environment.faults.lock().validation = Some(faults);
