@@ -1,7 +1,7 @@
 //! The gateway's port: JSON, status pages, members, limits and shutdown.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
-use std::net::TcpStream;
+use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use futures::{future::try_join_all, stream};
@@ -69,7 +69,9 @@ fn await_use(gateway: &TestProcess, resource: &str, is_wanted: impl Fn(usize) ->
 #[test]
 fn a_gateway_without_a_cluster_is_live_and_refuses_calls() {
     let home = tempfile::tempdir().unwrap();
-    let mut gateway = TestProcess::gateway(home.path(), 1, vec!["--placement=127.0.0.1:0".into()]);
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let flags = vec![format!("--placement={}", silent.local_addr().unwrap())];
+    let mut gateway = TestProcess::gateway(home.path(), 1, flags);
     gateway.start();
     let version =
         until("/version", TIMEOUT, || gateway.page("/version").map_err(|it| it.to_string()));
