@@ -15,26 +15,15 @@ set -euo pipefail
 . "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
 # shellcheck source=scripts/lib/faults.sh
 . "$QUORATE_ROOT/scripts/lib/faults.sh"
+# shellcheck source=scripts/lib/kubernetes.sh
+. "$QUORATE_ROOT/scripts/lib/kubernetes.sh"
 
-version=1.34
-tools="$QUORATE_CACHE/kubernetes-$version"
 steps=(lose-volume-0 backup scale rolling-update lose-volume-2 drain full-stop)
-
-fetch_tools() {
-    [ ! -e "$tools/complete" ] || return 0
-    local conda
-    conda="$(conda_client)" || fail "install micromamba, mamba or conda, which fetches Kubernetes"
-    say "fetching Kubernetes $version, Helm and etcd from conda-forge"
-    rm -rf "$tools"
-    "$conda" create --yes --quiet --prefix "$tools" --override-channels --channel conda-forge \
-        "kubernetes-server=$version" "kubernetes-client=$version" kubernetes-helm=4 etcd=3 >&2
-    touch "$tools/complete"
-}
 
 case "$*" in
 "") ;;
 --quick) steps=() ;;
---fetch) fetch_tools; exit 0 ;;
+--fetch) set_up_kubernetes; exit 0 ;;
 -h | --help) sed -n '2,12s/^# \{0,1\}//p' "$0"; exit 0 ;;
 *)
     for step in "$@"; do
@@ -45,15 +34,13 @@ case "$*" in
 esac
 
 set_up_harness kubernetes
-fetch_tools
-command -v python3 >/dev/null || install_packages "Python" python3
-command -v openssl >/dev/null || install_packages "OpenSSL" openssl
+set_up_kubernetes
 python="$(python3 -c 'import sys; print(sys.executable)')"
 # The pods' user must be able to run the program.
 install -m 755 "$QUORATE" "$work/quorate"
 
 # The PID namespace ends every process together with the harness.
-if ! as_root env -i PATH="$tools/bin:$PATH" HOME="$work" TMPDIR="$work" \
+if ! as_root env -i PATH="$KUBERNETES_TOOLS/bin:$PATH" HOME="$work" TMPDIR="$work" \
     unshare --pid --kill-child --mount-proc "$harness" drive "$work/faultclient" \
     "$python" -B "$QUORATE_ROOT/tests/kubernetes/rehearse.py" "$work" "$work/quorate" "${steps[@]}"; then
     tail -n 15 "$work"/*.log | cut -c1-300 >&2

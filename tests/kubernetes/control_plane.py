@@ -1,15 +1,11 @@
 """A real Kubernetes control plane on loopback, with machines and volumes that exist only as objects."""
 
-import http.client
 import json
 import os
-import secrets
-import ssl
-import time
 from pathlib import Path
-from typing import Any
 
-from harness import TIMEOUT, run, spawn
+from api_server import ApiServer
+from harness import spawn
 
 NAMESPACE = "rehearsal"
 CORE = f"/api/v1/namespaces/{NAMESPACE}"
@@ -22,16 +18,17 @@ CONTROLLERS = (
 )
 
 
-class ApiError(Exception):
-    def __init__(self, status: int, body: bytes) -> None:
-        super().__init__(f"{status}: {body.decode()}")
-        self.status = status
-
-
-class ControlPlane:
+class ControlPlane(ApiServer):
     def __init__(self, home: Path) -> None:
-        self._token = secrets.token_hex(16)
-        self._start_api_server(home)
+        urls = [f"--listen-client-urls={ETCD}", f"--advertise-client-urls={ETCD}"]
+        spawn(home / "etcd.log", "etcd", f"--data-dir={home}/etcd", *urls)
+        admission = [
+            "--disable-admission-plugins=TaintNodesByCondition",
+            "--feature-gates=PodTopologyLabelsAdmission=true",
+        ]
+        super().__init__(home, PORT, ETCD, *admission)
+        self.wait_until_ready()
+        self._write_kubeconfig(home)
         restricted = {"pod-security.kubernetes.io/enforce": "restricted"}
         self.call("POST", "/api/v1/namespaces", {"metadata": {"name": NAMESPACE, "labels": restricted}})
         self.call("POST", f"{CORE}/serviceaccounts", {"metadata": {"name": "default"}})
@@ -50,29 +47,8 @@ class ControlPlane:
         flags += [f"--controllers={CONTROLLERS}", f"--flex-volume-plugin-dir={home}/plugins"]
         spawn(home / "kube-controllers.log", "kube-controller-manager", *flags, "--pvclaimbinder-sync-period=1s")
 
-    def call(self, method: str, path: str, body: Any = None) -> Any:
-        kind = "application/strategic-merge-patch+json" if method == "PATCH" else "application/json"
-        headers = {"Authorization": f"Bearer {self._token}", "Content-Type": kind}
-        connection = http.client.HTTPSConnection("127.0.0.1", PORT, context=self._tls, timeout=TIMEOUT)
-        try:
-            connection.request(method, path, body and json.dumps(body), headers)
-            response = connection.getresponse()
-            text = response.read()
-        finally:
-            connection.close()
-        if response.status >= 300:
-            raise ApiError(response.status, text)
-        return json.loads(text) if text.startswith(b"{") else text
-
-    def get(self, path: str) -> Any:
-        return self.call("GET", path)
-
-    def _start_api_server(self, home: Path) -> None:
-        cert, key, server = home / "api.crt", home / "api.key", f"https://127.0.0.1:{PORT}"
-        options = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=api -days 1"
-        run("openssl", *options.split(), "-addext", "subjectAltName=IP:127.0.0.1", "-keyout", key, "-out", cert)
-        self._tls = ssl.create_default_context(cafile=cert)
-        (home / "tokens.csv").write_text(f"{self._token},admin,admin,system:masters\n")
+    def _write_kubeconfig(self, home: Path) -> None:
+        cert, server = home / "api.crt", f"https://127.0.0.1:{PORT}"
         config = {
             "apiVersion": "v1",
             "kind": "Config",
@@ -83,33 +59,3 @@ class ControlPlane:
         }
         (home / "kubeconfig").write_text(json.dumps(config))
         os.environ["KUBECONFIG"] = str(home / "kubeconfig")
-        urls = [f"--listen-client-urls={ETCD}", f"--advertise-client-urls={ETCD}"]
-        spawn(home / "etcd.log", "etcd", f"--data-dir={home}/etcd", *urls)
-        process = spawn(
-            home / "kube-apiserver.log",
-            "kube-apiserver",
-            f"--etcd-servers={ETCD}",
-            "--bind-address=127.0.0.1",
-            "--advertise-address=127.0.0.1",
-            f"--secure-port={PORT}",
-            "--endpoint-reconciler-type=none",
-            "--service-cluster-ip-range=10.96.0.0/24",
-            f"--cert-dir={home}",
-            f"--tls-cert-file={cert}",
-            f"--tls-private-key-file={key}",
-            f"--token-auth-file={home}/tokens.csv",
-            f"--service-account-issuer={server}",
-            f"--service-account-key-file={cert}",
-            f"--service-account-signing-key-file={key}",
-            "--disable-admission-plugins=TaintNodesByCondition",
-            "--feature-gates=PodTopologyLabelsAdmission=true",
-        )
-        deadline = time.monotonic() + TIMEOUT
-        while True:
-            try:
-                self.get("/readyz")
-                return
-            except (OSError, ApiError):
-                if process.poll() is not None or time.monotonic() > deadline:
-                    raise
-                time.sleep(0.2)

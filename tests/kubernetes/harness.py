@@ -30,6 +30,6 @@ def run(*command: str | Path, stdin: str = "") -> str:
 
 
 def spawn(log: Path, *command: str | Path) -> "subprocess.Popen[bytes]":
-    """Starts a process. It ends with the PID namespace at the latest."""
+    """Starts a process. In the rehearsal, it ends with the PID namespace at the latest."""
     with log.open("ab") as output:
         return subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=output, stderr=output)

@@ -11,8 +11,9 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+from api_server import ApiError
 from container import Container
-from control_plane import CORE, NAMESPACE, ApiError, ControlPlane
+from control_plane import CORE, NAMESPACE, ControlPlane
 from harness import request, run, spawn
 
 # Like a kubelet, a probe presents no certificate and verifies none.

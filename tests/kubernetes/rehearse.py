@@ -11,7 +11,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from control_plane import CORE, NAMESPACE, ApiError, ControlPlane
+from api_server import ApiError
+from control_plane import CORE, NAMESPACE, ControlPlane
 from harness import TIMEOUT, request, run, say
 from kubelet import Kubelet, use_own_names
 
