@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs unmodified TiKV clients and applications, each against a new cluster; ends with PASS or FAIL.
-# A store is killed in every part except quickstart and rust, and in most parts regions split.
+# Runs unmodified clients and applications, each against a new cluster; ends with PASS or FAIL.
+# A store is killed in every part except quickstart, rust and etcd*, and in most parts regions split.
 #
 #   scripts/compat.sh [--regions default|small] [PART...]   default: all parts, with both region sizes
 #   scripts/compat.sh --quick [PART...]                     short forms, with default regions; CI runs this
@@ -15,6 +15,8 @@
 #   juicefs        JuiceFS with its metadata in the cluster; then fsck, gc, dump and destroy
 #   juicefs-data   the same, with its data in the cluster too
 #   tls            JuiceFS with TLS and a role for its prefix alone
+#   etcd           the same random requests to etcd and to two gateways; COMPAT_SEED repeats a run
+#   etcd-import    the same, after `quorate etcd import` of that etcd
 #   rust           the tests of the crate tikv-client, in API V2; compiling them takes some minutes
 #
 # Default regions are 96 MiB, as in production; small ones are the 4 MiB of `quorate up`.
@@ -23,7 +25,7 @@ set -euo pipefail
 # shellcheck source=scripts/lib/common.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
 
-all=(go go-tls ycsb java python raw quickstart feed juicefs juicefs-data tls rust)
+all=(go go-tls ycsb java python raw quickstart feed juicefs juicefs-data tls etcd etcd-import rust)
 parts=() sizes=() quick=false
 while [ $# -gt 0 ]; do
     needs_value "$1" $#
@@ -34,7 +36,7 @@ while [ $# -gt 0 ]; do
         shift
         ;;
     --quick) quick=true ;;
-    -h | --help) sed -n '2,21s/^# \{0,1\}//p' "$0" && exit ;;
+    -h | --help) sed -n '2,23s/^# \{0,1\}//p' "$0" && exit ;;
     *)
         [[ "$1" != *" "* && " ${all[*]} " == *" $1 "* ]] || fail "unknown argument $1: see --help"
         parts+=("$1")
@@ -144,6 +146,14 @@ prepare() {
             "$QUORATE" role grant admin=admin 'jfs=write:juicefs\xfd' >&2
             run+=("ca=$certs/ca.crt&cert=$certs/jfs.crt&key=$certs/jfs.key&verify-cn=quorate-node&gc-interval=0")
         fi
+        ;;
+    etcd | etcd-import)
+        set_up_go
+        build_etcd
+        etcd_go test -c -o "$COMPAT_WORK/etcd.test"
+        local filter=-test.run
+        [ "$1" = etcd-import ] || filter=-test.skip
+        run=(env "COMPAT_ETCD=$etcd" "$COMPAT_WORK/etcd.test" "$filter=Imported" -test.v -test.timeout=30m "-test.short=$quick")
         ;;
     rust)
         # The tests need forty transactional regions. Raw keys stay in one region: this client scans

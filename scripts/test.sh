@@ -87,6 +87,7 @@ compute_phases() {
     phase "clippy" lint_rust
     phase "doc tests" cargo_test --doc
     "$ci" || return 0
+    phase "build etcd" build_etcd
     phase "fetch Kubernetes" scripts/kubernetes.sh --fetch
     phase "rustdoc" env RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
     phase "mutants" simulator -- "${mutant_tests[@]}"
@@ -132,6 +133,7 @@ fi
 if "$full"; then
     phase "all faults" scripts/faults.sh
     phase "all steps of the Helm chart" scripts/kubernetes.sh
+    phase "Kubernetes on Quorate" scripts/demo-kubernetes.sh
     phase "upgrade from the oldest release" scripts/upgrade.sh
     phase "install from git" scripts/outside.sh
 fi

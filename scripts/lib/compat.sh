@@ -15,16 +15,16 @@ pip_install() {
     fi
 }
 
-# Succeeds if `go` is recent enough for the module, or can switch to a toolchain that is.
+# Succeeds if `go` is recent enough for the modules, or can switch to a toolchain that is.
 have_go() {
-    (cd "$QUORATE_ROOT/tests/compat/go" && go list -m) >/dev/null 2>&1
+    (cd "$QUORATE_ROOT/tests/compat/etcd" && go list -m) >/dev/null 2>&1
 }
 
 # Puts a suitable Go on the PATH: the installed one, conda-forge's, or Debian's.
 set_up_go() {
     have_go && return
     local wanted conda prefix="$QUORATE_CACHE/go"
-    wanted="$(sed -n 's/^go //p' "$QUORATE_ROOT/tests/compat/go/go.mod")"
+    wanted="$(sed -n 's/^go //p' "$QUORATE_ROOT/tests/compat/etcd/go.mod")"
     unset GOROOT
     export PATH="$prefix/bin:$PATH"
     have_go && return
@@ -52,10 +52,11 @@ lint_compat() {
     set_up_go
     pip_install ruff 0.17.8
     (
-        cd "$QUORATE_ROOT/tests/compat/go" || exit
+        cd "$QUORATE_ROOT/tests/compat" || exit
         unformatted="$("$(go env GOROOT)/bin/gofmt" -l .)"
-        [ -z "$unformatted" ] || fail "run gofmt -w in tests/compat/go: $unformatted"
-        go vet ./...
+        [ -z "$unformatted" ] || fail "run gofmt -w in tests/compat: $unformatted"
+        go -C go vet ./...
+        etcd_go vet ./...
     )
     "$COMPAT_VENV/bin/ruff" check --quiet --no-cache "$QUORATE_ROOT"/tests/{compat,bench,kubernetes}
     "$COMPAT_VENV/bin/ruff" format --quiet --no-cache --diff "$QUORATE_ROOT"/tests/{compat,bench,kubernetes}
