@@ -63,8 +63,8 @@ pub(super) fn transcode<T: Message + DeserializeOwned>(text: &[u8]) -> Result<Ve
     Ok(T::deserialize(value).map_err(malformed)?.encode_to_vec())
 }
 
-/// Handles the input that pbjson treats differently from etcd: it rejects null and integers such
-/// as `1e3`, and replaces an unknown enum value with the first one.
+/// Handles the input that pbjson treats differently from etcd: it rejects null, integers such as
+/// `1e3` and line breaks in base64, and replaces an unknown enum value with the first one.
 fn normalize(value: &mut Value) -> Result<()> {
     /// Larger floating-point numbers may have been rounded.
     const MAX_EXACT: f64 = (1_u64 << 53) as f64;
@@ -77,6 +77,9 @@ fn normalize(value: &mut Value) -> Result<()> {
                     ("sort_order" | "sortOrder", Some(..0 | 3..), _)
                     | ("sort_target" | "sortTarget", Some(..0 | 5..), _) => {
                         return Err(Error::InvalidSortOption);
+                    }
+                    ("result", Some(..0 | 4..), _) | ("target", Some(..0 | 5..), _) => {
+                        return Err(malformed(format!("undefined {name} of a comparison")));
                     }
                     ("filters", _, Some(filters)) => {
                         filters
@@ -94,6 +97,7 @@ fn normalize(value: &mut Value) -> Result<()> {
                 *number = (whole as i64).into();
             }
         }
+        Value::String(text) if text.contains('\n') => text.retain(|it| !matches!(it, '\r' | '\n')),
         Value::Null | Value::Bool(_) | Value::String(_) => {}
     }
     Ok(())

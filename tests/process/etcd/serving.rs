@@ -98,7 +98,7 @@ async fn json_clients_are_served_until_their_gateway_stops() {
     let at = put["header"]["revision"].as_str().unwrap();
     let kv = json!({ "key": "YQ==", "create_revision": at, "mod_revision": at, "version": "1", "lease": "7" });
     assert_eq!(watch.chunk().unwrap()["result"]["events"], json!([{ "kv": kv }]));
-    let range = r#"{"key":"AA==","rangeEnd":"AA==","sort_order":"DESCEND","sort_target":3}"#;
+    let range = r#"{"key":"AA\n==","rangeEnd":"AA==","sort_order":"DESCEND","sort_target":3}"#;
     assert_eq!(http.post("/v3/kv/range", range).1["kvs"], json!([kv]));
     assert_eq!(http.post("/v3/lease/keepalive", r#"{"ID":7}{"ID":8}"#).1["result"]["TTL"], "600");
     assert_eq!(http.chunk().unwrap()["result"]["ID"], "8");
@@ -108,6 +108,7 @@ async fn json_clients_are_served_until_their_gateway_stops() {
         ("kv/range", "", 400, 3, "etcdserver: key is not provided"),
         ("kv/range", "{", 400, 3, "unexpected EOF"),
         ("kv/range", r#"{"key":"YQ==","sort_order":9}"#, 400, 3, "invalid sort option"),
+        ("kv/txn", r#"{"compare":[{"result":9}]}"#, 400, 3, "undefined result"),
         ("kv/lease/revoke", r#"{"ID":8}"#, 404, 5, "etcdserver: requested lease not found"),
         ("auth/authenticate", "{}", 400, 9, "etcdserver: authentication is not enabled"),
         ("maintenance/snapshot", "{}", 501, 12, "does not implement /v3/maintenance/snapshot"),
