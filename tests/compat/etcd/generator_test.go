@@ -10,6 +10,10 @@ import (
 	"strings"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protopath"
+	"google.golang.org/protobuf/reflect/protorange"
+	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
 // keys is sorted. It has twelve entries because etcd's order of ties is undefined for longer results.
@@ -77,6 +81,18 @@ func (g *generator) revision() int64 {
 
 // enum returns one of count values, or rarely an undefined one.
 func (g *generator) enum(count int32) int32 { return g.Int32N(count) + maybe(g, 80, count) }
+
+func hasUndefinedEnum(request proto.Message) (found bool) {
+	_ = protorange.Range(request.ProtoReflect(), func(path protopath.Values) error {
+		last := path.Index(-1)
+		number, isEnum := last.Value.Interface().(protoreflect.EnumNumber)
+		if field := last.Step.FieldDescriptor(); isEnum && field != nil {
+			found = found || field.Enum().Values().ByNumber(number) == nil
+		}
+		return nil
+	})
+	return found
+}
 
 func (g *generator) rangeRequest() *pb.RangeRequest {
 	key, end := g.span()

@@ -7,6 +7,7 @@ package etcd
 import (
 	"math/rand/v2"
 	"os"
+	"path/filepath"
 	"strconv"
 	"testing"
 
@@ -23,9 +24,15 @@ func TestImportedCluster(t *testing.T) {
 	// Filling etcd beside a twin also shows that the comparison accepts equal servers.
 	source, seed := startEtcd(t), seed(t)
 	twins := newRun(t, seed+1, source, startEtcd(t))
-	check(t, twins.play(150, twins.fill))
+	check(t, twins.play(50, twins.fill))
 	splitRegions(t, keys[3], keys[7])
-	quorate(t, "etcd", "import", source.addresses[0])
+	cutOver, imported := filepath.Join(t.TempDir(), "cut-over"), make(chan error, 1)
+	go func() {
+		imported <- quorate(t, "etcd", "import", source.addresses[0], "--idle=300ms", "--cut-over-file", cutOver)
+	}()
+	check(t, twins.play(200, twins.fill))
+	check(t, os.WriteFile(cutOver, nil, 0o600))
+	check(t, <-imported)
 
 	r := newRun(t, seed+2, source, startGateways(t))
 	// An import copies no history.

@@ -72,10 +72,11 @@ func eventually(condition func() bool) bool {
 	return false
 }
 
-func quorate(t *testing.T, arguments ...string) {
-	if output, err := exec.Command(os.Getenv("QUORATE"), arguments...).CombinedOutput(); err != nil {
-		t.Fatalf("quorate %q: %v\n%s", arguments, err, output)
+func quorate(t *testing.T, arguments ...string) error {
+	if output, err := exec.CommandContext(t.Context(), os.Getenv("QUORATE"), arguments...).CombinedOutput(); err != nil {
+		return fmt.Errorf("quorate %q: %w\n%s", arguments, err, output)
 	}
+	return nil
 }
 
 // splitRegions starts a region at each of the given etcd keys.
@@ -84,7 +85,7 @@ func splitRegions(t *testing.T, keys ...string) {
 	for _, key := range keys {
 		arguments = append(arguments, boundary("__etcd/k/"+key))
 	}
-	quorate(t, arguments...)
+	check(t, quorate(t, arguments...))
 }
 
 // boundary returns the memcomparable form of a transactional key, escaped for the command line.
