@@ -82,3 +82,21 @@ async fn transfers_keep_the_total_in_every_mode() {
     bench("--keys 10").assert_fails(1, &["--target transactions"]);
     bench("--target transactions --keys 3 --extra-reads 2").assert_fails(1, &["at least 4"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn workloads_run_on_an_etcd_gateway() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    let gateway = cluster.start_gateway(1, &[]);
+    let run = |more: &str| {
+        let flags = "--keys 600 --clients 2 --ops 20 --warm-up 0 --timeout 60 -o json";
+        let line = format!("bench --target etcd --endpoints {} {flags} {more}", gateway.address);
+        let output = cluster.quorate(&line.split(' ').collect::<Vec<_>>()).with_code(0);
+        let result: Value = serde_json::from_str(&output.stdout).unwrap();
+        assert!(result["operations"] == 20 && result["misses"] == 0, "{result}");
+        result
+    };
+    run("--workload list --load");
+    run("--workload transfer");
+    assert_eq!(run("--workload cas --lease --watchers 7")["deliveries"], 20);
+    cluster.quorate(&["bench", "--lease"]).assert_fails(1, &["--target etcd"]);
+}
