@@ -95,16 +95,6 @@ impl Context {
         stored.as_deref().map_or(Ok(NEVER_COMPACTED), decode_compaction)
     }
 
-    /// Returns the oldest revision that GC has left in the region of the epoch record. Other regions
-    /// adopt a safe point a little earlier or later.
-    pub async fn oldest_retained(&self) -> Result<i64> {
-        let revisions = self.revisions()?;
-        match self.client.snapshot(revisions.origin).get(layout::epoch_key()).await {
-            Ok(_) => Ok(revisions.base),
-            Err(error) => Ok(revisions.revision(error.safe_point().ok_or(error)?) + 1),
-        }
-    }
-
     /// Runs `body` in a serializable transaction, and again after conflicts. Returns its result and
     /// the commit timestamp, or the start timestamp if it wrote nothing.
     ///

@@ -195,6 +195,12 @@ async fn large_ranges_are_paged_deleted_at_one_revision_and_bounded() {
         etcd.put(0, put(vec![byte; MAX_KEY_BYTES], value.clone())).await;
     }
     assert_fails(etcd.kv(0).range(range("\0", "\0")).await, Code::ResourceExhausted, "use a limit");
+    // A transaction on one key must not multiply its value beyond the budget.
+    let (key, operation) = (vec![1; MAX_KEY_BYTES], |it| pb::RequestOp { request: Some(it) });
+    let success = vec![operation(Request::RequestRange(range(key.clone(), ""))); 30];
+    let failure = vec![operation(Request::RequestPut(put(key, "")))];
+    let copies = pb::TxnRequest { compare: Vec::new(), success, failure };
+    assert_fails(etcd.kv(0).txn(copies).await, Code::ResourceExhausted, "memory");
     let newest = pb::RangeRequest { sort_target: 3, sort_order: 2, limit: 1, ..range("\0", "\0") };
     let newest = etcd.range(1, newest).await;
     assert!(newest.count == 20 && newest.kvs[0].key[0] == 20 && newest.kvs[0].value == value);

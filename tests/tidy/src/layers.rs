@@ -1,7 +1,26 @@
 //! The direction of imports between the layers of a crate.
 
 /// The directories whose modules are layers, each with its layers, lowest first.
-pub const STACKS: [(&str, &[&str]); 6] = [
+pub const STACKS: [(&str, &[&str]); 7] = [
+    (
+        "etcd/src/core/",
+        &[
+            "error",
+            "limits",
+            "revision",
+            "layout",
+            "record",
+            "context",
+            "kv",
+            "epoch",
+            "lease",
+            "watch",
+            "concurrency",
+            "access",
+            "members",
+            "gateway",
+        ],
+    ),
     (
         "etcd/src/shell/",
         &[

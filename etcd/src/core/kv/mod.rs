@@ -29,17 +29,17 @@ mod model;
 mod tests;
 
 use self::{
-    check::{Footprint, check_range, check_txn},
+    check::{Footprint, check_range, check_txn, visit_operations},
     plan::Plan,
     queue::Queues,
-    stored::{OPTIMISTIC_ATTEMPTS, Storage},
+    stored::{OPTIMISTIC_ATTEMPTS, Storage, Write},
     view::View,
 };
 use super::{
     context::{Context, NEVER_COMPACTED},
     error::{Error, Result},
     layout,
-    limits::MAX_REQUEST_BYTES,
+    limits::{Budget, MAX_REQUEST_BYTES},
     record::{decode_compaction, encode_compaction},
     revision::MAX_REVISION,
 };
@@ -47,19 +47,29 @@ use crate::pb::{self, request_op::Request, response_op::Response};
 
 /// Writes end this long before the last revision, because placement's clock may be ahead.
 const CLOCK_MARGIN_MS: u64 = 24 * 60 * 60 * 1000;
+/// An estimate of the memory of a write's task, including a small response.
+const TASK_BYTES: usize = 4 << 10;
 
 /// The KV service. Its methods fail with etcd's errors.
 pub struct Kv {
     context: Arc<Context>,
     storage: Arc<Storage>,
     queues: Arc<Queues>,
+    /// The memory of unfinished writes, including those whose callers have gone.
+    writes: Budget,
 }
 
 impl Kv {
     /// Creates the service.
     pub fn new(context: Arc<Context>) -> Arc<Self> {
         let storage = Arc::new(Storage::new(Arc::clone(&context)));
-        Arc::new(Self { context, queues: Arc::new(Queues::new(Arc::clone(&storage))), storage })
+        let queues = Arc::new(Queues::new(Arc::clone(&storage)));
+        Arc::new(Self {
+            writes: Budget::new(context.limits.request_bytes),
+            context,
+            storage,
+            queues,
+        })
     }
 
     /// Reads a range. The read is linearizable, even if the request allows a stale one.
@@ -97,14 +107,14 @@ impl Kv {
 
     /// Runs a transaction. All its writes have one revision.
     pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse> {
-        let footprint = check_txn(&request)?;
-        if footprint != Footprint::ReadOnly {
-            self.check_write(&request)?;
-        }
-        let response = match footprint {
+        let response = match check_txn(&request)? {
             Footprint::ReadOnly => Box::pin(self.read_only(&request)).await?,
-            Footprint::OneKey(key) => self.queues.submit(key, request).await?,
-            Footprint::ManyKeys => self.storage.transact(request, OPTIMISTIC_ATTEMPTS).await?,
+            Footprint::OneKey(key) => {
+                self.check_size(self.queues.submit(key, self.admit(request)?).await?)?
+            }
+            Footprint::ManyKeys => {
+                self.storage.transact(self.admit(request)?, OPTIMISTIC_ATTEMPTS).await?
+            }
         };
         let header = response.header.and_then(|header| self.context.header(header.revision));
         Ok(pb::TxnResponse { header, ..response })
@@ -140,8 +150,26 @@ impl Kv {
         plan.respond(&view, view.revision).await
     }
 
-    fn check_write(&self, request: &pb::TxnRequest) -> Result<()> {
-        if request.encoded_len() > MAX_REQUEST_BYTES {
+    /// Refuses a queue's response if there is no room to encode it. Until then it shares its values.
+    fn check_size(&self, response: pb::TxnResponse) -> Result<pb::TxnResponse> {
+        let bytes = response.encoded_len();
+        if bytes > TASK_BYTES
+            && let Err(error) = self.context.responses.reservation().grow(bytes)
+        {
+            let is_read =
+                |it: &pb::ResponseOp| matches!(it.response, Some(Response::ResponseRange(_)));
+            return Err(if response.responses.iter().all(is_read) {
+                error
+            } else {
+                error.after_commit()
+            });
+        }
+        Ok(response)
+    }
+
+    fn admit(&self, request: pb::TxnRequest) -> Result<Write> {
+        let mut bytes = request.encoded_len();
+        if bytes > MAX_REQUEST_BYTES {
             return Err(Error::RequestTooLarge);
         }
         let physical_ms = self.context.io().wall_ms() + CLOCK_MARGIN_MS;
@@ -151,6 +179,9 @@ impl Kv {
                 "revisions would exceed 10^14: check the clock, or copy the keys to a new cluster";
             return Err(Error::NotServing(text.to_owned()));
         }
-        Ok(())
+        visit_operations(&request, &mut |_| bytes += size_of::<pb::RequestOp>());
+        let mut memory = self.writes.reservation();
+        memory.grow(TASK_BYTES + bytes)?;
+        Ok(Write { request, _memory: memory })
     }
 }

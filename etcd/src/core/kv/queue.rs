@@ -18,7 +18,7 @@ use quorate_client::{SequenceOutcome, Timestamp, TxnError, Versioned};
 use super::{
     cache::Guesses,
     sequence::{OneKey, Sequence},
-    stored::{OPTIMISTIC_ATTEMPTS, Storage},
+    stored::{OPTIMISTIC_ATTEMPTS, Storage, Write},
 };
 use crate::{
     core::{
@@ -47,7 +47,7 @@ struct State {
 }
 
 struct Waiter {
-    request: pb::TxnRequest,
+    write: Write,
     deadline: Instant,
     caller: oneshot::Sender<Result<pb::TxnResponse>>,
 }
@@ -69,11 +69,11 @@ impl Queues {
     pub(super) async fn submit(
         self: &Arc<Self>,
         key: Bytes,
-        request: pb::TxnRequest,
+        write: Write,
     ) -> Result<pb::TxnResponse> {
         let (io, stored_key) = (self.storage.context.io(), layout::data_key(&key));
         let (caller, result) = oneshot::channel();
-        let waiter = Waiter { request, deadline: io.now() + MAX_WAIT, caller };
+        let waiter = Waiter { write, deadline: io.now() + MAX_WAIT, caller };
         let is_first = match self.state.lock().arrivals.entry(stored_key.clone()) {
             Entry::Occupied(entry) => {
                 entry.into_mut().push(waiter);
@@ -143,7 +143,8 @@ impl KeyTask {
     async fn advance(&mut self) -> Result<()> {
         let revisions = self.queues.storage.context.revisions()?;
         let state = self.guessed_state(revisions)?;
-        let sequence = state.clone().sequence(self.waiting.iter().map(|waiter| &waiter.request));
+        let sequence =
+            state.clone().sequence(self.waiting.iter().map(|waiter| &waiter.write.request));
         if self.is_stale || (sequence.requests > 0 && sequence.values.is_empty()) {
             self.read(revisions).boxed().await
         } else if sequence.requests == 0 || self.losses >= MAX_LOSSES {
@@ -167,14 +168,14 @@ impl KeyTask {
         self.guess = found.map(|it| Versioned { value: Bytes::copy_from_slice(&it.value), ..it });
         self.is_stale = false;
         let state = self.guessed_state(revisions)?;
-        self.respond_if(|waiter| state.read(&waiter.request, at));
+        self.respond_if(|waiter| state.read(&waiter.write.request, at));
         Ok(())
     }
 
     async fn transact_first(&mut self) {
-        let Some(Waiter { request, caller, .. }) = self.waiting.pop_front() else { return };
+        let Some(Waiter { write, caller, .. }) = self.waiting.pop_front() else { return };
         let optimistic_attempts = if self.losses >= MAX_LOSSES { 0 } else { OPTIMISTIC_ATTEMPTS };
-        let _ = caller.send(self.queues.storage.transact(request, optimistic_attempts).await);
+        let _ = caller.send(self.queues.storage.transact(write, optimistic_attempts).await);
         (self.guess, self.is_stale, self.losses) = (None, true, 0);
     }
 
@@ -196,7 +197,7 @@ impl KeyTask {
                 self.losses = 0;
                 let mut replay = state.replay(commits.into_iter().map(revision).collect());
                 for waiter in self.waiting.drain(..requests) {
-                    let response = replay(&waiter.request);
+                    let response = replay(&waiter.write.request);
                     waiter.respond(response);
                 }
             }

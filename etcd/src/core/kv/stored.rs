@@ -35,6 +35,12 @@ use crate::{
 /// The attempts of an ordinary transaction before it locks the keys that it may write.
 pub(super) const OPTIMISTIC_ATTEMPTS: u32 = 2;
 
+/// A checked request that may write. It can outlive its call, so it holds its own memory.
+pub(super) struct Write {
+    pub(super) request: pb::TxnRequest,
+    pub(super) _memory: Reservation,
+}
+
 /// The gateway's access to the stored keys.
 pub(super) struct Storage {
     pub(super) context: Arc<Context>,
@@ -92,21 +98,21 @@ impl Storage {
     /// it may write, because it would rarely win against a queue of writes to one of them.
     pub(super) fn transact(
         self: &Arc<Self>,
-        request: pb::TxnRequest,
+        write: Write,
         optimistic_attempts: u32,
     ) -> BoxFuture<'_, Result<pb::TxnResponse>> {
         Box::pin(async move {
             let revisions = self.context.revisions()?;
-            let (storage, request) = (Arc::clone(self), Arc::new(request));
+            let (storage, write) = (Arc::clone(self), Arc::new(write));
             let attempts = AtomicU32::new(0);
             let body = move |transaction: Transaction| {
-                let (storage, request) = (Arc::clone(&storage), Arc::clone(&request));
+                let (storage, write) = (Arc::clone(&storage), Arc::clone(&write));
                 let locks = attempts.fetch_add(1, Ordering::Relaxed) >= optimistic_attempts;
                 async move {
                     if locks {
-                        transaction.batch_get_for_update(written_keys(&request)).await?;
+                        transaction.batch_get_for_update(written_keys(&write.request)).await?;
                     }
-                    storage.attempt(&request, revisions, transaction).await
+                    storage.attempt(&write.request, revisions, transaction).await
                 }
                 .boxed()
             };
