@@ -83,6 +83,7 @@ pub(crate) struct Inner {
     /// See [`with_operation_id`](crate::simulation::with_operation_id).
     pub(crate) fixed_operation_id: Option<Box<OperationId>>,
     pub(crate) isolation: Isolation,
+    pub(crate) max_conflict_backoff: Duration,
     /// See [`Client::with_aligned_commits`].
     pub(crate) alignment: Alignment,
     pub(crate) txn_limits: TxnLimits,
@@ -231,6 +232,7 @@ impl Client {
                 awaits_lock_release: false,
                 fixed_operation_id: None,
                 isolation: Isolation::default(),
+                max_conflict_backoff: Duration::MAX,
                 alignment: Alignment::default(),
                 txn_limits,
                 routers,
@@ -274,6 +276,14 @@ impl Client {
     #[must_use]
     pub fn with_isolation(&self, isolation: Isolation) -> Client {
         self.clone_with(|inner| inner.isolation = isolation)
+    }
+
+    /// Returns a clone whose [transactions](Self::transaction) wait at most this long after a
+    /// conflict, so that a starving one reserves its keys sooner. This is not a stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_max_conflict_backoff(&self, max: Duration) -> Client {
+        self.clone_with(|inner| inner.max_conflict_backoff = max)
     }
 
     /// Returns a clone whose commit timestamps are multiples of 2^`shift`. No two aligned commits

@@ -224,6 +224,8 @@ impl Client {
     {
         let started_at = self.inner.io.now();
         let time_limit = self.inner.options.deadline.saturating_mul(DEADLINE_MULTIPLIER);
+        // Leave room for many attempts within a short time limit.
+        let max_backoff = self.inner.max_conflict_backoff.min(time_limit / 16);
         let mut backoff = RetryDelays::new(self.inner.io.random());
         let mut contention = Contention::new(self);
         loop {
@@ -235,8 +237,7 @@ impl Client {
             let now = self.inner.io.now();
             let (elapsed, duration) = (now - started_at, now - attempted_at);
             let wait = match matches!(error, TxnError::Conflict { .. }) {
-                // Leave room for many attempts within a short time limit.
-                true => backoff.after_conflict(duration).min(time_limit / 16),
+                true => backoff.after_conflict(duration).min(max_backoff),
                 false => backoff.next(BackoffKind::Ordinary, Duration::ZERO),
             };
             let has_extra_time = contention.on_failure(&error, duration);

@@ -1,6 +1,6 @@
 //! What all parts of a gateway share: the SDK client, the limits and the numbering of revisions.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use futures::{FutureExt, channel::oneshot};
 use parking_lot::RwLock;
@@ -19,6 +19,9 @@ use crate::pb;
 pub const RAFT_TERM: u64 = 1;
 /// The compacted revision before the first compaction, as in etcd.
 pub const NEVER_COMPACTED: i64 = -1;
+/// With the SDK's default, a starving request would reserve its keys only after the few seconds for
+/// which etcd's clients wait.
+const MAX_CONFLICT_BACKOFF: Duration = Duration::from_millis(30);
 
 /// The ids in the header of every response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +48,7 @@ pub struct Context {
 impl Context {
     /// Creates a context that refuses service until [`Self::set_revisions`] is called.
     pub fn new(client: &Client, identity: Identity, limits: Limits) -> Arc<Self> {
+        let client = client.with_max_conflict_backoff(MAX_CONFLICT_BACKOFF);
         let client = client.with_isolation(Isolation::Serializable).with_aligned_commits(SHIFT);
         Arc::new(Self {
             client: client.expect("the SDK supports the alignment of revisions"),
