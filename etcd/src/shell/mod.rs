@@ -12,7 +12,9 @@
 //! | `node` | the state that all connections share |
 //! | `inbound`, `outbound` | requests and responses in either protocol |
 //! | `grpc`, `json` | the framing and the encoding of each protocol |
+//! | `authority` | makes h2 accept the invalid `:authority` that some clients send |
 
+mod authority;
 mod call;
 mod grpc;
 mod inbound;

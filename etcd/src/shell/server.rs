@@ -22,6 +22,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tonic::transport::server::Connected as _;
 
+use super::authority::AnyAuthority;
 use super::node::{Backend, Node};
 use super::outbound::{GRPC, Protocol, Response};
 use super::peer::Peer;
@@ -183,7 +184,8 @@ async fn serve_connection(node: Arc<Node>, connection: Connection) {
     let peer = Arc::new(Peer::new(Arc::clone(&node), connection.connect_info()));
     let service = service_fn(|request| respond(&peer, request).map(Ok::<_, Infallible>));
     let http = http_settings(&node.limits);
-    let mut connection = pin!(http.serve_connection(TokioIo::new(connection), service));
+    let mut connection =
+        pin!(http.serve_connection(TokioIo::new(AnyAuthority::new(connection)), service));
     node.counters.connections.increment();
     tokio::select! {
         biased;

@@ -82,6 +82,20 @@ fn a_gateway_without_a_cluster_is_live_and_refuses_calls() {
     }
     assert_eq!(Http::to(&gateway).post("/v3/kv/range", "{}").1["code"], 14);
     assert_eq!(Http::to(&gateway).post("/v3/watch", "{}").1["error"]["code"], 14);
+
+    // An HTTP/2 request with the kind of authority that etcdctl 3.4 sends gets a body, not a reset.
+    let mut socket = Http::to(&gateway).0.into_inner();
+    socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").unwrap();
+    socket
+        .write_all(b"\0\0\x16\x01\x05\0\0\0\x01\x82\x86\x44\x06/livez\x41\x0ahttp://a:1")
+        .unwrap();
+    let (mut head, mut payload) = ([0; 9], Vec::new());
+    while payload != b"ok\n" {
+        socket.read_exact(&mut head).unwrap();
+        assert_ne!(head[3], 3, "the stream was reset");
+        payload.resize(head[2].into(), 0);
+        socket.read_exact(&mut payload).unwrap();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -24,7 +24,16 @@ pub const STACKS: [(&str, &[&str]); 7] = [
     (
         "etcd/src/shell/",
         &[
-            "grpc", "json", "outbound", "inbound", "node", "peer", "call", "routes", "pages",
+            "authority",
+            "grpc",
+            "json",
+            "outbound",
+            "inbound",
+            "node",
+            "peer",
+            "call",
+            "routes",
+            "pages",
             "server",
         ],
     ),
