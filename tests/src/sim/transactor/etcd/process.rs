@@ -76,10 +76,10 @@ impl GatewayProcess {
             let faults = ValidationFaults::new(Some(Mutant::LeaderSkipsValidation), false);
             environment.faults.lock().validation = Some(faults);
         }
-        // A small buffer of events sends most resumed watches to catch-up feeds.
+        // With small buffers, most resumed watches need several windows of a catch-up feed.
         let ring_bytes = if sim.once_in(2) { 2_000 } else { 1 << 20 };
         let identity = Identity { cluster_id: 1, member_id: self.id };
-        let limits = Limits { ring_bytes, ..Limits::default() };
+        let limits = Limits { ring_bytes, feed_bytes: 32 * ring_bytes, ..Limits::default() };
         *self.running.lock() =
             Some(Arc::new(Gateway::new(&environment.client(), identity, limits)));
         self.spawn(|gateway| async move { gateway.run().await });
