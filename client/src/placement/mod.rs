@@ -220,7 +220,13 @@ impl PlacementClient {
 
     /// Like [`Self::timestamp`], but returns the first of `count`. This is not a stable API.
     #[doc(hidden)]
-    pub async fn consecutive_timestamps(&self, count: u32) -> Result<Timestamp> {
+    pub async fn consecutive_timestamps(&self, count: u8) -> Result<Timestamp> {
+        self.timestamp_block(count.into()).await
+    }
+
+    /// Like [`Self::consecutive_timestamps`], for larger counts. This is not a stable API.
+    #[doc(hidden)]
+    pub async fn timestamp_block(&self, count: u32) -> Result<Timestamp> {
         self.timestamps(count, self.core.options().deadline).await
     }
 

@@ -161,7 +161,7 @@ impl PlacementHandle {
             Some(client) => client,
             None => Box::pin(self.client()).await,
         };
-        let timestamp = client.consecutive_timestamps(count).await;
+        let timestamp = client.timestamp_block(count).await;
         let timestamp =
             timestamp.inspect_err(|error| tracing::debug!(%error, "failed to get a timestamp"));
         Some(Tso(timestamp.ok()?.as_u64()))
