@@ -7,7 +7,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     pin::pin,
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
 
@@ -24,7 +24,7 @@ use quorate_wire::{
 };
 
 use super::{
-    FeedError, FeedEvent, FeedMerger, FeedOptions, NextRound, PageBudget,
+    Demand, FeedError, FeedEvent, FeedMerger, FeedOptions, NextRound, PageBudget,
     pacer::{Pacer, ROUND_INTERVAL},
 };
 use crate::{
@@ -37,10 +37,7 @@ use crate::{
     placement::Timestamp,
     raw::scan::lower_end,
     router::routers::KeyMode,
-    transport::{
-        feed::{Notify, mpsc},
-        io::Io,
-    },
+    transport::{feed::mpsc, io::Io},
     txn::TxnOutcome,
 };
 
@@ -167,10 +164,9 @@ impl FeedDriver {
     }
 
     /// Runs the feed until it fails permanently or the receiver of `batches` is dropped.
-    /// `requests` signals that the consumer wants a round.
-    pub(super) fn spawn(mut self, batches: mpsc::Sender<EventBatch>, requests: Arc<Notify>) {
+    pub(super) fn spawn(mut self, batches: mpsc::Sender<EventBatch>, demand: Arc<Demand>) {
         self.client.inner.io.clone().spawn(async move {
-            select(pin!(batches.closed()), pin!(self.run(&batches, &requests))).await;
+            select(pin!(batches.closed()), pin!(self.run(&batches, &demand))).await;
             if batches.is_closed() {
                 // Otherwise the stores would keep filling their indexes until those expire.
                 let (io, reads) = (&self.client.inner.io, self.merger.close().into_iter());
@@ -179,7 +175,7 @@ impl FeedDriver {
         });
     }
 
-    async fn run(&mut self, batches: &mpsc::Sender<EventBatch>, requests: &Notify) -> Option<()> {
+    async fn run(&mut self, batches: &mpsc::Sender<EventBatch>, demand: &Demand) -> Option<()> {
         let io = self.client.inner.io.clone();
         // The time spent in rounds without progress, and how much of it has been reported.
         let (mut stalled, mut reported) = (Duration::ZERO, Duration::ZERO);
@@ -198,7 +194,7 @@ impl FeedDriver {
                 continue;
             }
             // This round serves all requests so far.
-            requests.notified().now_or_never();
+            demand.round.notified().now_or_never();
             let started_at = io.now();
             let outcome = match self.round(stalled >= LOCK_CHECK_DELAY).await {
                 Ok(outcome) => outcome,
@@ -228,6 +224,7 @@ impl FeedDriver {
             match (outcome, self.merger.next_round()) {
                 (RoundOutcome::Read, NextRound::Now) => has_advanced = true,
                 (RoundOutcome::Read, next) => {
+                    self.pacer.is_low_latency = demand.is_low_latency.load(Ordering::Relaxed);
                     let pause = self.pacer.pause_after(started_at, self.first_keys.len());
                     let usual_wait = async {
                         if next == NextRound::OnChange && !(has_commits && pause.is_busy) {
@@ -235,7 +232,7 @@ impl FeedDriver {
                         }
                         sleep_until(&io, pause.due).await;
                     };
-                    select(pin!(requests.notified()), pin!(usual_wait)).await;
+                    select(pin!(demand.round.notified()), pin!(usual_wait)).await;
                     sleep_until(&io, pause.earliest).await;
                 }
                 (RoundOutcome::Rerouted(_), _) => {}

@@ -27,7 +27,10 @@ mod pacer;
 
 use std::{
     pin::Pin,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     task::{Context, Poll, ready},
 };
 
@@ -137,13 +140,26 @@ pub struct ChangeFeed {
 
 /// Makes a [`ChangeFeed`] read the stores early. See [`ChangeFeed::trigger`].
 #[derive(Clone, Debug)]
-pub struct FeedTrigger(Arc<Notify>);
+pub struct FeedTrigger(Arc<Demand>);
+
+/// What the consumer asks of the background task.
+#[derive(Debug, Default)]
+struct Demand {
+    round: Notify,
+    is_low_latency: AtomicBool,
+}
 
 impl FeedTrigger {
     /// Makes the feed read up to a fresh timestamp now, so that a [`FeedEvent::Resolved`] above all
     /// earlier timestamps follows without the usual pause. Calls in quick succession share a read.
     pub fn request_round(&self) {
-        self.0.notify_one();
+        self.0.round.notify_one();
+    }
+
+    /// Sets whether the feed reads busy stores every 15 ms instead of every 35 ms, which takes CPU
+    /// time from writers. The default is false.
+    pub fn set_low_latency(&self, is_low_latency: bool) {
+        self.0.is_low_latency.store(is_low_latency, Ordering::Relaxed);
     }
 }
 

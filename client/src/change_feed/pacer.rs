@@ -13,6 +13,8 @@ const MIN_INTERVAL: Duration = Duration::from_millis(2);
 /// duration, up to [`BUSY_INTERVAL`], which leaves more CPU to writers.
 const ROUND_TIME_MULTIPLIER: u32 = 6;
 const BUSY_INTERVAL: Duration = Duration::from_millis(35);
+/// Replaces [`BUSY_INTERVAL`] if the consumer has asked for low latency.
+const LOW_LATENCY_INTERVAL: Duration = Duration::from_millis(15);
 /// Added to the intervals for each region, because a round checks them all.
 const INTERVAL_PER_REGION: Duration = Duration::from_micros(20);
 /// How much unused time a feed may spend on early rounds.
@@ -20,6 +22,7 @@ const MAX_CREDIT: Duration = Duration::from_millis(50);
 
 #[derive(Debug, Default)]
 pub(super) struct Pacer {
+    pub(super) is_low_latency: bool,
     /// A moving average of the time that the reads of a round take.
     round_time: Duration,
     credit: Duration,
@@ -45,7 +48,8 @@ impl Pacer {
     pub(super) fn pause_after(&mut self, started_at: Instant, regions: usize) -> Pause {
         let extra = INTERVAL_PER_REGION * regions as u32;
         let scaled = self.round_time * ROUND_TIME_MULTIPLIER;
-        let interval = scaled.clamp(ROUND_INTERVAL, BUSY_INTERVAL) + extra;
+        let longest = if self.is_low_latency { LOW_LATENCY_INTERVAL } else { BUSY_INTERVAL };
+        let interval = scaled.clamp(ROUND_INTERVAL, longest) + extra;
         let earned = self.last_start.replace(started_at).map_or(MAX_CREDIT, |it| started_at - it);
         self.credit = (self.credit + earned).saturating_sub(interval).min(MAX_CREDIT);
         Pause {

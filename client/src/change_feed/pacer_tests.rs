@@ -20,4 +20,6 @@ fn rounds_are_early_only_after_idleness() {
     assert_eq!(gaps(&mut pacer, &mut now), [2, 2, 2, 2, 2, 2, 8, 10, 10]);
     pacer.on_reads(Duration::from_secs(1));
     assert_eq!(gaps(&mut pacer, &mut now), [BUSY_INTERVAL.as_millis(); 9]);
+    pacer.is_low_latency = true;
+    assert_eq!(gaps(&mut pacer, &mut now)[2..], [15; 7]);
 }

@@ -85,6 +85,10 @@ impl Watches {
     async fn run_ticks(&self, revisions: Revisions) {
         while self.context.revisions() == Ok(revisions) {
             self.hub.lock().tick();
+            let source = self.source.lock().clone();
+            if let Some(source) = source {
+                source.trigger.set_low_latency(self.stats().watchers > 0);
+            }
             self.context.io().sleep(TICK).await;
         }
     }
