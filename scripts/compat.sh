@@ -46,6 +46,8 @@ while [ $# -gt 0 ]; do
 done
 if "$quick"; then
     [ "${#sizes[@]}" -gt 0 ] || sizes=(default)
+    # etcd-import sends the same kinds of request as etcd.
+    [ "${#parts[@]}" -gt 0 ] || mapfile -t parts < <(printf '%s\n' "${all[@]}" | grep -vx etcd)
 fi
 [ "${#parts[@]}" -gt 0 ] || parts=("${all[@]}")
 [ "${#sizes[@]}" -gt 0 ] || sizes=(default small)
@@ -150,7 +152,7 @@ prepare() {
     etcd | etcd-import)
         set_up_go
         build_etcd
-        etcd_go test -c -o "$COMPAT_WORK/etcd.test"
+        etcd_go test -c -ldflags=-s -o "$COMPAT_WORK/etcd.test"
         local filter=-test.run
         [ "$1" = etcd-import ] || filter=-test.skip
         run=(env "COMPAT_ETCD=$etcd" "$COMPAT_WORK/etcd.test" "$filter=Imported" -test.v -test.timeout=30m "-test.short=$quick")

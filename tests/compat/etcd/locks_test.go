@@ -70,6 +70,8 @@ func (r *run) holdElection() {
 
 // enqueue returns up to three contenders, with leases in random order. The first one's call has finished.
 func (r *run) enqueue(m method, request func(lease int64) proto.Message) (queue []contender) {
+	// No revision may have more keys than `keys` has.
+	r.do(kvDelete, &pb.DeleteRangeRequest{Key: []byte(keys[6]), RangeEnd: []byte(keys[9])})
 	r.do(m, request(unknownLease))
 	for index, offset := range r.Perm(1 + r.IntN(3)) {
 		lease := int64(0xabc + offset)

@@ -197,6 +197,12 @@ func (r *run) compareCollected(s *watchStreams) {
 		want, got := s.reference.watchers[id].take(), s.subject.watchers[id].take()
 		r.compared["watch events"] += len(want)
 		r.toReference(&pb.WatchResponse{Events: got})
+		for _, event := range got {
+			// etcd has discarded the previous values at the compaction revision, but a gateway has not.
+			if event.Kv.GetModRevision() == r.compacted {
+				event.PrevKv = nil
+			}
+		}
 		for len(want) > 0 && len(got) > 0 && proto.Equal(want[0], got[0]) {
 			want, got = want[1:], got[1:]
 		}
