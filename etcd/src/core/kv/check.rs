@@ -60,6 +60,17 @@ pub(super) fn all_comparisons(txn: &pb::TxnRequest, test: impl Fn(&pb::Compare) 
     holds
 }
 
+/// Returns the keys that any branch may write, except those of range deletions.
+pub(super) fn written_keys(txn: &pb::TxnRequest) -> Vec<&Bytes> {
+    let mut keys = Vec::new();
+    visit_operations(txn, &mut |operation| match operation {
+        Request::RequestPut(it) => keys.push(&it.key),
+        Request::RequestDeleteRange(it) if it.range_end.is_empty() => keys.push(&it.key),
+        Request::RequestDeleteRange(_) | Request::RequestRange(_) | Request::RequestTxn(_) => {}
+    });
+    keys
+}
+
 pub(super) fn operations(branch: &[pb::RequestOp]) -> impl Iterator<Item = &Request> {
     branch.iter().filter_map(|operation| operation.request.as_ref())
 }

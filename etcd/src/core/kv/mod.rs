@@ -5,7 +5,7 @@
 //!
 //! - If it cannot write, it reads a snapshot (`stored`).
 //! - If it uses one key, it joins that key's `queue`, and commits in a `sequence`.
-//! - Otherwise it is a serializable transaction (`stored`).
+//! - Otherwise it is a serializable transaction (`stored`), in its turn in the queue of its first key.
 //!
 //! Any call may be dropped. A write that has begun to commit then finishes in the background.
 
@@ -29,9 +29,9 @@ mod model;
 mod tests;
 
 use self::{
-    check::{Footprint, check_range, check_txn, visit_operations},
+    check::{Footprint, check_range, check_txn, visit_operations, written_keys},
     plan::Plan,
-    queue::Queues,
+    queue::{Queues, Use},
     stored::{OPTIMISTIC_ATTEMPTS, Storage, Write},
     view::View,
 };
@@ -110,11 +110,12 @@ impl Kv {
         let response = match check_txn(&request)? {
             Footprint::ReadOnly => Box::pin(self.read_only(&request)).await?,
             Footprint::OneKey(key) => {
-                self.check_size(self.queues.submit(key, self.admit(request)?).await?)?
+                self.check_size(self.queues.submit(key, self.admit(request)?, Use::OnlyKey).await?)?
             }
-            Footprint::ManyKeys => {
-                self.storage.transact(self.admit(request)?, OPTIMISTIC_ATTEMPTS).await?
-            }
+            Footprint::ManyKeys => match written_keys(&request).into_iter().min().cloned() {
+                Some(key) => self.queues.submit(key, self.admit(request)?, Use::FirstKey).await?,
+                None => self.storage.transact(self.admit(request)?, OPTIMISTIC_ATTEMPTS).await?,
+            },
         };
         let header = response.header.and_then(|header| self.context.header(header.revision));
         Ok(pb::TxnResponse { header, ..response })

@@ -1,4 +1,4 @@
-//! Serves the transactions that use only one key, with one task for each busy key.
+//! Orders the writes of each key, with one task for each busy key.
 //!
 //! The task guesses the key's state, evaluates the waiting requests against it, and commits their
 //! writes on the condition that the guess is right. If it is wrong, the store returns the real state.
@@ -46,13 +46,27 @@ struct State {
     guesses: Guesses,
 }
 
+/// How a request uses the key of its queue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Use {
+    OnlyKey,
+    /// It needs a full transaction. Taking turns is much cheaper than conflicting in the stores.
+    FirstKey,
+}
+
 struct Waiter {
+    key_use: Use,
     write: Write,
     deadline: Instant,
     caller: oneshot::Sender<Result<pb::TxnResponse>>,
 }
 
 impl Waiter {
+    /// Returns the request if the key's state decides it.
+    fn one_key_request(&self) -> Option<&pb::TxnRequest> {
+        (self.key_use == Use::OnlyKey).then_some(&self.write.request)
+    }
+
     fn respond(self, result: Result<pb::TxnResponse>) {
         // The caller may have gone.
         let _ = self.caller.send(result);
@@ -65,15 +79,16 @@ impl Queues {
         Self { storage, state: Mutex::new(State { arrivals: BTreeMap::new(), guesses }) }
     }
 
-    /// Serves a checked request that uses only `key`.
+    /// Serves a checked request that may write `key`.
     pub(super) async fn submit(
         self: &Arc<Self>,
         key: Bytes,
         write: Write,
+        key_use: Use,
     ) -> Result<pb::TxnResponse> {
         let (io, stored_key) = (self.storage.context.io(), layout::data_key(&key));
         let (caller, result) = oneshot::channel();
-        let waiter = Waiter { write, deadline: io.now() + MAX_WAIT, caller };
+        let waiter = Waiter { key_use, write, deadline: io.now() + MAX_WAIT, caller };
         let is_first = match self.state.lock().arrivals.entry(stored_key.clone()) {
             Entry::Occupied(entry) => {
                 entry.into_mut().push(waiter);
@@ -144,8 +159,9 @@ impl KeyTask {
         let revisions = self.queues.storage.context.revisions()?;
         let state = self.guessed_state(revisions)?;
         let sequence =
-            state.clone().sequence(self.waiting.iter().map(|waiter| &waiter.write.request));
-        if self.is_stale || (sequence.requests > 0 && sequence.values.is_empty()) {
+            state.clone().sequence(self.waiting.iter().map_while(Waiter::one_key_request));
+        let needs_state = self.waiting.front().is_some_and(|it| it.key_use == Use::OnlyKey);
+        if (self.is_stale && needs_state) || (sequence.requests > 0 && sequence.values.is_empty()) {
             self.read(revisions).boxed().await
         } else if sequence.requests == 0 || self.losses >= MAX_LOSSES {
             self.transact_first().await;
@@ -168,7 +184,7 @@ impl KeyTask {
         self.guess = found.map(|it| Versioned { value: Bytes::copy_from_slice(&it.value), ..it });
         self.is_stale = false;
         let state = self.guessed_state(revisions)?;
-        self.respond_if(|waiter| state.read(&waiter.write.request, at));
+        self.respond_if(|waiter| state.read(waiter.one_key_request()?, at));
         Ok(())
     }
 

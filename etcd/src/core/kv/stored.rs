@@ -14,7 +14,7 @@ use tokio::sync::Semaphore;
 
 use super::{
     cache::Counts,
-    check::visit_operations,
+    check::written_keys,
     plan::Plan,
     range,
     sequence::OneKey,
@@ -29,7 +29,7 @@ use crate::{
         record::{MAX_HEADER_BYTES, Record, decode_compaction},
         revision::Revisions,
     },
-    pb::{self, request_op::Request},
+    pb,
 };
 
 /// The attempts of an ordinary transaction before it locks the keys that it may write.
@@ -110,7 +110,10 @@ impl Storage {
                 let locks = attempts.fetch_add(1, Ordering::Relaxed) >= optimistic_attempts;
                 async move {
                     if locks {
-                        transaction.batch_get_for_update(written_keys(&write.request)).await?;
+                        let keys = written_keys(&write.request);
+                        let keys =
+                            Vec::from_iter(keys.into_iter().map(|key| layout::data_key(key)));
+                        transaction.batch_get_for_update(keys).await?;
                     }
                     storage.attempt(&write.request, revisions, transaction).await
                 }
@@ -138,18 +141,6 @@ impl Storage {
         write(&plan, &transaction)?;
         Ok((plan, start))
     }
-}
-
-fn written_keys(request: &pb::TxnRequest) -> Vec<Bytes> {
-    let mut keys = Vec::new();
-    visit_operations(request, &mut |operation| match operation {
-        Request::RequestPut(it) => keys.push(layout::data_key(&it.key)),
-        Request::RequestDeleteRange(it) if it.range_end.is_empty() => {
-            keys.push(layout::data_key(&it.key));
-        }
-        Request::RequestDeleteRange(_) | Request::RequestRange(_) | Request::RequestTxn(_) => {}
-    });
-    keys
 }
 
 fn write(plan: &Plan, transaction: &Transaction) -> Result<()> {
