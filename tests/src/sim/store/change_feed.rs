@@ -21,6 +21,7 @@ use crate::sim::messages::Body;
 use crate::sim::mutant::Mutant;
 use crate::sim::process::role::Host;
 use crate::sim::random::LinkLane;
+use crate::sim::settings::SimSettings;
 use crate::sim::txn_guarantees::Expected;
 
 /// A validated feed read that has not been executed yet.
@@ -36,8 +37,10 @@ pub(super) struct FeedWait((NodeId, u64), Position);
 
 /// Returns a store's change feed limits. On every second store they are so small that entries are
 /// evicted from the feeds' in-memory indexes, and a scan needs several reads.
-pub(super) fn limits(node: NodeId) -> FeedLimits {
+pub(super) fn limits(node: NodeId, settings: &SimSettings) -> FeedLimits {
     match node.0 % 2 {
+        // Gateways run up to 15 feeds, which must catch up faster than their clients write.
+        0 if settings.etcd => FeedLimits { index_bytes: 64_000, scan_bytes: 32_000 },
         0 => FeedLimits { index_bytes: 2_000, scan_bytes: 4_000 },
         _ => FeedLimits { index_bytes: 1 << 20, scan_bytes: 1 << 20 },
     }

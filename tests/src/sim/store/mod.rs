@@ -143,7 +143,7 @@ impl StoreRole {
             feeds: ChangeFeeds::new(
                 Arc::clone(&directory),
                 engine.clone(),
-                change_feed::limits(node),
+                change_feed::limits(node, &cx.settings),
             ),
             feed_reads: BTreeMap::new(),
             feed_waits: BTreeMap::new(),
