@@ -58,6 +58,9 @@ pub(super) async fn run(args: EtcdResetArgs) -> CliResult {
 /// Connects to a cluster in which a new epoch may begin.
 pub(super) async fn connect(connection: &ConnectArgs) -> CliResult<Client> {
     let client = connection.client().await?;
+    if client.cluster_id() == 0 {
+        return Err(CliFailure::unavailable("the cluster is still starting; try again"));
+    }
     backup::require_version(&client, ALIGNED_COMMITS_SINCE).await?;
     if client.get(backup::RESTORE_CHECKPOINT_KEY).await?.is_some() {
         return Err(CliFailure::error(

@@ -71,6 +71,8 @@ async fn connect(dialer: Dialer, addresses: Vec<String>) -> Client {
             Client::with_placement(placement.await?, ClientOptions::default()).await
         };
         match attempt.await.map_err(|error| error.to_string()) {
+            // A new cluster has no id yet. An epoch with the wrong id would look like a restored one.
+            Ok(client) if client.cluster_id() == 0 => {}
             Ok(client) => return client,
             Err(error) if error != last_error => {
                 tracing::warn!(error, "the etcd gateway cannot reach placement; retrying");
