@@ -239,6 +239,8 @@ fn http_settings(limits: &Limits) -> Builder<TokioExecutor> {
         // As in `listen::grpc_server`, these two keep h2 from treating a burst as an attack.
         .initial_connection_window_size(32 << 20)
         .max_pending_accept_reset_streams(16_384)
+        // The rest of each refused request would count toward this limit, and end the connection.
+        .max_local_error_reset_streams(None)
         // Clients wait silently at this limit, so the gateway's own limits must come first.
         .max_concurrent_streams(u32::try_from(4 * limits.streams).unwrap_or(u32::MAX))
         .max_send_buf_size(64 << 10)

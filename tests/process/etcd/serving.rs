@@ -17,7 +17,14 @@ use super::channel;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// An HTTP/1.1 connection that shows the chunks of a response.
+// HTTP/2's frame types, and a flag.
+const DATA: u8 = 0;
+const HEADERS: u8 = 1;
+const RST_STREAM: u8 = 3;
+const SETTINGS: u8 = 4;
+const END_HEADERS: u8 = 4;
+
+/// A connection that shows the chunks of HTTP/1.1, or the frames of HTTP/2.
 struct Http(BufReader<TcpStream>);
 
 impl Http {
@@ -52,6 +59,34 @@ impl Http {
             .then(|| serde_json::from_str(chunk.strip_suffix("\n\r\n").unwrap()).unwrap())
     }
 
+    fn send_frames(
+        &mut self,
+        kind: u8,
+        flags: u8,
+        streams: impl IntoIterator<Item = u32>,
+        payload: &[u8],
+    ) {
+        let head = [0, 0, payload.len() as u8, kind, flags];
+        let frame = |stream: u32| [&head[..], &stream.to_be_bytes(), payload].concat();
+        self.0
+            .get_mut()
+            .write_all(&streams.into_iter().flat_map(frame).collect::<Vec<_>>())
+            .unwrap();
+    }
+
+    /// Returns the payload of the next frame of this kind.
+    fn await_frame(&mut self, kind: u8) -> Vec<u8> {
+        loop {
+            let mut head = [0; 9];
+            self.0.read_exact(&mut head).unwrap();
+            let mut payload = vec![0; usize::from(u16::from_be_bytes([head[1], head[2]]))];
+            self.0.read_exact(&mut payload).unwrap();
+            if head[3] == kind {
+                return payload;
+            }
+        }
+    }
+
     fn read(&mut self, length: u64) -> String {
         std::io::read_to_string((&mut self.0).take(length)).unwrap()
     }
@@ -83,19 +118,18 @@ fn a_gateway_without_a_cluster_is_live_and_refuses_calls() {
     assert_eq!(Http::to(&gateway).post("/v3/kv/range", "{}").1["code"], 14);
     assert_eq!(Http::to(&gateway).post("/v3/watch", "{}").1["error"]["code"], 14);
 
-    // An HTTP/2 request with the kind of authority that etcdctl 3.4 sends gets a body, not a reset.
-    let mut socket = Http::to(&gateway).0.into_inner();
-    socket.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").unwrap();
-    socket
-        .write_all(b"\0\0\x16\x01\x05\0\0\0\x01\x82\x86\x44\x06/livez\x41\x0ahttp://a:1")
-        .unwrap();
-    let (mut head, mut payload) = ([0; 9], Vec::new());
-    while payload != b"ok\n" {
-        socket.read_exact(&mut head).unwrap();
-        assert_ne!(head[3], 3, "the stream was reset");
-        payload.resize(head[2].into(), 0);
-        socket.read_exact(&mut payload).unwrap();
-    }
+    // These requests have the kind of authority that etcdctl 3.4 sends.
+    let get = b"\x82\x86\x04\x06/livez\x01\x0ahttp://a:1";
+    let mut http = Http::to(&gateway);
+    http.0.get_mut().write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").unwrap();
+    http.send_frames(SETTINGS, 0, [0], b"");
+    // A connection survives any number of requests whose data arrives after their response.
+    let streams = || (1..3_000).step_by(2);
+    http.send_frames(HEADERS, END_HEADERS, streams(), get);
+    streams().for_each(|_| assert_eq!(http.await_frame(RST_STREAM), [0; 4], "not NO_ERROR"));
+    http.send_frames(DATA, 0, streams(), b"late");
+    http.send_frames(HEADERS, END_HEADERS, [3_001], get);
+    assert_eq!(http.await_frame(DATA), b"ok\n");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
