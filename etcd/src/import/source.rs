@@ -40,7 +40,7 @@ pub struct Source {
 impl Source {
     /// Reads from `channel`, as the given user if any. `address` names the source in messages.
     pub fn new(address: String, channel: Channel, login: Option<pb::AuthenticateRequest>) -> Self {
-        Self { address, channel, login, token: None, page_keys: 8 }
+        Self { address, channel, login, token: None, page_keys: 64 }
     }
 
     /// Gets a new token, if there is a password.

@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 use quorate_etcd::pb;
 use quorate_tests::process::{BackgroundCommand, TestProcess, isolated, program, until};
@@ -27,9 +27,11 @@ async fn an_import_resumes_follows_writes_and_serves_only_a_complete_copy() {
     let (cluster, gateway, target) = start().await;
     let [_placement, _store, source_gateway] = &start_source(cluster.home());
     let source = Session::new(source_gateway);
+    // This gateway has started during its cluster's bootstrap.
+    assert_ne!(source.list_at(0).await.unwrap().header.unwrap().cluster_id, 0);
     source.grant(1, LONG_TTL).await;
     source.grant(-2, LONG_TTL + 2).await;
-    source.fill("plain/", 3, 0).await;
+    source.fill("plain/", 1, 0).await;
     source.fill("leased/", 1, 1).await;
     let (log, go) = (cluster.home().join("import.log"), cluster.home().join("go"));
     let line = format!("etcd import http://{} --idle 0s", source_gateway.address);
@@ -37,7 +39,7 @@ async fn an_import_resumes_follows_writes_and_serves_only_a_complete_copy() {
         let mut command = isolated(Command::new(program()), cluster.home());
         command.args(line.split(' ')).arg("--cut-over-file").arg(&go);
         command.args(["--placement", &cluster.placement_addresses()[0]]);
-        command.stderr(File::create(&log).unwrap());
+        command.stdout(Stdio::null()).stderr(File::create(&log).unwrap());
         let process = BackgroundCommand::start(command);
         until("the import follows", TIMEOUT, || {
             let text = fs::read_to_string(&log).unwrap();

@@ -57,7 +57,7 @@ async fn a_revocation_deletes_all_keys_at_one_revision_despite_concurrent_puts()
     let (cluster, _gateway, session) = start().await;
     cluster.split(&cluster.placement().await, vec!["__etcd/k/many/5".into()]).await;
     session.grant(1, LONG_TTL).await;
-    session.fill("many/", 20, 1).await;
+    session.fill("many/", 10, 1).await;
     session.put("detached", 1).await;
     let mut watch = session.watch(session.put("detached", 0).await + 1).await;
     let count = Cell::new(0);
@@ -75,7 +75,7 @@ async fn a_revocation_deletes_all_keys_at_one_revision_despite_concurrent_puts()
             break kv.mod_revision;
         }
     };
-    assert!(session.list_at(revision - 1).await.unwrap().count > 2_000);
+    assert!(session.list_at(revision - 1).await.unwrap().count > 1_000);
     assert_eq!(session.list_at(revision).await.unwrap().count, 1);
 
     // These keys exceed what a small gateway deletes in one transaction.

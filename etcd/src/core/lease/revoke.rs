@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{PageOptions, Timestamp, Transaction, TxnResult};
+use quorate_client::{Client, PageOptions, Timestamp, Transaction, TxnError, TxnResult};
 
 use super::{Leases, Renewal};
 use crate::core::error::{Error, Result};
@@ -47,10 +47,13 @@ impl Leases {
             (Deleted::Part, _) => {}
         }
         let _turn = self.large_revocation.lock().await;
-        let client = self.context.client.with_deadline(LARGE_DEADLINE);
+        let client = &self.context.client.with_deadline(LARGE_DEADLINE);
         let (limit, mut has_begun) = (self.context.limits.response_bytes.min(LARGE_BYTES), false);
         loop {
-            let body = move |txn| delete_within(txn, id, kind, limit);
+            let body = move |txn: Transaction| async move {
+                let deleted = delete_within(txn.clone(), id, kind, limit).await?;
+                check_size_unchanged(client, id, txn.start()).await.map(|()| deleted)
+            };
             match client.transaction_with_commit_ts(body).await.map_err(Error::from) {
                 Ok((Deleted::Nothing, at)) => return Ok(has_begun.then_some(at)),
                 Ok((Deleted::All, at)) => return Ok(Some(at)),
@@ -58,6 +61,17 @@ impl Leases {
                 Err(error) => return Err(if has_begun { error.after_commit() } else { error }),
             }
         }
+    }
+}
+
+/// Reports a conflict if a lease has gained or lost keys since `start`. The commit would find that
+/// only after locking all keys, which delays every watch.
+async fn check_size_unchanged(client: &Client, id: i64, start: Timestamp) -> TxnResult<()> {
+    let before = client.snapshot(start).count(layout::index_range(id)).await?;
+    let now = client.snapshot(client.io().timestamp().await?);
+    match now.count(layout::index_range(id)).await? == before {
+        true => Ok(()),
+        false => Err(TxnError::Conflict { key: layout::index_range(id).start }),
     }
 }
 
