@@ -310,7 +310,7 @@ mutants! {
     FeedResumesAfterUnreadEvents(Transactions) => "a feed delivered" | "sent stale",
     /// An etcd gateway reads at the revision that its feed has reached, not at a fresh one.
     RangeReadsAtFeedPosition(Etcd) => "its revision was outdated",
-    /// An etcd transaction commits although a key that it has only compared has changed.
+    /// An etcd transaction commits although a key has changed since its comparison.
     ComparisonsNotValidated(Etcd) => "an etcd call is not linearizable",
     /// A resumed etcd watch starts at the current revision.
     WatchSkipsCatchUp(Etcd) => "a watch missed",

@@ -56,7 +56,7 @@ impl EtcdRun {
 }
 
 pub(super) async fn run(settings: SimSettings, mutant: Option<Mutant>, sim: SimHandle) {
-    let new_process = |id| GatewayProcess::new(id, settings.prompt_gateways, mutant, sim.clone());
+    let new_process = |id| GatewayProcess::new(id, settings.prompt_gateways, sim.clone());
     let gateways: Arc<[GatewayProcess]> = (1..=GATEWAYS).map(new_process).collect();
     let workload =
         Workload::new(SimEndpoints { gateways: Arc::clone(&gateways), mutant, sim: sim.clone() });

@@ -30,6 +30,13 @@ pub(super) async fn call(
                 return Ok(Reply { revision, ..reply });
             }
         }
+        (Some(Mutant::ComparisonsNotValidated), Request::Kv(txn)) if txn.guard.is_some() => {
+            let comparison = Txn { guard: txn.guard.take(), steps: Vec::new() };
+            let reply = requests::call(gateway, Request::Kv(comparison)).await?;
+            if reply.guard_failed {
+                return Ok(reply);
+            }
+        }
         _ => {}
     }
     requests::call(gateway, request).await

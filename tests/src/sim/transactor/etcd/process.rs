@@ -16,8 +16,6 @@ use quorate_proto::StoreId;
 
 use crate::sim::client::environment::SdkEnvironment;
 use crate::sim::client::host::SimHandle;
-use crate::sim::client::validation::ValidationFaults;
-use crate::sim::mutant::Mutant;
 
 /// The longest pause or loss of links, which exceeds the TTL of every lease.
 const MAX_OUTAGE_MS: u64 = 4_000;
@@ -25,14 +23,13 @@ const MAX_OUTAGE_MS: u64 = 4_000;
 pub(super) struct GatewayProcess {
     id: u64,
     is_prompt: bool,
-    mutant: Option<Mutant>,
     sim: SimHandle,
     running: Mutex<Option<Arc<Gateway>>>,
 }
 
 impl GatewayProcess {
-    pub(super) fn new(id: u64, is_prompt: bool, mutant: Option<Mutant>, sim: SimHandle) -> Self {
-        Self { id, is_prompt, mutant, sim, running: Mutex::default() }
+    pub(super) fn new(id: u64, is_prompt: bool, sim: SimHandle) -> Self {
+        Self { id, is_prompt, sim, running: Mutex::default() }
     }
 
     /// Runs a task in the process, or drops it if the process is down.
@@ -72,10 +69,6 @@ impl GatewayProcess {
         let (spawner, tasks) = mpsc::unbounded();
         environment.faults.lock().spawner = Some(spawner);
         environment.faults.lock().is_prompt = self.is_prompt;
-        if self.mutant == Some(Mutant::ComparisonsNotValidated) {
-            let faults = ValidationFaults::new(Some(Mutant::LeaderSkipsValidation), false);
-            environment.faults.lock().validation = Some(faults);
-        }
         // With small buffers, most resumed watches need several windows of a catch-up feed.
         let ring_bytes = if sim.once_in(2) { 2_000 } else { 1 << 20 };
         let identity = Identity { cluster_id: 1, member_id: self.id };
