@@ -83,7 +83,9 @@ impl StoreRole {
         self.feeds.expire(host.now);
         if call.is_multiple_of(4) {
             // Other reads and writes report a damaged or failed disk.
-            let _ = self.feeds.maintain_commit_log(limits(host.node).scan_bytes as u64 / 4);
+            let _ = self
+                .feeds
+                .maintain_commit_log(limits(host.node, &host.cx.settings).scan_bytes as u64 / 4);
         }
         let mut read = match self.feeds.admit(request, transactions, host.now) {
             Ok(read) => read,
