@@ -49,7 +49,7 @@ impl Gateway {
         futures::join!(
             epoch::run(&self.context),
             self.leases.run(),
-            self.watches.run(&self.leases)
+            self.watches.run(&self.kv, &self.leases)
         );
     }
 }

@@ -42,7 +42,7 @@ impl Counts {
     }
 }
 
-/// The versions that this gateway wrote last, which are probably still the newest. When the newer of
+/// The versions that this gateway saw last, which are probably still the newest. When the newer of
 /// its two generations is full, the older is dropped.
 #[derive(Default)]
 pub(super) struct Guesses {
@@ -60,6 +60,15 @@ impl Guesses {
     pub(super) fn take(&mut self, key: &[u8]) -> Option<Versioned> {
         let newer = self.newer.remove(key).inspect(|it| self.newer_bytes -= Self::bytes(key, it));
         newer.or_else(|| self.older.remove(key))
+    }
+
+    /// Records a change, unless a later version is known.
+    pub(super) fn update(&mut self, key: &[u8], value: Option<&[u8]>, commit_ts: Timestamp) {
+        let known = self.take(key).filter(|known| known.commit_ts >= commit_ts);
+        let copy = |value: &[u8]| Versioned { value: Bytes::copy_from_slice(value), commit_ts };
+        if let Some(version) = known.or_else(|| value.map(copy)) {
+            self.insert(Bytes::copy_from_slice(key), version);
+        }
     }
 
     /// Adds a key that is not in the cache.
@@ -95,6 +104,16 @@ mod tests {
         assert_eq!(take("c", "x"), None);
         assert_eq!(take("n", "y"), Some((5_000, KeyRange::new("m", "n"))));
         assert_eq!(take("b", "x"), Some((9_000, KeyRange::new("x", "y"))));
+    }
+
+    #[test]
+    fn a_late_change_does_not_replace_a_newer_guess() {
+        for (deleted_at, is_kept) in [(1, true), (3, false)] {
+            let mut guesses = Guesses::new(100_000);
+            guesses.update(b"k", Some(b"v".as_slice()), Timestamp::from_u64(2));
+            guesses.update(b"k", None, Timestamp::from_u64(deleted_at));
+            assert_eq!(guesses.take(b"k").is_some(), is_kept);
+        }
     }
 
     #[test]

@@ -138,6 +138,11 @@ impl Kv {
         Ok(pb::CompactionResponse { header: self.context.header(revisions.revision(commit)) })
     }
 
+    /// Notes a committed change of a stored key, which may save its next write a round trip.
+    pub fn on_change(&self, stored_key: &[u8], value: Option<&[u8]>, commit_ts: Timestamp) {
+        self.queues.on_change(stored_key, value, commit_ts);
+    }
+
     async fn single(&self, operation: Request) -> Result<(Option<pb::ResponseHeader>, Response)> {
         let success = vec![pb::RequestOp { request: Some(operation) }];
         let mut txn = self.txn(pb::TxnRequest { success, ..Default::default() }).await?;

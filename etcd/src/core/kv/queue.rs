@@ -79,6 +79,14 @@ impl Queues {
         Self { storage, state: Mutex::new(State { arrivals: BTreeMap::new(), guesses }) }
     }
 
+    /// Updates the guess for a key, unless its task holds it.
+    pub(super) fn on_change(&self, stored_key: &[u8], value: Option<&[u8]>, commit_ts: Timestamp) {
+        let mut state = self.state.lock();
+        if !state.arrivals.contains_key(stored_key) {
+            state.guesses.update(stored_key, value, commit_ts);
+        }
+    }
+
     /// Serves a checked request that may write `key`.
     pub(super) async fn submit(
         self: &Arc<Self>,

@@ -20,6 +20,7 @@ use super::{
 };
 use crate::core::{
     error::Error,
+    kv::Kv,
     layout::{self, StoredKey},
     lease::Leases,
     limits::MAX_MESSAGE_BYTES,
@@ -64,15 +65,15 @@ impl From<FeedError> for End {
 }
 
 impl Watches {
-    /// Delivers changes to the watchers and to `leases`. Never returns.
-    pub async fn run(&self, leases: &Leases) {
+    /// Delivers changes to the watchers, `kv` and `leases`. Never returns.
+    pub async fn run(&self, kv: &Kv, leases: &Leases) {
         loop {
             let Ok(revisions) = self.context.revisions() else {
                 self.context.io().sleep(RETRY_DELAY).await;
                 continue;
             };
             let sweeps = join_all((0..SWEEPS).map(|slot| self.run_sweeps(slot, revisions)));
-            let feed = self.run_feed(revisions, leases);
+            let feed = self.run_feed(revisions, kv, leases);
             select_all([self.run_ticks(revisions).boxed(), feed.boxed(), sweeps.map(drop).boxed()])
                 .await;
             // Clients resume on a new stream, and then learn if their revision is compacted.
@@ -94,7 +95,7 @@ impl Watches {
     }
 
     /// Fills the ring, for as long as that is possible without missing an event.
-    async fn run_feed(&self, revisions: Revisions, leases: &Leases) {
+    async fn run_feed(&self, revisions: Revisions, kv: &Kv, leases: &Leases) {
         let (io, limits) = (self.context.io(), self.context.limits);
         let now = loop {
             match io.timestamp().await {
@@ -115,7 +116,8 @@ impl Watches {
                     *self.source.lock() = Some(Source { revisions, opened, trigger });
                     leases.on_feed_start();
                     loop {
-                        match read(&mut feed, revisions, limits.ring_bytes / 2, Some(leases)).await
+                        match read(&mut feed, revisions, limits.ring_bytes / 2, Some((kv, leases)))
+                            .await
                         {
                             Ok(batch) => self.hub.lock().publish(batch),
                             Err(end) => break end,
@@ -204,12 +206,12 @@ impl Watches {
     }
 }
 
-/// Reads up to the next complete revision, and passes renewals to `leases`.
+/// Reads up to the next complete revision, and passes its changes to `services`.
 async fn read(
     feed: &mut ChangeFeed,
     revisions: Revisions,
     max_bytes: usize,
-    leases: Option<&Leases>,
+    services: Option<(&Kv, &Leases)>,
 ) -> Result<Batch, End> {
     // The largest put always fits, with its previous value.
     let max_bytes = max_bytes.max(2 * MAX_MESSAGE_BYTES);
@@ -232,11 +234,14 @@ async fn read(
             return Err(foreign());
         }
         for change in &commit.changes {
-            match (layout::parse(&change.key), leases) {
+            match (layout::parse(&change.key), services) {
                 (Some(StoredKey::Data(key)), _) => {
                     batch.add_change(&key, change, revisions, max_bytes).map_err(|_| foreign())?;
+                    if let Some((kv, _)) = services {
+                        kv.on_change(&change.key, change.value.as_deref(), commit.commit_ts);
+                    }
                 }
-                (Some(StoredKey::Renewal(id)), Some(leases)) => {
+                (Some(StoredKey::Renewal(id)), Some((_, leases))) => {
                     leases.on_renewal(id, change.value.as_deref(), commit.commit_ts);
                 }
                 (Some(StoredKey::Epoch), _) => {
