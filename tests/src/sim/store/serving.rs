@@ -6,6 +6,7 @@
 
 use quorate_consensus::multi_raft::{self, Reply};
 use quorate_engine::EngineError;
+use quorate_proto::limits::ALIGNED_COMMITS_SINCE;
 use quorate_proto::{NodeId, RegionId};
 use quorate_store::core::execution::result::{RequestFailure, RequestOutput, RequestResult};
 use quorate_store::core::request::{
@@ -106,7 +107,11 @@ impl StoreRole {
 
     pub(super) fn respond(&self, caller: SimCaller, result: RequestResult, host: &mut Host<'_>) {
         let SimCaller { client, call, kind } = caller;
+        // A gateway repeats its first commit until the cluster version is raised.
+        let awaits_upgrade = self.directory.version() < ALIGNED_COMMITS_SINCE
+            && matches!(&result, Err(RequestFailure::Invalid(why)) if why.starts_with("aligned commits need"));
         if let Err(failure @ (RequestFailure::Invalid(_) | RequestFailure::Engine(_))) = &result
+            && !awaits_upgrade
             && !matches!(failure, RequestFailure::Engine(EngineError::Damaged { .. }))
         {
             host.cx.checks.fail(|| format!("{kind:?} fails: {failure:?}"));
