@@ -119,6 +119,12 @@ impl Error {
         matches!(self, Self::Undetermined(_))
     }
 
+    /// Returns the error of a read below GC's safe point. It is temporary, unless the client has
+    /// chosen the revision.
+    pub(crate) fn overtaken_by_gc() -> Self {
+        Self::Timeout("GC has passed the request's timestamp".to_owned())
+    }
+
     /// Converts the error of a step that follows a commit, which must not report a definite failure.
     pub fn after_commit(self) -> Self {
         Self::Undetermined(format!("failed after its commit: {self:?}"))
@@ -151,7 +157,7 @@ impl From<TxnError> for Error {
     fn from(error: TxnError) -> Self {
         let text = error.to_string();
         match error {
-            _ if error.safe_point().is_some() => Self::Compacted,
+            _ if error.safe_point().is_some() => Self::overtaken_by_gc(),
             // Only the commit itself can leave a transaction's outcome unknown.
             TxnError::Failed(error) if error.may_have_written() => Self::Timeout(text),
             TxnError::Failed(error) => error.into(),

@@ -213,7 +213,7 @@ impl StoredView<'_> {
         if request.revision >= self.revisions.base {
             let past = self.storage.view(self.revisions, request.revision);
             match range::evaluate(request, &past, memory).await {
-                Err(Error::Compacted) => {}
+                Err(error) if error == Error::overtaken_by_gc() => {}
                 result => return result,
             }
         }
