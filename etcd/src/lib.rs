@@ -10,3 +10,12 @@ pub mod core;
 pub mod import;
 pub mod pb;
 pub mod shell;
+
+// It is fair and needs no runtime, so the core may use it, as the SDK does.
+use tokio::sync::Semaphore;
+
+/// Returns an origin for the virtual time of the core's tests.
+#[cfg(test)]
+fn time_origin() -> std::time::Instant {
+    std::time::Instant::now()
+}

@@ -10,7 +10,6 @@ use futures::{FutureExt, future::BoxFuture};
 use parking_lot::Mutex;
 use quorate_client::{PageOptions, Snapshot, Transaction, Versioned};
 use quorate_proto::KeyRange;
-use tokio::sync::Semaphore;
 
 use super::{
     cache::Counts,
@@ -21,6 +20,7 @@ use super::{
     view::{Keys, Page, Scan, View},
 };
 use crate::{
+    Semaphore,
     core::{
         context::{Context, NEVER_COMPACTED},
         error::{Error, Result},

@@ -14,7 +14,7 @@ struct Driver {
 impl Driver {
     /// Starts with lease 1, renewed at timestamp 10.
     fn with_lease(seconds: u64) -> Self {
-        let mut driver = Self { timers: Timers::default(), start: Instant::now(), ms: 0 };
+        let mut driver = Self { timers: Timers::default(), start: crate::time_origin(), ms: 0 };
         driver.step(0);
         driver.renew(10, seconds);
         driver
