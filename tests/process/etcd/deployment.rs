@@ -77,7 +77,7 @@ fn invalid_settings_are_refused_at_once() {
     let taken = listener.local_addr().unwrap();
     let node = node(home.path(), "a", "").address.clone();
     for (line, reason) in [
-        (format!("etcd serve --placement={taken} --listen={taken}"), "in use"),
+        (format!("etcd serve --placement={taken} --listen={taken}"), "is taken"),
         (format!("etcd serve --placement={taken} --memory-mib=1"), "memory_mib is 1"),
         ("etcd serve --placement=db1:x".to_owned(), "placement \"db1:x\""),
         (format!("start --init --advertise={node} --etcd-listen={node}"), "--etcd-listen"),
