@@ -290,7 +290,11 @@ fn documented_metrics_and_endpoints_exist(cluster: &Cluster) {
     let names = metrics.lines().map(|line| line.strip_prefix("# TYPE ").unwrap_or(line));
     let known: Vec<&str> = names.filter_map(|line| line.split(['{', ' ']).next()).collect();
     let workspace = Workspace::open().unwrap();
-    let is_page = |page: &str| nodes().all(|node| node.page(page).unwrap().status != 404);
+    let gateway = cluster.start_gateway(1, &[]);
+    let is_page = |path: &str, page: &str| match path {
+        "docs/etcd.md" => gateway.page(page).unwrap().status != 404,
+        _ => nodes().all(|node| node.page(page).unwrap().status != 404),
+    };
     let (mut checked, mut problems) = (0, Vec::new());
     for extension in ["md", "sh"] {
         for (path, text) in workspace.texts(extension).unwrap() {
@@ -298,7 +302,7 @@ fn documented_metrics_and_endpoints_exist(cluster: &Cluster) {
             problems.extend(missing.map(|name| format!("{path} names the metric {name}")));
             checked += names::metrics(&text).len();
             let missing =
-                names::mentioned_endpoints(&text).into_iter().filter(|page| !is_page(page));
+                names::mentioned_endpoints(&text).into_iter().filter(|page| !is_page(&path, page));
             problems.extend(missing.map(|page| format!("{path} names the page {page}")));
         }
     }
@@ -307,7 +311,7 @@ fn documented_metrics_and_endpoints_exist(cluster: &Cluster) {
         if path.contains("/src/") && !path.starts_with("tests/") && !path.ends_with("tests.rs") {
             let pages = names::pages_in_source(&path, &text);
             in_sources += pages.len();
-            let missing = pages.iter().filter(|page| !is_page(page));
+            let missing = pages.iter().filter(|page| !is_page(&path, page));
             problems.extend(missing.map(|page| format!("{path} names the page {page}")));
         }
     }
