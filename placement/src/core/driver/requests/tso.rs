@@ -22,7 +22,8 @@ impl LeaderRequest for Timestamps {
     type Response = Vec<GrantedTimestamp>;
 
     fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
-        let delay = ctx.oracle.throttle(self.0.iter().sum(), ctx.at);
+        let total = self.0.iter().copied().fold(0, u64::saturating_add);
+        let delay = ctx.oracle.throttle(total, ctx.at);
         if ctx.waited < delay {
             return Ok(RequestStep::Wait(delay - ctx.waited));
         }
