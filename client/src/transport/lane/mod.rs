@@ -359,43 +359,43 @@ async fn drive(lane: Arc<Lane>, store: StoreId, directory: Arc<StoreDirectory>) 
         let mut opening = pin!(open(&lane, store, &directory));
         loop {
             tokio::select! {
-                            opened = &mut opening => match opened {
-                                Ok(Some(stream)) => break stream,
-                                Ok(None) => return,
-                                Err(reason) => {
-                                    debug!(%store, %reason, "cannot open a stream");
-                                    directory.record_failure(store, &reason);
-                                    lane.close(&reason);
-                                    return;
-                                }
-                            },
-                            _ = sweep.tick() => {
-                                lane.check_link(store, &directory);
-            lane.expire_requests(Instant::now());
-                                if lane.is_closed() {
-                                    return;
-                                }
-                            }
-                        }
+                opened = &mut opening => match opened {
+                    Ok(Some(stream)) => break stream,
+                    Ok(None) => return,
+                    Err(reason) => {
+                        debug!(%store, %reason, "cannot open a stream");
+                        directory.record_failure(store, &reason);
+                        lane.close(&reason);
+                        return;
+                    }
+                },
+                _ = sweep.tick() => {
+                    lane.check_link(store, &directory);
+                    lane.expire_requests(Instant::now());
+                    if lane.is_closed() {
+                        return;
+                    }
+                }
+            }
         }
     };
     directory.record_success(store);
     let reason = loop {
         tokio::select! {
-                    biased;
-                    message = stream.message() => match message {
-                        Ok(Some(message)) => lane.deliver(message),
-                        Ok(None) => break format!("{store} ended the stream"),
-                        Err(status) => break format!("connection to {store} lost: {}", status_message(&status)),
-                    },
-                    _ = sweep.tick() => {
-                        lane.check_link(store, &directory);
-        lane.expire_requests(Instant::now());
-                        if lane.is_closed() {
-                            return;
-                        }
-                    }
+            biased;
+            message = stream.message() => match message {
+                Ok(Some(message)) => lane.deliver(message),
+                Ok(None) => break format!("{store} ended the stream"),
+                Err(status) => break format!("connection to {store} lost: {}", status_message(&status)),
+            },
+            _ = sweep.tick() => {
+                lane.check_link(store, &directory);
+                lane.expire_requests(Instant::now());
+                if lane.is_closed() {
+                    return;
                 }
+            }
+        }
     };
     info!(%store, %reason, "stream closed");
     lane.close(&reason);
