@@ -13,9 +13,11 @@
 //! | `inbound`, `outbound` | requests and responses in either protocol |
 //! | `grpc`, `json` | the framing and the encoding of each protocol |
 //! | `authority` | makes h2 accept the invalid `:authority` that some clients send |
+//! | `cork` | joins small writes |
 
 mod authority;
 mod call;
+mod cork;
 mod grpc;
 mod inbound;
 mod json;

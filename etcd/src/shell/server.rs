@@ -23,6 +23,7 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::server::Connected as _;
 
 use super::authority::AnyAuthority;
+use super::cork::Corked;
 use super::node::{Backend, Node};
 use super::outbound::{GRPC, Protocol, Response};
 use super::peer::Peer;
@@ -182,11 +183,15 @@ async fn fetch_roles(client: &Client, security: &Security) -> Result<(), String>
 
 async fn serve_connection(node: Arc<Node>, connection: Connection) {
     let peer = Arc::new(Peer::new(Arc::clone(&node), connection.connect_info()));
-    let service = service_fn(|request| respond(&peer, request).map(Ok::<_, Infallible>));
-    let http = http_settings(&node.limits);
-    let mut connection =
-        pin!(http.serve_connection(TokioIo::new(AnyAuthority::new(connection)), service));
     node.counters.connections.increment();
+    Corked::drive(AnyAuthority::new(connection), |socket| serve_http(peer, socket)).await;
+    node.counters.connections.decrement();
+}
+
+async fn serve_http(peer: Arc<Peer>, socket: Corked<AnyAuthority>) {
+    let service = service_fn(|request| respond(&peer, request).map(Ok::<_, Infallible>));
+    let (node, http) = (&peer.node, http_settings(&peer.node.limits));
+    let mut connection = pin!(http.serve_connection(TokioIo::new(socket), service));
     tokio::select! {
         biased;
         _ = &mut connection => {}
@@ -199,7 +204,6 @@ async fn serve_connection(node: Arc<Node>, connection: Connection) {
             connection.await.ok();
         }
     }
-    node.counters.connections.decrement();
 }
 
 /// Waits until the connection's unread responses hold memory that others need.
