@@ -64,6 +64,17 @@ impl Guesses {
 
     /// Records a change, unless a later version is known.
     pub(super) fn update(&mut self, key: &[u8], value: Option<&[u8]>, commit_ts: Timestamp) {
+        // Most changes are this gateway's own, or replace a recent value of the same size.
+        if let Some(known) = self.newer.get_mut(key) {
+            if known.commit_ts >= commit_ts {
+                return;
+            }
+            if let Some(value) = value.filter(|it| it.len() <= known.value.len()) {
+                self.newer_bytes -= known.value.len() - value.len();
+                *known = Versioned { value: Bytes::copy_from_slice(value), commit_ts };
+                return;
+            }
+        }
         let known = self.take(key).filter(|known| known.commit_ts >= commit_ts);
         let copy = |value: &[u8]| Versioned { value: Bytes::copy_from_slice(value), commit_ts };
         if let Some(version) = known.or_else(|| value.map(copy)) {
@@ -113,6 +124,17 @@ mod tests {
             guesses.update(b"k", Some(b"v".as_slice()), Timestamp::from_u64(2));
             guesses.update(b"k", None, Timestamp::from_u64(deleted_at));
             assert_eq!(guesses.take(b"k").is_some(), is_kept);
+        }
+    }
+
+    #[test]
+    fn a_replaced_guess_is_charged_at_its_new_size() {
+        for value in ["a", "bb", "ccc"] {
+            let (mut guesses, commit_ts) = (Guesses::new(100_000), Timestamp::from_u64(2));
+            guesses.update(b"k", Some(b"vv".as_slice()), Timestamp::from_u64(1));
+            guesses.update(b"k", Some(value.as_bytes()), commit_ts);
+            assert_eq!(guesses.take(b"k"), Some(Versioned { value: value.into(), commit_ts }));
+            assert_eq!(guesses.newer_bytes, 0);
         }
     }
 
