@@ -41,7 +41,7 @@ impl Settings for EtcdConfig {
             "placement",
             "HOST:PORT of any nodes or placement members (empty: the cluster that `quorate up` started)",
         ),
-        ("memory_mib", "memory in MiB, from which the gateway's limits are derived; at least 128"),
+        ("memory_mib", "memory in MiB, from which the gateway's limits are derived; at least 256"),
     ];
     const DYNAMIC: &'static [&'static str] = &[];
     const RANGES: &'static [SettingRange<Self>] = &[];

@@ -106,7 +106,7 @@ impl Settings for NodeConfig {
             "etcd.advertise",
             "HOST or HOST:PORT at which etcd's clients reach this node (empty: etcd.listen, with the advertised host in place of a wildcard)",
         ),
-        ("etcd.memory_mib", "the part of memory_mib for etcd's API; at least 128 (0: a quarter)"),
+        ("etcd.memory_mib", "the part of memory_mib for etcd's API; at least 256 (0: a quarter)"),
     ];
     const DYNAMIC: &'static [&'static str] = StoreConfig::DYNAMIC;
     // `validate` checks the store's ranges.

@@ -85,5 +85,5 @@ fn an_etcd_gateway_takes_its_memory_and_its_host_from_the_node() {
     assert_eq!(gateway.memory_mib, 512);
     assert_eq!(node.base.engine, config("memory_mib=1536").base.engine);
     let error = layers("memory_mib=500 etcd.listen=a").apply::<NodeConfig>().unwrap_err();
-    assert!(error.message.contains("use at least 512"), "{}", error.message);
+    assert!(error.message.contains("use at least 640"), "{}", error.message);
 }

@@ -5,8 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use super::error::{Code, Error, Result};
 
-/// The smallest memory budget of a gateway.
-pub const MIN_MEMORY_MIB: u64 = 128;
+/// The smallest memory budget of a gateway. With the largest values, the program and its buffers
+/// take about 100 MiB however low the limits are.
+pub const MIN_MEMORY_MIB: u64 = 256;
 /// The memory budget of a gateway, unless another is configured.
 pub const DEFAULT_MEMORY_MIB: u64 = 1024;
 /// Maximum encoded size of a request that writes: etcd's default.
@@ -45,8 +46,11 @@ pub struct Limits {
 
 impl Limits {
     /// Divides a budget, which is raised to at least [`MIN_MEMORY_MIB`].
+    ///
+    /// The limits share half of it. The rest is for the program, network buffers, the copies made
+    /// while encoding, and freed memory that the allocator has not yet returned.
     pub fn for_memory_mib(mib: u64) -> Self {
-        let bytes = mib.max(MIN_MEMORY_MIB).saturating_mul(1 << 20);
+        let bytes = mib.max(MIN_MEMORY_MIB).saturating_mul(1 << 20) / 2;
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         Self {
             request_bytes: bytes / 8,

@@ -59,7 +59,7 @@ async fn a_node_serves_the_api_and_remembers_the_flag() {
     let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
     let address = format!("127.0.0.1:{}", free_port());
     let mut node = node(dir.path(), "a", &format!("--init --etcd-listen={address}"));
-    node.replace_flag("--memory-mib=512");
+    node.replace_flag("--memory-mib=640");
     node.start();
     let channel = channel_to(&address);
     put(&channel).await;

@@ -25,7 +25,7 @@ struct Gateways {
 impl Gateways {
     async fn start() -> Self {
         let cluster = Cluster::start(ClusterShape::small()).await;
-        let processes = [1, 2].map(|number| cluster.start_gateway(number, &["--memory-mib=128"]));
+        let processes = [1, 2].map(|number| cluster.start_gateway(number, &["--memory-mib=256"]));
         Self { channels: processes.each_ref().map(channel), _processes: processes, cluster }
     }
 

@@ -79,9 +79,22 @@ async fn a_revocation_deletes_all_keys_at_one_revision_despite_concurrent_puts()
     assert_eq!(session.list_at(revision).await.unwrap().count, 1);
 
     // These keys exceed what a small gateway deletes in one transaction.
-    let small = cluster.start_gateway(2, &["--memory-mib=128"]);
+    let small = cluster.start_gateway(2, &["--memory-mib=256"]);
     session.grant(1, LONG_TTL).await;
     session.fill(&"k".repeat(7_900), 11, 1).await;
     Session::new(&small).revoke(1).await;
     assert_eq!((session.list().await.len(), session.lease(1).await.ttl), (1, -1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn many_leases_expire_together() {
+    let (_cluster, _gateway, session) = start().await;
+    session.grant(1, LONG_TTL).await;
+    join_all((2..300).map(|id| session.grant(id, 2))).await;
+    eventually("only the long lease remains", TIMEOUT, || async {
+        let listed = call(async || session.leases().lease_leases(pb::LeaseLeasesRequest {}).await);
+        let leases = listed.await.unwrap().leases;
+        (leases == [pb::LeaseStatus { id: 1 }]).then_some(()).ok_or(format!("{leases:?}"))
+    })
+    .await;
 }

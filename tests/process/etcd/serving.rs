@@ -5,7 +5,7 @@ use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
 use futures::{future::try_join_all, stream};
-use quorate_etcd::core::limits::{Limits, MIN_MEMORY_MIB};
+use quorate_etcd::core::limits::{Limits, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES, MIN_MEMORY_MIB};
 use quorate_etcd::pb::{
     self, kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
 };
@@ -92,7 +92,7 @@ impl Http {
     }
 }
 
-fn await_use(gateway: &TestProcess, resource: &str, is_wanted: impl Fn(usize) -> bool) {
+pub(super) fn await_use(gateway: &TestProcess, resource: &str, is_wanted: impl Fn(usize) -> bool) {
     let name = format!("quorate_etcd_used{{resource=\"{resource}\"}} ");
     until(&name, TIMEOUT, || {
         let page = gateway.page("/metrics").map_err(|error| error.to_string())?.body;
@@ -205,6 +205,16 @@ async fn calls_beyond_a_limit_are_refused_and_their_memory_returns() {
     kv.put(put(1)).await.unwrap();
     drop(uploads);
     await_use(&gateway, "request_bytes", |used| used == 0);
+    // The largest write and the largest read fit, even in base64.
+    let value = |bytes: usize| "AAAA".repeat((bytes - 64) / 3);
+    let compare = json!({ "key": "YQ==", "target": "VALUE", "value": value(MAX_MESSAGE_BYTES) });
+    for (path, body) in [
+        ("/v3/kv/put", json!({ "key": "YQ==", "value": value(MAX_REQUEST_BYTES) })),
+        ("/v3/kv/txn", json!({ "compare": [compare] })),
+    ] {
+        let (status, response) = Http::to(&gateway).post(path, &body.to_string());
+        assert_eq!(status, 200, "{response}");
+    }
     kv.put(put(1_500)).await.unwrap();
 
     // A response stays charged while its client does not read it.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use futures::{future::join_all, stream};
 use quorate_etcd::pb::{self, WatchCreateRequest as Create, event::EventType, request_op::Request};
+use quorate_etcd::pb::{health_check_response::ServingStatus, health_client::HealthClient};
 use quorate_etcd::pb::{watch_client::WatchClient, watch_request::RequestUnion};
 use quorate_tests::process::{Cluster, ClusterShape, TestProcess, eventually};
 use tonic::{Code, Streaming};
@@ -117,7 +118,7 @@ async fn watchers_miss_nothing_through_splits_and_kills() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_and_late_watchers_catch_up_from_the_stores() {
     let cluster = Cluster::start(ClusterShape::small()).await;
-    let gateway = cluster.start_gateway(1, &["--memory-mib=128"]);
+    let gateway = cluster.start_gateway(1, &["--memory-mib=256"]);
     let session = Session::new(&gateway);
     session.fill("k/", 1, 0).await;
     let delete = |key: &'static str| {
@@ -196,8 +197,35 @@ async fn a_cut_off_gateway_ends_only_the_streams_that_require_a_leader() {
         WatchClient::new(super::channel(&gateway)).watch(request).await
     });
     let mut strict = strict.await.unwrap();
+    let mut health = HealthClient::new(super::channel(&gateway));
+    let mut changes = health.watch(pb::HealthCheckRequest::default()).await.unwrap().into_inner();
+    let mut await_health = async |wanted| {
+        let found = async { while changes.message().await.unwrap().unwrap().status() != wanted {} };
+        tokio::time::timeout(TIMEOUT, found).await.unwrap();
+    };
     cluster.stores[0].pause();
     assert_eq!(next(&mut strict).await.unwrap_err().message(), "etcdserver: no leader");
+    await_health(ServingStatus::NotServing).await;
+    let checked = health.check(pb::HealthCheckRequest::default()).await.unwrap();
+    assert_eq!(checked.get_ref().status(), ServingStatus::NotServing);
     cluster.stores[0].resume();
+    await_health(ServingStatus::Serving).await;
     read_until(&mut lenient, session.put("a", 0).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watcher_misses_nothing_through_merges() {
+    let (cluster, gateway, session) = start().await;
+    let placement = cluster.placement().await;
+    cluster.split(&placement, ["__etcd/k/b", "__etcd/k/c"].map(Bytes::from).into()).await;
+    let regions = cluster.covering_regions().await;
+    let mut steady = watch(&gateway, keys("", "\0", 0)).await;
+    let mut end = 0;
+    for source in [&regions[0], &regions[2]] {
+        crate::merges::merge(&cluster, source.region.id, regions[1].region.id, &[]);
+        for key in ["a", "b", "c"] {
+            end = session.put(key, 0).await;
+        }
+    }
+    assert_eq!(apply(&read_until(&mut steady, end).await), session.list_at(end).await.unwrap().kvs);
 }
