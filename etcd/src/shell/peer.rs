@@ -17,6 +17,8 @@ use crate::core::limits::{Budget, Reservation};
 const MESSAGE_BYTES: usize = 256;
 /// The unsent bytes at which a connection's streams pause while memory is scarce.
 const FAIR_BYTES: usize = 256 << 10;
+/// The same once seven eighths are in use. This much for every connection fits in another sixteenth.
+const LAST_BYTES: usize = 4 << 10;
 
 /// A client's connection.
 pub(super) struct Peer {
@@ -107,9 +109,10 @@ impl Unsent {
     /// Returns true if the connection's streams must not produce a message now. They leave some
     /// memory to small unary responses.
     pub(super) fn must_pause(&self, memory: &Budget) -> bool {
+        let share = if memory.used() > memory.capacity() / 8 * 7 { LAST_BYTES } else { FAIR_BYTES };
         is_scarce(memory)
             && (memory.used() > memory.capacity() / 16 * 15
-                || self.generations.iter().map(Budget::used).sum::<usize>() > FAIR_BYTES)
+                || self.generations.iter().map(Budget::used).sum::<usize>() > share)
     }
 
     /// Starts a new generation if the previous one has been sent. Returns true if memory is scarce
@@ -147,5 +150,15 @@ mod tests {
         assert!(busy.must_pause(&memory));
         drop((old, large, rest));
         assert_eq!(memory.used(), 0);
+    }
+
+    #[test]
+    fn many_stalled_connections_with_small_messages_do_not_pause_another() {
+        let memory = Budget::new(16 << 20);
+        let stalled = Vec::from_iter((0..200).map(|_| Unsent::new()));
+        let running = (0..300).flat_map(|_| &stalled).filter(|it| !it.must_pause(&memory));
+        let _messages = Vec::from_iter(running.map(|it| it.charge(vec![0; 1 << 10], &memory)));
+        assert!(stalled.iter().all(|it| it.must_pause(&memory)));
+        assert!(!Unsent::new().must_pause(&memory));
     }
 }
