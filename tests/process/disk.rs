@@ -11,12 +11,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_client::{Client, Error};
 use quorate_engine::space;
+use quorate_etcd::pb;
 use quorate_proto::StoreId;
 use quorate_tests::process::{Cluster, ClusterShape, copy_dir, eventually, until};
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
 
 use crate::conditions::{TIMEOUT, await_condition, await_condition_end, await_event, metric};
+use crate::etcd::session::{Session, call, next, put_request};
 use crate::retried;
 
 const DISK_MIB: u64 = 320;
@@ -277,4 +279,66 @@ async fn a_full_store_frees_a_small_share_of_deleted_blobs() {
     for number in 0..WRITES {
         assert!(client.get(key(number)).await.unwrap() == (number % 20 > 0).then(|| value(number)));
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root: scripts/test.sh --ci"]
+async fn an_etcd_lease_gets_its_whole_ttl_after_a_full_disk() {
+    const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
+    const TTL: i64 = 2;
+    const TTL_REVISIONS: i64 = TTL * 128_000;
+    let dir = tempfile::tempdir().unwrap();
+    let disk = match Disk::mount(&dir.path().join("disk")) {
+        Ok(disk) => disk,
+        Err(error) => return crate::skip(format!("cannot mount a tmpfs without root: {error}")),
+    };
+    let shape = ClusterShape::small().store_flag("--engine-memtable-mib=4");
+    let mut cluster = Cluster::start(shape.store_flag("--engine-wal-mib=8")).await;
+    let store = &mut cluster.stores[0];
+    store.kill();
+    copy_dir(&store.data, &disk.path.join("store"));
+    store.replace_flag(&format!("--data={}", disk.path.join("store").display()));
+    store.start();
+    let gateway = cluster.start_gateway(1, &[]);
+    let session = Session::new(&gateway);
+    let mut watch = session.watch(session.put("a", 0).await + 1).await;
+    let keep_alive = async || {
+        let requests = futures::stream::iter([pb::LeaseKeepAliveRequest { id: 1 }]);
+        let mut responses = session.leases().lease_keep_alive(requests).await?.into_inner();
+        responses.message().await.map(|it| tonic::Response::new(it.unwrap().ttl))
+    };
+    eventually("a keep-alive is refused", TIMEOUT, || async {
+        match call(&keep_alive).await {
+            Err(status) if status.message() == NO_SPACE => return Ok(()),
+            // On a slow machine, the lease may expire before the disk is full.
+            Ok(0) => {
+                disk.set_free_mib(DISK_MIB);
+                session.leases().lease_grant(pb::LeaseGrantRequest { id: 1, ttl: TTL }).await.ok();
+            }
+            _ => disk.set_free_mib(RESERVE_MIB / 2),
+        }
+        Err(String::new())
+    })
+    .await;
+
+    let put = call(async || session.kv().put(put_request("b", 0)).await).await;
+    assert_eq!(put.unwrap_err().message(), NO_SPACE);
+    let delete = pb::DeleteRangeRequest { key: "a".into(), ..Default::default() };
+    call(async || session.kv().delete_range(delete.clone()).await).await.unwrap();
+    let deleted = next(&mut watch).await.unwrap().header.unwrap().revision;
+    assert_eq!(call(&keep_alive).await.unwrap_err().message(), NO_SPACE);
+    let freed = eventually("the lease outlasts its TTL", TIMEOUT, || async {
+        let now = session.list_at(0).await.unwrap().header.unwrap().revision;
+        (now > deleted + TTL_REVISIONS * 7 / 5).then_some(now).ok_or(String::new())
+    })
+    .await;
+
+    disk.free();
+    let expired = eventually("the lease expires", TIMEOUT, || async {
+        let lease = session.lease(1).await;
+        (lease.ttl == -1).then_some(lease.header.unwrap().revision).ok_or(String::new())
+    })
+    .await;
+    assert!(expired >= freed + TTL_REVISIONS, "expired after {} revisions", expired - freed);
+    session.put("b", 0).await;
 }

@@ -8,7 +8,7 @@ mod import;
 mod kv;
 mod leases;
 mod serving;
-mod session;
+pub(crate) mod session;
 mod watches;
 
 use quorate_tests::process::TestProcess;

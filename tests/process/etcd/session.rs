@@ -8,15 +8,15 @@ use quorate_etcd::pb::{watch_client::WatchClient, watch_request::RequestUnion};
 use quorate_tests::process::{Cluster, ClusterShape, TestProcess, eventually};
 use tonic::{Code, Response, Status, Streaming, transport::Channel};
 
-pub(super) const TIMEOUT: Duration = Duration::from_secs(90);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
 /// A TTL that outlasts any test.
-pub(super) const LONG_TTL: i64 = 3_600;
+pub(crate) const LONG_TTL: i64 = 3_600;
 
 #[derive(Clone)]
-pub(super) struct Session(Channel);
+pub(crate) struct Session(Channel);
 
 /// Starts one store and one gateway.
-pub(super) async fn start() -> (Cluster, TestProcess, Session) {
+pub(crate) async fn start() -> (Cluster, TestProcess, Session) {
     let cluster = Cluster::start(ClusterShape::small()).await;
     let gateway = cluster.start_gateway(1, &[]);
     let session = Session::new(&gateway);
@@ -24,7 +24,7 @@ pub(super) async fn start() -> (Cluster, TestProcess, Session) {
 }
 
 /// Repeats a call while the gateway is unavailable or unreachable.
-pub(super) async fn call<T>(
+pub(crate) async fn call<T>(
     request: impl AsyncFn() -> Result<Response<T>, Status>,
 ) -> Result<T, Status> {
     eventually("the gateway responds", TIMEOUT, || async {
@@ -38,7 +38,7 @@ pub(super) async fn call<T>(
     .await
 }
 
-pub(super) fn put_request(key: &str, lease: i64) -> pb::PutRequest {
+pub(crate) fn put_request(key: &str, lease: i64) -> pb::PutRequest {
     pb::PutRequest { key: key.to_owned().into(), value: "v".into(), lease, ..Default::default() }
 }
 
@@ -47,26 +47,26 @@ fn all_keys(revision: i64) -> pb::RangeRequest {
 }
 
 impl Session {
-    pub(super) fn new(gateway: &TestProcess) -> Self {
+    pub(crate) fn new(gateway: &TestProcess) -> Self {
         Self(super::channel(gateway))
     }
 
-    pub(super) fn kv(&self) -> KvClient<Channel> {
+    pub(crate) fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.0.clone()).max_decoding_message_size(usize::MAX)
     }
 
-    pub(super) fn leases(&self) -> LeaseClient<Channel> {
+    pub(crate) fn leases(&self) -> LeaseClient<Channel> {
         LeaseClient::new(self.0.clone())
     }
 
     /// Returns the put's revision.
-    pub(super) async fn put(&self, key: &str, lease: i64) -> i64 {
+    pub(crate) async fn put(&self, key: &str, lease: i64) -> i64 {
         let response = call(async || self.kv().put(put_request(key, lease)).await).await;
         response.unwrap().header.unwrap().revision
     }
 
     /// Puts `hundreds` times 100 keys that start with `prefix`.
-    pub(super) async fn fill(&self, prefix: &str, hundreds: usize, lease: i64) {
+    pub(crate) async fn fill(&self, prefix: &str, hundreds: usize, lease: i64) {
         for batch in 0..hundreds {
             let puts = (0..100).map(|at| put_request(&format!("{prefix}{batch}/{at}"), lease));
             let success = puts.map(pb::request_op::Request::RequestPut);
@@ -76,35 +76,35 @@ impl Session {
         }
     }
 
-    pub(super) async fn list_at(&self, revision: i64) -> Result<pb::RangeResponse, Status> {
+    pub(crate) async fn list_at(&self, revision: i64) -> Result<pb::RangeResponse, Status> {
         call(async || self.kv().range(all_keys(revision)).await).await
     }
 
-    pub(super) async fn list(&self) -> Vec<pb::KeyValue> {
+    pub(crate) async fn list(&self) -> Vec<pb::KeyValue> {
         self.list_at(0).await.unwrap().kvs
     }
 
-    pub(super) async fn grant(&self, id: i64, ttl: i64) {
+    pub(crate) async fn grant(&self, id: i64, ttl: i64) {
         let request = pb::LeaseGrantRequest { id, ttl };
         if let Err(status) = call(async || self.leases().lease_grant(request).await).await {
             assert_eq!(status.message(), "etcdserver: lease already exists");
         }
     }
 
-    pub(super) async fn revoke(&self, id: i64) {
+    pub(crate) async fn revoke(&self, id: i64) {
         let request = pb::LeaseRevokeRequest { id };
         if let Err(status) = call(async || self.leases().lease_revoke(request).await).await {
             assert_eq!(status.code(), Code::NotFound, "{status}");
         }
     }
 
-    pub(super) async fn lease(&self, id: i64) -> pb::LeaseTimeToLiveResponse {
+    pub(crate) async fn lease(&self, id: i64) -> pb::LeaseTimeToLiveResponse {
         let request = pb::LeaseTimeToLiveRequest { id, keys: true };
         call(async || self.leases().lease_time_to_live(request).await).await.unwrap()
     }
 
     /// Watches all keys, and consumes the response that confirms it.
-    pub(super) async fn watch(&self, start_revision: i64) -> Streaming<pb::WatchResponse> {
+    pub(crate) async fn watch(&self, start_revision: i64) -> Streaming<pb::WatchResponse> {
         let (key, range_end) = ("\0".into(), "\0".into());
         let create =
             pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
@@ -118,7 +118,7 @@ impl Session {
         opened.await.unwrap()
     }
 
-    pub(super) async fn wait_for_refusal(&self, text: &str) {
+    pub(crate) async fn wait_for_refusal(&self, text: &str) {
         eventually("the gateway refuses service", TIMEOUT, || async {
             match self.kv().range(all_keys(0)).await {
                 Err(status) if status.message().contains(text) => Ok(()),
@@ -129,7 +129,7 @@ impl Session {
     }
 
     /// Checks that a client which has seen `revision` must list again, and finds higher revisions.
-    pub(super) async fn assert_compacted(&self, revision: i64) {
+    pub(crate) async fn assert_compacted(&self, revision: i64) {
         assert!(self.list_at(revision).await.unwrap_err().message().contains("compacted"));
         let response = next(&mut self.watch(revision + 1).await).await.unwrap();
         assert!(response.canceled && response.compact_revision > revision, "{response:?}");
@@ -142,7 +142,7 @@ impl Session {
     }
 }
 
-pub(super) async fn next(
+pub(crate) async fn next(
     watch: &mut Streaming<pb::WatchResponse>,
 ) -> Result<pb::WatchResponse, Status> {
     tokio::time::timeout(TIMEOUT, watch.next()).await.unwrap().unwrap()

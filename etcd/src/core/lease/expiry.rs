@@ -3,6 +3,9 @@
 //! A gateway first *ends* the lease by a compare-and-set on the renewal that it has timed, so a late
 //! feed or a paused gateway cannot expire a renewed lease. Only the winner goes on to delete the
 //! keys, unless it takes too long.
+//!
+//! A full disk refuses renewals without stalling the feed, so only a successful write shows that it
+//! has space again. After a refusal, the gateway therefore renews the lease once instead of ending it.
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 use std::time::Duration;
@@ -11,7 +14,7 @@ use quorate_client::Timestamp;
 use tracing::{debug, warn};
 
 use super::{Leases, Renewal, Revocation, visit};
-use crate::core::error::Result;
+use crate::core::error::{Error, Result};
 use crate::core::layout::{self, StoredKey};
 
 const TICK: Duration = Duration::from_millis(100);
@@ -54,14 +57,20 @@ impl Leases {
         }
     }
 
+    /// Catches up with the grants and revocations that the feed has missed, such as a reset's.
     async fn load(&self) -> Result<()> {
-        visit(&self.snapshot().await?, layout::renewals(), |key, row| {
+        let snapshot = self.snapshot().await?;
+        let mut missing = self.timers.lock().ids();
+        visit(&snapshot, layout::renewals(), |key, row| {
             if let StoredKey::Renewal(id) = key {
+                missing.remove(&id);
                 self.on_renewal(id, Some(&row.value), row.commit_ts);
             }
             Ok(())
         })
-        .await
+        .await?;
+        missing.into_iter().for_each(|id| self.observe(id, None, snapshot.timestamp()));
+        Ok(())
     }
 
     /// Updates a timer with the lease's state at `at`.
@@ -83,6 +92,9 @@ impl Leases {
         while let Some((id, renewed)) = due {
             let result = self.expire(id, renewed).await;
             let result = result.inspect_err(|error| debug!(id, ?error, "cannot expire a lease"));
+            if result == Err(Error::NoSpace) {
+                self.timers.lock().on_refusal(id);
+            }
             self.timers.lock().finish(id, result.is_err(), self.context.io().now());
             due = self.next_due();
         }
@@ -90,13 +102,14 @@ impl Leases {
 
     async fn expire(&self, id: i64, renewed: Timestamp) -> Result<()> {
         let origin = self.context.revisions()?.origin;
+        let has_ended = !self.timers.lock().was_refused(id);
         let ended = self.context.transact(move |txn| async move {
             let found = Renewal::read(&txn, id).await?;
             // Placement's clock must agree, in case this machine's runs fast.
             let due = found
                 .filter(|it| it.commit_ts == renewed && it.remaining_ms(origin, txn.start()) == 0);
             if let Some(renewal) = due.filter(|it| !it.has_ended) {
-                Renewal { has_ended: true, ..renewal }.write(&txn, id)?;
+                Renewal { has_ended, ..renewal }.write(&txn, id)?;
             }
             Ok((found, due.is_some()))
         });

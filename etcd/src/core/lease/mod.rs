@@ -121,8 +121,13 @@ impl Leases {
                 Ok(found)
             }
         });
-        let (found, at) =
-            renewed.await.inspect_err(|_| self.timers.lock().on_outage(self.context.io().now()))?;
+        let (found, at) = renewed.await.inspect_err(|error| {
+            let mut timers = self.timers.lock();
+            timers.on_outage(self.context.io().now());
+            if *error == Error::NoSpace {
+                ids.iter().for_each(|id| timers.on_refusal(*id));
+            }
+        })?;
         let mut responses = Vec::with_capacity(ids.len());
         for id in ids {
             let ttl = match found.get(&id) {

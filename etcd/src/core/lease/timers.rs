@@ -36,11 +36,17 @@ struct Timer {
     ttl: Duration,
     deadline: Instant,
     extensions: u8,
+    /// A full disk has refused a write to the lease since this renewal.
+    was_refused: bool,
 }
 
 impl Timers {
     pub(super) fn len(&self) -> usize {
         self.timers.len()
+    }
+
+    pub(super) fn ids(&self) -> BTreeSet<i64> {
+        self.timers.keys().copied().collect()
     }
 
     /// Returns the number of attempts at expiry that are running.
@@ -51,7 +57,8 @@ impl Timers {
     /// Restarts a timer for the renewal that committed at `renewed`, unless that is known already.
     pub(super) fn renew(&mut self, id: i64, renewed: Timestamp, ttl: Duration, now: Instant) {
         if self.timers.get(&id).is_none_or(|timer| timer.renewed < renewed) {
-            self.set(id, Timer { renewed, ttl, deadline: now + ttl, extensions: 0 });
+            let deadline = now + ttl;
+            self.set(id, Timer { renewed, ttl, deadline, extensions: 0, was_refused: false });
         }
     }
 
@@ -73,6 +80,16 @@ impl Timers {
     /// Records that clients may have been unable to renew until `now`.
     pub(super) fn on_outage(&mut self, now: Instant) {
         self.stall_ended_at = Some(now);
+    }
+
+    /// Records that a full disk has refused to renew or to end a lease.
+    pub(super) fn on_refusal(&mut self, id: i64) {
+        self.timers.entry(id).and_modify(|timer| timer.was_refused = true);
+    }
+
+    /// Returns true if [`Self::on_refusal`] was called since the lease's last renewal.
+    pub(super) fn was_refused(&self, id: i64) -> bool {
+        self.timers.get(&id).is_some_and(|timer| timer.was_refused)
     }
 
     /// Returns a lease whose time is up, and the renewal that was timed.
