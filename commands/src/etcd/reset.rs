@@ -18,7 +18,7 @@ pub struct EtcdResetArgs {
     /// Reset even if no restore or recovery was detected, and discard an unfinished import
     #[arg(long)]
     force: bool,
-    /// Also continue above this revision
+    /// Continue above this revision, even if nothing else requires a reset
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..MAX_REVISION / 10 * 9))]
     above: Option<i64>,
     #[command(flatten)]

@@ -3,6 +3,7 @@
 use quorate_tests::process::{Cluster, ClusterShape, TestProcess};
 use serde_json::Value;
 
+use super::serving::await_use;
 use super::session::{LONG_TTL, Session, TIMEOUT, next, start};
 use crate::backup::point_in_time::{Stream, caught_up};
 use crate::{recovery, retried, run_cli};
@@ -10,7 +11,12 @@ use crate::{recovery, retried, run_cli};
 const ADVICE: &str = "run `quorate etcd reset`";
 
 fn reset(cluster: &Cluster) -> Value {
-    let output = run_cli(cluster, "etcd reset -o json --timeout 60").with_code(0);
+    reset_with(cluster, "")
+}
+
+fn reset_with(cluster: &Cluster, flags: &str) -> Value {
+    let line = format!("etcd reset -o json --timeout 60 {flags}");
+    let output = run_cli(cluster, line.trim_end()).with_code(0);
     serde_json::from_str(&output.stdout).unwrap()
 }
 
@@ -125,5 +131,25 @@ async fn racing_gateways_share_an_epoch_which_survives_an_outage_but_not_a_fork(
     while next(&mut watch).await.is_ok() {}
     for session in sessions.iter().rev() {
         session.assert_compacted(seen).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_intact_epoch_is_reset_only_by_force_or_to_pass_a_revision() {
+    const HIGH: i64 = 80_000_000_000_000;
+    let (cluster, gateway, session) = start().await;
+    session.put("a", 0).await;
+    let (before, above) = (session.list().await, format!("--above={HIGH}"));
+    for flag in [&above, "--force"] {
+        session.grant(1, LONG_TTL).await;
+        let seen = session.put("lock", 1).await;
+        let mut watch = session.watch(seen + 1).await;
+        await_use(&gateway, "leases", |used| used == 1);
+        assert_eq!(reset_with(&cluster, flag)["revoked_leases"], 1, "{flag}");
+        next(&mut watch).await.unwrap_err();
+        session.assert_compacted(seen.max(HIGH)).await;
+        assert_eq!(session.list().await, before);
+        await_use(&gateway, "leases", |used| used == 0);
+        assert_eq!(reset_with(&cluster, &above)["reset"], false);
     }
 }

@@ -17,7 +17,7 @@ use crate::core::record::Record;
 pub struct ResetOptions {
     /// Also resets an intact epoch, and discards an unfinished import.
     pub force: bool,
-    /// A revision that all new ones must exceed.
+    /// A revision that all new ones must exceed. An intact epoch that is below it is reset too.
     pub above: i64,
 }
 
@@ -38,9 +38,13 @@ pub struct Reset {
 pub async fn reset(client: &Client, options: ResetOptions) -> Result<Option<Reset>> {
     let claim = Claim::new(client);
     if !options.force {
-        let stored = claim::read(&client.begin().await?, client.cluster_id()).await?;
-        let Some(epoch) = stored else { return Ok(None) };
-        if let Ok(revisions) = epoch.service()
+        let txn = client.begin().await?;
+        let stored = claim::read(&txn, client.cluster_id()).await?;
+        if stored.is_none() && options.above == 0 {
+            return Ok(None);
+        }
+        if let Some(Ok(revisions)) = stored.map(|epoch| epoch.service())
+            && revisions.revision(txn.start()) > options.above
             && history::find_break(claim.context(), revisions.origin).await?.is_none()
         {
             return Ok(None);
