@@ -2,6 +2,7 @@
 
 use futures::stream;
 use quorate_etcd::pb::{self, kv_client::KvClient, watch_client::WatchClient};
+use quorate_tests::process::{ClusterPermit, free_port};
 use serde_json::{from_value, json};
 use tonic::Code;
 
@@ -79,4 +80,27 @@ async fn roles_cover_the_keys_leases_and_watches_of_a_gateway() {
     await_text("403", || post(shop, address, "kv/range", r#"{"key":"Yg"}"#).to_string());
     assert_eq!(post(admin, address, "kv/put", r#"{"key":"Yg"}"#), 200);
     assert_eq!(watch.message().await.unwrap_err().code(), Code::Unavailable);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_gateway_in_a_node_has_the_certificate_and_roles_of_its_store() {
+    let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    let (home, certs) = (dir.path(), &dir.path().join("certs"));
+    make_certificates(home);
+    quorate(home, "cert client shop").with_code(0);
+    let address = &format!("127.0.0.1:{}", free_port());
+    let flags = format!("--init --tls-dir=certs --etcd-listen={address}");
+    let mut node = crate::nodes::node(home, "a", &flags);
+    node.replace_flag("--memory-mib=640");
+    node.start();
+    let shop = &dialer(certs, "shop");
+    await_text("200 OK", || https(shop, address, "/readyz"));
+    let grant = format!(
+        "role grant admin=admin shop=write:etcd:a --timeout=60 --placement={} \
+         --tls-ca=certs/ca.crt --tls-cert=certs/admin.crt --tls-key=certs/admin.key",
+        node.address
+    );
+    quorate(home, &grant).with_code(0);
+    await_text("403", || post(shop, address, "kv/put", r#"{"key":"Yg"}"#).to_string());
+    await_text("200", || post(shop, address, "kv/put", r#"{"key":"YQ"}"#).to_string());
 }
