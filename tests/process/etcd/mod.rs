@@ -4,6 +4,7 @@ mod concurrency;
 mod deployment;
 mod epochs;
 mod faults;
+mod forks;
 mod import;
 mod kv;
 mod leases;
