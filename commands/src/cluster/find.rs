@@ -248,12 +248,7 @@ fn nearest(here: &Path) -> Option<PathBuf> {
 /// commands run from unrelated directories need the record.
 pub(super) fn remember(dir: &Path) {
     let Some(pointer) = last_dir_file() else { return };
-    let written = pointer
-        .parent()
-        .map(fs::create_dir_all)
-        .transpose()
-        .and_then(|_| fs::write(&pointer, format!("{}\n", dir.display())));
-    if let Err(error) = written {
+    if let Err(error) = write_recorded_dir(&pointer, dir) {
         crate::output::note(&format!(
             "{} cannot be written ({error}); from other directories, name the cluster with \
              --placement",
@@ -273,6 +268,15 @@ pub(super) fn forget(dir: &Path) {
 
 fn recorded_dir() -> Option<PathBuf> {
     read_recorded_dir(last_dir_file().as_deref()).filter(|dir| dir.join(FILE).is_file())
+}
+
+/// Replaces the record atomically, because another command may be reading it.
+fn write_recorded_dir(pointer: &Path, dir: &Path) -> std::io::Result<()> {
+    pointer.parent().map(fs::create_dir_all).transpose()?;
+    let new = pointer.with_extension(std::process::id().to_string());
+    fs::write(&new, format!("{}\n", dir.display()))
+        .and_then(|()| fs::rename(&new, pointer))
+        .inspect_err(|_| _ = fs::remove_file(&new))
 }
 
 fn read_recorded_dir(pointer: Option<&Path>) -> Option<PathBuf> {
@@ -311,6 +315,17 @@ mod tests {
         fs::create_dir_all(&near).unwrap();
         ClusterDescription::new(false, Vec::new()).save(&near).unwrap();
         assert_eq!(nearest(&deep), Some(near));
+    }
+
+    #[test]
+    fn a_new_record_does_not_disturb_a_reader() {
+        let root = tempfile::tempdir().unwrap();
+        let pointer = root.path().join("state/cluster");
+        write_recorded_dir(&pointer, Path::new("/old")).unwrap();
+        let reader = fs::File::open(&pointer).unwrap();
+        write_recorded_dir(&pointer, Path::new("/new")).unwrap();
+        assert_eq!(std::io::read_to_string(reader).unwrap(), "/old\n");
+        assert_eq!(read_recorded_dir(Some(&pointer)), Some(PathBuf::from("/new")));
     }
 
     #[test]
