@@ -112,6 +112,11 @@ impl Reservation {
     /// Reservations beyond this size leave an eighth of the budget to smaller ones.
     const LARGE: usize = 64 << 10;
 
+    /// Returns the size of the reservation.
+    pub fn amount(&self) -> usize {
+        self.amount
+    }
+
     /// Adds to the reservation, without waiting.
     ///
     /// # Errors

@@ -12,7 +12,7 @@ use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use prost::Message;
 use serde::Serialize;
 
-use super::inbound::{Inbound, Request};
+use super::inbound::{Backlog, Inbound, Request};
 use super::node::Backend;
 use super::outbound::{Messages, Protocol, Response};
 use super::peer::Peer;
@@ -94,11 +94,12 @@ impl<'a> Call<'a> {
     /// Takes the call's stream of requests. It continues only after the error of a denied request.
     pub(super) fn requests<T: Request>(&mut self) -> BoxStream<'static, Result<T>> {
         let empty = Inbound::new(self.protocol, None, &self.peer.node.requests);
-        let state = (std::mem::replace(self.inbound, empty), Arc::clone(self.peer));
-        let requests = stream::try_unfold(state, |(mut inbound, peer)| async move {
-            let Some(request) = inbound.next::<T>().await? else { return Ok(None) };
+        let inbound = std::mem::replace(self.inbound, empty);
+        let state = (Backlog::<T>::start(inbound, &self.peer.node.backlog), Arc::clone(self.peer));
+        let requests = stream::try_unfold(state, |(mut backlog, peer)| async move {
+            let Some(request) = backlog.try_next().await? else { return Ok(None) };
             let verdict = peer.authorize(&request).await;
-            Ok(Some((verdict.map(|()| request), (inbound, peer))))
+            Ok(Some((verdict.map(|()| request), (backlog, peer))))
         });
         requests.map(|request: Result<_>| request?).fuse().boxed()
     }

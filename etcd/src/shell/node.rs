@@ -30,6 +30,8 @@ pub(super) struct Node {
     pub(super) backend: OnceLock<Arc<Backend>>,
     pub(super) limits: Limits,
     pub(super) requests: Budget,
+    /// The requests that wait on streams. They may wait for long, so they cannot use `requests`.
+    pub(super) backlog: Budget,
     pub(super) streams: Budget,
     pub(super) is_stopping: watch::Sender<bool>,
     pub(super) counters: Counters,
@@ -64,6 +66,7 @@ impl Node {
             backend: OnceLock::new(),
             limits,
             requests: Budget::new(limits.request_bytes),
+            backlog: Budget::new(limits.request_bytes / 2),
             streams: Budget::new(limits.streams),
             is_stopping: watch::Sender::new(false),
             counters: Counters::default(),

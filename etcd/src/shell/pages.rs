@@ -90,6 +90,7 @@ fn metrics(Peer { node, caller, .. }: &Peer) -> String {
         let watches = gateway.watches.stats();
         let resources = [
             ("request_bytes", node.requests.used(), limits.request_bytes),
+            ("backlog_bytes", node.backlog.used(), node.backlog.capacity()),
             ("response_bytes", gateway.context.responses.used(), limits.response_bytes),
             ("event_bytes", watches.buffered_bytes, limits.ring_bytes),
             ("streams", node.streams.used(), limits.streams),
@@ -98,7 +99,7 @@ fn metrics(Peer { node, caller, .. }: &Peer) -> String {
         ];
         let mut family = page.labeled_gauge(
             "quorate_etcd_used",
-            "Use of request_bytes, response_bytes, event_bytes, streams, watchers and leases.",
+            "Use of request_bytes, backlog_bytes, response_bytes, event_bytes, streams, watchers and leases.",
         );
         resources.iter().for_each(|(name, used, _)| family.sample(&[("resource", name)], *used));
         let mut family = page.labeled_gauge("quorate_etcd_limit", "The limit of each resource.");

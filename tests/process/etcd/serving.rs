@@ -14,6 +14,7 @@ use serde_json::{Value, json};
 use tonic::{Code, codec::CompressionEncoding};
 
 use super::channel;
+use super::session::{next, start};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -237,4 +238,38 @@ async fn calls_beyond_a_limit_are_refused_and_their_memory_returns() {
     drop(last);
     await_use(&gateway, "streams", |used| used == streams.len());
     watches.watch(stream::empty()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_that_wait_on_a_stream_are_charged_and_limited() {
+    let (cluster, gateway, session) = start().await;
+    session.put("a", 0).await;
+    let create = pb::WatchCreateRequest { key: vec![1; 4_096].into(), ..Default::default() };
+    let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
+    let requests = |count| vec![pb::WatchRequest { request_union: request_union.clone() }; count];
+    let mut watches = WatchClient::new(channel(&gateway));
+
+    // No watcher is created without a timestamp.
+    cluster.placements[0].pause();
+    let mut modest = watches.watch(stream::iter(requests(200))).await.unwrap().into_inner();
+    await_use(&gateway, "backlog_bytes", |used| used >= 2 * 200 * 4_096);
+    let (more, rest) = futures::channel::mpsc::unbounded();
+    let mut flood = watches.watch(rest).await.unwrap().into_inner();
+    let send = |count| requests(count).into_iter().for_each(|it| _ = more.unbounded_send(it));
+    send(1_000);
+    await_use(&gateway, "backlog_bytes", |used| used >= 8 << 20);
+    send(4_000);
+    await_use(&gateway, "backlog_bytes", |used| used < 2 << 20);
+    cluster.placements[0].resume();
+
+    for _ in 0..200 {
+        assert!(next(&mut modest).await.unwrap().created);
+    }
+    let refusal = loop {
+        if let Err(status) = next(&mut flood).await {
+            break status;
+        }
+    };
+    assert_eq!(refusal.message(), "etcdserver: too many requests");
+    await_use(&gateway, "backlog_bytes", |used| used == 0);
 }

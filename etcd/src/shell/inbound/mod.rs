@@ -3,6 +3,7 @@
 //! A request that does not fit is refused, not delayed: its unread bytes would fill the connection's
 //! flow control window, and block the requests that it waits for.
 
+mod backlog;
 #[cfg(test)]
 mod tests;
 
@@ -16,6 +17,7 @@ use prost::Message;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
+pub(super) use self::backlog::Backlog;
 use super::outbound::Protocol;
 use super::{grpc, json};
 use crate::core::access::Guarded;
