@@ -24,6 +24,7 @@ pub const STACKS: [(&str, &[&str]); 7] = [
     (
         "etcd/src/shell/",
         &[
+            "cork",
             "authority",
             "grpc",
             "json",
