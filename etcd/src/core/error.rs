@@ -144,6 +144,10 @@ impl From<SdkError> for Error {
             {
                 Self::NoSpace
             }
+            // A store that was cut off while the version was raised will soon learn of it.
+            SdkError::Refused { reason, .. } if reason.contains("a newer cluster version") => {
+                Self::NotServing(text)
+            }
             SdkError::Refused { .. } => Self::Other(Code::FailedPrecondition, text),
             SdkError::Timeout { .. } | SdkError::Unavailable { .. } => Self::Timeout(text),
             SdkError::NoQuorum { .. } => Self::NoLeader,
@@ -194,6 +198,13 @@ mod tests {
     use quorate_client::Timestamp;
 
     use super::*;
+
+    #[test]
+    fn a_store_with_an_older_cluster_version_is_only_unavailable() {
+        let reason = "aligned commits need a newer cluster version".to_owned();
+        let error = Error::from(SdkError::Refused { operation: "commit", reason });
+        assert_eq!((error.code(), error.is_undetermined()), (Code::Unavailable, false));
+    }
 
     #[test]
     fn an_unknown_outcome_is_etcds_timeout_whatever_its_cause() {
