@@ -20,6 +20,7 @@
 mod batch;
 mod damage;
 mod debt;
+mod durable;
 mod error;
 mod family;
 mod memory;
@@ -37,11 +38,15 @@ use quorate_proto::KeyRange;
 pub use self::batch::{Op, WriteBatch};
 pub use self::damage::{Damage, LogDamageHandler, ScrubStep};
 pub use self::debt::{Backlog, WriteDebt};
+pub use self::durable::{
+    create_dir_durably, remove_durably, rename_durably, sync_dir, write_durably,
+    write_durably_with_mode,
+};
 pub use self::error::EngineError;
 pub use self::family::{Cf, commit_ts_of};
 pub use self::memory::MemoryEngine;
 pub use self::nonblocking::NonBlocking;
-pub use self::rocks::{RocksEngine, RocksOptions, write_durably};
+pub use self::rocks::{RocksEngine, RocksOptions};
 pub use self::space::{Space, space};
 pub use self::stats::{EngineStats, SyncNumbers};
 

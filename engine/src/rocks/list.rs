@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
 
-use super::open::write_durably;
 use crate::Cf;
+use crate::durable::write_durably;
 
 /// Identifies a segment list and its format version.
 const MAGIC: &[u8] = b"quorate staged 2\n";

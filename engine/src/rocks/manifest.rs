@@ -17,8 +17,9 @@ use bytes::{Buf, BufMut};
 use rocksdb::DB;
 
 use super::RocksShared;
-use super::open::{open_failed, sync_dir};
+use super::open::open_failed;
 use crate::EngineError;
+use crate::durable::sync_dir;
 
 /// The key of the checksum in the default column family.
 const KEY: &[u8] = b"manifest";

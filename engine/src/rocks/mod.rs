@@ -50,7 +50,6 @@ use parking_lot::Mutex;
 use quorate_proto::KeyRange;
 use rocksdb::{Cache, ColumnFamily, DB, ReadOptions, ReadTier, WriteOptions, properties};
 
-pub use self::open::write_durably;
 pub use self::options::RocksOptions;
 
 use self::blob_gc::BlobCollector;

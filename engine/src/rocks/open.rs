@@ -11,8 +11,8 @@
 //!
 //! The module `verify` rejects a directory that has lost durable writes.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::fs;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use rocksdb::{Cache, DB, Env, ErrorKind};
@@ -24,6 +24,7 @@ use super::ffi::reopen_ignoring_damaged_ssts;
 use super::options::StagedOptions;
 use super::synced::SyncedFile;
 use super::{list, verify};
+use crate::durable::{create_dir_durably, sync_dir, write_durably};
 use crate::space::space;
 use crate::{EngineError, RocksOptions};
 
@@ -52,7 +53,7 @@ pub(super) struct OpenedDatabase {
 
 pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase, EngineError> {
     let io = |error: io::Error| directory_error(path, "opening the data directory", &error);
-    create_dir(path).map_err(io)?;
+    create_dir_durably(path).map_err(io)?;
     let lock = DirectoryLock::acquire(path).map_err(io)?;
     let lock = lock.ok_or_else(|| EngineError::Locked { path: path.display().to_string() })?;
     let database_dir = path.join("db");
@@ -60,7 +61,7 @@ pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase
     let (synced, acknowledged) = SyncedFile::open(&path.join("SYNCED")).map_err(io)?;
     verify::verify(path, options, found, acknowledged)?;
     let staged_dir = path.join("staged");
-    create_dir(&staged_dir).map_err(io)?;
+    create_dir_durably(&staged_dir).map_err(io)?;
 
     let mut prepared = options.prepare();
     let env = options.env.clone().map_or_else(Env::new, Ok);
@@ -99,31 +100,6 @@ pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase
     })
 }
 
-/// Fsyncs a directory, which makes its entries durable.
-pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
-}
-
-/// Durably creates a directory and any missing parents.
-fn create_dir(path: &Path) -> io::Result<()> {
-    if path.is_dir() {
-        return Ok(());
-    }
-    let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
-    if let Some(parent) = parent {
-        create_dir(parent)?;
-    }
-    match fs::create_dir(path) {
-        // Another process created the directory first, or a file has that name.
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => {}
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            return Err(io::Error::new(io::ErrorKind::NotADirectory, "it is a file"));
-        }
-        result => result?,
-    }
-    sync_dir(parent.unwrap_or(Path::new(".")))
-}
-
 /// Returns the directory's format version. A new directory gets the latest one.
 fn check_format(path: &Path, database_dir: &Path) -> Result<u32, EngineError> {
     let file = path.join("FORMAT");
@@ -154,19 +130,6 @@ fn check_format(path: &Path, database_dir: &Path) -> Result<u32, EngineError> {
 fn write_format(path: &Path) -> Result<(), EngineError> {
     write_durably(&path.join("FORMAT"), format!("{FORMAT}\n").as_bytes())
         .map_err(|error| directory_error(path, "writing the file FORMAT", &error))
-}
-
-/// Writes a file durably and atomically: a crash never leaves a partial file under its name.
-///
-/// # Errors
-/// Any IO error.
-pub fn write_durably(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let unfinished = path.with_extension("part");
-    let mut file = File::create(&unfinished)?;
-    file.write_all(bytes)?;
-    file.sync_all()?;
-    fs::rename(&unfinished, path)?;
-    sync_dir(path.parent().unwrap_or(Path::new(".")))
 }
 
 /// Converts an OS error on the directory `path`. `during` names the operation.

@@ -8,11 +8,11 @@ use std::{fs, io};
 use bytes::{Buf, BufMut};
 use prost::encoding::encode_varint;
 
-use super::open::write_durably;
 use super::sst::{
     FOOTER_BYTES, INDEX_NAME, PROPERTIES_NAME, TRAILER_BYTES, footer, take, take_varint,
     with_trailer,
 };
+use crate::durable::write_durably;
 
 /// The per-file value that is mixed into every checksum.
 const SALT: u32 = 1;

@@ -25,7 +25,7 @@ use super::RocksShared;
 use super::list::{
     self, SegmentList, StagedFamily, StagedSegment, done_path, open_path, segment_path,
 };
-use super::open::sync_dir;
+use crate::durable::sync_dir;
 use crate::{Cf, EngineError, Stage, StagedFile, commit_ts_of, writeback};
 
 /// A staged file being written.
