@@ -3,8 +3,8 @@
 //! ```text
 //! cargo run --release -p quorate-engine --example engine_bench [name=value ...]
 //! ```
-//! Options: `seconds` (per benchmark), `pipelined` (0, 1), `log_prefix` (bytes), `recycled` (WAL
-//! files), `memtable` (MiB), `sync_bytes` (KiB), `dir` (data directory), `reads` (0: only writes).
+//! Options: `seconds` (per benchmark), `pipelined` (0, 1), `log_prefix` (bytes), `memtable` (MiB),
+//! `sync_bytes` (KiB), `dir` (data directory), `reads` (0: only writes).
 //! CPU time includes RocksDB's own threads. Compare results only within one run, or between
 //! alternating runs.
 
@@ -35,7 +35,6 @@ fn main() -> Result<(), Failure> {
     let mut options = RocksOptions::default();
     options.pipelined_write = number("pipelined", options.pipelined_write.into())? == 1;
     options.log_prefix_bytes = number("log_prefix", options.log_prefix_bytes as u64)? as usize;
-    options.recycled_logs = number("recycled", options.recycled_logs as u64)? as usize;
     options.memtable_bytes =
         (number("memtable", options.memtable_bytes as u64 >> 20)? as usize) << 20;
     options.bytes_per_sync = number("sync_bytes", options.bytes_per_sync >> 10)? << 10;
@@ -47,7 +46,7 @@ fn main() -> Result<(), Failure> {
     let engine = Arc::new(RocksEngine::open(dir.path(), &options)?);
     let value = Bytes::from((0..VALUE_BYTES).map(|at| (at * 7 % 251) as u8).collect::<Vec<_>>());
 
-    // Warm up until WAL files are recycled, as they are on a store that has run for a minute.
+    // Warm up until there are several flushed files, as on a store that has run for a minute.
     let mut next = 0;
     while next < 900_000 {
         engine.write(log_batch(&mut next, 256, &value))?;

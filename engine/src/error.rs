@@ -189,10 +189,18 @@ impl EngineError {
         }
     }
 
-    /// Converts a RocksDB error. A full disk can be recognized only by the error text.
+    /// Converts the message of a failed flush or compaction, if it is an IO error other than a lack
+    /// of space.
+    pub(super) fn from_background(reason: String) -> Option<Self> {
+        let is_limit = reason.contains("Space limit reached") || is_disk_full(&reason);
+        let during = "flushing or compacting".to_owned();
+        (reason.starts_with("IO error") && !is_limit).then_some(Self::Fatal { during, reason })
+    }
+
+    /// Converts a RocksDB error.
     pub(super) fn from_rocks(during: &str, error: &rocksdb::Error) -> Self {
         let reason = error.to_string();
-        if reason.contains("No space left") || reason.contains("Disk quota exceeded") {
+        if is_disk_full(&reason) {
             return EngineError::Full { during: during.to_owned() };
         }
         match error.kind() {
@@ -204,4 +212,9 @@ impl EngineError {
             _ => EngineError::Fatal { during: during.to_owned(), reason },
         }
     }
+}
+
+/// RocksDB's C API has no error code for a full disk.
+fn is_disk_full(message: &str) -> bool {
+    message.contains("No space left") || message.contains("Disk quota exceeded")
 }

@@ -9,7 +9,8 @@
 //!
 //! Invariants:
 //! * After a crash the engine holds all synced batches and a prefix of the unsynced ones, in the
-//!   order in which they were written, never a part of a batch.
+//!   order in which they were written, never a part of a batch. That holds whichever unsynced
+//!   sectors and directory entries the disk has kept.
 //! * A failed write or sync poisons the engine. After a failed fsync the kernel marks the unwritten
 //!   pages clean, so nothing is retried and every later write returns the first error.
 //! * An ingested file is durable, and so is everything written before it.
@@ -314,9 +315,9 @@ pub trait Engine: Reader + Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns an error if writes are stalled and a background flush or compaction has failed. If
-    /// this persists, the stall will not end and the process must stop. Poll it about once a second
-    /// from a thread that does not write.
+    /// Returns an error if the engine is poisoned, or if writes are stalled and a background flush
+    /// or compaction has failed. If this persists, the process must stop. Poll it about once a
+    /// second from a thread that does not write.
     fn stall_error(&self) -> Option<EngineError> {
         None
     }

@@ -21,7 +21,7 @@ pub struct EngineStats {
     pub blob_bytes: u64,
     /// The part of `blob_bytes` that is known to be overwritten or deleted.
     pub blob_garbage_bytes: u64,
-    /// Bytes of write-ahead log files, preallocated and recycled ones included.
+    /// Bytes of write-ahead log files.
     pub wal_bytes: u64,
     /// Estimate of the bytes that compaction still has to rewrite.
     pub pending_compaction_bytes: u64,

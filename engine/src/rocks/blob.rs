@@ -224,6 +224,6 @@ fn decode_header(header: &[u8]) -> Option<([u64; 2], u32)> {
 }
 
 /// Returns a CRC-32C, masked as in RocksDB's `util/crc32c.h`.
-fn checksum(bytes: &[u8]) -> u32 {
+pub(super) fn checksum(bytes: &[u8]) -> u32 {
     CRC32C.checksum(bytes).rotate_right(15).wrapping_add(0xa282_ead8)
 }

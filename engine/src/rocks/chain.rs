@@ -10,6 +10,7 @@
 //! All keys are in the default column family. Earlier releases advance the sync number and leave
 //! the other keys alone, so a directory stays valid across a downgrade and an upgrade.
 
+use prost::encoding::decode_varint;
 use rocksdb::{DB, WriteBatch};
 
 use crate::EngineError;
@@ -83,6 +84,39 @@ impl SyncChain {
         self.number += 1;
         self.link = Some(self.number);
         self.number
+    }
+}
+
+/// Returns the number of the sync that a WAL record begins, if any. A record is a header and the
+/// operations of batches; see `db/write_batch.cc` in RocksDB.
+pub(super) fn sync_number_in(record: &[u8]) -> Option<u64> {
+    const HEADER_BYTES: usize = 12;
+    /// Operations on the default family.
+    const DELETE: u8 = 0;
+    const PUT: u8 = 1;
+    /// Operations on other families, which start with the family's id.
+    const FAMILY_DELETE: u8 = 4;
+    const FAMILY_PUT: u8 = 5;
+    const FAMILY_DELETE_RANGE: u8 = 14;
+    fn field<'a>(bytes: &mut &'a [u8]) -> Option<&'a [u8]> {
+        let length = usize::try_from(decode_varint(bytes).ok()?).ok()?;
+        bytes.split_off(..length)
+    }
+    let mut rest = record.get(HEADER_BYTES..)?;
+    loop {
+        let tag = *rest.split_off_first()?;
+        match tag {
+            DELETE | PUT => {}
+            FAMILY_DELETE | FAMILY_PUT | FAMILY_DELETE_RANGE => {
+                _ = decode_varint(&mut rest).ok()?
+            }
+            _ => return None,
+        }
+        let key = field(&mut rest)?;
+        let value = if matches!(tag, DELETE | FAMILY_DELETE) { &[] } else { field(&mut rest)? };
+        if tag == PUT && key == SYNC_KEY {
+            return value.try_into().ok().map(u64::from_le_bytes);
+        }
     }
 }
 

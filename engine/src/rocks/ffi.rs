@@ -4,15 +4,16 @@ use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::ptr::null_mut;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicPtr, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use librocksdb_sys as ffi;
 use rocksdb::{AsColumnFamilyRef, AsRawPtr, ColumnFamily, ColumnFamilyDescriptor, DB, Options};
 
 use super::suspects::{SuspectQueue, is_file_damage};
+use crate::EngineError;
 
 /// Values of RocksDB's `BackgroundErrorReason`.
 const COMPACTION: u32 = 1;
@@ -20,21 +21,32 @@ const ASYNC_FILE_OPEN: u32 = 7;
 /// Interval at which [`compact_files`] checks whether to cancel.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(5);
 
+/// Where the errors of flushes and compactions are reported.
+struct ErrorListener {
+    suspects: Arc<SuspectQueue>,
+    poison: Arc<OnceLock<EngineError>>,
+}
+
 /// Makes a compaction that hits a damaged file report it to `suspects` (the queue of files to
-/// verify) and retry later, instead of stopping all writes. Other background errors are handled as
-/// usual.
-pub(super) fn tolerate_damage(options: &mut Options, suspects: &Arc<SuspectQueue>) {
+/// verify) and retry later, instead of stopping all writes. Any other IO error sets `poison`, so
+/// that even an idle process stops, unless it is a full disk, from which RocksDB may recover.
+pub(super) fn handle_background_errors(
+    options: &mut Options,
+    suspects: &Arc<SuspectQueue>,
+    poison: &Arc<OnceLock<EngineError>>,
+) {
+    let state = ErrorListener { suspects: Arc::clone(suspects), poison: Arc::clone(poison) };
     unsafe extern "C" fn ignore<T>(_: *mut c_void, _: *const T) {}
     unsafe extern "C" fn ignore_job<T>(_: *mut c_void, _: *mut ffi::rocksdb_t, _: *const T) {}
     unsafe extern "C" fn release(state: *mut c_void) {
-        // SAFETY: `state` comes from `Arc::into_raw` below, and the listener is destroyed once.
-        drop(unsafe { Arc::from_raw(state.cast::<SuspectQueue>()) });
+        // SAFETY: `state` comes from `Box::into_raw` below, and the listener is destroyed once.
+        drop(unsafe { Box::from_raw(state.cast::<ErrorListener>()) });
     }
     // SAFETY: `options` is borrowed exclusively and takes ownership of the listener, which owns
     // `state`. RocksDB calls every callback unconditionally, so all are provided.
     unsafe {
         let listener = ffi::rocksdb_eventlistener_create(
-            Arc::into_raw(Arc::clone(suspects)).cast_mut().cast(),
+            Box::into_raw(Box::new(state)).cast(),
             Some(release),
             Some(ignore_job),
             Some(ignore_job),
@@ -59,16 +71,16 @@ unsafe extern "C" fn on_background_error(
     reason: u32,
     status: *mut ffi::rocksdb_status_ptr_t,
 ) {
-    // SAFETY: `state` is the listener's `SuspectQueue`, and `status` is valid during this call.
+    // SAFETY: `state` is the `ErrorListener`, and `status` is valid during this call.
     unsafe {
-        let mut error = null_mut();
+        let (listener, mut error) = (&*state.cast::<ErrorListener>(), null_mut());
         ffi::rocksdb_status_ptr_get_error(status, &raw mut error);
-        if let Some(message) = take_error(error)
-            && matches!(reason, COMPACTION | ASYNC_FILE_OPEN)
-            && is_file_damage(&message)
-        {
-            (*state.cast::<SuspectQueue>()).report(&message);
+        let Some(message) = take_error(error) else { return };
+        if matches!(reason, COMPACTION | ASYNC_FILE_OPEN) && is_file_damage(&message) {
+            listener.suspects.report(&message);
             ffi::rocksdb_reset_status(status);
+        } else if let Some(error) = EngineError::from_background(message) {
+            listener.poison.get_or_init(|| error);
         }
     }
 }
@@ -98,6 +110,12 @@ pub(super) fn without_opening_files(options: &Options) -> Options {
     unsafe { ffi::rocksdb_options_set_open_files_async(options.as_raw_ptr(), 1) };
     options.set_skip_stats_update_on_db_open(true);
     options
+}
+
+/// Makes each WAL file start with the number and the size of the previous one.
+pub(super) fn record_wal_predecessors(options: &mut Options) {
+    // SAFETY: `options` is borrowed exclusively.
+    unsafe { ffi::rocksdb_options_set_track_and_verify_wals(options.as_raw_ptr(), 1) };
 }
 
 /// Makes a flush add the values that it writes to blob files to the cache.

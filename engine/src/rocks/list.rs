@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use bytes::{Buf, BufMut, Bytes};
 
 use crate::Cf;
-use crate::durable::write_durably;
+use crate::durable::{sync_dir, write_durably};
 
 /// Identifies a segment list and its format version.
 const MAGIC: &[u8] = b"quorate staged 2\n";
@@ -133,8 +133,9 @@ impl SegmentList {
         }
     }
 
-    /// Writes a list durably and atomically.
+    /// Writes a list durably and atomically, once the names of its segments are durable.
     pub(super) fn write(&self, path: &Path) -> io::Result<()> {
+        path.parent().map_or(Ok(()), sync_dir)?;
         write_durably(path, &self.encode())
     }
 
@@ -238,6 +239,7 @@ pub(super) fn remove_unlisted(dir: &Path, name: &str) -> io::Result<()> {
             Err(_) => return Ok(()),
         }
     }
+    let mut unlisted = Vec::new();
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let file = entry.file_name();
@@ -245,15 +247,21 @@ pub(super) fn remove_unlisted(dir: &Path, name: &str) -> io::Result<()> {
             && owner == name
             && !listed.contains(&number)
         {
-            // Another thread may be discarding the same file.
-            super::stage::remove(&entry.path())?;
+            unlisted.push(entry.path());
         }
     }
-    Ok(())
+    if !unlisted.is_empty() {
+        // Otherwise a power cut could bring back a removed list without its segments.
+        sync_dir(dir)?;
+    }
+    // Another thread may be discarding the same file.
+    unlisted.iter().try_for_each(|segment| super::stage::remove(segment))
 }
 
 /// Removes all unlisted files at startup. Returns the next unused segment number.
 pub(super) fn remove_orphans(dir: &Path) -> io::Result<u64> {
+    // A killed process may not have synced a list that this one is going to rely on.
+    sync_dir(dir)?;
     let mut next = 0;
     let mut owners = Vec::new();
     for entry in fs::read_dir(dir)? {

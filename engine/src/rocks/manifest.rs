@@ -1,8 +1,8 @@
 //! A checksum of the durable part of RocksDB's MANIFEST, stored through the WAL.
 //!
-//! RocksDB treats a MANIFEST record that extends past the end of the file as the torn tail of a
-//! crash, and drops it with everything after it. It cannot notice a truncated file at all. Ingested
-//! files bypass the WAL, so nothing else would reveal their loss.
+//! Recovery drops an invalid MANIFEST record with everything after it, as the torn tail of a crash,
+//! and cannot notice a truncated file at all. Ingested files bypass the WAL, so nothing else would
+//! reveal their loss.
 //!
 //! The checksum is recorded at every start, after every ingest, and within seconds of any other
 //! change. It covers only bytes that are already fsynced, so it never includes a tail torn by a
@@ -58,22 +58,16 @@ impl ManifestPrefix {
         Ok(Self { length: self.length + bytes.len() as u64, crc: hasher.finalize(), ..self })
     }
 
-    /// Returns a prefix that covers the whole current MANIFEST, after fsyncing that file.
-    fn refresh(self, dir: &Path) -> io::Result<Self> {
-        let (number, file) = match open_current(dir) {
+    /// Returns a prefix that covers the whole current MANIFEST, and that file.
+    fn refresh(self, dir: &Path) -> io::Result<(Self, File)> {
+        let open = || current(dir).and_then(|number| Ok((number, File::open(path(dir, number))?)));
+        let (number, file) = match open() {
             // RocksDB switched to a new MANIFEST after `CURRENT` was read.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => open_current(dir)?,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => open()?,
             opened => opened?,
         };
         let known = if number == self.number { self } else { Self { number, ..Self::default() } };
-        let next = known.extend(&file, u64::MAX)?;
-        if next != self {
-            file.sync_all()?;
-        }
-        if number != self.number {
-            sync_dir(dir)?;
-        }
-        Ok(next)
+        Ok((known.extend(&file, u64::MAX)?, file))
     }
 }
 
@@ -82,24 +76,29 @@ pub(super) fn record_checksum(shared: &RocksShared) -> Result<(), EngineError> {
     let during = "recording the checksum of the MANIFEST";
     shared.check_writable()?;
     let (database, mut recorded) = (shared.database(), shared.manifest.lock());
-    let next = recorded.refresh(database.path());
-    let next = next.map_err(|error| EngineError::from_io(during, &error))?;
-    if next != *recorded {
-        let written = database.put(KEY, next.encode());
-        written.map_err(|error| shared.poison(EngineError::from_rocks(during, &error)))?;
-        *recorded = next;
+    let io = |error| EngineError::from_io(during, &error);
+    let (next, file) = recorded.refresh(database.path()).map_err(io)?;
+    if next == *recorded {
+        return Ok(());
     }
+    file.sync_all().map_err(|error| shared.poison(io(error)))?;
+    if next.number != recorded.number {
+        sync_dir(database.path()).map_err(|error| shared.poison(io(error)))?;
+    }
+    let written = database.put(KEY, next.encode());
+    written.map_err(|error| shared.poison(EngineError::from_rocks(during, &error)))?;
+    *recorded = next;
     Ok(())
 }
 
-/// Compares the MANIFEST of a database that was opened read-only with the recorded checksum.
-pub(super) fn verify(database: &DB) -> Result<(), EngineError> {
-    let (dir, during) = (database.path(), "verifying the MANIFEST");
-    let stored = database.get(KEY).map_err(|error| open_failed(database.path(), &error))?;
+/// Compares a MANIFEST in `dir` with the checksum in `database`, which was recovered from it.
+/// Returns how many of its bytes are known to be durable.
+pub(super) fn verify(database: &DB, dir: &Path, number: u64) -> Result<u64, EngineError> {
+    let stored = database.get(KEY).map_err(|error| open_failed(dir, &error))?;
     // Directories written by earlier releases have no checksum.
-    let Some(stored) = stored else { return Ok(()) };
-    let io = |error| EngineError::from_io(during, &error);
-    let (number, file) = open_current(dir).map_err(io)?;
+    let Some(stored) = stored else { return Ok(0) };
+    let io = |error| EngineError::from_io("verifying the MANIFEST", &error);
+    let file = File::open(path(dir, number)).map_err(io)?;
     let corrupt = |reason: String| {
         Err(EngineError::Corrupt { what: path(dir, number).display().to_string(), reason })
     };
@@ -107,7 +106,7 @@ pub(super) fn verify(database: &DB) -> Result<(), EngineError> {
         return corrupt("its recorded checksum is invalid".to_owned());
     };
     if number > expected.number {
-        return Ok(());
+        return Ok(0);
     }
     if number < expected.number {
         return corrupt(format!("it is stale; MANIFEST-{:06} had replaced it", expected.number));
@@ -119,21 +118,42 @@ pub(super) fn verify(database: &DB) -> Result<(), EngineError> {
     } else if found != expected {
         corrupt(format!("checksum mismatch in its first {} bytes", expected.length))
     } else {
-        Ok(())
+        Ok(expected.length)
     }
 }
 
-/// Opens the MANIFEST that the file `CURRENT` names, and returns it with its number.
+/// Returns the number of the MANIFEST that the file `CURRENT` names.
 ///
 /// # Errors
-/// `InvalidData` if `CURRENT` is damaged, `NotFound` if either file is missing.
-pub(super) fn open_current(dir: &Path) -> io::Result<(u64, File)> {
+/// `InvalidData` if `CURRENT` is damaged, `NotFound` if it is missing.
+pub(super) fn current(dir: &Path) -> io::Result<u64> {
     let text = fs::read_to_string(dir.join("CURRENT"))?;
-    let number = text.strip_prefix("MANIFEST-").and_then(|rest| rest.strip_suffix('\n'));
-    let number = number.and_then(|number| number.parse().ok()).ok_or(io::ErrorKind::InvalidData)?;
-    Ok((number, File::open(path(dir, number))?))
+    Ok(text.strip_suffix('\n').and_then(parse_name).ok_or(io::ErrorKind::InvalidData)?)
 }
 
-fn path(dir: &Path, number: u64) -> PathBuf {
-    dir.join(format!("MANIFEST-{number:06}"))
+/// Returns the contents of a file `CURRENT` that names this MANIFEST.
+pub(super) fn current_text(number: u64) -> String {
+    name(number) + "\n"
+}
+
+/// Returns the numbers of all MANIFEST files, the newest first.
+pub(super) fn list(dir: &Path) -> io::Result<Vec<u64>> {
+    let mut numbers = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        numbers.extend(entry?.file_name().to_str().and_then(parse_name));
+    }
+    numbers.sort_by_key(|number| std::cmp::Reverse(*number));
+    Ok(numbers)
+}
+
+pub(super) fn path(dir: &Path, number: u64) -> PathBuf {
+    dir.join(name(number))
+}
+
+fn name(number: u64) -> String {
+    format!("MANIFEST-{number:06}")
+}
+
+fn parse_name(name: &str) -> Option<u64> {
+    name.strip_prefix("MANIFEST-")?.parse().ok()
 }

@@ -20,12 +20,12 @@ mod ffi;
 mod idle;
 mod ingest;
 mod list;
+mod log_file;
 mod lost;
 mod manifest;
 mod open;
 mod options;
 mod read;
-mod readahead;
 mod reclaim;
 mod row_cache;
 mod scrub;
@@ -37,6 +37,7 @@ mod stage;
 mod stepwise;
 mod suspects;
 mod synced;
+mod torn;
 mod verify;
 mod view;
 
@@ -63,7 +64,6 @@ use self::idle::IdleReclaimer;
 use self::manifest::ManifestPrefix;
 use self::options::{DEFAULT_FAMILY, StagedOptions};
 use self::read::RocksSnapshot;
-use self::readahead::{LogReadahead, RECORD_HEADER};
 use self::reclaim::ReclaimState;
 use self::row_cache::RowCache;
 use self::sizing::Sizing;
@@ -126,7 +126,7 @@ struct RocksShared {
     /// RocksDB's background error count at the last time that no flush or compaction was pending.
     recovered_errors: AtomicU64,
     /// The first failure, which every later write returns.
-    poison: OnceLock<EngineError>,
+    poison: Arc<OnceLock<EngineError>>,
     /// Number of calls of `sync` so far.
     sync_calls: AtomicU64,
     sync_state: Mutex<SyncState>,
@@ -135,8 +135,6 @@ struct RocksShared {
     durable_sync: AtomicU64,
     batches: AtomicU64,
     written_bytes: AtomicU64,
-    /// Bytes appended to the WAL since the engine was opened.
-    logged_bytes: AtomicU64,
     syncs: AtomicU64,
 }
 
@@ -146,7 +144,6 @@ struct SyncState {
     chain: SyncChain,
     /// Number of calls of `sync` covered by the last fsync.
     covered_calls: u64,
-    readahead: LogReadahead,
 }
 
 impl RocksEngine {
@@ -173,7 +170,6 @@ impl RocksEngine {
         for cf in Cf::ALL {
             families[cf.index()] = family(cf.name())?;
         }
-        let (file, readahead) = (opened.synced_file, LogReadahead::default());
         let stall_thresholds =
             Cf::ALL.map(|cf| StallThresholds::of(&options.family(cf, &opened.cache)));
         let shared = RocksShared {
@@ -203,19 +199,17 @@ impl RocksEngine {
             next_segment: AtomicU64::new(opened.next_segment),
             verified: Mutex::default(),
             recovered_errors: AtomicU64::new(0),
-            poison: OnceLock::new(),
+            poison: opened.poison,
             sync_calls: AtomicU64::new(0),
             sync_state: Mutex::new(SyncState {
-                file,
+                file: opened.synced_file,
                 chain: opened.chain,
                 covered_calls: 0,
-                readahead,
             }),
             recovered_sync: opened.chain.number,
             durable_sync: AtomicU64::new(opened.chain.number),
             batches: AtomicU64::new(0),
             written_bytes: AtomicU64::new(0),
-            logged_bytes: AtomicU64::new(0),
             syncs: AtomicU64::new(0),
         };
         manifest::record_checksum(&shared)?;
@@ -292,8 +286,6 @@ impl RocksShared {
         if let Some(chain) = sync {
             chain.append_to(&mut converted);
         }
-        self.logged_bytes
-            .fetch_add(converted.size_in_bytes() as u64 + RECORD_HEADER, Ordering::Relaxed);
         self.row_cache
             .write(batch.ops(), || self.database.write_opt(converted, &self.write_options))
             .map_err(|error| self.poison(EngineError::from_rocks("writing a batch", &error)))?;
@@ -315,9 +307,6 @@ impl RocksShared {
         self.durable_sync.store(syncing.chain.number, Ordering::Release);
         syncing.covered_calls = covered_calls;
         self.syncs.fetch_add(1, Ordering::Relaxed);
-        syncing
-            .readahead
-            .after_sync(self.database.path(), self.logged_bytes.load(Ordering::Relaxed));
         Ok(())
     }
 
@@ -504,6 +493,9 @@ impl Engine for RocksEngine {
 
     fn stall_error(&self) -> Option<EngineError> {
         let shared = &self.shared;
+        if let Err(error) = shared.check_writable() {
+            return Some(error);
+        }
         let failures = shared.sum_property(properties::BACKGROUND_ERRORS);
         if shared.sum_property(properties::IS_WRITE_STOPPED) == 0 {
             let pending = shared.sum_property(properties::MEM_TABLE_FLUSH_PENDING)

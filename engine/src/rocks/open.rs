@@ -7,6 +7,7 @@
 //! PROBE     one block that a store overwrites to measure its fsync latency
 //! db/       RocksDB, with its lock file
 //! staged/   SST files that wait for ingestion
+//! trial/    copies of torn logs, only while they are verified (see the module `torn`)
 //! ```
 //!
 //! The module `verify` rejects a directory that has lost durable writes.
@@ -42,6 +43,7 @@ pub(super) struct OpenedDatabase {
     pub(super) compaction_limit: CompactionLimit,
     pub(super) cache: Cache,
     pub(super) suspects: std::sync::Arc<super::suspects::SuspectQueue>,
+    pub(super) poison: std::sync::Arc<std::sync::OnceLock<EngineError>>,
     pub(super) staged_options: Vec<StagedOptions>,
     pub(super) staged_dir: PathBuf,
     /// The next unused number for a segment (an SST file in `staged/`).
@@ -59,7 +61,7 @@ pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase
     let database_dir = path.join("db");
     let found = check_format(path, &database_dir)?;
     let (synced, acknowledged) = SyncedFile::open(&path.join("SYNCED")).map_err(io)?;
-    verify::verify(path, options, found, acknowledged)?;
+    verify::Recovery { path, options, format: found, synced: acknowledged }.run()?;
     let staged_dir = path.join("staged");
     create_dir_durably(&staged_dir).map_err(io)?;
 
@@ -91,6 +93,7 @@ pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase
         compaction_limit,
         cache,
         suspects: prepared.suspects,
+        poison: prepared.poison,
         staged_options,
         staged_dir,
         next_segment,

@@ -3,12 +3,8 @@
 //! Measured with `examples/engine_bench.rs` on two cores. Each figure is the median cost with the
 //! option divided by the median without it, from alternating runs. Wall time was measured on an
 //! idle machine, and CPU time also on a busy one.
-//! * WAL recycling: 0.75 of the time and 0.72 of the CPU for a synced batch of 1, and 0.68 of the
-//!   time for a batch of 16.
 //! * Memtable insert hints for the Raft log, with 100 regions: 0.83 of the time for a synced batch
 //!   of 16, 0.74 for a batch of 128, and 0.8 of the CPU.
-//! * Atomic flush: 0.2 inode writes per fsync instead of 0.7 (one client) and 0.34 (64 clients),
-//!   counted in the block layer; see `docs/adr/0031`.
 //! * Pipelined writes: no difference with one writer. With a concurrent applying thread, 0.9 of the
 //!   time on an idle machine and 1.3 on a busy one. Inconclusive, so disabled.
 //! * Memtables of 64 MiB instead of 32: 0.8 of the CPU for synced batches of 128, on the busy
@@ -23,7 +19,7 @@
 //! A writing thread spends a third of its CPU in the skip list, a fifth on checksums (if RocksDB is
 //! compiled without SSE 4.2), and less than 4% converting our batch to RocksDB's.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, BlockBasedTablePinningTier, Cache,
@@ -34,7 +30,7 @@ use rocksdb::{
 use super::sizing::FamilySizes;
 use super::suspects::SuspectQueue;
 use super::{blob, ffi};
-use crate::{Cf, RocksEngine};
+use crate::{Cf, EngineError, RocksEngine};
 
 /// Bounds of the target size of an SST file, which grows with the memtables.
 const MIN_FILE_BYTES: u64 = 8 << 20;
@@ -71,6 +67,8 @@ pub struct RocksOptions {
     /// WAL size in bytes at which the column families that pin the oldest WAL file are flushed.
     /// Bounds recovery time. Default 64 MiB.
     pub wal_bytes: u64,
+    /// Size in bytes beyond which the MANIFEST is replaced with a compact one. Default 16 MiB.
+    pub manifest_bytes: usize,
     /// Threads that flush and compact. Default 2.
     pub background_jobs: i32,
     /// Maximum number of open SST and blob files. Default 2,048, about 16 GiB of data.
@@ -78,9 +76,6 @@ pub struct RocksOptions {
     /// Bytes written by a flush or compaction after which writeback is started, so that a WAL fsync
     /// never waits for a large backlog of dirty pages. Default 1 MiB.
     pub bytes_per_sync: u64,
-    /// Number of WAL files kept for recycling; 0 disables it. An fsync of a file that does not grow
-    /// needs no file system journal commit. Default 4.
-    pub recycled_logs: usize,
     /// Length in bytes of the key prefix shared by one region's Raft log, used for memtable insert
     /// hints: the region's next entry or applied index is inserted without a search. Correct for
     /// any keys, and fast if they ascend within a prefix. 0 disables it. Default 9: a tag byte and
@@ -99,10 +94,10 @@ impl Default for RocksOptions {
             block_cache_bytes: 64 << 20,
             memtable_bytes: 48 << 20,
             wal_bytes: 64 << 20,
+            manifest_bytes: 16 << 20,
             background_jobs: 2,
             open_files: 2048,
             bytes_per_sync: 1 << 20,
-            recycled_logs: 4,
             log_prefix_bytes: 9,
             pipelined_write: false,
             env: None,
@@ -131,6 +126,7 @@ pub(super) struct PreparedOptions {
     /// Options of SST files to ingest, for each family of [`Cf::REGIONAL`].
     pub(super) staged: Vec<StagedOptions>,
     pub(super) suspects: Arc<SuspectQueue>,
+    pub(super) poison: Arc<OnceLock<EngineError>>,
 }
 
 /// Options of files that are to be ingested into a family.
@@ -160,9 +156,10 @@ impl RocksOptions {
             StagedOptions { cf, compressed: options, uncompressed }
         };
         let staged = Cf::REGIONAL.into_iter().map(staged).collect();
-        let (mut database, suspects) = (self.database_options(), Arc::default());
-        ffi::tolerate_damage(&mut database, &suspects);
-        PreparedOptions { database, families, cache, staged, suspects }
+        let mut database = self.database_options();
+        let (suspects, poison) = (Arc::default(), Arc::default());
+        ffi::handle_background_errors(&mut database, &suspects, &poison);
+        PreparedOptions { database, families, cache, staged, suspects, poison }
     }
 
     pub(super) fn families(&self, cache: &Cache) -> Vec<ColumnFamilyDescriptor> {
@@ -247,19 +244,18 @@ impl RocksOptions {
         if let Some(env) = &self.env {
             options.set_env(env);
         }
-        // Recycling needs point-in-time recovery: a recycled file ends in old records, which look
-        // like a torn tail. The file `SYNCED`, which holds the number of the last WAL sync,
-        // distinguishes that from a loss of synced entries.
+        // The module `torn` cuts off what a crash leaves incomplete. The mode matters only for the
+        // recycled WAL files of releases before 0.1.5, which end in old records. Files are not
+        // recycled, because their old bytes are users' values and could pass for records.
         options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
-        options.set_recycle_log_file_num(self.recycled_logs);
+        ffi::record_wal_predecessors(&mut options);
         // Otherwise recovery skips a closed WAL file that is missing or ends early.
         options.set_track_and_verify_wals_in_manifest(true);
         // WAL records are buffered until the next sync writes them with one system call. That is
         // enough for applied data, which can be replayed from the synced Raft log.
         options.set_manual_wal_flush(true);
         options.set_max_total_wal_size(self.wal_bytes);
-        // Flushing all memtables together keeps WAL files the same size, so a recycled file rarely
-        // grows. An fsync that extends a file must also write its inode.
+        // Flushing all memtables together frees the whole WAL at once; see `docs/adr/0031`.
         options.set_atomic_flush(true);
         options.set_db_write_buffer_size(self.memtable_bytes);
         options.set_bytes_per_sync(self.bytes_per_sync);
@@ -276,7 +272,7 @@ impl RocksOptions {
         options.set_log_level(LogLevel::Info);
         options.set_max_log_file_size(4 << 20);
         options.set_keep_log_file_num(2);
-        options.set_max_manifest_file_size(16 << 20);
+        options.set_max_manifest_file_size(self.manifest_bytes);
         options
     }
 

@@ -1,7 +1,7 @@
 //! A counter of WAL syncs, kept beside the database in the file `SYNCED`.
 //!
-//! RocksDB treats a damaged record in the live WAL as the torn tail of a crash, and silently
-//! recovers only what precedes it. To distinguish damage from a torn tail, each sync has a number,
+//! Recovery treats a damaged record in the live WAL as the torn tail of a crash, and keeps only
+//! what precedes it. To distinguish damage from a torn tail, each sync has a number,
 //! which is written to the WAL before the fsync and to this file after it. A recovery that ends
 //! below the number in the file has lost acknowledged writes.
 //!
@@ -41,13 +41,13 @@ impl SyncedFile {
     pub(super) fn open(path: &Path) -> io::Result<(Self, u64)> {
         let file =
             OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
-        let is_new = file.metadata()?.len() == 0;
         allocate(&file)?;
         // SAFETY: this process holds the directory lock and maps the file once, so no other
         // writer modifies or truncates it.
         let bytes = unsafe { MmapMut::map_mut(&file)? };
         let number = decode(&bytes);
-        if number.is_none() && !is_new {
+        // A new file has only zeros, also after a power cut.
+        if number.is_none() && bytes[..] != [0; BYTES] {
             warn!(path = %path.display(), "the WAL sync counter file is damaged; cannot check for lost writes");
         }
         Ok((Self { bytes }, number.unwrap_or(0)))

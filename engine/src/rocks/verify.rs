@@ -1,15 +1,18 @@
 //! Verifies, before anything is written, that a database has lost no durable writes.
 //!
 //! Opening RocksDB for writing makes a loss permanent: it writes a new MANIFEST and deletes the
-//! files that the recovered state does not use. So recovery first runs read-only. A rejected
-//! directory is left unchanged, and every later start rejects it for the same reason.
+//! files that the recovered state does not use. So recovery first runs read-only, on the logs as
+//! they would be without their torn ends (module `torn`). A rejected directory is left unchanged,
+//! and every later start rejects it for the same reason.
 //!
 //! | Loss | Detected by |
 //! |---|---|
 //! | the end of the WAL, or all of `db/` | the last WAL sync's number in `SYNCED` (`synced`) |
+//! | a part of the WAL before later syncs | their numbers in the records beyond the gap |
 //! | a flush, or a part of the WAL before its end | the sync chain of marker keys (`chain`) |
 //! | a closed WAL file, or its end | RocksDB, which tracks their sizes in the MANIFEST |
 //! | the end of the MANIFEST, which may list SST ingests | the MANIFEST's checksum (`manifest`) |
+//! | a compaction at the end of the MANIFEST | its deleted input files |
 //! | an SST file of the Raft log or of metadata, or its end | its size in the MANIFEST |
 //!
 //! A lost SST or blob file of region data is not fatal (module `damage`).
@@ -20,52 +23,124 @@
 use std::path::Path;
 use std::{fs, io};
 
-use rocksdb::DB;
+use rocksdb::{DB, DBPath};
 
 use super::chain::SyncChain;
 use super::open::{FORMAT, directory_error, open_failed};
+use super::torn::Logs;
 use super::{ffi, manifest};
-use crate::{Cf, EngineError, RocksOptions};
+use crate::{Cf, EngineError, RocksOptions, remove_durably};
 
-/// Verifies the database in the data directory `path`. `synced` is the number in the file `SYNCED`.
-pub(super) fn verify(
-    path: &Path,
-    options: &RocksOptions,
-    format: u32,
-    synced: u64,
-) -> Result<(), EngineError> {
-    let dir = path.join("db");
-    let current = dir.join("CURRENT");
-    if let Err(error) = manifest::open_current(&dir) {
-        return Err(match error.kind() {
-            io::ErrorKind::NotFound if current.exists() => {
-                corrupt(&current, "the MANIFEST that it names is missing")
-            }
-            // A new directory, or a first start that was interrupted.
-            io::ErrorKind::NotFound if synced == 0 && !has_data_files(&dir) => return Ok(()),
+/// A data directory that is about to be opened.
+pub(super) struct Recovery<'a> {
+    pub(super) path: &'a Path,
+    pub(super) options: &'a RocksOptions,
+    /// The number in the file `FORMAT`.
+    pub(super) format: u32,
+    /// The number in the file `SYNCED`.
+    pub(super) synced: u64,
+}
+
+impl Recovery<'_> {
+    /// Verifies the database, and only then removes what a crash has left incomplete.
+    pub(super) fn run(&self) -> Result<(), EngineError> {
+        let dir = self.path.join("db");
+        let current = dir.join("CURRENT");
+        if self.synced == 0 && !has_data_files(&dir) {
+            // A new directory, or a first start that was interrupted and now begins again.
+            return remove_durably(&current).map_err(|error| self.failed(&error));
+        }
+        let named = manifest::current(&dir).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound if dir.exists() => corrupt(&current, "the file is missing"),
             io::ErrorKind::NotFound => corrupt(&dir, "the directory is missing"),
             io::ErrorKind::InvalidData => corrupt(&current, "it does not name a MANIFEST"),
-            _ => directory_error(path, "reading the file CURRENT", &error),
-        });
+            _ => directory_error(self.path, "reading the file CURRENT", &error),
+        })?;
+        let numbers = manifest::list(&dir).map_err(|error| self.failed(&error))?;
+        if numbers.contains(&named) {
+            return self.recover_from(&dir, named, true);
+        }
+        // One fsync of the directory covers a new MANIFEST and the new `CURRENT`. Until it returns
+        // either can be lost, and the previous MANIFEST is kept.
+        for number in numbers.into_iter().filter(|number| *number < named) {
+            match self.recover_from(&dir, number, false) {
+                Err(EngineError::Corrupt { .. } | EngineError::LostWrites { .. }) => {}
+                result => return result,
+            }
+        }
+        Err(corrupt(&current, "the MANIFEST that it names is missing"))
     }
 
-    let prepared = options.prepare();
-    let failed = |error| open_failed(path, &error);
-    let names = DB::list_cf(&prepared.database, &dir).map_err(failed)?;
-    let (families, missing): (Vec<_>, Vec<_>) =
-        prepared.families.into_iter().partition(|it| names.iter().any(|name| name == it.name()));
-    let lazy = ffi::without_opening_files(&prepared.database);
-    let database =
-        DB::open_cf_descriptors_read_only(&lazy, &dir, families, false).map_err(failed)?;
-
-    manifest::verify(&database)?;
-    recover_chain(path, &database, synced)?;
-    // Missing families are expected in an older format, or if the database was never synced.
-    if let Some(family) = missing.first().filter(|_| format == FORMAT && synced > 0) {
-        return Err(corrupt(&dir, &format!("column family {} is missing", family.name())));
+    fn recover_from(&self, dir: &Path, manifest: u64, is_current: bool) -> Result<(), EngineError> {
+        let (io, trial_dir) = (|error| self.failed(&error), self.path.join("trial"));
+        if trial_dir.exists() {
+            fs::remove_dir_all(&trial_dir).map_err(io)?;
+        }
+        let mut logs = Logs::scan(dir, manifest, is_current).map_err(io)?;
+        if logs.are_whole() {
+            return self.verify(dir, dir, &logs).map(drop);
+        }
+        let trial = logs.try_in(trial_dir).map_err(io)?;
+        let durable_bytes = self.verify(dir, &trial.dir, &logs);
+        logs.keep_manifest_bytes(durable_bytes.map_err(|error| relocate(error, &trial.dir, dir))?);
+        logs.cut(dir).map_err(io)
     }
-    verify_sst_sizes(path, &database)
+
+    /// Verifies the database with the SST files in `dir` and the logs in `log_dir`. Returns how
+    /// many bytes of the MANIFEST are known to be durable.
+    fn verify(&self, dir: &Path, log_dir: &Path, logs: &Logs) -> Result<u64, EngineError> {
+        let prepared = self.options.prepare();
+        let failed = |error| open_failed(self.path, &error);
+        let names = DB::list_cf(&prepared.database, log_dir).map_err(failed)?;
+        let (families, missing): (Vec<_>, Vec<_>) = prepared
+            .families
+            .into_iter()
+            .partition(|it| names.iter().any(|name| name == it.name()));
+        let mut lazy = ffi::without_opening_files(&prepared.database);
+        lazy.set_db_paths(&[DBPath::new(dir, u64::MAX).map_err(failed)?]);
+        let database =
+            DB::open_cf_descriptors_read_only(&lazy, log_dir, families, false).map_err(failed)?;
+
+        let durable_bytes = manifest::verify(&database, dir, logs.manifest_number)?;
+        // After a power cut the file `SYNCED` can be many seconds old.
+        let synced = self.synced.max(logs.last_begun_sync.saturating_sub(1));
+        recover_chain(self.path, &database, synced)?;
+        // Missing families are expected in an older format, or if the database was never synced.
+        if let Some(family) = missing.first().filter(|_| self.format == FORMAT && self.synced > 0) {
+            return Err(corrupt(dir, &format!("column family {} is missing", family.name())));
+        }
+        self.verify_ssts(dir, &database, logs).map(|()| durable_bytes)
+    }
+
+    /// Checks the sizes of the SST files of the Raft log and of metadata. A lost file of region
+    /// data affects only the replicas in its key range, unless it shows that the dropped end of the
+    /// MANIFEST was synced: RocksDB deletes the inputs of a compaction only after that.
+    fn verify_ssts(&self, dir: &Path, database: &DB, logs: &Logs) -> Result<(), EngineError> {
+        for live in database.live_files().map_err(|error| open_failed(self.path, &error))? {
+            let is_regional = Cf::REGIONAL.iter().any(|cf| cf.name() == live.column_family_name);
+            if is_regional && !logs.drops_edits() {
+                continue;
+            }
+            let file = dir.join(live.name.trim_start_matches('/'));
+            let reason = match fs::metadata(&file) {
+                Ok(found) if is_regional || found.len() == live.size as u64 => continue,
+                Ok(found) => format!("it has {} bytes instead of {}", found.len(), live.size),
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    return Err(directory_error(self.path, "checking the SST files", &error));
+                }
+                Err(_) if logs.drops_edits() => {
+                    "the file is missing, and the MANIFEST has an invalid record".to_owned()
+                }
+                Err(_) => "the file is missing".to_owned(),
+            };
+            return Err(corrupt(&file, &reason));
+        }
+        Ok(())
+    }
+
+    fn failed(&self, error: &io::Error) -> EngineError {
+        directory_error(self.path, "recovering the database", error)
+    }
 }
 
 /// Reads the sync chain, and checks that it reaches the sync number `synced`.
@@ -82,31 +157,23 @@ pub(super) fn recover_chain(
     Ok(chain)
 }
 
-/// Checks the sizes of the SST files of the Raft log and of metadata. A lost file of region data is
-/// not fatal: it affects only the replicas in its key range.
-fn verify_sst_sizes(path: &Path, database: &DB) -> Result<(), EngineError> {
-    for live in database.live_files().map_err(|error| open_failed(path, &error))? {
-        if Cf::REGIONAL.iter().any(|cf| cf.name() == live.column_family_name) {
-            continue;
-        }
-        let file = database.path().join(live.name.trim_start_matches('/'));
-        let reason = match fs::metadata(&file) {
-            Ok(found) if found.len() == live.size as u64 => continue,
-            Ok(found) => format!("it has {} bytes instead of {}", found.len(), live.size),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                "the file is missing".to_owned()
-            }
-            Err(error) => return Err(directory_error(path, "checking the SST files", &error)),
-        };
-        return Err(corrupt(&file, &reason));
-    }
-    Ok(())
+/// Makes an error name the original files instead of their copies in the directory `copies`.
+fn relocate(error: EngineError, copies: &Path, originals: &Path) -> EngineError {
+    let EngineError::Corrupt { what, reason } = error else { return error };
+    let (copies, originals) = (copies.to_string_lossy(), originals.to_string_lossy());
+    let [what, reason] = [what, reason].map(|text| text.replace(&*copies, &originals));
+    EngineError::Corrupt { what, reason }
 }
 
-/// Returns true if there are WAL or SST files, which RocksDB creates only after `CURRENT`.
+/// Returns true if there are WAL or SST files, which RocksDB creates only after `CURRENT`, or if
+/// the directory cannot be read.
 fn has_data_files(dir: &Path) -> bool {
-    let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
-    entries.any(|entry| entry.path().extension().is_some_and(|it| it == "log" || it == "sst"))
+    let is_data =
+        |entry: fs::DirEntry| entry.path().extension().is_some_and(|it| it == "log" || it == "sst");
+    match fs::read_dir(dir) {
+        Ok(mut entries) => entries.any(|entry| entry.map_or(true, is_data)),
+        Err(error) => error.kind() != io::ErrorKind::NotFound,
+    }
 }
 
 fn corrupt(file: &Path, reason: &str) -> EngineError {

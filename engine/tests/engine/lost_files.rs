@@ -89,7 +89,10 @@ fn a_lost_flush_is_refused_and_a_torn_manifest_tail_is_not() {
     let lost = copy(dir.path());
     truncate(&lost.path().join("db").join(manifest.file_name().unwrap()), before);
     let error = open(lost.path()).err().expect("opened although the MANIFEST lacks two flushes");
-    assert!(error.to_string().contains("are missing"), "{error}");
+    assert!(matches!(error, EngineError::LostWrites { synced: 4, .. }), "{error}");
+    fs::remove_file(lost.path().join("SYNCED")).unwrap();
+    let error = open(lost.path()).err().expect("opened although the WAL has a later sync");
+    assert!(matches!(error, EngineError::LostWrites { synced: 3, .. }), "{error}");
 
     let mut bytes = fs::read(&manifest).unwrap();
     bytes.extend([1, 2, 3, 4, 200, 0, 1, 9, 9]);

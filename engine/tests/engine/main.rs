@@ -16,3 +16,4 @@ mod properties;
 mod reclaim;
 mod scripts;
 mod subject;
+mod torn_logs;
