@@ -21,11 +21,12 @@
 # a list such as h1+h4, or rest (all servers but the other side). Commas combine faults.
 #
 #   cut:A:B     all packets are lost                power:A   silent power cut; unsynced pages are lost
-#   drop:A:B    packets from A to B are lost        kill:A    kill -9
-#   block:A:B   connections that A opens to B fail  pause:A   SIGSTOP
-#   mtu:A:B     packets over 1400 bytes are lost    ahead:A   the clock is 8 hours ahead
-#   loss:A:B    20 % of the packets are lost        behind:A  the clock is 8 hours behind
-#   flap:A:B    three short cuts, then cut:A:B      none      the baseline
+#   drop:A:B    packets from A to B are lost        tear:A    the same, but any part of them survives
+#   block:A:B   connections that A opens to B fail  kill:A    kill -9
+#   mtu:A:B     packets over 1400 bytes are lost    pause:A   SIGSTOP
+#   loss:A:B    20 % of the packets are lost        ahead:A   the clock is 8 hours ahead
+#   flap:A:B    three short cuts, then cut:A:B      behind:A  the clock is 8 hours behind
+#   none        the baseline
 #
 # QUORATE_PROGRAM names the program to test. QUORATE_KEEP=1 keeps the logs.
 set -euo pipefail
@@ -34,7 +35,7 @@ set -euo pipefail
 # shellcheck source=scripts/lib/faults.sh
 . "$QUORATE_ROOT/scripts/lib/faults.sh"
 
-quick_faults=(cut:h1:rest drop:s2:p1 mtu:s2:stores cut:c:h1 ahead:h1 power:all)
+quick_faults=(cut:h1:rest drop:s2:p1 mtu:s2:stores cut:c:h1 ahead:h1 power:all tear:all)
 single_faults=(
     none kill:h1 power:h1 power:h2 pause:h1
     cut:h1:rest cut:h2:rest block:rest:h1 block:h1:rest flap:h1:rest cut:h1:h2 cut:h2:h3
@@ -43,6 +44,8 @@ single_faults=(
     drop:c:s2 drop:s2:c drop:c:p1 drop:p1:c
     mtu:h1:rest mtu:s2:stores loss:h2:rest ahead:h1 behind:h1 cut:all:all power:all
 )
+# These get a cluster of their own, because recording its writes would change the other faults' gaps.
+torn_faults=(tear:h1 tear:h2 tear:all{,,})
 gateway_faults=(
     kill:gateways pause:g1 power:g2 cut:g3:rest drop:g1:s2 cut:c:g2
     kill:h1 power:h2 cut:h1:rest loss:h3:rest ahead:h1 power:all
@@ -61,7 +64,7 @@ while [ $# -gt 0 ]; do
     --gateways) gateways=true; shift ;;
     --against-etcd) against_etcd=true; shift ;;
     --etcd) against_etcd=true etcd="$(realpath -e "$2")"; shift 2 ;;
-    -h | --help) sed -n '2,30s/^# \{0,1\}//p' "$0"; exit 0 ;;
+    -h | --help) sed -n '2,31s/^# \{0,1\}//p' "$0"; exit 0 ;;
     -*) fail "unknown option $1: see --help" ;;
     *) faults+=("$1"); shift ;;
     esac
@@ -91,8 +94,10 @@ elif [ "$replicas" = 5 ]; then
     run "$hosts" 5 "${double_faults[@]}"
 elif [ -n "$hosts" ]; then
     run "$hosts" "$replicas" "${single_faults[@]}"
+    run "$hosts" "$replicas" "${torn_faults[@]}"
 else
     run 3 3 "${single_faults[@]}"
+    run 3 3 "${torn_faults[@]}"
     run 5 3 "${single_faults[@]}"
     run 5 5 "${double_faults[@]}"
     gateways=true

@@ -13,7 +13,7 @@ set -euo pipefail
 # shellcheck source=scripts/lib/phases.sh
 . "$QUORATE_ROOT/scripts/lib/phases.sh"
 
-previous_release=1fae998
+previous_release=b549c41e
 mutant_tests=(mutants_are_noticed pinned_cases_show_their_bugs)
 
 ci=false full=false
@@ -131,6 +131,7 @@ if "$ci"; then
     phase "upgrade from the previous release" scripts/upgrade.sh "$previous_release"
 fi
 if "$full"; then
+    phase "many power cuts" env QUORATE_TRIALS=100 cargo test --locked --workspace --test power_cuts
     phase "all faults" scripts/faults.sh
     phase "all steps of the Helm chart" scripts/kubernetes.sh
     phase "Kubernetes on Quorate" scripts/demo-kubernetes.sh

@@ -23,8 +23,7 @@ async fn servers_exit_without_running_static_destructors() {
         Err(error) => return crate::skip(error),
     };
     let shape = ClusterShape::small();
-    let mut cluster =
-        Cluster::start_with(shape, |it| it.set_variable("LD_PRELOAD", &library)).await;
+    let mut cluster = Cluster::start_with(shape, |it| it.preload(&library)).await;
     for server in cluster.stores.iter_mut().chain(&mut cluster.placements) {
         server.terminate();
         let status = server.wait_for_exit(TIMEOUT);

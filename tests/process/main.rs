@@ -61,6 +61,7 @@ mod older_copies;
 mod pd_service;
 mod placement;
 mod placement_growth;
+mod power_cuts;
 mod probes;
 mod prometheus;
 mod quorum;

@@ -2,6 +2,7 @@
 
 pub mod etcd;
 pub mod linearize;
+pub mod power;
 pub mod process;
 pub mod serializability;
 pub mod sim;

@@ -45,6 +45,11 @@ impl Disk {
         self.mount();
     }
 
+    /// Makes all files durable.
+    pub(crate) fn sync(&self) {
+        system::run(Command::new("sync").arg("--file-system").arg(&self.path), "");
+    }
+
     fn mount(&self) {
         let options = ["-o", "loop,noinit_itable"];
         system::run(Command::new("mount").args(options).arg(&self.image).arg(&self.path), "");

@@ -15,6 +15,8 @@ pub(crate) struct Fault {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ProcessFault {
     PowerCut,
+    /// A power cut that keeps an arbitrary part of the unsynced writes.
+    Tear,
     Kill,
     Pause,
     ClockAhead,
@@ -64,15 +66,23 @@ impl Fault {
                 let others = (1..=hosts).map(role).filter(|other| *other != store);
                 others.filter(|other| drops(store, *other) || drops(*other, store)).count()
             };
-            let stops = [ProcessFault::PowerCut, ProcessFault::Kill, ProcessFault::Pause];
-            let is_stopped = stops.iter().any(|kind| self.processes.contains(&(store, *kind)));
+            let is_stopped = self.processes.iter().any(|(node, kind)| {
+                *node == store
+                    && !matches!(kind, ProcessFault::ClockAhead | ProcessFault::ClockBehind)
+            });
             !is_stopped && broken(Node::Store) <= 1 && broken(Node::Member) <= 1
         })
+    }
+
+    /// Returns the nodes whose disks this fault tears.
+    pub(crate) fn torn_nodes(&self) -> impl Iterator<Item = Node> {
+        self.processes.iter().filter(|it| it.1 == ProcessFault::Tear).map(|it| it.0)
     }
 
     fn add_process_fault(&mut self, kind: &str, target: &str, servers: &[Node]) -> Option<()> {
         let kind = match kind {
             "power" => ProcessFault::PowerCut,
+            "tear" => ProcessFault::Tear,
             "kill" => ProcessFault::Kill,
             "pause" => ProcessFault::Pause,
             "ahead" => ProcessFault::ClockAhead,

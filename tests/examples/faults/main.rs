@@ -88,7 +88,10 @@ fn run() -> Result<(), String> {
         return runtime.block_on(driven::run(isolated, go_client.as_ref(), driver.args(rest)));
     }
     let options = Options::parse(&arguments)?;
-    let mut testbed = testbed::Testbed::new(isolated, options.servers.clone());
+    if options.etcd.is_some() && options.faults.iter().flat_map(Fault::torn_nodes).count() > 0 {
+        return Err("the writes of etcd cannot be torn, because Go bypasses libc".to_owned());
+    }
+    let mut testbed = testbed::Testbed::new(isolated, options.servers.clone(), &options.faults);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let failures = match &options.etcd {
         Some(program) => runtime.block_on(etcd::run(&options, &mut testbed, program)),

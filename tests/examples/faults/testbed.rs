@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_tests::power::RecordedDisk;
 use quorate_tests::process::{TestProcess, WallClock};
 use tempfile::TempDir;
 
@@ -19,25 +20,32 @@ const FLAP_MILLIS: [u64; 3] = [300, 700, 1200];
 pub(crate) struct Testbed {
     network: Network,
     machines: BTreeMap<Node, Machine>,
+    /// The number of disks torn so far, which seeds the next one.
+    tears: u64,
     _home: TempDir,
 }
 
 struct Machine {
     disk: Disk,
+    /// Recording slows a process down, so it is limited to the disks that a fault tears.
+    recording: Option<RecordedDisk>,
     clock: WallClock,
 }
 
 impl Testbed {
-    pub(crate) fn new(isolated: Isolated, servers: Vec<Node>) -> Self {
+    pub(crate) fn new(isolated: Isolated, servers: Vec<Node>, faults: &[Fault]) -> Self {
         let home = TempDir::new().unwrap();
         let machine = |node: &Node| {
             let dir = home.path().join(node.name());
             std::fs::create_dir(&dir).unwrap();
             let clock = WallClock::new(&dir).unwrap();
-            (*node, Machine { disk: Disk::new(isolated, dir.join("disk")), clock })
+            let disk = Disk::new(isolated, dir.join("disk"));
+            let is_torn = faults.iter().flat_map(Fault::torn_nodes).any(|torn| torn == *node);
+            let recording = is_torn.then(|| RecordedDisk::new(&disk.path, &dir).unwrap());
+            (*node, Machine { disk, recording, clock })
         };
         let machines = servers.iter().map(machine).collect();
-        Self { network: Network::new(isolated, servers), machines, _home: home }
+        Self { network: Network::new(isolated, servers), machines, tears: 0, _home: home }
     }
 
     /// Puts a process that has not started yet on the node with its name.
@@ -45,6 +53,7 @@ impl Testbed {
         let (node, machine) = self.machines.iter().find(|it| it.0.name() == process.name).unwrap();
         process.set_launcher(self.network.plug(*node));
         machine.clock.install(process);
+        machine.recording.iter().for_each(|recording| recording.install(process));
         if matches!(node, Node::Gateway(_)) {
             (process.address, process.status_address) = (node.address(PORT), node.address(PORT));
             return process.replace_flag(&format!("--listen={}", node.address(PORT)));
@@ -54,7 +63,7 @@ impl Testbed {
         process.replace_flag(&format!("--data={}", process.data.display()));
     }
 
-    pub(crate) async fn inject(&self, fault: &Fault, processes: Vec<&mut TestProcess>) {
+    pub(crate) async fn inject(&mut self, fault: &Fault, processes: Vec<&mut TestProcess>) {
         if fault.flaps {
             for millis in FLAP_MILLIS {
                 for rules in [&fault.rules[..], &[]] {
@@ -65,14 +74,19 @@ impl Testbed {
         }
         self.network.set_rules(&fault.rules);
         let targets = targets(fault, processes);
-        let unpowered = targets.iter().filter(|(_, kind, _)| *kind == ProcessFault::PowerCut);
+        let unpowered = targets
+            .iter()
+            .filter(|(_, kind, _)| matches!(kind, ProcessFault::PowerCut | ProcessFault::Tear));
         let unpowered: Vec<Node> = unpowered.map(|(node, ..)| *node).collect();
+        for node in fault.torn_nodes() {
+            self.machines[&node].recording.as_ref().unwrap().hold_syncs().unwrap();
+        }
         // Unplugging comes first, so that no peer gets a FIN or an RST.
         self.network.unplug(&unpowered);
         for (node, kind, process) in targets {
             let clock = &self.machines[&node].clock;
             match kind {
-                ProcessFault::PowerCut | ProcessFault::Kill => process.kill(),
+                ProcessFault::PowerCut | ProcessFault::Tear | ProcessFault::Kill => process.kill(),
                 ProcessFault::Pause => process.pause(),
                 ProcessFault::ClockAhead => clock.set_ahead(CLOCK_ERROR).unwrap(),
                 ProcessFault::ClockBehind => clock.shift(-(CLOCK_ERROR.as_secs() as i64)).unwrap(),
@@ -85,17 +99,31 @@ impl Testbed {
         self.network.set_rules(&[]);
         for (node, kind, process) in targets(fault, processes) {
             match kind {
-                ProcessFault::PowerCut => {
+                ProcessFault::PowerCut | ProcessFault::Tear => {
                     process.set_launcher(self.network.plug(node));
-                    process.start();
+                    self.restart(node, kind, process);
                 }
-                ProcessFault::Kill => process.start(),
+                ProcessFault::Kill => self.restart(node, kind, process),
                 ProcessFault::Pause => process.resume(),
                 ProcessFault::ClockAhead | ProcessFault::ClockBehind => {
                     self.machines[&node].clock.set_ahead(Duration::ZERO).unwrap();
                 }
             }
         }
+    }
+
+    fn restart(&mut self, node: Node, after: ProcessFault, process: &mut TestProcess) {
+        if let Some(recording) = &mut self.machines.get_mut(&node).unwrap().recording {
+            if after == ProcessFault::Tear {
+                self.tears += 1;
+                recording.cut_power(&recording.model().unwrap(), self.tears).unwrap();
+            } else {
+                recording.restart_trace().unwrap();
+            }
+            // The new trace takes all files for durable, and a later `power` fault must agree.
+            self.machines[&node].disk.sync();
+        }
+        process.start();
     }
 }
 

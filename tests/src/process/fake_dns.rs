@@ -71,7 +71,7 @@ impl FakeDns {
 
     /// Preloads the library into a process from its next start.
     pub fn install(&self, node: &mut TestProcess) {
-        node.set_variable("LD_PRELOAD", &self.library);
+        node.preload(&self.library);
     }
 
     /// Makes the names unknown to a command, as if it ran outside the cluster's network.

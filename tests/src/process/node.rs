@@ -146,6 +146,14 @@ impl TestProcess {
         self.environment.push((name, value.into()));
     }
 
+    /// Adds a library to those that are preloaded from the next start.
+    pub fn preload(&mut self, library: &Path) {
+        let earlier = self.environment.iter().rfind(|(name, _)| *name == "LD_PRELOAD");
+        let mut libraries = earlier.map_or_else(OsString::new, |(_, value)| value.clone());
+        libraries.extend([":".as_ref(), library.as_os_str()]);
+        self.set_variable("LD_PRELOAD", libraries);
+    }
+
     /// Sets the soft and hard limits on open files for the next start.
     pub fn limit_open_files(&mut self, soft: u64, hard: u64) {
         self.open_files = Some((soft, hard));

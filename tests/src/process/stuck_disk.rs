@@ -16,12 +16,23 @@ const SOURCE: &str = r#"
 #include <sys/syscall.h>
 #include <unistd.h>
 
-static int is_compaction_output(int file) {
-    char thread[17] = "", link[32], path[4096] = "";
-    prctl(PR_GET_NAME, thread);
+static int has_in_path(int file, const char *part) {
+    char link[32], path[4096] = "";
     snprintf(link, sizeof link, "/proc/self/fd/%d", file);
-    return strncmp(thread, "rocksdb:low", 11) == 0 && readlink(link, path, sizeof path - 1) > 0
-        && strstr(path, ".sst");
+    return readlink(link, path, sizeof path - 1) > 0 && strstr(path, part);
+}
+
+static int is_compaction_output(int file) {
+    char thread[17] = "";
+    prctl(PR_GET_NAME, thread);
+    return strncmp(thread, "rocksdb:low", 11) == 0 && has_in_path(file, ".sst");
+}
+
+static int fails_once(long call, int file) {
+    char marker[4096];
+    const char *name = call == SYS_fsync ? "fsync" : "fdatasync";
+    snprintf(marker, sizeof marker, "%s.%s", getenv("DISK_STUCK"), name);
+    return has_in_path(file, "MANIFEST") && unlink(marker) == 0;
 }
 
 static int sync_with_faults(long call, int file) {
@@ -29,7 +40,7 @@ static int sync_with_faults(long call, int file) {
     while (access(getenv("COMPACTIONS_STUCK"), F_OK) == 0 && is_compaction_output(file))
         usleep(10000);
     if (access(getenv("DISK_SLOW"), F_OK) == 0) usleep(400000);
-    if (access(getenv("DISK_FAILS"), F_OK) == 0) {
+    if (access(getenv("DISK_FAILS"), F_OK) == 0 || fails_once(call, file)) {
         errno = EIO;
         return -1;
     }
@@ -52,7 +63,7 @@ impl StuckDisk {
     pub fn install(node: &mut TestProcess, home: &Path) -> io::Result<Self> {
         let name = format!("{}-stuck", node.name);
         let marker = home.join(&name);
-        node.set_variable("LD_PRELOAD", preload::build(home, &name, SOURCE)?);
+        node.preload(&preload::build(home, &name, SOURCE)?);
         node.set_variable("DISK_STUCK", &marker);
         node.set_variable("DISK_FAILS", marker.with_extension("fails"));
         node.set_variable("DISK_SLOW", marker.with_extension("slow"));
@@ -67,6 +78,14 @@ impl StuckDisk {
     pub fn set_failing(&self, fails: bool) -> io::Result<()> {
         let marker = self.0.with_extension("fails");
         if fails { fs::write(marker, "") } else { fs::remove_file(marker) }
+    }
+
+    /// Makes the next call of `fsync` or `fdatasync`, as named, on a MANIFEST fail with `EIO`.
+    ///
+    /// # Errors
+    /// If the marker file cannot be created.
+    pub fn fail_next_manifest_sync(&self, call: &str) -> io::Result<()> {
+        fs::write(self.0.with_extension(call), "")
     }
 
     /// Sets whether every fsync takes 400 ms longer.

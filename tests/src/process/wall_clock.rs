@@ -100,7 +100,7 @@ impl WallClock {
 
     /// Makes a process use this clock from its next start.
     pub fn install(&self, node: &mut TestProcess) {
-        node.set_variable("LD_PRELOAD", &self.library);
+        node.preload(&self.library);
         node.set_variable("WALL_CLOCK_AHEAD", &self.offset_file);
     }
 }
