@@ -45,6 +45,14 @@ impl RetryState {
         self.operation_id = None;
         Ok(RetryAction::Now)
     }
+
+    /// Counts an attempt that a replica could not serve yet. Asks placement now and then, because
+    /// the replica may never catch up with the cached route.
+    fn wait_for_replica(&mut self) -> RetryAction {
+        self.not_ready_attempts += 1;
+        let is_due = self.not_ready_attempts.is_multiple_of(NOT_READY_ATTEMPTS);
+        if is_due { RetryAction::Ask } else { RetryAction::Pause }
+    }
 }
 
 impl Inner {
@@ -126,11 +134,11 @@ impl Inner {
                 let keys = attempt.key_mode();
                 let current =
                     current.into_iter().filter_map(|region| keys.round_region(region)).collect();
-                self.routers.for_mode(keys).write().epoch_not_match(
-                    &route.region,
-                    peer.store,
-                    current,
-                )
+                let mut router = self.routers.for_mode(keys).write();
+                match router.epoch_not_match(&route.region, peer.store, current) {
+                    RetryAction::Pause => attempt.wait_for_replica(),
+                    action @ (RetryAction::Now | RetryAction::Ask) => action,
+                }
             }
             RegionError::WrongRegion(_) => {
                 self.routers.for_mode(attempt.key_mode()).write().invalidate(&route.region)
@@ -164,9 +172,7 @@ impl Inner {
             RegionError::NotReady(_) | RegionError::StaleCommand => {
                 attempt.replicas_tried += usize::from(mode != RequestMode::Leader);
                 // An isolated replica stays frozen or uninitialized while the others serve.
-                attempt.not_ready_attempts += 1;
-                let is_due = attempt.not_ready_attempts.is_multiple_of(NOT_READY_ATTEMPTS);
-                if is_due { RetryAction::Ask } else { RetryAction::Pause }
+                attempt.wait_for_replica()
             }
             RegionError::Unknown(_) => {
                 attempt.replicas_tried += usize::from(mode != RequestMode::Leader);
@@ -314,8 +320,8 @@ impl Inner {
         let deadline = deadline.min(self.io.now() + self.options.connect_timeout);
         if let Ok(found) = self.io.region(keys.start(region), deadline).await {
             let leader = found.leader.map(|peer| peer.id);
-            if let Some(region) = keys.round_region(found.region) {
-                self.routers.for_mode(keys).write().insert(region, leader);
+            if let Some(current) = keys.round_region(found.region) {
+                self.routers.for_mode(keys).write().refresh(region, current, leader);
             }
         }
     }
@@ -327,6 +333,7 @@ impl Inner {
         lookup: &'a RegionLookup,
     ) -> BoxFuture<'a, Result<Arc<Route>>> {
         Box::pin(async move {
+            let mut is_repeated = false;
             loop {
                 // Limit concurrent lookups. Check the cache again after the wait, because another
                 // lookup has often fetched the route by then.
@@ -355,8 +362,11 @@ impl Inner {
                 {
                     let mut router = self.routers.for_mode(attempt.key_mode()).write();
                     for info in found {
-                        if let Some(region) = attempt.key_mode().round_region(info.region) {
-                            router.insert(region, info.leader.map(|peer| peer.id));
+                        let leader = info.leader.map(|peer| peer.id);
+                        match attempt.key_mode().round_region(info.region) {
+                            Some(region) if is_repeated => router.overwrite(region, leader),
+                            Some(region) => _ = router.insert(region, leader),
+                            None => {}
                         }
                     }
                 }
@@ -364,7 +374,8 @@ impl Inner {
                     return Ok(route);
                 }
                 // Placement returned a region that lacks the key or is older than the cached one,
-                // because it has not yet learned of a split.
+                // because it has not yet learned of a split, or because the split was undone.
+                is_repeated = true;
                 attempt.last_error = match lookup {
                     RegionLookup::At(key) => {
                         let key = attempt.key_mode().plain_key(key);

@@ -4,8 +4,9 @@
 //! [`Router::lookup`], sends the request, and reports the response to the router. Each reported
 //! error returns a [`RetryAction`], which determines how to retry the request.
 //!
-//! Invariants: cached ranges never overlap; a region descriptor never replaces a newer one for the
-//! same keys; a known leader is always one of the region's peers.
+//! Invariants: cached ranges never overlap; a known leader is always one of the region's peers; a
+//! region descriptor replaces a newer one for the same keys only if it comes from placement after
+//! that one has failed. The cluster may then have been restored from a copy.
 //!
 //! Entries deliberately never expire. A descriptor is used until a store rejects it, so requests to
 //! cached regions keep working while placement is down.
@@ -25,6 +26,9 @@ pub(crate) mod routers;
 mod tests;
 
 use self::floor::FloorMap;
+
+/// Number of passes over a region's voters after which placement is asked.
+const PASSES_PER_LOOKUP: usize = 4;
 
 /// The cached leader of a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -108,18 +112,19 @@ impl Route {
             RegionLeader::Unknown { tried, .. } => tried,
         } + 1;
         let mut next = voters.iter().position(|peer| peer.id == failed.id).map_or(0, |at| at + 1);
-        // Skip stores that are known to be down, for at most one round.
-        for _ in 0..voters.len() {
-            if !down.contains(&voters[next % voters.len()].store) || tried % voters.len() == 0 {
-                break;
-            }
+        // Skip stores that are known to be down, up to the end of the pass. The last pass skips
+        // none: only a request or a hint makes the client reconnect to a store that is back.
+        let is_last_pass = (tried / voters.len() + 1).is_multiple_of(PASSES_PER_LOOKUP);
+        while !is_last_pass
+            && tried % voters.len() != 0
+            && down.contains(&voters[next % voters.len()].store)
+        {
             next += 1;
             tried += 1;
         }
         self.leader = RegionLeader::Unknown { next: next % voters.len(), tried };
-        // Back off after each pass over all voters, and ask placement after every fourth pass.
-        let rounds = tried / voters.len();
-        match (tried % voters.len(), rounds % 4) {
+        // Back off after each pass over all voters, and ask placement after the last one.
+        match (tried % voters.len(), tried / voters.len() % PASSES_PER_LOOKUP) {
             (0, 0) => RetryAction::Ask,
             (0, _) => RetryAction::Pause,
             (_, _) => RetryAction::Now,
@@ -189,6 +194,29 @@ impl Router {
         true
     }
 
+    /// Caches a descriptor from placement, and evicts those that it conflicts with even if they are
+    /// newer. If placement merely lags, the stores correct the route again.
+    pub(crate) fn overwrite(&mut self, region: Region, leader: Option<PeerId>) {
+        if self.insert(region.clone(), leader) {
+            return;
+        }
+        for route in self.by_start.overlapping(&region.range) {
+            self.remove(route.region.id);
+        }
+        self.remove(region.id);
+        self.insert(region, leader);
+    }
+
+    /// Caches the descriptor that placement returned after a request to `failed` had failed. It
+    /// overwrites newer ones, unless the failed route has been replaced in the meantime.
+    pub(crate) fn refresh(&mut self, failed: &Region, region: Region, leader: Option<PeerId>) {
+        if self.by_id(failed.id).is_some_and(|route| route.region.epoch == failed.epoch) {
+            self.overwrite(region, leader);
+        } else {
+            self.insert(region, leader);
+        }
+    }
+
     /// Handles a `NotLeader` error from `from`. `hint` is the leader that it named, if any.
     pub fn not_leader(&mut self, id: RegionId, from: Peer, hint: Option<Peer>) -> RetryAction {
         let down = self.down.clone();
@@ -250,7 +278,7 @@ impl Router {
         match (self.by_id(refused.id), reported_epoch) {
             // This response or an earlier one has updated the cache.
             (Some(cached), Some(_)) if cached.region.epoch != refused.epoch => RetryAction::Now,
-            // The store is lagging: it has not applied a change that is already cached.
+            // The store has not applied a change that is already cached, or has lost it.
             (Some(_), Some(epoch)) if epoch.is_stale_against(refused.epoch) => RetryAction::Pause,
             (Some(_), _) => {
                 self.remove(refused.id);

@@ -300,3 +300,31 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn voters_that_are_marked_down_are_tried_before_each_lookup() {
+    for down in [&[1, 2, 3][..], &[1, 2], &[2, 3]] {
+        let mut router = router(&[(1, "a", "z")]);
+        down.iter().for_each(|store| router.store_down(StoreId(*store)));
+        let mut tried = BTreeSet::new();
+        loop {
+            let store = target(&router, "b");
+            tried.insert(store);
+            if router.unreachable(RegionId(1), peer(store)) == RetryAction::Ask {
+                break;
+            }
+        }
+        assert_eq!(tried, BTreeSet::from([1, 2, 3]), "{down:?} are down");
+    }
+}
+
+#[test]
+fn placement_overwrites_a_newer_route_only_if_that_route_has_failed() {
+    let (left, right) = (region(7, "a", "m", 2), region(1, "m", "z", 2));
+    let (before_split, mut router) = (region(1, "a", "z", 1), Router::default());
+    assert!(router.insert(left.clone(), None) && router.insert(right, None));
+    router.refresh(&before_split, before_split.clone(), None);
+    assert_eq!(found(&router, "b"), Some(7), "the failed route was already replaced");
+    router.refresh(&left, before_split, Some(PeerId(102)));
+    assert_eq!((found(&router, "b"), target(&router, "n"), router.len()), (Some(1), 2, 1));
+}
