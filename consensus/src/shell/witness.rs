@@ -25,6 +25,7 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Code, Request, Status};
 
 use super::clock;
+use crate::group::skip_lost_terms;
 use crate::run_history::{Observations, RunHistory, RunPoint, Verdict};
 
 /// Keys in [`Cf::Meta`]: this directory's history, the reason why it is stale, and the last
@@ -37,7 +38,7 @@ const STORE_PREFIX: &[u8] = b"witness-store/";
 /// placement has recorded that the cluster's history has forked.
 pub const ACCEPTED_STALE_KEY: &[u8] = b"stale-accepted";
 /// Creating this file in a stale data directory lets the process use the directory anyway.
-const ACCEPT_FILE: &str = "ACCEPT_STALE";
+pub const ACCEPT_FILE: &str = "ACCEPT_STALE";
 const HISTORY_METADATA_KEY: &str = "quorate-runs-bin";
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -53,6 +54,7 @@ pub fn refuse_stale(engine: &dyn Engine, directory: &Path) -> Result<(), EngineE
         // above any run number that a peer has seen.
         history.forget_before(clock::wall_ms());
         batch.put(Cf::Meta, HISTORY, history.encode());
+        skip_lost_terms(engine, &mut batch)?;
         batch.delete(Cf::Meta, STALE);
         batch.put(Cf::Meta, ACCEPTED_STALE_KEY, Bytes::new());
         engine.write_synced(batch)?;

@@ -1,0 +1,42 @@
+//! Skips the terms that an older copy of a data directory has missed.
+//!
+//! Raft tells two logs apart by their terms. If a copy helped to elect a leader in a term that the
+//! lost history has used too, a replica with that history could keep its own entries unnoticed.
+
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use quorate_engine::{Cf, Direction, EngineError, Reader, WriteBatch};
+use raft::INVALID_ID;
+
+use super::records;
+
+/// Number of terms to skip: more than a group is likely to have used since any copy.
+const LOST_TERMS: u64 = 10_000;
+
+/// Adds to a batch a higher term for every stored group. No group may be running.
+///
+/// # Errors
+/// The engine fails, or a hard state is unreadable.
+pub(crate) fn skip_lost_terms(
+    reader: &dyn Reader,
+    batch: &mut WriteBatch,
+) -> Result<(), EngineError> {
+    let mut from = Bytes::new();
+    loop {
+        let mut next = None;
+        reader.scan(Cf::Raft, &from, b"", Direction::Forward, &mut |key, _| {
+            next = records::group_of(key);
+            ControlFlow::Break(())
+        })?;
+        let Some(group) = next else { return Ok(()) };
+        if let Some(value) = reader.get(Cf::Raft, &records::hard_state_key(group))? {
+            let mut state = records::parse_hard_state(group, &value).map_err(|error| {
+                EngineError::Corrupt { what: format!("log of {group}"), reason: error.to_string() }
+            })?;
+            (state.term, state.vote) = (state.term.saturating_add(LOST_TERMS), INVALID_ID);
+            records::put_hard_state(group, &state, batch);
+        }
+        from = records::group_bounds(group).1;
+    }
+}
