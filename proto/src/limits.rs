@@ -10,6 +10,9 @@ use thiserror::Error;
 /// The newest `cluster_version` (format of commands and records) that this release supports.
 /// Placement enables a version only after every member and store supports it.
 pub const KNOWN_VERSION: u32 = 16;
+/// The first cluster version in which a region can raise its epoch above that of a discarded
+/// history. Older stores would skip the command.
+pub const RAISED_EPOCHS_SINCE: u32 = 16;
 /// The first cluster version with aligned commit timestamps, and with commit timestamps in reads.
 /// Older stores would ignore both options.
 pub const ALIGNED_COMMITS_SINCE: u32 = 15;

@@ -6,6 +6,7 @@
 
 #![allow(clippy::unwrap_used)]
 
+mod accepted_copies;
 mod addresses;
 mod admin;
 mod admin_once;

@@ -290,3 +290,17 @@ fn stopped_nodes_move_to_other_addresses_and_an_emptied_one_founds_nothing() {
         node.assert_exits_with_error(TIMEOUT, &["--join"]);
     }
 }
+
+#[test]
+fn a_node_accepts_an_older_copy_of_its_whole_directory() {
+    let (_permit, home) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    let mut node = node(home.path(), "a", "--init");
+    start(&mut node);
+    node.kill();
+    fs::write(node.data.join("ACCEPT_STALE"), "").unwrap();
+    start(&mut node);
+    assert_eq!(node.log_text().matches("accepted a stale data directory").count(), 2);
+    for part in ["", "store", "placement"] {
+        assert!(!node.data.join(part).join("ACCEPT_STALE").exists(), "{part}");
+    }
+}

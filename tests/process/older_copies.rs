@@ -20,7 +20,7 @@ fn stop(process: &mut TestProcess) {
 }
 
 /// Copies the directory of a process between a crash and a restart.
-fn copy(process: &mut TestProcess) -> PathBuf {
+pub(crate) fn copy(process: &mut TestProcess) -> PathBuf {
     process.kill();
     let copy = process.data.with_extension("copy");
     copy_dir(&process.data, &copy);
@@ -91,18 +91,15 @@ async fn a_replica_whose_writes_an_older_copy_has_undone_is_reported_and_rebuilt
     cluster.stores[1].kill();
 
     // The other two write a longer history. Divergence is detected only if the two histories differ
-    // in their terms, so first force three elections, which raise the term above any in the first
-    // history.
+    // in their terms, which accepting the copy must ensure.
     fs::remove_dir_all(&cluster.stores[1].data).unwrap();
     copy_dir(&copy, &cluster.stores[1].data);
-    for puts in [1, 1, 30] {
-        fs::write(cluster.stores[1].data.join("ACCEPT_STALE"), "").unwrap();
-        cluster.stores[1..].iter_mut().for_each(TestProcess::start);
-        for _ in 0..puts {
-            retried("a put", TIMEOUT, || client.put("key", "old")).await;
-        }
-        cluster.stores[1..].iter_mut().for_each(TestProcess::kill);
+    fs::write(cluster.stores[1].data.join("ACCEPT_STALE"), "").unwrap();
+    cluster.stores[1..].iter_mut().for_each(TestProcess::start);
+    for _ in 0..30 {
+        retried("a put", TIMEOUT, || client.put("key", "old")).await;
     }
+    cluster.stores[1..].iter_mut().for_each(TestProcess::kill);
 
     // The second store stays down, so nothing commits until the first store's diverged replica is
     // rebuilt and accepts entries again.

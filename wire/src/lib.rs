@@ -9,6 +9,7 @@
 pub mod alignment;
 pub mod change_id;
 pub mod footprint;
+pub mod generation;
 pub mod identity;
 pub mod legacy;
 pub mod metadata;

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use parking_lot::Mutex;
+use quorate_consensus::shell::ACCEPT_FILE;
 use quorate_engine::write_durably;
 use serde::{Deserialize, Serialize};
 
@@ -106,6 +107,22 @@ impl NodeDir {
 
     pub(super) fn member(&self) -> PathBuf {
         self.path.join("placement")
+    }
+
+    /// Passes the file that accepts an older copy on to the store and the member, which each look
+    /// for it in their own directory. It has no effect on running ones, so this needs no lock.
+    pub(super) fn pass_on_acceptance(&self) -> CliResult {
+        let accept = self.path.join(ACCEPT_FILE);
+        if !accept.exists() {
+            return Ok(());
+        }
+        for part in [self.store(), self.member()] {
+            if part.join(ENGINE_FILE).exists() {
+                let file = part.join(ACCEPT_FILE);
+                write_durably(&file, b"").map_err(|error| failure("write", &file, &error))?;
+            }
+        }
+        fs::remove_file(&accept).map_err(|error| failure("remove", &accept, &error))
     }
 
     /// Returns true unless the member's directory is missing or empty.

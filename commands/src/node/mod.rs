@@ -56,6 +56,7 @@ pub fn run(
     let etcd = config.etcd_gateway().map_err(CliFailure::error)?;
     check_resources(&store, &addresses, etcd.as_ref()).map_err(CliFailure::error)?;
     let saved_settings = saved_text(settings.layers())?;
+    dir.pass_on_acceptance()?;
 
     let (stop_seat, stopping) = watch::channel(false);
     let (mut seat_thread, mut etcd_thread, mut joined) = (None, None, Arc::default());

@@ -189,6 +189,19 @@ impl<T> RaftGroup<T> {
         self.raw_node.raft.election_elapsed = elapsed.min(self.election_ticks.0.saturating_sub(1));
     }
 
+    /// Steps down to `term` if this peer leads in a lower one, as a message from that term would
+    /// make it do. No such message comes if the replicas that knew of the term are lost.
+    pub(crate) fn raise_term(&mut self, term: Term, effects: &mut Effects<T>) {
+        if !self.is_leader() || term.0 <= self.raw_node.raft.term {
+            return;
+        }
+        self.wake();
+        self.raw_node.raft.become_follower(term.0, raft::INVALID_ID);
+        self.apply_election_timeout();
+        self.record_leader(effects);
+        self.release_members(effects);
+    }
+
     pub(super) fn publish_leader(&mut self) {
         self.view.set_leader(Term(self.raw_node.raft.term), self.leader());
     }

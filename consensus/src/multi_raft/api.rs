@@ -109,6 +109,13 @@ pub enum RaftEvent<T> {
         /// The node of the new leader.
         to: NodeId,
     },
+    /// Step down if the local leader's term is below `term`.
+    RaiseTerm {
+        /// The group.
+        group: RegionId,
+        /// The term that the next leader's must exceed.
+        term: Term,
+    },
     /// Host a group.
     Create(Box<NewGroup>),
     /// Stop hosting a peer, which is then listed in [`Effects::destroyed`]. A newer peer of the

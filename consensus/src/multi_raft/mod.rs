@@ -218,6 +218,9 @@ impl<T> MultiRaft<T> {
                     group.transfer_leadership(to, context)
                 });
             }
+            RaftEvent::RaiseTerm { group, term } => {
+                self.with_group(group, now, |group, _, effects| group.raise_term(term, effects));
+            }
             RaftEvent::Reconfigured(change) => self.on_reconfigured(change, now),
             RaftEvent::Applied { group, index, term } => {
                 self.with_group(group, now, |group, _, _| group.on_applied(index.0, term.0));

@@ -43,7 +43,9 @@ pub use logger::raft_logger;
 pub use monitor::Monitor;
 pub use recent_syncs::RecentSyncs;
 pub use service::PeerService;
-pub use witness::{ACCEPTED_STALE_KEY, Witness, mark_stale, next_history, refuse_stale};
+pub use witness::{
+    ACCEPT_FILE, ACCEPTED_STALE_KEY, Witness, mark_stale, next_history, refuse_stale,
+};
 
 // Keeps the published import paths of types used in server configurations and entry points.
 #[doc(hidden)]
@@ -328,6 +330,12 @@ impl<T: Send + 'static> Node<T> {
     /// Requests a leadership transfer to another node, on a best-effort basis.
     pub fn transfer_leader(&self, group: RegionId, to: NodeId) {
         self.mailboxes.try_notify(group, RaftEvent::TransferLeader { group, to });
+    }
+
+    /// Makes the group's local leader step down if its term is below `term`, on a best-effort
+    /// basis.
+    pub fn raise_term(&self, group: RegionId, term: quorate_proto::Term) {
+        self.mailboxes.try_notify(group, RaftEvent::RaiseTerm { group, term });
     }
 
     /// Ends the quiescence of a group whose local replica was quarantined (taken out of service

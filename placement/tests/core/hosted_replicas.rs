@@ -218,6 +218,7 @@ fn stale_replica_is_destroyed_although_its_region_was_merged() {
     let reloaded = placement.machine.reloaded();
     assert_eq!(reloaded.saved_regions(), placement.machine.state.saved_regions());
     placement.leader = Leader::new(Term(2), &reloaded, seconds(1));
+    placement.deliver(report(1, true, vec![status_led_by(&placement.first_region("", 10), 1, 6)]));
     assert_destroyed(&mut placement);
     // The region turns out to still exist.
     let reappeared = Region { epoch: Epoch { conf_ver: 6, version: 11 }, ..source.clone() };

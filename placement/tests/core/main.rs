@@ -5,6 +5,7 @@ mod applied;
 mod cluster;
 mod driver;
 mod encoding;
+mod forks;
 mod heat;
 mod holes;
 mod hosted_replicas;

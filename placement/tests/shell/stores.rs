@@ -142,6 +142,8 @@ async fn requested_leader_transfer_shows_in_the_status() {
         | wire::order::Step::PrepareMerge(_)
         | wire::order::Step::CommitMerge(_)
         | wire::order::Step::RollbackMerge(_)
+        | wire::order::Step::RaiseEpoch(_)
+        | wire::order::Step::RaiseTerm(_)
         | wire::order::Step::RefuseMerge(_)) => panic!("{other:?}"),
     }
     second.regions.insert(region.id, (region.clone(), 7));

@@ -270,6 +270,8 @@ impl FakeStore {
                 wire::order::Step::ChangePeers(_)
                 | wire::order::Step::DestroyPeer(_)
                 | wire::order::Step::RollbackMerge(_)
+                | wire::order::Step::RaiseEpoch(_)
+                | wire::order::Step::RaiseTerm(_)
                 | wire::order::Step::RefuseMerge(_) => panic!("unexpected order: {step:?}"),
             }
             return step;

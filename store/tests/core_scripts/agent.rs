@@ -138,6 +138,7 @@ pub(crate) fn describe(effects: &[AgentEffect]) -> Vec<String> {
         AgentEffect::Propose { region, .. } => format!("propose to {region}"),
         AgentEffect::ChangeMembers { region, .. } => format!("change {region}"),
         AgentEffect::TransferLeader(region, to) => format!("{region} to {}", to.0),
+        AgentEffect::RaiseTerm(region, term) => format!("{region} to term {}", term.0),
         AgentEffect::Create(group) => format!("create {} of {}", group.peer, group.group),
         AgentEffect::Destroy(region, peer) => format!("destroy {peer} of {region}"),
         AgentEffect::LeadersDrained(left) => format!("{left} left"),
@@ -228,7 +229,7 @@ fn reports_with_long_keys_are_split_to_fit_the_message_limit() {
 }
 
 #[test]
-fn leaderless_replica_is_destroyed_if_placement_has_a_newer_config_without_it() {
+fn leaderless_replica_is_reported_if_placement_has_a_newer_config_without_it() {
     let mut script = Script::connected();
     let local = script.world.local(1);
     local.view().set_leader(Term(6), Some(PeerId(12)));
@@ -255,8 +256,24 @@ fn leaderless_replica_is_destroyed_if_placement_has_a_newer_config_without_it() 
     assert_eq!(reports(&unknown)[0].unled.len(), 1);
 
     known.epoch.conf_ver = 2;
-    let found = script.step(AgentEvent::Region(RegionId(1), Ok(Some(known))));
-    assert_eq!(describe(&found), ["destroy p11 of r1"]);
+    let found = script.step_until_reported(AgentEvent::Region(RegionId(1), Ok(Some(known))));
+    assert_eq!(describe(&found), ["report [1]"], "placement decides when it is destroyed");
+    assert_eq!(reports(&found)[0].hosted[0].peer_id, 11);
+}
+
+#[test]
+fn a_rejected_report_is_repeated_and_a_leader_that_steps_down_says_so() {
+    let mut script = Script::connected();
+    script
+        .step(AgentEvent::Orders(StoreOrders { stale_region_ids: vec![2], ..Default::default() }));
+    assert_eq!(describe(&script.run_connected(2)), ["report [2]", "report []"]);
+    for id in [1, 2] {
+        script.world.local(id).view().set_leader(Term(6), None);
+        script.step(AgentEvent::Changed(RegionId(id)));
+    }
+    let effects = script.run_connected(1);
+    let hosted = reports(&effects)[0].hosted.iter().map(|replica| replica.peer_id);
+    assert_eq!(hosted.take(2).collect::<Vec<_>>(), [11, 21]);
 }
 
 #[test]

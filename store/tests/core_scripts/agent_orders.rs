@@ -3,14 +3,15 @@
 
 use quorate_consensus::multi_raft::MembersRefusal;
 use quorate_consensus::view::PeerProgress;
+use quorate_proto::limits::RAISED_EPOCHS_SINCE;
 use quorate_proto::{Epoch, LogIndex, PeerId, RegionId, Role, Term};
 use quorate_store::core::background::agent::{AgentEffect, AgentEvent};
 use quorate_wire::placement::change_peers_step::Change;
 use quorate_wire::placement::order::Step;
 use quorate_wire::placement::{
     self as wire, AddLearner, ChangePeersStep, CommitMergeStep, DestroyPeerStep, EnterJoint,
-    LeaveJoint, PrepareMergeStep, RefuseMergeStep, RemoveLearner, RollbackMergeStep, SplitStep,
-    StoreOrders, TransferLeaderStep,
+    LeaveJoint, PrepareMergeStep, RaiseEpochStep, RaiseTermStep, RefuseMergeStep, RemoveLearner,
+    RollbackMergeStep, SplitStep, StoreOrders, TransferLeaderStep,
 };
 
 use super::agent::{Script, describe, ids, reports};
@@ -148,6 +149,36 @@ fn a_frozen_source_is_reported_often_only_while_a_replica_is_unresponsive() {
     let silence: Vec<u64> =
         reports(&effects).iter().map(|it| it.regions[0].progress[1].silent_ms).collect();
     assert!(silence.len() == 3 && silence[2] >= 200, "{silence:?}");
+}
+
+fn raise(region_id: u64, to: u64) -> Step {
+    let to = Some(Epoch { conf_ver: to, version: to }.into());
+    Step::RaiseEpoch(RaiseEpochStep { region_id, epoch: epoch_at(1), to })
+}
+
+#[test]
+fn an_epoch_or_a_term_is_raised_only_within_bounds() {
+    let mut script = Script::connected();
+    assert_eq!(script.order_result(raise(1, 9)), "", "older stores would skip the command");
+    script.world.directory().set_cluster_version(RAISED_EPOCHS_SINCE);
+    for to in [0, 1, u64::MAX] {
+        assert_eq!(script.order_result(raise(1, to)), "refused: the new epoch of r1 is invalid");
+    }
+    let term = |term| Step::RaiseTerm(RaiseTermStep { region_id: 1, epoch: epoch_at(1), term });
+    assert_eq!(script.order_result(term(u64::MAX)), "refused: the new term of r1 is too high");
+    assert_eq!(script.order_result(term(9)), "r1 to term 9");
+    let effects = script.order(raise(1, 9));
+    script.apply(effects);
+    assert_eq!(script.world.region(1).epoch, Epoch { conf_ver: 9, version: 9 });
+}
+
+#[test]
+fn a_target_commits_its_pending_merge_before_it_raises_its_epoch() {
+    let mut script = with_frozen_source();
+    script.world.directory().set_cluster_version(RAISED_EPOCHS_SINCE);
+    let effects = script.order(raise(2, 1 << 40));
+    script.apply(effects);
+    assert!(script.world.region(2).range.contains(b"a"));
 }
 
 #[test]

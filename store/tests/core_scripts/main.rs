@@ -14,6 +14,7 @@ mod crash;
 mod directory;
 mod disk;
 mod extremes;
+mod forks;
 mod gc;
 mod ingest;
 mod install;

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use quorate_consensus::worker::ApplyOutcome;
-use quorate_engine::{Cf, EngineError};
+use quorate_engine::Cf;
 use quorate_proto::{Epoch, LogIndex, PeerId, Region, RegionId, Role};
 use quorate_store::core::format::command::{self, Stamp, put};
 use quorate_store::core::format::keys;
@@ -22,7 +22,7 @@ crate::on_both!(
     commit_merge_fails_if_the_target_changed_first,
     rollback_requires_proof_that_the_merge_cannot_commit,
     invalid_sources_are_refused,
-    a_store_that_lost_the_source_stops,
+    a_store_that_lost_the_source_rebuilds_the_target,
     frozen_state_survives_a_restart_and_is_in_snapshots,
 );
 
@@ -269,7 +269,7 @@ fn invalid_sources_are_refused<D: Disk>() {
     assert_eq!(world.directory().len(), 3);
 }
 
-fn a_store_that_lost_the_source_stops<D: Disk>() {
+fn a_store_that_lost_the_source_rebuilds_the_target<D: Disk>() {
     for lost in [true, false] {
         let mut world = filled_regions::<D>();
         let (frozen_source, frozen) = prepare(&mut world, 1, 2);
@@ -282,9 +282,9 @@ fn a_store_that_lost_the_source_stops<D: Disk>() {
             false => frozen.next(),
         };
         let command = commit_command(&world.region(2), &frozen_source, frozen);
-        let task = world.task(2, &[command]);
-        let error = world.try_apply(vec![task]).0.unwrap_err();
-        assert!(matches!(error, EngineError::Corrupt { .. }), "{error}");
+        assert!(is_bad_merge(&world.apply(2, command).1));
+        assert_eq!(world.applier.take_forked(), [RegionId(2)]);
+        assert!(world.restarted().local(2).view().is_quarantined());
     }
 }
 

@@ -100,6 +100,7 @@ fn commands_that_change_a_region_are_not_applied_in_parallel() {
         Command { prepare_merge: Some(Default::default()), ..Command::default() },
         Command { commit_merge: Some(Default::default()), ..Command::default() },
         Command { rollback_merge: Some(Default::default()), ..Command::default() },
+        Command { raise_epoch: Some(Default::default()), ..Command::default() },
         Command { refuse_merge: Some(Default::default()), ..Command::default() },
         Command { ingest: Some(Default::default()), ..Command::default() },
     ] {

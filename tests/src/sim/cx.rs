@@ -221,7 +221,9 @@ impl SimContext {
             | Step::Split(_)
             | Step::DestroyPeer(_)
             | Step::RollbackMerge(_)
-            | Step::RefuseMerge(_) => return,
+            | Step::RefuseMerge(_)
+            | Step::RaiseEpoch(_)
+            | Step::RaiseTerm(_) => return,
         };
         let (at, group, target) = (self.now(), RegionId(group), RegionId(target));
         self.ordered.retain(|it| it.step != step);

@@ -20,11 +20,11 @@ use super::{
     DriverEffect, ExitReason, LeaderContext, LocalMember, PlacementDriver, RaftOutcome, Session,
 };
 use crate::core::cluster::tree::SavedRegion;
-use crate::core::leader::ids::IdRange;
+use crate::core::leader::ids::{IdRange, LOST_IDS};
 use crate::core::leader::oracle::{ClockReading, TimestampOracle};
 use crate::core::leader::{Leader, PlacementGroupStep};
 use crate::core::replicated::command::{
-    Command, CommandOutcome, MAX_SAVED_REGIONS, MemberJoinRequest, PlacementMember,
+    Command, CommandOutcome, MAX_IDS, MAX_SAVED_REGIONS, MemberJoinRequest, PlacementMember,
 };
 use crate::core::replicated::state::ClusterState;
 
@@ -35,6 +35,7 @@ type Task = fn(&mut LeaderContext<'_>) -> Duration;
 /// All tasks, in the order in which they run.
 const TASKS: [Task; TASK_COUNT] = [
     raise_ceiling,
+    skip_lost_ids,
     bootstrap_regions,
     plan,
     replicate,
@@ -43,7 +44,7 @@ const TASKS: [Task; TASK_COUNT] = [
     change_group,
     advance_safe_points,
 ];
-pub(super) const TASK_COUNT: usize = 8;
+pub(super) const TASK_COUNT: usize = 9;
 
 /// Interval of the tasks for operators, the timestamp ceiling and bootstrap.
 const SCHEDULE_INTERVAL: Duration = Duration::from_millis(50);
@@ -77,6 +78,8 @@ pub(super) enum LeaderProposal {
     FirstCeiling,
     /// Raises the timestamp ceiling.
     Ceiling,
+    /// Skips the ids that a lost history may have used.
+    SkipIds,
     FirstRegions,
     Routes(Vec<SavedRegion>),
     /// Saves operators, lifecycle records and events, or completes the removal of a store.
@@ -264,6 +267,7 @@ impl LeaderContext<'_> {
                 LeaderProposal::Cluster
                 | LeaderProposal::FirstCeiling
                 | LeaderProposal::Ceiling
+                | LeaderProposal::SkipIds
                 | LeaderProposal::FirstRegions
                 | LeaderProposal::Routes(_)
                 | LeaderProposal::Plans
@@ -324,6 +328,20 @@ fn raise_ceiling(ctx: &mut LeaderContext<'_>) -> Duration {
         ctx.propose(LeaderProposal::Ceiling, &command);
     } else if let Some(ceiling_ms) = ctx.oracle.next_ceiling(ctx.at) {
         ctx.propose(LeaderProposal::Ceiling, &Command::ExtendTime { ceiling_ms });
+    }
+    SCHEDULE_INTERVAL
+}
+
+/// Skips the ids that a lost history may have used. A store that reports an id which was never
+/// reserved proves that the replicated state comes from an older copy.
+fn skip_lost_ids(ctx: &mut LeaderContext<'_>) -> Duration {
+    let (last_id, reported) = (ctx.state.counters().last_id, ctx.leader.highest_reported_id);
+    if reported > last_id {
+        ctx.leader.id_floor = ctx.leader.id_floor.max(reported + LOST_IDS);
+    }
+    if let Some(count @ 1..) = ctx.leader.id_floor.checked_sub(last_id) {
+        *ctx.ids = IdRange::default();
+        ctx.propose(LeaderProposal::SkipIds, &Command::AllocateIds { count: count.min(MAX_IDS) });
     }
     SCHEDULE_INTERVAL
 }

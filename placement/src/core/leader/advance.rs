@@ -218,7 +218,7 @@ impl Leader {
                     reason: format!("removed: {}", record.reason),
                     step: OperatorStep::Destroy { peer: record.peer },
                 };
-                self.operators.queue_destroy(StoreId::from(record.node), order);
+                self.queue_order(StoreId::from(record.node), order);
             }
         }
     }

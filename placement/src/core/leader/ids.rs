@@ -2,10 +2,16 @@
 //!
 //! The replicated state records only the last reserved id. A leader reserves a range and allocates
 //! from it locally; the remainder is never used after it steps down. An id is therefore unique over
-//! the life of the cluster, across leader changes.
+//! the life of the cluster, across leader changes. If the state may come from an older copy, the
+//! leader skips the ids that the lost history may have used.
 
 /// Number of ids that a leader reserves at a time. A split uses four (a region and three peers).
 pub const IDS_PER_ALLOCATION: u64 = 1_000;
+
+/// Number of ids that are skipped beyond the highest one known, if some history was lost.
+pub const LOST_IDS: u64 = 1_000_000;
+/// A reported id above this is taken to be invalid, and causes no skip.
+pub const MAX_PLAUSIBLE_ID: u64 = 1 << 32;
 
 /// A range of ids that only this leader allocates.
 #[derive(Debug, Default, PartialEq, Eq)]

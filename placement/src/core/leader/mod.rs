@@ -19,6 +19,8 @@
 //! |---|---|
 //! | Ticks, settings, and what to propose | `mod.rs` |
 //! | Store reports | `reports.rs` |
+//! | Regions whose replicas have lost part of their history | `forks.rs` |
+//! | Destroying removed replicas, and other orders without an operator | `stale_replicas.rs` |
 //! | Running the checkers and schedulers | `patrol.rs` |
 //! | Administrative requests for regions and replicas | `requests.rs` |
 //! | Membership changes of a region | `advance.rs` |
@@ -51,6 +53,7 @@ mod advance;
 pub mod availability;
 pub mod deadlocks;
 mod event_scan;
+mod forks;
 pub mod health_scan;
 pub mod history;
 pub mod ids;
@@ -68,6 +71,7 @@ mod reports;
 mod requests;
 mod seats;
 mod slow_stores;
+mod stale_replicas;
 mod store;
 mod summary;
 
@@ -80,6 +84,7 @@ use quorate_proto::limits::MAX_KEY_BYTES;
 use quorate_proto::{Epoch, PeerId, RegionId, StoreId, Term, Tso};
 
 use self::deadlocks::DeadlockDetector;
+use self::forks::Dispute;
 use self::history::DecisionHistory;
 use self::lifecycle_records::Lifecycles;
 use self::nodes::NodeContact;
@@ -105,6 +110,7 @@ use crate::core::replicated::state::ClusterState;
 use crate::core::scheduling::checker::Checkers;
 use crate::core::scheduling::merge::ages::RegionAges;
 use crate::core::scheduling::schedulers::Schedulers;
+pub use forks::{DISPUTE_GRACE, HISTORY_FORKED};
 pub use patrol::REGIONS_PER_ROUND;
 pub use placement_membership::{MAX_VOTERS, PLACEMENT_GROUP, PlacementGroupStep};
 pub use raft_progress::{MemberProgress, RaftProgress};
@@ -153,6 +159,18 @@ pub struct Leader {
     regions_to_advance: BTreeSet<RegionId>,
     /// Replicas whose stores were ordered to destroy them, with the epoch that excludes them.
     destroyed: BTreeMap<(RegionId, PeerId), Epoch>,
+    /// Unsent orders that no operator repeats, by store.
+    queued_orders: BTreeMap<StoreId, Vec<Order>>,
+    /// Regions whose leader's reports are rejected as stale.
+    disputes: BTreeMap<RegionId, Dispute>,
+    /// Regions whose last reported leader has since reported that it no longer leads.
+    stepped_down: BTreeSet<RegionId>,
+    /// The cluster version as of the last scheduling round.
+    cluster_version: u32,
+    /// The highest region or peer id that a store has reported.
+    pub(super) highest_reported_id: u64,
+    /// Ids up to this one may be in use, even if the replicated state does not record them.
+    pub(super) id_floor: u64,
     /// Stores whose removal was approved but is not yet applied, with the time of approval.
     approved_removals: BTreeMap<StoreId, Instant>,
     /// A description of what the placement group's own membership change is waiting for.
@@ -218,6 +236,12 @@ impl Leader {
             unsaved_routes: BTreeSet::new(),
             regions_to_advance: BTreeSet::new(),
             destroyed: BTreeMap::new(),
+            queued_orders: BTreeMap::new(),
+            disputes: BTreeMap::new(),
+            stepped_down: BTreeSet::new(),
+            cluster_version: 0,
+            highest_reported_id: 0,
+            id_floor: 0,
             approved_removals: BTreeMap::new(),
             placement_wait_reason: String::new(),
             resolved_ts: Tso::ZERO,
@@ -331,12 +355,16 @@ impl Leader {
             self.next_scan = now + EVENT_SCAN_INTERVAL;
             self.scan_for_events(state, now);
             self.scan_for_slow_stores(state, now);
+            self.expire_disputes(now);
         }
-        self.operators.stores_with_due_orders(&self.tree, now_ms)
+        let mut stores = self.operators.stores_with_due_orders(&self.tree, now_ms);
+        stores.extend(self.queued_orders.keys());
+        stores
     }
 
     /// Applies changed settings.
     pub(super) fn apply_settings(&mut self, state: &ClusterState) {
+        self.cluster_version = state.cluster().map_or(0, |cluster| cluster.version);
         let replicas = state.cluster().map_or(3, |cluster| cluster.replicas);
         let settings = state.settings();
         let is_unchanged = self
@@ -381,7 +409,9 @@ impl Leader {
     /// Returns at most `limit` orders for a store and marks them as sent.
     pub fn orders_for(&mut self, store: StoreId, limit: usize, now: Instant) -> Vec<Order> {
         let now_ms = self.time_ms(now);
-        self.operators.take_due_orders(store, &self.tree, limit, now_ms)
+        let mut orders = self.operators.take_due_orders(store, &self.tree, limit, now_ms);
+        orders.extend(self.take_queued_orders(store, limit - orders.len(), now));
+        orders
     }
 
     /// Returns the commands to propose now: changes to operators, lifecycles and events (a

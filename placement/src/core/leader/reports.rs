@@ -15,15 +15,16 @@ use std::collections::BTreeSet;
 use quorate_consensus::conditions::DATA_LOST;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::ROLES_AND_RESTORE_SINCE;
-use quorate_proto::{RegionId, StoreId};
+use quorate_proto::{Region, RegionId, StoreId};
 use quorate_wire::placement::ConditionReport;
 
 use super::Leader;
-use crate::core::changes::operators::{OperatorOutcome, OperatorStep, Order};
+use super::ids::MAX_PLAUSIBLE_ID;
+use crate::core::changes::operators::OperatorOutcome;
 use crate::core::cluster::events::Severity;
-use crate::core::cluster::report::{HostedReplica, OrderRefusal, ReceivedReport};
+use crate::core::cluster::report::{OrderRefusal, ReceivedReport};
 use crate::core::cluster::stores::{PersistedStoreState, StoreInfo};
-use crate::core::cluster::tree::RegionStatus;
+use crate::core::cluster::tree::{RegionStatus, Stale};
 use crate::core::replicated::state::ClusterState;
 
 /// The effects of processing a store's report.
@@ -33,6 +34,8 @@ pub struct ReportEffects {
     pub routes_changed: bool,
     /// Number of regions that were rejected as stale.
     pub stale: usize,
+    /// The regions that the store must report again for as long as it leads them.
+    pub to_repeat: Vec<RegionId>,
     /// Whether the store is still joining, so that the caller must propose `ActivateStore`.
     pub needs_activation: bool,
 }
@@ -89,10 +92,20 @@ impl Leader {
             }
         }
         for info in regions {
-            let id = info.region.id;
-            match self.tree.insert(info) {
+            let (id, epoch, term) = (info.region.id, info.region.epoch, info.term);
+            self.record_ids(ids_of(&info.region));
+            let disputed = self.disputes.contains_key(&id).then(|| info.clone());
+            let insertion = match self.is_former(&info.region) {
+                true => Err(Stale::Epoch(id)),
+                false => self.tree.insert(info),
+            };
+            // The tree takes a newer epoch even from a leader whose term it rejects.
+            let is_accepted =
+                insertion.is_ok() && self.tree.get(id).is_some_and(|known| known.term == term);
+            match insertion {
                 Ok(insertion) => {
                     for evicted in insertion.evicted {
+                        self.stepped_down.remove(&evicted);
                         self.change_detector.forget(evicted);
                         self.loads.mark_departed(evicted);
                         self.history.forget(evicted);
@@ -120,15 +133,35 @@ impl Leader {
                     effects.stale += 1;
                 }
             }
+            if is_accepted {
+                self.on_report_accepted(store.id, id);
+            } else {
+                effects.to_repeat.push(id);
+                self.on_report_rejected(store.id, (id, epoch), disputed.as_ref(), now);
+            }
         }
         self.traffic.record(&report.traffic, &self.tree, now_ms);
         while self.tree.evict_oldest_former().is_some() {}
+        for info in &leaderless {
+            self.record_ids(ids_of(&info.region));
+            self.destroy_if_discarded(store.id, &info.region, now);
+            self.outrank_leaderless(&info.region, now);
+        }
         effects.routes_changed |= self.learn_leaderless_regions(store.id, leaderless, now_ms);
-        self.destroy_stale_replicas(store.id, &hosted);
+        for replica in &hosted {
+            self.record_ids([replica.region.0, replica.peer.0]);
+            self.record_not_leading(store.id, replica.region);
+            self.destroy_if_removed(store.id, replica);
+        }
         for refusal in refusals {
             self.on_order_refused(&refusal, store.id, now_ms);
         }
         effects
+    }
+
+    fn record_ids(&mut self, ids: impl IntoIterator<Item = u64>) {
+        let plausible = ids.into_iter().filter(|id| *id <= MAX_PLAUSIBLE_ID);
+        self.highest_reported_id = plausible.fold(self.highest_reported_id, u64::max);
     }
 
     fn on_order_refused(&mut self, refusal: &OrderRefusal, store: StoreId, now_ms: u64) {
@@ -194,26 +227,8 @@ impl Leader {
         }
         any_added
     }
+}
 
-    /// Orders the store to destroy its replicas that are absent from a newer configuration of their
-    /// region, including the last configuration of a region that no longer exists.
-    fn destroy_stale_replicas(&mut self, store: StoreId, hosted: &[HostedReplica]) {
-        for HostedReplica { region, peer, conf_ver } in hosted {
-            let known = self.tree.get(*region).or_else(|| self.tree.former(*region));
-            let Some(info) = known else { continue };
-            let epoch = info.region.epoch;
-            if info.region.peer(*peer).is_some() || epoch.conf_ver <= *conf_ver {
-                continue;
-            }
-            let order = Order {
-                // No operator owns this order, so a refusal is ignored.
-                operator: 0,
-                region: *region,
-                epoch,
-                reason: format!("{peer} is no longer in {region} and missed its removal"),
-                step: OperatorStep::Destroy { peer: *peer },
-            };
-            self.operators.queue_destroy(store, order);
-        }
-    }
+fn ids_of(region: &Region) -> impl Iterator<Item = u64> {
+    region.peers.iter().map(|peer| peer.id.0).chain([region.id.0])
 }

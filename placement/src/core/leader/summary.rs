@@ -215,10 +215,10 @@ impl Leader {
     }
 
     /// Returns the cluster's current problems: uncovered key ranges first, then those that
-    /// processes report, then slow stores.
+    /// processes report, then forked histories and slow stores.
     pub fn conditions(&self, now: Instant) -> Vec<Condition> {
         let conditions = self.holes.condition().into_iter().chain(self.conditions.active(now));
-        conditions.chain(self.slow_store_conditions()).collect()
+        conditions.chain(self.fork_conditions(now)).chain(self.slow_store_conditions()).collect()
     }
 
     /// Returns the traffic sample of the last complete window.

@@ -119,6 +119,7 @@ fn a_source_is_colocated_first_if_that_keeps_balance() {
     for number in 0..2 {
         let mut region = cluster.regions[&FIRST].region.clone();
         region.id = RegionId(300 + number);
+        region.epoch.version += 1;
         region.range.start = format!("l{number}").into();
         region.range.end = format!("l{}", number + 1).into();
         for peer in &mut region.peers {
@@ -131,6 +132,7 @@ fn a_source_is_colocated_first_if_that_keeps_balance() {
     }
     let last = cluster.regions.get_mut(&RegionId(101)).unwrap();
     last.region.range.end = "l0".into();
+    last.region.epoch.version += 1;
     cluster.set("schedule.paused", "balance-leader,balance-region,hot-region");
     cluster.run_seconds(5 * MINUTE);
     let text = format!("{:?}", cluster.executed);

@@ -102,6 +102,8 @@ impl Cluster {
             }
             OperatorStep::Split { .. }
             | OperatorStep::SplitByLoad { .. }
+            | OperatorStep::RaiseEpoch { .. }
+            | OperatorStep::RaiseTerm { .. }
             | OperatorStep::Destroy { .. } => {
                 panic!("unexpected order")
             }

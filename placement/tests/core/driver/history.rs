@@ -1,9 +1,11 @@
 //! Tests of which timestamps belong to a cluster's history.
 
+use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_placement::core::driver::requests::tso::Timestamps;
+use quorate_placement::core::leader::ids::LOST_IDS;
 use quorate_proto::Tso;
 use quorate_proto::history::{HISTORY_SINCE, MAX_ERAS, TimestampHistory, tag_of};
-use quorate_wire::placement::{ForkRequest, HistoryRequest};
+use quorate_wire::placement::{ForkRequest, HistoryRequest, HostedReplica, StoreReport};
 
 use super::*;
 
@@ -86,4 +88,24 @@ fn the_limit_on_eras_invalidates_no_position() {
     }
     let history = history(&mut node);
     assert!(history.eras.len() == MAX_ERAS && !history.excludes(first));
+}
+
+#[test]
+fn ids_that_a_lost_history_may_have_used_are_skipped() {
+    let mut node = TestMember::leader(6);
+    node.request(crate::support::store_join_request(1)).unwrap();
+    let last_id = node.state.counters().last_id;
+    let mut hosts = |peer_id| {
+        let hosted = vec![HostedReplica { region_id: 2, peer_id, conf_ver: 1 }];
+        let report = StoreReport { hosted, ..leadership::report(true) };
+        node.request(Heartbeat::new(report, 1).unwrap()).unwrap();
+        node.advance(200);
+        node.state.counters().last_id
+    };
+    assert_eq!(hosts(last_id), last_id);
+    assert_eq!(hosts(5_000), 5_000 + LOST_IDS);
+    assert_eq!(hosts(u64::MAX), 5_000 + LOST_IDS);
+    node.request(ForkRequest::default()).unwrap();
+    node.advance(200);
+    assert_eq!(node.state.counters().last_id, 5_000 + 2 * LOST_IDS);
 }

@@ -75,7 +75,7 @@ fn start_key(local: &LocalRegion) -> Bytes {
 }
 
 /// Returns the report of a replica, or `None` if it is a leader or a tombstone.
-fn hosted(local: &LocalRegion) -> Option<HostedReplica> {
+pub(super) fn hosted(local: &LocalRegion) -> Option<HostedReplica> {
     let conf_ver = known_conf_ver(local).filter(|_| !local.view().is_leader())?;
     Some(HostedReplica { region_id: local.id().0, peer_id: local.peer().0, conf_ver })
 }

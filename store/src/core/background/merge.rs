@@ -196,6 +196,18 @@ pub fn refuse(
     Ok(command::refuse_merge(Stamp::of(&region, time_ms))?)
 }
 
+/// Returns the `CommitMerge` command for a local region that is frozen for a merge into `target` at
+/// its current epoch, if there is one. Replicas that lack the source's log are rebuilt.
+pub(in crate::core) fn commit_pending(
+    directory: &RegionDirectory,
+    target: &Region,
+    time_ms: u64,
+) -> Option<Result<Bytes, MergeError>> {
+    let (source, merging) = directory.get(pending_source(directory, target.id)?)?.merging()?;
+    let command = command::commit_merge(Stamp::of(target, time_ms), &source, merging.frozen_index);
+    Some(command.map_err(MergeError::from))
+}
+
 fn check_leader(local: &LocalRegion) -> Result<(), RegionError> {
     if local.view().is_leader() {
         return Ok(());

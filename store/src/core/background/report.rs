@@ -3,6 +3,7 @@
 //! The first report on a stream is full. Afterwards a region is reported if:
 //!
 //! - its metadata, term or GC progress has changed;
+//! - placement has rejected its last report as stale;
 //! - its size has changed by an eighth;
 //! - it has served enough writes or reads to matter for load balancing;
 //! - a replica that is not in a steady state (a learner, an incoming or outgoing voter, a lagging
@@ -10,7 +11,8 @@
 //!
 //! Regions with an unreachable peer, a snapshot in progress or a pending merge are in every report.
 //! A sent report is assumed to be delivered; after a broken stream, [`Reporter::restart`] starts
-//! over. Each report also lists a few replicas that this store does not lead.
+//! over. Each report also lists a few replicas that this store does not lead, and all that have
+//! stopped leading.
 //!
 //! A quarantined (damaged) replica serves nothing, so it is not reported as a leader.
 //!
@@ -27,7 +29,7 @@ use quorate_consensus::view::{PeerProgress, ReplicationStatus};
 use quorate_proto::{Region, RegionId, Term, Tso};
 use quorate_wire::placement::{self as wire, HostedReplica, RegionReport, StoreReport};
 
-use super::follower_report::ReplicaCycle;
+use super::follower_report::{self, ReplicaCycle};
 use super::traffic::TrafficMeter;
 use crate::core::state::directory::{LocalRegion, RegionDirectory};
 
@@ -68,6 +70,8 @@ struct ReportedRegion {
     resolved_ts: Tso,
     /// The timestamp up to which GC has removed old versions.
     collected_ts: Tso,
+    /// Whether placement has rejected the report.
+    is_rejected: bool,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -86,7 +90,7 @@ pub struct RegionReports {
     pub full: bool,
     /// Regions that placement does not know: see [`follower_report`](super::follower_report).
     pub leaderless: Vec<RegionReport>,
-    /// A few of this store's non-leader replicas, chosen round-robin.
+    /// The replicas that have stopped leading, and a few other non-leaders, chosen round-robin.
     pub hosted: Vec<HostedReplica>,
     /// The traffic that replicas have served since the last report.
     pub traffic: Vec<wire::RegionTraffic>,
@@ -102,6 +106,11 @@ impl Reporter {
     pub fn restart(&mut self) {
         self.started = false;
         self.cycle = ReplicaCycle::default();
+    }
+
+    /// Includes the region in the next report even if it has not changed.
+    pub fn repeat(&mut self, region: RegionId) {
+        self.sent.entry(region).and_modify(|sent| sent.is_rejected = true);
     }
 
     /// Returns true if the region's current metadata and term were reported on this stream.
@@ -124,7 +133,7 @@ impl Reporter {
             all.iter().any(|it| it.view().is_quarantined() && self.sent.contains_key(&it.id()));
         let full = !std::mem::replace(&mut self.started, true) || has_quarantined_leader;
         let mut led = BTreeMap::new();
-        let mut reports = Vec::new();
+        let (mut reports, mut hosted) = (Vec::new(), Vec::new());
         for local in &all {
             let before = self.sent.remove(&local.id());
             if local.view().is_quarantined() {
@@ -133,13 +142,17 @@ impl Reporter {
                 led.extend(before.filter(|_| !full).map(|before| (local.id(), before)));
                 continue;
             }
-            let Some((sent, report)) = build_report(local, before, full, now) else { continue };
+            let was_led = before.is_some() && !full;
+            let Some((sent, report)) = build_report(local, before, full, now) else {
+                hosted.extend(was_led.then(|| follower_report::hosted(local)).flatten());
+                continue;
+            };
             led.insert(local.id(), sent);
             reports.extend(report);
         }
         self.sent = led;
         reports.sort_by_key(|report| report.region.as_ref().map_or(0, |region| region.id));
-        let hosted = self.cycle.next(&all, now);
+        hosted.extend(self.cycle.next(&all, now));
         let mut traffic = self.meter.take(&all);
         if full {
             // Traffic accumulated while the stream was down would look like a burst.
@@ -151,7 +164,8 @@ impl Reporter {
     /// Builds an immediate report of one region after a split, election or membership change.
     /// Returns `None` before the first full report, which will include the region.
     pub fn report_one(&mut self, local: &LocalRegion, now: Instant) -> Option<RegionReport> {
-        if !self.started || local.view().is_quarantined() {
+        // The entry of a region that is no longer led stays, for the next periodic report.
+        if !self.started || local.view().is_quarantined() || !local.view().is_leader() {
             return None;
         }
         let before = self.sent.remove(&local.id());
@@ -200,6 +214,7 @@ fn build_report(
         frozen,
         resolved_ts: resolved,
         collected_ts: local.collected_ts(),
+        is_rejected: false,
     };
     // Traffic from before this store led the region is not leader load.
     let last = before.as_ref().map_or(counters, |before| before.counters);
@@ -266,7 +281,8 @@ fn add_replication(report: &mut RegionReport, replication: &ReplicationStatus, n
 }
 
 fn differs(before: &ReportedRegion, current: &ReportedRegion, delta: RegionCounters) -> bool {
-    !Arc::ptr_eq(&before.region, &current.region)
+    before.is_rejected
+        || !Arc::ptr_eq(&before.region, &current.region)
         || replication_changed(before.replication.as_ref(), current.replication.as_ref())
         || before.term != current.term
         || before.frozen

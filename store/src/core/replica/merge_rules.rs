@@ -13,6 +13,7 @@
 use quorate_consensus::multi_raft::is_joint;
 use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::{Epoch, KeyRange, Region};
+use quorate_wire::generation::MAX_RAISED;
 
 use crate::core::state::directory::{PendingMerge, members};
 
@@ -35,6 +36,13 @@ pub(in crate::core) fn merged_region(
     let version = version.ok_or("the epoch version is too large to increment")?;
     let epoch = Epoch { version, ..target.epoch };
     Ok(Region { id: target.id, range, epoch, peers: target.peers.clone() })
+}
+
+/// Returns whether an epoch may be raised from `from` to `to`: both counters grow, and leave room
+/// for later splits and merges.
+pub(in crate::core) fn is_valid_raise(from: Epoch, to: Epoch) -> bool {
+    let grows = |from, to| from < to && to <= MAX_RAISED;
+    grows(from.version, to.version) && grows(from.conf_ver, to.conf_ver)
 }
 
 /// Returns true for the region that starts at `SENTINEL_START`, where a new cluster's last region

@@ -127,6 +127,26 @@ impl Applier {
         Ok(quarantined)
     }
 
+    /// Quarantines a replica that cannot apply an entry as its leader did, because its store lacks
+    /// part of the leader's history. Adds the marker to `batch`.
+    pub(in crate::core) fn quarantine_forked(
+        &mut self,
+        slot: &AppliedRegion,
+        batch: &mut WriteBatch,
+    ) -> Result<(), EngineError> {
+        if slot.local.view().is_quarantined() {
+            return Ok(());
+        }
+        self.forked.push(slot.region.id);
+        self.mark_quarantined(&slot.local, batch)
+    }
+
+    /// Returns the replicas that were quarantined since the last call because they lack part of
+    /// their leader's history.
+    pub fn take_forked(&mut self) -> Vec<RegionId> {
+        std::mem::take(&mut self.forked)
+    }
+
     /// Durably quarantines every replica that has keys in a damaged range and can be rebuilt.
     /// `installing` is a region whose data is being replaced, so that its part of the range can be
     /// excised too.

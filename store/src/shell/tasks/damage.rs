@@ -99,15 +99,15 @@ impl DamageHandler {
     }
 
     fn quarantine_diverged(&self) -> Result<(), EngineError> {
+        let mut regions = self.applier.take_forked();
         // Check without the applier's lock first, so that scanning all replicas does not block
         // applies.
-        if !self.directory.all().iter().any(|local| local.view().is_diverged()) {
-            return Ok(());
+        if self.directory.all().iter().any(|local| local.view().is_diverged()) {
+            regions.extend(self.applier.lock().quarantine_diverged()?);
         }
-        let regions = self.applier.lock().quarantine_diverged()?;
         if !regions.is_empty() {
             let text = format!(
-                "has applied entries that contradict the leader's log in {}; it rebuilds these \
+                "has a history that contradicts the leader's log in {}; it rebuilds these \
                  replicas, and acknowledged writes may be lost",
                 list(&regions)
             );

@@ -263,6 +263,7 @@ impl AgentDriver {
                 });
             }
             AgentEffect::TransferLeader(region, to) => self.node.transfer_leader(region, to),
+            AgentEffect::RaiseTerm(region, term) => self.node.raise_term(region, term),
             AgentEffect::Create(group) => self.node.create(*group),
             AgentEffect::Destroy(region, peer) => self.node.destroy(region, peer),
             AgentEffect::LeadersDrained(left) => {

@@ -259,6 +259,7 @@ impl Process {
             | E::Wake { group }
             | E::LogDamaged { group }
             | E::TransferLeader { group, .. }
+            | E::RaiseTerm { group, .. }
             | E::Destroy { group, .. }
             | E::Applied { group, .. }
             | E::SnapshotTaken { group, .. }

@@ -155,6 +155,9 @@ impl StoreRole {
             AgentEffect::TransferLeader(group, to) => {
                 host.raft_events.push(multi_raft::RaftEvent::TransferLeader { group, to });
             }
+            AgentEffect::RaiseTerm(group, term) => {
+                host.raft_events.push(multi_raft::RaftEvent::RaiseTerm { group, term });
+            }
             AgentEffect::Create(group) => {
                 host.raft_events.push(multi_raft::RaftEvent::Create(group))
             }

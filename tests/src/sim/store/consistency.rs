@@ -56,6 +56,11 @@ impl StoreRole {
             },
             |applier, check, index| found = checksum_region(applier, check, Some(index)),
         )?;
+        // No simulated disk loses synced writes, so no replica may lack its group's history.
+        if let Some(region) = self.applier.take_forked().pop() {
+            let reason = "it is merged into its neighbour, or its epoch was raised".to_owned();
+            return Err(EngineError::Corrupt { what: format!("the history of {region}"), reason });
+        }
         if let (Some(check), Some(mut found)) = (pending, found) {
             if host.cx.has_mutant(Mutant::ChecksumAfterBatch) {
                 let late = checksum_region(&self.applier, check, None).unwrap_or(found);

@@ -20,7 +20,7 @@ pub(super) fn mutate_report(report: &mut StoreReport, cx: &SimContext) {
         merging.for_each(|merging| merging.everywhere = true);
     }
     // `hosted`, a sample of the store's non-leader replicas, also lets placement find stale ones.
-    // Clear it, or it would mask these mutants.
+    // Clear it, or it would mask these mutants. A replica that was looked up is reported there too.
     let masked_by_hosted = [
         Mutant::FollowerReplicasNotReported,
         Mutant::MergeNotNotifiedOnProbe,
@@ -28,7 +28,10 @@ pub(super) fn mutate_report(report: &mut StoreReport, cx: &SimContext) {
         Mutant::MergeNotNotified,
     ];
     if masked_by_hosted.into_iter().any(|mutant| cx.has_mutant(mutant)) {
-        report.hosted.clear();
+        let is_checked = !cx.has_mutant(Mutant::LeaderlessReplicaNeverChecked);
+        let leaderless = report.unled.iter().filter_map(|it| it.region.as_ref());
+        let looked_up = |id| is_checked && leaderless.clone().any(|region| region.id == id);
+        report.hosted.retain(|replica| looked_up(replica.region_id));
     }
     if cx.has_mutant(Mutant::UnknownRegionNotReported) {
         report.unled.clear();

@@ -23,7 +23,8 @@ use crate::sim::messages::{Body, PdReply, PdRequest, SimEvent};
 use crate::sim::random::{LinkLane, StreamId};
 
 /// The base of the peer ids that the mover allocates.
-const FIRST_PEER: u64 = 1_000_000;
+/// Placement would take a plausible id that it has not reserved for a sign of a lost history.
+const FIRST_PEER: u64 = 2 * quorate_placement::core::leader::ids::MAX_PLAUSIBLE_ID;
 /// Maximum number of learners per region.
 const MAX_LEARNERS: usize = 2;
 /// Maximum number of voters per region.

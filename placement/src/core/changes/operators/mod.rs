@@ -21,7 +21,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use quorate_proto::{Epoch, RegionId, StoreId, Term};
+use quorate_proto::{Epoch, RegionId, Term};
 
 mod ended;
 mod error;
@@ -119,8 +119,6 @@ pub struct OperatorController {
     failures: Failures,
     ended: VecDeque<EndedOperator>,
     outcome_counts: BTreeMap<&'static str, u64>,
-    /// Unsent commands to destroy removed replicas, each with the store that hosted the replica.
-    destroy_orders: Vec<(StoreId, Order)>,
 }
 
 impl OperatorController {
@@ -157,7 +155,6 @@ impl OperatorController {
             failures,
             ended,
             outcome_counts: BTreeMap::new(),
-            destroy_orders: Vec::new(),
         }
     }
 

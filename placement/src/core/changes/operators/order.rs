@@ -1,7 +1,7 @@
 //! Orders: the individual operator steps that are sent to stores.
 
 use bytes::Bytes;
-use quorate_proto::{Epoch, LogIndex, PeerId, Region, RegionId, StoreId};
+use quorate_proto::{Epoch, LogIndex, PeerId, Region, RegionId, StoreId, Term};
 use quorate_wire::placement as wire;
 use quorate_wire::placement::change_peers_step::Change;
 use quorate_wire::placement::order::Step;
@@ -36,6 +36,10 @@ pub enum OperatorStep {
     /// Bumps a region's version to invalidate a pending merge step: `CommitMerge` on the target,
     /// or `PrepareMerge` on a source that is not frozen yet.
     RefuseMerge,
+    /// Raises the epoch above those of a history that the region's replicas have lost.
+    RaiseEpoch { to: Epoch },
+    /// Makes a leader whose term is below `term` step down.
+    RaiseTerm { term: Term },
 }
 
 /// An operator step addressed to a store.
@@ -89,6 +93,12 @@ impl From<Order> for wire::Order {
             }
             OperatorStep::RefuseMerge => {
                 Step::RefuseMerge(wire::RefuseMergeStep { region_id, epoch })
+            }
+            OperatorStep::RaiseEpoch { to } => {
+                Step::RaiseEpoch(wire::RaiseEpochStep { region_id, epoch, to: Some(to.into()) })
+            }
+            OperatorStep::RaiseTerm { term } => {
+                Step::RaiseTerm(wire::RaiseTermStep { region_id, epoch, term: term.0 })
             }
             OperatorStep::Destroy { peer } => {
                 Step::DestroyPeer(wire::DestroyPeerStep { region_id, epoch, peer_id: peer.0 })

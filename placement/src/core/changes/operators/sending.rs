@@ -45,24 +45,13 @@ impl OperatorController {
         (running.refusals >= MAX_REFUSALS && !must_finish).then_some(region)
     }
 
-    /// Queues an order to destroy a removed replica. The order is sent once. A store that misses it
-    /// learns of the removal by querying placement, or when it next lists the replica in a report.
-    pub fn queue_destroy(&mut self, store: StoreId, order: Order) {
-        let is_duplicate = |(to, queued): &(StoreId, Order)| {
-            *to == store && queued.region == order.region && queued.step == order.step
-        };
-        if !self.destroy_orders.iter().any(is_duplicate) {
-            self.destroy_orders.push((store, order));
-        }
-    }
-
     /// Returns the stores that have orders waiting.
     pub fn stores_with_due_orders(&self, tree: &RegionTree, now_ms: u64) -> BTreeSet<StoreId> {
         let leaders = self.running.values().filter_map(|running| {
             let leader = tree.get(running.step_region)?.leader?.store;
             running.is_due(leader, now_ms).then_some(leader)
         });
-        leaders.chain(self.destroy_orders.iter().map(|(store, _)| *store)).collect()
+        leaders.collect()
     }
 
     /// Returns at most `limit` orders that are due for `store`, and marks them as sent.
@@ -86,15 +75,6 @@ impl OperatorController {
                 orders.extend(running.order());
             }
         }
-        let mut kept = Vec::new();
-        for (to, order) in self.destroy_orders.drain(..) {
-            if to == store && orders.len() < limit {
-                orders.push(order);
-            } else {
-                kept.push((to, order));
-            }
-        }
-        self.destroy_orders = kept;
         orders
     }
 

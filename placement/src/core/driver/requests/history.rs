@@ -6,6 +6,7 @@ use quorate_wire::placement::{ForkRequest, ForkResponse, HistoryRequest, History
 use super::RequestResult;
 use super::recovery::RECOVERY_DONE_EVENT;
 use crate::core::driver::{LeaderContext, LeaderRequest, RequestStep};
+use crate::core::leader::ids::LOST_IDS;
 
 impl LeaderRequest for HistoryRequest {
     type Response = HistoryResponse;
@@ -28,6 +29,8 @@ impl LeaderRequest for ForkRequest {
 
     fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         ctx.check_cluster(self.cluster_id)?;
+        // Placement's own directories may be older copies too, as they are in a node.
+        ctx.leader.id_floor = ctx.state.counters().last_id.saturating_add(LOST_IDS);
         let now_ms = ctx.clock_ms();
         Ok(match ctx.state.has_eras() {
             true => RequestStep::ProposeThenRespond(

@@ -204,6 +204,7 @@ impl LeaderRequest for Heartbeat {
         let safe_points = ctx.safe_points_for_stores();
         let mut orders =
             wire::StoreOrders { sequence, time_ms, safe_points, ..ctx.take_due_orders(store) };
+        orders.stale_region_ids = reported.to_repeat.iter().map(|region| region.0).collect();
         let generation = ctx.state.stores_generation() + 1;
         if let Some(stream) =
             ctx.streams.get_mut(&store).filter(|it| it.store_list_generation != generation)

@@ -28,7 +28,7 @@ use quorate_consensus::multi_raft::{GroupMember, NewGroup, UnknownPeer};
 use quorate_consensus::time::Instant;
 use quorate_engine::EngineError;
 use quorate_proto::backoff::Backoff;
-use quorate_proto::{NodeId, PeerId, Region, RegionId};
+use quorate_proto::{NodeId, PeerId, Region, RegionId, Term};
 use quorate_wire::kvrpcpb::LockInfo;
 use quorate_wire::placement::{SplitIds, StoreOrders, StoreReport};
 
@@ -134,6 +134,8 @@ pub enum AgentEffect {
     ResolveLocks(RegionId, Vec<LockInfo>),
     /// Transfer the region's leadership to the given node.
     TransferLeader(RegionId, NodeId),
+    /// Step down as the region's leader if its term is below this one.
+    RaiseTerm(RegionId, Term),
     /// Start hosting a Raft group.
     Create(Box<NewGroup>),
     /// Permanently remove a local replica.

@@ -9,7 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
-use quorate_proto::{Epoch, PeerId, RegionId, StoreId};
+use quorate_proto::limits::RAISED_EPOCHS_SINCE;
+use quorate_proto::{Epoch, PeerId, RegionId, StoreId, Term};
+use quorate_wire::generation::MAX_RAISED;
 use quorate_wire::legacy;
 use quorate_wire::metapb::RegionEpoch;
 use quorate_wire::placement::order::Step;
@@ -18,7 +20,9 @@ use quorate_wire::placement::{self as wire, DestroyPeerStep};
 use super::{Agent, AgentEffect, OUTCOME_UNKNOWN};
 use crate::core::background::merge::{self, MergeError};
 use crate::core::background::peers::{self, PeersPlan};
+use crate::core::format::command::{self, Stamp};
 use crate::core::format::region_error::RegionError;
+use crate::core::replica::merge_rules::is_valid_raise;
 use crate::core::state::directory::AdmittedRegion;
 
 /// Time after which a proposal's outcome counts as unknown.
@@ -68,6 +72,8 @@ fn step_target(step: &Step) -> (RegionId, Option<RegionEpoch>) {
         Step::CommitMerge(step) => (step.region_id, step.epoch),
         Step::RollbackMerge(step) => (step.region_id, step.epoch),
         Step::RefuseMerge(step) => (step.region_id, step.epoch),
+        Step::RaiseEpoch(step) => (step.region_id, step.epoch),
+        Step::RaiseTerm(step) => (step.region_id, step.epoch),
     };
     (RegionId(region), epoch)
 }
@@ -165,11 +171,31 @@ impl Agent {
             }
             Step::RollbackMerge(step) => (merge::rollback(&local, &step, time_ms), false),
             Step::RefuseMerge(step) => (merge::refuse(&local, &step, time_ms), false),
+            Step::RaiseEpoch(step) => {
+                let to = step.to.map(Epoch::from).filter(|to| is_valid_raise(epoch, *to));
+                let to = to.ok_or_else(|| refused(format!("the new epoch of {id} is invalid")))?;
+                if self.directory.version() < RAISED_EPOCHS_SINCE {
+                    return Err(stale("cannot raise its epoch at this cluster version"));
+                }
+                // A raised target could neither commit a pending merge nor prove that it has not,
+                // so finish the merge first. Placement then repeats the order.
+                match merge::commit_pending(&self.directory, &region, time_ms) {
+                    Some(commit) => (commit, true),
+                    None => (Ok(command::raise_epoch(Stamp::of(&region, time_ms), to)), false),
+                }
+            }
+            Step::RaiseTerm(step) => {
+                if step.term > MAX_RAISED {
+                    return Err(refused(format!("the new term of {id} is too high")));
+                }
+                self.effects.push(AgentEffect::RaiseTerm(id, Term(step.term)));
+                return Ok("stepping down for a higher term");
+            }
         };
         let command = classify_merge_error(command)?;
         let call = self.propose(id, ProposalPurpose::Order(operator), now);
         self.effects.push(AgentEffect::Propose { call, region: id, command, suspends_lease });
-        Ok("proposing merge step")
+        Ok("proposing a change of the epoch")
     }
 
     /// Destroys a replica that was removed from its region's configuration.

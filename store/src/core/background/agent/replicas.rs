@@ -6,12 +6,15 @@
 //! creates an uninitialized replica, which then receives a snapshot.
 //!
 //! **Stale replicas.** A replica that was removed while it was down is never contacted by the other
-//! members again. After a long time without a leader, the store queries placement and destroys the
-//! replica if a newer configuration excludes it. Peer ids are never reused, so removal is final.
-//! If placement does not know the region, the store reports it, because the region's leader may
-//! have failed before reporting it (docs/adr/0041-follower-reports.md). A quiescent replica has no
-//! election timeout and so never notices a missing leader. The store therefore also reports all
-//! replicas to placement, a few at a time ([`Reporter`](crate::core::Reporter)).
+//! members again. After a long time without a leader, the store queries placement and reports the
+//! replica if a newer configuration excludes it. Placement decides when it is destroyed, because it
+//! may be the last one left. If placement does not know the region, the store reports it too,
+//! because the region's leader may have failed before reporting it
+//! (docs/adr/0041-follower-reports.md).
+//!
+//! A quiescent replica has no election timeout and so never notices a missing leader. The store
+//! therefore also reports all replicas to placement, a few at a time
+//! ([`Reporter`](crate::core::Reporter)).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -111,9 +114,12 @@ impl Agent {
         };
         let local = self.directory.get(id);
         if let Some(local) = local.filter(|local| peers::is_removed(local, &region)) {
+            if unknown_peer.is_none_or(|peer| region.peer(peer).is_none()) {
+                return self.reports.report_soon(id);
+            }
             let (peer, epoch) = (local.peer(), region.epoch);
             tracing::info!(region = %id, %peer, ?epoch, "destroying removed replica");
-            // A replacement peer can be created when the next message for it arrives.
+            // The group calls for its replacement, which is created at the next message.
             self.effects.push(AgentEffect::Destroy(id, peer));
         } else if let Some(peer) = unknown_peer {
             match self.directory.admit_peer(&region, peer) {

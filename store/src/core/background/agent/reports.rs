@@ -152,6 +152,9 @@ impl Agent {
         if let Some(points) = orders.safe_points {
             self.on_safe_points(points);
         }
+        for id in orders.stale_region_ids {
+            self.reports.reporter.repeat(RegionId(id));
+        }
         for order in orders.orders {
             self.on_order(order, now);
         }

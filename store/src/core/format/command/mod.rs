@@ -302,6 +302,13 @@ pub fn refuse_merge(stamp: Stamp) -> Result<Bytes, CommandError> {
     encode(Command { refuse_merge: Some(RefuseMerge {}), ..stamped(stamp) })
 }
 
+/// Encodes a command that raises the region's epoch from exactly that of `stamp` to `to`. Requires
+/// cluster version `RAISED_EPOCHS_SINCE`.
+pub fn raise_epoch(stamp: Stamp, to: Epoch) -> Bytes {
+    let command = Command { raise_epoch: Some(to.into()), ..stamped(stamp) };
+    encode(command).expect("a command without keys is small")
+}
+
 /// Encodes a no-op that only advances the region's clock, the latest proposal time that it has
 /// applied.
 pub fn tick(stamp: Stamp) -> Bytes {

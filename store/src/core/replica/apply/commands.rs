@@ -7,6 +7,7 @@ use quorate_consensus::worker::ApplyOutcome;
 use quorate_engine::{Cf, EngineError};
 use quorate_proto::{KeyRange, Region, Term};
 use quorate_wire::command::{Command, IngestFiles, Write, command::Raw};
+use quorate_wire::generation;
 
 use super::raw::DataWriter;
 use super::{AppliedRegion, AppliedRequest, Applier, ApplyBatch, ApplyResponse, undetermined};
@@ -72,6 +73,10 @@ impl<T> ApplyBatch<T> {
     ) -> Result<ApplyResponse, EngineError> {
         let conf_ver = command.conf_ver;
         let result = if command.version != slot.region.epoch.version {
+            if generation::of(command.version) > generation::of(slot.region.epoch.version) {
+                // The leader has applied a raise that this replica refused, so their logs differ.
+                applier.quarantine_forked(slot, &mut self.batch)?;
+            }
             Err(applier.directory.epoch_not_match(&slot.region, command.version))
         } else if command.term != 0 && Term(command.term) != slot.term {
             Err(RegionError::StaleCommand)
@@ -87,6 +92,8 @@ impl<T> ApplyBatch<T> {
             self.commit_merge(slot, applier, conf_ver, commit, outcome)?
         } else if command.refuse_merge.is_some() {
             self.raise_version(slot, conf_ver)
+        } else if let Some(to) = command.raise_epoch {
+            self.raise_epoch(slot, conf_ver, to.into())
         } else if let Some(files) = command.ingest {
             // Finish any earlier ingestion first. If that fails, the stored list of its files must
             // not be overwritten, so that it is resumed at the next start.

@@ -1,10 +1,12 @@
-//! Applies `PrepareMerge`, `CommitMerge`, `RollbackMerge` and `RefuseMerge`.
+//! Applies `PrepareMerge`, `CommitMerge`, `RollbackMerge`, and the commands that only raise the
+//! epoch.
 //!
 //! The target's log decides the outcome: `CommitMerge` takes effect only if no earlier command,
 //! such as `RefuseMerge`, has changed the target's epoch. Before `CommitMerge` is proposed, every
 //! source replica has durably stored its log up to `PrepareMerge`. Each store therefore catches the
 //! source up from its local log, regardless of the source's commit index, and then merges it into
-//! the target in one batch. A store that cannot do this has lost data and must stop.
+//! the target in one batch. A store that lacks that log, because it runs on an older copy of its
+//! directory, rebuilds its replica of the target from a snapshot.
 //!
 //! `PrepareMerge` freezes the source and raises its version far above the target's. A target that
 //! has absorbed the source stays above that version; one that has not is below it. The target's
@@ -21,10 +23,12 @@ use quorate_wire::command::{CommitMerge, PrepareMerge, RollbackMerge};
 
 use super::damage::empty_journals;
 use super::{AppliedRegion, Applier, ApplyBatch, BATCH_BYTES, RegionChange};
+use crate::core::format::command::Commands;
 use crate::core::format::keys::{self, corrupt};
 use crate::core::format::region_error::RegionError;
 use crate::core::replica::merge_rules::{
-    MERGE_VERSION_GAP, check_rollback_proof, merged_region, starts_at_initial_sentinel,
+    MERGE_VERSION_GAP, check_rollback_proof, is_valid_raise, merged_region,
+    starts_at_initial_sentinel,
 };
 use crate::core::replica::snapshot::tombstone_state;
 use crate::core::state::directory::{
@@ -121,6 +125,20 @@ impl<T> ApplyBatch<T> {
         Ok(())
     }
 
+    pub(super) fn raise_epoch(
+        &mut self,
+        slot: &mut AppliedRegion,
+        conf_ver: u64,
+        to: Epoch,
+    ) -> Result<(), RegionError> {
+        check_conf(&slot.region, conf_ver)?;
+        if !is_valid_raise(slot.region.epoch, to) {
+            return Err(RegionError::EpochNotMatch { current: vec![Arc::clone(&slot.region)] });
+        }
+        self.set_epoch(slot, to, None);
+        Ok(())
+    }
+
     fn set_epoch(&mut self, slot: &mut AppliedRegion, epoch: Epoch, merging: Option<PendingMerge>) {
         let region = Arc::new(Region { epoch, ..slot.region.as_ref().clone() });
         slot.set_region(Arc::clone(&region));
@@ -153,6 +171,11 @@ impl<T> ApplyBatch<T> {
         let (target, frozen) = (&slot.region, LogIndex(commit.frozen_index));
         let merging =
             PendingMerge { target: target.id, target_epoch: target.epoch, frozen_index: frozen };
+        if !applier.has_source_log(&source, frozen)? {
+            applier.quarantine_forked(slot, &mut self.batch)?;
+            let reason = "this store lacks the source's log";
+            return Ok(Err(RegionError::BadMerge { region: slot.region.id, reason }));
+        }
         // The batch may hold earlier writes of the source, which must precede its catch-up writes.
         // Catching up may flush the batch, so hold back the target's writes after `saved_ops`. No
         // applied index in the batch covers them yet, so a crash after such a flush would apply
@@ -213,6 +236,24 @@ impl<T> ApplyBatch<T> {
 }
 
 impl Applier {
+    /// Returns whether the local replica of `source` has applied the entry at `frozen`, or has a
+    /// `PrepareMerge` at that index of its log.
+    fn has_source_log(&self, source: &Region, frozen: LogIndex) -> Result<bool, EngineError> {
+        let peer = source.peer_on(self.directory.store()).map(|peer| peer.id);
+        let slot = self.slots.get(&source.id).filter(|slot| Some(slot.local.peer()) == peer);
+        let Some(slot) = slot else { return Ok(false) };
+        if slot.index >= frozen {
+            return Ok(true);
+        }
+        let (engine, before) = (self.engine.as_ref(), LogIndex(frozen.0 - 1));
+        let entries = match durable_entries::<()>(engine, source.id, before, frozen, BATCH_BYTES) {
+            Err(EngineError::Corrupt { .. }) => return Ok(false),
+            entries => entries?,
+        };
+        let mut commands = entries.into_iter().flat_map(|entry| Commands::new(entry.data));
+        Ok(commands.any(|command| command.is_ok_and(|it| it.prepare_merge.is_some())))
+    }
+
     /// Takes the source replica out of `slots` and applies its local log up to `PrepareMerge`,
     /// appending to the batch `source_writes`. Returns the replica and the batch, not yet written.
     fn catch_up<T>(
@@ -223,13 +264,7 @@ impl Applier {
         outcome: &mut ApplyOutcome,
     ) -> Result<(AppliedRegion, WriteBatch), EngineError> {
         let (id, store) = (source.id, self.directory.store());
-        let mut slot = self
-            .slots
-            .remove(&id)
-            .filter(|slot| source.peer_on(store).is_some_and(|peer| peer.id == slot.local.peer()))
-            .ok_or_else(|| {
-                lost_source_error(id, store, "this store has no initialized replica of it")
-            })?;
+        let mut slot = self.slots.remove(&id).expect("the caller has checked the source's log");
         let mut pending: ApplyBatch<T> = ApplyBatch::new(0, source_writes);
         let mut responses = Vec::new();
         while slot.index < merging.frozen_index {

@@ -95,6 +95,9 @@ pub struct Applier {
     /// Damage whose replicas are quarantined (taken out of service), but which has not been
     /// reported as an event yet.
     pub(in crate::core) findings: Vec<super::quarantine::DamageFinding>,
+    /// Replicas that were quarantined because they lack part of their group's history, and have not
+    /// been reported as an event yet.
+    pub(in crate::core) forked: Vec<RegionId>,
 }
 
 /// Writes and responses that one call of [`Applier::apply`] has accumulated but not yet written.
@@ -160,6 +163,7 @@ impl Applier {
             slots: HashMap::default(),
             excising: Vec::new(),
             findings: Vec::new(),
+            forked: Vec::new(),
         }
     }
 

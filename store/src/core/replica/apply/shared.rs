@@ -14,6 +14,7 @@ use parking_lot::{MappedRwLockWriteGuard, Mutex, RwLock, RwLockWriteGuard};
 use quorate_consensus::multi_raft::ApplyTask;
 use quorate_consensus::worker::ApplyOutcome;
 use quorate_engine::EngineError;
+use quorate_proto::RegionId;
 
 use super::{AppliedRequest, Applier};
 use crate::core::format::command::has_only_data_commands;
@@ -40,6 +41,11 @@ impl SharedApplier {
     /// Calls [`Applier::take_findings`] without pausing the workers.
     pub fn take_findings(&self) -> Vec<DamageFinding> {
         self.applier.read().lock().take_findings()
+    }
+
+    /// Calls [`Applier::take_forked`] without pausing the workers.
+    pub fn take_forked(&self) -> Vec<RegionId> {
+        self.applier.read().lock().take_forked()
     }
 
     /// Calls [`Applier::apply`], in parallel with other callers if the entries only change data.
@@ -78,11 +84,13 @@ impl Applier {
             slots: tasks.iter().filter_map(|task| self.slots.remove_entry(&task.group)).collect(),
             excising: Vec::new(),
             findings: Vec::new(),
+            forked: Vec::new(),
         }
     }
 
     /// Takes back the regions that [`Applier::detach`] moved out.
     pub fn attach(&mut self, detached: Self) {
         self.slots.extend(detached.slots);
+        self.forked.extend(detached.forked);
     }
 }

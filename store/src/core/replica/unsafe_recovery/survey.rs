@@ -110,5 +110,6 @@ pub(super) fn changes_epoch(command: &Command) -> bool {
         || command.commit_merge.is_some()
         || command.rollback_merge.is_some()
         || command.refuse_merge.is_some()
+        || command.raise_epoch.is_some()
         || command.ingest.is_some()
 }

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_proto::{Epoch, LogIndex, PeerId, Region, RegionId};
-use quorate_wire::command as wire;
+use quorate_wire::{command as wire, generation};
 
 use super::{LocalRegion, RegionConflict, RegionDirectory, RegionIndex, ReplicaState, Tombstone};
 
@@ -116,6 +116,15 @@ impl RegionDirectory {
     ) -> Option<Arc<LocalRegion>> {
         let local = self.get(region.id)?;
         let _index_guard = self.index.write();
+        // A merge in a discarded history proves nothing about a region that has raised its epoch
+        // since. If the merge did happen, placement has the source's replica destroyed.
+        let is_raised = |it: &LocalRegion| {
+            let version = it.state().region().map_or(0, |it| it.epoch.version);
+            generation::of(version) > generation::of(region.epoch.version)
+        };
+        if is_raised(&local) || self.get(into).is_some_and(|target| is_raised(&target)) {
+            return None;
+        }
         match &*local.state() {
             ReplicaState::Serving(_) | ReplicaState::Merging(..) | ReplicaState::Installing(_) => {}
             ReplicaState::Uninitialized { .. } => return Some(Arc::clone(&local)),
