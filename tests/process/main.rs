@@ -54,6 +54,7 @@ mod latency;
 mod load_splits;
 mod log_rotation;
 mod long_lived_clients;
+mod lossy_proxy;
 mod membership;
 mod merges;
 mod metrics;

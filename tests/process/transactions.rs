@@ -6,6 +6,7 @@ mod change_feed;
 mod checked;
 mod crashed_clients;
 mod edge_cases;
+mod erased_attempts;
 mod hot_keys;
 mod missing_primary;
 pub(crate) mod serializable;

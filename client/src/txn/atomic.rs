@@ -3,6 +3,7 @@
 //! An atomic write is a one-phase commit. Stores recognize a repeated request by its start
 //! timestamp. If a response was lost and the last one reports no commit, the lost request may still
 //! arrive, so the client rolls the transaction back before it reports that nothing was written.
+//! If a range deletion may have removed the commit record, the outcome is undetermined.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -15,7 +16,7 @@ use quorate_wire::kvrpcpb::{
 use super::{
     DEADLINE_MARGIN,
     commit::with_alignment,
-    error::{TxnError, TxnResult, from_key_error, unsupported},
+    error::{TxnError, TxnResult, erased, from_key_error, unsupported},
     lock::TxnOutcome,
     resolve::LockResolver,
 };
@@ -206,11 +207,15 @@ impl Client {
             atomic: Some(kvrpcpb::AtomicWrite { update, condition }),
             ..PrewriteRequest::default()
         };
-        let request = with_alignment(request, self.inner.alignment);
+        let mut request = with_alignment(request, self.inner.alignment);
         let response = loop {
             let mut response = self.inner.call_one(attempt, key, request.clone()).await?;
             match response.errors.pop() {
                 None => break response,
+                // Every attempt so far was refused, so the gap hides none.
+                Some(_) if response.gap_ts > request.known_gap_ts && !attempt.maybe_applied => {
+                    request.known_gap_ts = response.gap_ts;
+                }
                 Some(KeyError { locked: Some(lock), .. }) => {
                     self.resolve_locks(attempt, vec![lock], LockResolver::Writer).await?;
                 }
@@ -237,13 +242,14 @@ impl Client {
         write: &AtomicWrite,
     ) -> TxnResult<Option<AtomicOutcome>> {
         // The transaction takes no lock, so it is never reported as alive.
-        let TxnOutcome::Committed(at) = self.determine_outcome(start, &write.key).await? else {
+        let TxnOutcome::Committed(at) = self.determine_outcome(start, &write.key, &[]).await? else {
             return Ok(None);
         };
         let (at, mut sum) = (Timestamp::from_u64(at.0), None);
         if let Update::Add(_) = write.update {
             let value = self.snapshot(at).get(write.key.clone()).await?;
-            sum = value.and_then(|value| str::from_utf8(&value).ok()?.parse().ok());
+            let stored = value.and_then(|value| str::from_utf8(&value).ok()?.parse().ok());
+            sum = Some(stored.ok_or_else(|| erased(OPERATION))?);
         }
         Ok(Some(AtomicOutcome::Committed { at, sum }))
     }

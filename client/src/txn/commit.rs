@@ -16,6 +16,9 @@
 //! the client checks the primary's status, which rolls the transaction back unless it has committed
 //! ([`CommitStep::DetermineOutcome`]). Any error other than `Undetermined` therefore means that the
 //! transaction will never commit.
+//!
+//! A store refuses a prewrite if a range deletion may have removed the records of an earlier attempt.
+//! If no such attempt can have committed, the client says so and sends the prewrite again.
 
 use std::collections::BTreeSet;
 
@@ -90,6 +93,8 @@ pub(super) struct Committer {
     lost_1pc_before_split: bool,
     /// True if a request that may have committed the transaction got no response.
     maybe_applied: bool,
+    /// The end of the newest history gap that is known to hide no attempt.
+    known_gap_ts: u64,
     /// True if some of the transaction's keys may be locked.
     may_hold_locks: bool,
     /// Start timestamps of the transactions whose locks this commit has already encountered.
@@ -120,6 +125,7 @@ impl Committer {
             pushes: 0,
             lost_1pc_before_split: false,
             maybe_applied: false,
+            known_gap_ts: 0,
             may_hold_locks: false,
             seen_txns: BTreeSet::new(),
             failure: None,
@@ -213,9 +219,27 @@ impl Committer {
             try_one_pc,
             reads: if try_one_pc { self.delegated_reads.clone() } else { Vec::new() },
             assertion_level: level.into(),
+            known_gap_ts: self.known_gap_ts,
             mutations,
             ..PrewriteRequest::default()
         }
+    }
+
+    /// Returns true if a prewrite was refused for a history gap that hides no attempt. Its keys
+    /// must then be prewritten again, and its result is not passed to [`Self::on_prewrite_result`].
+    pub(super) fn passes_gap(&mut self, maybe_applied: bool, response: &PrewriteResponse) -> bool {
+        let passes = response.gap_ts > 0 && !maybe_applied && !self.maybe_applied;
+        if passes {
+            self.known_gap_ts = self.known_gap_ts.max(response.gap_ts);
+        }
+        passes
+    }
+
+    /// Returns the keys besides the primary whose records decide the outcome.
+    pub(super) fn deciding_secondaries(&self, all: &[Mutation]) -> Vec<Bytes> {
+        let keys = all.iter().map(|mutation| &mutation.key);
+        let decides = |key: &&Bytes| self.protocol == CommitProtocol::Async && **key != self.primary;
+        keys.filter(decides).cloned().collect()
     }
 
     /// Handles the result of prewriting `keys` keys. Returns the conflicting locks of other
@@ -352,11 +376,8 @@ impl Committer {
                 }
                 CommitStep::CommitPrimary
             }
-            // The transaction is too old for the store to check, and the lost attempt may have
-            // committed it.
-            Ok(CommitResponse { error: Some(error), .. })
-                if maybe_applied && !error.abort.is_empty() =>
-            {
+            // The lost attempt may have committed, and GC or a range deletion removed its record.
+            Ok(CommitResponse { error: Some(error), .. }) if maybe_applied => {
                 self.fail(from_key_error("commit", error));
                 CommitStep::DetermineOutcome
             }

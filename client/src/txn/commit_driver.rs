@@ -142,11 +142,10 @@ impl CommitDriver {
             step = match step {
                 CommitStep::CommitPrimary => Box::pin(self.commit_primary(&mut commit)).await,
                 CommitStep::DetermineOutcome => {
-                    let outcome = Box::pin(
-                        self.client.determine_outcome(self.txn_start.start, &self.primary),
-                    )
-                    .await;
-                    commit.on_outcome(outcome)
+                    let (start, others) =
+                        (self.txn_start.start, commit.deciding_secondaries(&self.mutations));
+                    let outcome = self.client.determine_outcome(start, &self.primary, &others);
+                    commit.on_outcome(Box::pin(outcome).await)
                 }
                 CommitStep::Committed { at, locked } => {
                     return CommitResult { result: Ok(at), may_hold_locks: locked };
@@ -263,6 +262,10 @@ impl CommitDriver {
                 let response = part.result;
                 let response = response
                     .and_then(|response| PrewriteRequest::extract_response(&attempt, response));
+                if response.as_ref().is_ok_and(|it| commit.passes_gap(part.maybe_applied, it)) {
+                    to_prewrite.extend(part.items);
+                    continue;
+                }
                 let conflicts =
                     commit.on_prewrite_result(part.items.len(), part.maybe_applied, response);
                 if !conflicts.is_empty() {

@@ -201,7 +201,7 @@ fn primary_status_decides_after_a_lost_commit() {
 }
 
 #[test]
-fn unsent_commit_or_missing_lock_is_a_definite_failure() {
+fn unsent_commit_or_missing_lock_is_a_definite_failure_unless_a_response_was_lost() {
     let mut commit = committer(2, 1);
     commit.on_prewrite_result(2, false, prewrite_ok(0, 0));
     let unsent = commit.on_primary_result(Tso(130), false, Err(timeout()));
@@ -209,8 +209,24 @@ fn unsent_commit_or_missing_lock_is_a_definite_failure() {
     let missing =
         KeyError { txn_lock_not_found: Some(TxnLockNotFound::default()), ..KeyError::default() };
     let lock_missing = CommitResponse { error: Some(missing), ..CommitResponse::default() };
-    let lock_missing = failure(commit.on_primary_result(Tso(130), true, Ok(lock_missing)));
-    assert!(matches!(lock_missing, TxnError::RolledBack { .. }));
+    let first = failure(commit.on_primary_result(Tso(130), false, Ok(lock_missing.clone())));
+    assert!(matches!(first, TxnError::RolledBack { .. }));
+    // A range deletion may have removed the record of a lost attempt.
+    let retry = commit.on_primary_result(Tso(130), true, Ok(lock_missing));
+    assert!(matches!(retry, CommitStep::DetermineOutcome));
+    assert!(failure(commit.on_outcome(Ok(TxnOutcome::RolledBack))).is_retryable());
+}
+
+#[test]
+fn a_history_gap_is_passed_only_while_no_lost_attempt_may_have_committed() {
+    let (all, mut commit) = (puts(2), committer(2, 2));
+    let refused = |gap_ts| PrewriteResponse { gap_ts, ..refusal(conflict()).unwrap() };
+    assert!(!commit.passes_gap(false, &refused(0)) && !commit.passes_gap(true, &refused(140)));
+    assert!(commit.passes_gap(false, &refused(120)));
+    commit.on_prewrite_result(1, true, prewrite_ok(130, 0));
+    assert!(!commit.passes_gap(false, &refused(140)));
+    assert_eq!(commit.prewrite(&all[1..], &all).known_gap_ts, 120);
+    assert_eq!(commit.deciding_secondaries(&all), [key(1)]);
 }
 
 #[test]

@@ -55,8 +55,8 @@ pub enum TxnError {
         /// A description of the cause.
         reason: String,
     },
-    /// The stores stopped responding during the commit, so the outcome is unknown. The transaction
-    /// is still atomic: all or none of its writes are applied.
+    /// A response was lost during the commit, and the stores cannot tell its outcome. The
+    /// transaction is still atomic: all or none of its writes are applied.
     #[error(
         "outcome unknown, the transaction that began at {} may have committed ({cause}); \
          read its keys to find out",
@@ -173,6 +173,13 @@ pub(super) fn from_key_error(operation: &'static str, error: kvrpcpb::KeyError) 
 pub(super) fn unsupported(operation: &'static str, feature: &str) -> TxnError {
     let reason = format!("the store does not support {feature}: upgrade the cluster");
     Error::Refused { operation, reason }.into()
+}
+
+/// Returns the reason why an outcome cannot be determined after a history gap.
+pub(super) fn erased(operation: &'static str) -> TxnError {
+    let reason = "a response was lost, and a range deletion, restore or recovery has since changed \
+                  its keys";
+    Error::Refused { operation, reason: reason.to_owned() }.into()
 }
 
 /// Returns the error for being blocked by `lock`.

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use quorate_proto::Tso;
 use quorate_wire::{
     kvrpcpb::{
-        CheckSecondaryLocksRequest, CheckTxnStatusRequest, CheckTxnStatusResponse, Context,
+        BatchRollbackRequest, CheckSecondaryLocksRequest, CheckTxnStatusRequest, CheckTxnStatusResponse, Context,
         LockInfo, PessimisticRollbackRequest, ResolveLockRequest, TxnContext,
     },
     tikvpb::batch_commands_request::request::Cmd as RequestCmd,
@@ -17,7 +17,7 @@ use tracing::debug;
 
 use super::{
     call::TxnCall,
-    error::{TxnError, TxnResult, blocked_by},
+    error::{TxnError, TxnResult, blocked_by, erased, from_key_error},
     lock::{
         StatusDecision, TxnOutcome, async_commit_outcome, interpret_status, is_expired,
         is_pessimistic,
@@ -252,7 +252,7 @@ impl Client {
         for part in self.inner.run_parts(attempt, keys, &spec).await {
             let response = CheckSecondaryLocksRequest::extract_response(attempt, part.result?)?;
             if let Some(error) = response.error {
-                return Err(super::error::from_key_error("check_secondary_locks", error));
+                return Err(from_key_error("check_secondary_locks", error));
             }
             responses.push((part.items.len(), response));
         }
@@ -286,11 +286,12 @@ impl Client {
     }
 
     /// Returns the outcome of a transaction that this client has stopped trying to commit, and
-    /// rolls it back if it has not committed.
+    /// rolls it back if it has not committed. `secondaries` are those of an async commit.
     pub(super) async fn determine_outcome(
         &self,
         start: Tso,
         primary: &Bytes,
+        secondaries: &[Bytes],
     ) -> TxnResult<TxnOutcome> {
         let abandoned_lock = LockInfo {
             primary_lock: primary.clone(),
@@ -307,6 +308,8 @@ impl Client {
                 .await
             {
                 Ok(TxnOutcome::RolledBack) => {
+                    let keys = secondaries.iter().chain([primary]).cloned().collect();
+                    self.check_no_gap(&attempt, start, keys).await?;
                     // A garbage-collected commit also looks rolled back. In that case, the start
                     // timestamp is below the GC safe point, so this read fails and no rollback is
                     // reported.
@@ -325,6 +328,36 @@ impl Client {
                 .await;
             pause.map_err(|_| last)?;
         }
+    }
+
+    /// Fails if a transaction may only look rolled back, because a range deletion has removed its
+    /// records from one of the `keys` that decide its outcome.
+    async fn check_no_gap(
+        &self,
+        attempt: &RetryState,
+        start: Tso,
+        mut keys: Vec<Bytes>,
+    ) -> TxnResult<()> {
+        let spec = BatchSpec {
+            key: |key: &Bytes| key,
+            bytes: Bytes::len,
+            max_items: WRITE_ITEMS,
+            make_request: |keys: &[Bytes], context| {
+                BatchRollbackRequest { start_version: start.0, keys: keys.to_vec(), context: None }
+                    .command(context)
+            },
+        };
+        keys.sort_unstable();
+        for part in self.inner.run_parts(attempt, keys, &spec).await {
+            let response = BatchRollbackRequest::extract_response(attempt, part.result?)?;
+            if let Some(error) = response.error {
+                return Err(from_key_error("commit", error));
+            }
+            if response.gap_ts > start.0 {
+                return Err(erased("commit"));
+            }
+        }
+        Ok(())
     }
 }
 

@@ -90,7 +90,7 @@ fn a_sequence_commits_each_value_once_within_a_mixed_batch() {
     assert!(leader.alone(sequence(60, &values, Condition::CommitTs(1_041))).mismatch.is_some());
     assert_eq!(leader.proposals, 1);
 
-    let view = MvccReader { reader: &leader.store.world.engine, safe_point: Tso::ZERO };
+    let view = MvccReader::new(&leader.store.world.engine, Tso::ZERO);
     let stored = versions_of(&view, b"a").unwrap().into_iter().skip(2);
     let stored = Vec::from_iter(stored.map(|it| (it.commit_ts.0, it.value)));
     assert_eq!(stored, [(1_040, long(2)), (1_024, None), (1_008, long(1))]);

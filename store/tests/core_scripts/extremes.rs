@@ -183,7 +183,7 @@ impl Store {
     }
 
     fn lock_of_a(&self) -> Option<Lock> {
-        let view = MvccReader { reader: &self.world.engine, safe_point: Tso::ZERO };
+        let view = MvccReader::new(&self.world.engine, Tso::ZERO);
         let found = scan_locks(&view, &KeyRange::default(), 1, |_| true).unwrap();
         found.locks.into_iter().map(|(_, lock)| lock).next()
     }
@@ -200,7 +200,7 @@ impl Store {
     }
 
     fn newest_commit(&self) -> Tso {
-        let view = MvccReader { reader: &self.world.engine, safe_point: Tso::ZERO };
+        let view = MvccReader::new(&self.world.engine, Tso::ZERO);
         let at = ReadAt { ts: Tso::MAX, ..<_>::default() };
         let found = get(&view, &at, &"a".into()).unwrap();
         found.map_or(Tso::ZERO, |found| found.commit_ts)
@@ -279,7 +279,7 @@ fn locks_with_endless_ttls_or_future_timestamps_from_earlier_releases_can_be_res
     for start in [START, u64::MAX - 1] {
         let puts = super::transactions::puts(start, &[("a", "1")]);
         let request = Prewrite { ttl_ms: u64::MAX, mode: CommitMode::TwoPhase, ..puts };
-        let view = MvccReader { reader: &store.world.engine, safe_point: Tso::ZERO };
+        let view = MvccReader::new(&store.world.engine, Tso::ZERO);
         let PrewriteStep::Ready(locked) = prewrite(&view, request).unwrap() else { panic!() };
         store.world.engine.write(locked.writes).unwrap();
         assert_eq!(store.lock_of_a().unwrap().ttl_ms, MAX_LOCK_TTL_MS);

@@ -108,7 +108,7 @@ impl Store {
         let request =
             Prewrite { ttl_ms: 1, mode: CommitMode::TwoPhase, ..puts(start_ts, &[(key, "v")]) };
         let engine = self.script.world.engine.clone();
-        let view = MvccReader { reader: &engine, safe_point: Tso::ZERO };
+        let view = MvccReader::new(&engine, Tso::ZERO);
         let PrewriteStep::Ready(prewrite_effect) = prewrite(&view, request).unwrap() else {
             panic!()
         };
@@ -158,7 +158,7 @@ fn old_versions_are_collected_once_every_region_has_resolved_its_locks() {
     // Roll the old transaction back.
     store.old_locks.clear();
     let engine = store.script.world.engine.clone();
-    let view = MvccReader { reader: &engine, safe_point: Tso::ZERO };
+    let view = MvccReader::new(&engine, Tso::ZERO);
     let rollback = batch_rollback(&view, Tso(12), &["b".into()]);
     store.apply(&rollback.unwrap().writes);
     store.deliver_safe_points(28, 0);
@@ -203,7 +203,7 @@ fn the_next_lock_scan_starts_at_once_after_a_full_batch_unless_no_lock_was_resol
     let numbered = |number| Mutation { key: format!("a{number:05}").into(), ..put.clone() };
     request.mutations = (0..2 * LOCK_BATCH + 1).map(numbered).collect();
     let engine = store.script.world.engine.clone();
-    let view = MvccReader { reader: &engine, safe_point: Tso::ZERO };
+    let view = MvccReader::new(&engine, Tso::ZERO);
     let PrewriteStep::Ready(prewrite_effect) = prewrite(&view, request).unwrap() else { panic!() };
     store.apply(&prewrite_effect.writes);
     // Reports the end of a batch without letting time pass; returns the size of the next.

@@ -42,6 +42,7 @@ pub(crate) fn puts(start: u64, pairs: &[(&str, &str)]) -> Prewrite {
         mode: CommitMode::OnePhase { max_commit_ts: Tso::ZERO },
         assertion_level: Default::default(),
         is_retry: false,
+        known_gap_ts: Tso::ZERO,
         alignment: Default::default(),
         reads: Vec::new(),
     }
@@ -49,7 +50,7 @@ pub(crate) fn puts(start: u64, pairs: &[(&str, &str)]) -> Prewrite {
 
 /// Returns the writes of the prewrite from [`puts`] when it commits at [`NOW`] or later.
 fn writes(world: &World, start: u64, pairs: &[(&str, &str)]) -> WriteBatch {
-    let view = MvccReader { reader: &world.engine, safe_point: Tso::ZERO };
+    let view = MvccReader::new(&world.engine, Tso::ZERO);
     match prewrite(&view, puts(start, pairs)).unwrap() {
         PrewriteStep::NeedsTimestamp(pending_prewrite) => pending_prewrite.finish_at(NOW).writes,
         PrewriteStep::Ready(effect) => panic!("{effect:?}"),
@@ -67,7 +68,7 @@ fn write_from(world: &mut World, id: u64, start: u64, pairs: &[(&str, &str)]) ->
 }
 
 fn read(world: &World, key: &str) -> Option<String> {
-    let view = MvccReader { reader: &world.engine, safe_point: Tso::ZERO };
+    let view = MvccReader::new(&world.engine, Tso::ZERO);
     let found = get(&view, &ReadAt::new(NOW), &Bytes::copy_from_slice(key.as_bytes())).unwrap();
     found.map(|found| String::from_utf8(found.value.to_vec()).unwrap())
 }

@@ -42,6 +42,7 @@ impl Txn {
             mode: CommitMode::TwoPhase,
             assertion_level: AssertionLevel::Off,
             is_retry: false,
+            known_gap_ts: Tso::ZERO,
             alignment: Default::default(),
             reads: Vec::new(),
         })
@@ -109,7 +110,7 @@ pub(crate) struct World {
 
 impl World {
     pub(crate) fn view(&self) -> MvccReader<'_> {
-        MvccReader { reader: &self.engine, safe_point: self.safe_point }
+        MvccReader::new(&self.engine, self.safe_point)
     }
 
     /// Applies a request's writes and returns its result.

@@ -166,10 +166,11 @@ impl ModelCluster {
             mode: CommitMode::OnePhase { max_commit_ts: Tso::ZERO },
             assertion_level: Default::default(),
             is_retry: false,
+            known_gap_ts: Tso::ZERO,
             alignment: Default::default(),
             reads: Vec::new(),
         };
-        let view = MvccReader { reader: &self.engine, safe_point: Tso::ZERO };
+        let view = MvccReader::new(&self.engine, Tso::ZERO);
         let PrewriteStep::NeedsTimestamp(pending) = prewrite(&view, request).unwrap() else {
             panic!("expected the one-phase prewrite to return NeedsTimestamp")
         };

@@ -3,7 +3,7 @@
 //! Such a transaction does not depend on its start timestamp, so a newer commit is no conflict. It
 //! takes effect entirely at its commit timestamp, and any comparison or addition uses the key's
 //! newest value. The start timestamp only identifies it: a retry finds the commit record of an
-//! earlier attempt, and a rollback record rejects it.
+//! earlier attempt, and a rollback record rejects it. So does a later history gap.
 //!
 //! A batch is evaluated in order, each commit against the writes of its predecessors. The results
 //! and the writes equal those of committing one at a time. See
@@ -34,6 +34,8 @@ use super::view::MvccReader;
 pub struct BlindCommit {
     /// The start timestamp, which identifies the transaction.
     pub start_ts: Tso,
+    /// The client knows that no attempt which it sent before this timestamp was applied.
+    pub known_gap_ts: Tso,
     /// The commit timestamp that the client has allocated and proposes.
     pub proposed_commit_ts: Option<Tso>,
     /// The alignment of the commit timestamp.
@@ -179,6 +181,8 @@ impl<'a> Planner<'a> {
             return Ok(outcome);
         }
         self.view.check_start(commit.start_ts)?;
+        let keys = commit.writes.iter().map(|write| &write.key);
+        self.view.check_attempts_retained(keys, (commit.start_ts, commit.known_gap_ts), false)?;
         self.check_unused_starts(commit)?;
         let locks = self.conflicting_locks(commit)?;
         if !locks.is_empty() {

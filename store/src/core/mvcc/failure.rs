@@ -215,6 +215,23 @@ pub enum MvccError {
         /// The region's safe point.
         safe_point: Tso,
     },
+    /// The key's records were changed outside MVCC after the transaction began, so those of an
+    /// earlier attempt may be gone.
+    #[error(
+        "a range deletion, restore or recovery changed {} after transaction {start_ts} began; \
+         if an earlier attempt got no response, its outcome is unknown",
+        key::display(key)
+    )]
+    HistoryGap {
+        /// The transaction's start timestamp.
+        start_ts: Tso,
+        /// The user key in the gap.
+        key: Bytes,
+        /// The end of the gap.
+        gap_ts: Tso,
+        /// Whether the client has said that it sent the request before.
+        is_retry: bool,
+    },
     /// A key or value is out of bounds.
     #[error(transparent)]
     Limit(#[from] OutOfBounds),

@@ -126,6 +126,8 @@ pub struct Prewrite {
     pub assertion_level: AssertionLevel,
     /// Whether the client has sent this request before.
     pub is_retry: bool,
+    /// The client knows that no attempt which it sent before this timestamp was applied.
+    pub known_gap_ts: Tso,
     /// The alignment of a one-phase commit's timestamp.
     pub alignment: Alignment,
     /// The reads that must have the same results at a one-phase commit's timestamp.
@@ -213,6 +215,10 @@ pub fn prewrite(view: &MvccReader<'_>, request: Prewrite) -> Result<PrewriteStep
     if !locked.is_empty() {
         return Ok(PrewriteStep::Ready(TxnEffect::without_writes(PrewriteOutcome::Locked(locked))));
     }
+    // A lock of the transaction shows that it has not committed on that key.
+    let new_keys = planned_locks.iter().filter(|it| !it.is_held).map(|it| &it.key);
+    let since = (request.start_ts, request.known_gap_ts);
+    view.check_attempts_retained(new_keys, since, request.is_retry)?;
     if let Some(error) = assertion {
         return Err(error.into());
     }
@@ -264,6 +270,7 @@ impl PendingPrewrite {
             mode: CommitMode::OnePhase { max_commit_ts: Tso::ZERO },
             assertion_level: AssertionLevel::Off,
             is_retry: false,
+            known_gap_ts: Tso::ZERO,
             alignment: Alignment::default(),
             reads: Vec::new(),
         };

@@ -5,6 +5,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use quorate_engine::{Cf, Direction, EngineError, Reader};
 use quorate_proto::{KeyRange, Tso, key};
+use quorate_wire::change_feed::HistoryGap;
 
 use super::failure::{MvccError, TxnFailure};
 use super::key::{Key, commit_ts_of};
@@ -19,6 +20,8 @@ pub struct MvccReader<'a> {
     pub reader: &'a dyn Reader,
     /// The region's GC safe point. Versions and rollback records up to it may have been collected.
     pub safe_point: Tso,
+    /// The region's history gaps. Records that were written before the end of one may be gone.
+    pub gaps: &'a [HistoryGap],
 }
 
 /// A committed value.
@@ -49,7 +52,12 @@ pub(super) struct CommitHistory {
     pub(super) own_commit_ts: Option<Tso>,
 }
 
-impl MvccReader<'_> {
+impl<'a> MvccReader<'a> {
+    /// Creates a view without history gaps, which matter only to prewrites and rollbacks.
+    pub fn new(reader: &'a dyn Reader, safe_point: Tso) -> Self {
+        Self { reader, safe_point, gaps: &[] }
+    }
+
     pub(super) fn lock(&self, key: &Key) -> Result<Option<Lock>, EngineError> {
         self.reader.get(Cf::Lock, key.encoded())?.map(Lock::decode).transpose()
     }
@@ -66,6 +74,31 @@ impl MvccReader<'_> {
         match start_ts > safe_point {
             true => Ok(()),
             false => Err(MvccError::TooOld { ts: start_ts, safe_point }),
+        }
+    }
+
+    /// Returns the end of the newest history gap that contains the key: [`Tso::MAX`] if it is open,
+    /// and zero if there is none.
+    pub(in crate::core) fn gap_ts(&self, key: &Key) -> Tso {
+        let key = key.encoded();
+        let gaps = self.gaps.iter();
+        let containing = gaps.filter(|it| it.start <= key && (it.end.is_empty() || *key < it.end));
+        containing.map(|gap| Tso(gap.until_ts)).max().unwrap_or_default()
+    }
+
+    /// Rejects a write if a range deletion may have removed the records of an earlier attempt, which
+    /// it would then repeat. `known_gap_ts` excludes the gaps that precede every such attempt.
+    pub(super) fn check_attempts_retained<'k>(
+        &self,
+        keys: impl Iterator<Item = &'k Key>,
+        (start_ts, known_gap_ts): (Tso, Tso),
+        is_retry: bool,
+    ) -> Result<(), MvccError> {
+        match keys.map(|key| (self.gap_ts(key), key)).max_by_key(|(gap_ts, _)| *gap_ts) {
+            Some((gap_ts, key)) if gap_ts > start_ts.max(known_gap_ts) => {
+                Err(MvccError::HistoryGap { start_ts, key: key.user_key(), gap_ts, is_retry })
+            }
+            Some(_) | None => Ok(()),
         }
     }
 

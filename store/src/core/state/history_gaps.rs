@@ -1,6 +1,6 @@
 //! History gaps: key ranges whose transactional data was changed outside MVCC, by a range deletion,
 //! an SST ingestion or an unsafe recovery. A change feed (CDC) cannot report such a change, so it
-//! must fail.
+//! must fail. A prewrite cannot tell whether it repeats an earlier attempt, so it is refused.
 //!
 //! Applying the change adds an *open* gap (one without an end timestamp) to the region's replicated
 //! state, and no feed advances in its range. The leader then *closes* the gap with a fresh end

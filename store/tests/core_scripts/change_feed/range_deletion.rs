@@ -56,7 +56,7 @@ impl Store {
     }
 
     fn value_exists(&self, key: &[u8], at: u64) -> bool {
-        let view = mvcc::MvccReader { reader: &self.world.engine, safe_point: Tso::ZERO };
+        let view = mvcc::MvccReader::new(&self.world.engine, Tso::ZERO);
         mvcc::get(&view, &mvcc::ReadAt::new(Tso(at)), &key.to_vec().into()).unwrap().is_some()
     }
 }

@@ -62,7 +62,7 @@ impl StoreRole {
             }
         }
         if host.cx.has_mutant(Mutant::FeedPassesLocks) {
-            let reader = MvccReader { reader: host.disk, safe_point: Tso::ZERO };
+            let reader = MvccReader::new(host.disk, Tso::ZERO);
             let page = scan_locks(&reader, &KeyRange::new("", ""), 16, |_| true);
             for (_, lock) in page.into_iter().flat_map(|page| page.locks) {
                 request.pushed.push(PushedTxn {

@@ -29,7 +29,7 @@ pub(super) fn record_current(
     keys: &BTreeSet<Vec<u8>>,
     host: &mut Host<'_>,
 ) -> Result<(), EngineError> {
-    let view = MvccReader { reader: host.disk, safe_point: Tso::ZERO };
+    let view = MvccReader::new(host.disk, Tso::ZERO);
     for key in keys {
         let found = versions_of(&view, key)?;
         host.cx.checks.versions.extend(found.into_iter().map(|version| Version {

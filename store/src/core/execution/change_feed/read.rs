@@ -250,7 +250,7 @@ impl ChangeFeeds {
         if !prepare_index(read) {
             return Ok(retry(TOO_MANY_FEEDS));
         }
-        let reader = MvccReader { reader: &*self.engine, safe_point: Tso::ZERO };
+        let reader = MvccReader::new(&*self.engine, Tso::ZERO);
         let page = scan::fill(&read.feed.index, &reader, self.scan_bytes).and_then(|records| {
             self.scanned_records.fetch_add(records as u64, Ordering::Relaxed);
             read_page(read, &reader)

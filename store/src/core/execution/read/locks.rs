@@ -35,7 +35,8 @@ impl ReadPath {
         scan: &LockScan,
     ) -> Result<ResponseCmd, ReadError> {
         let (region, limit) = (permit.region(), permit.max_bytes);
-        let view = MvccReader { reader: &*self.engine.snapshot(), safe_point: Tso::ZERO };
+        let snapshot = self.engine.snapshot();
+        let view = MvccReader::new(&*snapshot, Tso::ZERO);
         let locks =
             mvcc::collect_locks(&view, scan.max_ts, &scan.clipped(permit), scan.limit, limit)?;
         let locks = locks.ok_or(RegionError::ResponseTooLarge { region, limit })?;

@@ -166,7 +166,7 @@ impl RegionSnapshot {
     }
 
     fn view(&self) -> MvccReader<'_> {
-        MvccReader { reader: self.reader.as_ref(), safe_point: self.safe_point }
+        MvccReader::new(self.reader.as_ref(), self.safe_point)
     }
 }
 

@@ -218,7 +218,7 @@ impl ReadPath {
             ReadMode::NonBlocking => &non_blocking,
             ReadMode::Blocking => reader,
         };
-        let found = read(&MvccReader { reader, safe_point: admitted.local.safe_point() });
+        let found = read(&MvccReader::new(reader, admitted.local.safe_point()));
         // Check the safe point again: GC may have removed versions during the read.
         let (ts, safe_point) = (at.ts, admitted.local.safe_point());
         if ts < safe_point {

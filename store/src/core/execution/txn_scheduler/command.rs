@@ -249,7 +249,7 @@ impl TxnCommand {
         region: &KeyRange,
         named: Vec<Key>,
     ) -> Result<Option<LatchScope>, EngineError> {
-        let view = MvccReader { reader, safe_point: Tso::ZERO };
+        let view = MvccReader::new(reader, Tso::ZERO);
         // A deletion depends on the number of history gaps in the whole region.
         let latches_region = matches!(self, TxnCommand::DeleteRange(_));
         match self {
@@ -352,9 +352,10 @@ impl TxnCommand {
                 ResponseCmd::Commit,
             ),
             TxnCommand::BatchRollback { start_ts, keys } => {
+                let gap_ts = keys.iter().map(|key| view.gap_ts(&Key::new(key)).0).max();
                 let reply = |it: Result<(), MvccError>| {
-                    let error = it.err().map(key_error);
-                    BatchRollbackResponse { error, ..Default::default() }
+                    let (error, gap_ts) = (it.err().map(key_error), gap_ts.unwrap_or_default());
+                    BatchRollbackResponse { error, gap_ts, ..Default::default() }
                 };
                 let effect = mvcc::batch_rollback(view, *start_ts, keys);
                 to_evaluation(effect, reply, ResponseCmd::BatchRollback)

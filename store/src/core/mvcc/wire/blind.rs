@@ -30,6 +30,7 @@ pub fn parse_blind_commit(mut request: PrewriteRequest) -> Result<BlindCommit, M
         mutations,
         mode,
         alignment,
+        known_gap_ts,
         ..
     } = parse_prewrite(request)?;
     if for_update_ts.is_some() || mode != (CommitMode::OnePhase { max_commit_ts: Tso::ZERO }) {
@@ -43,7 +44,7 @@ pub fn parse_blind_commit(mut request: PrewriteRequest) -> Result<BlindCommit, M
     };
     let proposed_commit_ts =
         Some(min_commit_ts).filter(|at| *at > start_ts.next() && alignment.allows(*at));
-    Ok(BlindCommit { start_ts, proposed_commit_ts, alignment, writes })
+    Ok(BlindCommit { start_ts, known_gap_ts, proposed_commit_ts, alignment, writes })
 }
 
 fn parse_mutation(mutation: Mutation) -> Result<BlindWrite, MvccError> {

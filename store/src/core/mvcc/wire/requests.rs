@@ -158,6 +158,7 @@ pub fn parse_prewrite(mut request: PrewriteRequest) -> Result<Prewrite, MvccErro
         mode,
         assertion_level,
         is_retry,
+        known_gap_ts: Tso(request.known_gap_ts),
         alignment,
         reads: request.reads,
     })

@@ -85,6 +85,17 @@ pub fn key_error(error: MvccError) -> KeyError {
             };
             KeyError { conflict: Some(conflict), retryable: message, ..KeyError::default() }
         }
+        // Applications run a transaction again after a conflict, so a known retry must not get one.
+        MvccError::HistoryGap { start_ts, key, gap_ts, is_retry: false } => {
+            let conflict = kvrpcpb::WriteConflict {
+                start_ts: start_ts.0,
+                key,
+                conflict_commit_ts: gap_ts.0,
+                reason: write_conflict::Reason::Optimistic.into(),
+                ..kvrpcpb::WriteConflict::default()
+            };
+            KeyError { conflict: Some(conflict), retryable: message, ..KeyError::default() }
+        }
         MvccError::AlreadyExists { key } => {
             KeyError { already_exist: Some(kvrpcpb::AlreadyExist { key }), ..KeyError::default() }
         }
@@ -155,6 +166,7 @@ pub fn key_error(error: MvccError) -> KeyError {
         | MvccError::RolledBack { .. }
         | MvccError::Committed { .. }
         | MvccError::TooOld { .. }
+        | MvccError::HistoryGap { is_retry: true, .. }
         | MvccError::Limit(_)
         | MvccError::Exceeds { .. }
         | MvccError::UnknownValue { .. }
@@ -226,6 +238,7 @@ pub(super) fn pairs(
 /// the Go client exits its process.
 pub fn prewrite_response(result: Result<PrewriteOutcome, MvccError>) -> PrewriteResponse {
     let (mut errors, mut min_commit_ts, mut one_pc_commit_ts) = (Vec::new(), 0, 0);
+    let gap_ts = if let Err(MvccError::HistoryGap { gap_ts, .. }) = &result { gap_ts.0 } else { 0 };
     match result {
         Ok(PrewriteOutcome::Locked(locks)) => {
             errors = locks.into_iter().map(|lock| key_error(MvccError::Locked(lock))).collect();
@@ -236,7 +249,7 @@ pub fn prewrite_response(result: Result<PrewriteOutcome, MvccError>) -> Prewrite
         Ok(PrewriteOutcome::Committed(commit_ts)) => one_pc_commit_ts = commit_ts.0,
         Err(error) => errors.push(key_error(error)),
     }
-    PrewriteResponse { errors, min_commit_ts, one_pc_commit_ts, ..PrewriteResponse::default() }
+    PrewriteResponse { errors, min_commit_ts, one_pc_commit_ts, gap_ts, ..Default::default() }
 }
 
 /// Builds the response to `Commit`.

@@ -58,7 +58,7 @@ pub struct LocalRegion {
     sampler: KeySampler,
     raw: RawRegionState,
     feeds: FeedSubscribers,
-    history_gaps: Mutex<Vec<HistoryGap>>,
+    history_gaps: Mutex<Arc<[HistoryGap]>>,
     safe_point: AtomicU64,
     collected_ts: AtomicU64,
     /// The region version and the timestamp up to which locks were resolved at that version.
@@ -188,11 +188,11 @@ impl LocalRegion {
     }
     /// Returns the ranges that were changed outside MVCC, which leaves a gap in their version
     /// history. Check them after reading: a gap is added before the data changes.
-    pub(in crate::core) fn history_gaps(&self) -> Vec<HistoryGap> {
-        self.history_gaps.lock().clone()
+    pub(in crate::core) fn history_gaps(&self) -> Arc<[HistoryGap]> {
+        Arc::clone(&self.history_gaps.lock())
     }
     pub(in crate::core) fn set_history_gaps(&self, gaps: Vec<HistoryGap>) {
-        *self.history_gaps.lock() = gaps;
+        *self.history_gaps.lock() = gaps.into();
     }
     /// Returns the region's size estimates and counters.
     pub fn stats(&self) -> &LocalRegionStats {

@@ -3,6 +3,7 @@
 
 mod blind;
 mod future_ts;
+mod open_gaps;
 mod reserved;
 mod validation;
 
@@ -83,6 +84,8 @@ enum TxnPhase {
     /// The request waits for a timestamp to record as the end time of the region's `HistoryGap`s
     /// (key ranges changed outside MVCC).
     ClosingGaps(TxnAdmission, LatchHandle),
+    /// A prewrite has proposed to close the gaps, and then starts over: see [`open_gaps`].
+    ClosedGaps(LatchHandle),
     /// A [`KeyDeletion`] of this range waits for its start timestamp.
     StartingDeletion(KeyRange),
     /// The response is ready, provided that the lease still holds.
@@ -366,10 +369,14 @@ impl TxnTask {
         }
         let (now, time_ms) = clock;
         let lease = admission.admitted.local.view().lease(now);
-        let safe_point = admission.admitted.local.safe_point();
+        // Read the gaps first: one is dropped only after the safe point has passed it.
+        let gaps = admission.admitted.local.history_gaps();
+        let view = MvccReader { reader, safe_point: admission.admitted.local.safe_point(), gaps: &gaps };
+        if self.writes_in_open_gap(&view) {
+            return self.start_closing_gaps(runtime, (admission, handle), to_wake);
+        }
         let wait_deadline = *self.wait_deadline.get_or_insert(now + self.lock_wait);
         self.cmd.record_reads(&runtime.concurrency.reads);
-        let view = MvccReader { reader, safe_point };
         let evaluated = self.cmd.evaluate(&view, now < wait_deadline, !self.has_tried_resolving);
         let evaluated = evaluated.and_then(|evaluation| match evaluation {
             Evaluation::Delete(range, _)
@@ -591,7 +598,10 @@ impl TxnTask {
             let Some(timestamp) = timestamp else {
                 return self.fail(runtime, handle, no_timestamp.into(), to_wake);
             };
-            self.phase = TxnPhase::Proposed(handle, None, self.cmd.empty_response());
+            self.phase = match self.is_prewrite() {
+                true => TxnPhase::ClosedGaps(handle),
+                false => TxnPhase::Proposed(handle, None, self.cmd.empty_response()),
+            };
             let command = command::close_history_gaps(admitted.stamp(time_ms), term, timestamp);
             return TxnStep::Propose(self.region(), command);
         }
@@ -659,6 +669,9 @@ impl TxnTask {
         let (handle, memory_lock, response) =
             match std::mem::replace(&mut self.phase, TxnPhase::Finished) {
                 TxnPhase::Opening(handle) => (handle, None, None),
+                TxnPhase::ClosedGaps(handle) => {
+                    return self.on_gaps_closed(runtime, handle, result, to_wake);
+                }
                 TxnPhase::Proposed(handle, memory_lock, response) => {
                     (handle, memory_lock, Some(response))
                 }

@@ -90,7 +90,7 @@ impl UnvalidatedCommit {
         let TxnAdmission { admitted, term } = &self.admission;
         let (region, at) = (&admitted.region, ReadAt::new(self.commit_ts));
         let leadership = Leadership { term: *term, version: region.epoch.version };
-        let view = MvccReader { reader, safe_point: admitted.local.safe_point() };
+        let view = MvccReader::new(reader, admitted.local.safe_point());
         for ValidatedRead { key: user_key, value_hash, commit_ts } in &self.prewrite.request().reads
         {
             let key = Key::new(user_key);
