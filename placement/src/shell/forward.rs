@@ -4,7 +4,6 @@
 //! TiKV's clients request forwarding if they cannot reach the leader, or to spread their
 //! connections. Their target is the leader as this member knows it.
 
-use std::future::ready;
 use std::sync::Arc;
 
 use futures::StreamExt as _;
@@ -14,6 +13,7 @@ use quorate_server::forward::{
     ForwardingPolicy, Upstream, Upstreams, require_version, take_target,
 };
 use quorate_server::listen::Caller;
+use quorate_server::security::require;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::Request;
@@ -141,12 +141,12 @@ impl ForwardingPolicy for MemberForwarding {
             return Ok(None);
         }
         request.headers_mut().remove(FORWARDED_HOST);
-        // End the stream when this member stops, or at the next frame after the caller's role is
-        // revoked.
+        // End the stream when this member stops, and refuse the next frame after the caller's role
+        // is revoked.
         let requirement = rpc_requirement(request.uri().path()).unwrap_or(Requirement::Node);
         let data = axum::body::Body::new(std::mem::take(request.body_mut()))
             .into_data_stream()
-            .take_while(move |_| ready(caller.permissions().check(requirement).is_ok()))
+            .map(move |data| require(&caller, requirement).map_err(axum::Error::new).and(data))
             .take_until(shutdown_signal(&self.service_context));
         *request.body_mut() = Body::new(axum::body::Body::from_stream(data));
         Ok(Some(upstream))

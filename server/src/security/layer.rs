@@ -105,7 +105,10 @@ fn unimplemented(path: &str) -> Status {
 }
 
 /// Checks a requirement, and returns a denial as a gRPC status.
-pub(crate) fn require(caller: &Caller, requirement: Requirement) -> Result<(), Status> {
+///
+/// # Errors
+/// The caller lacks the permission.
+pub fn require(caller: &Caller, requirement: Requirement) -> Result<(), Status> {
     check(caller, requirement).map_err(|denial| match denial {
         AccessDenial::Unauthenticated(message) => Status::unauthenticated(message),
         AccessDenial::Forbidden(_) => Status::permission_denied(denial.to_string()),

@@ -16,8 +16,7 @@ use quorate_proto::tls::{CertificateInfo, Certificates, Dialer};
 use quorate_wire::access::TransportStatus;
 
 pub use config::{ClientAuth, TlsConfig, TlsMode};
-pub(crate) use layer::require;
-pub use layer::{Authorized, authorize_page};
+pub use layer::{Authorized, authorize_page, require};
 
 use crate::metrics::{Counter, Exposition, Gauge};
 use audit::AuditLog;

@@ -1,7 +1,7 @@
 //! Calls that one store relays to another keep the role of their client.
 
 use futures::StreamExt as _;
-use quorate_proto::wire::kvrpcpb::{Context, RawGetRequest, RawPutRequest, RawScanRequest};
+use quorate_proto::wire::kvrpcpb::{Context, RawBatchGetRequest, RawGetRequest, RawPutRequest, RawScanRequest};
 use quorate_proto::wire::tikvpb::BatchCommandsRequest;
 use quorate_proto::wire::tikvpb::batch_commands_request::{Request, request::Cmd as RequestCmd};
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
@@ -115,6 +115,22 @@ async fn a_store_forwards_to_stores_only_and_with_the_callers_role() {
     assert_eq!(status.code(), Code::PermissionDenied, "{status}");
     run("role grant shop=write:shop/");
 
+    // A request over a limit gets the target's own refusal, in a unary call and on a stream.
+    let many = RawBatchGetRequest { keys: vec!["a".into(); 2_000_000], ..Default::default() };
+    let mut refusals = Vec::new();
+    let direct = TikvClient::new(dialer(certs, "shop").dial(&target_address).await.unwrap());
+    for mut client in [direct, shop.clone()] {
+        let unary = client.raw_batch_get(with_metadata(&to_target, many.clone())).await;
+        let (sender, messages) = futures::channel::mpsc::unbounded();
+        let stream = client.batch_commands(with_metadata(&to_target, messages)).await.unwrap();
+        let requests = vec![Request { cmd: Some(RequestCmd::RawBatchGet(many.clone())) }];
+        sender.unbounded_send(BatchCommandsRequest { requests, request_ids: vec![1] }).unwrap();
+        for status in [unary.unwrap_err(), stream.into_inner().message().await.unwrap_err()] {
+            refusals.push((status.code(), status.message().to_owned()));
+        }
+    }
+    assert_eq!(refusals, vec![(Code::OutOfRange, refusals[0].1.clone()); 4]);
+
     // Placement is reachable and has a node's certificate, but it is not a store.
     let admin_name = r#"{"client":["admin"]}"#;
     for (metadata, code) in [
@@ -126,7 +142,10 @@ async fn a_store_forwards_to_stores_only_and_with_the_callers_role() {
         assert_eq!(status.code(), code, "{status}");
     }
 
+    let (_sender, messages) = futures::channel::mpsc::unbounded::<BatchCommandsRequest>();
+    let open = shop.batch_commands(with_metadata(&to_target, messages)).await.unwrap();
     target.kill();
+    assert_eq!(open.into_inner().message().await.unwrap_err().code(), Code::Unavailable);
     let status = shop.raw_get(with_metadata(&to_target, get("shop/4"))).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable, "{status}");
 }

@@ -247,6 +247,12 @@ async fn a_forwarding_follower_enforces_the_callers_role() {
     pd.update_service_gc_safe_point(backup).await.unwrap();
     assert_eq!(cluster.admin.placement().gc_holds().await.unwrap()[0].owner, "shop");
 
+    // A message over the limit gets the same status from the leader and through a follower.
+    let long = pdpb::GetRegionRequest { region_key: vec![0; 5 << 20].into(), ..Default::default() };
+    let direct = PdClient::new(dial(&leader).await).get_region(long.clone()).await.unwrap_err();
+    let relayed = pd.get_region(forwarded(&leader, long)).await.unwrap_err();
+    assert_eq!((relayed.code(), relayed.message()), (tonic::Code::OutOfRange, direct.message()));
+
     // Open streams end when the role is revoked, at the leader and through a follower.
     let query = pdpb::QueryRegionRequest { keys: vec!["k".into()], ..Default::default() };
     let mut streams = Vec::new();
@@ -260,6 +266,6 @@ async fn a_forwarding_follower_enforces_the_callers_role() {
     cluster.role("revoke shop=read");
     for (queries, mut responses) in streams {
         queries.unbounded_send(query.clone()).unwrap();
-        assert_eq!(responses.message().await.ok().flatten(), None);
+        assert_eq!(responses.message().await.unwrap_err().code(), tonic::Code::PermissionDenied);
     }
 }

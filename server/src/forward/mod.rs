@@ -3,13 +3,17 @@
 //! The relay copies HTTP/2 bodies without decoding them, so unary calls and streams work alike and
 //! flow control reaches from end to end. It dials only the servers that its [`ForwardingPolicy`]
 //! names. It adds the caller's identity, which the target trusts only from a node and authorizes
-//! like a direct call. A call is never relayed twice.
+//! like a direct call. A call is never relayed twice. Its status is the target's, or the refusal
+//! that the target would send; only an unreachable target makes it `UNAVAILABLE`.
 //!
 //! Each client connection has its own connection to a target. A shared one would let a client that
 //! does not read use up the flow control window and the target's response quota for all other
 //! clients, and would mix the state that the target keeps per connection.
 
+mod bodies;
+
 use std::collections::BTreeMap;
+use std::error::Error as _;
 use std::future::{poll_fn, ready};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -22,13 +26,14 @@ use quorate_proto::forwarding::{FORWARD_TO, FORWARDED, PADDING};
 use quorate_proto::tls::{endpoint, with_causes};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{HeaderValue, Request, Response};
 use tonic::transport::Channel;
+use tonic::{Status, TimeoutExpired};
 use tower::layer::layer_fn;
 use tower::{Layer, Service};
 
+use self::bodies::{Refusal, unreachable_target};
 use crate::listen::Caller;
 
 /// The metadata key with which TiKV's clients name the target store.
@@ -167,7 +172,7 @@ impl Upstreams {
         let permit =
             Arc::clone(&self.permits).try_acquire_owned().map_err(|_| self.at_limit.clone())?;
         let endpoint = endpoint(&address)
-            .map_err(|error| unreachable_target(&address, &error))?
+            .map_err(|error| transport_failure(&address, &error))?
             .connect_timeout(CONNECT_TIMEOUT)
             .initial_stream_window_size(CALL_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -190,12 +195,13 @@ impl Upstream {
         request.extensions_mut().clear();
         request.headers_mut().insert(FORWARDED_FOR, origin);
         request.headers_mut().insert(FORWARDED, HeaderValue::from_static("1"));
-        let (mut channel, failed) =
-            (self.channel.clone(), |it| unreachable_target(&self.address, &it));
+        let (mut channel, refusal) = (self.channel.clone(), Refusal::default());
+        let request = request.map(|body| refusal.observe(body));
+        let failed = |error| refusal.or_else(|| transport_failure(&self.address, &error));
         poll_fn(|cx| channel.poll_ready(cx)).await.map_err(failed)?;
         let mut response = channel.call(request).await.map_err(failed)?;
         response.headers_mut().insert(FORWARDED, HeaderValue::from_static("1"));
-        Ok(response)
+        Ok(refusal.complete(response, self.address.clone()))
     }
 }
 
@@ -234,10 +240,13 @@ pub(crate) fn restore_caller(request: &mut Request<Body>) -> Result<(), Status> 
     Ok(())
 }
 
-/// TiKV's Go client looks for another placement leader if the message contains `not leader`.
-fn unreachable_target(address: &str, error: &tonic::transport::Error) -> Status {
-    let reason = with_causes(error.to_string(), error);
-    Status::unavailable(format!("not leader, and cannot forward to {address}: {reason}"))
+/// Returns the status of a call that got no response from the target.
+fn transport_failure(address: &str, error: &tonic::transport::Error) -> Status {
+    // The channel enforces the caller's `grpc-timeout`, for which a server sends this status.
+    match error.source().and_then(|cause| cause.downcast_ref::<TimeoutExpired>()) {
+        Some(expired) => Status::cancelled(expired.to_string()),
+        None => unreachable_target(address, &with_causes(error.to_string(), error)),
+    }
 }
 
 /// Returns the value of [`FORWARDED_FOR`] for a client.
