@@ -93,7 +93,7 @@ fn check_upgrade_with_feed(commit: &str) {
     // A feed that starts before the upgrade resumes after it.
     let watch_stderr = up.run(&["kv", "watch", "--txn", "--limit", "0"]).with_code(0).stderr;
     let position = &watch_stderr[watch_stderr.rfind("--").unwrap()..];
-    stdout_of("settings set cluster_version=15");
+    stdout_of("settings set cluster_version=16");
     up.down().with_code(0);
     up.up(&[]).with_code(0);
     check();
