@@ -13,6 +13,9 @@ pub const KNOWN_VERSION: u32 = 16;
 /// The first cluster version in which a region can raise its epoch above that of a discarded
 /// history. Older stores would skip the command.
 pub const RAISED_EPOCHS_SINCE: u32 = 16;
+/// The first cluster version in which a watch log keeps the changes of quiet keys beyond its size
+/// limit. Older stores would drop them, so replicas would diverge.
+pub const THINNED_HISTORY_SINCE: u32 = 16;
 /// The first cluster version with aligned commit timestamps, and with commit timestamps in reads.
 /// Older stores would ignore both options.
 pub const ALIGNED_COMMITS_SINCE: u32 = 15;

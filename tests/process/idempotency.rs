@@ -105,3 +105,18 @@ async fn named_operation_reports_its_status() {
     );
     assert_eq!(other.status().await.unwrap(), OperationStatus::Failed);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quiet_key_keeps_its_history_while_others_exceed_the_limit() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    let client = cluster.client().await.with_deadline(RECOVERY_TIMEOUT);
+    let busy = client.watch(prefix("cache/")).await.unwrap().revision();
+    let quiet = client.watch(prefix("config/")).await.unwrap().revision();
+    client.put("config/mode", "on").await.unwrap();
+    for _ in 0..20 {
+        client.put("cache/1", vec![7; 4 << 20]).await.unwrap();
+    }
+    let put = WatchEvent::Put { key: "config/mode".into(), value: "on".into() };
+    assert_eq!(next(&mut client.resume_watch(&quiet)).await, put);
+    assert!(matches!(next(&mut client.resume_watch(&busy)).await, WatchEvent::Missed { .. }));
+}

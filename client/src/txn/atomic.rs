@@ -242,7 +242,8 @@ impl Client {
         write: &AtomicWrite,
     ) -> TxnResult<Option<AtomicOutcome>> {
         // The transaction takes no lock, so it is never reported as alive.
-        let TxnOutcome::Committed(at) = self.determine_outcome(start, &write.key, &[]).await? else {
+        let TxnOutcome::Committed(at) = self.determine_outcome(start, &write.key, &[]).await?
+        else {
             return Ok(None);
         };
         let (at, mut sum) = (Timestamp::from_u64(at.0), None);

@@ -238,7 +238,8 @@ impl Committer {
     /// Returns the keys besides the primary whose records decide the outcome.
     pub(super) fn deciding_secondaries(&self, all: &[Mutation]) -> Vec<Bytes> {
         let keys = all.iter().map(|mutation| &mutation.key);
-        let decides = |key: &&Bytes| self.protocol == CommitProtocol::Async && **key != self.primary;
+        let decides =
+            |key: &&Bytes| self.protocol == CommitProtocol::Async && **key != self.primary;
         keys.filter(decides).cloned().collect()
     }
 

@@ -8,8 +8,9 @@ use parking_lot::Mutex;
 use quorate_proto::Tso;
 use quorate_wire::{
     kvrpcpb::{
-        BatchRollbackRequest, CheckSecondaryLocksRequest, CheckTxnStatusRequest, CheckTxnStatusResponse, Context,
-        LockInfo, PessimisticRollbackRequest, ResolveLockRequest, TxnContext,
+        BatchRollbackRequest, CheckSecondaryLocksRequest, CheckTxnStatusRequest,
+        CheckTxnStatusResponse, Context, LockInfo, PessimisticRollbackRequest, ResolveLockRequest,
+        TxnContext,
     },
     tikvpb::batch_commands_request::request::Cmd as RequestCmd,
 };

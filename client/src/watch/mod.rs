@@ -77,8 +77,8 @@ pub enum WatchEvent {
         /// The deleted range, clipped to the watched range and to one region.
         range: KeyRange,
     },
-    /// The watch fell behind a region's retained history (one hour, 64 MiB) and continues from the
-    /// present. Re-read the keys of `range`.
+    /// The watch fell behind a region's retained history (one hour, or 64 MiB if its own keys are
+    /// busy) and continues from the present. Re-read the keys of `range`.
     Missed {
         /// The range in which changes may have been skipped.
         range: KeyRange,

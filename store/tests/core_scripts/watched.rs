@@ -6,14 +6,16 @@ use quorate_client::{WatchEvent, only, watch::Cursors};
 use quorate_consensus::time::Instant;
 use quorate_engine::Cf;
 use quorate_proto::KeyRange;
-use quorate_proto::limits::{KEPT_HISTORY_SINCE, KNOWN_VERSION, SPARSE_FEEDS_SINCE};
+use quorate_proto::limits::{
+    KEPT_HISTORY_SINCE, KNOWN_VERSION, SPARSE_FEEDS_SINCE, THINNED_HISTORY_SINCE,
+};
 use quorate_proto::wire::raw::WatchResponse;
 use quorate_store::core::ApplyResponse;
 use quorate_store::core::execution::read::WatchPolls;
 use quorate_store::core::format::keys;
 use quorate_store::core::request::{ClientRequest, RequestKind, to_wire};
 use quorate_store::core::state::journal::{watch_log, watched};
-use quorate_wire::kvrpcpb::RawPutRequest;
+use quorate_wire::kvrpcpb::{KvPair, RawBatchPutRequest, RawPutRequest};
 use quorate_wire::raw::{Cursor, WatchRequest};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
@@ -35,13 +37,17 @@ impl Script {
         Self { world: World::new(vec![region(1, "", "")]), version, time_ms: NOW }
     }
 
-    fn write(&mut self, id: u64, request: RequestCmd) {
+    fn command(&self, id: u64, request: RequestCmd) -> Bytes {
         self.world.lead(id);
         self.world.directory().set_cluster_version(self.version);
         let Some((_, Ok(ClientRequest::Write(write)))) = ClientRequest::parse(request) else {
             panic!("expected a write")
         };
-        let command = write.prepare_command(&self.world.directory(), self.time_ms).unwrap().1;
+        write.prepare_command(&self.world.directory(), self.time_ms).unwrap().1
+    }
+
+    fn write(&mut self, id: u64, request: RequestCmd) {
+        let command = self.command(id, request);
         let result = self.world.apply(id, command).1;
         assert!(!matches!(result, ApplyResponse::Refused(_)), "{result:?}");
     }
@@ -74,6 +80,25 @@ impl Script {
             (Some(context(&self.world.region(id))), vec![7; (1 << 20) - 64].into());
         let put = RawPutRequest { context, key: key.into(), value, ..Default::default() };
         (0..count).for_each(|_| self.write(id, RequestCmd::RawPut(put.clone())));
+    }
+
+    /// Returns commands that put 80 MiB, in values of `kib` KiB, to the keys that `key` names.
+    fn flood_commands(&self, id: u64, kib: usize, key: impl Fn(usize) -> String) -> Vec<Bytes> {
+        let (context, value) = (Some(context(&self.world.region(id))), vec![7; kib << 10]);
+        let (value, per_batch) = (Bytes::from(value), 1_024 / kib);
+        let pair = |at| KvPair { key: key(at).into(), value: value.clone(), ..Default::default() };
+        let batch = |number| {
+            let pairs = (number * per_batch..).take(per_batch).map(pair).collect();
+            let put = RawBatchPutRequest { context, pairs, ..Default::default() };
+            self.command(id, RequestCmd::RawBatchPut(put))
+        };
+        (0..80).map(batch).collect()
+    }
+
+    fn flood(&mut self, id: u64, kib: usize, key: impl Fn(usize) -> String) {
+        for command in self.flood_commands(id, kib, key) {
+            assert_eq!(self.world.apply(id, command).1, ApplyResponse::Done);
+        }
     }
 
     fn merge_into_first(&mut self, source: u64) {
@@ -235,4 +260,64 @@ fn writes_to_another_region_do_not_count_against_the_size_limit() {
         assert_eq!(script.replay(only("z")), replayed);
         assert_eq!(script.replay(only("a")), None);
     }
+}
+
+#[test]
+fn busy_keys_do_not_cost_a_quiet_range_its_changes() {
+    for (version, replayed) in [(THINNED_HISTORY_SINCE - 1, None), (THINNED_HISTORY_SINCE, Some(3))]
+    {
+        let mut script = Script::new(version);
+        script.watch(1, KeyRange::default());
+        // This key lies among thousands of busy ones, each with fewer bytes than its own.
+        script.watch(1, only("k/5000+"));
+        script.put_mebibytes(1, "k/5000+", 1);
+        script.world.restart();
+        script.flood(1, 4, |at| format!("k/{}", at * 7 % 9_000));
+        script.world.split(1, vec![child(7, "m")]);
+        script.time_ms += watch_log::RETENTION_MS / 2;
+        script.put_mebibytes(7, "k/5000+", 1);
+        script.flood(7, 4, |at| format!("k/{}", at * 7 % 9_000));
+        script.merge_into_first(7);
+        script.put_mebibytes(1, "k/5000+", 1);
+        assert_eq!(script.replay(only("k/5000+")), replayed);
+        assert_eq!(script.replay(KeyRange::with_prefix(&b"k/"[..])), None);
+
+        script.time_ms += 2 * watch_log::RETENTION_MS;
+        script.write_is_recorded(1, "a");
+        assert!(dump(&script.world.engine, Cf::Journal).is_empty());
+    }
+}
+
+#[test]
+fn a_quiet_prefix_keeps_its_changes_among_too_many_watched_keys() {
+    let (mut script, quiet) = (Script::new(KNOWN_VERSION), KeyRange::with_prefix(&b"config/"[..]));
+    script.watch(1, quiet.clone());
+    for number in 0..watched::LOG_LIMITS.0 + 10 {
+        script.watch(1, only(format!("cache/{number:05}")));
+    }
+    for _ in 0..3 {
+        assert!(script.write_is_recorded(1, "config/mode"));
+        script.flood(1, 16, |at| format!("cache/{at:05}"));
+        script.time_ms += watch_log::RETENTION_MS / 4;
+    }
+    assert_eq!(script.replay(quiet), Some(3));
+    let bytes: usize = dump(&script.world.engine, Cf::Journal).values().map(Vec::len).sum();
+    assert!(bytes < 90 << 20, "{bytes} bytes of history");
+}
+
+#[test]
+fn thinned_history_does_not_depend_on_how_a_replica_batches_its_writes() {
+    let journals = [1, 15, 80].map(|entries| {
+        let mut script = Script::new(KNOWN_VERSION);
+        script.watch(1, KeyRange::default());
+        script.write_is_recorded(1, "quiet");
+        let flood = script.flood_commands(1, 1_024, |at| format!("k/{}", at % 8));
+        for commands in flood.chunks(entries).chain(flood[..30].chunks(entries)) {
+            let task = script.world.task(1, commands);
+            script.world.try_apply(vec![task]).0.unwrap();
+        }
+        assert_eq!(script.replay(only("quiet")), Some(1));
+        dump(&script.world.engine, Cf::Journal)
+    });
+    assert!(journals.iter().all(|journal| *journal == journals[0]));
 }

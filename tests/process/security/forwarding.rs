@@ -1,7 +1,9 @@
 //! Calls that one store relays to another keep the role of their client.
 
 use futures::StreamExt as _;
-use quorate_proto::wire::kvrpcpb::{Context, RawBatchGetRequest, RawGetRequest, RawPutRequest, RawScanRequest};
+use quorate_proto::wire::kvrpcpb::{
+    Context, RawBatchGetRequest, RawGetRequest, RawPutRequest, RawScanRequest,
+};
 use quorate_proto::wire::tikvpb::BatchCommandsRequest;
 use quorate_proto::wire::tikvpb::batch_commands_request::{Request, request::Cmd as RequestCmd};
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;

@@ -7,7 +7,7 @@
 
 use bytes::Bytes;
 use quorate_consensus::multi_raft::RaftOptions;
-use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::limits::{ALIGNED_COMMITS_SINCE, KNOWN_VERSION};
 use quorate_proto::{KeyRange, memcomparable};
 use quorate_store::core::SplitOptions;
 use rand::Rng;
@@ -463,7 +463,7 @@ impl SimSettings {
         match (self.raise_at, self.txn_clients + self.single_writers) {
             (0, _) => KNOWN_VERSION,
             (_, 0) => OLDEST_RELEASED_VERSION,
-            (_, _) => KNOWN_VERSION - 1,
+            (_, _) => ALIGNED_COMMITS_SINCE - 1,
         }
     }
 

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_proto::RegionId;
 use quorate_proto::limits::{
     self, COMPARE_AND_DELETE_SINCE, KEPT_HISTORY_SINCE, MAX_BATCH_ITEMS, RAW_EXTENSIONS_SINCE,
-    SPARSE_FEEDS_SINCE, TIMED_WATCH_SINCE,
+    SPARSE_FEEDS_SINCE, THINNED_HISTORY_SINCE, TIMED_WATCH_SINCE,
 };
 use quorate_wire::command::{Command, Expected, Increment, Write, command::Raw};
 use quorate_wire::kvrpcpb::Context;
@@ -221,6 +221,7 @@ impl RawWrite {
                     keeps_holes: version >= SPARSE_FEEDS_SINCE,
                     records_times: *is_timed,
                     keeps_history: version >= KEPT_HISTORY_SINCE,
+                    thins_history: version >= THINNED_HISTORY_SINCE,
                     ..empty()
                 })
             }

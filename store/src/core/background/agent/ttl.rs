@@ -14,7 +14,7 @@ use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_engine::{Cf, EngineError, Reader};
 use quorate_proto::RegionId;
-use quorate_proto::limits::KEPT_HISTORY_SINCE;
+use quorate_proto::limits::{KEPT_HISTORY_SINCE, THINNED_HISTORY_SINCE};
 use quorate_wire::command::{Command, Expire, command::Raw};
 
 use super::orders::ProposalPurpose;
@@ -161,9 +161,13 @@ impl Agent {
         now: Instant,
     ) {
         let (region, stamp) = (admitted.region.id, admitted.stamp(time_ms));
-        let keeps_history = matches!(raw, Some(Raw::RenewFeed(_)))
-            && self.directory.version() >= KEPT_HISTORY_SINCE;
-        let command = command::encode(Command { raw, keeps_history, ..command::stamped(stamp) });
+        let (renews, version) = (matches!(raw, Some(Raw::RenewFeed(_))), self.directory.version());
+        let command = command::encode(Command {
+            raw,
+            keeps_history: renews && version >= KEPT_HISTORY_SINCE,
+            thins_history: renews && version >= THINNED_HISTORY_SINCE,
+            ..command::stamped(stamp)
+        });
         let command = command.expect("the keys of one step fit into a command");
         let call = self.propose(region, ProposalPurpose::Housekeeping, now);
         self.ttl.busy.insert(region);

@@ -221,18 +221,21 @@ impl WatchPoll {
     fn take(&mut self, page: &FeedPage) -> Option<WatchResponse> {
         let keys = KeyRange::new(self.cursor.start.clone(), self.cursor.end.clone());
         let (mut update, mut bytes) = (WatchResponse::default(), 0);
+        let revision = self.cursor.revision;
+        let (timed_from, has_lost) = match &page.record.thinned {
+            Some(span) => (span.timed_from, watch_log::has_lost(span, &keys, revision)),
+            None => (if page.record.times.is_empty() { page.end() } else { 0 }, false),
+        };
         // A timed watch treats changes recorded without times as missed, because they lack TTLs.
-        let lacks_times =
-            self.is_timed && page.record.times.is_empty() && self.cursor.revision < page.end();
-        if lacks_times || !page.has(&self.cursor) {
+        if has_lost || (self.is_timed && revision < timed_from) || !page.has(&self.cursor) {
             update.next.push(watch_log::unsubscribed_cursor(keys.start, keys.end));
             return Some(update);
         }
-        for change in page.changes(&keys, self.cursor.revision) {
+        for (at, change) in page.changes(&keys, revision) {
             bytes += change.key.len() + change.value.len() + PAIR_OVERHEAD;
             self.cursor.revision = change.revision + 1;
             if self.is_timed {
-                self.times.push(page.record.times[(change.revision - page.from.revision) as usize]);
+                self.times.push(page.record.times[at]);
             }
             update.changes.push(change);
             if bytes >= self.limit_bytes {
@@ -269,9 +272,12 @@ impl FeedPage {
         Self { from, record, by_key, range_deletions: ranges }
     }
 
-    /// Returns the revision after the page's last change.
+    /// Returns the first revision that the page does not cover.
     fn end(&self) -> u64 {
-        self.from.revision + self.record.changes.len() as u64
+        match &self.record.thinned {
+            Some(span) => span.last_revision + 1,
+            None => self.from.revision + self.record.changes.len() as u64,
+        }
     }
 
     fn has(&self, cursor: &Cursor) -> bool {
@@ -280,14 +286,16 @@ impl FeedPage {
         cursor.feed_start == self.from.feed_start && revisions.contains(&cursor.revision)
     }
 
-    /// Returns the changes to `keys` from `revision` on, in log order.
-    fn changes(&self, keys: &KeyRange, revision: u64) -> impl Iterator<Item = Change> {
+    /// Returns the changes to `keys` from `revision` on, in log order and with their indexes.
+    fn changes(&self, keys: &KeyRange, revision: u64) -> impl Iterator<Item = (usize, Change)> {
         let changes = &self.record.changes;
         let first = self.by_key.partition_point(|at| changes[*at].key < keys.start);
         let inside = self.by_key[first..].iter().take_while(|at| keys.contains(&changes[**at].key));
         let mut positions: Vec<usize> = inside.chain(&self.range_deletions).copied().collect();
         positions.retain(|at| changes[*at].revision >= revision);
         positions.sort_unstable();
-        positions.into_iter().filter_map(|at| watch_log::clip_change(&changes[at], keys))
+        positions
+            .into_iter()
+            .filter_map(|at| Some((at, watch_log::clip_change(&changes[at], keys)?)))
     }
 }

@@ -118,6 +118,7 @@ impl<T> ApplyBatch<T> {
             Err(error)
         } else {
             slot.journal.feed.keeps_history |= command.keeps_history;
+            slot.journal.feed.thins_history |= command.thins_history;
             slot.raise_safe_point(command.safe_point);
             if command.close_gaps_ts != 0 {
                 slot.change_gaps(|all| history_gaps::close(all, command.close_gaps_ts));

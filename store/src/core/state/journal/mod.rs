@@ -88,7 +88,7 @@ impl RegionJournal {
         batch: &mut WriteBatch,
     ) -> Result<(), EngineError> {
         self.feed.load(reader)?;
-        self.feed.trim(time_ms, batch);
+        self.feed.trim(time_ms, reader, batch)?;
         self.operations.trim(time_ms, reader, batch)
     }
 

@@ -2,9 +2,10 @@
 //!
 //! The smallest range that covers it is stored with the applied index. From cluster version
 //! 10 the set may have gaps (*holes*) between its ranges. It is then also stored as a log of added
-//! ranges, which is loaded on first use.
+//! ranges, which is loaded on first use. From version 16 that log also has the ranges that lie inside
+//! others, because the watch log is thinned along their bounds.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use bytes::Bytes;
 use prost::Message;
@@ -28,6 +29,8 @@ pub(super) struct WatchedKeys {
     /// Number of ranges in the log, or 0 if the whole covering range is watched.
     pub(super) logged: u64,
     logged_bytes: usize,
+    /// The start and end of each range in the log. Empty until loaded.
+    subscriptions: BTreeSet<(Bytes, Bytes)>,
     /// Disjoint ranges by start key. Empty until loaded.
     ranges: BTreeMap<Bytes, KeyRange>,
     /// The single-key ranges, hashed because every write checks them and a tree lookup misses the
@@ -37,7 +40,7 @@ pub(super) struct WatchedKeys {
 }
 
 /// Returns the smallest range that contains both.
-fn bounding_range(one: &KeyRange, other: &KeyRange) -> KeyRange {
+pub(super) fn bounding_range(one: &KeyRange, other: &KeyRange) -> KeyRange {
     let is_open = one.end.is_empty() || other.end.is_empty();
     let end = if is_open { Bytes::new() } else { (&one.end).max(&other.end).clone() };
     KeyRange::new((&one.start).min(&other.start).clone(), end)
@@ -53,6 +56,7 @@ impl WatchedKeys {
             until_ms,
             logged,
             logged_bytes: 0,
+            subscriptions: BTreeSet::new(),
             ranges,
             single_keys: single,
         };
@@ -86,6 +90,7 @@ impl WatchedKeys {
             let stored = stored.ok_or_else(|| corrupt(what, &"a range is missing"))?;
             let range = kvrpcpb::KeyRange::decode(stored).map_err(|error| corrupt(what, &error))?;
             self.logged_bytes += range.start_key.len() + range.end_key.len();
+            self.subscriptions.insert((range.start_key.clone(), range.end_key.clone()));
             self.insert(KeyRange::new(range.start_key, range.end_key));
         }
         Ok(())
@@ -93,6 +98,26 @@ impl WatchedKeys {
 
     pub(super) fn ranges(&self) -> impl Iterator<Item = &KeyRange> {
         self.loaded().values()
+    }
+
+    /// Returns the ranges as they were added, if they are logged.
+    pub(super) fn subscriptions(&self) -> impl Iterator<Item = &(Bytes, Bytes)> {
+        self.subscriptions.iter()
+    }
+
+    /// Logs `keys`, which are already watched, as a range of their own if the log has room.
+    pub(super) fn distinguish(&mut self, keys: KeyRange, batch: &mut WriteBatch) {
+        let is_known = self.subscriptions.contains(&(keys.start.clone(), keys.end.clone()));
+        if !is_known && keys != self.covering_range && self.has_room() {
+            if self.logged == 0 {
+                self.log(self.covering_range.clone(), batch);
+            }
+            self.log(keys, batch);
+        }
+    }
+
+    fn has_room(&self) -> bool {
+        self.logged < LOG_LIMITS.0 && self.logged_bytes < LOG_LIMITS.1
     }
 
     pub(super) fn contains(&self, key: &[u8]) -> bool {
@@ -111,7 +136,7 @@ impl WatchedKeys {
         let before = std::mem::take(&mut self.covering_range);
         self.covering_range = bounding_range(&before, &keys);
         self.insert(keys.clone());
-        if keeps_holes && self.logged < LOG_LIMITS.0 && self.logged_bytes < LOG_LIMITS.1 {
+        if keeps_holes && self.has_room() {
             if self.logged == 0 {
                 self.log(before, batch);
             }
@@ -161,6 +186,7 @@ impl WatchedKeys {
 
     fn log(&mut self, KeyRange { start, end }: KeyRange, batch: &mut WriteBatch) {
         self.logged_bytes += start.len() + end.len();
+        self.subscriptions.insert((start.clone(), end.clone()));
         let range = kvrpcpb::KeyRange { start_key: start, end_key: end };
         batch.put(Cf::Journal, self.key(self.logged), range.encode_to_vec());
         self.logged += 1;

@@ -5,31 +5,37 @@
 //! key's revisions therefore only increase, and a revision without a record means that changes were
 //! missed.
 //!
-//! The size limit applies to each watch log by itself, so a split or merge removes no record.
+//! The size limit applies to each watch log by itself, so a split or merge removes no record. The
+//! records beyond it are [thinned](thinning), and expire only by age.
 
 mod ended;
+mod thinning;
 
+use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_engine::{Cf, Direction, EngineError, Reader, WriteBatch};
+use quorate_engine::{Cf, Direction, EngineError, Op, Reader, WriteBatch};
 use quorate_proto::KeyRange;
 use quorate_wire::command::{FeedRecord, FeedState, feed_state::Segment};
 use quorate_wire::raw::{Change, ChangeTime, Cursor, change::Kind};
 
 use self::ended::EndedSegments;
+pub(in crate::core) use self::thinning::has_lost;
 use super::watched::WatchedKeys;
 use crate::core::format::keys::corrupt;
 use crate::core::format::value::NEVER;
 
 /// Retention of changes, and how long recording continues after the last watcher leaves.
 pub const RETENTION_MS: u64 = 3_600_000;
-/// A change is retained until this many bytes of changes follow it in its watch log.
+/// Every change is retained until this many bytes of changes follow it in its watch log.
 pub const RETENTION_BYTES: u64 = 64 << 20;
 /// Records are trimmed in segments. Each covers `1 / SEGMENT_DIVISOR` of the retention time or
 /// size.
 const SEGMENT_DIVISOR: u64 = 12;
+/// The size at which a segment ends, and the limit of a thinned one.
+const SEGMENT_BYTES: u64 = RETENTION_BYTES / SEGMENT_DIVISOR;
 /// Lifetime of a subscription or a renewal.
 const SUBSCRIPTION_MS: u64 = RETENTION_MS + RETENTION_MS / SEGMENT_DIVISOR;
 /// Maximum number of segments without [`WatchLog::keeps_history`], where they include inherited
@@ -48,6 +54,8 @@ pub(in crate::core) struct WatchLog {
     /// this watch log and for the region's history gaps. A command sets it, and it is never
     /// cleared.
     pub(in crate::core) keeps_history: bool,
+    /// The same for `THINNED_HISTORY_SINCE`. It implies `keeps_history`.
+    pub(in crate::core) thins_history: bool,
     /// Changes made by the entry being applied.
     changes: Vec<(Change, ChangeTime)>,
     /// Whether each change is stored with its write time and expiry time.
@@ -68,6 +76,7 @@ impl WatchLog {
             is_timed,
             keeps_history,
             oldest_ended_ms,
+            thins_history,
         } = state.unwrap_or_default();
         let watched = (until_ms != 0).then(|| {
             WatchedKeys::new(region.start.clone(), KeyRange { start, end }, until_ms, ranges)
@@ -75,6 +84,7 @@ impl WatchLog {
         Self {
             ended: EndedSegments::new(region.start.clone(), oldest_ended_ms),
             keeps_history,
+            thins_history,
             region,
             revision,
             watched,
@@ -101,6 +111,7 @@ impl WatchLog {
                 is_timed: self.is_timed,
                 keeps_history: self.keeps_history,
                 oldest_ended_ms: self.ended.oldest_ms,
+                thins_history: self.thins_history,
             }
         })
     }
@@ -158,7 +169,10 @@ impl WatchLog {
         let first =
             || WatchedKeys::with_range(self.region.start.clone(), keys.clone(), keeps_holes, batch);
         let watched = self.watched.get_or_insert_with(first);
-        watched.add(keys, keeps_holes, batch);
+        watched.add(keys.clone(), keeps_holes, batch);
+        if self.thins_history {
+            watched.distinguish(keys, batch);
+        }
         watched.until_ms = watched.until_ms.max(until_ms);
     }
 
@@ -213,7 +227,7 @@ impl WatchLog {
         if !self.changes.is_empty() {
             let (changes, times) = std::mem::take(&mut self.changes).into_iter().unzip();
             let times = if self.is_timed { times } else { Vec::new() };
-            self.write(&FeedRecord { changes, times, successors: Vec::new() }, time_ms, batch);
+            self.write(&FeedRecord { changes, times, ..FeedRecord::default() }, time_ms, batch);
         }
     }
 
@@ -224,15 +238,20 @@ impl WatchLog {
             (super::key(&feed_start, RECORD_KEY_TAG, last_revision), record.encode_to_vec());
         let open_segment = self.segments.pop_if(|last| {
             last.feed_start == feed_start
-                && last.bytes < RETENTION_BYTES / SEGMENT_DIVISOR
-                && last.time_ms / (RETENTION_MS / SEGMENT_DIVISOR)
-                    == time_ms / (RETENTION_MS / SEGMENT_DIVISOR)
+                && last.bytes < SEGMENT_BYTES
+                && period(last.time_ms) == period(time_ms)
         });
         // The length of the region's start key must not affect the retention.
         let key_bytes = if self.keeps_history { 0 } else { key.len() };
         let bytes = open_segment.map_or(0, |open_segment| open_segment.bytes)
             + (key_bytes + record.len()) as u64;
-        self.segments.push(Segment { feed_start, last_revision, time_ms, bytes });
+        self.segments.push(Segment {
+            feed_start,
+            last_revision,
+            time_ms,
+            bytes,
+            is_thinned: false,
+        });
         batch.put(Cf::Journal, key, record);
     }
 
@@ -242,7 +261,12 @@ impl WatchLog {
         oldest_ms.map_or(NEVER, |oldest_ms| oldest_ms + RETENTION_MS)
     }
 
-    pub(super) fn trim(&mut self, time_ms: u64, batch: &mut WriteBatch) {
+    pub(super) fn trim(
+        &mut self,
+        time_ms: u64,
+        reader: &dyn Reader,
+        batch: &mut WriteBatch,
+    ) -> Result<(), EngineError> {
         // End an expired subscription now, or the next watcher would revive all its ranges. If the
         // ranges are not stored individually (`logged` is 0), other replicas may run an older
         // release, which ends it only at the next write to a watched key. Do the same then, so that
@@ -251,15 +275,64 @@ impl WatchLog {
             self.check_subscription(time_ms, batch);
         }
         self.ended.trim(time_ms, batch);
-        while self.trim_ms() < time_ms || self.is_too_large() {
-            let oldest = self.segments.remove(0);
-            delete_records(&oldest, self.ended.next_revision(&oldest.feed_start), batch);
+        while self.trim_ms() < time_ms {
+            self.delete_segment(0, batch);
         }
+        while self.is_too_large() {
+            let oldest = self.thinned_count();
+            // A region may have inherited segments from before it kept its history.
+            match self.thins_history && self.segments[oldest].feed_start == self.region.start {
+                true => self.thin_segment(oldest, reader, batch)?,
+                false => self.delete_segment(oldest, batch),
+            }
+        }
+        Ok(())
     }
 
-    /// Returns true if the size limit allows the removal of the oldest segment.
+    fn delete_segment(&mut self, index: usize, batch: &mut WriteBatch) {
+        let segment = self.segments.remove(index);
+        delete_records(&segment, self.ended.next_revision(&segment.feed_start), batch);
+    }
+
+    /// Thins the oldest whole segment, together with the thinned one of the same period. Each period
+    /// therefore has at most one thinned segment.
+    fn thin_segment(
+        &mut self,
+        index: usize,
+        reader: &dyn Reader,
+        batch: &mut WriteBatch,
+    ) -> Result<(), EngineError> {
+        let segment = self.segments[index].clone();
+        let earlier = self.segments[..index]
+            .partition_point(|it| period(it.time_ms) < period(segment.time_ms));
+        let first = match self.segments[..earlier].last() {
+            Some(previous) => previous.last_revision + 1,
+            None => self.ended.next_revision(&segment.feed_start),
+        };
+        let records = read_segment(&segment, first, reader, batch)?;
+        let subscriptions = self.watched.iter().flat_map(WatchedKeys::subscriptions);
+        let bounds = subscriptions.flat_map(|(start, end)| [start, end]).collect();
+        let thinned = thinning::thin(records, &bounds, SEGMENT_BYTES as usize);
+        delete_records(&segment, first, batch);
+        let thinned = thinned.map(|record| {
+            let key = super::key(&segment.feed_start, RECORD_KEY_TAG, segment.last_revision);
+            let record = record.encode_to_vec();
+            let bytes = record.len() as u64;
+            batch.put(Cf::Journal, key, record);
+            Segment { bytes, is_thinned: true, ..segment }
+        });
+        self.segments.splice(earlier..=index, thinned);
+        Ok(())
+    }
+
+    /// Returns the number of thinned segments, which precede all others.
+    fn thinned_count(&self) -> usize {
+        self.segments.partition_point(|segment| segment.is_thinned)
+    }
+
+    /// Returns true if the size limit allows the removal of the oldest whole segment.
     fn is_too_large(&self) -> bool {
-        let sizes = self.segments.iter().map(|segment| segment.bytes);
+        let sizes = self.segments[self.thinned_count()..].iter().map(|segment| segment.bytes);
         match self.keeps_history {
             true => sizes.skip(1).sum::<u64>() > RETENTION_BYTES,
             false => sizes.len() > MAX_SEGMENTS || sizes.sum::<u64>() > RETENTION_BYTES,
@@ -291,17 +364,25 @@ impl WatchLog {
             segments.extend(old.ended.replace(Vec::new(), batch));
         }
         let keeps_history = before.iter().any(|old| old.keeps_history);
+        let thins_history = before.iter().any(|old| old.thins_history);
         let last = before.iter().map(|old| old.revision + u64::from(old.is_watched())).max();
         let new = |range: &KeyRange| Self {
             revision: last.unwrap_or(0),
             keeps_history,
+            thins_history,
             ..Self::new(range.clone(), None)
         };
         let mut parts: Vec<Self> = after.iter().map(new).collect();
         for old in before {
             old.flush(time_ms, batch);
             if let Some(watched) = old.watched.take() {
-                for keys in watched.ranges() {
+                let added =
+                    watched.subscriptions().cloned().map(|(start, end)| KeyRange { start, end });
+                let ranges = match thins_history && watched.logged > 0 {
+                    true => Vec::from_iter(added),
+                    false => watched.ranges().cloned().collect(),
+                };
+                for keys in &ranges {
                     for part in &mut parts {
                         part.watch(keys, keeps_holes, watched.until_ms, batch);
                         part.is_timed |= old.is_timed && part.is_watched();
@@ -328,6 +409,45 @@ impl WatchLog {
     }
 }
 
+/// Returns the number of the period that contains `time_ms`. No segment spans two periods.
+fn period(time_ms: u64) -> u64 {
+    time_ms / (RETENTION_MS / SEGMENT_DIVISOR)
+}
+
+/// Reads the records from revision `first` to the end of `segment`, each with its last revision.
+/// Replicas batch their writes differently, so those in the unwritten `batch` count too.
+fn read_segment(
+    segment: &Segment,
+    first: u64,
+    reader: &dyn Reader,
+    batch: &WriteBatch,
+) -> Result<Vec<(u64, FeedRecord)>, EngineError> {
+    let key = |revision| super::key(&segment.feed_start, RECORD_KEY_TAG, revision);
+    let keys = KeyRange::new(key(first), key(segment.last_revision + 1));
+    let mut stored = BTreeMap::new();
+    reader.scan_uncached(Cf::Journal, &keys.start, &keys.end, &mut |key, record| {
+        stored.insert(Bytes::copy_from_slice(key), Bytes::copy_from_slice(record));
+        ControlFlow::Continue(())
+    })?;
+    for op in batch.ops() {
+        match op {
+            Op::Put { cf: Cf::Journal, key, value } if keys.contains(key) => {
+                stored.insert(key.clone(), value.clone());
+            }
+            Op::DeleteRange { cf: Cf::Journal, start, end } => {
+                stored.retain(|key, _| !(start..end).contains(&key));
+            }
+            Op::Put { .. } | Op::Delete { .. } | Op::DeleteRange { .. } => {}
+        }
+    }
+    let decode = |(key, record): (Bytes, Bytes)| {
+        let revision = key.last_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
+        let record = FeedRecord::decode(record);
+        Ok((revision, record.map_err(|error| corrupt("a change feed record", &error))?))
+    };
+    stored.into_iter().map(decode).collect()
+}
+
 /// Deletes the records from revision `first` to the end of `segment`.
 fn delete_records(segment: &Segment, first: u64, batch: &mut WriteBatch) {
     let key = |revision| super::key(&segment.feed_start, RECORD_KEY_TAG, revision);
@@ -350,6 +470,7 @@ pub(in crate::core) fn clip_change(change: &Change, keys: &KeyRange) -> Option<C
 
 /// Reads about `bytes` of consecutive changes from a cursor, as one record. The record is empty if
 /// the cursor's revision was not recorded. Either all of its changes have times, or none has.
+/// A thinned record is returned whole and by itself.
 pub(in crate::core) fn read(
     reader: &dyn Reader,
     from: &Cursor,
@@ -368,6 +489,12 @@ pub(in crate::core) fn read(
             // Copy each field, or a response with one small change would keep its whole record in
             // memory.
             match FeedRecord::decode(record) {
+                Ok(record) if record.thinned.is_some() => {
+                    let has_next = record.thinned.iter().all(|it| it.first_revision <= next);
+                    if has_next && all.changes.is_empty() {
+                        all = record;
+                    }
+                }
                 Ok(record)
                     if record.changes.first().is_some_and(|first| first.revision <= next) =>
                 {
