@@ -197,7 +197,7 @@ fn collect_oldest(
         let count = blobs.files.partition_point(|file| file.number <= newest).max(1);
         set_round(shared, cf, Some(Round::new(count, blobs.files.len(), 1.0)))?;
         let file_bytes = shared.sizing.current(cf).sst_file;
-        if let Err(error) = pause.run(&step.files, step.level, file_bytes, None) {
+        if let Err(error) = pause.run(&step.files, step.level, file_bytes) {
             break Err(error);
         }
     };

@@ -71,7 +71,7 @@ impl CompactionLimit {
 
     /// Returns the size of all SST and blob files, including the finished outputs of running
     /// compactions.
-    pub(super) fn file_bytes(&self) -> u64 {
+    fn file_bytes(&self) -> u64 {
         // SAFETY: the manager is valid.
         unsafe { ffi::rocksdb_sst_file_manager_get_total_size(self.manager) }
     }

@@ -85,6 +85,8 @@ pub(super) struct LiveSst {
     pub(super) level: i32,
     /// The number of point and range tombstones; 0 until RocksDB has loaded its statistics.
     pub(super) deletions: u64,
+    /// The number of entries, including tombstones; 0 until then too.
+    pub(super) entries: u64,
     /// Inclusive bounds of its keys and range deletions.
     pub(super) smallest: Vec<u8>,
     pub(super) largest: Vec<u8>,
@@ -179,6 +181,7 @@ pub(super) fn files_by_level(shared: &RocksShared) -> Result<Vec<LiveSst>, Engin
             size: file.size as u64,
             level: file.level,
             deletions: file.num_deletions,
+            entries: file.num_entries,
             smallest: file.start_key.unwrap_or_default(),
             largest: file.end_key.unwrap_or_default(),
         })

@@ -4,7 +4,6 @@ use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::ptr::null_mut;
-use std::sync::atomic::{AtomicPtr, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -20,6 +19,13 @@ const COMPACTION: u32 = 1;
 const ASYNC_FILE_OPEN: u32 = 7;
 /// Interval at which [`compact_files`] checks whether to cancel.
 const CANCEL_INTERVAL: Duration = Duration::from_millis(5);
+
+// RocksDB's `db/c.cc` exports these, but its header does not declare them.
+unsafe extern "C" {
+    /// Aborts all compactions, waits for them to end, and refuses new ones.
+    fn rocksdb_abort_all_compactions(database: *mut ffi::rocksdb_t);
+    fn rocksdb_resume_all_compactions(database: *mut ffi::rocksdb_t);
+}
 
 /// Where the errors of flushes and compactions are reported.
 struct ErrorListener {
@@ -131,8 +137,11 @@ pub(super) fn family_id(family: &ColumnFamily) -> u32 {
     unsafe { ffi::rocksdb_column_family_handle_get_id(family.inner()) }
 }
 
-/// Compacts live SST files into files of `file_bytes` in `level`, on the calling thread. Fails soon
-/// after `should_cancel` returns true. The error is RocksDB's message.
+/// Compacts live SST files into files of `file_bytes` in `level`, on the calling thread. The error is
+/// RocksDB's message.
+///
+/// If `should_cancel` returns true, all running compactions are aborted, which RocksDB checks every
+/// 1,024 entries. It reads the option `canceled` of a single compaction only before the start.
 pub(super) fn compact_files(
     database: &DB,
     family: &ColumnFamily,
@@ -144,22 +153,17 @@ pub(super) fn compact_files(
     let names: Vec<_> =
         numbers.iter().flat_map(|it| CString::new(format!("{it:06}.sst"))).collect();
     let (names, mut error) = (names.iter().map(|it| it.as_ptr()).collect::<Vec<_>>(), null_mut());
-    // SAFETY: all pointers outlive the call, and the outputs are optional. The flag is an atomic,
-    // and is destroyed after the thread that sets it has ended.
+    // SAFETY: all pointers outlive the calls, and the outputs are optional.
     unsafe {
         let options = ffi::rocksdb_compaction_options_create();
-        let flag = ffi::rocksdb_compaction_options_canceled_create();
-        ffi::rocksdb_compaction_options_set_canceled(options, flag);
         ffi::rocksdb_compaction_options_set_output_file_size_limit(options, file_bytes);
         let started = std::thread::scope(|scope| {
-            let ((_running, ended), flag) = (mpsc::channel::<()>(), AtomicPtr::new(flag));
+            let (_running, ended) = mpsc::channel::<()>();
             std::thread::Builder::new().spawn_scoped(scope, move || {
                 while ended.recv_timeout(CANCEL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                     if should_cancel() {
-                        ffi::rocksdb_compaction_options_canceled_set(
-                            flag.load(Ordering::Relaxed),
-                            1,
-                        );
+                        rocksdb_abort_all_compactions(database.as_raw_ptr());
+                        rocksdb_resume_all_compactions(database.as_raw_ptr());
                     }
                 }
             })?;
@@ -179,7 +183,6 @@ pub(super) fn compact_files(
             std::io::Result::Ok(())
         });
         ffi::rocksdb_compaction_options_destroy(options);
-        ffi::rocksdb_compaction_options_canceled_destroy(flag);
         started.map_err(|error| error.to_string())?;
         take_error(error).map_or(Ok(()), Err)
     }
@@ -240,4 +243,40 @@ unsafe fn take_error(error: *mut c_char) -> Option<String> {
         ffi::rocksdb_free(error.cast());
         message
     })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use rocksdb::compaction_filter::Decision;
+
+    use super::super::suspects::sst_number;
+    use super::*;
+
+    #[test]
+    fn a_running_compaction_is_cancelled_and_later_ones_work() {
+        let (dir, mut options) = (tempfile::tempdir().unwrap(), Options::default());
+        let [is_slow, has_begun] = [true, false].map(|it| Arc::new(AtomicBool::new(it)));
+        let flags = [&is_slow, &has_begun].map(Arc::clone);
+        options.set_compaction_filter("slow", move |_, _: &[u8], _: &[u8]| {
+            flags[1].store(true, Ordering::SeqCst);
+            if flags[0].load(Ordering::SeqCst) {
+                std::thread::sleep(Duration::from_micros(200));
+            }
+            Decision::Keep
+        });
+        options.create_if_missing(true);
+        let families = [ColumnFamilyDescriptor::new("default", options.clone())];
+        let database = DB::open_cf_descriptors(&options, &dir, families).unwrap();
+        (0..50_000_u32).for_each(|key| database.put(key.to_be_bytes(), "").unwrap());
+        database.flush().unwrap();
+        let file = sst_number(&database.live_files().unwrap()[0].name).unwrap();
+        let family = database.cf_handle("default").unwrap();
+        let should_cancel = || has_begun.load(Ordering::SeqCst);
+        compact_files(&database, family, &[file], 6, u64::MAX, &should_cancel).unwrap_err();
+        is_slow.store(false, Ordering::SeqCst);
+        compact_files(&database, family, &[file], 6, u64::MAX, &|| false).unwrap();
+    }
 }

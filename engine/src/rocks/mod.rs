@@ -25,6 +25,7 @@ mod lost;
 mod manifest;
 mod open;
 mod options;
+mod output_size;
 mod read;
 mod reclaim;
 mod row_cache;

@@ -24,6 +24,7 @@ pub(super) const TRAILER_BYTES: usize = 5;
 pub(super) const FOOTER_BYTES: usize = 53;
 pub(super) const INDEX_NAME: &[u8] = b"rocksdb.index";
 pub(super) const PROPERTIES_NAME: &[u8] = b"rocksdb.properties";
+const RANGE_DELETIONS_NAME: &[u8] = b"rocksdb.range_del";
 const PARTITIONED_FILTER_PREFIX: &[u8] = b"partitionedfilter.";
 /// The value of `IndexType::kTwoLevelIndexSearch`.
 const TWO_LEVEL_INDEX: [u8; 4] = [2, 0, 0, 0];
@@ -39,6 +40,8 @@ pub(super) struct SstFile {
     salt: u32,
     /// The data blocks, in key order.
     pub(super) blocks: Vec<DataBlock>,
+    /// The block of range tombstones, if there are any.
+    range_deletions: Option<BlockHandle>,
 }
 
 /// The position of a block, without its trailer.
@@ -84,15 +87,17 @@ impl SstFile {
         if stored[..] != footer(salt, metaindex_size, footer_at) {
             return Err(damaged("footer checksum mismatch".to_owned()));
         }
-        let mut sst = Self { file, salt, blocks: Vec::new() };
+        let mut sst = Self { file, salt, blocks: Vec::new(), range_deletions: None };
         let size = u64::from(metaindex_size);
         let offset = footer_at.checked_sub(size + TRAILER_BYTES as u64).ok_or_else(unsupported)?;
         let metaindex = sst.read(BlockHandle { offset, size })?;
         let (mut index, mut properties, mut filter) = (Vec::new(), Vec::new(), Vec::new());
         for (name, mut value) in entries(&metaindex).ok_or_else(unsupported)? {
-            let contents = sst.read(take_handle(&mut value).ok_or_else(unsupported)?)?;
+            let handle = take_handle(&mut value).ok_or_else(unsupported)?;
+            let contents = sst.read(handle)?;
             match &name[..] {
                 INDEX_NAME => index = contents,
+                RANGE_DELETIONS_NAME => sst.range_deletions = Some(handle),
                 PROPERTIES_NAME => properties = contents,
                 name if name.starts_with(PARTITIONED_FILTER_PREFIX) => filter = contents,
                 _ => {}
@@ -137,6 +142,14 @@ impl SstFile {
         let block = self.read(handle)?;
         entries(&block).ok_or_else(unsupported)?.iter().for_each(|(key, value)| visit(key, value));
         Ok(())
+    }
+
+    /// Visits the range tombstones, each as the internal key of its start and its exclusive end.
+    pub(super) fn visit_range_deletions(
+        &self,
+        visit: &mut dyn FnMut(&[u8], &[u8]),
+    ) -> io::Result<()> {
+        self.range_deletions.map_or(Ok(()), |handle| self.visit_entries(handle, visit))
     }
 
     /// Durably overwrites data blocks with valid empty ones of the same size. It writes in place,

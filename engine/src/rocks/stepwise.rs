@@ -2,7 +2,8 @@
 //!
 //! RocksDB's own compactions take all of level 0, and every file that a sparse file overlaps. Here
 //! a step moves only as many files down as fit, and first cuts a file that overlaps too much into
-//! pieces. Automatic compactions pause meanwhile, so that a step has the space to itself.
+//! pieces. Automatic compactions pause meanwhile, so that a step has the space to itself. A step
+//! starts only if its output is known to fit, because RocksDB is slow to cancel one.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,8 +12,8 @@ use parking_lot::{Mutex, MutexGuard};
 use rocksdb::properties;
 
 use super::damage::{self, LiveSst};
-use super::{RocksShared, blob_gc, ffi};
-use crate::{Cf, EngineError};
+use super::{RocksShared, blob_gc, ffi, output_size};
+use crate::{Cf, EngineError, space};
 
 const LAST_LEVEL: i32 = 6;
 /// Maximum input of a step that combines several files of a level.
@@ -21,6 +22,12 @@ pub(super) const STEP_BYTES: u64 = 512 << 20;
 const MAX_STEPS: usize = 64;
 /// A file that cannot be cut at block boundaries is cut into single keys, up to this size.
 const MAX_SINGLE_KEYS_BYTES: u64 = 128 << 10;
+/// The disk space that a file with a single key takes, with a margin.
+const SINGLE_KEY_FILE_BYTES: u64 = 8 << 10;
+/// A step leaves at least a quarter of the free space. It is cancelled if other writers leave less
+/// than `1 / CANCEL_DIVISOR` of it, and less than [`MAX_CANCEL_BYTES`].
+const CANCEL_DIVISOR: u64 = 8;
+const MAX_CANCEL_BYTES: u64 = 256 << 20;
 /// Files that could not be compacted are tried again after this many calls of [`compact`].
 const RETRY_CALLS: u32 = 20;
 
@@ -71,21 +78,20 @@ impl<'a> Pause<'a> {
         Cf::ALL.map(|cf| self.shared.set_options(cf, option())).into_iter().collect()
     }
 
-    /// Compacts files into files of `file_bytes` in `level`. With `max_output`, fails once it has
-    /// written more than that. The error is RocksDB's message.
+    /// Compacts files into files of `file_bytes` in `level`. The output must fit on the disk. The
+    /// error is RocksDB's message.
     pub(super) fn run(
         &self,
         files: &[&LiveSst],
         level: i32,
         file_bytes: u64,
-        max_output: Option<u64>,
     ) -> Result<(), String> {
-        let (shared, limit) = (self.shared, &self.shared.compaction_limit);
+        let (database, family) = (self.shared.database(), files[0].family(self.shared));
         let numbers: Vec<_> = files.iter().map(|file| file.number).collect();
-        let max_total = max_output.map(|bytes| limit.file_bytes() + bytes);
-        let is_too_large = || max_total.is_some_and(|max| limit.file_bytes() > max);
-        let family = files[0].family(shared);
-        ffi::compact_files(shared.database(), family, &numbers, level, file_bytes, &is_too_large)
+        let free = || space(database.path()).map(|it| it.available);
+        let floor = (free().unwrap_or(0) / CANCEL_DIVISOR).min(MAX_CANCEL_BYTES);
+        let is_running_out = || free().is_some_and(|free| free < floor);
+        ffi::compact_files(database, family, &numbers, level, file_bytes, &is_running_out)
     }
 }
 
@@ -123,12 +129,18 @@ pub(super) fn compact(
             let state = &*pause.state;
             let is_due =
                 |file: &LiveSst| state.pieces.contains(&file.number) || is_due(file, &files);
-            let Some(step) = plan(&files, &is_due, state, space) else { continue };
-            if pause.has_begun {
-                execute(&mut pause, cf, &files, &step, space)?;
-            } else {
+            let fits = |step: &Step<'_>| step.fits(shared, space);
+            match plan(&files, &is_due, state, space, &fits) {
+                None => continue,
+                Some(Plan::Skip(files)) => {
+                    tracing::debug!(family = cf.name(), space, "a compaction does not fit");
+                    pause.state.skipped.extend(files.iter().map(|file| file.number));
+                }
+                Some(Plan::Run(step)) if pause.has_begun => {
+                    execute(&mut pause, cf, &files, &step, space)?;
+                }
                 // Running compactions change the files, so plan again.
-                pause.begin()?;
+                Some(Plan::Run(_)) => pause.begin()?,
             }
             families.push(cf);
         }
@@ -176,6 +188,21 @@ impl<'a> Step<'a> {
     pub(super) fn input_bytes(&self) -> u64 {
         self.files.iter().chain(&self.overlapped).map(|file| file.size).sum()
     }
+
+    /// Returns true if the output takes at most `space` bytes.
+    fn fits(&self, shared: &RocksShared, space: u64) -> bool {
+        // Level 0 is listed from the oldest file on.
+        let newest_first = self.files.iter().rev().chain(&self.overlapped).copied();
+        self.input_bytes() <= space
+            || output_size::fits(shared, &newest_first.collect::<Vec<_>>(), space)
+    }
+}
+
+/// What to do next in a family.
+enum Plan<'a> {
+    Run(Step<'a>),
+    /// No step for these files fits.
+    Skip(&'a [LiveSst]),
 }
 
 /// Returns the files of a level that RocksDB adds to a compaction of `files`: those that overlap
@@ -200,7 +227,8 @@ fn plan<'a>(
     is_due: &dyn Fn(&LiveSst) -> bool,
     state: &StepwiseState,
     space: u64,
-) -> Option<Step<'a>> {
+    fits: &dyn Fn(&Step<'_>) -> bool,
+) -> Option<Plan<'a>> {
     let is_allowed = |file: &LiveSst| !state.skipped.contains(&file.number);
     let is_due = |file: &LiveSst| is_allowed(file) && is_due(file);
     let run = all.chunk_by(|file, next| file.level == next.level).rev().find_map(|level| {
@@ -216,17 +244,40 @@ fn plan<'a>(
         // Also add files that overlap nothing more, such as the pieces of a cut file.
         let limit = (space / 2).min(STEP_BYTES).max(step.input_bytes() / 4 * 5).min(space);
         let longer = (2..=run.len()).map(|count| Step::down(&run[..count], all));
-        return Some(longer.take_while(|it| it.input_bytes() <= limit).last().unwrap_or(step));
+        let longest = longer.take_while(|it| it.input_bytes() <= limit).last();
+        return Some(Plan::Run(longest.unwrap_or(step)));
     }
-    if step.overlapped.is_empty() || state.indivisible.contains(&run[0].number) {
-        return Some(step);
+    // The input may be mostly deleted, perhaps only by the tombstones of all files together.
+    let whole = Step::down(run, all);
+    if fits(&whole) {
+        return Some(Plan::Run(whole));
     }
-    // RocksDB does not cut the files that it writes to level 0, so make room in level 1.
-    if step.level == 1 {
-        return plan(all, &|file| file.level == 1, state, space);
+    if run.len() > 1 && fits(&step) {
+        return Some(Plan::Run(step));
     }
-    let pieces = Some(4 * step.input_bytes().div_ceil(space));
-    Some(Step { level: step.level - 1, overlapped: Vec::new(), pieces, ..step })
+    let is_small = Step::in_place(&run[..1], all).input_bytes() <= space;
+    if is_small && !state.indivisible.contains(&run[0].number) {
+        // RocksDB does not cut the files that it writes to level 0, so make room in level 1.
+        if step.level == 1 {
+            return plan(all, &|file| file.level == 1, state, space, fits);
+        }
+        let pieces = Some(4 * step.input_bytes().div_ceil(space));
+        return Some(Plan::Run(Step {
+            level: step.level - 1,
+            overlapped: Vec::new(),
+            pieces,
+            ..step
+        }));
+    }
+    Some(match run {
+        // The oldest file of level 0 stays until enough of it is deleted. Merge the newer ones, or
+        // their number would keep further deletions from being flushed.
+        [oldest, newer @ ..] if oldest.level == 0 && !newer.is_empty() => {
+            let merge = Step::in_place(newer, all);
+            if newer.len() > 1 && fits(&merge) { Plan::Run(merge) } else { Plan::Skip(newer) }
+        }
+        _ => Plan::Skip(&run[..1]),
+    })
 }
 
 fn execute(
@@ -244,10 +295,7 @@ fn execute(
     };
     let file_bytes = shared.sizing.current(cf).sst_file;
     let file_bytes = step.pieces.map_or(file_bytes, |pieces| file_bytes.min(input / pieces));
-    // An input that does not fit may be mostly deleted, so try it anyway. The margin is for the
-    // files that are being written.
-    let max_output = (input > space).then_some(space / 2);
-    if let Err(error) = pause.run(&step.files, step.level, file_bytes, max_output) {
+    if let Err(error) = pause.run(&step.files, step.level, file_bytes) {
         tracing::debug!(family = cf.name(), input, space, error, "skipped a compaction");
         pause.state.skipped.extend(step.files.iter().map(|file| file.number));
         return Ok(());
@@ -256,9 +304,11 @@ fn execute(
     if step.pieces.is_some() {
         // Files that share a boundary key can only be compacted together.
         let is_whole = |it: &[LiveSst]| it.windows(2).all(|it| it[0].largest == it[1].smallest);
-        if !files.is_empty() && is_whole(&files) && input <= MAX_SINGLE_KEYS_BYTES {
+        let keys: u64 = files.iter().map(|file| file.entries).sum();
+        let is_small = input <= MAX_SINGLE_KEYS_BYTES && keys * SINGLE_KEY_FILE_BYTES <= space;
+        if keys > 0 && is_whole(&files) && is_small {
             // After a failure the files count as indivisible.
-            let _ = pause.run(&files.iter().collect::<Vec<_>>(), step.level, 0, Some(space / 2));
+            let _ = pause.run(&files.iter().collect::<Vec<_>>(), step.level, 0);
             files = outputs()?;
         }
         if is_whole(&files) {

@@ -4,10 +4,10 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_engine::{Cf, Direction, Engine, Reader, RocksEngine, WriteBatch};
+use quorate_engine::{Cf, Direction, Engine, Reader, RocksEngine, RocksOptions, WriteBatch};
 
 use crate::blobs::value;
-use crate::damage::{count, key, wait_until};
+use crate::damage::{count, files, key, wait_until};
 use crate::disk::open;
 
 const DATA_BYTES: usize = 48 << 20;
@@ -118,4 +118,69 @@ fn a_level_0_that_exceeds_the_free_space_is_compacted_in_steps() {
     });
     assert_eq!(count(&engine, Cf::Data, Direction::Forward), Ok(keys));
     assert_eq!(engine.get(Cf::Data, &key(0)).unwrap().unwrap(), "newest");
+}
+
+/// Opens an engine with one file of level 0 that exceeds the free space. Returns its key count too.
+fn with_one_large_file(dir: &Path, cf: Cf, value_bytes: usize) -> (RocksEngine, u32) {
+    let options = RocksOptions { memtable_bytes: 256 << 20, ..RocksOptions::default() };
+    let (engine, mut batch) = (RocksEngine::open(dir, &options).unwrap(), WriteBatch::new());
+    let noise: Vec<_> = (0..1_024).flat_map(|number| value(number, 1)).collect();
+    let keys = (DATA_BYTES / 2 / value_bytes) as u32;
+    for number in 0..keys {
+        let at = number as usize * value_bytes % (1 << 20);
+        batch.put(cf, key(number), noise[at..at + value_bytes].to_vec());
+    }
+    engine.write(batch).unwrap();
+    engine.flush().unwrap();
+    engine.fit_to_disk(FREE_BYTES, FREE_BYTES);
+    (engine, keys)
+}
+
+#[test]
+fn a_file_that_exceeds_the_free_space_is_compacted_once_the_rest_of_it_fits() {
+    for (cf, bytes, by_range) in [(Cf::Data, 900, false), (Cf::Write, 500_000, true)] {
+        let dir = tempfile::tempdir().unwrap();
+        let (engine, keys) = with_one_large_file(dir.path(), cf, bytes);
+        let large = files(dir.path(), cf).remove(0);
+        // Each deletion is flushed, and RocksDB stalls writes at 20 files in level 0.
+        for number in 0..24 {
+            let mut batch = WriteBatch::new();
+            batch.delete(cf, key(number % 2));
+            engine.write(batch).unwrap();
+            on_small_disk(&engine, dir.path(), |free| {
+                engine.reclaim_space(free);
+                true
+            });
+            assert!(large.exists(), "the file was rewritten without room for it");
+        }
+        let mut batch = WriteBatch::new();
+        match by_range {
+            true => batch.delete_range(cf, key(0), key(keys / 4 * 3)),
+            false => (0..keys).filter(|it| it % 4 > 0).for_each(|it| batch.delete(cf, key(it))),
+        }
+        engine.write(batch).unwrap();
+        let kept = count(&engine, cf, Direction::Forward).unwrap();
+        on_small_disk(&engine, dir.path(), |free| {
+            engine.reclaim_space(free);
+            !large.exists()
+        });
+        assert_eq!(count(&engine, cf, Direction::Forward), Ok(kept));
+    }
+}
+
+#[test]
+fn deleted_data_that_a_snapshot_needs_counts_against_the_free_space() {
+    let dir = tempfile::tempdir().unwrap();
+    let (engine, keys) = with_one_large_file(dir.path(), Cf::Data, 900);
+    let (large, snapshot) = (files(dir.path(), Cf::Data).remove(0), engine.snapshot());
+    let mut batch = WriteBatch::new();
+    batch.delete_range(Cf::Data, key(0), key(keys));
+    engine.write(batch).unwrap();
+    engine.reclaim_space(&|| FREE_BYTES);
+    assert!(large.exists(), "the file was rewritten without room for it");
+    drop(snapshot);
+    on_small_disk(&engine, dir.path(), |free| {
+        engine.reclaim_space(free);
+        !large.exists()
+    });
 }
