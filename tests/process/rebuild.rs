@@ -5,12 +5,14 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 use bytes::Bytes;
+use quorate_client::change_feed::FeedOptions;
 use quorate_tests::process::{Cluster, ClusterShape, TestProcess, until};
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
 
 use crate::conditions::{TIMEOUT, await_event, metric};
 use crate::retried;
+use crate::transactions::change_feed::catch_up;
 
 const KEYS_PER_REGION: usize = 600;
 
@@ -205,4 +207,28 @@ async fn a_damaged_placement_leader_is_rebuilt_and_a_damaged_applied_log_loses_n
         let output = cluster.quorate(&["region", "check", "all"]);
         if output.code == 0 { Ok(()) } else { Err(output.stdout + &output.stderr) }
     });
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_damaged_commit_log_stops_neither_the_store_nor_a_feed() {
+    let mut cluster = Cluster::start(ClusterShape::small()).await;
+    let client = cluster.client().await;
+    let started = client.placement().timestamp().await.unwrap();
+    let txn = client.begin().await.unwrap();
+    (0..100).for_each(|number| txn.put(format!("k{number:03}"), "value").unwrap());
+    txn.commit().await.unwrap();
+    let store = &mut cluster.stores[0];
+    // At startup, the store flushes the replayed WAL to SST files.
+    until("the commit log is in a file", TIMEOUT, || {
+        stop(store);
+        let flipped = flip_bit(&store.data, "meta", b"k099");
+        store.start();
+        store.wait_ready(TIMEOUT);
+        (flipped > 0).then_some(()).ok_or("not yet".to_owned())
+    });
+    await_event(&cluster, "damage-found", &[".sst", "replaced it without loss"]).await;
+    cluster.wait_healthy().await;
+    let mut feed = client.change_feed(.., FeedOptions::default().after(started)).await.unwrap();
+    let commits = catch_up(&client, &mut feed).await;
+    assert_eq!(commits.iter().map(|it| it.changes.len()).sum::<usize>(), 100);
 }

@@ -2,7 +2,7 @@
 
 mod anomalies;
 mod bank;
-mod change_feed;
+pub(crate) mod change_feed;
 mod checked;
 mod crashed_clients;
 mod edge_cases;

@@ -15,6 +15,7 @@ use rocksdb::{ColumnFamily, LiveFile, properties};
 use tracing::warn;
 
 use super::excise::{self, ExcisedRanges};
+use super::expendable::ExpendableKeys;
 use super::lost::{self, LostRanges};
 use super::scrub::ScrubCursor;
 use super::sst::{self, DataBlock, SstFile};
@@ -53,6 +54,7 @@ pub(super) struct DamageTracker {
     pub(super) findings: Mutex<DamageFindings>,
     pub(super) excised: ExcisedRanges,
     pub(super) lost: LostRanges,
+    pub(super) expendable: Option<ExpendableKeys>,
     /// The files that were replaced without loss and are not reported yet.
     pub(super) repaired: Mutex<Vec<String>>,
     pub(super) log_handler: OnceLock<LogDamageHandler>,
@@ -327,7 +329,10 @@ fn record(
         }
         (DamagedPart::Blocks(_), _) => false,
     };
-    if is_repaired || !live_files(shared)?.contains_key(&file.number) {
+    if is_repaired
+        || !live_files(shared)?.contains_key(&file.number)
+        || excise::drop_expendable(engine, &damaged)?
+    {
         report_repair(shared, &file.path);
     } else if is_regional {
         findings.files.insert(file.number, damaged);

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use super::RocksShared;
 use super::damage::{self, DamagedFile, DamagedPart, LiveSst, live_files};
 use super::sst::{self, DataBlock, SstFile};
-use super::{blob_damage, blob_orphans, ffi, lost, sst_empty};
+use super::{blob_damage, blob_orphans, expendable, ffi, lost, sst_empty};
 use crate::{Cf, Damage, Direction, Engine, EngineError, Reader, RocksEngine, WriteBatch};
 
 const OPERATION: &str = "excising a damaged SST file";
@@ -110,7 +110,7 @@ pub(super) fn excise(engine: &RocksEngine, damage: &Damage) -> Result<(), Engine
         // If damage remains, the file is queued for verification again below.
         findings.files.remove(&number);
         findings.unexplained.remove(&Some(number));
-        let result = remove(engine, &damaged, is_only_damage);
+        let result = remove(engine, &damaged, is_only_damage, WriteBatch::new());
         if !is_only_damage || result.is_err() {
             shared.damage.suspects.add(Some(number), &damage.reason);
         }
@@ -122,12 +122,30 @@ pub(super) fn excise(engine: &RocksEngine, damage: &Damage) -> Result<(), Engine
     lost::delete(engine, damage)
 }
 
-/// Deletes the keys of a damaged part and patches the file. `is_only_damage` means that the file
-/// has no other damage.
+/// Repairs a file by dropping the expendable keys. Returns false if other keys would be lost.
+pub(super) fn drop_expendable(
+    engine: &RocksEngine,
+    damaged: &DamagedFile,
+) -> Result<bool, EngineError> {
+    let Some(replacement) = expendable::replacement(&engine.shared, damaged) else {
+        return Ok(false);
+    };
+    if expendable::covers(damaged) {
+        return remove(engine, damaged, true, replacement).map(|()| true);
+    }
+    let DamagedPart::Blocks(blocks) = &damaged.part else { return Ok(false) };
+    // The other keys may still be readable.
+    engine.write(replacement)?;
+    copy_forward(engine, Cf::Meta, &damaged.file, blocks)
+}
+
+/// Atomically replaces the keys of a damaged part with `replacement`, and patches the file.
+/// `is_only_damage` means that the file has no other damage.
 fn remove(
     engine: &RocksEngine,
     damaged: &DamagedFile,
     is_only_damage: bool,
+    replacement: WriteBatch,
 ) -> Result<(), EngineError> {
     let (shared, file) = (&*engine.shared, &damaged.file);
     let ranges = damaged.ranges();
@@ -135,6 +153,7 @@ fn remove(
     for range in &ranges {
         batch.delete_range(range.cf, range.start.clone(), range.end.clone());
     }
+    batch.append(replacement);
     shared.damage.excised.add(ranges);
     engine.write_synced(batch)?;
     drop_damaged_part(shared, damaged)?;
@@ -145,7 +164,7 @@ fn remove(
     {
         // The rewrite may have failed because RocksDB still has the damaged original open. All keys
         // in the file's range are deleted, so drop the SST files within that range instead. This
-        // has no effect on files of level 0.
+        // has no effect on files of level 0, nor on `replacement`, which is in the memtable.
         let (database, family) = (shared.database(), file.family(shared));
         let drop_files = || database.delete_file_in_range_cf(family, &file.smallest, &file.largest);
         let result = shared.row_cache.clear(drop_files);
@@ -198,7 +217,11 @@ pub(super) fn rewrite(shared: &RocksShared, number: u64) -> Result<bool, EngineE
         let Some(file) = live_files(shared)?.remove(&number) else { return Ok(true) };
         let (database, family) = (shared.database(), file.family(shared));
         match ffi::compact_files(database, family, &[number], file.level, u64::MAX, &|| false) {
-            Err(error) if error.starts_with("Operation aborted") => {
+            // Another compaction has the file, or all were aborted for lack of space.
+            Err(error)
+                if error.starts_with("Operation aborted")
+                    || error.contains("Compaction aborted") =>
+            {
                 std::thread::sleep(REWRITE_PAUSE)
             }
             Ok(()) | Err(_) => break,

@@ -4,6 +4,7 @@ use std::ffi::{CStr, CString, c_char, c_int, c_void};
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::ptr::null_mut;
+use std::sync::atomic::Ordering;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -63,13 +64,19 @@ pub(super) fn handle_background_errors(
             Some(ignore_job),
             Some(on_background_error),
             Some(ignore),
-            Some(ignore),
+            Some(on_memtable_sealed),
         );
         ffi::rocksdb_options_add_eventlistener(options.as_raw_ptr(), listener);
         // A file whose damaged blocks were replaced with empty ones has fewer entries than its
         // table properties record.
         ffi::rocksdb_options_set_compaction_verify_record_count(options.as_raw_ptr(), 0);
     }
+}
+
+unsafe extern "C" fn on_memtable_sealed(state: *mut c_void, _: *const ffi::rocksdb_memtableinfo_t) {
+    // SAFETY: `state` is the `ErrorListener`.
+    let listener = unsafe { &*state.cast::<ErrorListener>() };
+    listener.suspects.is_memtable_fenced.store(false, Ordering::Relaxed);
 }
 
 unsafe extern "C" fn on_background_error(
@@ -248,7 +255,7 @@ unsafe fn take_error(error: *mut c_char) -> Option<String> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
-    use std::sync::atomic::{AtomicBool, Ordering};
+    use std::sync::atomic::AtomicBool;
 
     use rocksdb::compaction_filter::Decision;
 

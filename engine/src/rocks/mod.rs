@@ -16,6 +16,7 @@ mod debt;
 mod deletions;
 mod directory_lock;
 mod excise;
+mod expendable;
 mod ffi;
 mod idle;
 mod ingest;
@@ -52,6 +53,7 @@ use parking_lot::Mutex;
 use quorate_proto::KeyRange;
 use rocksdb::{Cache, ColumnFamily, DB, ReadOptions, ReadTier, WriteOptions, properties};
 
+pub use self::expendable::ExpendableKeys;
 pub use self::options::RocksOptions;
 
 use self::blob_gc::BlobCollector;
@@ -192,7 +194,11 @@ impl RocksEngine {
             write_options: WriteOptions::default(),
             cache: opened.cache,
             row_cache: RowCache::new(RocksOptions::row_cache_bytes(options.block_cache_bytes)),
-            damage: DamageTracker { suspects: opened.suspects, ..DamageTracker::default() },
+            damage: DamageTracker {
+                suspects: opened.suspects,
+                expendable: options.expendable.clone(),
+                ..DamageTracker::default()
+            },
             stall_thresholds,
             staged_options: opened.staged_options,
             staged_dir: opened.staged_dir,
@@ -284,6 +290,7 @@ impl RocksShared {
                 }
             }
         }
+        expendable::add_fence(self, &mut converted);
         if let Some(chain) = sync {
             chain.append_to(&mut converted);
         }

@@ -30,7 +30,7 @@ use rocksdb::{
 use super::sizing::FamilySizes;
 use super::suspects::SuspectQueue;
 use super::{blob, ffi};
-use crate::{Cf, EngineError, RocksEngine};
+use crate::{Cf, EngineError, ExpendableKeys, RocksEngine};
 
 /// Bounds of the target size of an SST file, which grows with the memtables.
 const MIN_FILE_BYTES: u64 = 8 << 20;
@@ -83,6 +83,8 @@ pub struct RocksOptions {
     pub log_prefix_bytes: usize,
     /// Lets a group of writers fill memtables while the next group writes the log. Default false.
     pub pipelined_write: bool,
+    /// Lets the engine drop damaged metadata that can be rebuilt. Default none.
+    pub expendable: Option<ExpendableKeys>,
     /// A replacement file system, for tests that inject faults. It covers the database and the SST
     /// files staged for ingestion, but no other files in the data directory.
     pub env: Option<Env>,
@@ -100,6 +102,7 @@ impl Default for RocksOptions {
             bytes_per_sync: 1 << 20,
             log_prefix_bytes: 9,
             pipelined_write: false,
+            expendable: None,
             env: None,
         }
     }

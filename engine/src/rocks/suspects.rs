@@ -35,6 +35,9 @@ pub(super) struct SuspectQueue {
     /// True if blob garbage collection has failed. No other part of a compaction reads blobs, so
     /// any blob error in a compaction sets this.
     collection_failed: AtomicBool,
+    /// True if the current memtable has the fence of the module `expendable`. It is here because
+    /// RocksDB's event listener, which shares this queue, resets it.
+    pub(super) is_memtable_fenced: AtomicBool,
 }
 
 impl SuspectQueue {

@@ -8,6 +8,7 @@ mod compression;
 mod damage;
 mod damage_model;
 mod disk;
+mod expendable;
 mod formats;
 mod full_disk;
 mod lost_files;

@@ -39,7 +39,7 @@ async fn next_commit(feed: &mut ChangeFeed) -> Result<Commit, FeedError> {
 }
 
 /// Returns the feed's commits up to the present.
-pub(super) async fn catch_up(client: &Client, feed: &mut ChangeFeed) -> Vec<Commit> {
+pub(crate) async fn catch_up(client: &Client, feed: &mut ChangeFeed) -> Vec<Commit> {
     let (now, mut commits) = (client.placement().timestamp().await.unwrap(), Vec::new());
     while feed.position() < now {
         let before = feed.position();

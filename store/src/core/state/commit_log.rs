@@ -5,12 +5,16 @@
 //! meta   PREFIX max_ts COMMITS hash    → keys of Cf::Write, each with a length prefix
 //! meta   PREFIX max_ts UNLISTED hash   → the start and end of a range of Cf::Write
 //! meta   SURVEY                        → PENDING and the next key to survey, or empty once done
+//! meta   DROPS                         → how often the engine has dropped the log
 //! ```
 //!
-//! Invariant, once the log [is complete](is_complete): for each commit record of a serving replica,
+//! Invariant, once the log is complete: for each commit record of a serving replica,
 //! some record at or above its timestamp either lists it or has it in an *unlisted* range. Unlisted
 //! ranges stand for ingested files, for the data of older releases, and for the truncated part of
 //! the log. A listed commit record may have been removed since.
+//!
+//! The engine [drops the log](expendable_keys) if it is damaged, and leaves a last record whose
+//! unlisted range has all keys. The survey then starts again.
 //!
 //! The log is local to the store and names no regions, so splits, merges and elections do not
 //! affect it.
@@ -18,10 +22,10 @@
 use std::ops::ControlFlow;
 
 use bytes::{Buf as _, BufMut as _, Bytes};
-use quorate_engine::{Cf, Direction, Engine, EngineError, Op, Reader, WriteBatch, commit_ts_of};
+use quorate_engine::{
+    Cf, Direction, Engine, EngineError, ExpendableKeys, Op, Reader, WriteBatch, commit_ts_of,
+};
 use quorate_proto::KeyRange;
-
-use crate::core::format::keys::corrupt;
 
 /// Sorts below the family's other keys, so a flush does not overlap the log's older SST files. It
 /// is as long as the prefix of the memtable's insert hints.
@@ -32,6 +36,7 @@ const UNLISTED: u8 = b'u';
 /// A hash of the value makes a key unique without a counter that would have to survive restarts.
 const HASH_BYTES: usize = 16;
 const SURVEY: &[u8] = b"commit-survey";
+const DROPS: &[u8] = b"commit-drops";
 const PENDING: u8 = b'p';
 /// The size after which a batch's list continues in another record.
 const RECORD_BYTES: usize = 16 << 10;
@@ -45,6 +50,14 @@ pub(in crate::core) struct LogPage {
     pub(in crate::core) bytes: usize,
     /// The key of the next record, if there is one.
     pub(in crate::core) next: Option<Vec<u8>>,
+}
+
+/// Returns the engine option that lets it drop the log.
+pub fn expendable_keys() -> ExpendableKeys {
+    ExpendableKeys {
+        marker_key: last_key_at(u64::MAX).into(),
+        marker_value: encode_range(&KeyRange::default()).into(),
+    }
 }
 
 /// Returns the key from which the log covers the commits at or above `ts`.
@@ -85,14 +98,20 @@ pub(in crate::core) fn is_complete(reader: &dyn Reader) -> Result<bool, EngineEr
     Ok(reader.get(Cf::Meta, SURVEY)?.is_some_and(|state| state.is_empty()))
 }
 
-/// Reads about `max_bytes` of records, starting at the key `from`.
+/// Returns a number that changes when a dropped log is replaced. A reader may have missed records
+/// unless it is the same before [`is_complete`] and after the last page.
+pub(in crate::core) fn generation(reader: &dyn Reader) -> Result<u64, EngineError> {
+    Ok(reader.get(Cf::Meta, DROPS)?.and_then(|mut it| it.try_get_u64().ok()).unwrap_or(0))
+}
+
+/// Reads about `max_bytes` of records, starting at the key `from`. Damage makes all keys unlisted.
 pub(in crate::core) fn read(
     reader: &dyn Reader,
     from: &[u8],
     max_bytes: usize,
 ) -> Result<LogPage, EngineError> {
     let (mut page, mut is_malformed) = (LogPage::default(), false);
-    reader.scan(Cf::Meta, from, END, Direction::Forward, &mut |key, value| {
+    let scanned = reader.scan(Cf::Meta, from, END, Direction::Forward, &mut |key, value| {
         if page.bytes > max_bytes {
             page.next = Some(key.to_vec());
             return ControlFlow::Break(());
@@ -106,14 +125,27 @@ pub(in crate::core) fn read(
             _ => is_malformed = true,
         }
         ControlFlow::Continue(())
-    })?;
-    if is_malformed { Err(corrupt("the commit log", &"a record is malformed")) } else { Ok(page) }
+    });
+    if unless_damaged(scanned)?.is_none() || is_malformed {
+        return Ok(LogPage { unlisted: vec![KeyRange::default()], ..LogPage::default() });
+    }
+    Ok(page)
 }
 
 /// Covers the next `max_bytes` of existing commit records with an unlisted range. Returns true if
 /// more remain. Call it only once no release without this log can open the data directory.
 pub(in crate::core) fn survey(engine: &dyn Engine, max_bytes: usize) -> Result<bool, EngineError> {
+    let marker = last_key_at(u64::MAX);
+    let undated = engine.first_keys(Cf::Meta, &key_at(u64::MAX), END, usize::MAX);
+    let Some(mut undated) = unless_damaged(undated)? else { return Ok(false) };
     let mut batch = WriteBatch::new();
+    if undated.pop_if(|key| *key == marker).is_some() {
+        // This is written before the scan, so that it cannot delete the marker of a later drop.
+        batch.delete(Cf::Meta, marker);
+        batch.delete(Cf::Meta, SURVEY);
+        batch.put(Cf::Meta, DROPS, (generation(engine)? + 1).to_be_bytes().to_vec());
+        return engine.write(batch).map(|()| true);
+    }
     let start = match engine.get(Cf::Meta, SURVEY)? {
         Some(state) if state.is_empty() => return Ok(false),
         Some(state) => state.slice(1..),
@@ -121,10 +153,7 @@ pub(in crate::core) fn survey(engine: &dyn Engine, max_bytes: usize) -> Result<b
     };
     if start.is_empty() {
         // Files that an older release has staged have no known timestamp. The survey finds it.
-        engine
-            .first_keys(Cf::Meta, &key_at(u64::MAX), END, usize::MAX)?
-            .into_iter()
-            .for_each(|key| batch.delete(Cf::Meta, key));
+        undated.into_iter().for_each(|key| batch.delete(Cf::Meta, key));
     }
     let (mut max_ts, mut bytes, mut end) = (None, 0, Vec::new());
     engine.scan_uncached(Cf::Write, &start, &[], &mut |key, value| {
@@ -154,10 +183,25 @@ pub(in crate::core) fn truncate(
     safe_point: impl FnOnce() -> u64,
     max_bytes: u64,
 ) -> Result<(), EngineError> {
+    let floor = unless_damaged(truncation_floor(engine, safe_point, max_bytes))?;
+    let Some(floor) = floor.flatten() else { return Ok(()) };
+    let mut batch = WriteBatch::new();
+    batch.delete_range(Cf::Meta, PREFIX, key_at(floor + 1));
+    // A reader that is among the deleted records finds this one next.
+    batch.put(Cf::Meta, last_key_at(floor), encode_range(&KeyRange::default()));
+    engine.write(batch)
+}
+
+/// Returns the timestamp up to which records are to be dropped, if any are.
+fn truncation_floor(
+    engine: &dyn Engine,
+    safe_point: impl FnOnce() -> u64,
+    max_bytes: u64,
+) -> Result<Option<u64>, EngineError> {
     // Skip the first record, which is normally what the last truncation has left.
     let end = key_at(u64::MAX);
     let first_keys = engine.first_keys(Cf::Meta, PREFIX, &end, 2)?;
-    let Some(oldest) = first_keys.get(1) else { return Ok(()) };
+    let Some(oldest) = first_keys.get(1) else { return Ok(None) };
     let size = engine.approximate_size(Cf::Meta, oldest, &end)?;
     let mut floor = safe_point().min(u64::MAX - 1);
     if size > max_bytes {
@@ -168,16 +212,21 @@ pub(in crate::core) fn truncate(
             if excess == 0 { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
         })?;
     }
-    let kept_from = key_at(floor + 1);
-    if *oldest >= kept_from {
-        return Ok(());
+    Ok((*oldest < key_at(floor + 1)).then_some(floor))
+}
+
+/// Turns a read that failed on damage into `None`. The engine examines the file, and either drops
+/// the log or, if other metadata is lost, fails.
+fn unless_damaged<T>(read: Result<T, EngineError>) -> Result<Option<T>, EngineError> {
+    match read {
+        Err(EngineError::Corrupt { .. }) => Ok(None),
+        read => read.map(Some),
     }
-    let mut batch = WriteBatch::new();
-    batch.delete_range(Cf::Meta, PREFIX, kept_from);
-    // A reader that is among the deleted records finds this one next.
-    let last_key = [&key_at(floor)[..], &[UNLISTED], &[0xff; HASH_BYTES]].concat();
-    batch.put(Cf::Meta, last_key, encode_range(&KeyRange::default()));
-    engine.write(batch)
+}
+
+/// Returns the key of an unlisted range that follows all other records at `ts`.
+fn last_key_at(ts: u64) -> Vec<u8> {
+    [&key_at(ts)[..], &[UNLISTED], &[0xff; HASH_BYTES]].concat()
 }
 
 fn put_unlisted(batch: &mut WriteBatch, max_ts: u64, range: &KeyRange) {

@@ -12,7 +12,7 @@
 //!   clock.
 
 pub mod cluster_cache;
-pub(crate) mod commit_log;
+pub mod commit_log;
 pub mod directory;
 pub(crate) mod feed_cache;
 pub(crate) mod history_gaps;

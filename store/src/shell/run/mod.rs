@@ -18,7 +18,7 @@ use std::time::Duration;
 use quorate_consensus::multi_raft::NewGroup;
 use quorate_consensus::shell::consistency::{CheckedMachine, ConsistencyService};
 use quorate_consensus::shell::{AddressResolver, Node, NodeOptions, refuse_stale};
-use quorate_engine::{Engine, RocksEngine};
+use quorate_engine::{Engine, RocksEngine, RocksOptions};
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_REQUEST_BYTES};
 use quorate_server::config::{ConfigService, ConfigSource};
 use quorate_server::forward::Forwarding;
@@ -37,6 +37,7 @@ pub use self::link::StoreLink;
 use crate::config::StoreConfig;
 use crate::core::background::agent::{Agent, AgentOptions};
 use crate::core::state::cluster_cache::ClusterCache;
+use crate::core::state::commit_log;
 use crate::core::{Applier, StoreMachine};
 use crate::error::StoreError;
 use crate::shell::admin::performance::PerformanceService;
@@ -152,7 +153,9 @@ fn start(
     let listening = status_listener.iter().map(|(_, bound)| *bound).chain([bound]);
     let security = Security::open(&config.tls, listening).map_err(StoreError::Config)?;
     security.advertise(&address).map_err(StoreError::Config)?;
-    let rocks = RocksEngine::open(&config.data, &config.engine.options())?;
+    let expendable = Some(commit_log::expendable_keys());
+    let rocks =
+        RocksEngine::open(&config.data, &RocksOptions { expendable, ..config.engine.options() })?;
     let engine: Arc<dyn Engine> = Arc::new(rocks.clone());
     let identity = StoreIdentity::open(engine.as_ref(), &config.data, identity::random_id())?;
     refuse_stale(engine.as_ref(), &config.data)?;

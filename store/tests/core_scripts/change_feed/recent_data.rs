@@ -12,6 +12,7 @@ use quorate_store::core::ApplyResponse;
 use quorate_store::core::execution::change_feed::{ChangeFeeds, FeedLimits};
 use quorate_store::core::execution::txn_scheduler::TxnRuntime;
 use quorate_store::core::format::command;
+use quorate_store::core::state::commit_log;
 use quorate_wire::change_feed::read_response::Result as ReadResult;
 
 use super::raise_safe_point;
@@ -173,4 +174,45 @@ fn the_log_is_bounded_and_its_truncation_loses_no_commit() {
     feeds(&world).maintain_commit_log(4_000).unwrap();
     assert!(log_bytes(&world) < 100);
     assert_eq!(read(&world, 2_000), (0, 0));
+}
+
+/// Returns a store with 200 transactions of 10 keys, among enough old data that feeds use the log.
+fn store_with_long_log() -> World {
+    let mut world: World = new_store();
+    (1..=5).for_each(|commit_ts| commit(&mut world, commit_ts, 1));
+    (1..=200).for_each(|number| commit(&mut world, 10 * number, 100));
+    world
+}
+
+#[test]
+fn an_unreadable_log_fails_neither_feeds_nor_its_maintenance() {
+    let world = store_with_long_log();
+    let middle = [&b"#commits/"[..], &1_000_u64.to_be_bytes()].concat();
+    world.engine.corrupt(Cf::Meta, &middle, b"$");
+    assert_eq!(read(&world, 5).0, 2_000);
+    assert_eq!(feeds(&world).maintain_commit_log(4_000), Ok(false));
+}
+
+#[test]
+fn a_dropped_log_loses_no_commit_and_is_rebuilt() {
+    // The log is dropped after a round of the feed, and its survey is then absent, begun or done.
+    for (round, survey_steps) in [(1, 0), (1, 2), (1, 1_000), (5, 0), (5, 1_000)] {
+        let (mut world, mut rounds) = (store_with_long_log(), 0);
+        let survey = || feeds(&world).maintain_commit_log(u64::MAX).unwrap();
+        let drop_log = || {
+            rounds += 1;
+            if rounds == round {
+                let (keys, mut batch) = (commit_log::expendable_keys(), WriteBatch::new());
+                batch.delete_range(Cf::Meta, "#", "$");
+                batch.put(Cf::Meta, keys.marker_key, keys.marker_value);
+                world.engine.write(batch).unwrap();
+                (0..survey_steps).take_while(|_| survey()).for_each(drop);
+            }
+        };
+        assert_eq!(read_range(&world, KeyRange::default(), 5, drop_log).0, 2_000);
+        assert_eq!(read(&world, 5).0, 2_000);
+        while survey() {}
+        commit(&mut world, 4_000, 100);
+        assert_eq!(read(&world, 3_000), (10, 10));
+    }
 }

@@ -18,6 +18,8 @@ pub(in crate::core) struct LogPass {
     /// The ranges whose scans the pass will complete, by first key.
     ranges: BTreeMap<Bytes, (KeyRange, RegionId)>,
     min_ts: u64,
+    /// See [`commit_log::generation`].
+    generation: u64,
     /// The key of the next record.
     next: Vec<u8>,
     /// How much more the pass has cost than the range scans since it began.
@@ -30,14 +32,14 @@ impl LogPass {
         reader: &dyn Reader,
         min_ts: u64,
     ) -> Result<Self, EngineError> {
-        let mut ranges = BTreeMap::new();
+        let (mut ranges, generation) = (BTreeMap::new(), commit_log::generation(reader)?);
         if commit_log::is_complete(reader)? {
             let index = index.lock();
             // An empty range could have the same first key as its neighbour.
             let pending = index.commit_scans().filter(|(_, it)| it.contains(&it.start));
             ranges.extend(pending.map(|(id, it)| (it.start.clone(), (it.clone(), id))));
         }
-        Ok(Self { ranges, min_ts, next: commit_log::key_at(min_ts), lead: 0 })
+        Ok(Self { ranges, min_ts, generation, next: commit_log::key_at(min_ts), lead: 0 })
     }
 
     /// Returns true if the next page should come from the log instead of a range.
@@ -77,6 +79,8 @@ impl LogPass {
         }
         if let Some(next) = page.next {
             (self.next, self.lead) = (next, self.lead + work.cost as isize);
+        } else if commit_log::generation(reader)? != self.generation {
+            self.ranges.clear();
         } else {
             for (_, region) in std::mem::take(&mut self.ranges).into_values() {
                 index.lock().on_scanned(region, Vec::new(), None);
