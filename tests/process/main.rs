@@ -75,6 +75,7 @@ mod security;
 mod settings;
 mod single_replica;
 mod slow_store;
+mod small_files;
 mod snapshots;
 mod splits;
 mod stale;

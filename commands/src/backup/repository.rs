@@ -15,7 +15,7 @@
 //! Files are created atomically and durably. Files with other names are ignored. An encrypted
 //! repository has the same layout under `encrypted/`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
 use std::{error::Error, fmt::Display, fs, io, path::PathBuf, sync::Arc, time::Duration};
 
@@ -28,7 +28,7 @@ use object_store::{
     prefix::PrefixStore,
 };
 use quorate_client::bulk::BulkRecord;
-use quorate_engine::writeback;
+use quorate_engine::{create_dir_durably, sync_dir, writeback};
 use ring::rand::SystemRandom;
 
 use super::bucket::BucketArgs;
@@ -106,7 +106,7 @@ impl RepositoryArgs {
             // object_store has no option for file permissions.
             // SAFETY: umask has no preconditions and cannot fail.
             unsafe { libc::umask(0o077) };
-            std::fs::create_dir_all(&self.repository).map_err(|error| self.open_error(error))?;
+            create_dir_durably(self.repository.as_ref()).map_err(|error| self.open_error(error))?;
         }
         self.open_root()
     }
@@ -374,7 +374,7 @@ impl Repository {
         let name = format!("pending/{PARTIAL_PREFIX}{:016x}", rand::random::<u64>());
         let (partial, target) = (dir.join(&name), dir.join(&name));
         let write = tokio::task::spawn_blocking(move || {
-            target.parent().map_or(Ok(()), fs::create_dir_all)?;
+            target.parent().filter(|dir| !dir.is_dir()).map_or(Ok(()), create_dir_durably)?;
             writeback::write_in_pieces(&fs::File::create_new(target)?, &file)
         });
         let put = match join_task(write).await? {
@@ -457,14 +457,11 @@ impl SharedFiles for Repository {
             self.if_found(subject, "removed", result)?;
         }
         // object_store does not fsync a deletion. After a power failure, a manifest could
-        // otherwise reappear without its chunks.
-        if let Some(root) = &self.dir {
-            for dir in ["backups", "pending"] {
-                if paths.iter().any(|path| path.starts_with(dir)) {
-                    let synced = fs::File::open(root.join(dir)).and_then(|dir| dir.sync_all());
-                    synced.map_err(|error| self.io_error(dir, "synced", &error))?;
-                }
-            }
+        // otherwise reappear without its chunks. A chunk that reappears is only unused.
+        let Some(root) = &self.dir else { return Ok(()) };
+        let dirs: BTreeSet<_> = paths.iter().filter_map(|path| path.split('/').next()).collect();
+        for dir in dirs.into_iter().filter(|dir| *dir != "chunks" && root.join(dir).is_dir()) {
+            sync_dir(&root.join(dir)).map_err(|error| self.io_error(dir, "synced", &error))?;
         }
         Ok(())
     }

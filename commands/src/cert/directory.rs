@@ -3,14 +3,14 @@
 //! Keys are ECDSA P-256, which every TiKV client supports, and are only ever readable by their
 //! owner. Files are replaced atomically, because running nodes reload them.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Write as _};
+use std::fs::{self, File};
+use std::io;
 use std::os::fd::AsRawFd as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use quorate_engine::{create_dir_durably, write_durably_with_mode};
 use quorate_proto::tls::{CertificateInfo, NODE_NAME, chain_expiry, read_certificates};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
@@ -176,21 +176,9 @@ impl CertificateDir<'_> {
     }
 
     fn write(self, path: &Path, text: &str, mode: u32) -> CliResult {
-        let temp_path = self.0.join(format!(".new-{:016x}", rand::random::<u64>()));
-        let write = || {
-            fs::create_dir_all(self.0)?;
-            let mut file =
-                OpenOptions::new().write(true).create_new(true).mode(mode).open(&temp_path)?;
-            file.write_all(text.as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&temp_path, path)?;
-            File::open(self.0)?.sync_all()
-        };
-        write().map_err(|error| {
-            // There may be nothing to remove.
-            let _ = fs::remove_file(&temp_path);
-            CliFailure::error(format!("cannot write {}: {error}", path.display()))
-        })
+        create_dir_durably(self.0)
+            .and_then(|()| write_durably_with_mode(path, text.as_bytes(), mode))
+            .map_err(|error| CliFailure::error(format!("cannot write {}: {error}", path.display())))
     }
 }
 

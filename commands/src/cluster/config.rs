@@ -4,6 +4,7 @@
 use std::fs;
 use std::path::Path;
 
+use quorate_engine::write_durably;
 use quorate_placement::PlacementConfig;
 use quorate_store::StoreConfig;
 
@@ -53,8 +54,7 @@ pub(super) fn save_copy<S: RoleSettings>(dir: &Path, from: Option<&Path>) -> Cli
     if fs::read_to_string(&path).is_ok_and(|before| before == text) {
         return Ok(false);
     }
-    let temp_path = dir.join(format!("{}.toml.new", S::ROLE));
-    fs::write(&temp_path, text).and_then(|()| fs::rename(&temp_path, &path)).map_err(|error| {
+    write_durably(&path, text.as_bytes()).map_err(|error| {
         CliFailure::error(format!("cannot write {}: {error}; check the disk", path.display()))
     })?;
     Ok(true)

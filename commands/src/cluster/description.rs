@@ -2,10 +2,10 @@
 
 use std::fmt;
 use std::fs;
-use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
 use quorate_client::{Dialer, PlacementClient, PlacementOptions};
+use quorate_engine::write_durably;
 use serde::{Deserialize, Serialize};
 
 use super::location::ProcessLocation;
@@ -233,15 +233,7 @@ impl ClusterDescription {
         let text = toml::to_string(self).map_err(|error| {
             CliFailure::error(format!("cannot serialize the cluster description: {error}"))
         })?;
-        let temp_path = dir.join(format!("{FILE}.new"));
-        let write = || {
-            let mut file = fs::File::create(&temp_path)?;
-            file.write_all(text.as_bytes())?;
-            file.sync_all()?;
-            fs::rename(&temp_path, &path)?;
-            fs::File::open(dir)?.sync_all()
-        };
-        write().map_err(|error: std::io::Error| {
+        write_durably(&path, text.as_bytes()).map_err(|error| {
             CliFailure::error(format!(
                 "cannot write {}: {error}; check the disk's space and the directory's permissions",
                 path.display()

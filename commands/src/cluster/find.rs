@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_client::{Client, ClientOptions, Dialer, PlacementClient, PlacementOptions};
+use quorate_engine::{create_dir_durably, write_durably};
 
 use super::description::{ClusterDescription, FILE};
 use super::members;
@@ -272,11 +273,8 @@ fn recorded_dir() -> Option<PathBuf> {
 
 /// Replaces the record atomically, because another command may be reading it.
 fn write_recorded_dir(pointer: &Path, dir: &Path) -> std::io::Result<()> {
-    pointer.parent().map(fs::create_dir_all).transpose()?;
-    let new = pointer.with_extension(std::process::id().to_string());
-    fs::write(&new, format!("{}\n", dir.display()))
-        .and_then(|()| fs::rename(&new, pointer))
-        .inspect_err(|_| _ = fs::remove_file(&new))
+    pointer.parent().map(create_dir_durably).transpose()?;
+    write_durably(pointer, format!("{}\n", dir.display()).as_bytes())
 }
 
 fn read_recorded_dir(pointer: Option<&Path>) -> Option<PathBuf> {

@@ -7,6 +7,7 @@ use std::fs;
 use std::path::Path;
 
 use quorate_client::PlacementClient;
+use quorate_engine::write_durably;
 
 use super::description::ClusterDescription;
 
@@ -29,7 +30,6 @@ pub(super) fn save(dir: &Path, cluster: &ClusterDescription, placement: &Placeme
     if reported.is_empty() || external == load(dir) {
         return;
     }
-    let (path, temp_path) = (dir.join(FILE), dir.join(format!("{FILE}.new")));
     let lines: String = external.iter().map(|address| format!("{address}\n")).collect();
-    let _ = fs::write(&temp_path, lines).and_then(|()| fs::rename(&temp_path, &path));
+    let _ = write_durably(&dir.join(FILE), lines.as_bytes());
 }

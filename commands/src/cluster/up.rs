@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use quorate_engine::{create_dir_durably, write_durably};
 use quorate_placement::PlacementConfig;
 use quorate_proto::store_state;
 use quorate_proto::wire::placement::StatusResponse;
@@ -149,7 +150,7 @@ pub async fn up(args: UpArgs) -> CliResult {
 
 /// Creates the directory if needed and returns its absolute path.
 fn create_data_dir(data: &Path) -> CliResult<PathBuf> {
-    let created = std::fs::create_dir_all(data).and_then(|()| data.canonicalize());
+    let created = create_dir_durably(data).and_then(|()| data.canonicalize());
     let dir = created.map_err(|error| {
         CliFailure::error(format!(
             "cannot create the data directory {}: {error}; choose another with --data",
@@ -288,7 +289,7 @@ fn write_default_store_config(dir: &Path) -> CliResult {
     if path.exists() {
         return Ok(());
     }
-    std::fs::write(&path, SMALL_REGIONS).map_err(|error| {
+    write_durably(&path, SMALL_REGIONS.as_bytes()).map_err(|error| {
         CliFailure::error(format!("cannot write {}: {error}; check the disk", path.display()))
     })
 }

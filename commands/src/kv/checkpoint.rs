@@ -9,6 +9,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use quorate_engine::{remove_durably, write_durably};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -72,9 +73,7 @@ impl FileCheckpoint {
         let Some(path) = &self.path else { return };
         let write = || -> io::Result<()> {
             path.parent().map(fs::create_dir_all).transpose()?;
-            let new = path.with_extension("new");
-            fs::write(&new, serde_json::to_vec(&(&self.job, progress))?)?;
-            fs::rename(new, path)
+            write_durably(path, &serde_json::to_vec(&(&self.job, progress))?)
         };
         if let Err(error) = write() {
             let path = path.display();
@@ -86,8 +85,8 @@ impl FileCheckpoint {
 
     /// Deletes the checkpoint.
     pub(super) fn remove(&self) {
-        // Usually the file does not exist.
-        let _ = self.path.as_ref().map(fs::remove_file);
+        // A checkpoint that came back after a power cut would be ahead of the next run's work.
+        let _ = self.path.as_deref().map(remove_durably);
     }
 }
 

@@ -3,13 +3,14 @@
 //! The data goes to FILE.partial, which is renamed once it is complete and synced, so that a
 //! partial export is never mistaken for a complete one.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{File, Permissions};
 use std::io::{self, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use quorate_client::{Client, Timestamp};
+use quorate_engine::rename_durably;
 use quorate_proto::KeyRange;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -203,7 +204,7 @@ impl ExportArgs {
         if let Some(replaced) = replaced {
             file.set_permissions(replaced).map_err(failed)?;
         }
-        file.sync_all().and_then(|()| fs::rename(partial, path)).map_err(failed)?;
+        file.sync_all().and_then(|()| rename_durably(partial.as_ref(), &path)).map_err(failed)?;
         checkpoint.remove();
         Ok(done)
     }

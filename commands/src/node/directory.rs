@@ -13,7 +13,7 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 use quorate_consensus::shell::ACCEPT_FILE;
-use quorate_engine::write_durably;
+use quorate_engine::{rename_durably, write_durably};
 use serde::{Deserialize, Serialize};
 
 use crate::exit::{CliFailure, CliResult};
@@ -133,13 +133,14 @@ impl NodeDir {
         }
     }
 
-    /// Atomically moves aside the directory of a member that is not in the placement group.
+    /// Durably moves aside the directory of a member that is not in the placement group.
     pub(super) fn retire_member(&self) -> CliResult {
         let removed = self.path.join("placement-removed");
         if removed.exists() {
             fs::remove_dir_all(&removed).map_err(|error| failure("remove", &removed, &error))?;
         }
-        fs::rename(self.member(), removed).map_err(|error| failure("move", &self.member(), &error))
+        rename_durably(&self.member(), &removed)
+            .map_err(|error| failure("move", &self.member(), &error))
     }
 
     pub(super) fn state(&self) -> NodeState {

@@ -36,6 +36,10 @@ pub(super) fn serve(
     if init && node.is_new() {
         node.dir.set_state(NodeState::Founding)?;
     }
+    // A crash may have followed the refusal at once.
+    if node.store.is_new && node.dir.state() == NodeState::Refused && node.dir.has_member() {
+        node.dir.retire_member()?;
+    }
     while !*stopping.borrow() {
         if !node.dir.has_member() && !is_founding(node) {
             on_new_runtime(node, Box::pin(wait_for_seat(node, stopping.clone())))??;
@@ -97,8 +101,9 @@ fn run_member(node: &NodeContext, stopping: watch::Receiver<bool>) -> CliResult 
             if is_founding(node) && node.store.joined.get().is_none() =>
         {
             tracing::error!(by, "an existing cluster knows this address");
-            node.dir.retire_member()?;
+            // In the other order, a crash would leave a node that may found a cluster again.
             node.dir.set_state(NodeState::Refused)?;
+            node.dir.retire_member()?;
             Err(node.dir.refusal())
         }
         Err(PlacementError::FoundedAlready { .. }) => Err(CliFailure::error(

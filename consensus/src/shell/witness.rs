@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_engine::{Cf, Direction, Engine, EngineError, WriteBatch};
+use quorate_engine::{Cf, Direction, Engine, EngineError, WriteBatch, remove_durably};
 use quorate_proto::{KeyRange, NodeId};
 use quorate_server::listen::Caller;
 use quorate_wire::placement::ObserveRequest;
@@ -59,7 +59,8 @@ pub fn refuse_stale(engine: &dyn Engine, directory: &Path) -> Result<(), EngineE
         batch.put(Cf::Meta, ACCEPTED_STALE_KEY, Bytes::new());
         engine.write_synced(batch)?;
         tracing::warn!("accepted a stale data directory; acknowledged writes may be lost");
-        std::fs::remove_file(&accept).map_err(|error| EngineError::Fatal {
+        // If the file came back after a power cut, it would also accept the next older copy.
+        remove_durably(&accept).map_err(|error| EngineError::Fatal {
             during: format!("removing {}", accept.display()),
             reason: error.to_string(),
         })?;

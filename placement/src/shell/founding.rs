@@ -5,7 +5,6 @@
 //! until the survivors happen to be silent.
 
 use std::convert::Infallible;
-use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
@@ -13,7 +12,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_consensus::shell::clock;
-use quorate_engine::Engine;
+use quorate_engine::{Engine, remove_durably, write_durably};
 use quorate_server::listen::Caller;
 use quorate_wire::identity::Recipient;
 use quorate_wire::placement::{WallClockRequest, clock_client::ClockClient};
@@ -70,7 +69,7 @@ impl FoundingGuard {
         let mut survivors = self.survivor.subscribe();
         let survivor = survivors.wait_for(Option::is_some).await.ok().and_then(|it| it.clone());
         let survivor = survivor.unwrap_or_default();
-        if let Err(error) = std::fs::write(config.data.join(REFUSAL_FILE), &survivor) {
+        if let Err(error) = write_durably(&config.data.join(REFUSAL_FILE), survivor.as_bytes()) {
             tracing::error!(%error, "cannot record the refusal to found a cluster");
         }
         refused(config, &survivor)
@@ -117,18 +116,15 @@ pub(super) async fn call_silent_nodes(context: &ServiceContext) -> Infallible {
 
 /// Repeats an earlier refusal.
 pub(super) fn check_not_refused(config: &PlacementConfig) -> Result<(), PlacementError> {
-    let survivor = std::fs::read_to_string(config.data.join(REFUSAL_FILE));
-    survivor.map_or(Ok(()), |survivor| Err(refused(config, &survivor)))
+    // Older releases did not fsync the file, so it may hold anything.
+    let survivor = std::fs::read(config.data.join(REFUSAL_FILE));
+    survivor.map_or(Ok(()), |survivor| Err(refused(config, &String::from_utf8_lossy(&survivor))))
 }
 
 /// Removes the record of a refusal, if there is one.
 pub(super) fn clear_refusal(dir: &Path) -> Result<(), PlacementError> {
-    match std::fs::remove_file(dir.join(REFUSAL_FILE)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            Err(PlacementError::System { what: "remove FOUNDING_REFUSED", error })
-        }
-        Ok(()) | Err(_) => Ok(()),
-    }
+    remove_durably(&dir.join(REFUSAL_FILE))
+        .map_err(|error| PlacementError::System { what: "remove FOUNDING_REFUSED", error })
 }
 
 fn refused(config: &PlacementConfig, survivor: &str) -> PlacementError {

@@ -5,6 +5,7 @@ use std::io::{self, Read as _};
 use std::path::Path;
 
 use prost::Message as _;
+use quorate_engine::write_durably;
 use quorate_proto::checksum::crc64;
 use quorate_proto::wire::recovery::RecoveryPlan;
 
@@ -22,8 +23,14 @@ pub(super) fn write(path: &Path, plan: &RecoveryPlan) -> CliResult {
         )));
     }
     let message = plan.encode_to_vec();
-    fs::write(path, [HEADER, &crc64(&[&message]).to_be_bytes(), &message].concat())
-        .map_err(|error| CliFailure::error(format!("{shown} cannot be written: {error}")))
+    let bytes = [HEADER, &crc64(&[&message]).to_be_bytes(), &message].concat();
+    // A pipe or a device is written to, and a symbolic link is followed.
+    let written = if fs::metadata(path).is_ok_and(|found| !found.is_file()) {
+        fs::write(path, bytes)
+    } else {
+        write_durably(&path.canonicalize().unwrap_or_else(|_| path.to_owned()), &bytes)
+    };
+    written.map_err(|error| CliFailure::error(format!("{shown} cannot be written: {error}")))
 }
 
 pub(super) fn read(path: &Path) -> CliResult<RecoveryPlan> {

@@ -6,7 +6,8 @@ use std::fs;
 use std::io::Read as _;
 use std::time::Duration;
 
-use quorate_engine::EngineError;
+use quorate_engine::{EngineError, remove_durably};
+use quorate_proto::checksum::crc64;
 use quorate_server::background;
 use quorate_wire::placement::ConditionReport;
 use tokio::time::{sleep, timeout};
@@ -20,9 +21,10 @@ const FAILURE_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Delay between attempts to report a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The file in the data directory that keeps a failure that could not be reported to placement.
+/// The disk may no longer complete an fsync, so a checksum shows whether the file is whole.
 const FAILURE_FILE: &str = "FAILURE";
-/// Maximum number of bytes read from [`FAILURE_FILE`].
-const FAILURE_BYTES: u64 = 1_024;
+/// Maximum length of the reason in [`FAILURE_FILE`].
+const REASON_BYTES: usize = 1_024;
 
 impl Monitor {
     /// Reports periodically while there are conditions or incidents. Never returns.
@@ -54,9 +56,8 @@ impl Monitor {
             && let Some(file) = self.dir.get().map(|dir| dir.join(FAILURE_FILE))
         {
             // The write may fail or hang on this disk. The reason is also in the log.
-            let _ =
-                timeout(REPORT_INTERVAL, background::spawn("failure", || fs::write(file, reason)))
-                    .await;
+            let write = move || fs::write(file, encode_failure(&reason));
+            let _ = timeout(REPORT_INTERVAL, background::spawn("failure", write)).await;
         }
     }
 
@@ -65,13 +66,12 @@ impl Monitor {
         let Some(path) = self.dir.get().map(|dir| dir.join(FAILURE_FILE)) else { return };
         let Ok(file) = fs::File::open(&path) else { return };
         let mut bytes = Vec::new();
-        let reason = match file.take(FAILURE_BYTES).read_to_end(&mut bytes) {
-            // On a full disk the file may exist but be empty.
-            Ok(0) | Err(_) => "its storage failed; see its log for details".to_owned(),
-            Ok(_) => String::from_utf8_lossy(&bytes).replace(char::is_control, " "),
-        };
-        self.detector.lock().previous_run_failed(&reason);
-        if let Err(error) = fs::remove_file(&path) {
+        let read = file.take(2 * REASON_BYTES as u64).read_to_end(&mut bytes);
+        // A full disk or a power cut may have left the file empty or torn.
+        let reason = read.ok().and_then(|_| decode_failure(&bytes));
+        let reason = reason.unwrap_or("its storage failed; see its log for details");
+        self.detector.lock().previous_run_failed(reason);
+        if let Err(error) = remove_durably(&path) {
             tracing::warn!(%error, path = %path.display(), "cannot remove the failure report file");
         }
     }
@@ -95,5 +95,36 @@ impl Monitor {
             self.detector.lock().acknowledge_incidents(last);
         }
         is_accepted
+    }
+}
+
+fn encode_failure(reason: &str) -> String {
+    let mut reason = reason.replace(char::is_control, " ");
+    while reason.len() > REASON_BYTES {
+        reason.pop();
+    }
+    format!("{reason}\n{:016x}\n", crc64(&[reason.as_bytes()]))
+}
+
+fn decode_failure(bytes: &[u8]) -> Option<&str> {
+    let reason = str::from_utf8(bytes).ok()?.lines().next()?;
+    (encode_failure(reason).as_bytes() == bytes).then_some(reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_whole_failure_file_is_believed() {
+        let file = encode_failure("no\nspace").into_bytes();
+        assert_eq!(decode_failure(&file), Some("no space"));
+        for at in 0..file.len() {
+            let mut zeroed = file.clone();
+            zeroed[at] = 0;
+            assert_eq!([decode_failure(&file[..at]), decode_failure(&zeroed)], [None; 2]);
+        }
+        assert_eq!(decode_failure(b"the former contents of the block\n"), None);
+        assert!(decode_failure(encode_failure(&"é".repeat(2_000)).as_bytes()).is_some());
     }
 }
