@@ -6,6 +6,7 @@
 use std::sync::atomic::Ordering;
 
 use bytes::Bytes;
+use rocksdb::LiveFile;
 
 use super::RocksShared;
 use super::damage::DamagedFile;
@@ -54,4 +55,13 @@ pub(super) fn replacement(shared: &RocksShared, damaged: &DamagedFile) -> Option
 /// Returns true if the damage affects no other keys.
 pub(super) fn covers(damaged: &DamagedFile) -> bool {
     damaged.ranges().iter().all(|it| it.cf == Cf::Meta && *START <= *it.start && *it.end <= *END)
+}
+
+/// Returns true if a file has no other keys, so that the database may open without it.
+pub(super) fn fills(file: &LiveFile) -> bool {
+    let is_inside =
+        |key: &Option<Vec<u8>>| key.as_deref().is_some_and(|it| (START..END).contains(&it));
+    file.column_family_name == Cf::Meta.name()
+        && is_inside(&file.start_key)
+        && is_inside(&file.end_key)
 }

@@ -28,7 +28,7 @@ use rocksdb::{DB, DBPath};
 use super::chain::SyncChain;
 use super::open::{FORMAT, directory_error, open_failed};
 use super::torn::Logs;
-use super::{ffi, manifest};
+use super::{expendable, ffi, manifest};
 use crate::{Cf, EngineError, RocksOptions, remove_durably};
 
 /// A data directory that is about to be opened.
@@ -118,12 +118,13 @@ impl Recovery<'_> {
     fn verify_ssts(&self, dir: &Path, database: &DB, logs: &Logs) -> Result<(), EngineError> {
         for live in database.live_files().map_err(|error| open_failed(self.path, &error))? {
             let is_regional = Cf::REGIONAL.iter().any(|cf| cf.name() == live.column_family_name);
-            if is_regional && !logs.drops_edits() {
+            let may_be_lost = is_regional || expendable::fills(&live);
+            if may_be_lost && !logs.drops_edits() {
                 continue;
             }
             let file = dir.join(live.name.trim_start_matches('/'));
             let reason = match fs::metadata(&file) {
-                Ok(found) if is_regional || found.len() == live.size as u64 => continue,
+                Ok(found) if may_be_lost || found.len() == live.size as u64 => continue,
                 Ok(found) => format!("it has {} bytes instead of {}", found.len(), live.size),
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     return Err(directory_error(self.path, "checking the SST files", &error));
