@@ -20,7 +20,12 @@ const BANNED_IN_CORES: [(&str, &str); 14] = [
 ];
 
 /// The parts of `consensus` and `engine` that may do IO (threads, sockets and disks).
-const SHELLS: [&str; 3] = ["consensus/src/shell/", "engine/src/rocks/", "engine/src/writeback.rs"];
+const SHELLS: [&str; 4] = [
+    "consensus/src/shell/",
+    "engine/src/durable.rs",
+    "engine/src/rocks/",
+    "engine/src/writeback.rs",
+];
 
 /// The parts of `client/src` that may do IO. The rest reaches the outside only through `io.rs`.
 const CLIENT_SHELLS: [&str; 13] = [
