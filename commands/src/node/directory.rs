@@ -13,7 +13,7 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 use quorate_consensus::shell::ACCEPT_FILE;
-use quorate_engine::{rename_durably, write_durably};
+use quorate_engine::{remove_durably, rename_durably, write_durably};
 use serde::{Deserialize, Serialize};
 
 use crate::exit::{CliFailure, CliResult};
@@ -122,7 +122,7 @@ impl NodeDir {
                 write_durably(&file, b"").map_err(|error| failure("write", &file, &error))?;
             }
         }
-        fs::remove_file(&accept).map_err(|error| failure("remove", &accept, &error))
+        remove_durably(&accept).map_err(|error| failure("remove", &accept, &error))
     }
 
     /// Returns true unless the member's directory is missing or empty.
