@@ -8,7 +8,7 @@ use clap::Command;
 const GROUPS: &[(&str, &[&str])] = &[
     ("Try it locally", &["up", "down", "rolling-restart", "demo"]),
     ("Run servers", &["start", "init", "node", "store", "placement", "etcd"]),
-    ("Use data", &["kv", "txn", "keyspace"]),
+    ("Use data", &["kv", "txn", "reservation", "keyspace"]),
     ("Inspect", &["status", "top", "events", "may-stop", "bench"]),
     ("Manage replicas", &["region", "member", "operator", "scheduler"]),
     ("Configure", &["settings", "config", "cert", "role"]),
@@ -46,6 +46,8 @@ const EXAMPLES: &[&str] = &[
     "kv export users.csv --prefix user/",
     "txn show account/ada",
     "txn resolve account/ada",
+    "reservation list --key account/ada",
+    "reservation end --owner shop",
     "keyspace create shop",
     "keyspace remove shop",
     "status -o json",

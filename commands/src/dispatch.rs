@@ -36,6 +36,9 @@ pub enum ClientCommand {
         after_help = "To read and write transactional keys, use the kv commands with --txn."
     )]
     Txn(txn::Txn),
+    /// List and end the reservations that delay transactional writers
+    #[command(subcommand)]
+    Reservation(admin::ReservationCommand),
     /// List and remove the holds that delay MVCC garbage collection
     #[command(subcommand)]
     GcHold(admin::GcHoldCommand),
@@ -108,6 +111,7 @@ impl ClientCommand {
             Self::Role(command) => block_on(admin::role(command)),
             Self::Keyspace(command) => block_on(admin::keyspace(command)),
             Self::GcHold(command) => block_on(admin::gc_hold(command)),
+            Self::Reservation(command) => block_on(admin::reservation(command)),
             Self::Txn(command) => block_on(txn::run(command)),
             Self::Backup(command) => block_on(backup::run(command)),
             Self::Status(args) => block_on(admin::status(&args)),

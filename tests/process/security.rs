@@ -10,6 +10,7 @@ mod outside;
 mod procedures;
 mod rebuilt;
 mod relays;
+mod reservations;
 mod revocation;
 mod roles;
 mod watch_shares;

@@ -95,6 +95,11 @@ impl Permissions {
         Self { principal, scope }
     }
 
+    /// Returns the principal that has these permissions.
+    pub fn principal(&self) -> &Principal {
+        &self.principal
+    }
+
     /// Returns true if the principal has `role` on all keys.
     pub fn has(&self, role: AccessRole) -> bool {
         self.covers(role, b"", b"")

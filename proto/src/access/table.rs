@@ -133,6 +133,8 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ("quorate.placement.Keyspaces", "Change") => Admin,
         ("quorate.placement.GcHolds", "List") => Monitor,
         ("quorate.placement.GcHolds", "Remove") => Admin,
+        // A listing shows keys, which the role `monitor` may not read.
+        ("quorate.placement.Reservations", "List" | "End") => Admin,
         ("quorate.access.Access", "Transport") => Node,
         ("quorate.access.Access", "Roles" | "ChangeRoles") => Admin,
         ("quorate.recovery.StoreRecovery", "Survey" | "Fence" | "Recover") => Admin,

@@ -11,6 +11,7 @@ use quorate_wire::access::RoleBindings;
 use quorate_wire::kvrpcpb::{
     KeyRange, Mutation, PrewriteRequest, Reservation, ScanLockRequest, TxnContext,
 };
+use quorate_wire::placement::ReservationEntry;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
@@ -32,6 +33,16 @@ fn request(store: &Store, reservation: Reservation) -> RequestCmd {
 
 fn reserve(store: &mut Store, reservation: Reservation) {
     let mut task = parse(request(store, reservation));
+    result(store.advance(&mut task, "reserve"));
+}
+
+/// Sends a request as the client `name`, under the space-separated `grants`.
+fn reserve_as(store: &mut Store, name: &str, grants: &str, reservation: Reservation) {
+    let bindings = grants.split(' ').map(|text| (&text.parse::<RoleGrant>().unwrap()).into());
+    let rules = AccessRules::try_from(RoleBindings { revision: 1, bindings: bindings.collect() });
+    let caller = Permissions::new(Principal::Client(vec![name.to_owned()]), Some(&rules.unwrap()));
+    let parsed = ClientRequest::parse_for(request(store, reservation), &caller, drop).unwrap().1;
+    let Ok(ClientRequest::Transaction(mut task)) = parsed else { panic!("{parsed:?}") };
     result(store.advance(&mut task, "reserve"));
 }
 
@@ -137,4 +148,96 @@ fn reservations_are_bounded_in_number_and_size() {
     let ranges = (0..5_000).flat_map(|it| of(&format!("{it}a"), &format!("{it}b")).ranges);
     let large = request(&store, Reservation { ranges: ranges.collect(), ..of("", "") });
     assert!(ClientRequest::parse(large).unwrap().1.is_err());
+}
+
+#[test]
+fn a_renewal_keeps_only_the_keys_that_its_caller_may_still_read() {
+    for first_grants in ["app=write:w app=write:p", "app=write:w app=read:p", "app=admin"] {
+        for ranges in [of("p", "q").ranges, of("w", "x").ranges, Vec::new()] {
+            let mut store = Store::new();
+            reserve_as(&mut store, "app", first_grants, of("p", "q"));
+            reserve_as(&mut store, "app", first_grants, of("w", "x"));
+            assert_eq!(reserved(&mut store, "pw"), "pw");
+            reserve_as(&mut store, "app", "app=write:w", Reservation { ranges, ..of("", "") });
+            assert_eq!(reserved(&mut store, "pw"), "w", "{first_grants}");
+        }
+    }
+}
+
+#[test]
+fn a_reservation_pauses_once_its_caller_may_only_read() {
+    let mut store = Store::new();
+    reserve_as(&mut store, "app", "app=write", of("p", "q"));
+    for second in 0..25 {
+        store.now = NOW + Duration::from_secs(second);
+        reserve_as(&mut store, "app", "app=write:w app=read:p", of("p", "q"));
+        assert_eq!(reserved(&mut store, "p"), if second < 20 { "p" } else { "" });
+    }
+}
+
+#[test]
+fn another_caller_can_neither_release_nor_renew_a_reservation() {
+    let (mut store, grants) = (Store::new(), "app=write other=write");
+    reserve_as(&mut store, "app", grants, of("p", "q"));
+    store.now = NOW + Duration::from_secs(2);
+    reserve_as(&mut store, "other", grants, Reservation { ttl_ms: 0, ..of("p", "q") });
+    reserve_as(&mut store, "other", grants, of("w", "x"));
+    assert_eq!(reserved(&mut store, "pw"), "pw");
+    store.now = NOW + Duration::from_secs(3);
+    assert_eq!(reserved(&mut store, "pw"), "w");
+}
+
+#[test]
+fn a_listing_shows_the_owner_and_the_keys_of_unexpired_reservations() {
+    let mut store = Store::new();
+    reserve(&mut store, Reservation { id: 1, ..of("a", "b") });
+    reserve_as(&mut store, "app", "app=admin", of("p", "q"));
+    store.now = NOW + Duration::from_secs(2);
+    reserve_as(&mut store, "app", "app=admin", of("w", "x"));
+    let list = |key: Option<&str>, seconds| {
+        let now = NOW + Duration::from_secs(seconds);
+        let entries = store.scheduler.list_reservations(key.map(str::as_bytes), now);
+        let describe = |it: &ReservationEntry| {
+            let ReservationEntry { id, owner, age_ms, ranges, start_key, end_key, .. } = it;
+            format!("{id} {owner} {age_ms} {ranges} {start_key:?} {end_key:?}")
+        };
+        entries.iter().map(describe).collect::<Vec<_>>()
+    };
+    assert_eq!(list(None, 2).len(), 2);
+    assert_eq!(list(None, 3), [r#"0 app 3000 2 b"p" b"x""#]);
+    assert_eq!(list(Some("a1"), 2), [r#"1  2000 1 b"a" b"b""#]);
+    assert_eq!(list(Some("r"), 2), [""; 0]);
+}
+
+#[test]
+fn an_ended_reservation_stays_ended_while_it_is_renewed() {
+    let mut store = Store::new();
+    let with_id = |id, start, end| Reservation { id, ..of(start, end) };
+    reserve(&mut store, with_id(1, "a", "b"));
+    reserve(&mut store, with_id(2, "b", "c"));
+    // The third is held by another store so far.
+    store.scheduler.end_reservations(&[1, 3], NOW);
+    assert_eq!(reserved(&mut store, "abc"), "b");
+    for minutes in [0, 9, 18] {
+        store.now = NOW + Duration::from_secs(60 * minutes);
+        reserve(&mut store, Reservation { ttl_ms: 0, ..with_id(1, "a", "b") });
+        for (id, start, end) in [(1, "a", "b"), (2, "b", "c"), (3, "c", "d")] {
+            reserve(&mut store, with_id(id, start, end));
+        }
+        assert_eq!(reserved(&mut store, "abc"), "b");
+    }
+    store.now = NOW + Duration::from_secs(60 * 28);
+    reserve(&mut store, with_id(1, "a", "b"));
+    assert_eq!(reserved(&mut store, "abc"), "a");
+}
+
+#[test]
+fn the_oldest_ended_ids_are_forgotten_beyond_a_limit() {
+    let mut store = Store::new();
+    store.scheduler.end_reservations(&[9_999], NOW);
+    store.now = NOW + Duration::from_secs(1);
+    store.scheduler.end_reservations(&Vec::from_iter(0..4_096), store.now);
+    reserve(&mut store, of("a", "b"));
+    reserve(&mut store, Reservation { id: 9_999, ..of("b", "c") });
+    assert_eq!(reserved(&mut store, "ab"), "b");
 }

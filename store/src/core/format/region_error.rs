@@ -104,7 +104,8 @@ pub enum RegionError {
     Busy(&'static str),
     /// An older transaction has reserved a key that the request writes or locks.
     #[error(
-        "{} is reserved by the serializable transaction that began at {}; try again later",
+        "{} is reserved by the serializable transaction that began at {}; try again later, or see \
+         `quorate reservation list`",
         key::display(key), by.0
     )]
     Reserved {

@@ -32,7 +32,11 @@ impl ClientRequest {
         on_denied: impl FnOnce(AccessDenial),
     ) -> Option<(RequestKind, Result<Self, RequestFailure>)> {
         if permissions.has(Write) {
-            return Self::parse(cmd);
+            let mut parsed = Self::parse(cmd);
+            if let Some((_, Ok(Self::Transaction(task)))) = &mut parsed {
+                task.restrict_reservation(permissions);
+            }
+            return parsed;
         }
         keyspace::clamp_ranges(&mut cmd);
         let readable = open_scans::restrict_to_readable(&mut cmd, permissions);

@@ -43,6 +43,7 @@ use crate::error::StoreError;
 use crate::shell::admin::performance::PerformanceService;
 use crate::shell::admin::readiness::{Newness, Readiness};
 use crate::shell::admin::recovery::StoreRecoveryService;
+use crate::shell::admin::reservations::ReservationService;
 use crate::shell::admin::settings::DynamicSettings;
 use crate::shell::admin::status_pages::{RunningComponents, StorePages, StorePhase};
 use crate::shell::admin::upload::IngestService;
@@ -507,6 +508,7 @@ impl Store {
             .add_service(FeedSourceService::start(&running.handler))
             .add_service(FeedGateway::server(Arc::clone(&running.placement), &self.config.limits))
             .add_service(running.performance.clone())
+            .add_service(ReservationService::server(&running.handler))
             .add_service(running.recovery.server())
             .add_service(running.ingest.clone())
             .add_service(running.consistency.server())

@@ -193,6 +193,11 @@ impl RequestHandler {
         })
     }
 
+    /// Returns the state that all transactional requests share.
+    pub(crate) fn transactions(&self) -> &TxnRuntime<TxnWaker> {
+        &self.transactions
+    }
+
     /// Returns the regions on this store.
     pub(crate) fn directory(&self) -> &Arc<RegionDirectory> {
         &self.directory

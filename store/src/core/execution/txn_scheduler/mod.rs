@@ -40,6 +40,7 @@ use quorate_consensus::time::Instant;
 use quorate_engine::Engine;
 use quorate_proto::{KeyRange, RegionId, Tso};
 use quorate_wire::kvrpcpb::LockInfo;
+use quorate_wire::placement::ReservationEntry;
 
 pub(in crate::core) use self::batch::BlindBatch;
 pub(in crate::core) use self::command::{LockSelection, TxnCommand};
@@ -106,6 +107,16 @@ impl<W: Clone> TxnRuntime<W> {
     /// with an unknown outcome, which [`MaintenanceTask::Barrier`] resolves.
     pub fn watch(&self, region: RegionId, waker: W) -> bool {
         self.scheduler.lock().watch(region, waker)
+    }
+
+    /// Describes the store's reservations, or only those that include the user key `key`.
+    pub fn list_reservations(&self, key: Option<&[u8]>, now: Instant) -> Vec<ReservationEntry> {
+        self.reservations.read().list(key, now)
+    }
+
+    /// Drops the reservations `ids`, and ignores later requests with these ids.
+    pub fn end_reservations(&self, ids: &[u64], now: Instant) {
+        self.reservations.write().end(ids, now);
     }
 
     pub(in crate::core) fn has_latch_table(&self, region: RegionId) -> bool {

@@ -8,10 +8,10 @@ use crate::core::execution::txn_scheduler::{TxnCommand, TxnRuntime};
 use crate::core::format::region_error::RegionError;
 
 impl TxnTask {
-    /// Restricts any reservation to what the caller's roles allow.
+    /// Assigns any reservation to the caller, and restricts it to what the caller's roles allow.
     pub(in crate::core) fn restrict_reservation(&mut self, permissions: &Permissions) {
         if let TxnCommand::Reserve(request) = &mut self.cmd {
-            request.restrict_to(permissions);
+            request.set_caller(permissions);
         }
     }
 
