@@ -173,7 +173,7 @@ impl Operation {
     async fn query_replicas(
         &self,
         keys: &KeyRange,
-        make_request: &impl Fn(Context) -> RequestCmd,
+        make_request: &(dyn Fn(Context) -> RequestCmd + Sync),
     ) -> Result<OperationStatus> {
         let inner = &self.client.inner;
         let routes = stream::try_unfold(Some(keys.start.clone()), |from| async move {
@@ -181,9 +181,9 @@ impl Operation {
             let mut attempt = inner.read_retry_state("status", ReadOptions::default());
             let route = inner.route(&mut attempt, &RegionLookup::At(from)).await?;
             let end = Some(route.region.range.end.clone()).filter(|end| keys.can_split_at(end));
-            Ok(Some((route, end)))
+            Ok::<_, Error>(Some((route, end)))
         });
-        let region_statuses = routes.map_ok(|route| async move {
+        let region_statuses = routes.boxed().map_ok(|route| async move {
             let wait =
                 inner.options.read_attempt.min(inner.options.deadline).min(Duration::from_secs(1));
             let responses = route.region.peers.iter().map(|peer| {
@@ -203,9 +203,9 @@ impl Operation {
                 .flatten()
                 .fold(OperationStatus::Unknown, Ord::max))
         });
-        let mut region_statuses = std::pin::pin!(
-            region_statuses.try_buffer_unordered(inner.options.batch_concurrency.max(1))
-        );
+        // Unless the stream is boxed, the compiler cannot prove that the caller's future is `Send`.
+        let mut region_statuses =
+            region_statuses.try_buffer_unordered(inner.options.batch_concurrency.max(1)).boxed();
         let mut max = OperationStatus::Unknown;
         while max < OperationStatus::Failed
             && let Some(status) = region_statuses.next().await

@@ -15,6 +15,7 @@ mod ports;
 mod proxy;
 mod quorum;
 mod slow_links;
+mod spawnable;
 mod stale;
 mod store;
 mod transactions;
