@@ -2,6 +2,7 @@
 
 mod anomalies;
 mod bank;
+mod cancelled;
 pub(crate) mod change_feed;
 mod checked;
 mod crashed_clients;

@@ -41,11 +41,14 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(90);
 /// It requires the `admin` role, **all** replicas of each region to be available, and no watch on
 /// those regions. It is not isolated from transactions, so do not run any on these keys meanwhile.
 /// After an error, the keys of some regions may have been written: drop the `Ingestion`, then start
-/// again or fall back to ordinary writes.
+/// again or fall back to ordinary writes. The same holds if the future of [`Self::add`] is dropped,
+/// after which all calls fail.
 pub struct Ingestion {
     client: Client,
     transactional: bool,
     upload: Option<RegionUpload>,
+    /// True while `add` runs. Dropping its future discards the upload, with any earlier records.
+    is_adding: bool,
 }
 
 /// The upload stream to one region's leader.
@@ -59,7 +62,7 @@ struct RegionUpload {
 impl Ingestion {
     /// Creates an ingestion of raw keys. Each record may have an expiry time.
     pub fn raw(client: &Client) -> Self {
-        Self { client: client.clone(), transactional: false, upload: None }
+        Self { client: client.clone(), transactional: false, upload: None, is_adding: false }
     }
 
     /// Creates an ingestion of transactional keys.
@@ -72,6 +75,14 @@ impl Ingestion {
     /// # Errors
     /// [`Error::Refused`] with a store's reason; [`Error::Unavailable`]; [`Error::Undetermined`].
     pub async fn add(&mut self, records: Vec<BulkRecord>) -> Result<()> {
+        self.check_not_cancelled()?;
+        self.is_adding = true;
+        let result = self.send(records).await;
+        self.is_adding = false;
+        result
+    }
+
+    async fn send(&mut self, records: Vec<BulkRecord>) -> Result<()> {
         let mut records = records.into_iter();
         while let Some(first) = records.as_slice().first() {
             let mut upload = match self.upload.take() {
@@ -104,10 +115,19 @@ impl Ingestion {
     /// # Errors
     /// As [`Self::add`].
     pub async fn finish(self) -> Result<()> {
+        self.check_not_cancelled()?;
         match self.upload {
             Some(upload) => upload.finish().await,
             None => Ok(()),
         }
+    }
+
+    fn check_not_cancelled(&self) -> Result<()> {
+        if self.is_adding {
+            let cause = "an earlier call was cancelled; start a new ingestion".to_owned();
+            return Err(Error::Undetermined { operation: OPERATION, cause });
+        }
+        Ok(())
     }
 
     /// Returns the key in the encoding of region boundaries.

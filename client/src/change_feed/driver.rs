@@ -116,7 +116,8 @@ impl FeedDriver {
                     // start it after the gap.
                     Err(error @ FeedError::HistoryGap { until, .. }) if options.after.is_none() => {
                         after = until;
-                        driver = Self::new(client, driver.range, after, options, driver.budget);
+                        let (range, budget) = (driver.range.clone(), driver.budget.take());
+                        driver = Self::new(client, range, after, options, budget);
                         error.to_string()
                     }
                     Err(error) => return Err(error),
@@ -167,11 +168,6 @@ impl FeedDriver {
     pub(super) fn spawn(mut self, batches: mpsc::Sender<EventBatch>, demand: Arc<Demand>) {
         self.client.inner.io.clone().spawn(async move {
             select(pin!(batches.closed()), pin!(self.run(&batches, &demand))).await;
-            if batches.is_closed() {
-                // Otherwise the stores would keep filling their indexes until those expire.
-                let (io, reads) = (&self.client.inner.io, self.merger.close().into_iter());
-                join_all(reads.map(|request| io.read_feed(request, self.read_timeout))).await;
-            }
         });
     }
 
@@ -400,6 +396,19 @@ impl FeedDriver {
         let ended = io.timeout_at(io.now() + IDLE_INTERVAL, self.ended_polls.recv()).await;
         if let Some(store) = ended.flatten() {
             self.polled_stores.remove(&store);
+        }
+    }
+}
+
+impl Drop for FeedDriver {
+    /// Closes the feed on its stores, which would otherwise fill their indexes until those expire.
+    fn drop(&mut self) {
+        let (reads, timeout) = (self.merger.closing_reads(), self.read_timeout);
+        if !reads.is_empty() {
+            let io = self.client.inner.io.clone();
+            self.client.inner.io.spawn(async move {
+                join_all(reads.into_iter().map(|request| io.read_feed(request, timeout))).await;
+            });
         }
     }
 }

@@ -123,6 +123,11 @@ impl FeedMerger {
 
     /// Ends the feed. Returns a read of no regions for each store, which empties its index.
     pub fn close(mut self) -> Vec<ReadRequest> {
+        self.closing_reads()
+    }
+
+    /// Like [`Self::close`], for an owner that is being dropped.
+    pub(super) fn closing_reads(&mut self) -> Vec<ReadRequest> {
         let requests = self.start_round(self.to_ts, false).into_iter();
         requests.map(|it| ReadRequest { regions: Vec::new(), limit_bytes: 0, ..it }).collect()
     }

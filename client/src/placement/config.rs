@@ -4,9 +4,9 @@ use quorate_proto::wire::placement::config_client::ConfigClient;
 use quorate_proto::wire::placement::{ChangeConfigRequest, ConfigEntry, GetConfigRequest};
 
 use super::{PlacementClient, process_call::ProcessCall};
-use crate::base::error::Result;
 #[cfg(doc)]
 use crate::base::error::Error;
+use crate::base::error::Result;
 
 impl PlacementClient {
     /// Returns the settings of the process at `address`, each with its origin. Not retried.

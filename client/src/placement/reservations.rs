@@ -26,7 +26,8 @@ impl PlacementClient {
         let recipient = Some(Recipient::store(self.cluster_id(), store));
         let call = ProcessCall { operation: "reservations", address, recipient, is_change: false };
         let list = |link| async move {
-            let mut client = ReservationsClient::new(link).max_decoding_message_size(MAX_FRAME_BYTES);
+            let mut client =
+                ReservationsClient::new(link).max_decoding_message_size(MAX_FRAME_BYTES);
             client.list(ListReservationsRequest { key }).await
         };
         Ok(self.call_process(call, list).await?.reservations)

@@ -1,7 +1,12 @@
 //! Executes the steps that [`Committer`] returns. Rare paths are boxed to keep the commit future
 //! small.
 
-use std::{collections::BTreeSet, pin::pin, time::Instant};
+use std::{
+    collections::BTreeSet,
+    pin::pin,
+    sync::atomic::{AtomicBool, Ordering},
+    time::Instant,
+};
 
 use bytes::Bytes;
 use futures::{
@@ -10,9 +15,7 @@ use futures::{
     future::{BoxFuture, Either, select},
 };
 use quorate_proto::Tso;
-use quorate_wire::kvrpcpb::{
-    BatchRollbackRequest, CommitRequest, Mutation, PrewriteRequest, TxnHeartBeatRequest,
-};
+use quorate_wire::kvrpcpb::{CommitRequest, Mutation, PrewriteRequest, TxnHeartBeatRequest};
 use tracing::debug;
 
 use super::{
@@ -52,6 +55,23 @@ pub(super) struct CommitDriver {
     pub(super) proposed_commit_ts: Option<Tso>,
     /// True if the writes depend on no snapshot, so that 1PC needs no conflict check.
     pub(super) is_blind: bool,
+}
+
+/// Ends a commit in the background if it is dropped before it has a result.
+struct RunningCommit {
+    driver: CommitDriver,
+    /// True from the first request that may lock a key until the commit has a result.
+    needs_cleanup: AtomicBool,
+}
+
+impl Drop for RunningCommit {
+    fn drop(&mut self) {
+        if *self.needs_cleanup.get_mut() {
+            let CommitDriver { client, txn_start, primary, .. } = &self.driver;
+            let (start, keys) = (txn_start.start, self.driver.keys());
+            client.inner.io.spawn(client.for_cleanup().settle_commit(start, primary.clone(), keys));
+        }
+    }
 }
 
 /// The result of a commit, and whether locks remain to be resolved.
@@ -96,25 +116,31 @@ fn bytes(mutation: &Mutation) -> usize {
 
 impl CommitDriver {
     /// Commits the transaction and returns its commit timestamp.
-    pub(super) fn run(mut self) -> BoxFuture<'static, TxnResult<Tso>> {
+    pub(super) fn run(self) -> BoxFuture<'static, TxnResult<Tso>> {
+        let needs_cleanup = AtomicBool::new(!self.locked_keys.is_empty());
+        let running = RunningCommit { driver: self, needs_cleanup };
         Box::pin(async move {
+            let RunningCommit { driver, needs_cleanup } = &running;
             // Without heartbeats, the locks would expire after a few seconds.
-            let commit_result = match select(pin!(self.run_steps()), pin!(self.keep_alive())).await
-            {
+            let (steps, heartbeats) = (driver.run_steps(needs_cleanup), driver.keep_alive());
+            let commit_result = match select(pin!(steps), pin!(heartbeats)).await {
                 Either::Left((commit_result, _)) => commit_result,
                 Either::Right(_) => unreachable!("the heartbeat loop never returns"),
             };
+            needs_cleanup.store(false, Ordering::Relaxed);
             if commit_result.may_hold_locks {
-                if self.client.inner.end.is_some() {
-                    // The locks must be released even if the caller's time is up.
-                    self.client = self.client.until(None);
-                }
-                let client = self.client.clone();
+                let inner = &driver.client.inner;
+                // The locks must be released even if the caller's time is up.
+                let client = match inner.end {
+                    Some(_) => driver.client.until(None),
+                    None => driver.client.clone(),
+                };
                 let (done, released) = oneshot::channel::<()>();
-                let release = self.release(commit_result.result.as_ref().ok().copied());
+                let at = commit_result.result.as_ref().ok().copied();
+                let release = client.finish_keys(driver.txn_start.start, driver.keys(), at);
                 // A task of its own finishes the release even if the caller stops waiting.
-                client.inner.io.spawn(release.map(|()| drop(done)));
-                if client.inner.awaits_lock_release {
+                inner.io.spawn(release.map(|()| drop(done)));
+                if inner.awaits_lock_release {
                     // The outcome of the commit does not depend on the release.
                     let _ = released.await;
                 }
@@ -123,12 +149,17 @@ impl CommitDriver {
         })
     }
 
+    fn keys(&self) -> Vec<Bytes> {
+        self.mutations.iter().map(key).cloned().collect()
+    }
+
     fn retry_state(&self) -> RetryState {
         self.client.inner.txn_retry_state("commit")
     }
 
-    async fn run_steps(&self) -> CommitResult {
-        let mut commit = match self.prewrite().await {
+    /// Runs the protocol. Sets `has_prewritten` before it sends a prewrite.
+    async fn run_steps(&self, has_prewritten: &AtomicBool) -> CommitResult {
+        let mut commit = match self.prewrite(has_prewritten).await {
             Ok(commit) => commit,
             Err(error) => {
                 return CommitResult {
@@ -209,7 +240,7 @@ impl CommitDriver {
     }
 
     /// Prewrites all keys, resolving conflicting locks, and returns the committer with the results.
-    async fn prewrite(&self) -> TxnResult<Committer> {
+    async fn prewrite(&self, has_prewritten: &AtomicBool) -> TxnResult<Committer> {
         let inner = &self.client.inner;
         // Each lock stores a copy of the primary key, so a long one allows fewer keys per request.
         let max_items = WRITE_ITEMS.min(PART_BYTES / self.primary.len().max(1));
@@ -240,6 +271,7 @@ impl CommitDriver {
         if commit.can_propose_commit_ts() {
             self.propose_commit_ts(&mut commit, &attempt).await?;
         }
+        has_prewritten.store(true, Ordering::Relaxed);
         while !to_prewrite.is_empty() {
             let parts = {
                 let make = |mutations: &[Mutation], context| {
@@ -328,38 +360,5 @@ impl CommitDriver {
             heartbeat_interval(&self.client).await;
             Box::pin(heartbeat(&self.client, start, at, &self.primary)).await;
         }
-    }
-
-    /// Commits the locks at `at`, or rolls them back if `at` is `None`. Any lock that remains is
-    /// resolved by the next client that encounters it.
-    fn release(self, at: Option<Tso>) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            let make = |mutations: &[Mutation], context| {
-                let keys = mutations.iter().map(|mutation| mutation.key.clone()).collect();
-                let start_version = self.txn_start.start.0;
-                match at {
-                    Some(at) => {
-                        let commit_version = at.0;
-                        CommitRequest { start_version, keys, commit_version, context: None }
-                            .command(context)
-                    }
-                    None => {
-                        BatchRollbackRequest { start_version, keys, context: None }.command(context)
-                    }
-                }
-            };
-            let spec = BatchSpec {
-                key,
-                bytes: |mutation| mutation.key.len(),
-                max_items: WRITE_ITEMS,
-                make_request: make,
-            };
-            let attempt = self.retry_state();
-            for part in self.client.inner.run_parts(&attempt, self.mutations, &spec).await {
-                if let Err(error) = part.result {
-                    debug!(%error, "failed to release a transaction's locks");
-                }
-            }
-        })
     }
 }

@@ -5,7 +5,8 @@
 //! machine, [`commit_driver`] sends the requests). A client that encounters another transaction's lock
 //! checks that transaction's status, and resolves it if it is abandoned ([`lock`] has the rules,
 //! [`resolve`] sends the requests). Progress therefore does not depend on any client staying alive.
-//! Contended keys can be locked pessimistically ([`pessimistic`]).
+//! Contended keys can be locked pessimistically ([`pessimistic`]). A live client releases its own
+//! locks, even if a future is dropped ([`cleanup`]).
 //!
 //! That gives snapshot isolation. A serializable transaction also records its reads ([`read_set`]),
 //! repeats them when it commits ([`validate`]), and reserves its keys if it keeps losing conflicts
@@ -34,6 +35,7 @@ use quorate_wire::kvrpcpb::Op;
 mod atomic;
 pub(crate) mod bulk;
 mod call;
+mod cleanup;
 mod commit;
 mod commit_driver;
 mod error;
@@ -65,6 +67,7 @@ pub use self::{
 };
 
 use self::{
+    cleanup::RollbackGuard,
     commit_driver::CommitDriver,
     pessimistic::{PessimisticLocks, TxnStart},
     read::TxnSnapshot,
@@ -312,6 +315,8 @@ impl Client {
         F: Future<Output = TxnResult<T>>,
     {
         let transaction = self.begin().await?;
+        // The body may have passed a handle to a task that outlives this attempt.
+        let _rollback = RollbackGuard(&transaction);
         let start = transaction.shared.txn_start.lock().start;
         transaction.shared.txn_start.lock().first_start = contention.first_start;
         contention.first_start.get_or_insert(start);
@@ -372,6 +377,8 @@ impl Transaction {
     ///
     /// Call it before any other read if possible. The start timestamp can then still advance past
     /// the previous holder's commit, which avoids a write conflict.
+    ///
+    /// If the future is dropped, the transaction may hold the lock until it ends.
     ///
     /// # Errors
     /// As [`Self::get`]. Also [`TxnError::Conflict`] if `key` was changed after the transaction
@@ -480,6 +487,9 @@ impl Transaction {
     /// deadline ([`ClientOptions::deadline`](crate::ClientOptions::deadline)) before it reports the
     /// outcome as unknown.
     ///
+    /// If the future is dropped, the outcome is unknown too. The client then completes or rolls back
+    /// the transaction in the background, and releases its locks.
+    ///
     /// # Errors
     /// After [`TxnError::Conflict`], [`TxnError::Blocked`], [`TxnError::RolledBack`],
     /// [`TxnError::AlreadyExists`] or [`TxnError::Failed`], nothing is applied. After
@@ -494,14 +504,14 @@ impl Transaction {
 
     /// Commits, proposing `offer` as the 1PC commit timestamp (see
     /// [`CommitDriver::proposed_commit_ts`]).
-    async fn commit_with_proposed_ts(self, offer: Option<Tso>) -> TxnResult<Timestamp> {
+    async fn commit_with_proposed_ts(&self, offer: Option<Tso>) -> TxnResult<Timestamp> {
         let pending = self.shared.open.lock().take().ok_or(TxnError::Ended)?;
         let mutations = pending.writes.into_mutations();
         let Some(first) = mutations.first().map(|mutation| mutation.key.clone()) else {
             return Ok(self.start());
         };
         let (client, txn_start) = (self.shared.client.clone(), *self.shared.txn_start.lock());
-        let PessimisticLocks { primary, keys: held, .. } = pending.locks;
+        let PessimisticLocks { primary, keys: held, is_in_doubt, .. } = pending.locks;
         let primary = primary.unwrap_or(first);
         // Only `Client::transaction` has an offer, and it would answer a conflict with a retry.
         let is_blind = offer.is_some()
@@ -510,7 +520,7 @@ impl Transaction {
             && !self.shared.is_start_observed.load(Ordering::Relaxed)
             && mutations.iter().all(|it| matches!(it.op(), Op::Put | Op::Del));
         let unchecked_reads = pending.reads.into_unchecked(&mutations).inspect_err(|_| {
-            self.shared.release_locks(txn_start.start, held.iter().cloned());
+            self.shared.release_locks(txn_start.start, held.iter().cloned(), is_in_doubt);
         })?;
         let at = CommitDriver {
             client,
@@ -533,7 +543,8 @@ impl Transaction {
     /// [`TxnError::Ended`] if the transaction has already ended, possibly by committing.
     pub fn rollback(self) -> TxnResult<()> {
         let pending = self.shared.open.lock().take().ok_or(TxnError::Ended)?;
-        self.shared.release_locks(self.shared.txn_start.lock().start, pending.locks.keys);
+        let start = self.shared.txn_start.lock().start;
+        self.shared.release_locks(start, pending.locks.keys, pending.locks.is_in_doubt);
         Ok(())
     }
 

@@ -45,6 +45,8 @@ pub(super) struct PessimisticLocks {
     /// The first locked key, which is the transaction's primary.
     pub(super) primary: Option<Bytes>,
     pub(super) keys: BTreeSet<Bytes>,
+    /// True if a lock request has had no response, and so may still take its locks.
+    pub(super) is_in_doubt: bool,
     /// True once the heartbeat task is running.
     has_heartbeat_task: bool,
 }
@@ -105,11 +107,12 @@ impl TxnShared {
             let txn_start = *self.txn_start.lock();
             // Record the keys before sending the request. Whatever the response, the commit then
             // fails if one has changed, and ending the transaction releases the locks.
-            let (primary, is_first) = self.with_pending(|pending| {
+            let (primary, is_first, was_in_doubt) = self.with_pending(|pending| {
                 keys.iter().for_each(|key| pending.writes.lock(key.clone()));
                 pending.locks.keys.extend(keys.iter().cloned());
+                let was_in_doubt = std::mem::replace(&mut pending.locks.is_in_doubt, true);
                 let primary = pending.locks.primary.get_or_insert_with(|| keys[0].clone());
-                (primary.clone(), pending.locks.keys.len() == requested.len())
+                (primary.clone(), pending.locks.keys.len() == requested.len(), was_in_doubt)
             })?;
             let request = |region_end: &Bytes| PessimisticLockRequest {
                 primary_lock: primary.clone(),
@@ -123,9 +126,11 @@ impl TxnShared {
                         return Err(Error::Refused { operation: OPERATION, reason }.into());
                     }
                 };
+            let is_in_doubt = was_in_doubt || attempt.maybe_applied;
+            self.with_pending(|pending| pending.locks.is_in_doubt = is_in_doubt)?;
             match response.errors.pop() {
                 None => {
-                    self.on_locked(txn_start, primary, sent)?;
+                    self.on_locked(txn_start, primary)?;
                     return Ok((sent.len(), response));
                 }
                 Some(KeyError { locked: Some(lock), .. }) => {
@@ -144,8 +149,8 @@ impl TxnShared {
                     if !(is_conflict && may_advance && self.advance_start().await?) {
                         return Err(into_rollback(error));
                     }
-                    if attempt.maybe_applied {
-                        self.release_locks(txn_start.start, requested.iter().cloned());
+                    if is_in_doubt {
+                        self.release_locks(txn_start.start, requested.iter().cloned(), is_in_doubt);
                     }
                 }
             }
@@ -168,18 +173,12 @@ impl TxnShared {
         }
     }
 
-    /// Fixes the start timestamp and keeps the new locks alive. Releases them if the transaction
-    /// ended while their request was in flight.
-    fn on_locked(
-        self: &Arc<Self>,
-        txn_start: TxnStart,
-        primary: Bytes,
-        keys: &[Bytes],
-    ) -> TxnResult<()> {
+    /// Fixes the start timestamp and keeps the new locks alive.
+    fn on_locked(self: &Arc<Self>, txn_start: TxnStart, primary: Bytes) -> TxnResult<()> {
         self.txn_start.lock().is_fixed = true;
-        let had_heartbeat_task = self
-            .with_pending(|pending| std::mem::replace(&mut pending.locks.has_heartbeat_task, true))
-            .inspect_err(|_| self.release_locks(txn_start.start, keys.iter().cloned()))?;
+        let had_heartbeat_task = self.with_pending(|pending| {
+            std::mem::replace(&mut pending.locks.has_heartbeat_task, true)
+        })?;
         if !had_heartbeat_task {
             self.keep_alive(txn_start.start, txn_start.instant, primary);
         }
@@ -214,9 +213,23 @@ impl TxnShared {
         });
     }
 
-    /// Releases pessimistic locks in the background. If that fails, another client resolves them
-    /// after their TTL expires.
-    pub(super) fn release_locks(&self, start: Tso, keys: impl IntoIterator<Item = Bytes>) {
+    /// Releases the pessimistic locks on the sorted `keys` in the background. If that fails, another
+    /// client resolves them after their TTL expires. Nothing may commit with this `start`.
+    pub(super) fn release_locks(
+        &self,
+        start: Tso,
+        keys: impl IntoIterator<Item = Bytes>,
+        is_in_doubt: bool,
+    ) {
+        let (io, keys) = (&self.client.inner.io, Vec::from_iter(keys));
+        if keys.is_empty() {
+            return;
+        }
+        let client = self.client.for_cleanup();
+        if is_in_doubt {
+            // Only rollback records stop a request that is late, or waits at its store.
+            return io.spawn(client.finish_keys(start, keys, None));
+        }
         let lock = |key: Bytes| LockInfo {
             primary_lock: key.clone(),
             lock_version: start.0,
@@ -226,11 +239,7 @@ impl TxnShared {
             ..LockInfo::default()
         };
         let locks: Vec<LockInfo> = keys.into_iter().map(lock).collect();
-        if locks.is_empty() {
-            return;
-        }
-        let client = self.client.clone();
-        self.client.inner.io.spawn(async move {
+        io.spawn(async move {
             let attempt = client.inner.txn_retry_state("rollback");
             client.release(&attempt, locks, TxnOutcome::RolledBack).await;
         });
@@ -256,7 +265,7 @@ impl Drop for TxnShared {
     fn drop(&mut self) {
         if let Some(pending) = self.open.get_mut().take() {
             let start = self.txn_start.get_mut().start;
-            self.release_locks(start, pending.locks.keys);
+            self.release_locks(start, pending.locks.keys, pending.locks.is_in_doubt);
         }
     }
 }

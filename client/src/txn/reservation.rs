@@ -2,10 +2,13 @@
 //!
 //! A reservation is advisory. If it is lost, or an older store ignores it, the attempt may conflict.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
-use futures::{channel::oneshot, future::BoxFuture};
+use futures::{
+    channel::oneshot,
+    future::{BoxFuture, Either, select},
+};
 use quorate_proto::{KeyRange, Tso};
 use quorate_wire::{
     kvrpcpb::{self, LockInfo, ScanLockRequest},
@@ -65,15 +68,19 @@ impl Client {
             let (client, io) = (self.clone(), &self.inner.io);
             let mut reservation =
                 Reservation { client, plan, id: io.random(), exempt_up_to: Tso::ZERO };
-            let drained = reservation.drain().await;
             let ((stop, stopped), (done, released)) = (oneshot::channel(), oneshot::channel());
-            let end = io.now() + reservation.plan.max_duration;
-            // A task of its own renews the reservation even while the transaction's body computes.
+            let (mut caller, drained) = oneshot::channel();
+            // A task of its own renews the reservation even while the transaction's body computes,
+            // and releases it even if this future is dropped.
             io.spawn(async move {
-                reservation.hold(stopped, end).await;
+                let result = reservation.drain(&mut caller).await;
+                let _ = caller.send(result);
+                reservation.hold(stopped).await;
                 drop(done);
             });
-            drained.map(|()| ReservationGuard { stop, released })
+            let reason = "the client's runtime has shut down".to_owned();
+            drained.await.map_err(|_| Error::Refused { operation: "reserve", reason })??;
+            Ok(ReservationGuard { stop, released })
         })
     }
 }
@@ -94,12 +101,17 @@ impl Reservation {
     ///
     /// A lock's holder may need more reserved keys, or wait for a transaction that does. So while
     /// locks remain, all transactions that have started are exempted, at doubling intervals.
-    async fn drain(&mut self) -> TxnResult<()> {
+    ///
+    /// If `caller` stops waiting, this ends between rounds, so that no round follows the release.
+    async fn drain(&mut self, caller: &mut oneshot::Sender<TxnResult<()>>) -> TxnResult<()> {
         let inner = &self.client.inner;
         let mut attempt = inner.txn_retry_state("reserve");
         let (mut next_exemption, mut interval) = (inner.io.now(), inner.txn_limits.lock_ttl / 30);
         let (mut exempted, mut quiet_rounds) = (Tso::ZERO, 0);
-        while quiet_rounds < QUIET_ROUNDS && inner.io.now() < attempt.deadline {
+        while quiet_rounds < QUIET_ROUNDS
+            && inner.io.now() < attempt.deadline
+            && !caller.is_canceled()
+        {
             let locks = self.send(Round::ListLocks).await?;
             if locks.is_empty() {
                 quiet_rounds += u32::from(self.exempt_up_to.is_zero());
@@ -112,19 +124,21 @@ impl Reservation {
                 interval *= 2;
             }
             (self.exempt_up_to, quiet_rounds) = (exempted, 0);
-            match self.client.resolve_locks(&mut attempt, locks, LockResolver::Writer).await {
+            let resolved = self.client.resolve_locks(&mut attempt, locks, LockResolver::Writer);
+            match select(resolved, caller.cancellation()).await {
                 // The holder may never change the key, so the attempt can still succeed.
-                Err(TxnError::Blocked { .. }) => break,
-                result => result?,
+                Either::Left((Err(TxnError::Blocked { .. }), _)) | Either::Right(_) => break,
+                Either::Left((result, _)) => result?,
             }
         }
         Ok(())
     }
 
-    /// Renews the reservation until it is stopped or `end` has passed, and then releases it.
-    async fn hold(&self, mut stopped: oneshot::Receiver<()>, end: Instant) {
+    /// Renews the reservation until it is stopped or has lasted too long, and then releases it.
+    async fn hold(mut self, mut stopped: oneshot::Receiver<()>) {
+        self.client = self.client.for_cleanup();
         let (io, interval) = (&self.client.inner.io, self.client.inner.txn_limits.lock_ttl / 3);
-        let mut round = Round::Renew;
+        let (mut round, end) = (Round::Renew, io.now() + self.plan.max_duration);
         while round == Round::Renew {
             if io.timeout_at(io.now() + interval, &mut stopped).await.is_some() || io.now() >= end {
                 round = Round::Release;

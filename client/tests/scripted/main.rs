@@ -1,7 +1,9 @@
 // The mock servers pass large protobuf messages by value; their speed does not matter.
 #![allow(clippy::unwrap_used, clippy::large_enum_variant, clippy::result_large_err)]
-//! Tests of the client against real gRPC servers on loopback with scripted responses.
+//! Tests of the client against real gRPC servers on loopback with scripted responses, and
+//! against a mock cluster in virtual time.
 
+mod cancellation;
 mod cluster;
 mod durations;
 mod failures;
@@ -20,6 +22,7 @@ mod stale;
 mod store;
 mod transactions;
 mod unresponsive;
+mod virtual_cluster;
 
 use std::error::Error;
 use std::time::Duration;

@@ -270,6 +270,10 @@ impl Mvcc {
     fn pessimistic_lock(&mut self, m: &kv::PessimisticLockRequest) -> kv::PessimisticLockResponse {
         let key = &m.mutations[0].key;
         let state = self.key(key);
+        if state.rollbacks.contains(&m.start_version) {
+            let errors = vec![KeyError { abort: "rolled back".into(), ..KeyError::default() }];
+            return kv::PessimisticLockResponse { errors, ..Default::default() };
+        }
         let other = state.lock.as_ref().filter(|(lock, _)| lock.lock_version != m.start_version);
         let locked = other.map(|(lock, _)| lock.clone());
         let has_newer_commit =

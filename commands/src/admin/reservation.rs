@@ -110,7 +110,10 @@ async fn end(
     ids.dedup();
     if ids.is_empty() {
         combine(failures).map_err(|it| {
-            CliFailure::new(it.code, format!("no other store has such a reservation\n{}", it.message))
+            CliFailure::new(
+                it.code,
+                format!("no other store has such a reservation\n{}", it.message),
+            )
         })?;
         let message = "there is no such reservation; see `quorate reservation list`";
         return Err(CliFailure::error(message));

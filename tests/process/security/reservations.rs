@@ -11,8 +11,13 @@ use crate::fields::Replica;
 async fn reserve(replica: &mut Replica, cluster: &TlsCluster, id: u64, prefix: &str) -> bool {
     let range =
         KeyRange { start_key: format!("{prefix}/").into(), end_key: format!("{prefix}0").into() };
-    let reservation =
-        Reservation { id, ranges: vec![range], first_start_ts: 1, ttl_ms: 3_000, ..Default::default() };
+    let reservation = Reservation {
+        id,
+        ranges: vec![range],
+        first_start_ts: 1,
+        ttl_ms: 3_000,
+        ..Default::default()
+    };
     let request = ScanLockRequest {
         context: Some(replica.txn.clone()),
         start_key: "shop/report".into(),

@@ -1,5 +1,5 @@
 //! Runs the transactional workload through the SDK's public API. The client crashes after a random
-//! number of requests, and restarts with empty caches.
+//! number of requests, and restarts with empty caches. It also drops some transactions midway.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -33,7 +33,8 @@ pub(super) async fn run(number: u64, accounts: u64, sim: SimHandle) {
         while !has_crashed && !sim.is_stopped() {
             transactions += 1;
             let mut record = OpenTxn::new(format!("t{number}.{transactions}"), &sim);
-            let outcome = match select(&mut crash, Box::pin(client.run_one(&mut record))).await {
+            let outcome = match select(&mut crash, Box::pin(client.run_or_drop(&mut record))).await
+            {
                 Either::Left(_) => {
                     has_crashed = true;
                     Outcome::Unknown
@@ -49,6 +50,20 @@ pub(super) async fn run(number: u64, accounts: u64, sim: SimHandle) {
 }
 
 impl SdkClient<'_> {
+    async fn run_or_drop(&self, record: &mut OpenTxn) -> TxnResult<Outcome> {
+        if !self.sim.once_in(8) {
+            return self.run_one(record).await;
+        }
+        let timeout = self.sim.sleep(self.sim.random_below(TTL_MS));
+        match select(Box::pin(self.run_one(record)), Box::pin(timeout)).await {
+            Either::Left((result, _)) => result,
+            Either::Right(_) => {
+                self.sim.count("transactions dropped by a live client");
+                Ok(Outcome::Unknown)
+            }
+        }
+    }
+
     async fn run_one(&self, record: &mut OpenTxn) -> TxnResult<Outcome> {
         if self.sim.once_in(8) {
             return self.overwrite_list(record).await;
