@@ -3,6 +3,9 @@
 use quorate_tests::process::{Cluster, ClusterShape};
 use serde_json::Value;
 
+use crate::conditions::metric;
+use crate::run_cli;
+
 #[tokio::test(flavor = "multi_thread")]
 async fn workloads_run_and_their_results_are_compared() {
     let cluster = Cluster::start(ClusterShape::small()).await;
@@ -99,4 +102,22 @@ async fn workloads_run_on_an_etcd_gateway() {
     run("--workload transfer");
     assert_eq!(run("--workload cas --lease --watchers 7")["deliveries"], 20);
     cluster.quorate(&["bench", "--lease"]).assert_fails(1, &["--target etcd"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn puts_to_a_hot_key_take_at_most_one_prewrite_each() {
+    const PUTS: u64 = 256;
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    let sample = r#"quorate_store_requests_total{kind="kv_prewrite",outcome="ok"}"#;
+    let prewrites = |target: &str| {
+        let before = metric(&cluster.stores[0], sample);
+        let load = format!("--workload put --keys 1 --clients 32 --ops {PUTS} --warm-up 0");
+        run_cli(&cluster, &format!("bench {load} --timeout 60 --target {target}")).with_code(0);
+        metric(&cluster.stores[0], sample) - before
+    };
+    assert_eq!(prewrites("transactions"), PUTS);
+    // A gateway sends the puts that wait for one key in one request.
+    let gateway = cluster.start_gateway(1, &[]);
+    let sent = prewrites(&format!("etcd --endpoints {}", gateway.address));
+    assert!((1..=PUTS).contains(&sent), "{sent} prewrites");
 }

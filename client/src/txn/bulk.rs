@@ -94,6 +94,7 @@ impl Client {
             let count = if pair(&records[0]).0.is_empty() { 1 } else { fitting.count().max(1) };
             let (part, rest) = records.split_at(count);
             let put = |txn: Transaction| async move {
+                txn.mark_blind();
                 part.iter().try_for_each(|record| {
                     txn.write(size(record), |writes| match pair(record) {
                         (key, Some(value)) => writes.put(key.clone(), value.clone()),

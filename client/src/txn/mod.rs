@@ -30,9 +30,9 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_proto::Tso;
-use quorate_wire::kvrpcpb::Op;
 
 mod atomic;
+mod blind;
 pub(crate) mod bulk;
 mod call;
 mod cleanup;
@@ -121,8 +121,9 @@ struct TxnShared {
     client: Client,
     txn_start: Mutex<TxnStart>,
     resolved_locks: ResolvedLocks,
-    /// True if the application has seen the start timestamp, so that its writes may depend on it.
-    is_start_observed: AtomicBool,
+    /// True for a [`blind`] write. It is never set for an application's closure, which may read
+    /// state outside the transaction and rely on being run again.
+    is_blind: AtomicBool,
     /// Serializes pessimistic lock requests.
     lock_requests: AsyncMutex<()>,
     /// The buffered writes and pessimistic locks, or `None` after the transaction has ended.
@@ -162,7 +163,7 @@ impl Client {
                 is_fixed: false,
             }),
             resolved_locks: ResolvedLocks::default(),
-            is_start_observed: AtomicBool::new(false),
+            is_blind: AtomicBool::new(false),
             lock_requests: AsyncMutex::default(),
             open: Mutex::new(Some(PendingTxn::default())),
             submitted: OnceLock::new(),
@@ -176,10 +177,8 @@ impl Client {
     /// `body` should therefore have no side effects outside its transaction. The commit takes
     /// effect at some point during this call: if `body` never suspends, as when it only writes, the
     /// commit timestamp may be one that was reserved before `body` ran, which saves a round trip to
-    /// placement. If it only puts and deletes keys of one region, and does not call
-    /// [`Transaction::start`], the leader orders it after concurrent commits without a conflict.
-    /// It is then not run again, so call [`Transaction::start`] if it writes a value that comes from
-    /// state outside the transaction, and must not overwrite a newer one.
+    /// placement. A closure that only writes conflicts like any other; [`Client::write_blind`] is
+    /// faster for fixed values on a contended key.
     ///
     /// If a [serializable](Isolation::Serializable) transaction keeps conflicting, its next
     /// attempts first reserve the keys and ranges that it used, so that younger writers wait. For a
@@ -348,7 +347,6 @@ impl Transaction {
     /// example in `quorate txn locks`. [`Transaction::get_for_update`] may advance it until the
     /// first read.
     pub fn start(&self) -> Timestamp {
-        self.shared.is_start_observed.store(true, Ordering::Relaxed);
         Timestamp::from_u64(self.shared.txn_start.lock().start.0)
     }
 
@@ -513,12 +511,7 @@ impl Transaction {
         let (client, txn_start) = (self.shared.client.clone(), *self.shared.txn_start.lock());
         let PessimisticLocks { primary, keys: held, is_in_doubt, .. } = pending.locks;
         let primary = primary.unwrap_or(first);
-        // Only `Client::transaction` has an offer, and it would answer a conflict with a retry.
-        let is_blind = offer.is_some()
-            && !txn_start.is_fixed
-            && held.is_empty()
-            && !self.shared.is_start_observed.load(Ordering::Relaxed)
-            && mutations.iter().all(|it| matches!(it.op(), Op::Put | Op::Del));
+        let is_blind = self.shared.is_blind.load(Ordering::Relaxed);
         let unchecked_reads = pending.reads.into_unchecked(&mutations).inspect_err(|_| {
             self.shared.release_locks(txn_start.start, held.iter().cloned(), is_in_doubt);
         })?;

@@ -4,7 +4,7 @@
 //! a time. The stores' range deletion would be faster, but it destroys old versions and the locks
 //! of running transactions.
 
-use quorate_client::{Client, Timestamp, Transaction};
+use quorate_client::{Client, Timestamp};
 use quorate_proto::{KeyRange, key};
 use serde_json::json;
 
@@ -97,7 +97,7 @@ pub(super) async fn delete_range(args: DeleteRangeArgs, cluster: &LazyClient) ->
             format!("deleted {what}")
         }
         Some(at) => {
-            let deleted = delete_snapshot(&view, range, at).await?;
+            let deleted = delete_snapshot(cluster, &view, range, at).await?;
             document["deleted"] = json!(deleted);
             format!("deleted {what} ({})", output::plural(deleted, "key"))
         }
@@ -128,10 +128,14 @@ async fn confirm(client: &Client, kind: KeyKind, range: KeyRange, what: &str) ->
 }
 
 /// Deletes the keys that `view`, a snapshot at `at`, has in the range. Returns their number.
-async fn delete_snapshot(view: &ReadView, range: KeyRange, at: Timestamp) -> CliResult<u64> {
+async fn delete_snapshot(
+    cluster: &LazyClient,
+    view: &ReadView,
+    range: KeyRange,
+    at: Timestamp,
+) -> CliResult<u64> {
     // Print this first, so that the user also has it after an interruption.
     output::note(&format!("to read the keys as they were before, use --txn --at {}", at.as_u64()));
-    let client = view.client.awaiting_lock_release();
     let mut progress = FileProgress::new("delete", None);
     let outcome = RangeReader::with(view, range, false, async |reader| {
         let mut bytes = 0;
@@ -144,10 +148,8 @@ async fn delete_snapshot(view: &ReadView, range: KeyRange, at: Timestamp) -> Cli
                 }
                 all => all,
             };
-            let delete = |txn: Transaction| async move {
-                page.iter().try_for_each(|(key, _)| txn.delete(key.clone()))
-            };
-            client.transaction_within_deadline(delete).await?;
+            let deletions = Vec::from_iter(page.iter().map(|(key, _)| (key.clone(), None)));
+            cluster.commit_blind(&view.client, &deletions).await?;
             bytes += range::bytes(page) as u64;
             progress.advance(page.len() as u64, bytes);
         }

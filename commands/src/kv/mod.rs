@@ -280,6 +280,12 @@ impl LazyClient {
         };
         self.client.get_or_try_init(connect).await
     }
+
+    /// Commits `writes`, and releases their locks before the process can exit.
+    async fn commit_blind(&self, client: &Client, writes: &[(Bytes, Option<Bytes>)]) -> CliResult {
+        let client = client.awaiting_lock_release();
+        Ok(client.write_blind_within_deadline(writes).await?)
+    }
 }
 
 /// Runs the command.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::{AtomicOutcome, AtomicWrite, OperationStatus, Swap, Transaction};
+use quorate_client::{AtomicOutcome, AtomicWrite, OperationStatus, Swap};
 use quorate_proto::key;
 use serde_json::json;
 
@@ -70,13 +70,7 @@ pub(super) async fn commit(
     args: &WriteArgs,
 ) -> CliResult {
     let (client, key, timer) = args.common.begin(cluster, key, KeyKind::Transactional).await?;
-    let write = |txn: Transaction| {
-        std::future::ready(match &value {
-            Some(value) => txn.put(key.clone(), value.clone()),
-            None => txn.delete(key.clone()),
-        })
-    };
-    client.awaiting_lock_release().transaction_within_deadline(write).await?;
+    cluster.commit_blind(client, &[(key, value)]).await?;
     timer.report();
     Ok(())
 }

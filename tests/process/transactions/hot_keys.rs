@@ -3,10 +3,10 @@
 use std::cell::Cell;
 use std::future::ready;
 
+use futures::StreamExt;
 use futures::future::join_all;
-use futures::{FutureExt, StreamExt};
 use quorate_client::change_feed::{FeedEvent, FeedOptions};
-use quorate_client::{AtomicOutcome, AtomicWrite, Client, Transaction, TxnError, only};
+use quorate_client::{AtomicOutcome, AtomicWrite, Client, Isolation, Transaction, TxnError, only};
 use quorate_tests::process::{Cluster, ClusterShape, eventually};
 
 use super::boundary;
@@ -28,46 +28,44 @@ async fn increment(client: &Client) -> (i64, u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn writes_to_a_hot_key_are_batched_and_conflict_only_after_a_read() {
+async fn writes_to_a_hot_key_are_batched_only_if_they_are_blind() {
     let cluster = Cluster::start(ClusterShape::small()).await;
     let client = cluster.client().await.with_deadline(RECOVERY_TIMEOUT);
     let explicit = client.begin().await.unwrap();
     explicit.put("n", "lost").unwrap();
     let batched = || metric(&cluster.stores[0], "quorate_store_batched_commits_total");
     eventually("most puts of a burst join a batch", RECOVERY_TIMEOUT, || async {
-        let (attempts, before) = (Cell::new(0), batched());
-        let put = |txn: Transaction| {
-            attempts.set(attempts.get() + 1);
-            ready(txn.put("n", "0"))
-        };
-        for result in join_all((0..WRITERS).map(|_| client.transaction(put))).await {
+        let (before, writes) = (batched(), [("n".into(), Some("0".into()))]);
+        for result in join_all((0..WRITERS).map(|_| client.write_blind(&writes))).await {
             result.unwrap();
         }
-        assert_eq!(attempts.get(), WRITERS, "a blind put was retried");
         let joined = batched() - before;
         (joined > WRITERS / 2).then_some(()).ok_or(format!("only {joined} did"))
     })
     .await;
     assert!(matches!(explicit.commit().await, Err(TxnError::Conflict { .. })));
 
-    // A closure is blind only if its writes cannot depend on its snapshot.
-    let uses: [fn(&Transaction); 4] = [
-        |_| {},
-        |txn| _ = txn.start(),
-        |txn| _ = txn.get("other").now_or_never(),
-        |txn| txn.insert("new", "").unwrap(),
-    ];
-    for (number, use_snapshot) in uses.into_iter().enumerate() {
-        let attempts = Cell::new(0);
-        let overtaken = |txn: Transaction| {
-            use_snapshot(&txn);
-            if attempts.replace(attempts.get() + 1) == 0 {
-                cluster.quorate(&["kv", "put", "--txn", "n", "rival"]).with_code(0);
+    // Every closure runs again after a conflict, because it may have read state outside its
+    // transaction. This one never suspends, and uses no snapshot.
+    let serializable = client.with_isolation(Isolation::Serializable);
+    for (client, entry_point) in
+        [&client, &serializable].into_iter().flat_map(|it| [it; 3].into_iter().zip(0..))
+    {
+        let state = Cell::new("stale");
+        let save = |txn: Transaction| {
+            let value = state.replace("0");
+            if value == "stale" {
+                cluster.quorate(&["kv", "put", "--txn", "n", "0"]).with_code(0);
             }
-            ready(txn.put("n", "0"))
+            ready(txn.put("n", value))
         };
-        client.transaction(overtaken).await.unwrap();
-        assert_eq!(attempts.get() == 1, number == 0, "closure {number}");
+        match entry_point {
+            0 => client.transaction(save).await.unwrap(),
+            1 => client.transaction_with_commit_ts(save).await.unwrap().0,
+            _ => client.transaction_within_deadline(save).await.unwrap(),
+        }
+        let stored = client.begin().await.unwrap().get("n").await.unwrap();
+        assert_eq!(stored.unwrap(), "0", "entry point {entry_point}");
     }
 
     // Transactions that read the counter lose no atomic addition.

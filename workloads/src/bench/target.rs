@@ -148,9 +148,8 @@ impl BenchTarget {
                 client.put(key, value).await.map_err(|error| error.to_string())
             }
             Self::Transactions(TxnTarget { client, .. }) => {
-                let (key, value) = (&key, &value);
-                let put = |txn: Transaction| async move { txn.put(key.clone(), value.clone()) };
-                client.transaction(put).await.map_err(|error| error.to_string())
+                let written = client.write_blind(&[(key, Some(value))]).await;
+                written.map(drop).map_err(|error| error.to_string())
             }
             Self::Etcd(client) => client.put(key, value).await,
         }

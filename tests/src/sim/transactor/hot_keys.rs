@@ -8,8 +8,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::future::{join_all, ready};
-use quorate_client::{AtomicOutcome, AtomicWrite, Client, Transaction, TxnError, TxnResult};
+use futures::future::join_all;
+use quorate_client::{AtomicOutcome, AtomicWrite, Client, TxnError, TxnResult};
 
 use super::workload::{OpenTxn, list_key};
 use crate::sim::client::environment::SdkEnvironment;
@@ -85,10 +85,10 @@ impl Writer<'_> {
     async fn overwrite(&self, record: &mut OpenTxn) -> TxnResult<Outcome> {
         let keys: Vec<Bytes> = (0..=self.sim.random_below(2)).map(list_key).collect();
         keys.iter().for_each(|key| record_put(record, key));
-        let body = |txn: Transaction| {
-            ready(keys.iter().try_for_each(|key| txn.put(key.clone(), record.name.clone())))
-        };
-        self.sdk.transaction(body).await?;
+        let value = Some(Bytes::from(record.name.clone()));
+        self.sdk
+            .write_blind(&Vec::from_iter(keys.into_iter().map(|key| (key, value.clone()))))
+            .await?;
         // If no response showed the commit timestamp, the checker infers it.
         let commit = self.environment.observed.lock().one_phase_commit;
         let commit = commit.filter(|(start, _)| *start > record.start);
