@@ -5,8 +5,13 @@
 //! - 2: degraded, partly done, or not known yet (such as health after a placement failover).
 //! - 3: unavailable; the cluster does not respond.
 //! - 4: mismatch in `kv cas`, or a false condition in `txn run`.
+//!
+//! A script may repeat a write after 1 or 3, so a write that may have been applied exits with 2. The
+//! conversions in this module are the only place that gives an SDK error its code.
 
 use std::process::ExitCode;
+
+use quorate_client::{Error, TxnError};
 
 /// The exit code of a command that ends early or fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +30,19 @@ pub enum Code {
 }
 
 impl Code {
+    /// Returns the code of a command that ends with `error` and has changed nothing before.
+    pub(crate) fn of(error: &Error) -> Self {
+        match error {
+            Error::Undetermined { .. } | Error::Partial { .. } => Self::Degraded,
+            Error::Unavailable { .. } | Error::Timeout { .. } | Error::NoQuorum { .. } => {
+                Self::Unavailable
+            }
+            Error::InvalidArgument(_) | Error::WrongCluster { .. } | Error::Refused { .. } => {
+                Self::Error
+            }
+        }
+    }
+
     fn number(self) -> u8 {
         match self {
             Self::Done => 0,
@@ -50,7 +68,7 @@ pub struct CliFailure {
     /// The message for stderr; empty if the command has already printed everything.
     pub message: String,
     /// The SDK error that caused the failure, for callers that add advice to the message.
-    pub(crate) cause: Option<Box<quorate_client::Error>>,
+    pub(crate) cause: Option<Box<Error>>,
 }
 
 impl CliFailure {
@@ -66,6 +84,10 @@ impl CliFailure {
     pub fn unavailable(message: impl Into<String>) -> Self {
         Self::new(Code::Unavailable, message)
     }
+    /// Creates a failure with exit code 2, for a change that may have been applied.
+    pub(crate) fn undetermined(message: impl Into<String>) -> Self {
+        Self::new(Code::Degraded, message)
+    }
     /// Creates a failure that only sets the exit code.
     pub fn quiet(code: Code) -> Self {
         Self::new(code, "")
@@ -73,6 +95,9 @@ impl CliFailure {
     /// Marks a failure that came after the command had changed something, which `done` describes.
     /// The exit code becomes 2, because 1 and 3 would suggest that nothing has changed.
     pub(crate) fn after(self, done: &str) -> Self {
+        if self.code == Code::Done {
+            return self;
+        }
         Self { code: Code::Degraded, message: format!("{done}, but: {}", self.message), ..self }
     }
     /// Writes the message to stderr and returns the exit code.
@@ -81,6 +106,28 @@ impl CliFailure {
             crate::output::note(&format!("quorate: {}", self.message));
         }
         self.code.into()
+    }
+}
+
+impl From<Error> for CliFailure {
+    fn from(error: Error) -> Self {
+        let mut message = error.to_string();
+        if let Error::Refused { operation: "connect", reason } = &error
+            && reason.contains("is not valid for the host")
+        {
+            message += "; if this is a forwarded port, pass one of them as --tls-server-name";
+        }
+        Self { code: Code::of(&error), message, cause: Some(Box::new(error)) }
+    }
+}
+
+impl From<TxnError> for CliFailure {
+    fn from(error: TxnError) -> Self {
+        match error {
+            TxnError::Failed(error) => error.into(),
+            error if error.is_undetermined() => Self::undetermined(error.to_string()),
+            error => Self::error(error.to_string()),
+        }
     }
 }
 
@@ -97,3 +144,7 @@ pub fn exit_process(code: ExitCode) -> ! {
     // SAFETY: the call accesses no memory and does not return.
     unsafe { libc::_exit(number.into()) }
 }
+
+#[cfg(test)]
+#[path = "exit_tests.rs"]
+mod tests;

@@ -297,6 +297,14 @@ pub fn emit(text: &str) -> CliResult {
     stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).map_err(write_failure)
 }
 
+/// Like [`emit`], for the result of a change that is already applied.
+///
+/// # Errors
+/// Stdout cannot be written. The exit code is then 2, so that a script does not repeat the change.
+pub(crate) fn emit_done(text: &str) -> CliResult {
+    emit(text).map_err(|failure| failure.after("the change is committed"))
+}
+
 /// Converts an error from writing to stdout into the command's failure.
 pub(crate) fn write_failure(error: io::Error) -> CliFailure {
     if error.kind() == io::ErrorKind::BrokenPipe {

@@ -20,6 +20,8 @@ struct MockBucket {
     objects: BTreeMap<String, Vec<u8>>,
     /// The status and error code for each of the next requests; status 0 closes the connection.
     faults: VecDeque<(u16, &'static str)>,
+    /// Closes the connection instead of acknowledging a manifest's deletion.
+    loses_deletions: bool,
 }
 
 impl MockBucket {
@@ -90,6 +92,9 @@ impl MockBucket {
                 let text = String::from_utf8(body).unwrap();
                 let key = text.split_once("<Key>")?.1.split_once("</Key>")?.0;
                 self.objects.remove(key);
+                if self.loses_deletions && key.contains("/backups/") {
+                    return None;
+                }
                 let deleted = format!("<Deleted><Key>{key}</Key></Deleted>");
                 Some((200, format!("<DeleteResult>{deleted}</DeleteResult>").into()))
             }
@@ -134,6 +139,11 @@ async fn a_backup_outlasts_outages_and_ignores_stray_keys() {
     backup("list s3://vault/p").assert_fails(1, &["AccessDenied: mock"]);
     bucket.lock().faults.push_back((503, "SlowDown"));
     backup("list s3://vault/p --s3-retry 0").assert_fails(1, &["SlowDown: mock"]);
+
+    bucket.lock().loses_deletions = true;
+    let name = listed.stdout.split('\t').next().unwrap();
+    backup(&format!("delete s3://vault/p {name} --yes --s3-retry 0"))
+        .assert_fails(2, &["may have been removed"]);
 }
 
 #[test]

@@ -60,6 +60,7 @@ mod merges;
 mod metrics;
 mod nodes;
 mod older_copies;
+mod outcomes;
 mod pd_service;
 mod placement;
 mod placement_growth;

@@ -63,7 +63,18 @@ impl Client {
     /// # Errors
     /// As [`Client::transaction`]. Some of the keys may have been written.
     pub async fn load_transactional(&self, records: &[BulkRecord]) -> TxnResult<()> {
-        self.write_transactional(records, |record| (&record.key, Some(&record.value))).await
+        self.load_transactional_observed(records, || {}).await
+    }
+
+    /// Like [`Self::load_transactional`], but calls `on_commit` after each transaction. This is not a
+    /// stable API.
+    #[doc(hidden)]
+    pub async fn load_transactional_observed(
+        &self,
+        records: &[BulkRecord],
+        on_commit: impl FnMut(),
+    ) -> TxnResult<()> {
+        self.write_transactional(records, |it| (&it.key, Some(&it.value)), on_commit).await
     }
 
     /// Like [`Self::load_transactional`], but deletes the keys whose value is `None`.
@@ -74,13 +85,14 @@ impl Client {
         &self,
         changes: &[(Bytes, Option<Bytes>)],
     ) -> TxnResult<()> {
-        self.write_transactional(changes, |(key, value)| (key, value.as_ref())).await
+        self.write_transactional(changes, |(key, value)| (key, value.as_ref()), || {}).await
     }
 
     async fn write_transactional<T>(
         &self,
         mut records: &[T],
         pair: fn(&T) -> (&Bytes, Option<&Bytes>),
+        mut on_commit: impl FnMut(),
     ) -> TxnResult<()> {
         let size = move |record: &T| pair(record).0.len() + pair(record).1.map_or(0, Bytes::len);
         while !records.is_empty() {
@@ -103,6 +115,7 @@ impl Client {
                 })
             };
             self.transaction(put).await?;
+            on_commit();
             records = rest;
         }
         Ok(())

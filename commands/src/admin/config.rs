@@ -112,7 +112,7 @@ pub async fn config(command: ConfigCommand) -> CliResult {
             if responses.iter().all(|(_, response)| response.is_err()) {
                 check(&responses)?;
             }
-            of.show(responses)
+            of.show(responses, output::emit)
         }
         ConfigCommand::Set { of, changes } => change(&of, changes).await,
         ConfigCommand::Reset { of, keys } => {
@@ -141,7 +141,7 @@ async fn change(of: &ConfigArgs, changes: Vec<ConfigChange>) -> CliResult {
     let accepted = accepted.into_iter().map(|(process, _)| process).collect();
     let mut responses = call_each(accepted, async |to| send(&client, to, false).await).await;
     responses.extend(unreachable);
-    of.show(responses)
+    of.show(responses, output::emit_done)
 }
 
 async fn call_each(
@@ -174,10 +174,7 @@ impl SelectedProcess {
             Error::InvalidArgument(reason) | Error::Refused { reason, .. } => {
                 CliFailure::error(format!("{name}: {reason}"))
             }
-            error if error.is_undetermined() => {
-                CliFailure::new(Code::Degraded, format!("{name}: {error}"))
-            }
-            error => CliFailure::error(format!("{name}: {error}")),
+            error => CliFailure::new(Code::of(error), format!("{name}: {error}")),
         }
     }
 }
@@ -205,7 +202,7 @@ impl ConfigArgs {
         Ok((client, found))
     }
 
-    fn show(&self, responses: Vec<ConfigResponse>) -> CliResult {
+    fn show(&self, responses: Vec<ConfigResponse>, emit: fn(&str) -> CliResult) -> CliResult {
         let mut table = Table::new(&["process", "key", "value", "origin", "dynamic"]);
         let mut failures = Vec::new();
         for (process, response) in responses {
@@ -216,7 +213,7 @@ impl ConfigArgs {
             }
         }
         if !table.is_empty() {
-            output::emit(&table.render(self.common.output_args.format()))?;
+            emit(&table.render(self.common.output_args.format()))?;
         }
         let Some(first) = failures.first() else { return Ok(()) };
         let is_unknown = failures.iter().any(|failure| failure.code == Code::Degraded);

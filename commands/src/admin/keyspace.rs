@@ -86,7 +86,9 @@ pub async fn keyspace(command: KeyspaceCommand) -> CliResult {
         KeyspaceCommand::Create(args) => (vec![create(args).await?], &args.common),
         KeyspaceCommand::Remove(args) => (vec![remove(args).await?], &args.common),
     };
-    output::emit(&table(&entries).render(common.output_args.format()))
+    let is_list = matches!(command, KeyspaceCommand::List { .. });
+    let emit = if is_list { output::emit } else { output::emit_done };
+    emit(&table(&entries).render(common.output_args.format()))
 }
 
 /// Returns the keyspace with this name, ignoring removed keyspaces.

@@ -66,7 +66,7 @@ async fn remove(args: NodeRemoveArgs) -> CliResult {
     });
     if common.output_args.format() == Format::Json {
         let summary = json!({ "node": address, "store": id.to_string(), "replicas": replicas });
-        output::emit(&format!("{summary}\n"))?;
+        output::emit_done(&format!("{summary}\n"))?;
     }
     if cancel || no_wait {
         return Ok(());

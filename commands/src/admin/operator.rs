@@ -168,14 +168,14 @@ pub(super) fn to_json(operator: &OperatorStatus) -> Value {
 /// Stdout cannot be written.
 pub(super) fn report_accepted(operator: u64, message: &str, format: Format) -> CliResult {
     match (format, operator) {
-        (Format::Json, _) => output::emit(&format!("{}\n", json!({ "operator": operator }))),
+        (Format::Json, _) => output::emit_done(&format!("{}\n", json!({ "operator": operator }))),
         (Format::Table | Format::Plain, 0) => {
             output::note(&format!("{message}; no operator was needed"));
             Ok(())
         }
         (Format::Table | Format::Plain, operator) => {
             output::note(&format!("{message}; see `quorate operator show {operator}`"));
-            output::emit(&format!("{operator}\n"))
+            output::emit_done(&format!("{operator}\n"))
         }
     }
 }

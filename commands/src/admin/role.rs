@@ -109,7 +109,8 @@ pub async fn role(command: RoleCommand) -> CliResult {
             change.revoke.extend(grants.iter().map(Into::into));
         }
     }
-    if change != RoleChange::default() {
+    let is_change = change != RoleChange::default();
+    if is_change {
         response = placement.change_roles(&change).await?;
     }
     let mut table = Table::new(&["name", "role", "prefix", "keyspace"]);
@@ -122,7 +123,8 @@ pub async fn role(command: RoleCommand) -> CliResult {
     if common.output_args.format() == Format::Plain {
         table = table.without(&["keyspace"]);
     }
-    output::emit(&table.render(common.output_args.format()))?;
+    let emit = if is_change { output::emit_done } else { output::emit };
+    emit(&table.render(common.output_args.format()))?;
     if table.is_empty() {
         output::note("no grants: every client that can connect may do everything");
     }

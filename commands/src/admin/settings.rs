@@ -93,7 +93,8 @@ pub async fn settings(command: SettingsCommand) -> CliResult {
     let is_selected = |setting: &&Setting| {
         changed.as_ref().is_none_or(|changed| changed.iter().any(|(name, _)| *name == setting.name))
     };
-    output::emit(&table(settings.iter().filter(is_selected)).render(common.output_args.format()))
+    let emit = if changed.is_some() { output::emit_done } else { output::emit };
+    emit(&table(settings.iter().filter(is_selected)).render(common.output_args.format()))
 }
 
 fn table<'a>(settings: impl Iterator<Item = &'a Setting>) -> Table {

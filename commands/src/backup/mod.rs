@@ -177,7 +177,7 @@ pub(crate) fn report(
     let (columns, row): (Vec<_>, Vec<_>) = fields.into_iter().unzip();
     let mut table = Table::new(&columns);
     table.push(row);
-    output::emit(&match output_args.format() {
+    output::emit_done(&match output_args.format() {
         Format::Table => output::fold_to_terminal(sentence) + "\n",
         Format::Json => format!("{}\n", table.to_json()[0]),
         Format::Plain => table.render(Format::Plain),

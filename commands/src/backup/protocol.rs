@@ -104,7 +104,11 @@ pub(super) async fn publish(
         Ok(None) => {
             // After an error the claim stays, because the write may still take effect.
             let is_written = files.create(&path, file).await?;
-            let is_claimed = files.list("claims").await?.iter().any(|file| file.path() == claim);
+            let claims = files.list("claims").await.map_err(|failure| match is_written {
+                true => failure.after("the backup is written"),
+                false => failure,
+            })?;
+            let is_claimed = claims.iter().any(|file| file.path() == claim);
             match (is_claimed, is_written) {
                 (true, true) => Ok(Publication::Published),
                 (true, false) => Ok(Publication::NameTaken),

@@ -154,16 +154,20 @@ impl DeletionArgs {
                 .await?;
             }
             protocol::delete_backups(repository, &deleted).await?;
-            let trims = trims().await?;
-            change_log::delete_segments(repository, &trims).await?;
-            repository.remove_partial_chunks(BACKUP_HOLD).await?;
-            let collected = protocol::collect_garbage(repository, rand::random).await;
-            let hint = "after fixing that, `quorate backup prune` deletes the remaining chunks";
-            (
-                "deleted",
-                collected.map_err(|it| CliFailure::error(format!("{}; {hint}", it.message)))?,
-                count_segments(&trims),
-            )
+            let clean_up = async {
+                let trims = trims().await?;
+                change_log::delete_segments(repository, &trims).await?;
+                repository.remove_partial_chunks(BACKUP_HOLD).await?;
+                let collected = protocol::collect_garbage(repository, rand::random).await;
+                let hint = "after fixing that, `quorate backup prune` deletes the remaining chunks";
+                let collected =
+                    collected.map_err(|it| CliFailure::error(format!("{}; {hint}", it.message)))?;
+                CliResult::Ok(("deleted", collected, count_segments(&trims)))
+            };
+            clean_up.await.map_err(|failure| match deleted.is_empty() {
+                true => failure,
+                false => failure.after("the backups are deleted"),
+            })?
         };
         for blocker in &collection.blockers {
             output::note(&format!("unused chunks are kept for a later prune: {}", advice(blocker)));

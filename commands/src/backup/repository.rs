@@ -22,7 +22,7 @@ use std::{error::Error, fmt::Display, fs, io, path::PathBuf, sync::Arc, time::Du
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use object_store::{
-    Error::{AlreadyExists, NotFound},
+    Error::{AlreadyExists, Generic, NotFound},
     ObjectStore, ObjectStoreExt as _, PutMode,
     local::LocalFileSystem,
     prefix::PrefixStore,
@@ -342,7 +342,7 @@ impl Repository {
     pub(super) async fn put(&self, path: &str, file: impl Into<Bytes>) -> CliResult {
         let file = self.encrypt(path, file.into()).await?;
         let put = self.store.put(&path.into(), file.into()).await;
-        put.map(drop).map_err(|error| self.io_error(path, "written", &error))
+        put.map(drop).map_err(|error| self.change_error(path, "written", &error))
     }
 
     /// Like [`Self::put`], but returns false if the file already exists.
@@ -360,8 +360,11 @@ impl Repository {
             // Some servers reject conditional PUT, as do file systems without hard links. Before
             // falling back to a plain PUT, check that no other process created the file during the
             // failed attempt, which may have taken a long time.
-            Err(_) if self.size(path).await?.is_some() => Ok(false),
-            Err(_) => self.put(path, file).await.map(|()| true),
+            Err(error) => match self.size(path).await {
+                Ok(Some(_)) => Ok(false),
+                Ok(None) => self.put(path, file).await.map(|()| true),
+                Err(_) => Err(self.change_error(path, "written", &error)),
+            },
         }
     }
 
@@ -418,6 +421,17 @@ impl Repository {
         self.file_error(path, format!("cannot be {verb}: {}", http::describe(error)))
     }
 
+    /// Like [`Self::io_error`], for a write or a deletion. A backup exists if its manifest does, so
+    /// the command's outcome is unknown if a bucket fails such a request without refusing it.
+    fn change_error(&self, path: &str, verb: &str, error: &object_store::Error) -> CliFailure {
+        let failure = self.io_error(path, verb, error);
+        let may_be_applied = self.dir.is_none() && matches!(error, Generic { .. });
+        match may_be_applied && path.starts_with("backups") {
+            true => failure.after(&format!("the backup may have been {verb}")),
+            false => failure,
+        }
+    }
+
     /// Creates an error that consists of the repository's location and `what`.
     pub(super) fn error(&self, what: impl Display) -> CliFailure {
         CliFailure::error(format!("{} {what}", self.location))
@@ -454,7 +468,10 @@ impl SharedFiles for Repository {
             _ => paths.first().and_then(|path| path.split('/').next()).unwrap_or_default(),
         };
         while let Some(result) = results.next().await {
-            self.if_found(subject, "removed", result)?;
+            match result {
+                Ok(_) | Err(NotFound { .. }) => {}
+                Err(error) => return Err(self.change_error(subject, "removed", &error)),
+            }
         }
         // object_store does not fsync a deletion. After a power failure, a manifest could
         // otherwise reappear without its chunks. A chunk that reappears is only unused.

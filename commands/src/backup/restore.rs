@@ -197,7 +197,10 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
 
     let started = std::time::Instant::now();
     let checkpoint = job.begin(&manifest).await?;
-    super::keyspaces::create(&job.client, saved_keyspaces).await.map_err(with_resume_hint)?;
+    super::keyspaces::create(&job.client, saved_keyspaces)
+        .await
+        .map_err(partly_done)
+        .map_err(with_resume_hint)?;
     let (resumed, done) = (checkpoint.chunks, Cell::new((checkpoint.chunks, checkpoint.expired)));
     let write = async {
         CliResult::Ok((
@@ -212,7 +215,7 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
     job.client
         .delete(job.prefixed(CHECKPOINT_KEY))
         .await
-        .map_err(|error| with_resume_hint(error.into()))?;
+        .map_err(|error| with_resume_hint(partly_done(error)))?;
 
     let has_epoch = async { job.client.begin().await?.get(layout::epoch_key()).await };
     if job.prefix.is_empty() && matches!(has_epoch.await, Ok(Some(_))) {
@@ -251,6 +254,11 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
         ]);
     }
     report(args.output_args, &sentence, fields)
+}
+
+/// Converts a failure of the cluster after the restore's first write.
+fn partly_done(error: impl Into<CliFailure>) -> CliFailure {
+    error.into().after("the restore has begun")
 }
 
 /// Plans a restore to `time`. A repeated command keeps the timestamp and the full backup (`base`)
@@ -414,7 +422,7 @@ impl RestoreJob<'_> {
             let admitted = self.throttle.borrow_mut().admit(bytes);
             admitted.await;
             let written = timer.attempt(batch.write(&client)).await;
-            written.map_err(with_resume_hint)?.map_err(with_resume_hint)?;
+            written.and_then(|it| it.map_err(partly_done)).map_err(with_resume_hint)?;
             self.replayed.set(sealed.0);
             changes += keys;
             position += bytes;
@@ -472,7 +480,7 @@ impl RestoreJob<'_> {
             DataKind::Raw => Ingestion::raw(&self.client),
             DataKind::Transactional => Ingestion::transactional(&self.client),
         };
-        let now_ms = self.client.placement().timestamp().await?.physical_ms;
+        let now_ms = self.client.placement().timestamp().await.map_err(partly_done)?.physical_ms;
         let (mut chunks, mut expired) = (std::pin::pin!(self.read(span)), 0);
         while let Some(mut records) = chunks.try_next().await? {
             expired +=
@@ -488,10 +496,14 @@ impl RestoreJob<'_> {
         let (mut chunks, mut expired) = (std::pin::pin!(self.read(span)), 0);
         while let Some(records) = chunks.try_next().await? {
             match span[0].kind {
-                DataKind::Raw => expired += timer.attempt(self.client.load_raw(records)).await??,
-                DataKind::Transactional => {
-                    timer.attempt(self.client.load_transactional(&records)).await??
+                DataKind::Raw => {
+                    expired +=
+                        timer.attempt(self.client.load_raw(records)).await?.map_err(partly_done)?
                 }
+                DataKind::Transactional => timer
+                    .attempt(self.client.load_transactional(&records))
+                    .await?
+                    .map_err(partly_done)?,
             }
         }
         Ok(expired)
@@ -525,7 +537,7 @@ impl RestoreJob<'_> {
                 replay.replayed = self.replayed.get();
             }
             if let Err(failure) = self.write_checkpoint(Some(before), &checkpoint).await {
-                return failure;
+                return if failure.cause.is_some() { partly_done(failure) } else { failure };
             }
         }
     }

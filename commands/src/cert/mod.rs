@@ -131,7 +131,7 @@ pub fn run(args: &CertArgs) -> CliResult {
         output::note("the issuing authority expires first; run `quorate cert ca --rotate`");
     }
     let until = output::utc_time(expires_ms);
-    output::emit(&format!(
+    output::emit_done(&format!(
         "{} is valid until {until}; its key is {}\n",
         certs.cert_path(name).display(),
         certs.key(name).display()

@@ -44,7 +44,10 @@ pub async fn add(args: &AddArgs) -> CliResult {
     let deadline = Instant::now() + Duration::from_secs(args.wait);
     let (name, id, status) = local.add_store(deadline).await?;
     let address = local.member(&name)?.address.clone();
-    output::emit(&format!("{name} joined as s{id} at {address}; {}\n", describe_rebalance(&status)))
+    output::emit_done(&format!(
+        "{name} joined as s{id} at {address}; {}\n",
+        describe_rebalance(&status)
+    ))
 }
 
 impl LocalCluster {
@@ -62,7 +65,8 @@ impl LocalCluster {
         let address = self.member(&name)?.address.clone();
         loop {
             self.process(&name)?;
-            let status = self.status(deadline).await?;
+            let status = self.status(deadline).await;
+            let status = status.map_err(|failure| failure.after(&format!("{name} runs")))?;
             let joined = status.stores.iter().find(|entry| {
                 let is_target = entry.store.as_ref().is_some_and(|store| store.address == address);
                 is_target && entry.state == store_state::UP
@@ -71,9 +75,8 @@ impl LocalCluster {
                 return Ok((name, id, status));
             }
             if Instant::now() >= deadline {
-                return Err(CliFailure::unavailable(format!(
-                    "{name} has not joined in time; see {}/logs, or wait longer with --wait \
-                     SECONDS",
+                return Err(CliFailure::undetermined(format!(
+                    "{name} runs, but has not joined yet; see `quorate status` and {}/logs",
                     self.dir().display()
                 )));
             }

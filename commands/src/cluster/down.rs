@@ -72,7 +72,7 @@ pub fn down(args: &DownArgs) -> CliResult {
         let took = started_at.elapsed().as_secs_f64();
         format!("stopped {stopped} processes in {took:.1} s; {data_note} ({})\n", dir.display())
     };
-    output::emit(&message)
+    output::emit_done(&message)
 }
 
 fn running(cluster: &ClusterDescription, role: ProcessRole) -> Vec<&ProcessDescription> {

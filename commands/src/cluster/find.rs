@@ -177,33 +177,6 @@ impl ConnectArgs {
     }
 }
 
-impl From<quorate_client::Error> for CliFailure {
-    fn from(error: quorate_client::Error) -> Self {
-        use quorate_client::Error;
-        let failure = match &error {
-            Error::Unavailable { .. } | Error::Timeout { .. } | Error::NoQuorum { .. } => {
-                Self::unavailable(error.to_string())
-            }
-            Error::Undetermined { operation: Error::ADMIN_CHANGE, .. } => {
-                Self::new(crate::exit::Code::Degraded, error.to_string())
-            }
-            Error::Refused { operation: "connect", reason }
-                if reason.contains("is not valid for the host") =>
-            {
-                Self::error(format!(
-                    "{error}; if this is a forwarded port, pass one of them as --tls-server-name"
-                ))
-            }
-            Error::Undetermined { .. }
-            | Error::InvalidArgument(_)
-            | Error::WrongCluster { .. }
-            | Error::Refused { .. }
-            | Error::Partial { .. } => Self::error(error.to_string()),
-        };
-        Self { cause: Some(Box::new(error)), ..failure }
-    }
-}
-
 /// Returns the default local cluster and its data directory.
 ///
 /// # Errors

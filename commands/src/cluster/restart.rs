@@ -82,7 +82,7 @@ pub async fn restart(args: &RestartArgs) -> CliResult {
     }
     let deadline = Instant::now() + Duration::from_secs(args.wait);
     local.wait_healthy(deadline).await?;
-    output::emit(&format!(
+    output::emit_done(&format!(
         "restarted {} in {}\n",
         output::plural(names.len() as u64, "process").replace("processs", "processes"),
         output::format_duration(started_at.elapsed())

@@ -33,7 +33,7 @@ impl StallTimer {
         let (started, limit) = (Instant::now(), self.limit);
         let left = limit.saturating_sub(self.stalled).saturating_add(MARGIN);
         let result = timeout(left, Box::pin(write)).await.map_err(|_| {
-            CliFailure::error(format!(
+            CliFailure::undetermined(format!(
                 "no progress within {limit:?}; the writes in flight may have been applied"
             ))
         })?;

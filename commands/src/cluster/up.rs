@@ -145,7 +145,7 @@ pub async fn up(args: UpArgs) -> CliResult {
             return Err(failure);
         }
     };
-    output::emit(&summary(local.cluster(), &status, &dir_name))
+    output::emit_done(&summary(local.cluster(), &status, &dir_name))
 }
 
 /// Creates the directory if needed and returns its absolute path.

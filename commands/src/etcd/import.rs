@@ -12,7 +12,7 @@ use serde_json::json;
 
 use super::reset::{connect, failure, wait_for_gateways};
 use crate::cluster::find::ConnectArgs;
-use crate::exit::{CliFailure, CliResult};
+use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, OutputArgs, plural};
 use crate::{backup, duration};
 
@@ -63,13 +63,18 @@ pub(super) async fn run(args: EtcdImportArgs) -> CliResult {
         }
     };
     let done = import::import(&client, source, &may_cut_over, &report).await.map_err(|error| {
-        if reported.get().is_some() {
-            output::note(
-                "the import is unfinished: run it again to resume, or discard it with `quorate \
-                 etcd reset --force`",
-            );
+        let failure = failure(error);
+        if reported.get().is_none() {
+            return failure;
         }
-        failure(error)
+        output::note(
+            "the import is unfinished: run it again to resume, or discard it with `quorate etcd \
+             reset --force`",
+        );
+        match failure.code == Code::Unavailable {
+            true => failure.after("the import has begun"),
+            false => failure,
+        }
     })?;
     wait_for_gateways().await;
     let sentence = format!(

@@ -77,7 +77,9 @@ pub(super) async fn wait_for_gateways() {
 
 /// Shows the causes that etcd's error texts omit.
 pub(super) fn failure(error: Error) -> CliFailure {
-    if let Error::Timeout(cause) | Error::Undetermined(cause) = &error {
+    if let Error::Undetermined(cause) = &error {
+        CliFailure::undetermined(format!("{cause}; run the command again"))
+    } else if let Error::Timeout(cause) = &error {
         CliFailure::unavailable(format!("{cause}; run the command again"))
     } else if let Error::Corrupt(what) = &error {
         CliFailure::error(format!("the etcd data is damaged: {what}"))
@@ -85,5 +87,17 @@ pub(super) fn failure(error: Error) -> CliFailure {
         CliFailure::unavailable("a region has no quorum; see `quorate status`")
     } else {
         CliFailure::error(error.to_string())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::exit::Code;
+
+    #[test]
+    fn an_unknown_outcome_differs_from_a_timeout() {
+        assert_eq!(failure(Error::Undetermined(String::new())).code, Code::Degraded);
+        assert_eq!(failure(Error::Timeout(String::new())).code, Code::Unavailable);
     }
 }

@@ -12,8 +12,8 @@ use super::kind::{KeyKind, KindArgs};
 use super::progress::FileProgress;
 use super::range::{self, PAGE_BYTES, RangeArgs, RangeReader};
 use super::view::ReadView;
-use super::{LazyClient, emit_result, with_snapshot};
-use crate::exit::{CliFailure, CliResult};
+use super::{LazyClient, result_line, with_snapshot};
+use crate::exit::{CliFailure, CliResult, Code};
 use crate::{output, terminal};
 
 /// Maximum number of keys that are counted for the confirmation.
@@ -102,7 +102,8 @@ pub(super) async fn delete_range(args: DeleteRangeArgs, cluster: &LazyClient) ->
             format!("deleted {what} ({})", output::plural(deleted, "key"))
         }
     };
-    emit_result(args.output_args.format(), text, &with_snapshot(document, view.timestamp()))
+    let document = with_snapshot(document, view.timestamp());
+    output::emit_done(&result_line(args.output_args.format(), text, &document))
 }
 
 /// Shows how many keys the range has, and fails unless the user agrees to delete them.
@@ -158,6 +159,7 @@ async fn delete_snapshot(
     .await;
     let deleted = progress.records();
     outcome.map(|()| deleted).map_err(|failure| CliFailure {
+        code: if deleted > 0 { Code::Degraded } else { failure.code },
         message: format!("{}; stopped after {}", failure.message, output::plural(deleted, "key")),
         ..failure
     })

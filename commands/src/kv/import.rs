@@ -83,7 +83,8 @@ pub struct ImportOptions {
     pub retry_timeout: Duration,
 }
 
-/// Runs the command. The exit code is 2 if lines were skipped.
+/// Runs the command. The exit code is 2 if lines were skipped, or if the cluster fails after it may
+/// have applied a record.
 ///
 /// # Errors
 /// The file cannot be read, a batch is not accepted in time, or verification finds a difference.
@@ -136,10 +137,12 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
     let verified = if args.verify {
         let (source, size) = open(&args.file)?;
         let progress = FileProgress::new("verify", size);
-        Some(
-            verify::verify(client, kind, read_batches(source, &args.file, args.dialect), progress)
-                .await?,
-        )
+        let batches = read_batches(source, &args.file, args.dialect);
+        let verified = verify::verify(client, kind, batches, progress).await;
+        Some(verified.map_err(|failure| match failure.cause {
+            Some(_) => failure.after("all records were written"),
+            None => failure,
+        })?)
     } else {
         None
     };
@@ -164,7 +167,7 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
             )
         }
     };
-    output::emit(&format!("{text}\n"))?;
+    output::emit_done(&format!("{text}\n"))?;
     if bad_lines > 0 { Err(CliFailure::quiet(Code::Degraded)) } else { Ok(()) }
 }
 
@@ -230,7 +233,7 @@ async fn load(
             biased;
             event = events.recv() => event,
             Some(done) = writing.next() => {
-                finish_batch(done, &mut in_flight, progress)?;
+                finish_batch(done, &mut writing, &mut in_flight, progress).await?;
                 continue;
             }
         };
@@ -243,7 +246,7 @@ async fn load(
                     || in_flight.shares_key_with(&pairs)
                 {
                     let Some(done) = writing.next().await else { break };
-                    finish_batch(done, &mut in_flight, progress)?;
+                    finish_batch(done, &mut writing, &mut in_flight, progress).await?;
                 }
                 let id = in_flight.add(&pairs, position);
                 let timer = StallTimer::new(timeout.map(|timeout| timeout.max(retry_timeout)));
@@ -262,7 +265,7 @@ async fn load(
                 let line = format!("{} line {number}: {why}", display_name(&options.file));
                 if options.strict {
                     while let Some(done) = writing.next().await {
-                        finish_batch(done, &mut in_flight, progress)?;
+                        finish_batch(done, &mut writing, &mut in_flight, progress).await?;
                     }
                     return Err(CliFailure::error(format!(
                         "{line}; stopped, with {} records written (omit --strict to skip bad \
@@ -275,26 +278,25 @@ async fn load(
             ImportEvent::Warning(number, warning) => {
                 progress.warn(&format!("{} line {number}: {warning}", display_name(&options.file)));
             }
-            ImportEvent::ReadError(error) if error.kind() == std::io::ErrorKind::InvalidData => {
+            ImportEvent::ReadError(error) => {
                 while let Some(done) = writing.next().await {
-                    finish_batch(done, &mut in_flight, progress)?;
+                    finish_batch(done, &mut writing, &mut in_flight, progress).await?;
                 }
                 let (file, records) = (display_name(&options.file), progress.records());
-                return Err(CliFailure::error(format!(
-                    "{file} {error}; stopped, with {records} records written"
-                )));
-            }
-            ImportEvent::ReadError(error) => {
-                return Err(CliFailure::error(format!(
-                    "{} cannot be read to its end: {error}; run the import again: writing a record twice \
-                     is harmless",
-                    display_name(&options.file)
-                )));
+                return Err(CliFailure::error(match error.kind() {
+                    std::io::ErrorKind::InvalidData => {
+                        format!("{file} {error}; stopped, with {records} records written")
+                    }
+                    _ => format!(
+                        "{file} cannot be read to its end: {error}; stopped, with {records} records \
+                         written; run the import again: writing a record twice is harmless"
+                    ),
+                }));
             }
         }
     }
     while let Some(done) = writing.next().await {
-        finish_batch(done, &mut in_flight, progress)?;
+        finish_batch(done, &mut writing, &mut in_flight, progress).await?;
     }
     in_flight.checkpoint.remove();
     Ok(bad_lines)
@@ -307,20 +309,32 @@ struct WrittenBatch {
     position: u64,
 }
 
-fn finish_batch(
+/// Records a written batch, or ends the import with the failure of `done`.
+async fn finish_batch(
     done: CliResult<WrittenBatch>,
+    writing: &mut FuturesUnordered<impl Future<Output = CliResult<WrittenBatch>>>,
     in_flight: &mut InFlight,
     progress: &mut FileProgress,
 ) -> CliResult {
-    let done = done.map_err(|failure| CliFailure {
-        message: format!(
-            "{}; {} records were written; run the import again: rewriting a record is harmless \
-             (--resume skips the part of a file that is already imported)",
-            failure.message,
-            progress.records()
-        ),
-        ..failure
-    })?;
+    let done = match done {
+        Ok(done) => done,
+        Err(failure) => {
+            // Codes 1 and 3 mean that nothing was written, which only the other batches can confirm.
+            let mut may_have_written = failure.code == Code::Degraded || progress.records() > 0;
+            while !may_have_written && let Some(other) = writing.next().await {
+                may_have_written = other.err().is_none_or(|it| it.code == Code::Degraded);
+            }
+            let code = if may_have_written { Code::Degraded } else { failure.code };
+            let message = format!(
+                "{}; {}{} records were written; run the import again: rewriting a record is \
+                 harmless (--resume skips the part of a file that is already imported)",
+                failure.message,
+                if may_have_written { "at least " } else { "" },
+                progress.records()
+            );
+            return Err(CliFailure { code, message, ..failure });
+        }
+    };
     in_flight.remove(done.id);
     progress.advance(done.records, done.position);
     Ok(())
@@ -338,25 +352,38 @@ async fn write(
 ) -> CliResult<WrittenBatch> {
     let records = pairs.len() as u64;
     let deadline = Instant::now() + retry_timeout;
+    let mut may_have_written = false;
     loop {
-        match timer.attempt(write_once(&client, kind, pairs.clone())).await? {
-            Ok(()) => return Ok(WrittenBatch { id, records, position }),
-            Err(error) if should_retry(&error) && Instant::now() + MARGIN < deadline => {
-                timer.pause(RETRY_DELAY).await;
-            }
-            Err(error) => return Err(error.into()),
+        let attempt = write_once(&client, kind, pairs.clone(), &mut may_have_written);
+        let Err(error) = timer.attempt(attempt).await? else {
+            return Ok(WrittenBatch { id, records, position });
+        };
+        let is_retried = should_retry(&error) && Instant::now() + MARGIN < deadline;
+        let failure = CliFailure::from(error);
+        may_have_written |= failure.code == Code::Degraded;
+        if !is_retried {
+            let code = if may_have_written { Code::Degraded } else { failure.code };
+            return Err(CliFailure { code, ..failure });
         }
+        timer.pause(RETRY_DELAY).await;
     }
 }
 
-async fn write_once(client: &Client, kind: KeyKind, mut pairs: Vec<KvPair>) -> TxnResult<()> {
+/// Makes one attempt. Sets `has_committed` once a part of a transactional batch has committed.
+async fn write_once(
+    client: &Client,
+    kind: KeyKind,
+    mut pairs: Vec<KvPair>,
+    has_committed: &mut bool,
+) -> TxnResult<()> {
     match kind {
         KeyKind::Raw => Ok(client.batch_put(pairs).await?),
         KeyKind::Transactional => {
             pairs.sort_unstable();
             let record = |(key, value)| BulkRecord { key, value, expires_ms: None };
             let records: Vec<_> = pairs.into_iter().map(record).collect();
-            client.awaiting_lock_release().load_transactional(&records).await
+            let client = client.awaiting_lock_release();
+            client.load_transactional_observed(&records, || *has_committed = true).await
         }
     }
 }

@@ -207,6 +207,25 @@ impl Kv {
         }
     }
 
+    /// Returns true if the command changes keys.
+    fn writes(&self) -> bool {
+        match self {
+            Self::Put { .. }
+            | Self::Delete { .. }
+            | Self::Cas { .. }
+            | Self::Incr { .. }
+            | Self::DeleteRange(_)
+            | Self::Import(_) => true,
+            Self::Get { .. }
+            | Self::Ttl { .. }
+            | Self::Operation { .. }
+            | Self::Scan(_)
+            | Self::Checksum(_)
+            | Self::Watch(_)
+            | Self::Export(_) => false,
+        }
+    }
+
     fn reads_stdin(&self) -> bool {
         let stdin = Path::new("-");
         matches!(self, Self::Import(args) if args.file == stdin)
@@ -434,10 +453,15 @@ fn with_snapshot(mut document: Value, at: Option<Timestamp>) -> Value {
 
 /// Prints `text`, or `document` for JSON output.
 fn emit_result(format: Format, text: impl std::fmt::Display, document: &Value) -> CliResult {
-    output::emit(&match format {
+    output::emit(&result_line(format, text, document))
+}
+
+/// Returns the line that [`emit_result`] prints.
+fn result_line(format: Format, text: impl std::fmt::Display, document: &Value) -> String {
+    match format {
         Format::Table | Format::Plain => format!("{text}\n"),
         Format::Json => format!("{document}\n"),
-    })
+    }
 }
 
 /// The route and start time of an operation, for `--verbose`.

@@ -8,7 +8,7 @@ use quorate_proto::key;
 use serde_json::json;
 
 use super::kind::KeyKind;
-use super::{KvArgs, LazyClient, emit_result, parse_bytes};
+use super::{KvArgs, LazyClient, emit_result, parse_bytes, result_line};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
 
@@ -102,13 +102,15 @@ pub(super) async fn incr(
             let AtomicOutcome::Committed { sum: Some(sum), .. } =
                 write_atomic(cluster, key, args, add).await?
             else {
-                return Err(CliFailure::error(format!("the store returned no sum for {key}")));
+                let failure = CliFailure::error(format!("the store returned no sum for {key}"));
+                return Err(failure.after("the increment is committed"));
             };
             sum
         }
     };
     let key = key::display(&parse_bytes(key, "key")?);
-    emit_result(args.common.output_args.format(), sum, &json!({"key": key, "value": sum}))
+    let document = json!({"key": key, "value": sum});
+    output::emit_done(&result_line(args.common.output_args.format(), sum, &document))
 }
 
 /// Runs `kv cas`. On a mismatch, prints the current value as `kv get` does, ready for `--expect`.
@@ -143,7 +145,7 @@ pub(super) async fn cas(
     let found = match swap {
         Swap::Swapped if format != Format::Json => return Ok(()),
         Swap::Swapped => {
-            return output::emit(&format!("{}\n", json!({"key": key, "swapped": true})));
+            return output::emit_done(&format!("{}\n", json!({"key": key, "swapped": true})));
         }
         Swap::Found(found) => found.as_deref().map(key::display),
     };

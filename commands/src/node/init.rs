@@ -3,6 +3,7 @@
 //! The node first checks its `join` addresses, and founds nothing if one of them has a cluster or
 //! is about to found one. Addresses that do not respond for a few seconds are ignored.
 
+use std::error::Error as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use quorate_wire::placement::node_init_server::NodeInit;
 use quorate_wire::placement::{InitRequest, InitResponse};
 use tokio::sync::{Mutex, Notify};
 use tokio::time::{sleep, timeout};
+use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use super::context::NodeContext;
@@ -29,6 +31,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// The range of the time between attempts. It is random, so that two commands do not keep aborting
 /// each other.
 const RETRY_MS: std::ops::Range<u64> = 100..400;
+
+const FOUNDED: &str = "founded";
 
 /// Founds a cluster.
 #[derive(Clone, Debug, clap::Args)]
@@ -47,21 +51,35 @@ pub async fn init(args: &InitArgs) -> CliResult {
     let address = dialable("--placement", given).map_err(CliFailure::error)?;
     let dialer = args.connection.dialer()?;
     let (mut outcome, mut last_error) = (None, "no response".to_owned());
+    // True once a request has got no response. The node may have accepted it.
+    let mut is_unanswered = false;
     let attempts = async {
         loop {
             match outcome {
-                None => match call(&dialer, &address, 0).await {
-                    Ok(()) => outcome = Some("founded"),
-                    Err(status) => match status.code() {
-                        Code::AlreadyExists => outcome = Some("already belongs to"),
-                        Code::PermissionDenied | Code::Unauthenticated => {
-                            return Err(CliFailure::error(status.message()));
+                None => match dialer.dial(&address).await {
+                    Err(reason) => last_error = reason,
+                    Ok(channel) => {
+                        let was_unanswered = std::mem::replace(&mut is_unanswered, true);
+                        let response = send(channel, &address, 0).await;
+                        // Only a status that stands for a transport error has a source.
+                        let is_lost = response.as_ref().is_err_and(|it| it.source().is_some());
+                        is_unanswered = was_unanswered || is_lost;
+                        match response {
+                            Ok(()) => outcome = Some(FOUNDED),
+                            Err(status) => match status.code() {
+                                Code::AlreadyExists => outcome = Some("already belongs to"),
+                                Code::PermissionDenied | Code::Unauthenticated => {
+                                    return Err(CliFailure::error(status.message()));
+                                }
+                                _ => status.message().clone_into(&mut last_error),
+                            },
                         }
-                        _ => status.message().clone_into(&mut last_error),
-                    },
+                    }
                 },
                 Some(outcome) => match serving_cluster(&dialer, &address).await {
-                    Ok(id) => return output::emit(&format!("{address} {outcome} cluster {id}\n")),
+                    Ok(id) => {
+                        return output::emit_done(&format!("{address} {outcome} cluster {id}\n"));
+                    }
                     Err(error) => last_error = error.to_string(),
                 },
             }
@@ -70,10 +88,14 @@ pub async fn init(args: &InitArgs) -> CliResult {
     };
     let result = timeout(args.connection.timeout(), attempts).await;
     result.unwrap_or_else(|_| {
-        Err(CliFailure::unavailable(format!(
+        let message = format!(
             "{address} serves no cluster yet: {last_error}; see the node's log. It is safe to \
              repeat this command"
-        )))
+        );
+        Err(match is_unanswered || outcome == Some(FOUNDED) {
+            true => CliFailure::undetermined(message),
+            false => CliFailure::unavailable(message),
+        })
     })
 }
 
@@ -87,7 +109,10 @@ async fn serving_cluster(dialer: &Dialer, address: &str) -> quorate_client::Resu
 }
 
 async fn call(dialer: &Dialer, address: &str, check_for: u64) -> Result<(), Status> {
-    let channel = dialer.dial(address).await.map_err(Status::unavailable)?;
+    send(dialer.dial(address).await.map_err(Status::unavailable)?, address, check_for).await
+}
+
+async fn send(channel: Channel, address: &str, check_for: u64) -> Result<(), Status> {
     match NodeInitClient::new(channel).init(InitRequest { check_for }).await {
         Err(status) if status.code() == Code::Unimplemented => {
             Err(Status::already_exists(format!("{address} is a placement member")))

@@ -43,9 +43,8 @@ pub(super) async fn run(file: &Path, options: &Options) -> CliResult {
     let script = Script::read(kv::open(file)?.0).map_err(CliFailure::error)?;
     let client = options.connection.client().await?;
     let client = client.with_isolation(Isolation::Serializable).awaiting_lock_release();
-    let outcome = client.transaction_within_deadline(|txn| execute(&script, txn)).await;
-    let outcome = outcome.map_err(to_failure)?;
-    let emitted = output::emit(&outcome.render(options.output_args.format()));
+    let outcome = client.transaction_within_deadline(|txn| execute(&script, txn)).await?;
+    let emitted = output::emit_done(&outcome.render(options.output_args.format()));
     match (outcome.failed, emitted) {
         // A closed pipe must not turn a false condition into success.
         (Some(Condition { line, key, .. }), _) => {
@@ -53,17 +52,7 @@ pub(super) async fn run(file: &Path, options: &Options) -> CliResult {
                 format!("line {line}: the condition on {} does not hold", key::display(key));
             Err(CliFailure::new(Code::Mismatch, message))
         }
-        (None, Err(failure)) if failure.code != Code::Done => Err(failure.after("committed")),
         (None, emitted) => emitted,
-    }
-}
-
-/// Gives an unknown outcome its own exit code, because running the script again may not be safe.
-fn to_failure(error: TxnError) -> CliFailure {
-    let has_timed_out = matches!(&error, TxnError::Failed(error) if error.is_undetermined());
-    match error.is_undetermined() || has_timed_out {
-        true => CliFailure::new(Code::Degraded, error.to_string()),
-        false => error.into(),
     }
 }
 

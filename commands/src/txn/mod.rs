@@ -79,15 +79,6 @@ pub struct Options {
     connection: ConnectArgs,
 }
 
-impl From<TxnError> for CliFailure {
-    fn from(error: TxnError) -> Self {
-        match error {
-            TxnError::Failed(error) => error.into(),
-            other => Self::error(other.to_string()),
-        }
-    }
-}
-
 /// Runs the command.
 ///
 /// # Errors
@@ -153,7 +144,7 @@ async fn resolve(text: &str, force: bool, options: &Options) -> CliResult {
     let committed = resolved.committed.map(|at| at.as_u64());
     let mut table = Table::new(&["transaction", "outcome", "commit", "locks"]);
     table.push(vec![json!(start), json!(outcome), json!(committed), json!(resolved.locks)]);
-    output::emit(&table.render(options.output_args.format()))
+    output::emit_done(&table.render(options.output_args.format()))
 }
 
 /// Fetches the current lock waits from placement, unless there are no locks.

@@ -113,7 +113,8 @@ async fn a_backup_avoids_the_chunks_of_an_interrupted_prune() {
     let (chunk, contents) = files(&repository.path().join("chunks")).pop_first().unwrap();
     fs::remove_file(&chunk).unwrap();
     fs::create_dir(&chunk).unwrap();
-    backup(&cluster, &format!("delete repo {first} --yes")).assert_fails(1, &["cannot be removed"]);
+    backup(&cluster, &format!("delete repo {first} --yes"))
+        .assert_fails(2, &["are deleted", "cannot be removed"]);
     fs::remove_dir(&chunk).unwrap();
     fs::write(&chunk, contents).unwrap();
 

@@ -101,9 +101,14 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
     // Fence the former placement group too: the stores will reject any group whose last allocated
     // id is below this value.
     let id_floor = rebuilt.counters.last_id;
-    stores.fence(&FenceRequest { cluster_id: stores.cluster_id, lost, id_floor }).await?;
-    former.iter().try_for_each(MemberDataDir::supersede).map_err(to_failure)?;
-    dir.bootstrap(rebuilt).map_err(to_failure)?;
+    let finish = async {
+        stores.fence(&FenceRequest { cluster_id: stores.cluster_id, lost, id_floor }).await?;
+        former.iter().try_for_each(MemberDataDir::supersede).map_err(to_failure)?;
+        dir.bootstrap(rebuilt).map_err(to_failure)
+    };
+    finish
+        .await
+        .map_err(|failure| failure.after("stores may already reject the former members"))?;
     let quoted = |text| shlex::try_quote(text).unwrap_or_default();
     output::note(&format!(
         "Rebuilt. Never start a former member again. Start the new one, then add more members:\n  \

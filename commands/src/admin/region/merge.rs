@@ -70,13 +70,13 @@ pub(super) async fn merge(args: MergeArgs) -> CliResult {
     };
     if merged {
         return match format {
-            Format::Json => output::emit(&format!(
+            Format::Json => output::emit_done(&format!(
                 "{}\n",
                 json!({ "operator": id, "source": source.to_string(), "target": target.to_string() })
             )),
             Format::Table | Format::Plain => {
                 output::note(&format!("merged {source} into {target}"));
-                output::emit(&format!("{target}\n"))
+                output::emit_done(&format!("{target}\n"))
             }
         };
     }

@@ -158,7 +158,7 @@ pub async fn region(command: RegionCommand) -> CliResult {
             let regions = placement.split_region(request).await?;
             let regions: Vec<RegionInfo> =
                 regions.into_iter().map(|region| RegionInfo { region, leader: None }).collect();
-            output::emit(&table(&regions).render(common.output_args.format()))
+            output::emit_done(&table(&regions).render(common.output_args.format()))
         }
         RegionCommand::Merge(args) => merge::merge(args).await,
         RegionCommand::Check(args) => check::check(args).await,

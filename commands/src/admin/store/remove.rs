@@ -70,7 +70,7 @@ pub async fn remove(args: &RemoveArgs) -> CliResult {
     };
     output::note(&summary);
     if args.output_args.format() == Format::Json {
-        output::emit(&format!("{}\n", json!({ "replicas": replicas })))?;
+        output::emit_done(&format!("{}\n", json!({ "replicas": replicas })))?;
     }
     if args.watch { watch(&placement, *store, replicas, &args.connection).await } else { Ok(()) }
 }
@@ -93,7 +93,7 @@ pub async fn replace(args: &ReplaceArgs) -> CliResult {
     let RemoveStoreResponse { replicas, not_to_it, why } = response;
     if args.output_args.format() == Format::Json {
         let report = json!({ "replicas": replicas, "not_to_it": not_to_it, "why": why });
-        output::emit(&format!("{report}\n"))?;
+        output::emit_done(&format!("{report}\n"))?;
     }
     if args.watch {
         watch(&placement, args.store, replicas, &args.connection).await

@@ -7,6 +7,7 @@
 mod editor;
 pub(super) mod syntax;
 
+use std::cell::Cell;
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _, Write as _};
 use std::ops::ControlFlow;
 
@@ -14,8 +15,8 @@ use clap::FromArgMatches as _;
 use reedline::Signal;
 
 use self::syntax::ShellCommand;
-use super::LazyClient;
 use super::lines::{BadLine, MAX_LINE_BYTES};
+use super::{Kv, LazyClient};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output;
 use crate::terminal::{self, TerminalGuard};
@@ -26,11 +27,14 @@ use crate::terminal::{self, TerminalGuard};
 /// The cluster does not respond, or a command of a script fails.
 pub(super) async fn shell(cluster: &LazyClient, keep_going: bool) -> CliResult {
     cluster.client().await?;
-    let mut shell = KvShell { cluster, grammar: syntax::grammar() };
+    let is_writing = &Cell::new(false);
+    let mut shell =
+        KvShell { cluster, grammar: syntax::grammar(), is_writing, has_just_written: false };
     if terminal::is_interactive() && io::stderr().is_terminal() {
-        until(terminal::wait_for_signal(terminal::TERMINATE)?, shell.run_interactive()).await
+        let signal = terminal::wait_for_signal(terminal::TERMINATE)?;
+        until(signal, is_writing, shell.run_interactive()).await
     } else {
-        until(terminal::exit_signal()?, shell.run_script(keep_going)).await
+        until(terminal::exit_signal()?, is_writing, shell.run_script(keep_going)).await
     }
 }
 
@@ -38,18 +42,26 @@ pub(super) async fn shell(cluster: &LazyClient, keep_going: bool) -> CliResult {
 /// receives the same signal, can print the revision from which to resume.
 async fn until<T>(
     signal: impl Future<Output = ()>,
+    is_writing: &Cell<bool>,
     work: impl Future<Output = CliResult<T>>,
 ) -> CliResult<T> {
     tokio::select! {
         biased;
         outcome = work => outcome,
-        () = signal => Err(CliFailure::error("interrupted; a write in flight may still be applied")),
+        () = signal => Err(match is_writing.take() {
+            true => CliFailure::undetermined("interrupted; a write in flight may still be applied"),
+            false => CliFailure::error("interrupted"),
+        }),
     }
 }
 
 struct KvShell<'a> {
     cluster: &'a LazyClient,
     grammar: clap::Command,
+    /// True while a command that changes keys is running.
+    is_writing: &'a Cell<bool>,
+    /// True if the last command that ended was one that changes keys.
+    has_just_written: bool,
 }
 
 impl KvShell<'_> {
@@ -69,9 +81,8 @@ impl KvShell<'_> {
             };
             // Pasted lines arrive together; stop at the first failure, as a script does.
             for line in text.lines() {
-                match until(terminal::wait_for_signal(terminal::INTERRUPT)?, self.execute(line))
-                    .await
-                {
+                let signal = terminal::wait_for_signal(terminal::INTERRUPT)?;
+                match until(signal, self.is_writing, self.execute(line)).await {
                     Ok(ControlFlow::Continue(())) => {}
                     Ok(ControlFlow::Break(())) => return Ok(()),
                     Err(failure) => {
@@ -105,13 +116,19 @@ impl KvShell<'_> {
                 Ok(ControlFlow::Continue(())) => {}
                 // Stdout is closed. The rest of the script is skipped, so this is a failure.
                 Err(CliFailure { code: Code::Done, .. }) => {
-                    return Err(CliFailure::quiet(Code::Error));
+                    let must_not_repeat =
+                        self.has_just_written || outcome == Err(CliFailure::quiet(Code::Degraded));
+                    let code = if must_not_repeat { Code::Degraded } else { Code::Error };
+                    return Err(CliFailure::quiet(code));
                 }
                 Ok(ControlFlow::Break(())) => break,
                 Err(CliFailure { code, message: text, .. }) => {
                     let text = if text.is_empty() { "did not succeed" } else { &text };
                     output::note(&format!("quorate: line {number}: {text}"));
-                    outcome = outcome.and(Err(CliFailure::quiet(code)));
+                    // The first failure decides, unless that would hide an unknown outcome.
+                    if outcome.is_ok() || code == Code::Degraded {
+                        outcome = Err(CliFailure::quiet(code));
+                    }
                     if !(keep_going || is_terminal_input) {
                         break;
                     }
@@ -137,13 +154,20 @@ impl KvShell<'_> {
                 "cannot read data from stdin, which the shell uses for commands; pass a file \
                  path instead of `-`",
             )),
-            Ok(ShellCommand::Kv(command)) => super::execute(*command, self.cluster).await,
+            Ok(ShellCommand::Kv(command)) => self.run_command(*command).await,
             Err(error) if error.use_stderr() => {
                 Err(CliFailure::error(error.to_string().trim_start_matches("error: ").trim_end()))
             }
             Err(help) => output::emit(&help.to_string()),
         }
         .map(ControlFlow::Continue)
+    }
+
+    async fn run_command(&mut self, command: Kv) -> CliResult {
+        self.is_writing.set(command.writes());
+        let result = super::execute(command, self.cluster).await;
+        self.has_just_written = self.is_writing.take();
+        result
     }
 }
 

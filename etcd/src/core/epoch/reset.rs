@@ -7,8 +7,8 @@ use quorate_client::Client;
 
 use super::claim::{self, Claim, Writes};
 use super::history;
-use super::state::{Closure, is_aligned};
-use crate::core::error::Result;
+use super::state::{Closure, Epoch, is_aligned};
+use crate::core::error::{Error, Result};
 use crate::core::layout;
 use crate::core::record::Record;
 
@@ -58,11 +58,21 @@ pub async fn reset(client: &Client, options: ResetOptions) -> Result<Option<Rese
             Ok(epoch.closure.clone().unwrap_or(Closure::Broken("a reset has begun".to_owned())))
         })
         .await?;
+    // The epoch is closed now, so a timeout no longer means that nothing has changed.
+    replace(&claim, &epoch, options.above).await.map(Some).map_err(|error| match error {
+        Error::Timeout(cause) => Error::Undetermined(format!("the reset has begun, but: {cause}")),
+        Error::NoLeader => error.after_commit(),
+        error => error,
+    })
+}
+
+/// Rewrites the keys of the closed `epoch`, and opens its successor above the revision `above`.
+async fn replace(claim: &Claim, epoch: &Epoch, above: i64) -> Result<Reset> {
     let mut done = Reset::default();
     if matches!(epoch.closure, Some(Closure::Importing(_))) {
         done.deleted_keys = claim.clear(claim::all_keys()).await?;
     }
-    let (mut rest, mut highest) = (Some(claim::all_keys()), options.above);
+    let (mut rest, mut highest) = (Some(claim::all_keys()), above);
     while let Some(range) = rest {
         let (page, mut writes) = (claim.page(range).await?, Writes::new());
         for (key, row) in page.rows {
@@ -92,5 +102,5 @@ pub async fn reset(client: &Client, options: ResetOptions) -> Result<Option<Rese
     done.revoked_leases = claim.clear(layout::renewals()).await?;
     let lowest = highest.saturating_add(2);
     done.revision = claim.open(&|epoch, now| epoch.unseen_revision(now).max(lowest)).await?;
-    Ok(Some(done))
+    Ok(done)
 }
