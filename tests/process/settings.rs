@@ -62,3 +62,13 @@ fn config_errors_take_one_line() {
     show(home.path(), &nowhere, &[]).assert_fails(1, &["nowhere.toml", "check the path"]);
     show(home.path(), &nowhere, &["--raft-tick-ms", "x"]).with_code(1);
 }
+
+#[test]
+fn a_value_that_an_earlier_release_accepted_is_replaced_with_a_warning() {
+    let home = tempfile::tempdir().unwrap();
+    let file = home.path().join("store.toml");
+    std::fs::write(&file, "[snapshot]\nsending = 5000\n").unwrap();
+    let shown = show(home.path(), &file, &[]).with_code(0);
+    assert!(shown.stdout.contains("snapshot.sending\t1024\n"), "{shown:?}");
+    assert!(shown.stderr.contains("using 1024") && !shown.stderr.contains("refuse"), "{shown:?}");
+}

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use clap::ArgMatches;
 use quorate_commands::exit::{CliFailure, CliResult, exit_process};
 use quorate_commands::settings::dynamic::RunningSettings;
-use quorate_commands::settings::{EtcdConfig, Layered, Layers, NodeConfig, Settings};
+use quorate_commands::settings::{EtcdConfig, Layered, Layers, NodeConfig, Setting, Settings};
 use quorate_commands::{admin, etcd, logging, node};
 use quorate_placement::PlacementConfig;
 use quorate_server::status::supervisor;
@@ -82,6 +82,9 @@ fn load_settings<S: Settings>(matches: &ArgMatches) -> CliResult<(S, Arc<Running
     let filter = logging::start(&log)?;
     for (variable, suggestion) in misspelt {
         warn!(%variable, %suggestion, "ignoring unknown environment variable");
+    }
+    for warning in settings.iter().filter_map(Setting::warning) {
+        warn!("{warning}");
     }
     for (key, value) in &layers.overrides {
         info!(%key, %value, "set by `quorate config set`, which overrides flags, environment and file");

@@ -243,7 +243,7 @@ fn entries<S: Settings>(settings: Vec<Setting>, keys: &[String]) -> CliResult<Ve
     keys.iter().try_for_each(|key| check_known::<S>(key))?;
     let selected =
         settings.into_iter().filter(|setting| keys.is_empty() || keys.contains(&setting.key));
-    let entry = |Setting { key, value, origin }| {
+    let entry = |Setting { key, value, origin, .. }| {
         let dynamic = is_dynamic::<S>(&key);
         ConfigEntry { key, value: format_flag_value(&value), origin: origin.to_string(), dynamic }
     };

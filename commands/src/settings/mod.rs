@@ -10,6 +10,7 @@
 pub mod dynamic;
 pub(crate) mod etcd;
 mod file;
+mod former_ranges;
 pub(crate) mod memory;
 pub(crate) mod node;
 pub(crate) mod node_addresses;
@@ -34,6 +35,7 @@ use serde::{Deserialize, Serialize};
 use toml::{Table, Value};
 
 pub use self::etcd::EtcdConfig;
+pub use self::former_ranges::FormerRanges;
 pub use self::memory::MEMORY_HELP;
 pub use self::node::NodeConfig;
 use self::value::assign;
@@ -57,6 +59,8 @@ pub trait Settings: Default + Serialize + DeserializeOwned + 'static {
     const DYNAMIC: &'static [&'static str];
     /// The ranges of the numeric settings.
     const RANGES: &'static [SettingRange<Self>];
+    /// The wider ranges that an earlier release had.
+    const FORMER_RANGES: FormerRanges = &[];
     /// The keys whose defaults [`Settings::for_memory`] derives. If there are any, the process has
     /// the setting `memory_mib`.
     const DERIVED: &'static [&'static str] = &[];
@@ -90,6 +94,7 @@ impl Settings for StoreConfig {
     const HELP: &'static [(&'static str, &'static str)] = quorate_store::config::HELP;
     const DYNAMIC: &'static [&'static str] = quorate_store::config::DYNAMIC;
     const RANGES: &'static [SettingRange<Self>] = quorate_store::config::RANGES;
+    const FORMER_RANGES: FormerRanges = former_ranges::STORE;
     const DERIVED: &'static [&'static str] = quorate_store::config::DERIVED;
     const SLOW_REQUEST_MS: Option<u64> = Some(quorate_store::config::DEFAULT_SLOW_REQUEST_MS);
     fn for_memory(memory_mib: u64, machine: &Machine) -> Self {
@@ -107,6 +112,7 @@ impl Settings for PlacementConfig {
     const HELP: &'static [(&'static str, &'static str)] = quorate_placement::config::HELP;
     const DYNAMIC: &'static [&'static str] = quorate_placement::config::DYNAMIC;
     const RANGES: &'static [SettingRange<Self>] = quorate_placement::config::RANGES;
+    const FORMER_RANGES: FormerRanges = former_ranges::PLACEMENT;
     fn dir(&self) -> Option<&Path> {
         Some(&self.data)
     }
@@ -198,6 +204,16 @@ pub struct Setting {
     pub(crate) value: Value,
     /// The layer that set the value.
     pub(crate) origin: Origin,
+    /// The value that the layer gave, if it is out of range and was replaced.
+    pub(crate) replaced: Option<Value>,
+}
+
+impl Setting {
+    /// Returns a warning if the effective value is not the given one.
+    pub fn warning(&self) -> Option<String> {
+        let Self { key, value, origin, replaced } = self;
+        Some(format!("{key} = {} ({origin}) is out of range; using {value}", replaced.as_ref()?))
+    }
 }
 
 /// The result of applying all layers, with each value's origin.
@@ -315,7 +331,13 @@ impl Layers {
             .into_iter()
             .map(|(key, value)| {
                 let origin = origins.remove(&key).unwrap_or(Origin::Default);
-                Setting { key, value, origin }
+                // `quorate config set` must refuse a new override that is out of range.
+                let used = former_ranges::replacement::<S>(&key, &value);
+                let Some(used) = used.filter(|_| origin != Origin::Override) else {
+                    return Setting { key, value, origin, replaced: None };
+                };
+                set(&mut table, &key, used.clone());
+                Setting { key, value: used, origin, replaced: Some(value) }
             })
             .collect();
         settings.iter().try_for_each(value::check)?;

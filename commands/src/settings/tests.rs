@@ -199,6 +199,11 @@ fn every_layer_validates_values_alike() {
         ("shutdown_secs", "2m", Some(Value::Integer(120))),
         ("log.level", "warn,audit=off", Some("warn,audit=off".into())),
         ("split.region_bytes", "96", None),
+        // 0.1.0 started with these.
+        ("snapshot.sending", "5000", Some(Value::Integer(1_024))),
+        ("raft.max_append_bytes", "0", Some(Value::Integer(1_024))),
+        ("report_interval_ms", "2m", Some(Value::Integer(60_000))),
+        ("snapshot.sending", "0", None),
         ("split.region_bytes", "2h", None),
         ("split.concurrent", "1KiB", None),
         ("log.level", "warning", None),
@@ -229,6 +234,19 @@ fn out_of_range_numbers_are_rejected_without_a_panic() {
             assert!(accepted.is_none_or(|it| allowed.contains(&(it as u64))), "{}", range.key);
         }
     }
+}
+
+#[test]
+fn every_former_range_is_wider_than_the_current_one() {
+    fn check<S: Settings>() {
+        for (key, former) in S::FORMER_RANGES {
+            let range = S::RANGES.iter().find(|range| range.key == *key).unwrap();
+            assert!(former.contains(&range.min) && former.contains(&range.max), "{key}");
+            assert_ne!(*former, range.min..=range.max, "{key}");
+        }
+    }
+    check::<StoreConfig>();
+    check::<PlacementConfig>();
 }
 
 #[test]

@@ -41,7 +41,7 @@ pub(super) fn assign(table: &mut Table, key: &str, text: &str, source: &str) -> 
 }
 
 /// Rejects a value that has the right type but is invalid. The error names the value's origin.
-pub(super) fn check(Setting { key, value, origin }: &Setting) -> CliResult {
+pub(super) fn check(Setting { key, value, origin, .. }: &Setting) -> CliResult {
     let advice = match (key.as_str(), value) {
         // Every number is a size, a count or a time.
         (_, Value::Integer(..0)) => "write 0 or more",
