@@ -32,9 +32,28 @@ async fn long_jobs_give_up_on_a_hung_store_after_the_given_timeout() {
     cluster.stores[0].pause();
     run_until(&cluster, "backup create repo --timeout 1", "not done within 1s", &[3]);
     run_until(&cluster, "keyspace remove shop --yes --timeout 1", "not done within 1s", &[2]);
-    run_until(&cluster, "kv import pairs.tsv --txn --timeout 1", "within 1s", &[1, 3]);
+    run_until(&cluster, "kv import pairs.tsv --txn --timeout 1", "within 1s", &[2, 3]);
     cluster.stores[0].resume();
     run_cli(&cluster, "keyspace remove shop --yes --timeout 60").with_code(0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_put_and_a_merge_outlast_the_default_timeout_of_a_request() {
+    let cluster = &Cluster::start(ClusterShape::small()).await;
+    let placement = cluster.placement().await;
+    cluster.split(&placement, vec!["m".into(), "n".into()]).await;
+    let source = placement.get_region("m").await.unwrap().region.id;
+    cluster.stores[0].pause();
+    let [merge, put] = std::thread::scope(|scope| {
+        let lines = [format!("region merge {source}"), "kv put --txn k 1".to_owned()];
+        let waiting = lines.map(|line| scope.spawn(move || run_cli(cluster, &line)));
+        run_cli(cluster, "kv get k --timeout 12").with_code(3);
+        cluster.stores[0].resume();
+        waiting.map(|command| command.join().unwrap())
+    });
+    put.with_code(0);
+    // The merge is done, rolled back or refused, depending on when placement misses the store.
+    assert!([0, 1].contains(&merge.code), "{merge:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -282,6 +282,10 @@ impl KvArgs {
     }
 }
 
+/// The time limit of a transactional put or deletion, unless `--timeout` is given. It outlasts the
+/// locks of a dead client.
+const TXN_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Connects on first use, so that bad input is rejected without a cluster and a shell connects
 /// once.
 struct LazyClient {
@@ -302,7 +306,8 @@ impl LazyClient {
 
     /// Commits `writes`, and releases their locks before the process can exit.
     async fn commit_blind(&self, client: &Client, writes: &[(Bytes, Option<Bytes>)]) -> CliResult {
-        let client = client.awaiting_lock_release();
+        let deadline = self.connection.given_timeout().unwrap_or(TXN_TIMEOUT);
+        let client = client.with_deadline(deadline).awaiting_lock_release();
         Ok(client.write_blind_within_deadline(writes).await?)
     }
 }

@@ -1,6 +1,6 @@
 //! `quorate region merge`: merges a region into its neighbour and shows the progress.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_client::{Error, PlacementClient};
 use quorate_proto::RegionId;
@@ -40,8 +40,7 @@ pub struct MergeArgs {
 /// Placement does not respond or rejects the request, or the merge fails.
 pub(super) async fn merge(args: MergeArgs) -> CliResult {
     let MergeArgs { source, into, no_wait, cancel, common } = args;
-    let seconds = common.connection.timeout().as_secs();
-    let deadline = tokio::time::Instant::now() + Duration::from_secs(seconds);
+    let end = common.connection.end();
     let placement = common.connection.placement_client().await?;
     if cancel {
         return cancel_merge(&placement, source).await;
@@ -54,7 +53,10 @@ pub(super) async fn merge(args: MergeArgs) -> CliResult {
     output::note(&format!("merging {source} into {target} (operator {id})"));
     let placement = placement.until(None);
     let unknown = |failure: CliFailure| failure.after("the merge has started and may complete");
-    let followed = tokio::time::timeout_at(deadline, follow(&placement, id, source)).await;
+    // Without --timeout, wait for as long as placement lets the operator run.
+    let left = end.map_or(Duration::MAX, |end| end.saturating_duration_since(Instant::now()));
+    let followed = tokio::time::timeout(left, follow(&placement, id, source)).await;
+    let seconds = common.connection.timeout().as_secs();
     let late = format!("it did not end within --timeout {seconds}; see `quorate operator list`");
     let final_status = followed.unwrap_or(Err(CliFailure::error(late))).map_err(unknown)?;
     let merged = match &final_status {
