@@ -39,6 +39,9 @@ macro_rules! argument {
     (reports) => {
         stream::empty()
     };
+    (callback) => {
+        || {}
+    };
     (ready) => {
         async {}
     };
@@ -79,6 +82,7 @@ futures! {
         destroy_txn_range(any, text, text), end_transactions(any, any), get(any, text),
         get_with(any, text, any), increment(any, text, any), key_versions(any, text, any),
         load_raw(any, any), load_transactional(any, any), load_transactional_changes(any, any),
+        load_transactional_observed(any, any, callback),
         locate(any, text), put(any, text, text), put_with_ttl(any, text, text, any),
         resolve_expired(any, any), resolve_transaction(any, any, any),
         reverse_scan(any, text, text, any), reverse_scan_with(any, text, text, any, any),
@@ -87,7 +91,7 @@ futures! {
         transaction_with_commit_ts(any, body), transaction_within_deadline(any, body),
         ttl(any, text), txn_locks(any, text, text, any), watch(any, range),
         with_placement(any, any), write_atomic(any, any), write_atomic_within_deadline(any, any),
-        write_sequence(any, text, any, any),
+        write_blind(any, any), write_blind_within_deadline(any, any), write_sequence(any, text, any, any),
     }
     ClientIo {
         sleep(any, any), timeout_at(any, any, ready), timestamp(any),
