@@ -19,7 +19,7 @@ use rocksdb::DB;
 use super::RocksShared;
 use super::open::open_failed;
 use crate::EngineError;
-use crate::durable::sync_dir;
+use crate::durable::{remove_durably, sync_dir};
 
 /// The key of the checksum in the default column family.
 const KEY: &[u8] = b"manifest";
@@ -136,14 +136,23 @@ pub(super) fn current_text(number: u64) -> String {
     name(number) + "\n"
 }
 
-/// Returns the numbers of all MANIFEST files, the newest first.
+/// Returns the numbers of all MANIFEST files.
 pub(super) fn list(dir: &Path) -> io::Result<Vec<u64>> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?,
+    };
     let mut numbers = Vec::new();
-    for entry in fs::read_dir(dir)? {
+    for entry in entries {
         numbers.extend(entry?.file_name().to_str().and_then(parse_name));
     }
-    numbers.sort_by_key(|number| std::cmp::Reverse(*number));
     Ok(numbers)
+}
+
+/// Durably removes the MANIFEST files with numbers above `kept`.
+pub(super) fn remove_after(dir: &Path, kept: u64) -> io::Result<()> {
+    let mut later = list(dir)?.into_iter().filter(|number| *number > kept);
+    later.try_for_each(|number| remove_durably(&path(dir, number)))
 }
 
 pub(super) fn path(dir: &Path, number: u64) -> PathBuf {

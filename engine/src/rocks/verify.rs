@@ -48,7 +48,8 @@ impl Recovery<'_> {
         let current = dir.join("CURRENT");
         if self.synced == 0 && !has_data_files(&dir) {
             // A new directory, or a first start that was interrupted and now begins again.
-            return remove_durably(&current).map_err(|error| self.failed(&error));
+            let removed = remove_durably(&current).and_then(|()| manifest::remove_after(&dir, 0));
+            return removed.map_err(|error| self.failed(&error));
         }
         let named = manifest::current(&dir).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound if dir.exists() => corrupt(&current, "the file is missing"),
@@ -56,19 +57,15 @@ impl Recovery<'_> {
             io::ErrorKind::InvalidData => corrupt(&current, "it does not name a MANIFEST"),
             _ => directory_error(self.path, "reading the file CURRENT", &error),
         })?;
-        let numbers = manifest::list(&dir).map_err(|error| self.failed(&error))?;
-        if numbers.contains(&named) {
-            return self.recover_from(&dir, named, true);
-        }
         // One fsync of the directory covers a new MANIFEST and the new `CURRENT`. Until it returns
         // either can be lost, and the previous MANIFEST is kept.
-        for number in numbers.into_iter().filter(|number| *number < named) {
-            match self.recover_from(&dir, number, false) {
-                Err(EngineError::Corrupt { .. } | EngineError::LostWrites { .. }) => {}
-                result => return result,
-            }
-        }
-        Err(corrupt(&current, "the MANIFEST that it names is missing"))
+        let numbers = manifest::list(&dir).map_err(|error| self.failed(&error))?;
+        let Some(number) = numbers.into_iter().filter(|number| *number <= named).max() else {
+            return Err(corrupt(&current, "the MANIFEST that it names is missing"));
+        };
+        self.recover_from(&dir, number, number == named)?;
+        // A later one is unfinished, and the next start must not take it for the previous one.
+        manifest::remove_after(&dir, number).map_err(|error| self.failed(&error))
     }
 
     fn recover_from(&self, dir: &Path, manifest: u64, is_current: bool) -> Result<(), EngineError> {

@@ -123,6 +123,24 @@ fn a_damaged_record_of_a_finished_compaction_is_not_taken_for_a_torn_one() {
     assert!(matches!(error, EngineError::Corrupt { .. }), "{error}");
 }
 
+/// A start writes a new MANIFEST, whose first records already declare the WAL obsolete. If two
+/// starts are interrupted, the third must not fall back to the unfinished file of the first.
+#[test]
+fn an_unfinished_manifest_is_removed_before_rocksdb_starts() {
+    let dir = tempfile::tempdir().unwrap();
+    put(&open(dir.path()).unwrap(), "a", 10);
+    let unfinished = dir.path().join("db/MANIFEST-000100");
+    fs::copy(manifest(dir.path()), &unfinished).unwrap();
+    // RocksDB then fails to lock the directory, before it could remove any file.
+    let lock = dir.path().join("db/LOCK");
+    fs::remove_file(&lock).and_then(|()| fs::create_dir(&lock)).unwrap();
+    assert!(open(dir.path()).is_err() && !unfinished.exists());
+
+    fs::remove_dir(&lock).unwrap();
+    fs::write(dir.path().join("db/CURRENT"), "MANIFEST-000200\n").unwrap();
+    assert!(open(dir.path()).unwrap().get(Cf::Data, b"a").unwrap().is_some());
+}
+
 /// Releases before 0.1.5 recycle WAL files, which then end in records of their previous use.
 #[test]
 fn a_recycled_wal_file_is_replayed_to_its_end() {
