@@ -54,7 +54,7 @@ pub fn refuse_stale(engine: &dyn Engine, directory: &Path) -> Result<(), EngineE
         // above any run number that a peer has seen.
         history.forget_before(clock::wall_ms());
         batch.put(Cf::Meta, HISTORY, history.encode());
-        skip_lost_terms(engine, &mut batch)?;
+        skip_lost_terms(engine, clock::wall_ms(), &mut batch)?;
         batch.delete(Cf::Meta, STALE);
         batch.put(Cf::Meta, ACCEPTED_STALE_KEY, Bytes::new());
         engine.write_synced(batch)?;
