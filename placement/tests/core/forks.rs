@@ -17,6 +17,8 @@ struct Placement {
     second: u64,
     /// The stores that report every second.
     running: Vec<u64>,
+    /// The stores whose heartbeats s2 receives.
+    heard: Vec<StoreId>,
 }
 
 impl Placement {
@@ -24,7 +26,8 @@ impl Placement {
     fn at_version(version: u32, regions: &[Region]) -> Self {
         let machine = TestState::at_version(version, 5);
         let leader = Leader::new(Term(1), &machine.state, seconds(0));
-        let mut placement = Self { machine, leader, second: 0, running: vec![1, 2, 3, 4, 5] };
+        let mut placement =
+            Self { machine, leader, second: 0, running: vec![1, 2, 3, 4, 5], heard: Vec::new() };
         (2..=5).for_each(|store| placement.deliver(report(store, true, Vec::new())));
         let led = regions.iter().map(|region| status_led_by(region, 1, 7));
         placement.deliver(report(1, true, led.collect()));
@@ -68,7 +71,8 @@ impl Placement {
                 let is_first = self.leader.stores().last(StoreId(store)).is_none();
                 self.deliver(report(store, is_first, Vec::new()));
             }
-            self.deliver(report(2, false, vec![status_led_by(region, 2, term)]));
+            let led = report(2, false, vec![status_led_by(region, 2, term)]);
+            self.deliver(ReceivedReport { heard: self.heard.clone(), ..led });
             self.orders(2).pop()
         })
     }
@@ -180,6 +184,16 @@ fn a_region_with_a_leader_is_never_outranked() {
         known.iter().for_each(|region| placement.hosts(1, region));
         assert!(placement.insist(&whole(), term).as_ref().is_some_and(is_raise), "{known:?}");
     }
+}
+
+#[test]
+fn a_leader_that_is_only_cut_off_from_placement_is_not_outranked() {
+    let mut placement = Placement::new(&halves());
+    placement.stop(1);
+    placement.heard = vec![StoreId(1)];
+    assert_eq!(placement.insist(&whole(), 9), None);
+    placement.heard.clear();
+    assert_eq!(placement.insist(&whole(), 9), raise());
 }
 
 #[test]

@@ -202,6 +202,12 @@ impl FailureDetector {
             })
     }
 
+    /// Returns whether the last report of a responsive store says that it hears this one.
+    pub fn is_heard(&self, store: StoreId, now: Instant) -> bool {
+        let mut others = self.stores.iter();
+        others.any(|(id, other)| self.is_reporting(*id, now) && other.heard.contains(&store))
+    }
+
     /// Returns the addresses of the members that a store cannot call, or none if it is silent.
     pub fn unreachable_members(&self, store: StoreId, now: Instant) -> Vec<String> {
         let last = self.stores.get(&store).filter(|_| self.is_reporting(store, now));

@@ -77,6 +77,12 @@ impl Leader {
             && !self.stepped_down.contains(&info.region.id)
     }
 
+    /// Returns whether the store of a region's last leader still runs, although it does not report.
+    fn is_led_unseen(&self, info: &RegionStatus, now: Instant) -> bool {
+        info.reported_leader().is_some_and(|store| self.responsiveness.is_heard(store, now))
+            && !self.stepped_down.contains(&info.region.id)
+    }
+
     /// Returns whether a region may have a leader on a store that has yet to report.
     fn may_be_led(&self, info: &RegionStatus, now: Instant) -> bool {
         let has_reported =
@@ -143,7 +149,8 @@ impl Leader {
         let (known, rivals) = (self.tree.get(region.id).cloned(), self.rivals(region));
         let has_stale_epoch = known.as_ref().is_none_or(|known| known.region.epoch != region.epoch)
             || self.is_former(region);
-        let opponent = rivals.iter().find(|it| self.is_led(it, now)).map(|it| it.region.id);
+        let is_serving = |it: &RegionStatus| self.is_led(it, now) || self.is_led_unseen(it, now);
+        let opponent = rivals.iter().find(|it| is_serving(it)).map(|it| it.region.id);
         if opponent.is_some() || rivals.iter().any(|it| self.may_be_led(it, now)) {
             dispute.opposed_at = now;
         }
