@@ -173,11 +173,13 @@ impl Client {
         Box::pin(async move {
             let start = timestamps.start;
             let mut attempt = self.inner.txn_retry_state(OPERATION);
-            let result = self.send_atomic(&mut attempt, timestamps, &write).await;
+            let mut known_gap_ts = 0;
+            let result =
+                self.send_atomic(&mut attempt, &mut known_gap_ts, timestamps, &write).await;
             if !attempt.maybe_applied || matches!(result, Ok(AtomicOutcome::Committed { .. })) {
                 return result;
             }
-            match (Box::pin(self.settle_atomic(start, &write)).await, result) {
+            match (Box::pin(self.settle_atomic(start, known_gap_ts, &write)).await, result) {
                 (Ok(Some(committed)), _) => Ok(committed),
                 (Ok(None), Err(TxnError::Failed(Error::Undetermined { cause, .. }))) => {
                     Err(TxnError::RolledBack { reason: cause })
@@ -195,6 +197,7 @@ impl Client {
     async fn send_atomic(
         &self,
         attempt: &mut RetryState,
+        known_gap_ts: &mut u64,
         AtomicTimestamps { start, offer }: AtomicTimestamps,
         AtomicWrite { key, update, condition }: &AtomicWrite,
     ) -> TxnResult<AtomicOutcome> {
@@ -215,6 +218,7 @@ impl Client {
                 // Every attempt so far was refused, so the gap hides none.
                 Some(_) if response.gap_ts > request.known_gap_ts && !attempt.maybe_applied => {
                     request.known_gap_ts = response.gap_ts;
+                    *known_gap_ts = response.gap_ts;
                 }
                 Some(KeyError { locked: Some(lock), .. }) => {
                     self.resolve_locks(attempt, vec![lock], LockResolver::Writer).await?;
@@ -239,10 +243,12 @@ impl Client {
     async fn settle_atomic(
         &self,
         start: Tso,
+        known_gap_ts: u64,
         write: &AtomicWrite,
     ) -> TxnResult<Option<AtomicOutcome>> {
         // The transaction takes no lock, so it is never reported as alive.
-        let TxnOutcome::Committed(at) = self.determine_outcome(start, &write.key, &[]).await?
+        let TxnOutcome::Committed(at) =
+            self.determine_outcome(start, &write.key, &[], known_gap_ts).await?
         else {
             return Ok(None);
         };

@@ -235,6 +235,11 @@ impl Committer {
         passes
     }
 
+    /// Returns the end of the newest history gap that is known to hide no attempt.
+    pub(super) fn known_gap_ts(&self) -> u64 {
+        self.known_gap_ts
+    }
+
     /// Returns the keys besides the primary whose records decide the outcome.
     pub(super) fn deciding_secondaries(&self, all: &[Mutation]) -> Vec<Bytes> {
         let keys = all.iter().map(|mutation| &mutation.key);

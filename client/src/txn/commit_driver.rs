@@ -175,7 +175,9 @@ impl CommitDriver {
                 CommitStep::DetermineOutcome => {
                     let (start, others) =
                         (self.txn_start.start, commit.deciding_secondaries(&self.mutations));
-                    let outcome = self.client.determine_outcome(start, &self.primary, &others);
+                    let gap_ts = commit.known_gap_ts();
+                    let outcome =
+                        self.client.determine_outcome(start, &self.primary, &others, gap_ts);
                     commit.on_outcome(Box::pin(outcome).await)
                 }
                 CommitStep::Committed { at, locked } => {

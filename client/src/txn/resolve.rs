@@ -287,12 +287,14 @@ impl Client {
     }
 
     /// Returns the outcome of a transaction that this client has stopped trying to commit, and
-    /// rolls it back if it has not committed. `secondaries` are those of an async commit.
+    /// rolls it back if it has not committed. `secondaries` are those of an async commit. History
+    /// gaps up to `known_gap_ts` precede every attempt that may have committed.
     pub(super) async fn determine_outcome(
         &self,
         start: Tso,
         primary: &Bytes,
         secondaries: &[Bytes],
+        known_gap_ts: u64,
     ) -> TxnResult<TxnOutcome> {
         let abandoned_lock = LockInfo {
             primary_lock: primary.clone(),
@@ -310,7 +312,7 @@ impl Client {
             {
                 Ok(TxnOutcome::RolledBack) => {
                     let keys = secondaries.iter().chain([primary]).cloned().collect();
-                    self.check_no_gap(&attempt, start, keys).await?;
+                    self.check_no_gap(&attempt, start, known_gap_ts, keys).await?;
                     // A garbage-collected commit also looks rolled back. In that case, the start
                     // timestamp is below the GC safe point, so this read fails and no rollback is
                     // reported.
@@ -337,6 +339,7 @@ impl Client {
         &self,
         attempt: &RetryState,
         start: Tso,
+        known_gap_ts: u64,
         mut keys: Vec<Bytes>,
     ) -> TxnResult<()> {
         let spec = BatchSpec {
@@ -354,7 +357,7 @@ impl Client {
             if let Some(error) = response.error {
                 return Err(from_key_error("commit", error));
             }
-            if response.gap_ts > start.0 {
+            if response.gap_ts > start.0.max(known_gap_ts) {
                 return Err(erased("commit"));
             }
         }
