@@ -201,6 +201,17 @@ fn older_cluster_version_records_all_keys_between_watched_ones() {
 }
 
 #[test]
+fn nested_watches_leave_room_for_disjoint_ones() {
+    let mut script = Script::new(KNOWN_VERSION);
+    script.watch(1, KeyRange::with_prefix(&b"jobs/"[..]));
+    for number in 0..watched::LOG_LIMITS.0 {
+        script.watch(1, only(format!("jobs/{number:05}")));
+    }
+    script.watch(1, only("z"));
+    assert_eq!(["m", "z"].map(|key| script.write_is_recorded(1, key)), [false, true]);
+}
+
+#[test]
 fn too_many_watched_ranges_are_coalesced_and_expire_with_their_watchers() {
     let mut script = Script::new(KNOWN_VERSION);
     for number in 0..watched::LOG_LIMITS.0 {

@@ -105,10 +105,12 @@ impl WatchedKeys {
         self.subscriptions.iter()
     }
 
-    /// Logs `keys`, which are already watched, as a range of their own if the log has room.
+    /// Logs `keys`, which are already watched, as a range of their own. That may fill only half of
+    /// the log, so that ranges with new keys still fit.
     pub(super) fn distinguish(&mut self, keys: KeyRange, batch: &mut WriteBatch) {
         let is_known = self.subscriptions.contains(&(keys.start.clone(), keys.end.clone()));
-        if !is_known && keys != self.covering_range && self.has_room() {
+        let has_room = self.logged < LOG_LIMITS.0 / 2 && self.logged_bytes < LOG_LIMITS.1 / 2;
+        if !is_known && keys != self.covering_range && has_room {
             if self.logged == 0 {
                 self.log(self.covering_range.clone(), batch);
             }
