@@ -56,8 +56,8 @@ fn no_kind_of_prewrite_is_repeated_or_compared_again() {
         assert!(refused.errors[0].conflict.is_some() && refused.mismatch.is_none(), "{refused:?}");
         assert_eq!(leader.gap_ts_of_rollback("a"), refused.gap_ts);
         assert_eq!(leader.gap_ts_of_rollback("b"), 0);
-        let later = PrewriteRequest { start_version: refused.gap_ts + 1, ..request };
-        assert_eq!(leader.alone(later).errors, []);
+        let fresh = [40, 41].map(|start| leader.alone(puts(start, &["z"], "")).one_pc_commit_ts);
+        assert_eq!(leader.alone(PrewriteRequest { start_version: fresh[0], ..request }).errors, []);
     }
 }
 

@@ -219,7 +219,7 @@ fn too_many_watched_ranges_are_coalesced_and_expire_with_their_watchers() {
     }
     assert!(!script.write_is_recorded(1, "00007+"));
     script.watch(1, only("a"));
-    assert!(dump(&script.world.engine, Cf::Journal).is_empty());
+    assert_eq!(dump(&script.world.engine, Cf::Journal).len(), 2, "one range for all, and `a`");
     assert!(script.write_is_recorded(1, "00007+"));
 
     script.watch(1, only("c"));
