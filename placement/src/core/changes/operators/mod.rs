@@ -148,7 +148,8 @@ impl OperatorController {
             )
         };
         Self {
-            next_id: term.0 << 32,
+            // An accepted copy has a huge term, and JSON readers round numbers above 2^53.
+            next_id: (term.0 % (1 << 21)) << 32,
             running: started.into_iter().map(resume).collect(),
             merge_index,
             backoffs: ended.iter().filter_map(backoff).collect(),
