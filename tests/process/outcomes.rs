@@ -56,17 +56,21 @@ async fn a_write_whose_response_is_lost_exits_with_2() {
         });
         applied.with_code(2);
     };
-    std::thread::scope(|scope| {
-        for (number, line) in WRITES.into_iter().enumerate() {
-            scope.spawn(move || check(number, line));
-        }
-        let mut shell = InteractiveCommand::piped(cluster, "$Q kv shell --timeout 600");
-        shell.send("incr signal/lost\n");
-        until("the shell's write is applied", RECOVERY_TIMEOUT, || {
-            is_written(cluster, "signal").then_some(()).ok_or_else(String::new)
+    // Each command waits for its whole timeout, so several run at once.
+    for group in Vec::from_iter(WRITES.into_iter().enumerate()).chunks(4) {
+        std::thread::scope(|scope| {
+            for &(number, line) in group {
+                scope.spawn(move || check(number, line));
+            }
         });
-        assert_eq!(shell.signal(libc::SIGTERM).wait_for_exit(), Some(2));
+    }
+
+    let mut shell = InteractiveCommand::piped(cluster, "$Q kv shell --timeout 600");
+    shell.send("incr signal/lost\n");
+    until("the shell's write is applied", RECOVERY_TIMEOUT, || {
+        is_written(cluster, "signal").then_some(()).ok_or_else(String::new)
     });
+    assert_eq!(shell.signal(libc::SIGTERM).wait_for_exit(), Some(2));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
