@@ -1,3 +1,5 @@
+//! Tests of the exit codes of errors.
+
 use std::time::Duration;
 
 use quorate_client::Timestamp;

@@ -220,7 +220,7 @@ fn unsent_commit_or_missing_lock_is_a_definite_failure_unless_a_response_was_los
 #[test]
 fn a_history_gap_is_passed_only_while_no_lost_attempt_may_have_committed() {
     let (all, mut commit) = (puts(2), committer(2, 2));
-    let refused = |gap_ts| PrewriteResponse { gap_ts, ..refusal(conflict()).unwrap() };
+    let refused = |gap_ts| PrewriteResponse { gap_ts, ..refusal(conflict()).expect("a response") };
     assert!(!commit.passes_gap(false, &refused(0)) && !commit.passes_gap(true, &refused(140)));
     assert!(commit.passes_gap(false, &refused(120)));
     commit.on_prewrite_result(1, true, prewrite_ok(130, 0));

@@ -160,7 +160,6 @@ impl Environment for VirtualCluster {
             end_key,
             region_epoch: Some(metapb::RegionEpoch { conf_ver: 1, version: 1 }),
             peers: vec![metapb::Peer { id: 10 + id, store_id: id, ..Default::default() }],
-            ..Default::default()
         });
         let region = region.unwrap();
         self.transfer().map(|()| Ok(RegionInfo { leader: Some(region.peers[0]), region })).boxed()

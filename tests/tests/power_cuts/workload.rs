@@ -146,7 +146,7 @@ fn value(number: u64) -> Vec<u8> {
 
 /// Returns entries of a snapshot. Consecutive snapshots have different keys, and number 0 has none.
 fn snapshot_entries(snapshot: u64, keys: Range<u64>) -> impl Iterator<Item = (Vec<u8>, Vec<u8>)> {
-    let keys = keys.filter(move |number| snapshot > 0 && (number + snapshot) % 3 > 0);
+    let keys = keys.filter(move |number| snapshot > 0 && !(number + snapshot).is_multiple_of(3));
     keys.map(move |number| (key("m", number), snapshot.to_le_bytes().repeat(20)))
 }
 
