@@ -5,9 +5,11 @@
 use std::path::Path;
 use std::process::Command;
 
+use quorate_etcd::pb::{RangeRequest, kv_client::KvClient};
 use quorate_tests::process::{UpCluster, until};
 
 use crate::RECOVERY_TIMEOUT;
+use crate::etcd::channel_to;
 
 /// Unpacks a release's data directory. Its processes listen on fixed ports from 21370, because
 /// initial placement members cannot change their addresses.
@@ -63,6 +65,17 @@ fn check_cluster_and_restored_backup(up: &UpCluster) {
     stdout_of(&["backup", "verify", backups.to_str().unwrap()]);
 }
 
+/// The archive was made after `kill -9`. It also has a gateway, through which the key `config` was
+/// written twice.
+#[tokio::test]
+async fn version_15_cluster_keeps_its_data_through_the_upgrade() {
+    let up = check_upgrade_with_feed("b549c41e");
+    let gateway = up.manifest_values("address").pop().unwrap();
+    let request = RangeRequest { key: "config".into(), ..RangeRequest::default() };
+    let found = KvClient::new(channel_to(&gateway)).range(request).await.unwrap().into_inner().kvs;
+    assert_eq!((&found[0].value[..], found[0].version), (&b"before"[..], 2));
+}
+
 #[test]
 fn version_14_cluster_keeps_its_data_through_the_upgrade() {
     check_upgrade_with_feed("1fae998");
@@ -80,7 +93,7 @@ fn version_12_cluster_keeps_its_data_through_the_upgrade() {
 
 /// The archive also has a transactional key, a value in a blob file, and a journal that has been
 /// through a split and a merge.
-fn check_upgrade_with_feed(commit: &str) {
+fn check_upgrade_with_feed(commit: &str) -> UpCluster {
     let up = open(commit);
     let stdout_of = |line: &str| up.run(&Vec::from_iter(line.split(' '))).with_code(0).stdout;
     let check = || {
@@ -100,6 +113,7 @@ fn check_upgrade_with_feed(commit: &str) {
     stdout_of("kv put --txn account after");
     let commit = stdout_of(&format!("kv watch --txn --previous --limit 1 {}", position.trim()));
     assert!(commit.starts_with("put\taccount\tafter\tbefore\n"), "{commit}");
+    up
 }
 
 /// This archive also has a transactional key, and an encrypted backup (format 3) with its key.

@@ -20,6 +20,6 @@ fn channel(gateway: &TestProcess) -> Channel {
     channel_to(&gateway.address)
 }
 
-fn channel_to(address: &str) -> Channel {
+pub(crate) fn channel_to(address: &str) -> Channel {
     Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy()
 }
