@@ -197,6 +197,22 @@ fn a_leader_that_is_only_cut_off_from_placement_is_not_outranked() {
 }
 
 #[test]
+fn a_copy_of_placement_raises_all_regions_before_the_lost_history_returns() {
+    let mut intact = Placement::new(&[]);
+    intact.leader.on_copy_accepted();
+    assert_ne!(intact.insist(&whole(), 9), raise());
+
+    let mut copy = Placement::new(&[]);
+    copy.leader = Leader::new(Term(1_800_000_000_000), &copy.machine.state, seconds(0));
+    assert_ne!(copy.insist(&whole(), 9), raise());
+    copy.leader.on_copy_accepted();
+    assert_eq!(copy.insist(&whole(), 9), raise());
+    copy.deliver(report(2, false, vec![status_led_by(&raised(&whole()), 2, 9)]));
+    copy.deliver(report(1, false, vec![status_led_by(&halves()[0], 1, 7)]));
+    assert_eq!(copy.route("a"), Some(raised(&whole())));
+}
+
+#[test]
 fn an_older_cluster_version_is_named_as_the_obstacle() {
     let mut placement = Placement::at_version(RAISED_EPOCHS_SINCE - 1, &halves());
     placement.stop(1);

@@ -43,6 +43,10 @@ const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const SHOWN_FOR: Duration = Duration::from_secs(3);
 /// Time after its last stale report at which a dispute is forgotten.
 const KEPT_FOR: Duration = Duration::from_secs(60);
+/// Only a group with an accepted copy has such a term: it continues at the Unix time in milliseconds.
+const TERM_OF_A_COPY: Term = Term(1_000_000_000_000);
+/// Maximum number of regions that one scan orders to outrank an unknown history.
+const RAISES_PER_SCAN: usize = 1_024;
 
 /// A region whose leader's reports are rejected as stale.
 #[derive(Debug)]
@@ -196,6 +200,30 @@ impl Leader {
         self.order_at_epoch(dispute.store, region, step, reason);
     }
 
+    /// Records that a store has started on an accepted copy. If placement runs on one too, it does
+    /// not know which regions have lost changes, so all of them must move to a new generation.
+    pub fn on_copy_accepted(&mut self) {
+        if self.term >= TERM_OF_A_COPY {
+            let epochs = self.tree.iter().map(|info| info.region.epoch);
+            let newest = epochs.max_by_key(|epoch| epoch.version);
+            self.lost_epoch = newest.or(Some(Epoch { conf_ver: 0, version: 0 }));
+        }
+    }
+
+    /// Has the serving regions outrank a lost history before its stores can return and report it.
+    pub(super) fn outrank_unknown_history(&mut self, now: Instant) {
+        let Some(lost) = self.lost_epoch else { return };
+        let is_exposed = |info: &&Arc<RegionStatus>| {
+            generation::of(info.region.epoch.version) <= generation::of(lost.version)
+                && info.merging.is_none()
+                && self.is_led(info, now)
+        };
+        let exposed = self.tree.iter().filter(is_exposed).take(RAISES_PER_SCAN);
+        for info in exposed.cloned().collect::<Vec<_>>() {
+            self.outrank(&info, lost, "placement has started on an older copy".to_owned());
+        }
+    }
+
     /// Has the serving regions outrank a leaderless replica that is at least as new as they are. If
     /// placement's own history was lost too, nothing else shows that the replica's was discarded.
     pub(super) fn outrank_leaderless(&mut self, replica: &Region, now: Instant) {
@@ -207,11 +235,16 @@ impl Leader {
             info.region.epoch.version <= replica.epoch.version && info.merging.is_none()
         };
         for info in rivals.iter().filter(is_outranked) {
-            let step = self.raise_above(&info.region, [replica.epoch]);
-            if let Some((store, step)) = info.reported_leader().zip(step) {
-                let reason = format!("a replica of {} has some of its keys", replica.id);
-                self.order_at_epoch(store, &info.region, step, reason);
-            }
+            let reason = format!("a replica of {} has some of its keys", replica.id);
+            self.outrank(info, replica.epoch, reason);
+        }
+    }
+
+    /// Orders the leader of a region in the tree to raise its epoch above `other`.
+    fn outrank(&mut self, info: &RegionStatus, other: Epoch, reason: String) {
+        let step = self.raise_above(&info.region, [other]);
+        if let Some((store, step)) = info.reported_leader().zip(step) {
+            self.order_at_epoch(store, &info.region, step, reason);
         }
     }
 

@@ -171,6 +171,8 @@ pub struct Leader {
     pub(super) highest_reported_id: u64,
     /// Ids up to this one may be in use, even if the replicated state does not record them.
     pub(super) id_floor: u64,
+    /// An epoch in the newest generation that a history unknown to placement may have reached.
+    lost_epoch: Option<quorate_proto::Epoch>,
     /// Stores whose removal was approved but is not yet applied, with the time of approval.
     approved_removals: BTreeMap<StoreId, Instant>,
     /// A description of what the placement group's own membership change is waiting for.
@@ -242,6 +244,7 @@ impl Leader {
             cluster_version: 0,
             highest_reported_id: 0,
             id_floor: 0,
+            lost_epoch: None,
             approved_removals: BTreeMap::new(),
             placement_wait_reason: String::new(),
             resolved_ts: Tso::ZERO,
@@ -356,6 +359,7 @@ impl Leader {
             self.scan_for_events(state, now);
             self.scan_for_slow_stores(state, now);
             self.expire_disputes(now);
+            self.outrank_unknown_history(now);
         }
         let mut stores = self.operators.stores_with_due_orders(&self.tree, now_ms);
         stores.extend(self.queued_orders.keys());

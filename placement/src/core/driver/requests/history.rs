@@ -31,6 +31,7 @@ impl LeaderRequest for ForkRequest {
         ctx.check_cluster(self.cluster_id)?;
         // Placement's own directories may be older copies too, as they are in a node.
         ctx.leader.id_floor = ctx.state.counters().last_id.saturating_add(LOST_IDS);
+        ctx.leader.on_copy_accepted();
         let now_ms = ctx.clock_ms();
         Ok(match ctx.state.has_eras() {
             true => RequestStep::ProposeThenRespond(
