@@ -88,7 +88,7 @@ pub struct RegionReports {
     pub reports: Vec<RegionReport>,
     /// True if `reports` covers all regions that this store leads.
     pub full: bool,
-    /// Regions that placement does not know: see [`follower_report`](super::follower_report).
+    /// Regions that placement does not know: see [`follower_report`].
     pub leaderless: Vec<RegionReport>,
     /// The replicas that have stopped leading, and a few other non-leaders, chosen round-robin.
     pub hosted: Vec<HostedReplica>,

@@ -6,7 +6,7 @@
 //! missed.
 //!
 //! The size limit applies to each watch log by itself, so a split or merge removes no record. The
-//! records beyond it are [thinned](thinning), and expire only by age.
+//! records beyond it are thinned (module `thinning`), and expire only by age.
 
 mod ended;
 mod thinning;
