@@ -104,14 +104,16 @@ fn check_upgrade_with_feed(commit: &str) -> UpCluster {
     };
     check();
     // A feed that starts before the upgrade resumes after it.
-    let watch_stderr = up.run(&["kv", "watch", "--txn", "--limit", "0"]).with_code(0).stderr;
+    let watch_stderr =
+        up.run(&["kv", "watch", "--txn", "account", "--limit", "0"]).with_code(0).stderr;
     let position = &watch_stderr[watch_stderr.rfind("--").unwrap()..];
     stdout_of("settings set cluster_version=16");
     up.down().with_code(0);
     up.up(&[]).with_code(0);
     check();
     stdout_of("kv put --txn account after");
-    let commit = stdout_of(&format!("kv watch --txn --previous --limit 1 {}", position.trim()));
+    let commit =
+        stdout_of(&format!("kv watch --txn account --previous --limit 1 {}", position.trim()));
     assert!(commit.starts_with("put\taccount\tafter\tbefore\n"), "{commit}");
     up
 }
