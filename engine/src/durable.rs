@@ -52,7 +52,7 @@ pub fn remove_durably(path: &Path) -> io::Result<()> {
 }
 
 /// Creates a directory and any missing parents, and makes the whole path durable. That includes
-/// the directories that exist, because whoever created them may not have fsynced their entries.
+/// the directories that exist, because an earlier process may not have fsynced their entries.
 ///
 /// # Errors
 /// Any IO error.

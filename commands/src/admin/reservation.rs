@@ -118,7 +118,7 @@ async fn end(
         let message = "there is no such reservation; see `quorate reservation list`";
         return Err(CliFailure::error(message));
     }
-    // Every store is told, or a renewal would restore the reservation after a leader change.
+    // End it on every store, or a renewal would restore it after a leader change.
     let calls = stores.iter().map(|it| placement.end_reservations(it.store, &it.address, &ids));
     let mut confirmations = 0;
     for (StoreReservations { store, .. }, result) in stores.iter().zip(join_all(calls).await) {
