@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-#[path = "../engine/link_mimalloc.rs"]
+#[path = "../common/engine/link_mimalloc.rs"]
 mod link_mimalloc;
 
 fn main() {

@@ -29,13 +29,13 @@ done
 
 cargo_test() { cargo test --locked --workspace --no-fail-fast "$@"; }
 
-simulator() { cargo test --locked --release -p quorate-tests --test sim "$@"; }
+simulator() { cargo test --locked --release -p quorate-simulator -p quorate-cli --test sim "$@"; }
 
 # Sorts the test targets into those that run servers, and so have timeouts, and those that only compute.
 find_targets() {
     local file name
     loopback_targets=() core_targets=()
-    for file in */tests/*.rs */tests/*/main.rs; do
+    for file in {*,*/*}/tests/{*.rs,*/main.rs}; do
         name="$(basename "${file%/main.rs}" .rs)"
         case "$name" in
         sim) ;;

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_client::{Client, KvPair};
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess, key_prefixes};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, key_prefixes};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 

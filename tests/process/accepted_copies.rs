@@ -9,7 +9,7 @@ use bytes::Bytes;
 use quorate_client::{Client, ClientOptions, PlacementClient};
 use quorate_proto::StoreId;
 use quorate_proto::wire::placement::ChangeReplicaRequest;
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess, copy_dir, eventually, until};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, copy_dir, eventually, until};
 
 use crate::conditions::{TIMEOUT, await_event};
 use crate::membership::{change_replicas, pause_balance, region_of, wait_for_voters_on};

@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_tests::process::{
+use quorate_test_support::{
     ClusterPermit, FakeDns, TestProcess, free_port, isolated, program, run, run_to_exit, until,
 };
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_client::{Client, ClientOptions, PlacementClient};
 use quorate_proto::wire::placement::SplitRegionRequest;
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess, eventually, run};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, eventually, run};
 use tokio::net::TcpListener;
 
 use crate::lossy_proxy::LossyProxy;

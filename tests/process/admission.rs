@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use quorate_tests::process::{Cluster, ClusterShape, StuckDisk, eventually};
+use quorate_test_support::{Cluster, ClusterShape, StuckDisk, eventually};
 
 use crate::conditions::{TIMEOUT, metric};
 

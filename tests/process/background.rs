@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_tests::process::{Cluster, ClusterShape, eventually};
+use quorate_test_support::{Cluster, ClusterShape, eventually};
 
 use crate::RECOVERY_TIMEOUT;
 use crate::conditions::metric;

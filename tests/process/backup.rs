@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_client::{Client, Timestamp, Ttl};
-use quorate_tests::process::{
+use quorate_test_support::{
     BackgroundCommand, Cluster, ClusterShape, CommandOutput, eventually, free_port, isolated,
     program, run_to_exit, until,
 };

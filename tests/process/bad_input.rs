@@ -6,10 +6,10 @@ use quorate_engine::{Cf, Engine, Reader, RocksEngine, RocksOptions, WriteBatch};
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::wire::command::StoreIdent;
 use quorate_proto::wire::placement_state;
-use quorate_tests::process::tikv::{
+use quorate_test_support::tikv::{
     RawGetRequest, RawGetResponse, RawPutRequest, RawPutResponse, TikvConnection,
 };
-use quorate_tests::process::{
+use quorate_test_support::{
     Cluster, ClusterShape, TestProcess, copy_dir, free_pair, free_port, run, until,
 };
 

@@ -1,14 +1,14 @@
 //! A TiKV client that sends everything on its batched stream, as the Go client does.
 
-use quorate_tests::process::tikv::batch::{
+use quorate_test_support::tikv::batch::{
     BatchStream, Empty, KeyRange, MAX_BATCH_SIZE, RawBatchDeleteRequest, RawBatchGetRequest,
     RawBatchPutRequest, RawBatchScanRequest, RawDeleteRangeRequest, RawRequest, RawResponse,
 };
-use quorate_tests::process::tikv::{
+use quorate_test_support::tikv::{
     Context, KvPair, RawDeleteRequest, RawDeleteResponse, RawGetRequest, RawPutRequest,
     RawPutResponse, RawScanRequest, RegionEpoch,
 };
-use quorate_tests::process::{Cluster, ClusterShape};
+use quorate_test_support::{Cluster, ClusterShape};
 
 use crate::wire::TikvClient;
 

@@ -1,6 +1,6 @@
 //! Checks that `quorate bench` performs the operations that it reports.
 
-use quorate_tests::process::{Cluster, ClusterShape};
+use quorate_test_support::{Cluster, ClusterShape};
 use serde_json::Value;
 
 use crate::conditions::metric;

@@ -1,6 +1,6 @@
 //! Large values on a single store: damage costs only their keys, and background work skips them.
 
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess, until};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, until};
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use quorate_tests::process::{eventually, free_port, spawner};
+use quorate_test_support::{eventually, free_port, spawner};
 
 /// A generous timeout for the browser to start or a page to update.
 const TIMEOUT: Duration = Duration::from_secs(90);

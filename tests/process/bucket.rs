@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use quorate_proto::tls::{Certificates, TlsFiles};
-use quorate_tests::process::{
+use quorate_test_support::{
     Cluster, ClusterShape, CommandOutput, isolated, program, run, run_to_exit,
 };
 use rustls::{ServerConfig, ServerConnection, StreamOwned};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use prost::Message as _;
 use quorate_proto::wire::pdpb::{RequestHeader, TsoRequest};
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess};
 
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;

@@ -5,9 +5,10 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_client::Client;
 use quorate_proto::StoreId;
-use quorate_tests::process::{Cluster, ClusterShape, eventually, key_prefixes, prefixed_key};
+use quorate_test_support::{Cluster, ClusterShape, eventually, key_prefixes};
 
 use crate::RECOVERY_TIMEOUT;
+use crate::load::prefixed_key;
 
 /// Writes and reads `count` keys under every prefix.
 async fn write_and_read(client: &Client, count: usize, tag: &str) {

@@ -4,8 +4,8 @@ use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_proto::wire::kvrpcpb;
-use quorate_tests::process::tikv::TikvConnection;
-use quorate_tests::process::{
+use quorate_test_support::tikv::TikvConnection;
+use quorate_test_support::{
     Cluster, ClusterShape, WallClock, eventually, isolated, program, run_to_exit, until,
 };
 

@@ -1,7 +1,7 @@
 //! CLI commands on a cluster started by `quorate up`.
 
 use parking_lot::Mutex;
-use quorate_tests::process::{UpCluster, run};
+use quorate_test_support::{UpCluster, run};
 
 use crate::up::{is_alive, kill_9};
 

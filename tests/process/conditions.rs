@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::TryStreamExt as _;
 use quorate_proto::wire::placement::{Event, EventsRequest};
-use quorate_tests::process::{Cluster, TestProcess, eventually, until};
+use quorate_test_support::{Cluster, TestProcess, eventually, until};
 
 /// Timeout for a fault to be detected and reported on a busy machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);
@@ -84,7 +84,7 @@ async fn await_condition_state(
 mod on_linux {
     use std::net::TcpStream;
 
-    use quorate_tests::process::{ClusterShape, StuckDisk, WallClock};
+    use quorate_test_support::{ClusterShape, StuckDisk, WallClock};
 
     use super::*;
 

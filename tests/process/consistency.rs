@@ -5,7 +5,7 @@ use prost::Message as _;
 use quorate_engine::{Cf, Engine as _, RocksEngine, RocksOptions, WriteBatch};
 use quorate_proto::memcomparable;
 use quorate_proto::wire::placement_state::{ChangedSettings, Record, Setting, record::Kind};
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess, eventually, until};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, eventually, until};
 use serde_json::{Value, json};
 
 use crate::conditions::{TIMEOUT, await_event, metric};

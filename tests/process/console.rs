@@ -10,7 +10,7 @@ use quorate_client::Transaction;
 use quorate_proto::key;
 use quorate_proto::limits::MAX_KEY_BYTES;
 use quorate_proto::wire::placement::SplitRegionRequest;
-use quorate_tests::process::{
+use quorate_test_support::{
     BackgroundCommand, Cluster, ClusterShape, TestProcess, eventually, isolated, program, until,
 };
 use serde_json::{Value, json};

@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use quorate_proto::StoreId;
-use quorate_tests::process::{
+use quorate_test_support::{
     Cluster, ClusterShape, TestProcess, copy_dir, eventually, free_pair, program, until,
 };
 

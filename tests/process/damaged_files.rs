@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use quorate_proto::StoreId;
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess, copy_dir, eventually, until};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, copy_dir, eventually, until};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
 

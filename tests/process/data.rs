@@ -4,9 +4,9 @@
 use bytes::Bytes;
 use quorate_client::Client;
 use quorate_proto::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use quorate_tests::process::tikv::{RawGetRequest, RawGetResponse, RawPutRequest, RawPutResponse};
-use quorate_tests::process::{Cluster, ClusterShape, CommandOutput, run_to_exit, until};
-use quorate_tests::tidy::{Workspace, names};
+use quorate_test_support::tikv::{RawGetRequest, RawGetResponse, RawPutRequest, RawPutResponse};
+use quorate_test_support::{Cluster, ClusterShape, CommandOutput, run_to_exit, until};
+use quorate_tidy::{Workspace, names};
 
 use crate::wire::TikvClient;
 use crate::{RECOVERY_TIMEOUT, interactive};

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use quorate_tests::process::{
+use quorate_test_support::{
     ClusterPermit, CommandOutput, finish_within, isolated, program, run, until,
 };
 

@@ -13,7 +13,7 @@ use quorate_client::{Client, Error};
 use quorate_engine::space;
 use quorate_etcd::pb;
 use quorate_proto::StoreId;
-use quorate_tests::process::{Cluster, ClusterShape, copy_dir, eventually, until};
+use quorate_test_support::{Cluster, ClusterShape, copy_dir, eventually, until};
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess, eventually, until};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, eventually, until};
 
 use crate::conditions::metric;
 use crate::run_cli;

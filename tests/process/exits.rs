@@ -3,7 +3,7 @@
 use std::io::Read as _;
 use std::process::Command;
 
-use quorate_tests::process::{
+use quorate_test_support::{
     BackgroundCommand, Cluster, ClusterShape, isolated, preload, program, until,
 };
 

@@ -6,7 +6,7 @@ use quorate_client::Client;
 use quorate_proto::wire::kvrpcpb::{CommitRequest, Mutation, PrewriteRequest, TxnContext};
 use quorate_proto::wire::metapb;
 use quorate_proto::wire::tikvpb::tikv_client::TikvClient;
-use quorate_tests::process::{Cluster, ClusterShape, CommandOutput, eventually};
+use quorate_test_support::{Cluster, ClusterShape, CommandOutput, eventually};
 use tonic::transport::Channel;
 
 use crate::RECOVERY_TIMEOUT;

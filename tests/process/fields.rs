@@ -5,7 +5,7 @@ use futures::StreamExt as _;
 use quorate_client::Client;
 use quorate_proto::Peer;
 use quorate_proto::tls::Dialer;
-use quorate_tests::process::{Cluster, ClusterShape, eventually};
+use quorate_test_support::{Cluster, ClusterShape, eventually};
 use quorate_wire::errorpb;
 use quorate_wire::kvrpcpb::*;
 use quorate_wire::tikvpb::BatchCommandsRequest;

@@ -4,8 +4,8 @@ use std::time::{Duration, Instant};
 
 use quorate_client::Client;
 use quorate_proto::{Peer, Region};
-use quorate_tests::process::tikv::{self, TikvConnection};
-use quorate_tests::process::{Cluster, ClusterShape, until};
+use quorate_test_support::tikv::{self, TikvConnection};
+use quorate_test_support::{Cluster, ClusterShape, until};
 
 use crate::{RECOVERY_TIMEOUT, all_prefixes, led_by, retried, running_load};
 

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use quorate_client::{Client, ClientOptions, PlacementClient, PlacementOptions};
 use quorate_proto::wire::kvrpcpb::RawPutResponse;
-use quorate_tests::process::tikv::{CachingClient, RawPutRequest, TikvConnection};
-use quorate_tests::process::{Cluster, ClusterShape, LoadOptions, StuckDisk, TestLoad, eventually};
+use quorate_test_support::tikv::{CachingClient, RawPutRequest, TikvConnection};
+use quorate_test_support::{Cluster, ClusterShape, StuckDisk, eventually};
 
 use crate::conditions::{TIMEOUT, await_condition, await_condition_end, await_event, metric};
 use crate::handover::context_of;
+use crate::load::{LoadOptions, TestLoad};
 use crate::{RECOVERY_TIMEOUT, all_prefixes, led_by, retried};
 
 /// A keepalive longer than the test, so that it never detects a dead connection.

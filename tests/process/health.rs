@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess, free_pair, until};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, free_pair, until};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -92,7 +92,7 @@ async fn health_returns_only_when_a_wiped_store_is_repaired() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn health_covers_placement_members_and_rules() {
     let mut cluster = start(3).await;
-    let version_text = quorate_tests::process::run(&std::env::temp_dir(), &["--version"]).stdout;
+    let version_text = quorate_test_support::run(&std::env::temp_dir(), &["--version"]).stdout;
     until("every process has its version", TIMEOUT, || {
         let status = cluster.quorate(&["status", "-o", "json"]).stdout;
         let document: serde_json::Value = serde_json::from_str(&status).unwrap_or_default();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_tests::process::{Cluster, ClusterShape, eventually, until};
+use quorate_test_support::{Cluster, ClusterShape, eventually, until};
 use serde_json::{Value, json};
 
 use crate::RECOVERY_TIMEOUT;

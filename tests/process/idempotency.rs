@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::StreamExt;
 use futures::future::join_all;
 use quorate_client::{OperationStatus, ReadOptions, Swap, WatchEvent, Watcher, prefix};
-use quorate_tests::process::{Cluster, ClusterShape, eventually};
+use quorate_test_support::{Cluster, ClusterShape, eventually};
 
 use crate::RECOVERY_TIMEOUT;
 

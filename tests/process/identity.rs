@@ -5,7 +5,7 @@ use std::process::Command;
 
 use quorate_proto::tls::Dialer;
 use quorate_proto::{NodeId, StoreId};
-use quorate_tests::process::{
+use quorate_test_support::{
     Cluster, ClusterPermit, ClusterShape, FakeDns, TestProcess, eventually, free_pair, free_port,
     isolated, program, run_to_exit, until,
 };

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use quorate_tests::process::{Cluster, ClusterShape};
+use quorate_test_support::{Cluster, ClusterShape};
 
 const RECORDS: usize = 20_000;
 

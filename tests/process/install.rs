@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_tests::process::{
+use quorate_test_support::{
     ClusterPermit, CommandOutput, TestProcess, free_pair, free_ports, program, run, run_to_exit,
     until,
 };

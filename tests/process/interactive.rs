@@ -9,7 +9,7 @@ use std::ptr::null_mut;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate_tests::process::{Cluster, CommandOutput, isolated, program, until};
+use quorate_test_support::{Cluster, CommandOutput, isolated, program, until};
 
 use crate::RECOVERY_TIMEOUT;
 

@@ -3,8 +3,8 @@
 use bytes::Bytes;
 use quorate_proto::memcomparable::encode;
 use quorate_proto::wire::metapb;
-use quorate_tests::process::tikv::TikvConnection;
-use quorate_tests::process::{Cluster, ClusterShape, eventually};
+use quorate_test_support::tikv::TikvConnection;
+use quorate_test_support::{Cluster, ClusterShape, eventually};
 use quorate_wire::kvrpcpb::*;
 use quorate_wire::pdpb::{GetRegionRequest, GetRegionResponse, GetStoreRequest, GetStoreResponse};
 use quorate_wire::tikvpb::batch_commands_request::{Request, request::Cmd as RequestCmd};

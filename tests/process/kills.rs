@@ -3,8 +3,9 @@
 
 use std::time::Duration;
 
-use quorate_tests::process::{Cluster, ClusterShape, LoadOptions, TestLoad};
+use quorate_test_support::{Cluster, ClusterShape};
 
+use crate::load::{LoadOptions, TestLoad};
 use crate::{RECOVERY_TIMEOUT, all_prefixes, clients, led_by, running_load};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

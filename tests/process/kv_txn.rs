@@ -7,7 +7,7 @@ use std::process::Stdio;
 use bytes::Bytes;
 use quorate_client::Client;
 use quorate_proto::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use quorate_tests::process::{Cluster, ClusterShape, eventually, until};
+use quorate_test_support::{Cluster, ClusterShape, eventually, until};
 
 use crate::RECOVERY_TIMEOUT;
 use crate::interactive::{InteractiveCommand, script, sh};

@@ -12,7 +12,7 @@ use quorate_proto::wire::tikvpb::batch_commands_request::{Request, request::Cmd 
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::wire::tikvpb::tikv_client::TikvClient;
 use quorate_proto::wire::tikvpb::{BatchCommandsRequest, BatchCommandsResponse};
-use quorate_tests::process::{Cluster, ClusterShape, eventually};
+use quorate_test_support::{Cluster, ClusterShape, eventually};
 use tonic::Streaming;
 use tonic::transport::Channel;
 

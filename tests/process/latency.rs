@@ -8,7 +8,7 @@ use std::cell::Cell;
 
 use quorate_client::{Client, ReadFrom};
 use quorate_proto::tls::Dialer;
-use quorate_tests::process::{Cluster, ClusterShape, StuckDisk, TestProcess, eventually};
+use quorate_test_support::{Cluster, ClusterShape, StuckDisk, TestProcess, eventually};
 use quorate_wire::kvrpcpb::{Mutation, Op, PessimisticLockRequest, PrewriteRequest, RawPutRequest};
 use serde_json::Value;
 

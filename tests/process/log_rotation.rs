@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_tests::process::{TestProcess, free_pair, until};
+use quorate_test_support::{TestProcess, free_pair, until};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 

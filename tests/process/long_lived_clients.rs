@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_client::{Client, ClientOptions};
-use quorate_tests::process::tikv::CachingClient;
-use quorate_tests::process::{
+use quorate_test_support::tikv::CachingClient;
+use quorate_test_support::{
     Cluster, ClusterShape, TestProcess, eventually, free_pair, key_prefixes, until,
 };
 

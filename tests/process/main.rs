@@ -51,6 +51,8 @@ mod kv;
 mod kv_txn;
 mod large_responses;
 mod latency;
+mod load;
+mod load_report;
 mod load_splits;
 mod log_rotation;
 mod long_lived_clients;
@@ -93,9 +95,9 @@ use std::time::Duration;
 
 use quorate_client::Client;
 use quorate_proto::StoreId;
-use quorate_tests::process::{
-    Cluster, CommandOutput, LoadOptions, TestLoad, eventually, key_prefixes, skip,
-};
+use quorate_test_support::{Cluster, CommandOutput, eventually, key_prefixes, skip};
+
+use crate::load::{LoadOptions, TestLoad};
 
 /// A generous timeout for writes to resume after a fault.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(20);

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use quorate_client::PlacementClient;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{Region, Role, StoreId};
-use quorate_tests::process::{Cluster, ClusterShape, eventually};
+use quorate_test_support::{Cluster, ClusterShape, eventually};
 
 use crate::{RECOVERY_TIMEOUT, all_prefixes, retried, running_load};
 

@@ -7,10 +7,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_client::PlacementClient;
 use quorate_proto::RegionId;
-use quorate_tests::process::{
-    Cluster, ClusterShape, CommandOutput, LoadOptions, TestLoad, eventually, key_prefixes, until,
-};
+use quorate_test_support::{Cluster, ClusterShape, CommandOutput, eventually, key_prefixes, until};
 
+use crate::load::{LoadOptions, TestLoad};
 use crate::membership::region_of;
 use crate::{RECOVERY_TIMEOUT, all_prefixes, clients, running_load};
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_tests::process::{Cluster, ClusterShape};
-use quorate_tests::tidy::{Workspace, tables};
+use quorate_test_support::{Cluster, ClusterShape};
+use quorate_tidy::{Workspace, tables};
 
 /// The placeholder for the labels of a metric without samples. Fill them in by hand.
 const UNKNOWN: &str = "?";

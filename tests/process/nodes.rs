@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_tests::process::{ClusterPermit, CommandOutput, TestProcess, free_ports, run, until};
+use quorate_test_support::{ClusterPermit, CommandOutput, TestProcess, free_ports, run, until};
 use serde_json::Value;
 
 const TIMEOUT: Duration = Duration::from_secs(120);

@@ -6,7 +6,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess, copy_dir, eventually, until};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, copy_dir, eventually, until};
 
 use crate::conditions::{TIMEOUT, await_event};
 use crate::membership::{pause_balance, region_of};

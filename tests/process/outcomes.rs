@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_tests::process::{Cluster, ClusterShape, until};
+use quorate_test_support::{Cluster, ClusterShape, until};
 use tokio::net::TcpListener;
 
 use crate::RECOVERY_TIMEOUT;

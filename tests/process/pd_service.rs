@@ -8,7 +8,7 @@ use futures::channel::mpsc;
 use quorate_client::Dialer;
 use quorate_proto::memcomparable::{decode, encode};
 use quorate_proto::wire::meta_storagepb::{GetRequest, meta_storage_client::MetaStorageClient};
-use quorate_tests::process::{Cluster, ClusterShape, eventually};
+use quorate_test_support::{Cluster, ClusterShape, eventually};
 use quorate_wire::etcdserverpb::{MemberListRequest, cluster_client::ClusterClient};
 use quorate_wire::kvrpcpb::{Context, RawPutRequest};
 use quorate_wire::pdpb::{self, OperatorStatus, pd_client::PdClient};

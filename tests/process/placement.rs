@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_client::{PlacementClient, PlacementOptions, Timestamp};
-use quorate_tests::process::{Cluster, ClusterShape, eventually, key_prefixes};
+use quorate_test_support::{Cluster, ClusterShape, eventually, key_prefixes};
 
 use tokio::task::JoinHandle;
 

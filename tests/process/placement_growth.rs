@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_tests::process::{
+use quorate_test_support::{
     Cluster, ClusterShape, TestProcess, copy_dir, eventually, free_pair, until,
 };
 use serde_json::Value;

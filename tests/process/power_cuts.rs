@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_tests::power::RecordedDisk;
-use quorate_tests::process::{Cluster, ClusterShape, StuckDisk, TestProcess, eventually};
+use quorate_test_support::power::RecordedDisk;
+use quorate_test_support::{Cluster, ClusterShape, StuckDisk, TestProcess, eventually};
 
 use crate::conditions::TIMEOUT;
 use crate::{RECOVERY_TIMEOUT, all_prefixes, running_load, skip};

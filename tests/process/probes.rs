@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess, free_pair, until};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, free_pair, until};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -3,7 +3,7 @@
 use std::fs::{self, File};
 use std::process::Command;
 
-use quorate_tests::process::{BackgroundCommand, Cluster, TestProcess, eventually, free_port};
+use quorate_test_support::{BackgroundCommand, Cluster, TestProcess, eventually, free_port};
 use serde_json::{Value, json};
 
 use crate::conditions::TIMEOUT;

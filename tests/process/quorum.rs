@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_client::{Client, ClientOptions, Error, ReadOptions};
 use quorate_proto::StoreId;
-use quorate_tests::process::{Cluster, ClusterShape, eventually};
+use quorate_test_support::{Cluster, ClusterShape, eventually};
 
 use crate::{RECOVERY_TIMEOUT, retried};
 

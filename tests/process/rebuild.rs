@@ -6,7 +6,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use quorate_client::change_feed::FeedOptions;
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess, until};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, until};
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
 

@@ -7,7 +7,7 @@ use futures::StreamExt;
 use quorate_client::placement::RecoveryLink;
 use quorate_client::{Client, Dialer, WatchEvent};
 use quorate_proto::StoreId;
-use quorate_tests::process::{
+use quorate_test_support::{
     Cluster, ClusterShape, CommandOutput, TestProcess, WallClock, eventually, until,
 };
 use serde_json::Value;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use quorate_etcd::pb::{RangeRequest, kv_client::KvClient};
-use quorate_tests::process::{UpCluster, until};
+use quorate_test_support::{UpCluster, until};
 
 use crate::RECOVERY_TIMEOUT;
 use crate::etcd::channel_to;

@@ -11,7 +11,7 @@ use quorate_client::{
 };
 use quorate_proto::KeyRange;
 use quorate_proto::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use quorate_tests::process::{Cluster, ClusterShape};
+use quorate_test_support::{Cluster, ClusterShape};
 
 use crate::RECOVERY_TIMEOUT;
 
@@ -49,10 +49,10 @@ async fn the_examples_run() {
         ),
         ("transfer", "3 of 5 transfers done\nada 10, bob 90\n"),
     ] {
-        let mut example = Command::new(quorate_tests::process::example(name));
+        let mut example = Command::new(quorate_test_support::example(name));
         example.env("QUORATE_PLACEMENT", cluster.placement_addresses().join(","));
         assert_eq!(
-            quorate_tests::process::run_to_exit(&mut example, &[name]).with_code(0).stdout,
+            quorate_test_support::run_to_exit(&mut example, &[name]).with_code(0).stdout,
             expected
         );
     }

@@ -24,13 +24,14 @@ use std::time::Duration;
 
 use quorate_client::{Client, ClientOptions, Dialer, PlacementClient, PlacementOptions, TlsFiles};
 use quorate_proto::tls::server_name;
-use quorate_tests::process::{
-    Cluster, ClusterShape, CommandOutput, LoadOptions, TestLoad, TestProcess, UpCluster,
-    eventually, free_ports, run, until,
+use quorate_test_support::{
+    Cluster, ClusterShape, CommandOutput, TestProcess, UpCluster, eventually, free_ports, run,
+    until,
 };
 use rustls::{ClientConnection, StreamOwned};
 
 use crate::all_prefixes;
+use crate::load::{LoadOptions, TestLoad};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use quorate_tests::process::{CommandOutput, run};
+use quorate_test_support::{CommandOutput, run};
 
 fn show(home: &Path, file: &Path, more: &[&str]) -> CommandOutput {
     let file = file.display().to_string();

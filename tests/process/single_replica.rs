@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_proto::{Role, StoreId};
-use quorate_tests::process::{Cluster, ClusterShape, VoterMonitor, eventually};
+use quorate_test_support::{Cluster, ClusterShape, VoterMonitor, eventually};
 
 use crate::membership::{
     CHANGE_TIMEOUT, await_removal, pause_balance, region_of, remove_store_request,

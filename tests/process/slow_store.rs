@@ -2,7 +2,7 @@
 
 #![cfg(target_os = "linux")]
 
-use quorate_tests::process::{Cluster, ClusterShape, StuckDisk, eventually};
+use quorate_test_support::{Cluster, ClusterShape, StuckDisk, eventually};
 
 use crate::conditions::{TIMEOUT, await_event, metric};
 use crate::led_by;

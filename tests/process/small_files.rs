@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use quorate_tests::process::{UpCluster, free_ports, isolated, preload, program, run_to_exit};
+use quorate_test_support::{UpCluster, free_ports, isolated, preload, program, run_to_exit};
 
 /// Appends a line `CALL<tab>PATH[<tab>PATH]` to `$FILE_TRACE` for each successful call.
 const SOURCE: &str = r#"

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use quorate_proto::limits::MAX_VALUE_BYTES;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{Role, StoreId};
-use quorate_tests::process::{Cluster, ClusterShape, eventually};
+use quorate_test_support::{Cluster, ClusterShape, eventually};
 
 use crate::membership::{change_replicas, pause_balance};
 

@@ -4,10 +4,9 @@ use std::cell::Cell;
 
 use bytes::Bytes;
 use quorate_proto::wire::placement::SplitRegionRequest;
-use quorate_tests::process::{
-    Cluster, ClusterShape, LoadOptions, TestLoad, key_prefixes, prefixed_key,
-};
+use quorate_test_support::{Cluster, ClusterShape, key_prefixes};
 
+use crate::load::{LoadOptions, TestLoad, prefixed_key};
 use crate::{RECOVERY_TIMEOUT, all_prefixes, clients};
 
 /// Number of splits per key prefix.

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use quorate_client::KvPair;
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{RegionId, Role, StoreId};
-use quorate_tests::process::{Cluster, eventually};
+use quorate_test_support::{Cluster, eventually};
 
 use self::progress::{ChangeGoal, ChangeProgress, Step};
 use self::scenario::{Change, KillScenario, Killed, Victim};

@@ -2,7 +2,7 @@
 
 use std::os::unix::fs::MetadataExt as _;
 
-use quorate_tests::process::{Cluster, ClusterShape, until};
+use quorate_test_support::{Cluster, ClusterShape, until};
 use serde_json::Value;
 
 use crate::RECOVERY_TIMEOUT;

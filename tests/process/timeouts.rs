@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_client::bulk::{BulkRecord, Ingestion};
-use quorate_tests::process::{Cluster, ClusterShape, until};
+use quorate_test_support::{Cluster, ClusterShape, until};
 
 use crate::{retried, run_cli};
 

@@ -16,7 +16,7 @@ mod versions;
 use bytes::Bytes;
 use quorate_client::Transaction;
 use quorate_proto::memcomparable;
-use quorate_tests::process::{Cluster, ClusterShape, eventually};
+use quorate_test_support::{Cluster, ClusterShape, eventually};
 use tikv_client::{KvPair, TransactionClient};
 
 use super::RECOVERY_TIMEOUT;

@@ -6,9 +6,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_tests::process::{
-    CommandOutput, TestProcess, UpCluster, copy_dir, program, run, until,
-};
+use quorate_test_support::{CommandOutput, TestProcess, UpCluster, copy_dir, program, run, until};
 
 use crate::RECOVERY_TIMEOUT;
 

@@ -5,10 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_proto::limits::{KNOWN_VERSION, ROLES_AND_RESTORE_SINCE};
-use quorate_tests::process::{
-    Cluster, ClusterShape, LoadOptions, TestLoad, TestProcess, program, until,
-};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, program, until};
 
+use crate::load::{LoadOptions, TestLoad};
 use crate::{all_prefixes, clients};
 
 const TIMEOUT: Duration = Duration::from_secs(60);

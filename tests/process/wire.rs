@@ -1,13 +1,13 @@
 //! Wire compatibility with a client that knows only TiKV's messages and follows its startup
 //! sequence.
 
-use quorate_tests::process::tikv::{
+use quorate_test_support::tikv::{
     Context, GetMembersRequest, GetMembersResponse, GetRegionByIdRequest, GetRegionRequest,
     GetRegionResponse, GetStoreRequest, GetStoreResponse, RawDeleteRequest, RawDeleteResponse,
     RawGetRequest, RawGetResponse, RawPutRequest, RawPutResponse, RawScanRequest, RawScanResponse,
     RegionEpoch, RequestHeader, TikvConnection, TsoRequest,
 };
-use quorate_tests::process::{Cluster, ClusterShape, eventually};
+use quorate_test_support::{Cluster, ClusterShape, eventually};
 
 use crate::RECOVERY_TIMEOUT;
 

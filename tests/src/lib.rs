@@ -1,11 +1,7 @@
-//! Test infrastructure: the deterministic simulator, history checkers and the end-to-end harness.
+//! Checkers of recorded histories, which the simulator and the tests on real processes share.
 
+pub mod change_feed;
 pub mod etcd;
 pub mod linearize;
-pub mod power;
-pub mod process;
 pub mod serializability;
-pub mod sim;
 pub mod snapshot_isolation;
-
-pub use quorate_tidy as tidy;

@@ -88,7 +88,7 @@ pub(crate) type Shared = Arc<Mutex<State>>;
 
 /// Returns an address that no other test uses, not even after its server is killed.
 pub(crate) fn free_address() -> String {
-    format!("127.0.0.1:{}", crate::ports::free_port())
+    format!("127.0.0.1:{}", quorate_test_support::free_port())
 }
 
 /// One server with a runtime of its own, so that killing it breaks its connections at once.

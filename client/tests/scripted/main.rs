@@ -11,9 +11,6 @@ mod mvcc;
 mod operations;
 mod placement;
 mod placement_calls;
-#[path = "../../../tests/src/process/ports.rs"]
-#[allow(dead_code, unreachable_pub)]
-mod ports;
 mod proxy;
 mod quorum;
 mod slow_links;

@@ -7,9 +7,6 @@ mod group;
 mod grow;
 mod merges;
 mod moves;
-#[path = "../../../tests/src/process/ports.rs"]
-#[allow(dead_code)]
-mod ports;
 mod startup_errors;
 mod stores;
 mod support;

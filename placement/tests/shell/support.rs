@@ -22,7 +22,7 @@ pub const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns a free loopback address whose port no outgoing connection will take.
 pub fn free_address() -> String {
-    format!("127.0.0.1:{}", super::ports::free_port())
+    format!("127.0.0.1:{}", quorate_test_support::free_port())
 }
 
 /// A member that runs in this process.

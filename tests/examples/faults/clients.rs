@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_client::{Client, ReadOptions, Swap, TxnResult};
-use quorate_tests::process::BackgroundCommand;
+use quorate_test_support::BackgroundCommand;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
 

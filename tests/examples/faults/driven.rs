@@ -22,7 +22,7 @@ use std::time::Instant;
 
 use quorate_client::{Client, ClientOptions, Dialer, TlsFiles};
 use quorate_proto::wire::placement::SplitRegionRequest;
-use quorate_tests::process::eventually;
+use quorate_test_support::eventually;
 
 use crate::clients::GoClient;
 use crate::layout::boundary;

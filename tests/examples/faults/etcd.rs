@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Instant;
 
-use quorate_tests::process::{TestProcess, eventually};
+use quorate_test_support::{TestProcess, eventually};
 use serde_json::json;
 
 use crate::Options;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use futures::FutureExt as _;
+use quorate_test_support::{Cluster, ClusterShape, TestProcess};
 use quorate_tests::etcd::{Activity, GrpcLoad, split_or_merge};
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess};
 
 use crate::Options;
 use crate::fault::RequiredClients;

@@ -14,7 +14,7 @@ use bytes::Bytes;
 use quorate_client::PlacementClient;
 use quorate_proto::wire::placement::ChangeReplicaRequest;
 use quorate_proto::{RegionId, StoreId, memcomparable};
-use quorate_tests::process::{Cluster, eventually};
+use quorate_test_support::{Cluster, eventually};
 
 use crate::progress::SETTLE_TIMEOUT;
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use quorate_client::{Client, ClientOptions};
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess};
 
 use crate::clients::GoClient;
 use crate::fault::{Fault, RequiredClients};

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_tests::power::RecordedDisk;
-use quorate_tests::process::{TestProcess, WallClock};
+use quorate_test_support::power::RecordedDisk;
+use quorate_test_support::{TestProcess, WallClock};
 use tempfile::TempDir;
 
 use crate::disk::Disk;

@@ -11,11 +11,11 @@ use futures::StreamExt as _;
 use parking_lot::Mutex;
 use quorate_client::change_feed::{ChangeFeed, FeedOptions};
 use quorate_client::{Client, KeyRange};
+use quorate_test_support::eventually;
+use quorate_tests::change_feed::FeedLog;
 use quorate_tests::linearize::history::Recorder;
 use quorate_tests::linearize::kv::{KeyedInput, KvVerdict, check_kv};
 use quorate_tests::linearize::register::{KvInput, KvOutput};
-use quorate_tests::process::eventually;
-use quorate_tests::sim::FeedLog;
 use quorate_tests::snapshot_isolation::{self, Outcome, Step, Transaction, Version};
 
 use crate::clients::{GoClient, Reply, Request, call_sdk};

@@ -1,6 +1,6 @@
 //! `status` and `restore --at` report by how much placement's clock differs from real time.
 
-use quorate_tests::process::WallClock;
+use quorate_test_support::WallClock;
 
 use super::point_in_time::*;
 use super::*;

@@ -7,7 +7,7 @@ use quorate_client::change_feed::{FeedError, FeedEvent, FeedOptions};
 use quorate_proto::history::tag_of;
 use quorate_proto::wire::change_feed::{WatchRequest, change_feed_client::ChangeFeedClient};
 use quorate_proto::{KeyRange, Tso};
-use quorate_tests::process::{TestProcess, copy_dir};
+use quorate_test_support::{TestProcess, copy_dir};
 
 use super::point_in_time::*;
 use super::*;

@@ -2,7 +2,7 @@
 
 use futures::StreamExt as _;
 use quorate_etcd::pb::{self, election_client::ElectionClient, lock_client::LockClient};
-use quorate_tests::process::{TestProcess, eventually};
+use quorate_test_support::{TestProcess, eventually};
 use tokio::{task::JoinHandle, time::timeout};
 use tonic::{Code, Response, Status};
 

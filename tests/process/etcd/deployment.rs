@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::time::Duration;
 
 use quorate_etcd::pb::{KeyValue, PutRequest, RangeRequest, kv_client::KvClient};
-use quorate_tests::process::{ClusterPermit, TestProcess, UpCluster, free_port, run};
+use quorate_test_support::{ClusterPermit, TestProcess, UpCluster, free_port, run};
 use tonic::transport::Channel;
 
 use super::{channel, channel_to};

@@ -1,6 +1,6 @@
 //! After a restore, a recovery or a fork, no client keeps a stale view. An outage needs no reset.
 
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess};
 use serde_json::Value;
 
 use super::serving::await_use;

@@ -1,7 +1,7 @@
 //! The simulator's workload and history checker, on real gateways.
 
+use quorate_test_support::{Cluster, ClusterShape, eventually};
 use quorate_tests::etcd::{Activity, GrpcLoad, split_or_merge};
-use quorate_tests::process::{Cluster, ClusterShape, eventually};
 
 use crate::RECOVERY_TIMEOUT;
 

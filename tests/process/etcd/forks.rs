@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use quorate_tests::process::{Cluster, TestProcess, copy_dir, eventually};
+use quorate_test_support::{Cluster, TestProcess, copy_dir, eventually};
 
 use super::session::{TIMEOUT, next, start};
 use crate::retried;

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use quorate_etcd::pb;
-use quorate_tests::process::{BackgroundCommand, TestProcess, isolated, program, until};
+use quorate_test_support::{BackgroundCommand, TestProcess, isolated, program, until};
 
 use super::session::{LONG_TTL, Session, TIMEOUT, start};
 use crate::run_cli;

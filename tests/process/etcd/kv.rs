@@ -10,7 +10,7 @@ use quorate_etcd::pb::{
     request_op::Request, response_op::Response,
 };
 use quorate_proto::memcomparable;
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess, eventually};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, eventually};
 use tonic::{Code, Status, transport::Channel};
 
 use super::channel;

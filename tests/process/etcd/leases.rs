@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures::{TryStreamExt as _, future::join_all, stream};
 use quorate_etcd::pb;
-use quorate_tests::process::eventually;
+use quorate_test_support::eventually;
 use tonic::{Code, Response};
 
 use super::session::{LONG_TTL, Session, TIMEOUT, call, next, put_request, start};

@@ -12,7 +12,7 @@ mod serving;
 pub(crate) mod session;
 mod watches;
 
-use quorate_tests::process::TestProcess;
+use quorate_test_support::TestProcess;
 use tonic::transport::{Channel, Endpoint};
 
 /// Returns a channel that connects on first use, and again after a restart.

@@ -9,7 +9,7 @@ use quorate_etcd::core::limits::{Limits, MAX_MESSAGE_BYTES, MAX_REQUEST_BYTES, M
 use quorate_etcd::pb::{
     self, kv_client::KvClient, lease_client::LeaseClient, watch_client::WatchClient,
 };
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess, until};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, until};
 use serde_json::{Value, json};
 use tonic::{Code, codec::CompressionEncoding};
 

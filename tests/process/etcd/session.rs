@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use quorate_etcd::pb::{self, kv_client::KvClient, lease_client::LeaseClient};
 use quorate_etcd::pb::{watch_client::WatchClient, watch_request::RequestUnion};
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess, eventually};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, eventually};
 use tonic::{Code, Response, Status, Streaming, transport::Channel};
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);

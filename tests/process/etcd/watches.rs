@@ -7,7 +7,7 @@ use futures::{future::join_all, stream};
 use quorate_etcd::pb::{self, WatchCreateRequest as Create, event::EventType, request_op::Request};
 use quorate_etcd::pb::{health_check_response::ServingStatus, health_client::HealthClient};
 use quorate_etcd::pb::{watch_client::WatchClient, watch_request::RequestUnion};
-use quorate_tests::process::{Cluster, ClusterShape, TestProcess, eventually};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, eventually};
 use tonic::{Code, Streaming};
 
 use super::session::{Session, TIMEOUT, call, next, put_request, start};

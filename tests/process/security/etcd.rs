@@ -2,7 +2,7 @@
 
 use futures::stream;
 use quorate_etcd::pb::{self, kv_client::KvClient, watch_client::WatchClient};
-use quorate_tests::process::{ClusterPermit, free_port};
+use quorate_test_support::{ClusterPermit, free_port};
 use serde_json::{from_value, json};
 use tonic::Code;
 

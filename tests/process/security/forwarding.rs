@@ -8,7 +8,7 @@ use quorate_proto::wire::tikvpb::BatchCommandsRequest;
 use quorate_proto::wire::tikvpb::batch_commands_request::{Request, request::Cmd as RequestCmd};
 use quorate_proto::wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_proto::wire::tikvpb::tikv_client::TikvClient;
-use quorate_tests::process::ClusterPermit;
+use quorate_test_support::ClusterPermit;
 use tonic::Code;
 
 use super::*;

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 
 use quorate_proto::wire::placement::KeyspaceChange;
 use quorate_proto::wire::placement::keyspace_entry::State;
-use quorate_tests::process::ClusterPermit;
+use quorate_test_support::ClusterPermit;
 use tikv_client::{CheckLevel, Config, RawClient, TransactionClient, TransactionOptions};
 
 use super::*;

@@ -5,7 +5,7 @@
 
 use std::process::Command;
 
-use quorate_tests::process::{ClusterPermit, FakeDns, isolated, program, run_to_exit};
+use quorate_test_support::{ClusterPermit, FakeDns, isolated, program, run_to_exit};
 use serde_json::{Value, json};
 
 use super::*;

@@ -1,6 +1,6 @@
 //! Tests that access control roles survive the loss of all placement members.
 
-use quorate_tests::process::ClusterPermit;
+use quorate_test_support::ClusterPermit;
 
 use super::*;
 

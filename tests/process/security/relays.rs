@@ -12,7 +12,7 @@ use quorate_client::change_feed::{FeedEvent, FeedOptions};
 use quorate_client::placement::RecoveryLink;
 use quorate_client::{Transaction, prefix};
 use quorate_proto::wire::placement::{GetConfigRequest, ProcessId};
-use quorate_tests::process::ClusterPermit;
+use quorate_test_support::ClusterPermit;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 

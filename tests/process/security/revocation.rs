@@ -10,7 +10,7 @@ use quorate_proto::wire::ingest::ingest_chunk::Part;
 use quorate_proto::wire::ingest::ingest_client::IngestClient;
 use quorate_proto::wire::ingest::{IngestChunk, IngestHeader, IngestRecord, IngestRecords};
 use quorate_proto::wire::kvrpcpb::Context;
-use quorate_tests::process::ClusterPermit;
+use quorate_test_support::ClusterPermit;
 use quorate_wire::etcdserverpb::{MemberListRequest, cluster_client::ClusterClient};
 use quorate_wire::pdpb::{self, pd_client::PdClient};
 use tempfile::TempDir;
@@ -162,7 +162,7 @@ async fn lock_waits_are_listed_only_for_readable_keys() {
     let keys = async |client: &Client| {
         Vec::from_iter(client.placement().lock_waits().await.unwrap().into_iter().map(|it| it.key))
     };
-    quorate_tests::process::eventually("both waits are known", crate::RECOVERY_TIMEOUT, || async {
+    quorate_test_support::eventually("both waits are known", crate::RECOVERY_TIMEOUT, || async {
         let (all, visible) = (keys(&cluster.admin).await, keys(&cluster.shop).await);
         assert!(visible.iter().all(|key| key == "shop/1"), "{visible:?}");
         if (all.len(), visible.len()) == (2, 1) { Ok(()) } else { Err(format!("{all:?}")) }

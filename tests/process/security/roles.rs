@@ -8,7 +8,7 @@ use quorate_proto::wire::kvrpcpb::*;
 use quorate_proto::wire::pdpb::{GetMembersRequest, pd_client::PdClient};
 use quorate_proto::wire::peer::peer_client::PeerClient;
 use quorate_proto::wire::tikvpb::tikv_client::TikvClient;
-use quorate_tests::process::ClusterPermit;
+use quorate_test_support::ClusterPermit;
 use tikv_client::{Config, RawClient, TransactionClient};
 
 use super::*;

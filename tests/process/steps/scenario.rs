@@ -6,11 +6,10 @@ use std::time::Duration;
 use quorate_client::{PlacementClient, PlacementOptions};
 use quorate_proto::wire::placement as wire;
 use quorate_proto::{RegionId, StoreId};
-use quorate_tests::process::{
-    Cluster, ClusterShape, LoadOptions, TestLoad, TestProcess, VoterMonitor, eventually,
-};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, VoterMonitor, eventually};
 
 use super::progress::{ChangeGoal, ChangeProgress, Step};
+use crate::load::{LoadOptions, TestLoad};
 use crate::membership::{CHANGE_TIMEOUT, pause_balance};
 use crate::{RECOVERY_TIMEOUT, all_prefixes, clients};
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use quorate_client::{Client, Isolation, Transaction, TxnError};
-use quorate_tests::process::{Cluster, ClusterShape};
+use quorate_test_support::{Cluster, ClusterShape};
 
 /// The result of a schedule that ran as written.
 const RAN: &str = "";

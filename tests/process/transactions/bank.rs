@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_tests::process::eventually;
+use quorate_test_support::eventually;
 use tikv_client::{CheckLevel, Error, Transaction, TransactionClient, TransactionOptions};
 use tokio::task::JoinSet;
 

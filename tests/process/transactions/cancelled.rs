@@ -5,7 +5,7 @@ use std::pin::pin;
 use std::task::Poll;
 
 use quorate_client::{Client, Isolation, Transaction};
-use quorate_tests::process::{Cluster, ClusterShape, eventually};
+use quorate_test_support::{Cluster, ClusterShape, eventually};
 
 /// Drops `future` when it suspends for the `limit`-th time. Returns false if it ends earlier.
 async fn drop_at(limit: usize, future: impl Future<Output = ()>) -> bool {

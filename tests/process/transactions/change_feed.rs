@@ -14,7 +14,7 @@ use quorate_proto::wire::change_feed::change_feed_client::ChangeFeedClient;
 use quorate_proto::wire::change_feed::{WatchRequest, watch_response::Event};
 use quorate_proto::wire::kvrpcpb::{Mutation, PrewriteRequest, TxnContext};
 use quorate_proto::wire::tikvpb::tikv_client::TikvClient;
-use quorate_tests::process::{Cluster, ClusterShape, eventually};
+use quorate_test_support::{Cluster, ClusterShape, eventually};
 use serde_json::json;
 use tikv_client::{CheckLevel, TransactionOptions};
 use tonic::Code;

@@ -9,7 +9,7 @@ use std::time::Instant;
 use futures::StreamExt;
 use quorate_client::change_feed::{FeedEvent, FeedOptions};
 use quorate_client::{Client, Isolation, Timestamp, TxnResult};
-use quorate_tests::process::{Cluster, ClusterShape, eventually};
+use quorate_test_support::{Cluster, ClusterShape, eventually};
 use quorate_tests::serializability;
 use quorate_tests::snapshot_isolation::{
     Outcome, Step, Transaction, Version, ViolationKind, check, resolve_unknown,

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use quorate_client::change_feed::FeedOptions;
-use quorate_tests::process::{Cluster, eventually};
+use quorate_test_support::{Cluster, eventually};
 use tikv_client::{CheckLevel, Error, TransactionClient, TransactionOptions};
 
 use super::{ACCOUNTS, account, start};

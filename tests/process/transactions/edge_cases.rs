@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_client::{Client, TxnError};
 use quorate_proto::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use quorate_tests::process::eventually;
+use quorate_test_support::eventually;
 use tikv_client::{Config, RawClient, Timestamp, TransactionClient, TransactionOptions};
 
 use super::{RECOVERY_TIMEOUT, account, start};

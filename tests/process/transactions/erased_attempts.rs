@@ -5,7 +5,7 @@ use std::sync::Arc;
 use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
 use quorate_client::{AtomicWrite, Client, ClientOptions, Transaction, TxnResult};
-use quorate_tests::process::{ClusterPermit, TestProcess, eventually};
+use quorate_test_support::{ClusterPermit, TestProcess, eventually};
 use tokio::net::TcpListener;
 
 use crate::RECOVERY_TIMEOUT;

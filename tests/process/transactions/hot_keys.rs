@@ -7,7 +7,7 @@ use futures::StreamExt;
 use futures::future::join_all;
 use quorate_client::change_feed::{FeedEvent, FeedOptions};
 use quorate_client::{AtomicOutcome, AtomicWrite, Client, Isolation, Transaction, TxnError, only};
-use quorate_tests::process::{Cluster, ClusterShape, eventually};
+use quorate_test_support::{Cluster, ClusterShape, eventually};
 
 use super::boundary;
 use crate::RECOVERY_TIMEOUT;

@@ -3,7 +3,7 @@
 
 use quorate_client::Client;
 use quorate_proto::tls::Dialer;
-use quorate_tests::process::{Cluster, ClusterShape, eventually};
+use quorate_test_support::{Cluster, ClusterShape, eventually};
 use quorate_wire::kvrpcpb::*;
 use tikv_client::{CheckLevel, Error, Transaction, TransactionClient, TransactionOptions};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_client::{Client, Isolation, Transaction};
-use quorate_tests::process::{Cluster, ClusterShape, isolated, program, run_to_exit};
+use quorate_test_support::{Cluster, ClusterShape, isolated, program, run_to_exit};
 use serde_json::{Value, json};
 
 async fn start() -> (Cluster, Client) {

@@ -9,7 +9,7 @@ use quorate_client::{
     Client, Isolation, KeyRange, MAX_SEQUENCE_VALUES, PageOptions, SequenceOutcome, Snapshot,
     Timestamp, TxnError, Versioned, prefix,
 };
-use quorate_tests::process::{Cluster, ClusterShape};
+use quorate_test_support::{Cluster, ClusterShape};
 
 use super::boundary;
 use crate::RECOVERY_TIMEOUT;

@@ -7,19 +7,22 @@ use bytes::Bytes;
 use quorate_etcd::pb::{Event, KeyValue};
 
 /// The lock for which clients compete.
-pub(crate) const LOCK_NAME: &str = "mutex";
+pub const LOCK_NAME: &str = "mutex";
 
 /// The calls and watches of all clients.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct History {
-    pub(crate) calls: Vec<Call>,
-    pub(crate) watches: Vec<Watch>,
+pub struct History {
+    /// Every finished call.
+    pub calls: Vec<Call>,
+    /// Every watcher.
+    pub watches: Vec<Watch>,
     /// Whether GC may have removed revisions that no client has compacted.
-    pub(crate) has_gc: bool,
+    pub has_gc: bool,
 }
 
+/// A request and its result.
 #[derive(Clone, Debug)]
-pub(crate) struct Call {
+pub struct Call {
     pub(crate) request: Request,
     pub(crate) time: Range<Duration>,
     pub(crate) result: Result<Reply, Failure>,
@@ -27,7 +30,8 @@ pub(crate) struct Call {
 
 /// A request. A lease id is granted only once, and is used for at most one `Lock`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Request {
+#[expect(missing_docs, reason = "the names are those of etcd's API")]
+pub enum Request {
     Kv(Txn),
     Compact { revision: i64 },
     Grant { lease: i64, ttl: i64 },
@@ -37,33 +41,41 @@ pub(crate) enum Request {
     Unlock { lease: i64 },
 }
 
+/// The operations of one KV request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Txn {
+pub struct Txn {
     /// A key and its expected modification revision. If that differs, only this key is read.
-    pub(crate) guard: Option<(Bytes, i64)>,
-    pub(crate) steps: Vec<Step>,
+    pub guard: Option<(Bytes, i64)>,
+    /// What runs if the guard holds.
+    pub steps: Vec<Step>,
 }
 
 /// An operation of a transaction. As in etcd, zero stands for no limit, revision or lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Step {
+#[expect(missing_docs, reason = "the names are those of etcd's API")]
+pub enum Step {
     Get { keys: Range<Bytes>, limit: i64, revision: i64 },
     Put { key: Bytes, value: Bytes, lease: i64 },
     Delete { keys: Range<Bytes> },
 }
 
+/// What the checker needs of a response.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct Reply {
+pub struct Reply {
     /// The header's revision, or zero if the request makes no promise about it.
-    pub(crate) revision: i64,
-    pub(crate) guard_failed: bool,
+    pub revision: i64,
+    /// Whether the transaction's guard did not hold.
+    pub guard_failed: bool,
     /// The keys that each step read, replaced or deleted, and their number before any limit.
-    pub(crate) found: Vec<(Vec<KeyValue>, i64)>,
+    pub found: Vec<(Vec<KeyValue>, i64)>,
 }
 
+/// Why a request failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Failure {
+pub enum Failure {
+    /// The lease has expired or was revoked.
     LeaseNotFound,
+    /// The revision is no longer available.
     Compacted,
     /// The request was not applied, and never will be.
     Refused(String),
@@ -75,7 +87,7 @@ pub(crate) enum Failure {
 
 /// What one watcher received, over all of its connections.
 #[derive(Clone, Debug)]
-pub(crate) struct Watch {
+pub struct Watch {
     pub(crate) keys: Range<Bytes>,
     /// The revision after which it started.
     pub(crate) after: i64,
@@ -128,6 +140,6 @@ pub(crate) fn all_keys() -> Range<Bytes> {
 }
 
 /// Returns the key with which a lease waits for the lock or holds it.
-pub(crate) fn lock_key(lease: i64) -> Bytes {
+pub fn lock_key(lease: i64) -> Bytes {
     format!("{LOCK_NAME}/{lease:x}").into()
 }

@@ -3,6 +3,7 @@
 use std::ops::Range;
 
 use bytes::Bytes;
+use quorate_etcd::core::error::{Code, Error};
 use quorate_etcd::pb::compare::{CompareTarget, TargetUnion};
 use quorate_etcd::pb::{self, request_op::Request, response_op::Response};
 
@@ -10,7 +11,7 @@ use super::history::{Failure, Reply, Step, Txn, only};
 
 impl Txn {
     /// Returns the request. A single step without a guard uses its own RPC.
-    pub(crate) fn encode(&self) -> Request {
+    pub fn encode(&self) -> Request {
         if let (None, [step]) = (&self.guard, &self.steps[..]) {
             return step.encode();
         }
@@ -56,15 +57,18 @@ pub(super) fn encode_range(keys: Range<Bytes>) -> (Bytes, Bytes) {
 }
 
 impl Reply {
-    pub(crate) fn from_header(header: Option<pb::ResponseHeader>) -> Self {
+    /// Converts a response that has only a header.
+    pub fn from_header(header: Option<pb::ResponseHeader>) -> Self {
         Self { revision: header.unwrap_or_default().revision, ..Self::default() }
     }
 
-    pub(crate) fn from_keep_alive(response: &pb::LeaseKeepAliveResponse) -> Result<Self, Failure> {
+    /// Converts the response to a renewal.
+    pub fn from_keep_alive(response: &pb::LeaseKeepAliveResponse) -> Result<Self, Failure> {
         if response.ttl > 0 { Ok(Self::default()) } else { Err(Failure::LeaseNotFound) }
     }
 
-    pub(crate) fn from_kv(response: Response) -> Self {
+    /// Converts the response to a KV request.
+    pub fn from_kv(response: Response) -> Self {
         let (header, count, found) = match response {
             Response::ResponseRange(it) => (it.header, it.count, it.kvs),
             Response::ResponsePut(it) => {
@@ -78,5 +82,19 @@ impl Reply {
             }
         };
         Self { found: vec![(found, count)], ..Self::from_header(header) }
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let text = format!("{error:?}");
+        match error.code() {
+            _ if error.is_undetermined() => Self::Unknown(text),
+            _ if error == Error::Compacted => Self::Compacted,
+            Code::NotFound => Self::LeaseNotFound,
+            // The Lock service reports its errors as `Unknown`.
+            Code::Unavailable | Code::ResourceExhausted | Code::Unknown => Self::Refused(text),
+            _ => Self::Unexpected(text),
+        }
     }
 }

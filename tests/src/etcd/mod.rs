@@ -11,10 +11,8 @@ mod model;
 mod watcher;
 mod workload;
 
-pub use check::Coverage;
-pub(crate) use check::check;
+pub use check::{Coverage, check};
 pub use grpc::{GrpcLoad, split_or_merge};
-pub(crate) use history::{Failure, History, LOCK_NAME, Reply, Request, Step, Txn, lock_key};
-pub(crate) use model::Log;
-pub use workload::{Activity, Workload};
-pub(crate) use workload::{Endpoints, WatchResponses, region_boundaries};
+pub use history::{Call, Failure, History, LOCK_NAME, Reply, Request, Step, Txn, Watch, lock_key};
+pub use model::Log;
+pub use workload::{Activity, Endpoints, WatchResponses, Workload, region_boundaries};

@@ -15,7 +15,7 @@ static EMPTY: State = State::new();
 
 /// The state after each revision that changed a key.
 #[derive(Clone, Debug)]
-pub(crate) struct Log {
+pub struct Log {
     pub(super) states: BTreeMap<i64, State>,
     /// The revision up to which the log is complete.
     pub(super) end: i64,
@@ -23,7 +23,7 @@ pub(crate) struct Log {
 
 impl Log {
     /// Builds the log from all changes up to `end`, in any order. A deletion has version zero.
-    pub(crate) fn new(changes: impl Iterator<Item = KeyValue>, end: i64) -> Self {
+    pub fn new(changes: impl Iterator<Item = KeyValue>, end: i64) -> Self {
         let mut changes: Vec<KeyValue> = changes.filter(|it| it.mod_revision <= end).collect();
         changes.sort_by_key(|change| change.mod_revision);
         let (mut states, mut state) = (BTreeMap::new(), State::new());

@@ -29,15 +29,22 @@ const CALL_TIMEOUT_MS: u64 = 4_000;
 const KEEP_ALIVE_MS: u64 = 600;
 const WATCHERS: usize = 3;
 
-pub(crate) type WatchResponses = BoxStream<'static, Result<WatchResponse, Failure>>;
+/// The responses on one watch stream.
+pub type WatchResponses = BoxStream<'static, Result<WatchResponse, Failure>>;
 
 /// The gateways, the clock and the randomness of a workload.
-pub(crate) trait Endpoints: Send + Sync {
+pub trait Endpoints: Send + Sync {
+    /// Returns the number of gateways.
     fn count(&self) -> usize;
+    /// Returns the time since the start.
     fn now(&self) -> Duration;
+    /// Returns a random number in `0..end`.
     fn random_below(&self, end: u64) -> u64;
+    /// Waits for `ms` milliseconds.
     fn sleep(&self, ms: u64) -> BoxFuture<'_, ()>;
+    /// Sends a request to a gateway.
     fn call(&self, gateway: usize, request: Request) -> BoxFuture<'_, Result<Reply, Failure>>;
+    /// Opens a watch stream to a gateway.
     fn watch(&self, gateway: usize, requests: UnboundedReceiver<WatchRequest>) -> WatchResponses;
 }
 
@@ -64,7 +71,8 @@ impl Activity {
 /// All clients, and their history.
 pub struct Workload {
     pub(super) endpoints: Box<dyn Endpoints>,
-    pub(crate) history: Mutex<History>,
+    /// What the clients have sent and received.
+    pub history: Mutex<History>,
     successes: Mutex<BTreeMap<Activity, u64>>,
     /// The revision that each watcher has reached.
     pub(super) positions: [AtomicI64; WATCHERS],
@@ -74,7 +82,7 @@ pub struct Workload {
 }
 
 /// Returns region boundaries between the workload's keys, and between the gateways' own records.
-pub(crate) fn region_boundaries() -> Vec<Bytes> {
+pub fn region_boundaries() -> Vec<Bytes> {
     let data = (0..KEYS).map(key).chain([LOCK_NAME.into(), format!("{LOCK_NAME}/4").into()]);
     let records = [layout::grants(), layout::renewals(), layout::indexes()].map(|it| it.start);
     let stored = data.map(|key| layout::data_key(&key)).chain(records);
@@ -86,14 +94,15 @@ fn key(number: u64) -> Bytes {
 }
 
 impl Workload {
-    pub(crate) fn new(endpoints: impl Endpoints + 'static) -> Self {
+    /// Creates the clients, which start in [`Self::run`].
+    pub fn new(endpoints: impl Endpoints + 'static) -> Self {
         let (history, successes, positions, last_id, is_stopped) = Default::default();
         Self { endpoints: Box::new(endpoints), history, successes, positions, last_id, is_stopped }
     }
 
     /// Runs the clients on an empty key space until [`Self::stop`]. Then waits until all leases have
     /// expired and all watchers have caught up, and returns the last revision that was read.
-    pub(crate) async fn run(&self) -> i64 {
+    pub async fn run(&self) -> i64 {
         let first = self.client().list_without_leases().await;
         let watchers: Vec<_> =
             (0..WATCHERS).map(|it| Watcher::new(self, it, first).run()).collect();
@@ -115,7 +124,8 @@ impl Workload {
         }
     }
 
-    pub(crate) fn stop(&self) {
+    /// Makes the clients finish.
+    pub fn stop(&self) {
         self.is_stopped.store(true, Relaxed);
     }
 
@@ -128,7 +138,7 @@ impl Workload {
     }
 
     /// Waits until each gateway has accepted a write.
-    pub(crate) async fn write_through_each_gateway(&self) {
+    pub async fn write_through_each_gateway(&self) {
         for gateway in 0..self.endpoints.count() {
             let client = || Client { load: self, gateway };
             while client().call(Request::Kv(self.put(0, 0).into())).await.is_err() {

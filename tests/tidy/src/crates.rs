@@ -3,59 +3,46 @@
 /// Each crate, with the workspace crates that it may depend on.
 pub const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("proto", &[]),
-    ("wire", &["proto"]),
-    ("engine", &["proto"]),
-    ("server", &["proto", "wire"]),
-    ("consensus", &["engine", "proto", "server", "wire"]),
+    ("common/wire", &["proto"]),
+    ("common/engine", &["proto"]),
+    ("common/server", &["proto", "wire"]),
+    ("common/consensus", &["engine", "proto", "server", "wire"]),
     ("client", &["proto", "wire"]),
     ("etcd", &["client", "proto", "server", "wire"]),
     ("placement", &["consensus", "engine", "proto", "server", "wire"]),
     ("store", &["client", "consensus", "engine", "proto", "server", "wire"]),
     (
-        "commands",
-        &[
-            "client",
-            "consensus",
-            "engine",
-            "etcd",
-            "placement",
-            "proto",
-            "server",
-            "store",
-            "tidy",
-            "wire",
-        ],
+        "cli/commands",
+        &["client", "consensus", "engine", "etcd", "placement", "proto", "server", "store", "wire"],
     ),
-    ("workloads", &["client", "commands", "etcd", "placement", "proto"]),
-    ("cli", &["client", "commands", "placement", "proto", "server", "store", "tidy", "workloads"]),
+    ("cli/workloads", &["client", "commands", "etcd", "placement", "proto"]),
+    ("cli", &["client", "commands", "placement", "proto", "server", "store", "workloads"]),
+    ("tests", &["client", "consensus", "engine", "etcd", "placement", "proto", "store", "wire"]),
+    ("tests/process", &["client", "engine", "etcd", "proto", "tests", "wire", "workloads"]),
     (
-        "tests",
-        &[
-            "cli",
-            "client",
-            "consensus",
-            "engine",
-            "etcd",
-            "placement",
-            "proto",
-            "store",
-            "tidy",
-            "wire",
-        ],
+        "tests/simulator",
+        &["client", "consensus", "engine", "etcd", "placement", "proto", "store", "tests", "wire"],
     ),
-    ("tests/process", &["client", "engine", "etcd", "proto", "tests", "wire"]),
+    ("tests/support", &["client", "engine", "proto"]),
     ("tests/tidy", &[]),
 ];
+
+/// The crates that the tests of any crate may use.
+const FOR_TESTS: [&str; 2] = ["test-support", "tidy"];
 
 /// Checks that the manifest of the crate in `dir` has only allowed dependencies.
 pub fn check_dependencies(dir: &str, manifest: &str) -> Result<(), String> {
     let Some((_, allowed)) = ALLOWED_DEPENDENCIES.iter().find(|(name, _)| *name == dir) else {
         return Err("has no allowed dependencies listed in tests/tidy/src/crates.rs".to_owned());
     };
+    let mut is_for_tests = false;
     for line in manifest.lines() {
+        if line.starts_with('[') {
+            is_for_tests = line == "[dev-dependencies]";
+        }
         let Some(name) = line.trim().strip_prefix("quorate-") else { continue };
-        let name: String = name.chars().take_while(char::is_ascii_alphanumeric).collect();
-        if !allowed.contains(&name.as_str()) {
+        let name = name.split(['.', ' ', '=']).next().unwrap_or(name);
+        if !(allowed.contains(&name) || is_for_tests && FOR_TESTS.contains(&name)) {
             return Err(format!("uses {name}, but may use only {allowed:?}"));
         }
     }
@@ -74,6 +61,9 @@ mod tests {
         assert!(check_dependencies("placement", &uses("store")).is_err());
         assert!(check_dependencies("placement", &uses("client")).is_err());
         assert!(check_dependencies("client", &uses("consensus")).is_err());
+        assert!(check_dependencies("client", &uses("test-support")).is_err());
+        let for_tests = uses("test-support").replace("[dep", "[dev-dep");
+        assert!(check_dependencies("client", &for_tests).is_ok());
         assert!(check_dependencies("elsewhere", "").is_err());
     }
 }

@@ -102,7 +102,7 @@ pub fn imports_point_down(path: &str, text: &str) -> Result<(), String> {
 
 /// Returns the module path of a file or directory in `CRATE/src`.
 fn module_of(path: &str) -> Vec<&str> {
-    let names = path.trim_end_matches(".rs").split('/').skip(2);
+    let names = path.trim_end_matches(".rs").split('/').skip_while(|name| *name != "src").skip(1);
     names.filter(|name| !["", "mod", "lib"].contains(name)).collect()
 }
 

@@ -21,10 +21,10 @@ const BANNED_IN_CORES: [(&str, &str); 14] = [
 
 /// The parts of `consensus` and `engine` that may do IO (threads, sockets and disks).
 const SHELLS: [&str; 4] = [
-    "consensus/src/shell/",
-    "engine/src/durable.rs",
-    "engine/src/rocks/",
-    "engine/src/writeback.rs",
+    "common/consensus/src/shell/",
+    "common/engine/src/durable.rs",
+    "common/engine/src/rocks/",
+    "common/engine/src/writeback.rs",
 ];
 
 /// The parts of `client/src` that may do IO. The rest reaches the outside only through `io.rs`.
@@ -52,7 +52,7 @@ pub fn is_core(path: &str) -> bool {
             && !CLIENT_SHELLS.iter().any(|shell| file.starts_with(shell));
     }
     path.contains("/src/core/")
-        || ((path.starts_with("consensus/src/") || path.starts_with("engine/src/"))
+        || ((path.starts_with("common/consensus/src/") || path.starts_with("common/engine/src/"))
             && !SHELLS.iter().any(|shell| path.starts_with(shell)))
 }
 
@@ -99,10 +99,10 @@ mod tests {
     #[test]
     fn cores_are_distinguished_from_shells() {
         assert!(is_core("store/src/core/applier/mod.rs"));
-        assert!(is_core("consensus/src/multi_raft/mod.rs"));
-        assert!(!is_core("consensus/src/shell/mod.rs"));
-        assert!(is_core("engine/src/memory/mod.rs"));
-        assert!(!is_core("engine/src/rocks/mod.rs"));
+        assert!(is_core("common/consensus/src/multi_raft/mod.rs"));
+        assert!(!is_core("common/consensus/src/shell/mod.rs"));
+        assert!(is_core("common/engine/src/memory/mod.rs"));
+        assert!(!is_core("common/engine/src/rocks/mod.rs"));
         assert!(!is_core("store/src/shell/run/mod.rs"));
         assert!(is_core("client/src/txn/resolve.rs"));
         assert!(!is_core("client/src/transport/lane/mod.rs"));

@@ -32,7 +32,7 @@ struct Checker<'a> {
 }
 
 /// Returns the first violation, if there is one. All calls must have ended by the end of the log.
-pub(crate) fn check(history: &History, log: &Log) -> Result<Coverage, String> {
+pub fn check(history: &History, log: &Log) -> Result<Coverage, String> {
     let (real_time, leases) = (RealTime::new(history), Leases::new(history, log));
     let mut checker = Checker { history, log, real_time, leases, coverage: Coverage::new() };
     history.watches.iter().try_for_each(|watch| checker.check_watch(watch))?;

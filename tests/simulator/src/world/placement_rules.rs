@@ -1,0 +1,143 @@
+//! Changes of the placement rules and scatter requests, and the check that a converged cluster
+//! obeys its rules and spreads its voters over zones.
+//!
+//! The check has its own model of the rules, so that it does not rely on placement's matching.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use quorate_placement::core::changes::lifecycle::MemberIntent;
+use quorate_placement::core::replicated::settings::RULES;
+use quorate_proto::{KeyRange, Region, Role, StoreId};
+
+use super::World;
+use super::store_removal::round_down_to_odd;
+use crate::messages::PdRequest;
+
+/// The keys that the rules cover.
+const START: &str = "k001";
+const END: &str = "k020";
+
+fn ruled_range() -> KeyRange {
+    KeyRange { start: Bytes::from(START), end: Bytes::from(END) }
+}
+
+/// The rules for the keys from [`START`] to [`END`].
+#[derive(Debug, Clone, Copy)]
+struct RangeRules {
+    voters: usize,
+    /// A zone in which there must be no voter.
+    barred_zone: Option<u64>,
+    learners: usize,
+}
+
+const CHOICES: [RangeRules; 5] = [
+    RangeRules { voters: 3, barred_zone: None, learners: 1 },
+    RangeRules { voters: 3, barred_zone: Some(0), learners: 0 },
+    RangeRules { voters: 3, barred_zone: Some(1), learners: 1 },
+    RangeRules { voters: 3, barred_zone: None, learners: 0 },
+    RangeRules { voters: 5, barred_zone: None, learners: 0 },
+];
+
+impl RangeRules {
+    fn text(self) -> String {
+        let range = format!("from {START:?} to {END:?}");
+        let mut text = format!("{} voters {range}", self.voters);
+        text.extend(self.barred_zone.map(|zone| format!(" where zone!=z{zone}")));
+        text.extend((self.learners > 0).then(|| format!("; {} learners {range}", self.learners)));
+        text
+    }
+}
+
+impl World {
+    /// Replaces or removes the placement rules.
+    pub(super) fn change_rules(&mut self) {
+        let rules = CHOICES.get(self.draw((0, CHOICES.len() as u64)) as usize);
+        let text = rules.map(|rules| rules.text()).unwrap_or_default();
+        self.ask_placement(&PdRequest::ChangeSetting(RULES, text));
+    }
+
+    /// Asks placement to scatter all regions, in one of two groups.
+    pub(super) fn scatter_regions(&mut self) {
+        let regions = self.cx.checks.regions().map(|region| region.id.0).collect();
+        let group = self.one_of(&["a", "b"]);
+        self.ask_placement(&PdRequest::Scatter { regions, group });
+    }
+
+    fn current_rules(&self) -> Option<RangeRules> {
+        let text = self.placement_state()?.settings().text(RULES);
+        CHOICES.into_iter().find(|rules| !text.is_empty() && rules.text() == text)
+    }
+
+    fn zone_of(&self, store: StoreId) -> Option<u64> {
+        self.cx.settings.zone(self.cx.data_ids.get(&store.into()).copied().unwrap_or(store.0))
+    }
+
+    /// Returns the stores in service that may hold a voter.
+    fn voter_stores(&self, rules: RangeRules) -> Vec<StoreId> {
+        let mut stores = self.usable_stores();
+        stores.retain(|it| rules.barred_zone.is_none() || self.zone_of(*it) != rules.barred_zone);
+        stores
+    }
+
+    /// Returns the rules that apply at a region's first key.
+    fn rules_of(&self, region: &Region) -> RangeRules {
+        self.current_rules().filter(|_| ruled_range().contains(&region.range.start)).unwrap_or_else(
+            || {
+                let possible = (self.cx.settings.replicas as usize).min(self.usable_stores().len());
+                RangeRules { voters: round_down_to_odd(possible), barred_zone: None, learners: 0 }
+            },
+        )
+    }
+
+    /// Returns whether the rules cannot be met without another store.
+    pub(super) fn rules_need_a_store(&self) -> bool {
+        let Some(leader) = self.placement_leader_state() else { return false };
+        self.cx.checks.regions().any(|region| {
+            let rules = self.rules_of(region);
+            // Placement never promotes a learner while a rule or a user wants it as one.
+            let mut stores = self.voter_stores(rules);
+            for record in leader.lifecycles().of(region.id) {
+                stores.retain(|it| {
+                    record.intent != MemberIntent::Learn || record.node != (*it).into()
+                });
+            }
+            stores.len() < rules.voters
+                || self.usable_stores().len() < rules.voters + rules.learners
+        })
+    }
+
+    /// Describes how a region's replicas depart from the rules, if they do.
+    pub(super) fn rule_problem(&self, region: &Region) -> Option<String> {
+        if self.cx.settings.down_ms == 0 {
+            return None;
+        }
+        let (id, peers) = (region.id, &region.peers);
+        let ruled = ruled_range();
+        if self.current_rules().is_some()
+            && ruled.overlaps(&region.range)
+            && !ruled.covers(&region.range)
+        {
+            return Some(format!("{id} spans the boundary of a placement rule"));
+        }
+        let rules = self.rules_of(region);
+        let voters = peers.iter().filter(|peer| peer.role == Role::Voter);
+        let voters: Vec<StoreId> = voters.map(|peer| peer.store).collect();
+        let (allowed, learners) = (self.voter_stores(rules), peers.len() - voters.len());
+        let zones = |stores: &[StoreId]| {
+            stores.iter().map(|store| self.zone_of(*store)).collect::<BTreeSet<_>>().len()
+        };
+        let expected = if voters.len() != rules.voters {
+            format!("{} voters", rules.voters)
+        } else if voters.iter().any(|store| !allowed.contains(store)) {
+            format!("voters only on {allowed:?}")
+        } else if learners < rules.learners {
+            format!("{} learners", rules.learners)
+        } else if learners == 0 && zones(&voters) < zones(&allowed).min(rules.voters) {
+            "voters in more zones".to_owned()
+        } else {
+            return None;
+        };
+        Some(format!("{id} has peers {peers:?}; expected {expected}{}", self.last_decision(id)))
+    }
+}

@@ -1,0 +1,53 @@
+//! What the tests of all crates share: clusters of real processes, fault injection, ports and waits.
+//!
+//! A test starts a [`Cluster`] in its own directory, on free ports. Every placement member and
+//! store is a `quorate` child process that the test can kill, pause, terminate and restart.
+//! A [`VoterMonitor`] polls all regions and records any configuration with an even number of
+//! voters.
+//!
+//! Invariants:
+//! - Child processes never outlive a test. `Drop` kills them; if the test binary is killed, Linux
+//!   does (each child is bound to a thread that lives as long as the binary).
+//! - Only child processes are signalled, through their own handle.
+//! - Tests wait for conditions instead of sleeping, and every wait has a timeout.
+//! - At most [`MAX_CLUSTERS`] clusters run at once, however many tests do.
+//!
+//! `tests/examples/faults` adds network faults and lost disk writes, which need root.
+
+mod background;
+mod build;
+mod cluster;
+mod copy;
+mod fake_dns;
+mod node;
+mod permit;
+mod ports;
+pub mod power;
+mod prefixes;
+pub mod preload;
+mod program;
+mod skip;
+pub mod spawner;
+mod stuck_disk;
+pub mod tikv;
+mod up;
+mod voter_monitor;
+mod wait;
+mod wall_clock;
+
+pub use background::BackgroundCommand;
+pub use build::{example, program};
+pub use cluster::{Cluster, ClusterShape};
+pub use copy::copy_dir;
+pub use fake_dns::FakeDns;
+pub use node::{HttpPage, TestProcess};
+pub use permit::{ClusterPermit, MAX_CLUSTERS};
+pub use ports::{free_pair, free_port, free_ports};
+pub use prefixes::{key_prefixes, split_keys};
+pub use program::{CommandOutput, finish_within, isolated, run, run_to_exit};
+pub use skip::skip;
+pub use stuck_disk::StuckDisk;
+pub use up::UpCluster;
+pub use voter_monitor::{VoterMonitor, VoterReport};
+pub use wait::{eventually, until};
+pub use wall_clock::WallClock;
