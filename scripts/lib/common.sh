@@ -91,10 +91,13 @@ set_up() {
     if ! command -v cargo >/dev/null; then
         fail "Rust is missing: install it from https://rustup.rs (1.88 or newer) and run this again"
     fi
+    # Not every configuration of rustup installs the compiler of rust-toolchain.toml by itself.
+    rustc --version >/dev/null 2>&1 || rustup toolchain install >&2 ||
+        fail "cannot install the compiler in rust-toolchain.toml: set RUSTUP_TOOLCHAIN to one of 'rustup toolchain list'"
     local version
     version="$(rustc --version | awk '{ split($2, part, "."); print part[1] * 1000 + part[2] }')"
     if [ "$version" -lt 1088 ]; then
-        fail "Rust is too old ($(rustc --version)): run 'rustup update', or install 1.88 or newer from https://rustup.rs"
+        fail "Rust is too old ($(rustc --version)): install 1.88 or newer from https://rustup.rs"
     fi
     if ! command -v c++ >/dev/null; then
         install_packages "a C++ compiler" g++
