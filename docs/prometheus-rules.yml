@@ -75,7 +75,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "{{ $labels.instance }} has replicas that differ from the others without a majority"
-          description: Nothing is rebuilt. `quorate status` names the regions; see docs/consistency.md.
+          description: Nothing is rebuilt. `quorate status` names the regions; see docs/damage.md.
 
       - alert: QuorateReplicaDiverged
         expr: increase(quorate_consistency_checks_total{verdict="divergent"}[1h]) > 0
@@ -264,7 +264,7 @@ groups:
         labels: { severity: critical }
         annotations:
           summary: "The backup stream on {{ $labels.instance }} is not running"
-          description: Restart it before the cluster drops the changes. See docs/backup.md.
+          description: Restart it before the cluster drops the changes. See docs/continuous-backup.md.
 
       - alert: QuorateBackupLags
         # The range keeps the alert active for a stream that restarts repeatedly.

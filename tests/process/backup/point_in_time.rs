@@ -274,12 +274,12 @@ async fn each_kind_of_gap_is_an_error_until_a_new_window_is_started() {
     backup(&cluster, STREAM).assert_fails(1, &["has a gap", "GC"]);
 }
 
-/// Checks that the stream exports a positive value for every backup metric that `docs/backup.md` or
-/// the alert rules name.
+/// Checks that the stream exports a positive value for every backup metric that
+/// `docs/continuous-backup.md` or the alert rules name.
 fn check_metrics(address: &str) {
     let texts = [
         include_str!("../../../docs/prometheus-rules.yml"),
-        include_str!("../../../docs/backup.md"),
+        include_str!("../../../docs/continuous-backup.md"),
     ];
     let words =
         texts.iter().flat_map(|text| text.split(|c: char| !c.is_alphanumeric() && c != '_'));
