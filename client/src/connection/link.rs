@@ -74,7 +74,7 @@ pub struct Connector {
     pub(crate) gateways: Gateways,
 }
 
-/// The relays of last resort, for a caller outside the cluster's network (ADR 93).
+/// The relays of last resort, for a caller outside the cluster's network (ADR 82).
 #[derive(Clone, Default)]
 pub(crate) struct Gateways {
     /// Addresses at which this caller reaches placement, such as a forwarded port.
