@@ -59,6 +59,7 @@ man_output="$("$program" man usr/share/man/man1 2>&1)" || fail "$man_output"
 gzip -9n usr/share/man/man1/*
 mkdir -p usr/share/doc
 cp -r --no-preserve=mode "$QUORATE_ROOT/docs" usr/share/doc/quorate
+cp --no-preserve=mode "$QUORATE_ROOT/CHANGELOG.md" usr/share/doc/quorate
 install -m644 "$QUORATE_ROOT/LICENSE" usr/share/doc/quorate/copyright
 
 install -Dm755 -t DEBIAN "$files"/{postinst,prerm,postrm}
