@@ -24,8 +24,9 @@
 #   --clients L   list of client counts (default "1 64 256")
 #   --workloads L list of workloads (default "put get"; for the part gateway, all of its own)
 #   --gateways N  number of gateways (default 3)
+#   --gateway-regions N  number of regions that hold the gateways' keys (default 1)
 #   --keys N      number of keys, of 16 B each (default 100000)
-#   --regions N   number of regions that hold them (default 100)
+#   --regions N   number of regions that hold them for the SDK (default 100)
 #   --value-size N  bytes per value (default 256)
 #   --sync-ms N   once the keys are loaded, delay every fsync of both systems by N ms
 #   --etcd P      compare with the etcd binary P

@@ -15,7 +15,7 @@ from statistics import median
 
 from cluster import Cluster, start_cluster
 from environment import ROOT, Environment, run, say, signal_all, wait_until
-from etcd import Etcd, start_gateways
+from etcd import Etcd, split_etcd_keys, start_gateways
 from options import ScriptParser
 from rounds import Rounds
 
@@ -42,6 +42,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
         slice_ms=None,
         sync_ms=None,
         gateways=3,
+        gateway_regions=1,
     )
     for flag, default in (("--parts", None), ("--clients", "1 64 256"), ("--workloads", None)):
         parser.add_argument(flag, type=str.split, default=default)
@@ -62,6 +63,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
         (options.slice_ms and not 10 <= options.slice_ms <= 999, "--slice-ms takes a number from 10 to 999"),
         (not 100 <= options.keys < 10**12, "--keys takes a number from 100"),
         (not 1 <= options.regions <= options.keys, "--regions takes a number from 1 to that of --keys"),
+        (options.gateway_regions > options.keys, "--gateway-regions takes a number from 1 to that of --keys"),
         (options.value_size >= 10**7, "--value-size takes a number of bytes"),
         (options.sync_ms and options.sync_ms > 9999, "--sync-ms takes a number from 1 to 9999"),
         (options.slice_ms and options.sync_ms, "--sync-ms excludes --slice-ms: delays would pass during pauses"),
@@ -257,6 +259,8 @@ class Comparison:
         with start_gateways(self.cluster, self.options.gateways) as (ours, _):
             ours = ours.with_flags(keys=self.options.keys, value_size=self.options.value_size)
             ours.prepare(load=True, verbose=True)
+            if self.options.gateway_regions > 1:
+                split_etcd_keys(self.cluster, self.options.keys, self.options.gateway_regions)
             # Each client gets a connection of its own.
             loads = {
                 "gateway": ours.with_flags(connections=math.ceil(64 / self.options.gateways)),

@@ -61,6 +61,12 @@ def start_gateways(cluster: Cluster, count: int) -> Iterator[tuple[Load, list[Se
         yield _load(cluster.environment, addresses, cluster.pids + [it.pid for it in gateways]), gateways
 
 
+def split_etcd_keys(cluster: Cluster, keys: int, regions: int) -> None:
+    """Spreads the generator's etcd keys evenly over regions, and waits for even leaders."""
+    # A gateway stores the key K at the transactional key __etcd/k/K.
+    cluster.prepare(target="transactions", prefix="__etcd/k/key", keys=keys, regions=regions, balanced=True)
+
+
 def _load(environment: Environment, endpoints: list[str], pids: list[int]) -> Load:
     target = {"target": "etcd", "endpoints": ",".join(endpoints), "pids": ",".join(map(str, pids))}
     return Load([environment.quorate], pids, target)
