@@ -1,10 +1,12 @@
 #!/usr/bin/env bash
 # Runs the checks and tests, and prints the time of each phase. Installs what is missing.
 #
-# By default: lints, unit and core tests, seed sweeps and process tests.
-#   --ci     also the tests that need root, a browser or other programs, the mutants, short forms
-#            of the compatibility suites and fault tests, and a rolling upgrade
-#   --full   also the long forms
+# By default: lints, a test of every guarantee and feature, and a few seeds of each sweep.
+#   --ci           all tests and seeds, including those that need root, a browser or other programs,
+#                  short forms of the compatibility suites and fault tests, and a rolling upgrade
+#   --full         also the long forms
+#   --only GROUP   only this group of phases; may be repeated. The groups are lints, cores,
+#                  simulator, processes and, with --ci, compatibility and faults
 #
 # Further arguments go to `cargo test --workspace`, which then runs instead of the phases.
 set -euo pipefail
@@ -15,39 +17,90 @@ set -euo pipefail
 
 previous_release=b549c41e
 mutant_tests=(mutants_are_noticed pinned_cases_show_their_bugs)
+main_sweep=seeds_violate_no_invariant
+cores="$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)"
 
-ci=false full=false
+ci=false full=false only=""
 while [ $# -gt 0 ]; do
     case "$1" in
     --ci) ci=true ;;
     --full) ci=true full=true ;;
-    -h | --help) sed -n '2,9s/^# \{0,1\}//p' "$0" && exit ;;
+    --only)
+        needs_value "$1" $#
+        shift
+        case "$1" in
+        lints | cores | simulator | processes | compatibility | faults) only+=" $1 " ;;
+        *) fail "unknown group '$1': see --help" ;;
+        esac
+        ;;
+    -h | --help) sed -n '2,11s/^# \{0,1\}//p' "$0" && exit ;;
     *) break ;;
     esac
     shift
 done
+if ! "$ci" && [[ "$only" =~ compatibility|faults ]]; then
+    fail "the group ${BASH_REMATCH[0]} needs --ci or --full"
+fi
 
-cargo_test() { cargo test --locked --workspace --no-fail-fast "$@"; }
+# Succeeds if this run includes one of these groups.
+runs() {
+    local group
+    for group in "$@"; do
+        case "$group" in compatibility | faults) "$ci" || continue ;; esac
+        [[ -n "$only" && "$only" != *" $group "* ]] || return 0
+    done
+    return 1
+}
 
+# The simulator runs only in the release profile.
+workspace=(--locked --workspace --exclude quorate-simulator)
+
+cargo_test() { cargo test "${workspace[@]}" --no-fail-fast "$@"; }
+
+# With quorate-cli selected too, the simulator shares the libraries of the program's build.
 simulator() { cargo test --locked --release -p quorate-simulator -p quorate-cli --test sim "$@"; }
 
-# Sorts the test targets into those that run servers, and so have timeouts, and those that only compute.
+# Sets the test harness's options for this tier: $tier selects the tests, and $waiting runs more of
+# them at once than there are cores, for those that mostly wait for servers.
+choose_tests() {
+    local name threads_per_core=2
+    tier=(--include-ignored)
+    if ! "$ci"; then
+        tier=(--exact) threads_per_core=3
+        while read -r name; do
+            tier+=(--skip "$name")
+        done < <(grep '^[a-z]' tests/ci-only.txt)
+    fi
+    waiting=(--test-threads "${RUST_TEST_THREADS:-$((threads_per_core * cores))}")
+}
+
+# Sorts the test targets into those that wait for servers or disks, and those that only compute.
 find_targets() {
     local file name
     loopback_targets=() core_targets=()
     for file in {*,*/*}/tests/{*.rs,*/main.rs}; do
         name="$(basename "${file%/main.rs}" .rs)"
         case "$name" in
-        sim) ;;
-        engine | node | scripted | shell) loopback_targets+=(--test "$name") ;;
+        sim | '*') ;;
+        engine | node | power_cuts | scripted | shell) loopback_targets+=(--test "$name") ;;
         *) core_targets+=(--test "$name") ;;
         esac
     done
 }
 
-# The process tests run the SDK's examples, and faults.sh runs the last one.
 build_tests() {
-    cargo build --locked --workspace --tests --example={counter,lease,configuration,booking,transfer,faults}
+    local targets=()
+    ! runs cores || targets+=(--lib --tests)
+    # The process tests run the SDK's examples.
+    ! runs processes || targets+=(--test process --example={counter,lease,configuration,booking,transfer})
+    ! runs faults || targets+=(--example faults)
+    cargo build "${workspace[@]}" "${targets[@]}"
+}
+
+process_tests() {
+    local elsewhere=()
+    ! "$ci" || elsewhere=(--skip disk:: --skip upgrade:: --skip crashed_clients::crashing_client)
+    cargo_test --test process -- "${tier[@]}" "${waiting[@]}" ${elsewhere[@]+"${elsewhere[@]}"}
 }
 
 root_tests() {
@@ -58,15 +111,20 @@ root_tests() {
     cargo_test ${runner[@]+"${runner[@]}"} --test process -- --include-ignored disk::
 }
 
-# These phases spend much of their time waiting for servers.
-server_phases() {
-    phase "unit and loopback tests" cargo_test --lib --bins "${loopback_targets[@]}"
-    if ! "$ci"; then
-        phase "process tests" cargo_test --test process
-        return
+seed_sweeps() {
+    local skip_mutants=("${mutant_tests[@]/#/--skip=}")
+    if "$ci" || [ -n "${QUORATE_SEEDS:-}" ]; then
+        simulator -- "${skip_mutants[@]}"
+    else
+        QUORATE_SEEDS=30 simulator -- "$main_sweep"
+        QUORATE_SEEDS=3 simulator -- "${skip_mutants[@]}" --skip "$main_sweep"
     fi
-    phase "process tests" cargo_test --test process -- --include-ignored \
-        --skip disk:: --skip upgrade:: --skip crashed_clients::crashing_client
+}
+
+# The three lanes run at the same time. The first two have timeouts, and mostly wait.
+cluster_lane() {
+    ! runs processes || phase "process tests" process_tests
+    runs compatibility || return 0
     if "$full"; then
         phase "compatibility suites" scripts/compat.sh
     else
@@ -74,68 +132,88 @@ server_phases() {
     fi
 }
 
-# These phases use the CPU time that the others leave. Those that lock the dev profile's build
-# directory come last, when the process tests have started.
-compute_phases() {
-    if "$ci"; then
-        phase "core tests" cargo_test "${core_targets[@]}" -- --include-ignored
-    else
-        phase "core tests" cargo_test "${core_targets[@]}"
+loopback_lane() {
+    runs cores || return 0
+    phase "unit and loopback tests" cargo_test --lib --bins "${loopback_targets[@]}" -- "${tier[@]}" "${waiting[@]}"
+}
+
+# This lane uses the CPU time that the others leave. The phases that lock the dev profile's build
+# directory come last, when the other lanes have started their tests.
+compute_lane() {
+    if runs lints; then
+        phase "format and script lints" lint_text
+        ! "$ci" || phase "Go and Python lints" lint_compat
+        ! "$ci" || phase "site and its links" scripts/docs.sh
     fi
-    phase "build the simulator" simulator --no-run
-    phase "seed sweeps" simulator -- "${mutant_tests[@]/#/--skip=}"
-    phase "clippy" lint_rust
-    phase "doc tests" cargo_test --doc
+    ! runs cores || phase "core tests" cargo_test "${core_targets[@]}" -- "${tier[@]}"
+    if runs simulator; then
+        phase "build the simulator" simulator --no-run
+        phase "seed sweeps" seed_sweeps
+    fi
+    ! runs lints || phase "clippy" lint_rust
     "$ci" || return 0
-    phase "build etcd" build_etcd
-    phase "fetch Kubernetes" scripts/kubernetes.sh --fetch
-    phase "rustdoc" env RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
-    phase "mutants" simulator -- "${mutant_tests[@]}"
-    phase "build the previous release" scripts/upgrade.sh --build-only "$previous_release"
+    ! runs cores || phase "doc tests" cargo_test --doc
+    ! runs compatibility || phase "build etcd" build_etcd
+    ! runs faults || phase "fetch Kubernetes" scripts/kubernetes.sh --fetch
+    ! runs lints || phase "rustdoc" env RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
+    ! runs simulator || phase "mutants" simulator -- "${mutant_tests[@]}"
+    ! runs compatibility || phase "build the previous release" scripts/upgrade.sh --build-only "$previous_release"
+}
+
+# These phases need the whole machine.
+last_phases() {
+    "$ci" || return 0
+    ! runs processes || phase "tests that need root" root_tests
+    if runs faults; then
+        phase "faults" scripts/faults.sh --quick
+        phase "Helm chart" scripts/kubernetes.sh --quick
+    fi
+    ! runs compatibility || phase "upgrade from the previous release" scripts/upgrade.sh "$previous_release"
+    "$full" || return 0
+    ! runs cores || QUORATE_TRIALS=100 phase "many power cuts" cargo_test --test power_cuts
+    if runs faults; then
+        phase "all faults" scripts/faults.sh
+        phase "all steps of the Helm chart" scripts/kubernetes.sh
+        phase "Kubernetes on Quorate" scripts/demo-kubernetes.sh
+    fi
+    if runs compatibility; then
+        phase "upgrade from the oldest release" scripts/upgrade.sh
+        phase "install from git" scripts/outside.sh
+    fi
 }
 
 set_up
 command -v openssl >/dev/null || install_packages "OpenSSL" openssl
-if "$ci"; then
+if "$ci" && runs processes; then
     set_up_browser
     set_up_s3
     set_up_prometheus
     set_up_packaging
-    set_up_go
-    set_up_java
 fi
+if "$ci" && runs lints compatibility faults; then
+    set_up_go
+fi
+! runs compatibility || set_up_java
 if [ $# -gt 0 ]; then
-    cargo_test "$@"
+    cargo test --locked --workspace --no-fail-fast "$@"
     exit
 fi
 
 begin_phases
 phase_row ok "$SECONDS" "set up"
-phase "format and script lints" lint_text
-if "$ci"; then
-    phase "Go and Python lints" lint_compat
+! runs processes compatibility faults || phase "build the program" build
+! runs cores processes faults || phase "build the tests" build_tests
+phases_passed || end_phases
+if runs processes compatibility faults; then
+    QUORATE_PROGRAM="$(realpath "$QUORATE")"
+    export QUORATE_PROGRAM QUORATE_EXAMPLES="$CARGO_TARGET_DIR/debug/examples"
 fi
-phases_passed || end_phases
-phase "build the program" build
-phase "build the tests" build_tests
-phases_passed || end_phases
-QUORATE_PROGRAM="$(realpath "$QUORATE")"
-export QUORATE_PROGRAM QUORATE_EXAMPLES="$CARGO_TARGET_DIR/debug/examples"
 
+choose_tests
 find_targets
-run_with_background server_phases compute_phases
-if "$ci"; then
-    phase "tests that need root" root_tests
-    phase "faults" scripts/faults.sh --quick
-    phase "Helm chart" scripts/kubernetes.sh --quick
-    phase "upgrade from the previous release" scripts/upgrade.sh "$previous_release"
-fi
-if "$full"; then
-    phase "many power cuts" env QUORATE_TRIALS=100 cargo test --locked --workspace --test power_cuts
-    phase "all faults" scripts/faults.sh
-    phase "all steps of the Helm chart" scripts/kubernetes.sh
-    phase "Kubernetes on Quorate" scripts/demo-kubernetes.sh
-    phase "upgrade from the oldest release" scripts/upgrade.sh
-    phase "install from git" scripts/outside.sh
-fi
+start_lane 0 loopback_lane
+start_lane 19 compute_lane
+cluster_lane
+wait_for_lanes
+last_phases
 end_phases

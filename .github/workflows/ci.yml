@@ -6,28 +6,66 @@ on:
   pull_request:
   schedule:
     - cron: "17 3 * * *"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
+env:
+  # The cache action keeps the dependencies' artifacts from this directory.
+  CARGO_TARGET_DIR: ${{ github.workspace }}/target
+
 jobs:
-  test:
+  program:
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/set-up
+        with:
+          cache: program
+      - run: scripts/cargo.sh build --locked --release -p quorate-cli --bin quorate
+      - uses: actions/upload-artifact@v4
+        with:
+          name: program
+          path: target/release/quorate
+          retention-days: 3
+
+  code:
+    name: ${{ matrix.group }}
+    strategy:
+      fail-fast: false
+      matrix:
+        group: [lints, cores, simulator]
+    runs-on: ubuntu-latest
+    timeout-minutes: 120
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/test
+        with:
+          group: ${{ matrix.group }}
+
+  clusters:
+    name: ${{ matrix.group }}
+    needs: program
+    strategy:
+      fail-fast: false
+      matrix:
+        group: [processes, compatibility, faults]
+    runs-on: ubuntu-latest
+    timeout-minutes: ${{ (github.event_name == 'push' || github.event_name == 'pull_request') && 90 || 360 }}
+    env:
+      QUORATE_PROGRAM: ${{ github.workspace }}/data/program/quorate
     steps:
       - uses: actions/checkout@v4
         with:
-          # The rolling upgrade builds the previous release.
+          # The rolling upgrades build earlier releases.
           fetch-depth: 0
-      - uses: actions/cache@v4
+      - uses: actions/download-artifact@v4
         with:
-          path: |
-            ~/.cache/quorate
-            ~/.cargo/registry
-          key: ${{ runner.os }}-${{ hashFiles('Cargo.lock') }}
-      - name: Draw fresh seeds for the nightly run
-        if: github.event_name == 'schedule'
-        run: |
-          echo "QUORATE_FIRST=$((GITHUB_RUN_NUMBER * 1000))" >>"$GITHUB_ENV"
-          echo "PROPTEST_RNG_SEED=$GITHUB_RUN_NUMBER" >>"$GITHUB_ENV"
-      - run: .ci/run
+          name: program
+          path: data/program
+      - run: chmod +x "$QUORATE_PROGRAM"
+      - uses: ./.github/actions/test
+        with:
+          group: ${{ matrix.group }}

@@ -43,20 +43,27 @@ phase() {
 
 phases_passed() { [ ! -e "$phase_logs/failed" ]; }
 
-# Runs the function $1, and meanwhile the function $2 at the lowest CPU priority.
-run_with_background() {
-    # A process group of its own lets an interrupted run end all of the background work.
+lanes=()
+
+# Runs the function $2 in the background, with the niceness $1.
+start_lane() {
+    # A process group of its own lets an interrupted run end all of the lane's work.
     set -m
     (
-        renice -n 19 -p "$(exec sh -c 'echo "$PPID"')" >/dev/null
+        [ "$1" -eq 0 ] || renice -n "$1" -p "$(exec sh -c 'echo "$PPID"')" >/dev/null
         "$2"
     ) &
-    background_group=$!
+    lanes+=("$!")
     set +m
-    trap 'kill -- "-$background_group" 2>/dev/null' EXIT
+    trap 'kill -- "${lanes[@]/#/-}" 2>/dev/null' EXIT
     trap 'exit 130' INT
-    "$1"
-    wait "$background_group"
+}
+
+wait_for_lanes() {
+    local lane
+    for lane in "${lanes[@]}"; do
+        wait "$lane"
+    done
     trap - EXIT INT
 }
 

@@ -10,7 +10,7 @@
 //!   does (each child is bound to a thread that lives as long as the binary).
 //! - Only child processes are signalled, through their own handle.
 //! - Tests wait for conditions instead of sleeping, and every wait has a timeout.
-//! - At most [`MAX_CLUSTERS`] clusters run at once, however many tests do.
+//! - A [`ClusterPermit`] limits the clusters per core, however many tests run at once.
 //!
 //! `tests/examples/faults` adds network faults and lost disk writes, which need root.
 
@@ -41,7 +41,7 @@ pub use cluster::{Cluster, ClusterShape};
 pub use copy::copy_dir;
 pub use fake_dns::FakeDns;
 pub use node::{HttpPage, TestProcess};
-pub use permit::{ClusterPermit, MAX_CLUSTERS};
+pub use permit::ClusterPermit;
 pub use ports::{free_pair, free_port, free_ports};
 pub use prefixes::{key_prefixes, split_keys};
 pub use program::{CommandOutput, finish_within, isolated, run, run_to_exit};

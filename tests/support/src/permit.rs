@@ -2,8 +2,8 @@
 
 use parking_lot::{Condvar, Mutex};
 
-/// Maximum number of concurrent clusters.
-pub const MAX_CLUSTERS: usize = 2;
+/// A cluster uses about a third of a core, because its test mostly waits.
+const CLUSTERS_PER_CORE: usize = 3;
 
 static RUNNING: Mutex<usize> = Mutex::new(0);
 static ENDED: Condvar = Condvar::new();
@@ -15,8 +15,9 @@ pub struct ClusterPermit(());
 impl ClusterPermit {
     /// Blocks until a permit is available.
     pub fn take() -> ClusterPermit {
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let mut running = RUNNING.lock();
-        while *running >= MAX_CLUSTERS {
+        while *running >= CLUSTERS_PER_CORE * cores {
             ENDED.wait(&mut running);
         }
         *running += 1;

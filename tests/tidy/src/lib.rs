@@ -10,6 +10,7 @@ pub mod layers;
 pub mod names;
 pub mod source;
 pub mod tables;
+pub mod tiers;
 
 use std::fs;
 use std::io;

@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use quorate_tidy::{Workspace, crates, docs, layers, source};
+use quorate_tidy::{Workspace, crates, docs, layers, source, tiers};
 
 /// Fails with all problems, not only the first.
 fn assert_none(problems: &[String]) {
@@ -102,4 +102,11 @@ fn scripts_can_be_run_and_stop_at_errors() {
     }
     assert_none(&problems);
     assert!(workspace.has(Path::new("scripts/test.sh")));
+}
+
+#[test]
+fn the_default_tier_tests_every_guarantee() {
+    let sources = Workspace::open().unwrap().texts("rs").unwrap();
+    let guarantees = include_str!("../../../docs/guarantees.md");
+    assert_none(&tiers::check_ci_only(include_str!("../../ci-only.txt"), guarantees, &sources));
 }
