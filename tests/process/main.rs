@@ -86,6 +86,7 @@ mod steps;
 mod terminal;
 mod timeouts;
 mod transactions;
+mod tutorial;
 mod up;
 mod upgrade;
 mod wire;
