@@ -58,12 +58,12 @@ lint_compat() {
         go -C go vet ./...
         etcd_go vet ./...
     )
-    "$COMPAT_VENV/bin/ruff" check --quiet --no-cache "$QUORATE_ROOT"/tests/{compat,bench,kubernetes}
-    "$COMPAT_VENV/bin/ruff" format --quiet --no-cache --diff "$QUORATE_ROOT"/tests/{compat,bench,kubernetes}
+    "$COMPAT_VENV/bin/ruff" check --quiet --no-cache "$QUORATE_ROOT"/tests/{compat,bench,docs,kubernetes}
+    "$COMPAT_VENV/bin/ruff" format --quiet --no-cache --diff "$QUORATE_ROOT"/tests/{compat,bench,docs,kubernetes}
     local examples=("$QUORATE_ROOT"/client/examples/*.py) config="$QUORATE_ROOT/tests/compat/ruff.toml"
     pip_install mypy 2.5.0
     "$COMPAT_VENV/bin/ruff" check --quiet --no-cache --config "$config" "${examples[@]}"
     "$COMPAT_VENV/bin/ruff" format --quiet --no-cache --config "$config" --diff "${examples[@]}"
     "$COMPAT_VENV/bin/mypy" --strict --ignore-missing-imports --cache-dir=/dev/null "${examples[@]}" \
-        "$QUORATE_ROOT"/tests/kubernetes/*.py
+        "$QUORATE_ROOT"/tests/{docs,kubernetes}/*.py
 }

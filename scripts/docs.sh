@@ -1,0 +1,41 @@
+#!/usr/bin/env bash
+# Builds the manual in docs/ as a searchable site, and checks it. Fails if a link or an anchor is
+# broken, or if a page is missing from docs/SUMMARY.md or from the README.md beside it. Links to
+# other sites are not followed. Prints the path of the front page.
+#
+#   scripts/docs.sh
+#
+# The site is written to book/ in the build directory, and needs no other files. Uses the mdbook
+# on the PATH, or else installs one into the cache.
+set -euo pipefail
+
+# shellcheck source=scripts/lib/common.sh
+. "$(dirname "$0")/lib/common.sh"
+
+MDBOOK_VERSION=0.5.2
+
+set_up_mdbook() {
+    local dir="$QUORATE_CACHE/mdbook-$MDBOOK_VERSION" conda
+    export PATH="$PATH:$dir/bin"
+    command -v mdbook >/dev/null && return
+    say "fetching mdBook $MDBOOK_VERSION"
+    mkdir -p "$QUORATE_CACHE"
+    rm -rf "$dir"
+    if conda="$(conda_client)"; then
+        "$conda" create --yes --quiet --prefix "$dir" --override-channels --channel conda-forge \
+            "mdbook=$MDBOOK_VERSION" >&2 && return
+        say "conda-forge's mdBook cannot be installed: building it"
+    fi
+    command -v cargo >/dev/null || fail "needs mdbook, micromamba or cargo on the PATH"
+    cargo install --locked --root "$dir" --version "$MDBOOK_VERSION" mdbook
+}
+
+case "$*" in
+"") ;;
+-h | --help) exec sed -n '2,/^set /s/^# \{0,1\}//p' "$0" ;;
+*) fail "takes no arguments: see --help" ;;
+esac
+
+set_up_mdbook
+command -v python3 >/dev/null || install_packages "Python" python3
+exec python3 -B "$QUORATE_ROOT/tests/docs/book.py" "$CARGO_TARGET_DIR/book"
