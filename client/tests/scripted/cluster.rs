@@ -71,6 +71,8 @@ pub(crate) struct State {
     pub(crate) unary_only: bool,
     /// If true, stores reject `BatchCommands` with `PermissionDenied`.
     pub(crate) denies_streams: bool,
+    /// If true, no request of a virtual client reaches a store.
+    pub(crate) stores_are_unreachable: bool,
     /// The addresses of placement's members, and the index of their leader.
     pub(crate) members: Vec<String>,
     pub(crate) leader_index: usize,
@@ -152,7 +154,8 @@ impl MockCluster {
         Self::with_members(split_keys, 1)
     }
 
-    pub(crate) fn with_members(split_keys: &[&str], members: usize) -> Self {
+    /// Like [`MockCluster::new`], without servers: only a virtual client can use it.
+    pub(crate) fn without_servers(split_keys: &[&str]) -> Self {
         let state = Shared::default();
         let starts = [""].iter().chain(split_keys);
         let ends = split_keys.iter().chain([""].iter());
@@ -167,7 +170,11 @@ impl MockCluster {
                 .push(RegionWithLeader { region: region(at + 1, range, 1), leader });
         }
         state.lock().unwrap().cluster_id = CLUSTER;
-        let mut stores = BTreeMap::new();
+        Self { state, stores: BTreeMap::new(), members: Vec::new() }
+    }
+
+    pub(crate) fn with_members(split_keys: &[&str], members: usize) -> Self {
+        let Self { state, mut stores, .. } = Self::without_servers(split_keys);
         for id in (1..=3).map(StoreId) {
             let server = Server::start(|listener| store::serve(id, Arc::clone(&state), listener));
             state.lock().unwrap().addresses.insert(id, server.address.to_string());

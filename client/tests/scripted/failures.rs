@@ -12,17 +12,21 @@ use tokio::task::JoinHandle;
 use tonic::Code;
 
 use crate::{
-    NEVER,
+    NEVER, SHORT_DEADLINE,
     cluster::{Fault, MockCluster},
-    completed, expect_message,
+    completed,
     proxy::Proxy,
-    until, with_short_deadline,
+    until,
 };
 
 fn error(set: impl FnOnce(&mut errorpb::Error)) -> Fault {
     let mut error = errorpb::Error::default();
     set(&mut error);
     Fault::Refuse(error)
+}
+
+fn merging() -> Fault {
+    error(|e| e.proposal_in_merging_mode = Some(errorpb::ProposalInMergingMode::default()))
 }
 
 /// Elects `store` after `writer` has been refused many times, and checks that the write then needs
@@ -94,19 +98,15 @@ async fn many_operations_wait_for_one_election_together() {
     assert_eq!(cluster.state().applied, 65);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn timeout_names_the_missing_leader() {
-    let cluster = MockCluster::new(&[]);
-    let client = cluster.client().await;
+    let cluster = MockCluster::without_servers(&[]);
+    let client = cluster.virtual_client(ClientOptions::default());
     client.put("k", "1").await.unwrap();
     cluster.set_leader(1, None);
-    with_short_deadline(async |deadline| {
-        let error = client.with_deadline(deadline).put("k", "2").await.unwrap_err();
-        expect_message(&error, "no leader")?;
-        assert!(matches!(error, Error::Timeout { .. }) && error.is_retryable(), "{error}");
-        Ok(())
-    })
-    .await;
+    let error = client.with_deadline(SHORT_DEADLINE).put("k", "2").await.unwrap_err();
+    assert!(error.to_string().contains("no leader"), "{error}");
+    assert!(matches!(error, Error::Timeout { .. }) && error.is_retryable(), "{error}");
     let options =
         ReadOptions { deadline: Some(Duration::from_millis(50)), ..ReadOptions::default() };
     let error = client.get_with("k", options).await.unwrap_err();
@@ -179,8 +179,6 @@ async fn request_is_retried_during_a_merge() {
     let client = cluster.client().await;
     client.put("a", "1").await.unwrap();
     client.put("z", "1").await.unwrap();
-    let merging =
-        || error(|e| e.proposal_in_merging_mode = Some(errorpb::ProposalInMergingMode::default()));
     // The region is frozen for a while, then merged.
     let leader = client.locate("a").await.unwrap().leader.store;
     cluster.inject(leader.0, (0..6).map(|_| merging()));
@@ -192,15 +190,18 @@ async fn request_is_retried_during_a_merge() {
     assert_eq!(client.get("z").await.unwrap(), Some(Bytes::from("1")));
     let merged_route = client.locate("a").await.unwrap();
     assert_eq!(merged_route.region.id, client.locate("z").await.unwrap().region.id);
-    // If the region stays frozen, the write fails at its deadline.
-    cluster.inject(merged_route.leader.store.0, (0..10_000).map(|_| merging()));
-    with_short_deadline(async |deadline| {
-        let timed_out = client.with_deadline(deadline).put("a", "4").await.unwrap_err();
-        expect_message(&timed_out, "merged")?;
-        assert!(!timed_out.is_undetermined(), "{timed_out}");
-        Ok(())
-    })
-    .await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_write_to_a_region_that_stays_frozen_fails_at_its_deadline() {
+    let cluster = MockCluster::without_servers(&[]);
+    let client = cluster.virtual_client(ClientOptions::default());
+    client.put("a", "1").await.unwrap();
+    cluster.inject(1, (0..10_000).map(|_| merging()));
+    let error = client.with_deadline(SHORT_DEADLINE).put("a", "2").await.unwrap_err();
+    assert!(error.to_string().contains("merged"), "{error}");
+    assert!(matches!(error, Error::Timeout { .. }) && !error.is_undetermined(), "{error}");
+    assert_eq!(cluster.state().applied, 1);
 }
 
 #[tokio::test]

@@ -20,12 +20,15 @@ mod store;
 mod transactions;
 mod unresponsive;
 mod virtual_cluster;
+mod virtual_link;
 
-use std::error::Error;
 use std::time::Duration;
 
 /// A client timeout that no test outlasts, which shows that a result did not wait for it.
 const NEVER: Duration = Duration::from_secs(3_600);
+
+/// The deadline of an operation that must wait until it expires. Use it only in virtual time.
+const SHORT_DEADLINE: Duration = Duration::from_millis(400);
 
 /// Awaits `future`, and fails the test if it hangs.
 async fn completed<F: IntoFuture>(future: F) -> F::Output {
@@ -40,22 +43,4 @@ async fn until(condition: impl Fn() -> bool) {
         }
     })
     .await;
-}
-
-/// Runs a scenario in which an operation must wait until its deadline, which is the argument.
-///
-/// A scheduling delay can make a short deadline expire at another step, or during an attempt. The
-/// scenario returns the resulting error, and then runs with twice the deadline.
-async fn with_short_deadline(scenario: impl AsyncFn(Duration) -> Result<(), Box<dyn Error>>) {
-    let mut deadline = Duration::from_millis(400);
-    while let Err(error) = completed(scenario(deadline)).await {
-        assert!(deadline < Duration::from_secs(10), "{error}");
-        deadline *= 2;
-    }
-}
-
-/// Fails with the message of `error` unless it contains `text`.
-fn expect_message<E: Error>(error: &E, text: &str) -> Result<(), String> {
-    let message = error.to_string();
-    if message.contains(text) { Ok(()) } else { Err(message) }
 }

@@ -27,13 +27,13 @@ use crate::{
 };
 
 #[derive(Clone)]
-struct Store {
-    id: StoreId,
-    state: Shared,
+pub(crate) struct Store {
+    pub(crate) id: StoreId,
+    pub(crate) state: Shared,
 }
 
 /// The result of handling one request.
-enum Handled {
+pub(crate) enum Handled {
     Answer(ResponseCmd),
     Nothing,
     Failed(Status),
@@ -52,7 +52,7 @@ pub(crate) async fn serve(id: StoreId, state: Shared, listener: TcpListener) {
 }
 
 impl Store {
-    fn handle(&self, command: RequestCmd) -> Handled {
+    pub(crate) fn handle(&self, command: RequestCmd) -> Handled {
         let mut state = self.state.lock().unwrap();
         state.requests += 1;
         let next = state.faults.get_mut(&self.id).and_then(|faults| faults.pop_front());

@@ -9,8 +9,8 @@ use quorate_proto::wire::{
     tikvpb::batch_commands_request::request::Cmd as RequestCmd,
 };
 
+use crate::SHORT_DEADLINE;
 use crate::cluster::{Fault, MockCluster};
-use crate::with_short_deadline;
 
 /// One key in each region, given boundaries at `g` and `p`.
 const KEYS: [&str; 3] = ["a", "h", "q"];
@@ -44,6 +44,11 @@ async fn wait_until_unlocked(cluster: &MockCluster) {
         assert!(Instant::now() < until, "still locked: {:?}", cluster.state().mvcc.locked_keys());
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
+}
+
+#[track_caller]
+fn assert_blocked_by(error: &TxnError, start: u64) {
+    assert!(matches!(error, TxnError::Blocked { by, .. } if by.as_u64() == start), "{error}");
 }
 
 /// Leaves a dead client's locks on `keys`. The first key of `all` is the primary.
@@ -296,76 +301,55 @@ async fn locks_of_a_dead_client_are_resolved() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_secondary_without_its_primary_is_rolled_back_once_it_has_expired() {
-    with_short_deadline(async |deadline| {
-        let cluster = MockCluster::new(&["g", "p"]);
-        let client = cluster.client().await.with_deadline(deadline);
-        abandon(&cluster, &KEYS, &["h"], false);
-        let txn = client.begin().await?;
-        let error = txn.get("h").await.unwrap_err();
-        let TxnError::Blocked { .. } = error else { return Err(error.into()) };
-        cluster.state().clock_ms += 3_001;
-        assert_eq!(txn.get("h").await?, None);
-        wait_until_unlocked(&cluster).await;
-        Ok(())
-    })
-    .await;
+    let cluster = MockCluster::without_servers(&["g", "p"]);
+    let client = cluster.virtual_client(ClientOptions::default()).with_deadline(SHORT_DEADLINE);
+    let start = abandon(&cluster, &KEYS, &["h"], false);
+    let txn = client.begin().await.unwrap();
+    assert_blocked_by(&txn.get("h").await.unwrap_err(), start);
+    cluster.state().clock_ms += 3_001;
+    assert_eq!(txn.get("h").await.unwrap(), None);
+    wait_until_unlocked(&cluster).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn live_locks_block_writers_but_not_readers() {
-    let cluster = MockCluster::new(&["g", "p"]);
-    let client = cluster.client().await;
+    let cluster = MockCluster::without_servers(&["g", "p"]);
+    let client = cluster.virtual_client(ClientOptions::default());
     let start = abandon(&cluster, &KEYS, &KEYS, false);
     assert_eq!(all(&client).await, "");
-    with_short_deadline(async |deadline| {
-        let txn = client.with_deadline(deadline).begin().await?;
-        txn.put("h", "2").unwrap();
-        let error = txn.commit().await.unwrap_err();
-        let TxnError::Blocked { by, .. } = &error else { return Err(error.into()) };
-        assert_eq!(by.as_u64(), start);
-        Ok(())
-    })
-    .await;
+    let txn = client.with_deadline(SHORT_DEADLINE).begin().await.unwrap();
+    txn.put("h", "2").unwrap();
+    assert_blocked_by(&txn.commit().await.unwrap_err(), start);
     let locks = client.txn_locks("", "", 10).await.unwrap();
     let keys: Vec<_> = locks.iter().map(|lock| (lock.key.as_ref(), lock.expired)).collect();
     assert_eq!(keys, [(&b"a"[..], false), (b"h", false), (b"q", false)]);
     assert_eq!(client.txn_locks("b", "", 1).await.unwrap(), locks[1..2]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn only_an_unknown_outcome_is_undetermined() {
-    let mut cluster = MockCluster::new(&["g", "p"]);
-    let client = cluster.client_with(short_attempts()).await;
+    let cluster = MockCluster::without_servers(&["g", "p"]);
+    let client = cluster.virtual_client(short_attempts());
     write(&client, &KEYS, "1").await;
     wait_until_unlocked(&cluster).await;
     // The commit is applied, and then the store stops responding.
-    with_short_deadline(async |deadline| {
-        let txn = client.with_deadline(deadline).begin().await?;
-        txn.put("a", "2").unwrap();
-        cluster.inject(1, [Fault::ApplyAndReset]);
-        cluster.inject(1, std::iter::repeat_with(|| Fault::NoResponse).take(1_000));
-        let error = txn.commit().await.unwrap_err();
-        cluster.state().faults.clear();
-        if read(&client, "a").await.as_deref() != Some(b"2") {
-            return Err(error.into());
-        }
-        assert!(error.is_undetermined() && !error.is_retryable(), "{error}");
-        Ok(())
-    })
-    .await;
-    // The commit is never sent, because a read has found the connections closed.
-    [1, 2, 3].into_iter().for_each(|store| cluster.kill(store));
-    with_short_deadline(async |deadline| {
-        let txn = client.with_deadline(deadline).begin().await?;
-        txn.get("a").await.unwrap_err();
-        txn.put("a", "3").unwrap();
-        let error = txn.commit().await.unwrap_err();
-        assert!(!error.is_undetermined() && error.is_retryable(), "{error}");
-        Ok(())
-    })
-    .await;
+    let txn = client.with_deadline(SHORT_DEADLINE).begin().await.unwrap();
+    txn.put("a", "2").unwrap();
+    cluster.inject(1, [Fault::ApplyAndReset]);
+    cluster.inject(1, std::iter::repeat_with(|| Fault::NoResponse).take(1_000));
+    let error = txn.commit().await.unwrap_err();
+    assert!(error.is_undetermined() && !error.is_retryable(), "{error}");
+    cluster.state().faults.clear();
+    assert_eq!(read(&client, "a").await, Some(Bytes::from("2")));
+    // The commit is never sent.
+    cluster.state().stores_are_unreachable = true;
+    let txn = client.with_deadline(SHORT_DEADLINE).begin().await.unwrap();
+    txn.get("a").await.unwrap_err();
+    txn.put("a", "3").unwrap();
+    let error = txn.commit().await.unwrap_err();
+    assert!(!error.is_undetermined() && error.is_retryable(), "{error}");
 }
 
 #[tokio::test]
