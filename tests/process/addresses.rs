@@ -5,7 +5,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use quorate_test_support::{
-    ClusterPermit, FakeDns, TestProcess, free_port, isolated, program, run, run_to_exit, until,
+    ClusterPermit, FakeDns, TestProcess, free_port, isolated, members_flag, program, run,
+    run_to_exit, until,
 };
 
 use crate::RECOVERY_TIMEOUT;
@@ -47,7 +48,7 @@ fn serves_at(host: &str, dns: Option<&FakeDns>) {
             if page.status == 200 { Ok(()) } else { Err(page.body) }
         });
     };
-    let flags = [format!("--members=1={member}"), "--initial-stores=1".to_owned()];
+    let flags = [members_flag(&[&member]), "--initial-stores=1".to_owned()];
     let first = node("placement", 1, &member, &[&flags[..], &["--replicas=1".to_owned()]].concat());
     ready(&first);
     let second = free();

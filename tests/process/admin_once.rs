@@ -1,14 +1,10 @@
 //! Administrative changes are atomic, applied at most once, and report their outcome truthfully.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::{Client, ClientOptions, PlacementClient};
 use quorate_proto::wire::placement::SplitRegionRequest;
-use quorate_test_support::{Cluster, ClusterShape, TestProcess, eventually, run};
-use tokio::net::TcpListener;
-
-use crate::lossy_proxy::LossyProxy;
+use quorate_test_support::{Cluster, ClusterPermit, ClusterShape, TestProcess, eventually, run};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -19,14 +15,13 @@ async fn setting(placement: &PlacementClient, name: &str) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_change_whose_response_is_lost_is_applied_once() {
     const NAME: &str = "gc.retention_ms";
+    let _permit = tokio::task::spawn_blocking(ClusterPermit::take).await.unwrap();
     let home = tempfile::tempdir().unwrap();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let front = listener.local_addr().unwrap().to_string();
-    let flags = [&format!("--advertise={front}"), "--initial-stores=1", "--replicas=1"];
+    let flags = ["--initial-stores=1", "--replicas=1"];
     let mut member = TestProcess::new(home.path(), "placement", 1, flags.map(String::from).into());
+    let proxy = member.advertise_proxy();
+    let front = proxy.address();
     let mut store = TestProcess::new(home.path(), "store", 1, vec![format!("--placement={front}")]);
-    let proxy = Arc::new(LossyProxy::default());
-    tokio::spawn(Arc::clone(&proxy).serve(listener, member.address.clone()));
     member.start();
     store.start();
     store.wait_ready(TIMEOUT);

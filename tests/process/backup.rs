@@ -9,8 +9,6 @@ mod pruning;
 mod released;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
@@ -19,9 +17,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_client::{Client, Timestamp, Ttl};
 use quorate_test_support::{
-    BackgroundCommand, Cluster, ClusterShape, CommandOutput, eventually, free_port, isolated,
-    program, run_to_exit, until,
+    BackgroundCommand, Cluster, ClusterShape, CommandOutput, eventually, free_port, http, isolated,
+    program, run_to_exit, send_signal, until,
 };
+use rustix::process::Signal;
 use serde_json::Value;
 use tikv_client::{Config, RawClient, TransactionClient};
 
@@ -255,17 +254,16 @@ async fn first_of_two_concurrent_backups_wins() {
     let (mut slow, output_file) = (command(&cluster, SLOW_BACKUP), cluster.home().join("output"));
     slow.stdout(std::fs::File::create(&output_file).unwrap()).stderr(Stdio::inherit());
     let mut slow = BackgroundCommand::start(slow);
-    // SAFETY: the pid is that of a child process that has not been reaped yet.
-    let signal = |signal| assert_eq!(unsafe { libc::kill(slow.id().cast_signed(), signal) }, 0);
+    let signal = |signal| send_signal(slow.id(), signal);
     let (name, _) = wait_for_checkpoint(&cluster);
-    signal(libc::SIGSTOP);
+    signal(Signal::STOP);
     let quick = json(backup(&cluster, "create repo"));
     let manifest = || std::fs::read(repository.path().join(format!("backups/{name}"))).unwrap();
     let first = manifest();
     // The slow run has yet to read this key, so its manifest would differ. It must not replace the
     // first manifest, which a restore may be using.
     client.put("z", "later").await.unwrap();
-    signal(libc::SIGCONT);
+    signal(Signal::CONT);
     assert!(until("the slow backup has ended", TIMEOUT, || slow.exit_status()).success());
     let slow: Value = serde_json::from_slice(&std::fs::read(&output_file).unwrap()).unwrap();
     assert!(manifest() == first, "the manifest was replaced");
@@ -372,14 +370,11 @@ fn s3_server() -> (BackgroundCommand, String) {
         .stderr(Stdio::null());
     moto.env("AWS_EC2_METADATA_DISABLED", "true");
     let (server, address) = (BackgroundCommand::start(moto), format!("127.0.0.1:{port}"));
-    let mut socket = until("moto listens", TIMEOUT, || {
-        TcpStream::connect(&address).map_err(|error| error.to_string())
+    let socket = until("moto listens", TIMEOUT, || {
+        http::connect(&address, TIMEOUT).map_err(|error| error.to_string())
     });
-    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-    write!(socket, "PUT /vault HTTP/1.0\r\nHost: {address}\r\nContent-Length: 0\r\n\r\n").unwrap();
-    let mut response = String::new();
-    socket.read_to_string(&mut response).unwrap();
-    assert!(response.contains(" 200 "), "{response}");
+    let sent = http::send(socket, "PUT", Some(&address), "/vault", "");
+    assert_eq!(sent.and_then(http::read_status).unwrap(), 200);
     (server, format!("http://{address}"))
 }
 

@@ -10,7 +10,7 @@ use quorate_test_support::tikv::{
     RawGetRequest, RawGetResponse, RawPutRequest, RawPutResponse, TikvConnection,
 };
 use quorate_test_support::{
-    Cluster, ClusterShape, TestProcess, copy_dir, free_pair, free_port, run, until,
+    Cluster, ClusterShape, TestProcess, copy_dir, free_pair, free_port, members_flag, run, until,
 };
 
 use crate::RECOVERY_TIMEOUT;
@@ -97,7 +97,7 @@ async fn foreign_directories_are_refused_and_left_unchanged() {
 
     // Another cluster's placement, which has a cluster id before any store joins.
     let (address, status) = free_pair();
-    let members = vec![format!("--members=1={address}"), "--initial-stores=1".to_owned()];
+    let members = vec![members_flag(&[&address]), "--initial-stores=1".to_owned()];
     let mut other =
         TestProcess::at(cluster.home(), "placement", "other", (address, status), members);
     other.start();

@@ -4,6 +4,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use serde_json::{Value, json};
 
 use quorate_test_support::{eventually, free_port, spawner};
@@ -58,8 +59,7 @@ impl Browser {
         })
         .await;
         let mut flags = FLAGS.to_vec();
-        // SAFETY: geteuid has no memory effects.
-        if unsafe { libc::geteuid() } == 0 {
+        if geteuid().is_root() {
             // Chromium refuses to start as root without this flag.
             flags.push("--no-sandbox");
         }
@@ -144,8 +144,7 @@ impl Browser {
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // SAFETY: no memory effects; the group is that of our child, which was not waited for yet.
-        unsafe { libc::killpg(self.driver.id().cast_signed(), libc::SIGKILL) };
+        let _ = kill_process_group(Pid::from_child(&self.driver), Signal::KILL);
         let _ = self.driver.wait();
     }
 }

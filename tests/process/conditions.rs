@@ -82,6 +82,8 @@ async fn await_condition_state(
 
 #[cfg(target_os = "linux")]
 mod on_linux {
+    use quorate_test_support::pid;
+    use rustix::process::{Resource, Rlimit, prlimit};
     use std::net::TcpStream;
 
     use quorate_test_support::{ClusterShape, StuckDisk, WallClock};
@@ -100,12 +102,9 @@ mod on_linux {
         everything_is_suspended(&mut cluster).await;
     }
 
-    fn set_soft_limit(node: &TestProcess, rlim_cur: u64) {
-        let (pid, limit) = (node.pid().unwrap(), libc::rlimit { rlim_cur, rlim_max: HARD_LIMIT });
-        // SAFETY: the structure is only read. The pid is that of a child that was not waited for.
-        let status =
-            unsafe { libc::prlimit(pid as i32, libc::RLIMIT_NOFILE, &limit, std::ptr::null_mut()) };
-        assert_eq!(status, 0);
+    fn set_soft_limit(node: &TestProcess, soft: u64) {
+        let limit = Rlimit { current: Some(soft), maximum: Some(HARD_LIMIT) };
+        prlimit(node.pid().map(pid), Resource::Nofile, limit).unwrap();
     }
 
     async fn descriptors_run_out(cluster: &mut Cluster) {

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use quorate_proto::StoreId;
 use quorate_test_support::{
-    Cluster, ClusterShape, TestProcess, copy_dir, eventually, free_pair, program, until,
+    Cluster, ClusterShape, TestProcess, copy_dir, eventually, free_pair, members_flag, program,
+    until,
 };
 
 use crate::RECOVERY_TIMEOUT;
@@ -26,15 +27,11 @@ async fn a_copy_of_a_running_placement_member_refuses_to_start() {
         Cluster::start(ClusterShape { placements: 3, stores: 1, ..ClusterShape::default() }).await;
     let client = cluster.client().await;
     client.put("kept", "value").await.unwrap();
-    let members: Vec<String> = (1..)
-        .zip(cluster.placement_addresses())
-        .map(|(id, address)| format!("{id}={address}"))
-        .collect();
     let copy = cluster.home().join("copy");
     copy_running(&cluster.placements[1], &copy);
     let original_address = cluster.placements[1].address.clone();
     // Start the copy with the original member list, and with only its data directory.
-    for list in [vec![format!("--members={}", members.join(","))], Vec::new()] {
+    for list in [vec![members_flag(&cluster.placement_addresses())], Vec::new()] {
         let flags = [&list[..], &["--id=2".to_owned()]].concat();
         let mut duplicate =
             TestProcess::at(cluster.home(), "placement", "twin", free_pair(), flags);

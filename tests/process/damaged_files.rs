@@ -10,9 +10,10 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use quorate_proto::StoreId;
-use quorate_test_support::{Cluster, ClusterShape, TestProcess, copy_dir, eventually, until};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, copy_dir, eventually, pid, until};
 use rand::rngs::SmallRng;
 use rand::{Rng as _, SeedableRng as _};
+use rustix::process::{Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
 use crate::conditions::TIMEOUT;
 use crate::{retried, run_cli};
@@ -105,13 +106,9 @@ impl TrialCluster {
 }
 
 /// Returns true if that child process has exited. Does not reap it.
-fn has_ended(pid: u32) -> bool {
-    // SAFETY: `info` is plain data that outlives the call.
-    unsafe {
-        let mut info: libc::siginfo_t = std::mem::zeroed();
-        let flags = libc::WEXITED | libc::WNOHANG | libc::WNOWAIT;
-        libc::waitid(libc::P_PID, pid, &raw mut info, flags) == 0 && info.si_pid() != 0
-    }
+fn has_ended(id: u32) -> bool {
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    matches!(waitid(WaitId::Pid(pid(id)), options), Ok(Some(_)))
 }
 
 /// Reads all files of a data directory, skipping those that a running process removes meanwhile.
@@ -167,8 +164,8 @@ async fn no_damaged_file_causes_a_wrong_result_or_a_lost_write() {
         if victim.pid().is_some_and(|pid| !has_ended(pid)) && rng.random_bool(0.5) {
             victim.terminate();
         } else {
-            // SAFETY: the process is our child and has not been waited for.
-            unsafe { libc::kill(victim.pid().unwrap() as i32, libc::SIGKILL) };
+            // The process may have exited already.
+            let _ = kill_process(pid(victim.pid().unwrap()), Signal::KILL);
         }
         victim.wait_for_exit(TIMEOUT);
         let intact = tempfile::tempdir().unwrap();

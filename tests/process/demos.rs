@@ -7,8 +7,9 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use quorate_test_support::{
-    ClusterPermit, CommandOutput, finish_within, isolated, program, run, until,
+    ClusterPermit, CommandOutput, finish_within, isolated, program, run, send_signal, until,
 };
+use rustix::process::Signal;
 
 /// Timeout of a demo while other tests are running.
 const LIMIT: Duration = Duration::from_secs(420);
@@ -205,8 +206,7 @@ fn interrupt_demo(stores: usize) {
         let running = processes_of(&dir);
         if running.len() >= stores { Ok(()) } else { Err(format!("{running:?}")) }
     });
-    // SAFETY: the pid is that of a child process that has not been reaped yet.
-    assert_eq!(unsafe { libc::kill(child.id().cast_signed(), libc::SIGTERM) }, 0);
+    send_signal(child.id(), Signal::TERM);
     let output = child.wait_with_output().unwrap();
     let stdout = String::from_utf8_lossy(&output.stdout);
     println!("{stores} stores: {stdout}{}", String::from_utf8_lossy(&output.stderr));

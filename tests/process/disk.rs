@@ -16,6 +16,7 @@ use quorate_proto::StoreId;
 use quorate_test_support::{Cluster, ClusterShape, copy_dir, eventually, until};
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
+use rustix::mount::{MountFlags, UnmountFlags, unmount};
 
 use crate::conditions::{TIMEOUT, await_condition, await_condition_end, await_event, metric};
 use crate::etcd::session::{Session, call, next, put_request};
@@ -78,23 +79,14 @@ impl Disk {
 }
 
 fn mount(path: &Path) -> io::Result<()> {
-    let target = CString::new(path.to_str().unwrap()).unwrap();
     let options = CString::new(format!("size={DISK_MIB}m")).unwrap();
-    // SAFETY: all pointers are to NUL-terminated strings that outlive the call.
-    let done = unsafe {
-        let (kind, options) = (c"tmpfs".as_ptr(), options.as_ptr().cast());
-        libc::mount(kind, target.as_ptr(), kind, 0, options)
-    };
-    if done == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    Ok(rustix::mount::mount("tmpfs", path, "tmpfs", MountFlags::empty(), options.as_c_str())?)
 }
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        let target = CString::new(self.path.to_str().unwrap()).unwrap();
-        // SAFETY: the string is NUL-terminated and outlives the call.
-        let done = unsafe { libc::umount2(target.as_ptr(), libc::MNT_DETACH) };
-        if done != 0 {
-            eprintln!("{} stays mounted: {}", self.path.display(), io::Error::last_os_error());
+        if let Err(error) = unmount(&self.path, UnmountFlags::DETACH) {
+            eprintln!("{} stays mounted: {error}", self.path.display());
         }
     }
 }

@@ -4,8 +4,9 @@ use std::io::Read as _;
 use std::process::Command;
 
 use quorate_test_support::{
-    BackgroundCommand, Cluster, ClusterShape, isolated, preload, program, until,
+    BackgroundCommand, Cluster, ClusterShape, isolated, preload, program, send_signal, until,
 };
+use rustix::process::Signal;
 
 use crate::conditions::TIMEOUT;
 
@@ -47,7 +48,7 @@ async fn a_watch_exits_while_its_output_is_blocked() {
     command.args(["--placement", &cluster.placements[0].address]).stdout(writer);
     let mut watch = BackgroundCommand::start(command);
     reader.read_exact(&mut [0]).unwrap();
-    assert_eq!(unsafe { libc::kill(watch.id().cast_signed(), libc::SIGTERM) }, 0);
+    send_signal(watch.id(), Signal::TERM);
     let status = until("the watch exits", TIMEOUT, || watch.exit_status());
     assert!(status.success(), "{status}");
 }

@@ -7,7 +7,7 @@ use quorate_proto::tls::Dialer;
 use quorate_proto::{NodeId, StoreId};
 use quorate_test_support::{
     Cluster, ClusterPermit, ClusterShape, FakeDns, TestProcess, eventually, free_pair, free_port,
-    isolated, program, run_to_exit, until,
+    isolated, members_flag, program, run_to_exit, until,
 };
 use quorate_wire::health::{HealthCheckRequest, health_client::HealthClient};
 use quorate_wire::identity::{MISDIRECTED, Recipient};
@@ -170,9 +170,8 @@ async fn a_stopped_cluster_moves_to_other_addresses() {
         process.wait_for_exit(TIMEOUT);
     }
     let addresses = cluster.placement_addresses();
-    let list: Vec<String> = (1..).zip(&addresses).map(|(id, it)| format!("{id}={it}")).collect();
     for member in &mut cluster.placements {
-        member.replace_flag(&format!("--members={}", list.join(",")));
+        member.replace_flag(&members_flag(&addresses));
         member.start();
     }
     for store in &mut cluster.stores {

@@ -9,8 +9,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use quorate_test_support::{
-    ClusterPermit, CommandOutput, TestProcess, free_pair, free_ports, program, run, run_to_exit,
-    until,
+    ClusterPermit, CommandOutput, TestProcess, free_pair, free_ports, members_flag, program, run,
+    run_to_exit, until,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -86,7 +86,7 @@ impl Unit {
     fn lone_member(root: &Path) -> Self {
         let (mut process, (two, three)) =
             (TestProcess::new(root, "placement", 2, Vec::new()), free_pair());
-        process.replace_flag(&format!("--members=1={},2={two},3={three}", process.address));
+        process.replace_flag(&members_flag(&[&process.address, &two, &three]));
         Self::supervising(root, process)
     }
 

@@ -2,14 +2,17 @@
 
 use std::fs::File;
 use std::io::{self, Read, Write as _};
-use std::os::fd::{AsRawFd as _, FromRawFd as _, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
-use std::ptr::null_mut;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate_test_support::{Cluster, CommandOutput, isolated, program, until};
+use quorate_test_support::{Cluster, CommandOutput, isolated, program, send_signal, until};
+use rustix::fs::{Mode, OFlags, open};
+use rustix::process::{Signal, ioctl_tiocsctty, setsid};
+use rustix::pty::{grantpt, ptsname, unlockpt};
+use rustix::termios::{LocalModes, Winsize, tcgetattr, tcsetwinsize};
 
 use crate::RECOVERY_TIMEOUT;
 
@@ -57,22 +60,16 @@ impl InteractiveCommand {
     }
 
     pub(crate) fn on_terminal(cluster: &Cluster, line: &str) -> Self {
-        let mut ends = [0; 2];
-        let [ours, theirs] = &mut ends;
-        // SAFETY: both output pointers outlive the call, and the other arguments may be null.
-        assert_eq!(unsafe { libc::openpty(ours, theirs, null_mut(), null_mut(), null_mut()) }, 0);
-        // SAFETY: both are open and owned only here. Children do not inherit the clones.
-        let [ours, theirs] = ends.map(|end| unsafe { File::from_raw_fd(end) }.try_clone().unwrap());
+        // Without `CLOEXEC`, the children of other tests would keep the terminal open.
+        let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
+        let ours = File::from(open("/dev/ptmx", flags, Mode::empty()).unwrap());
+        grantpt(&ours).and_then(|()| unlockpt(&ours)).unwrap();
+        let theirs = open(ptsname(&ours, Vec::new()).unwrap(), flags, Mode::empty()).unwrap();
         resize(&ours, 120);
         let mut command = shell(cluster, &format!("exec {line} 2>&1"));
-        command.stdin(theirs.try_clone().unwrap()).stdout(theirs);
+        command.stdin(theirs.try_clone().unwrap()).stdout(theirs.try_clone().unwrap());
         // SAFETY: two system calls that are allowed between fork and exec.
-        unsafe {
-            command.pre_exec(|| {
-                let failed = libc::setsid() < 0 || libc::ioctl(0, libc::TIOCSCTTY as _, 0) < 0;
-                if failed { Err(io::Error::last_os_error()) } else { Ok(()) }
-            });
-        }
+        unsafe { command.pre_exec(move || Ok(setsid().and_then(|_| ioctl_tiocsctty(&theirs))?)) };
         Self::new(command.spawn().unwrap(), ours.try_clone().unwrap(), ours)
     }
 
@@ -113,9 +110,8 @@ impl InteractiveCommand {
         resize(&self.input, columns);
     }
 
-    pub(crate) fn signal(&mut self, signal: libc::c_int) -> &mut Self {
-        // SAFETY: our own child, which was not waited for yet.
-        assert_eq!(unsafe { libc::kill(self.child.id().try_into().unwrap(), signal) }, 0);
+    pub(crate) fn signal(&mut self, signal: Signal) -> &mut Self {
+        send_signal(self.child.id(), signal);
         self
     }
 
@@ -130,11 +126,8 @@ impl InteractiveCommand {
 
     /// Returns whether the terminal is in raw mode: no echo and no line buffering.
     pub(crate) fn is_raw(&self) -> bool {
-        // SAFETY: `termios` holds only integers, so all zeros is a valid value.
-        let mut modes: libc::termios = unsafe { std::mem::zeroed() };
-        // SAFETY: the descriptor is open, and `modes` outlives the call.
-        assert_eq!(unsafe { libc::tcgetattr(self.input.as_raw_fd(), &raw mut modes) }, 0);
-        modes.c_lflag & (libc::ECHO | libc::ICANON) == 0
+        let modes = tcgetattr(&self.input).unwrap().local_modes;
+        !modes.intersects(LocalModes::ECHO | LocalModes::ICANON)
     }
 }
 
@@ -147,7 +140,5 @@ impl Drop for InteractiveCommand {
 }
 
 fn resize(terminal: &File, ws_col: u16) {
-    let size = libc::winsize { ws_row: 24, ws_col, ws_xpixel: 0, ws_ypixel: 0 };
-    // SAFETY: the descriptor is open, and `size` outlives the call.
-    assert_eq!(unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCSWINSZ, &raw const size) }, 0);
+    tcsetwinsize(terminal, Winsize { ws_row: 24, ws_col, ws_xpixel: 0, ws_ypixel: 0 }).unwrap();
 }

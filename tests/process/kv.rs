@@ -5,6 +5,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 
 use quorate_test_support::{Cluster, ClusterShape};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::interactive::{InteractiveCommand, sh};
@@ -143,9 +144,9 @@ fn watch_resumes_from_its_revision(cluster: &Cluster) {
     );
     let event: Value = serde_json::from_str(&range.expect("\n")).unwrap();
     assert_eq!((&event["event"], &event["key"]), (&json!("put"), &json!("w/a")));
-    range.signal(libc::SIGKILL);
+    range.signal(Signal::KILL);
     kv(cluster, "put x 1", 0);
-    prefix.signal(libc::SIGINT).expect("--revision ");
+    prefix.signal(Signal::INT).expect("--revision ");
     assert_eq!(prefix.wait_for_exit(), Some(0));
 
     kv(cluster, "delete w/a", 0);

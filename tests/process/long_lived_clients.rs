@@ -96,7 +96,6 @@ fn outage_duration() -> Duration {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_lived_clients_survive_cluster_changes() {
-    let outage = outage_duration();
     let mut cluster = Cluster::start(ClusterShape::default()).await;
     // Shorten the store address cache's TTL from a minute to a second.
     let options = ClientOptions { address_ttl: Duration::from_secs(1), ..ClientOptions::default() };
@@ -104,6 +103,14 @@ async fn long_lived_clients_survive_cluster_changes() {
     let tikv = CachingClient::new(cluster.placement_addresses());
     let mut clients = Clients { sdk, tikv };
     clients.write_and_read("one region").await;
+    // Each step runs on the caches that the earlier ones have left in the clients and stores.
+    split_and_merge(&mut cluster, &mut clients).await;
+    restart_all_processes(&mut cluster, &mut clients).await;
+    move_placement(&mut cluster, &mut clients).await;
+    lose_placement(&mut cluster, &mut clients).await;
+}
+
+async fn split_and_merge(cluster: &mut Cluster, clients: &mut Clients) {
     cluster.split_and_spread_leaders().await;
     clients.write_and_read("twelve regions").await;
     for letter in ["b", "d", "f"] {
@@ -117,7 +124,9 @@ async fn long_lived_clients_survive_cluster_changes() {
         .await;
     }
     clients.write_and_read("nine regions").await;
+}
 
+async fn restart_all_processes(cluster: &mut Cluster, clients: &mut Clients) {
     // Restart every store on new ports, one of them after a kill.
     for number in 0..cluster.stores.len() {
         let store = &mut cluster.stores[number];
@@ -138,13 +147,16 @@ async fn long_lived_clients_survive_cluster_changes() {
         clients.write_and_read(&format!("placement {number} restarted")).await;
         cluster.wait_healthy().await;
     }
+}
+
+async fn move_placement(cluster: &mut Cluster, clients: &mut Clients) {
     // Change all of placement's ports twice, so that no configured address remains valid. Initial
     // members cannot change address and are replaced; members that joined later restart on new
     // ports.
     for number in 0..cluster.placements.len() {
-        replace_initial_member(&mut cluster, number);
+        replace_initial_member(cluster, number);
         clients
-            .check_member_discovery(&mut cluster, number, &format!("placement {number} replaced"))
+            .check_member_discovery(cluster, number, &format!("placement {number} replaced"))
             .await;
     }
     for number in 0..cluster.placements.len() {
@@ -154,16 +166,16 @@ async fn long_lived_clients_survive_cluster_changes() {
         member.move_to(free_pair());
         member.start();
         clients.write_and_read(&format!("placement {number} moves")).await;
-        clients
-            .check_member_discovery(&mut cluster, number, &format!("placement {number} moved"))
-            .await;
+        clients.check_member_discovery(cluster, number, &format!("placement {number} moved")).await;
     }
+}
 
+async fn lose_placement(cluster: &mut Cluster, clients: &mut Clients) {
     // Without placement, the client still finds the new leaders after a store dies.
     for node in &mut cluster.placements {
         node.kill();
     }
-    let started_at = std::time::Instant::now();
+    let (started_at, outage) = (std::time::Instant::now(), outage_duration());
     while started_at.elapsed() < outage {
         clients.write_and_read("placement is gone").await;
     }

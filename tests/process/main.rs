@@ -56,7 +56,6 @@ mod load_report;
 mod load_splits;
 mod log_rotation;
 mod long_lived_clients;
-mod lossy_proxy;
 mod membership;
 mod merges;
 mod metrics;

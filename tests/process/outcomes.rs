@@ -1,13 +1,10 @@
 //! A command whose write may have been applied exits with 2, so that a script does not repeat it.
 
-use std::sync::Arc;
-
 use quorate_test_support::{Cluster, ClusterShape, until};
-use tokio::net::TcpListener;
+use rustix::process::Signal;
 
 use crate::RECOVERY_TIMEOUT;
 use crate::interactive::{InteractiveCommand, sh};
-use crate::lossy_proxy::LossyProxy;
 
 /// Commands that write the key `PREFIX/lost`.
 const WRITES: [&str; 12] = [
@@ -32,16 +29,14 @@ fn is_written(cluster: &Cluster, prefix: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_whose_response_is_lost_exits_with_2() {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let (front, mut listener) = (listener.local_addr().unwrap(), Some(listener));
-    let proxy = Arc::new(LossyProxy::default());
+    let mut proxy = None;
     let cluster = &Cluster::start_with(ClusterShape::small(), |process| {
-        if let Some(listener) = listener.take_if(|_| process.name.starts_with("store")) {
-            process.replace_flag(&format!("--advertise={front}"));
-            tokio::spawn(Arc::clone(&proxy).serve(listener, process.address.clone()));
+        if process.name.starts_with("store") {
+            proxy = Some(process.advertise_proxy());
         }
     })
     .await;
+    let proxy = proxy.unwrap();
     sh(cluster, "$Q kv put /lost 1 --timeout 60 && $Q backup create repo").with_code(0);
     proxy.lose_responses_to(b"/lost");
 
@@ -70,7 +65,7 @@ async fn a_write_whose_response_is_lost_exits_with_2() {
     until("the shell's write is applied", RECOVERY_TIMEOUT, || {
         is_written(cluster, "signal").then_some(()).ok_or_else(String::new)
     });
-    assert_eq!(shell.signal(libc::SIGTERM).wait_for_exit(), Some(2));
+    assert_eq!(shell.signal(Signal::TERM).wait_for_exit(), Some(2));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

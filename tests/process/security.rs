@@ -16,7 +16,7 @@ mod roles;
 mod watch_shares;
 
 use std::fs;
-use std::io::{Read as _, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
@@ -25,8 +25,8 @@ use std::time::Duration;
 use quorate_client::{Client, ClientOptions, Dialer, PlacementClient, PlacementOptions, TlsFiles};
 use quorate_proto::tls::server_name;
 use quorate_test_support::{
-    Cluster, ClusterShape, CommandOutput, TestProcess, UpCluster, eventually, free_ports, run,
-    until,
+    Cluster, ClusterShape, CommandOutput, TestProcess, UpCluster, eventually, free_ports, http,
+    run, until,
 };
 use rustls::{ClientConnection, StreamOwned};
 
@@ -60,17 +60,22 @@ fn https(dialer: &Dialer, address: &str, path: &str) -> String {
 
 /// Like [`https`], for a server whose certificate names `host`.
 fn https_to(dialer: &Dialer, address: &str, host: &str, path: &str) -> String {
-    let config = dialer.certificates().unwrap().current().client.clone();
     let get = || {
-        let socket = TcpStream::connect(address)?;
-        socket.set_read_timeout(Some(TIMEOUT))?;
-        let mut stream =
-            StreamOwned::new(ClientConnection::new(config, server_name(host)?).unwrap(), socket);
-        stream.write_all(format!("GET {path} HTTP/1.0\r\n\r\n").as_bytes())?;
-        let mut response = String::new();
-        stream.read_to_string(&mut response).map(|_| response)
+        let stream = http::send(connect_tls(dialer, address, host)?, "GET", None, path, "")?;
+        io::read_to_string(stream)
     };
     get().unwrap_or_else(|error| error.to_string())
+}
+
+/// Connects to a server whose certificate names `host`.
+fn connect_tls(
+    dialer: &Dialer,
+    address: &str,
+    host: &str,
+) -> io::Result<StreamOwned<ClientConnection, TcpStream>> {
+    let config = dialer.certificates().unwrap().current().client.clone();
+    let tls = ClientConnection::new(config, server_name(host)?).unwrap();
+    Ok(StreamOwned::new(tls, http::connect(address, TIMEOUT)?))
 }
 
 /// Waits until `text` returns a string that contains `wanted`.

@@ -3,6 +3,7 @@
 use std::os::unix::fs::MetadataExt as _;
 
 use quorate_test_support::{Cluster, ClusterShape, until};
+use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::RECOVERY_TIMEOUT;
@@ -62,7 +63,7 @@ fn the_shell_completes_hints_and_remembers(cluster: &Cluster) {
     shell.send("\r").expect("Lovelace");
     shell.expect(LINE_EDITOR_START);
     assert!(shell.is_raw());
-    assert_eq!(shell.signal(libc::SIGTERM).wait_for_exit(), Some(1));
+    assert_eq!(shell.signal(Signal::TERM).wait_for_exit(), Some(1));
     assert!(!shell.is_raw());
 
     let mut shell = InteractiveCommand::on_terminal(cluster, "$Q kv shell");
@@ -99,7 +100,7 @@ fn top_restores_the_terminal_on_any_exit(cluster: &Cluster) {
     top.send("q").expect(LEAVE_ALTERNATE_SCREEN);
     assert_eq!((top.wait_for_exit(), top.is_raw()), (Some(0), false));
 
-    for signal in [libc::SIGINT, libc::SIGTERM, libc::SIGHUP, libc::SIGQUIT] {
+    for signal in [Signal::INT, Signal::TERM, Signal::HUP, Signal::QUIT] {
         let mut top = InteractiveCommand::on_terminal(cluster, "$Q top");
         assert!(top.expect("q quit").contains("\x1b[7m") && top.is_raw());
         top.signal(signal).expect(LEAVE_ALTERNATE_SCREEN);

@@ -6,7 +6,10 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_test_support::{CommandOutput, TestProcess, UpCluster, copy_dir, program, run, until};
+use quorate_test_support::{
+    CommandOutput, TestProcess, UpCluster, copy_dir, program, run, send_signal, until,
+};
+use rustix::process::Signal;
 
 use crate::RECOVERY_TIMEOUT;
 
@@ -22,9 +25,7 @@ pub(crate) fn is_alive(pid: u32) -> bool {
 /// Sends SIGKILL to processes of the test's cluster and waits for them to exit.
 pub(crate) fn kill_9(pids: &[u32]) {
     for pid in pids {
-        let number = libc::pid_t::try_from(*pid).unwrap();
-        // SAFETY: kill has no memory effects; the pid is that of a process of our own cluster.
-        assert_eq!(unsafe { libc::kill(number, libc::SIGKILL) }, 0);
+        send_signal(*pid, Signal::KILL);
         until("a process is gone", RECOVERY_TIMEOUT, || {
             if is_alive(*pid) { Err(String::new()) } else { Ok(()) }
         });

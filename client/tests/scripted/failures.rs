@@ -8,15 +8,14 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use quorate_client::{ClientOptions, Error, KvPair, ReadOptions};
 use quorate_proto::{StoreId, wire::errorpb};
+use quorate_test_support::Proxy;
 use tokio::task::JoinHandle;
 use tonic::Code;
 
 use crate::{
     NEVER, SHORT_DEADLINE,
     cluster::{Fault, MockCluster},
-    completed,
-    proxy::Proxy,
-    until,
+    completed, until,
 };
 
 fn error(set: impl FnOnce(&mut errorpb::Error)) -> Fault {
@@ -333,8 +332,8 @@ async fn writes_fail_over_after_the_leader_is_killed() {
 #[tokio::test]
 async fn a_half_open_connection_is_detected() {
     let cluster = MockCluster::new(&[]);
-    let proxy = Proxy::start(cluster.stores[&StoreId(1)].address.to_string()).await;
-    cluster.state().addresses.insert(StoreId(1), proxy.address.clone());
+    let proxy = Proxy::start(cluster.stores[&StoreId(1)].address.to_string());
+    cluster.state().addresses.insert(StoreId(1), proxy.address());
     let options = ClientOptions {
         deadline: NEVER,
         keepalive: Duration::from_secs(1),

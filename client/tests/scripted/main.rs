@@ -11,7 +11,6 @@ mod mvcc;
 mod operations;
 mod placement;
 mod placement_calls;
-mod proxy;
 mod quorum;
 mod slow_links;
 mod spawnable;

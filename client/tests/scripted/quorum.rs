@@ -4,9 +4,10 @@ use std::time::Duration;
 
 use quorate_client::{Client, ClientOptions, Error, ReadOptions};
 use quorate_proto::{StoreId, wire::errorpb};
+use quorate_test_support::Proxy;
 
 use crate::cluster::{Fault, MockCluster};
-use crate::{NEVER, completed, proxy::Proxy};
+use crate::{NEVER, completed};
 
 /// Returns the error of a store that cannot reach the stores in `silent`.
 fn no_quorum_fault(silent: &[u64]) -> Fault {
@@ -44,8 +45,8 @@ async fn write_avoids_a_store_reported_as_unreachable() {
     // Placement still names s2 as the leader, but s2 never responds, so a write sent there would
     // have an unknown outcome.
     let cluster = MockCluster::new(&[]);
-    let proxy = Proxy::start(cluster.stores[&StoreId(2)].address.to_string()).await;
-    cluster.state().addresses.insert(StoreId(2), proxy.address.clone());
+    let proxy = Proxy::start(cluster.stores[&StoreId(2)].address.to_string());
+    cluster.state().addresses.insert(StoreId(2), proxy.address());
     proxy.freeze();
     let client = client_without_deadline(&cluster).await;
     client.put("k", "1").await.unwrap();

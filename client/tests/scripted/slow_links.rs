@@ -6,8 +6,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_client::{Client, ClientOptions};
 use quorate_proto::StoreId;
+use quorate_test_support::Proxy;
 
-use crate::{cluster::MockCluster, proxy::Proxy};
+use crate::cluster::MockCluster;
 
 /// Transferring `large_value()` takes five seconds at this rate.
 const BYTES_PER_SEC: u64 = 400_000;
@@ -18,8 +19,10 @@ fn large_value() -> Bytes {
 
 async fn client_on_slow_link(cluster: &MockCluster) -> Client {
     let store = cluster.stores[&StoreId(1)].address.to_string();
-    let proxy = Proxy::with_rate(store, Some(BYTES_PER_SEC)).await;
-    cluster.state().addresses.insert(StoreId(1), proxy.address);
+    let proxy = Proxy::start(store);
+    proxy.limit_rate(BYTES_PER_SEC);
+    proxy.buffer_without_bound();
+    cluster.state().addresses.insert(StoreId(1), proxy.address());
     let (deadline, keepalive) = (Duration::from_secs(30), Duration::from_secs(1));
     cluster.client_with(ClientOptions { deadline, keepalive, ..ClientOptions::default() }).await
 }

@@ -5,12 +5,12 @@ use std::{sync::Arc, time::Duration};
 use futures::{StreamExt, stream::FuturesUnordered};
 use quorate_client::{ClientOptions, Error, PlacementClient, PlacementOptions};
 use quorate_proto::{StoreId, wire::placement::JoinRequest};
+use quorate_test_support::Proxy;
 use tokio::net::TcpListener;
 
 use crate::{
     cluster::{CLUSTER, MockCluster, Server, Shared},
     placement,
-    proxy::Proxy,
 };
 
 /// A generous upper bound on the test's duration.
@@ -25,8 +25,8 @@ fn without_timeouts() -> ClientOptions {
 #[tokio::test]
 async fn queued_writes_fail_over_from_a_hung_store() {
     let cluster = MockCluster::new(&[]);
-    let proxy = Proxy::start(cluster.stores[&StoreId(1)].address.to_string()).await;
-    cluster.state().addresses.insert(StoreId(1), proxy.address.clone());
+    let proxy = Proxy::start(cluster.stores[&StoreId(1)].address.to_string());
+    cluster.state().addresses.insert(StoreId(1), proxy.address());
     let client =
         cluster.client_with(ClientOptions { max_in_flight: 1, ..without_timeouts() }).await;
     client.put("k", "0").await.unwrap();

@@ -164,14 +164,8 @@ pub async fn within(timeout: Duration, what: &str, mut check: impl AsyncFnMut() 
 
 /// Returns the HTTP status and body of a page.
 pub async fn page(address: &str, path: &str) -> Option<(u16, String)> {
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    let mut stream = tokio::net::TcpStream::connect(address).await.ok()?;
-    let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.ok()?;
-    let mut text = String::new();
-    stream.read_to_string(&mut text).await.ok()?;
-    let status = text.split(' ').nth(1)?.parse().ok()?;
-    Some((status, text.split_once("\r\n\r\n")?.1.to_owned()))
+    let page = quorate_test_support::http::get_async(address, path).await.ok()?;
+    Some((page.status, page.body))
 }
 
 pub fn header(cluster_id: u64) -> Option<pdpb::RequestHeader> {

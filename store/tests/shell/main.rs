@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use quorate_store::{StoreConfig, StoreError, run};
+use quorate_test_support::http::{HttpPage, get_async};
 use quorate_wire::health::HealthCheckRequest;
 use quorate_wire::health::health_client::HealthClient;
 use quorate_wire::kvrpcpb::{Context, RawGetRequest, RawGetResponse, RawPutRequest};
@@ -18,7 +19,6 @@ use quorate_wire::tikvpb::BatchCommandsRequest;
 use quorate_wire::tikvpb::batch_commands_request::{Request, request};
 use quorate_wire::tikvpb::batch_commands_response::response;
 use quorate_wire::tikvpb::tikv_client::TikvClient;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::oneshot;
 use tonic::transport::Channel;
 
@@ -82,13 +82,8 @@ async fn connect(address: &str) -> Channel {
     tokio::time::timeout(TIMEOUT, attempts).await.unwrap()
 }
 
-async fn http(address: &str, path: &str) -> String {
-    let mut stream = tokio::net::TcpStream::connect(address).await.unwrap();
-    let request = format!("GET {path} HTTP/1.1\r\nhost: test\r\nconnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes()).await.unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).await.unwrap();
-    response
+async fn http(address: &str, path: &str) -> HttpPage {
+    get_async(address, path).await.unwrap()
 }
 
 fn context(region: &metapb::Region) -> Option<Context> {
@@ -166,14 +161,14 @@ async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cl
     assert_eq!(response.status, 1, "expected the health status SERVING");
     // Like an older release, the fake placement lacks the call. A probe can time out.
     let ready = async {
-        while !http(&join.status_address, "/ready").await.starts_with("HTTP/1.1 200") {
+        while http(&join.status_address, "/ready").await.status != 200 {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
     tokio::time::timeout(TIMEOUT, ready).await.expect("the store should become ready");
-    let page = http(&join.status_address, "/health?regions=1").await;
+    let page = http(&join.status_address, "/health?regions=1").await.body;
     assert!(page.contains("\"id\":1") && page.contains("\"is_leader\":true"), "{page}");
-    let page = http(&join.status_address, "/metrics").await;
+    let page = http(&join.status_address, "/metrics").await.body;
     let line = "quorate_store_requests_total{kind=\"raw_put\",outcome=\"ok\"} 1";
     assert!(page.lines().any(|found| found == line), "{page}");
 
@@ -226,6 +221,6 @@ async fn a_store_that_waits_for_placement_can_be_stopped() {
         .until("the store has joined", |state| Some(state.joins.last()?.status_address.clone()))
         .await;
     let ready = http(&status, "/ready").await;
-    assert!(ready.starts_with("HTTP/1.1 503"), "{ready}");
+    assert_eq!(ready.status, 503, "{}", ready.body);
     store.stop().await;
 }

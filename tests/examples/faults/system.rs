@@ -17,10 +17,10 @@ pub(crate) fn isolate() -> io::Result<Isolated> {
 /// Moves the calling thread and its future children into new network and mount namespaces.
 pub(crate) fn unshare() -> io::Result<()> {
     #[cfg(target_os = "linux")]
-    // SAFETY: the call has no memory effects.
-    match unsafe { libc::unshare(libc::CLONE_NEWNET | libc::CLONE_NEWNS) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
+    {
+        use rustix::thread::{UnshareFlags, unshare_unsafe};
+        // SAFETY: the table of file descriptors stays shared.
+        Ok(unsafe { unshare_unsafe(UnshareFlags::NEWNET | UnshareFlags::NEWNS) }?)
     }
     #[cfg(not(target_os = "linux"))]
     Err(io::ErrorKind::Unsupported.into())

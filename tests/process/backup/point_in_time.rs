@@ -45,8 +45,7 @@ impl Stream {
     }
 
     pub(crate) fn stop(self) {
-        // SAFETY: the pid is that of a child process that has not been reaped yet.
-        assert_eq!(unsafe { libc::kill(self.process.id().cast_signed(), libc::SIGTERM) }, 0);
+        send_signal(self.process.id(), Signal::TERM);
         self.assert_exits(0, "the change log ends at");
     }
 }
@@ -285,9 +284,7 @@ fn check_metrics(address: &str) {
         texts.iter().flat_map(|text| text.split(|c: char| !c.is_alphanumeric() && c != '_'));
     let documented = BTreeSet::from_iter(words.filter(|word| word.starts_with("quorate_backup_")));
     until("all metrics are positive", TIMEOUT, || {
-        let (mut socket, mut page) = (TcpStream::connect(address).unwrap(), String::new());
-        socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").unwrap();
-        socket.read_to_string(&mut page).unwrap();
+        let page = http::get(address, "/metrics").unwrap().body;
         let samples = page
             .lines()
             .filter(|line| line.starts_with("quorate_"))

@@ -84,10 +84,9 @@ async fn a_paused_backup_keeps_its_chunks_or_stores_them_again() {
     let mut slow = command(&cluster, SLOW_BACKUP);
     slow.stdout(Stdio::null()).stderr(Stdio::inherit());
     let mut slow = BackgroundCommand::start(slow);
-    // SAFETY: the pid is that of a child process that has not been reaped yet.
-    let signal = |signal| assert_eq!(unsafe { libc::kill(slow.id().cast_signed(), signal) }, 0);
+    let signal = |signal| send_signal(slow.id(), signal);
     let (second, _) = wait_for_checkpoint(&cluster);
-    signal(libc::SIGSTOP);
+    signal(Signal::STOP);
 
     let before = chunks(&repository);
     let deleted = json(backup(&cluster, &format!("delete repo {first} --yes")));
@@ -97,7 +96,7 @@ async fn a_paused_backup_keeps_its_chunks_or_stores_them_again() {
     // The user mistakes the paused backup for an abandoned one.
     backup(&cluster, &format!("delete repo {second} --yes")).with_code(0);
     assert!(chunks(&repository).is_empty());
-    signal(libc::SIGCONT);
+    signal(Signal::CONT);
     assert!(until("the backup has ended", TIMEOUT, || slow.exit_status()).success());
     backup(&cluster, &format!("verify repo {second}")).with_code(0);
     assert_eq!(json(backup(&cluster, "list repo"))[0]["keys"], 40_000);

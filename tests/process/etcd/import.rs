@@ -5,7 +5,9 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use quorate_etcd::pb;
-use quorate_test_support::{BackgroundCommand, TestProcess, isolated, program, until};
+use quorate_test_support::{
+    BackgroundCommand, TestProcess, isolated, members_flag, program, until,
+};
 
 use super::session::{LONG_TTL, Session, TIMEOUT, start};
 use crate::run_cli;
@@ -14,7 +16,7 @@ use crate::run_cli;
 fn start_source(home: &Path) -> [TestProcess; 3] {
     let flags = ["--id=1", "--initial-stores=1", "--replicas=1"].map(String::from);
     let mut placement = TestProcess::new(home, "placement", 9, flags.to_vec());
-    placement.replace_flag(&format!("--members=1={}", placement.address));
+    placement.replace_flag(&members_flag(&[&placement.address]));
     let flags = vec![format!("--placement={}", placement.address)];
     let store = TestProcess::new(home, "store", 9, flags.clone());
     let mut processes = [placement, store, TestProcess::gateway(home, 9, flags)];

@@ -11,15 +11,9 @@ use super::*;
 
 /// Sends a JSON request over TLS, and returns the HTTP status.
 fn post(dialer: &Dialer, address: &str, path: &str, body: &str) -> u16 {
-    let config = dialer.certificates().unwrap().current().client.clone();
-    let socket = TcpStream::connect(address).unwrap();
-    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-    let tls = ClientConnection::new(config, server_name(address).unwrap()).unwrap();
-    let mut stream = StreamOwned::new(tls, socket);
-    let request =
-        format!("POST /v3/{path} HTTP/1.0\r\nContent-Length: {}\r\n\r\n{body}", body.len());
-    stream.write_all(request.as_bytes()).unwrap();
-    std::io::read_to_string(stream.take(12)).unwrap()[9..].parse().unwrap()
+    let stream = connect_tls(dialer, address, address).unwrap();
+    let sent = http::send(stream, "POST", None, &format!("/v3/{path}"), body);
+    sent.and_then(http::read_status).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -31,16 +31,10 @@ async fn a_store_forwards_to_stores_only_and_with_the_callers_role() {
     let (home, certs) = (dir.path(), &dir.path().join("certs"));
     make_certificates(home);
     quorate(home, "cert client shop").with_code(0);
-    let flags = ["--id=1", "--initial-stores=1", "--replicas=1"].map(String::from).to_vec();
-    let mut member = TestProcess::new(home, "placement", 1, flags);
+    let shape = ClusterShape { stores: 2, ..ClusterShape::small() };
+    let (mut members, stores) = shape.processes(home, |it| use_certificates(it, certs));
+    let (mut member, [mut target, mut relay]) = (members.remove(0), stores.try_into().unwrap());
     let placement = member.address.clone();
-    member.replace_flag(&format!("--members=1={placement}"));
-    let store =
-        |number| TestProcess::new(home, "store", number, vec![format!("--placement={placement}")]);
-    let (mut target, mut relay) = (store(1), store(2));
-    for process in [&mut member, &mut target, &mut relay] {
-        use_certificates(process, certs);
-    }
     let ready = |it: &TestProcess| {
         await_text("200 OK", || {
             https(&dialer(certs, "admin"), &it.status_address, "/ready?local=1")

@@ -23,22 +23,14 @@ fn start(home: &Path, dns: &FakeDns) -> Vec<TestProcess> {
     for line in ["ca", &format!("node node {HOST}"), "client admin", "client shop", "client ops"] {
         quorate(home, &format!("cert {line}")).with_code(0);
     }
-    let flags = |id| vec![format!("--id={id}"), "--initial-stores=1".into(), "--replicas=1".into()];
-    let mut processes: Vec<_> =
-        (1..=3).map(|id| TestProcess::new(home, "placement", id, flags(id))).collect();
-    let members: Vec<_> = processes.iter().map(advertised).collect();
-    let numbered: Vec<_> = (1..).zip(&members).map(|(id, at)| format!("{id}={at}")).collect();
-    for member in &mut processes {
-        member.replace_flag(&format!("--members={}", numbered.join(",")));
-    }
-    let placement = format!("--placement={}", members.join(","));
-    processes.push(TestProcess::new(home, "store", 1, vec![placement]));
-    for process in &mut processes {
-        process.replace_flag(&format!("--advertise={}", advertised(process)));
+    let shape = ClusterShape { placements: 3, ..ClusterShape::small() };
+    let (mut processes, stores) = shape.processes(home, |process| {
+        process.advertise(advertised(process));
         use_certificates(process, &home.join("certs"));
         dns.install(process);
-        process.start();
-    }
+    });
+    processes.extend(stores);
+    processes.iter_mut().for_each(TestProcess::start);
     processes
 }
 

@@ -35,22 +35,15 @@ impl TlsCluster {
         let certs = &home.path().join("certs");
         make_certificates(home.path());
         quorate(home.path(), "cert client shop").with_code(0);
-        let flags =
-            |id| vec![format!("--id={id}"), "--initial-stores=1".into(), "--replicas=1".into()];
-        let member = |id| TestProcess::new(home.path(), "placement", id, flags(id));
-        let mut members: Vec<_> = (1..=members).map(member).collect();
-        let addresses: Vec<_> = members.iter().map(|member| member.address.clone()).collect();
-        let list: Vec<_> = (1..).zip(&addresses).map(|(id, at)| format!("{id}={at}")).collect();
-        members.iter_mut().for_each(|it| it.replace_flag(&format!("--members={}", list.join(","))));
+        let shape = ClusterShape { placements: members, ..ClusterShape::small() };
+        let (mut members, mut stores) =
+            shape.processes(home.path(), |it| use_certificates(it, certs));
         if members.len() > 1 {
             members.iter_mut().for_each(|it| it.replace_flag(crate::SLOW_ELECTIONS));
         }
-        let placement = vec![format!("--placement={}", addresses.join(","))];
-        let mut store = TestProcess::new(home.path(), "store", 1, placement);
-        for process in members.iter_mut().chain([&mut store]) {
-            use_certificates(process, certs);
-            process.start();
-        }
+        members.iter_mut().chain(&mut stores).for_each(TestProcess::start);
+        let addresses: Vec<_> = members.iter().map(|member| member.address.clone()).collect();
+        let store = stores.remove(0);
         // The store needs only a majority, so another member may not know the leader yet.
         for it in members.iter().chain([&store]) {
             await_text("200 OK", || {

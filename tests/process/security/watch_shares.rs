@@ -23,20 +23,13 @@ async fn each_reader_gets_a_share_of_the_watches_and_feeds() {
     for name in ["shop", "news"] {
         quorate(home, &format!("cert client {name}")).with_code(0);
     }
-    let flags = ["--id=1", "--initial-stores=1", "--replicas=1"].map(String::from);
-    let mut member = TestProcess::new(home, "placement", 1, flags.into());
-    member.replace_flag(&format!("--members=1={}", member.address));
+    let shape = ClusterShape::small()
+        .store_flag(&format!("--limits-requests={}", 2 * SLOTS))
+        .store_flag(&format!("--limits-answer-bytes={}", SLOTS << 20));
+    let (mut members, mut stores) = shape.processes(home, |it| use_certificates(it, certs));
+    members.iter_mut().chain(&mut stores).for_each(TestProcess::start);
+    let (member, store) = (&members[0], &stores[0]);
     let placement = format!("--placement={}", member.address);
-    let flags = vec![
-        placement.clone(),
-        format!("--limits-requests={}", 2 * SLOTS),
-        format!("--limits-answer-bytes={}", SLOTS << 20),
-    ];
-    let mut store = TestProcess::new(home, "store", 1, flags);
-    for process in [&mut member, &mut store] {
-        use_certificates(process, certs);
-        process.start();
-    }
     await_text("200 OK", || https(&dialer(certs, "admin"), &store.status_address, "/ready"));
     let admin = connect(dialer(certs, "admin"), std::slice::from_ref(&member.address)).await;
     admin.put("first", "write").await.unwrap();

@@ -15,6 +15,7 @@ use quorate_proto::wire::change_feed::{WatchRequest, watch_response::Event};
 use quorate_proto::wire::kvrpcpb::{Mutation, PrewriteRequest, TxnContext};
 use quorate_proto::wire::tikvpb::tikv_client::TikvClient;
 use quorate_test_support::{Cluster, ClusterShape, eventually};
+use rustix::process::Signal;
 use serde_json::json;
 use tikv_client::{CheckLevel, TransactionOptions};
 use tonic::Code;
@@ -275,7 +276,7 @@ async fn the_cli_prints_and_resumes(cluster: &Cluster, client: &Client) {
     watch.expect("resolved\t");
     put(client, "c/0", "last").await;
     watch.expect("last");
-    watch.signal(libc::SIGINT).expect("to resume, pass --after ");
+    watch.signal(Signal::INT).expect("to resume, pass --after ");
     assert!(
         watch.expect("\n").parse::<u64>().unwrap() >= first && watch.wait_for_exit() == Some(0)
     );

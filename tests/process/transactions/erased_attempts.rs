@@ -1,30 +1,21 @@
 //! Writes whose response is lost, and whose records a range deletion then removes.
 
-use std::sync::Arc;
-
 use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
 use quorate_client::{AtomicWrite, Client, ClientOptions, Transaction, TxnResult};
 use quorate_test_support::{ClusterPermit, TestProcess, eventually};
-use tokio::net::TcpListener;
 
 use crate::RECOVERY_TIMEOUT;
-use crate::lossy_proxy::LossyProxy;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_whose_records_were_deleted_is_undetermined_and_not_repeated() {
     let _permit = tokio::task::spawn_blocking(ClusterPermit::take).await.unwrap();
     let home = tempfile::tempdir().unwrap();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let flags = ["--initial-stores=1", "--replicas=1"].map(String::from);
     let mut member = TestProcess::new(home.path(), "placement", 1, flags.into());
-    let flags = vec![
-        format!("--placement={}", member.address),
-        format!("--advertise={}", listener.local_addr().unwrap()),
-    ];
+    let flags = vec![format!("--placement={}", member.address)];
     let mut store = TestProcess::new(home.path(), "store", 1, flags);
-    let proxy = Arc::new(LossyProxy::default());
-    tokio::spawn(Arc::clone(&proxy).serve(listener, store.address.clone()));
+    let proxy = store.advertise_proxy();
     member.start();
     store.start();
     store.wait_ready(RECOVERY_TIMEOUT);

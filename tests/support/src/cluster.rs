@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use super::permit::ClusterPermit;
 use super::prefixes::{key_prefixes, split_keys};
-use super::{CommandOutput, TestProcess, eventually, program, until};
+use super::{ClusterShape, CommandOutput, TestProcess, eventually, program, until};
 
 /// Timeout for a cluster to become healthy; enough on two busy CPUs.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -21,40 +21,6 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
 const DEADLINE: Duration = Duration::from_secs(10);
 /// Number of log lines printed per process when a test fails.
 const SHOWN_LINES: usize = 25;
-
-/// The size and flags of a test cluster.
-#[derive(Clone, Debug)]
-pub struct ClusterShape {
-    /// Number of placement members: 1, 3 or 5.
-    pub placements: usize,
-    /// Number of stores. With fewer than three, each region has one replica.
-    pub stores: usize,
-    /// Extra flags for every placement member.
-    pub placement_flags: Vec<String>,
-    /// Extra flags for every store.
-    pub store_flags: Vec<String>,
-}
-
-impl Default for ClusterShape {
-    fn default() -> ClusterShape {
-        let (placement_flags, store_flags) = (Vec::new(), Vec::new());
-        ClusterShape { placements: 3, stores: 3, placement_flags, store_flags }
-    }
-}
-
-impl ClusterShape {
-    /// Returns the smallest working cluster: one placement member and one store.
-    pub fn small() -> ClusterShape {
-        ClusterShape { placements: 1, stores: 1, ..ClusterShape::default() }
-    }
-
-    /// Adds a flag to every store.
-    #[must_use]
-    pub fn store_flag(mut self, flag: &str) -> ClusterShape {
-        self.store_flags.push(flag.to_owned());
-        self
-    }
-}
 
 /// A cluster of processes. Its directory is removed on drop unless `QUORATE_KEEP=1`.
 pub struct Cluster {
@@ -81,34 +47,11 @@ impl Cluster {
     }
 
     /// Like [`Cluster::start`], but first lets `prepare` change each process, including its address.
-    pub async fn start_with(
-        shape: ClusterShape,
-        mut prepare: impl FnMut(&mut TestProcess),
-    ) -> Cluster {
+    pub async fn start_with(shape: ClusterShape, prepare: impl FnMut(&mut TestProcess)) -> Cluster {
         let permit =
             tokio::task::spawn_blocking(ClusterPermit::take).await.expect("a cluster permit");
         let home = tempfile::Builder::new().prefix("quorate-").tempdir().expect("a temp directory");
-        let dir = home.path();
-        let replicas = if shape.stores < 3 { 1 } else { 3 };
-        let mut placements: Vec<TestProcess> = (1..=shape.placements)
-            .map(|number| TestProcess::new(dir, "placement", number, shape.placement_flags.clone()))
-            .collect();
-        placements.iter_mut().for_each(&mut prepare);
-        let members: Vec<String> =
-            (1..).zip(&placements).map(|(id, node)| format!("{id}={}", node.address)).collect();
-        for (id, node) in (1..).zip(&mut placements) {
-            node.replace_flag(&format!("--id={id}"));
-            node.replace_flag(&format!("--members={}", members.join(",")));
-            node.replace_flag(&format!("--initial-stores={replicas}"));
-            node.replace_flag(&format!("--replicas={replicas}"));
-        }
-        let addresses: Vec<&str> = placements.iter().map(|node| node.address.as_str()).collect();
-        let mut flags = vec![format!("--placement={}", addresses.join(","))];
-        flags.extend(shape.store_flags);
-        let stores =
-            (1..=shape.stores).map(|number| TestProcess::new(dir, "store", number, flags.clone()));
-        let mut stores: Vec<TestProcess> = stores.collect();
-        stores.iter_mut().for_each(prepare);
+        let (placements, stores) = shape.processes(home.path(), prepare);
         let mut cluster = Cluster { placements, stores, home: Some(home), _permit: permit };
         for node in cluster.placements.iter_mut().chain(&mut cluster.stores) {
             node.start();

@@ -3,7 +3,7 @@
 //! A test starts a [`Cluster`] in its own directory, on free ports. Every placement member and
 //! store is a `quorate` child process that the test can kill, pause, terminate and restart.
 //! A [`VoterMonitor`] polls all regions and records any configuration with an even number of
-//! voters.
+//! voters. A [`Proxy`] injects faults into the connections to one server.
 //!
 //! Invariants:
 //! - Child processes never outlive a test. `Drop` kills them; if the test binary is killed, Linux
@@ -19,6 +19,7 @@ mod build;
 mod cluster;
 mod copy;
 mod fake_dns;
+pub mod http;
 mod node;
 mod permit;
 mod ports;
@@ -26,6 +27,9 @@ pub mod power;
 mod prefixes;
 pub mod preload;
 mod program;
+mod proxy;
+mod shape;
+mod signals;
 mod skip;
 pub mod spawner;
 mod stuck_disk;
@@ -37,14 +41,17 @@ mod wall_clock;
 
 pub use background::BackgroundCommand;
 pub use build::{example, program};
-pub use cluster::{Cluster, ClusterShape};
+pub use cluster::Cluster;
 pub use copy::copy_dir;
 pub use fake_dns::FakeDns;
-pub use node::{HttpPage, TestProcess};
+pub use node::TestProcess;
 pub use permit::ClusterPermit;
 pub use ports::{free_pair, free_port, free_ports};
 pub use prefixes::{key_prefixes, split_keys};
 pub use program::{CommandOutput, finish_within, isolated, run, run_to_exit};
+pub use proxy::Proxy;
+pub use shape::{ClusterShape, members_flag};
+pub use signals::{pid, send_signal};
 pub use skip::skip;
 pub use stuck_disk::StuckDisk;
 pub use up::UpCluster;

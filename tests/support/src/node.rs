@@ -2,33 +2,21 @@
 
 use std::ffi::OsString;
 use std::fs::{self, OpenOptions};
-use std::io::{self, Read as _, Write as _};
-use std::net::{TcpStream, ToSocketAddrs as _};
+use std::io;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use rustix::process::{Resource, Rlimit, Signal, WaitId, WaitIdOptions, setrlimit, waitid};
 use serde_json::Value;
 
-use super::program;
-use super::spawner;
-use super::wait::until;
+use super::http::{self, HttpPage};
+use super::{Proxy, pid, program, send_signal, spawner, until};
 
-/// Timeout for each step of an HTTP request.
-const HTTP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for a process to exit after SIGKILL.
 const KILL_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// An HTTP response from the status server.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct HttpPage {
-    /// The HTTP status.
-    pub status: u16,
-    /// The response body.
-    pub body: String,
-}
 
 /// A server process, running or stopped.
 #[derive(Debug)]
@@ -43,6 +31,7 @@ pub struct TestProcess {
     pub data: PathBuf,
     /// The binary for the next start.
     pub program: PathBuf,
+    advertised: Option<String>,
     home: PathBuf,
     launcher: Vec<String>,
     arguments: Vec<String>,
@@ -101,6 +90,7 @@ impl TestProcess {
             status_address,
             data,
             program: program(),
+            advertised: None,
             home,
             launcher: Vec::new(),
             arguments,
@@ -141,6 +131,24 @@ impl TestProcess {
         (self.address, self.status_address) = (address, status_address);
     }
 
+    /// Sets the address that the process advertises from the next start.
+    pub fn advertise(&mut self, address: String) {
+        self.replace_flag(&format!("--advertise={address}"));
+        self.advertised = Some(address);
+    }
+
+    /// Starts a proxy in front of the process, and advertises its address from the next start.
+    pub fn advertise_proxy(&mut self) -> Proxy {
+        let proxy = Proxy::start(self.address.clone());
+        self.advertise(proxy.address());
+        proxy
+    }
+
+    /// Returns the address from [`TestProcess::advertise`], or else the listen address.
+    pub fn advertised_address(&self) -> String {
+        self.advertised.as_ref().unwrap_or(&self.address).clone()
+    }
+
     /// Sets an environment variable for the next start.
     pub fn set_variable(&mut self, name: &'static str, value: impl Into<OsString>) {
         self.environment.push((name, value.into()));
@@ -179,15 +187,10 @@ impl TestProcess {
         command.args(&words[1..]);
         command.envs(self.environment.iter().cloned());
         command.args(&self.arguments).stdin(Stdio::null()).stdout(log).stderr(errors);
-        if let Some((rlim_cur, rlim_max)) = self.open_files {
-            let limit = libc::rlimit { rlim_cur, rlim_max };
-            // SAFETY: one system call between fork and exec, which only reads its argument.
-            unsafe {
-                command.pre_exec(move || match libc::setrlimit(libc::RLIMIT_NOFILE, &limit) {
-                    0 => Ok(()),
-                    _ => Err(io::Error::last_os_error()),
-                });
-            }
+        if let Some((soft, hard)) = self.open_files {
+            let limit = Rlimit { current: Some(soft), maximum: Some(hard) };
+            // SAFETY: one system call between fork and exec; nothing is allocated.
+            unsafe { command.pre_exec(move || Ok(setrlimit(Resource::Nofile, limit)?)) };
         }
         let child = spawner::spawn(command);
         self.child = Some(child.unwrap_or_else(|error| panic!("{}: {error}", self.name)));
@@ -203,9 +206,14 @@ impl TestProcess {
     /// # Panics
     /// If it is not running.
     pub fn kill(&mut self) {
-        self.signal(libc::SIGKILL);
+        self.signal(Signal::KILL);
         let status = self.wait_for_exit(KILL_TIMEOUT);
-        assert_eq!(status.signal(), Some(libc::SIGKILL), "{} ended before the kill", self.name);
+        assert_eq!(
+            status.signal(),
+            Some(Signal::KILL.as_raw()),
+            "{} ended before the kill",
+            self.name
+        );
     }
 
     /// Sends SIGTERM. Use [`TestProcess::wait_for_exit`] to wait for the exit.
@@ -213,7 +221,7 @@ impl TestProcess {
     /// # Panics
     /// If it is not running.
     pub fn terminate(&self) {
-        self.signal(libc::SIGTERM);
+        self.signal(Signal::TERM);
     }
 
     /// Sends SIGHUP.
@@ -221,7 +229,7 @@ impl TestProcess {
     /// # Panics
     /// If it is not running.
     pub fn hang_up(&self) {
-        self.signal(libc::SIGHUP);
+        self.signal(Signal::HUP);
     }
 
     /// Sends SIGSTOP and waits until all threads have stopped.
@@ -229,16 +237,11 @@ impl TestProcess {
     /// # Panics
     /// If it is not running.
     pub fn pause(&self) {
-        self.signal(libc::SIGSTOP);
-        let pid = self.pid().expect("the process was just signalled");
-        // SAFETY: `siginfo_t` is valid when zeroed, and outlives the call. With `WNOWAIT`, a child
-        // that has exited is not reaped.
-        let status = unsafe {
-            let mut info: libc::siginfo_t = std::mem::zeroed();
-            let options = libc::WSTOPPED | libc::WEXITED | libc::WNOWAIT;
-            libc::waitid(libc::P_PID, pid, &raw mut info, options)
-        };
-        assert_eq!(status, 0, "{}: {}", self.name, io::Error::last_os_error());
+        self.signal(Signal::STOP);
+        let id = pid(self.pid().expect("the process was just signalled"));
+        // With `NOWAIT`, a child that has exited is not reaped.
+        let options = WaitIdOptions::STOPPED | WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        waitid(WaitId::Pid(id), options).unwrap_or_else(|error| panic!("{}: {error}", self.name));
         self.is_paused.store(true, Ordering::Relaxed);
     }
 
@@ -247,7 +250,7 @@ impl TestProcess {
     /// # Panics
     /// If it is not running.
     pub fn resume(&self) {
-        self.signal(libc::SIGCONT);
+        self.signal(Signal::CONT);
         self.is_paused.store(false, Ordering::Relaxed);
     }
 
@@ -297,20 +300,7 @@ impl TestProcess {
         if self.is_paused.load(Ordering::Relaxed) {
             return Err(io::Error::other("the process is paused"));
         }
-        let mut addresses = self.status_address.to_socket_addrs()?;
-        let address =
-            addresses.next().ok_or_else(|| io::Error::other("the address does not resolve"))?;
-        let mut stream = TcpStream::connect_timeout(&address, HTTP_TIMEOUT)?;
-        stream.set_read_timeout(Some(HTTP_TIMEOUT))?;
-        stream.set_write_timeout(Some(HTTP_TIMEOUT))?;
-        write!(stream, "GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n")?;
-        let mut response = Vec::new();
-        stream.read_to_end(&mut response)?;
-        let response = String::from_utf8_lossy(&response);
-        let broken = || io::Error::other(format!("malformed HTTP response: {response}"));
-        let (head, body) = response.split_once("\r\n\r\n").ok_or_else(broken)?;
-        let status = head.split_whitespace().nth(1).and_then(|code| code.parse().ok());
-        Ok(HttpPage { status: status.ok_or_else(broken)?, body: body.to_owned() })
+        http::get(&self.status_address, path)
     }
 
     /// Fetches and parses `/health`.
@@ -354,13 +344,8 @@ impl TestProcess {
         }
     }
 
-    fn signal(&self, signal: libc::c_int) {
-        let pid = self.pid().unwrap_or_else(|| panic!("{} is not running", self.name));
-        let pid = libc::pid_t::try_from(pid).expect("a pid fits in pid_t");
-        // SAFETY: kill has no memory effects. The pid is that of a child that was not waited for,
-        // so the system has not given it to another process.
-        let status = unsafe { libc::kill(pid, signal) };
-        assert_eq!(status, 0, "{}: {}", self.name, io::Error::last_os_error());
+    fn signal(&self, signal: Signal) {
+        send_signal(self.pid().unwrap_or_else(|| panic!("{} is not running", self.name)), signal);
     }
 }
 

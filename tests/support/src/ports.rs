@@ -1,19 +1,21 @@
 //! Allocates free ports below the ephemeral range.
 //!
-//! Each test binary starts its search at a different offset and reuses a port only after it has
-//! tried the whole range, so a stopped server's port normally stays free until it restarts.
+//! All test binaries of a user share one cursor, in a locked file. A port is reused only after the
+//! whole range has been tried, so it stays free before its server starts and while it is stopped.
 
+use std::fs::File;
+use std::io;
 use std::ops::Range;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::os::unix::fs::FileExt as _;
 
+use rustix::fs::{FlockOperation, Mode, OFlags, flock, open};
+use rustix::io::retry_on_intr;
 use tokio::net::TcpSocket;
 
 const FIRST_PORT: u16 = 22_000;
 const PORT_COUNT: u16 = 10_000;
 /// Number of extra stores to reserve ports for: `quorate store add` uses the next ones.
 const EXTRA_STORES: u16 = 3;
-/// Number of ports tried so far.
-static NEXT: AtomicU32 = AtomicU32::new(0);
 
 /// Returns a free loopback port.
 ///
@@ -42,11 +44,26 @@ pub fn free_ports(processes: u16) -> u16 {
 
 /// Reserves `width` consecutive free ports and returns the first.
 fn reserve(width: u16) -> u16 {
-    let process_offset = std::process::id() * 61;
-    let next =
-        |_| port_range(process_offset + NEXT.fetch_add(width.into(), Ordering::Relaxed), width);
+    let next = |_| port_range(advance_cursor(width).expect("cannot update the port cursor"), width);
     let found = (0..PORT_COUNT / width).filter_map(next).find(|ports| ports.clone().all(is_free));
     found.unwrap_or_else(|| panic!("no {width} ports in a row are free from {FIRST_PORT} on")).start
+}
+
+/// Advances the shared cursor by `width` ports and returns its previous offset.
+fn advance_cursor(width: u16) -> io::Result<u32> {
+    let name = format!("quorate-test-ports-{}", rustix::process::geteuid().as_raw());
+    let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let file = File::from(open(std::env::temp_dir().join(name), flags, Mode::RUSR | Mode::WUSR)?);
+    retry_on_intr(|| flock(&file, FlockOperation::LockExclusive))?;
+    let mut bytes = [0; 4];
+    // Runs with different temporary directories start at different offsets.
+    let is_new = file.read_at(&mut bytes, 0)? < bytes.len();
+    let offset = if is_new { std::process::id() * 61 } else { u32::from_le_bytes(bytes) };
+    let offset = offset % u32::from(PORT_COUNT);
+    file.write_all_at(&(offset + u32::from(width)).to_le_bytes(), 0)?;
+    // Closing is not enough: a child that another thread has forked shares the lock until `exec`.
+    flock(&file, FlockOperation::Unlock)?;
+    Ok(offset)
 }
 
 /// Binds the port without listening. A child that another thread forks meanwhile inherits the

@@ -36,16 +36,10 @@ pub fn spawn(mut command: Command) -> io::Result<Child> {
 #[cfg(target_os = "linux")]
 fn bind_to_parent(command: &mut Command) {
     use std::os::unix::process::CommandExt as _;
+
+    use rustix::process::{Signal, set_parent_process_death_signal};
     // SAFETY: one system call that is allowed between fork and exec; nothing is allocated.
-    unsafe {
-        command.pre_exec(|| {
-            if libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL) == 0 {
-                Ok(())
-            } else {
-                Err(io::Error::last_os_error())
-            }
-        });
-    }
+    unsafe { command.pre_exec(|| Ok(set_parent_process_death_signal(Some(Signal::KILL))?)) };
 }
 
 #[cfg(not(target_os = "linux"))]

@@ -14,6 +14,7 @@ use quorate_consensus::view::GroupView;
 use quorate_engine::{Engine, MemoryEngine, RocksEngine, RocksOptions};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
 use quorate_server::listen::grpc_server;
+use quorate_test_support::Proxy;
 use quorate_wire::peer::Whereabouts;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -24,7 +25,6 @@ use tonic::transport::server::TcpIncoming;
 use crate::machine::{
     NumbersMachine, Response, TestCallbacks, Token, applied, change_members, checksum, count,
 };
-use crate::proxy::Proxy;
 
 pub(crate) const CLUSTER: u64 = 7;
 
@@ -202,8 +202,8 @@ impl Cluster {
     }
 
     /// Routes all connections to a node through a proxy, also after restarts.
-    pub(crate) async fn route_through_proxy(&mut self, node: u64) {
-        let proxy = Proxy::start(self.address(node)).await;
+    pub(crate) fn route_through_proxy(&mut self, node: u64) {
+        let proxy = Proxy::start(self.address(node));
         self.address_book.0.lock().insert(NodeId(node), proxy.address());
         self.proxies.insert(node, proxy);
     }

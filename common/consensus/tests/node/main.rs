@@ -3,7 +3,6 @@
 
 mod cluster;
 mod machine;
-mod proxy;
 mod snapshots;
 
 use std::time::Duration;

@@ -57,7 +57,7 @@ async fn make_lag(cluster: &mut Cluster, lagging: u64, groups: &[u64]) {
 async fn catching_up(snapshots: SnapshotOptions, lagging: u64) -> Cluster {
     let mut cluster = start(snapshots, &[1]).await;
     make_lag(&mut cluster, lagging, &[1]).await;
-    cluster.route_through_proxy(lagging).await;
+    cluster.route_through_proxy(lagging);
     cluster.start_node(lagging).await;
     cluster
 }
@@ -360,7 +360,7 @@ async fn a_damaged_chunk_is_refused_and_what_came_before_is_kept() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_link_does_not_break_the_transfer() {
     let mut cluster = start(SnapshotOptions::default(), &[1]).await;
-    cluster.route_through_proxy(3).await;
+    cluster.route_through_proxy(3);
     make_lag(&mut cluster, 3, &[1]).await;
     // Keepalive pings wait for seconds behind the chunks in the socket buffers.
     cluster.proxy(3).limit_rate(640 * 1024);

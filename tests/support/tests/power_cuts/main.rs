@@ -21,6 +21,7 @@ use quorate_test_support::skip;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
+use rustix::process::Signal;
 
 use crate::workload::{PROMISES, Promises};
 
@@ -98,7 +99,11 @@ fn record_workload(disk: &RecordedDisk, syncs: u32) {
     disk.apply_to(&mut command, syncs);
     let output = command.output().unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.signal(), Some(libc::SIGKILL), "the workload failed: {errors}");
+    assert_eq!(
+        output.status.signal(),
+        Some(Signal::KILL.as_raw()),
+        "the workload failed: {errors}"
+    );
 }
 
 /// Returns the indexes of the events before which the power is cut, each with its situation. A cut
