@@ -1,8 +1,6 @@
 //! Checks that the command line is consistent, and that docs and messages name only existing
 //! commands, flags and settings.
 
-#![allow(clippy::unwrap_used)]
-
 use std::collections::BTreeSet;
 
 use quorate_placement::core::replicated::settings::DEFINITIONS;

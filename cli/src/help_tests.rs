@@ -1,7 +1,5 @@
 //! Checks that the help's tables match the command line, and that `-h` is short.
 
-#![allow(clippy::unwrap_used)]
-
 use super::*;
 use crate::args::command;
 

@@ -4,8 +4,6 @@
 //! which the simulator also runs, and takes and returns the messages of [`pb`]. [`shell`] has
 //! the sockets.
 
-#![cfg_attr(test, allow(clippy::unwrap_used))]
-
 pub mod core;
 pub mod import;
 pub mod pb;

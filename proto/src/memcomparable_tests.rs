@@ -1,6 +1,5 @@
 //! Tests of memcomparable encoding, and of rounding region boundaries up to valid encodings,
 //! against their definitions, with keys near group boundaries.
-#![allow(clippy::unwrap_used)]
 
 use proptest::prelude::*;
 

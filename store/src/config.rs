@@ -253,8 +253,6 @@ pub(crate) fn without_scheme(address: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     fn leaf_keys(prefix: &str, value: &serde_json::Value, into: &mut Vec<String>) {

@@ -1,7 +1,5 @@
 //! Tests of tables, word wrapping and units.
 
-#![allow(clippy::unwrap_used)]
-
 use serde_json::json;
 
 use super::*;

@@ -1,4 +1,3 @@
-#![allow(clippy::unwrap_used)]
 //! Tests of the eviction of former members' addresses.
 
 use quorate_proto::wire::pdpb;

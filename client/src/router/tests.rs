@@ -1,4 +1,3 @@
-#![allow(clippy::unwrap_used)]
 //! Scripted tests of the router, and a comparison with a naive model.
 
 use proptest::prelude::*;

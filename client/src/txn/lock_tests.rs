@@ -1,5 +1,4 @@
 //! Tests of the lock resolution rules.
-#![allow(clippy::unwrap_used)]
 
 use quorate_wire::kvrpcpb::{KeyError, PrimaryMismatch, TxnNotFound};
 

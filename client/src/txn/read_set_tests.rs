@@ -1,5 +1,4 @@
 //! Tests of the read set's comparisons and its size limit.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 

@@ -1,5 +1,4 @@
 //! Tests of when and what a starving transaction reserves.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 use crate::placement::Timestamp;

@@ -218,5 +218,4 @@ pub fn quorum_time(times: &[(NodeId, u64)], voters: &[NodeId]) -> u64 {
 
 #[cfg(test)]
 #[path = "liveness_tests.rs"]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -175,8 +175,6 @@ impl Observations {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     fn restarted(history: &RunHistory, incarnation: u64, recovered: u64) -> RunHistory {

@@ -201,5 +201,4 @@ impl SupportQuorum {
 
 #[cfg(test)]
 #[path = "support_tests.rs"]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -98,7 +98,6 @@ fn create_temporary(dir: &Path, mode: u32) -> io::Result<(PathBuf, File)> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -80,8 +80,6 @@ fn parse_limit(text: &str) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     fn limit(groups: &str, files: &[(&str, &str)]) -> Option<u64> {

@@ -1,5 +1,4 @@
 //! Tests of the footprint meter on `BatchCommands` messages.
-#![allow(clippy::unwrap_used)]
 
 use prost::bytes::Bytes;
 

@@ -141,5 +141,4 @@ pub fn decode_watch_response(response: &mut WatchResponse) {
 
 #[cfg(test)]
 #[path = "legacy_tests.rs"]
-#[allow(clippy::unwrap_used)]
 mod tests;

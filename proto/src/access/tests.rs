@@ -1,8 +1,6 @@
 //! Tests of permission checks against a model, that non-empty rules always have an administrator,
 //! and that every RPC has an access requirement.
 
-#![allow(clippy::unwrap_used)]
-
 use proptest::collection::vec;
 use proptest::prelude::*;
 

@@ -7,7 +7,6 @@
 mod certificates;
 mod chain;
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod connect_tests;
 mod diagnose;
 mod dial;

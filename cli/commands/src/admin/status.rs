@@ -220,7 +220,6 @@ fn members(members: &[MemberStatus]) -> Table {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use quorate_proto::wire::placement::StatusResponse;
     use quorate_wire::placement::ResilienceResponse;
 

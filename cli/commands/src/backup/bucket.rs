@@ -139,8 +139,6 @@ fn is_host_name(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use AmazonS3ConfigKey::{AccessKeyId, Checksum, Region, S3Endpoint, Token};
 
     use super::*;

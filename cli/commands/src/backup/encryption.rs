@@ -106,8 +106,6 @@ fn parse_key(file: &[u8]) -> Option<[u8; KEY_BYTES]> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 
     use super::*;

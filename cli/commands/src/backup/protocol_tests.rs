@@ -2,8 +2,6 @@
 //! interleaves, pauses and crashes backups and prunes between any two file operations, and fails
 //! some of those operations.
 
-#![allow(clippy::unwrap_used)]
-
 #[path = "change_log_tests.rs"]
 mod change_log_tests;
 

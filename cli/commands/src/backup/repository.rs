@@ -518,8 +518,6 @@ impl SharedFiles for Repository {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use quorate_client::Timestamp;
 
     use super::*;

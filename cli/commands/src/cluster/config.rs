@@ -62,7 +62,6 @@ pub(super) fn save_copy<S: RoleSettings>(dir: &Path, from: Option<&Path>) -> Cli
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

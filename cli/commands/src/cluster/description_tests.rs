@@ -1,7 +1,5 @@
 //! Tests that `cluster.toml` round-trips and stays compatible across formats.
 
-#![allow(clippy::unwrap_used)]
-
 use super::*;
 
 fn cluster() -> ClusterDescription {

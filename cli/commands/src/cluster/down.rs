@@ -114,7 +114,6 @@ fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

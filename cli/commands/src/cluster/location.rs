@@ -82,7 +82,6 @@ fn uses_files(pid: u32, data: &Path, log: &Path) -> Option<bool> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::fs::{self, File};
     use std::process::{Child, Command, Stdio};
 

@@ -87,8 +87,6 @@ fn counts(cluster: &ClusterDescription) -> (u64, u64) {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
     use crate::cluster::description::ProcessDescription;
 

@@ -79,7 +79,6 @@ pub fn fields_after_name(stat: &str) -> Option<Vec<&str>> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::process::Command;
 
     use super::*;

@@ -124,7 +124,6 @@ fn owner(inode: String) -> Option<(u32, String)> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -61,7 +61,6 @@ fn parse(response: &str) -> Option<StatusPage> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::net::TcpListener;
 
     use super::*;

@@ -1,7 +1,5 @@
 //! Tests of the forms and the limits of `--at`.
 
-#![allow(clippy::unwrap_used)]
-
 use super::*;
 
 /// 2026-01-31T09:30:05Z.

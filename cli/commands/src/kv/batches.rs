@@ -226,7 +226,6 @@ impl ImportBatch {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn events(text: &str) -> Vec<String> {

@@ -92,7 +92,6 @@ impl FileCheckpoint {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
     use crate::kv::batches::Dialect;
 

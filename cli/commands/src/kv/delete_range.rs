@@ -167,7 +167,6 @@ async fn delete_snapshot(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use clap::{Args as _, Command, FromArgMatches as _};
 
     use super::*;

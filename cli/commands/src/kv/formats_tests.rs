@@ -1,8 +1,6 @@
 //! Tests that exports round-trip, and that files from other programs are read correctly or
 //! rejected.
 
-#![allow(clippy::unwrap_used)]
-
 use std::io::Read as _;
 
 use bytes::Bytes;

@@ -128,7 +128,6 @@ pub(super) fn truncated_cell(value: &[u8]) -> Value {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use bytes::Bytes;
 
     use super::*;

@@ -128,7 +128,6 @@ impl Mismatches {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn pair(key: &'static str, value: &'static str) -> KvPair {

@@ -1,5 +1,4 @@
 //! Tests of a node's settings and addresses.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 

@@ -1,5 +1,4 @@
 //! Checks that the tables in `docs/settings.md` match the settings in the code.
-#![allow(clippy::unwrap_used)]
 
 use quorate_placement::core::replicated::settings::{DEFINITIONS, SettingKind};
 use quorate_tidy::{Workspace, tables};

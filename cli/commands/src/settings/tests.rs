@@ -1,4 +1,3 @@
-#![allow(clippy::unwrap_used)]
 //! Tests of the precedence of settings layers (defaults, file, environment, flags), and of the
 //! errors for unknown keys and wrong types.
 

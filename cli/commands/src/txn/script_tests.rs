@@ -1,5 +1,4 @@
 //! Tests of the syntax of `quorate txn run`.
-#![allow(clippy::unwrap_used)]
 
 use super::*;
 

@@ -150,7 +150,6 @@ fn latencies(histogram: &Histogram<u64>) -> Value {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::time::Duration;
 
     use super::super::usage::Usage;

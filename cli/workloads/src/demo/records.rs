@@ -96,7 +96,6 @@ fn generated() -> impl Iterator<Item = Vec<u8>> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

@@ -137,7 +137,6 @@ fn parse_value(bytes: &[u8]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     fn written(numbers: u64) -> KeyHistory {

@@ -1,4 +1,3 @@
-#![allow(clippy::unwrap_used)]
 //! Tests of the request queue.
 
 use std::time::{Duration, Instant};

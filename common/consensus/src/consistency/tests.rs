@@ -1,8 +1,6 @@
 //! Tests of consistency checks: their verdicts, the pause of apply at a *marker* (the log entry at
 //! which the replicas compute their checksums), and what a checksum covers.
 
-#![allow(clippy::unwrap_used)]
-
 use std::ops::ControlFlow;
 
 use bytes::Bytes;

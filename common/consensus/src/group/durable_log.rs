@@ -104,5 +104,4 @@ pub fn has_records(reader: &dyn Reader, group: RegionId) -> Result<bool, EngineE
 
 #[cfg(test)]
 #[path = "durable_log_tests.rs"]
-#[allow(clippy::unwrap_used)]
 mod tests;

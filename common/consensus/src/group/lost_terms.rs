@@ -46,8 +46,6 @@ pub(crate) fn skip_lost_terms(
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use quorate_engine::{Engine, MemoryEngine};
     use quorate_proto::RegionId;
     use raft::eraftpb::HardState;

@@ -254,5 +254,4 @@ impl<T> RaftGroup<T> {
 
 #[cfg(test)]
 #[path = "members_tests.rs"]
-#[allow(clippy::unwrap_used)]
 mod tests;

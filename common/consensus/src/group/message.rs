@@ -344,5 +344,4 @@ pub(crate) fn control_message(
 
 #[cfg(test)]
 #[path = "message_tests.rs"]
-#[allow(clippy::unwrap_used)]
 mod tests;

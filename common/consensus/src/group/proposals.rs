@@ -196,5 +196,4 @@ fn join<T>(parts: &[Queued<T>]) -> Bytes {
 
 #[cfg(test)]
 #[path = "proposals_tests.rs"]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -177,5 +177,4 @@ impl<T> ReadQueue<T> {
 
 #[cfg(test)]
 #[path = "reads_tests.rs"]
-#[allow(clippy::unwrap_used)]
 mod tests;

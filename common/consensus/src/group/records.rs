@@ -199,5 +199,4 @@ pub(crate) fn entry_index(key: &[u8]) -> Option<u64> {
 
 #[cfg(test)]
 #[path = "records_tests.rs"]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -284,5 +284,4 @@ fn check_voters(side: Side, voters: usize) -> Result<(), MembersRefusal> {
 
 #[cfg(test)]
 #[path = "members_tests.rs"]
-#[allow(clippy::unwrap_used)]
 mod tests;

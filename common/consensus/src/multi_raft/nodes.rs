@@ -110,5 +110,4 @@ impl NodeTracker {
 
 #[cfg(test)]
 #[path = "nodes_tests.rs"]
-#[allow(clippy::unwrap_used)]
 mod tests;

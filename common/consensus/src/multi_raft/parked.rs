@@ -111,5 +111,4 @@ impl Parked {
 
 #[cfg(test)]
 #[path = "parked_tests.rs"]
-#[allow(clippy::unwrap_used)]
 mod tests;

@@ -324,5 +324,4 @@ impl<T: Send + 'static> SenderHost for Mailboxes<T> {
 
 #[cfg(test)]
 #[path = "mailbox_tests.rs"]
-#[allow(clippy::unwrap_used)]
 mod tests;

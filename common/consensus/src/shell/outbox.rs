@@ -194,5 +194,4 @@ impl Stream for Frames {
 
 #[cfg(test)]
 #[path = "outbox_tests.rs"]
-#[allow(clippy::unwrap_used)]
 mod tests;

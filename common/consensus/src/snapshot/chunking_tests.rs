@@ -1,5 +1,4 @@
 //! Tests chunk boundaries and resuming.
-#![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
 use quorate_engine::Cf;

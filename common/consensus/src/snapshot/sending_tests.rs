@@ -1,5 +1,4 @@
 //! Tests the sender's scheduling and retries.
-#![allow(clippy::unwrap_used)]
 
 use std::collections::BTreeMap;
 use std::time::Duration;

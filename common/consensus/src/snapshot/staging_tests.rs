@@ -1,5 +1,4 @@
 //! Tests the verification and staging of one transfer's chunks.
-#![allow(clippy::unwrap_used)]
 
 use bytes::Bytes;
 use quorate_engine::{Cf, Direction, Engine, MemoryEngine, Reader, WriteBatch};

@@ -254,7 +254,6 @@ unsafe fn take_error(error: *mut c_char) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use std::sync::atomic::AtomicBool;
 
     use rocksdb::compaction_filter::Decision;

@@ -282,8 +282,6 @@ pub(super) fn remove_orphans(dir: &Path) -> io::Result<u64> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

@@ -1,5 +1,4 @@
 //! Tests that the row cache always agrees with the engine.
-#![allow(clippy::unwrap_used)]
 
 use std::ops::ControlFlow;
 

@@ -90,8 +90,6 @@ fn decode(bytes: &[u8]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use std::os::unix::fs::MetadataExt;
 
     use super::*;

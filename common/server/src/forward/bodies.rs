@@ -97,8 +97,6 @@ pub(super) fn unreachable_target(address: &str, reason: &str) -> Status {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use futures::{StreamExt as _, stream};
     use tonic::Code;
     use tonic::metadata::MetadataMap;

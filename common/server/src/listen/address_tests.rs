@@ -1,7 +1,5 @@
 //! Tests that invalid addresses are rejected with a remedy.
 
-#![allow(clippy::unwrap_used)]
-
 use super::{advertised, bind};
 
 #[test]

@@ -1,7 +1,5 @@
 //! Tests of checking and raising the file descriptor limit.
 
-#![allow(clippy::unwrap_used)]
-
 use super::{check_limit, raise};
 
 #[test]

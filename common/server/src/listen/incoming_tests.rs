@@ -1,7 +1,5 @@
 //! Tests connection limits, timeouts, and the connection slots that are reserved for peers.
 
-#![allow(clippy::unwrap_used)]
-
 use std::task::Poll;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

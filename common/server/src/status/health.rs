@@ -86,7 +86,6 @@ impl Health for WatchAnyName {
 }
 
 #[cfg(test)]
-#[allow(clippy::unwrap_used)]
 mod tests {
     use health_check_response::ServingStatus::{NotServing, ServiceUnknown, Serving};
 

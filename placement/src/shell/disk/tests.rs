@@ -1,5 +1,4 @@
 //! Tests of the identity stored in a data directory.
-#![allow(clippy::unwrap_used)]
 
 use quorate_engine::{MemoryEngine, Reader as _};
 use quorate_proto::Role;

@@ -191,8 +191,6 @@ impl<'a> WriteRecord<'a> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use super::*;
 
     #[test]

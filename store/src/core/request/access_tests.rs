@@ -1,6 +1,6 @@
 //! Tests that authorization covers every key field of every request.
 
-#![allow(clippy::unwrap_used, clippy::useless_conversion)]
+#![allow(clippy::useless_conversion)]
 
 use quorate_proto::access::{AccessRules, Principal, RoleGrant};
 use quorate_wire::access::RoleBindings;

@@ -1,8 +1,6 @@
 //! Tests of write throttling (*pacing*), and of which stores limit a region's write rate. A store's
 //! *pressure* is its flush and compaction backlog, from 0 % (normal) to 100 % (write stall).
 
-#![allow(clippy::unwrap_used)]
-
 use quorate_consensus::pressure::{OVERLOAD_TIMEOUT, SAMPLE_INTERVAL};
 use quorate_engine::Backlog;
 use quorate_proto::{NodeId, PeerId};

@@ -292,8 +292,6 @@ impl Drop for RequestPermit {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use futures::FutureExt;
     use futures::future::join_all;
 

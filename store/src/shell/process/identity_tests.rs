@@ -1,7 +1,5 @@
 //! Tests that a store's identity is persisted and confirmed, and that a mismatch is rejected.
 
-#![allow(clippy::unwrap_used)]
-
 use std::path::Path;
 use std::sync::Arc;
 

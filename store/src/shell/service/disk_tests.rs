@@ -1,7 +1,5 @@
 //! Tests that reads which miss the cache move off the network thread.
 
-#![allow(clippy::unwrap_used)]
-
 use std::sync::Arc;
 use std::time::Duration;
 

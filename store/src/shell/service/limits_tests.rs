@@ -1,7 +1,5 @@
 //! Tests of limits, timeouts and shutdown for streams and unary calls.
 
-#![allow(clippy::unwrap_used)]
-
 use std::time::Duration;
 
 use futures::{SinkExt, StreamExt};

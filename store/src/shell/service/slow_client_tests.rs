@@ -1,7 +1,5 @@
 //! Tests with clients that request large responses and do not read them.
 
-#![allow(clippy::unwrap_used)]
-
 use std::time::Duration;
 
 use futures::future::join_all;

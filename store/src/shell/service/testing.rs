@@ -1,8 +1,6 @@
 //! A store with a fake Raft node, for tests of the service layer. Proposals are applied
 //! immediately, or held until the test releases them.
 
-#![allow(clippy::unwrap_used)]
-
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};

@@ -1,7 +1,5 @@
 //! Tests of request handling, on batched streams and as unary calls.
 
-#![allow(clippy::unwrap_used)]
-
 use futures::{SinkExt, StreamExt};
 use quorate_consensus::multi_raft::{MembersRefusal, RaftRefusal};
 use quorate_consensus::view::LostQuorum;

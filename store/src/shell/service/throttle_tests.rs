@@ -1,7 +1,5 @@
 //! Tests that background streams pause only while there is foreground load.
 
-#![allow(clippy::unwrap_used)]
-
 use std::sync::atomic::Ordering;
 
 use super::StreamShutdown;

@@ -1,7 +1,5 @@
 //! Tests that scans over many tombstones move off the network thread.
 
-#![allow(clippy::unwrap_used)]
-
 use std::sync::Arc;
 
 use futures::{FutureExt, StreamExt};

@@ -1,5 +1,4 @@
 //! Tests of transactional requests, on a store that applies proposals immediately.
-#![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,7 +1,5 @@
 //! Tests of which requests admission control delays.
 
-#![allow(clippy::unwrap_used)]
-
 use quorate_consensus::pressure::Pressure;
 use quorate_consensus::shell::clock;
 use quorate_proto::{NodeId, StoreId};

@@ -121,7 +121,6 @@ fn decisions(decisions: &[Decision]) -> Table {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use quorate_proto::wire::metapb::{Peer, Region, RegionEpoch};
     use quorate_proto::wire::placement::{OperatorStatus, ReplicaStatus};
 

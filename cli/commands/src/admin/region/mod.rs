@@ -308,7 +308,6 @@ async fn show(placement: &PlacementClient, info: &RegionInfo, format: Format) ->
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use quorate_proto::limits::SENTINEL_START;
     use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region};
 

@@ -80,7 +80,6 @@ pub(super) fn hint(grammar: &Command, line: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
     use super::*;
 
     #[test]

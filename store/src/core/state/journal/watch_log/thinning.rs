@@ -202,8 +202,6 @@ pub(in crate::core) fn has_lost(span: &ThinnedSpan, keys: &KeyRange, revision: u
 
 #[cfg(test)]
 mod tests {
-    #![allow(clippy::unwrap_used)]
-
     use proptest::prelude::*;
     use prost::Message as _;
 
