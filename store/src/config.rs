@@ -11,7 +11,7 @@ mod sizing;
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
-use quorate_consensus::multi_raft::RaftOptions;
+use quorate_consensus::options::RaftOptions;
 use quorate_consensus::shell::MAILBOX_BYTES;
 use quorate_consensus::snapshot::SnapshotOptions;
 use quorate_engine::RocksOptions;

@@ -12,9 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft::{
-    Effects, GroupMember, MultiRaft, NewGroup, OutgoingMessage, RaftEvent, RaftOptions,
-};
+use quorate_consensus::api::{Effects, NewGroup, OutgoingMessage, RaftEvent};
+use quorate_consensus::members::GroupMember;
+use quorate_consensus::multi_raft::MultiRaft;
+use quorate_consensus::options::RaftOptions;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::GroupView;
 use quorate_engine::{Engine, EngineError, MemoryEngine, RocksEngine, RocksOptions};

@@ -5,20 +5,36 @@
 //! deterministic and free of IO (see `docs/ARCHITECTURE.md`). Only [`shell`], the production IO
 //! layer, uses threads, sockets and clocks.
 //!
+//! The modules are layers. Each imports only from those below it in this table:
+//!
+//! | Layer | Contents |
+//! |---|---|
+//! | [`shell`] | the threads, streams and clock that run the workers in production |
+//! | [`consistency`] | comparing the checksums of replicas |
+//! | [`worker`] | the order in which a worker's effects are executed |
+//! | [`snapshot`] | resumable snapshot transfers |
+//! | [`multi_raft`] | the groups of one worker |
+//! | `group` | the local peer of one group, around raft-rs |
+//! | [`api`] | the events that groups consume and the effects that they produce |
+//! | [`view`] | the state that a group publishes to other threads |
+//! | [`liveness`] | heartbeats between nodes, and what they carry for all groups |
+//! | [`host`] | faults of the machine and of the data directory |
+//! | [`members`] | a group's membership and its legal changes |
+//! | [`options`] | the Raft settings |
+//! | [`time`] | instants of the monotonic clock |
+//!
 //! Storage is in [`quorate_engine`]. Listeners, TLS and status pages are in [`quorate_server`].
 
-pub mod conditions;
-pub mod connectivity;
+pub mod api;
 pub mod consistency;
 mod group;
+pub mod host;
 pub mod liveness;
+pub mod members;
 pub mod multi_raft;
-pub mod pressure;
-pub mod quiescence;
-mod run_history;
+pub mod options;
 pub mod shell;
 pub mod snapshot;
-pub mod support;
 pub mod time;
 pub mod view;
 pub mod worker;

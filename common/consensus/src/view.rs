@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use parking_lot::{Mutex, RwLock};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
 
-use crate::support::SupportQuorum;
+use crate::liveness::quiescence::QuiescentPeriod;
+use crate::liveness::support::SupportQuorum;
 use crate::time::Instant;
 
 /// The shared state of one local peer. The worker that owns the group writes it; any thread reads.
@@ -110,35 +111,12 @@ pub struct ClosedTimestamp {
     pub received_at: Instant,
 }
 
-/// A peer's latest period of quiescence.
-///
-/// Nodes compare hashes of their [`QuiescentGroups`](crate::quiescence::QuiescentGroups) through
-/// node-level heartbeats, to confirm that those groups are unchanged. The process numbers each read
-/// of its hashes (a *comparison round*), and the period is a range of those numbers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct QuiescentPeriod {
-    /// The leader's node during the period.
-    pub leader: NodeId,
-    /// The first round that included the peer.
-    pub since: u64,
-    /// The first round that may not include it. `u64::MAX` while it is quiescent, 0 if it never
-    /// was.
-    pub until: u64,
-}
-
-impl QuiescentPeriod {
-    /// Returns true if the peer was quiescent in that comparison round.
-    pub fn covers_round(&self, round: u64) -> bool {
-        (self.since..self.until).contains(&round)
-    }
-}
-
 /// Proof that at some moment the local peer could serve linearizable reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {
     generation: u64,
     /// True if the lease expires soon, so the caller should send
-    /// [`crate::multi_raft::RaftEvent::RenewLease`]. Only one caller per expiry gets true.
+    /// [`crate::api::RaftEvent::RenewLease`]. Only one caller per expiry gets true.
     pub should_renew: bool,
 }
 

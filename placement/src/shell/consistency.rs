@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_consensus::consistency::{CheckId, ThrottleCallback, mark};
-use quorate_consensus::multi_raft::GroupMember;
+use quorate_consensus::members::GroupMember;
 use quorate_consensus::shell::consistency::{CheckHost, ConsistencyService, LocalChecks, connect};
 use quorate_consensus::shell::{Monitor, clock};
 use quorate_consensus::snapshot::SnapshotSource;

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
-use quorate_consensus::multi_raft::RaftRefusal;
+use quorate_consensus::api::RaftRefusal;
 use quorate_consensus::shell::{Monitor, Node, NodeCounters, clock};
 use quorate_proto::{LogIndex, Term};
 use quorate_server::security::Security;

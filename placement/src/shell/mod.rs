@@ -51,7 +51,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_consensus::multi_raft::RaftOptions;
+use quorate_consensus::options::RaftOptions;
 use quorate_consensus::shell::consistency::CheckedMachine;
 use quorate_consensus::shell::{MAILBOX_BYTES, Node, NodeOptions};
 use quorate_consensus::snapshot::SnapshotOptions;

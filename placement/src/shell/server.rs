@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_consensus::multi_raft::RaftOptions;
+use quorate_consensus::options::RaftOptions;
 use quorate_engine::Engine;
 use quorate_proto::limits::MAX_FRAME_BYTES;
 use quorate_server::listen::{Incoming, ListenerLimits, grpc_server};

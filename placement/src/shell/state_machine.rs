@@ -4,7 +4,7 @@
 use std::sync::{Arc, Weak};
 
 use parking_lot::RwLock;
-use quorate_consensus::multi_raft::{ApplyTask, LeaderChange, Reply, SnapshotInstall};
+use quorate_consensus::api::{ApplyTask, LeaderChange, Reply, SnapshotInstall};
 use quorate_consensus::shell::{AddressResolver, RaftCallbacks};
 use quorate_consensus::snapshot::SnapshotSource;
 use quorate_consensus::view::GroupView;

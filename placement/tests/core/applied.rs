@@ -3,7 +3,7 @@
 use std::ops::ControlFlow;
 
 use prost::Message;
-use quorate_consensus::multi_raft::{ApplyTask, CommittedEntry, SnapshotInstall};
+use quorate_consensus::api::{ApplyTask, CommittedEntry, SnapshotInstall};
 use quorate_engine::{Cf, Direction, Engine, EngineError, MemoryEngine, Reader, WriteBatch};
 use quorate_placement::core::driver::applied::{AppliedStatus, GROUP};
 use quorate_placement::core::replicated::command::{

@@ -13,7 +13,7 @@ mod standby;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_consensus::multi_raft::{GroupMember, check_members, replaces_only_voter};
+use quorate_consensus::members::{GroupMember, check_members, replaces_only_voter};
 use quorate_consensus::time::Instant;
 use quorate_placement::core::leader::oracle::CEILING_AHEAD_MS;
 use quorate_placement::core::leader::{

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_consensus::multi_raft::UnknownPeer;
+use quorate_consensus::api::UnknownPeer;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_KEY_BYTES};
 use quorate_proto::{Epoch, KeyRange, NodeId, Peer, PeerId, Region, RegionId, Term};

@@ -1,7 +1,7 @@
 //! Tests that a store executes an order (an operator step from placement) only if the region still
 //! matches what placement planned for.
 
-use quorate_consensus::multi_raft::MembersRefusal;
+use quorate_consensus::members::MembersRefusal;
 use quorate_consensus::view::PeerProgress;
 use quorate_proto::limits::RAISED_EPOCHS_SINCE;
 use quorate_proto::{Epoch, LogIndex, PeerId, RegionId, Role, Term};

@@ -1,6 +1,6 @@
 //! Tests of regions that raise their epoch above a history that their replicas have lost.
 
-use quorate_consensus::multi_raft::MergeNotice;
+use quorate_consensus::api::MergeNotice;
 use quorate_engine::MemoryEngine;
 use quorate_proto::{Epoch, Region, RegionId};
 use quorate_store::core::ApplyResponse;

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft::{GroupMember, SnapshotInstall};
+use quorate_consensus::api::SnapshotInstall;
+use quorate_consensus::members::GroupMember;
 use quorate_engine::{Cf, Engine, EngineError, Reader, WriteBatch};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
 use quorate_store::core::format::command::{delete_range, put_all};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft::{MergeNotice, SnapshotInstall};
+use quorate_consensus::api::{MergeNotice, SnapshotInstall};
 use quorate_consensus::worker::InstallOutcome;
 use quorate_engine::Cf;
 use quorate_proto::{PeerId, Region, RegionId};

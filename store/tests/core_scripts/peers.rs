@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft::{GroupMember, Reconfigured};
+use quorate_consensus::members::{GroupMember, Reconfigured};
 use quorate_engine::{Cf, Engine, MemoryEngine, Reader, WriteBatch};
 use quorate_proto::{Epoch, NodeId, Peer, PeerId, Region, RegionId, Role, StoreId};
 use quorate_store::core::background::peers::{PeersPlan, plan};

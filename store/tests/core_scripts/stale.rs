@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::liveness::QuiescenceProof;
+use quorate_consensus::liveness::quiescence::QuiescentPeriod;
 use quorate_consensus::time::Instant;
-use quorate_consensus::view::QuiescentPeriod;
 use quorate_proto::{NodeId, PeerId, RegionId, Term};
 use quorate_store::core::{AdmittedRead, ConfirmError, ReadMode, RegionError, StaleClock};
 

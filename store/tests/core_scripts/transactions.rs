@@ -1,7 +1,7 @@
 //! Tests of transactional data in regions that are split, merged, copied and removed.
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft::SnapshotInstall;
+use quorate_consensus::api::SnapshotInstall;
 use quorate_engine::{Cf, Engine, WriteBatch};
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::{KeyRange, Region, RegionId, Term, Tso, memcomparable};

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft::{ApplyTask, CommittedEntry};
+use quorate_consensus::api::{ApplyTask, CommittedEntry};
 use quorate_consensus::view::{PeerProgress, ReplicationStatus};
 use quorate_consensus::worker::ApplyOutcome;
 use quorate_engine::{Cf, Direction, Engine, EngineError, MemoryEngine, Reader};

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use quorate_consensus::multi_raft::{ApplyTask, LeaderChange};
+use quorate_consensus::api::{ApplyTask, LeaderChange};
 use quorate_engine::{Cf, Direction, EngineError, MemoryEngine, Reader};
 use quorate_proto::{Epoch, KeyRange, NodeId, Peer, PeerId, Region, RegionId, Term};
 use quorate_store::core::format::keys;

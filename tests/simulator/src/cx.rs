@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use quorate_consensus::multi_raft::Plane;
+use quorate_consensus::api::Plane;
 use quorate_proto::{NodeId, PeerId, RegionId, Term};
 use quorate_wire::kvrpcpb::LockInfo;
 use quorate_wire::peer::Envelope;

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft::SnapshotRequest;
+use quorate_consensus::api::SnapshotRequest;
 use quorate_consensus::worker::Lane;
 use quorate_placement::core::driver::PlacementRefusal;
 use quorate_placement::core::replicated::command::StoreJoinRequest;

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message;
-use quorate_consensus::multi_raft::Plane;
+use quorate_consensus::api::Plane;
 use quorate_proto::NodeId;
 use rand::rngs::SmallRng;
 

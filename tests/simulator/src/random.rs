@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_consensus::multi_raft::Plane;
+use quorate_consensus::api::Plane;
 use quorate_proto::NodeId;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};

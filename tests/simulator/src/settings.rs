@@ -6,7 +6,7 @@
 //! field must be renamed in them too.
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft::RaftOptions;
+use quorate_consensus::options::RaftOptions;
 use quorate_proto::limits::{ALIGNED_COMMITS_SINCE, KNOWN_VERSION};
 use quorate_proto::{KeyRange, memcomparable};
 use quorate_store::core::SplitOptions;

@@ -5,7 +5,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft::{ApplyTask, CommittedEntry};
+use quorate_consensus::api::{ApplyTask, CommittedEntry};
 use quorate_consensus::time::Instant;
 use quorate_engine::{Cf, Direction, MemoryEngine, Reader as _};
 use quorate_placement::core::cluster::tree::{RegionStatus, RegionTree, SavedRegion};

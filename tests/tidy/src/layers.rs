@@ -1,7 +1,25 @@
 //! The direction of imports between the layers of a crate.
 
 /// The directories whose modules are layers, each with its layers, lowest first.
-pub const STACKS: [(&str, &[&str]); 7] = [
+pub const STACKS: [(&str, &[&str]); 8] = [
+    (
+        "common/consensus/src/",
+        &[
+            "time",
+            "options",
+            "members",
+            "host",
+            "liveness",
+            "view",
+            "api",
+            "group",
+            "multi_raft",
+            "snapshot",
+            "worker",
+            "consistency",
+            "shell",
+        ],
+    ),
     (
         "etcd/src/core/",
         &[

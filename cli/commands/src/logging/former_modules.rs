@@ -10,6 +10,7 @@ const MOVED: &[(&str, &str)] = &[
     ("client::standstill", "client::transport::stores"),
     ("client::stores", "client::transport::stores"),
     ("client::txn::finish", "client::txn::commit_driver"),
+    ("consensus::conditions", "consensus::host::conditions"),
     ("consensus::engine", "engine"),
     ("consensus::engine::rocks_stage", "engine::rocks::stage"),
     ("consensus::engine::synced", "engine::rocks::synced"),

@@ -7,7 +7,7 @@ use quorate_engine::EngineError;
 use quorate_proto::{LogIndex, RegionId};
 use quorate_wire::consistency::CheckMarker;
 
-use crate::multi_raft::ApplyTask;
+use crate::api::ApplyTask;
 use crate::worker::ApplyOutcome;
 
 /// Identifies one check. Never zero, which is what a command without a marker decodes to.

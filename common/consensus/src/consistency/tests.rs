@@ -11,7 +11,8 @@ use quorate_wire::command::Command;
 use quorate_wire::consistency::{CheckReport, StateChecksum};
 
 use super::*;
-use crate::multi_raft::{ApplyTask, CommittedEntry, GroupMember};
+use crate::api::{ApplyTask, CommittedEntry};
+use crate::members::GroupMember;
 use crate::snapshot::SnapshotSource;
 use crate::worker::{ApplyOutcome, ApplyProgress};
 

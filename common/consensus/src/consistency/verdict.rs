@@ -3,7 +3,7 @@
 use quorate_proto::PeerId;
 use quorate_wire::consistency::{CheckReport, CheckedReplica, StateChecksum};
 
-use crate::multi_raft::GroupMember;
+use crate::members::GroupMember;
 
 /// The result of a consistency check.
 #[derive(Clone, Debug, PartialEq)]

@@ -13,7 +13,7 @@ use quorate_proto::{LogIndex, RegionId, Term};
 use raft::eraftpb::EntryType;
 
 use super::records::{self, BadRecord};
-use crate::multi_raft::CommittedEntry;
+use crate::api::CommittedEntry;
 
 /// Returns a group's entries in `(after, to]`, without proposal tokens: as many as fit into
 /// `max_bytes`, but at least one if `after` is below `to`.

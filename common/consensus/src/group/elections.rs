@@ -2,7 +2,7 @@
 //!
 //! Two rules are added to raft-rs. First, election timeouts are staggered by voter rank instead of
 //! being random, which avoids split votes. Second, for the duration of
-//! [`RaftOptions::vote_promise`](crate::multi_raft::RaftOptions) after its last contact with the
+//! [`RaftOptions::vote_promise`](crate::options::RaftOptions) after its last contact with the
 //! leader, a peer neither votes nor campaigns, except in a leadership transfer. The leader lease
 //! depends on this vote promise. It survives restarts, because a process also grants no votes for
 //! that long after it starts. A follower's *pledge* to its leader extends the promise for as long
@@ -15,7 +15,8 @@ use quorate_wire::peer::Envelope;
 
 use super::members::MAX_BEHIND;
 use super::{GroupContext, RaftGroup, message};
-use crate::multi_raft::{Effects, GroupMember, LeaderChange, RaftRefusal, Reply};
+use crate::api::{Effects, LeaderChange, RaftRefusal, Reply};
+use crate::members::GroupMember;
 use crate::time::Instant;
 
 /// Maximum number of distinct election timeouts. Voters of higher ranks share the last one.

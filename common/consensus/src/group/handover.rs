@@ -5,7 +5,7 @@
 //! * It is quarantined: its data must not be served until a snapshot replaces it.
 //! * It is no longer a voter. It was then elected after its predecessor had proposed to complete
 //!   its demotion. raft-rs would let it keep leading, although vote requests no longer reach it.
-//! * Another voter is better connected (see [`crate::connectivity`]). Merges, snapshots, promotions
+//! * Another voter is better connected (see [`crate::liveness::connectivity`]). Merges, snapshots, promotions
 //!   and follower reads need a leader that reaches every member, and transactions need one that
 //!   reaches placement. With three voters and one broken link, such a voter always exists.
 //!
@@ -17,7 +17,7 @@ use std::time::Duration;
 use quorate_proto::Role;
 
 use super::{GroupContext, RaftGroup};
-use crate::multi_raft::GroupMember;
+use crate::members::GroupMember;
 
 /// The time between attempts to hand over because of links. In a group with a learner, it also
 /// precedes the first: to replace the best-connected voter, placement must make another one the

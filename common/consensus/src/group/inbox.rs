@@ -14,7 +14,7 @@ use super::leader_probe::unknown_follower_response;
 use super::message::{EnvelopeError, HIBERNATE, HIBERNATE_ACK, REBUILD};
 use super::support::QUERY_INDEX;
 use super::{GroupContext, GroupLog, RaftGroup, message};
-use crate::multi_raft::Effects;
+use crate::api::Effects;
 
 impl<T> RaftGroup<T> {
     /// Handles a message from another peer of the group.

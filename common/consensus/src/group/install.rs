@@ -14,9 +14,8 @@ use raft::prelude::Ready;
 use raft::{ProgressState, Storage};
 
 use super::{RaftGroup, message};
-use crate::multi_raft::{
-    Effects, GroupMember, RaftRefusal, Reply, SnapshotInstall, SnapshotRequest,
-};
+use crate::api::{Effects, RaftRefusal, Reply, SnapshotInstall, SnapshotRequest};
+use crate::members::GroupMember;
 
 /// A received snapshot: the name of its staged file, and the state machine's metadata.
 #[derive(Debug, Default)]

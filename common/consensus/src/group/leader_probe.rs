@@ -4,12 +4,12 @@
 //! contact. Its leader may have become quiescent (hibernated) without it, or removed it, or the
 //! group may have been merged into another. A quiescent leader that is probed by a member wakes up,
 //! and the whole group later becomes quiescent again. A node whose group was merged reports that
-//! (see [`UnknownPeer`](crate::multi_raft::UnknownPeer)). A group that has removed the learner does
+//! (see [`UnknownPeer`](crate::api::UnknownPeer)). A group that has removed the learner does
 //! not respond; placement then removes the replica.
 //!
 //! A quiescent follower sends no probes, because the liveness heartbeats of its leader's node count
 //! as leader contact. If those heartbeats disagree with the local set of quiescent groups (see
-//! [`QuiescentGroups`](crate::quiescence::QuiescentGroups)), the follower repeats its quiescence
+//! [`QuiescentGroups`](crate::liveness::quiescence::QuiescentGroups)), the follower repeats its quiescence
 //! acknowledgement. A leader that still counts it as a member does not respond. Any other receiver
 //! responds with a wake-up, after which the follower probes as above.
 
@@ -20,7 +20,7 @@ use quorate_wire::peer::Envelope;
 
 use super::message::{HIBERNATE_ACK, WAKE};
 use super::{GroupContext, RaftGroup, message};
-use crate::multi_raft::Effects;
+use crate::api::Effects;
 
 /// Time without leader contact before the first probe. Later probes back off exponentially, up to
 /// `MAX_PROBE_INTERVAL`.

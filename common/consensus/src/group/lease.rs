@@ -2,7 +2,7 @@
 //!
 //! The lease runs from the time the leader *sent* something that a quorum then acknowledged: a
 //! ReadIndex round, or entries of this term that have committed. Each acknowledging follower grants
-//! no votes for [`RaftOptions::vote_promise`](crate::multi_raft::RaftOptions) after that contact.
+//! no votes for [`RaftOptions::vote_promise`](crate::options::RaftOptions) after that contact.
 //! The promise is at least 1.5 times the lease, which tolerates a leader's clock that runs up to a
 //! third slower than the follower's. Process pauses are safe too, because readers check the lease
 //! again after reading.

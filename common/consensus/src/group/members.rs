@@ -19,9 +19,12 @@ use raft::eraftpb::{
 };
 
 use super::{GroupContext, RaftGroup, TOO_MANY_UNCOMMITTED_BYTES, message};
-pub(super) use crate::multi_raft::MAX_BEHIND;
-use crate::multi_raft::members::{ConfigurationStep, replaces_only_voter, step_between};
-use crate::multi_raft::{Effects, GroupMember, MembersRefusal, RaftRefusal, Reply, Side, conf_of};
+use crate::api::{Effects, RaftRefusal, Reply};
+pub(super) use crate::members::MAX_BEHIND;
+use crate::members::{
+    ConfigurationStep, GroupMember, MembersRefusal, Side, conf_of, replaces_only_voter,
+    step_between,
+};
 
 /// Maximum number of non-member senders whose nodes are remembered.
 const MAX_UNKNOWN_SENDERS: usize = 32;

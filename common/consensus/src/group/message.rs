@@ -9,7 +9,7 @@ use raft::eraftpb::{ConfState, Entry, Message, MessageType, Snapshot};
 
 use super::install::StagedSnapshot;
 use super::records::entry_kind;
-use crate::multi_raft::Plane;
+use crate::api::Plane;
 
 /// A leader's request to become quiescent. This and the following envelope kinds are in addition to
 /// those of raft-rs.

@@ -63,16 +63,19 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_engine::{Engine, EngineError};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
+use quorate_wire::metapb;
 use quorate_wire::peer::Envelope;
 use raft::{RawNode, StateRole};
 
-use crate::connectivity::Connectivity;
-use crate::multi_raft::{
-    Effects, GroupMember, MergeNotice, NewGroup, NodeTracker, RaftOptions, RaftRefusal, Reply,
-    conf_of,
+use crate::api::{
+    Effects, MergeNotice, NewGroup, OutgoingMessage, Plane, RaftRefusal, Reply, UnknownPeer,
 };
-use crate::quiescence::QuiescentGroups;
-use crate::support::StoreSupport;
+use crate::liveness::connectivity::Connectivity;
+use crate::liveness::nodes::NodeTracker;
+use crate::liveness::quiescence::QuiescentGroups;
+use crate::liveness::support::StoreSupport;
+use crate::members::{GroupMember, conf_of};
+use crate::options::RaftOptions;
 use crate::time::Instant;
 use crate::view::GroupView;
 use closed_timestamp::ClosedTimestampTracker;
@@ -83,7 +86,7 @@ pub(crate) use leader_probe::unknown_follower_response;
 use lease::LeaderLease;
 use log::GroupLog;
 pub(crate) use lost_terms::skip_lost_terms;
-pub(crate) use message::{MERGED, WAKE};
+pub(crate) use message::WAKE;
 use pending_io::PendingIo;
 use proposals::Proposals;
 use quiescence::Quiescence;
@@ -97,6 +100,24 @@ use support::{Pledge, Pledges};
 /// Returns the name of the staged file that belongs to a received snapshot message.
 pub(crate) fn staged_file(envelope: &Envelope) -> Option<String> {
     message::staged_snapshot(envelope).map(|staged| staged.id)
+}
+
+impl UnknownPeer {
+    /// Builds a response that reports the merge of this group into `into`. `region` is the group's
+    /// final descriptor.
+    pub fn merged_response(&self, into: RegionId, region: metapb::Region) -> OutgoingMessage {
+        let UnknownPeer { group, peer, from, from_peer, is_probe: _ } = *self;
+        let envelope = Envelope {
+            kind: message::MERGED,
+            group: group.0,
+            from_peer: peer.0,
+            to_peer: from_peer.0,
+            merged_into: into.0,
+            region: Some(Box::new(region)),
+            ..Envelope::default()
+        };
+        OutgoingMessage { to: from, plane: Plane::Control, envelope }
+    }
 }
 
 /// Decodes a notification that the envelope's group was merged into another.

@@ -18,7 +18,7 @@ use raft::StateRole;
 use raft::eraftpb::{Message, MessageType};
 
 use super::{GroupContext, RaftGroup};
-use crate::multi_raft::{ApplyTask, CommittedEntry, Effects};
+use crate::api::{ApplyTask, CommittedEntry, Effects};
 use crate::time::Instant;
 
 /// A log write of the group that is not durable yet.

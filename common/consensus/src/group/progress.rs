@@ -20,7 +20,7 @@ use raft::{Progress, ProgressState};
 
 use super::members::MAX_BEHIND;
 use super::{GroupContext, RaftGroup};
-use crate::multi_raft::GroupMember;
+use crate::members::GroupMember;
 use crate::time::Instant;
 use crate::view::{LostQuorum, PeerProgress, ReplicationStatus};
 

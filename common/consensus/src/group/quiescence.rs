@@ -16,10 +16,11 @@ use quorate_wire::peer::Envelope;
 
 use super::message::{self, HIBERNATE, HIBERNATE_ACK};
 use super::{GroupContext, RaftGroup};
-use crate::multi_raft::{Effects, GroupMember, NodeTracker};
-use crate::quiescence::QuiescentMark;
+use crate::api::Effects;
+use crate::liveness::nodes::NodeTracker;
+use crate::liveness::quiescence::{QuiescentMark, QuiescentPeriod};
+use crate::members::GroupMember;
 use crate::time::Instant;
-use crate::view::QuiescentPeriod;
 
 /// Ticks that a leader waits for its members' acknowledgements. It sends no heartbeats meanwhile.
 const ACK_TIMEOUT_TICKS: u32 = 3;

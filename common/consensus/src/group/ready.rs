@@ -9,7 +9,7 @@ use raft::prelude::Ready;
 
 use super::pending_io::PendingWrite;
 use super::{GroupContext, GroupLog, RaftGroup, TOO_MANY_UNCOMMITTED_BYTES, message};
-use crate::multi_raft::{CommittedEntry, Effects, OutgoingMessage, Plane, RaftRefusal, Reply};
+use crate::api::{CommittedEntry, Effects, OutgoingMessage, Plane, RaftRefusal, Reply};
 use crate::time::Instant;
 
 /// The lease is renewed when `1 / RENEW_DIVISOR` of it is left.

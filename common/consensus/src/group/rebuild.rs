@@ -29,7 +29,7 @@ use raft::{INVALID_INDEX, ProgressState};
 
 use super::message::{self, REBUILD};
 use super::{GroupContext, RaftGroup, records};
-use crate::multi_raft::Effects;
+use crate::api::Effects;
 use crate::time::Instant;
 
 /// Interval between two requests for a rebuild.

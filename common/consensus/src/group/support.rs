@@ -1,5 +1,5 @@
 //! Leader leases based on the liveness heartbeats between nodes (*store support*, see
-//! [`crate::support`]), which also replace most of a group's own heartbeats.
+//! [`crate::liveness::support`]), which also replace most of a group's own heartbeats.
 //!
 //! A follower *pledges* its vote to its leader under the current epoch of its node's support for
 //! the leader's node, and names that epoch in its responses. (An *epoch* is an unbroken period in
@@ -38,8 +38,9 @@ use super::members::MAX_BEHIND;
 use super::message::{self, HIBERNATE_ACK, WAKE};
 use super::quiescence::Quiescence;
 use super::{GroupContext, RaftGroup};
-use crate::multi_raft::{Effects, GroupMember, OutgoingMessage, Plane, is_joint};
-use crate::support::{GivenSupport, ReceivedSupport, SupportQuorum};
+use crate::api::{Effects, OutgoingMessage, Plane};
+use crate::liveness::support::{GivenSupport, ReceivedSupport, SupportQuorum};
+use crate::members::{GroupMember, is_joint};
 use crate::time::Instant;
 
 /// A follower queries a silent leader by sending it a quiescence acknowledgement with this index,

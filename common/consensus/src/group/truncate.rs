@@ -14,7 +14,7 @@ use quorate_engine::WriteBatch;
 use raft::{Progress, ProgressState};
 
 use super::{GroupContext, RaftGroup};
-use crate::multi_raft::Effects;
+use crate::api::Effects;
 
 /// Maximum bytes of log that a quiescent group keeps, if all members have that log.
 const QUIESCENT_BYTES: u64 = 64 << 10;

@@ -5,15 +5,14 @@ use std::collections::btree_map::Entry;
 use quorate_proto::{NodeId, PeerId, RegionId};
 use quorate_wire::peer::Envelope;
 
-use super::{
-    GroupMember, MultiRaft, NewGroup, OutgoingMessage, Plane, Reconfigured, UnknownPeer, context,
-    touch,
-};
+use super::{MultiRaft, context, touch};
+use crate::api::{NewGroup, OutgoingMessage, Plane, UnknownPeer};
 use crate::group::RaftGroup;
+use crate::members::{GroupMember, Reconfigured};
 use crate::time::Instant;
 
 impl<T> MultiRaft<T> {
-    /// Handles a [`RaftEvent::Message`](super::RaftEvent::Message) without boxing it.
+    /// Handles a [`RaftEvent::Message`](crate::api::RaftEvent::Message) without boxing it.
     pub(crate) fn message(&mut self, from: NodeId, envelope: Envelope, now: Instant) {
         let id = RegionId(envelope.group);
         let peer = PeerId(envelope.to_peer);
@@ -121,7 +120,7 @@ impl<T> MultiRaft<T> {
     }
 
     /// Reports that the state machine has handled the deletion of a peer listed in
-    /// [`Effects::destroyed`](super::Effects).
+    /// [`Effects::destroyed`](crate::api::Effects).
     pub fn on_deleted(&mut self, group: RegionId) {
         if let Entry::Occupied(mut queued) = self.deleting.entry(group) {
             queued.get_mut().remove(0);

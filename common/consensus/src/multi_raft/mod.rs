@@ -9,41 +9,30 @@
 //! Idle groups cost nothing: a tick visits only groups that are awake, and one liveness heartbeat
 //! per pair of nodes covers all quiescent ones.
 
-mod api;
 mod hosting;
-pub(crate) mod members;
-mod nodes;
-mod options;
 mod parked;
-mod unknown_peer;
 mod waking;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
-pub use api::{
-    ApplyTask, CommittedEntry, Effects, LeaderChange, NewGroup, OutgoingMessage, PersistTask,
-    Plane, RaftEvent, RaftRefusal, Reply, SnapshotInstall, SnapshotRequest,
-};
-pub use members::{
-    GroupMember, MAX_BEHIND, MAX_VOTERS, MembersRefusal, Reconfigured, Side, check_members,
-    conf_of, is_joint, replaces_only_voter,
-};
-pub use options::{LeaseTiming, RaftOptions};
 use quorate_engine::{Engine, EngineError, WriteBatch};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
 use quorate_wire::peer::Envelope;
 use raft::eraftpb::MessageType;
 use rustc_hash::FxBuildHasher;
-pub use unknown_peer::{MergeNotice, UnknownPeer};
 
-use crate::connectivity::{Connectivity, SharedConnectivity};
+use crate::api::{
+    Effects, NewGroup, OutgoingMessage, PersistTask, RaftEvent, RaftRefusal, Reply, SnapshotRequest,
+};
 use crate::group::{GroupContext, RaftGroup};
 pub use crate::group::{durable_entries, forget_group, has_records, last_entry};
-use crate::quiescence::QuiescentGroups;
-use crate::support::StoreSupport;
+use crate::liveness::connectivity::{Connectivity, SharedConnectivity};
+use crate::liveness::nodes::NodeTracker;
+use crate::liveness::quiescence::QuiescentGroups;
+use crate::liveness::support::StoreSupport;
+use crate::options::RaftOptions;
 use crate::time::Instant;
-pub(crate) use nodes::NodeTracker;
 use parked::Parked;
 use waking::{ResyncQueue, WakeReason};
 
@@ -305,7 +294,7 @@ impl<T> MultiRaft<T> {
         }
     }
 
-    /// Reports that the state machine has finished with the group's last [`ApplyTask`].
+    /// Reports that the state machine has finished with the group's last [`ApplyTask`](crate::api::ApplyTask).
     pub fn apply_finished(&mut self, group: RegionId) {
         if let Some(group) = self.groups.get_mut(&group) {
             group.apply_finished();

@@ -2,7 +2,7 @@
 //! when a link between members breaks or heals.
 //!
 //! Also handles a *digest mismatch*: two nodes' hashes of the quiescent groups that they share
-//! differ (see [`crate::quiescence`]). Each follower then repeats its *quiescence acknowledgement*,
+//! differ (see [`crate::liveness::quiescence`]). Each follower then repeats its *quiescence acknowledgement*,
 //! which tells its leader that it is quiescent, and wakes if that is rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use quorate_proto::{NodeId, RegionId};
 
-use super::nodes::LivenessChange;
 use super::{MultiRaft, context, touch};
 use crate::group::RaftGroup;
+use crate::liveness::nodes::LivenessChange;
 use crate::time::Instant;
 
 /// Maximum number of groups that repeat their quiescence acknowledgement in one tick.

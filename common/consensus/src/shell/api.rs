@@ -5,7 +5,7 @@ use quorate_proto::{NodeId, RegionId};
 use quorate_wire::peer::{Envelope, Whereabouts};
 
 use super::RecentSyncs;
-use crate::multi_raft::{LeaderChange, OutgoingMessage, Reply, UnknownPeer};
+use crate::api::{LeaderChange, OutgoingMessage, Reply, UnknownPeer};
 use crate::time::Instant;
 
 /// Callbacks for Raft events other than applied entries. They run on worker threads and must not

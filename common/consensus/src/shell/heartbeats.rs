@@ -12,12 +12,11 @@ use super::links::{Links, NodeIdentity};
 use super::witness::Witness;
 use super::worker::WorkerStatus;
 use super::{Monitor, RaftCallbacks, clock};
-use crate::connectivity::SharedConnectivity;
+use crate::liveness::connectivity::SharedConnectivity;
+use crate::liveness::pressure::Pressure;
+use crate::liveness::quiescence::{QuiescentGroups, QuiescentPeriod};
+use crate::liveness::support::StoreSupport;
 use crate::liveness::{HEARTBEAT_INTERVAL, QuiescenceProof, STALL_TIMEOUT, StoreLiveness};
-use crate::pressure::Pressure;
-use crate::quiescence::QuiescentGroups;
-use crate::support::StoreSupport;
-use crate::view::QuiescentPeriod;
 
 /// The liveness state shared by the heartbeat task and the peer service.
 pub(super) struct Heartbeats {

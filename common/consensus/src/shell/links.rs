@@ -25,8 +25,9 @@ use tonic::transport::Channel;
 use super::outbox::{Frames, MAX_ACCEPTED_FRAME_BYTES, Outbox};
 use super::witness::Witness;
 use super::{AddressResolver, NodeCounters};
-use crate::connectivity::padding;
-use crate::multi_raft::{LeaseTiming, OutgoingMessage, Plane};
+use crate::api::{OutgoingMessage, Plane};
+use crate::liveness::connectivity::padding;
+use crate::options::LeaseTiming;
 
 /// Version of the protocol between processes.
 pub(super) const PROTOCOL: u32 = 1;

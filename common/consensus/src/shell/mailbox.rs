@@ -26,8 +26,9 @@ use quorate_wire::peer::Envelope;
 use super::outbox::size_of;
 use super::snapshot_sender::SenderHost;
 use super::{NodeCounters, RaftCallbacks};
+use crate::api::{RaftEvent, RaftRefusal, Reply, SnapshotRequest};
 use crate::group::RENEW_DIVISOR;
-use crate::multi_raft::{RaftEvent, RaftOptions, RaftRefusal, Reply, SnapshotRequest};
+use crate::options::RaftOptions;
 use crate::snapshot::SendTicket;
 use crate::worker::{WorkerMsg, worker_index};
 

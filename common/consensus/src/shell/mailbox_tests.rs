@@ -4,7 +4,7 @@ use bytes::Bytes;
 use quorate_wire::peer::Entry;
 
 use super::*;
-use crate::multi_raft::LeaderChange;
+use crate::api::LeaderChange;
 
 #[test]
 fn groups_spread_over_workers_whatever_the_gaps_of_their_ids() {

@@ -51,16 +51,18 @@ pub use witness::{
 #[doc(hidden)]
 pub use quorate_server::{config, listen, ranges, security};
 
-pub use crate::run_history::ALIVE_WINDOW;
+pub use crate::host::run_history::ALIVE_WINDOW;
 pub use crate::snapshot::{SnapshotOptions, SnapshotProgress, SnapshotSource};
 pub use crate::worker::{ApplyOutcome, ApplyProgress, InstallOutcome, StateMachine};
 
+use crate::api::{NewGroup, RaftEvent};
 use crate::group::records;
 use crate::liveness::QuiescenceProof;
-use crate::multi_raft::{GroupMember, MultiRaft, NewGroup, RaftEvent, RaftOptions};
-use crate::quiescence::QuiescentGroups;
-use crate::support::StoreSupport;
-use crate::view::QuiescentPeriod;
+use crate::liveness::quiescence::{QuiescentGroups, QuiescentPeriod};
+use crate::liveness::support::StoreSupport;
+use crate::members::GroupMember;
+use crate::multi_raft::MultiRaft;
+use crate::options::RaftOptions;
 use crate::worker::{DiskLimits, Worker};
 use heartbeats::{Heartbeats, send_heartbeats};
 use links::{Links, NodeIdentity};
@@ -305,7 +307,7 @@ impl<T: Send + 'static> Node<T> {
 
     /// Proposes one step of a membership change; `members` is the full new list. The token is
     /// returned as for a proposal, or with
-    /// [`RaftRefusal::Members`](crate::multi_raft::RaftRefusal).
+    /// [`RaftRefusal::Members`](crate::api::RaftRefusal).
     pub fn change_members(
         &self,
         group: RegionId,
@@ -317,7 +319,7 @@ impl<T: Send + 'static> Node<T> {
     }
 
     /// Requests a read index for a linearizable read. Completes with
-    /// [`Reply::ReadAt`](crate::multi_raft::Reply) once that index is applied.
+    /// [`Reply::ReadAt`](crate::api::Reply) once that index is applied.
     pub fn read(&self, group: RegionId, token: T) {
         self.mailboxes.request(group, RaftEvent::Read { group, token });
     }

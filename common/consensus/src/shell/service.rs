@@ -17,7 +17,7 @@ use super::links::{Links, NodeIdentity, PROTOCOL};
 use super::mailbox::Mailboxes;
 use super::snapshot_receiver::SnapshotReceiver;
 use super::witness::Witness;
-use crate::multi_raft::LeaseTiming;
+use crate::options::LeaseTiming;
 
 /// Number of responses in one snapshot RPC: the resume position and the result.
 const MAX_RESPONSES: usize = 2;

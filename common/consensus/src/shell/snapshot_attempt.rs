@@ -13,7 +13,7 @@ use tonic::{Code, Status, Streaming};
 use super::clock;
 use super::links::{KEEPALIVE, connect};
 use super::snapshot_sender::SnapshotSender;
-use crate::multi_raft::{Plane, SnapshotRequest};
+use crate::api::{Plane, SnapshotRequest};
 use crate::snapshot::{DeliveryOutcome, OutgoingSnapshot, SendTicket};
 
 /// Bytes of records in one chunk.

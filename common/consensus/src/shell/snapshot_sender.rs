@@ -14,7 +14,7 @@ use tokio::sync::{Notify, oneshot};
 
 use super::links::NodeIdentity;
 use super::{AddressResolver, NodeCounters, clock, snapshot_attempt};
-use crate::multi_raft::{LeaderChange, SnapshotRequest};
+use crate::api::{LeaderChange, SnapshotRequest};
 use crate::snapshot::{
     DeliveryOutcome, OutgoingSnapshot, SendQueue, SendTask, SendTicket, SnapshotOptions,
     SnapshotProgress, SnapshotSource,

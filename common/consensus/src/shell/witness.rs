@@ -1,6 +1,6 @@
 //! Detects a process that runs on an older (*stale*) copy of its data directory. Each process acts
 //! as a *witness*: it records how far the others have progressed, and rejects one that has gone
-//! backwards. The comparison is in [`crate::run_history`].
+//! backwards. The comparison is in [`crate::host::run_history`].
 //!
 //! A process sends its *run history* (the list of its starts on this directory) when it opens a
 //! stream to a peer, and the number of its latest fsync (*sync number*) with each heartbeat. A run
@@ -26,7 +26,7 @@ use tonic::{Code, Request, Status};
 
 use super::clock;
 use crate::group::skip_lost_terms;
-use crate::run_history::{Observations, RunHistory, RunPoint, Verdict};
+use crate::host::run_history::{Observations, RunHistory, RunPoint, Verdict};
 
 /// Keys in [`Cf::Meta`]: this directory's history, the reason why it is stale, and the last
 /// [`RunPoint`] observed for each peer and (on a placement member) each store.

@@ -20,9 +20,7 @@ use super::mailbox::{Mailbox, Mailboxes};
 use super::snapshot_sender::SnapshotSender;
 use super::worker_slot::{JobSpeed, WorkerSlot};
 use super::{NodeCounters, RaftCallbacks, RecentSyncs, clock};
-use crate::multi_raft::{
-    LeaderChange, OutgoingMessage, RaftEvent, Reply, SnapshotRequest, UnknownPeer,
-};
+use crate::api::{LeaderChange, OutgoingMessage, RaftEvent, Reply, SnapshotRequest, UnknownPeer};
 use crate::snapshot::{SendTicket, SnapshotSource};
 use crate::time::Instant;
 use crate::worker::{DiskJob, Environment, JobOutcome, StateMachine, TurnStep, Worker, WorkerMsg};

@@ -16,7 +16,8 @@ use raft::eraftpb::MessageType;
 
 use super::DeliveryOutcome;
 use super::chunking::{ChunkIndex, Chunker};
-use crate::multi_raft::{GroupMember, SnapshotRequest, conf_of};
+use crate::api::SnapshotRequest;
+use crate::members::{GroupMember, conf_of};
 
 /// A consistent snapshot of a group's state machine, ready to be sent.
 pub struct SnapshotSource {

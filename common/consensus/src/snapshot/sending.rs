@@ -7,7 +7,7 @@ use quorate_proto::NodeId;
 use quorate_proto::backoff::Backoff;
 
 use super::{DeliveryOutcome, OutgoingSnapshot, SnapshotProgress, SnapshotSource};
-use crate::multi_raft::{LeaderChange, SnapshotRequest};
+use crate::api::{LeaderChange, SnapshotRequest};
 use crate::time::Instant;
 
 /// Maximum number of jobs, far more than placement schedules. Further requests fail immediately,

@@ -8,7 +8,7 @@ use quorate_engine::{Engine, MemoryEngine};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
 
 use super::{DeliveryOutcome, OutgoingSnapshot, SendQueue, SendTask, SendTicket, SnapshotSource};
-use crate::multi_raft::{LeaderChange, SnapshotRequest};
+use crate::api::{LeaderChange, SnapshotRequest};
 use crate::time::Instant;
 
 const RESUME_TIMEOUT: Duration = Duration::from_secs(60);

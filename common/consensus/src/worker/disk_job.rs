@@ -5,7 +5,7 @@ use quorate_engine::EngineError;
 use quorate_proto::{LogIndex, PeerId, RegionId};
 
 use super::{ApplyOutcome, Environment, InstallOutcome, StateMachine};
-use crate::multi_raft::{ApplyTask, MergeNotice, PersistTask, SnapshotInstall, SnapshotRequest};
+use crate::api::{ApplyTask, MergeNotice, PersistTask, SnapshotInstall, SnapshotRequest};
 use crate::snapshot::{SendTicket, SnapshotSource};
 
 /// A sequence of jobs that run one at a time, in order. The two lanes run concurrently.

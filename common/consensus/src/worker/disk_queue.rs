@@ -9,7 +9,7 @@
 use std::collections::VecDeque;
 
 use super::disk_job::{DiskJob, Lane};
-use crate::multi_raft::{ApplyTask, PersistTask};
+use crate::api::{ApplyTask, PersistTask};
 use crate::time::Instant;
 
 /// A write of this many bytes is not postponed, because its size dominates its cost.

@@ -6,10 +6,11 @@ use quorate_engine::{EngineError, WriteBatch};
 use quorate_proto::{LogIndex, PeerId, RegionId, Term};
 use quorate_wire::peer::Envelope;
 
-use crate::multi_raft::{
-    ApplyTask, GroupMember, LeaderChange, MergeNotice, NewGroup, OutgoingMessage, RaftEvent,
-    Reconfigured, Reply, SnapshotInstall, SnapshotRequest, UnknownPeer,
+use crate::api::{
+    ApplyTask, LeaderChange, MergeNotice, NewGroup, OutgoingMessage, RaftEvent, Reply,
+    SnapshotInstall, SnapshotRequest, UnknownPeer,
 };
+use crate::members::{GroupMember, Reconfigured};
 use crate::snapshot::{SendTicket, SnapshotSource};
 use crate::time::Instant;
 
@@ -132,7 +133,7 @@ pub struct ApplyOutcome {
     /// New groups to host, created by splits.
     pub created: Vec<NewGroup>,
     /// The applied membership changes, in order, once they are written. The state machine applies
-    /// a change only if [`crate::multi_raft::check_members`] accepts it. A rejected change is not
+    /// a change only if [`crate::members::check_members`] accepts it. A rejected change is not
     /// listed and has no effect on Raft.
     pub reconfigured: Vec<Reconfigured>,
     /// Groups that were merged into another, with their local peers, which must be removed. They

@@ -27,8 +27,9 @@ pub use disk_job::{DiskJob, JobOutcome, Lane};
 pub use environment::{ApplyOutcome, ApplyProgress, Environment, InstallOutcome, StateMachine};
 pub use turn::TurnStep;
 
+use crate::api::{RaftEvent, RaftRefusal, Reply, SnapshotRequest};
 use crate::group::staged_file;
-use crate::multi_raft::{MultiRaft, RaftEvent, RaftRefusal, Reply, SnapshotRequest};
+use crate::multi_raft::MultiRaft;
 use crate::snapshot::SendTicket;
 use crate::time::Instant;
 use disk_queue::DiskQueue;

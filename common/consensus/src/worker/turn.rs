@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use super::disk_job::DiskJob;
 use super::disk_queue::DiskQueue;
-use crate::multi_raft::{
+use crate::api::{
     ApplyTask, Effects, LeaderChange, OutgoingMessage, Reply, SnapshotRequest, UnknownPeer,
 };
 use crate::time::Instant;

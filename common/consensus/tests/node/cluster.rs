@@ -7,7 +7,9 @@ use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use quorate_consensus::multi_raft::{GroupMember, NewGroup, RaftOptions, UnknownPeer};
+use quorate_consensus::api::{NewGroup, UnknownPeer};
+use quorate_consensus::members::GroupMember;
+use quorate_consensus::options::RaftOptions;
 use quorate_consensus::shell::{AddressResolver, MAILBOX_BYTES, Node, NodeOptions};
 use quorate_consensus::snapshot::SnapshotOptions;
 use quorate_consensus::view::GroupView;

@@ -6,10 +6,11 @@ use std::ops::ControlFlow;
 use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft::{
-    ApplyTask, GroupMember, LeaderChange, OutgoingMessage, Reconfigured, Reply, SnapshotInstall,
-    UnknownPeer, forget_group,
+use quorate_consensus::api::{
+    ApplyTask, LeaderChange, OutgoingMessage, Reply, SnapshotInstall, UnknownPeer,
 };
+use quorate_consensus::members::{GroupMember, Reconfigured};
+use quorate_consensus::multi_raft::forget_group;
 use quorate_consensus::shell::RaftCallbacks;
 use quorate_consensus::snapshot::SnapshotSource;
 use quorate_consensus::worker::{ApplyOutcome, ApplyProgress, InstallOutcome, StateMachine};

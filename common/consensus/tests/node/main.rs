@@ -7,7 +7,9 @@ mod snapshots;
 
 use std::time::Duration;
 
-use quorate_consensus::multi_raft::{GroupMember, RaftOptions, RaftRefusal, Reply};
+use quorate_consensus::api::{RaftRefusal, Reply};
+use quorate_consensus::members::GroupMember;
+use quorate_consensus::options::RaftOptions;
 use quorate_proto::{NodeId, PeerId, Role};
 use quorate_wire::peer::peer_client::PeerClient;
 use quorate_wire::peer::{Frame, Hello, Plane, SnapshotChunk, SnapshotHeader, Whereabouts};

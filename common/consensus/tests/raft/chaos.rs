@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-use quorate_consensus::multi_raft::{GroupMember, RaftEvent, RaftOptions};
+use quorate_consensus::api::RaftEvent;
+use quorate_consensus::members::GroupMember;
+use quorate_consensus::options::RaftOptions;
 use quorate_proto::{NodeId, PeerId, RegionId, Role};
 
 use crate::cluster::Cluster;

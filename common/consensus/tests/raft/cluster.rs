@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_consensus::multi_raft::{
-    OutgoingMessage, Plane, RaftEvent, RaftOptions, SnapshotRequest, conf_of,
-};
+use quorate_consensus::api::{OutgoingMessage, Plane, RaftEvent, SnapshotRequest};
+use quorate_consensus::members::conf_of;
+use quorate_consensus::options::RaftOptions;
 use quorate_consensus::snapshot::{SendTicket, SnapshotSource};
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{DiskJob, Lane, Worker, WorkerMsg};

@@ -1,7 +1,7 @@
 //! Budgets for the work that three replicas do for a write (`docs/adr/0068`). The counts are
 //! deterministic, so they show changes that are too small for a benchmark.
 
-use quorate_consensus::multi_raft::RaftEvent;
+use quorate_consensus::api::RaftEvent;
 use quorate_proto::RegionId;
 
 use crate::cluster::Work;

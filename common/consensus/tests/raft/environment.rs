@@ -3,7 +3,7 @@
 use std::ops::DerefMut;
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft::{
+use quorate_consensus::api::{
     ApplyTask, LeaderChange, OutgoingMessage, RaftEvent, RaftRefusal, Reply, SnapshotInstall,
     SnapshotRequest, UnknownPeer,
 };

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_consensus::api::{ApplyTask, NewGroup, OutgoingMessage, RaftEvent, SnapshotRequest};
 use quorate_consensus::liveness::StoreLiveness;
-use quorate_consensus::multi_raft::{
-    ApplyTask, GroupMember, MultiRaft, NewGroup, OutgoingMessage, RaftEvent, RaftOptions,
-    Reconfigured, SnapshotRequest, check_members, forget_group,
-};
-use quorate_consensus::quiescence::QuiescentGroups;
+use quorate_consensus::liveness::quiescence::QuiescentGroups;
+use quorate_consensus::liveness::support::StoreSupport;
+use quorate_consensus::members::{GroupMember, Reconfigured, check_members};
+use quorate_consensus::multi_raft::{MultiRaft, forget_group};
+use quorate_consensus::options::RaftOptions;
 use quorate_consensus::snapshot::{SendTicket, SnapshotSource};
-use quorate_consensus::support::StoreSupport;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::{GroupView, Lease};
 use quorate_consensus::worker::{

@@ -49,7 +49,8 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::ops::ControlFlow;
 
-use quorate_consensus::multi_raft::{RaftEvent, RaftOptions};
+use quorate_consensus::api::RaftEvent;
+use quorate_consensus::options::RaftOptions;
 use quorate_consensus::worker::Lane;
 use quorate_engine::{Cf, Engine, MemoryEngine, Reader, WriteBatch};
 use quorate_proto::{NodeId, PeerId, RegionId};

@@ -1,7 +1,7 @@
 //! Formats the state of nodes and messages for the output of the Raft test scripts.
 
 use quorate_consensus::liveness::quorum_time;
-use quorate_consensus::multi_raft::GroupMember;
+use quorate_consensus::members::GroupMember;
 use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, PeerId, Role};
 use quorate_wire::peer::Envelope;

@@ -1,7 +1,9 @@
 //! Tests the order of the steps in a turn (one iteration of a Raft worker's loop), and what is
 //! durable after each step.
 
-use quorate_consensus::multi_raft::{RaftEvent, RaftOptions, durable_entries};
+use quorate_consensus::api::RaftEvent;
+use quorate_consensus::multi_raft::durable_entries;
+use quorate_consensus::options::RaftOptions;
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{DiskJob, TurnStep, Worker, WorkerMsg};
 use quorate_engine::MemoryEngine;

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_consensus::conditions::PAUSE;
+use quorate_consensus::host::conditions::PAUSE;
 use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
 use quorate_proto::store_state;

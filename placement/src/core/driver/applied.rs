@@ -7,7 +7,8 @@
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_consensus::multi_raft::{self, ApplyTask, Reconfigured, SnapshotInstall};
+use quorate_consensus::api::{ApplyTask, SnapshotInstall};
+use quorate_consensus::members::{self, Reconfigured};
 use quorate_consensus::snapshot::SnapshotSource;
 use quorate_consensus::worker::{ApplyOutcome, ApplyProgress};
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
@@ -105,7 +106,7 @@ impl AppliedStatus {
     }
 
     /// Returns the members as Raft group members.
-    pub fn raft_members(&self) -> Vec<multi_raft::GroupMember> {
+    pub fn raft_members(&self) -> Vec<members::GroupMember> {
         self.members.iter().map(PlacementMember::to_raft_member).collect()
     }
 

@@ -8,7 +8,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft;
+use quorate_consensus::api;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::Lease;
 
@@ -118,14 +118,14 @@ pub enum RaftOutcome {
     /// The ReadIndex succeeded: a read may be served from the current state.
     ReadAt,
     /// The request failed, or its outcome is unknown.
-    Refused(multi_raft::RaftRefusal),
+    Refused(api::RaftRefusal),
 }
 
-impl From<multi_raft::Reply> for RaftOutcome {
-    fn from(reply: multi_raft::Reply) -> Self {
+impl From<api::Reply> for RaftOutcome {
+    fn from(reply: api::Reply) -> Self {
         match reply {
-            multi_raft::Reply::ReadAt(_) => Self::ReadAt,
-            multi_raft::Reply::Refused(refusal) => Self::Refused(refusal),
+            api::Reply::ReadAt(_) => Self::ReadAt,
+            api::Reply::Refused(refusal) => Self::Refused(refusal),
         }
     }
 }
@@ -355,7 +355,7 @@ impl<R: LeaderRequest> LeaderCall<R> {
         now: Instant,
     ) -> CallStep<R::Response> {
         let refusal = match self.side_effect_id {
-            Some(_) => member.refusal(multi_raft::RaftRefusal::Undetermined, state),
+            Some(_) => member.refusal(api::RaftRefusal::Undetermined, state),
             None => member.not_leader(state),
         };
         let waited = now.since(self.started);

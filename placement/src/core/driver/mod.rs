@@ -35,7 +35,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft;
+use quorate_consensus::api;
+use quorate_consensus::members;
 use quorate_consensus::snapshot::SnapshotProgress;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::{GroupView, Lease};
@@ -92,7 +93,7 @@ pub enum DriverEffect {
     Propose(u64, Bytes),
     /// Propose a configuration change with its command, and deliver
     /// [`DriverEvent::ProposalResult`].
-    ChangeMembers(u64, Vec<multi_raft::GroupMember>, Bytes),
+    ChangeMembers(u64, Vec<members::GroupMember>, Bytes),
     /// Renew the lease, which is in use and about to expire.
     RenewLease,
     /// Transfer leadership to the given member.
@@ -387,8 +388,8 @@ impl PlacementDriver {
     }
 
     /// Converts a Raft error to the error for the requester.
-    fn refusal(&self, refusal: multi_raft::RaftRefusal, state: &ClusterState) -> PlacementRefusal {
-        use multi_raft::RaftRefusal as R;
+    fn refusal(&self, refusal: api::RaftRefusal, state: &ClusterState) -> PlacementRefusal {
+        use api::RaftRefusal as R;
         let (kind, message) = match refusal {
             R::NotLeader { .. } | R::NoGroup | R::NoQuorum(_) => return self.not_leader(state),
             R::Busy { reason } => {

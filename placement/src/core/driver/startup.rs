@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::multi_raft::NewGroup;
+use quorate_consensus::api::NewGroup;
 use quorate_proto::{NodeId, PeerId};
 
 use super::applied::{AppliedStatus, GROUP};

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_consensus::conditions::MAX_INCIDENTS;
+use quorate_consensus::host::conditions::MAX_INCIDENTS;
 use quorate_consensus::time::Instant;
 use quorate_proto::NodeId;
 use quorate_wire::placement::incident::Level;

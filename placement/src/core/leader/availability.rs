@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_consensus::conditions::ConditionKind;
+use quorate_consensus::host::conditions::ConditionKind;
 use quorate_consensus::time::Instant;
 use quorate_proto::{Peer, RegionId, Role, StoreId};
 use quorate_wire::placement::{BrokenLink, Condition};

@@ -9,7 +9,7 @@
 //! voters, rounded up to an odd number and capped at [`MAX_VOTERS`]. A single new member stays a
 //! learner until a second one joins, so that the number of voters stays odd.
 
-use quorate_consensus::multi_raft::MAX_BEHIND;
+use quorate_consensus::members::MAX_BEHIND;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::unapplied;
 use quorate_proto::{NodeId, PeerId, RegionId, Role};

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_consensus::multi_raft::MAX_BEHIND;
+use quorate_consensus::members::MAX_BEHIND;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::unapplied;
 use quorate_proto::{NodeId, RegionId, Role, StoreId};

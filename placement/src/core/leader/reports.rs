@@ -12,7 +12,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_consensus::conditions::DATA_LOST;
+use quorate_consensus::host::conditions::DATA_LOST;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::ROLES_AND_RESTORE_SINCE;
 use quorate_proto::{Region, RegionId, StoreId};

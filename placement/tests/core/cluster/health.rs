@@ -1,7 +1,7 @@
 //! Tests that health reflects store reports within seconds, long before a silent store reaches
 //! `StoreState::Suspect`.
 
-use quorate_consensus::conditions::FaultDetector;
+use quorate_consensus::host::conditions::FaultDetector;
 use quorate_placement::core::cluster::stores::StoreState;
 use quorate_placement::core::cluster::tree::RegionStatus;
 use quorate_placement::core::health::links;

@@ -20,7 +20,7 @@ mod upgrade;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_consensus::multi_raft::RaftRefusal;
+use quorate_consensus::api::RaftRefusal;
 use quorate_consensus::view::GroupView;
 use quorate_placement::core::driver::applied::GROUP;
 use quorate_placement::core::driver::majority_clock::MemberClock;

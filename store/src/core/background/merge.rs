@@ -12,7 +12,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft::MAX_BEHIND;
+use quorate_consensus::members::MAX_BEHIND;
 use quorate_proto::limits::INITIAL_INDEX;
 use quorate_proto::{Epoch, LogIndex, Region, RegionId};
 use quorate_wire::metapb::RegionEpoch;

@@ -5,7 +5,7 @@
 //! changes; this module rejects them before they are proposed, with the same errors.
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft::{
+use quorate_consensus::members::{
     GroupMember, MAX_BEHIND, MembersRefusal, check_members, replaces_only_voter,
 };
 use quorate_consensus::view::GroupView;

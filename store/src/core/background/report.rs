@@ -22,7 +22,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_consensus::multi_raft::MAX_BEHIND;
+use quorate_consensus::members::MAX_BEHIND;
 use quorate_consensus::snapshot::SnapshotProgress;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::{PeerProgress, ReplicationStatus};

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::multi_raft::{ApplyTask, MergeNotice, SnapshotInstall};
+use quorate_consensus::api::{ApplyTask, MergeNotice, SnapshotInstall};
 use quorate_consensus::snapshot::SnapshotSource;
 use quorate_consensus::worker::{ApplyOutcome, InstallOutcome, StateMachine};
 use quorate_engine::EngineError;

@@ -10,7 +10,7 @@
 //! one while the source is frozen. The target's range would prove nothing: it may have committed
 //! the merge and split those keys off.
 
-use quorate_consensus::multi_raft::is_joint;
+use quorate_consensus::members::is_joint;
 use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::{Epoch, KeyRange, Region};
 use quorate_wire::generation::MAX_RAISED;

@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_consensus::multi_raft::SnapshotInstall;
+use quorate_consensus::api::SnapshotInstall;
 use quorate_consensus::snapshot::SnapshotSource;
 use quorate_consensus::worker::InstallOutcome;
 use quorate_engine::{Cf, EngineError, WriteBatch};

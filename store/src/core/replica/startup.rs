@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_consensus::multi_raft::{NewGroup, has_records};
+use quorate_consensus::api::NewGroup;
+use quorate_consensus::multi_raft::has_records;
 use quorate_engine::{Engine, EngineError, WriteBatch};
 use quorate_proto::limits::INITIAL_INDEX;
 use quorate_proto::{PeerId, Region, RegionId, StoreId};

@@ -1,7 +1,7 @@
 //! Admission control: paces writes while a store that must apply them is short of flush or
 //! compaction capacity (`docs/adr/0064-admission-control.md`).
 //!
-//! The leader keeps token buckets for each store under [pressure](quorate_consensus::pressure),
+//! The leader keeps token buckets for each store under [pressure](quorate_consensus::liveness::pressure),
 //! including itself. Pressure is flush and compaction debt, in percent of the level at which writes
 //! stall. The buckets' rate falls exponentially as the pressure rises. The debt grows while the
 //! rate exceeds the engine's capacity and shrinks otherwise, so the rate settles at what the engine
@@ -24,7 +24,7 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_consensus::pressure::{NodePressures, Pressure, WriteLoad};
+use quorate_consensus::liveness::pressure::{NodePressures, Pressure, WriteLoad};
 use quorate_consensus::time::Instant;
 use quorate_proto::rate_limit::{Rate, TokenBucket};
 use quorate_proto::{Peer, RegionId, Role, StoreId};

@@ -1,7 +1,7 @@
 //! Tests of write throttling (*pacing*), and of which stores limit a region's write rate. A store's
 //! *pressure* is its flush and compaction backlog, from 0 % (normal) to 100 % (write stall).
 
-use quorate_consensus::pressure::{OVERLOAD_TIMEOUT, SAMPLE_INTERVAL};
+use quorate_consensus::liveness::pressure::{OVERLOAD_TIMEOUT, SAMPLE_INTERVAL};
 use quorate_engine::Backlog;
 use quorate_proto::{NodeId, PeerId};
 

@@ -39,7 +39,7 @@ mod txn_parse;
 mod unsupported;
 mod write;
 
-use quorate_consensus::multi_raft::RaftRefusal;
+use quorate_consensus::api::RaftRefusal;
 use quorate_proto::RegionId;
 
 pub use self::dispatch::{FirstStep, PendingOp, check_not_stalled};

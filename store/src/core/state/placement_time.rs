@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_consensus::connectivity::PLACEMENT_LOST_AFTER;
+use quorate_consensus::liveness::connectivity::PLACEMENT_LOST_AFTER;
 use quorate_consensus::time::Instant;
 
 /// Maximum number of requests whose send times are remembered.

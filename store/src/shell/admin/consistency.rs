@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures::future::BoxFuture;
 use quorate_consensus::consistency::{CheckId, ThrottleCallback, checksum, mark};
-use quorate_consensus::multi_raft::GroupMember;
+use quorate_consensus::members::GroupMember;
 use quorate_consensus::shell::clock;
 use quorate_consensus::shell::consistency::{CheckHost, ConsistencyService, LocalChecks};
 use quorate_consensus::snapshot::SnapshotSource;

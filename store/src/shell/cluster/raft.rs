@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use parking_lot::MutexGuard;
 use quorate_consensus::liveness::QuiescenceProof;
-use quorate_consensus::pressure::NodePressures;
+use quorate_consensus::liveness::pressure::NodePressures;
+use quorate_consensus::liveness::quiescence::QuiescentPeriod;
 use quorate_consensus::shell::Node;
 use quorate_consensus::snapshot::SnapshotProgress;
-use quorate_consensus::view::QuiescentPeriod;
 use quorate_proto::{NodeId, RegionId};
 use quorate_server::metrics::Exposition;
 

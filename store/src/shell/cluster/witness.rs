@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::join_all;
-use quorate_consensus::conditions::FaultDetector;
+use quorate_consensus::host::conditions::FaultDetector;
 use quorate_consensus::shell::{
     ACCEPTED_STALE_KEY, ALIVE_WINDOW, AddressResolver as _, Witness, clock, mark_stale,
     next_history,

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-use quorate_consensus::multi_raft::{RaftRefusal, Reply};
+use quorate_consensus::api::{RaftRefusal, Reply};
 use quorate_consensus::shell::clock;
 
 use super::budget::{RequestPermit, ResponseQuota};

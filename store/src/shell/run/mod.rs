@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::Duration;
 
-use quorate_consensus::multi_raft::NewGroup;
+use quorate_consensus::api::NewGroup;
 use quorate_consensus::shell::consistency::{CheckedMachine, ConsistencyService};
 use quorate_consensus::shell::{AddressResolver, Node, NodeOptions, refuse_stale};
 use quorate_engine::{Engine, RocksEngine, RocksOptions};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use futures::FutureExt;
-use quorate_consensus::multi_raft::RaftRefusal;
+use quorate_consensus::api::RaftRefusal;
 use quorate_consensus::shell::clock;
 use quorate_proto::limits::MAX_ANSWER_BYTES;
 use tokio::sync::OwnedSemaphorePermit;

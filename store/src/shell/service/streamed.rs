@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft::RaftRefusal;
+use quorate_consensus::api::RaftRefusal;
 use quorate_consensus::shell::clock;
 use quorate_proto::limits::{MAX_READ_BYTES, SLOWEST_TRANSFER};
 use tokio::sync::{Semaphore, mpsc, oneshot};

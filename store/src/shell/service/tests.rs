@@ -1,7 +1,8 @@
 //! Tests of request handling, on batched streams and as unary calls.
 
 use futures::{SinkExt, StreamExt};
-use quorate_consensus::multi_raft::{MembersRefusal, RaftRefusal};
+use quorate_consensus::api::RaftRefusal;
+use quorate_consensus::members::MembersRefusal;
 use quorate_consensus::view::LostQuorum;
 use quorate_proto::limits::{LARGE_SINCE, MAX_KEY_BYTES, MAX_VALUE_BYTES, SizeLimits};
 use quorate_proto::{NodeId, PeerId, StoreId};

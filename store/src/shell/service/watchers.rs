@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use parking_lot::Mutex;
-use quorate_consensus::multi_raft::RaftRefusal;
+use quorate_consensus::api::RaftRefusal;
 use quorate_consensus::shell::clock;
 use quorate_proto::RegionId;
 use tokio::sync::{Semaphore, mpsc};

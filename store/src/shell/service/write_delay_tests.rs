@@ -1,6 +1,6 @@
 //! Tests of which requests admission control delays.
 
-use quorate_consensus::pressure::Pressure;
+use quorate_consensus::liveness::pressure::Pressure;
 use quorate_consensus::shell::clock;
 use quorate_proto::{NodeId, StoreId};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryStreamExt};
-use quorate_consensus::multi_raft::UnknownPeer;
+use quorate_consensus::api::UnknownPeer;
 use quorate_consensus::shell::{Node, clock};
 use quorate_consensus::time::Instant;
 use quorate_engine::EngineError;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use quorate_consensus::multi_raft::{LeaderChange, OutgoingMessage, Reply, UnknownPeer};
+use quorate_consensus::api::{LeaderChange, OutgoingMessage, Reply, UnknownPeer};
 use quorate_consensus::shell::{RaftCallbacks, RecentSyncs};
 use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, RegionId};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use quorate_client::change_feed::{FeedEvent, FeedMerger, FeedOptions};
-use quorate_consensus::multi_raft::SnapshotInstall;
+use quorate_consensus::api::SnapshotInstall;
 use quorate_consensus::time::Instant;
 use quorate_engine::{Cf, Engine as _, WriteBatch};
 use quorate_proto::limits::KNOWN_VERSION;

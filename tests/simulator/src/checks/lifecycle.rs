@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_consensus::multi_raft::GroupMember;
+use quorate_consensus::members::GroupMember;
 use quorate_consensus::time::Instant;
 use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_proto::{NodeId, Region, RegionId, StoreId};

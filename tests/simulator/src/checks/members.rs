@@ -1,6 +1,6 @@
 //! Checks that a snapshot's Raft configuration matches its region descriptor.
 
-use quorate_consensus::multi_raft::{GroupMember, conf_of};
+use quorate_consensus::members::{GroupMember, conf_of};
 use quorate_proto::{NodeId, Peer, Region};
 use quorate_store::core::replica::snapshot::parse_state;
 use quorate_wire::peer::{Envelope, SnapshotMeta};

@@ -9,7 +9,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_consensus::multi_raft::{CommittedEntry, RaftRefusal};
+use quorate_consensus::api::{CommittedEntry, RaftRefusal};
 use quorate_proto::{LogIndex, NodeId, RegionId, Term};
 
 use super::Checks;

@@ -1,7 +1,8 @@
 //! Applies a placement member's log, and feeds its commands and proposals to the invariant checks.
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft::{ApplyTask, GroupMember, SnapshotInstall};
+use quorate_consensus::api::{ApplyTask, SnapshotInstall};
+use quorate_consensus::members::GroupMember;
 use quorate_consensus::snapshot::SnapshotSource;
 use quorate_consensus::worker::{ApplyOutcome, InstallOutcome};
 use quorate_engine::EngineError;

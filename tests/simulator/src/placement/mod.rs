@@ -12,7 +12,8 @@ mod start;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use quorate_consensus::multi_raft::{self, GroupMember, NewGroup, Reply};
+use quorate_consensus::api::{self, NewGroup, Reply};
+use quorate_consensus::members::GroupMember;
 use quorate_consensus::view::GroupView;
 use quorate_engine::MemoryEngine;
 use quorate_placement::core::driver::applied::AppliedStatus;
@@ -182,7 +183,7 @@ impl MemberRole {
                 DriverEffect::ChangeMembers(number, members, command) => {
                     host.cx.note(format_args!("{node} proposes the members {members:?}"));
                     let (group, token) = (GROUP, self.new_token(PlacementWaiter::Own(number)));
-                    host.raft_events.push(multi_raft::RaftEvent::ChangeMembers {
+                    host.raft_events.push(api::RaftEvent::ChangeMembers {
                         group,
                         members,
                         command,
@@ -190,12 +191,11 @@ impl MemberRole {
                     });
                 }
                 DriverEffect::RenewLease => {
-                    host.raft_events.push(multi_raft::RaftEvent::RenewLease { group: GROUP })
+                    host.raft_events.push(api::RaftEvent::RenewLease { group: GROUP })
                 }
                 DriverEffect::TransferLeader(to) => {
                     host.cx.note(format_args!("{node} transfers placement leadership to {to}"));
-                    host.raft_events
-                        .push(multi_raft::RaftEvent::TransferLeader { group: GROUP, to });
+                    host.raft_events.push(api::RaftEvent::TransferLeader { group: GROUP, to });
                 }
                 DriverEffect::Push(store, orders) => {
                     self.respond(NodeId::from(store), 0, PdReply::Orders(orders), host);
@@ -229,8 +229,7 @@ impl MemberRole {
                     host.cx.note(format_args!(
                         "{node} has its membership confirmed: {membership_status:?}"
                     ));
-                    let create =
-                        |group| host.raft_events.push(multi_raft::RaftEvent::Create(group));
+                    let create = |group| host.raft_events.push(api::RaftEvent::Create(group));
                     self.deferred_group.take().into_iter().for_each(create);
                 }
                 DriverEffect::Exit(reason) => {
@@ -307,7 +306,7 @@ impl MemberRole {
             }
             CallStep::ReadIndex => {
                 let token = self.new_token(PlacementWaiter::Call(pending));
-                host.raft_events.push(multi_raft::RaftEvent::Read { group: GROUP, token });
+                host.raft_events.push(api::RaftEvent::Read { group: GROUP, token });
             }
             CallStep::Propose(command) => {
                 self.propose(command, PlacementWaiter::Call(pending), host)

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_consensus::multi_raft::NewGroup;
+use quorate_consensus::api::NewGroup;
 use quorate_consensus::view::GroupView;
 use quorate_engine::{EngineError, MemoryEngine};
 use quorate_placement::core::driver::applied::{AppliedStatus, GROUP};

@@ -4,7 +4,7 @@
 
 use std::ops::DerefMut;
 
-use quorate_consensus::multi_raft::{
+use quorate_consensus::api::{
     self, ApplyTask, LeaderChange, MergeNotice, OutgoingMessage, Plane, RaftRefusal, Reply,
     SnapshotInstall, SnapshotRequest, UnknownPeer,
 };
@@ -101,8 +101,8 @@ impl Environment<SimToken> for SimEnvironment<'_> {
     fn forward(
         &mut self,
         group: RegionId,
-        event: multi_raft::RaftEvent<SimToken>,
-    ) -> Option<multi_raft::RaftEvent<SimToken>> {
+        event: api::RaftEvent<SimToken>,
+    ) -> Option<api::RaftEvent<SimToken>> {
         if self.process.worker_of(group) == self.worker {
             return Some(event);
         }

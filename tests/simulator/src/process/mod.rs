@@ -17,12 +17,13 @@ mod thread;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_consensus::api;
+use quorate_consensus::liveness::pressure::Pressure;
+use quorate_consensus::liveness::quiescence::QuiescentGroups;
+use quorate_consensus::liveness::support::StoreSupport;
 use quorate_consensus::liveness::{self, STALL_TIMEOUT, StoreLiveness};
-use quorate_consensus::multi_raft::{self, MultiRaft};
-use quorate_consensus::pressure::Pressure;
-use quorate_consensus::quiescence::QuiescentGroups;
+use quorate_consensus::multi_raft::MultiRaft;
 use quorate_consensus::shell::raft_logger;
-use quorate_consensus::support::StoreSupport;
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{
     DiskLimits, PLACEMENT_HANG_TIMEOUT, STORE_HANG_TIMEOUT, Worker, WorkerMsg, worker_index,
@@ -175,7 +176,7 @@ impl Process {
             self.wake(worker, cx);
         }
         for group in groups {
-            self.post_event(multi_raft::RaftEvent::Create(Box::new(group)), cx);
+            self.post_event(api::RaftEvent::Create(Box::new(group)), cx);
         }
         Ok(())
     }
@@ -244,12 +245,8 @@ impl Process {
     }
 
     /// Posts an event to the worker that owns its group.
-    pub(crate) fn post_event(
-        &mut self,
-        event: multi_raft::RaftEvent<SimToken>,
-        cx: &mut SimContext,
-    ) {
-        use multi_raft::RaftEvent as E;
+    pub(crate) fn post_event(&mut self, event: api::RaftEvent<SimToken>, cx: &mut SimContext) {
+        use api::RaftEvent as E;
         let group = match &event {
             E::Message { envelope, .. } => RegionId(envelope.group),
             E::Propose { group, .. }
@@ -275,11 +272,7 @@ impl Process {
     }
 
     /// Posts an event to every worker.
-    fn post_to_all(
-        &mut self,
-        event: impl Fn() -> multi_raft::RaftEvent<SimToken>,
-        cx: &mut SimContext,
-    ) {
+    fn post_to_all(&mut self, event: impl Fn() -> api::RaftEvent<SimToken>, cx: &mut SimContext) {
         for worker in 0..self.running().threads.len() {
             self.post(worker, WorkerMsg::Event(event()), cx);
         }
@@ -303,11 +296,11 @@ impl Process {
         } else {
             up.liveness.links().on_heartbeat(from, beat, now);
         }
-        self.post_to_all(|| multi_raft::RaftEvent::LivenessHeartbeat { from, incarnation }, cx);
+        self.post_to_all(|| api::RaftEvent::LivenessHeartbeat { from, incarnation }, cx);
     }
 
     pub(crate) fn on_unreachable(&mut self, node: NodeId, cx: &mut SimContext) {
-        self.post_to_all(|| multi_raft::RaftEvent::Unreachable { node }, cx);
+        self.post_to_all(|| api::RaftEvent::Unreachable { node }, cx);
     }
 
     /// Runs the periodic work of the store or placement member.

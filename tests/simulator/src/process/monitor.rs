@@ -1,9 +1,9 @@
 //! Disk fault detection of a simulated process.
 
-use quorate_consensus::conditions::{
+use quorate_consensus::host::conditions::{
     ConditionKind, FaultDetector, FullDisks, MachineSample, SAMPLE_INTERVAL,
 };
-use quorate_consensus::pressure::{NodePressures, Pressure};
+use quorate_consensus::liveness::pressure::{NodePressures, Pressure};
 use quorate_consensus::time::Instant;
 use quorate_engine::Space;
 use quorate_proto::NodeId;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_consensus::api::{self, NewGroup};
 use quorate_consensus::liveness::StoreLiveness;
-use quorate_consensus::multi_raft::{self, NewGroup};
 use quorate_consensus::snapshot::SnapshotSource;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::GroupView;
@@ -29,7 +29,7 @@ pub(crate) struct Host<'a> {
     pub(crate) monitor: &'a SimMonitor,
     pub(crate) liveness: &'a StoreLiveness,
     /// Events to post to this process's Raft groups.
-    pub(crate) raft_events: Vec<multi_raft::RaftEvent<SimToken>>,
+    pub(crate) raft_events: Vec<api::RaftEvent<SimToken>>,
     /// If nonzero, the process is paused for this many nanoseconds.
     pub(crate) pause: u64,
 }
@@ -48,12 +48,7 @@ impl Host<'_> {
         token: SimToken,
         suspends_lease: bool,
     ) {
-        self.raft_events.push(multi_raft::RaftEvent::Propose {
-            group,
-            command,
-            token,
-            suspends_lease,
-        });
+        self.raft_events.push(api::RaftEvent::Propose { group, command, token, suspends_lease });
     }
 
     /// Schedules a service job after `after` nanoseconds.

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::time::Duration;
 
-use quorate_consensus::multi_raft::{SnapshotRequest, durable_entries};
+use quorate_consensus::api::SnapshotRequest;
+use quorate_consensus::multi_raft::durable_entries;
 use quorate_consensus::snapshot::{
     DeliveryOutcome, OutgoingSnapshot, SendQueue, SendTask, SendTicket,
 };

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_consensus::multi_raft::{RaftEvent, SnapshotRequest};
+use quorate_consensus::api::{RaftEvent, SnapshotRequest};
 use quorate_consensus::snapshot::DeliveryOutcome;
 use quorate_engine::EngineError;
 use quorate_proto::NodeId;

@@ -7,7 +7,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_consensus::multi_raft::{self, OutgoingMessage, Reply, UnknownPeer};
+use quorate_consensus::api::{self, OutgoingMessage, Reply, UnknownPeer};
 use quorate_consensus::time::Instant;
 use quorate_placement::core::driver::RefusalKind;
 use quorate_placement::core::replicated::command::StoreJoinRequest;
@@ -142,7 +142,7 @@ impl StoreRole {
                 if self.may_change(group, &members, host.cx) {
                     host.cx.note(format_args!("{node} changes {group}: {members:?}"));
                     let token = self.proposal_token(call);
-                    host.raft_events.push(multi_raft::RaftEvent::ChangeMembers {
+                    host.raft_events.push(api::RaftEvent::ChangeMembers {
                         group,
                         members,
                         command,
@@ -153,16 +153,14 @@ impl StoreRole {
             AgentEffect::Maintenance(call, task) => self.begin_maintenance(call, task, host),
             AgentEffect::ResolveLocks(_, locks) => host.cx.stale_locks.extend(locks),
             AgentEffect::TransferLeader(group, to) => {
-                host.raft_events.push(multi_raft::RaftEvent::TransferLeader { group, to });
+                host.raft_events.push(api::RaftEvent::TransferLeader { group, to });
             }
             AgentEffect::RaiseTerm(group, term) => {
-                host.raft_events.push(multi_raft::RaftEvent::RaiseTerm { group, term });
+                host.raft_events.push(api::RaftEvent::RaiseTerm { group, term });
             }
-            AgentEffect::Create(group) => {
-                host.raft_events.push(multi_raft::RaftEvent::Create(group))
-            }
+            AgentEffect::Create(group) => host.raft_events.push(api::RaftEvent::Create(group)),
             AgentEffect::Destroy(group, peer) => {
-                host.raft_events.push(multi_raft::RaftEvent::Destroy { group, peer });
+                host.raft_events.push(api::RaftEvent::Destroy { group, peer });
             }
             AgentEffect::LeadersDrained(left) => {
                 host.cx.note(format_args!("{node} has {left} leaders left"));
@@ -361,7 +359,7 @@ impl StoreRole {
         };
         match self.applier.bootstrap(regions) {
             Ok(groups) => {
-                let create = |group| multi_raft::RaftEvent::Create(Box::new(group));
+                let create = |group| api::RaftEvent::Create(Box::new(group));
                 host.raft_events.extend(groups.into_iter().map(create));
                 self.is_bootstrapped = true;
                 self.check_directory(host);

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::task::Waker;
 
-use quorate_consensus::multi_raft::RaftEvent;
+use quorate_consensus::api::RaftEvent;
 use quorate_engine::EngineError;
 use quorate_proto::{KeyRange, NodeId, RegionId, Tso};
 use quorate_store::core::execution::change_feed::{FeedLimits, FeedRead};

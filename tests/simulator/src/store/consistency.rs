@@ -3,8 +3,8 @@
 
 use std::ops::ControlFlow;
 
+use quorate_consensus::api::ApplyTask;
 use quorate_consensus::consistency::{PendingCheck, apply_with_markers, checksum, mark};
-use quorate_consensus::multi_raft::ApplyTask;
 use quorate_consensus::worker::ApplyOutcome;
 use quorate_engine::EngineError;
 use quorate_proto::{LogIndex, Region};

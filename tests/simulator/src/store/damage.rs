@@ -1,7 +1,7 @@
 //! Quarantines replicas with corrupt data and excises (drops) the corrupt range. Runs one step per
 //! call, so that faults can occur between steps.
 
-use quorate_consensus::multi_raft::RaftEvent;
+use quorate_consensus::api::RaftEvent;
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::RegionId;
 use quorate_store::core::format::keys;

@@ -24,7 +24,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
 use std::sync::Arc;
 
-use quorate_consensus::multi_raft::{ApplyTask, LeaderChange, NewGroup, SnapshotInstall};
+use quorate_consensus::api::{ApplyTask, LeaderChange, NewGroup, SnapshotInstall};
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{ApplyOutcome, InstallOutcome};
 use quorate_engine::{Cf, Damage, Engine, EngineError, MemoryEngine, WriteBatch};

@@ -1,7 +1,7 @@
 //! Mutants (deliberate bugs) in a store's background work: altered reports to placement, orders
 //! (scheduling commands) from it, and Raft proposals.
 
-use quorate_consensus::multi_raft::{GroupMember, is_joint};
+use quorate_consensus::members::{GroupMember, is_joint};
 use quorate_proto::{Epoch, LogIndex, Region, RegionId, Role};
 use quorate_store::core::format::command::{self, Stamp};
 use quorate_wire::placement::order::Step;

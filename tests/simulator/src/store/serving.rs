@@ -4,7 +4,7 @@
 //! Each step of a read is a separate event, so that a pause, split, snapshot or leader change can
 //! fall between any two. Mutants (deliberately injected bugs) alter steps or responses.
 
-use quorate_consensus::multi_raft::{self, Reply};
+use quorate_consensus::api::{self, Reply};
 use quorate_engine::EngineError;
 use quorate_proto::limits::ALIGNED_COMMITS_SINCE;
 use quorate_proto::{NodeId, RegionId};
@@ -266,14 +266,13 @@ impl StoreRole {
         match next {
             ReadStep::Execute(admitted) => {
                 if admitted.should_renew_lease() {
-                    host.raft_events
-                        .push(multi_raft::RaftEvent::RenewLease { group: admitted.region() });
+                    host.raft_events.push(api::RaftEvent::RenewLease { group: admitted.region() });
                 }
                 self.schedule(ServingJob::Execute(read, admitted), host);
             }
             ReadStep::ReadIndex(group) => {
                 let token = self.new_token(TokenWaiter::Read(read));
-                host.raft_events.push(multi_raft::RaftEvent::Read { group, token });
+                host.raft_events.push(api::RaftEvent::Read { group, token });
             }
             ReadStep::SendBarrier(leader, barrier) => {
                 self.send_barrier(leader, barrier, read, host)

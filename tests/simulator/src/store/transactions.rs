@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft;
+use quorate_consensus::api;
 use quorate_proto::{RegionId, Term, Tso};
 use quorate_store::core::ReadMode;
 use quorate_store::core::background::agent::AgentEvent;
@@ -226,8 +226,7 @@ impl StoreRole {
                 TaskWait::Advance
             }
             TxnStep::ConfirmLease(renew) => {
-                host.raft_events
-                    .extend(renew.map(|group| multi_raft::RaftEvent::RenewLease { group }));
+                host.raft_events.extend(renew.map(|group| api::RaftEvent::RenewLease { group }));
                 is_runnable = true;
                 TaskWait::Confirm
             }

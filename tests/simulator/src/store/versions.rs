@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft::ApplyTask;
+use quorate_consensus::api::ApplyTask;
 use quorate_engine::{Cf, EngineError};
 use quorate_proto::{Tso, memcomparable};
 use quorate_store::core::format::command::Commands;

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use quorate_consensus::consistency::{
     CheckId, ConsistencyVerdict, PendingCheck, checked_replica, judge,
 };
-use quorate_consensus::multi_raft::GroupMember;
+use quorate_consensus::members::GroupMember;
 use quorate_engine::{Cf, Engine as _, WriteBatch};
 use quorate_proto::{NodeId, Peer, Region, RegionId, Role};
 use quorate_store::core::format::keys::PLAIN;

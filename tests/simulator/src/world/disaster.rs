@@ -8,7 +8,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use quorate_consensus::multi_raft::RaftEvent;
+use quorate_consensus::api::RaftEvent;
 use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::driver::recovery;
 use quorate_proto::{NodeId, Region, StoreId};

@@ -1,6 +1,6 @@
 //! The primitive faults and administrative actions, and their execution.
 
-use quorate_consensus::multi_raft;
+use quorate_consensus::api;
 use quorate_proto::{NodeId, RegionId, StoreId};
 use quorate_wire::placement::RemoveStoreRequest;
 
@@ -168,10 +168,7 @@ impl World {
                     && let Some(process) = self.processes.get_mut(&leader)
                 {
                     self.cx.note(format_args!("{leader} is ordered to transfer {group} to {to}"));
-                    process.post_event(
-                        multi_raft::RaftEvent::TransferLeader { group, to },
-                        &mut self.cx,
-                    );
+                    process.post_event(api::RaftEvent::TransferLeader { group, to }, &mut self.cx);
                 }
             }
         }

@@ -21,7 +21,7 @@ use super::{
     CALL_TIMEOUT, CHECK_TIMEOUT, ChecksumStream, ConsistencyService, MARKER_TIMEOUT, connect,
 };
 use crate::consistency::{CheckHistory, CheckId, checked_replica, judge};
-use crate::multi_raft::GroupMember;
+use crate::members::GroupMember;
 
 /// The leader's end of the stream to one replica.
 struct CheckSession {

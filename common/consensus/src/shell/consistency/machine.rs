@@ -14,10 +14,10 @@ use quorate_server::metrics::Exposition;
 use tokio::sync::oneshot;
 use tonic::Status;
 
+use crate::api::{ApplyTask, MergeNotice, SnapshotInstall};
 use crate::consistency::{
     CheckHistory, CheckId, ConsistencyVerdict, PendingCheck, apply_with_markers,
 };
-use crate::multi_raft::{ApplyTask, MergeNotice, SnapshotInstall};
 use crate::shell::clock;
 use crate::snapshot::SnapshotSource;
 use crate::worker::{ApplyOutcome, InstallOutcome, StateMachine};

@@ -28,7 +28,7 @@ use tonic::{Request, Response, Status, Streaming};
 pub use self::machine::{CheckedMachine, LocalChecks};
 use super::{AddressResolver, Monitor};
 use crate::consistency::{CheckId, ThrottleCallback};
-use crate::multi_raft::GroupMember;
+use crate::members::GroupMember;
 use crate::snapshot::SnapshotSource;
 
 /// Time limit for connecting, and for announcing a check or delivering its report.

@@ -4,7 +4,7 @@ use quorate_server::build_info;
 use quorate_server::metrics::{Counter, Exposition};
 
 use super::Monitor;
-use crate::conditions::ConditionKind;
+use crate::host::conditions::ConditionKind;
 use crate::shell::clock;
 
 quorate_server::metrics! {

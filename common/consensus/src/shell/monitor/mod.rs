@@ -1,4 +1,4 @@
-//! Monitors the host of a node and exposes its [conditions](crate::conditions): ongoing faults such
+//! Monitors the host of a node and exposes its [conditions](crate::host::conditions): ongoing faults such
 //! as a full or stalled disk.
 //!
 //! Liveness heartbeats also carry the disk-full state, so leaders learn of a full follower quickly
@@ -21,8 +21,8 @@ use quorate_wire::placement::incident::Level;
 
 use super::consistency::LocalChecks;
 use super::links::NodeIdentity;
-use crate::conditions::{ConditionKind, FaultDetector, FullDisks, MachineSample};
-use crate::pressure::NodePressures;
+use crate::host::conditions::{ConditionKind, FaultDetector, FullDisks, MachineSample};
+use crate::liveness::pressure::NodePressures;
 use crate::time::Instant;
 
 /// The health state of a node's host. Sampling starts with

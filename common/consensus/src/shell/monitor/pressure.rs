@@ -1,4 +1,4 @@
-//! Samples the engine's [write pressure](crate::pressure) (how close it is to a write stall), and
+//! Samples the engine's [write pressure](crate::liveness::pressure) (how close it is to a write stall), and
 //! collects that of other nodes.
 
 use std::io;
@@ -11,7 +11,7 @@ use quorate_proto::NodeId;
 use quorate_server::metrics::{Exposition, Gauge, LatencyHistogram};
 
 use super::Monitor;
-use crate::pressure::{NodePressures, Pressure, SAMPLE_INTERVAL, WriteLoad};
+use crate::liveness::pressure::{NodePressures, Pressure, SAMPLE_INTERVAL, WriteLoad};
 use crate::shell::clock;
 use crate::time::Instant;
 

@@ -11,7 +11,7 @@ use quorate_server::{background, listen};
 use tokio::sync::watch;
 
 use super::Monitor;
-use crate::conditions::{Descriptors, FaultDetector, MachineSample, SAMPLE_INTERVAL};
+use crate::host::conditions::{Descriptors, FaultDetector, MachineSample, SAMPLE_INTERVAL};
 use crate::shell::{Node, clock};
 use crate::time::Instant;
 

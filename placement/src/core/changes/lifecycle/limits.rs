@@ -47,8 +47,8 @@ impl Default for LifecycleLimits {
 }
 
 /// A group's leader refuses to promote a learner that lags by more entries than this, in its log or
-/// in applying ([`quorate_consensus::multi_raft::MAX_BEHIND`]), so no such learner counts as ready.
-pub const MAX_LAG: u64 = quorate_consensus::multi_raft::MAX_BEHIND;
+/// in applying ([`quorate_consensus::members::MAX_BEHIND`]), so no such learner counts as ready.
+pub const MAX_LAG: u64 = quorate_consensus::members::MAX_BEHIND;
 
 /// Minimum time for which a removed member's record is kept, so that a late configuration change
 /// that adds the member back is detected and undone.

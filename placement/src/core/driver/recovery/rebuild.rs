@@ -7,7 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_consensus::multi_raft::{ApplyTask, durable_entries, last_entry};
+use quorate_consensus::api::ApplyTask;
+use quorate_consensus::multi_raft::{durable_entries, last_entry};
 use quorate_engine::{Engine, EngineError, MemoryEngine, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
 use quorate_proto::{Region, StoreId, Term};

@@ -1,6 +1,6 @@
 //! Reports the cluster status and the failures that it can tolerate, also for `quorate may-stop`.
 
-use quorate_consensus::multi_raft::MAX_BEHIND;
+use quorate_consensus::members::MAX_BEHIND;
 use quorate_proto::StoreId;
 use quorate_wire::placement as wire;
 

@@ -1,6 +1,6 @@
 //! Members of the placement group, their join requests, and the reasons for refusing a join.
 
-use quorate_consensus::multi_raft;
+use quorate_consensus::members;
 use quorate_proto::{NodeId, PeerId, Role};
 use quorate_wire::metapb::PeerRole;
 use quorate_wire::placement_state as wire;
@@ -33,12 +33,12 @@ pub struct PlacementMember {
 
 impl PlacementMember {
     /// Returns the Raft group member for `id`. The peer id equals the node id.
-    pub fn peer(id: NodeId, role: Role) -> multi_raft::GroupMember {
-        multi_raft::GroupMember { peer: PeerId(id.0), node: id, role }
+    pub fn peer(id: NodeId, role: Role) -> members::GroupMember {
+        members::GroupMember { peer: PeerId(id.0), node: id, role }
     }
 
     /// Converts this member to a Raft group member.
-    pub fn to_raft_member(&self) -> multi_raft::GroupMember {
+    pub fn to_raft_member(&self) -> members::GroupMember {
         Self::peer(self.id, self.role)
     }
 

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_consensus::multi_raft::{self, check_members};
+use quorate_consensus::members::{self, check_members};
 use quorate_engine::WriteBatch;
 use quorate_proto::{NodeId, Role};
 
@@ -206,6 +206,6 @@ impl ClusterState {
     }
 }
 
-fn raft_members(members: &BTreeMap<NodeId, PlacementMember>) -> Vec<multi_raft::GroupMember> {
+fn raft_members(members: &BTreeMap<NodeId, PlacementMember>) -> Vec<members::GroupMember> {
     members.values().map(PlacementMember::to_raft_member).collect()
 }

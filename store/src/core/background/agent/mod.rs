@@ -24,7 +24,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft::{GroupMember, NewGroup, UnknownPeer};
+use quorate_consensus::api::{NewGroup, UnknownPeer};
+use quorate_consensus::members::GroupMember;
 use quorate_consensus::time::Instant;
 use quorate_engine::EngineError;
 use quorate_proto::backoff::Backoff;

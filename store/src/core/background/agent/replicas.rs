@@ -19,7 +19,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_consensus::multi_raft::{OutgoingMessage, UnknownPeer};
+use quorate_consensus::api::{OutgoingMessage, UnknownPeer};
 use quorate_consensus::time::Instant;
 use quorate_proto::{PeerId, Region, RegionId};
 use quorate_wire::peer::Envelope;

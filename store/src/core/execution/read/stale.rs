@@ -13,9 +13,10 @@
 
 use std::time::Duration;
 
+use quorate_consensus::liveness::quiescence::QuiescentPeriod;
 use quorate_consensus::liveness::{QuiescenceProof, quorum_time};
 use quorate_consensus::time::Instant;
-use quorate_consensus::view::{ClosedTimestamp, QuiescentPeriod};
+use quorate_consensus::view::ClosedTimestamp;
 use quorate_proto::{NodeId, Role};
 use quorate_wire::kvrpcpb::Context;
 

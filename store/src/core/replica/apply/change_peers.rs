@@ -13,7 +13,7 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::multi_raft::{Reconfigured, check_members, is_joint};
+use quorate_consensus::members::{Reconfigured, check_members, is_joint};
 use quorate_proto::{Epoch, Peer, Region, Role};
 use quorate_wire::command::ChangePeers;
 

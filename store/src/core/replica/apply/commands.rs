@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::multi_raft::CommittedEntry;
+use quorate_consensus::api::CommittedEntry;
 use quorate_consensus::worker::ApplyOutcome;
 use quorate_engine::{Cf, EngineError};
 use quorate_proto::{KeyRange, Region, Term};

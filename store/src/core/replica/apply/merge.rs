@@ -15,7 +15,8 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::multi_raft::{durable_entries, is_joint};
+use quorate_consensus::members::is_joint;
+use quorate_consensus::multi_raft::durable_entries;
 use quorate_consensus::worker::ApplyOutcome;
 use quorate_engine::{EngineError, WriteBatch};
 use quorate_proto::{Epoch, LogIndex, Region, RegionId, StoreId};

@@ -36,9 +36,8 @@ mod split;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use quorate_consensus::multi_raft::{
-    ApplyTask, CommittedEntry, MergeNotice, NewGroup, forget_group,
-};
+use quorate_consensus::api::{ApplyTask, CommittedEntry, MergeNotice, NewGroup};
+use quorate_consensus::multi_raft::forget_group;
 use quorate_consensus::worker::{ApplyOutcome, ApplyProgress};
 use quorate_engine::{Cf, Damage, Engine, EngineError, WriteBatch};
 use quorate_proto::{LogIndex, PeerId, Region, RegionId, StoreId, Term};

@@ -11,7 +11,7 @@
 use std::sync::Arc;
 
 use parking_lot::{MappedRwLockWriteGuard, Mutex, RwLock, RwLockWriteGuard};
-use quorate_consensus::multi_raft::ApplyTask;
+use quorate_consensus::api::ApplyTask;
 use quorate_consensus::worker::ApplyOutcome;
 use quorate_engine::EngineError;
 use quorate_proto::RegionId;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_consensus::multi_raft::NewGroup;
+use quorate_consensus::api::NewGroup;
 use quorate_engine::EngineError;
 use quorate_proto::limits::INITIAL_INDEX;
 use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Term};

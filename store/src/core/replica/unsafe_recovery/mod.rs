@@ -18,7 +18,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use prost::Message;
-use quorate_consensus::multi_raft::NewGroup;
+use quorate_consensus::api::NewGroup;
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::{PeerId, Region, RegionId, StoreId};
 use quorate_wire::recovery::RecoveryOrder;

@@ -10,7 +10,8 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-use quorate_consensus::multi_raft::{ApplyTask, CommittedEntry, durable_entries, last_entry};
+use quorate_consensus::api::{ApplyTask, CommittedEntry};
+use quorate_consensus::multi_raft::{durable_entries, last_entry};
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::limits::INITIAL_INDEX;
 use quorate_proto::{KeyRange, LogIndex, Region, RegionId, StoreId};

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_consensus::multi_raft::NewGroup;
+use quorate_consensus::api::NewGroup;
 use quorate_consensus::view::GroupView;
 use quorate_proto::{LogIndex, Peer, PeerId, Region, RegionId, StoreId, Term};
 use quorate_wire::kvrpcpb::Context;

@@ -19,7 +19,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use parking_lot::RwLock;
-use quorate_consensus::multi_raft::{GroupMember, NewGroup};
+use quorate_consensus::api::NewGroup;
+use quorate_consensus::members::GroupMember;
 use quorate_consensus::view::GroupView;
 use quorate_proto::limits::SizeLimits;
 use quorate_proto::{LogIndex, PeerId, Region, RegionId, StoreId, Term};

@@ -6,11 +6,10 @@ use std::sync::Arc;
 use quorate_proto::{NodeId, RegionId};
 
 use super::{StoreLiveness, quorum_time};
-use crate::multi_raft::RaftOptions;
-use crate::quiescence::{QuiescentGroups, QuiescentMark};
-use crate::support::StoreSupport;
+use crate::liveness::quiescence::{QuiescentGroups, QuiescentMark, QuiescentPeriod};
+use crate::liveness::support::StoreSupport;
+use crate::options::RaftOptions;
 use crate::time::Instant;
-use crate::view::QuiescentPeriod;
 
 /// Three processes, and one group that the first leads.
 struct World {

@@ -26,6 +26,16 @@
 //! a group with a member here. The latter is needed by a node whose first replica was added while
 //! it was down or cut off from the leader. It has no groups, and until the other members receive
 //! its heartbeat, they stay quiescent and cannot tell which of them reach it ([`LinkMonitor`]).
+//!
+//! The submodules hold what the heartbeats carry or measure: the digests ([`quiescence`]), leases
+//! ([`support`]), the state of links ([`connectivity`]), write [`pressure`], and which nodes are
+//! alive (`nodes`).
+
+pub mod connectivity;
+pub(crate) mod nodes;
+pub mod pressure;
+pub mod quiescence;
+pub mod support;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -34,11 +44,10 @@ use std::time::Duration;
 use quorate_proto::NodeId;
 use quorate_wire::peer::{Beat, Vouch};
 
-use crate::connectivity::LinkMonitor;
-use crate::quiescence::QuiescentGroups;
-use crate::support::StoreSupport;
 use crate::time::Instant;
-use crate::view::QuiescentPeriod;
+use connectivity::LinkMonitor;
+use quiescence::{QuiescentGroups, QuiescentPeriod};
+use support::StoreSupport;
 
 /// Interval between liveness heartbeats.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
@@ -217,5 +226,4 @@ pub fn quorum_time(times: &[(NodeId, u64)], voters: &[NodeId]) -> u64 {
 }
 
 #[cfg(test)]
-#[path = "liveness_tests.rs"]
 mod tests;

@@ -24,7 +24,7 @@ use parking_lot::Mutex;
 use quorate_proto::NodeId;
 use quorate_wire::peer::{Beat, LinkReport};
 
-use crate::multi_raft::GroupMember;
+use crate::members::GroupMember;
 use crate::time::Instant;
 
 /// Fills at least one packet, also with jumbo frames.

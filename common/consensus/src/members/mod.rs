@@ -283,5 +283,4 @@ fn check_voters(side: Side, voters: usize) -> Result<(), MembersRefusal> {
 }
 
 #[cfg(test)]
-#[path = "members_tests.rs"]
 mod tests;

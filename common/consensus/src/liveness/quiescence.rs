@@ -29,6 +29,29 @@ use crate::time::Instant;
 /// A mismatch that lasts this long is not caused by groups that are just quiescing or waking.
 const MISMATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// A peer's latest period of quiescence.
+///
+/// Nodes compare hashes of their [`QuiescentGroups`] through
+/// node-level heartbeats, to confirm that those groups are unchanged. The process numbers each read
+/// of its hashes (a *comparison round*), and the period is a range of those numbers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct QuiescentPeriod {
+    /// The leader's node during the period.
+    pub leader: NodeId,
+    /// The first round that included the peer.
+    pub since: u64,
+    /// The first round that may not include it. `u64::MAX` while it is quiescent, 0 if it never
+    /// was.
+    pub until: u64,
+}
+
+impl QuiescentPeriod {
+    /// Returns true if the peer was quiescent in that comparison round.
+    pub fn covers_round(&self, round: u64) -> bool {
+        (self.since..self.until).contains(&round)
+    }
+}
+
 /// The digests of a process's quiescent groups, for each other node. Shared by all its workers.
 #[derive(Debug, Default)]
 pub struct QuiescentGroups {

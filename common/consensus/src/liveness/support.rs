@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 use quorate_proto::NodeId;
 use quorate_wire::peer::{Beat, SupportEcho};
 
-use crate::multi_raft::LeaseTiming;
+use crate::options::LeaseTiming;
 use crate::time::Instant;
 
 /// Number of sent heartbeats for which an echo is still accepted.

@@ -20,7 +20,7 @@ struct NodeLiveness {
 
 /// A change in a node's liveness.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum LivenessChange {
+pub(crate) enum LivenessChange {
     /// Heartbeats timed out. The last one arrived at `last`.
     TimedOut { node: NodeId, last: Instant },
     /// Heartbeats resumed, from the same incarnation.
@@ -38,11 +38,11 @@ pub(crate) struct NodeTracker {
 }
 
 impl NodeTracker {
-    pub(super) fn new(timeout: Duration) -> Self {
+    pub(crate) fn new(timeout: Duration) -> Self {
         Self { timeout, nodes: BTreeMap::new(), down: BTreeSet::new() }
     }
 
-    pub(super) fn neighbours(&self) -> impl Iterator<Item = NodeId> + '_ {
+    pub(crate) fn neighbours(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.nodes.iter().filter(|(_, node)| node.is_neighbour).map(|(id, _)| *id)
     }
 
@@ -63,12 +63,12 @@ impl NodeTracker {
 
     /// Starts tracking a node that hosts a member of a local group. A new node counts as alive for
     /// one timeout.
-    pub(super) fn track(&mut self, node: NodeId, now: Instant) {
+    pub(crate) fn track(&mut self, node: NodeId, now: Instant) {
         let fresh = NodeLiveness { incarnation: 0, last_heard: now, is_neighbour: true };
         self.nodes.entry(node).or_insert(fresh).is_neighbour = true;
     }
 
-    pub(super) fn on_heartbeat(
+    pub(crate) fn on_heartbeat(
         &mut self,
         node: NodeId,
         incarnation: u64,
@@ -91,13 +91,13 @@ impl NodeTracker {
     }
 
     /// Stops tracking nodes that no longer host a member of any of this worker's groups.
-    pub(super) fn retain(&mut self, shared: &BTreeSet<NodeId>) {
+    pub(crate) fn retain(&mut self, shared: &BTreeSet<NodeId>) {
         self.nodes.retain(|node, _| shared.contains(node));
         self.down.retain(|node| shared.contains(node));
     }
 
     /// Marks and returns the nodes that have newly timed out by `now`.
-    pub(super) fn detect_timeouts(&mut self, now: Instant) -> Vec<LivenessChange> {
+    pub(crate) fn detect_timeouts(&mut self, now: Instant) -> Vec<LivenessChange> {
         let mut changes = Vec::new();
         for (node, liveness) in &self.nodes {
             if now.since(liveness.last_heard) >= self.timeout && self.down.insert(*node) {

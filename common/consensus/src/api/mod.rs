@@ -1,5 +1,7 @@
 //! The events that a worker's groups consume, and the effects that they produce.
 
+mod unknown_peer;
+
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -8,9 +10,9 @@ use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
 use quorate_wire::peer::Envelope;
 use thiserror::Error;
 
-use super::members::{GroupMember, MembersRefusal, Reconfigured};
-use super::unknown_peer::{MergeNotice, UnknownPeer};
+use crate::members::{GroupMember, MembersRefusal, Reconfigured};
 use crate::view::{GroupView, LostQuorum};
+pub use unknown_peer::{MergeNotice, UnknownPeer};
 
 /// A group to host: loaded at startup, bootstrapped, or created by a split.
 #[derive(Clone, Debug)]
@@ -65,7 +67,7 @@ pub enum RaftEvent<T> {
         suspends_lease: bool,
     },
     /// Change the membership by one step: add or remove a learner, or enter or leave a joint
-    /// configuration (see [`crate::multi_raft::check_members`]). Completes like a proposal. A
+    /// configuration (see [`crate::members::check_members`]). Completes like a proposal. A
     /// violated rule yields [`RaftRefusal::Members`].
     ChangeMembers {
         /// The group whose membership changes.

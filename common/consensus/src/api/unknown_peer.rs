@@ -2,9 +2,6 @@
 
 use quorate_proto::{NodeId, PeerId, RegionId};
 use quorate_wire::metapb;
-use quorate_wire::peer::Envelope;
-
-use super::{OutgoingMessage, Plane};
 
 /// A message arrived for a peer that this node does not host.
 ///
@@ -26,24 +23,6 @@ pub struct UnknownPeer {
     pub from_peer: PeerId,
     /// True if the message only probes whether the group exists, so no peer needs to be created.
     pub is_probe: bool,
-}
-
-impl UnknownPeer {
-    /// Builds a response that reports the merge of this group into `into`. `region` is the group's
-    /// final descriptor.
-    pub fn merged_response(&self, into: RegionId, region: metapb::Region) -> OutgoingMessage {
-        let UnknownPeer { group, peer, from, from_peer, is_probe: _ } = *self;
-        let envelope = Envelope {
-            kind: crate::group::MERGED,
-            group: group.0,
-            from_peer: peer.0,
-            to_peer: from_peer.0,
-            merged_into: into.0,
-            region: Some(Box::new(region)),
-            ..Envelope::default()
-        };
-        OutgoingMessage { to: from, plane: Plane::Control, envelope }
-    }
 }
 
 /// Another node's notice that a group was merged into another and no longer exists. A lagging
