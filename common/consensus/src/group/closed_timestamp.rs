@@ -74,7 +74,7 @@ impl ClosedTimestampTracker {
 impl<T> RaftGroup<T> {
     /// Updates the leader's claim. Must be called before messages are sent.
     pub(super) fn make_claim(&mut self, context: &GroupContext<'_>) {
-        let holds_lease = self.holds_lease(context.now);
+        let holds_lease = self.holds_lease(context);
         self.closed_timestamp.claim = ClosedTimestampClaim::default();
         if holds_lease && context.time_ms > 0 {
             let commit = self.raw_node.raft.raft_log.committed;

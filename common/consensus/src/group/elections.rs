@@ -13,10 +13,10 @@ use raft::{CAMPAIGN_TRANSFER, StateRole};
 use quorate_proto::{LogIndex, NodeId, PeerId, Role, Term};
 use quorate_wire::peer::Envelope;
 
-use super::members::MAX_BEHIND;
 use super::{GroupContext, RaftGroup, message};
 use crate::api::{Effects, LeaderChange, RaftRefusal, Reply};
-use crate::members::GroupMember;
+use crate::members::{GroupMember, MAX_BEHIND};
+use crate::options::RaftOptions;
 use crate::time::Instant;
 
 /// Maximum number of distinct election timeouts. Voters of higher ranks share the last one.
@@ -24,6 +24,23 @@ pub(super) const MAX_RANKS: usize = 64;
 /// A leader that has proposed this many entries in each of two ticks is *busy*: it expects another
 /// append soon, which can replace its heartbeat.
 const BUSY_ENTRIES: usize = 4;
+
+/// A peer's election timeout, in ticks.
+pub(super) struct ElectionTimeout {
+    /// The timeout of rank 0.
+    base: usize,
+    /// The step between the timeouts of successive ranks.
+    stagger: usize,
+    /// The timeout of this peer's rank.
+    ticks: usize,
+}
+
+impl ElectionTimeout {
+    pub(super) fn new(options: &RaftOptions) -> Self {
+        let base = options.election_ticks;
+        Self { base, stagger: options.election_stagger_ticks, ticks: base }
+    }
+}
 
 impl<T> RaftGroup<T> {
     pub(super) fn is_only_voter(&self) -> bool {
@@ -48,14 +65,14 @@ impl<T> RaftGroup<T> {
             Some(at) => (at + voters.len() - self.id.0 as usize % voters.len()) % voters.len(),
             None => 0,
         };
-        let (ticks, stagger) = self.election_ticks;
-        self.election_timeout_ticks = ticks + rank.min(MAX_RANKS - 1) * stagger;
+        let timeout = &mut self.election_timeout;
+        timeout.ticks = timeout.base + rank.min(MAX_RANKS - 1) * timeout.stagger;
         self.apply_election_timeout();
     }
 
     /// Overrides the random election timeout that raft-rs draws at every reset.
     pub(super) fn apply_election_timeout(&mut self) {
-        let timeout = self.election_timeout_ticks + self.tie_break_ticks();
+        let timeout = self.election_timeout.ticks + self.tie_break_ticks();
         if self.raw_node.raft.randomized_election_timeout() != timeout {
             self.raw_node.raft.set_randomized_election_timeout(timeout);
         }
@@ -118,18 +135,18 @@ impl<T> RaftGroup<T> {
         if self.propose_quiescence(context, effects) {
             return true;
         }
-        let (previous, current) = self.recent_entries;
-        self.recent_entries = (current, 0);
+        let (previous, current) = self.commit_pacing.recent_entries;
+        self.commit_pacing.recent_entries = (current, 0);
         let defer_commit = defer_commit || previous.min(current) >= BUSY_ENTRIES;
         let skips_heartbeat = self.can_skip_heartbeat(defer_commit, context);
-        self.sends_exact_commit = skips_heartbeat && defer_commit;
+        self.commit_pacing.sends_exact_commit = skips_heartbeat && defer_commit;
         if skips_heartbeat {
             self.make_claim(context);
             return false;
         }
         let is_pledged = self.tick_pledge(context, effects);
         let would_campaign = !self.is_leader()
-            && self.raw_node.raft.election_elapsed + 1 >= self.election_timeout_ticks;
+            && self.raw_node.raft.election_elapsed + 1 >= self.election_timeout.ticks;
         if self.pauses_election_timer() || (would_campaign && !self.may_campaign(context)) {
             // Skip the tick. A campaign must wait for the vote promise and for the log's fsync.
             return !self.reads.is_idle();
@@ -163,7 +180,7 @@ impl<T> RaftGroup<T> {
         // Peers that split a vote keep their timers. Aligning them would split the next vote too.
         if self.raw_node.raft.state == StateRole::Follower && !self.has_lost_election() {
             let raft = &mut self.raw_node.raft;
-            raft.election_elapsed = raft.election_elapsed.max(self.election_ticks.0);
+            raft.election_elapsed = raft.election_elapsed.max(self.election_timeout.base);
         }
         true
     }
@@ -187,7 +204,8 @@ impl<T> RaftGroup<T> {
     /// before rank 0 campaigns. Without this cap, voters of several ranks could time out at once.
     pub(super) fn restart_election_timer(&mut self, since: Instant, context: &GroupContext<'_>) {
         let elapsed = context.options.ticks_in(context.now.since(since));
-        self.raw_node.raft.election_elapsed = elapsed.min(self.election_ticks.0.saturating_sub(1));
+        self.raw_node.raft.election_elapsed =
+            elapsed.min(self.election_timeout.base.saturating_sub(1));
     }
 
     /// Steps down to `term` if this peer leads in a lower one, as a message from that term would
@@ -210,25 +228,26 @@ impl<T> RaftGroup<T> {
     /// Publishes and reports a change of term or leader.
     pub(super) fn record_leader(&mut self, effects: &mut Effects<T>) {
         let (term, leader) = (self.raw_node.raft.term, self.raw_node.raft.leader_id);
-        if (term, leader) == self.published_leader {
+        if (term, leader) == self.published.leader {
             return;
         }
         // Do not assert a single leader per term here, because faulty or forged messages from the
         // network could then crash the process.
-        let before = self.published_leader.0;
+        let before = self.published.leader.0;
         assert!(term >= before, "{}: term regressed from {before} to {term}", self.id);
-        if term != self.published_leader.0 || !self.is_leader() {
-            self.lease.reset();
-            self.forget_pledges();
+        if term != self.published.leader.0 || !self.is_leader() {
+            if let Some(state) = &mut self.leader_state {
+                state.end_lease();
+            }
             self.view.revoke();
             // Match indexes from another term do not apply to this term's log.
             self.view.set_lowest_match(LogIndex(0));
             self.raw_node.skip_bcast_commit(true);
         }
-        if self.published_leader == (term, self.peer.0) {
+        if self.published.leader == (term, self.peer.0) {
             self.release_members(effects);
         }
-        self.published_leader = (term, leader);
+        self.published.leader = (term, leader);
         if leader != 0 && leader != self.last_leader {
             self.last_leader = leader;
             self.set_timeout();
@@ -237,8 +256,7 @@ impl<T> RaftGroup<T> {
             self.pledge = None;
             self.clear_unresponsive();
             self.safe_truncate = 0;
-            self.peer_applied.clear();
-            self.match_stall_ticks.clear();
+            self.leading().on_elected();
             let log = &self.raw_node.raft.raft_log;
             let is_logged = |index, term| log.match_term(index, term);
             self.proposals.drain_overwritten(is_logged, |token| {

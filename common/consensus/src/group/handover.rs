@@ -33,12 +33,14 @@ impl<T> RaftGroup<T> {
             return;
         }
         let term = self.raw_node.raft.term;
-        if self.next_handover.0 != term {
+        if self.leading().next_handover.0 != term {
             let delay = if self.may_have_to_leave() { HANDOVER_INTERVAL } else { Duration::ZERO };
-            self.next_handover = (term, context.now + delay);
+            self.leading().next_handover = (term, context.now + delay);
         }
         let may_lead = self.is_voter() && !self.view.is_quarantined();
-        if may_lead && (context.now < self.next_handover.1 || !self.has_better_voter(context)) {
+        if may_lead
+            && (context.now < self.leading().next_handover.1 || !self.has_better_voter(context))
+        {
             return;
         }
         let is_successor = |member: &&GroupMember| {
@@ -55,7 +57,7 @@ impl<T> RaftGroup<T> {
             if may_lead {
                 tracing::info!(group = %self.id, to = %node, "transferring leadership to a better-connected voter");
             }
-            self.next_handover.1 = context.now + HANDOVER_INTERVAL;
+            self.leading().next_handover.1 = context.now + HANDOVER_INTERVAL;
             self.transfer_leadership(node, context);
         }
     }

@@ -5,6 +5,8 @@
 //! a snapshot until the state machine has installed it, the group drops messages and does not tick.
 //! The leader resends what was dropped.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use quorate_engine::WriteBatch;
 use quorate_proto::{LogIndex, PeerId, Term};
@@ -16,6 +18,16 @@ use raft::{ProgressState, Storage};
 use super::{RaftGroup, message};
 use crate::api::{Effects, RaftRefusal, Reply, SnapshotInstall, SnapshotRequest};
 use crate::members::GroupMember;
+
+/// The snapshots that a peer is receiving or sending.
+#[derive(Default)]
+pub(super) struct Snapshots {
+    /// A snapshot that raft-rs has accepted and whose installation has not begun.
+    pub(super) incoming: Option<StagedSnapshot>,
+    pub(super) installing: Option<Box<PendingInstall>>,
+    /// The index of each snapshot in flight, by receiver. A transfer can outlast its term.
+    pub(super) in_flight: BTreeMap<PeerId, u64>,
+}
 
 /// A received snapshot: the name of its staged file, and the state machine's metadata.
 #[derive(Debug, Default)]
@@ -37,12 +49,13 @@ pub(crate) struct PendingInstall {
 impl<T> RaftGroup<T> {
     /// Returns true from the acceptance of a snapshot until it is installed.
     pub(super) fn is_installing(&self) -> bool {
-        self.pending_install.is_some() || self.raw_node.raft.raft_log.unstable_snapshot().is_some()
+        self.snapshots.installing.is_some()
+            || self.raw_node.raft.raft_log.unstable_snapshot().is_some()
     }
 
     /// Returns true once the snapshot has been passed to the state machine.
     pub(crate) fn has_install_in_flight(&self) -> bool {
-        self.pending_install.is_some()
+        self.snapshots.installing.is_some()
     }
 
     /// Keeps the staged file of a snapshot message if raft-rs accepted the snapshot, and otherwise
@@ -53,13 +66,13 @@ impl<T> RaftGroup<T> {
         effects: &mut Effects<T>,
     ) {
         let accepted = self.raw_node.raft.raft_log.unstable_snapshot().is_some();
-        if accepted && self.incoming_snapshot.is_none() {
-            self.incoming_snapshot = Some(staged);
+        if accepted && self.snapshots.incoming.is_none() {
+            self.snapshots.incoming = Some(staged);
             return;
         }
         // The same snapshot may come twice; its file must stay while it is being installed.
-        let incoming = self.incoming_snapshot.as_ref().map(|incoming| &incoming.id);
-        let installing = self.pending_install.as_ref().map(|installing| &installing.id);
+        let incoming = self.snapshots.incoming.as_ref().map(|incoming| &incoming.id);
+        let installing = self.snapshots.installing.as_ref().map(|installing| &installing.id);
         if incoming != Some(&staged.id) && installing != Some(&staged.id) {
             effects.discarded_files.push(staged.id);
         }
@@ -71,7 +84,7 @@ impl<T> RaftGroup<T> {
         held: Vec<Message>,
         effects: &mut Effects<T>,
     ) {
-        assert!(self.pending_install.is_none(), "{} installs two snapshots at once", self.id);
+        assert!(self.snapshots.installing.is_none(), "{} installs two snapshots at once", self.id);
         assert!(!self.is_applying(), "{} accepted a snapshot while applying", self.id);
         self.clear_divergence();
         let meta = ready.snapshot().get_metadata();
@@ -86,9 +99,9 @@ impl<T> RaftGroup<T> {
         self.raw_node.mut_store().append(ready.take_entries(), &mut batch);
         let number = ready.number();
         self.raw_node.advance_append_async(ready);
-        let StagedSnapshot { id, state } = self.incoming_snapshot.take().unwrap_or_default();
+        let StagedSnapshot { id, state } = self.snapshots.incoming.take().unwrap_or_default();
         let group = self.id;
-        self.pending_install = Some(Box::new(PendingInstall {
+        self.snapshots.installing = Some(Box::new(PendingInstall {
             id: id.clone(),
             index,
             term,
@@ -112,7 +125,8 @@ impl<T> RaftGroup<T> {
         members: Vec<GroupMember>,
         effects: &mut Effects<T>,
     ) {
-        let Some(installing) = self.pending_install.take_if(|installing| installing.index == index)
+        let Some(installing) =
+            self.snapshots.installing.take_if(|installing| installing.index == index)
         else {
             return;
         };
@@ -159,13 +173,13 @@ impl<T> RaftGroup<T> {
 
     /// Records the index at which the snapshot for `to` was taken.
     pub(crate) fn snapshot_taken(&mut self, to: PeerId, index: LogIndex) {
-        self.snapshots_in_flight.insert(to.0, index.0);
+        self.snapshots.in_flight.insert(to, index.0);
     }
 
     /// Reports to raft-rs whether the snapshot for `to` was delivered.
     pub(crate) fn snapshot_sent(&mut self, to: PeerId, delivered: bool) {
         if !delivered {
-            self.snapshots_in_flight.remove(&to.0);
+            self.snapshots.in_flight.remove(&to);
         }
         let status =
             if delivered { raft::SnapshotStatus::Finish } else { raft::SnapshotStatus::Failure };

@@ -29,10 +29,10 @@ use std::time::Duration;
 
 use crate::time::Instant;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct LeaderLease {
-    length: Duration,
-    expires_at: Instant,
+    /// The latest send time of something that a quorum has acknowledged.
+    renewed_at: Option<Instant>,
     /// The last index and the send time of each proposed batch that is not committed yet.
     proposed: VecDeque<(u64, Instant)>,
     suspended_until_applied: u64,
@@ -40,26 +40,6 @@ pub(crate) struct LeaderLease {
 }
 
 impl LeaderLease {
-    pub(crate) fn new(length: Duration) -> Self {
-        Self {
-            length,
-            expires_at: Instant::default(),
-            proposed: VecDeque::new(),
-            suspended_until_applied: 0,
-            is_forfeited: false,
-        }
-    }
-
-    /// Returns the lease duration.
-    pub(crate) fn length(&self) -> Duration {
-        self.length
-    }
-
-    /// Clears all state when a term begins or ends.
-    pub(crate) fn reset(&mut self) {
-        *self = Self::new(self.length);
-    }
-
     /// Records that entries up to `index` are about to be sent.
     pub(crate) fn on_proposed(&mut self, index: u64, now: Instant) {
         // An out-of-order entry would extend the lease from a time that no quorum confirmed.
@@ -87,7 +67,7 @@ impl LeaderLease {
     }
 
     fn extend(&mut self, sent: Instant) {
-        self.expires_at = self.expires_at.max(sent + self.length);
+        self.renewed_at = self.renewed_at.max(Some(sent));
     }
 
     /// Suspends the lease until the region-changing command at `index` is applied.
@@ -110,8 +90,8 @@ impl LeaderLease {
         !self.is_forfeited && !self.is_suspended(applied)
     }
 
-    /// Returns the lease's expiry; zero if no quorum has acknowledged anything yet.
-    pub(crate) fn expires_at(&self) -> Instant {
-        self.expires_at
+    /// Returns the expiry of a lease of this length; zero if no quorum has acknowledged anything yet.
+    pub(crate) fn expires_at(&self, length: Duration) -> Instant {
+        self.renewed_at.map(|at| at + length).unwrap_or_default()
     }
 }

@@ -20,9 +20,8 @@ use raft::eraftpb::{
 
 use super::{GroupContext, RaftGroup, TOO_MANY_UNCOMMITTED_BYTES, message};
 use crate::api::{Effects, RaftRefusal, Reply};
-pub(super) use crate::members::MAX_BEHIND;
 use crate::members::{
-    ConfigurationStep, GroupMember, MembersRefusal, Side, conf_of, replaces_only_voter,
+    ConfigurationStep, GroupMember, MAX_BEHIND, MembersRefusal, Side, conf_of, replaces_only_voter,
     step_between,
 };
 
@@ -158,7 +157,7 @@ impl<T> RaftGroup<T> {
             Ok(index) => {
                 let term = self.raw_node.raft.term;
                 self.proposals.on_proposed(index, term, context.now, vec![vec![token]]);
-                self.lease.on_proposed(index, context.now);
+                self.leading().lease.on_proposed(index, context.now);
             }
             Err(refusal) => effects.replies.push((token, Reply::Refused(refusal))),
         }
@@ -234,8 +233,10 @@ impl<T> RaftGroup<T> {
         let members = &self.members;
         let is_member = |peer: &u64| members.iter().any(|member| member.peer.0 == *peer);
         self.unknown_senders.retain(|peer, _| !is_member(peer));
-        self.peer_applied.retain(|peer, _| is_member(peer));
-        self.forget_pledges();
+        if let Some(leader) = &mut self.leader_state {
+            leader.on_reconfigured(|peer| is_member(&peer.0));
+        }
+        self.view.set_support(None);
         self.set_timeout();
         self.wake();
         true

@@ -13,6 +13,7 @@
 //! | Effects: proposing, starting reads, publishing the lease, raft-rs's `Ready` | `ready.rs` |
 //! | Writes and applies in flight, and what waits for them | `pending_io.rs` |
 //! | Ticks, elections, the vote promise, leadership transfer | `elections.rs` |
+//! | The leader's state and its record of each follower | `leader_state.rs` |
 //! | Handing over to a voter that is fit to lead | `handover.rs` |
 //! | Membership changes | `members.rs` |
 //! | Quiescence of an idle group | `quiescence.rs` |
@@ -40,6 +41,7 @@ mod handover;
 mod inbox;
 mod install;
 mod leader_probe;
+mod leader_state;
 mod lease;
 mod log;
 mod lost_terms;
@@ -80,22 +82,24 @@ use crate::time::Instant;
 use crate::view::GroupView;
 use closed_timestamp::ClosedTimestampTracker;
 pub use durable_log::{durable_entries, has_records, last_entry};
-use elections::MAX_RANKS;
-use install::{PendingInstall, StagedSnapshot};
+use elections::{ElectionTimeout, MAX_RANKS};
+use install::Snapshots;
 pub(crate) use leader_probe::unknown_follower_response;
-use lease::LeaderLease;
+use leader_state::LeaderState;
 use log::GroupLog;
 pub(crate) use lost_terms::skip_lost_terms;
 pub(crate) use message::WAKE;
 use pending_io::PendingIo;
+use progress::Published;
 use proposals::Proposals;
 use quiescence::Quiescence;
 use quorum_acks::QuorumAcks;
 use reads::ReadQueue;
+use ready::CommitPacing;
 pub(crate) use ready::RENEW_DIVISOR;
 use rebuild::Rebuilds;
 pub use records::forget_group;
-use support::{Pledge, Pledges};
+use support::Pledge;
 
 /// Returns the name of the staged file that belongs to a received snapshot message.
 pub(crate) fn staged_file(envelope: &Envelope) -> Option<String> {
@@ -161,74 +165,39 @@ pub(crate) struct RaftGroup<T> {
     raw_node: RawNode<GroupLog>,
     /// The state that this peer publishes to other threads, such as its leader and lease.
     view: Arc<GroupView>,
+    published: Published,
     proposals: Proposals<T>,
     reads: ReadQueue<T>,
-    lease: LeaderLease,
-    /// This peer's pledge to its leader not to vote (see `support.rs`), and the pledges that it has
-    /// received as the leader.
+    io: PendingIo<T>,
+    /// Boxed, so that followers do not pay for its size.
+    leader_state: Option<Box<LeaderState>>,
+    /// This peer's pledge to its leader not to vote (see `support.rs`).
     pledge: Option<Pledge>,
-    pledges: Pledges,
-    quiescence: Quiescence,
-    quiescent: Arc<QuiescentGroups>,
-    closed_timestamp: ClosedTimestampTracker,
     /// The last known leader (kept while there is none), and the time of the last contact with it.
     last_leader: u64,
     leader_contact: Option<Instant>,
-    /// The base election timeout and the step between the voters' staggered timeouts, in ticks.
-    election_ticks: (usize, usize),
-    /// This peer's election timeout, in ticks.
-    election_timeout_ticks: usize,
+    /// When this peer, as a learner, last probed the other members to find the leader.
+    last_probe: Instant,
+    election_timeout: ElectionTimeout,
     /// The target of a postponed leadership transfer. The transfer starts once the target knows
     /// that the last membership change is committed.
     pending_transfer: Option<NodeId>,
-    /// The last term that this peer led, and the earliest time in it for a transfer to a
-    /// better-connected voter.
-    next_handover: (u64, Instant),
+    quiescence: Quiescence,
+    quiescent: Arc<QuiescentGroups>,
     /// Whether some member's node was down when the group became quiescent, or at a later tick.
     quiesced_with_member_down: bool,
-    pending_install: Option<Box<PendingInstall>>,
-    /// A snapshot that raft-rs has accepted and whose installation has not begun.
-    incoming_snapshot: Option<StagedSnapshot>,
+    closed_timestamp: ClosedTimestampTracker,
+    commit_pacing: CommitPacing,
+    quorum_acks: QuorumAcks,
+    snapshots: Snapshots,
     rebuilds: Rebuilds,
     /// The term of a leader whose log contradicts the entries that this peer has applied.
     diverged_in: Option<u64>,
-    /// The index of each snapshot in flight, by receiver.
-    snapshots_in_flight: BTreeMap<u64, u64>,
-    io: PendingIo<T>,
-    /// The highest read index returned to a follower. The leader rounds the commit index in appends
-    /// down so that followers apply in batches (see `ready.rs`), but never below this index. If a
-    /// ReadIndex response reaches a follower before the entries do, the follower's reads wait until
-    /// an append tells it that this index is committed.
-    max_read_index_sent: u64,
-    /// Whether the next append carries the exact commit index instead of one that is rounded down
-    /// (see `ready.rs`). Set if the last tick skipped the heartbeat that would have carried it.
-    sends_exact_commit: bool,
-    /// Entries proposed in the previous tick interval and in the current one.
-    recent_entries: (usize, usize),
     /// The index up to which every member has the log, as reported by the leader.
     safe_truncate: u64,
     is_log_damaged: bool,
-    /// Leader only: inactive members, and since when.
-    inactive_since: BTreeMap<u64, Instant>,
-    /// Leader only: the applied index that each member last reported. A member is absent if it has
-    /// not reported since the group woke up, or runs an older version.
-    peer_applied: BTreeMap<u64, u64>,
-    /// Leader only: the match index of each member that lacks entries, and for how many ticks it
-    /// has not changed.
-    match_stall_ticks: BTreeMap<u64, (u64, u64)>,
-    quorum_acks: QuorumAcks,
     /// When the group was opened.
     opened_at: Instant,
-    /// Whether the view reports the leader as unresponsive.
-    is_unresponsive: bool,
-    /// Consecutive ticks without a quorum.
-    no_quorum_ticks: u32,
-    /// Whether replication progress is published in the view.
-    is_progress_published: bool,
-    /// When this peer, as a learner, last probed the other members to find the leader.
-    last_probe: Instant,
-    /// The term and leader that were last published to the view.
-    published_leader: (u64, u64),
     /// Whether the group is on its worker's list of groups whose effects must be collected.
     pub(crate) touched: bool,
 }
@@ -282,42 +251,29 @@ impl<T> RaftGroup<T> {
             unknown_senders: BTreeMap::new(),
             raw_node: node,
             view: new.view.clone(),
+            published: Published::default(),
             proposals: Proposals::new(),
             reads: ReadQueue::new(incarnation),
-            lease: LeaderLease::new(options.lease()),
+            io: PendingIo::new(),
+            leader_state: None,
             pledge: None,
-            pledges: Pledges::default(),
-            quiescence: Quiescence::Awake { idle_ticks: 0 },
-            quiescent: Arc::clone(context.quiescent),
-            closed_timestamp: ClosedTimestampTracker::default(),
             last_leader: 0,
             leader_contact: None,
-            election_ticks: (options.election_ticks, options.election_stagger_ticks),
-            election_timeout_ticks: options.election_ticks,
+            last_probe: context.now,
+            election_timeout: ElectionTimeout::new(options),
             pending_transfer: None,
-            next_handover: (0, context.now),
+            quiescence: Quiescence::Awake { idle_ticks: 0 },
+            quiescent: Arc::clone(context.quiescent),
             quiesced_with_member_down: false,
-            pending_install: None,
-            incoming_snapshot: None,
+            closed_timestamp: ClosedTimestampTracker::default(),
+            commit_pacing: CommitPacing::default(),
+            quorum_acks: QuorumAcks::default(),
+            snapshots: Snapshots::default(),
             rebuilds,
             diverged_in: None,
-            snapshots_in_flight: BTreeMap::new(),
-            io: PendingIo::new(),
-            max_read_index_sent: 0,
-            sends_exact_commit: false,
-            recent_entries: (0, 0),
             safe_truncate: 0,
             is_log_damaged: false,
-            inactive_since: BTreeMap::new(),
-            peer_applied: BTreeMap::new(),
-            match_stall_ticks: BTreeMap::new(),
-            quorum_acks: QuorumAcks::default(),
             opened_at: context.now,
-            last_probe: context.now,
-            is_unresponsive: false,
-            no_quorum_ticks: 0,
-            is_progress_published: false,
-            published_leader: (0, 0),
             touched: false,
         };
         group.view.set_applied(new.applied.0);
@@ -454,12 +410,13 @@ impl<T> RaftGroup<T> {
         if index == before {
             return;
         }
-        let suspended = self.lease.is_suspended(self.raw_node.store().applied_index());
+        let resumes_lease =
+            self.lease().is_some_and(|it| it.is_suspended(before) && !it.is_suspended(index));
         self.raw_node.mut_store().set_applied(index, term);
         self.raw_node.advance_apply_to(index);
         self.view.set_applied(LogIndex(index));
         self.publish_closed_timestamp();
-        if suspended && !self.lease.is_suspended(index) {
+        if resumes_lease {
             self.raw_node.skip_bcast_commit(true);
         }
     }
@@ -484,7 +441,7 @@ impl<T> RaftGroup<T> {
         let unapplied = self.io.to_apply.drain(..).flat_map(|entry| entry.tokens);
         unapplied.for_each(|token| refuse(token, RaftRefusal::Undetermined));
         self.reads.drain(|token| refuse(token, RaftRefusal::NoGroup));
-        effects.discarded_files.extend(self.incoming_snapshot.take().map(|staged| staged.id));
+        effects.discarded_files.extend(self.snapshots.incoming.take().map(|staged| staged.id));
     }
 
     /// Takes the engine error that occurred inside raft-rs, if any.

@@ -18,9 +18,9 @@ use std::time::Duration;
 use quorate_proto::{LogIndex, NodeId, PeerId, Role};
 use raft::{Progress, ProgressState};
 
-use super::members::MAX_BEHIND;
+use super::leader_state::Lag;
 use super::{GroupContext, RaftGroup};
-use crate::members::GroupMember;
+use crate::members::{GroupMember, MAX_BEHIND};
 use crate::time::Instant;
 use crate::view::{LostQuorum, PeerProgress, ReplicationStatus};
 
@@ -36,6 +36,19 @@ const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Measured in ticks, so that a pause of the leader does not count.
 const STALL_TIMEOUT_MS: u64 = 3_000;
 
+/// What a peer has last published in its view, so that only changes are written.
+#[derive(Default)]
+pub(super) struct Published {
+    /// The term and the leader.
+    pub(super) leader: (u64, u64),
+    /// Whether the leader is reported as unresponsive.
+    is_unresponsive: bool,
+    /// Whether there is a replication status.
+    has_progress: bool,
+    /// Consecutive ticks without a quorum. The loss is published from `CONFIRM_TICKS` on.
+    no_quorum_ticks: u32,
+}
+
 impl<T> RaftGroup<T> {
     /// Updates the published state. Called once per tick and after a membership change.
     pub(crate) fn publish_progress(&mut self, context: &GroupContext<'_>) {
@@ -49,7 +62,7 @@ impl<T> RaftGroup<T> {
             // applied an entry of its term. Stalled members may keep that entry from committing, so
             // the leader does not wait if a member is stalled.
             if is_established
-                || self.is_progress_published
+                || self.published.has_progress
                 || self.other_members().any(|member| self.is_stalled(member.peer, context))
             {
                 self.record_activity(context.now);
@@ -62,14 +75,12 @@ impl<T> RaftGroup<T> {
             self.publish_quorum(context);
             return;
         }
-        self.inactive_since.clear();
-        self.peer_applied.clear();
-        self.match_stall_ticks.clear();
+        self.leader_state = None;
         self.view.set_lowest_match(LogIndex(0));
         self.set_replication(None);
         let since = self.leader_contact.unwrap_or(self.opened_at);
-        if !self.is_unresponsive && context.now.since(since) >= LEADER_TIMEOUT {
-            self.is_unresponsive = true;
+        if !self.published.is_unresponsive && context.now.since(since) >= LEADER_TIMEOUT {
+            self.published.is_unresponsive = true;
             self.view.set_unresponsive_since(Some(since));
         }
         self.publish_quorum(context);
@@ -77,26 +88,26 @@ impl<T> RaftGroup<T> {
 
     /// Clears the unresponsive-leader state, after leader contact or on becoming the leader.
     pub(super) fn clear_unresponsive(&mut self) {
-        if std::mem::take(&mut self.is_unresponsive) {
+        if std::mem::take(&mut self.published.is_unresponsive) {
             self.view.set_unresponsive_since(None);
         }
     }
 
     fn set_replication(&mut self, replication: Option<ReplicationStatus>) {
-        if replication.is_some() || self.is_progress_published {
-            self.is_progress_published = replication.is_some();
+        if replication.is_some() || self.published.has_progress {
+            self.published.has_progress = replication.is_some();
             self.view.set_replication(replication);
         }
     }
 
     fn record_activity(&mut self, now: Instant) {
         let progress = self.raw_node.raft.prs();
-        for peer in self.members.iter().map(|member| member.peer.0) {
-            if progress.get(peer).is_none_or(|progress| progress.recent_active) {
-                self.inactive_since.remove(&peer);
-            } else if peer != self.peer.0 {
-                self.inactive_since.entry(peer).or_insert(now);
-            }
+        let leader = self.leader_state.get_or_insert_default();
+        for member in self.members.iter().filter(|member| member.peer != self.peer) {
+            let is_active = progress.get(member.peer.0).is_none_or(|it| it.recent_active);
+            let follower = leader.follower_mut(member.peer);
+            follower.inactive_since =
+                (!is_active).then_some(follower.inactive_since.unwrap_or(now));
         }
     }
 
@@ -104,24 +115,26 @@ impl<T> RaftGroup<T> {
     fn record_matches(&mut self, context: &GroupContext<'_>) {
         let raft = &self.raw_node.raft;
         let last = raft.raft_log.last_index();
-        let live = self.other_members().filter(|member| !context.nodes.is_down(member.node));
-        let behind = live.filter_map(|member| {
-            let peer = member.peer.0;
-            let matched = raft.prs().get(peer).map(|it| it.matched).filter(|it| *it < last)?;
-            let before = self.match_stall_ticks.get(&peer).filter(|(index, _)| *index == matched);
-            Some((peer, (matched, before.map_or(0, |(_, ticks)| ticks + 1))))
-        });
-        self.match_stall_ticks = behind.collect();
+        let leader = self.leader_state.get_or_insert_default();
+        for member in self.members.iter().filter(|member| member.peer != self.peer) {
+            let matched = raft.prs().get(member.peer.0).map(|it| it.matched);
+            let behind = matched.filter(|it| *it < last && !context.nodes.is_down(member.node));
+            let follower = leader.follower_mut(member.peer);
+            follower.lag = behind.map(|matched| {
+                let before = follower.lag.filter(|lag| lag.matched == matched);
+                Lag { matched, ticks: before.map_or(0, |lag| lag.ticks + 1) }
+            });
+        }
     }
 
     /// Returns true if the member lacked the entries after `matched` at the previous tick.
     pub(super) fn was_behind_at(&self, peer: PeerId, matched: u64) -> bool {
-        self.match_stall_ticks.get(&peer.0).is_some_and(|(index, _)| *index == matched)
+        self.follower(peer).and_then(|it| it.lag).is_some_and(|lag| lag.matched == matched)
     }
 
     fn is_stalled(&self, peer: PeerId, context: &GroupContext<'_>) -> bool {
-        let stall = self.match_stall_ticks.get(&peer.0);
-        stall.is_some_and(|(_, ticks)| ticks * context.options.tick_ms >= STALL_TIMEOUT_MS)
+        let lag = self.follower(peer).and_then(|it| it.lag);
+        lag.is_some_and(|lag| lag.ticks * context.options.tick_ms >= STALL_TIMEOUT_MS)
     }
 
     /// Returns the minimum match index of all members; 0 if one has not responded in this term.
@@ -154,7 +167,7 @@ impl<T> RaftGroup<T> {
         let peer = |(member, progress): (&GroupMember, &Progress)| PeerProgress {
             peer: member.peer,
             matched: LogIndex(progress.matched),
-            applied: self.peer_applied.get(&member.peer.0).copied().map(LogIndex),
+            applied: self.follower(member.peer).and_then(|it| it.applied).map(LogIndex),
             needs_snapshot: self.needs_snapshot(member.peer, progress),
             stalled: self.is_stalled(member.peer, context),
             poorly_connected: self.is_poorly_connected(member, context),
@@ -177,20 +190,16 @@ impl<T> RaftGroup<T> {
         if !self.is_leader() || self.raw_node.raft.prs().get(peer).is_none() {
             return;
         }
-        if applied == 0 {
-            self.peer_applied.remove(&peer);
-        } else {
-            // Keep the latest value, not the maximum: a crash can lower a member's applied index.
-            self.peer_applied.insert(peer, applied);
-        }
+        // Keep the latest value, not the maximum: a crash can lower a member's applied index.
+        self.leading().follower_mut(PeerId(peer)).applied = (applied != 0).then_some(applied);
     }
 
     /// Returns the number of committed entries that a member has not applied, by its last report.
     /// Returns 0 without a report. Older versions never report, so only their replication lag
     /// counts.
     pub(super) fn unapplied(&self, peer: PeerId) -> u64 {
-        let applied = self.peer_applied.get(&peer.0);
-        applied.map_or(0, |applied| self.raw_node.raft.raft_log.committed.saturating_sub(*applied))
+        let applied = self.follower(peer).and_then(|it| it.applied);
+        applied.map_or(0, |applied| self.raw_node.raft.raft_log.committed.saturating_sub(applied))
     }
 
     fn silent_since(&self, member: &GroupMember, context: &GroupContext<'_>) -> Option<Instant> {
@@ -201,7 +210,7 @@ impl<T> RaftGroup<T> {
         if self.quiescence.is_quiescent() {
             return None;
         }
-        let since = self.inactive_since.get(&member.peer.0).copied();
+        let since = self.follower(member.peer).and_then(|it| it.inactive_since);
         since.filter(|since| context.now.since(*since) >= MEMBER_TIMEOUT)
     }
 
@@ -220,13 +229,13 @@ impl<T> RaftGroup<T> {
     fn publish_quorum(&mut self, context: &GroupContext<'_>) {
         let lost = self.detect_lost_quorum(context);
         if lost.is_none() {
-            if std::mem::take(&mut self.no_quorum_ticks) >= CONFIRM_TICKS {
+            if std::mem::take(&mut self.published.no_quorum_ticks) >= CONFIRM_TICKS {
                 self.view.set_lost_quorum(None);
             }
             return;
         }
-        self.no_quorum_ticks = self.no_quorum_ticks.saturating_add(1);
-        if self.no_quorum_ticks >= CONFIRM_TICKS {
+        self.published.no_quorum_ticks = self.published.no_quorum_ticks.saturating_add(1);
+        if self.published.no_quorum_ticks >= CONFIRM_TICKS {
             self.view.set_lost_quorum(lost);
         }
     }

@@ -155,8 +155,9 @@ impl<T> RaftGroup<T> {
         self.raw_node.raft.maybe_free_inflight_buffers();
         self.proposals.shrink();
         self.io.shrink();
-        // Every member that agreed has applied the whole log.
-        self.peer_applied.clear();
+        if let Some(state) = &mut self.leader_state {
+            state.on_quiesced();
+        }
     }
 
     pub(super) fn on_quiescence_request(
@@ -250,7 +251,9 @@ impl<T> RaftGroup<T> {
     pub(crate) fn wake(&mut self) {
         if self.quiescence.is_quiescent() {
             self.leave_quiescence();
-            self.inactive_since.clear();
+            if let Some(leader) = &mut self.leader_state {
+                leader.on_woken();
+            }
             if self.is_leader() {
                 self.raw_node.raft.election_elapsed = 0;
             }

@@ -18,6 +18,21 @@ pub(crate) const RENEW_DIVISOR: u32 = 2;
 /// because applying in batches is cheaper (`docs/adr/0004`).
 const COMMIT_STEP: u64 = 16;
 
+/// Decides which commit index a leader's appends carry. It is normally rounded down to a multiple
+/// of `COMMIT_STEP`.
+#[derive(Default)]
+pub(super) struct CommitPacing {
+    /// The highest read index returned to a follower. The commit index is never rounded below it.
+    /// If a ReadIndex response reaches a follower before the entries do, the follower's reads wait
+    /// until an append tells it that this index is committed.
+    max_read_index_sent: u64,
+    /// Whether the next append carries the exact commit index. Set if the last tick skipped the
+    /// heartbeat that would have carried it.
+    pub(super) sends_exact_commit: bool,
+    /// Entries proposed in the previous tick interval and in the current one.
+    pub(super) recent_entries: (usize, usize),
+}
+
 impl<T> RaftGroup<T> {
     /// Collects the group's effects. Log writes are added to `batch`, which the worker writes under
     /// the sequence number `write`. Returns true if the batch must be fsynced.
@@ -28,7 +43,7 @@ impl<T> RaftGroup<T> {
         effects: &mut Effects<T>,
         batch: &mut WriteBatch,
     ) -> bool {
-        if self.pending_install.is_some() {
+        if self.snapshots.installing.is_some() {
             return false;
         }
         self.resume_transfer(context);
@@ -63,7 +78,7 @@ impl<T> RaftGroup<T> {
     /// Returns true if [`RaftGroup::collect`] has more effects to return.
     pub(crate) fn has_more(&self) -> bool {
         let has_messages = !self.raw_node.raft.msgs.is_empty();
-        self.pending_install.is_none()
+        self.snapshots.installing.is_none()
             && (has_messages || !self.is_applying())
             && self.raw_node.has_ready()
     }
@@ -93,16 +108,16 @@ impl<T> RaftGroup<T> {
             Ok(()) => {
                 let last = self.raw_node.raft.raft_log.last_index();
                 let first = last + 1 - batch.tokens.len() as u64;
-                self.recent_entries.1 += batch.tokens.len();
+                self.commit_pacing.recent_entries.1 += batch.tokens.len();
                 self.proposals.on_proposed(
                     first,
                     self.raw_node.raft.term,
                     context.now,
                     batch.tokens,
                 );
-                self.lease.on_proposed(last, context.now);
+                self.leading().lease.on_proposed(last, context.now);
                 if batch.suspends_lease {
-                    self.lease.suspend(last);
+                    self.leading().lease.suspend(last);
                     self.view.revoke();
                     // Broadcast the commit index immediately, so that members apply the command
                     // without waiting for the next heartbeat.
@@ -127,7 +142,7 @@ impl<T> RaftGroup<T> {
             if let Some(sent) = sent
                 && self.is_leader()
             {
-                self.lease.on_read_confirmed(sent);
+                self.leading().lease.on_read_confirmed(sent);
             }
         }
     }
@@ -136,9 +151,10 @@ impl<T> RaftGroup<T> {
         if self.reads.is_idle() {
             return;
         }
-        if self.holds_lease(context.now) {
+        if self.holds_lease(context) {
             self.reads.confirm_waiting(self.raw_node.raft.raft_log.committed);
-            if self.lease.expires_at().since(context.now) * RENEW_DIVISOR < self.lease.length()
+            if self.lease_expiry(context).since(context.now) * RENEW_DIVISOR
+                < context.options.lease()
                 && !self.view.has_ample_support(context.now)
             {
                 self.reads.request_renewal();
@@ -170,10 +186,11 @@ impl<T> RaftGroup<T> {
         let sent_before = effects.messages.len();
         for message in ready.take_messages() {
             if message.msg_type == MessageType::MsgReadIndexResp {
-                self.max_read_index_sent = self.max_read_index_sent.max(message.index);
+                self.commit_pacing.max_read_index_sent =
+                    self.commit_pacing.max_read_index_sent.max(message.index);
             }
             if message.msg_type == MessageType::MsgTimeoutNow {
-                self.lease.forfeit();
+                self.leading().lease.forfeit();
                 self.view.revoke();
             }
             self.send_raft(message, effects);
@@ -192,7 +209,7 @@ impl<T> RaftGroup<T> {
             return false;
         }
         let entries = ready.take_entries();
-        self.sends_exact_commit &= entries.is_empty();
+        self.commit_pacing.sends_exact_commit &= entries.is_empty();
         let has_log_write = !entries.is_empty() || sync;
         let reconfigures = entries.iter().any(|e| e.entry_type != EntryType::EntryNormal);
         self.raw_node.mut_store().append(entries, batch);
@@ -244,7 +261,9 @@ impl<T> RaftGroup<T> {
 
     fn queue_for_apply(&mut self, committed: Vec<Entry>, effects: &mut Effects<T>) {
         let Some(last) = committed.last().map(|entry| entry.index) else { return };
-        self.lease.on_committed(last);
+        if let Some(leader) = &mut self.leader_state {
+            leader.lease.on_committed(last);
+        }
         let not_leader = RaftRefusal::NotLeader { leader: self.leader() };
         self.io.to_apply.reserve_exact(committed.len());
         for entry in committed {
@@ -278,10 +297,11 @@ impl<T> RaftGroup<T> {
             && !message.entries.is_empty()
             && message.entries.iter().all(|entry| entry.entry_type == EntryType::EntryNormal)
             && !self.raw_node.raft.should_bcast_commit()
-            && !self.sends_exact_commit
+            && !self.commit_pacing.sends_exact_commit
         {
             let rounded = message.commit - message.commit % COMMIT_STEP;
-            message.commit = rounded.max(self.max_read_index_sent.min(message.commit));
+            message.commit =
+                rounded.max(self.commit_pacing.max_read_index_sent.min(message.commit));
         }
         let mut envelope = message::pack(self.id, message);
         if envelope.kind == MessageType::MsgAppend as u32
@@ -319,22 +339,29 @@ impl<T> RaftGroup<T> {
         // An entry of an earlier term may demote this leader, so all such entries must be applied
         // first.
         let leads = self.is_leader() && self.raw_node.raft.apply_to_current_term();
-        leads && self.is_voter() && self.lease.is_usable(self.raw_node.store().applied_index())
+        let applied = self.raw_node.store().applied_index();
+        leads && self.is_voter() && self.lease().is_none_or(|lease| lease.is_usable(applied))
     }
 
-    /// Returns true if this peer holds a lease at `now`, from the group's own messages or from the
+    /// Returns true if this peer holds a lease now, from the group's own messages or from the
     /// liveness heartbeats between nodes (store support).
-    pub(super) fn holds_lease(&self, now: Instant) -> bool {
+    pub(super) fn holds_lease(&self, context: &GroupContext<'_>) -> bool {
+        let now = context.now;
         self.may_hold_lease()
-            && (now < self.lease.expires_at() || now < self.view.supported_until())
+            && (now < self.lease_expiry(context) || now < self.view.supported_until())
+    }
+
+    /// Returns the expiry of the lease from the group's own messages; zero if there is none.
+    fn lease_expiry(&self, context: &GroupContext<'_>) -> Instant {
+        self.lease().map(|lease| lease.expires_at(context.options.lease())).unwrap_or_default()
     }
 
     fn publish_lease(&mut self, context: &GroupContext<'_>) {
-        self.publish_pledges();
-        let until = self.lease.expires_at();
+        self.publish_pledges(context);
+        let until = self.lease_expiry(context);
         if context.now < until && self.may_hold_lease() {
             let renew_at =
-                until.0 - self.lease.length().as_nanos() as u64 / u64::from(RENEW_DIVISOR);
+                until.0 - context.options.lease().as_nanos() as u64 / u64::from(RENEW_DIVISOR);
             self.view.grant(until, Instant(renew_at));
         }
     }

@@ -34,13 +34,12 @@ use quorate_proto::{PeerId, Role};
 use quorate_wire::peer::Envelope;
 use raft::{Progress, ProgressState, StateRole};
 
-use super::members::MAX_BEHIND;
 use super::message::{self, HIBERNATE_ACK, WAKE};
 use super::quiescence::Quiescence;
 use super::{GroupContext, RaftGroup};
 use crate::api::{Effects, OutgoingMessage, Plane};
 use crate::liveness::support::{GivenSupport, ReceivedSupport, SupportQuorum};
-use crate::members::{GroupMember, is_joint};
+use crate::members::{GroupMember, MAX_BEHIND, is_joint};
 use crate::time::Instant;
 
 /// A follower queries a silent leader by sending it a quiescence acknowledgement with this index,
@@ -60,17 +59,9 @@ pub(super) struct Pledge {
     support: Arc<GivenSupport>,
 }
 
-/// The pledges that a leader has received in its term and its current configuration.
-#[derive(Debug, Default)]
-pub(super) struct Pledges {
-    members: Vec<PledgedMember>,
-    /// Whether the current pledges have been published to readers, in the `GroupView`.
-    is_published: bool,
-}
-
+/// A follower's pledge, as its leader records it.
 #[derive(Debug)]
-struct PledgedMember {
-    peer: PeerId,
+pub(super) struct ReceivedPledge {
     support: Arc<ReceivedSupport>,
     responded_at: Instant,
 }
@@ -165,46 +156,38 @@ impl<T> RaftGroup<T> {
         if !self.is_leader() || response.term != self.raw_node.raft.term {
             return;
         }
-        let (peer, responded) = (PeerId(response.from_peer), context.now);
-        if let Some(known) = self.pledges.members.iter_mut().find(|known| known.peer == peer)
-            && known.support.epoch == epoch
-            && known.support.until() > responded
-        {
-            known.responded_at = responded;
+        let (peer, responded_at) = (PeerId(response.from_peer), context.now);
+        let Some(node) = self.other_members().find(|it| it.peer == peer).map(|it| it.node) else {
             return;
+        };
+        let leader = self.leading();
+        let pledge = &mut leader.follower_mut(peer).pledge;
+        if let Some(known) = pledge.as_mut()
+            && known.support.epoch == epoch
+            && known.support.until() > responded_at
+        {
+            known.responded_at = responded_at;
+        } else if let Some(support) = context.support.received(node, epoch) {
+            *pledge = Some(ReceivedPledge { support, responded_at });
+            leader.are_pledges_published = false;
         }
-        let node =
-            self.other_members().find(|member| member.peer == peer).map(|member| member.node);
-        if let Some(support) = node.and_then(|node| context.support.received(node, epoch)) {
-            self.pledges.members.retain(|known| known.peer != peer);
-            self.pledges.members.push(PledgedMember { peer, support, responded_at: responded });
-            self.pledges.is_published = false;
-        }
-    }
-
-    /// Forgets all received pledges, after a change of term, role or membership.
-    pub(super) fn forget_pledges(&mut self) {
-        self.pledges = Pledges::default();
-        self.view.set_support(None);
     }
 
     /// Publishes the pledges of the voters, if this peer may hold a lease.
-    pub(super) fn publish_pledges(&mut self) {
-        if !self.may_hold_lease() {
-            // Nothing to revoke here: the code that ended the lease has already done so.
-            self.pledges.is_published = false;
-            return;
-        }
-        if std::mem::replace(&mut self.pledges.is_published, true) || is_joint(&self.members) {
+    pub(super) fn publish_pledges(&mut self, context: &GroupContext<'_>) {
+        let may_hold_lease = self.may_hold_lease();
+        let Some(leader) = &mut self.leader_state else { return };
+        // Without a lease there is nothing to revoke: the code that ended it has already done so.
+        let were_published = std::mem::replace(&mut leader.are_pledges_published, may_hold_lease);
+        if !may_hold_lease || were_published || is_joint(&self.members) {
             return;
         }
         let voters = || self.members.iter().filter(|member| member.role == Role::Voter);
-        let pledged = self.pledges.members.iter();
-        let pledged = pledged.filter(|pledged| voters().any(|voter| voter.peer == pledged.peer));
+        let pledges = voters().filter_map(|voter| self.follower(voter.peer)?.pledge.as_ref());
         self.view.set_support(Some(SupportQuorum {
-            supporters: pledged.map(|pledged| Arc::clone(&pledged.support)).collect(),
+            supporters: pledges.map(|pledge| Arc::clone(&pledge.support)).collect(),
             needed: voters().count() / 2,
-            margin: self.lease.length() / MARGIN_DIVISOR,
+            margin: context.options.lease() / MARGIN_DIVISOR,
         }));
     }
 
@@ -239,7 +222,7 @@ impl<T> RaftGroup<T> {
             progress.committed_index >= last || (defer_commit && is_accepting)
         };
         let is_covered = |peer: PeerId| {
-            let pledged = self.pledges.members.iter().find(|pledged| pledged.peer == peer);
+            let pledged = self.follower(peer).and_then(|follower| follower.pledge.as_ref());
             pledged.is_some_and(|pledged| {
                 pledged.support.until() > context.now
                     && context.now.since(pledged.responded_at) < max_silence

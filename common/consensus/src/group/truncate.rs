@@ -11,6 +11,7 @@
 //! could need another snapshot after every installation.
 
 use quorate_engine::WriteBatch;
+use quorate_proto::PeerId;
 use raft::{Progress, ProgressState};
 
 use super::{GroupContext, RaftGroup};
@@ -41,7 +42,7 @@ impl<T> RaftGroup<T> {
                 ProgressState::Probe | ProgressState::Replicate => 0,
             };
             // The snapshot may have been taken at a later index than raft-rs requested.
-            let snapshot_index = self.snapshots_in_flight.get(&peer).copied();
+            let snapshot_index = self.snapshots.in_flight.get(&PeerId(peer)).copied();
             Some(snapshot_index.unwrap_or(requested).max(progress.matched))
         };
         self.members
@@ -58,12 +59,12 @@ impl<T> RaftGroup<T> {
     /// Forgets the snapshot transfers whose receivers have reached the snapshot's index or were
     /// removed. Forgets all transfers if this peer is not the leader.
     fn forget_transfers(&mut self) {
-        if self.snapshots_in_flight.is_empty() {
+        if self.snapshots.in_flight.is_empty() {
             return;
         }
         let (leads, progress) = (self.is_leader(), self.raw_node.raft.prs());
-        self.snapshots_in_flight.retain(|peer, index| {
-            leads && progress.get(*peer).is_some_and(|progress| progress.matched < *index)
+        self.snapshots.in_flight.retain(|peer, index| {
+            leads && progress.get(peer.0).is_some_and(|progress| progress.matched < *index)
         });
     }
 
@@ -111,7 +112,7 @@ impl<T> RaftGroup<T> {
             // snapshot in flight. Ignore a snapshot at or before the log's start: the entries after
             // it alone exceed the limit.
             let retained =
-                self.snapshots_in_flight.values().copied().filter(|index| *index > truncated).min();
+                self.snapshots.in_flight.values().copied().filter(|index| *index > truncated).min();
             to = to.max(retained.map_or(half, |index| half.min(index)));
         }
         if !due(to.saturating_sub(truncated)) {

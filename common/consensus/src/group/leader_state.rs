@@ -1,0 +1,112 @@
+//! The state that a peer has only while it leads: its lease, and what it knows of each follower.
+//!
+//! raft-rs changes a peer's role inside a step or a tick, without a callback. The state is
+//! therefore created when a leader first records something, and dropped by the first tick after the
+//! peer has stepped down. Safety does not wait for that tick: every use of the lease checks the
+//! role, and [`LeaderState::end_lease`] runs with the first `Ready` after the change.
+
+use quorate_proto::PeerId;
+
+use super::RaftGroup;
+use super::lease::LeaderLease;
+use super::support::ReceivedPledge;
+use crate::time::Instant;
+
+#[derive(Debug, Default)]
+pub(super) struct LeaderState {
+    pub(super) lease: LeaderLease,
+    /// At most one record per peer. A map's node would be several times larger for so few, and a
+    /// process may lead many thousands of groups.
+    followers: Vec<(PeerId, Follower)>,
+    /// Whether the followers' current pledges have been published to readers, in the `GroupView`.
+    pub(super) are_pledges_published: bool,
+    /// A term, and the earliest time in it for a transfer to a better-connected voter.
+    pub(super) next_handover: (u64, Instant),
+}
+
+/// What a leader knows of another member, beyond raft-rs's `Progress`.
+#[derive(Debug, Default)]
+pub(super) struct Follower {
+    /// The pledge that the member has made in this term and configuration.
+    pub(super) pledge: Option<ReceivedPledge>,
+    /// The applied index that the member last reported. `None` if it has not reported since the
+    /// group woke up, or runs an older version.
+    pub(super) applied: Option<u64>,
+    /// Set if the member lacked entries at the last tick, and its node was alive.
+    pub(super) lag: Option<Lag>,
+    /// Since when raft-rs has counted the member as inactive.
+    pub(super) inactive_since: Option<Instant>,
+}
+
+/// The position of a member that lacks entries.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Lag {
+    pub(super) matched: u64,
+    /// The number of ticks for which `matched` has not changed.
+    pub(super) ticks: u64,
+}
+
+impl LeaderState {
+    /// Returns the peer's record, which is created if there is none.
+    pub(super) fn follower_mut(&mut self, peer: PeerId) -> &mut Follower {
+        let known = self.followers.iter().position(|(known, _)| *known == peer);
+        let at = known.unwrap_or_else(|| {
+            self.followers.reserve_exact(1);
+            self.followers.push((peer, Follower::default()));
+            self.followers.len() - 1
+        });
+        &mut self.followers[at].1
+    }
+
+    /// Discards the lease and the pledges that extend it, after a change of term or role.
+    pub(super) fn end_lease(&mut self) {
+        self.lease = LeaderLease::default();
+        self.forget_pledges();
+    }
+
+    /// Forgets the progress that followers have reported before this election was published.
+    pub(super) fn on_elected(&mut self) {
+        for (_, follower) in &mut self.followers {
+            (follower.applied, follower.lag) = (None, None);
+        }
+    }
+
+    /// Drops the records of removed peers, and all pledges, which hold for one configuration.
+    pub(super) fn on_reconfigured(&mut self, is_member: impl Fn(PeerId) -> bool) {
+        self.followers.retain(|(peer, _)| is_member(*peer));
+        self.forget_pledges();
+    }
+
+    /// Forgets the applied indexes: every member that agreed to quiesce has applied the whole log.
+    pub(super) fn on_quiesced(&mut self) {
+        self.followers.iter_mut().for_each(|(_, follower)| follower.applied = None);
+    }
+
+    /// Forgets which members were inactive, because those of a quiescent group send nothing.
+    pub(super) fn on_woken(&mut self) {
+        self.followers.iter_mut().for_each(|(_, follower)| follower.inactive_since = None);
+    }
+
+    fn forget_pledges(&mut self) {
+        self.followers.iter_mut().for_each(|(_, follower)| follower.pledge = None);
+        self.are_pledges_published = false;
+    }
+}
+
+impl<T> RaftGroup<T> {
+    /// Returns the leader's state, which is created if there is none. Call it only as the leader.
+    pub(super) fn leading(&mut self) -> &mut LeaderState {
+        self.leader_state.get_or_insert_default()
+    }
+
+    /// Returns the leader's record of a peer, if it has one.
+    pub(super) fn follower(&self, peer: PeerId) -> Option<&Follower> {
+        let mut followers = self.leader_state.as_ref()?.followers.iter();
+        followers.find_map(|(known, follower)| (*known == peer).then_some(follower))
+    }
+
+    /// Returns the lease that this peer has recorded as the leader, if any.
+    pub(super) fn lease(&self) -> Option<&LeaderLease> {
+        self.leader_state.as_ref().map(|leader| &leader.lease)
+    }
+}
