@@ -123,14 +123,16 @@ pub(super) fn has_majority(info: &RegionStatus, counts: impl Fn(&Peer) -> bool) 
 
 impl Leader {
     pub(super) fn live_stores(&self, state: &ClusterState, now: Instant) -> LiveStores {
-        let conditions = self.conditions.active(now);
+        let conditions = self.health.conditions.active(now);
         let is_stalled = |store: &StoreId| {
             conditions.iter().any(|it| {
                 it.kind == ConditionKind::DiskStalled.name() && it.process == store.to_string()
             })
         };
         let mut live = self.serving_stores(state, now);
-        live.retain(|store| !self.responsiveness.is_silent(*store, now) && !is_stalled(store));
+        live.retain(|store| {
+            !self.health.responsiveness.is_silent(*store, now) && !is_stalled(store)
+        });
         let is_unreported = |store: &&StoreId| {
             self.stores.last(**store).is_none_or(|contact| !contact.has_full_report)
         };
@@ -138,15 +140,16 @@ impl Leader {
         let is_stopping =
             |store: &&StoreId| self.stores.last(**store).is_some_and(|it| it.stats.stopping);
         let stopping = live.iter().filter(is_stopping).copied().collect();
-        let unreachable = self.responsiveness.unreachable_stores().collect();
+        let unreachable = self.health.responsiveness.unreachable_stores().collect();
         let broken_links = self
+            .health
             .responsiveness
             .confirmed_broken_links()
             .filter(|(from, to)| live.contains(from) && live.contains(to))
             .collect();
         let is_cut = |store: &StoreId| {
             self.tree.hosted_by(*store).next().is_some()
-                && self.responsiveness.is_cut_from_placement(*store, now)
+                && self.health.responsiveness.is_cut_from_placement(*store, now)
         };
         let cut_from_placement = state.stores().keys().copied().filter(is_cut).collect();
         LiveStores {
@@ -162,7 +165,7 @@ impl Leader {
 
     /// Returns the addresses of the placement members that a store cannot call directly.
     pub fn unreachable_members(&self, store: StoreId, now: Instant) -> Vec<String> {
-        self.responsiveness.unreachable_members(store, now)
+        self.health.responsiveness.unreachable_members(store, now)
     }
 
     /// Returns the regions that may have an unhealthy replica or no live leader, in id order. All
@@ -201,7 +204,7 @@ impl Leader {
     /// Returns whether a store has stopped responding. This is detected long before its state
     /// becomes `Suspect`.
     pub(super) fn is_silent(&self, store: StoreId, now: Instant) -> bool {
-        self.responsiveness.is_silent(store, now)
+        self.health.responsiveness.is_silent(store, now)
     }
 
     /// Returns the name of a store's state, with [`SILENT`] between `Up` and `Suspect`.
@@ -221,14 +224,14 @@ impl Leader {
         let is_cut_off = |leader: StoreId| {
             (stores.unreachable.contains(&leader) || stores.unreachable.contains(&peer.store))
                 && stores.live.contains(&leader)
-                && self.responsiveness.is_link_broken(leader, peer.store)
+                && self.health.responsiveness.is_link_broken(leader, peer.store)
         };
         if !stores.live.contains(&peer.store)
             || is_unreachable(info, peer)
             || info.reported_leader().is_some_and(is_cut_off)
         {
             ReplicaHealth::Unreachable
-        } else if self.responsiveness.is_lagging(info, peer.id, stores.now) {
+        } else if self.health.responsiveness.is_lagging(info, peer.id, stores.now) {
             ReplicaHealth::Lagging
         } else if !info.leader_reported
             || info.pending.contains(&peer.id)
@@ -257,7 +260,7 @@ impl Leader {
     /// may lag while the region still commits.
     pub(super) fn cannot_commit(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
         info.leader_reported
-            && self.responsiveness.is_commit_stuck(info.region.id, stores.now)
+            && self.health.responsiveness.is_commit_stuck(info.region.id, stores.now)
             && !has_majority(info, |peer| {
                 self.replica_health(info, peer, stores) > ReplicaHealth::Lagging
             })
@@ -267,8 +270,8 @@ impl Leader {
     pub(super) fn has_live_leader(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
         let Some(leader) = info.leader.filter(|_| info.leader_reported) else { return false };
         stores.live.contains(&leader.store)
-            || (self.responsiveness.silence(leader.store, stores.now) < ELECTION_GRACE
-                && self.responsiveness.is_silent(leader.store, stores.now)
+            || (self.health.responsiveness.silence(leader.store, stores.now) < ELECTION_GRACE
+                && self.health.responsiveness.is_silent(leader.store, stores.now)
                 && self.has_quorum(info, stores, |peer| self.replica_health(info, peer, stores)))
     }
 

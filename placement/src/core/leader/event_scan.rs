@@ -21,12 +21,12 @@ impl Leader {
         let mut events = Vec::new();
         for store in state.stores().values() {
             let store_state = self.stores.state(store, now);
-            events.extend(self.change_detector.store(store.id, store_state, now_ms));
+            events.extend(self.health.changes.store(store.id, store_state, now_ms));
         }
-        events.extend(self.change_detector.take_election_events(now_ms));
+        events.extend(self.health.changes.take_election_events(now_ms));
         let unmet = self.rule_conditions(state, now).into_iter();
         let unmet = unmet.map(|rule| format!("{} {}", rule.process, rule.text)).collect();
-        events.extend(self.change_detector.observe_unmet_rules(unmet, now_ms));
+        events.extend(self.health.changes.observe_unmet_rules(unmet, now_ms));
         let mut last_seen = BTreeMap::new();
         for store in state.stores().values() {
             let up = match self.stores.state(store, now) {
@@ -40,7 +40,7 @@ impl Leader {
             }
         }
         let last_seen = |store: StoreId| last_seen.get(&store).copied();
-        events.extend(self.partitions.scan(last_seen, now_ms));
+        events.extend(self.health.partitions.scan(last_seen, now_ms));
         let serving = self.serving_stores(state, now);
         let mut regions: Vec<_> =
             self.tree.iter_after(self.scan_cursor).take(REGIONS_PER_SCAN).collect();
@@ -51,29 +51,29 @@ impl Leader {
             // merge. Otherwise a finished change could appear stuck until the cursor reaches its
             // region.
             let changing =
-                self.lifecycles.groups(|_| true).chain(self.change_detector.frozen_regions());
+                self.lifecycles.groups(|_| true).chain(self.health.changes.frozen_regions());
             regions.extend(changing.filter_map(|region| self.tree.get(region)));
         }
         for info in regions {
             let has_leader = info.leader_reported
                 && info.leader.is_some_and(|leader| serving.contains(&leader.store));
             let voter_counts = live_voters(info, &serving);
-            events.extend(self.change_detector.region(
+            events.extend(self.health.changes.region(
                 info.region.id,
                 has_leader,
                 voter_counts,
                 now_ms,
             ));
-            events.extend(self.change_detector.observe_joint(
+            events.extend(self.health.changes.observe_joint(
                 info.region.id,
                 info.is_joint(),
                 now_ms,
             ));
-            self.change_detector.observe_frozen(info.region.id, info.merging.is_some(), now_ms);
+            self.health.changes.observe_frozen(info.region.id, info.merging.is_some(), now_ms);
         }
         // Before bootstrap there are no regions, so uncovered key ranges are expected.
         if state.initial_regions().is_some() {
-            self.holes.scan(&self.tree, now);
+            self.health.holes.scan(&self.tree, now);
         }
         events.into_iter().for_each(|event| self.batcher.emit(event));
     }

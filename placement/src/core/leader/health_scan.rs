@@ -115,7 +115,7 @@ impl Leader {
         let number = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         // If some keys have no known region, their replicas are unknown: report that no failure is
         // tolerated.
-        let spare_voters = scan.spare_voters.filter(|_| self.holes.condition().is_none());
+        let spare_voters = scan.spare_voters.filter(|_| self.health.holes.condition().is_none());
         let contacts = stores.live.iter().filter_map(|store| self.stores.last(*store));
         ClusterHealth {
             counts: StatusCounts {
@@ -123,8 +123,8 @@ impl Leader {
                 reporting_stores: number(stores.live.len()),
                 reported_stores: number(stores.live.len() - stores.unreported.len()),
                 tolerated_failures: number(spare_voters.unwrap_or(0)),
-                partitions: self.partitions.announced_count() as u64,
-                long_frozen: self.change_detector.long_frozen_count(self.time_ms(now)) as u64,
+                partitions: self.health.partitions.announced_count() as u64,
+                long_frozen: self.health.changes.long_frozen_count(self.time_ms(now)) as u64,
                 operations_per_second: contacts.map(|it| it.operations_per_second).sum(),
                 ..scan.counts
             },

@@ -98,12 +98,8 @@ use crate::core::cluster::load::Loads;
 use crate::core::cluster::policy::Policy;
 use crate::core::cluster::stores::StoreContacts;
 use crate::core::cluster::tree::{RegionTree, SavedRegion};
-use crate::core::health::change_detector::ChangeDetector;
-use crate::core::health::conditions::ClusterConditions;
+use crate::core::health::Health;
 use crate::core::health::holes::Holes;
-use crate::core::health::partition::Partitions;
-use crate::core::health::responsiveness::FailureDetector;
-use crate::core::health::slow_stores::SlowStoreDetector;
 use crate::core::replicated::command::{Command, Plan};
 use crate::core::replicated::settings::ClusterSettings;
 use crate::core::replicated::state::ClusterState;
@@ -135,15 +131,11 @@ pub struct Leader {
     tree: RegionTree,
     stores: StoreContacts,
     node_contacts: BTreeMap<StoreId, NodeContact>,
-    responsiveness: FailureDetector,
-    slow_stores: SlowStoreDetector,
+    health: Health,
     operators: OperatorController,
     lifecycles: Lifecycles,
     batcher: PlanBatcher,
     history: DecisionHistory,
-    change_detector: ChangeDetector,
-    holes: Holes,
-    partitions: Partitions,
     schedulers: Schedulers,
     checkers: Checkers,
     loads: Loads,
@@ -183,8 +175,6 @@ pub struct Leader {
     pub(super) issued_timestamps: bool,
     /// The wait-for graph of transactions.
     pub(super) deadlocks: DeadlockDetector,
-    /// Host problems, such as a full disk, reported by stores and placement members.
-    pub(super) conditions: ClusterConditions,
     /// The checkers' cursor: the last region patrolled.
     patrol_cursor: RegionId,
     /// The event scan's cursor: the last region scanned.
@@ -213,8 +203,7 @@ impl Leader {
             tree: state.saved_regions().clone(),
             stores: StoreContacts::new(now),
             node_contacts: BTreeMap::new(),
-            responsiveness: FailureDetector::new(now),
-            slow_stores: SlowStoreDetector::new(state.slow_stores().clone()),
+            health: Health::new(state, now),
             operators: OperatorController::new(
                 term,
                 state.operators().values(),
@@ -224,9 +213,6 @@ impl Leader {
             lifecycles: Lifecycles::new(state, now_ms),
             batcher: PlanBatcher::new(term),
             history: DecisionHistory::from_state(state),
-            change_detector: ChangeDetector::new(state),
-            holes: Holes::default(),
-            partitions: Partitions::default(),
             schedulers: Schedulers::default(),
             checkers: Checkers::default(),
             loads: Loads::default(),
@@ -250,7 +236,6 @@ impl Leader {
             resolved_ts: Tso::ZERO,
             issued_timestamps: false,
             deadlocks: DeadlockDetector::default(),
-            conditions: ClusterConditions::default(),
             patrol_cursor: RegionId(0),
             scan_cursor: RegionId(0),
             next_plan: now,
@@ -268,7 +253,7 @@ impl Leader {
     }
     /// Returns the key ranges that no known region covers.
     pub fn holes(&self) -> &Holes {
-        &self.holes
+        &self.health.holes
     }
     /// Returns the store liveness tracker.
     pub fn stores(&self) -> &StoreContacts {
@@ -329,7 +314,7 @@ impl Leader {
     /// Advances running changes, expires overdue operators and runs a scheduling round if one is
     /// due. Returns the stores that have orders waiting.
     pub fn tick(&mut self, state: &ClusterState, now: Instant) -> BTreeSet<StoreId> {
-        self.responsiveness.tick(now);
+        self.health.responsiveness.tick(now);
         let now_ms = self.time_ms(now);
         let regions = self.operators.iter().map(|operator| operator.region);
         let gone: BTreeSet<RegionId> = regions.filter(|region| self.is_gone(*region)).collect();
@@ -426,7 +411,7 @@ impl Leader {
             return Vec::new();
         }
         let now_ms = self.time_ms(now);
-        let slow = self.slow_stores.slow();
+        let slow = self.health.slow_stores.slow();
         let plan =
             self.batcher.next_plan(state, &self.operators, &mut self.lifecycles, slow, now_ms);
         let mut commands = Vec::new();

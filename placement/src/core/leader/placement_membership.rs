@@ -127,10 +127,10 @@ impl Leader {
         for member in &group_view.members {
             let name = group_view.name(member.node);
             let event =
-                self.change_detector.observe_member((member.node, &name), !member.alive, now_ms);
+                self.health.changes.observe_member((member.node, &name), !member.alive, now_ms);
             event.into_iter().for_each(|event| self.batcher.emit(event));
         }
-        self.change_detector.retain_members(|member| group_view.member_on(member).is_some());
+        self.health.changes.retain_members(|member| group_view.member_on(member).is_some());
     }
 
     /// Records that a step was refused.

@@ -72,10 +72,10 @@ impl Leader {
         self.loads.record_report(&report, now);
         self.schedulers.load_split.record_report(&report, &self.policy.hot, now);
         self.stores.record_report(&report, now);
-        self.responsiveness.store_reported(&report, now);
+        self.health.responsiveness.store_reported(&report, now);
         let ReceivedReport { regions, full, refusals, leaderless, hosted, unreachable, .. } =
             report;
-        self.partitions.record_unreachable(store.id, &unreachable, now);
+        self.health.partitions.record_unreachable(store.id, &unreachable, now);
         let mut effects = ReportEffects {
             needs_activation: store.persisted_state == PersistedStoreState::Joining,
             ..ReportEffects::default()
@@ -106,11 +106,11 @@ impl Leader {
                 Ok(insertion) => {
                     for evicted in insertion.evicted {
                         self.stepped_down.remove(&evicted);
-                        self.change_detector.forget(evicted);
+                        self.health.changes.forget(evicted);
                         self.loads.mark_departed(evicted);
                         self.history.forget(evicted);
                         self.ages.forget(evicted);
-                        self.responsiveness.forget(evicted);
+                        self.health.responsiveness.forget(evicted);
                         self.regions_to_advance.insert(evicted);
                     }
                     if insertion.route_changed {
@@ -119,10 +119,10 @@ impl Leader {
                     }
                     if let Some(info) = self.tree.get(id) {
                         self.ages.observe(info, now_ms);
-                        self.responsiveness.region_reported(info, full, now);
+                        self.health.responsiveness.region_reported(info, full, now);
                         self.operators.observe(info, now_ms);
                         if let Some(leader) = info.leader {
-                            self.change_detector.leader(id, leader.store, info.term);
+                            self.health.changes.leader(id, leader.store, info.term);
                         }
                     }
                     self.regions_to_advance.insert(id);
@@ -189,7 +189,7 @@ impl Leader {
         if !report.placement && report.incidents.iter().any(|it| it.kind == DATA_LOST) {
             self.stores.record_older_copy(StoreId(report.node_id), report.incarnation);
         }
-        let events = self.conditions.record_report(process, report, now, self.time_ms(now));
+        let events = self.health.conditions.record_report(process, report, now, self.time_ms(now));
         events.into_iter().for_each(|event| self.batcher.emit(event));
         self.batcher.last_event_number()
     }
@@ -202,7 +202,7 @@ impl Leader {
     /// Records that a store's report stream has ended.
     pub fn on_disconnected(&mut self, store: StoreId) {
         self.stores.record_disconnect(store);
-        self.responsiveness.record_disconnect(store);
+        self.health.responsiveness.record_disconnect(store);
     }
 
     /// Adds the leaderless regions that are not yet known. Returns whether any was added.

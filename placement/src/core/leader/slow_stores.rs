@@ -14,12 +14,12 @@ use crate::core::replicated::state::ClusterState;
 impl Leader {
     /// Records the results of a store's disk probe.
     pub fn report_disk_latency(&mut self, report: &DiskLatencyReport, now: Instant) {
-        self.slow_stores.record_report(report, now);
+        self.health.slow_stores.record_report(report, now);
     }
 
     /// Returns the stores that must not lead regions because their disks are slow.
     pub fn slow_stores(&self) -> &SlowStores {
-        self.slow_stores.slow()
+        self.health.slow_stores.slow()
     }
 
     /// Describes the slow stores.
@@ -51,8 +51,8 @@ impl Leader {
             }
         };
         compared.retain(|id| exemption(*id).is_none());
-        let mut events = self.slow_stores.forget(exemption, now_ms);
-        events.extend(self.slow_stores.scan(&compared, settings, now, now_ms));
+        let mut events = self.health.slow_stores.forget(exemption, now_ms);
+        events.extend(self.health.slow_stores.scan(&compared, settings, now, now_ms));
         events.into_iter().for_each(|event| self.batcher.emit(event));
     }
 }

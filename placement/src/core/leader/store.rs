@@ -479,7 +479,7 @@ impl Leader {
             return true;
         };
         let last_unavailable_ms =
-            self.change_detector.last_unavailable_ms(region).unwrap_or_default();
+            self.health.changes.last_unavailable_ms(region).unwrap_or_default();
         let from_ms = record.since_ms.max(self.started.1).max(last_unavailable_ms);
         let available_for = Duration::from_millis(self.time_ms(now).saturating_sub(from_ms));
         let join_timeout = Duration::from_millis(state.settings().limits().join_ms);

@@ -217,7 +217,8 @@ impl Leader {
     /// Returns the cluster's current problems: uncovered key ranges first, then those that
     /// processes report, then forked histories and slow stores.
     pub fn conditions(&self, now: Instant) -> Vec<Condition> {
-        let conditions = self.holes.condition().into_iter().chain(self.conditions.active(now));
+        let conditions =
+            self.health.holes.condition().into_iter().chain(self.health.conditions.active(now));
         conditions.chain(self.fork_conditions(now)).chain(self.slow_store_conditions()).collect()
     }
 
