@@ -46,7 +46,7 @@ mod upgrade;
 mod witness;
 
 use std::future::Future;
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,8 +60,10 @@ use quorate_server::config::{ConfigService, ConfigSource};
 use quorate_server::listen::{self, Incoming, ListenerLimits};
 use quorate_server::security::Security;
 use quorate_server::status::{ProcessHealth, RaftStart, StatusPages as _, serve_pages, supervisor};
+use tokio::task::JoinHandle;
 
 use crate::config::{OPEN_FILES, PlacementConfig};
+use crate::core::driver::applied::AppliedStatus;
 use crate::core::driver::requests::group::TransferPlacementLeader;
 use crate::core::driver::{LocalMember, PlacementDriver};
 use crate::core::replicated::state::ClusterState;
@@ -140,25 +142,7 @@ async fn run_member(
     mut shutdown: Boxed<()>,
 ) -> Result<(), PlacementError> {
     config.check().map_err(PlacementError::Config)?;
-    listen::reserve_descriptors(config.limits.connections, OPEN_FILES)
-        .map_err(PlacementError::Config)?;
-    let (serving, bound) = listen::bind("listen", &config.listen)?;
-    let pages = match config.status_address.as_str() {
-        "" => None,
-        address => Some(listen::bind("status_address", address)?.0),
-    };
-    let listening = pages.iter().flat_map(TcpListener::local_addr).chain([bound]);
-    let security = Security::open(&config.tls, listening).map_err(PlacementError::Config)?;
-    if let Some(address) = start::configured_address(&config, bound) {
-        security.advertise(&address).map_err(PlacementError::Config)?;
-    }
-    security.watch_files();
-    let sockets = Sockets {
-        grpc_listener: serving,
-        status_listener: pages,
-        extra_pages: extra,
-        security: Arc::clone(&security),
-    };
+    let (sockets, bound) = open_sockets(&config, extra)?;
     let rocks = RocksEngine::open(&config.data, &config.engine.options())?;
     let engine: Arc<dyn Engine> = Arc::new(rocks.clone());
     consistency::refuse_diverged(engine.as_ref())?;
@@ -169,8 +153,8 @@ async fn run_member(
         // Shutdown while waiting for the join response or for the group's bootstrap.
         () = &mut shutdown => return Ok(()),
     };
+    let Sockets { grpc_listener: serving, status_listener, security, .. } = sockets;
     security.advertise(&start.me.address).map_err(PlacementError::Config)?;
-    let Sockets { grpc_listener: serving, status_listener: status_socket, .. } = sockets;
     let incoming =
         Incoming::new(serving, ListenerLimits::for_grpc(config.limits.connections), &security)
             .map_err(|error| PlacementError::System { what: "set up the gRPC listener", error })?;
@@ -185,43 +169,8 @@ async fn run_member(
     if let Some(founding) = start.founding {
         context.founding.arm(founding);
     }
+    let (node, checks) = start_raft(&config, &engine, &context, applied, fingerprint)?;
     let me = &context.local.me;
-    let new_group = applied.group(&context.local);
-    let options = NodeOptions {
-        mailbox_bytes: MAILBOX_BYTES,
-        hang_timeout: quorate_consensus::worker::PLACEMENT_HANG_TIMEOUT,
-        node: me.id,
-        cluster_id: fingerprint,
-        incarnation: rand::random::<u64>().max(1),
-        workers: 1,
-        raft: RaftOptions { tick_ms: config.raft.tick_ms, ..RaftOptions::default() },
-        snapshots: SnapshotOptions::default(),
-    };
-    options.raft.validate().map_err(PlacementError::Config)?;
-    let machine = PlacementStateMachine::new(
-        Arc::clone(&engine),
-        Arc::clone(&context.state),
-        applied,
-        &context,
-    );
-    let checks = Arc::default();
-    let node = Node::<ProposalToken>::start(
-        options,
-        Arc::clone(&engine),
-        CheckedMachine::new(machine, &checks),
-        Arc::new(DriverReplies(context.events.clone())),
-        Arc::new(MemberAddresses(Arc::downgrade(&context))),
-        vec![new_group],
-        tokio::runtime::Handle::current(),
-    )
-    .map_err(|error| PlacementError::System { what: "start the raft threads", error })?;
-    security.report_to(node.monitor());
-    node.watch_machine(&engine, &config.data, conditions::RESERVE_BYTES)
-        .map_err(|error| PlacementError::System { what: "start the host monitor", error })?;
-    let (files, raft) = (Arc::downgrade(&engine), Arc::downgrade(&node));
-    tokio::spawn(damage::watch(files, Arc::downgrade(&context), raft));
-    context.attach(Arc::clone(&node));
-    let checks = consistency::MemberChecks::new(&context, &engine, checks, node.monitor());
     tracing::info!(member = %me.name, address = %me.address, "placement member started");
 
     let driver_task = tokio::spawn(drive(Arc::clone(&context), event_rx));
@@ -235,18 +184,7 @@ async fn run_member(
     };
     let pages = Arc::new(pages);
     let readiness = Arc::clone(&pages);
-    let pages = tokio::spawn(async move {
-        match status_socket {
-            Some(socket) => {
-                if let Err(error) =
-                    serve_pages(socket, pages, &security, std::future::pending()).await
-                {
-                    tracing::error!(%error, "the status server failed; the member keeps running");
-                }
-            }
-            None => std::future::pending().await,
-        }
-    });
+    let pages = tokio::spawn(serve_status(status_listener, pages, security));
     let tuning = tuning::DynamicSettings {
         context: Arc::clone(&context),
         engine: rocks,
@@ -266,15 +204,109 @@ async fn run_member(
         never = status::track_links(&context) => match never {},
         never = supervisor::report(move || readiness.ready()) => match never {},
     };
+    stop(&config, &engine, &context, node, [driver_task, pages, reports], result).await
+}
+
+/// Binds the member's ports and loads its certificates. Also returns the gRPC port's address.
+fn open_sockets(
+    config: &PlacementConfig,
+    extra: ExtraPages,
+) -> Result<(Sockets, SocketAddr), PlacementError> {
+    listen::reserve_descriptors(config.limits.connections, OPEN_FILES)
+        .map_err(PlacementError::Config)?;
+    let (serving, bound) = listen::bind("listen", &config.listen)?;
+    let pages = match config.status_address.as_str() {
+        "" => None,
+        address => Some(listen::bind("status_address", address)?.0),
+    };
+    let listening = pages.iter().flat_map(TcpListener::local_addr).chain([bound]);
+    let security = Security::open(&config.tls, listening).map_err(PlacementError::Config)?;
+    if let Some(address) = start::configured_address(config, bound) {
+        security.advertise(&address).map_err(PlacementError::Config)?;
+    }
+    security.watch_files();
+    let sockets =
+        Sockets { grpc_listener: serving, status_listener: pages, extra_pages: extra, security };
+    Ok((sockets, bound))
+}
+
+/// Starts the member's Raft group, and the monitoring of its host and its data.
+fn start_raft(
+    config: &PlacementConfig,
+    engine: &Arc<dyn Engine>,
+    context: &Arc<ServiceContext>,
+    applied: AppliedStatus,
+    fingerprint: u64,
+) -> Result<(Arc<Node<ProposalToken>>, consistency::MemberChecks), PlacementError> {
+    let new_group = applied.group(&context.local);
+    let options = NodeOptions {
+        mailbox_bytes: MAILBOX_BYTES,
+        hang_timeout: quorate_consensus::worker::PLACEMENT_HANG_TIMEOUT,
+        node: context.local.me.id,
+        cluster_id: fingerprint,
+        incarnation: rand::random::<u64>().max(1),
+        workers: 1,
+        raft: RaftOptions { tick_ms: config.raft.tick_ms, ..RaftOptions::default() },
+        snapshots: SnapshotOptions::default(),
+    };
+    options.raft.validate().map_err(PlacementError::Config)?;
+    let machine = PlacementStateMachine::new(
+        Arc::clone(engine),
+        Arc::clone(&context.state),
+        applied,
+        context,
+    );
+    let checks = Arc::default();
+    let node = Node::<ProposalToken>::start(
+        options,
+        Arc::clone(engine),
+        CheckedMachine::new(machine, &checks),
+        Arc::new(DriverReplies(context.events.clone())),
+        Arc::new(MemberAddresses(Arc::downgrade(context))),
+        vec![new_group],
+        tokio::runtime::Handle::current(),
+    )
+    .map_err(|error| PlacementError::System { what: "start the raft threads", error })?;
+    context.security.report_to(node.monitor());
+    node.watch_machine(engine, &config.data, conditions::RESERVE_BYTES)
+        .map_err(|error| PlacementError::System { what: "start the host monitor", error })?;
+    let (files, raft) = (Arc::downgrade(engine), Arc::downgrade(&node));
+    tokio::spawn(damage::watch(files, Arc::downgrade(context), raft));
+    context.attach(Arc::clone(&node));
+    let checks = consistency::MemberChecks::new(context, engine, checks, node.monitor());
+    Ok((node, checks))
+}
+
+/// Serves the status pages, if the member has a status address.
+async fn serve_status(
+    socket: Option<TcpListener>,
+    pages: Arc<pages::MemberPages>,
+    security: Arc<Security>,
+) {
+    let Some(socket) = socket else { return std::future::pending().await };
+    if let Err(error) = serve_pages(socket, pages, &security, std::future::pending()).await {
+        tracing::error!(%error, "the status server failed; the member keeps running");
+    }
+}
+
+/// Stops the member's tasks and its Raft group, after serving has ended with `result`.
+async fn stop(
+    config: &PlacementConfig,
+    engine: &Arc<dyn Engine>,
+    context: &Arc<ServiceContext>,
+    node: Arc<Node<ProposalToken>>,
+    tasks: [JoinHandle<()>; 3],
+    result: Result<(), PlacementError>,
+) -> Result<(), PlacementError> {
     if let Err(PlacementError::Engine(error)) = &result {
-        [driver_task, pages, reports].iter().for_each(tokio::task::JoinHandle::abort);
+        tasks.iter().for_each(JoinHandle::abort);
         context.stopping.send_replace(true);
-        conditions::report_failure(&context, node.monitor(), error).await;
+        conditions::report_failure(context, node.monitor(), error).await;
         // Exit without waiting: acknowledged writes are durable, and the Raft worker may be stuck
         // in a write that never returns.
         return result;
     }
-    for task in [driver_task, pages, reports] {
+    for task in tasks {
         task.abort();
         // An aborted task returns a cancellation error, which is expected.
         let _ = task.await;

@@ -18,6 +18,7 @@ mod service;
 mod snapshot_attempt;
 mod snapshot_receiver;
 mod snapshot_sender;
+mod start;
 mod watchdog;
 mod witness;
 mod worker;
@@ -31,10 +32,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_engine::{Engine, EngineError};
+use quorate_engine::EngineError;
 use quorate_proto::{NodeId, PeerId, RegionId};
 use quorate_wire::peer::peer_server::PeerServer;
-use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 pub use api::{AddressResolver, RaftCallbacks};
@@ -56,20 +56,16 @@ pub use crate::snapshot::{SnapshotOptions, SnapshotProgress, SnapshotSource};
 pub use crate::worker::{ApplyOutcome, ApplyProgress, InstallOutcome, StateMachine};
 
 use crate::api::{NewGroup, RaftEvent};
-use crate::group::records;
 use crate::liveness::QuiescenceProof;
-use crate::liveness::quiescence::{QuiescentGroups, QuiescentPeriod};
-use crate::liveness::support::StoreSupport;
+use crate::liveness::quiescence::QuiescentPeriod;
 use crate::members::GroupMember;
-use crate::multi_raft::MultiRaft;
 use crate::options::RaftOptions;
-use crate::worker::{DiskLimits, Worker};
-use heartbeats::{Heartbeats, send_heartbeats};
+use heartbeats::Heartbeats;
 use links::{Links, NodeIdentity};
-use mailbox::{Mailbox, Mailboxes};
+use mailbox::Mailboxes;
 use snapshot_receiver::SnapshotReceiver;
 use snapshot_sender::SnapshotSender;
-use worker::{RunningWorker, WorkerContext, WorkerStatus};
+use worker::WorkerStatus;
 
 /// The options of a [`Node`].
 #[derive(Debug, Clone)]
@@ -87,7 +83,7 @@ pub struct NodeOptions {
     /// Messages without entries are accepted up to twice this value. A queue thus holds up to three
     /// times this value, and the batch that the worker has taken from it can hold as much again.
     pub mailbox_bytes: usize,
-    /// See [`DiskLimits::hang_timeout`].
+    /// See [`DiskLimits::hang_timeout`](crate::worker::DiskLimits::hang_timeout).
     pub hang_timeout: Duration,
     /// Raft settings.
     pub raft: RaftOptions,
@@ -115,190 +111,6 @@ pub struct Node<T> {
 }
 
 impl<T: Send + 'static> Node<T> {
-    /// Starts the Raft workers and the links (streams to other nodes). Groups are opened on the
-    /// workers.
-    ///
-    /// # Errors
-    /// A thread cannot be started, or the engine failed.
-    #[allow(clippy::too_many_arguments)]
-    pub fn start<M: StateMachine<Token = T> + Send + 'static>(
-        options: NodeOptions,
-        engine: Arc<dyn Engine>,
-        machine: M,
-        replies: Arc<dyn RaftCallbacks<T>>,
-        addresses: Arc<dyn AddressResolver>,
-        groups: Vec<NewGroup>,
-        runtime: Handle,
-    ) -> std::io::Result<Arc<Self>> {
-        let identity = NodeIdentity {
-            lease_timing: options.raft.lease_timing(),
-            node: options.node,
-            cluster_id: options.cluster_id,
-            incarnation: options.incarnation,
-        };
-        let counters = Arc::new(NodeCounters::default());
-        let workers = options.workers.max(1);
-        let mailboxes = Arc::new(Mailboxes {
-            workers: (0..workers).map(|_| Arc::new(Mailbox::new(options.mailbox_bytes))).collect(),
-            callbacks: replies.clone(),
-            counters: counters.clone(),
-            can_defer_renewals: mailbox::can_defer_renewals(&options.raft),
-        });
-        let (failure_sender, failed) = watch::channel(None);
-        let failure_sender = Arc::new(failure_sender);
-        let witness = Witness::open(&engine, options.incarnation, Arc::downgrade(&failure_sender));
-        let witness = Arc::new(witness.map_err(std::io::Error::other)?);
-        runtime.spawn(witness.clone().save_loop());
-        let weak_mailboxes = Arc::downgrade(&mailboxes);
-        engine.on_log_damage(Box::new(move |key| {
-            if let Some((mailboxes, group)) = weak_mailboxes.upgrade().zip(records::group_of(key)) {
-                mailboxes.try_notify(group, RaftEvent::LogDamaged { group });
-            }
-        }));
-        let link_mailboxes = mailboxes.clone();
-        let links = Arc::new(Links::new(
-            identity,
-            runtime.clone(),
-            addresses.clone(),
-            counters.clone(),
-            witness.clone(),
-            Arc::new(move |node| link_mailboxes.report_unreachable(node)),
-        ));
-        let sender = SnapshotSender::new(
-            &options.snapshots,
-            identity,
-            runtime.clone(),
-            addresses,
-            counters.clone(),
-            engine.clone(),
-            mailboxes.clone(),
-        );
-        let monitor = Arc::new(Monitor::new(identity));
-        let (callbacks, snapshot_mailboxes) = (replies.clone(), mailboxes.clone());
-        let receiver = Arc::new(SnapshotReceiver::new(
-            &options.snapshots,
-            engine.clone(),
-            Box::new(move |message| callbacks.admit_snapshot(message)),
-            Box::new(move |from, message| snapshot_mailboxes.message(from, message)),
-            monitor.clone(),
-            counters.clone(),
-        ));
-        runtime.spawn(snapshot_receiver::sweep(Arc::downgrade(&receiver)));
-        let quiescent = Arc::new(QuiescentGroups::default());
-        let support = Arc::new(StoreSupport::new(identity.incarnation, identity.lease_timing));
-        let heartbeats = Arc::new(Heartbeats::new(
-            identity,
-            quiescent.clone(),
-            support.clone(),
-            monitor.clone(),
-        ));
-        let machine = Arc::new(Mutex::new(machine));
-        let mut machines = vec![machine; workers];
-        for machine in &mut machines[1..] {
-            let fork = machine.lock().fork();
-            if let Some(fork) = fork {
-                *machine = Arc::new(Mutex::new(fork));
-            }
-        }
-        runtime.spawn(watchdog::watch_engine(
-            Arc::downgrade(&engine),
-            Arc::downgrade(&failure_sender),
-        ));
-        let now = clock::now();
-        let mut parts: Vec<Vec<NewGroup>> = (0..workers).map(|_| Vec::new()).collect();
-        for group in groups {
-            parts[mailboxes.worker_of(group.group)].push(group);
-        }
-        let mut worker_statuses = Vec::new();
-        let mut threads = Vec::new();
-        for (number, groups) in parts.into_iter().enumerate() {
-            let worker_status = Arc::new(WorkerStatus::default());
-            worker_status.record_turn(now, None);
-            worker_statuses.push(worker_status.clone());
-            let mut multi_raft = MultiRaft::new(
-                options.raft.clone(),
-                engine.clone(),
-                options.incarnation,
-                raft_logger(),
-                now,
-            );
-            multi_raft.share_quiescent_groups(quiescent.clone());
-            multi_raft.share_support(support.clone());
-            multi_raft.share_connectivity(heartbeats.connectivity());
-            let tick = Duration::from_millis(options.raft.tick_ms);
-            let limits = DiskLimits {
-                hang_timeout: options.hang_timeout,
-                backlog_bytes: options.mailbox_bytes,
-            };
-            let slot = Arc::new(worker::Slot::new());
-            // The first thread opens the groups.
-            let mut to_open = Some((multi_raft, groups));
-            for _ in 0..worker::THREADS {
-                let context = WorkerContext {
-                    number,
-                    mailboxes: mailboxes.clone(),
-                    engine: engine.clone(),
-                    machine: machines[number].clone(),
-                    callbacks: replies.clone(),
-                    links: links.clone(),
-                    sender: sender.clone(),
-                    counters: counters.clone(),
-                    worker_status: worker_status.clone(),
-                };
-                let (failure_sender, mailboxes, slot) =
-                    (failure_sender.clone(), mailboxes.clone(), slot.clone());
-                let to_open = to_open.take();
-                let thread = std::thread::Builder::new().name(format!("raft-{number}"));
-                threads.push(thread.spawn(move || {
-                    // A panic leaves groups in an unknown state, so it is as fatal as an engine
-                    // failure.
-                    let run = std::panic::AssertUnwindSafe(|| {
-                        if let Some((mut multi_raft, groups)) = to_open {
-                            for group in groups {
-                                multi_raft.step(RaftEvent::Create(Box::new(group)), clock::now());
-                            }
-                            let worker = Worker::new(multi_raft, tick, limits, clock::now());
-                            slot.put(RunningWorker::new(worker), false);
-                        }
-                        worker::run(&slot, &mailboxes.workers[number], context)
-                    });
-                    let outcome = std::panic::catch_unwind(run).unwrap_or_else(|_| {
-                        let during = format!("running raft worker {number}");
-                        let reason = "the thread panicked; see the log for details".to_owned();
-                        Err(EngineError::Fatal { during, reason })
-                    });
-                    slot.close();
-                    if let Err(error) = outcome {
-                        failure_sender.send_replace(Some(Arc::new(error)));
-                    }
-                    mailboxes.close(number);
-                })?);
-            }
-        }
-        runtime.spawn(send_heartbeats(
-            heartbeats.clone(),
-            links.clone(),
-            witness.clone(),
-            worker_statuses.clone(),
-            replies,
-            failed.clone(),
-        ));
-        Ok(Arc::new(Self {
-            mailboxes,
-            links,
-            snapshot_receiver: receiver,
-            snapshot_sender: sender,
-            heartbeats,
-            monitor,
-            witness,
-            identity,
-            counters,
-            worker_statuses,
-            threads: Mutex::new(threads),
-            failure: failed,
-        }))
-    }
-
     /// Proposes a length-prefixed command. The token is returned with the applied entry, or with an
     /// error.
     pub fn propose(&self, group: RegionId, command: Bytes, token: T, suspends_lease: bool) {
