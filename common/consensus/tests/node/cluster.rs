@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
 use std::ops::Range;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -61,7 +61,7 @@ struct Running {
     node: Arc<Node<Token>>,
     engine: Arc<dyn Engine>,
     views: HashMap<u64, Arc<GroupView>>,
-    unknown_peers: mpsc::Receiver<UnknownPeer>,
+    unknown_peers: crossbeam_channel::Receiver<UnknownPeer>,
     runtime: Runtime,
 }
 
@@ -155,7 +155,7 @@ impl Cluster {
         let machine = NumbersMachine { engine: engine.clone(), members, padding };
         // Each node has its own runtime, so that stopping it closes all its connections.
         let runtime = runtime();
-        let (sender, unknown_peers) = mpsc::sync_channel(64);
+        let (sender, unknown_peers) = crossbeam_channel::bounded(64);
         let running = Node::start(
             options,
             engine.clone(),

@@ -3,7 +3,7 @@
 
 use std::collections::HashMap;
 use std::ops::ControlFlow;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_consensus::api::{
@@ -182,7 +182,7 @@ impl StateMachine for NumbersMachine {
 }
 
 /// Sends each reply to its requester, and forwards reports of unknown peers to a channel.
-pub(crate) struct TestCallbacks(pub(crate) mpsc::SyncSender<UnknownPeer>);
+pub(crate) struct TestCallbacks(pub(crate) crossbeam_channel::Sender<UnknownPeer>);
 
 impl RaftCallbacks<Token> for TestCallbacks {
     fn reply(&self, token: Token, reply: Reply) {
