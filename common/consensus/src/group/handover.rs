@@ -5,9 +5,9 @@
 //! * It is quarantined: its data must not be served until a snapshot replaces it.
 //! * It is no longer a voter. It was then elected after its predecessor had proposed to complete
 //!   its demotion. raft-rs would let it keep leading, although vote requests no longer reach it.
-//! * Another voter is better connected (see [`crate::liveness::connectivity`]). Merges, snapshots, promotions
-//!   and follower reads need a leader that reaches every member, and transactions need one that
-//!   reaches placement. With three voters and one broken link, such a voter always exists.
+//! * Another voter is better connected (see [`crate::liveness::connectivity`]). Merges, snapshots,
+//!   promotions and follower reads need a leader that reaches every member, and transactions need
+//!   one that reaches placement. With three voters and one broken link, such a voter always exists.
 //!
 //! Each transfer of the last kind goes to a strictly better voter, so they cannot form a cycle.
 //! The leader refuses transfers to worse voters, and reports them to placement's schedulers.

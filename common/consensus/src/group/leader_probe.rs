@@ -9,9 +9,9 @@
 //!
 //! A quiescent follower sends no probes, because the liveness heartbeats of its leader's node count
 //! as leader contact. If those heartbeats disagree with the local set of quiescent groups (see
-//! [`QuiescentGroups`](crate::liveness::quiescence::QuiescentGroups)), the follower repeats its quiescence
-//! acknowledgement. A leader that still counts it as a member does not respond. Any other receiver
-//! responds with a wake-up, after which the follower probes as above.
+//! [`QuiescentGroups`](crate::liveness::quiescence::QuiescentGroups)), the follower repeats its
+//! quiescence acknowledgement. A leader that still counts it as a member does not respond. Any
+//! other receiver responds with a wake-up, after which the follower probes as above.
 
 use std::time::Duration;
 

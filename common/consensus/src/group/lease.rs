@@ -90,7 +90,7 @@ impl LeaderLease {
         !self.is_forfeited && !self.is_suspended(applied)
     }
 
-    /// Returns the expiry of a lease of this length; zero if no quorum has acknowledged anything yet.
+    /// Returns the expiry of a lease of this length; zero if it was never renewed.
     pub(crate) fn expires_at(&self, length: Duration) -> Instant {
         self.renewed_at.map(|at| at + length).unwrap_or_default()
     }

@@ -31,10 +31,13 @@ use crate::liveness::connectivity::{Connectivity, SharedConnectivity};
 use crate::liveness::nodes::NodeTracker;
 use crate::liveness::quiescence::QuiescentGroups;
 use crate::liveness::support::StoreSupport;
-use crate::options::RaftOptions;
 use crate::time::Instant;
 use parked::Parked;
 use waking::{ResyncQueue, WakeReason};
+
+// Keeps the published import paths of types used in server configurations.
+#[doc(hidden)]
+pub use crate::options::{LeaseTiming, RaftOptions};
 
 /// Ticks between checks of which nodes still share a group with this worker.
 const PRUNE_INTERVAL_TICKS: u64 = 100;
@@ -294,7 +297,8 @@ impl<T> MultiRaft<T> {
         }
     }
 
-    /// Reports that the state machine has finished with the group's last [`ApplyTask`](crate::api::ApplyTask).
+    /// Reports that the state machine has finished with the group's last
+    /// [`ApplyTask`](crate::api::ApplyTask).
     pub fn apply_finished(&mut self, group: RegionId) {
         if let Some(group) = self.groups.get_mut(&group) {
             group.apply_finished();

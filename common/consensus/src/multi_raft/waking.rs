@@ -2,8 +2,8 @@
 //! when a link between members breaks or heals.
 //!
 //! Also handles a *digest mismatch*: two nodes' hashes of the quiescent groups that they share
-//! differ (see [`crate::liveness::quiescence`]). Each follower then repeats its *quiescence acknowledgement*,
-//! which tells its leader that it is quiescent, and wakes if that is rejected.
+//! differ (see [`crate::liveness::quiescence`]). Each follower then repeats its *quiescence
+//! acknowledgement*, which tells its leader that it is quiescent, and wakes if that is rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -3,7 +3,8 @@
 //! They find unresponsive stores ([`responsiveness`]), [`slow_stores`], network [`partition`]s and
 //! [`holes`] (key ranges that no known region covers). [`conditions`] holds the problems that
 //! processes report about themselves, and [`change_detector`] turns changes in the cluster into
-//! events. [`links`] names the broken links for the status. [`Health`] holds the detectors of one term.
+//! events. [`links`] names the broken links for the status. [`Health`] holds the detectors of one
+//! term.
 
 pub mod change_detector;
 pub mod clocks;

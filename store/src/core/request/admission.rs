@@ -1,11 +1,12 @@
 //! Admission control: paces writes while a store that must apply them is short of flush or
 //! compaction capacity (`docs/adr/0064-admission-control.md`).
 //!
-//! The leader keeps token buckets for each store under [pressure](quorate_consensus::liveness::pressure),
-//! including itself. Pressure is flush and compaction debt, in percent of the level at which writes
-//! stall. The buckets' rate falls exponentially as the pressure rises. The debt grows while the
-//! rate exceeds the engine's capacity and shrinks otherwise, so the rate settles at what the engine
-//! sustains, without an estimate of its capacity.
+//! The leader keeps token buckets for each store under
+//! [pressure](quorate_consensus::liveness::pressure), including itself. Pressure is flush and
+//! compaction debt, in percent of the level at which writes stall. The buckets' rate falls
+//! exponentially as the pressure rises. The debt grows while the rate exceeds the engine's capacity
+//! and shrinks otherwise, so the rate settles at what the engine sustains, without an estimate of
+//! its capacity.
 //!
 //! * A write reserves its bytes on all such stores of its region, and is delayed until the refill
 //!   covers the earlier reservations. There is no queue here: the caller holds the write meanwhile.

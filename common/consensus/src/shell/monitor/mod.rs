@@ -1,5 +1,5 @@
-//! Monitors the host of a node and exposes its [conditions](crate::host::conditions): ongoing faults such
-//! as a full or stalled disk.
+//! Monitors the host of a node and exposes its [conditions](crate::host::conditions): ongoing
+//! faults such as a full or stalled disk.
 //!
 //! Liveness heartbeats also carry the disk-full state, so leaders learn of a full follower quickly
 //! and without placement (`docs/adr/0052-full-disks.md`).

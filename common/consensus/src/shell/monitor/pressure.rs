@@ -1,5 +1,5 @@
-//! Samples the engine's [write pressure](crate::liveness::pressure) (how close it is to a write stall), and
-//! collects that of other nodes.
+//! Samples the engine's [write pressure](crate::liveness::pressure) (how close it is to a write
+//! stall), and collects that of other nodes.
 
 use std::io;
 use std::sync::Arc;
