@@ -9,30 +9,17 @@ use crate::{retried, run_cli};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Repeats a command until it prints `message` and exits with one of `codes`. On a busy machine, it
-/// may time out at an earlier step.
-#[track_caller]
-fn run_until(cluster: &Cluster, line: &str, message: &str, codes: &[i32]) {
-    until(line, TIMEOUT, || {
-        let output = run_cli(cluster, line);
-        let has_message = output.stdout.contains(message) || output.stderr.contains(message);
-        if has_message && codes.contains(&output.code) {
-            Ok(())
-        } else {
-            Err(format!("{output:?}"))
-        }
-    })
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_jobs_give_up_on_a_hung_store_after_the_given_timeout() {
     let cluster = Cluster::start(ClusterShape::small()).await;
     run_cli(&cluster, "keyspace create shop --timeout 60").with_code(0);
     std::fs::write(cluster.home().join("pairs.tsv"), "a\t1\n").unwrap();
     cluster.stores[0].pause();
-    run_until(&cluster, "backup create repo --timeout 1", "not done within 1s", &[3]);
-    run_until(&cluster, "keyspace remove shop --yes --timeout 1", "not done within 1s", &[2]);
-    run_until(&cluster, "kv import pairs.tsv --txn --timeout 1", "within 1s", &[2, 3]);
+    run_cli(&cluster, "backup create repo --timeout 4").assert_fails(3, &["not done within 4s"]);
+    run_cli(&cluster, "keyspace remove shop --yes --timeout 4")
+        .assert_fails(2, &["not done within 4s"]);
+    let import = run_cli(&cluster, "kv import pairs.tsv --txn --timeout 4");
+    assert!([2, 3].contains(&import.code) && import.stderr.contains("within 4s"), "{import:?}");
     cluster.stores[0].resume();
     run_cli(&cluster, "keyspace remove shop --yes --timeout 60").with_code(0);
 }
@@ -56,14 +43,25 @@ async fn a_put_and_a_merge_outlast_the_default_timeout_of_a_request() {
     assert!([0, 1].contains(&merge.code), "{merge:?}");
 }
 
+/// Polls a read-only command until it prints `message` and exits with `code`, which it can do only
+/// once the other members have noticed the hung one.
+#[track_caller]
+fn run_until(cluster: &Cluster, line: &str, message: &str, code: i32) {
+    until(line, TIMEOUT, || {
+        let output = run_cli(cluster, line);
+        let has_message = output.stdout.contains(message) || output.stderr.contains(message);
+        if has_message && output.code == code { Ok(()) } else { Err(format!("{output:?}")) }
+    })
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hung_member_does_not_use_up_a_short_timeout() {
     let cluster = Cluster::start(ClusterShape { placements: 3, ..ClusterShape::small() }).await;
     cluster.placements[2].pause();
-    run_until(&cluster, "status -o table --timeout 1", "DEGRADED", &[2]);
-    run_until(&cluster, "may-stop placement/1 -o json --timeout 1", "may_stop", &[2]);
+    run_until(&cluster, "status -o table --timeout 1", "DEGRADED", 2);
+    run_until(&cluster, "may-stop placement/1 -o json --timeout 1", "may_stop", 2);
     // The leader waits for the hung member's checksum.
-    run_until(&cluster, "region check placement --timeout 1", "within 1s", &[3]);
+    run_until(&cluster, "region check placement --timeout 1", "within 1s", 3);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
