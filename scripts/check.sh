@@ -13,7 +13,7 @@ set -euo pipefail
 # Prints the test targets of the crate $1 that need no other process and no network.
 core_tests() {
     case "$1" in
-    proto | wire | server | client | etcd | commands | workloads | cli) ;;
+    proto | wire | server | client | etcd | backup | commands | node | workloads | cli) ;;
     engine) echo "--test engine" ;;
     consensus) echo "--test raft" ;;
     placement) echo "--test core" ;;

@@ -1,16 +1,17 @@
 //! Defines the command line and dispatches its commands.
 
 use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches as _, Subcommand as _};
-use quorate_commands::dispatch::{ClientCommand, PlacementCommand, StoreCommand, block_on};
+use quorate_commands::dispatch::{ClientCommand, PlacementCommand, StoreCommand};
 use quorate_commands::etcd::EtcdCommand;
 use quorate_commands::exit::{CliFailure, CliResult, Code};
 use quorate_commands::settings::{self, EtcdConfig, NodeConfig, Settings};
 use quorate_commands::{admin, output};
+use quorate_node::standalone;
 use quorate_placement::PlacementConfig;
 use quorate_store::StoreConfig;
 use quorate_workloads::WorkloadCommand;
 
-use crate::{help, manual, process};
+use crate::{help, manual};
 
 // All commands except `start`, `placement`, `store`, `etcd` and `config`. Those have flags generated
 // from the settings, so `command` adds them. (A doc comment would become the program's help text.)
@@ -104,17 +105,17 @@ fn process_command<S: Settings>(name: &'static str) -> Command {
 /// Returns the command's failure, which carries the exit code.
 pub(crate) fn run(matches: &ArgMatches) -> CliResult {
     match matches.subcommand() {
-        Some(("start", matches)) => process::start(matches),
+        Some(("start", matches)) => quorate_node::start::run(matches),
         Some(("placement", matches)) if matches.subcommand().is_some() => {
             parsed(PlacementCommand::from_arg_matches(matches))?.run()
         }
-        Some(("placement", matches)) => block_on(process::run_placement(matches)),
+        Some(("placement", matches)) => standalone::placement(matches),
         Some(("store", matches)) if matches.subcommand().is_some() => {
             parsed(StoreCommand::from_arg_matches(matches))?.run()
         }
-        Some(("store", matches)) => process::store(matches),
+        Some(("store", matches)) => standalone::store(matches),
         Some(("etcd", matches)) => match matches.subcommand_matches("serve") {
-            Some(matches) => process::serve_etcd(matches),
+            Some(matches) => standalone::serve_etcd(matches),
             None => parsed(EtcdCommand::from_arg_matches(matches))?.run(),
         },
         Some(("config", matches)) => config(matches),

@@ -1,13 +1,13 @@
-//! The `quorate` binary: its command line and its server processes.
+//! The `quorate` binary: its command line, help and man pages.
 //!
-//! `args` defines the command line and dispatches it, and `process` runs a placement member or a
-//! store. The client and operator commands are in [`quorate_commands`]; the demos and the benchmark
-//! are in [`quorate_workloads`].
+//! `args` defines the command line and dispatches it. The server processes are in [`quorate_node`],
+//! the client and operator commands in [`quorate_commands`], and the demos and the benchmark in
+//! [`quorate_workloads`].
 
 mod args;
 mod help;
 mod manual;
-mod process;
+mod panics;
 
 use std::process::ExitCode;
 
@@ -16,9 +16,9 @@ pub use quorate_workloads::load;
 /// Runs this process's command line and returns its exit code.
 pub fn run() -> ExitCode {
     quorate_server::build_info::set_commit(env!("QUORATE_BUILD_COMMIT"));
-    process::panics::install();
+    panics::install();
     match args::parse().and_then(|matches| args::run(&matches)) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failure.finish(),
+        Err(failure) => quorate_commands::output::report_failure(&failure),
     }
 }

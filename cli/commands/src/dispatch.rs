@@ -6,7 +6,7 @@
 use futures::future::LocalBoxFuture;
 
 use crate::exit::{CliFailure, CliResult};
-use crate::{admin, backup, cert, cluster, etcd, kv, node, txn};
+use crate::{admin, backup, cert, cluster, etcd, init, kv, txn};
 
 // The top-level commands of this crate.
 #[derive(Debug, clap::Subcommand)]
@@ -16,7 +16,7 @@ pub enum ClientCommand {
     /// Stop the local cluster and keep its data
     Down(cluster::DownArgs),
     /// Found a cluster on a waiting node; does nothing if the cluster exists
-    Init(node::InitArgs),
+    Init(init::InitArgs),
     /// List and remove nodes
     #[command(subcommand)]
     Node(admin::NodeCommand),
@@ -104,7 +104,7 @@ impl ClientCommand {
         match self {
             Self::Up(args) => block_on(cluster::up(args)),
             Self::Down(args) => cluster::down(&args),
-            Self::Init(args) => block_on(node::init(&args)),
+            Self::Init(args) => block_on(init::init(&args)),
             Self::Node(command) => block_on(admin::node(command)),
             Self::Kv(command) => block_on(kv::run(command)),
             Self::Cert(args) => cert::run(&args),

@@ -1,19 +1,27 @@
 //! The client and operator commands of the `quorate` binary.
 //!
-//! Each group of commands has a module with its arguments and a function that runs them. [`exit`]
-//! defines the exit codes and [`output`] formats the data on stdout. [`settings`] and [`logging`]
-//! configure a server process; `quorate up` and `quorate config show` read the same settings.
-//! [`node`] composes a store and a placement member for `quorate start`.
+//! Each group of commands has a module with its arguments and a function that runs them. Each layer
+//! imports only from those below it:
 //!
-//! The commands have no cluster logic of their own. Items are public only if the binary or the
-//! workloads need them, and are not a stable API.
+//! | Modules | Contents |
+//! |---|---|
+//! | [`dispatch`] | the list of commands, with synchronous entry points |
+//! | [`admin`], [`etcd`], [`backup`], [`txn`], [`kv`], `stream_gaps`, [`init`] | the commands for a running cluster |
+//! | [`cluster`] | finding a cluster, and running a local one |
+//! | [`health`] | the health verdict, and whether a process may stop |
+//! | [`cert`] | certificates |
+//! | [`settings`], [`logging`] | the configuration of a server process, which `quorate up` and `quorate config show` read too |
+//! | [`terminal`], [`screen`], `cutoff`, `duration`, [`id`], [`output`] | arguments, time limits and output |
+//! | [`exit`] | the exit codes |
+//!
+//! The backup engine is in [`quorate_backup`], and the server processes are in `quorate-node`. Items
+//! are public only if the binary, the node or the workloads need them, and are not a stable API.
 
 #[allow(missing_docs, reason = "clap would show doc comments of its types as help")]
 pub mod admin;
 pub mod backup;
 #[allow(missing_docs, reason = "clap would show doc comments of its types as help")]
 pub mod cert;
-mod clock;
 pub mod cluster;
 mod cutoff;
 #[allow(missing_docs, reason = "clap would show doc comments of its types as help")]
@@ -22,12 +30,15 @@ mod duration;
 #[allow(missing_docs, reason = "clap would show doc comments of its types as help")]
 pub mod etcd;
 pub mod exit;
+pub mod health;
+pub mod id;
+pub mod init;
 pub mod kv;
 pub mod logging;
-pub mod node;
 pub mod output;
 pub mod screen;
 pub mod settings;
+mod stream_gaps;
 pub mod terminal;
 #[allow(missing_docs, reason = "clap would show doc comments of its types as help")]
 pub mod txn;

@@ -1,7 +1,33 @@
 //! The direction of imports between the layers of a crate.
 
 /// The directories whose modules are layers, each with its layers, lowest first.
-pub const STACKS: [(&str, &[&str]); 8] = [
+pub const STACKS: [(&str, &[&str]); 10] = [
+    (
+        "cli/commands/src/",
+        &[
+            "exit",
+            "output",
+            "id",
+            "duration",
+            "cutoff",
+            "screen",
+            "terminal",
+            "logging",
+            "settings",
+            "cert",
+            "health",
+            "cluster",
+            "init",
+            "stream_gaps",
+            "kv",
+            "txn",
+            "backup",
+            "etcd",
+            "admin",
+            "dispatch",
+        ],
+    ),
+    ("cli/node/src/", &["console", "process", "start", "standalone"]),
     (
         "common/consensus/src/",
         &[

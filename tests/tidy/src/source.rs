@@ -1,5 +1,5 @@
 //! Lints on a single source file: it has a module doc and, if it is part of a *core* (deterministic
-//! logic), does no IO.
+//! logic), does no IO. The backup engine does not use the terminal.
 
 /// Names banned in cores, each with the reason.
 const BANNED_IN_CORES: [(&str, &str); 14] = [
@@ -83,6 +83,22 @@ pub fn check_purity(path: &str, text: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// Checks that a file of the backup engine does not use the terminal.
+pub fn check_no_terminal(path: &str, text: &str) -> Result<(), String> {
+    const BANNED: [&str; 7] =
+        ["print!", "println!", "stdin", "stdout", "stderr", "clap::", "indicatif"];
+    if !path.starts_with("cli/backup/src/") {
+        return Ok(());
+    }
+    for (number, line) in (1..).zip(text.lines()) {
+        let code = line.split("//").next().unwrap_or("");
+        if let Some(used) = BANNED.iter().find(|banned| code.contains(**banned)) {
+            return Err(format!("line {number} uses {used}: report through the `Observer`"));
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -106,6 +122,15 @@ mod tests {
         assert!(!is_core("store/src/shell/run/mod.rs"));
         assert!(is_core("client/src/txn/resolve.rs"));
         assert!(!is_core("client/src/transport/lane/mod.rs"));
+    }
+
+    #[test]
+    fn a_backup_engine_that_prints_is_caught() {
+        let engine = "cli/backup/src/create.rs";
+        assert!(check_no_terminal(engine, "observer.note(text); // not to stderr").is_ok());
+        assert!(check_no_terminal(engine, "eprintln!(\"retrying\");").is_err());
+        assert!(check_no_terminal(engine, "writeln!(io::stdout())").is_err());
+        assert!(check_no_terminal("cli/commands/src/output/mod.rs", "io::stdout()").is_ok());
     }
 
     #[test]

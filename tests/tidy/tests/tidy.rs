@@ -17,7 +17,11 @@ fn source_files_are_tidy() {
     assert!(files.len() > 50, "only {} source files found", files.len());
     let mut problems = Vec::new();
     for (path, text) in &files {
-        let rules = [source::check_module_doc(text), source::check_purity(path, text)];
+        let rules = [
+            source::check_module_doc(text),
+            source::check_purity(path, text),
+            source::check_no_terminal(path, text),
+        ];
         problems
             .extend(rules.into_iter().filter_map(Result::err).map(|why| format!("{path} {why}")));
     }

@@ -11,8 +11,8 @@ use quorate_proto::wire::placement::{
 use serde_json::json;
 
 use super::common::AdminArgs;
-use super::id::{self, MemberId};
 use crate::exit::{CliFailure, CliResult, Code};
+use crate::id::{self, MemberId};
 use crate::output::{self, Table};
 use crate::settings::dynamic::cluster_setting_advice;
 

@@ -56,7 +56,7 @@ pub async fn events(args: &EventsArgs) -> CliResult {
 }
 
 /// Returns the events that placement has retained, oldest first.
-pub(super) async fn fetch_retained(
+pub async fn fetch_retained(
     placement: &PlacementClient,
     request: EventsRequest,
 ) -> CliResult<Vec<Event>> {
@@ -141,7 +141,7 @@ fn row(event: &Event) -> Vec<Value> {
 }
 
 /// Converts an event to JSON.
-pub(super) fn to_json(event: &Event) -> Value {
+pub fn to_json(event: &Event) -> Value {
     json!({
         "sequence": event.sequence,
         "at": output::utc_time(event.at_ms),

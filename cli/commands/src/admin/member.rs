@@ -10,9 +10,9 @@ use quorate_proto::wire::placement::{
 use serde_json::{Value, json};
 
 use super::events;
-use super::id::{GroupId, MemberId, parse_group, parse_member};
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
+use crate::id::{GroupId, MemberId, parse_group, parse_member};
 use crate::output::{self, Table};
 
 /// Manages membership changes. A member is written as r7/s4 (the replica of region r7 on store s4)

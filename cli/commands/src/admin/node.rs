@@ -5,9 +5,9 @@ use quorate_proto::wire::placement::RemoveStoreRequest;
 use serde_json::json;
 
 use super::common::AdminArgs;
-use super::report::ClusterReport;
 use super::{status, store};
 use crate::exit::{CliFailure, CliResult};
+use crate::health::report::ClusterReport;
 use crate::output::{self, Format};
 
 #[derive(Clone, Debug, clap::Subcommand)]

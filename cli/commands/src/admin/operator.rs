@@ -147,7 +147,7 @@ pub(super) fn format_steps(operator: &OperatorStatus, now: SystemTime) -> String
 }
 
 /// Converts an operator to JSON.
-pub(super) fn to_json(operator: &OperatorStatus) -> Value {
+pub fn to_json(operator: &OperatorStatus) -> Value {
     json!({
         "operator": operator.id,
         "region": format!("r{}", operator.region_id),

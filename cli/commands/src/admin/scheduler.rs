@@ -53,7 +53,7 @@ pub async fn scheduler(command: SchedulerCommand) -> CliResult {
 }
 
 /// Formats schedulers as a table.
-pub(super) fn table(schedulers: &[SchedulerStatus]) -> Table {
+pub fn table(schedulers: &[SchedulerStatus]) -> Table {
     let mut table =
         Table::new(&["scheduler", "state", "operators", "last"]).with_sentences(&["last"]);
     for scheduler in schedulers {

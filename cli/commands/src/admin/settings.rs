@@ -81,7 +81,7 @@ pub async fn settings(command: SettingsCommand) -> CliResult {
         SettingsCommand::Set { settings, common } => {
             let placement = common.connection.placement_client().await?;
             let all = placement.change_settings(settings.clone()).await?;
-            super::report::warn_of_unsatisfiable_rules(&placement).await;
+            crate::health::report::warn_of_unsatisfiable_rules(&placement).await;
             (all, Some(settings), common)
         }
         SettingsCommand::Reset { names, common } => {

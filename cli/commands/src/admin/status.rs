@@ -1,18 +1,18 @@
 //! `quorate status`: a health summary, followed by the nodes, placement members and stores.
 
+use quorate_backup::clock::ClockLead;
 use quorate_placement::core::health::clocks::TOLERANCE_MS;
 use quorate_proto::wire::placement::{CollectionStatus, MemberStatus, ProcessBuild};
 use quorate_server::build_info;
 use serde_json::{Value, json};
 
-use super::health::{self, Health, Level};
 use super::recover::{connect, with_recovery_hint};
-use super::report::ClusterReport;
 use super::store::stores;
 use super::transport;
-use crate::clock::ClockLead;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
+use crate::health::report::ClusterReport;
+use crate::health::{self, Health, Level};
 use crate::output::{self, Format, Table};
 
 /// Shows the cluster's health. Exit code: 0 healthy, 2 degraded or unknown, 3 unavailable.
@@ -101,7 +101,7 @@ fn render(
 }
 
 /// Returns the status as JSON, for `-o json` and the console.
-pub(super) fn to_json(report: &ClusterReport, health: &Health, clock: Option<ClockLead>) -> Value {
+pub fn to_json(report: &ClusterReport, health: &Health, clock: Option<ClockLead>) -> Value {
     let (status, builds) = (&report.status, builds(report));
     let links = report.broken_links().iter().map(|it| json!({ "from": it.from, "to": it.to }));
     json!({

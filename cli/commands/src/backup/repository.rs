@@ -1,48 +1,16 @@
-//! The backup repository: a directory or an S3 bucket.
-//!
-//! ```text
-//! backups/NAME       a manifest; written last, and never overwritten
-//! chunks/AB/DIGEST   a chunk, shared by all backups that contain it
-//! claims/NAME-ID     a manifest that is about to be written to backups/
-//! deleting/ID        a list of chunks that a prune is about to delete
-//! floors/CLUSTER-TS  an empty file: that cluster's change log has been pruned up to this timestamp
-//! log/CLUSTER-…      a segment of that cluster's change log
-//! pending/CLUSTER    the partial manifest of that cluster's unfinished backup
-//! pending/.chunk-ID  a chunk or segment that is being written (directories only)
-//! streams/CLUSTER    the id of that cluster's most recently started change log stream
-//! ```
-//!
-//! Files are created atomically and durably. Files with other names are ignored. An encrypted
-//! repository has the same layout under `encrypted/`.
+//! The flags that name a backup repository, and the display of the work on it.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::os::unix::fs::MetadataExt as _;
-use std::{error::Error, fmt::Display, fs, io, path::PathBuf, sync::Arc, time::Duration};
+use std::path::PathBuf;
+use std::sync::Arc;
 
-use bytes::Bytes;
-use futures::{StreamExt as _, TryStreamExt as _, stream};
-use object_store::{
-    Error::{AlreadyExists, Generic, NotFound},
-    ObjectStore, ObjectStoreExt as _, PutMode,
-    local::LocalFileSystem,
-    prefix::PrefixStore,
-};
-use quorate_client::bulk::BulkRecord;
-use quorate_engine::{create_dir_durably, sync_dir, writeback};
-use ring::rand::SystemRandom;
+use quorate_backup::bucket::BucketOptions;
+use quorate_backup::observer::{Observer, Progress};
+use quorate_backup::repository::{Repository, RepositoryOptions};
+use reqwest::Url;
 
-use super::bucket::BucketArgs;
-use super::encryption::{self, RepositoryKey};
-use super::manifest::{BackupFormat, BackupManifest, ChunkEntry, chunk_path, is_hex};
-use super::protocol::{ListedFile, SharedFiles};
-use super::segment::{SegmentName, parse_numbers};
-use super::{chunk, http, join_task, marker};
-use crate::exit::{CliFailure, CliResult};
-
-/// File name prefix of a chunk that is being written.
-const PARTIAL_PREFIX: &str = ".chunk-";
-/// The directory that holds the data of an encrypted repository.
-const ENCRYPTED_DIR: &str = "encrypted";
+use crate::exit::CliResult;
+use crate::kv::progress::FileProgress;
+use crate::output;
 
 /// The location and key of a repository.
 #[derive(Clone, Debug, clap::Args)]
@@ -59,514 +27,56 @@ pub(super) struct RepositoryArgs {
     bucket: BucketArgs,
 }
 
-/// An open repository. Cheap to clone.
-#[derive(Clone)]
-pub(super) struct Repository {
-    store: Arc<dyn ObjectStore>,
-    location: String,
-    /// The root directory, or `None` for a bucket.
-    dir: Option<PathBuf>,
-    /// If set, files are encrypted when written and decrypted when read.
-    key: Option<RepositoryKey>,
+/// The flags for a backup repository in an S3 bucket.
+#[derive(Clone, Debug, clap::Args)]
+struct BucketArgs {
+    /// An S3-compatible server instead of Amazon's [default: AWS_ENDPOINT_URL_S3, else
+    /// AWS_ENDPOINT_URL]
+    #[arg(long, value_name = "URL")]
+    s3_endpoint: Option<Url>,
+    /// Without an access key, fetch the credentials of this instance or pod from the cloud provider
+    #[arg(long)]
+    s3_instance_credentials: bool,
+    /// Seconds to retry a request while the server throttles or is down
+    #[arg(long, value_name = "SECONDS", default_value_t = 60,
+          value_parser = clap::value_parser!(u64).range(0..=86_400))]
+    s3_retry: u64,
 }
 
 impl RepositoryArgs {
+    pub(super) fn options(&self) -> RepositoryOptions {
+        let Self { repository, key_file, bucket } = self.clone();
+        let BucketArgs { s3_endpoint, s3_instance_credentials, s3_retry } = bucket;
+        let bucket = BucketOptions { s3_endpoint, s3_instance_credentials, s3_retry };
+        RepositoryOptions { repository, key_file, bucket, observer: Arc::new(Stderr) }
+    }
+
     /// Opens an existing repository, and checks the key.
     pub(super) async fn open(&self) -> CliResult<Repository> {
-        self.refuse_inner_dir().await?;
-        marker::unlock(&self.open_root()?, self.key()?.as_ref()).await
-    }
-
-    /// Fails if the location is the data directory of an encrypted repository, which would pass for
-    /// an unencrypted repository.
-    async fn refuse_inner_dir(&self) -> CliResult {
-        let path = fs::canonicalize(&self.repository).unwrap_or_else(|_| (&self.repository).into());
-        let Some(outer) = path.parent().filter(|_| path.ends_with(ENCRYPTED_DIR)) else {
-            return Ok(());
-        };
-        match (Self { repository: outer.display().to_string(), ..self.clone() }).open_root() {
-            Ok(outer) if marker::is_marked(&outer).await => Err(self.open_error(format!(
-                "it is part of {}, which is encrypted: name that repository, with --key-file",
-                outer.location
-            ))),
-            Ok(_) | Err(_) => Ok(()),
-        }
-    }
-
-    /// Reads the key file. Call this only once, because the file may be a pipe.
-    pub(super) fn key(&self) -> CliResult<Option<RepositoryKey>> {
-        self.key_file.as_deref().map(RepositoryKey::read).transpose()
-    }
-
-    /// Like [`Self::open_root`], but creates the directory if needed. Sets the umask so that only
-    /// the owner can access the files and directories that this process creates.
-    pub(super) async fn create_root(&self) -> CliResult<Repository> {
-        self.refuse_inner_dir().await?;
-        if !self.repository.contains("://") {
-            // object_store has no option for file permissions.
-            // SAFETY: umask has no preconditions and cannot fail.
-            unsafe { libc::umask(0o077) };
-            create_dir_durably(self.repository.as_ref()).map_err(|error| self.open_error(error))?;
-        }
-        self.open_root()
-    }
-
-    /// Opens the top level of the repository, without encryption.
-    fn open_root(&self) -> CliResult<Repository> {
-        let store = match self.repository.split_once("://") {
-            Some(("s3", rest)) => self.bucket.open(rest).map_err(|why| self.open_error(why))?,
-            Some(_) => return Err(self.open_error("expected a directory or s3://BUCKET/PREFIX")),
-            None => {
-                std::fs::read_dir(&self.repository).map_err(|error| self.open_error(error))?;
-                let dir = LocalFileSystem::new_with_prefix(&self.repository);
-                Arc::new(dir.map_err(|error| self.open_error(error))?.with_fsync(true))
-            }
-        };
-        let location = self.repository.trim_end_matches('/').to_owned();
-        let dir = (!self.repository.contains("://")).then(|| self.repository.clone().into());
-        Ok(Repository { store, location, dir, key: None })
-    }
-
-    fn open_error(&self, why: impl Display) -> CliFailure {
-        CliFailure::error(format!("backup repository {} cannot be used: {why}", self.repository))
+        Ok(self.options().open().await?)
     }
 }
 
-/// Returns whether `name` has the form of [`BackupManifest::name`].
-fn is_backup_name(name: &str) -> bool {
-    let form = name.bytes().map(|byte| if byte.is_ascii_digit() { b'0' } else { byte });
-    form.eq(*b"00000000T000000.000Z")
-}
+/// Shows notes and progress on stderr.
+#[derive(Debug)]
+struct Stderr;
 
-/// Returns whether this program could have written a file called `name` in `dir`.
-fn is_valid_name(dir: &str, name: &str) -> bool {
-    match dir {
-        "pending" => name.parse::<u64>().is_ok(),
-        "claims" => {
-            name.split_once('-').is_some_and(|(name, id)| is_backup_name(name) && is_hex(id, 16))
-        }
-        "deleting" => is_hex(name, 16),
-        "floors" => parse_numbers::<2>(name).is_some(),
-        "log" => SegmentName::parse(name).is_some(),
-        _ => is_backup_name(name),
+impl Observer for Stderr {
+    fn note(&self, text: &str) {
+        output::note(text);
+    }
+
+    fn progress(&self, phase: &'static str, total: Option<u64>) -> Box<dyn Progress> {
+        Box::new(FileProgress::new(phase, total))
     }
 }
 
-/// An entry of a directory listing.
-struct FileInfo {
-    name: String,
-    size: u64,
-    /// See [`ListedFile::version`].
-    version: String,
-}
-
-impl Repository {
-    /// Returns the encrypted repository inside this top-level one. Listing it needs no key.
-    pub(super) fn encrypted(&self, key: Option<RepositoryKey>) -> Self {
-        Self {
-            store: Arc::new(PrefixStore::new(Arc::clone(&self.store), ENCRYPTED_DIR)),
-            location: format!("{}/{ENCRYPTED_DIR}", self.location),
-            dir: self.dir.as_ref().map(|dir| dir.join(ENCRYPTED_DIR)),
-            key,
-        }
+impl Progress for FileProgress {
+    fn skip(&mut self, position: u64) {
+        FileProgress::skip(self, position);
     }
 
-    /// Returns the directory, or `None` for a bucket.
-    pub(super) fn local_dir(&self) -> Option<&std::path::Path> {
-        self.dir.as_deref()
-    }
-
-    /// Returns the names of the manifests in `backups` or `pending`, sorted.
-    pub(super) async fn manifest_names(&self, dir: &str) -> CliResult<Vec<String>> {
-        Ok(self.listing(dir).await?.0)
-    }
-
-    /// Lists `backups` or `pending`. Returns the sorted names of the manifests, and of all other
-    /// files that are not hidden.
-    pub(super) async fn listing(&self, dir: &str) -> CliResult<(Vec<String>, Vec<String>)> {
-        let mut names: Vec<_> = self.files(dir).await?.into_iter().map(|file| file.name).collect();
-        names.retain(|name| !name.starts_with('.'));
-        names.sort();
-        Ok(names.into_iter().partition(|name| is_valid_name(dir, name)))
-    }
-
-    async fn files(&self, dir: &str) -> CliResult<Vec<FileInfo>> {
-        let Some(root) = &self.dir else {
-            let listed = self.store.list_with_delimiter(Some(&dir.into())).await;
-            let files = listed.map_err(|error| self.io_error(dir, "listed", &error))?.objects;
-            // S3 lists a directory marker under the path of the directory itself.
-            let files = files.iter().filter(|file| file.location.as_ref() != dir);
-            let files = files.filter_map(|file| {
-                let version = format!("{:?} {}", file.e_tag, file.last_modified);
-                Some(FileInfo { name: file.location.filename()?.into(), size: file.size, version })
-            });
-            return Ok(files.collect());
-        };
-        // Read the directory directly, because object_store fails a whole listing if one file name
-        // has a control character or is not UTF-8.
-        let info = |entry: fs::DirEntry| {
-            // The file may have been deleted since the directory was read.
-            let metadata = entry.metadata().ok();
-            FileInfo {
-                name: entry.file_name().to_string_lossy().into_owned(),
-                size: metadata.as_ref().map_or(0, fs::Metadata::len),
-                version: format!("{:?}", metadata.map(|it| (it.ino(), it.modified().ok()))),
-            }
-        };
-        let entries = fs::read_dir(root.join(dir));
-        match entries.and_then(|entries| entries.map(|entry| entry.map(info)).collect()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            files => files.map_err(|error| self.io_error(dir, "listed", &error)),
-        }
-    }
-
-    /// Returns the names of all complete backups, oldest first. Fails if there is none.
-    pub(super) async fn backups(&self) -> CliResult<Vec<String>> {
-        let none = || self.error("holds no complete backup");
-        Some(self.manifest_names("backups").await?)
-            .filter(|names| !names.is_empty())
-            .ok_or_else(none)
-    }
-
-    /// Loads the manifest of the complete backup `name`, which may be `latest`.
-    pub(super) async fn load_backup(&self, name: &str) -> CliResult<BackupManifest> {
-        if name != "latest" {
-            return self.manifest(&format!("backups/{name}")).await;
-        }
-        let mut names = self.backups().await?;
-        let latest = self.manifest(&format!("backups/{}", names.pop().unwrap_or_default())).await?;
-        // Reject `latest` if the backups are of several clusters: after a disaster, the newest
-        // backup may be of the replacement cluster, which is still empty.
-        for name in names.iter().rev() {
-            let file = self.read_decrypted(&format!("backups/{name}")).await?;
-            let file = file.and_then(Result::ok).unwrap_or_default();
-            if BackupManifest::decode(&file)
-                .is_ok_and(|older| older.cluster_id != latest.cluster_id)
-            {
-                return Err(CliFailure::error(format!(
-                    "{} and {name} are the latest backups of different clusters: specify a \
-                     backup by name instead of `latest`",
-                    latest.name()
-                )));
-            }
-        }
-        Ok(latest)
-    }
-
-    /// Returns the format of the oldest intact manifest. A backup in another format would share no
-    /// chunks with earlier ones.
-    pub(super) async fn format(&self) -> CliResult<BackupFormat> {
-        for dir in ["backups", "pending"] {
-            for name in self.manifest_names(dir).await? {
-                if let Ok(file) = self.read(&format!("{dir}/{name}")).await?
-                    && let Ok(manifest) = BackupManifest::decode(&file)
-                {
-                    return Ok(manifest.format);
-                }
-            }
-        }
-        Ok(BackupFormat::LATEST)
-    }
-
-    async fn manifest(&self, path: &str) -> CliResult<BackupManifest> {
-        let missing =
-            || self.file_error(path, "is missing: `quorate backup list` lists the backups");
-        let file = self.get(path).await?.ok_or_else(missing)?;
-        BackupManifest::decode(&file).map_err(|why| self.file_error(path, why))
-    }
-
-    /// Reads and verifies a chunk, and returns its records.
-    pub(super) async fn read_chunk(&self, entry: &ChunkEntry) -> CliResult<Vec<BulkRecord>> {
-        self.try_read_chunk(entry).await?
-    }
-
-    /// Like [`Self::read_chunk`], but separates repository errors (outer) from chunk errors
-    /// (inner).
-    pub(super) async fn try_read_chunk(
-        &self,
-        entry: &ChunkEntry,
-    ) -> CliResult<CliResult<Vec<BulkRecord>>> {
-        let (path, entry) = (self.chunk_path(entry), entry.clone());
-        let file = match self.read(&path).await? {
-            Ok(file) => file,
-            Err(failure) => return Ok(Err(failure)),
-        };
-        let records =
-            join_task(tokio::task::spawn_blocking(move || chunk::decode(&entry, &file))).await?;
-        Ok(records.map_err(|why| self.file_error(&path, format!("is damaged: {why}"))))
-    }
-
-    /// Reads a file that should exist. Separates repository errors (outer) from file errors
-    /// (inner).
-    async fn read(&self, path: &str) -> CliResult<CliResult<Bytes>> {
-        Ok(self.load(path).await?.unwrap_or_else(|| Err(self.file_error(path, "is missing"))))
-    }
-
-    pub(super) async fn get(&self, path: &str) -> CliResult<Option<Bytes>> {
-        self.load(path).await?.transpose()
-    }
-
-    /// Reads a file if it exists. If decryption fails, the inner error is a message to append to
-    /// the file's name ("is damaged ...").
-    pub(super) async fn read_decrypted(
-        &self,
-        path: &str,
-    ) -> CliResult<Option<Result<Bytes, &'static str>>> {
-        let read = async { self.store.get(&path.into()).await?.bytes().await };
-        let Some(file) = self.if_found(path, "read", read.await)? else { return Ok(None) };
-        let Some(key) = self.key.clone() else { return Ok(Some(Ok(file))) };
-        let path = path.to_owned();
-        let plain =
-            join_task(tokio::task::spawn_blocking(move || key.decrypt(&path, &file))).await?;
-        Ok(Some(plain.ok_or("is damaged or was tampered with: its authentication failed")))
-    }
-
-    /// Encrypts a file if the repository has a key.
-    async fn encrypt(&self, path: &str, file: Bytes) -> CliResult<Bytes> {
-        let Some(key) = self.key.clone() else { return Ok(file) };
-        let salt = ring::rand::generate(&SystemRandom::new())
-            .map_err(|_| CliFailure::error("the system's random number generator failed"))?;
-        let (path, salt) = (path.to_owned(), salt.expose());
-        join_task(tokio::task::spawn_blocking(move || key.encrypt(&path, &file, salt))).await
-    }
-
-    /// Returns the size that a chunk's file has in this repository.
-    pub(super) fn chunk_size(&self, entry: &ChunkEntry) -> u64 {
-        entry.stored_bytes + if self.key.is_some() { encryption::OVERHEAD as u64 } else { 0 }
-    }
-
-    pub(super) async fn size(&self, path: &str) -> CliResult<Option<u64>> {
-        self.if_found(path, "read", self.store.head(&path.into()).await.map(|file| file.size))
-    }
-
-    pub(super) async fn put(&self, path: &str, file: impl Into<Bytes>) -> CliResult {
-        let file = self.encrypt(path, file.into()).await?;
-        let put = self.store.put(&path.into(), file.into()).await;
-        put.map(drop).map_err(|error| self.change_error(path, "written", &error))
-    }
-
-    /// Like [`Self::put`], but returns false if the file already exists.
-    pub(super) async fn put_new(&self, path: &str, file: impl Into<Bytes>) -> CliResult<bool> {
-        let file = file.into();
-        // Some servers ignore the conditional PUT below.
-        if self.size(path).await?.is_some() {
-            return Ok(false);
-        }
-        let stored = self.encrypt(path, file.clone()).await?;
-        match self.store.put_opts(&path.into(), stored.into(), PutMode::Create.into()).await {
-            Ok(_) => Ok(true),
-            // Also returned while a concurrent upload is in flight and the file is not visible yet.
-            Err(AlreadyExists { .. }) => Ok(false),
-            // Some servers reject conditional PUT, as do file systems without hard links. Before
-            // falling back to a plain PUT, check that no other process created the file during the
-            // failed attempt, which may have taken a long time.
-            Err(error) => match self.size(path).await {
-                Ok(Some(_)) => Ok(false),
-                Ok(None) => self.put(path, file).await.map(|()| true),
-                Err(_) => Err(self.change_error(path, "written", &error)),
-            },
-        }
-    }
-
-    /// Like [`Self::put`], but flushes the file to disk in pieces if the repository is a directory.
-    /// The disk may be shared with a store, whose log fsync would otherwise wait for the whole
-    /// file.
-    pub(super) async fn put_chunk(&self, path: &str, file: Bytes) -> CliResult {
-        let Some(dir) = &self.dir else { return self.put(path, file).await };
-        let file = self.encrypt(path, file).await?;
-        let name = format!("pending/{PARTIAL_PREFIX}{:016x}", rand::random::<u64>());
-        let (partial, target) = (dir.join(&name), dir.join(&name));
-        let write = tokio::task::spawn_blocking(move || {
-            target.parent().filter(|dir| !dir.is_dir()).map_or(Ok(()), create_dir_durably)?;
-            writeback::write_in_pieces(&fs::File::create_new(target)?, &file)
-        });
-        let put = match join_task(write).await? {
-            Ok(()) => {
-                let renamed = self.store.rename(&name.into(), &path.into()).await;
-                renamed.map_err(|error| self.io_error(path, "written", &error))
-            }
-            Err(error) => Err(self.io_error(path, "written", &error)),
-        };
-        put.inspect_err(|_| drop(fs::remove_file(partial)))
-    }
-
-    /// Removes partial chunks older than `age`, left behind by interrupted runs.
-    pub(super) async fn remove_partial_chunks(&self, age: Duration) -> CliResult {
-        let Some(dir) = &self.dir else { return Ok(()) };
-        let files = self.files("pending").await?;
-        for file in files.iter().filter(|file| file.name.starts_with(PARTIAL_PREFIX)) {
-            let path = format!("pending/{}", file.name);
-            let modified = fs::metadata(dir.join(&path)).and_then(|file| file.modified());
-            if modified.is_ok_and(|at| at.elapsed().is_ok_and(|elapsed| elapsed > age)) {
-                self.remove(&[&path]).await?;
-            }
-        }
-        Ok(())
-    }
-
-    fn if_found<T>(
-        &self,
-        path: &str,
-        verb: &str,
-        result: object_store::Result<T>,
-    ) -> CliResult<Option<T>> {
-        match result {
-            Ok(found) => Ok(Some(found)),
-            Err(NotFound { .. }) => Ok(None),
-            Err(error) => Err(self.io_error(path, verb, &error)),
-        }
-    }
-
-    fn io_error(&self, path: &str, verb: &str, error: &(dyn Error + 'static)) -> CliFailure {
-        self.file_error(path, format!("cannot be {verb}: {}", http::describe(error)))
-    }
-
-    /// Like [`Self::io_error`], for a write or a deletion. A backup exists if its manifest does, so
-    /// the command's outcome is unknown if a bucket fails such a request without refusing it.
-    fn change_error(&self, path: &str, verb: &str, error: &object_store::Error) -> CliFailure {
-        let failure = self.io_error(path, verb, error);
-        let may_be_applied = self.dir.is_none() && matches!(error, Generic { .. });
-        match may_be_applied && path.starts_with("backups") {
-            true => failure.after(&format!("the backup may have been {verb}")),
-            false => failure,
-        }
-    }
-
-    /// Creates an error that consists of the repository's location and `what`.
-    pub(super) fn error(&self, what: impl Display) -> CliFailure {
-        CliFailure::error(format!("{} {what}", self.location))
-    }
-}
-
-impl SharedFiles for Repository {
-    async fn list(&self, dir: &'static str) -> CliResult<Vec<ListedFile>> {
-        let files = self.files(dir).await?.into_iter().filter(|it| is_valid_name(dir, &it.name));
-        let mut files: Vec<_> =
-            files.map(|FileInfo { name, version, .. }| ListedFile { dir, name, version }).collect();
-        files.sort();
-        Ok(files)
-    }
-
-    async fn load(&self, path: &str) -> CliResult<Option<CliResult<Bytes>>> {
-        match self.read_decrypted(path).await {
-            Ok(file) => Ok(file.map(|file| file.map_err(|why| self.file_error(path, why)))),
-            // In a directory, a read error concerns this file; in a bucket, usually the network.
-            Err(failure) if self.dir.is_some() => Ok(Some(Err(failure))),
-            Err(failure) => Err(failure),
-        }
-    }
-
-    async fn create(&self, path: &str, file: Bytes) -> CliResult<bool> {
-        self.put_new(path, file).await
-    }
-
-    async fn remove(&self, paths: &[&str]) -> CliResult {
-        let locations: Vec<_> = paths.iter().map(|path| Ok((*path).into())).collect();
-        let mut results = self.store.delete_stream(stream::iter(locations).boxed());
-        let subject = match paths {
-            [path] => *path,
-            _ => paths.first().and_then(|path| path.split('/').next()).unwrap_or_default(),
-        };
-        while let Some(result) = results.next().await {
-            match result {
-                Ok(_) | Err(NotFound { .. }) => {}
-                Err(error) => return Err(self.change_error(subject, "removed", &error)),
-            }
-        }
-        // object_store does not fsync a deletion. After a power failure, a manifest could
-        // otherwise reappear without its chunks. A chunk that reappears is only unused.
-        let Some(root) = &self.dir else { return Ok(()) };
-        let dirs: BTreeSet<_> = paths.iter().filter_map(|path| path.split('/').next()).collect();
-        for dir in dirs.into_iter().filter(|dir| *dir != "chunks" && root.join(dir).is_dir()) {
-            sync_dir(&root.join(dir)).map_err(|error| self.io_error(dir, "synced", &error))?;
-        }
-        Ok(())
-    }
-
-    async fn stored_chunks(&self) -> CliResult<BTreeMap<String, u64>> {
-        let mut chunks = BTreeMap::new();
-        if self.dir.is_some() {
-            for dir in self.files("chunks").await?.iter().filter(|dir| is_hex(&dir.name, 2)) {
-                let dir = format!("chunks/{}", dir.name);
-                let files = self.files(&dir).await?.into_iter();
-                chunks.extend(files.map(|file| (format!("{dir}/{}", file.name), file.size)));
-            }
-        } else {
-            let files = self.store.list(Some(&"chunks".into()));
-            let files = files.map_ok(|file| (file.location.to_string(), file.size)).try_collect();
-            chunks = files.await.map_err(|error| self.io_error("chunks", "listed", &error))?;
-        }
-        chunks.retain(|path, _| {
-            path.rsplit('/')
-                .next()
-                .is_some_and(|name| is_hex(name, 64) && chunk_path(name) == *path)
-        });
-        Ok(chunks)
-    }
-
-    fn chunk_path(&self, entry: &ChunkEntry) -> String {
-        match &self.key {
-            Some(key) => chunk_path(&key.chunk_name(entry.digest.text())),
-            None => entry.path(),
-        }
-    }
-
-    fn file_error(&self, path: &str, what: impl Display) -> CliFailure {
-        CliFailure::error(format!("{}/{path} {what}", self.location))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_client::Timestamp;
-
-    use super::*;
-
-    fn repository_in(dir: &tempfile::TempDir) -> Repository {
-        let repository = dir.path().to_str().unwrap().to_owned();
-        RepositoryArgs { repository, key_file: None, bucket: BucketArgs::default() }
-            .open_root()
-            .unwrap()
-    }
-
-    #[tokio::test]
-    async fn the_oldest_intact_manifest_determines_the_format() {
-        let dir = tempfile::tempdir().unwrap();
-        let repository = repository_in(&dir);
-        let manifest = |format| BackupManifest::new(format, 1, Timestamp::from_u64(1)).encode();
-        repository.put("backups/20260101T000000.000Z", "no manifest").await.unwrap();
-        assert_eq!(repository.format().await.unwrap(), BackupFormat::LATEST);
-        repository.put("pending/1", manifest(BackupFormat::V1)).await.unwrap();
-        assert_eq!(repository.format().await.unwrap(), BackupFormat::V1);
-        repository.put("backups/20260301T000000.000Z", manifest(BackupFormat::V2)).await.unwrap();
-        assert_eq!(repository.format().await.unwrap(), BackupFormat::V2);
-        repository.put("backups/20260201T000000.000Z", manifest(BackupFormat::V1)).await.unwrap();
-        assert_eq!(repository.format().await.unwrap(), BackupFormat::V1);
-    }
-
-    #[tokio::test]
-    async fn stray_files_are_not_backups() {
-        let dir = tempfile::tempdir().unwrap();
-        let repository = repository_in(&dir);
-        let manifest = BackupManifest::new(BackupFormat::LATEST, 1, Timestamp::from_u64(1));
-        let name = manifest.name();
-        repository.put(&format!("backups/{name}"), manifest.encode()).await.unwrap();
-        let strays = [format!("{name}.bak"), "Icon\r".to_owned(), "Thumbs.db".to_owned()];
-        for stray in strays.iter().map(String::as_str).chain([".DS_Store"]) {
-            fs::write(dir.path().join("backups").join(stray), "").unwrap();
-        }
-        assert_eq!(repository.listing("backups").await.unwrap(), (vec![name], strays.to_vec()));
-        assert_eq!(repository.load_backup("latest").await.unwrap(), manifest);
-    }
-
-    #[tokio::test]
-    async fn put_new_never_overwrites_and_reports_write_errors() {
-        let dir = tempfile::tempdir().unwrap();
-        let repository = repository_in(&dir);
-        assert!(repository.put_new("backups/1", "first").await.unwrap());
-        assert!(!repository.put_new("backups/1", "second").await.unwrap());
-        assert_eq!(repository.get("backups/1").await.unwrap().unwrap(), "first");
-        let below_a_file = repository.put_new("backups/1/2", "third").await.unwrap_err();
-        assert!(format!("{below_a_file:?}").contains("backups/1/2 cannot be"), "{below_a_file:?}");
+    fn advance(&mut self, keys: u64, position: u64) {
+        FileProgress::advance(self, keys, position);
     }
 }

@@ -5,7 +5,6 @@
 
 use std::fs::{self, File};
 use std::io;
-use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
@@ -16,13 +15,14 @@ use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
 };
+use rustix::fs::{FlockOperation, flock};
 use rustls::pki_types::CertificateDer;
 
 use super::{RENEW_DAYS, days_left, now_ms};
 use crate::exit::{CliFailure, CliResult};
 
 /// Base name of the certificate authority's files.
-pub(crate) const AUTHORITY: &str = "ca";
+pub const AUTHORITY: &str = "ca";
 const DAY: Duration = Duration::from_secs(86_400);
 const KEY_FILE_MODE: u32 = 0o600;
 const CERT_FILE_MODE: u32 = 0o644;
@@ -38,7 +38,7 @@ pub(crate) enum CertificateHolder<'a> {
 
 /// A directory that holds `NAME.crt` and `NAME.key` files.
 #[derive(Clone, Copy)]
-pub(crate) struct CertificateDir<'a>(pub(crate) &'a Path);
+pub struct CertificateDir<'a>(pub &'a Path);
 
 impl CertificateDir<'_> {
     /// Waits for other commands on this directory, and excludes them until the result is dropped.
@@ -48,15 +48,16 @@ impl CertificateDir<'_> {
             fs::create_dir_all(self.0).ok()?;
         }
         let dir = File::open(self.0).ok()?;
-        // SAFETY: flock has no memory effects, and the descriptor is open.
-        (unsafe { libc::flock(dir.as_raw_fd(), libc::LOCK_EX) } == 0).then_some(dir)
+        flock(&dir, FlockOperation::LockExclusive).is_ok().then_some(dir)
     }
 
-    pub(crate) fn cert_path(self, name: &str) -> PathBuf {
+    /// Returns the path of the certificate called `name`.
+    pub fn cert_path(self, name: &str) -> PathBuf {
         self.0.join(format!("{name}.crt"))
     }
 
-    pub(crate) fn key(self, name: &str) -> PathBuf {
+    /// Returns the path of the key of the certificate called `name`.
+    pub fn key(self, name: &str) -> PathBuf {
         self.0.join(format!("{name}.key"))
     }
 

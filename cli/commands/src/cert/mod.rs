@@ -11,7 +11,8 @@ use quorate_proto::tls::{NODE_NAME, read_certificates};
 use rustls::pki_types::ServerName;
 use serde_json::json;
 
-pub(crate) use self::directory::{AUTHORITY, CertificateDir, CertificateHolder};
+pub(crate) use self::directory::CertificateHolder;
+pub use self::directory::{AUTHORITY, CertificateDir};
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, OutputArgs, Table};
 
@@ -202,7 +203,7 @@ fn list(certs: CertificateDir<'_>) -> CliResult<Table> {
 }
 
 /// Returns the milliseconds since the Unix epoch.
-pub(crate) fn now_ms() -> u64 {
+pub fn now_ms() -> u64 {
     u64::try_from(output::elapsed_since(0, SystemTime::now()).as_millis()).unwrap_or(u64::MAX)
 }
 

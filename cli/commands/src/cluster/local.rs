@@ -18,9 +18,9 @@ use super::pid::ProcessIdentity;
 use super::shutdown;
 use super::spawn::{Attachment, Launch};
 use super::{members, ports, probe};
-use crate::admin::health;
-use crate::admin::report::ClusterReport;
 use crate::exit::{CliFailure, CliResult, Code};
+use crate::health;
+use crate::health::report::ClusterReport;
 use crate::output;
 
 /// Timeout for getting the member list from *external* placement members: those that are not

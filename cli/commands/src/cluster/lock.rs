@@ -2,9 +2,10 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd as _;
 use std::path::Path;
 use std::time::Duration;
+
+use rustix::fs::{FlockOperation, flock};
 
 use super::find;
 use crate::exit::{CliFailure, CliResult};
@@ -68,11 +69,7 @@ impl DirLock {
 
 /// Takes an exclusive lock on a file without blocking.
 pub(crate) fn lock(file: &File) -> io::Result<()> {
-    // SAFETY: the descriptor is open for the whole call.
-    match unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } {
-        0 => Ok(()),
-        _ => Err(io::Error::last_os_error()),
-    }
+    Ok(flock(file, FlockOperation::NonBlockingLockExclusive)?)
 }
 
 #[cfg(test)]

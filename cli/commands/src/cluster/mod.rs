@@ -23,7 +23,6 @@ pub mod probe;
 mod restart;
 pub mod shutdown;
 pub mod spawn;
-pub(crate) mod stall;
 mod temporary_node;
 pub(crate) mod tls;
 mod up;

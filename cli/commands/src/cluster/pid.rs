@@ -5,6 +5,8 @@
 
 use std::io;
 
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 
 /// The identity of a local process, which may have exited.
@@ -30,17 +32,18 @@ impl ProcessIdentity {
     ///
     /// # Errors
     /// The process belongs to another user.
-    pub(crate) fn signal(&self, signal: libc::c_int) -> io::Result<bool> {
+    pub(crate) fn signal(&self, signal: Signal) -> io::Result<bool> {
         if !self.is_alive() {
             return Ok(false);
         }
-        let Ok(pid) = libc::pid_t::try_from(self.pid) else { return Ok(false) };
-        // SAFETY: kill has no memory effects; pid is positive, so no group is addressed.
-        if unsafe { libc::kill(pid, signal) } == 0 {
-            return Ok(true);
+        let Some(pid) = i32::try_from(self.pid).ok().and_then(Pid::from_raw) else {
+            return Ok(false);
+        };
+        match kill_process(pid, signal) {
+            Ok(()) => Ok(true),
+            Err(Errno::SRCH) => Ok(false),
+            Err(error) => Err(error.into()),
         }
-        let error = io::Error::last_os_error();
-        if error.raw_os_error() == Some(libc::ESRCH) { Ok(false) } else { Err(error) }
     }
 }
 
@@ -89,21 +92,21 @@ mod tests {
         assert!(me.is_alive());
         let earlier = ProcessIdentity { started: format!("0{}", me.started), ..me.clone() };
         assert!(!earlier.is_alive());
-        // Signal 0 only checks whether a signal could be sent.
-        assert!(me.signal(0).unwrap());
-        assert!(!earlier.signal(libc::SIGKILL).unwrap(), "a recycled pid is not signalled");
+        // SIGCONT has no effect on a running process.
+        assert!(me.signal(Signal::CONT).unwrap());
+        assert!(!earlier.signal(Signal::KILL).unwrap(), "a recycled pid is not signalled");
     }
 
     #[test]
     fn an_ended_process_is_not_alive_even_before_it_is_reaped() {
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         let identity = ProcessIdentity::of(child.id()).unwrap();
-        assert!(identity.signal(libc::SIGTERM).unwrap());
+        assert!(identity.signal(Signal::TERM).unwrap());
         while identity.is_alive() {
             std::thread::yield_now();
         }
         child.wait().unwrap();
-        assert!(!identity.signal(libc::SIGTERM).unwrap());
+        assert!(!identity.signal(Signal::TERM).unwrap());
     }
 
     #[cfg(target_os = "linux")]

@@ -17,8 +17,9 @@ use super::local::LocalCluster;
 use super::probe;
 use super::shutdown;
 use super::spawn::Attachment;
-use crate::admin::{StopSafety, check_stop, health};
 use crate::exit::{CliFailure, CliResult, Code};
+use crate::health;
+use crate::health::stop::{StopSafety, check_stop};
 use crate::output;
 
 /// Interval for polling whether a process has caught up.

@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
+
 use super::description::ProcessDescription;
 use crate::exit::{CliFailure, CliResult};
 
@@ -17,7 +19,7 @@ const POLL: Duration = Duration::from_millis(20);
 /// # Errors
 /// A process cannot be signalled.
 pub fn stop(members: &[&ProcessDescription], force: bool) -> CliResult<Vec<String>> {
-    signal(members, libc::SIGTERM)?;
+    signal(members, Signal::TERM)?;
     let left = wait(members, STOP_TIMEOUT);
     if force && !left.is_empty() { kill(&left) } else { Ok(names(&left)) }
 }
@@ -27,7 +29,7 @@ pub fn stop(members: &[&ProcessDescription], force: bool) -> CliResult<Vec<Strin
 /// # Errors
 /// A process cannot be signalled.
 pub fn kill(members: &[&ProcessDescription]) -> CliResult<Vec<String>> {
-    signal(members, libc::SIGKILL)?;
+    signal(members, Signal::KILL)?;
     Ok(names(&wait(members, KILL_TIMEOUT)))
 }
 
@@ -35,7 +37,7 @@ fn names(members: &[&ProcessDescription]) -> Vec<String> {
     members.iter().map(|member| member.name()).collect()
 }
 
-fn signal(members: &[&ProcessDescription], signal: libc::c_int) -> CliResult {
+fn signal(members: &[&ProcessDescription], signal: Signal) -> CliResult {
     for member in members {
         if let Some(process) = member.running_process() {
             process.signal(signal).map_err(|error| {

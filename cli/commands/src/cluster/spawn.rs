@@ -145,13 +145,15 @@ pub(super) fn spawn(
         command.pre_exec(move || {
             // Shield the child from the terminal's hangup and Ctrl-C.
             if attachment == Attachment::None {
-                return checked(libc::setsid());
+                rustix::process::setsid()?;
+                return Ok(());
             }
             libc::signal(libc::SIGHUP, libc::SIG_IGN);
-            checked(libc::setpgid(0, 0))?;
+            rustix::process::setpgid(None, None)?;
             #[cfg(target_os = "linux")]
             if attachment == Attachment::ThisProcess {
-                checked(libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL))?;
+                use rustix::process::{Signal, set_parent_process_death_signal};
+                set_parent_process_death_signal(Some(Signal::KILL))?;
             }
             Ok(())
         });
@@ -173,11 +175,6 @@ pub(super) fn exit_error(name: &str, path: &Path) -> CliFailure {
         message.push_str(line);
     }
     CliFailure::error(message)
-}
-
-/// Converts a system call's return value to a result.
-fn checked(returned: libc::c_int) -> io::Result<()> {
-    if returned < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 fn tail(path: &Path) -> io::Result<String> {

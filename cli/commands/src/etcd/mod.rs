@@ -4,8 +4,7 @@ mod import;
 mod reset;
 mod serve;
 
-pub(crate) use self::serve::run_gateway;
-pub use self::serve::serve;
+pub use self::serve::{run_gateway, serve};
 pub use self::{import::EtcdImportArgs, reset::EtcdResetArgs};
 use crate::exit::CliResult;
 

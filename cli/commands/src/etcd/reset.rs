@@ -61,8 +61,8 @@ pub(super) async fn connect(connection: &ConnectArgs) -> CliResult<Client> {
     if client.cluster_id() == 0 {
         return Err(CliFailure::unavailable("the cluster is still starting; try again"));
     }
-    backup::require_version(&client, ALIGNED_COMMITS_SINCE).await?;
-    if client.get(backup::RESTORE_CHECKPOINT_KEY).await?.is_some() {
+    quorate_backup::require_version(&client, ALIGNED_COMMITS_SINCE).await?;
+    if client.get(quorate_backup::restore::CHECKPOINT_KEY).await?.is_some() {
         return Err(CliFailure::error(
             "a restore into this cluster is unfinished: wait for it, or run it again",
         ));

@@ -35,7 +35,7 @@ pub fn serve(mut config: EtcdConfig, shutdown: BoxFuture<'static, ()>) -> CliRes
 
 /// Runs a gateway, and blocks until it has stopped. In a node, it uses the store's certificates
 /// and roles instead of `config.tls`.
-pub(crate) fn run_gateway(
+pub fn run_gateway(
     config: EtcdConfig,
     store_security: Option<Arc<Security>>,
     shutdown: BoxFuture<'static, ()>,

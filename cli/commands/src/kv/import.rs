@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use quorate_backup::stall::{MARGIN, StallTimer};
 use quorate_client::bulk::BulkRecord;
 use quorate_client::{Client, KvPair, TxnError, TxnResult};
 use serde_json::json;
@@ -28,7 +29,6 @@ use super::checkpoint::FileCheckpoint;
 use super::kind::{KeyKind, KindArgs};
 use super::progress::FileProgress;
 use super::{LazyClient, verify};
-use crate::cluster::stall::{MARGIN, StallTimer};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
 
@@ -106,7 +106,7 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
     let (client, kind) = (cluster.client().await?, args.keys.kind());
     if kind == KeyKind::Raw {
         // A pipe can deliver any amount.
-        crate::backup::warn_of_bulk_write(client, size.unwrap_or(u64::MAX)).await;
+        crate::stream_gaps::warn_of_bulk_write(client, size.unwrap_or(u64::MAX)).await;
     }
     let checkpoint = match args.file.metadata().ok().zip(size) {
         Some((metadata, size)) => {

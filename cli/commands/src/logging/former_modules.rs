@@ -5,11 +5,15 @@
 /// Each former path with the current one, both without `quorate_`. The longest match applies.
 const MOVED: &[(&str, &str)] = &[
     ("cli::admin", "commands::admin"),
+    ("cli::admin::console", "node::console"),
+    ("cli::process", "node::process"),
     ("client::health_check", "client::transport::stores"),
     ("client::lane", "client::transport::lane"),
     ("client::standstill", "client::transport::stores"),
     ("client::stores", "client::transport::stores"),
     ("client::txn::finish", "client::txn::commit_driver"),
+    ("commands::admin::console", "node::console"),
+    ("commands::node", "node::start"),
     ("consensus::conditions", "consensus::host::conditions"),
     ("consensus::engine", "engine"),
     ("consensus::engine::rocks_stage", "engine::rocks::stage"),
@@ -59,21 +63,30 @@ const MOVED: &[(&str, &str)] = &[
     ("store::status_pages", "store::shell::admin::status_pages"),
 ];
 
+/// Returns the directives that apply the levels of `filter` to the current paths of its modules.
+pub(super) fn current_directives(filter: &str) -> impl Iterator<Item = String> {
+    // A filter that names the node's crate was written after its modules had moved there.
+    let is_for_node = |directive: &str| directive.trim_start().starts_with("quorate_node");
+    let names_node = filter.split(',').any(is_for_node);
+    filter.split(',').flat_map(translate).filter(move |it| !(names_node && is_for_node(it)))
+}
+
 /// Returns the directives that apply the level of `directive` to the current paths of its modules.
-pub(super) fn current_directives(directive: &str) -> Vec<String> {
+fn translate(directive: &str) -> Vec<String> {
     let Some((target, level)) = directive.trim().split_once('=') else { return Vec::new() };
     let Some(target) = target.strip_prefix("quorate_") else { return Vec::new() };
     let moved = MOVED.iter().filter_map(|(old, new)| Some((new, below(old, target)?)));
     let moved = moved.min_by_key(|(_, rest)| rest.len()).map(|(new, rest)| format!("{new}{rest}"));
 
     // Some submodules have left their parent. A filter for a later release does not mean those that
-    // are in another crate, so it may add their messages but must not silence them.
+    // are in another crate, so it may add their messages but must not silence them. The node's
+    // crate is the exception: a filter that does not name it is from before its modules moved.
     let adds_messages = ["debug", "trace"].iter().any(|it| level.eq_ignore_ascii_case(it));
     let crate_name = target.split("::").next().unwrap_or(target);
     let submodules = MOVED.iter().filter(|(old, new)| {
         below(target, old).is_some_and(|rest| !rest.is_empty())
             && below(moved.as_deref().unwrap_or(target), new).is_none()
-            && (adds_messages || below(crate_name, new).is_some())
+            && (adds_messages || below(crate_name, new).or(below("node", new)).is_some())
     });
     let paths = submodules.map(|(_, new)| *new).chain(moved.as_deref());
     paths.map(|path| format!("quorate_{path}={level}")).collect()

@@ -3,7 +3,7 @@
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::signal::unix::{SignalKind, signal};
 use tracing::{info, warn};
@@ -53,7 +53,7 @@ impl io::Write for &LogFile {
 ///
 /// The handler has its own thread, so that it also works while the process opens its database.
 pub(super) fn reopen_on_hangup(file: Option<Arc<LogFile>>) -> io::Result<()> {
-    let (report, installed) = mpsc::channel();
+    let (report, installed) = crossbeam_channel::bounded(1);
     let listen = move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
         runtime.block_on(async {

@@ -6,6 +6,7 @@ mod log_file;
 use std::io;
 use std::sync::Arc;
 
+use serde::{Deserialize, Serialize};
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::prelude::*;
@@ -13,7 +14,31 @@ use tracing_subscriber::{EnvFilter, Registry, reload};
 
 use self::log_file::{LogFile, reopen_on_hangup};
 use crate::exit::{CliFailure, CliResult};
-use crate::settings::LogSettings;
+
+/// The logging settings of a process.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct LogSettings {
+    /// A level, or a filter such as `info,quorate_store=debug`.
+    pub(crate) level: String,
+    /// The file to append to, or empty for stderr.
+    pub(crate) file: String,
+    /// `text` or `json`.
+    pub(crate) format: String,
+    /// The threshold of the slow-request log. Only stores have one.
+    pub(crate) slow_request_ms: Option<u64>,
+}
+
+impl Default for LogSettings {
+    fn default() -> Self {
+        Self {
+            level: "info".to_owned(),
+            file: String::new(),
+            format: "text".to_owned(),
+            slow_request_ms: None,
+        }
+    }
+}
 
 /// A handle for changing this process's log filter at runtime.
 pub struct LogFilter(reload::Handle<EnvFilter, Registry>);
@@ -36,7 +61,7 @@ pub(crate) fn filter(level: &str) -> CliResult<EnvFilter> {
     let names_audit = level.split(',').any(|part| part.trim_start().starts_with("audit="));
     let directives = if names_audit { level.to_owned() } else { format!("{level},audit=info") };
     // These come first, so that a directive for a current path replaces them.
-    let moved = level.split(',').flat_map(former_modules::current_directives);
+    let moved = former_modules::current_directives(level);
     let directives = Vec::from_iter(moved.chain([directives])).join(",");
     let has_default = level.split(',').any(|part| is_level(part.trim()));
     let directives = if has_default { directives } else { format!("info,{directives}") };
@@ -158,6 +183,38 @@ mod tests {
             "quorate_engine::rocks",
             INFO
         ));
+    }
+
+    #[test]
+    fn filters_for_the_commands_and_the_binary_select_the_node() {
+        macro_rules! levels {
+            ($filter:expr, $target:literal) => {
+                tracing::subscriber::with_default(
+                    tracing_subscriber::registry().with(filter($filter).expect("a filter")),
+                    || (
+                        tracing::enabled!(target: $target, tracing::Level::INFO),
+                        tracing::enabled!(target: $target, tracing::Level::DEBUG),
+                    ),
+                )
+            };
+        }
+        let (silent, info, debug) = ((false, false), (true, false), (true, true));
+        for (level, start, console, process) in [
+            ("info", info, info, info),
+            ("quorate_commands=debug", debug, debug, info),
+            ("quorate_commands=warn", silent, silent, info),
+            ("quorate_commands::node=debug", debug, info, info),
+            ("quorate_commands::node::seat=off", silent, info, info),
+            ("quorate_commands::admin=debug", info, debug, info),
+            ("quorate_commands::backup=debug", info, info, info),
+            ("quorate_cli::process=warn", info, info, silent),
+            ("quorate_cli=debug", info, debug, debug),
+            ("quorate_commands=warn,quorate_node=debug", debug, debug, debug),
+        ] {
+            assert_eq!(levels!(level, "quorate_node::start::seat"), start, "{level}");
+            assert_eq!(levels!(level, "quorate_node::console::source"), console, "{level}");
+            assert_eq!(levels!(level, "quorate_node::process"), process, "{level}");
+        }
     }
 
     #[test]

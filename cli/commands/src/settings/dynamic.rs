@@ -134,7 +134,7 @@ impl RunningSettings {
     }
 
     /// Returns the current layers.
-    pub(crate) fn layers(&self) -> Layers {
+    pub fn layers(&self) -> Layers {
         self.layers.lock().clone()
     }
 

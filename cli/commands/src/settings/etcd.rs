@@ -18,7 +18,8 @@ pub(crate) const DEFAULT_PORT: u16 = 22379;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct EtcdConfig {
-    pub(crate) listen: String,
+    /// The address to bind.
+    pub listen: String,
     pub(crate) advertise: String,
     pub(crate) placement: Vec<String>,
     pub(crate) memory_mib: u64,

@@ -12,8 +12,8 @@ pub(crate) mod etcd;
 mod file;
 mod former_ranges;
 pub(crate) mod memory;
-pub(crate) mod node;
-pub(crate) mod node_addresses;
+pub mod node;
+pub mod node_addresses;
 #[cfg(test)]
 mod page_tests;
 pub mod show;
@@ -40,6 +40,7 @@ pub use self::memory::MEMORY_HELP;
 pub use self::node::NodeConfig;
 use self::value::assign;
 use crate::exit::{CliFailure, CliResult};
+use crate::logging::LogSettings;
 
 /// Environment variables that are not settings, but are read by the program, build or scripts.
 const OTHER_VARIABLES: [&str; 6] = [
@@ -118,31 +119,6 @@ impl Settings for PlacementConfig {
     }
     fn validate(&self) -> Result<(), String> {
         self.check()
-    }
-}
-
-/// The logging settings of a process.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub struct LogSettings {
-    /// A level, or a filter such as `info,quorate_store=debug`.
-    pub(crate) level: String,
-    /// The file to append to, or empty for stderr.
-    pub(crate) file: String,
-    /// `text` or `json`.
-    pub(crate) format: String,
-    /// The threshold of the slow-request log. Only stores have one.
-    pub(crate) slow_request_ms: Option<u64>,
-}
-
-impl Default for LogSettings {
-    fn default() -> Self {
-        Self {
-            level: "info".to_owned(),
-            file: String::new(),
-            format: "text".to_owned(),
-            slow_request_ms: None,
-        }
     }
 }
 

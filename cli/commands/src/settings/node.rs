@@ -20,7 +20,7 @@ use super::{Layers, Origin, Settings, defaults, flatten, format_flag_value, get,
 use crate::exit::CliResult;
 
 /// The file in a node's directory that holds the settings of its last start.
-pub(crate) const SAVED_FILE: &str = "node.toml";
+pub const SAVED_FILE: &str = "node.toml";
 /// The memory that a node keeps for a placement member, which it may have to start at any time.
 const MEMBER_MIB: u64 = 128;
 /// The settings that are paths, apart from `data`.
@@ -31,13 +31,13 @@ const PATHS: [&str; 5] = ["tls.dir", "tls.ca", "tls.cert", "tls.key", "log.file"
 #[serde(try_from = "Table")]
 pub struct NodeConfig {
     /// `join`
-    pub(crate) join: Vec<String>,
+    pub join: Vec<String>,
     /// `tls.dir`
-    pub(crate) tls_dir: String,
+    pub tls_dir: String,
     /// The section `etcd`.
     pub(crate) etcd: EtcdSection,
     /// All other settings. The addresses and `data` are the node's, and `placement` is unused.
-    pub(crate) base: StoreConfig,
+    pub base: StoreConfig,
 }
 
 impl NodeConfig {
@@ -45,7 +45,7 @@ impl NodeConfig {
     ///
     /// # Errors
     /// An address is invalid.
-    pub(crate) fn addresses(&self) -> Result<NodeAddresses, String> {
+    pub fn addresses(&self) -> Result<NodeAddresses, String> {
         let has_tls = !(self.tls_dir.is_empty() && self.base.tls.ca.is_empty());
         NodeAddresses::new(&self.base, &self.join, has_tls)
     }
@@ -54,7 +54,7 @@ impl NodeConfig {
     ///
     /// # Errors
     /// An address is invalid.
-    pub(crate) fn etcd_gateway(&self) -> Result<Option<EtcdConfig>, String> {
+    pub fn etcd_gateway(&self) -> Result<Option<EtcdConfig>, String> {
         let addresses = self.addresses()?;
         Ok(addresses.etcd(&self.etcd)?.map(|(listen, advertise)| EtcdConfig {
             listen,
@@ -187,7 +187,7 @@ impl TryFrom<Table> for NodeConfig {
 ///
 /// # Errors
 /// The settings are not valid.
-pub(crate) fn saved_text(layers: Layers) -> CliResult<String> {
+pub fn saved_text(layers: Layers) -> CliResult<String> {
     let given = Layers { overrides: BTreeMap::new(), ..layers }.apply::<NodeConfig>()?.settings;
     let mut text = "# The settings of the last start. Used if advertise is not given.\n".to_owned();
     for setting in given.into_iter().filter(|it| it.origin != Origin::Default && it.key != "data") {
@@ -201,7 +201,7 @@ pub(crate) fn saved_text(layers: Layers) -> CliResult<String> {
 }
 
 /// Presents a node's settings as those of its store.
-pub(crate) struct StoreSettings(pub(crate) Arc<dyn ConfigSource<NodeConfig>>);
+pub struct StoreSettings(pub Arc<dyn ConfigSource<NodeConfig>>);
 
 impl ConfigSource<StoreConfig> for StoreSettings {
     fn get(&self, keys: &[String]) -> Result<Vec<ConfigEntry>, String> {
@@ -223,7 +223,7 @@ impl ConfigSource<StoreConfig> for StoreSettings {
 
 /// The settings of a node's placement member. Its `log` section is the node's, because a process
 /// has one log.
-pub(crate) struct MemberSettings {
+pub struct MemberSettings {
     own: Box<dyn ConfigSource<PlacementConfig>>,
     node: Arc<dyn ConfigSource<NodeConfig>>,
 }
@@ -233,7 +233,7 @@ impl MemberSettings {
     ///
     /// # Errors
     /// The overrides file is damaged.
-    pub(crate) fn open(
+    pub fn open(
         config: &PlacementConfig,
         node: Arc<dyn ConfigSource<NodeConfig>>,
     ) -> CliResult<(PlacementConfig, Self)> {

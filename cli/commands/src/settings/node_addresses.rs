@@ -19,22 +19,26 @@ const LOOPBACK: &str = "127.0.0.1";
 
 /// All addresses of a node, as `HOST:PORT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct NodeAddresses {
+pub struct NodeAddresses {
     /// Served by the placement member, or by the gateway if the node has no seat.
-    pub(crate) node: ServerAddresses,
-    pub(crate) store: ServerAddresses,
+    pub node: ServerAddresses,
+    /// The addresses of the store.
+    pub store: ServerAddresses,
     /// The address of the console for a browser.
-    pub(crate) console: String,
+    pub console: String,
     /// The `join` setting, without this node.
-    pub(crate) join: Vec<String>,
+    pub join: Vec<String>,
 }
 
 /// The addresses of one of a node's two servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ServerAddresses {
-    pub(crate) listen: String,
-    pub(crate) advertise: String,
-    pub(crate) status: String,
+pub struct ServerAddresses {
+    /// The address to bind.
+    pub listen: String,
+    /// The address that other processes dial.
+    pub advertise: String,
+    /// The address of the status pages.
+    pub status: String,
 }
 
 impl NodeAddresses {

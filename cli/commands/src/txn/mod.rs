@@ -148,15 +148,12 @@ async fn resolve(text: &str, force: bool, options: &Options) -> CliResult {
 }
 
 /// Fetches the current lock waits from placement, unless there are no locks.
-pub(crate) async fn waits(
-    client: &Client,
-    locks: &[TxnLock],
-) -> quorate_client::Result<Vec<LockWait>> {
+pub async fn waits(client: &Client, locks: &[TxnLock]) -> quorate_client::Result<Vec<LockWait>> {
     if locks.is_empty() { Ok(Vec::new()) } else { client.placement().lock_waits().await }
 }
 
 /// Returns the start timestamps of the transactions that wait for `lock`.
-pub(crate) fn waiters<'a>(
+pub fn waiters<'a>(
     waits: &'a [LockWait],
     lock: &'a TxnLock,
 ) -> impl Iterator<Item = Timestamp> + 'a {

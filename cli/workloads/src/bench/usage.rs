@@ -61,10 +61,7 @@ fn cpu_micros(pid: u32) -> Option<u64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let fields = fields_after_name(&stat)?;
     let ticks: u64 = fields.get(11)?.parse::<u64>().ok()? + fields.get(12)?.parse::<u64>().ok()?;
-    // SAFETY: sysconf has no memory effects.
-    let per_second = unsafe { libc::sysconf(libc::_SC_CLK_TCK) };
-    let per_second = u64::try_from(per_second).ok().filter(|ticks| *ticks > 0)?;
-    Some(ticks * 1_000_000 / per_second)
+    (ticks * 1_000_000).checked_div(rustix::param::clock_ticks_per_second())
 }
 
 /// Sums a metric over all its labels in a page of Prometheus text.

@@ -19,11 +19,11 @@ use quorate_proto::{RegionId, StoreId};
 
 use self::stores::SurveyedStores;
 use super::common::AdminArgs;
-use super::id::{region_id, store_id};
-use crate::backup::warn_if_streaming;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult, Code};
+use crate::id::{region_id, store_id};
 use crate::output::{self, plural};
+use crate::stream_gaps::warn_if_streaming;
 
 /// Interval for polling a cluster that is still changing.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

@@ -17,8 +17,8 @@ use serde_json::json;
 
 use super::stores::SurveyedStores;
 use crate::admin::common::AdminArgs;
-use crate::admin::id::store_id;
 use crate::exit::{CliFailure, CliResult};
+use crate::id::store_id;
 use crate::output::{self, Table};
 
 #[derive(Clone, Debug, clap::Args)]

@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::StreamExt as _;
+use quorate_backup::stall::MARGIN;
 use quorate_client::PlacementClient;
 use quorate_consensus::consistency::{CheckHistory, ConsistencyVerdict, differing_parts, judge};
 use quorate_placement::core::driver::applied::GROUP as PLACEMENT_GROUP;
@@ -16,7 +17,6 @@ use serde_json::{Value, json};
 
 use super::AdminArgs;
 use crate::cluster::find::ConnectArgs;
-use crate::cluster::stall::MARGIN;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Table};
 

@@ -98,7 +98,7 @@ fn lines(response: &ExplainRegionResponse, now: SystemTime) -> String {
 }
 
 /// Converts the response to JSON.
-pub(in crate::admin) fn to_json(response: &ExplainRegionResponse, now: SystemTime) -> Value {
+pub fn to_json(response: &ExplainRegionResponse, now: SystemTime) -> Value {
     let property_rows = properties(response).into_iter();
     let mut document: serde_json::Map<String, Value> =
         property_rows.map(|(name, value)| (name.replace(' ', "_"), json!(value))).collect();

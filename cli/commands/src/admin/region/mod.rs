@@ -1,7 +1,7 @@
 //! `quorate region …`: lists, inspects and changes regions.
 
 mod check;
-pub(super) mod explain;
+pub mod explain;
 mod merge;
 mod replicas;
 
@@ -16,8 +16,8 @@ use quorate_proto::{RegionId, Role, StoreId};
 use serde_json::{Value, json};
 
 use super::common::AdminArgs;
-use super::id::{region_id, store_id};
 use crate::exit::{CliFailure, CliResult};
+use crate::id::{region_id, store_id};
 use crate::kv::parse_bytes;
 use crate::output::{self, Format, Table};
 
@@ -240,7 +240,7 @@ async fn find(
     }
 }
 
-pub(super) fn table(regions: &[RegionInfo]) -> Table {
+pub fn table(regions: &[RegionInfo]) -> Table {
     let mut table = Table::new(&["region", "start", "end", "epoch", "leader", "replicas", "note"]);
     for info in regions {
         table.push(row(info));

@@ -11,10 +11,10 @@ pub(super) use watch::watch;
 use quorate_proto::wire::placement::StoreStatus;
 use serde_json::{Value, json};
 
-use super::health::used_percent;
-use super::report::ClusterReport;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::CliResult;
+use crate::health::report::ClusterReport;
+use crate::health::used_percent;
 use crate::output::{self, Table};
 
 /// Lists the stores.

@@ -7,11 +7,11 @@ use quorate_proto::wire::placement::{
 };
 use serde_json::json;
 
-use super::super::id::store_id;
-use super::super::report::ClusterReport;
 use super::watch::watch;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
+use crate::health::report::ClusterReport;
+use crate::id::store_id;
 use crate::output::{self, Format};
 
 /// Decommissions a store.

@@ -9,7 +9,7 @@ use quorate_client::{Error, PlacementClient, RegionInfo, Result};
 use quorate_proto::wire::placement::OperatorStatus;
 use quorate_proto::{KeyRange, RegionId, StoreId};
 
-use crate::admin::report::ClusterReport;
+use crate::health::report::ClusterReport;
 
 /// Number of busiest regions that are sampled on every refresh.
 const BUSIEST: usize = 32;

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use unicode_width::UnicodeWidthStr as _;
 
 use super::sample::{TopOrder, TopRegion, TopSample};
-use crate::admin::health::{self, Level};
 use crate::admin::operator;
+use crate::health::{self, Level};
 use crate::output::{self, Format, Table};
 
 /// Width of the load bar at 100 %.

@@ -153,7 +153,9 @@ impl Subprocess {
         // SAFETY: prctl is allowed between fork and exec, and nothing is allocated.
         unsafe {
             std::os::unix::process::CommandExt::pre_exec(&mut command, || {
-                libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
+                use rustix::process::{Signal, set_parent_process_death_signal};
+                // If this fails, the child can only outlive a killed demo.
+                let _ = set_parent_process_death_signal(Some(Signal::KILL));
                 Ok(())
             });
         }

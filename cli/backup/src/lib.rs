@@ -1,0 +1,84 @@
+//! The backup engine: backs up a cluster's data to a directory or an S3 bucket, and restores it.
+//!
+//! The engine is an ordinary client of the cluster; no server accesses the `repository` (that
+//! directory or bucket). A backup is a `manifest` that lists `chunk`s. The modules `manifest` and
+//! `chunk`, the restore `plan`, `retention` and the `protocol` between backups and prunes do no IO.
+//!
+//! For point-in-time restore, a `stream` appends `segment`s to a `change_log`, and a restore
+//! `replay`s them over a backup. The `timeline` decides, without IO, which segments are needed.
+//!
+//! Invariants: a manifest lists only durable chunks. A chunk is verified in full before any of its
+//! records is used. Progress is recorded after the work, and all work is idempotent.
+//!
+//! The entry points are [`create`], [`stream`], [`restore`], [`inspect`] and [`prune`]. They write
+//! nothing to the terminal: results are returned, and notes and progress go to an
+//! [`observer::Observer`]. Their futures are compiled in the crate that polls them, so only
+//! `quorate-commands` does (ADR 88). The public items are not a stable API.
+
+pub mod bucket;
+mod capture;
+pub mod change_log;
+mod chunk;
+pub mod clock;
+pub mod create;
+mod encryption;
+pub mod error;
+mod http;
+pub mod inspect;
+mod keyspaces;
+mod manifest;
+mod marker;
+pub mod observer;
+mod plan;
+pub mod protocol;
+pub mod prune;
+mod replay;
+pub mod repository;
+pub mod restore;
+pub mod restore_point;
+pub mod retention;
+mod segment;
+pub mod stall;
+pub mod stream;
+pub mod stream_metrics;
+#[cfg(test)]
+mod tests;
+mod throttle;
+pub mod timeline;
+
+use std::time::Duration;
+
+use quorate_client::Client;
+use quorate_proto::limits::{KNOWN_VERSION, ROLES_AND_RESTORE_SINCE};
+use tokio::task::JoinHandle;
+
+use crate::error::{BackupError, BackupResult};
+
+/// Minimum interval between saves of the progress from which an interrupted command resumes.
+const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
+/// Maximum number of concurrent chunk transfers.
+const MAX_TRANSFERS: usize = 4;
+
+/// Fails if the cluster version is below `needed`. Returns a lower bound of the version.
+pub async fn require_version(client: &Client, needed: u32) -> BackupResult<u32> {
+    let version = match client.placement().status().await {
+        Ok(status) => status.cluster_version,
+        // Reading the status requires the `monitor` role. A permission error shows that the cluster
+        // enforces roles, so its version is at least `ROLES_AND_RESTORE_SINCE`.
+        Err(error) if error.is_permission_denied() && needed <= ROLES_AND_RESTORE_SINCE => {
+            ROLES_AND_RESTORE_SINCE
+        }
+        Err(error) => return Err(error.into()),
+    };
+    match version {
+        version if version >= needed => Ok(version),
+        version => Err(BackupError::new(format!(
+            "this command needs cluster version {needed}, not {version}: upgrade every process, \
+             then `quorate settings set cluster_version={KNOWN_VERSION}`"
+        ))),
+    }
+}
+
+async fn join_task<T>(task: JoinHandle<T>) -> BackupResult<T> {
+    task.await.map_err(|error| BackupError::new(error.to_string()))
+}

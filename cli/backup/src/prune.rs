@@ -1,0 +1,161 @@
+//! Deletes backups, which needs no cluster: the manifests first, and then all change log segments
+//! and chunks (data files shared between backups) that no remaining backup needs.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, UNIX_EPOCH};
+
+use quorate_proto::{Tso, access::BACKUP_HOLD};
+
+use crate::change_log::{self, ChangeLogs};
+use crate::error::{BackupError, BackupResult};
+use crate::protocol::{self, GarbageCollectionResult, Inventory, StoredBackup};
+use crate::repository::Repository;
+use crate::retention::Retention;
+use crate::timeline::{LogTrim, Timeline};
+
+/// The backups that are selected for deletion. Only [`Deletion::run`] changes the repository.
+pub struct Deletion<'a> {
+    repository: &'a Repository,
+    /// The manifests of the selected backups.
+    manifests: Vec<StoredBackup>,
+    keep_log: Option<Duration>,
+    /// The names of the selected backups.
+    pub selected: BTreeSet<String>,
+    /// The names of the complete backups that remain.
+    pub kept: BTreeSet<String>,
+}
+
+/// The files that a [`Deletion`] removes besides the manifests.
+pub struct FreedFiles {
+    /// The number of chunks.
+    pub chunks: usize,
+    /// The size of those chunks.
+    pub bytes: u64,
+    /// The number of log segments.
+    pub segments: usize,
+    /// The unreadable and unfinished backups, which keep unused chunks from being deleted.
+    pub blockers: Vec<StoredBackup>,
+}
+
+impl FreedFiles {
+    fn new(garbage: GarbageCollectionResult, trims: &[(u64, LogTrim)]) -> Self {
+        Self {
+            chunks: garbage.chunks.len(),
+            bytes: garbage.chunks.iter().map(|(_, size)| size).sum(),
+            segments: trims.iter().map(|(_, trim)| trim.segments.len()).sum(),
+            blockers: garbage.blockers,
+        }
+    }
+}
+
+impl<'a> Deletion<'a> {
+    /// Selects backups by name. Fails if a name is unknown.
+    pub async fn of_names(repository: &'a Repository, selected: &[String]) -> BackupResult<Self> {
+        let backups = Inventory::read(repository, &[]).await?.backups;
+        let known = names(&backups);
+        if let Some(name) = selected.iter().find(|name| !known.contains(*name)) {
+            return Err(BackupError::new(format!(
+                "no backup is called {name:?}, so nothing was deleted: `quorate backup list` shows the \
+             names, and `quorate backup prune` finishes an interrupted deletion"
+            )));
+        }
+        Ok(Self::new(repository, backups, selected.iter().cloned().collect(), None))
+    }
+
+    /// Selects the backups that neither `retention` nor the change log needs. With `keep_log`, only
+    /// that much of the log stays restorable. Fails if a manifest is unreadable.
+    pub async fn of_expired(
+        repository: &'a Repository,
+        retention: &Retention,
+        keep_log: Option<Duration>,
+    ) -> BackupResult<Self> {
+        let backups = Inventory::read(repository, &[]).await?.backups;
+        for StoredBackup { name, summary, .. } in &backups {
+            if let Err(error) = summary {
+                let advice = unreadable_advice(name, error);
+                return Err(BackupError::new(format!("nothing was deleted: {advice}")));
+            }
+        }
+        let id = |backup: &StoredBackup| {
+            let summary = backup.summary.as_ref().ok().filter(|_| backup.is_published())?;
+            Some((summary.cluster_id, summary.snapshot_ts.physical_ms))
+        };
+        let expired = retention.expired(&backups.iter().filter_map(id).collect(), now_ms());
+        let mut expired =
+            names(backups.iter().filter(|it| id(it).is_some_and(|id| expired.contains(&id))));
+        let logs = ChangeLogs::read(repository, &[]).await?;
+        // Point-in-time restore replays the change log on top of a full backup, so keep the backups
+        // that it needs even if they have expired.
+        let mut bases = Vec::from_iter(logs.timelines.values().flat_map(Timeline::newest_bases));
+        if let Some(keep) = keep_log {
+            let now = Tso::of_ms(now_ms());
+            bases.extend(logs.timelines.values().flat_map(|it| it.bases_within(keep, now)));
+        }
+        for base in bases {
+            if expired.remove(&base.name) {
+                repository.note(&format!("keeping backup {}: the change log needs it", base.name));
+            }
+        }
+        Ok(Self::new(repository, backups, expired, keep_log))
+    }
+
+    fn new(
+        repository: &'a Repository,
+        backups: Vec<StoredBackup>,
+        selected: BTreeSet<String>,
+        keep_log: Option<Duration>,
+    ) -> Self {
+        let (manifests, kept): (Vec<_>, Vec<_>) =
+            backups.into_iter().partition(|backup| selected.contains(&backup.name));
+        let kept = names(kept.iter().filter(|backup| backup.is_published()));
+        Self { repository, manifests, keep_log, selected, kept }
+    }
+
+    /// Returns what [`Self::run`] would free.
+    pub async fn preview(&self) -> BackupResult<FreedFiles> {
+        let rest = Inventory::read(self.repository, &self.manifests).await?;
+        let (chunks, blockers) = (rest.garbage(self.repository).await?, rest.blockers());
+        Ok(FreedFiles::new(GarbageCollectionResult { chunks, blockers }, &self.trims().await?))
+    }
+
+    /// Deletes the selected backups, and the files that no other backup needs.
+    pub async fn run(&self) -> BackupResult<FreedFiles> {
+        protocol::delete_backups(self.repository, &self.manifests).await?;
+        self.clean_up().await.map_err(|failure| match self.manifests.is_empty() {
+            true => failure,
+            false => failure.after("the backups are deleted"),
+        })
+    }
+
+    async fn clean_up(&self) -> BackupResult<FreedFiles> {
+        let trims = self.trims().await?;
+        change_log::delete_segments(self.repository, &trims).await?;
+        self.repository.remove_partial_chunks(BACKUP_HOLD).await?;
+        let collected = protocol::collect_garbage(self.repository, rand::random).await;
+        let hint = "after fixing that, `quorate backup prune` deletes the remaining chunks";
+        let collected =
+            collected.map_err(|it| BackupError::new(format!("{}; {hint}", it.message)))?;
+        Ok(FreedFiles::new(collected, &trims))
+    }
+
+    async fn trims(&self) -> BackupResult<Vec<(u64, LogTrim)>> {
+        let logs = ChangeLogs::read(self.repository, &self.manifests).await?;
+        Ok(logs.plan_trims(self.keep_log, Tso::of_ms(now_ms())))
+    }
+}
+
+fn now_ms() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+}
+
+fn names<'a>(backups: impl IntoIterator<Item = &'a StoredBackup>) -> BTreeSet<String> {
+    backups.into_iter().map(|backup| backup.name.clone()).collect()
+}
+
+/// Explains what to do about the backup `name`, whose manifest is unreadable.
+pub fn unreadable_advice(name: &str, error: &BackupError) -> String {
+    format!(
+        "{}; replace it from a copy, or remove {name} with `quorate backup delete`",
+        error.message
+    )
+}

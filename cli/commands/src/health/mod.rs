@@ -1,0 +1,452 @@
+//! Evaluates cluster health: the one-line summary and its exit code.
+//!
+//! [`report`] fetches the data, and `stop` decides from it whether a process may stop.
+
+pub mod report;
+pub(crate) mod stop;
+mod survival;
+
+use std::fmt;
+
+use quorate_placement::core::health::clocks::{CLOCK_WRONG, TIME_AHEAD};
+use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
+use quorate_placement::core::health::holes::KEYS_WITHOUT_REGION;
+use quorate_placement::core::health::links::largest_connected;
+use quorate_placement::core::health::slow_stores::STORE_SLOW;
+use quorate_placement::core::leader::availability::{SILENT, STORE_SILENT, quorum_advice};
+use quorate_proto::StoreId;
+use quorate_proto::store_state;
+use quorate_proto::wire::metapb;
+use quorate_proto::wire::placement::{MemberStatus, StoreStatus};
+
+use self::report::ClusterReport;
+use crate::exit::Code;
+use crate::output;
+
+/// Overall health of the cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Level {
+    /// No problem is known.
+    Healthy,
+    /// All regions are available, but there is a problem, such as a failed store or a full disk.
+    Degraded,
+    /// Not all stores have reported to the new placement leader yet. No key is known to be
+    /// unavailable, but health cannot be confirmed either. Retry in a second.
+    Unknown,
+    /// Some keys are not served.
+    Unavailable,
+}
+
+impl Level {
+    /// Returns the exit code for this level.
+    pub(crate) fn code(self) -> Code {
+        match self {
+            Self::Healthy => Code::Done,
+            Self::Degraded | Self::Unknown => Code::Degraded,
+            Self::Unavailable => Code::Unavailable,
+        }
+    }
+}
+
+impl fmt::Display for Level {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Healthy => "HEALTHY",
+            Self::Degraded => "DEGRADED",
+            Self::Unknown => "UNKNOWN",
+            Self::Unavailable => "UNAVAILABLE",
+        })
+    }
+}
+
+/// The health level and the statistics that it is based on. Displayed as one line.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Health {
+    /// Overall health.
+    pub(crate) level: Level,
+    /// Descriptions of the problems, most severe first.
+    pub(crate) problems: Vec<String>,
+    /// Number of stores that can fail while every region keeps a majority of live, caught-up
+    /// voters.
+    pub(crate) tolerated_store_failures: u64,
+    /// Number of placement members that can fail while placement keeps its quorum.
+    pub(crate) tolerated_member_failures: u64,
+    /// Number of nodes that can fail, each with its store and its member. `None` without nodes.
+    pub(crate) tolerated_node_failures: Option<u64>,
+    /// The steps that would let a cluster of nodes survive more failures.
+    pub(crate) advice: Vec<String>,
+    /// Number of `problems` that may last indefinitely and put no data at risk: unsatisfiable
+    /// placement rules and slow stores.
+    tolerable_problems: usize,
+    /// Number of regions, including the sentinel region (the empty last region).
+    pub(crate) regions: u64,
+    /// Number of regions with fewer live replicas than their target.
+    pub(crate) under_replicated: u64,
+    /// Operators in flight.
+    pub(crate) running_operators: u32,
+    /// Share of the fullest store's disk that is used, in percent.
+    pub(crate) fullest_percent: Option<u64>,
+    /// Operations per second, summed over all stores.
+    pub(crate) operations_per_second: u64,
+}
+
+impl Health {
+    /// Returns whether there is no problem.
+    pub(crate) fn is_healthy(&self) -> bool {
+        self.level == Level::Healthy
+    }
+
+    /// Returns whether no problem remains that waiting could fix. An unsatisfiable rule or a slow
+    /// disk needs manual action.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.problems.len() == self.tolerable_problems
+    }
+}
+
+impl fmt::Display for Health {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.level)?;
+        for problem in &self.problems {
+            write!(f, " · {problem}")?;
+        }
+        let unit = if self.tolerated_node_failures.is_some() { "node" } else { "store" };
+        match self.tolerated_node_failures.unwrap_or(self.tolerated_store_failures) {
+            0 => write!(f, " · survives no {unit} failure")?,
+            1 => write!(f, " · survives 1 {unit} failure")?,
+            n => write!(f, " · survives {n} {unit} failures")?,
+        }
+        write!(
+            f,
+            " · {} · {} under-replicated · {} moving",
+            output::plural(self.regions, "region"),
+            self.under_replicated,
+            self.running_operators
+        )?;
+        if let Some(percent) = self.fullest_percent {
+            write!(f, " · fullest store {percent} %")?;
+        }
+        write!(f, " · {} op/s", output::count(self.operations_per_second as f64))
+    }
+}
+
+/// Evaluates the cluster's health from placement's report.
+pub fn evaluate(report: &ClusterReport) -> Health {
+    let status = &report.status;
+    let mut severe = Vec::new();
+    let mut unknown = Vec::new();
+    let mut minor = Vec::new();
+    if !status.bootstrapped {
+        severe.push(match status.missing_stores {
+            0 => "not bootstrapped yet".to_owned(),
+            1 => "waiting for 1 more store".to_owned(),
+            n => format!("waiting for {n} more stores"),
+        });
+    }
+    if status.leaderless > 0 {
+        severe.push(format!("{} without a leader", output::plural(status.leaderless, "region")));
+    }
+    let lost = report.lost_majorities();
+    for (count, is_running) in [(lost, false), (status.without_quorum - lost, true)] {
+        if count > 0 {
+            let regions = output::plural(count, "region");
+            severe.push(format!("{regions} without a majority: {}", quorum_advice(is_running)));
+        }
+    }
+    if status.stopped > 0 {
+        let regions = output::plural(status.stopped, "region");
+        severe.push(format!("{regions} blocked by a stalled merge"));
+    }
+    // An older placement release reports neither number, so both are 0.
+    if status.reported_stores < status.reporting_stores {
+        let (reported, total) = (status.reported_stores, status.reporting_stores);
+        unknown.push(format!("only {reported} of {total} stores have reported to the new leader"));
+    }
+    minor.extend(status.stores.iter().filter_map(|store| store_problem(report, store)));
+    let mut tolerable = Vec::new();
+    for condition in &status.conditions {
+        let problems = match condition.kind.as_str() {
+            KEYS_WITHOUT_REGION => &mut severe,
+            RULE_UNSATISFIABLE | STORE_SLOW | CLOCK_WRONG | TIME_AHEAD => &mut tolerable,
+            // Already reported through the store's state.
+            STORE_SILENT if is_shown_as_silent(report, &condition.process) => continue,
+            _ => &mut minor,
+        };
+        problems.push(format!("{} {}", condition.process, condition.text));
+    }
+    if status.under_replicated > 0 && minor.is_empty() && !survival::is_small(report) {
+        minor.push("replicas are missing".to_owned());
+    }
+    let leader = status.members.iter().find(|it| it.leader).map_or("", |it| &it.name);
+    // A broken link is already listed as a condition.
+    for member in status.members.iter().filter(|it| !report.is_link_broken(leader, &it.name)) {
+        if !member.healthy {
+            minor.push(format!("{} is unreachable", member.name));
+        } else if !member.learner && is_lagging(report, member) {
+            minor.push(format!("{} is catching up", member.name));
+        }
+    }
+    let tolerable_problems = tolerable.len();
+    minor.extend(tolerable);
+    let level = match (severe.is_empty(), unknown.is_empty(), minor.is_empty()) {
+        (false, _, _) => Level::Unavailable,
+        (true, false, _) => Level::Unknown,
+        (true, true, false) => Level::Degraded,
+        (true, true, true) => Level::Healthy,
+    };
+    severe.extend(unknown);
+    severe.extend(minor);
+    let voters = status.members.iter().filter(|member| !member.learner);
+    let connected = connected_members(report, None);
+    let stores = match &report.resilience {
+        Some(measured) => measured.tolerated_store_failures.into(),
+        // A placement leader of an older release does not report this: claim fault tolerance
+        // only if healthy.
+        None if level == Level::Healthy => (status.replicas.saturating_sub(1) / 2).into(),
+        None => 0,
+    };
+    let members = connected.saturating_sub(voters.count() / 2 + 1) as u64;
+    let nodes = survival::node_failures(report, stores, members);
+    Health {
+        level,
+        problems: severe,
+        tolerated_store_failures: stores,
+        tolerated_member_failures: members,
+        tolerated_node_failures: nodes,
+        advice: nodes.map(|survived| survival::advice(report, survived)).unwrap_or_default(),
+        tolerable_problems,
+        regions: status.regions,
+        under_replicated: status.under_replicated,
+        running_operators: status.operators,
+        fullest_percent: status.stores.iter().filter_map(used_percent).max(),
+        operations_per_second: status.operations_per_second,
+    }
+}
+
+/// Describes what is wrong with a store according to its state, if anything.
+fn store_problem(report: &ClusterReport, entry: &StoreStatus) -> Option<String> {
+    let (id, silent) = (store_id(entry), entry.silent_ms / 1000);
+    if entry.store.as_ref().is_some_and(|store| store.state() == metapb::StoreState::Offline) {
+        // `Offline` means that another store has registered this store's address. A placement
+        // leader of this release reports that in `status.conditions`, so describe it here only for
+        // an older leader.
+        return report
+            .resilience
+            .is_none()
+            .then(|| format!("another store has the address of {id}"));
+    }
+    if report.is_link_broken(&id.to_string(), "placement") {
+        return None;
+    }
+    match entry.state.as_str() {
+        store_state::UP | store_state::LEAVING | store_state::LEFT => None,
+        SILENT => Some(format!("{id} silent ({silent} s)")),
+        state => Some(format!("{id} {} (silent {silent} s)", state.to_lowercase())),
+    }
+}
+
+fn is_shown_as_silent(report: &ClusterReport, name: &str) -> bool {
+    report.status.stores.iter().any(|it| it.state == SILENT && store_id(it).to_string() == name)
+}
+
+/// Returns the id of a listed store.
+pub(crate) fn store_id(entry: &StoreStatus) -> StoreId {
+    StoreId(entry.store.as_ref().map_or(0, |store| store.id))
+}
+
+/// Returns whether the store is serving requests.
+pub(crate) fn is_serving(store: &StoreStatus) -> bool {
+    matches!(store.state.as_str(), store_state::UP | store_state::LEAVING)
+}
+
+/// Returns whether a placement member is far behind its leader.
+pub(crate) fn is_lagging(report: &ClusterReport, member: &MemberStatus) -> bool {
+    report.resilience.as_ref().is_some_and(|it| it.lagging_member_ids.contains(&member.id))
+}
+
+/// Counts the voters of placement that are live, caught up and connected to each other, without the
+/// member `stopped`.
+pub(crate) fn connected_members(report: &ClusterReport, stopped: Option<u64>) -> usize {
+    let voters = report.status.members.iter().filter(|it| {
+        !it.learner && it.healthy && !is_lagging(report, it) && Some(it.id) != stopped
+    });
+    let names: Vec<&str> = voters.map(|member| member.name.as_str()).collect();
+    largest_connected(&names, &|one, other| report.is_link_broken(one, other))
+}
+
+/// Returns the store's disk usage in percent.
+pub(crate) fn used_percent(store: &StoreStatus) -> Option<u64> {
+    let report = store.last.as_ref().filter(|report| report.capacity_bytes > 0)?;
+    let used = report.capacity_bytes.saturating_sub(report.available_bytes);
+    Some(used.saturating_mul(100) / report.capacity_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::wire::metapb::Store;
+    use quorate_proto::wire::placement::{Condition, StatusResponse, StoreReport};
+    use quorate_wire::placement::ResilienceResponse;
+
+    use super::*;
+
+    /// Evaluates the status as if it came from a placement leader of an older release.
+    fn evaluate(status: &StatusResponse) -> Health {
+        super::evaluate(&ClusterReport::new(status.clone(), None))
+    }
+
+    fn store(id: u64, state: &str) -> StoreStatus {
+        StoreStatus {
+            store: Some(Store { id, ..Store::default() }),
+            state: state.to_owned(),
+            last: Some(StoreReport {
+                capacity_bytes: 100,
+                available_bytes: 50 + id,
+                ..StoreReport::default()
+            }),
+            silent_ms: if state == "Up" { 500 } else { 12_000 },
+            ..StoreStatus::default()
+        }
+    }
+
+    fn status() -> StatusResponse {
+        StatusResponse {
+            bootstrapped: true,
+            members: vec![MemberStatus {
+                name: "placement-1".to_owned(),
+                healthy: true,
+                leader: true,
+                ..MemberStatus::default()
+            }],
+            stores: vec![store(1, "Up"), store(2, "Up"), store(3, "Up")],
+            regions: 24,
+            replicas: 3,
+            operations_per_second: 8_100,
+            ..StatusResponse::default()
+        }
+    }
+
+    #[test]
+    fn healthy_cluster_has_no_findings() {
+        let health = evaluate(&status());
+        assert_eq!(health.level, Level::Healthy);
+        assert_eq!(
+            health.to_string(),
+            "HEALTHY · survives 1 store failure · 24 regions · 0 under-replicated · 0 moving · \
+             fullest store 49 % · 8.1k op/s"
+        );
+    }
+
+    #[test]
+    fn a_down_store_degrades_health_and_fault_tolerance() {
+        let mut status = status();
+        status.stores[1] = store(2, "Down");
+        status.under_replicated = 24;
+        let health = evaluate(&status);
+        assert_eq!(health.level, Level::Degraded);
+        let line = health.to_string();
+        assert!(line.starts_with("DEGRADED · s2 down (silent 12 s) · survives no store failure"));
+        assert!(line.contains("24 under-replicated"), "{line}");
+    }
+
+    #[test]
+    fn a_silent_store_is_detected_even_with_an_older_leader() {
+        let mut status = status();
+        status.stores[1].silent_ms = 3_000;
+        let health = evaluate(&status);
+        assert_eq!((health.level, health.tolerated_store_failures), (Level::Degraded, 0));
+        assert_eq!(health.problems, ["s2 silent (3 s)"]);
+    }
+
+    #[test]
+    fn an_unsatisfiable_rule_degrades_health_but_the_cluster_counts_as_settled() {
+        let mut status = status();
+        let kind = RULE_UNSATISFIABLE.to_owned();
+        status.conditions.push(Condition { kind, ..Condition::default() });
+        let measured = ResilienceResponse { tolerated_store_failures: 2, ..Default::default() };
+        let health = super::evaluate(&ClusterReport::new(status, Some(measured)));
+        assert_eq!((health.level, health.tolerated_store_failures), (Level::Degraded, 2));
+        assert!(health.is_settled());
+    }
+
+    #[test]
+    fn a_slow_store_degrades_but_does_not_block_a_restart() {
+        let mut status = status();
+        let (process, text) = ("s2".to_owned(), "has a slow disk".to_owned());
+        status.conditions.push(Condition { kind: STORE_SLOW.to_owned(), text, process });
+        let health = evaluate(&status);
+        assert!(health.to_string().starts_with("DEGRADED · s2 has a slow disk ·"), "{health}");
+        assert!(health.is_settled());
+    }
+
+    #[test]
+    fn recovery_is_not_recommended_while_a_majority_runs() {
+        for (disconnected_regions, is_recommended) in [(1, true), (2, false)] {
+            let status = StatusResponse { without_quorum: 2, ..status() };
+            let measured = ResilienceResponse { disconnected_regions, ..Default::default() };
+            let health = super::evaluate(&ClusterReport::new(status, Some(measured)));
+            assert_eq!(health.level, Level::Unavailable);
+            assert_eq!(health.to_string().contains("recover"), is_recommended, "{health}");
+        }
+    }
+
+    #[test]
+    fn a_region_without_a_leader_is_unavailable() {
+        let mut status = status();
+        status.leaderless = 2;
+        status.members[0].healthy = false;
+        let health = evaluate(&status);
+        assert_eq!(health.level.code(), Code::Unavailable);
+        assert_eq!(health.problems, ["2 regions without a leader", "placement-1 is unreachable"]);
+    }
+
+    #[test]
+    fn a_region_blocked_by_a_stalled_merge_is_unavailable() {
+        let mut status = status();
+        status.stopped = 1;
+        let health = evaluate(&status);
+        assert_eq!(health.level, Level::Unavailable);
+        assert_eq!(health.problems, ["1 region blocked by a stalled merge"]);
+    }
+
+    #[test]
+    fn keys_without_a_region_are_unavailable() {
+        let condition = |process: &str, kind: &str, text: &str| Condition {
+            kind: kind.to_owned(),
+            text: text.to_owned(),
+            process: process.to_owned(),
+        };
+        let mut status = status();
+        status.conditions.push(condition("s1", "disk-full", "has a full disk"));
+        assert_eq!(evaluate(&status).level, Level::Degraded);
+        status.conditions.push(condition("placement", KEYS_WITHOUT_REGION, "knows no region"));
+        let health = evaluate(&status);
+        assert_eq!(health.level, Level::Unavailable);
+        assert_eq!(health.problems, ["placement knows no region", "s1 has a full disk"]);
+    }
+
+    #[test]
+    fn health_is_unknown_until_all_stores_report_to_a_new_leader() {
+        let mut status = status();
+        (status.reported_stores, status.reporting_stores, status.unreported) = (1, 3, 20);
+        let health = evaluate(&status);
+        assert_eq!((health.level, health.level.code()), (Level::Unknown, Code::Degraded));
+        let line = health.to_string();
+        let reported = "UNKNOWN · only 1 of 3 stores have reported to the new leader · survives no";
+        assert!(line.starts_with(reported), "{line}");
+        // Known problems are listed too, and a more severe level takes precedence.
+        status.stores[1] = store(2, "Suspect");
+        assert_eq!(evaluate(&status).level, Level::Unknown);
+        assert_eq!(evaluate(&status).problems.len(), 2);
+        status.leaderless = 4;
+        assert_eq!(evaluate(&status).level, Level::Unavailable);
+        (status.reported_stores, status.leaderless, status.unreported) = (3, 0, 0);
+        assert_eq!(evaluate(&status).level, Level::Degraded);
+    }
+
+    #[test]
+    fn a_fresh_cluster_reports_what_it_waits_for() {
+        let status = StatusResponse { missing_stores: 2, ..StatusResponse::default() };
+        let health = evaluate(&status);
+        assert_eq!(health.level, Level::Unavailable);
+        assert!(health.to_string().contains("waiting for 2 more stores"));
+    }
+}

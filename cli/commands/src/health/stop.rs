@@ -1,0 +1,302 @@
+//! Decides whether a node, a store or a placement member can stop without an outage.
+//!
+//! A process may stop if every Raft group in which it votes keeps a majority of live, caught-up
+//! voters without it, all connected to each other. The check takes no lock, so check and stop only
+//! one process at a time. A node is one process, so naming its store or its member checks both.
+
+use std::fmt;
+use std::time::{Duration, Instant};
+
+use quorate_client::{Error, PlacementClient};
+use quorate_placement::core::cluster::nodes::Seat;
+use quorate_placement::core::health::holes::KEYS_WITHOUT_REGION;
+use quorate_placement::core::health::links;
+use quorate_proto::store_state;
+use quorate_proto::wire::placement::{MemberStatus, NeededStore, StoreStatus};
+use quorate_proto::{RegionId, StoreId};
+
+use super::report::ClusterReport;
+use crate::exit::{CliFailure, CliResult};
+use crate::health;
+use crate::id::{self, MemberId};
+
+/// Interval for polling placement.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// A store that has not reported for this long counts as silent; the check does not wait for it.
+const MAX_SILENCE_MS: u64 = 5_000;
+
+/// The time that the other stores get to report, even with a shorter timeout: two intervals.
+pub(crate) const MIN_REPORT_WAIT: Duration = Duration::from_secs(2);
+
+/// Whether a process is safe to stop, with the reason.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum StopSafety {
+    /// Every group keeps its majority.
+    Safe(String),
+    /// The process is the only voter of a group, so waiting does not help. All other groups keep
+    /// their majority.
+    OnlyVoter(String),
+    /// A group would lose its majority, or that cannot be ruled out.
+    Unsafe(String),
+}
+
+impl fmt::Display for StopSafety {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Self::Safe(reason) | Self::OnlyVoter(reason) | Self::Unsafe(reason)) = self;
+        f.write_str(reason)
+    }
+}
+
+/// Decides whether the named process may stop. Stopping a store is reported as safe only after
+/// every other live store has sent a new heartbeat, so that a store that has just hung does not
+/// count as live.
+///
+/// # Errors
+/// No process has that name, or placement does not respond.
+pub(crate) async fn check_stop(placement: &PlacementClient, name: &str) -> CliResult<StopSafety> {
+    let started_at = Instant::now();
+    let deadline = placement.deadline().max(started_at + MIN_REPORT_WAIT);
+    loop {
+        let is_last_poll = Instant::now() >= deadline;
+        let waited_ms = started_at.elapsed().as_millis() as u64;
+        let report = ClusterReport::fetch(placement).await?;
+        let member = report.status.members.iter().find(|it| names_member(name, it));
+        let node = report.find_node(name).or_else(|| {
+            report.nodes().iter().find(|node| member.is_some_and(|it| it.id == node.member_id))
+        });
+        let store = match (node, member) {
+            (Some(node), _) => StoreId(node.store_id),
+            (None, Some(member)) => return Ok(member_safety(&report, member)),
+            (None, None) => find_store(&report, name)?,
+        };
+        let lacks_new_heartbeat = |entry: &StoreStatus| {
+            health::is_serving(entry)
+                && health::store_id(entry) != store
+                && (waited_ms..MAX_SILENCE_MS).contains(&entry.silent_ms)
+        };
+        let safety = process_safety(&report, store);
+        if matches!(safety, StopSafety::Unsafe(_)) {
+            return Ok(safety);
+        }
+        let Some(late) = report.status.stores.iter().find(|it| lacks_new_heartbeat(it)) else {
+            return match report.resilience {
+                Some(_) => Ok(safety),
+                None => check_with_older_leader(placement, store).await,
+            };
+        };
+        if is_last_poll {
+            let late = health::store_id(late);
+            return Ok(StopSafety::Unsafe(format!("{late} has not reported within the timeout")));
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn names_member(name: &str, member: &MemberStatus) -> bool {
+    [&member.name, &member.address].iter().any(|known| *known == name)
+        || id::parse_member(name) == Ok(MemberId::Placement(member.id))
+}
+
+fn find_store(report: &ClusterReport, name: &str) -> CliResult<StoreId> {
+    let mut stores = report.status.stores.iter().filter_map(|entry| entry.store.as_ref());
+    let found = stores.find(|store| {
+        id::store_id(name) == Ok(StoreId(store.id)) || (store.address == name && !name.is_empty())
+    });
+    found.map(|store| StoreId(store.id)).ok_or_else(|| {
+        CliFailure::error(format!(
+            "there is no store or placement member {name:?}: write node/HOST, s2, placement/2 or \
+             HOST:PORT, as `quorate status` shows them"
+        ))
+    })
+}
+
+/// Decides for a store together with the placement member that runs in its process, if any.
+pub(super) fn process_safety(report: &ClusterReport, store: StoreId) -> StopSafety {
+    use StopSafety::{OnlyVoter, Safe, Unsafe};
+    let node = report.nodes().iter().find(|node| node.store_id == store.0);
+    let Some(member) = node.and_then(|node| report.node_member(node)) else {
+        return store_safety(report, store);
+    };
+    if !member.learner && report.count_seats(Seat::Changing) > 0 {
+        return Unsafe("placement is changing its voters".to_owned());
+    }
+    match (store_safety(report, store), member_safety(report, member)) {
+        (Unsafe(reason), _) | (_, Unsafe(reason)) => Unsafe(reason),
+        (OnlyVoter(reason), _) | (_, OnlyVoter(reason)) => OnlyVoter(reason),
+        (Safe(store), Safe(member)) => Safe(format!("{store}; {member}")),
+    }
+}
+
+fn member_safety(report: &ClusterReport, member: &MemberStatus) -> StopSafety {
+    let name = &member.name;
+    if member.learner {
+        return StopSafety::Safe(format!("{name} does not vote"));
+    }
+    let voters = report.status.members.iter().filter(|it| !it.learner);
+    let count = voters.clone().count();
+    if count == 1 {
+        return StopSafety::OnlyVoter(format!("{name} is the only voter of placement"));
+    }
+    let remaining = health::connected_members(report, Some(member.id));
+    let mut causes = String::new();
+    for other in voters.filter(|other| other.id != member.id) {
+        if !other.healthy {
+            causes += &format!("; {} is unreachable", other.name);
+        } else if health::is_lagging(report, other) {
+            causes += &format!("; {} is catching up", other.name);
+        }
+    }
+    if let Some(broken) = links::condition(report.broken_links()) {
+        causes += &format!("; {} {}", broken.process, broken.text);
+    }
+    for store in report.status.stores.iter().map(|entry| health::store_id(entry).to_string()) {
+        let members = report.status.members.iter().filter(|it| it.healthy);
+        let reached = members.filter(|it| !report.is_link_broken(&store, &it.name));
+        if remaining > count / 2 && reached.map(|it| it.id).eq([member.id]) {
+            return StopSafety::Unsafe(format!("{store} reaches only {name}{causes}"));
+        }
+    }
+    let reason = format!(
+        "without {name}, placement has {remaining} of {count} voters live, caught up and connected"
+    );
+    match remaining > count / 2 {
+        true => StopSafety::Safe(reason),
+        false => StopSafety::Unsafe(format!("{reason}, which is not a majority{causes}")),
+    }
+}
+
+fn store_safety(report: &ClusterReport, store: StoreId) -> StopSafety {
+    let health = health::evaluate(report);
+    let causes: String = health.problems.iter().map(|problem| format!("; {problem}")).collect();
+    let is_known = match report.resilience {
+        Some(_) => {
+            report.status.bootstrapped
+                && report.status.conditions.iter().all(|it| it.kind != KEYS_WITHOUT_REGION)
+        }
+        None => health.is_healthy(),
+    };
+    if !is_known {
+        return StopSafety::Unsafe(format!("some regions may need {store}{causes}"));
+    }
+    let mut needed = report.resilience.iter().flat_map(|it| &it.needed_stores);
+    region_safety(store, needed.find(|it| it.store_id == store.0), &causes)
+}
+
+/// Decides from `needed`, which names a region that has no majority without `store`, if any.
+fn region_safety(store: StoreId, needed: Option<&NeededStore>, causes: &str) -> StopSafety {
+    match needed {
+        None => StopSafety::Safe(format!(
+            "without {store}, each of its regions keeps a majority of live, caught-up voters"
+        )),
+        Some(NeededStore { region_id, voters: 1, .. }) => {
+            StopSafety::OnlyVoter(format!("{store} has the only voter of {}", RegionId(*region_id)))
+        }
+        Some(NeededStore { region_id, voters, remaining_voters, .. }) => {
+            StopSafety::Unsafe(format!(
+                "without {store}, {} has {remaining_voters} of {voters} voters live, caught up and \
+                 connected, which is not a majority{causes}",
+                RegionId(*region_id)
+            ))
+        }
+    }
+}
+
+/// Checks a healthy cluster region by region. Used during an upgrade, if the placement leader is
+/// too old to report fault tolerance.
+async fn check_with_older_leader(
+    placement: &PlacementClient,
+    store: StoreId,
+) -> CliResult<StopSafety> {
+    let mut only_voter = None;
+    for info in placement.scan_regions("", "", 0).await? {
+        let id = info.region.id;
+        if info.region.peer_on(store).is_none() {
+            continue;
+        }
+        let explained = match placement.explain_region(id).await {
+            Ok(explained) => explained,
+            // The region has been merged since the scan.
+            Err(Error::Refused { .. }) => continue,
+            Err(error) => return Err(error.into()),
+        };
+        let mut behind = explained.replicas.iter().filter(|replica| {
+            replica.pending
+                || replica.silent_ms >= MAX_SILENCE_MS
+                || replica.store_state == store_state::DOWN
+        });
+        if let Some(peer) = behind.find_map(|it| it.peer.filter(|peer| peer.store_id != store.0)) {
+            return Ok(StopSafety::Unsafe(format!("{id} has not caught up on s{}", peer.store_id)));
+        }
+        if explained.target_voters == 1 {
+            only_voter = Some(NeededStore { region_id: id.0, voters: 1, ..NeededStore::default() });
+        }
+    }
+    Ok(region_safety(store, only_voter.as_ref(), ""))
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::wire::metapb::Store;
+    use quorate_proto::wire::placement::StatusResponse;
+    use quorate_wire::placement::ResilienceResponse;
+
+    use super::*;
+
+    fn safety(members: &[(bool, bool)], lagging: &[u64]) -> StopSafety {
+        safety_with_links(members, lagging, &[])
+    }
+
+    fn safety_with_links(
+        members: &[(bool, bool)],
+        lagging: &[u64],
+        broken: &[(&str, &str)],
+    ) -> StopSafety {
+        let member = |(id, &(healthy, learner)): (u64, &(bool, bool))| MemberStatus {
+            id,
+            name: format!("p{id}"),
+            healthy,
+            learner,
+            ..MemberStatus::default()
+        };
+        let members = (1..).zip(members).map(member).collect();
+        let store = Some(Store { id: 1, ..Store::default() });
+        let stores = vec![StoreStatus { store, ..StoreStatus::default() }];
+        let broken_links = broken.iter().map(|(from, to)| links::one_way(from, to)).collect();
+        let resilience = ResilienceResponse {
+            lagging_member_ids: lagging.to_vec(),
+            broken_links,
+            ..Default::default()
+        };
+        let report = ClusterReport::new(
+            StatusResponse { members, stores, ..Default::default() },
+            Some(resilience),
+        );
+        member_safety(&report, &report.status.members[0])
+    }
+
+    #[test]
+    fn a_member_may_not_stop_if_it_bridges_a_broken_link() {
+        let refusal =
+            |broken: &[(&str, &str)]| match safety_with_links(&[(true, false); 3], &[], broken) {
+                StopSafety::Unsafe(reason) | StopSafety::OnlyVoter(reason) => reason,
+                StopSafety::Safe(_) => String::new(),
+            };
+        assert!(refusal(&[("p3", "p2")]).ends_with("; network link p3 → p2 is broken"));
+        assert!(refusal(&[("s1", "p2"), ("s1", "p3")]).starts_with("s1 reaches only p1"));
+        assert_eq!(refusal(&[("p1", "p2"), ("s1", "p2")]), "");
+    }
+
+    #[test]
+    fn a_member_may_stop_if_a_majority_of_caught_up_voters_remains() {
+        let (up, stopped, learner) = ((true, false), (false, false), (true, true));
+        assert!(matches!(safety(&[up, up, up], &[]), StopSafety::Safe(_)));
+        assert!(matches!(safety(&[stopped, up, up], &[]), StopSafety::Safe(_)));
+        assert!(matches!(safety(&[up, up, up, up, stopped], &[]), StopSafety::Safe(_)));
+        assert!(matches!(safety(&[learner, up], &[]), StopSafety::Safe(_)));
+        assert!(matches!(safety(&[up, learner], &[]), StopSafety::OnlyVoter(_)));
+        assert!(matches!(safety(&[up, up, stopped, learner], &[]), StopSafety::Unsafe(_)));
+        let reason = "without p1, placement has 1 of 3 voters live, caught up and connected, \
+                      which is not a majority; p3 is catching up";
+        assert_eq!(safety(&[up, up, up], &[3]), StopSafety::Unsafe(reason.to_owned()));
+    }
+}

@@ -1,0 +1,247 @@
+//! The console's JSON API. Keys in requests and responses use the text syntax of [`key`].
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use axum::extract::{ConnectInfo, Path, Query, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::get;
+use axum::{Json, Router};
+use bytes::Bytes;
+use quorate_client::{Error, RegionInfo};
+use quorate_commands::admin::{events, region};
+use quorate_commands::id;
+use quorate_commands::output;
+use quorate_placement::core::cluster::heat::{COLUMNS, HeatPeriod, TrafficMetric};
+use quorate_proto::access::AccessRole;
+use quorate_proto::wire::placement::list_regions_request::Order;
+use quorate_proto::wire::placement::{EventsRequest, ListRegionsRequest, ListedRegion};
+use quorate_proto::{KeyRange, Region, RegionId, StoreId, key, limits};
+use quorate_server::listen::Caller;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::locks::{SCAN_TIMEOUT, ScannedLocks};
+use super::slow_requests;
+use super::source::ConsoleSource;
+
+/// Time for which the overview is cached and shared by all browsers.
+const OVERVIEW_TTL: Duration = Duration::from_millis(250);
+/// Regions per page.
+const PAGE_SIZE: u32 = 50;
+
+type Source = State<Arc<ConsoleSource>>;
+/// Errors are returned as plain text.
+type ApiResult<T = Json<Value>> = Result<T, (StatusCode, String)>;
+
+pub(super) fn routes(source: Arc<ConsoleSource>) -> Router {
+    Router::new()
+        .route("/overview", get(overview))
+        .route("/events", get(events_after))
+        .route("/charts", get(charts))
+        .route("/locks", get(locks))
+        .route("/slow", get(slow))
+        .route("/heat", get(heat))
+        .route("/regions", get(regions))
+        .route("/regions/{region}", get(explanation))
+        .with_state(source)
+}
+
+async fn overview(State(source): Source) -> Json<Value> {
+    Json(source.overview(OVERVIEW_TTL).await)
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct EventsQuery {
+    after: u64,
+}
+
+async fn events_after(State(source): Source, Query(query): Query<EventsQuery>) -> ApiResult {
+    let request = EventsRequest { after: query.after, ..EventsRequest::default() };
+    let retained_events =
+        events::fetch_retained(source.client().await.map_err(http_error)?, request).await;
+    let retained_events =
+        retained_events.map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.message))?;
+    Ok(Json(retained_events.iter().map(events::to_json).collect()))
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct HeatQuery {
+    period: HeatPeriod,
+    metric: TrafficMetric,
+}
+
+async fn heat(State(source): Source, Query(query): Query<HeatQuery>) -> ApiResult<Response> {
+    json_off_thread(move || {
+        let map = source.heat.lock().heat_map(query.period, query.metric);
+        let columns = map.columns.iter().map(|column| {
+            let regions = column.regions.iter().map(|region| region.map_or(0, RegionId::get));
+            json!({
+                "start_ms": column.start_ms,
+                "sampled_ms": column.sampled_ms,
+                "counts": column.counts,
+                "regions": regions.collect::<Value>(),
+            })
+        });
+        json!({
+            "column_ms": query.period.column_ms(),
+            "max_columns": COLUMNS,
+            "usual_peak": map.usual_peak(),
+            "rows": map.rows.iter().map(|row| key::display(row)).collect::<Value>(),
+            "columns": columns.collect::<Value>(),
+        })
+    })
+    .await
+}
+
+/// Builds a large response. That can take milliseconds, so it must not run on the thread that
+/// serves timestamps.
+async fn json_off_thread<T: Serialize>(
+    build: impl FnOnce() -> T + Send + 'static,
+) -> ApiResult<Response> {
+    let response = tokio::task::spawn_blocking(move || Json(build()).into_response());
+    response.await.map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))
+}
+
+#[derive(Deserialize)]
+struct StoreQuery {
+    store: Option<String>,
+}
+
+async fn charts(State(source): Source, Query(query): Query<StoreQuery>) -> ApiResult<Response> {
+    let store = query.store.as_deref().map(id::store_id).transpose().map_err(bad_request)?;
+    json_off_thread(move || source.sampler.charts(store)).await
+}
+
+async fn slow(
+    State(source): Source,
+    ConnectInfo(caller): ConnectInfo<Caller>,
+    Query(query): Query<StoreQuery>,
+) -> ApiResult<Response> {
+    let store = query.store.as_deref().map(id::store_id).transpose().map_err(bad_request)?;
+    json_off_thread(move || {
+        slow_requests::to_json(&source.sampler.slow_requests.lock(), store, &caller.permissions())
+    })
+    .await
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct LocksQuery {
+    prefix: String,
+}
+
+async fn locks(
+    State(source): Source,
+    ConnectInfo(caller): ConnectInfo<Caller>,
+    Query(query): Query<LocksQuery>,
+) -> ApiResult<Response> {
+    let range = KeyRange::with_prefix(&parse_bound(&query.prefix)?[..]);
+    if !range.start.is_empty() {
+        // Otherwise a caller could discover a key that it may not read by trying prefixes.
+        let allowed = caller.permissions().check_range(AccessRole::Read, &range.start, &range.end);
+        allowed.map_err(|denial| (StatusCode::FORBIDDEN, denial.to_string()))?;
+    }
+    let placement = source.client().await.map_err(http_error)?;
+    let scan = async {
+        let _running = source.lock_scan.lock().await;
+        ScannedLocks::scan(placement, range).await
+    };
+    let scanned = tokio::time::timeout(SCAN_TIMEOUT, scan).await;
+    // Roles may have changed during the scan.
+    let permissions = caller.permissions();
+    let reason = match scanned {
+        Ok(Ok(locks)) => return json_off_thread(move || locks.to_json(&permissions)).await,
+        // An error message may contain a key.
+        Ok(Err(error)) if permissions.has(AccessRole::Read) => error.to_string(),
+        Ok(Err(_)) => {
+            "the lock scan failed; the reason is shown to callers who may read all keys".to_owned()
+        }
+        Err(_) => "the lock scan timed out: a region is unavailable, or there are too many \
+                   regions; enter a longer prefix"
+            .to_owned(),
+    };
+    Err((StatusCode::SERVICE_UNAVAILABLE, reason))
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RegionsQuery {
+    /// Selects the region that contains this key, instead of a range.
+    key: Option<String>,
+    from: String,
+    to: String,
+    store: Option<String>,
+    unhealthy: bool,
+    order: Option<String>,
+    offset: u32,
+}
+
+async fn regions(State(source): Source, Query(query): Query<RegionsQuery>) -> ApiResult {
+    let order = Order::from_str_name(&query.order.as_deref().unwrap_or("key").to_uppercase())
+        .ok_or_else(|| {
+            bad_request("unknown order: use key, size, read_keys, written_keys or written_bytes")
+        })?;
+    let store = query.store.as_deref().map(id::store_id).transpose().map_err(bad_request)?;
+    let range = match query.key.as_deref().map(parse_bound).transpose()? {
+        Some(key) => KeyRange::inclusive(key.clone(), &key),
+        None => KeyRange::new(parse_bound(&query.from)?, parse_bound(&query.to)?),
+    };
+    let request = ListRegionsRequest {
+        start_key: range.start,
+        end_key: range.end,
+        store_id: store.map_or(0, StoreId::get),
+        unhealthy: query.unhealthy,
+        order: order.into(),
+        offset: query.offset,
+        limit: PAGE_SIZE,
+    };
+    let client = source.client().await.map_err(http_error)?;
+    let page = client.list_regions(request).await.map_err(http_error)?;
+    let rows: Value = page.regions.into_iter().filter_map(|it| row(it, page.window_ms)).collect();
+    Ok(Json(json!({ "total": page.total, "page": PAGE_SIZE, "regions": rows })))
+}
+
+/// Builds a row of `quorate region list`, extended with the region's state, size and traffic.
+fn row(listed: ListedRegion, window_ms: u64) -> Option<Value> {
+    let region = Region::try_from(listed.region?).ok()?;
+    let leader = listed.leader.and_then(|leader| region.peer_on(StoreId(leader.store_id)).copied());
+    let mut row = region::table(&[RegionInfo { region, leader }]).to_json()[0].take();
+    let traffic = listed.traffic.unwrap_or_default();
+    let rate = |count: u64| json!(count as f64 * 1e3 / window_ms.max(1) as f64);
+    row["state"] = json!(listed.state);
+    row["size"] = json!(output::bytes(listed.approximate_bytes));
+    row["read_keys"] = rate(traffic.read_keys);
+    row["written_keys"] = rate(traffic.written_keys);
+    row["written_bytes"] = rate(traffic.written_bytes);
+    Some(row)
+}
+
+async fn explanation(State(source): Source, Path(name): Path<String>) -> ApiResult {
+    let id = id::region_id(&name).map_err(bad_request)?;
+    let response =
+        source.client().await.map_err(http_error)?.explain_region(id).await.map_err(http_error)?;
+    Ok(Json(region::explain::to_json(&response, SystemTime::now())))
+}
+
+fn parse_bound(text: &str) -> ApiResult<Bytes> {
+    let key = key::parse(text).map_err(bad_request)?;
+    limits::check_bound(&key).map_err(bad_request)?;
+    Ok(key.into())
+}
+
+fn bad_request(why: impl ToString) -> (StatusCode, String) {
+    (StatusCode::BAD_REQUEST, why.to_string())
+}
+
+fn http_error(error: Error) -> (StatusCode, String) {
+    match error {
+        Error::InvalidArgument(why) => bad_request(why),
+        // The region does not exist, or the leader's release lacks this RPC.
+        Error::Refused { reason, .. } => (StatusCode::NOT_FOUND, reason),
+        error => (StatusCode::SERVICE_UNAVAILABLE, error.to_string()),
+    }
+}

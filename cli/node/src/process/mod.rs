@@ -1,0 +1,85 @@
+//! What all server processes share: settings, logging and signals.
+//!
+//! SIGTERM or SIGINT starts a graceful shutdown that transfers leaders and drains requests; a second
+//! one exits immediately. SIGHUP reopens the log file.
+
+pub(crate) mod cpu_features;
+
+use std::io;
+use std::sync::Arc;
+
+use clap::ArgMatches;
+use quorate_commands::exit::{CliFailure, CliResult, exit_process};
+use quorate_commands::logging;
+use quorate_commands::settings::dynamic::RunningSettings;
+use quorate_commands::settings::{Layered, Layers, Setting, Settings};
+use quorate_server::status::supervisor;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tracing::{error, info, warn};
+
+/// The exit code after a second shutdown signal: 128 + SIGINT.
+const FORCED_EXIT_CODE: u8 = 130;
+
+/// Loads this process's settings and starts logging accordingly.
+pub(crate) fn load_settings<S: Settings>(
+    matches: &ArgMatches,
+) -> CliResult<(S, Arc<RunningSettings>)> {
+    let layers = Layers::of_process::<S>(matches)?;
+    let misspelt = layers.misspelt_variables();
+    let Layered { node, log, settings } = layers.clone().apply::<S>()?;
+    let filter = logging::start(&log)?;
+    for (variable, suggestion) in misspelt {
+        warn!(%variable, %suggestion, "ignoring unknown environment variable");
+    }
+    for warning in settings.iter().filter_map(Setting::warning) {
+        warn!("{warning}");
+    }
+    for (key, value) in &layers.overrides {
+        info!(%key, %value, "set by `quorate config set`, which overrides flags, environment and file");
+    }
+    Ok((node, Arc::new(RunningSettings::new(layers, &settings, Some(filter)))))
+}
+
+/// Logs how the process has ended.
+pub(crate) fn exit_result(result: Result<(), String>) -> CliResult {
+    match result {
+        Ok(()) => {
+            info!("shutdown complete");
+            Ok(())
+        }
+        Err(message) => {
+            error!(reason = %message, "stopped because of an error");
+            Err(CliFailure::error(message))
+        }
+    }
+}
+
+/// Resolves at the first shutdown signal. A second one exits the process immediately.
+pub(crate) async fn shutdown_signal() {
+    let listen = || {
+        let terminate = signal(SignalKind::terminate())?;
+        let interrupt = signal(SignalKind::interrupt())?;
+        io::Result::Ok((terminate, interrupt))
+    };
+    let (mut terminate, mut interrupt) = match listen() {
+        Ok(signals) => signals,
+        Err(error) => {
+            error!(%error, "cannot install signal handlers; shutting down");
+            return;
+        }
+    };
+    let name = next_signal(&mut terminate, &mut interrupt).await;
+    supervisor::notify_stopping();
+    info!(signal = name, "shutting down gracefully; a second signal exits immediately");
+    tokio::spawn(async move {
+        next_signal(&mut terminate, &mut interrupt).await;
+        exit_process(FORCED_EXIT_CODE.into());
+    });
+}
+
+async fn next_signal(terminate: &mut Signal, interrupt: &mut Signal) -> &'static str {
+    tokio::select! {
+        _ = terminate.recv() => "SIGTERM",
+        _ = interrupt.recv() => "SIGINT",
+    }
+}

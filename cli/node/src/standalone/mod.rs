@@ -1,0 +1,56 @@
+//! `quorate placement`, `store` and `etcd serve`: a process with a single server.
+
+mod joined;
+
+use clap::ArgMatches;
+use quorate_commands::dispatch::block_on;
+use quorate_commands::etcd;
+use quorate_commands::exit::CliResult;
+use quorate_commands::settings::EtcdConfig;
+use quorate_placement::PlacementConfig;
+use quorate_store::StoreConfig;
+
+use crate::console::console;
+use crate::process::{cpu_features, exit_result, load_settings, shutdown_signal};
+use crate::start::directory::check_not_a_node;
+
+/// Runs a placement member until it stops.
+///
+/// # Errors
+/// The CPU is unsupported, the settings are invalid, or the member fails.
+pub fn placement(matches: &ArgMatches) -> CliResult {
+    block_on(run_placement(matches))
+}
+
+async fn run_placement(matches: &ArgMatches) -> CliResult {
+    cpu_features::check()?;
+    let (config, source) = load_settings::<PlacementConfig>(matches)?;
+    check_not_a_node(&config.data)?;
+    let result = quorate_placement::run_with(config, console, source, shutdown_signal()).await;
+    exit_result(result.map_err(|error| error.to_string()))
+}
+
+/// Runs a store until it stops. Blocks, because a store creates its own runtime.
+///
+/// # Errors
+/// The CPU is unsupported, the settings are invalid, or the store fails.
+pub fn store(matches: &ArgMatches) -> CliResult {
+    cpu_features::check()?;
+    let (node, source) = load_settings::<StoreConfig>(matches)?;
+    let config = node.clone();
+    check_not_a_node(&config.data)?;
+    let result = quorate_store::run_with(node, source, async move {
+        joined::announce(&config);
+        shutdown_signal().await;
+    });
+    exit_result(result.map_err(|error| error.to_string()))
+}
+
+/// Runs an etcd gateway until it stops.
+///
+/// # Errors
+/// The settings are invalid, or the gateway fails.
+pub fn serve_etcd(matches: &ArgMatches) -> CliResult {
+    let (config, _) = load_settings::<EtcdConfig>(matches)?;
+    exit_result(etcd::serve(config, Box::pin(shutdown_signal())).map_err(|failure| failure.message))
+}

@@ -1,0 +1,40 @@
+//! Finds a node's certificate in a directory that `quorate cert` has written.
+
+use std::path::Path;
+
+use quorate_commands::cert::{AUTHORITY, CertificateDir};
+use quorate_proto::tls::{Certificates, TlsFiles};
+use quorate_server::security::TlsConfig;
+
+/// Returns `config` with the files of the node certificate that is valid for `address` and expires
+/// last.
+///
+/// # Errors
+/// There is no such certificate. The message says why each one was rejected.
+pub(super) fn find(dir: &Path, address: &str, config: &TlsConfig) -> Result<TlsConfig, String> {
+    let entries = std::fs::read_dir(dir)
+        .map_err(|error| format!("cannot read tls.dir {}: {error}", dir.display()))?;
+    let mut names: Vec<String> = entries
+        .filter_map(|entry| Some(entry.ok()?.file_name().to_str()?.strip_suffix(".crt")?.into()))
+        .collect();
+    names.sort();
+    let (certs, mut usable, mut reasons) = (CertificateDir(dir), Vec::new(), String::new());
+    for name in names.iter().filter(|name| *name != AUTHORITY) {
+        let paths = [certs.cert_path(AUTHORITY), certs.cert_path(name), certs.key(name)];
+        let [ca, cert, key] = paths.map(|path| path.display().to_string());
+        let files = TlsFiles::new(&ca).with_identity(&cert, &key);
+        let expiry = Certificates::open(files, config.node_names.clone())
+            .and_then(|loaded| loaded.advertise(address).map(|()| loaded.current().expires_ms));
+        match expiry {
+            Ok(expiry) => usable.push((expiry, TlsConfig { ca, cert, key, ..config.clone() })),
+            Err(error) => reasons += &format!("\n  {error}"),
+        }
+    }
+    usable.into_iter().max_by_key(|(expiry, _)| *expiry).map(|(_, tls)| tls).ok_or_else(|| {
+        format!(
+            "{} has no usable node certificate for {address}; issue one with \
+             `quorate cert node NAME HOST`{reasons}",
+            dir.display()
+        )
+    })
+}
