@@ -10,7 +10,6 @@ use std::{
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
-        mpsc,
     },
     thread,
     time::{Duration, Instant},
@@ -48,7 +47,7 @@ fn main() {
     let only = std::env::args().nth(2).and_then(|text| text.parse().ok());
     let client_counts = only.map_or(vec![1, 16, 64, 256], |clients| vec![clients]);
     let messages = Arc::new(AtomicU64::new(0));
-    let (started, started_rx) = mpsc::channel();
+    let (started, started_rx) = crossbeam_channel::bounded(1);
     let server_messages = Arc::clone(&messages);
     thread::spawn(move || serve(server_messages, &started));
     let Ok((address, server)) = started_rx.recv() else {
@@ -124,7 +123,7 @@ fn cpu(thread: &str) -> f64 {
     nanoseconds.unwrap_or(0.0) / 1e9
 }
 
-fn serve(messages: Arc<AtomicU64>, started: &mpsc::Sender<(String, String)>) {
+fn serve(messages: Arc<AtomicU64>, started: &crossbeam_channel::Sender<(String, String)>) {
     let Ok(runtime) = Builder::new_current_thread().enable_all().build() else { return };
     runtime.block_on(async {
         let Ok(listener) = tokio::net::TcpListener::bind("127.0.0.1:0").await else { return };

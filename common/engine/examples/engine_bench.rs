@@ -133,7 +133,7 @@ fn with_concurrent_apply(
     next: &mut u64,
     value: &Bytes,
 ) -> Result<(), Failure> {
-    let (permits, pending) = std::sync::mpsc::sync_channel::<()>(64);
+    let (permits, pending) = crossbeam_channel::bounded::<()>(64);
     let applier = {
         let (engine, value) = (Arc::clone(engine), value.clone());
         std::thread::spawn(move || {

@@ -3,6 +3,7 @@
 use thiserror::Error;
 
 use super::Cf;
+use super::rocks::message::{Symptom, reports};
 
 /// An error of the storage engine.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
@@ -192,15 +193,15 @@ impl EngineError {
     /// Converts the message of a failed flush or compaction, if it is an IO error other than a lack
     /// of space.
     pub(super) fn from_background(reason: String) -> Option<Self> {
-        let is_limit = reason.contains("Space limit reached") || is_disk_full(&reason);
+        let is_limit = reports(&reason, Symptom::SpaceLimit) || reports(&reason, Symptom::DiskFull);
         let during = "flushing or compacting".to_owned();
-        (reason.starts_with("IO error") && !is_limit).then_some(Self::Fatal { during, reason })
+        (reports(&reason, Symptom::Io) && !is_limit).then_some(Self::Fatal { during, reason })
     }
 
     /// Converts a RocksDB error.
     pub(super) fn from_rocks(during: &str, error: &rocksdb::Error) -> Self {
         let reason = error.to_string();
-        if is_disk_full(&reason) {
+        if reports(&reason, Symptom::DiskFull) {
             return EngineError::Full { during: during.to_owned() };
         }
         match error.kind() {
@@ -212,9 +213,4 @@ impl EngineError {
             _ => EngineError::Fatal { during: during.to_owned(), reason },
         }
     }
-}
-
-/// RocksDB's C API has no error code for a full disk.
-fn is_disk_full(message: &str) -> bool {
-    message.contains("No space left") || message.contains("Disk quota exceeded")
 }

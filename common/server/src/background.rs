@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 
 /// The `nice` value of a background thread: about a tenth of a normal thread's CPU share.
 #[cfg(target_os = "linux")]
-const NICENESS: libc::c_int = 10;
+const NICENESS: i32 = 10;
 /// Time slice of a background thread. A waking thread preempts a running one only if its own slice
 /// is shorter, regardless of `nice` values, so this slice is long. Kernels before 6.12 ignore it.
 #[cfg(target_os = "linux")]
@@ -35,12 +35,22 @@ pub fn spawn<R: Send + 'static>(
 /// only on Linux, where priorities are per thread.
 pub fn lower_priority() {
     #[cfg(target_os = "linux")]
-    // SAFETY: 0 means the calling thread; the attributes are plain numbers, and outlive the call.
-    unsafe {
-        let nice = libc::getpriority(libc::PRIO_PROCESS, 0).max(NICENESS);
-        if libc::setpriority(libc::PRIO_PROCESS, 0, nice) != 0 {
+    {
+        use rustix::process::{getpriority_process, setpriority_process};
+
+        let nice = getpriority_process(None).map_or(NICENESS, |nice| nice.max(NICENESS));
+        if setpriority_process(None, nice).is_err() {
             tracing::debug!("could not lower the priority of a background thread");
         }
+        set_time_slice(nice);
+    }
+}
+
+/// Gives the calling thread a time slice of [`SLICE_NS`]. The call also sets its `nice` value.
+#[cfg(target_os = "linux")]
+fn set_time_slice(nice: i32) {
+    // SAFETY: 0 means the calling thread; the attributes are plain numbers, and outlive the call.
+    unsafe {
         let attributes = libc::sched_attr {
             size: size_of::<libc::sched_attr>() as u32,
             sched_flags: libc::SCHED_FLAG_KEEP_POLICY as u64,

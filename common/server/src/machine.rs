@@ -47,8 +47,8 @@ impl Machine {
 /// Returns the size of physical memory, or 0 if it is unknown.
 fn physical_bytes() -> u64 {
     // SAFETY: the call accesses no memory.
-    let read = |name| u64::try_from(unsafe { libc::sysconf(name) }).unwrap_or(0);
-    read(libc::_SC_PHYS_PAGES).saturating_mul(read(libc::_SC_PAGESIZE))
+    let pages = u64::try_from(unsafe { libc::sysconf(libc::_SC_PHYS_PAGES) }).unwrap_or(0);
+    pages.saturating_mul(rustix::param::page_size() as u64)
 }
 
 /// Returns the lowest memory limit in bytes of the groups listed in `groups`, the text of

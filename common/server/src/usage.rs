@@ -19,7 +19,6 @@ pub fn processor_time() -> Duration {
 /// Returns the resident memory in bytes, or `None` on systems other than Linux.
 pub fn resident_bytes() -> Option<u64> {
     let pages = std::fs::read_to_string("/proc/self/statm").ok()?;
-    // SAFETY: sysconf has no memory effects.
-    let page_bytes = u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).ok()?;
+    let page_bytes = rustix::param::page_size() as u64;
     Some(pages.split_whitespace().nth(1)?.parse::<u64>().ok()? * page_bytes)
 }

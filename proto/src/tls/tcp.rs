@@ -37,20 +37,9 @@ pub(super) async fn connect(addresses: &[SocketAddr], timeout: Duration) -> io::
 /// Makes the kernel close the connection if the peer accepts no pending data for `timeout`.
 #[cfg(target_os = "linux")]
 pub(super) fn set_user_timeout(stream: &TcpStream, timeout: Duration) -> io::Result<()> {
-    use std::os::fd::AsRawFd as _;
-
-    let millis = libc::c_int::try_from(timeout.as_millis()).unwrap_or(libc::c_int::MAX);
-    // SAFETY: the descriptor is open, and the pointer and length describe `millis`.
-    let result = unsafe {
-        libc::setsockopt(
-            stream.as_raw_fd(),
-            libc::IPPROTO_TCP,
-            libc::TCP_USER_TIMEOUT,
-            (&raw const millis).cast(),
-            size_of_val(&millis) as libc::socklen_t,
-        )
-    };
-    if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
+    // The kernel reads the value as a signed integer.
+    let millis = timeout.as_millis().min(i32::MAX as u128) as u32;
+    Ok(rustix::net::sockopt::set_tcp_user_timeout(stream, millis)?)
 }
 
 /// Reports that the option exists only on Linux.

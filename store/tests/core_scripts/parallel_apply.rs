@@ -1,9 +1,10 @@
 //! Several Raft workers that apply entries at the same time.
 
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use crossbeam_channel::{Receiver, Sender, unbounded};
 use quorate_consensus::worker::StateMachine;
 use quorate_proto::{LogIndex, PeerId, RegionId};
 use quorate_store::core::format::command::{self, has_only_data_commands};
@@ -24,8 +25,8 @@ impl ApplyListener<u64> for ExpectDone {
 /// Entry data whose `Drop` blocks, which pauses the applier in the middle of a batch.
 struct PausingData {
     data: Bytes,
-    paused: mpsc::Sender<()>,
-    resume: mpsc::Receiver<()>,
+    paused: Sender<()>,
+    resume: Receiver<()>,
 }
 
 impl AsRef<[u8]> for PausingData {
@@ -47,7 +48,7 @@ fn a_worker_applies_while_another_is_in_the_middle_of_a_batch() {
     let world = World::new(vec![left.clone(), right.clone()]);
     let mut first = StoreMachine::new(world.applier, ExpectDone);
     let mut second = first.fork().unwrap();
-    let ((paused, is_paused), (resumer, resume)) = (mpsc::channel(), mpsc::channel());
+    let ((paused, is_paused), (resumer, resume)) = (unbounded(), unbounded());
     let data = command::tick(stamp(&left, 1));
     let slow = task(1, &[Bytes::from_owner(PausingData { data, paused, resume })], 0);
     let log = [
@@ -74,7 +75,7 @@ fn a_snapshot_does_not_replace_a_replica_that_is_applying_entries() {
     let (directory, mut merged) = (world.directory(), region(2, "", ""));
     merged.epoch.version = 100_000;
     let admit = || directory.admit_snapshot(Arc::new(merged.clone()), &[left.id], PeerId(21));
-    let ((paused, is_paused), (resumer, resume)) = (mpsc::channel(), mpsc::channel());
+    let ((paused, is_paused), (resumer, resume)) = (unbounded(), unbounded());
     let data = command::tick(stamp(&left, 1));
     let slow = task(1, &[Bytes::from_owner(PausingData { data, paused, resume })], 0);
     std::thread::scope(|scope| {

@@ -17,7 +17,8 @@ use rocksdb::ReadOptions;
 
 use super::blob::{self, BlobVerifier, LiveBlob};
 use super::blob_references::{self, ReferenceVerifier};
-use super::suspects::{BlobSuspects, SuspectBlobFiles, is_blob_damage};
+use super::message::{Symptom, reports};
+use super::suspects::{BlobSuspects, SuspectBlobFiles};
 use super::{RocksShared, damage, ffi, sst};
 use crate::{Cf, Damage, Engine, EngineError, RocksEngine, WriteBatch};
 
@@ -242,7 +243,7 @@ fn rewrite(engine: &RocksEngine, cf: Cf, keys: &[Bytes]) -> Result<bool, EngineE
                 shared.write_ungated(&batch, None)?;
             }
             Ok(None) => {}
-            Err(error) => is_complete &= !is_blob_damage(error.as_ref()),
+            Err(error) => is_complete &= !reports(error.as_ref(), Symptom::BlobDamage),
         }
     }
     if keys.is_empty() { Ok(true) } else { engine.sync().map(|()| is_complete) }
@@ -252,5 +253,5 @@ fn is_unreadable(shared: &RocksShared, cf: Cf, key: &[u8]) -> bool {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
     let read = shared.database().get_pinned_cf_opt(shared.family(cf), key, &options);
-    read.is_err_and(|error| is_blob_damage(error.as_ref()))
+    read.is_err_and(|error| reports(error.as_ref(), Symptom::BlobDamage))
 }

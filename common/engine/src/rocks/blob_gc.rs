@@ -13,8 +13,8 @@ use parking_lot::Mutex;
 
 use super::blob::{self, FAMILIES, FamilyBlobs, LiveBlob};
 use super::damage::LiveSst;
+use super::message::{Symptom, reports};
 use super::stepwise::{self, Pause, STEP_BYTES, Step};
-use super::suspects::is_blob_damage;
 use super::{RocksShared, blob_damage, blob_orphans};
 use crate::{Cf, EngineError, RocksEngine};
 
@@ -203,7 +203,7 @@ fn collect_oldest(
     };
     set_round(shared, cf, None)?;
     blob_orphans::refresh(shared)?;
-    if result.as_ref().is_err_and(|error| is_blob_damage(error)) {
+    if result.as_ref().is_err_and(|error| reports(error, Symptom::BlobDamage)) {
         shared.compaction_limit.set_lifted(false);
         blob_damage::unblock_collection(engine, cf, &files)?;
         shared.compaction_limit.set_lifted(true);

@@ -17,9 +17,10 @@ use tracing::warn;
 use super::excise::{self, ExcisedRanges};
 use super::expendable::ExpendableKeys;
 use super::lost::{self, LostRanges};
+use super::message::{Symptom, reports, sst_number};
 use super::scrub::ScrubCursor;
 use super::sst::{self, DataBlock, SstFile};
-use super::suspects::{self, SuspectQueue, sst_number};
+use super::suspects::SuspectQueue;
 use super::{RocksShared, blob_damage};
 use crate::{Cf, Damage, EngineError, LogDamageHandler, RocksEngine};
 
@@ -193,7 +194,7 @@ pub(super) fn files_by_level(shared: &RocksShared) -> Result<Vec<LiveSst>, Engin
 
 /// Converts the error of a read, and queues the file as a suspect if the error indicates damage.
 pub(super) fn read_failed(shared: &RocksShared, cf: Cf, error: &rocksdb::Error) -> EngineError {
-    if !suspects::is_file_damage(error.as_ref()) {
+    if !reports(error.as_ref(), Symptom::FileDamage) {
         return EngineError::from_rocks("reading", error);
     }
     shared.damage.suspects.report(error.as_ref());
@@ -202,7 +203,7 @@ pub(super) fn read_failed(shared: &RocksShared, cf: Cf, error: &rocksdb::Error) 
 
 /// Returns true if an ingest failed on a live SST file rather than on the file being ingested.
 pub(super) fn failed_on_live_file(shared: &RocksShared, error: &rocksdb::Error) -> bool {
-    let file = sst_number(error.as_ref()).filter(|_| suspects::is_file_damage(error.as_ref()));
+    let file = sst_number(error.as_ref()).filter(|_| reports(error.as_ref(), Symptom::FileDamage));
     file.is_some_and(|file| live_files(shared).is_ok_and(|live| live.contains_key(&file)))
 }
 
@@ -280,7 +281,7 @@ fn examine_suspect(
             is_explained = true;
             continue;
         }
-        let found = if suspects::is_foreign_file(message) && suspect.is_some() {
+        let found = if reports(message, Symptom::ForeignFile) && suspect.is_some() {
             Ok(Some(DamagedPart::Whole("another file has replaced it".to_owned())))
         } else {
             file.verify(suspect.is_some())

@@ -13,6 +13,7 @@ use parking_lot::Mutex;
 
 use super::RocksShared;
 use super::damage::{self, DamagedFile, DamagedPart, LiveSst, live_files};
+use super::message::{Symptom, reports};
 use super::sst::{self, DataBlock, SstFile};
 use super::{blob_damage, blob_orphans, expendable, ffi, lost, sst_empty};
 use crate::{Cf, Damage, Direction, Engine, EngineError, Reader, RocksEngine, WriteBatch};
@@ -218,12 +219,7 @@ pub(super) fn rewrite(shared: &RocksShared, number: u64) -> Result<bool, EngineE
         let (database, family) = (shared.database(), file.family(shared));
         match ffi::compact_files(database, family, &[number], file.level, u64::MAX, &|| false) {
             // Another compaction has the file, or all were aborted for lack of space.
-            Err(error)
-                if error.starts_with("Operation aborted")
-                    || error.contains("Compaction aborted") =>
-            {
-                std::thread::sleep(REWRITE_PAUSE)
-            }
+            Err(error) if reports(&error, Symptom::Aborted) => std::thread::sleep(REWRITE_PAUSE),
             Ok(()) | Err(_) => break,
         }
     }

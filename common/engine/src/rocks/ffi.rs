@@ -5,14 +5,15 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::ptr::null_mut;
 use std::sync::atomic::Ordering;
-use std::sync::mpsc::{self, RecvTimeoutError};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use crossbeam_channel::RecvTimeoutError;
 use librocksdb_sys as ffi;
 use rocksdb::{AsColumnFamilyRef, AsRawPtr, ColumnFamily, ColumnFamilyDescriptor, DB, Options};
 
-use super::suspects::{SuspectQueue, is_file_damage};
+use super::message::{Symptom, reports};
+use super::suspects::SuspectQueue;
 use crate::EngineError;
 
 /// Values of RocksDB's `BackgroundErrorReason`.
@@ -89,7 +90,8 @@ unsafe extern "C" fn on_background_error(
         let (listener, mut error) = (&*state.cast::<ErrorListener>(), null_mut());
         ffi::rocksdb_status_ptr_get_error(status, &raw mut error);
         let Some(message) = take_error(error) else { return };
-        if matches!(reason, COMPACTION | ASYNC_FILE_OPEN) && is_file_damage(&message) {
+        if matches!(reason, COMPACTION | ASYNC_FILE_OPEN) && reports(&message, Symptom::FileDamage)
+        {
             listener.suspects.report(&message);
             ffi::rocksdb_reset_status(status);
         } else if let Some(error) = EngineError::from_background(message) {
@@ -107,7 +109,7 @@ pub(super) fn reopen_ignoring_damaged_ssts(
     families: Vec<ColumnFamilyDescriptor>,
     suspects: &SuspectQueue,
 ) -> Result<DB, rocksdb::Error> {
-    if !is_file_damage(error.as_ref()) {
+    if !reports(error.as_ref(), Symptom::FileDamage) {
         return Err(error);
     }
     suspects.report(error.as_ref());
@@ -165,7 +167,7 @@ pub(super) fn compact_files(
         let options = ffi::rocksdb_compaction_options_create();
         ffi::rocksdb_compaction_options_set_output_file_size_limit(options, file_bytes);
         let started = std::thread::scope(|scope| {
-            let (_running, ended) = mpsc::channel::<()>();
+            let (_running, ended) = crossbeam_channel::bounded::<()>(0);
             std::thread::Builder::new().spawn_scoped(scope, move || {
                 while ended.recv_timeout(CANCEL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                     if should_cancel() {
@@ -258,7 +260,7 @@ mod tests {
 
     use rocksdb::compaction_filter::Decision;
 
-    use super::super::suspects::sst_number;
+    use super::super::message::sst_number;
     use super::*;
 
     #[test]

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use rocksdb::LiveFile;
 
 use super::deletions::{Deletions, FamilyDeletions, SampledKey};
-use super::suspects::sst_number;
+use super::message::sst_number;
 use super::{blob, blob_gc, ffi, manifest, reclaim, size, sizing};
 use crate::{Cf, EngineError, Op, Reader, RocksEngine};
 

@@ -10,6 +10,7 @@ use rocksdb::{IngestExternalFileOptions, ReadTier, SstFileWriter};
 use super::RocksShared;
 use super::damage::{failed_on_live_file, read_failed};
 use super::list::{StagedFamily, StagedSegment, segment_path};
+use super::message::{Symptom, reports};
 use super::stage::{WRITING, load_finished, open, remove, write_error};
 use super::{manifest, read};
 use crate::{Cf, Engine, EngineError, RocksEngine, check_staged_name};
@@ -98,7 +99,7 @@ fn add(
 ) -> Result<(), EngineError> {
     let during = "ingesting a staged file";
     let mut result = try_add(shared, cf, paths, move_files, false);
-    if result.as_ref().is_err_and(|error| error.to_string().contains("requires flush")) {
+    if result.as_ref().is_err_and(|error| reports(error.as_ref(), Symptom::NeedsFlush)) {
         let flushed = shared.database().flush_cf(&shared.family(cf));
         flushed.map_err(|error| shared.poison(EngineError::from_rocks(during, &error)))?;
         result = try_add(shared, cf, paths, move_files, true);

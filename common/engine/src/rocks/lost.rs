@@ -11,6 +11,7 @@ use bytes::{BufMut, Bytes};
 use parking_lot::RwLock;
 
 use super::RocksShared;
+use super::message::blames_blob_file;
 use crate::{Cf, Damage, Engine, EngineError, RocksEngine, WriteBatch};
 
 /// The key of the list in the default column family. The value holds, for each range, the family's
@@ -61,9 +62,7 @@ pub(super) fn load(shared: &RocksShared) -> Result<(), EngineError> {
         reason: "it is invalid".to_owned(),
     })?;
     // Release 0.1.1 also recorded ranges around damaged blobs. No block was blanked for those.
-    ranges.retain(|Damage { reason, .. }| {
-        reason.contains(".sst: ") || !(reason.contains(".blob: ") || reason.contains("a blob file"))
-    });
+    ranges.retain(|range| !blames_blob_file(&range.reason));
     shared.damage.lost.set(ranges);
     Ok(())
 }

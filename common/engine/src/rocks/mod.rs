@@ -24,6 +24,7 @@ mod list;
 mod log_file;
 mod lost;
 mod manifest;
+pub(crate) mod message;
 mod open;
 mod options;
 mod output_size;

@@ -22,6 +22,7 @@ use super::chain::SyncChain;
 use super::compaction_limit::CompactionLimit;
 use super::directory_lock::DirectoryLock;
 use super::ffi::reopen_ignoring_damaged_ssts;
+use super::message::{Symptom, reports};
 use super::options::StagedOptions;
 use super::synced::SyncedFile;
 use super::{list, verify};
@@ -151,11 +152,10 @@ fn unusable(path: &Path, reason: &str) -> EngineError {
 
 pub(super) fn open_failed(path: &Path, error: &rocksdb::Error) -> EngineError {
     let text = error.to_string();
-    // RocksDB has no error code for these.
-    if text.contains("While lock file") || text.contains("lock hold by current process") {
+    if reports(&text, Symptom::Locked) {
         return EngineError::Locked { path: path.display().to_string() };
     }
-    if text.contains("Permission denied") || text.contains("Read-only file system") {
+    if reports(&text, Symptom::Unwritable) {
         return unusable(path, &text);
     }
     // RocksDB reports a damaged MANIFEST or SST footer under any of these.
@@ -163,7 +163,7 @@ pub(super) fn open_failed(path: &Path, error: &rocksdb::Error) -> EngineError {
         error.kind(),
         ErrorKind::Corruption | ErrorKind::NotFound | ErrorKind::NotSupported
     );
-    if is_damage || text.contains("No such file") {
+    if is_damage || reports(&text, Symptom::MissingFile) {
         return EngineError::Corrupt { what: path.display().to_string(), reason: text };
     }
     EngineError::from_rocks("opening the database", error)

@@ -18,6 +18,7 @@ use std::path::Path;
 
 use bytes::{Buf, BufMut};
 use prost::encoding::decode_varint;
+use rustix::io::Errno;
 use twox_hash::XxHash3_64;
 
 pub(super) const TRAILER_BYTES: usize = 5;
@@ -193,10 +194,8 @@ impl SstFile {
 /// Drops a part of a file from the page cache, so that the next read comes from the disk.
 #[cfg(target_os = "linux")]
 pub(super) fn evict(file: &File, offset: u64, bytes: u64) {
-    let descriptor = std::os::fd::AsRawFd::as_raw_fd(file);
-    let (offset, bytes) = (offset as libc::off_t, bytes as libc::off_t);
-    // SAFETY: the descriptor is open, and no memory is passed.
-    unsafe { libc::posix_fadvise(descriptor, offset, bytes, libc::POSIX_FADV_DONTNEED) };
+    let bytes = std::num::NonZeroU64::new(bytes);
+    let _ = rustix::fs::fadvise(file, offset, bytes, rustix::fs::Advice::DontNeed);
 }
 
 #[cfg(not(target_os = "linux"))]
@@ -207,7 +206,7 @@ pub(super) fn evict(_file: &File, _offset: u64, _bytes: u64) {}
 pub(super) fn is_damage(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidData, NotFound, UnexpectedEof};
     matches!(error.kind(), InvalidData | NotFound | UnexpectedEof)
-        || error.raw_os_error() == Some(libc::EIO)
+        || Errno::from_io_error(error) == Some(Errno::IO)
 }
 
 pub(super) fn damaged(reason: String) -> io::Error {

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
+use super::message::{Symptom, reports, sst_number};
 use crate::Cf;
 
 /// Maximum number of failed reads of blobs that wait to be examined. Further ones are dropped, and
@@ -43,7 +44,7 @@ pub(super) struct SuspectQueue {
 impl SuspectQueue {
     /// Records an error message of RocksDB.
     pub(super) fn report(&self, message: &str) {
-        if is_blob_damage(message) {
+        if reports(message, Symptom::BlobDamage) {
             self.collection_failed.store(true, Ordering::Relaxed);
         } else {
             self.add(sst_number(message), message);
@@ -76,38 +77,4 @@ impl SuspectQueue {
     pub(super) fn take_collection_failure(&self) -> bool {
         self.collection_failed.swap(false, Ordering::Relaxed)
     }
-}
-
-/// Returns whether an error message of RocksDB means that stored bytes are wrong or lost.
-pub(super) fn is_file_damage(message: &str) -> bool {
-    let is_missing = message.contains("for random read") && message.contains("No such file");
-    let is_unreadable = message.contains("While pread") && message.contains("Input/output error");
-    let names_file = || sst_number(message).is_some() || message.contains(".blob");
-    message.starts_with("Corruption") || ((is_missing || is_unreadable) && names_file())
-}
-
-/// Returns whether the message reports damage to a blob file. The texts are those of RocksDB's
-/// `db/blob/blob_file_reader.cc` and `blob_log_format.cc`.
-pub(super) fn is_blob_damage(message: &str) -> bool {
-    let marks = [".blob", " blob", " Blob ", "Column family ID mismatch"];
-    is_file_damage(message)
-        && sst_number(message).is_none()
-        && marks.iter().any(|mark| message.contains(mark))
-}
-
-/// Returns true if the message reports a valid SST file whose unique ID differs from the
-/// MANIFEST's.
-pub(super) fn is_foreign_file(message: &str) -> bool {
-    message.contains(ID_MISMATCH)
-}
-
-const ID_MISMATCH: &str = "Mismatch in unique ID on table file ";
-
-/// Returns the number of the SST file that a message or a path names.
-pub(super) fn sst_number(message: &str) -> Option<u64> {
-    let digits = match message.split_once(ID_MISMATCH) {
-        Some((_, rest)) => rest.split('.').next(),
-        None => message.rsplit_once(".sst")?.0.rsplit('/').next(),
-    };
-    digits?.parse().ok()
 }

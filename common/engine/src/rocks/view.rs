@@ -5,7 +5,8 @@
 use rocksdb::{DBPinnableSlice, ReadOptions};
 
 use super::RocksShared;
-use super::{damage, suspects};
+use super::damage;
+use super::message::{Symptom, reports};
 use crate::{Cf, Damage, EngineError};
 
 /// The database as seen by one read.
@@ -76,7 +77,7 @@ impl<'a> ReadView<'a> {
         (start, end): (&[u8], &[u8]),
         error: &rocksdb::Error,
     ) -> EngineError {
-        if suspects::is_blob_damage(error.as_ref()) {
+        if reports(error.as_ref(), Symptom::BlobDamage) {
             self.shared.damage.suspects.add_blob_read(cf, start, end);
             return EngineError::unreadable(cf, error.to_string());
         }

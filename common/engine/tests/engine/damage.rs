@@ -386,7 +386,7 @@ fn damage_in_a_truncated_part_of_the_log_is_harmless() {
 #[test]
 fn a_damaged_log_block_is_dropped_once_the_log_is_truncated_past_it() {
     let (_dir, engine, file) = one_file(Cf::Raft);
-    let (sender, damaged) = std::sync::mpsc::channel();
+    let (sender, damaged) = crossbeam_channel::unbounded();
     engine.on_log_damage(Box::new(move |key| _ = sender.send(key.to_vec())));
     flip(&file, |size| size / 2);
     std::thread::scope(|scope| {

@@ -6,7 +6,6 @@ mod tests;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs};
-use std::os::fd::AsRawFd as _;
 
 use thiserror::Error;
 
@@ -71,8 +70,8 @@ pub fn bind(
     for candidate in resolved {
         match TcpListener::bind(candidate) {
             Ok(listener) => {
-                // SAFETY: the socket is open. If the call fails, the default backlog remains.
-                unsafe { libc::listen(listener.as_raw_fd(), BACKLOG) };
+                // If the call fails, the default backlog remains.
+                let _ = rustix::net::listen(&listener, BACKLOG);
                 listener.set_nonblocking(true).map_err(failed)?;
                 let bound = listener.local_addr().map_err(failed)?;
                 return Ok((listener, bound));

@@ -7,8 +7,11 @@
 #[path = "descriptors_tests.rs"]
 mod tests;
 
+use std::fs;
 use std::os::fd::AsRawFd;
-use std::{fs, io};
+
+use rustix::io::Errno;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use super::incoming::RESERVED_FOR_PEERS;
 
@@ -36,13 +39,12 @@ pub fn reserve_descriptors_for(
     connections: usize,
     files: u32,
 ) -> Result<(), String> {
-    let limit = raise().map_err(|error| format!("cannot read the limit on open files: {error}"))?;
-    check_limit(limit, listeners.max(1), connections as u64, u64::from(files))
+    check_limit(raise(), listeners.max(1), connections as u64, u64::from(files))
 }
 
-/// Returns the hard limit on open files, or 0 if it is unknown.
+/// Returns the hard limit on open files.
 pub(crate) fn max_descriptors() -> u64 {
-    limits().map_or(0, |limit| limit.rlim_max)
+    getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX)
 }
 
 fn check_limit(limit: u64, listeners: u64, connections: u64, files: u64) -> Result<(), String> {
@@ -68,12 +70,12 @@ fn check_limit(limit: u64, listeners: u64, connections: u64, files: u64) -> Resu
 /// Returns the number of open descriptors and their limit, if the OS reports them (Linux).
 pub fn count_descriptors() -> Option<(u64, u64)> {
     const FD_DIR: &str = "/proc/self/fd";
-    let limit = limits().ok()?.rlim_cur;
+    let limit = soft_limit();
     // Since Linux 6.2, the directory's size is the number of descriptors.
     let open = match fs::metadata(FD_DIR).ok()?.len() {
         0 => match fs::read_dir(FD_DIR) {
             Ok(all) => all.count() as u64,
-            Err(error) if error.raw_os_error() == Some(libc::EMFILE) => limit,
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::MFILE) => limit,
             Err(_) => return None,
         },
         open => open,
@@ -86,25 +88,17 @@ pub fn count_descriptors() -> Option<(u64, u64)> {
 /// high number means that all lower ones are in use.
 pub(super) fn is_in_reserved_range(connection: &impl AsRawFd) -> bool {
     let number = u64::from(connection.as_raw_fd().unsigned_abs());
-    limits().is_ok_and(|limit| number + RESERVED_FOR_FILES >= limit.rlim_cur)
+    number + RESERVED_FOR_FILES >= soft_limit()
 }
 
-fn limits() -> io::Result<libc::rlimit> {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the call only writes the structure that it is given.
-    let read = unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit) };
-    if read != 0 {
-        return Err(io::Error::last_os_error());
-    }
-    Ok(limit)
+fn soft_limit() -> u64 {
+    getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
 /// Raises the soft limit to the hard limit, and returns the resulting limit.
-fn raise() -> io::Result<u64> {
-    let limit = limits()?;
-    let raised = libc::rlimit { rlim_cur: limit.rlim_max, ..limit };
-    // SAFETY: the call only reads the structure that it is given.
-    let set = unsafe { libc::setrlimit(libc::RLIMIT_NOFILE, &raised) };
+fn raise() -> u64 {
+    let maximum = getrlimit(Resource::Nofile).maximum;
     // If the call fails, the previous soft limit stays in effect.
-    Ok(if set == 0 { raised.rlim_cur } else { limit.rlim_cur })
+    let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
+    soft_limit()
 }

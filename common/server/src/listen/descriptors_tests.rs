@@ -1,5 +1,7 @@
 //! Tests of checking and raising the file descriptor limit.
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
 use super::{check_limit, raise};
 
 #[test]
@@ -16,15 +18,9 @@ fn a_low_limit_is_rejected_with_a_connection_count_that_fits() {
 
 #[test]
 fn the_soft_limit_is_raised_to_the_hard_one() {
-    let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
-    // SAFETY: the calls only read or write the structure.
-    unsafe {
-        assert_eq!(libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit), 0);
-        limit.rlim_cur = limit.rlim_max - 1;
-        assert_eq!(libc::setrlimit(libc::RLIMIT_NOFILE, &limit), 0);
-    }
-    assert_eq!(raise().unwrap(), limit.rlim_max);
-    // SAFETY: as above.
-    assert_eq!(unsafe { libc::getrlimit(libc::RLIMIT_NOFILE, &mut limit) }, 0);
-    assert_eq!(limit.rlim_cur, limit.rlim_max);
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    let hard = maximum.unwrap_or(u64::MAX);
+    setrlimit(Resource::Nofile, Rlimit { current: Some(hard - 1), maximum }).unwrap();
+    assert_eq!(raise(), hard);
+    assert_eq!(getrlimit(Resource::Nofile), Rlimit { current: maximum, maximum });
 }

@@ -30,7 +30,7 @@ async fn accepting_pauses_when_the_system_has_no_descriptors_left() {
     let failing_accept = std::future::poll_fn(|cx| {
         acceptor.poll(cx, |_| {
             attempts += 1;
-            Poll::Ready(Err::<(), _>(io::Error::from_raw_os_error(libc::EMFILE)))
+            Poll::Ready(Err::<(), _>(io::Error::from(rustix::io::Errno::MFILE)))
         })
     });
     assert!(timeout(Duration::from_secs(1), failing_accept).await.is_err());

@@ -7,9 +7,9 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{self, SyncSender};
 use std::time::Duration;
 
+use crossbeam_channel::Sender;
 use parking_lot::Mutex;
 use quorate_consensus::shell::clock;
 use quorate_consensus::time::Instant;
@@ -54,7 +54,7 @@ pub(crate) struct SlowLog {
     threshold_ns: AtomicU64,
     limiter: Mutex<LineLimiter>,
     /// The queue of the logging thread, once that has started.
-    queue: Mutex<Option<SyncSender<Line>>>,
+    queue: Mutex<Option<Sender<Line>>>,
     recent: Mutex<VecDeque<Line>>,
 }
 
@@ -111,7 +111,7 @@ impl SlowLog {
 
     /// Starts the logging thread, which ends when the log is dropped.
     pub(crate) fn start(&self) -> std::io::Result<()> {
-        let (queue, lines) = mpsc::sync_channel::<Line>(MAX_QUEUED_LINES);
+        let (queue, lines) = crossbeam_channel::bounded::<Line>(MAX_QUEUED_LINES);
         std::thread::Builder::new()
             .name("slow-log".to_owned())
             .spawn(move || lines.into_iter().for_each(Line::write))?;
@@ -275,7 +275,7 @@ mod tests {
 
     #[test]
     fn a_full_queue_drops_lines_and_counts_them_in_the_next_line() {
-        let (queue, lines) = mpsc::sync_channel(1);
+        let (queue, lines) = crossbeam_channel::bounded(1);
         let log = SlowLog { queue: Mutex::new(Some(queue)), ..SlowLog::disabled() };
         let (key, arrival) = (LoggedKey::of(&RequestCmd::Get(Box::default())), Instant(0));
         let request = RequestSummary { kind: RequestKind::Get, region: RegionId(1), key, arrival };
