@@ -14,13 +14,15 @@ use quorate_proto::{
 use tokio::time::Instant;
 
 use crate::{
-    base::error::{Error, Result},
+    base::{
+        category::ErrorCategory,
+        error::{Error, Result},
+    },
     dispatch::client::Client,
 };
 
 /// Describes a fork, in the errors of all consumers.
-pub const FORKED: &str = "the history has forked: the position belongs to another cluster, or the \
-    cluster has since been restored from a copy or had its placement rebuilt";
+pub const FORKED: &str = quorate_wire::reason::FORKED;
 /// Interval between checks while nothing indicates a fork.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -42,7 +44,7 @@ struct GuardState {
 
 /// Returns true if `error` reports a fork.
 pub fn is_fork(error: &Error) -> bool {
-    matches!(error, Error::InvalidArgument(reason) if reason.starts_with(FORKED))
+    error.category() == ErrorCategory::Forked
 }
 
 impl HistoryGuard {

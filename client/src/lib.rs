@@ -68,6 +68,7 @@ mod transport;
 mod txn;
 pub mod watch;
 
+pub use base::category::ErrorCategory;
 pub use base::error::{Error, Result};
 pub use base::options::{ClientOptions, Isolation, ReadFrom, ReadOptions};
 pub use base::range::{IntoKeyRange, only, prefix};

@@ -3,6 +3,8 @@
 use quorate_engine::EngineError;
 use quorate_proto::text::plural;
 use quorate_server::listen::ListenError;
+use quorate_wire::reason;
+use quorate_wire::version::Feature;
 use thiserror::Error;
 
 /// An error that keeps a placement member from starting or forces it to stop. None of them loses
@@ -62,7 +64,8 @@ pub enum PlacementError {
     RunsElsewhere { member: u64, address: String, folder: String },
     #[error(
         "this member is registered at {joined} and its group cannot reach it at {now}: start it \
-         with its registered address; to move it, set advertise, which needs cluster_version 14"
+         with its registered address; to move it, set advertise, which {}",
+        reason::needs_version(Feature::AnyMove)
     )]
     AddressMoved { joined: String, now: String },
     #[error("{0}")]

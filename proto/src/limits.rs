@@ -4,6 +4,9 @@
 //! framing ([`MAX_ENTRY_BYTES`]), a message between stores must hold that command along with others
 //! ([`MAX_FRAME_BYTES`]), and a response must hold the largest value ([`MAX_READ_BYTES`]). During
 //! an upgrade, a cluster uses the limits of its oldest release ([`SizeLimits`]).
+//!
+//! The `*_SINCE` constants repeat a part of the servers' table of features,
+//! `quorate_wire::version`, which checks them at compile time. New features are added only there.
 
 use thiserror::Error;
 

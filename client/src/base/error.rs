@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use quorate_proto::access::AccessDenial;
+use quorate_wire::reason::{self, Cause};
 use thiserror::Error as ThisError;
 
-/// The error of an operation. It is cheap to clone. Use [`Error::is_undetermined`] and
-/// [`Error::is_retryable`] to decide how to handle it.
+/// The error of an operation. It is cheap to clone. Use [`Error::category`] to decide how to
+/// handle it; its message may change between releases.
 #[derive(Clone, Debug, ThisError, PartialEq, Eq)]
 pub enum Error {
     /// A write was sent but got no response, so it may have been applied or may still be. The
@@ -118,10 +118,11 @@ impl Error {
         if let Self::Partial { first, .. } = self {
             return first.is_permission_denied();
         }
-        matches!(self, Self::Refused { reason, .. } if AccessDenial::is_denial_message(reason))
+        matches!(self, Self::Refused { reason, .. } if reason::classify(reason) == Some(Cause::PermissionDenied))
     }
 
-    /// Returns a short label for the kind of error, for statistics.
+    /// Returns a short label for the kind of error, for statistics. To handle an error, use
+    /// [`Self::category`].
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Undetermined { .. } => "undetermined",

@@ -1,6 +1,7 @@
 //! The types that all layers share: errors, options, limits, key ranges and backoff.
 
 pub(crate) mod backoff;
+pub(crate) mod category;
 pub(crate) mod error;
 pub(crate) mod limits;
 pub(crate) mod options;

@@ -10,7 +10,9 @@ use std::{
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use quorate_proto::{Peer, Region, key, limits::RAW_EXTENSIONS_SINCE};
+use quorate_proto::{Peer, Region, key};
+use quorate_wire::reason;
+use quorate_wire::version::Feature;
 
 use super::{
     client::Inner,
@@ -152,10 +154,8 @@ impl Inner {
                 attempt.drop_operation_id()?
             }
             RegionError::NoOperationIds if attempt.named_operation_id.is_some() => {
-                let reason = format!(
-                    "named operations need a newer cluster version; upgrade all servers, then run \
-                     `quorate settings set cluster_version={RAW_EXTENSIONS_SINCE}`"
-                );
+                let reason =
+                    reason::version_too_low("named operations need", Feature::RawExtensions);
                 return Err(Error::Refused { operation: attempt.operation, reason });
             }
             RegionError::NoOperationIds => {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use quorate_proto::{Peer, Region};
 use quorate_wire::errorpb;
+use quorate_wire::reason;
 
 /// A parsed region error.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -97,9 +98,7 @@ impl From<errorpb::Error> for RegionError {
     fn from(wire: errorpb::Error) -> Self {
         // Check this first: another field is also set, for clients that do not know this one.
         if wire.no_quorum.is_some() {
-            // Stores before 0.1.2 recommend unsafe recovery, although they may just be isolated.
-            let reason = wire.message.split(". If they are lost permanently").next();
-            return Self::NoQuorum(reason.unwrap_or_default().to_owned());
+            return Self::NoQuorum(reason::without_recovery_advice(&wire.message).to_owned());
         }
         if let Some(not_leader) = wire.not_leader {
             // Treat an unparsable peer as a missing hint.
@@ -156,9 +155,7 @@ impl From<errorpb::Error> for RegionError {
             });
         }
         if let Some(full) = wire.disk_full {
-            // Quorate's stores already start their reason with these words; other servers may not.
-            let prefix = if full.reason.starts_with("disk full") { "" } else { "disk full: " };
-            return Self::Permanent(format!("{prefix}{}; free space or add a store", full.reason));
+            return Self::Permanent(reason::disk_full_with_advice(&full.reason));
         }
         if let Some(refused) = wire.operation_out_of_time {
             return Self::OperationIdOutOfWindow(refused.time_ms);

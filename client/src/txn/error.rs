@@ -5,6 +5,7 @@ use std::{error::Error as StdError, sync::Arc};
 use bytes::Bytes;
 use quorate_proto::key::display;
 use quorate_wire::kvrpcpb;
+use quorate_wire::reason::{self, Cause};
 use thiserror::Error as ThisError;
 
 use crate::{base::error::Error, placement::Timestamp};
@@ -93,8 +94,8 @@ impl TxnError {
     pub fn safe_point(&self) -> Option<Timestamp> {
         // TiKV's protocol has only a message for this error.
         let Self::Failed(Error::Refused { reason, .. }) = self else { return None };
-        let (_, rest) = reason.split_once(" is too old: versions up to ")?;
-        rest.split(' ').next()?.parse().ok().map(Timestamp::from_u64)
+        let Cause::TooOld { safe_point } = reason::classify(reason)? else { return None };
+        Some(Timestamp::from_u64(safe_point.0))
     }
 
     /// Returns true if the transaction may have committed despite the error.
@@ -162,8 +163,7 @@ pub(super) fn from_key_error(operation: &'static str, error: kvrpcpb::KeyError) 
     }
     let reason = [error.abort, error.retryable].into_iter().find(|message| !message.is_empty());
     let reason = reason.unwrap_or_else(|| "the store gave no reason".to_owned());
-    // This is TiKV's wording.
-    if reason.starts_with("pessimistic lock not found") {
+    if reason::classify(&reason) == Some(Cause::PessimisticLockNotFound) {
         return TxnError::RolledBack { reason };
     }
     Error::Refused { operation, reason }.into()

@@ -8,7 +8,7 @@
 //! |---|---|---|
 //! | `Beat.support`, `write_pressure`, `sync_number` | times of reserved nodes | to older peers |
 //! | `Envelope.support_epoch` | `merged_into` | to older peers |
-//! | `SplitStep.load_parts` | empty split keys | below [`NAMED_FIELDS_SINCE`], and on disk |
+//! | `SplitStep.load_parts` | empty split keys | below [`Feature::NamedFields`], and on disk |
 //! | `WatchRequest.is_timed` | a tag in `limit_bytes` | always: the store's release is unknown |
 //! | `WatchResponse.times` | an extra last change | to older clients |
 
@@ -19,9 +19,7 @@ use quorate_proto::limits::TIMED_WATCH_TAG;
 use crate::peer::{Beat, Envelope, Vouch};
 use crate::placement::{SplitStep, StoreOrders, order::Step};
 use crate::raw::{Change, WatchRequest, WatchResponse, WatchTimes};
-
-/// The first cluster version whose processes read the named fields.
-pub const NAMED_FIELDS_SINCE: u32 = 13;
+use crate::version::{Feature, allows};
 
 /// The reserved node ids in `Beat.vouches`.
 const EPOCH: u64 = 1 << 62;
@@ -89,7 +87,7 @@ pub fn load_split_parts(keys: &[Bytes]) -> Option<usize> {
 
 /// Adds empty keys to splits by load, unless every store is known to read `load_parts`.
 pub fn encode_orders(orders: &mut StoreOrders) {
-    if orders.cluster_version.is_some_and(|version| version >= NAMED_FIELDS_SINCE) {
+    if orders.cluster_version.is_some_and(|version| allows(version, Feature::NamedFields)) {
         return;
     }
     for order in &mut orders.orders {

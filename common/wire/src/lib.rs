@@ -15,8 +15,10 @@ pub mod legacy;
 pub mod metadata;
 pub mod range_set;
 pub mod readiness;
+pub mod reason;
 pub mod route;
 pub mod settings;
+pub mod version;
 
 use prost::Message;
 pub use quorate_proto::wire::metapb;

@@ -16,8 +16,6 @@
 
 use quorate_proto::RegionId;
 
-/// The first cluster version with route tags. Older stores would not find a tagged region.
-pub const TAGS_SINCE: u32 = 11;
 /// The highest connection number.
 pub const MAX_CONNECTION: u32 = (1 << 21) - 1;
 

@@ -1,6 +1,6 @@
 //! The errors of etcd's API. Clients compare their texts, so those of etcd are kept exactly.
 
-use quorate_client::{Error as SdkError, TxnError, change_feed::FeedError, history::is_fork};
+use quorate_client::{Error as SdkError, ErrorCategory, TxnError, change_feed::FeedError};
 use thiserror::Error as ThisError;
 
 /// The result of a request.
@@ -134,25 +134,17 @@ impl Error {
 impl From<SdkError> for Error {
     fn from(error: SdkError) -> Self {
         let text = error.to_string();
-        match &error {
-            _ if error.may_have_written() => Self::Undetermined(text),
-            _ if is_fork(&error) => Self::NotServing(text),
-            SdkError::Undetermined { .. } => Self::Undetermined(text),
-            SdkError::Partial { first, .. } => Self::from((**first).clone()),
-            SdkError::Refused { reason, .. } | SdkError::Timeout { last: reason, .. }
-                if reason.contains("disk full") =>
-            {
-                Self::NoSpace
-            }
+        match (error.category(), error) {
+            (ErrorCategory::Undetermined | ErrorCategory::Partial, _) => Self::Undetermined(text),
+            (_, SdkError::Partial { first, .. }) => Self::from(*first),
+            (ErrorCategory::DiskFull, _) => Self::NoSpace,
             // A store that was cut off while the version was raised will soon learn of it.
-            SdkError::Refused { reason, .. } if reason.contains("a newer cluster version") => {
-                Self::NotServing(text)
-            }
-            SdkError::Refused { .. } => Self::Other(Code::FailedPrecondition, text),
-            SdkError::Timeout { .. } | SdkError::Unavailable { .. } => Self::Timeout(text),
-            SdkError::NoQuorum { .. } => Self::NoLeader,
-            SdkError::WrongCluster { .. } => Self::NotServing(text),
-            SdkError::InvalidArgument(_) => Self::Other(Code::InvalidArgument, text),
+            (ErrorCategory::VersionTooLow, _) => Self::NotServing(text),
+            (ErrorCategory::Forked | ErrorCategory::WrongCluster, _) => Self::NotServing(text),
+            (ErrorCategory::Timeout | ErrorCategory::Unavailable, _) => Self::Timeout(text),
+            (ErrorCategory::NoQuorum, _) => Self::NoLeader,
+            (ErrorCategory::InvalidArgument, _) => Self::Other(Code::InvalidArgument, text),
+            _ => Self::Other(Code::FailedPrecondition, text),
         }
     }
 }

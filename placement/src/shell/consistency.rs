@@ -12,10 +12,10 @@ use quorate_consensus::shell::{Monitor, clock};
 use quorate_consensus::snapshot::SnapshotSource;
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::forwarding::FORWARD_TO;
-use quorate_proto::limits::CONSISTENCY_SINCE;
 use quorate_proto::{NodeId, PeerId, RegionId, StoreId};
 use quorate_wire::consistency::{CheckRequest, StateChecksum};
 use quorate_wire::identity::Recipient;
+use quorate_wire::version::Feature;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -73,7 +73,7 @@ impl MemberChecks {
                 () = sleep(TICK) => {}
             }
             let as_leader = self.context.with_leader(|leader, state| {
-                let is_allowed = state.cluster().is_some_and(|it| it.version >= CONSISTENCY_SINCE);
+                let is_allowed = state.allows(Feature::ConsistencyChecks);
                 let interval = if is_allowed { state.settings().number(CHECK_INTERVAL) } else { 0 };
                 let regions = leader.tree().iter().map(|info| info.region.id);
                 schedule.advance(clock::wall_ms(), interval, regions.chain([GROUP]));

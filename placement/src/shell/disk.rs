@@ -18,8 +18,9 @@ use std::sync::Arc;
 use prost::Message;
 use quorate_engine::{Cf, Direction, Engine, EngineError, WriteBatch};
 use quorate_proto::NodeId;
-use quorate_proto::limits::{KNOWN_VERSION, ROLES_AND_RESTORE_SINCE};
+use quorate_proto::limits::KNOWN_VERSION;
 use quorate_wire::placement_state as wire;
+use quorate_wire::version::{Feature, allows};
 
 use crate::core::driver::applied::AppliedStatus;
 use crate::core::driver::bootstrap::DataDirIds;
@@ -155,8 +156,8 @@ pub(crate) fn read_identity(
     Ok(Some(Identity { member: NodeId(member_id), initial_members, joined }))
 }
 
-/// Raises the directory's format to the cluster version, if that is at least
-/// [`ROLES_AND_RESTORE_SINCE`]. An older binary then reports that it is too old, instead of
+/// Raises the directory's format to the cluster version, if that allows
+/// [`Feature::RolesAndRestore`]. An older binary then reports that it is too old, instead of
 /// reporting newer records as damaged.
 ///
 /// # Errors
@@ -168,7 +169,7 @@ pub(crate) fn require_version(
 ) -> Result<(), EngineError> {
     let stored = stored_identity(engine)?;
     if let Some(stored) =
-        stored.filter(|stored| version >= ROLES_AND_RESTORE_SINCE && version > stored.format)
+        stored.filter(|stored| allows(version, Feature::RolesAndRestore) && version > stored.format)
     {
         batch.put(Cf::Meta, IDENTITY, wire::Identity { format: version, ..stored }.encode_to_vec());
     }

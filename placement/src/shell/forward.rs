@@ -8,12 +8,13 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use quorate_proto::access::{Requirement, rpc_requirement};
-use quorate_proto::forwarding::{FORWARD_TO, FORWARD_TO_SINCE, FORWARDED};
+use quorate_proto::forwarding::{FORWARD_TO, FORWARDED};
 use quorate_server::forward::{
     ForwardingPolicy, Upstream, Upstreams, require_version, take_target,
 };
 use quorate_server::listen::Caller;
 use quorate_server::security::require;
+use quorate_wire::version::Feature;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::Request;
@@ -107,7 +108,7 @@ impl MemberForwarding {
     /// Returns the slot of the member or store at `address`, if calls may be relayed to it.
     fn slot_of(&self, address: &str) -> Result<u64, Status> {
         let state = self.service_context.state.read();
-        require_version(state.cluster().map_or(0, |cluster| cluster.version), FORWARD_TO_SINCE)?;
+        require_version(state.cluster().map_or(0, |cluster| cluster.version), Feature::Relays)?;
         let member = self.service_context.local.members(&state).find(|it| it.address == address);
         let store = || {
             let mut stores = state.stores().values().filter(|it| it.address == address);

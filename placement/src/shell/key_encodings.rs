@@ -16,7 +16,8 @@ use parking_lot::Mutex;
 use quorate_server::listen::Caller;
 use quorate_wire::placement::routes_server::Routes;
 use quorate_wire::placement::{RawClientReport, RawClientReportResponse};
-use quorate_wire::route::{MAX_CONNECTION, TAGS_SINCE};
+use quorate_wire::route::MAX_CONNECTION;
+use quorate_wire::version::Feature;
 use tonic::{Request, Response};
 
 use super::GrpcResult;
@@ -52,11 +53,7 @@ pub(super) fn key_encoding<'k, R>(
         memcomparable: state & MEMCOMPARABLE != 0,
         decodes_boundaries: state & DECODES != 0,
         connection: state >> FLAG_BITS,
-        supports_route_tags: context
-            .state
-            .read()
-            .cluster()
-            .is_some_and(|it| it.version >= TAGS_SINCE),
+        supports_route_tags: context.state.read().allows(Feature::RouteTags),
     };
     let mut encoding =
         keys.into_iter().fold(KeyEncoding::Guessed(hints), KeyEncoding::with_evidence);

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use quorate_placement::core::leader::PLACEMENT_GROUP;
 use quorate_placement::core::replicated::command::{
-    ADDRESS_CHANGES_SINCE, Command, CommandOutcome, MemberJoinRequest, MemberRefusal,
+    Command, CommandOutcome, MemberJoinRequest, MemberRefusal,
 };
 use quorate_proto::{NodeId, Role};
+use quorate_wire::version::Feature;
 
 use super::{Group, member_join_request};
 
@@ -129,7 +130,7 @@ fn only_the_member_itself_can_change_its_address() {
 
 #[test]
 fn address_changes_need_a_newer_cluster_version() {
-    let mut group = Group::bootstrapped_at(1, ADDRESS_CHANGES_SINCE - 1);
+    let mut group = Group::bootstrapped_at(1, Feature::AddressChanges.since() - 1);
     let second = group.request_join(2);
     group.run_until("the member has joined", |group| {
         group.machine.state.members().contains_key(&second)
@@ -140,7 +141,7 @@ fn address_changes_need_a_newer_cluster_version() {
     let response = group.machine.apply(command(second));
     assert_eq!(response, CommandOutcome::MemberRefused(refused));
     assert_eq!(address(&group, second), address_now);
-    let change = vec![("cluster_version".to_owned(), ADDRESS_CHANGES_SINCE.to_string())];
+    let change = vec![("cluster_version".to_owned(), Feature::AddressChanges.since().to_string())];
     assert_eq!(group.machine.apply(Command::ChangeSettings(change)), CommandOutcome::Done);
     assert_eq!(group.machine.state.may_join_group(&move_request(second)), Ok(None));
 }

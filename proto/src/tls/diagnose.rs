@@ -12,6 +12,11 @@ use x509_parser::public_key::PublicKey;
 
 use super::chain::{ParsedCertificate, is_signed_by};
 
+/// Marks the rejection of a certificate that lacks the dialed host.
+const HOST_MISMATCH: &str = "is not valid for the host";
+/// rustls's words before the name of an alert from the peer.
+const FATAL_ALERT: &str = "received fatal alert";
+
 const KEY_ADVICE: &str = "use ECDSA P-256 or P-384, Ed25519, or RSA with 2048 to 4096 bits";
 const DIGEST_ADVICE: &str = "sign with SHA-256 or SHA-384";
 /// Size limits of RSA keys in the `ring` crate, in bits.
@@ -200,7 +205,7 @@ pub fn rejection(error: &rustls::Error) -> String {
         }
         CertificateError::Expired => "has expired; renew it".to_owned(),
         CertificateError::NotValidForNameContext { expected, presented } => format!(
-            "is not valid for the host {}: its subject alternative names are [{}]",
+            "{HOST_MISMATCH} {}: its subject alternative names are [{}]",
             expected.to_str(),
             presented.join(", ")
         ),
@@ -236,9 +241,20 @@ pub fn rejection(error: &rustls::Error) -> String {
     }
 }
 
+/// Returns true if an error text includes the [`rejection`] of a certificate for another host.
+#[doc(hidden)]
+pub fn is_host_mismatch(text: &str) -> bool {
+    text.contains(HOST_MISMATCH)
+}
+
+/// Returns true if an error text reports a TLS alert from the peer.
+pub(super) fn is_alert(text: &str) -> bool {
+    text.contains(FATAL_ALERT)
+}
+
 /// Explains the TLS alert in an error text, if it concerns the certificate that we presented.
 pub(super) fn explain_alert(text: &str) -> Option<&'static str> {
-    let (_, rest) = text.split_once("received fatal alert: ")?;
+    let rest = text.split_once(FATAL_ALERT)?.1.strip_prefix(": ")?;
     Some(match rest.split(|c: char| !c.is_ascii_alphabetic()).next()? {
         "UnknownCA" => {
             "the server does not trust the authority of this client's certificate, or an intermediate \
@@ -326,4 +342,24 @@ fn contains(file: &[u8], text: &str) -> bool {
 /// Returns whether the file starts like an ASN.1 sequence and is not text.
 fn is_der(file: &[u8]) -> bool {
     file.first() == Some(&0x30) && str::from_utf8(file).is_err()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_mismatch_is_recognised_in_its_rejection() {
+        let expected = "other.example".try_into().expect("the name is valid");
+        let mismatch = CertificateError::NotValidForNameContext { expected, presented: Vec::new() };
+        assert!(is_host_mismatch(&rejection(&mismatch.into())));
+        assert!(!is_host_mismatch(&rejection(&CertificateError::Expired.into())));
+    }
+
+    #[test]
+    fn an_alert_is_recognised_in_the_text_of_rustls() {
+        let text = rustls::Error::AlertReceived(rustls::AlertDescription::UnknownCA).to_string();
+        assert!(is_alert(&text) && explain_alert(&text).is_some(), "{text}");
+        assert!(!is_alert(&rustls::Error::DecryptError.to_string()));
+    }
 }

@@ -257,9 +257,8 @@ fn explain_handshake_error(error: io::Error) -> DialError {
 pub fn is_handshake_failure(error: &(dyn Error + 'static)) -> bool {
     // In TLS 1.3, the server's rejection arrives with the first read, and h2 keeps only that
     // error's text.
-    std::iter::successors(Some(error), |error| (*error).source()).any(|error| {
-        error.is::<HandshakeError>() || error.to_string().contains("received fatal alert")
-    })
+    std::iter::successors(Some(error), |error| (*error).source())
+        .any(|error| error.is::<HandshakeError>() || diagnose::is_alert(&error.to_string()))
 }
 
 /// Appends the causes of `error` to a message, on one line.

@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 pub use certificates::{Certificates, RELOAD_EVERY, ReloadOutcome};
 pub use chain::{chain_expiry, is_signed_by};
-pub use diagnose::rejection;
+pub use diagnose::{is_host_mismatch, rejection};
 pub use dial::{Dialer, READ_BUFFER_BYTES, endpoint, is_handshake_failure, with_causes};
 pub use inspect::CertificateInfo;
 pub use keepalive::LinkActivity;

@@ -1,5 +1,5 @@
-//! Lints on a single source file: it has a module doc and, if it is part of a *core* (deterministic
-//! logic), does no IO. The backup engine does not use the terminal.
+//! Lints on a single source file: it has a module doc, searches no error message and, if it is part
+//! of a *core* (deterministic logic), does no IO. The backup engine does not use the terminal.
 
 /// Names banned in cores, each with the reason.
 const BANNED_IN_CORES: [(&str, &str); 14] = [
@@ -43,6 +43,9 @@ const CLIENT_SHELLS: [&str; 13] = [
     "watch/mod.rs",
     "watch/timed.rs",
 ];
+
+/// The modules that may search error messages, because only text reaches them.
+const TEXT_READERS: [&str; 2] = ["common/engine/src/rocks/message.rs", "common/wire/src/reason.rs"];
 
 /// Returns whether a file belongs to a core: deterministic logic without IO.
 pub fn is_core(path: &str) -> bool {
@@ -99,6 +102,31 @@ pub fn check_no_terminal(path: &str, text: &str) -> Result<(), String> {
     Ok(())
 }
 
+/// Checks that product code does not search an error's text for a literal. It knows such a text
+/// only by the usual names.
+pub fn check_no_text_matching(path: &str, text: &str) -> Result<(), String> {
+    const TEXTS: [&str; 6] = ["cause", "error", "message", "message()", "reason", "to_string()"];
+    const SEARCHES: [&str; 6] =
+        ["contains", "ends_with", "split", "split_once", "starts_with", "strip_prefix"];
+    let is_test = path.split('/').any(|part| part == "tests") || path.ends_with("tests.rs");
+    if is_test || TEXT_READERS.contains(&path) {
+        return Ok(());
+    }
+    for (number, line) in (1..).zip(text.lines().take_while(|line| *line != "mod tests {")) {
+        let searches_text = |(at, _)| {
+            let (receiver, method) = line[..at].rsplit_once('.').unwrap_or_default();
+            SEARCHES.contains(&method) && TEXTS.iter().any(|name| receiver.ends_with(name))
+        };
+        if line.match_indices("(\"").any(searches_text) {
+            return Err(format!(
+                "line {number} searches an error's text: match on a variant or category, or add \
+                 the text to one of {TEXT_READERS:?}"
+            ));
+        }
+    }
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -110,6 +138,18 @@ mod tests {
         assert!(check_module_doc("use a;\n//! Too late.\n").is_err());
         assert!(check_module_doc("//! x\n").is_err());
         assert!(check_module_doc("").is_err());
+    }
+
+    #[test]
+    fn searching_an_error_message_is_caught_outside_tests() {
+        let (product, search) = ("etcd/src/core/error.rs", "if reason.contains(\"disk full\") {");
+        assert!(check_no_text_matching(product, search).is_err());
+        assert!(check_no_text_matching(product, "error.to_string().starts_with(\"a\")").is_err());
+        assert!(check_no_text_matching(product, "path.starts_with(\"/v3\")").is_ok());
+        assert!(check_no_text_matching(product, &format!("mod tests {{\n{search}")).is_ok());
+        for allowed in ["store/tests/txn/wire.rs", "cli/src/args_tests.rs", TEXT_READERS[0]] {
+            assert!(check_no_text_matching(allowed, search).is_ok());
+        }
     }
 
     #[test]

@@ -21,6 +21,7 @@ fn source_files_are_tidy() {
             source::check_module_doc(text),
             source::check_purity(path, text),
             source::check_no_terminal(path, text),
+            source::check_no_text_matching(path, text),
         ];
         problems
             .extend(rules.into_iter().filter_map(Result::err).map(|why| format!("{path} {why}")));

@@ -107,7 +107,7 @@ impl From<Error> for CliFailure {
     fn from(error: Error) -> Self {
         let mut message = error.to_string();
         if let Error::Refused { operation: "connect", reason } = &error
-            && reason.contains("is not valid for the host")
+            && quorate_proto::tls::is_host_mismatch(reason)
         {
             message += "; if this is a forwarded port, pass one of them as --tls-server-name";
         }

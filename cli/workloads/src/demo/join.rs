@@ -74,7 +74,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         data_regions(&cluster.regions().await?).map(|info| info.region.id).collect();
     let pairs: BTreeSet<RegionId> = promoted
         .iter()
-        .filter(|promotion| promotion.learners == 2 && promotion.voters == 5)
+        .filter(|promotion| promotion.learners.len() == 2 && promotion.voters == 5)
         .map(|promotion| promotion.region)
         .collect();
     outcome.add_measurement(format!(

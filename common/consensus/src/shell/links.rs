@@ -14,9 +14,10 @@ use quorate_proto::NodeId;
 use quorate_proto::backoff::Backoff;
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::tls::{Dialer, endpoint};
-use quorate_wire::legacy::{self, NAMED_FIELDS_SINCE};
+use quorate_wire::legacy;
 use quorate_wire::peer::peer_client::PeerClient;
 use quorate_wire::peer::{self, Beat, Frame, Hello};
+use quorate_wire::version::{Feature, allows};
 use rustc_hash::FxBuildHasher;
 use tokio::runtime::Handle;
 use tonic::Status;
@@ -118,7 +119,10 @@ impl Links {
 
     /// Returns true unless the node is known to read the fields that replace [`legacy`] encodings.
     fn may_be_older(&self, node: NodeId) -> bool {
-        self.known_versions.read().get(&node).is_none_or(|version| *version < NAMED_FIELDS_SINCE)
+        self.known_versions
+            .read()
+            .get(&node)
+            .is_none_or(|version| !allows(*version, Feature::NamedFields))
     }
 
     fn outbox(&self, to: NodeId, plane: Plane) -> Arc<Outbox> {

@@ -24,6 +24,8 @@ use parking_lot::Mutex;
 use quorate_proto::access::{Principal, Requirement};
 use quorate_proto::forwarding::{FORWARD_TO, FORWARDED, PADDING};
 use quorate_proto::tls::{endpoint, with_causes};
+use quorate_wire::reason;
+use quorate_wire::version::{Feature, allows};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tonic::body::Body;
@@ -215,15 +217,12 @@ pub fn take_target(request: &mut Request<Body>, key: &str, own_address: &str) ->
 /// Checks that the target, whichever release it runs, will authorize the original caller.
 ///
 /// # Errors
-/// `FAILED_PRECONDITION` if `cluster_version` is below `since`.
-pub fn require_version(cluster_version: u32, since: u32) -> Result<(), Status> {
-    if cluster_version >= since {
+/// `FAILED_PRECONDITION` if `cluster_version` does not allow `feature`.
+pub fn require_version(cluster_version: u32, feature: Feature) -> Result<(), Status> {
+    if allows(cluster_version, feature) {
         return Ok(());
     }
-    Err(Status::failed_precondition(format!(
-        "forwarding needs the whole cluster to run this version; upgrade all servers, then run \
-         `quorate settings set cluster_version={since}`"
-    )))
+    Err(Status::failed_precondition(reason::version_too_low("forwarding needs", feature)))
 }
 
 /// Replaces the caller of a relayed request by the original one.

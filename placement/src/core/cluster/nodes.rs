@@ -5,8 +5,6 @@
 use quorate_proto::{NodeId, Role, StoreId};
 use quorate_wire::placement_state as wire;
 
-/// The cluster version that introduced nodes.
-pub const NODES_SINCE: u32 = 14;
 /// The smallest number of nodes that survives the failure of one.
 pub const MIN_REDUNDANT_NODES: usize = 3;
 

@@ -17,8 +17,6 @@ pub const MAX_SERVICES: usize = 1_024;
 pub const MAX_HOLDS_PER_OWNER: usize = 64;
 /// Maximum number for all such clients together. The rest is reserved for administrators.
 pub const MAX_OWNED_HOLDS: usize = 768;
-/// The first cluster version that records owners: older members would not enforce their shares.
-pub const HOLD_OWNERS_SINCE: u32 = 13;
 /// Maximum length of a service name, in bytes.
 pub const MAX_SERVICE_NAME: usize = 256;
 

@@ -7,11 +7,12 @@
 
 use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, PeerId, RegionId, Role, StoreId};
+use quorate_wire::version::{Feature, allows};
 
 use super::Leader;
 use crate::core::changes::lifecycle::{
     self, ConfChange, ConfStep, Group, MemberChange, MemberIntent, MemberRecord, MemberState,
-    RULE_LEARNERS_SINCE, ReplicaRole,
+    ReplicaRole,
 };
 use crate::core::changes::operators::{
     Operator, OperatorCandidate, OperatorGoal, OperatorOutcome, OperatorStep, Order,
@@ -20,13 +21,12 @@ use crate::core::cluster::events::{PendingEvent, Severity};
 use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::stores::PersistedStoreState;
 use crate::core::cluster::tree::RegionStatus;
-use crate::core::replicated::command::PLANS_SINCE;
 use crate::core::replicated::state::ClusterState;
 
 impl Leader {
     /// Returns whether the cluster version supports replicated operators and lifecycle records.
     pub(super) fn supports_plans(state: &ClusterState) -> bool {
-        state.cluster().is_some_and(|cluster| cluster.version >= PLANS_SINCE)
+        state.allows(Feature::Plans)
     }
 
     /// Returns whether a region no longer exists, because other regions cover all its keys. A lack
@@ -177,7 +177,7 @@ impl Leader {
         now_ms: u64,
     ) {
         let version = state.cluster().map_or(0, |cluster| cluster.version);
-        if version < RULE_LEARNERS_SINCE || !info.leader_reported {
+        if !allows(version, Feature::RuleLearners) || !info.leader_reported {
             return;
         }
         for record in records {

@@ -19,11 +19,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
-use quorate_proto::limits::RAISED_EPOCHS_SINCE;
 use quorate_proto::text::plural;
 use quorate_proto::{Epoch, Peer, Region, RegionId, StoreId, Term};
 use quorate_wire::generation;
 use quorate_wire::placement::Condition;
+use quorate_wire::reason;
+use quorate_wire::version::{Feature, allows};
 
 use super::Leader;
 use super::availability::has_majority;
@@ -110,7 +111,7 @@ impl Leader {
     /// stale even if no region holds those keys now, because clients may have cached one that did.
     pub(super) fn is_former(&self, region: &Region) -> bool {
         let former = self.tree.former(region.id);
-        self.cluster_version >= RAISED_EPOCHS_SINCE
+        allows(self.cluster_version, Feature::RaisedEpochs)
             && former.is_some_and(|former| !former.region.epoch.is_stale_against(region.epoch))
     }
 
@@ -158,7 +159,7 @@ impl Leader {
         if opponent.is_some() || rivals.iter().any(|it| self.may_be_led(it, now)) {
             dispute.opposed_at = now;
         }
-        let is_supported = self.cluster_version >= RAISED_EPOCHS_SINCE;
+        let is_supported = allows(self.cluster_version, Feature::RaisedEpochs);
         let is_lasting = now.since(dispute.opened_at) >= DISPUTE_GRACE;
         dispute.state = match opponent {
             _ if !has_stale_epoch || info.merging.is_some() => None,
@@ -266,7 +267,7 @@ impl Leader {
         }
         let (conf_ver, version) = (generation::after(conf_ver)?, generation::after(version)?);
         let step = OperatorStep::RaiseEpoch { to: Epoch { conf_ver, version } };
-        (self.cluster_version >= RAISED_EPOCHS_SINCE).then_some(step)
+        allows(self.cluster_version, Feature::RaisedEpochs).then_some(step)
     }
 
     fn order_at_epoch(&mut self, store: StoreId, at: &Region, step: OperatorStep, reason: String) {
@@ -292,9 +293,9 @@ impl Leader {
                 DisputeState::Opposed(rival) => format!(
                     "{rival} serves some of the same keys; to discard {rival}, stop its stores"
                 ),
-                DisputeState::Unsupported => format!(
-                    "to follow it, run `quorate settings set cluster_version={RAISED_EPOCHS_SINCE}`"
-                ),
+                DisputeState::Unsupported => {
+                    format!("to follow it, run {}", reason::raise_to(Feature::RaisedEpochs))
+                }
             };
             let text = format!("leads {} with an older history: {advice}", plural(count, "region"));
             Condition { kind: HISTORY_FORKED.to_owned(), text, process: store.to_string() }

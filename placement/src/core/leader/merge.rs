@@ -7,6 +7,7 @@
 
 use quorate_consensus::time::Instant;
 use quorate_proto::{RegionId, StoreId};
+use quorate_wire::version::{Feature, allows};
 
 use super::Leader;
 use crate::core::changes::operators::{
@@ -15,7 +16,6 @@ use crate::core::changes::operators::{
 };
 use crate::core::cluster::events::Severity;
 use crate::core::cluster::tree::{RegionStatus, ReportedMerge};
-use crate::core::replicated::command::MERGES_SINCE;
 use crate::core::replicated::state::ClusterState;
 use crate::core::scheduling::checker::{CheckResult, merge as checker};
 use crate::core::scheduling::merge::rules;
@@ -27,7 +27,7 @@ impl Leader {
     /// Returns whether the cluster version supports merges. This suffices to continue a merge;
     /// starting one also needs [`Self::may_merge`].
     pub(super) fn supports_merges(state: &ClusterState) -> bool {
-        state.cluster().is_some_and(|cluster| cluster.version >= MERGES_SINCE)
+        state.allows(Feature::Merges)
     }
 
     /// Returns whether a merge may start: all members and stores must support merges, since an
@@ -37,7 +37,7 @@ impl Leader {
         let lacks_merge_support = |store: &StoreId| {
             self.stores
                 .last(*store)
-                .is_some_and(|contact| contact.stats.known_version < MERGES_SINCE)
+                .is_some_and(|contact| !allows(contact.stats.known_version, Feature::Merges))
         };
         Self::supports_merges(state) && !state.stores().keys().any(lacks_merge_support)
     }

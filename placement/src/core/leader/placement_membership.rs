@@ -13,6 +13,7 @@ use quorate_consensus::members::MAX_BEHIND;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::unapplied;
 use quorate_proto::{NodeId, PeerId, RegionId, Role};
+use quorate_wire::version::Feature;
 
 use super::raft_progress::RaftProgress;
 use super::{Leader, MemberAction};
@@ -22,7 +23,7 @@ use crate::core::changes::lifecycle::{
 };
 use crate::core::changes::operators::{BY_REQUEST, OperatorError};
 use crate::core::replicated::command::{
-    Command, MEMBERS_SINCE, MemberCandidate, MemberJoinRequest, MemberRefusal, PlacementMember,
+    Command, MemberCandidate, MemberJoinRequest, MemberRefusal, PlacementMember,
 };
 use crate::core::replicated::state::ClusterState;
 
@@ -72,7 +73,7 @@ impl Leader {
         raft_progress: &RaftProgress,
         now: Instant,
     ) -> Option<PlacementGroupStep> {
-        if state.cluster().is_none_or(|cluster| cluster.version < MEMBERS_SINCE) {
+        if !state.allows(Feature::MemberChanges) {
             return None;
         }
         let (now_ms, limits) = (self.time_ms(now), state.settings().limits());
@@ -242,7 +243,7 @@ impl Leader {
         force: bool,
         now: Instant,
     ) -> Result<(), OperatorError> {
-        if state.cluster().is_none_or(|cluster| cluster.version < MEMBERS_SINCE) {
+        if !state.allows(Feature::MemberChanges) {
             return Err(OperatorError::MemberChangesUnsupported);
         }
         let (now_ms, limits) = (self.time_ms(now), state.settings().limits());

@@ -14,9 +14,9 @@ use std::collections::BTreeSet;
 
 use quorate_consensus::host::conditions::DATA_LOST;
 use quorate_consensus::time::Instant;
-use quorate_proto::limits::ROLES_AND_RESTORE_SINCE;
 use quorate_proto::{Region, RegionId, StoreId};
 use quorate_wire::placement::ConditionReport;
+use quorate_wire::version::{Feature, allows};
 
 use super::Leader;
 use super::ids::MAX_PLAUSIBLE_ID;
@@ -47,10 +47,10 @@ impl Leader {
     /// older binary; stores then keep the version that they last received.
     pub fn common_version(&self, state: &ClusterState, now: Instant) -> Option<u32> {
         let mut version = state.cluster().map_or(0, |cluster| cluster.version);
-        // From `ROLES_AND_RESTORE_SINCE` on, older binaries cannot join, so there is no need to
+        // From `Feature::RolesAndRestore` on, older binaries cannot join, so there is no need to
         // wait for a store that has not reported. Waiting would leave a new store without a
         // version.
-        let rejects_older = version >= ROLES_AND_RESTORE_SINCE;
+        let rejects_older = allows(version, Feature::RolesAndRestore);
         for store in state.stores().values().filter(|store| !self.stores.is_lost(store, now)) {
             match self.stores.last(store.id) {
                 Some(contact) => version = version.min(contact.stats.known_version),

@@ -2,8 +2,8 @@
 
 use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
-use quorate_proto::limits::SLOW_STORES_SINCE;
 use quorate_wire::placement::{Condition, DiskLatencyReport};
+use quorate_wire::version::Feature;
 
 use super::Leader;
 use crate::core::cluster::rule::RuleRole;
@@ -33,7 +33,7 @@ impl Leader {
 
     /// Updates the list of slow stores, and records an event for each change.
     pub(super) fn scan_for_slow_stores(&mut self, state: &ClusterState, now: Instant) {
-        if state.cluster().is_none_or(|cluster| cluster.version < SLOW_STORES_SINCE) {
+        if !state.allows(Feature::SlowStores) {
             return;
         }
         let (settings, now_ms) = (state.settings().slow_stores(), self.time_ms(now));

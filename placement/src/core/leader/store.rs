@@ -8,6 +8,8 @@ use std::time::Duration;
 use quorate_consensus::time::Instant;
 use quorate_proto::text::plural;
 use quorate_proto::{NodeId, Peer, RegionId, Role, StoreId};
+use quorate_wire::reason;
+use quorate_wire::version::Feature;
 use thiserror::Error;
 
 use super::availability::{has_majority, quorum_advice};
@@ -17,7 +19,7 @@ use crate::core::changes::operators::OperatorError;
 use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::stores::{PersistedStoreState, StoreInfo, StoreState};
 use crate::core::cluster::tree::RegionStatus;
-use crate::core::replicated::command::{Command, JoinRefusal, OUTCOMES_SINCE, StoreJoinRequest};
+use crate::core::replicated::command::{Command, JoinRefusal, StoreJoinRequest};
 use crate::core::replicated::state::ClusterState;
 use crate::core::scheduling::filter::{FilterReason, describe_filtered, filter_store};
 use crate::core::scheduling::replacement;
@@ -73,10 +75,8 @@ pub enum RemoveRefusal {
     #[error("{0} is not up, or is the store being replaced: name a store that is up")]
     NotUp(StoreId),
     #[error(
-        "choosing a replacement store requires cluster_version {OUTCOMES_SINCE}: upgrade \
-         all placement members and all stores, then run `quorate settings set \
-         cluster_version={OUTCOMES_SINCE}`; until then `quorate store remove --dead` leaves the choice \
-         to placement"
+        "{}; until then `quorate store remove --dead` leaves the choice to placement",
+        reason::version_too_low("choosing a replacement store needs", Feature::OperatorOutcomes)
     )]
     ReplaceUnsupported,
     #[error(transparent)]

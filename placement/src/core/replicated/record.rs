@@ -13,22 +13,22 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_engine::{Cf, Direction, EngineError, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
-use quorate_proto::history::{HISTORY_SINCE, TimestampHistory};
+use quorate_proto::history::TimestampHistory;
 use quorate_proto::{NodeId, Region, RegionId, Role, StoreId, Tso};
 use quorate_wire::placement::KeyspaceEntry;
 use quorate_wire::placement_state::{self as wire, record::Kind};
+use quorate_wire::version::{Feature, allows};
 
 use super::command::{
-    BadCommand, CLUSTER_VERSION, MEMBERS_SINCE, MemberCandidate, OUTCOMES_SINCE, PLANS_SINCE,
-    PlacementMember, RECEIPTS_SINCE, SAFE_POINTS_SINCE, labels_from_wire, labels_to_wire, plan,
-    safe_points, v5_encoding,
+    BadCommand, CLUSTER_VERSION, MemberCandidate, PlacementMember, labels_from_wire,
+    labels_to_wire, plan, safe_points, v5_encoding,
 };
 use super::settings::ClusterSettings;
 use super::state::{ClusterCounters, ClusterInfo};
 use crate::core::changes::lifecycle::MemberRecord;
 use crate::core::changes::operators::{EndedOperator, Operator};
 use crate::core::cluster::events::ClusterEvent;
-use crate::core::cluster::nodes::{NODES_SINCE, NodeInfo};
+use crate::core::cluster::nodes::NodeInfo;
 use crate::core::cluster::safe_points::ServiceSafePoints;
 use crate::core::cluster::slow_stores::SlowStores;
 use crate::core::cluster::stores::StoreInfo;
@@ -96,9 +96,7 @@ impl StoredRecord {
         match self {
             // The cluster record carries the current cluster version, so that an older binary
             // refuses to open the data directory.
-            StoredRecord::Cluster(cluster)
-                if cluster.version >= quorate_proto::limits::ROLES_AND_RESTORE_SINCE =>
-            {
+            StoredRecord::Cluster(cluster) if allows(cluster.version, Feature::RolesAndRestore) => {
                 cluster.version
             }
             StoredRecord::Cluster(_)
@@ -107,27 +105,29 @@ impl StoredRecord {
             | StoredRecord::FormerRegion(_) => 1,
             StoredRecord::Counters(counters) => match counters.members_version {
                 0 => 1,
-                _ => MEMBERS_SINCE,
+                _ => Feature::MemberChanges.since(),
             },
             StoredRecord::Member(member) => match member.role {
                 Role::Voter => 1,
-                Role::Learner | Role::IncomingVoter | Role::DemotingVoter => MEMBERS_SINCE,
+                Role::Learner | Role::IncomingVoter | Role::DemotingVoter => {
+                    Feature::MemberChanges.since()
+                }
             },
-            StoredRecord::Candidate(_) => MEMBERS_SINCE,
-            StoredRecord::History(_) => HISTORY_SINCE,
-            StoredRecord::Node(_) => NODES_SINCE,
+            StoredRecord::Candidate(_) => Feature::MemberChanges.since(),
+            StoredRecord::History(_) => Feature::Eras.since(),
+            StoredRecord::Node(_) => Feature::Nodes.since(),
             StoredRecord::Store(store) => {
                 v5_encoding::store_state_min_version(store.persisted_state)
             }
             StoredRecord::Operator(operator) => operator.min_cluster_version(),
-            StoredRecord::Roles(_) => quorate_proto::limits::ROLES_AND_RESTORE_SINCE,
-            StoredRecord::Keyspace(_) => quorate_proto::limits::KEYSPACES_SINCE,
-            StoredRecord::SlowStores(_) => quorate_proto::limits::SLOW_STORES_SINCE,
-            StoredRecord::EndedOperator(..) => OUTCOMES_SINCE,
-            StoredRecord::Receipt(_) => RECEIPTS_SINCE,
+            StoredRecord::Roles(_) => Feature::RolesAndRestore.since(),
+            StoredRecord::Keyspace(_) => Feature::Keyspaces.since(),
+            StoredRecord::SlowStores(_) => Feature::SlowStores.since(),
+            StoredRecord::EndedOperator(..) => Feature::OperatorOutcomes.since(),
+            StoredRecord::Receipt(_) => Feature::Receipts.since(),
             StoredRecord::Lifecycle(_, records) => v5_encoding::lifecycle_min_version(records),
-            StoredRecord::Event(_) | StoredRecord::Settings(_) => PLANS_SINCE,
-            StoredRecord::SafePoints(..) => SAFE_POINTS_SINCE,
+            StoredRecord::Event(_) | StoredRecord::Settings(_) => Feature::Plans.since(),
+            StoredRecord::SafePoints(..) => Feature::SafePoints.since(),
         }
     }
 

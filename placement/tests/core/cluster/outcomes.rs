@@ -2,9 +2,10 @@
 //! the retry backoffs of failed operators.
 
 use quorate_placement::core::changes::operators::{EndedOperator, MAX_ENDED, OperatorOutcome};
-use quorate_placement::core::replicated::command::{Command, OUTCOMES_SINCE};
+use quorate_placement::core::replicated::command::Command;
 use quorate_placement::core::replicated::operator_history::EndedOperators;
 use quorate_proto::StoreId;
+use quorate_wire::version::Feature;
 
 use super::moves::move_replica;
 use super::{Cluster, FIRST};
@@ -171,14 +172,14 @@ fn backoff_survives_a_failover() {
 #[test]
 fn outcomes_are_not_replicated_until_the_cluster_version_is_raised() {
     let mut cluster = Cluster::new(4, 1);
-    cluster.machine = TestState::at_version(OUTCOMES_SINCE - 1, 4);
+    cluster.machine = TestState::at_version(Feature::OperatorOutcomes.since() - 1, 4);
     cluster.failover();
     cluster.run_seconds(2);
     let first = move_replica(&mut cluster, 2, 4);
     cluster.run_seconds(20);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
     assert_eq!(operator_ids(cluster.machine.state.ended_operators()), [0; 0]);
-    cluster.set("cluster_version", &OUTCOMES_SINCE.to_string());
+    cluster.set("cluster_version", &Feature::OperatorOutcomes.since().to_string());
     // The outcomes from before the upgrade are replicated with the next log entry.
     let second = move_replica(&mut cluster, 4, 2);
     cluster.run_seconds(20);

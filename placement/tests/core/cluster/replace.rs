@@ -1,8 +1,9 @@
 //! Tests of replacing a dead store with a named one, to which its voters move if possible.
 
 use quorate_placement::core::cluster::stores::StoreState;
-use quorate_placement::core::replicated::command::{CommandOutcome, OUTCOMES_SINCE};
+use quorate_placement::core::replicated::command::CommandOutcome;
 use quorate_proto::{RegionId, StoreId};
+use quorate_wire::version::Feature;
 
 use super::moves::move_replica;
 use super::stores::{label, state};
@@ -116,12 +117,13 @@ fn refusals_suggest_a_remedy() {
 #[test]
 fn naming_a_replacement_needs_a_newer_cluster_version() {
     let mut cluster = Cluster::settled(6, 6);
-    cluster.machine = crate::support::TestState::at_version(OUTCOMES_SINCE - 1, 6);
+    cluster.machine =
+        crate::support::TestState::at_version(Feature::OperatorOutcomes.since() - 1, 6);
     cluster.set("schedule.paused", "balance-leader,balance-region,hot-region");
     cluster.failover();
     kill_store(&mut cluster, 3);
     let refusal = replace(&mut cluster, 3, 5).unwrap_err();
     assert!(refusal.contains("until then `quorate store remove --dead`"), "{refusal}");
-    cluster.set("cluster_version", &OUTCOMES_SINCE.to_string());
+    cluster.set("cluster_version", &Feature::OperatorOutcomes.since().to_string());
     assert_eq!(replace(&mut cluster, 3, 5), Ok((7, Vec::new())));
 }

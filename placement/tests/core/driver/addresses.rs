@@ -5,12 +5,11 @@ use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_placement::core::driver::{
     DriverEffect, DriverEvent, MemberResponse, MembershipStatus, RefusalKind,
 };
-use quorate_placement::core::replicated::command::{
-    ANY_MOVE_SINCE, CLUSTER_VERSION, Command, StoreJoinRequest,
-};
+use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command, StoreJoinRequest};
 use quorate_proto::{LogIndex, NodeId, PeerId, Role, StoreId, Term};
 use quorate_wire::peer::Whereabouts;
 use quorate_wire::placement::JoinPlacementRequest;
+use quorate_wire::version::Feature;
 
 use super::TestMember;
 use super::leadership::report;
@@ -61,10 +60,10 @@ fn moving(from: &str, to: &str) -> JoinPlacementRequest {
 #[test]
 fn only_a_member_without_a_leader_confirms_a_new_address() {
     for (version, leader, from, expected) in [
-        (ANY_MOVE_SINCE, None, "m2:1", "new:1"),
-        (ANY_MOVE_SINCE, Some(PeerId(3)), "m2:1", "m2:1"),
-        (ANY_MOVE_SINCE, None, "left-behind:1", "m2:1"),
-        (ANY_MOVE_SINCE - 1, None, "m2:1", "m2:1"),
+        (Feature::AnyMove.since(), None, "m2:1", "new:1"),
+        (Feature::AnyMove.since(), Some(PeerId(3)), "m2:1", "m2:1"),
+        (Feature::AnyMove.since(), None, "left-behind:1", "m2:1"),
+        (Feature::AnyMove.since() - 1, None, "m2:1", "m2:1"),
     ] {
         let mut node = TestMember::of_version(version, MembershipStatus::NoCheckNeeded, 0);
         node.elect(6);

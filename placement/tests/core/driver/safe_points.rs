@@ -2,13 +2,14 @@
 //! (`AdvanceTxnSafePoint`, then `AdvanceGCSafePoint`).
 
 use quorate_placement::core::cluster::safe_points::{
-    HOLD_OWNERS_SINCE, MAX_HOLDS_PER_OWNER, MAX_OWNED_HOLDS, MAX_SERVICES,
+    MAX_HOLDS_PER_OWNER, MAX_OWNED_HOLDS, MAX_SERVICES,
 };
 use quorate_placement::core::driver::MembershipStatus;
 use quorate_placement::core::driver::requests::gc_holds::OwnedHold;
 use quorate_proto::Tso;
 use quorate_wire::pdpb;
 use quorate_wire::placement::{ListGcHoldsRequest, RemoveGcHoldRequest};
+use quorate_wire::version::Feature;
 
 use super::{START_MS, TestMember};
 
@@ -152,7 +153,7 @@ fn owned(name: impl ToString, owner: impl ToString) -> OwnedHold {
 
 #[test]
 fn clients_get_a_share_of_the_holds_and_leave_room_for_administrators() {
-    let mut node = leader_of_version(HOLD_OWNERS_SINCE);
+    let mut node = leader_of_version(Feature::HoldOwners.since());
     for number in 0..MAX_OWNED_HOLDS {
         node.request(owned(number, number / MAX_HOLDS_PER_OWNER)).unwrap();
     }
@@ -177,7 +178,7 @@ fn clients_get_a_share_of_the_holds_and_leave_room_for_administrators() {
 
 #[test]
 fn a_refused_hold_changes_nothing() {
-    let mut node = leader_of_version(HOLD_OWNERS_SINCE);
+    let mut node = leader_of_version(Feature::HoldOwners.since());
     for number in 0..MAX_HOLDS_PER_OWNER {
         node.request(owned(number, "shop")).unwrap();
     }
@@ -190,7 +191,7 @@ fn a_refused_hold_changes_nothing() {
 
 #[test]
 fn an_older_cluster_version_records_no_owner() {
-    let mut node = leader_of_version(HOLD_OWNERS_SINCE - 1);
+    let mut node = leader_of_version(Feature::HoldOwners.since() - 1);
     node.request(owned("backup", "shop")).unwrap();
     assert_eq!(node.state.service_safe_points().0["backup"].owner, None);
 }

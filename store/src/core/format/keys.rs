@@ -12,10 +12,11 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 use prost::Message;
 use quorate_engine::{Cf, Direction, EngineError, Reader, WriteBatch};
-use quorate_proto::limits::{KNOWN_VERSION, MAX_KEY_BYTES, ROLES_AND_RESTORE_SINCE};
+use quorate_proto::limits::{KNOWN_VERSION, MAX_KEY_BYTES};
 use quorate_proto::memcomparable::encoded_len;
 use quorate_proto::{KeyRange, RegionId};
 use quorate_wire::command::{ApplyState, RegionState, StoreIdent};
+use quorate_wire::version::{Feature, allows};
 
 /// Format version of a data directory until [`require_version`] raises it.
 pub const FORMAT: u32 = 1;
@@ -82,8 +83,8 @@ pub fn put_ident(batch: &mut WriteBatch, ident: &StoreIdent) {
     batch.put(Cf::Meta, IDENT, ident.encode_to_vec());
 }
 
-/// Raises the data directory's format to the cluster version, if that is at least
-/// [`ROLES_AND_RESTORE_SINCE`]. A store can start without contacting placement, so only the format
+/// Raises the data directory's format to the cluster version, if that allows
+/// [`Feature::RolesAndRestore`]. A store can start without contacting placement, so only the format
 /// stops an older binary from misreading newer commands.
 ///
 /// # Errors
@@ -93,7 +94,7 @@ pub fn require_version(
     batch: &mut WriteBatch,
     version: u32,
 ) -> Result<(), EngineError> {
-    if version >= ROLES_AND_RESTORE_SINCE
+    if allows(version, Feature::RolesAndRestore)
         && let Some(ident) = read_ident(reader)?
     {
         put_ident(batch, &StoreIdent { format: version.max(ident.format), ..ident });

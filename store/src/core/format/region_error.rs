@@ -7,6 +7,7 @@ use quorate_consensus::view::LostQuorum;
 use quorate_proto::{Peer, PeerId, Region, RegionId, StoreId, Tso, key};
 use quorate_wire::errorpb;
 use quorate_wire::metapb;
+use quorate_wire::reason;
 use thiserror::Error;
 
 /// A rejection that guarantees that the request had no effect. Sent as a response's `region_error`.
@@ -72,7 +73,7 @@ pub enum RegionError {
         silent: Vec<StoreId>,
     },
     /// A replica's disk is full.
-    #[error("disk full on {}: {region} accepts only reads and deletes", stores(full))]
+    #[error("{}", reason::disk_full(*region, full))]
     DiskFull {
         /// The region that rejected the write.
         region: RegionId,

@@ -5,6 +5,7 @@ use quorate_engine::EngineError;
 use quorate_proto::limits::OutOfBounds;
 use quorate_proto::{Tso, key};
 use quorate_wire::placement::LockWait;
+use quorate_wire::reason;
 use thiserror::Error;
 
 use super::record::Lock;
@@ -177,10 +178,7 @@ pub enum MvccError {
         wait_chain: Vec<WaitFor>,
     },
     /// A pessimistic transaction relied on a lock that it does not have any more.
-    #[error(
-        "pessimistic lock not found: transaction {start_ts} lost its lock on {}; run it again",
-        key::display(key)
-    )]
+    #[error("{}", reason::pessimistic_lock_not_found(*start_ts, key))]
     PessimisticLockNotFound {
         /// The transaction's start timestamp.
         start_ts: Tso,
@@ -204,11 +202,8 @@ pub enum MvccError {
         commit_ts: Tso,
     },
     /// The timestamp is behind the safe point, so the versions it needs may have been
-    /// garbage-collected. The SDK parses the safe point from this message.
-    #[error(
-        "timestamp {ts} is too old: versions up to {safe_point} are collected; begin a new \
-         transaction, or raise gc.retention_ms"
-    )]
+    /// garbage-collected.
+    #[error("{}", reason::too_old(*ts, *safe_point))]
     TooOld {
         /// The read timestamp, or the transaction's start timestamp.
         ts: Tso,

@@ -17,14 +17,11 @@ use std::ops::DerefMut;
 use bytes::Bytes;
 use quorate_engine::{Cf, Damage, Engine, EngineError, Reader, WriteBatch};
 use quorate_proto::{KeyRange, Region, RegionId, Role};
+use quorate_wire::version::Feature;
 
 use super::apply::{AppliedRegion, Applier};
 use crate::core::format::keys;
 use crate::core::state::directory::{LocalRegion, RegionDirectory};
-
-/// The first `StoreIdent::format` with quarantine markers. It is a cluster version, not the number
-/// in the `FORMAT` file. Older binaries would ignore the marker and serve the replica.
-const MARKER_SINCE: u32 = 11;
 
 /// Maximum number of [`DamageFinding`]s queued for reporting. Further ones are only logged.
 const MAX_FINDINGS: usize = 64;
@@ -175,7 +172,11 @@ impl Applier {
         if only_replica.is_some() {
             // Raise the data directory's format version: an older binary would serve the part that
             // stays damaged.
-            keys::require_version(self.engine.as_ref(), &mut batch, MARKER_SINCE)?;
+            keys::require_version(
+                self.engine.as_ref(),
+                &mut batch,
+                Feature::QuarantineMarkers.since(),
+            )?;
         }
         for slot in &affected {
             self.mark_quarantined(&slot.local, &mut batch)?;
@@ -270,7 +271,7 @@ pub(in crate::core) fn put_first_marker(
     region: RegionId,
 ) -> Result<(), EngineError> {
     put_marker(batch, region);
-    keys::require_version(reader, batch, MARKER_SINCE)
+    keys::require_version(reader, batch, Feature::QuarantineMarkers.since())
 }
 
 /// Adds a quarantine marker to a batch. The data directory's format must already support markers.

@@ -2,13 +2,12 @@
 
 use bytes::Bytes;
 use quorate_proto::RegionId;
-use quorate_proto::limits::{
-    self, COMPARE_AND_DELETE_SINCE, KEPT_HISTORY_SINCE, MAX_BATCH_ITEMS, RAW_EXTENSIONS_SINCE,
-    SPARSE_FEEDS_SINCE, THINNED_HISTORY_SINCE, TIMED_WATCH_SINCE,
-};
+use quorate_proto::limits::{self, MAX_BATCH_ITEMS};
 use quorate_wire::command::{Command, Expected, Increment, Write, command::Raw};
 use quorate_wire::kvrpcpb::Context;
 use quorate_wire::raw::{Cursor, OperationId};
+use quorate_wire::reason;
+use quorate_wire::version::{Feature, allows};
 
 use super::keyspace;
 use crate::core::execution::result::RequestFailure;
@@ -93,11 +92,11 @@ impl WriteRequest {
         region_ms: u64,
     ) -> Result<(), RequestFailure> {
         let has_user_chosen_id = self.operation.as_ref().is_some_and(|id| id.sequence == 0);
-        let is_version_too_low = version < RAW_EXTENSIONS_SINCE;
-        let since = match self.change {
-            RawWrite::CompareAndDelete(..) => COMPARE_AND_DELETE_SINCE,
-            RawWrite::Subscribe(_, true) => TIMED_WATCH_SINCE,
-            _ => RAW_EXTENSIONS_SINCE,
+        let is_version_too_low = !allows(version, Feature::RawExtensions);
+        let feature = match self.change {
+            RawWrite::CompareAndDelete(..) => Feature::CompareAndDelete,
+            RawWrite::Subscribe(_, true) => Feature::TimedWatches,
+            _ => Feature::RawExtensions,
         };
         // Without placement's time, an operation id's issue time is checked against the time of the
         // region's last applied command (`region_ms`). If that is stale, as in an idle region, a
@@ -117,10 +116,9 @@ impl WriteRequest {
             // Return a retryable error. `Invalid` would tell the client that the write had no
             // effect, but another store may have applied an earlier attempt.
             _ if refuses_id => Err(RegionError::NoOperationIds.into()),
-            Some(feature) if version < since => Err(RequestFailure::Invalid(format!(
-                "{feature} needs a newer cluster version: upgrade all processes, then run \
-                 `quorate settings set cluster_version={since}`"
-            ))),
+            Some(what) if !allows(version, feature) => Err(RequestFailure::Invalid(
+                reason::version_too_low(&format!("{what} needs"), feature),
+            )),
             Some(_) | None => Ok(()),
         }
     }
@@ -218,10 +216,10 @@ impl RawWrite {
                 command::encode(Command {
                     raw,
                     // If set, changes to keys between the watched ranges are not recorded.
-                    keeps_holes: version >= SPARSE_FEEDS_SINCE,
+                    keeps_holes: allows(version, Feature::SparseWatches),
                     records_times: *is_timed,
-                    keeps_history: version >= KEPT_HISTORY_SINCE,
-                    thins_history: version >= THINNED_HISTORY_SINCE,
+                    keeps_history: allows(version, Feature::KeptHistory),
+                    thins_history: allows(version, Feature::ThinnedHistory),
                     ..empty()
                 })
             }

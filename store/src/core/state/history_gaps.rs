@@ -6,7 +6,7 @@
 //! state, and no feed advances in its range. The leader then *closes* the gap with a fresh end
 //! timestamp, which is therefore above the position of every feed that has missed the change.
 //!
-//! From `KEPT_HISTORY_SINCE` on, gaps are *exact*: they cover no key outside the changed ranges.
+//! From `Feature::KeptHistory` on, gaps are *exact*: they cover no key outside the changed ranges.
 
 use bytes::Bytes;
 use prost::Message;

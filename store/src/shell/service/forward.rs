@@ -2,20 +2,19 @@
 
 use std::sync::Arc;
 
-use quorate_proto::forwarding::{FORWARD_TO, FORWARD_TO_SINCE};
+use quorate_proto::forwarding::FORWARD_TO;
 use quorate_server::forward::{
     ForwardingPolicy, TIKV_FORWARDED_HOST, Upstream, Upstreams, require_version, take_target,
 };
 use quorate_server::identity::check_recipient;
 use quorate_server::listen::Caller;
+use quorate_wire::version::Feature;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::Request;
 
 use crate::shell::cluster::addresses::AddressBook;
 
-/// The first cluster version in which `tikvpb.Tikv` authorizes the original caller on all stores.
-const TIKV_FORWARDING_SINCE: u32 = 11;
 /// The store opens at most `limits.connections` divided by this many relay connections.
 const RELAY_LIMIT_DIVISOR: usize = 4;
 
@@ -55,14 +54,14 @@ impl ForwardingPolicy for StoreForwarding {
         // TiKV relays only this service, so its clients' health checks are served here.
         let tikv_target = take_target(request, TIKV_FORWARDED_HOST, &self.own_address)
             .filter(|_| request.uri().path().starts_with("/tikvpb.Tikv/"));
-        let (target, since) =
+        let (target, feature) =
             match (take_target(request, FORWARD_TO, &self.own_address), tikv_target) {
-                (Some(target), _) => (target, FORWARD_TO_SINCE),
-                (None, Some(target)) => (target, TIKV_FORWARDING_SINCE),
+                (Some(target), _) => (target, Feature::Relays),
+                (None, Some(target)) => (target, Feature::TikvForwarding),
                 (None, None) => return self.check_recipient(request).map(|()| None),
             };
         let cluster = &self.addresses.cluster;
-        require_version(cluster.version(), since)?;
+        require_version(cluster.version(), feature)?;
         let store = cluster.store_at(&target).and_then(|node| Some((node, cluster.address(node)?)));
         let Some((node, address)) = store else {
             return Err(Status::failed_precondition(format!(

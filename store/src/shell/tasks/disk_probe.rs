@@ -15,8 +15,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_consensus::shell::clock;
 use quorate_consensus::time::Instant;
-use quorate_proto::limits::SLOW_STORES_SINCE;
 use quorate_wire::placement::DiskLatencyReport;
+use quorate_wire::version::{Feature, allows};
 use tokio::time::MissedTickBehavior;
 
 use super::driver::AgentDriver;
@@ -59,7 +59,7 @@ pub(crate) fn start(driver: &AgentDriver) -> Result<(), StoreError> {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            if placement.addresses.cluster.version() < SLOW_STORES_SINCE {
+            if !allows(placement.addresses.cluster.version(), Feature::SlowStores) {
                 continue;
             }
             let client = placement.client().await;

@@ -9,9 +9,10 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use quorate_proto::RegionId;
-use quorate_proto::limits::CONSISTENCY_SINCE;
 use quorate_wire::consistency::check_step::Step;
 use quorate_wire::consistency::{CheckBegin, CheckReport, CheckStep, StateChecksum};
+use quorate_wire::reason;
+use quorate_wire::version::{Feature, allows};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -44,11 +45,10 @@ impl ConsistencyService {
         };
         match self.host.cluster_version() {
             0 => return Err(Status::unavailable("the cluster version is not known yet")),
-            1..CONSISTENCY_SINCE => {
-                return Err(Status::failed_precondition(format!(
-                    "consistency checks need cluster_version {CONSISTENCY_SINCE}: upgrade every \
-                     process, then run `quorate settings set cluster_version={CONSISTENCY_SINCE}`"
-                )));
+            version if !allows(version, Feature::ConsistencyChecks) => {
+                let why =
+                    reason::version_too_low("consistency checks need", Feature::ConsistencyChecks);
+                return Err(Status::failed_precondition(why));
             }
             _ => {}
         }

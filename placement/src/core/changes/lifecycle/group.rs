@@ -139,15 +139,12 @@ impl Group {
 
     /// Returns several names qualified by this group: `r7 s4+s5`, `placement-4+placement-5`.
     pub fn qualified_names(&self, nodes: impl IntoIterator<Item = NodeId>) -> String {
-        match self.id {
-            RegionId(0) => self.names(nodes),
-            region @ RegionId(_) => format!("{region} {}", self.names(nodes)),
-        }
+        qualified_names(self.id, nodes)
     }
 
     /// Joins the names of nodes that change together: `s4+s5`.
     pub fn names(&self, nodes: impl IntoIterator<Item = NodeId>) -> String {
-        nodes.into_iter().map(|node| self.name(node)).collect::<Vec<_>>().join("+")
+        names(self.id, nodes)
     }
 
     /// Returns the group's display name.
@@ -161,6 +158,18 @@ pub fn name(group: RegionId, node: NodeId) -> String {
     match group {
         RegionId(0) => format!("placement-{}", node.0),
         RegionId(_) => format!("s{}", node.0),
+    }
+}
+
+fn names(group: RegionId, nodes: impl IntoIterator<Item = NodeId>) -> String {
+    nodes.into_iter().map(|node| name(group, node)).collect::<Vec<_>>().join("+")
+}
+
+/// Returns the names of nodes, qualified by their group.
+pub(super) fn qualified_names(group: RegionId, nodes: impl IntoIterator<Item = NodeId>) -> String {
+    match group {
+        RegionId(0) => names(group, nodes),
+        RegionId(_) => format!("{group} {}", names(group, nodes)),
     }
 }
 

@@ -68,9 +68,6 @@ pub use promotion::Promotion;
 pub use safety::{UnsafeChange, check_joint_change};
 pub use step::step;
 
-/// The cluster version that introduced [`MemberRecord::is_for_rule`].
-pub const RULE_LEARNERS_SINCE: u32 = 14;
-
 /// The purpose of a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum ReplicaRole {

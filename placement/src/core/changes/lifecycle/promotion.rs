@@ -1,18 +1,22 @@
 //! The event that reports a promotion of learners to voters.
 //!
-//! An event carries its details only as text, so the code that writes the text and the code that
-//! parses it are kept together.
+//! Events are replicated and stored with their details only as text, so this module converts
+//! between the text and its fields in both directions.
 
-use quorate_proto::RegionId;
+use quorate_proto::{NodeId, RegionId};
 use quorate_wire::placement::Event;
+
+use super::group::{name, qualified_names};
 
 /// A promotion of learners to voters, as reported once the configuration is applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Promotion {
     /// The region, or 0 for placement's own group.
     pub region: RegionId,
-    /// Number of learners promoted together.
-    pub learners: usize,
+    /// The learners that were promoted together.
+    pub learners: Vec<NodeId>,
+    /// The voter that the first learner has replaced.
+    pub replaced: Option<NodeId>,
     /// Number of voters afterwards.
     pub voters: usize,
 }
@@ -22,9 +26,10 @@ impl Promotion {
     pub(super) const KIND: &str = "member-promoted";
 
     /// Returns the text of the event, such as `r7 s4+s5 promoted, voters 5`.
-    pub(super) fn text(names: &str, replaced: Option<&str>, voters: usize) -> String {
-        let suffix = replaced.map(|old| format!(" in place of {old}")).unwrap_or_default();
-        format!("{names} promoted{suffix}, voters {voters}")
+    pub(super) fn text(&self) -> String {
+        let names = qualified_names(self.region, self.learners.iter().copied());
+        let suffix = self.replaced.map(|old| format!(" in place of {}", name(self.region, old)));
+        format!("{names} promoted{}, voters {}", suffix.unwrap_or_default(), self.voters)
     }
 
     /// Returns the promotion that an event reports, or `None` for any other event.
@@ -32,10 +37,16 @@ impl Promotion {
         if event.kind != Self::KIND {
             return None;
         }
+        // A name ends with the node's id.
+        let node = |name: &str| name.rsplit(['s', '-']).next()?.parse().ok().map(NodeId);
         let (names, rest) = event.text.split_once(" promoted")?;
-        let together = names.split('+').count();
-        let voters = rest.rsplit_once("voters ")?.1.parse().ok()?;
-        Some(Self { region: RegionId(event.region_id), learners: together, voters })
+        let (suffix, voters) = rest.rsplit_once(", voters ")?;
+        Some(Self {
+            region: RegionId(event.region_id),
+            learners: names.split('+').map(node).collect::<Option<_>>()?,
+            replaced: node(suffix),
+            voters: voters.parse().ok()?,
+        })
     }
 }
 
@@ -45,16 +56,25 @@ mod tests {
 
     #[test]
     fn a_promotion_is_parsed_from_its_event() {
-        let parse = |kind: &str, text: String| {
-            let event = Event { kind: kind.to_owned(), text, region_id: 7, ..Event::default() };
-            Promotion::from_event(&event)
-        };
-        let promotion =
-            |together, voters| Some(Promotion { region: RegionId(7), learners: together, voters });
-        let pair = Promotion::text("r7 s4+s5", None, 5);
-        assert_eq!(parse(Promotion::KIND, pair.clone()), promotion(2, 5));
-        assert_eq!(parse("member-ready", pair), None);
-        let replacement = Promotion::text("r7 s4", Some("s2"), 3);
-        assert_eq!(parse(Promotion::KIND, replacement), promotion(1, 3));
+        for (text, region_id, learners, replaced, voters) in [
+            ("r7 s4+s5 promoted, voters 5", 7, &[4, 5][..], None, 5),
+            ("r7 s14 promoted in place of s2, voters 3", 7, &[14], Some(2), 3),
+            ("placement-4+placement-5 promoted, voters 5", 0, &[4, 5], None, 5),
+            ("placement-4 promoted in place of placement-2, voters 3", 0, &[4], Some(2), 3),
+        ] {
+            let promotion = Promotion {
+                region: RegionId(region_id),
+                learners: learners.iter().copied().map(NodeId).collect(),
+                replaced: replaced.map(NodeId),
+                voters,
+            };
+            assert_eq!(promotion.text(), text);
+            let parse = |kind: &str| {
+                let (kind, text) = (kind.to_owned(), text.to_owned());
+                Promotion::from_event(&Event { kind, text, region_id, ..Event::default() })
+            };
+            assert_eq!(parse(Promotion::KIND), Some(promotion));
+            assert_eq!(parse("member-ready"), None);
+        }
     }
 }

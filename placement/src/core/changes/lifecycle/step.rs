@@ -287,9 +287,9 @@ impl LifecycleStep<'_> {
     fn emit_promoted(&mut self) {
         let promoted = std::mem::take(&mut self.promoted);
         let Some((first, replaced)) = promoted.first().copied() else { return };
-        let names = self.group.qualified_names(promoted.iter().map(|(node, _)| *node));
-        let replaced = replaced.map(|old| self.group.name(old));
-        let text = Promotion::text(&names, replaced.as_deref(), self.group.voters().count());
+        let learners = promoted.iter().map(|(node, _)| *node).collect();
+        let (region, voters) = (self.group.id, self.group.voters().count());
+        let text = Promotion { region, learners, replaced, voters }.text();
         self.push_event(first, Promotion::KIND, Severity::Info, text);
     }
 }

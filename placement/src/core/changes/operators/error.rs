@@ -1,6 +1,8 @@
 //! Errors from starting or cancelling an operator (a scheduling task, as in PD).
 
 use quorate_proto::{NodeId, RegionId, StoreId};
+use quorate_wire::reason;
+use quorate_wire::version::Feature;
 use thiserror::Error;
 
 use super::{MAX_OPERATORS, Operator};
@@ -32,18 +34,21 @@ pub enum OperatorError {
     #[error(transparent)]
     Merge(#[from] MergeError),
     #[error(
-        "region merges require cluster_version 4: upgrade all placement members \
-         and all stores, then run `quorate settings set cluster_version=4`"
+        "region merges require cluster_version {}: upgrade all placement members and all stores, \
+         then run {}",
+        Feature::Merges.since(),
+        reason::raise_to(Feature::Merges)
     )]
     MergesUnsupported,
     #[error(
-        "replica changes require cluster_version 2: upgrade all members of \
-         placement, then set cluster_version to 2"
+        "replica changes require cluster_version {since}: upgrade all members of placement, then \
+         set cluster_version to {since}",
+        since = Feature::Plans.since()
     )]
     ReplicaChangesUnsupported,
     #[error(
-        "placement membership changes require cluster_version 3: upgrade \
-         all members, then set cluster_version to 3"
+        "{}",
+        reason::version_too_low("placement membership changes need", Feature::MemberChanges)
     )]
     MemberChangesUnsupported,
     #[error(

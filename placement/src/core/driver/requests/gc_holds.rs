@@ -2,10 +2,11 @@
 
 use quorate_wire::pdpb;
 use quorate_wire::placement as wire;
+use quorate_wire::version::Feature;
 
 use super::RequestResult;
 use super::once::{AdminChange, BeginResult, ChangeEffect, ChangeResult};
-use crate::core::cluster::safe_points::{HOLD_OWNERS_SINCE, SafePointChange, ServiceSafePoint};
+use crate::core::cluster::safe_points::{SafePointChange, ServiceSafePoint};
 use crate::core::driver::{LeaderContext, LeaderRequest, RequestStep};
 use crate::core::replicated::command::{Command, CommandOutcome};
 
@@ -25,7 +26,7 @@ impl LeaderRequest for OwnedHold {
         let mut step = self.request.evaluate(ctx)?;
         if let RequestStep::Propose(Command::ChangeSafePoints(change)) = &mut step
             && let Some((_, hold)) = &mut change.service
-            && ctx.state.cluster().is_some_and(|cluster| cluster.version >= HOLD_OWNERS_SINCE)
+            && ctx.state.allows(Feature::HoldOwners)
         {
             hold.owner.clone_from(&self.owner);
         }

@@ -1,7 +1,6 @@
 //! Keyspaces: clients of API V2 look them up, and administrators list and change them.
 
 use quorate_proto::keyspace::MAX_NAME_BYTES;
-use quorate_proto::limits::KEYSPACES_SINCE;
 use quorate_wire::keyspacepb::{self, KeyspaceMeta, KeyspaceState};
 use quorate_wire::pdpb;
 use quorate_wire::placement::keyspace_entry::State;
@@ -9,6 +8,7 @@ use quorate_wire::placement::{
     KeyspaceChange, KeyspaceChangeResponse, KeyspaceEntry, ListKeyspacesRequest,
     ListKeyspacesResponse,
 };
+use quorate_wire::version::Feature;
 
 use super::RequestResult;
 use super::audit::AdminAction;
@@ -72,9 +72,10 @@ impl AdminChange for KeyspaceChange {
 
     fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
         let refusal = |reason| PlacementRefusal::new(RefusalKind::FailedPrecondition, reason);
-        if ctx.state.cluster().is_none_or(|cluster| cluster.version < KEYSPACES_SINCE) {
+        if !ctx.state.allows(Feature::Keyspaces) {
+            let since = Feature::Keyspaces.since();
             return Err(refusal(format!(
-                "keyspaces need cluster_version {KEYSPACES_SINCE}: finish the upgrade first"
+                "keyspaces need cluster_version {since}: finish the upgrade first"
             )));
         }
         // Keeps invalid changes out of the log. Applying the command checks again.

@@ -2,7 +2,9 @@
 //! recording events.
 
 use quorate_proto::StoreId;
+use quorate_wire::reason;
 use quorate_wire::recovery as wire;
+use quorate_wire::version::{Feature, allows};
 
 use super::{RequestResult, convert};
 use crate::core::cluster::events::Severity;
@@ -11,7 +13,7 @@ use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
 use crate::core::leader::ids::IDS_PER_ALLOCATION;
-use crate::core::replicated::command::{Command, MAX_IDS, PLANS_SINCE};
+use crate::core::replicated::command::{Command, MAX_IDS};
 
 /// Maximum number of recovered ranges that get their own event. More would evict the earlier
 /// warnings about the failure from the event log.
@@ -20,11 +22,8 @@ pub(super) const RECOVERY_DONE_EVENT: &str = "recovery-done";
 
 impl LeaderContext<'_> {
     fn check_lost(&self, lost: &[u64]) -> Result<(), PlacementRefusal> {
-        if self.state.cluster().is_some_and(|cluster| cluster.version < PLANS_SINCE) {
-            let message = format!(
-                "recovery needs a newer cluster version: first run \
-                 `quorate settings set cluster_version={PLANS_SINCE}`"
-            );
+        if self.state.cluster().is_some_and(|cluster| !allows(cluster.version, Feature::Plans)) {
+            let message = reason::version_too_low("recovery needs", Feature::Plans);
             return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
         }
         for id in lost.iter().copied().map(StoreId) {

@@ -1,7 +1,8 @@
 //! Requests that list and change access control roles.
 
-use quorate_proto::limits::ROLES_AND_RESTORE_SINCE;
 use quorate_wire::access::{RoleBindings, RoleChange, RolesRequest};
+use quorate_wire::reason;
+use quorate_wire::version::Feature;
 
 use super::RequestResult;
 use super::once::{AdminChange, BeginResult, ChangeResult};
@@ -25,10 +26,8 @@ impl AdminChange for RoleChange {
     type Memo = ();
 
     fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
-        if ctx.state.cluster().is_none_or(|cluster| cluster.version < ROLES_AND_RESTORE_SINCE) {
-            let message = format!(
-                "roles need cluster_version {ROLES_AND_RESTORE_SINCE}: finish the upgrade first"
-            );
+        if !ctx.state.allows(Feature::RolesAndRestore) {
+            let message = reason::version_too_low("roles need", Feature::RolesAndRestore);
             return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
         }
         self.at_ms = ctx.clock_ms();

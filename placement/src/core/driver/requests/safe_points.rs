@@ -8,6 +8,8 @@
 
 use quorate_proto::Tso;
 use quorate_wire::pdpb;
+use quorate_wire::reason;
+use quorate_wire::version::Feature;
 
 use super::RequestResult;
 use super::routes::error;
@@ -17,7 +19,7 @@ use crate::core::cluster::safe_points::{
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
-use crate::core::replicated::command::{Command, CommandOutcome, SAFE_POINTS_SINCE};
+use crate::core::replicated::command::{Command, CommandOutcome};
 
 /// The service name under which TiDB's GC worker reports its progress.
 const GC_WORKER: &str = "gc_worker";
@@ -39,9 +41,9 @@ impl LeaderContext<'_> {
         let message = if self.is_in_future(to) {
             format!("{to} is ahead of placement's clock: use a timestamp that placement has issued")
         } else if !self.state.has_safe_points() {
-            format!(
-                "this cluster version supports only the GC safe point; upgrade all processes, then \
-                 run `quorate settings set cluster_version={SAFE_POINTS_SINCE}`"
+            reason::version_too_low(
+                "safe points other than the GC safe point need",
+                Feature::SafePoints,
             )
         } else {
             return None;

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use quorate_proto::NodeId;
-use quorate_proto::limits::ROLES_AND_RESTORE_SINCE;
 use quorate_wire::placement as wire;
+use quorate_wire::version::{Feature, allows};
 
 use super::{POLL_INTERVAL, REPLICATION_TIMEOUT, RequestResult};
 use crate::core::driver::{
@@ -22,14 +22,14 @@ impl LeaderContext<'_> {
     }
 
     /// Refuses a process if the newest version that it supports (`supported_version`) is below the
-    /// cluster version. Clusters below [`ROLES_AND_RESTORE_SINCE`] skip the check, because older
+    /// cluster version. Clusters below [`Feature::RolesAndRestore`] skip the check, because older
     /// binaries do not report a version.
     pub(super) fn check_binary_version(
         &self,
         supported_version: u32,
     ) -> Result<(), PlacementRefusal> {
         let version = self.cluster_version();
-        if supported_version >= version || version < ROLES_AND_RESTORE_SINCE {
+        if supported_version >= version || !allows(version, Feature::RolesAndRestore) {
             return Ok(());
         }
         let message = format!(

@@ -7,13 +7,12 @@ use prost::Message;
 use quorate_proto::{NodeId, Region, StoreId, Term};
 use quorate_wire::metapb;
 use quorate_wire::placement_state::{self as wire, command::Kind};
+use quorate_wire::version::Feature;
 
 use super::{
-    BadCommand, CLUSTER_VERSION, Command, MAX_IDS, MAX_SAVED_REGIONS, MEMBERS_SINCE,
-    MemberJoinRequest, PLANS_SINCE, PlacementMember, RECEIPTS_SINCE, SAFE_POINTS_SINCE,
-    StoreJoinRequest, member, plan, v5_encoding,
+    BadCommand, CLUSTER_VERSION, Command, MAX_IDS, MAX_SAVED_REGIONS, MemberJoinRequest,
+    PlacementMember, StoreJoinRequest, member, plan, v5_encoding,
 };
-use crate::core::cluster::nodes::NODES_SINCE;
 use crate::core::cluster::report::leader_from_wire;
 use crate::core::cluster::tree::SavedRegion;
 use crate::core::replicated::settings;
@@ -32,19 +31,21 @@ impl Command {
             | Command::RaiseSafePoint(_) => 1,
             Command::SavePlan(plan) => plan.min_cluster_version(),
             Command::ChangeStore { persisted_state, .. } => {
-                v5_encoding::store_state_min_version(*persisted_state).max(PLANS_SINCE)
+                v5_encoding::store_state_min_version(*persisted_state).max(Feature::Plans.since())
             }
-            Command::ChangeRoles(_) => quorate_proto::limits::ROLES_AND_RESTORE_SINCE,
-            Command::ChangeKeyspace(_) => quorate_proto::limits::KEYSPACES_SINCE,
-            Command::BeginEra(_) => quorate_proto::history::HISTORY_SINCE,
-            Command::RegisterNode(_) | Command::OfferSeat(_) => NODES_SINCE,
-            Command::ChangeSettings(_) => PLANS_SINCE,
-            Command::PauseScheduler(_) | Command::ApplyOnce(..) => RECEIPTS_SINCE,
+            Command::ChangeRoles(_) => Feature::RolesAndRestore.since(),
+            Command::ChangeKeyspace(_) => Feature::Keyspaces.since(),
+            Command::BeginEra(_) => Feature::Eras.since(),
+            Command::RegisterNode(_) | Command::OfferSeat(_) => Feature::Nodes.since(),
+            Command::ChangeSettings(_) => Feature::Plans.since(),
+            Command::PauseScheduler(_) | Command::ApplyOnce(..) => Feature::Receipts.since(),
             Command::JoinMember(request) if request.initial_member().is_some() => {
-                member::ANY_MOVE_SINCE
+                Feature::AnyMove.since()
             }
-            Command::JoinMember(_) | Command::ChangeMembers { .. } => MEMBERS_SINCE,
-            Command::ChangeSafePoints(_) => SAFE_POINTS_SINCE,
+            Command::JoinMember(_) | Command::ChangeMembers { .. } => {
+                Feature::MemberChanges.since()
+            }
+            Command::ChangeSafePoints(_) => Feature::SafePoints.since(),
         }
     }
 

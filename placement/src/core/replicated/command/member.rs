@@ -4,17 +4,12 @@ use quorate_consensus::members;
 use quorate_proto::{NodeId, PeerId, Role};
 use quorate_wire::metapb::PeerRole;
 use quorate_wire::placement_state as wire;
+use quorate_wire::reason;
+use quorate_wire::version::Feature;
 use thiserror::Error;
 
 use super::BadCommand;
 
-/// The cluster version that introduced online membership changes of the placement group.
-pub const MEMBERS_SINCE: u32 = 3;
-/// The cluster version from which a member that has joined may change its address.
-pub const ADDRESS_CHANGES_SINCE: u32 = 5;
-/// The cluster version from which any process may move: also an initial member, members without a
-/// leader, and a store whose address a known store has taken.
-pub const ANY_MOVE_SINCE: u32 = 14;
 /// Maximum number of processes waiting to become members.
 pub const MAX_PENDING_MEMBERS: usize = 16;
 
@@ -113,8 +108,8 @@ pub enum MemberRefusal {
     )]
     WrongCluster { theirs: u64, ours: u64 },
     #[error(
-        "placement membership changes require cluster_version {MEMBERS_SINCE}: upgrade \
-         all members, then run `quorate settings set cluster_version={MEMBERS_SINCE}`"
+        "{}",
+        reason::version_too_low("placement membership changes need", Feature::MemberChanges)
     )]
     OldVersion,
     #[error(
@@ -133,9 +128,9 @@ pub enum MemberRefusal {
     )]
     Unknown(NodeId),
     #[error(
-        "placement-{} is a member at {address}: start it with that address; changing a member's \
-         address requires cluster_version {ADDRESS_CHANGES_SINCE}: upgrade all members, then run \
-         `quorate settings set cluster_version={ADDRESS_CHANGES_SINCE}`", member.0
+        "placement-{} is a member at {address}: start it with that address; {}",
+        member.0,
+        reason::version_too_low("changing a member's address needs", Feature::AddressChanges)
     )]
     Moved { member: NodeId, address: String },
     #[error(

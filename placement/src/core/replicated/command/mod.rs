@@ -11,12 +11,12 @@ use quorate_wire::placement::KeyspaceChange;
 use quorate_wire::placement_state::{
     BeginEra, ChangeReceipt, OfferSeat, PauseScheduler, RegisterNode,
 };
+use quorate_wire::reason;
 use thiserror::Error;
 
 pub(crate) use self::encoding::{labels_from_wire, labels_to_wire};
 pub use self::member::{
-    ADDRESS_CHANGES_SINCE, ANY_MOVE_SINCE, MAX_PENDING_MEMBERS, MEMBERS_SINCE, MemberCandidate,
-    MemberJoinRequest, MemberRefusal, PlacementMember,
+    MAX_PENDING_MEMBERS, MemberCandidate, MemberJoinRequest, MemberRefusal, PlacementMember,
 };
 use super::settings::BadSetting;
 use crate::core::changes::lifecycle::MemberRecord;
@@ -36,19 +36,6 @@ pub(crate) mod v5_encoding;
 /// The newest cluster version (the format of commands and records) that this binary supports. A
 /// running cluster keeps its older format until an administrator raises `cluster_version`.
 pub const CLUSTER_VERSION: u32 = quorate_proto::limits::KNOWN_VERSION;
-/// The cluster version from which operators, member lifecycle records, events, settings and store
-/// removal are replicated.
-pub const PLANS_SINCE: u32 = 2;
-/// The cluster version that introduced region merges. Stores apply no merge command before it.
-pub const MERGES_SINCE: u32 = 4;
-/// The cluster version from which operator outcomes are replicated, and so is the period in which a
-/// learner was last ready for promotion.
-pub const OUTCOMES_SINCE: u32 = 5;
-/// The cluster version that introduced the transaction safe point and service safe points.
-pub const SAFE_POINTS_SINCE: u32 = quorate_proto::limits::TRANSACTIONS_SINCE;
-/// The cluster version that introduced the receipts of administrative changes, and
-/// [`Command::PauseScheduler`].
-pub const RECEIPTS_SINCE: u32 = 13;
 /// Maximum number of ids that one command allocates.
 pub const MAX_IDS: u64 = 1_000_000;
 /// Maximum number of regions that one command saves.
@@ -249,10 +236,7 @@ pub enum JoinRefusal {
          directory; start this store with an empty one to get a new id"
     )]
     IdInUse { store: StoreId, address: String },
-    #[error(
-        "{store} was removed from this cluster and its replicas were replaced, so its data is stale: \
-         start the store with an empty data directory to get a new id"
-    )]
+    #[error("{}", reason::store_removed(*store))]
     Left { store: StoreId },
     #[error(
         "{store} is not known to this cluster: its data directory comes from elsewhere; start \

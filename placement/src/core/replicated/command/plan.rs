@@ -10,9 +10,10 @@ use quorate_proto::{Epoch, NodeId, PeerId, RegionId, StoreId, Term};
 use quorate_wire::legacy;
 use quorate_wire::placement_state::goal::{self, Kind};
 use quorate_wire::placement_state::{self as wire, LifecycleState as Stage};
+use quorate_wire::version::Feature;
 
 use super::v5_encoding::{ended_from_wire, ended_to_wire};
-use super::{BadCommand, MERGES_SINCE, PLANS_SINCE, Plan};
+use super::{BadCommand, Plan};
 use crate::core::changes::lifecycle::{
     CatchUpProgress, MemberChange, MemberIntent, MemberRecord, MemberState, ReplicaRole,
 };
@@ -103,8 +104,8 @@ impl Operator {
     /// Returns the cluster version that introduced this kind of operator.
     pub(crate) fn min_cluster_version(&self) -> u32 {
         match self.goal.merge_target() {
-            Some(_) => MERGES_SINCE,
-            None => PLANS_SINCE,
+            Some(_) => Feature::Merges.since(),
+            None => Feature::Plans.since(),
         }
     }
 }

@@ -3,11 +3,11 @@
 //! scheduling state) requires.
 
 use quorate_proto::StoreId;
-use quorate_proto::limits::SLOW_STORES_SINCE;
 use quorate_wire::placement_state as wire;
+use quorate_wire::version::Feature;
 
-use super::{BadCommand, OUTCOMES_SINCE, PLANS_SINCE, Plan};
-use crate::core::changes::lifecycle::{MemberRecord, RULE_LEARNERS_SINCE};
+use super::{BadCommand, Plan};
+use crate::core::changes::lifecycle::MemberRecord;
 use crate::core::changes::operators::{EndedOperator, Operator, OperatorOutcome};
 use crate::core::cluster::stores::PersistedStoreState;
 
@@ -16,11 +16,11 @@ impl Plan {
     pub(super) fn min_cluster_version(&self) -> u32 {
         let lifecycles = self.lifecycles.iter().map(|(_, records)| lifecycle_min_version(records));
         let operators = self.operators.iter().map(Operator::min_cluster_version);
-        let outcomes = self.outcomes.first().map(|_| OUTCOMES_SINCE);
-        let slow_stores = self.slow_stores.as_ref().map(|_| SLOW_STORES_SINCE);
-        let receipts = self.receipts.first().map(|_| super::RECEIPTS_SINCE);
+        let outcomes = self.outcomes.first().map(|_| Feature::OperatorOutcomes.since());
+        let slow_stores = self.slow_stores.as_ref().map(|_| Feature::SlowStores.since());
+        let receipts = self.receipts.first().map(|_| Feature::Receipts.since());
         let all = operators.chain(lifecycles).chain(outcomes).chain(slow_stores).chain(receipts);
-        all.max().unwrap_or(PLANS_SINCE)
+        all.max().unwrap_or(Feature::Plans.since())
     }
 }
 
@@ -28,11 +28,11 @@ impl Plan {
 /// leaving members.
 pub(crate) fn lifecycle_min_version(records: &[MemberRecord]) -> u32 {
     if records.iter().any(|record| record.is_for_rule) {
-        return RULE_LEARNERS_SINCE;
+        return Feature::RuleLearners.since();
     }
     match records.iter().any(|record| record.was_ready_ms.is_some()) {
-        true => OUTCOMES_SINCE,
-        false => PLANS_SINCE,
+        true => Feature::OperatorOutcomes.since(),
+        false => Feature::Plans.since(),
     }
 }
 
@@ -77,8 +77,10 @@ pub(crate) fn ended_from_wire(
 pub(crate) fn store_state_min_version(persisted_state: PersistedStoreState) -> u32 {
     match persisted_state {
         PersistedStoreState::Joining | PersistedStoreState::Active => 1,
-        PersistedStoreState::Leaving { to: None, .. } | PersistedStoreState::Left => PLANS_SINCE,
-        PersistedStoreState::Leaving { to: Some(_), .. } => OUTCOMES_SINCE,
+        PersistedStoreState::Leaving { to: None, .. } | PersistedStoreState::Left => {
+            Feature::Plans.since()
+        }
+        PersistedStoreState::Leaving { to: Some(_), .. } => Feature::OperatorOutcomes.since(),
     }
 }
 

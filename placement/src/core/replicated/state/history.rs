@@ -1,8 +1,9 @@
 //! The timestamp ceiling and the eras of timestamps in the replicated state (`docs/adr/0075`).
 
 use quorate_engine::WriteBatch;
-use quorate_proto::history::{HISTORY_SINCE, MAX_ERAS, TAGS, TimestampEra, TimestampHistory};
+use quorate_proto::history::{MAX_ERAS, TAGS, TimestampEra, TimestampHistory};
 use quorate_wire::placement_state::BeginEra;
+use quorate_wire::version::Feature;
 
 use super::ClusterState;
 use crate::core::replicated::command::CommandOutcome;
@@ -11,7 +12,7 @@ use crate::core::replicated::record::StoredRecord;
 impl ClusterState {
     /// Returns whether the cluster version records eras.
     pub fn has_eras(&self) -> bool {
-        self.cluster.is_some_and(|cluster| cluster.version >= HISTORY_SINCE)
+        self.allows(Feature::Eras)
     }
 
     /// Returns the tag of the current era.

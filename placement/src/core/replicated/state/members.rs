@@ -10,11 +10,12 @@ use std::collections::BTreeMap;
 use quorate_consensus::members::{self, check_members};
 use quorate_engine::WriteBatch;
 use quorate_proto::{NodeId, Role};
+use quorate_wire::version::{Feature, allows};
 
 use super::ClusterState;
 use crate::core::replicated::command::{
-    ADDRESS_CHANGES_SINCE, ANY_MOVE_SINCE, CommandOutcome, MAX_PENDING_MEMBERS, MEMBERS_SINCE,
-    MemberCandidate, MemberJoinRequest, MemberRefusal, PlacementMember,
+    CommandOutcome, MAX_PENDING_MEMBERS, MemberCandidate, MemberJoinRequest, MemberRefusal,
+    PlacementMember,
 };
 use crate::core::replicated::record::{self, StoredRecord};
 
@@ -55,7 +56,7 @@ impl ClusterState {
             }
             (Some(_) | None, Some(_)) | (None, None) => {}
         }
-        if cluster.version < MEMBERS_SINCE {
+        if !allows(cluster.version, Feature::MemberChanges) {
             return Err(MemberRefusal::OldVersion);
         }
         let Some(candidate) = known else {
@@ -69,7 +70,7 @@ impl ClusterState {
         }
         match self.members.get(&candidate.id) {
             Some(PlacementMember { id, address, .. })
-                if cluster.version < ADDRESS_CHANGES_SINCE =>
+                if !allows(cluster.version, Feature::AddressChanges) =>
             {
                 Err(MemberRefusal::Moved { member: *id, address: address.clone() })
             }
@@ -90,9 +91,9 @@ impl ClusterState {
         }
     }
 
-    /// Returns whether the cluster version is at least [`ANY_MOVE_SINCE`].
+    /// Returns whether the cluster version allows [`Feature::AnyMove`].
     pub fn allows_any_move(&self) -> bool {
-        self.cluster.is_some_and(|cluster| cluster.version >= ANY_MOVE_SINCE)
+        self.allows(Feature::AnyMove)
     }
 
     /// Returns the member whose address this request would change: it has the same data directory

@@ -16,6 +16,7 @@ use quorate_engine::{EngineError, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
 use quorate_proto::history::TimestampHistory;
 use quorate_proto::{NodeId, Region, RegionId, StoreId, Tso};
+use quorate_wire::version::{Feature, allows};
 
 use super::command::{Command, CommandOutcome, MemberCandidate, PlacementMember};
 use super::operator_history::EndedOperators;
@@ -248,6 +249,10 @@ impl ClusterState {
     /// Returns the cluster's identity, or `None` until it is initialized.
     pub fn cluster(&self) -> Option<ClusterInfo> {
         self.cluster
+    }
+    /// Returns true if the cluster is initialized and its version allows `feature`.
+    pub fn allows(&self, feature: Feature) -> bool {
+        self.cluster.is_some_and(|cluster| allows(cluster.version, feature))
     }
     /// Returns the members of the placement group; empty until the cluster is initialized.
     pub fn members(&self) -> &BTreeMap<NodeId, PlacementMember> {

@@ -8,16 +8,17 @@ use std::collections::BTreeMap;
 use quorate_engine::WriteBatch;
 use quorate_proto::{NodeId, StoreId};
 use quorate_wire::placement_state::{OfferSeat, RegisterNode};
+use quorate_wire::version::Feature;
 
 use super::ClusterState;
-use crate::core::cluster::nodes::{NODES_SINCE, NodeInfo};
+use crate::core::cluster::nodes::NodeInfo;
 use crate::core::replicated::command::{CommandOutcome, PlacementMember};
 use crate::core::replicated::record::StoredRecord;
 
 impl ClusterState {
     /// Returns whether the cluster version supports nodes.
     pub fn supports_nodes(&self) -> bool {
-        self.cluster.is_some_and(|cluster| cluster.version >= NODES_SINCE)
+        self.allows(Feature::Nodes)
     }
 
     /// Returns all nodes, including removed ones.

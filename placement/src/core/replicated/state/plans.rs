@@ -3,11 +3,12 @@
 
 use quorate_engine::WriteBatch;
 use quorate_proto::PeerId;
-use quorate_proto::limits::LOAD_SPLITS_SINCE;
 use quorate_wire::placement_state::PauseScheduler;
+use quorate_wire::reason;
+use quorate_wire::version::{Feature, allows};
 
 use super::ClusterState;
-use crate::core::replicated::command::{CLUSTER_VERSION, Command, OUTCOMES_SINCE, Plan};
+use crate::core::replicated::command::{CLUSTER_VERSION, Command, Plan};
 use crate::core::replicated::record::{self, StoredRecord};
 use crate::core::replicated::settings::{
     BadSetting, CLUSTER_VERSION_NAME, ClusterSettings, PAUSED, REPLICAS, SPLIT_AFTER, SPLIT_LOAD,
@@ -17,7 +18,7 @@ impl ClusterState {
     /// Returns whether the cluster version is new enough to replicate operator outcomes and
     /// `MemberRecord::was_ready_ms`.
     pub fn supports_outcomes(&self) -> bool {
-        self.cluster.is_some_and(|cluster| cluster.version >= OUTCOMES_SINCE)
+        self.allows(Feature::OperatorOutcomes)
     }
 
     pub(super) fn save_plan(&mut self, plan: Plan, batch: &mut WriteBatch) {
@@ -102,17 +103,17 @@ impl ClusterState {
                 return Err(BadSetting::VersionDowngrade { now: version });
             }
             // An older member would reject the unknown name, and its state would then differ.
-            let since = quorate_proto::limits::CONSISTENCY_SINCE;
-            if name == crate::core::replicated::settings::CHECK_INTERVAL && version < since {
-                return Err(BadSetting::Conflict(format!("{name} needs cluster_version {since}")));
-            }
-            let since = quorate_proto::limits::SLOW_STORES_SINCE;
-            if name.starts_with("slow_store.") && version < since {
-                return Err(BadSetting::Conflict(format!("{name} needs cluster_version {since}")));
-            }
-            if [SPLIT_LOAD, SPLIT_AFTER].contains(&name.as_str()) && version < LOAD_SPLITS_SINCE {
-                let message = format!("{name} needs cluster_version {LOAD_SPLITS_SINCE}");
-                return Err(BadSetting::Conflict(message));
+            let feature = match name.as_str() {
+                crate::core::replicated::settings::CHECK_INTERVAL => Feature::ConsistencyChecks,
+                SPLIT_LOAD | SPLIT_AFTER => Feature::LoadSplits,
+                name if name.starts_with("slow_store.") => Feature::SlowStores,
+                _ => continue,
+            };
+            if !allows(version, feature) {
+                return Err(BadSetting::Conflict(format!(
+                    "{name} {}",
+                    reason::needs_version(feature)
+                )));
             }
         }
         Ok(())

@@ -10,9 +10,10 @@ use quorate_engine::WriteBatch;
 use quorate_wire::change_id::ChangeId;
 use quorate_wire::placement_state::ChangeReceipt;
 use quorate_wire::placement_state::change_receipt::Decision;
+use quorate_wire::version::Feature;
 
 use super::ClusterState;
-use crate::core::replicated::command::{Command, CommandOutcome, RECEIPTS_SINCE};
+use crate::core::replicated::command::{Command, CommandOutcome};
 use crate::core::replicated::record::{self, StoredRecord};
 
 /// Number of receipts that are kept. A change that began before all of them is not executed.
@@ -68,7 +69,7 @@ impl Receipts {
 impl ClusterState {
     /// Returns whether the cluster version is new enough for receipts.
     pub fn supports_receipts(&self) -> bool {
-        self.cluster.is_some_and(|cluster| cluster.version >= RECEIPTS_SINCE)
+        self.allows(Feature::Receipts)
     }
 
     /// Returns the receipts of recent administrative changes.

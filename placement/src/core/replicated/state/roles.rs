@@ -7,13 +7,11 @@ use quorate_proto::access::AccessRules;
 use quorate_proto::keyspace;
 use quorate_wire::access::RoleChange;
 use quorate_wire::placement::keyspace_entry::State;
+use quorate_wire::version::Feature;
 
 use super::ClusterState;
 use crate::core::replicated::command::CommandOutcome;
 use crate::core::replicated::record::StoredRecord;
-
-/// The first cluster version that refuses grants within a keyspace whose removal has begun.
-const KEYSPACE_CHECK_SINCE: u32 = 13;
 
 impl ClusterState {
     /// Returns the access rules, or `None` if this member has not yet received the cluster's state.
@@ -25,7 +23,7 @@ impl ClusterState {
     pub(crate) fn roles_after(&self, change: &RoleChange) -> Result<AccessRules, String> {
         let ids = change.grant.iter().filter_map(|grant| keyspace::id_of(&grant.prefix));
         let mut keyspaces = ids.filter_map(|id| self.keyspaces.get(id));
-        if self.cluster.is_some_and(|cluster| cluster.version >= KEYSPACE_CHECK_SINCE)
+        if self.allows(Feature::RemovedKeyspaceCheck)
             && let Some(removed) = keyspaces.find(|it| it.state() != State::Enabled)
         {
             return Err(format!("the keyspace {} is removed or being removed", removed.name));

@@ -2,10 +2,11 @@
 
 use quorate_engine::WriteBatch;
 use quorate_proto::Tso;
+use quorate_wire::version::Feature;
 
 use super::ClusterState;
 use crate::core::cluster::safe_points::{SafePointChange, SafePoints, ServiceSafePoints};
-use crate::core::replicated::command::{CommandOutcome, SAFE_POINTS_SINCE};
+use crate::core::replicated::command::CommandOutcome;
 use crate::core::replicated::record::StoredRecord;
 
 impl ClusterState {
@@ -20,7 +21,7 @@ impl ClusterState {
     }
     /// Returns whether the cluster version has transaction and service safe points.
     pub fn has_safe_points(&self) -> bool {
-        self.cluster.is_some_and(|cluster| cluster.version >= SAFE_POINTS_SINCE)
+        self.allows(Feature::SafePoints)
     }
 
     /// Raises the GC safe point as older cluster versions do, ignoring service safe points.

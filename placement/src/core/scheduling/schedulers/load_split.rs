@@ -24,8 +24,9 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::backoff::Backoff;
-use quorate_proto::limits::LOAD_SPLITS_SINCE;
 use quorate_proto::{KeyRange, Region, RegionId, Role, StoreId};
+use quorate_wire::reason;
+use quorate_wire::version::{Feature, allows};
 
 use super::round::{MAX_TRANSFERS, RoundState, is_settled};
 use crate::core::changes::operators::{OperatorController, OperatorGoal, OperatorOutcome};
@@ -246,8 +247,8 @@ impl LoadSplit {
         if settings.split_load == 0.0 {
             return "is off: hot.split_load is 0".to_owned();
         }
-        if view.cluster_version < LOAD_SPLITS_SINCE {
-            return format!("needs cluster_version {LOAD_SPLITS_SINCE}");
+        if !allows(view.cluster_version, Feature::LoadSplits) {
+            return reason::needs_version(Feature::LoadSplits);
         }
         let windows = |store| Some((store, self.loads.windows(store, now)?));
         let stores: BTreeMap<StoreId, [&LoadWindow; 2]> =

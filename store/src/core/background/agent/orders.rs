@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
-use quorate_proto::limits::RAISED_EPOCHS_SINCE;
 use quorate_proto::{Epoch, PeerId, RegionId, StoreId, Term};
 use quorate_wire::generation::MAX_RAISED;
 use quorate_wire::legacy;
 use quorate_wire::metapb::RegionEpoch;
 use quorate_wire::placement::order::Step;
 use quorate_wire::placement::{self as wire, DestroyPeerStep};
+use quorate_wire::version::{Feature, allows};
 
 use super::{Agent, AgentEffect, OUTCOME_UNKNOWN};
 use crate::core::background::merge::{self, MergeError};
@@ -174,7 +174,7 @@ impl Agent {
             Step::RaiseEpoch(step) => {
                 let to = step.to.map(Epoch::from).filter(|to| is_valid_raise(epoch, *to));
                 let to = to.ok_or_else(|| refused(format!("the new epoch of {id} is invalid")))?;
-                if self.directory.version() < RAISED_EPOCHS_SINCE {
+                if !allows(self.directory.version(), Feature::RaisedEpochs) {
                     return Err(stale("cannot raise its epoch at this cluster version"));
                 }
                 // A raised target could neither commit a pending merge nor prove that it has not,

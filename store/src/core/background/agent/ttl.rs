@@ -14,8 +14,8 @@ use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_engine::{Cf, EngineError, Reader};
 use quorate_proto::RegionId;
-use quorate_proto::limits::{KEPT_HISTORY_SINCE, THINNED_HISTORY_SINCE};
 use quorate_wire::command::{Command, Expire, command::Raw};
+use quorate_wire::version::{Feature, allows};
 
 use super::orders::ProposalPurpose;
 use super::{Agent, AgentEffect, Measurement};
@@ -164,8 +164,8 @@ impl Agent {
         let (renews, version) = (matches!(raw, Some(Raw::RenewFeed(_))), self.directory.version());
         let command = command::encode(Command {
             raw,
-            keeps_history: renews && version >= KEPT_HISTORY_SINCE,
-            thins_history: renews && version >= THINNED_HISTORY_SINCE,
+            keeps_history: renews && allows(version, Feature::KeptHistory),
+            thins_history: renews && allows(version, Feature::ThinnedHistory),
             ..command::stamped(stamp)
         });
         let command = command.expect("the keys of one step fit into a command");

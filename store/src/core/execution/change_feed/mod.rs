@@ -21,6 +21,7 @@ use quorate_consensus::time::Instant;
 use quorate_engine::{Engine, EngineError};
 use quorate_proto::{KeyRange, RegionId, StoreId};
 use quorate_wire::change_feed::Position;
+use quorate_wire::version::{Feature, allows};
 
 pub use self::read::FeedRead;
 pub(crate) use self::read::{reroute, retry};
@@ -31,8 +32,6 @@ use crate::core::state::feed_cache::index::FeedIndex;
 use crate::core::state::shares::SharedLimit;
 use crate::core::state::{commit_log, history_gaps};
 
-/// The first cluster version that keeps releases without a `commit_log` out of a data directory.
-const COMMIT_LOG_SINCE: u32 = 15;
 /// Maximum number of feeds that read from one store.
 const MAX_FEEDS: usize = 4_096;
 /// Maximum number of indexed regions, summed over all indexes.
@@ -109,7 +108,9 @@ impl ChangeFeeds {
             || self.directory.all().iter().map(|it| it.safe_point().0).max().unwrap_or(0);
         commit_log::truncate(&*self.engine, safe_point, max_bytes)?;
         match self.directory.version() {
-            COMMIT_LOG_SINCE.. => commit_log::survey(&*self.engine, self.scan_bytes),
+            version if allows(version, Feature::CommitLog) => {
+                commit_log::survey(&*self.engine, self.scan_bytes)
+            }
             version => Ok(version == 0),
         }
     }

@@ -13,12 +13,14 @@ use std::sync::atomic::Ordering;
 use prost::Message as _;
 use quorate_consensus::time::Instant;
 use quorate_engine::EngineError;
-use quorate_proto::limits::{CHANGE_FEED_SINCE, MAX_FEED_LOCKS, MAX_FEED_PAGE_BYTES, check_bound};
+use quorate_proto::limits::{MAX_FEED_LOCKS, MAX_FEED_PAGE_BYTES, check_bound};
 use quorate_proto::{KeyRange, RegionId, Tso};
 use quorate_wire::change_feed::read_response::Result as ReadResult;
 use quorate_wire::change_feed::{Page, Position, ReadRequest, Retry, page, read_request};
 use quorate_wire::kvrpcpb::Context;
 use quorate_wire::metapb;
+use quorate_wire::reason;
+use quorate_wire::version::{Feature, allows};
 
 use super::{ChangeFeeds, closing_task};
 use crate::core::execution::txn_scheduler::{MaintenanceTask, TxnRuntime, TxnTask};
@@ -200,11 +202,11 @@ impl ChangeFeeds {
                     "this store has not received the cluster version yet",
                 ));
             }
-            CHANGE_FEED_SINCE.. => {}
+            version if allows(version, Feature::ChangeFeed) => {}
             _ => {
-                return invalid(format!(
-                    "the change feed needs a newer cluster version: upgrade all processes, then \
-                     run `quorate settings set cluster_version={CHANGE_FEED_SINCE}`"
+                return invalid(reason::version_too_low(
+                    "the change feed needs",
+                    Feature::ChangeFeed,
                 ));
             }
         }

@@ -8,6 +8,7 @@
 //! All size limits are checked here, so log entries are known to respect them. If the cluster may
 //! contain older stores, [`check_bounds`] enforces their lower limits.
 
+mod field;
 mod writes;
 
 use bytes::Bytes;
@@ -15,14 +16,15 @@ use prost::Message;
 use prost::encoding::{DecodeContext, decode_key, skip_field};
 use quorate_engine::{Cf, Op, WriteBatch};
 use quorate_proto::limits::{
-    CHANGE_FEED_SINCE, KEPT_HISTORY_SINCE, LARGE_SINCE, MAX_BATCH_ITEMS, MAX_ENTRY_BYTES,
-    OutOfBounds, SizeLimits, check_bound, check_key,
+    MAX_BATCH_ITEMS, MAX_ENTRY_BYTES, OutOfBounds, SizeLimits, check_bound, check_key,
 };
 use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, Region, RegionId, Term, Tso};
 use quorate_wire::command::{
     ChangePeers, Command, CommitMerge, DeleteRange, PrepareMerge, RefuseMerge, RollbackMerge,
     Split, SplitTo, Write,
 };
+use quorate_wire::reason;
+use quorate_wire::version::{Feature, allows};
 use thiserror::Error;
 
 pub(in crate::core) use self::writes::encode_writes;
@@ -61,7 +63,8 @@ pub enum CommandError {
     /// An item is within this binary's size limits, but exceeds those of the cluster version.
     #[error(
         "a {what} of {bytes} bytes is over the limit of {limit} at this cluster version: \
-         upgrade all processes, then run `quorate settings set cluster_version={LARGE_SINCE}`"
+         upgrade all processes, then run {}",
+        reason::raise_to(Feature::LargeValues)
     )]
     OverClusterLimit {
         /// The item that is too large: "key", "value" or "batch".
@@ -164,7 +167,7 @@ pub(in crate::core) fn raw_range(start: &[u8], end: &[u8]) -> Result<DeleteRange
 ///
 /// The command applies only in that term (in any term if it is zero), because by a later term
 /// another leader may have changed the data that the evaluation read. `safe_point` is zero except
-/// for GC. Requires cluster version `TRANSACTIONS_SINCE`.
+/// for GC. Requires `Feature::Transactions`.
 ///
 /// # Errors
 /// The command is too large.
@@ -194,7 +197,7 @@ pub fn txn_writes(
 }
 
 /// Encodes a delete of all MVCC data in a memcomparable range, including locks; an empty end means
-/// the region's end. Requires cluster version `TRANSACTIONS_SINCE`.
+/// the region's end. Requires `Feature::Transactions`.
 ///
 /// # Errors
 /// The range is empty.
@@ -211,12 +214,12 @@ pub fn delete_versions(
     let range = DeleteRange { start, end, transactional: true };
     // A `HistoryGap` tells change feeds that a range changed outside MVCC. All replicas must record
     // the same gaps, so open none while the cluster may contain releases that lack them.
-    let opens_gap = cluster_version >= CHANGE_FEED_SINCE;
+    let opens_gap = allows(cluster_version, Feature::ChangeFeed);
     encode(Command {
         delete_range: Some(range),
         term: term.0,
         opens_gap,
-        keeps_history: cluster_version >= KEPT_HISTORY_SINCE,
+        keeps_history: allows(cluster_version, Feature::KeptHistory),
         ..stamped(stamp)
     })
 }
@@ -303,7 +306,7 @@ pub fn refuse_merge(stamp: Stamp) -> Result<Bytes, CommandError> {
 }
 
 /// Encodes a command that raises the region's epoch from exactly that of `stamp` to `to`. Requires
-/// cluster version `RAISED_EPOCHS_SINCE`.
+/// `Feature::RaisedEpochs`.
 pub fn raise_epoch(stamp: Stamp, to: Epoch) -> Bytes {
     let command = Command { raise_epoch: Some(to.into()), ..stamped(stamp) };
     encode(command).expect("a command without keys is small")
@@ -370,9 +373,7 @@ pub fn has_only_data_commands(mut data: &[u8]) -> bool {
         data = rest;
         while !command.is_empty() {
             let Ok((field, kind)) = decode_key(&mut command) else { return false };
-            // These are the fields of `Command` other than splits, merges, membership changes and
-            // ingestion. A new field counts as an epoch change until it is listed here.
-            if !matches!(field, 1..=5 | 12..=19 | 21..=25)
+            if !field::is_data(field)
                 || skip_field(kind, field, &mut command, DecodeContext::default()).is_err()
             {
                 return false;

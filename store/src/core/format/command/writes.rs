@@ -5,18 +5,18 @@ use prost::encoding::{encode_varint, encoded_len_varint, message};
 use quorate_proto::limits::{MAX_BATCH_ITEMS, MAX_ENTRY_BYTES, check_key, check_value};
 use quorate_wire::raw::OperationId;
 
+use super::field::OPERATION;
 use super::{CommandError, Stamp};
 use crate::core::format::keys::PLAIN;
 
-/// The field number of `Command.operation`.
-const OPERATION: u32 = 14;
-
 /// Protobuf tags of the fields that are encoded by hand: `(field number << 3) | wire type`.
 mod tag {
-    pub(super) const VERSION: u8 = 1 << 3;
-    pub(super) const CONF_VER: u8 = 2 << 3;
-    pub(super) const TIME_MS: u8 = 3 << 3;
-    pub(super) const WRITES: u8 = (4 << 3) | 2;
+    use super::super::field;
+
+    pub(super) const VERSION: u8 = (field::VERSION as u8) << 3;
+    pub(super) const CONF_VER: u8 = (field::CONF_VER as u8) << 3;
+    pub(super) const TIME_MS: u8 = (field::TIME_MS as u8) << 3;
+    pub(super) const WRITES: u8 = ((field::WRITES as u8) << 3) | 2;
     pub(super) const KEY: u8 = (1 << 3) | 2;
     pub(super) const VALUE: u8 = (2 << 3) | 2;
     pub(super) const DELETE: u8 = 3 << 3;

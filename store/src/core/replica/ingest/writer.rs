@@ -8,13 +8,12 @@ use bytes::Bytes;
 use prost::Message;
 use prost::encoding::{DecodeContext, decode_key};
 use quorate_engine::{Cf, Engine, EngineError, Op, Stage, WriteBatch};
-use quorate_proto::limits::{
-    self, CHANGE_FEED_SINCE, KEPT_HISTORY_SINCE, OutOfBounds, ROLES_AND_RESTORE_SINCE,
-};
+use quorate_proto::limits::{self, OutOfBounds};
 use quorate_proto::{Peer, StoreId, Term, Tso};
 use quorate_wire::command::{Command, IngestFiles};
 use quorate_wire::ingest::{IngestHeader, IngestRecord, IngestRecords};
 use quorate_wire::kvrpcpb::Context;
+use quorate_wire::version::{Feature, allows};
 use thiserror::Error;
 
 use super::{WATCHED_REGION_ERROR, file_name};
@@ -59,7 +58,7 @@ impl IngestPlan {
     /// # Errors
     /// The client's route is stale, or the region cannot ingest files now.
     pub fn new(directory: &RegionDirectory, header: IngestHeader) -> Result<Self, RegionError> {
-        if directory.version() < ROLES_AND_RESTORE_SINCE {
+        if !allows(directory.version(), Feature::RolesAndRestore) {
             return Err(RegionError::Busy("`cluster_version` is too low for file ingestion"));
         }
         let admitted = directory.admit(&header.context.unwrap_or_default())?;
@@ -67,8 +66,8 @@ impl IngestPlan {
         if admitted.local.raw().is_watched(Tso(header.commit_ts).physical_ms()) {
             return Err(RegionError::Busy(WATCHED_REGION_ERROR));
         }
-        let opens_gap = header.transactional && directory.version() >= CHANGE_FEED_SINCE;
-        let keeps_history = directory.version() >= KEPT_HISTORY_SINCE;
+        let opens_gap = header.transactional && allows(directory.version(), Feature::ChangeFeed);
+        let keeps_history = allows(directory.version(), Feature::KeptHistory);
         let plan =
             Self { term: admitted.local.view().term(), opens_gap, keeps_history, admitted, header };
         plan.check_no_feed().map(|()| plan)

@@ -13,10 +13,11 @@ use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::Lease;
 use quorate_engine::{EngineError, NonBlocking, Reader, WriteBatch};
-use quorate_proto::limits::{ALIGNED_COMMITS_SINCE, TRANSACTIONS_SINCE};
 use quorate_proto::{KeyRange, Region, RegionId, StoreId, Term, Tso, memcomparable};
 use quorate_wire::kvrpcpb::Context;
+use quorate_wire::reason;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_wire::version::{Feature, allows};
 
 use self::blind::LockedBatch;
 use self::validation::UnvalidatedCommit;
@@ -288,11 +289,11 @@ impl TxnTask {
         to_wake: &mut Vec<W>,
     ) -> Result<(TxnAdmission, LatchHandle), TxnStep> {
         let refuse = |error: RegionError| TxnStep::Respond(Err(error.into()));
-        let (feature, since) = match self.cmd.is_aligned() {
+        let (what_needs, feature) = match self.cmd.is_aligned() {
             // An older leader would refuse the retry of such a request.
-            true => ("aligned commits", ALIGNED_COMMITS_SINCE),
+            true => ("aligned commits need", Feature::AlignedCommits),
             // Older stores would treat MVCC writes as raw data.
-            false => ("transactions", TRANSACTIONS_SINCE),
+            false => ("transactions need", Feature::Transactions),
         };
         match runtime.directory.version() {
             0 => {
@@ -300,11 +301,9 @@ impl TxnTask {
                     "this store has not received the cluster version yet",
                 )));
             }
-            version if version < since => {
-                return Err(TxnStep::Respond(Err(RequestFailure::Invalid(format!(
-                    "{feature} need a newer cluster version: upgrade all processes, then run \
-                     `quorate settings set cluster_version={since}`"
-                )))));
+            version if !allows(version, feature) => {
+                let why = reason::version_too_low(what_needs, feature);
+                return Err(TxnStep::Respond(Err(RequestFailure::Invalid(why))));
             }
             _ => {}
         }

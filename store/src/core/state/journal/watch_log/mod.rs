@@ -50,11 +50,11 @@ pub(in crate::core) struct WatchLog {
     watched: Option<WatchedKeys>,
     segments: Vec<Segment>,
     ended: EndedSegments,
-    /// Whether all replicas are known to follow the retention rules of `KEPT_HISTORY_SINCE`, for
+    /// Whether all replicas are known to follow the retention rules of `Feature::KeptHistory`, for
     /// this watch log and for the region's history gaps. A command sets it, and it is never
     /// cleared.
     pub(in crate::core) keeps_history: bool,
-    /// The same for `THINNED_HISTORY_SINCE`. It implies `keeps_history`.
+    /// The same for `Feature::ThinnedHistory`. It implies `keeps_history`.
     pub(in crate::core) thins_history: bool,
     /// Changes made by the entry being applied.
     changes: Vec<(Change, ChangeTime)>,

@@ -1,0 +1,134 @@
+//! Writes and recognises the error reasons that travel only as text.
+//!
+//! TiKV's protocol and the SDK's released `Error` have no field for these causes, so a receiver
+//! must read the message. Other code neither writes nor searches for their words. Releases run
+//! together: [`classify`] must accept what older servers send, and the writers must keep the words
+//! that older clients search for. The tests pin both.
+
+#[cfg(test)]
+#[path = "reason_tests.rs"]
+mod tests;
+
+use quorate_proto::access::AccessDenial;
+use quorate_proto::{RegionId, StoreId, Tso, key};
+
+use crate::version::Feature;
+
+/// A cause that a reason reports.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// The caller lacks a permission. [`AccessDenial`] writes this reason.
+    PermissionDenied,
+    /// See [`FORKED`].
+    Forked,
+    /// See [`pessimistic_lock_not_found`].
+    PessimisticLockNotFound,
+    /// See [`too_old`].
+    TooOld {
+        /// The region's GC safe point.
+        safe_point: Tso,
+    },
+    /// See [`store_removed`].
+    StoreRemoved,
+    /// See [`disk_full`].
+    DiskFull,
+    /// See [`version_too_low`].
+    VersionTooLow,
+}
+
+/// The start of the reason for a position in a history that the cluster no longer has.
+pub const FORKED: &str = "the history has forked: the position belongs to another cluster, or the \
+    cluster has since been restored from a copy or had its placement rebuilt";
+/// TiKV's wording.
+const LOCK_NOT_FOUND: &str = "pessimistic lock not found";
+const TOO_OLD: &str = " is too old: versions up to ";
+const STORE_REMOVED: &str = " was removed from this cluster and its replicas were replaced";
+const DISK_FULL: &str = "disk full";
+const NEWER_VERSION: &str = "a newer cluster version";
+const RAISE_VERSION: &str = "`quorate settings set cluster_version=";
+const NEEDS_VERSION: &str = "needs cluster_version ";
+/// Further wordings of a version that is too low, mostly from releases up to 0.1.4.
+const OTHER_VERSION_MARKS: [&str; 2] = ["need cluster_version ", "require cluster_version "];
+
+/// Returns the cause that a reason reports, if it is one of [`Cause`].
+pub fn classify(reason: &str) -> Option<Cause> {
+    let safe_point = || reason.split_once(TOO_OLD)?.1.split(' ').next()?.parse().ok().map(Tso);
+    let mut version_marks =
+        [NEWER_VERSION, RAISE_VERSION, NEEDS_VERSION].into_iter().chain(OTHER_VERSION_MARKS);
+    // Prefixes come first, because the rest of those reasons may quote a key or a caller's name.
+    if AccessDenial::is_denial_message(reason) {
+        Some(Cause::PermissionDenied)
+    } else if reason.starts_with(FORKED) {
+        Some(Cause::Forked)
+    } else if reason.starts_with(LOCK_NOT_FOUND) {
+        Some(Cause::PessimisticLockNotFound)
+    } else if let Some(safe_point) = safe_point() {
+        Some(Cause::TooOld { safe_point })
+    } else if reason.contains(STORE_REMOVED) {
+        Some(Cause::StoreRemoved)
+    } else if reason.contains(DISK_FULL) {
+        Some(Cause::DiskFull)
+    } else {
+        version_marks.any(|mark| reason.contains(mark)).then_some(Cause::VersionTooLow)
+    }
+}
+
+/// Returns the reason for a pessimistic transaction that has lost its lock on `key`.
+pub fn pessimistic_lock_not_found(start_ts: Tso, key: &[u8]) -> String {
+    let key = key::display(key);
+    format!("{LOCK_NOT_FOUND}: transaction {start_ts} lost its lock on {key}; run it again")
+}
+
+/// Returns the reason for a timestamp behind a region's GC safe point.
+pub fn too_old(ts: Tso, safe_point: Tso) -> String {
+    format!(
+        "timestamp {ts}{TOO_OLD}{safe_point} are collected; begin a new transaction, or raise \
+         gc.retention_ms"
+    )
+}
+
+/// Returns the reason why a store that has left the cluster cannot join it again.
+pub fn store_removed(store: StoreId) -> String {
+    format!(
+        "{store}{STORE_REMOVED}, so its data is stale: start the store with an empty data \
+         directory to get a new id"
+    )
+}
+
+/// Returns the reason for a write to a region that has replicas on full disks.
+pub fn disk_full(region: RegionId, full: &[StoreId]) -> String {
+    let stores = full.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
+    format!("{DISK_FULL} on {stores}: {region} accepts only reads and deletes")
+}
+
+/// Returns the SDK's reason for a `disk_full` region error. Quorate's stores already name the cause
+/// in `reported`; other servers may not.
+pub fn disk_full_with_advice(reported: &str) -> String {
+    let advice = "free space or add a store";
+    match reported.starts_with(DISK_FULL) {
+        true => format!("{reported}; {advice}"),
+        false => format!("{DISK_FULL}: {reported}; {advice}"),
+    }
+}
+
+/// Refuses a request that the cluster version does not allow. `what_needs` is a subject with its
+/// verb, such as `transactions need`.
+pub fn version_too_low(what_needs: &str, feature: Feature) -> String {
+    format!("{what_needs} {NEWER_VERSION}: upgrade all processes, then run {}", raise_to(feature))
+}
+
+/// Returns the command, in backticks, that enables a feature.
+pub fn raise_to(feature: Feature) -> String {
+    format!("{RAISE_VERSION}{}`", feature.since())
+}
+
+/// Returns the short form of [`version_too_low`] that follows the name of a setting or scheduler.
+pub fn needs_version(feature: Feature) -> String {
+    format!("{NEEDS_VERSION}{}", feature.since())
+}
+
+/// Removes the advice from a `no_quorum` reason of a store before 0.1.2. It recommends unsafe
+/// recovery, although the store may just be isolated.
+pub fn without_recovery_advice(reason: &str) -> &str {
+    reason.split_once(". If they are lost permanently").map_or(reason, |(before, _)| before)
+}

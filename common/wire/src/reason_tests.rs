@@ -1,0 +1,110 @@
+//! Tests of the reasons that travel as text. The literals are what released servers send and what
+//! released clients search for, so they must not change.
+
+use super::*;
+
+#[test]
+fn written_reasons_keep_their_released_text_and_are_recognised() {
+    for (written, released, cause) in [
+        (
+            AccessDenial::Forbidden("shop lacks a role".to_owned()).to_string(),
+            "permission denied: shop lacks a role",
+            Cause::PermissionDenied,
+        ),
+        (
+            FORKED.to_owned(),
+            "the history has forked: the position belongs to another cluster, or the cluster has \
+             since been restored from a copy or had its placement rebuilt",
+            Cause::Forked,
+        ),
+        (
+            pessimistic_lock_not_found(Tso(5), b"k"),
+            "pessimistic lock not found: transaction 5 lost its lock on k; run it again",
+            Cause::PessimisticLockNotFound,
+        ),
+        (
+            too_old(Tso(5), Tso(u64::MAX)),
+            "timestamp 5 is too old: versions up to 18446744073709551615 are collected; begin a \
+             new transaction, or raise gc.retention_ms",
+            Cause::TooOld { safe_point: Tso(u64::MAX) },
+        ),
+        (
+            store_removed(StoreId(4)),
+            "s4 was removed from this cluster and its replicas were replaced, so its data is \
+             stale: start the store with an empty data directory to get a new id",
+            Cause::StoreRemoved,
+        ),
+        (
+            disk_full(RegionId(7), &[StoreId(1), StoreId(2)]),
+            "disk full on s1, s2: r7 accepts only reads and deletes",
+            Cause::DiskFull,
+        ),
+        (
+            disk_full_with_advice(&disk_full(RegionId(7), &[StoreId(1)])),
+            "disk full on s1: r7 accepts only reads and deletes; free space or add a store",
+            Cause::DiskFull,
+        ),
+        (
+            disk_full_with_advice("no space"),
+            "disk full: no space; free space or add a store",
+            Cause::DiskFull,
+        ),
+        (
+            version_too_low("aligned commits need", Feature::AlignedCommits),
+            "aligned commits need a newer cluster version: upgrade all processes, then run \
+             `quorate settings set cluster_version=15`",
+            Cause::VersionTooLow,
+        ),
+        (needs_version(Feature::LoadSplits), "needs cluster_version 11", Cause::VersionTooLow),
+    ] {
+        assert_eq!(written, released);
+        assert_eq!(classify(&written), Some(cause), "{written}");
+    }
+}
+
+#[test]
+fn the_version_refusals_of_older_releases_are_recognised() {
+    for reason in [
+        "roles need cluster_version 9: finish the upgrade first",
+        "keyspaces need cluster_version 11: finish the upgrade first",
+        "replica changes require cluster_version 2: upgrade all members of placement, then set \
+         cluster_version to 2",
+        "this cluster version supports only the GC safe point; upgrade all processes, then run \
+         `quorate settings set cluster_version=7`",
+        "forwarding needs the whole cluster to run this version; upgrade all servers, then run \
+         `quorate settings set cluster_version=13`",
+        "a key of 5000 bytes is over the limit of 4096 at this cluster version: upgrade all \
+         processes, then run `quorate settings set cluster_version=6`",
+    ] {
+        assert_eq!(classify(reason), Some(Cause::VersionTooLow), "{reason}");
+    }
+}
+
+#[test]
+fn similar_reasons_have_no_cause() {
+    for reason in [
+        "",
+        "the operation id is too old, or the client's clock is wrong",
+        "timestamp 5 is too old: versions up to now are collected",
+        "this store has not received the cluster version yet",
+        "cluster_version is 2 and cannot be lowered: data may already use that format",
+        "cannot read a file: permission denied: /data",
+    ] {
+        assert_eq!(classify(reason), None, "{reason}");
+    }
+}
+
+#[test]
+fn a_quoted_key_does_not_hide_the_cause() {
+    let denial = AccessDenial::Forbidden("shop may not write disk full".to_owned());
+    assert_eq!(classify(&denial.to_string()), Some(Cause::PermissionDenied));
+    let lost = pessimistic_lock_not_found(Tso(5), b"disk full");
+    assert_eq!(classify(&lost), Some(Cause::PessimisticLockNotFound));
+}
+
+#[test]
+fn only_the_advice_to_recover_is_removed() {
+    let old = "no quorum. If they are lost permanently, see `quorate recover plan`";
+    assert_eq!(without_recovery_advice(old), "no quorum");
+    assert_eq!(without_recovery_advice("no quorum. Retry"), "no quorum. Retry");
+}
