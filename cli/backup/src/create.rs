@@ -8,7 +8,7 @@ use quorate_client::history::{HistoryGuard, is_fork};
 use quorate_client::{Client, Error};
 use quorate_proto::Tso;
 use quorate_proto::access::{BACKUP_HOLD, BACKUP_SERVICE};
-use quorate_proto::limits::{RAW_EXTENSIONS_SINCE, TRANSACTIONS_SINCE};
+use quorate_wire::version::{Feature, allows};
 use tokio::{sync::mpsc, task::JoinHandle};
 
 use crate::chunk::{self, Chunker};
@@ -95,7 +95,7 @@ impl BackupJob {
         options: BackupOptions,
     ) -> BackupResult<Self> {
         let BackupTarget { root, key, repository } = target;
-        let cluster_version = require_version(&client, TRANSACTIONS_SINCE).await?;
+        let cluster_version = require_version(&client, Feature::Transactions).await?;
         let encryption = EncryptionGuard::new(root, key, client.cluster_id()).await?;
         Ok(Self { options, client, cluster_version, repository, encryption })
     }
@@ -434,14 +434,14 @@ fn forked_error() -> BackupError {
     BackupError::new("the cluster's history has forked during the backup: run the command again")
 }
 
-/// Adds advice to a failed backup. Below cluster version [`RAW_EXTENSIONS_SINCE`], a store may be
+/// Adds advice to a failed backup. Without [`Feature::RawExtensions`], a store may be
 /// too old to return expiry times, and then rejects the scan.
 fn with_hint(mut failure: BackupError, cluster_version: u32) -> BackupError {
     if failure.cause.as_deref().is_some_and(is_fork) {
         return forked_error();
     }
     let is_refused = matches!(failure.cause.as_deref(), Some(Error::Refused { .. }));
-    if is_refused && cluster_version < RAW_EXTENSIONS_SINCE {
+    if is_refused && !allows(cluster_version, Feature::RawExtensions) {
         failure.message +=
             "; a store may run a version without backup support and must be upgraded";
     }

@@ -2,9 +2,9 @@
 
 use quorate_client::Client;
 use quorate_proto::Tso;
-use quorate_proto::limits::KEYSPACES_SINCE;
 use quorate_proto::wire::placement::keyspace_entry::State;
 use quorate_proto::wire::placement::{KeyspaceChange, KeyspaceEntry};
+use quorate_wire::version::Feature;
 use serde::{Deserialize, Serialize};
 
 use crate::error::{BackupError, BackupResult};
@@ -53,7 +53,7 @@ pub(crate) async fn check(client: &Client, saved: &[SavedKeyspace]) -> BackupRes
     if saved.is_empty() {
         return Ok(());
     }
-    require_version(client, KEYSPACES_SINCE).await?;
+    require_version(client, Feature::Keyspaces).await?;
     for existing in client.placement().keyspaces().await? {
         let conflicts = |it: &&SavedKeyspace| match (it.id == existing.id, it.name == existing.name)
         {

@@ -49,7 +49,8 @@ pub mod timeline;
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_proto::limits::{KNOWN_VERSION, ROLES_AND_RESTORE_SINCE};
+use quorate_wire::reason;
+use quorate_wire::version::{Feature, allows};
 use tokio::task::JoinHandle;
 
 use crate::error::{BackupError, BackupResult};
@@ -59,23 +60,19 @@ const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
 /// Maximum number of concurrent chunk transfers.
 const MAX_TRANSFERS: usize = 4;
 
-/// Fails if the cluster version is below `needed`. Returns a lower bound of the version.
-pub async fn require_version(client: &Client, needed: u32) -> BackupResult<u32> {
+/// Fails if the cluster version does not allow `feature`. Returns a lower bound of the version.
+pub async fn require_version(client: &Client, feature: Feature) -> BackupResult<u32> {
+    let with_roles = Feature::RolesAndRestore.since();
     let version = match client.placement().status().await {
         Ok(status) => status.cluster_version,
         // Reading the status requires the `monitor` role. A permission error shows that the cluster
-        // enforces roles, so its version is at least `ROLES_AND_RESTORE_SINCE`.
-        Err(error) if error.is_permission_denied() && needed <= ROLES_AND_RESTORE_SINCE => {
-            ROLES_AND_RESTORE_SINCE
-        }
+        // enforces roles, so its version allows them.
+        Err(error) if error.is_permission_denied() && allows(with_roles, feature) => with_roles,
         Err(error) => return Err(error.into()),
     };
-    match version {
-        version if version >= needed => Ok(version),
-        version => Err(BackupError::new(format!(
-            "this command needs cluster version {needed}, not {version}: upgrade every process, \
-             then `quorate settings set cluster_version={KNOWN_VERSION}`"
-        ))),
+    match allows(version, feature) {
+        true => Ok(version),
+        false => Err(BackupError::new(reason::version_too_low("this command needs", feature))),
     }
 }
 

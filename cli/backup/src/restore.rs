@@ -175,7 +175,7 @@ async fn plan_replay<'a>(
 
 impl RestoreJob {
     /// Selects the backup and the log segments, and warns of newer data that they leave out. Writes
-    /// nothing. The cluster version must be at least `ROLES_AND_RESTORE_SINCE`.
+    /// nothing. The cluster version must allow `Feature::RolesAndRestore`.
     pub async fn prepare(
         repository: Repository,
         client: Client,

@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorate_client::history::{FORKED, HistoryGuard, is_fork};
 use quorate_client::{Client, Timestamp};
-use quorate_proto::{Tso, access::BACKUP_SERVICE, limits::TIMED_WATCH_SINCE};
+use quorate_proto::{Tso, access::BACKUP_SERVICE};
+use quorate_wire::version::Feature;
 
 use crate::capture::{ChangeCapture, StreamError};
 use crate::change_log::{self, ChangeLogs, show_end};
@@ -71,7 +72,7 @@ impl StreamJob {
         metrics: Arc<Mutex<StreamMetrics>>,
     ) -> BackupResult<Self> {
         // The log needs stores that record the time of each change to a watched raw key.
-        match require_version(&client, TIMED_WATCH_SINCE).await {
+        match require_version(&client, Feature::TimedWatches).await {
             // The `read` role cannot see `cluster_version`. Continue, because the stores check it
             // too.
             Err(failure) if is_denied(&failure) => {}

@@ -9,7 +9,7 @@ use quorate_backup::restore::{ReplayedLog, RestoreJob, RestoreOptions, RestoredB
 use quorate_backup::restore_point::RestorePoint;
 use quorate_client::{Client, ClientOptions, Timestamp};
 use quorate_proto::Tso;
-use quorate_proto::limits::ROLES_AND_RESTORE_SINCE;
+use quorate_wire::version::Feature;
 use serde_json::json;
 
 use super::repository::RepositoryArgs;
@@ -95,7 +95,7 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
     let repository = args.from.open().await?;
     let options = ClientOptions { batch_concurrency: 4, ..ClientOptions::default() };
     let client = args.connection.client_with(options).await?;
-    require_version(&client, ROLES_AND_RESTORE_SINCE).await?;
+    require_version(&client, Feature::RolesAndRestore).await?;
     let client = client.with_deadline(args.connection.given_timeout().unwrap_or(STEP_TIMEOUT));
     let at = match args.at {
         Some(time) => Some(time.resolve(&client).await?),

@@ -26,9 +26,9 @@ use quorate_commands::settings::node::{StoreSettings, saved_text};
 use quorate_commands::settings::node_addresses::NodeAddresses;
 use quorate_commands::settings::{EtcdConfig, NodeConfig, Settings as _};
 use quorate_placement::PlacementConfig;
-use quorate_placement::core::replicated::command::JoinRefusal;
 use quorate_server::listen;
 use quorate_store::{StoreConfig, StoreError, StoreLink};
+use quorate_wire::reason::{self, Cause};
 use tokio::sync::{oneshot, watch};
 
 use self::context::NodeContext;
@@ -108,12 +108,11 @@ fn run_until(
         })
     });
     stop_seat.send_replace(true);
-    let removal = joined.get().map(|(store, _)| JoinRefusal::Left { store: *store }.to_string());
     match store_result {
         Ok(()) => {}
         // A store that reconnects to placement can learn of its removal before the node does.
         Err(StoreError::Refused(reason))
-            if removal.as_ref().is_some_and(|it| reason.contains(it)) =>
+            if joined.get().is_some() && reason::classify(&reason) == Some(Cause::StoreRemoved) =>
         {
             tracing::info!(reason, "this node was removed");
         }

@@ -9,10 +9,10 @@ use quorate_placement::core::driver::recovery::rebuild::{RebuiltPlacement, Survi
 use quorate_placement::core::health::clocks::describe_offset;
 use quorate_placement::core::replicated::command::PlacementMember;
 use quorate_placement::{MemberDataDir, PlacementError};
-use quorate_proto::history::HISTORY_SINCE;
 use quorate_proto::wire::recovery::FenceRequest;
 use quorate_proto::{NodeId, Role, StoreId, Tso};
 use quorate_server::listen;
+use quorate_wire::version::{Feature, allows};
 use serde_json::json;
 
 use super::stores::SurveyedStores;
@@ -78,7 +78,7 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
              services."
         }
     });
-    if rebuilt.cluster.version >= HISTORY_SINCE {
+    if allows(rebuilt.cluster.version, Feature::Eras) {
         output::note(
             "warning: a rebuild ends all change feeds and watches, and any backup stream; \
              `quorate backup stream --new-window` then continues with a new full backup",
