@@ -236,7 +236,9 @@ impl<T> RaftGroup<T> {
         let before = self.published.leader.0;
         assert!(term >= before, "{}: term regressed from {before} to {term}", self.id);
         if term != self.published.leader.0 || !self.is_leader() {
-            if let Some(state) = &mut self.leader_state {
+            if !self.is_leader() {
+                self.leader_state = None;
+            } else if let Some(state) = &mut self.leader_state {
                 state.end_lease();
             }
             self.view.revoke();

@@ -1,9 +1,8 @@
 //! The state that a peer has only while it leads: its lease, and what it knows of each follower.
 //!
 //! raft-rs changes a peer's role inside a step or a tick, without a callback. The state is
-//! therefore created when a leader first records something, and dropped by the first tick after the
-//! peer has stepped down. Safety does not wait for that tick: every use of the lease checks the
-//! role, and [`LeaderState::end_lease`] runs with the first `Ready` after the change.
+//! therefore created when a leader first records something, and dropped when the peer publishes
+//! that it has stepped down. Until then, every use of the lease checks the role.
 
 use quorate_proto::PeerId;
 
@@ -58,7 +57,7 @@ impl LeaderState {
         &mut self.followers[at].1
     }
 
-    /// Discards the lease and the pledges that extend it, after a change of term or role.
+    /// Discards the lease and the pledges that extend it, after a change of term.
     pub(super) fn end_lease(&mut self) {
         self.lease = LeaderLease::default();
         self.forget_pledges();

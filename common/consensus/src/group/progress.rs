@@ -75,7 +75,6 @@ impl<T> RaftGroup<T> {
             self.publish_quorum(context);
             return;
         }
-        self.leader_state = None;
         self.view.set_lowest_match(LogIndex(0));
         self.set_replication(None);
         let since = self.leader_contact.unwrap_or(self.opened_at);

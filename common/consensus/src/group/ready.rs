@@ -190,7 +190,9 @@ impl<T> RaftGroup<T> {
                     self.commit_pacing.max_read_index_sent.max(message.index);
             }
             if message.msg_type == MessageType::MsgTimeoutNow {
-                self.leading().lease.forfeit();
+                if self.is_leader() {
+                    self.leading().lease.forfeit();
+                }
                 self.view.revoke();
             }
             self.send_raft(message, effects);
