@@ -72,7 +72,7 @@ pub async fn require_version(client: &Client, feature: Feature) -> BackupResult<
     };
     match allows(version, feature) {
         true => Ok(version),
-        false => Err(BackupError::new(reason::version_too_low("this command needs", feature))),
+        false => Err(BackupError::new(reason::command_needs_version(feature, version))),
     }
 }
 

@@ -70,12 +70,10 @@ impl Error {
             Self::Refused { reason, .. } => match reason::classify(reason) {
                 Some(Cause::DiskFull) => ErrorCategory::DiskFull,
                 Some(Cause::VersionTooLow) => ErrorCategory::VersionTooLow,
-                Some(Cause::Forked) => ErrorCategory::Forked,
                 Some(Cause::TooOld { .. }) => ErrorCategory::TooOld,
                 Some(Cause::PermissionDenied) => ErrorCategory::PermissionDenied,
-                Some(Cause::PessimisticLockNotFound | Cause::StoreRemoved) | None => {
-                    ErrorCategory::Refused
-                }
+                Some(Cause::Forked | Cause::PessimisticLockNotFound | Cause::StoreRemoved)
+                | None => ErrorCategory::Refused,
             },
         }
     }

@@ -10,6 +10,7 @@
 mod tests;
 
 use quorate_proto::access::AccessDenial;
+use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::{RegionId, StoreId, Tso, key};
 
 use crate::version::Feature;
@@ -115,6 +116,16 @@ pub fn disk_full_with_advice(reported: &str) -> String {
 /// verb, such as `transactions need`.
 pub fn version_too_low(what_needs: &str, feature: Feature) -> String {
     format!("{what_needs} {NEWER_VERSION}: upgrade all processes, then run {}", raise_to(feature))
+}
+
+/// Refuses a command at the cluster version `current`. It advises the newest version, because the
+/// command's later steps may need more than `feature`.
+pub fn command_needs_version(feature: Feature, current: u32) -> String {
+    format!(
+        "this command needs cluster version {}, not {current}: upgrade every process, then \
+         {RAISE_VERSION}{KNOWN_VERSION}`",
+        feature.since()
+    )
 }
 
 /// Returns the command, in backticks, that enables a feature.

@@ -138,6 +138,9 @@ impl From<SdkError> for Error {
             (ErrorCategory::Undetermined | ErrorCategory::Partial, _) => Self::Undetermined(text),
             (_, SdkError::Partial { first, .. }) => Self::from(*first),
             (ErrorCategory::DiskFull, _) => Self::NoSpace,
+            (ErrorCategory::VersionTooLow, SdkError::InvalidArgument(_)) => {
+                Self::Other(Code::InvalidArgument, text)
+            }
             // A store that was cut off while the version was raised will soon learn of it.
             (ErrorCategory::VersionTooLow, _) => Self::NotServing(text),
             (ErrorCategory::Forked | ErrorCategory::WrongCluster, _) => Self::NotServing(text),
