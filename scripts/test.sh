@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Runs the checks and tests, and prints the time of each phase. Installs what is missing.
 #
-# By default: lints, a test of every guarantee and feature, and a few seeds of each sweep.
-#   --ci           all tests and seeds, including those that need root, a browser or other programs,
+# By default: quick lints, a test of every guarantee and feature, and a few seeds of each sweep.
+#   --ci           all lints, tests and seeds, including those that need root or other programs,
 #                  short forms of the compatibility suites and fault tests, and a rolling upgrade
 #   --full         also the long forms
 #   --only GROUP   only this group of phases; may be repeated. The groups are lints, cores,
@@ -88,6 +88,10 @@ find_targets() {
     done
 }
 
+build_simulator() {
+    ! runs simulator || phase "build the simulator" simulator --no-run
+}
+
 build_tests() {
     local targets=()
     ! runs cores || targets+=(--lib --tests)
@@ -146,12 +150,9 @@ compute_lane() {
         ! "$ci" || phase "site and its links" scripts/docs.sh
     fi
     ! runs cores || phase "core tests" cargo_test "${core_targets[@]}" -- "${tier[@]}"
-    if runs simulator; then
-        phase "build the simulator" simulator --no-run
-        phase "seed sweeps" seed_sweeps
-    fi
-    ! runs lints || phase "clippy" lint_rust
+    ! runs simulator || phase "seed sweeps" seed_sweeps
     "$ci" || return 0
+    ! runs lints || phase "clippy" lint_rust
     ! runs cores || phase "doc tests" cargo_test --doc
     ! runs compatibility || phase "build etcd" build_etcd
     ! runs faults || phase "fetch Kubernetes" scripts/kubernetes.sh --fetch
@@ -202,7 +203,10 @@ fi
 begin_phases
 phase_row ok "$SECONDS" "set up"
 ! runs processes compatibility faults || phase "build the program" build
+# The simulator compiles on one core, and in another profile's directory.
+start_lane 0 build_simulator
 ! runs cores processes faults || phase "build the tests" build_tests
+wait_for_lanes
 phases_passed || end_phases
 if runs processes compatibility faults; then
     QUORATE_PROGRAM="$(realpath "$QUORATE")"

@@ -64,6 +64,7 @@ wait_for_lanes() {
     for lane in "${lanes[@]}"; do
         wait "$lane"
     done
+    lanes=()
     trap - EXIT INT
 }
 
