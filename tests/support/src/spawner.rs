@@ -7,29 +7,28 @@
 use std::io;
 use std::process::{Child, Command};
 use std::sync::OnceLock;
-use std::sync::mpsc::{Sender, channel};
 
-use parking_lot::Mutex;
+use crossbeam_channel::{Sender, unbounded};
 
 type SpawnJob = (Command, Sender<io::Result<Child>>);
 
 /// Starts a child that dies with this process.
 pub fn spawn(mut command: Command) -> io::Result<Child> {
-    static SPAWNER: OnceLock<Mutex<Sender<SpawnJob>>> = OnceLock::new();
+    static SPAWNER: OnceLock<Sender<SpawnJob>> = OnceLock::new();
     bind_to_parent(&mut command);
     let spawner = SPAWNER.get_or_init(|| {
-        let (sender, jobs) = channel::<SpawnJob>();
+        let (sender, jobs) = unbounded::<SpawnJob>();
         std::thread::spawn(move || {
             for (mut command, reply) in jobs {
                 // The caller is blocked on this channel.
                 let _ = reply.send(command.spawn());
             }
         });
-        Mutex::new(sender)
+        sender
     });
-    let (reply, child) = channel();
+    let (reply, child) = unbounded();
     let gone = |_| io::Error::other("the thread that starts processes is gone");
-    spawner.lock().send((command, reply)).map_err(|_| gone(()))?;
+    spawner.send((command, reply)).map_err(|_| gone(()))?;
     child.recv().map_err(|_| gone(()))?
 }
 
