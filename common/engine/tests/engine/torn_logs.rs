@@ -113,10 +113,14 @@ fn a_damaged_record_of_a_finished_compaction_is_not_taken_for_a_torn_one() {
     engine.flush().unwrap();
     let mut batch = WriteBatch::new();
     batch.delete(Cf::Data, "a");
+    // RocksDB would compact a file of mostly deletions by itself, perhaps before the next step.
+    batch.put(Cf::Data, "c", "1");
+    batch.put(Cf::Data, "d", "1");
     engine.write_synced(batch).unwrap();
     engine.flush().unwrap();
     let before = length(&manifest(dir.path()));
     engine.reclaim_space(&|| 1 << 40);
+    assert!(length(&manifest(dir.path())) > before, "nothing was compacted");
     drop(engine);
     overwrite(&manifest(dir.path()), before, &[0; 4]);
     let error = open(dir.path()).err().expect("opened without the compaction's output");
