@@ -1,7 +1,8 @@
 """What an unmodified TiKV client does with a cluster, each step checked. See compat.sh.
 
 The wheel's scan is right within one region only, also against TiKV: so scans stay inside one, and
-what lies in many regions is read by batch_get.
+what lies in many regions is read by batch_get. Its scan also takes a NotLeader error for an empty
+result, so leaders are not balanced until the scans are done.
 
 Arguments: addresses of placement, the program.
 """
@@ -61,6 +62,7 @@ def refused(words, action):
     sys.exit(f"✘ not refused: {words}")
 
 
+program("scheduler", "pause", "balance-leader")
 client = RawClient.connect(ENDPOINTS)
 step("connected")
 
@@ -98,6 +100,7 @@ same("scan", dict(rows), {k: v for k, v in records.items() if b"/01000" <= k[11:
 keys = client.scan_keys(b"compat/many/00100", b"compat/many/00110", 100)
 same("scan of keys", keys, [b"compat/many/%05d" % n for n in range(100, 110)])
 same("a limit", len(client.scan(b"compat/many/01000", b"compat/many/02000", 150)), 150)
+program("scheduler", "resume", "balance-leader")
 step("batches across regions that split meanwhile, and scans")
 
 client.delete(b"compat/one")
