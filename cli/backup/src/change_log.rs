@@ -1,4 +1,4 @@
-//! Reads and prunes the change logs of a repository. Its only IO is the [`SharedFiles`] trait.
+//! Reads and prunes the change logs of a repository. Its only IO is the `SharedFiles` trait.
 //!
 //! A log is a chain of files called *segments*, each the child of the one before. A restore replays
 //! them over a full backup (a *base*), and a *window* is a period that can be restored. A prune
