@@ -63,15 +63,15 @@ simulator() { cargo test --locked --release -p quorate-simulator -p quorate-cli 
 # Sets the test harness's options for this tier: $tier selects the tests, and $waiting runs more of
 # them at once than there are cores, for those that mostly wait for servers.
 choose_tests() {
-    local name threads_per_core=2
+    local name threads=$((3 * cores / 2))
     tier=(--include-ignored)
     if ! "$ci"; then
-        tier=(--exact) threads_per_core=3
+        tier=(--exact) threads=$((3 * cores))
         while read -r name; do
             tier+=(--skip "$name")
         done < <(grep '^[a-z]' tests/ci-only.txt)
     fi
-    waiting=(--test-threads "${RUST_TEST_THREADS:-$((threads_per_core * cores))}")
+    waiting=(--test-threads "${RUST_TEST_THREADS:-$threads}")
 }
 
 # Sorts the test targets into those that wait for servers or disks, and those that only compute.
