@@ -265,7 +265,11 @@ impl Placement for Member {
     async fn join(&self, request: Request<wire::JoinRequest>) -> RpcResult<wire::JoinResponse> {
         self.check_leader()?;
         let request = request.into_inner();
-        let state = self.state.lock().unwrap();
+        if self.state.lock().unwrap().joins_left == Some(0) {
+            return std::future::pending().await;
+        }
+        let mut state = self.state.lock().unwrap();
+        state.joins_left = state.joins_left.map(|left| left - 1);
         if state.addresses.contains_key(&StoreId(request.store_id)) {
             return Err(Status::already_exists(format!("s{} is in use", request.store_id)));
         }
