@@ -74,9 +74,7 @@ async fn a_client_uses_relays_with_its_own_role_and_returns_to_the_direct_path()
     let members: Vec<_> = links[..3].iter().map(Proxy::address).collect();
     let placement = format!("--placement={}", members.join(","));
     for process in &processes {
-        await_text("200 OK", || {
-            https(&dialer(certs, "admin"), &process.status_address, "/ready")
-        });
+        await_text("200 OK", || https(&dialer(certs, "admin"), &process.status_address, "/ready"));
     }
     let tls = "--tls-ca=certs/ca.crt --tls-cert=certs/admin.crt --tls-key=certs/admin.key";
     for line in ["scheduler pause balance-region", "role grant admin=admin shop=write:shop/"] {
