@@ -19,7 +19,14 @@ const QUIET_ATTEMPTS: u32 = 20;
 /// A file lock, held until dropped. The OS releases it however the process exits.
 #[derive(Debug)]
 pub struct DirLock {
-    _file: File,
+    file: File,
+}
+
+impl Drop for DirLock {
+    fn drop(&mut self) {
+        // Closing is not enough: a child that another thread has forked shares the lock until `exec`.
+        let _ = flock(&self.file, FlockOperation::Unlock);
+    }
 }
 
 impl DirLock {
@@ -43,7 +50,7 @@ impl DirLock {
             }
             tokio::time::sleep(POLL).await;
         }
-        Some(Self { _file: file })
+        Some(Self { file })
     }
 
     /// Takes the lock of a data directory.
@@ -58,7 +65,7 @@ impl DirLock {
                 path.display()
             ))
         })?;
-        let Err(error) = lock(&file) else { return Ok(Self { _file: file }) };
+        let Err(error) = lock(&file) else { return Ok(Self { file }) };
         Err(CliFailure::error(if error.kind() == io::ErrorKind::WouldBlock {
             format!("another `quorate` command is using {}; wait for it to finish", dir.display())
         } else {
@@ -92,6 +99,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let first = DirLock::take(dir.path()).unwrap();
         assert!(DirLock::take(dir.path()).unwrap_err().message.contains("wait for it to finish"));
+        let _inherited = first.file.try_clone().unwrap();
         drop(first);
         DirLock::take(dir.path()).unwrap();
     }
