@@ -60,9 +60,7 @@ pub enum StoreError {
         known: u32,
     },
     /// The contents of the data directory are corrupt.
-    #[error(
-        "the data directory {dir} is damaged: {what}; move it aside, and start with an empty one"
-    )]
+    #[error("the data directory {dir} is damaged: {what}; run `quorate store replace`")]
     Damaged {
         /// The data directory.
         dir: String,

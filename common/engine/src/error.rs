@@ -23,7 +23,8 @@ pub enum EngineError {
     /// Stored data is corrupt.
     #[error(
         "stored bytes are damaged ({what}): {reason}; stop this process, move its data directory \
-         aside, and start it with an empty one and --join: the other replicas have the data"
+         aside and replace the node (`quorate store replace`, or for a placement member `quorate \
+         member replace`): the other replicas have the data"
     )]
     Corrupt {
         /// The affected file or component.
@@ -90,8 +91,9 @@ pub enum EngineError {
     /// the write-ahead log.
     #[error(
         "{path} lost synced entries: recovery ended at WAL sync number {recovered}, but number \
-         {synced} had been acknowledged; do not start from this directory: move it aside, and \
-         start with an empty one and --join; the other replicas have the data"
+         {synced} had been acknowledged; do not start from this directory: replace the node \
+         (`quorate store replace`, or for a placement member `quorate member replace`); the other \
+         replicas have the data"
     )]
     LostWrites {
         /// The data directory.
@@ -104,7 +106,8 @@ pub enum EngineError {
     /// The data directory is an older copy: it lacks writes that another process has observed.
     #[error(
         "the data directory is stale: {reason}; start from the original directory if it exists, or \
-         with an empty one and --join; keep this copy until the cluster is healthy, since it may be the best one left \
+         replace the node (`quorate store replace`, or for a placement member `quorate member \
+         replace`); keep this copy until the cluster is healthy, since it may be the best one left \
          (see docs/damage.md)"
     )]
     OlderCopy {

@@ -15,13 +15,9 @@ use quorate_consensus::shell::clock;
 use quorate_engine::{Engine, remove_durably, write_durably};
 use quorate_server::listen::Caller;
 use quorate_wire::identity::Recipient;
-use quorate_wire::placement::node_init_client::NodeInitClient;
-use quorate_wire::placement::{
-    InitRequest, ReachRequest, WallClockRequest, clock_client::ClockClient,
-};
+use quorate_wire::placement::{WallClockRequest, clock_client::ClockClient};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
-use tonic::Code;
 use tonic::codegen::http::Request;
 
 use super::bootstrap::{self, Sockets};
@@ -116,25 +112,6 @@ pub(super) async fn call_silent_nodes(context: &ServiceContext) -> Infallible {
         }
         tokio::join!(join_all(calls), sleep(CALL_INTERVAL));
     }
-}
-
-/// Calls a node that waits to join, so that it learns whether its address works.
-pub(super) async fn call_new_node(
-    context: &ServiceContext,
-    ReachRequest { address, check_for }: ReachRequest,
-) -> Result<(), String> {
-    // With an id of 0, the call would found a cluster.
-    let request = InitRequest { check_for: check_for.max(1) };
-    let call = async {
-        let channel = context.security.dialer().dial(&address).await?;
-        NodeInitClient::new(channel).init(request).await.map(drop).map_err(|it| match it.code() {
-            Code::Unimplemented | Code::AlreadyExists => {
-                "another process responds there".to_owned()
-            }
-            _ => it.message().to_owned(),
-        })
-    };
-    timeout(CALL_TIMEOUT, call).await.unwrap_or_else(|_| Err("no response".to_owned()))
 }
 
 /// Repeats an earlier refusal.

@@ -172,7 +172,6 @@ pub fn report(store: u64, full: bool, regions: Vec<RegionStatus>) -> ReceivedRep
         traffic: Vec::new(),
         unreachable: Vec::new(),
         heard: Vec::new(),
-        unconnected: Vec::new(),
         unreachable_members: Vec::new(),
     }
 }

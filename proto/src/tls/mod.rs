@@ -13,7 +13,6 @@ mod dial;
 mod inspect;
 mod keepalive;
 mod load;
-mod patience;
 mod resolve;
 mod tcp;
 

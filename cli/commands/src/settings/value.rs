@@ -57,18 +57,3 @@ pub(super) fn check(Setting { key, value, origin, .. }: &Setting) -> CliResult {
     };
     Err(CliFailure::error(format!("{key} is {value} ({origin}); {advice}")))
 }
-
-/// Returns the value of a flag that may be given several times. The last value counts, so that a
-/// wrapper's flags can be overridden. Labels add up instead, and the last of each key counts.
-pub(super) fn of_repeated_flag(key: &str, given: &[&str]) -> String {
-    if key != "labels" || given.len() == 1 {
-        return given.last().copied().unwrap_or_default().to_owned();
-    }
-    let name = |label: &str| label.split('=').next().unwrap_or_default().trim().to_owned();
-    let mut labels: Vec<&str> = Vec::new();
-    for label in given.iter().flat_map(|text| text.split(',')).filter(|it| !it.is_empty()) {
-        labels.retain(|earlier| name(earlier) != name(label));
-        labels.push(label);
-    }
-    labels.join(",")
-}

@@ -16,13 +16,33 @@ use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::settings::node::SAVED_FILE;
 use quorate_consensus::shell::ACCEPT_FILE;
 use quorate_engine::{remove_durably, rename_durably, write_durably};
-use quorate_placement::core::driver::node_start::{FlagConflict, NodeState, StartFlags};
-use quorate_wire::advice::{self, Advice};
+use serde::{Deserialize, Serialize};
 
 const STORE_DIR: &str = "store";
 const STATE_FILE: &str = "state.toml";
 /// The first file that the engine writes to a data directory.
 const ENGINE_FILE: &str = "FORMAT";
+
+/// A node's relation to a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "state", rename_all = "lowercase")]
+pub(super) enum NodeState {
+    /// The node has not found a cluster yet.
+    New,
+    /// The node was told to found a cluster. A restart completes that.
+    Founding,
+    /// The node was told to found a cluster, but an existing one knows its address. It must not try
+    /// again, because that cluster may be unreachable the next time.
+    Refused,
+    /// The node belongs to the cluster whose placement members last had these addresses.
+    Joined { members: Vec<String> },
+}
+
+impl NodeState {
+    pub(super) fn is_new(&self) -> bool {
+        *self == Self::New
+    }
+}
 
 /// A node's data directory. It must not be changed until the store has locked its part.
 pub(super) struct NodeDir {
@@ -36,8 +56,7 @@ impl NodeDir {
         if path.join(ENGINE_FILE).exists() {
             return Err(CliFailure::error(format!(
                 "{} is the data directory of a store or a placement member, not of a node; use \
-                 another directory, or convert the process: move this one to DIR/store or \
-                 DIR/placement, and start with --data DIR",
+                 another directory",
                 path.display()
             )));
         }
@@ -56,20 +75,18 @@ impl NodeDir {
     /// Checks that a node with these flags can come to belong to a cluster.
     pub(super) fn check_start(&self, init: bool, joins: bool) -> CliResult {
         let dir = self.path.display();
-        let Err(conflict) = self.state().check(StartFlags { init, joins }, self.has_member())
-        else {
-            return Ok(());
-        };
-        Err(CliFailure::error(match conflict {
-            FlagConflict::NoCluster => format!(
+        Err(CliFailure::error(match (self.state(), init, joins) {
+            (NodeState::New, false, false) => format!(
                 "{dir} belongs to no cluster: add --init to found a new one, or --join HOST to \
                  join an existing one"
             ),
-            FlagConflict::InitAndJoin => {
+            (NodeState::New, true, true) => {
                 "--init founds a new cluster, but join names an existing one; remove one of them"
                     .to_owned()
             }
-            FlagConflict::Refused => return Err(self.refusal()),
+            (NodeState::Refused, _, false) => return Err(self.refusal()),
+            (NodeState::New | NodeState::Founding | NodeState::Refused, ..)
+            | (NodeState::Joined { .. }, ..) => return Ok(()),
         }))
     }
 
@@ -81,15 +98,6 @@ impl NodeDir {
              `quorate recover --help`; if that cluster is gone, remove {} first",
             self.path.display()
         ))
-    }
-
-    /// Returns the advice to join the cluster at `members` with an empty directory.
-    pub(super) fn rejoin_advice(&self, members: &[String]) -> Advice {
-        advice::rejoin_empty(&self.path.display().to_string(), members)
-    }
-
-    pub(super) fn path(&self) -> &Path {
-        &self.path
     }
 
     pub(super) fn store(&self) -> PathBuf {

@@ -9,7 +9,6 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use quorate_client::Dialer;
 use quorate_commands::init::{CHECK_TIMEOUT, RETRY_MS, send};
-use quorate_placement::core::driver::node_start::NodeState;
 use quorate_proto::access::Requirement;
 use quorate_server::listen::Caller;
 use quorate_wire::placement::node_init_server::NodeInit;
@@ -19,6 +18,7 @@ use tokio::time::{sleep, timeout};
 use tonic::{Code, Request, Response, Status};
 
 use super::context::NodeContext;
+use super::directory::NodeState;
 
 async fn call(dialer: &Dialer, address: &str, check_for: u64) -> Result<(), Status> {
     send(dialer.dial(address).await.map_err(Status::unavailable)?, address, check_for).await
@@ -42,6 +42,8 @@ where
 /// Implements the `NodeInit` gRPC service.
 pub(super) struct InitService {
     node: Arc<NodeContext>,
+    /// Lets the node recognize its own check, if a `join` address is another name for it.
+    id: u64,
     /// Held while the node decides.
     deciding: Mutex<()>,
     /// Notified once the node is in the state [`NodeState::Founding`].
@@ -51,7 +53,7 @@ pub(super) struct InitService {
 impl InitService {
     pub(super) fn new(node: &Arc<NodeContext>) -> Self {
         let (deciding, accepted) = Default::default();
-        Self { node: Arc::clone(node), deciding, accepted }
+        Self { node: Arc::clone(node), id: rand::random::<u64>().max(1), deciding, accepted }
     }
 
     fn check_new(&self) -> Result<(), Status> {
@@ -65,7 +67,7 @@ impl InitService {
         let dialer = &self.node.store.security.dialer();
         let mut checks = Vec::new();
         for address in &self.node.addresses.join {
-            checks.push(until_verdict(move || call(dialer, address, self.node.id)));
+            checks.push(until_verdict(move || call(dialer, address, self.id)));
         }
         if let Ok(Err(objection)) = timeout(CHECK_TIMEOUT, try_join_all(checks)).await {
             return Err(objection);
@@ -87,8 +89,7 @@ impl NodeInit for InitService {
             ));
         }
         let check_for = request.get_ref().check_for;
-        // A `join` address may be another name for this node, and placement calls back with its id.
-        if check_for != self.node.id {
+        if check_for != self.id {
             let _deciding = self.deciding.try_lock().map_err(|_| {
                 Status::aborted(format!("{} handles another `quorate init`", self.node.address()))
             })?;

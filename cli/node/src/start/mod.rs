@@ -7,7 +7,6 @@
 //! store stops first, so that placement still serves while the store hands over its leaders. An
 //! etcd gateway, if there is one, runs on a third thread and stops before both.
 
-mod addresses;
 mod certificate;
 mod context;
 pub(crate) mod directory;
@@ -16,7 +15,7 @@ mod init;
 mod report;
 mod seat;
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use clap::ArgMatches;
 use futures::future::{BoxFuture, FutureExt as _};
@@ -26,7 +25,6 @@ use quorate_commands::settings::dynamic::RunningSettings;
 use quorate_commands::settings::node::{StoreSettings, saved_text};
 use quorate_commands::settings::node_addresses::NodeAddresses;
 use quorate_commands::settings::{EtcdConfig, NodeConfig, Settings as _};
-use quorate_engine::EngineError;
 use quorate_placement::PlacementConfig;
 use quorate_server::listen;
 use quorate_store::{StoreConfig, StoreError, StoreLink};
@@ -63,7 +61,7 @@ fn run_until(
     shutdown: BoxFuture<'static, ()>,
 ) -> CliResult {
     config.validate().map_err(CliFailure::error)?;
-    let addresses = config.resolved_addresses().map_err(CliFailure::error)?;
+    let addresses = config.addresses().map_err(CliFailure::error)?;
     let dir = NodeDir::open(&config.base.data)?;
     dir.check_start(init, !config.join.is_empty())?;
     let (store, member) = server_configs(config, &addresses, &dir).map_err(CliFailure::error)?;
@@ -72,13 +70,6 @@ fn run_until(
     let saved_settings = saved_text(settings.layers())?;
     dir.pass_on_acceptance()?;
 
-    let mut others = [&addresses.join[..], dir.state().members()].concat();
-    others.retain(|address| *address != addresses.node.advertise);
-    others.sort_unstable();
-    others.dedup();
-    let rejoin = dir.rejoin_advice(&others).when("to give this node an empty data directory");
-
-    let wrong_address: Arc<OnceLock<CliFailure>> = Arc::default();
     let (stop_seat, stopping) = watch::channel(false);
     let (mut seat_thread, mut etcd_thread, mut joined) = (None, None, Arc::default());
     let store_settings = Arc::new(StoreSettings(settings.clone()));
@@ -86,9 +77,7 @@ fn run_until(
         quorate_server::status::share_readiness(store.pages.clone());
         joined = Arc::clone(&store.joined);
         let orders = watch::Sender::new(None);
-        let gate = Arc::clone(&store.start_gate).try_lock_owned().expect("the gate is new");
-        let (id, wrong_address) = (rand::random::<u64>().max(1), Arc::clone(&wrong_address));
-        let node = Arc::new(NodeContext { id, addresses, dir, member, settings, store, orders });
+        let node = Arc::new(NodeContext { addresses, dir, member, settings, store, orders });
         let (seat_node, (seat_running, seat_ended)) = (Arc::clone(&node), oneshot::channel::<()>());
         seat_thread =
             Some(std::thread::Builder::new().name("placement".to_owned()).spawn(move || {
@@ -112,7 +101,6 @@ fn run_until(
                 () = etcd_ended.closed(), if has_etcd => {}
                 () = shutdown => {}
                 () = report::until_removed(&node) => {}
-                Err(failure) = addresses::check(&node, gate) => drop(wrong_address.set(failure)),
                 _ = seat_ended => {}
             }
             drop(stop_etcd);
@@ -129,23 +117,13 @@ fn run_until(
             tracing::info!(reason, "this node was removed");
         }
         // Do not wait for the member, whose disk may hang too.
-        Err(
-            error @ (StoreError::Refused(_)
-            | StoreError::Damaged { .. }
-            | StoreError::Engine(
-                EngineError::Corrupt { .. }
-                | EngineError::LostWrites { .. }
-                | EngineError::OlderCopy { .. },
-            )),
-        ) => return Err(CliFailure::error(format!("{error}; {rejoin}"))),
         Err(error) => return Err(CliFailure::error(error.to_string())),
     }
     seat_thread.into_iter().chain(etcd_thread).try_for_each(|thread| {
         let thread =
             thread.map_err(|error| CliFailure::error(format!("cannot start a thread: {error}")))?;
         thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })?;
-    wrong_address.get().map_or(Ok(()), |failure| Err(CliFailure::error(&failure.message)))
+    })
 }
 
 /// Returns the configurations of the store and of a placement member that founds a cluster.

@@ -12,12 +12,12 @@ use std::time::Duration;
 use futures::future::LocalBoxFuture;
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::settings::node::MemberSettings;
-use quorate_placement::core::driver::node_start::NodeState;
 use quorate_placement::{PlacementConfig, PlacementError};
 use quorate_server::status::supervisor;
 use tokio::sync::watch;
 
 use super::context::NodeContext;
+use super::directory::NodeState;
 use super::gateway;
 use crate::console::console;
 
@@ -41,7 +41,7 @@ pub(super) fn serve(
         node.dir.retire_member()?;
     }
     while !*stopping.borrow() {
-        if !node.dir.has_member() && !node.is_founding() {
+        if !node.dir.has_member() && !is_founding(node) {
             on_new_runtime(node, Box::pin(wait_for_seat(node, stopping.clone())))??;
         }
         if !*stopping.borrow() {
@@ -49,6 +49,10 @@ pub(super) fn serve(
         }
     }
     Ok(())
+}
+
+fn is_founding(node: &NodeContext) -> bool {
+    node.store.is_new && node.dir.state() == NodeState::Founding
 }
 
 /// Runs the gateway until the node is to start a member or to stop.
@@ -94,7 +98,7 @@ fn run_member(node: &NodeContext, stopping: watch::Receiver<bool>) -> CliResult 
             node.dir.retire_member()
         }
         Err(PlacementError::FoundedAlready { by, .. })
-            if node.is_founding() && node.store.joined.get().is_none() =>
+            if is_founding(node) && node.store.joined.get().is_none() =>
         {
             tracing::error!(by, "an existing cluster knows this address");
             // In the other order, a crash would leave a node that may found a cluster again.
@@ -102,10 +106,10 @@ fn run_member(node: &NodeContext, stopping: watch::Receiver<bool>) -> CliResult 
             node.dir.retire_member()?;
             Err(node.dir.refusal())
         }
-        Err(PlacementError::FoundedAlready { .. }) => Err(CliFailure::error(format!(
-            "this node has founded a second cluster at an address of an existing one; {}",
-            node.dir.rejoin_advice(&[]).when("to return to the existing one")
-        ))),
+        Err(PlacementError::FoundedAlready { .. }) => Err(CliFailure::error(
+            "this node has founded a second cluster at an address of an existing one; to return to \
+             the existing one, start it with an empty data directory and --join HOST",
+        )),
         Err(error) => Err(CliFailure::error(format!("placement member: {error}"))),
     }
 }
@@ -113,10 +117,13 @@ fn run_member(node: &NodeContext, stopping: watch::Receiver<bool>) -> CliResult 
 /// Returns the addresses at which the member looks for its group. A new member without any founds a
 /// cluster.
 fn seeds(node: &NodeContext) -> Vec<String> {
-    if node.is_founding() {
+    if is_founding(node) {
         return Vec::new();
     }
-    let mut seeds = reported_state(node).unwrap_or_else(|| node.dir.state()).members().to_vec();
+    let mut seeds = match reported_state(node).unwrap_or_else(|| node.dir.state()) {
+        NodeState::Joined { members } => members,
+        NodeState::New | NodeState::Founding | NodeState::Refused => Vec::new(),
+    };
     seeds.retain(|seed| seed != node.address() && !node.addresses.join.contains(seed));
     seeds.extend(node.addresses.join.iter().cloned());
     seeds.push(node.address().to_owned());

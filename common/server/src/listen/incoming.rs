@@ -105,8 +105,7 @@ impl Incoming {
         let is_over_limit = clients >= connections;
         // Status connections are exempt: they are few, and most needed when descriptors run out.
         let lacks_descriptors = is_grpc && super::descriptors::is_in_reserved_range(&stream);
-        let is_rejected = lacks_descriptors || open >= connections.saturating_add(reserved);
-        if is_rejected || is_over_limit {
+        if lacks_descriptors || open >= connections.saturating_add(reserved) {
             self.refused += 1;
             if self.refused.is_power_of_two() {
                 let refused = self.refused;
@@ -114,11 +113,9 @@ impl Incoming {
                     connections,
                     refused,
                     lacks_descriptors,
-                    "rejecting clients' connections: limit reached (limits.connections or open files)"
+                    "rejected a connection: limit reached (limits.connections or open files)"
                 );
             }
-        }
-        if is_rejected {
             return None;
         }
         if let Err(error) = stream.set_nodelay(true) {

@@ -22,7 +22,6 @@ pub mod founding;
 mod gc;
 pub mod majority_clock;
 mod membership_check;
-pub mod node_start;
 pub mod recovery;
 mod refusal;
 pub mod requests;

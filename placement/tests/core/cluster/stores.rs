@@ -46,7 +46,9 @@ fn a_store_that_is_silent_for_long_is_replaced() {
     cluster.run_seconds(60);
     cluster.assert_all_on([1, 3, 4]);
     let events = cluster.events();
-    for text in ["s2 is silent", "s2 is down, its replicas are being replaced"] {
+    for text in
+        ["s2 has stopped responding and is suspect", "s2 is down, its replicas are being replaced"]
+    {
         assert!(events.iter().any(|event| event == text), "{text} is not among {events:?}");
     }
     // After it returns, the store is up again.

@@ -13,6 +13,3 @@ spec:
     - {name: console, port: 2380}
     - {name: store, port: 2381}
     - {name: status, port: 2382}
-    {{- if (.Values.etcd).enabled }}
-    - {name: etcd, port: 22379}
-    {{- end }}

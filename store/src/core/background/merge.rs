@@ -88,27 +88,21 @@ pub fn prepare(
     if pending_source(directory, target).is_some() {
         return Err(rule("another region waits to be merged into the target"));
     }
-    check_replicas_caught_up(source)?;
+    check_replicas_caught_up(source).map_err(rule)?;
     Ok(command::prepare_merge(Stamp::of(&region, time_ms), target, target_epoch)?)
 }
 
 /// Checks that every replica has responded in this term, is reachable and does not lag far behind.
-fn check_replicas_caught_up(local: &LocalRegion) -> Result<(), MergeError> {
-    let (region, view) = (local.id(), local.view());
-    let rule = |reason: &str| Err(MergeError::Rule { region, reason: reason.to_owned() });
+fn check_replicas_caught_up(local: &LocalRegion) -> Result<(), &'static str> {
+    let view = local.view();
     let (lowest_match, committed) = (view.lowest_match().0, view.committed().0);
+    if lowest_match == 0 || lowest_match + MAX_BEHIND < committed {
+        return Err("a replica lags behind, or its progress is unknown");
+    }
     let peers = view.replication().map(|replication| replication.peers).unwrap_or_default();
-    if peers.iter().any(|peer| peer.needs_snapshot || peer.unresponsive_since.is_some()) {
-        rule("a replica is unreachable or is receiving a snapshot")
-    } else if peers.iter().any(|peer| peer.stalled)
-        || (1..committed.saturating_sub(MAX_BEHIND)).contains(&lowest_match)
-    {
-        rule("a replica lags behind")
-    } else if lowest_match == 0 {
-        // A new leader learns its replicas' progress within a tick.
-        Err(MergeError::NotReady { region, reason: "the progress of a replica is unknown" })
-    } else {
-        Ok(())
+    match peers.iter().any(|peer| peer.needs_snapshot || peer.unresponsive_since.is_some()) {
+        true => Err("a replica is unreachable or is receiving a snapshot"),
+        false => Ok(()),
     }
 }
 

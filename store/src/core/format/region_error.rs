@@ -72,7 +72,7 @@ pub enum RegionError {
         /// The stores of the unreachable voters.
         silent: Vec<StoreId>,
     },
-    /// Too few of the region's voters have disk space.
+    /// A replica's disk is full.
     #[error("{}", reason::disk_full(*region, full))]
     DiskFull {
         /// The region that rejected the write.

@@ -1,5 +1,4 @@
-//! A cluster of nodes grows from one to five, loses a node, shrinks to two and grows to three again,
-//! under load.
+//! A cluster of nodes grows from one to five, loses a node, and shrinks to three, under load.
 //!
 //! A simulated node is a store process and, if placement offers it a seat, a member process. Faults
 //! hit both at once. Nothing here changes a member or a replica: placement must do that itself.
@@ -8,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use quorate_proto::{NodeId, Region, Role, StoreId};
-use quorate_wire::placement::{NodeOrders, NodeReport, ReadinessRequest, RemoveStoreRequest};
+use quorate_wire::placement::{NodeOrders, NodeReport, ReadinessRequest};
 
 use super::World;
 use super::faults::Fault;
@@ -56,9 +55,6 @@ impl World {
             self.lose_permanently(process);
         }
         self.resize(nodes, 3, None);
-        let leaving = self.one_of(&Vec::from_iter(nodes.keys().copied()));
-        self.resize(nodes, 2, Some(leaving));
-        self.resize(nodes, 3, None);
         if self.check_progress() {
             self.read_all_keys();
             self.converge();
@@ -76,9 +72,7 @@ impl World {
             if let Some(store) = leaving.map(StoreId::from)
                 && !self.leaving_stores().contains(&store)
             {
-                let request =
-                    RemoveStoreRequest { shrink: count == 2, ..remove_store_request(store) };
-                self.ask_placement(&PdRequest::RemoveStore(request));
+                self.ask_placement(&PdRequest::RemoveStore(remove_store_request(store)));
             }
             self.supervise(nodes);
             self.run_for(REPORT_INTERVAL);
@@ -188,12 +182,10 @@ impl World {
         {
             return Some(format!("placement has {:?} and {:?}", state.members(), state.nodes()));
         }
-        // Of two nodes, one has all the votes.
-        let may_vote = |store| count > 2 || state.seat_of(store).is_some_and(|seat| seat.votes());
         let is_replicated = |region: &Region| {
             let live = region.peers.iter().filter(|peer| nodes.contains_key(&peer.store.into()));
             live.clone().count() >= copies
-                && live.filter(|it| it.role == Role::Voter && may_vote(it.store)).count() == voters
+                && live.filter(|it| it.role == Role::Voter).count() == voters
         };
         let region = self.cx.checks.regions().find(|region| !is_replicated(region))?;
         Some(format!("{} has {:?}{}", region.id, region.peers, self.last_decision(region.id)))

@@ -115,8 +115,7 @@ async fn follow(
             return Ok(Some(status));
         }
         let current_step = step(&status);
-        // A failed merge is rolled back under the same id.
-        if current_step != last_printed && status.kind == "merge" {
+        if current_step != last_printed {
             output::note(&current_step);
             last_printed = current_step;
         }

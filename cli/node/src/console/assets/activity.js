@@ -58,18 +58,11 @@ export function decisionList(decisions) {
 }
 
 /** Lists the items newest first. */
-/** Replaces the stores and placement members in `text` by the names of their nodes. */
-const withNodeNames = (text, nodes) =>
-  text.replace(/`[^`]*`|(?<![\w./-])(?:s|placement-)\d+(?![\w/-])/g, (id) => {
-    const node = nodes.find((one) => one.store === id || one.placement === id);
-    return node?.name ?? id;
-  });
-
-export function eventList(all, nodes = []) {
+export function eventList(all) {
   const item = ({ sequence, at, severity, event, what, region }) => {
     const grave = severity !== "info" && badge(severity === "warning" ? "warn" : "bad", severity);
     const title = [h("strong", event), region && regionLink(region), grave];
-    return entry(sequence, at, title, h("p", withNodeNames(what, nodes)));
+    return entry(sequence, at, title, h("p", what));
   };
   return all.length ? h("ul.log", all.map(item).reverse()) : empty("No events.");
 }
@@ -128,7 +121,7 @@ export const events = {
       "event-log",
       "Events",
       h("div.tools", filter, severity),
-      eventList(found.slice(-log.shown), cluster.status.nodes),
+      eventList(found.slice(-log.shown)),
       found.length > log.shown && h("div.pager", older),
     );
   },

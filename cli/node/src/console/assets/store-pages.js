@@ -56,7 +56,7 @@ export const stores = {
         "store-events",
         "Latest events",
         link("#events", "All events"),
-        eventList(mentions.slice(-LISTED), cluster.status.nodes),
+        eventList(mentions.slice(-LISTED)),
       ),
     ];
   },

@@ -6,8 +6,7 @@
 //!
 //! The number of voters stays odd, so a caught-up learner may have to wait for a **partner**: a
 //! second learner that is promoted with it. If none arrives, it becomes a **standby learner**,
-//! which keeps replicating until a voter is needed. An **analytics** replica is promoted only on
-//! request, or if its region has no other way to get the voters that it needs.
+//! which keeps replicating until a voter is needed. An **analytics** replica is never promoted.
 //!
 //! ```text
 //! Joining → Syncing → Ready ─┬─ analytics → KeepAsLearner

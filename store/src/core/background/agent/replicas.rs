@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 use quorate_consensus::api::{OutgoingMessage, UnknownPeer};
 use quorate_consensus::time::Instant;
-use quorate_proto::{KeyRange, PeerId, Region, RegionId};
+use quorate_proto::{PeerId, Region, RegionId};
 use quorate_wire::peer::Envelope;
 
 use super::{Agent, AgentEffect};
@@ -162,9 +162,4 @@ pub fn admit_snapshot(directory: &RegionDirectory, message: &Envelope) -> Result
     let to = PeerId(message.to_peer);
     let admitted = directory.admit_snapshot(Arc::new(region), &snapshot_state.merged_regions, to);
     admitted.map_err(|conflict| conflict.to_string())
-}
-
-/// Returns the keys of an incoming snapshot's region, whose local data it would replace.
-pub fn replaced_by_snapshot(message: &Envelope) -> Option<KeyRange> {
-    Some(parse_state(message.snapshot.as_ref()?.state.clone()).ok()?.region.range)
 }
