@@ -105,7 +105,7 @@ fn prepare_requires_healthy_adjacent_regions<D: Disk>() {
     assert!(matches!(try_prepare(&world, 1, 2), Err(MergeError::Rule { .. })));
     view.set_replication(None);
     view.set_lowest_match(LogIndex(0));
-    assert!(matches!(try_prepare(&world, 1, 2), Err(MergeError::Rule { .. })));
+    assert!(matches!(try_prepare(&world, 1, 2), Err(MergeError::NotReady { .. })));
     view.set_leader(Term(7), Some(PeerId(12)));
     let not_leader = try_prepare(&world, 1, 2);
     assert!(

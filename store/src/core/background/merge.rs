@@ -88,21 +88,25 @@ pub fn prepare(
     if pending_source(directory, target).is_some() {
         return Err(rule("another region waits to be merged into the target"));
     }
-    check_replicas_caught_up(source).map_err(rule)?;
+    check_replicas_caught_up(source)?;
     Ok(command::prepare_merge(Stamp::of(&region, time_ms), target, target_epoch)?)
 }
 
 /// Checks that every replica has responded in this term, is reachable and does not lag far behind.
-fn check_replicas_caught_up(local: &LocalRegion) -> Result<(), &'static str> {
-    let view = local.view();
+fn check_replicas_caught_up(local: &LocalRegion) -> Result<(), MergeError> {
+    let (region, view) = (local.id(), local.view());
+    let rule = |reason: &str| Err(MergeError::Rule { region, reason: reason.to_owned() });
     let (lowest_match, committed) = (view.lowest_match().0, view.committed().0);
-    if lowest_match == 0 || lowest_match + MAX_BEHIND < committed {
-        return Err("a replica lags behind, or its progress is unknown");
-    }
     let peers = view.replication().map(|replication| replication.peers).unwrap_or_default();
-    match peers.iter().any(|peer| peer.needs_snapshot || peer.unresponsive_since.is_some()) {
-        true => Err("a replica is unreachable or is receiving a snapshot"),
-        false => Ok(()),
+    if peers.iter().any(|peer| peer.needs_snapshot || peer.unresponsive_since.is_some()) {
+        rule("a replica is unreachable or is receiving a snapshot")
+    } else if lowest_match == 0 {
+        // A new leader learns its replicas' progress within a tick.
+        Err(MergeError::NotReady { region, reason: "the progress of a replica is unknown" })
+    } else if lowest_match + MAX_BEHIND < committed {
+        rule("a replica lags behind")
+    } else {
+        Ok(())
     }
 }
 
