@@ -155,7 +155,13 @@ impl Observations {
 
     /// Records a point of a run that was accepted.
     pub(crate) fn observe(&mut self, node: NodeId, seen: RunPoint, now: Instant) {
-        let saved = self.0.get(&node).and_then(|known| known.saved);
+        let known = self.0.get(&node);
+        let saved = known.and_then(|known| known.saved);
+        // A process has several streams, so its points can arrive out of order.
+        let later = known.map(|known| known.seen);
+        let seen = later
+            .filter(|it| it.is_same_run(&seen) && it.sync_number > seen.sync_number)
+            .unwrap_or(seen);
         self.0.insert(node, Observation { seen, saved, at: Some(now) });
     }
 
@@ -253,6 +259,17 @@ mod tests {
         witness.restore(node, at(&second, 51));
         let copy = restarted(&first, 20, 50);
         assert_eq!(witness.check(node, &copy, now), Verdict::OlderCopy(at(&second, 51)));
+    }
+
+    #[test]
+    fn a_late_point_does_not_undo_an_observation() {
+        let (node, now) = (NodeId(2), Instant::from_millis(1));
+        let first = restarted(&RunHistory::default(), 7, 0);
+        let mut witness = Observations::default();
+        witness.observe(node, at(&first, 50), now);
+        witness.observe(node, at(&first, 0), now);
+        let verdict = witness.check(node, &restarted(&first, 20, 40), now + ALIVE_WINDOW);
+        assert_eq!(verdict, Verdict::OlderCopy(at(&first, 50)));
     }
 
     #[test]

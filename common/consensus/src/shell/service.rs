@@ -102,6 +102,10 @@ impl<T: Send + 'static> Peer for PeerService<T> {
         if let Some(at) = first.at.filter(|at| listen::check_dialable(&at.address).is_ok()) {
             self.addresses.learn_address(from, at);
         }
+        // Record the run before its first message, because it may end before its first heartbeat.
+        if let Some(run) = run {
+            self.witness.observe(from, run, 0);
+        }
         while let Some(mut frame) = frames.message().await? {
             self.check_fence(from)?;
             // Snapshot messages are accepted only through the snapshot RPC, after their data.

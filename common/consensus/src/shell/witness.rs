@@ -189,8 +189,8 @@ impl Witness {
         Ok(check(&self.peers.lock(), from, &history)?.current())
     }
 
-    /// Records the sync number of a peer's heartbeat for `run`, the peer's current run as returned
-    /// by `admit`.
+    /// Records that a peer has reached a sync number in `run`, its current run as returned by
+    /// `admit`.
     pub(super) fn observe(&self, from: NodeId, run: RunPoint, sync_number: u64) {
         self.peers.lock().observe(from, RunPoint { sync_number, ..run }, clock::now());
     }

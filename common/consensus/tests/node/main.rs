@@ -127,10 +127,8 @@ async fn leadership_is_handed_over_and_refusals_name_the_leader() {
     cluster.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_handshake_is_validated_and_announces_an_address() {
-    let cluster = Cluster::start(RaftOptions::default(), &[1]).await;
-    let good = Hello {
+fn valid_hello() -> Hello {
+    Hello {
         protocol: 1,
         cluster_id: CLUSTER,
         from_node: 2,
@@ -140,7 +138,13 @@ async fn the_handshake_is_validated_and_announces_an_address() {
         lease_ms: 400,
         vote_promise_ms: 600,
         known_version: 0,
-    };
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_handshake_is_validated_and_announces_an_address() {
+    let cluster = Cluster::start(RaftOptions::default(), &[1]).await;
+    let good = valid_hello();
     let cases = [
         (Hello { cluster_id: 8, ..good }, "belongs to cluster 7, the caller to cluster 8"),
         (Hello { protocol: 2, ..good }, "newer than ours"),
@@ -172,6 +176,27 @@ async fn the_handshake_is_validated_and_announces_an_address() {
     assert_eq!(cluster.address(9), "elsewhere:1");
     let status = client.stream(tokio_stream::iter([Frame::default()])).await.unwrap_err();
     assert!(status.message().contains("no Hello handshake"), "{}", status.message());
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_run_that_ends_before_its_first_heartbeat_is_witnessed() {
+    let cluster = Cluster::start(RaftOptions::default(), &[1]).await;
+    let client = PeerClient::connect(format!("http://{}", cluster.address(1))).await.unwrap();
+    let connect = |incarnation: u64| {
+        let hello = Some(Hello { incarnation, ..valid_hello() });
+        let mut request =
+            tonic::Request::new(tokio_stream::iter([Frame { hello, ..Frame::default() }]));
+        // The same first run, and a second one that is still going on.
+        let history = [1, 7, 50, 2, incarnation, u64::MAX].map(u64::to_be_bytes).concat();
+        let history = tonic::metadata::MetadataValue::from_bytes(&history);
+        request.metadata_mut().insert_bin("quorate-runs-bin", history);
+        let mut client = client.clone();
+        async move { client.stream(request).await.map(drop) }
+    };
+    connect(8).await.unwrap();
+    connect(9).await.expect_err("a copy from before the second run was accepted");
+    connect(8).await.unwrap();
     cluster.stop().await;
 }
 
