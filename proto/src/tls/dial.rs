@@ -18,7 +18,7 @@ use tower::service_fn;
 use super::keepalive::{DialedStream, LinkActivity, MonitoredStream};
 use super::resolve::{RESOLVE_TIMEOUT, SYSTEM_RESOLVER};
 use super::{
-    CertificateError, CertificateInfo, Certificates, ReloadOutcome, TlsFiles, diagnose,
+    CertificateError, CertificateInfo, Certificates, ReloadOutcome, TlsFiles, diagnose, patience,
     server_name, tcp,
 };
 
@@ -80,7 +80,7 @@ impl Dialer {
     }
 
     /// Connects to an [`endpoint`]. Its `connect_timeout` starts after name resolution and covers
-    /// the handshake.
+    /// the handshake. After a TLS handshake has timed out, the next ones get longer.
     ///
     /// # Errors
     /// Returns the error message with all its causes.
@@ -141,7 +141,9 @@ impl Dialer {
     /// would include name resolution.
     fn opener(&self, endpoint: &Endpoint) -> (Endpoint, StreamOpener) {
         let timeout = endpoint.get_connect_timeout().unwrap_or(Duration::MAX);
-        let endpoint = endpoint.clone().connect_timeout(timeout.saturating_add(RESOLVE_TIMEOUT));
+        let endpoint = endpoint
+            .clone()
+            .connect_timeout(timeout.saturating_add(RESOLVE_TIMEOUT + patience::MAX_EXTRA));
         (endpoint, StreamOpener { dialer: self.clone(), timeout, user_timeout: None })
     }
 }
@@ -164,27 +166,23 @@ impl StreamOpener {
         let (host, port) = (uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(80));
         let addresses = SYSTEM_RESOLVER.resolve(host, port).await?;
         let Self { dialer: Dialer { certificates, server_names }, timeout, user_timeout } = self;
-        let opening = async {
-            let stream = tcp::connect(&addresses, timeout).await?;
-            if let Some(Err(error)) = user_timeout.map(|it| tcp::set_user_timeout(&stream, it)) {
-                tracing::debug!(%error, "cannot set TCP_USER_TIMEOUT");
-            }
-            let stream: Box<dyn DialedStream> = match certificates {
-                Some(certificates) => {
-                    let address = uri.authority().map_or("", |authority| authority.as_str());
-                    let name = server_names
-                        .get(address)
-                        .cloned()
-                        .map_or_else(|| server_name(address), Ok)?;
-                    Box::new(handshake(certificates, name, stream).await?)
-                }
-                None => Box::new(stream),
-            };
-            Ok::<_, DialError>(stream)
+        let timed_out = |limit| {
+            io::Error::new(io::ErrorKind::TimedOut, format!("no connection within {limit:?}"))
         };
-        tokio::time::timeout(timeout, opening).await.map_err(|_| {
-            io::Error::new(io::ErrorKind::TimedOut, format!("no connection within {timeout:?}"))
-        })?
+        let started_at = tokio::time::Instant::now();
+        let connecting = tokio::time::timeout(timeout, tcp::connect(&addresses, timeout));
+        let stream = connecting.await.map_err(|_| timed_out(timeout))??;
+        if let Some(Err(error)) = user_timeout.map(|it| tcp::set_user_timeout(&stream, it)) {
+            tracing::debug!(%error, "cannot set TCP_USER_TIMEOUT");
+        }
+        let Some(certificates) = certificates else { return Ok(Box::new(stream)) };
+        let address = uri.authority().map_or("", |authority| authority.as_str());
+        let name = server_names.get(address).cloned().map_or_else(|| server_name(address), Ok)?;
+        let limit = patience::time_limit(address, timeout);
+        let left = limit.saturating_sub(started_at.elapsed());
+        let stream = tokio::time::timeout(left, handshake(certificates, name, stream)).await;
+        patience::record(address, started_at.elapsed());
+        Ok(Box::new(stream.map_err(|_| timed_out(limit))??))
     }
 }
 

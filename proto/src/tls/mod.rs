@@ -13,6 +13,7 @@ mod dial;
 mod inspect;
 mod keepalive;
 mod load;
+mod patience;
 mod resolve;
 mod tcp;
 
