@@ -105,7 +105,8 @@ impl Incoming {
         let is_over_limit = clients >= connections;
         // Status connections are exempt: they are few, and most needed when descriptors run out.
         let lacks_descriptors = is_grpc && super::descriptors::is_in_reserved_range(&stream);
-        if lacks_descriptors || open >= connections.saturating_add(reserved) {
+        let is_rejected = lacks_descriptors || open >= connections.saturating_add(reserved);
+        if is_rejected || is_over_limit {
             self.refused += 1;
             if self.refused.is_power_of_two() {
                 let refused = self.refused;
@@ -113,9 +114,11 @@ impl Incoming {
                     connections,
                     refused,
                     lacks_descriptors,
-                    "rejected a connection: limit reached (limits.connections or open files)"
+                    "rejecting clients' connections: limit reached (limits.connections or open files)"
                 );
             }
+        }
+        if is_rejected {
             return None;
         }
         if let Err(error) = stream.set_nodelay(true) {

@@ -47,6 +47,10 @@ impl<S> Authorized<S> {
         let request = request_type(path).ok_or_else(|| unimplemented(path))?;
         let requirement = rpc_requirement(path).unwrap_or(Requirement::Node);
         require(caller, requirement)?;
+        // Clients that use up the connection limit must not cut off the cluster's own processes.
+        if requirement == Requirement::Node {
+            caller.mark_as_peer();
+        }
         if requirement == Requirement::Admin
             && let Some(call) = audited_as(path)
         {
