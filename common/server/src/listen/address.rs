@@ -5,13 +5,16 @@
 mod tests;
 
 use std::io;
-use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, ToSocketAddrs};
+use std::time::Duration;
 
 use thiserror::Error;
 
 /// Maximum connections that wait to be accepted. The kernel ignores further ones, so that a busy
 /// server would look unreachable, and its clients would open even more through relays.
 const BACKLOG: i32 = 4_096;
+/// How long [`has_only_ipv4`] may delay a start.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The reason that an address cannot be used.
 #[derive(Debug, Error)]
@@ -36,6 +39,30 @@ pub enum ListenError {
         /// The configured address.
         address: String,
     },
+}
+
+/// Returns true if the host of `address` resolves soon, and only to IPv4 addresses.
+pub fn has_only_ipv4(address: &str) -> bool {
+    let (address, (sender, resolved)) = (address.to_owned(), crossbeam_channel::bounded(1));
+    let lookup = move || sender.send(resolve_all(&address).unwrap_or_default());
+    let spawned = std::thread::Builder::new().name("resolve".to_owned()).spawn(lookup);
+    let found = spawned.ok().and_then(|_| resolved.recv_timeout(LOOKUP_TIMEOUT).ok());
+    found.is_some_and(|all| !all.is_empty() && all.iter().all(SocketAddr::is_ipv4))
+}
+
+/// Binds `[::]` for IPv6 and IPv4, whatever the system's default is, or `0.0.0.0` on a system
+/// without IPv6.
+fn bind_both_families(address: SocketAddr) -> io::Result<TcpListener> {
+    use rustix::net::{AddressFamily, SocketType, sockopt};
+    let Ok(socket) = rustix::net::socket(AddressFamily::INET6, SocketType::STREAM, None) else {
+        return TcpListener::bind((Ipv4Addr::UNSPECIFIED, address.port()));
+    };
+    rustix::io::fcntl_setfd(&socket, rustix::io::FdFlags::CLOEXEC)?;
+    sockopt::set_socket_reuseaddr(&socket, true)?;
+    sockopt::set_ipv6_v6only(&socket, false)?;
+    rustix::net::bind(&socket, &address)?;
+    rustix::net::listen(&socket, BACKLOG)?;
+    Ok(socket.into())
 }
 
 /// Binds `address`, the value of `setting`. Returns the listener and the bound address.
@@ -68,7 +95,9 @@ pub fn bind(
     };
     let mut last_error = bad("the host name resolves to no address".to_owned());
     for candidate in resolved {
-        match TcpListener::bind(candidate) {
+        let is_any_ipv6 = candidate.is_ipv6() && candidate.ip().is_unspecified();
+        match if is_any_ipv6 { bind_both_families(candidate) } else { TcpListener::bind(candidate) }
+        {
             Ok(listener) => {
                 // If the call fails, the default backlog remains.
                 let _ = rustix::net::listen(&listener, BACKLOG);

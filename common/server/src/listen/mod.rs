@@ -10,7 +10,9 @@ mod grpc;
 mod incoming;
 mod transport;
 
-pub use address::{ListenError, advertised, bind, check_dialable, host_and_port, resolve_all};
+pub use address::{
+    ListenError, advertised, bind, check_dialable, has_only_ipv4, host_and_port, resolve_all,
+};
 pub use caller::{Caller, LivePermissions};
 pub(crate) use descriptors::max_descriptors;
 pub use descriptors::{count_descriptors, reserve_descriptors, reserve_descriptors_for};
