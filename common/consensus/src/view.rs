@@ -37,6 +37,7 @@ pub struct GroupView {
     quarantined: AtomicBool,
     lost_entries: AtomicBool,
     diverged: AtomicBool,
+    growing: AtomicBool,
     /// Locked when the closed timestamp advances (about ten times a second) and for stale reads.
     staleness: Mutex<(ClosedTimestamp, QuiescentPeriod)>,
     /// Since when the leader has been unresponsive; 0 if it is responsive.
@@ -74,7 +75,8 @@ pub struct PeerProgress {
     pub needs_snapshot: bool,
     /// True if its node is alive, but it lacks entries and has accepted none for three seconds.
     pub stalled: bool,
-    /// True if broken links make it a worse leader than this one, so that it would hand back.
+    /// True if broken links or a full disk make it a worse leader than this one, so that it would
+    /// hand back.
     pub poorly_connected: bool,
     /// Since when the member or its node has been unresponsive, to within about a second.
     pub unresponsive_since: Option<Instant>,
@@ -140,6 +142,7 @@ impl GroupView {
             quarantined: AtomicBool::new(false),
             lost_entries: AtomicBool::new(false),
             diverged: AtomicBool::new(false),
+            growing: AtomicBool::new(false),
             staleness: Mutex::default(),
             unresponsive_since: AtomicU64::new(0),
             lost_quorum: Mutex::new(None),
@@ -228,6 +231,15 @@ impl GroupView {
     /// Owner only: sets whether the applied log contradicts the leader's.
     pub fn set_diverged(&self, diverged: bool) {
         self.diverged.store(diverged, Ordering::Release);
+    }
+    /// Returns true if the leader has accepted new data while a member's disk was full.
+    pub fn is_growing(&self) -> bool {
+        self.growing.load(Ordering::Acquire)
+    }
+    /// Set by the state machine before it proposes new data while a member's disk is full. That
+    /// member then gets no more entries. The owner clears it once no member's disk is full.
+    pub fn set_growing(&self, growing: bool) {
+        self.growing.store(growing, Ordering::Release);
     }
     /// Prevents or allows quiescence. The state machine prevents it while it needs to exchange
     /// messages with the other replicas. Does not wake a group that is already quiescent.

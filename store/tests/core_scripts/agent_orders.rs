@@ -224,7 +224,7 @@ fn leadership_goes_only_to_reachable_caught_up_voters() {
                 peer_progress(12, 10_000),
                 PeerProgress { poorly_connected: true, ..peer_progress(13, 10_000) },
             ],
-            "it has a broken link",
+            "it has a broken link or a full disk",
         ),
         (
             [applied(12, 8_975), applied(13, 8_974)],

@@ -303,7 +303,8 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    /// Returns true if the member is reachable and does not lag in replication or apply.
+    /// Returns true if the member is reachable, has space if others do, and does not lag in
+    /// replication or apply.
     pub(super) fn is_transfer_candidate(
         &self,
         member: &GroupMember,
@@ -311,6 +312,7 @@ impl<T> RaftGroup<T> {
     ) -> bool {
         !context.nodes.is_down(member.node)
             && !context.links.is_broken(member.node)
+            && !self.is_dispensable(member.node, context)
             && self.entries_behind(member.peer).is_some_and(|behind| behind <= MAX_BEHIND)
             && self.unapplied(member.peer) <= MAX_BEHIND
     }

@@ -5,6 +5,7 @@
 //! * It is quarantined: its data must not be served until a snapshot replaces it.
 //! * It is no longer a voter. It was then elected after its predecessor had proposed to complete
 //!   its demotion. raft-rs would let it keep leading, although vote requests no longer reach it.
+//! * Its disk is full, and a majority has space (see `full_disks.rs`).
 //! * Another voter is better connected (see [`crate::liveness::connectivity`]). Merges, snapshots,
 //!   promotions and follower reads need a leader that reaches every member, and transactions need
 //!   one that reaches placement. With three voters and one broken link, such a voter always exists.
@@ -37,7 +38,8 @@ impl<T> RaftGroup<T> {
             let delay = if self.may_have_to_leave() { HANDOVER_INTERVAL } else { Duration::ZERO };
             self.leading().next_handover = (term, context.now + delay);
         }
-        let may_lead = self.is_voter() && !self.view.is_quarantined();
+        let may_lead =
+            self.is_voter() && !self.view.is_quarantined() && !self.should_stand_aside(context);
         if may_lead
             && (context.now < self.leading().next_handover.1 || !self.has_better_voter(context))
         {
@@ -68,11 +70,16 @@ impl<T> RaftGroup<T> {
         self.view.is_quarantined() || self.members.iter().any(|member| member.role != Role::Voter)
     }
 
-    /// Returns true if another voter is better connected than this peer.
+    /// Returns true if another voter is better connected than this peer, or has the space that this
+    /// peer lacks.
     pub(super) fn has_better_voter(&self, context: &GroupContext<'_>) -> bool {
         let mut voters = self.other_members().filter(|member| member.is_incoming());
-        context.links.has_broken_link()
-            && voters.any(|voter| context.links.is_better(voter.node, &self.members))
+        let is_better = |voter: &GroupMember| {
+            context.links.is_better(voter.node, &self.members)
+                && !self.is_dispensable(voter.node, context)
+        };
+        self.should_stand_aside(context)
+            || (context.links.has_broken_link() && voters.any(is_better))
     }
 
     /// Returns true if the member, as the leader, would hand over to this peer.
@@ -81,11 +88,13 @@ impl<T> RaftGroup<T> {
         member: &GroupMember,
         context: &GroupContext<'_>,
     ) -> bool {
-        context.links.is_worse(member.node, &self.members)
+        self.is_dispensable(member.node, context)
+            || (context.links.is_worse(member.node, &self.members)
+                && !self.should_stand_aside(context))
     }
 
-    /// Returns true if this is a leader that must tick because links have changed: to hand over, or
-    /// to publish which members are poorly connected.
+    /// Returns true if this is a leader that must tick because links or disks have changed: to hand
+    /// over, or to publish which members are poorly connected.
     pub(crate) fn is_affected_by_links(&self, context: &GroupContext<'_>) -> bool {
         if !self.is_leader() {
             return false;

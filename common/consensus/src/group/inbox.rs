@@ -115,7 +115,7 @@ impl<T> RaftGroup<T> {
         }
         if !message.entries.is_empty()
             && kind == MessageType::MsgAppend
-            && self.is_far_behind_in_apply(context)
+            && (self.is_far_behind_in_apply(context) || self.lacks_space_for(&message, context))
         {
             return;
         }

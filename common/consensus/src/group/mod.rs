@@ -15,6 +15,7 @@
 //! | Ticks, elections, the vote promise, leadership transfer | `elections.rs` |
 //! | The leader's state and its record of each follower | `leader_state.rs` |
 //! | Handing over to a voter that is fit to lead | `handover.rs` |
+//! | Members on full disks | `full_disks.rs` |
 //! | Membership changes | `members.rs` |
 //! | Quiescence of an idle group | `quiescence.rs` |
 //! | Leases based on liveness heartbeats (store support) | `support.rs` |
@@ -37,6 +38,7 @@ mod closed_timestamp;
 mod divergence;
 mod durable_log;
 mod elections;
+mod full_disks;
 mod handover;
 mod inbox;
 mod install;
@@ -72,6 +74,7 @@ use raft::{RawNode, StateRole};
 use crate::api::{
     Effects, MergeNotice, NewGroup, OutgoingMessage, Plane, RaftRefusal, Reply, UnknownPeer,
 };
+use crate::host::conditions::DiskLevel;
 use crate::liveness::connectivity::Connectivity;
 use crate::liveness::nodes::NodeTracker;
 use crate::liveness::quiescence::QuiescentGroups;
@@ -83,6 +86,7 @@ use crate::view::GroupView;
 use closed_timestamp::ClosedTimestampTracker;
 pub use durable_log::{durable_entries, has_records, last_entry};
 use elections::{ElectionTimeout, MAX_RANKS};
+use full_disks::PausedMember;
 use install::Snapshots;
 pub(crate) use leader_probe::unknown_follower_response;
 use leader_state::LeaderState;
@@ -182,6 +186,9 @@ pub(crate) struct RaftGroup<T> {
     /// The target of a postponed leadership transfer. The transfer starts once the target knows
     /// that the last membership change is committed.
     pending_transfer: Option<NodeId>,
+    /// The members on full disks that get no entries. This is not part of `leader_state`, because
+    /// raft-rs keeps their windows closed after a step-down.
+    paused: Vec<PausedMember>,
     quiescence: Quiescence,
     quiescent: Arc<QuiescentGroups>,
     /// Whether some member's node was down when the group became quiescent, or at a later tick.
@@ -262,6 +269,7 @@ impl<T> RaftGroup<T> {
             last_probe: context.now,
             election_timeout: ElectionTimeout::new(options),
             pending_transfer: None,
+            paused: Vec::new(),
             quiescence: Quiescence::Awake { idle_ticks: 0 },
             quiescent: Arc::clone(context.quiescent),
             quiesced_with_member_down: false,
@@ -388,6 +396,12 @@ impl<T> RaftGroup<T> {
         }
         if let Some(lost) = self.detect_lost_quorum(context) {
             effects.replies.push((token, Reply::Refused(RaftRefusal::NoQuorum(lost))));
+            return;
+        }
+        // This peer may get no entries, and would then never reach the read index.
+        if context.links.own_disk() >= DiskLevel::Full && !self.is_leader() {
+            let refusal = RaftRefusal::NotLeader { leader: self.leader() };
+            effects.replies.push((token, Reply::Refused(refusal)));
             return;
         }
         self.count_liveness_as_contact(context);

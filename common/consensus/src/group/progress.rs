@@ -131,6 +131,12 @@ impl<T> RaftGroup<T> {
         self.follower(peer).and_then(|it| it.lag).is_some_and(|lag| lag.matched == matched)
     }
 
+    /// Returns true if the leader cannot count on the member to acknowledge new entries.
+    pub(super) fn is_stuck(&self, peer: PeerId, context: &GroupContext<'_>) -> bool {
+        let progress = self.raw_node.raft.prs().get(peer.0).filter(|_| self.is_leader());
+        progress.is_some_and(|it| self.needs_snapshot(peer, it) || self.is_stalled(peer, context))
+    }
+
     fn is_stalled(&self, peer: PeerId, context: &GroupContext<'_>) -> bool {
         let lag = self.follower(peer).and_then(|it| it.lag);
         lag.is_some_and(|lag| lag.ticks * context.options.tick_ms >= STALL_TIMEOUT_MS)

@@ -47,6 +47,7 @@ impl<T> RaftGroup<T> {
             return false;
         }
         self.resume_transfer(context);
+        self.pause_full_members(context);
         self.propose_queued(context, effects);
         // Process ReadIndex confirmations first, so that `begin_reads` does not retry a timed-out
         // round whose response has just arrived.

@@ -37,7 +37,9 @@ const JUMP_MS: u64 = 500;
 const MIN_FREE_DESCRIPTORS: u64 = 128;
 /// A node's disk-full report expires after this long without a heartbeat. A node that is down is
 /// sent no data, so its disk must not block writes.
-const FULL_DISK_EXPIRY: Duration = Duration::from_secs(5);
+pub(crate) const FULL_DISK_EXPIRY: Duration = Duration::from_secs(5);
+/// The smallest difference between two estimates of a region's size that counts as freed space.
+const MIN_GAIN_BYTES: u64 = 1 << 20;
 
 /// One sample of the host. Values that the OS does not report are `None` and change nothing.
 #[derive(Debug, Clone, Copy, Default)]
@@ -90,6 +92,18 @@ impl ConditionKind {
             Self::DataDamaged => "data-damaged",
         }
     }
+}
+
+/// How much of its reserve a disk has left.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DiskLevel {
+    /// The reserve is unused.
+    #[default]
+    HasSpace,
+    /// Only the reserve is free.
+    Full,
+    /// Less than half of the reserve is free. The rest is needed to compact deleted data away.
+    Critical,
 }
 
 /// Derives conditions and incidents from samples of the host.
@@ -226,6 +240,26 @@ impl FaultDetector {
     pub fn has_space_for(&self, bytes: u64) -> bool {
         let fits = |space: Space| space.available >= self.reserved_bytes().saturating_add(bytes);
         !self.is_active(ConditionKind::DiskFull) && self.last.space.is_none_or(fits)
+    }
+
+    /// Returns true if a full disk should take a snapshot of `bytes` because it replaces clearly
+    /// more. That is how a replica that has fallen behind gets rid of deleted data. `needed` also
+    /// counts the other transfers in progress.
+    pub fn gains_space_from(&self, bytes: u64, replaced: u64, needed: u64) -> bool {
+        let fits =
+            |space: Space| space.available >= needed.saturating_add(self.reserved_bytes() / 4);
+        bytes.saturating_add(MIN_GAIN_BYTES.max(replaced / 8)) <= replaced
+            && self.last.space.is_some_and(fits)
+    }
+
+    /// Returns how much of its reserve the disk has left.
+    pub fn disk_level(&self) -> DiskLevel {
+        let is_critical = |space: Space| space.available < self.reserved_bytes() / 2;
+        match (self.is_active(ConditionKind::DiskFull), self.last.space.is_some_and(is_critical)) {
+            (false, _) => DiskLevel::HasSpace,
+            (true, false) => DiskLevel::Full,
+            (true, true) => DiskLevel::Critical,
+        }
     }
 
     /// Returns true if the disk is full but has enough space left to compact deleted data away.

@@ -48,6 +48,18 @@ fn disk_full_condition_has_hysteresis() {
 }
 
 #[test]
+fn a_full_disk_takes_a_snapshot_only_if_it_fits_and_clearly_frees_space() {
+    let mut detector = FaultDetector::new(GIB);
+    detector.observe(disk(100 * GIB, 600 * MIB));
+    assert_eq!(detector.disk_level(), DiskLevel::Full);
+    assert!(detector.gains_space_from(10 * MIB, 96 * MIB, 10 * MIB));
+    assert!(!detector.gains_space_from(90 * MIB, 96 * MIB, 90 * MIB));
+    assert!(!detector.gains_space_from(10 * MIB, 96 * MIB, 400 * MIB));
+    detector.observe(disk(100 * GIB, 500 * MIB));
+    assert_eq!(detector.disk_level(), DiskLevel::Critical);
+}
+
+#[test]
 fn small_disks_and_disks_of_unknown_size_are_usable() {
     for (reserve, sample) in [(GIB, disk(GIB, 300 * MIB)), (GIB, disk(0, 0)), (0, disk(GIB, MIB))] {
         let mut detector = FaultDetector::new(reserve);

@@ -13,6 +13,8 @@
 //! Some heartbeats carry [`padding`]. If a link loses large packets, as with a wrong MTU, the
 //! padding blocks its connection, and the fault looks like any other broken link.
 //!
+//! Heartbeats also say whose disk is full, which leaders read here too (see `group/full_disks.rs`).
+//!
 //! Safety never depends on this module.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,7 +26,8 @@ use parking_lot::Mutex;
 use quorate_proto::NodeId;
 use quorate_wire::peer::{Beat, LinkReport};
 
-use crate::members::GroupMember;
+use crate::host::conditions::{DiskLevel, FULL_DISK_EXPIRY};
+use crate::members::{GroupMember, has_majority};
 use crate::time::Instant;
 
 /// Fills at least one packet, also with jumbo frames.
@@ -54,6 +57,9 @@ pub struct Connectivity {
     own: LinkReport,
     /// The reports that arrive over steady links. Older releases send none.
     others: BTreeMap<NodeId, LinkReport>,
+    /// The nodes whose disk is full, including this one.
+    full: Vec<NodeId>,
+    own_disk: DiskLevel,
 }
 
 /// A process's latest [`Connectivity`]. Its heartbeat task writes it, and its workers read it.
@@ -66,6 +72,16 @@ impl Connectivity {
     /// Returns true if the link to `node` is broken in either direction.
     pub(crate) fn is_broken(&self, node: NodeId) -> bool {
         self.own.broken.contains(&node.0)
+    }
+
+    /// Returns the nodes whose disk is full, including this one.
+    pub(crate) fn full_nodes(&self) -> &[NodeId] {
+        &self.full
+    }
+
+    /// Returns how much of its reserve this node's disk has left.
+    pub(crate) fn own_disk(&self) -> DiskLevel {
+        self.own_disk
     }
 
     /// Returns true if this node has any broken link.
@@ -89,10 +105,6 @@ fn is_better(one: &LinkReport, other: &LinkReport, members: &[GroupMember]) -> b
     let is_steady = |member: &GroupMember| {
         !one.broken.contains(&member.node.0) && !one.unsteady.contains(&member.node.0)
     };
-    let has_majority = |votes: fn(&GroupMember) -> bool| {
-        let voters = || members.iter().filter(|member| votes(member));
-        voters().filter(|voter| is_steady(voter)).count() > voters().count() / 2
-    };
     // While placement is down, or has just come back, it favours no store.
     let counts_placement = other.placement_broken != one.placement_broken;
     let at_most: Unreached = (
@@ -103,9 +115,7 @@ fn is_better(one: &LinkReport, other: &LinkReport, members: &[GroupMember]) -> b
         counts_placement && other.placement_broken,
         members.iter().filter(|member| other.broken.contains(&member.node.0)).count(),
     );
-    at_most < at_least
-        && has_majority(GroupMember::is_incoming)
-        && has_majority(GroupMember::is_outgoing)
+    at_most < at_least && has_majority(members, is_steady)
 }
 
 /// Measures a node's links.
@@ -115,6 +125,7 @@ pub struct LinkMonitor {
     neighbours: BTreeMap<NodeId, Neighbour>,
     /// `None` on a placement member.
     placement: Option<Link>,
+    own_disk: DiskLevel,
     published: SharedConnectivity,
 }
 
@@ -123,6 +134,7 @@ struct Neighbour {
     link: Link,
     last_heard: Option<Instant>,
     report: Option<LinkReport>,
+    is_full: bool,
 }
 
 impl LinkMonitor {
@@ -134,7 +146,8 @@ impl LinkMonitor {
             broken_after: unit * 5 / 2,
             steady_after: unit * 4,
         };
-        Self { timing, neighbours: BTreeMap::new(), placement: None, published: Arc::default() }
+        let (neighbours, placement, own_disk, published) = Default::default();
+        Self { timing, neighbours, placement, own_disk, published }
     }
 
     /// Returns the handle through which workers read the results.
@@ -147,6 +160,12 @@ impl LinkMonitor {
         self.placement.get_or_insert(Link::new(at)).record(at, PLACEMENT_TIMING);
     }
 
+    /// Records the state of this store's disk. A placement member does not: its log is small, and
+    /// continues in the reserve.
+    pub fn set_disk_level(&mut self, level: DiskLevel) {
+        self.own_disk = level;
+    }
+
     /// Handles a heartbeat from another node.
     pub fn on_heartbeat(&mut self, from: NodeId, heartbeat: &Beat, now: Instant) {
         let neighbour = self.neighbours.entry(from).or_insert_with(|| Neighbour::new(now));
@@ -154,14 +173,18 @@ impl LinkMonitor {
         neighbour.link.record(Instant(now.0.saturating_sub(silence_ns)), self.timing);
         neighbour.last_heard = Some(now);
         neighbour.report.clone_from(&heartbeat.links);
+        neighbour.is_full = heartbeat.disk_full;
     }
 
-    /// Publishes the state of the links to `nodes`, and forgets all other nodes.
-    pub(crate) fn publish(&mut self, nodes: &BTreeSet<NodeId>, now: Instant) {
+    /// Publishes the state of the links from `me` to `nodes`, and forgets all other nodes.
+    pub(crate) fn publish(&mut self, me: NodeId, nodes: &BTreeSet<NodeId>, now: Instant) {
         self.neighbours.retain(|node, _| nodes.contains(node));
-        let mut new = Connectivity::default();
+        let mut new = Connectivity { own_disk: self.own_disk, ..Connectivity::default() };
+        new.full.extend((self.own_disk >= DiskLevel::Full).then_some(me));
         for &node in nodes {
             let neighbour = self.neighbours.entry(node).or_insert_with(|| Neighbour::new(now));
+            let is_heard = neighbour.last_heard.is_some_and(|at| now.since(at) < FULL_DISK_EXPIRY);
+            new.full.extend((neighbour.is_full && is_heard).then_some(node));
             match neighbour.link.state(self.timing, now) {
                 LinkState::Steady => {
                     new.others.extend(neighbour.report.clone().map(|it| (node, it)))
@@ -184,6 +207,7 @@ impl LinkMonitor {
         let last_heard = self.neighbours.get(&to).and_then(|neighbour| neighbour.last_heard);
         heartbeat.silence_ms = last_heard.map_or(u64::MAX, |at| now.since(at).as_millis() as u64);
         heartbeat.links = Some(self.published.lock().own.clone());
+        heartbeat.disk_full = self.own_disk >= DiskLevel::Full;
         // Neighbours take turns, which avoids a burst.
         if heartbeat.sequence % PADDING_INTERVAL == to.0 % PADDING_INTERVAL {
             heartbeat.padding = padding();
@@ -193,7 +217,7 @@ impl LinkMonitor {
 
 impl Neighbour {
     fn new(now: Instant) -> Self {
-        Self { link: Link::new(now), last_heard: None, report: None }
+        Self { link: Link::new(now), last_heard: None, report: None, is_full: false }
     }
 }
 

@@ -129,7 +129,7 @@ impl StoreLiveness {
         self.last_announced.retain(|_, at| now.since(*at) < HEARTBEAT_REPLY_WINDOW);
         let to: BTreeSet<NodeId> =
             neighbours.iter().chain(self.last_announced.keys()).copied().collect();
-        self.links.publish(&to, now);
+        self.links.publish(self.me, &to, now);
         let round = quiescent.begin_round();
         let digests: Vec<u64> = to.iter().map(|node| quiescent.leader_digest(*node)).collect();
         // A group that woke up meanwhile may be missing from the digests, so treat the time as

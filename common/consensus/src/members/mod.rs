@@ -40,6 +40,14 @@ impl GroupMember {
     }
 }
 
+/// Returns true if a majority of the voters `counts`, on both sides of a joint configuration.
+pub(crate) fn has_majority(members: &[GroupMember], counts: impl Fn(&GroupMember) -> bool) -> bool {
+    [GroupMember::is_incoming, GroupMember::is_outgoing].into_iter().all(|votes| {
+        let voters = || members.iter().filter(|member| votes(member));
+        voters().filter(|voter| counts(voter)).count() > voters().count() / 2
+    })
+}
+
 /// Returns true if the members form a joint configuration.
 pub fn is_joint(members: &[GroupMember]) -> bool {
     members.iter().any(|m| matches!(m.role, Role::IncomingVoter | Role::DemotingVoter))

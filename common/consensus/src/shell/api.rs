@@ -1,7 +1,7 @@
 //! The callbacks and the address resolver that a process provides to its [`Node`](super::Node).
 
 use quorate_proto::tls::Dialer;
-use quorate_proto::{NodeId, RegionId};
+use quorate_proto::{KeyRange, NodeId, RegionId};
 use quorate_wire::peer::{Envelope, Whereabouts};
 
 use super::RecentSyncs;
@@ -51,6 +51,10 @@ pub trait RaftCallbacks<T>: Send + Sync + 'static {
     /// Returns the reason for a rejection, which the sender logs.
     fn admit_snapshot(&self, _message: &Envelope) -> Result<(), String> {
         Ok(())
+    }
+    /// Returns the keys whose local data a snapshot would replace, if there are any.
+    fn replaced_by_snapshot(&self, _message: &Envelope) -> Option<KeyRange> {
+        None
     }
 }
 

@@ -87,16 +87,18 @@ pub(super) async fn send_heartbeats<T: 'static>(
         // counted as quiescent has had no write since that time.
         let time_ms = callbacks.placement_ms(now);
         if let Some(at) = callbacks.placement_contact() {
-            heartbeats.liveness.lock().links().set_placement_contact(at);
+            let disk_level = heartbeats.monitor.disk_level();
+            let mut liveness = heartbeats.liveness.lock();
+            liveness.links().set_placement_contact(at);
+            liveness.links().set_disk_level(disk_level);
         }
-        let disk_full = heartbeats.monitor.is_full();
         let pressure = heartbeats.monitor.own_pressure();
         for (node, mut heartbeat) in heartbeats.build(&to, time_ms) {
             pressure.attach(&mut heartbeat);
             // Add the sequence number of our latest fsync, so that peers can detect if this node
             // later restarts from an older copy of its data directory.
             heartbeat.sync_number = Some(witness.durable_sync_number());
-            links.send_heartbeat(node, Beat { disk_full, ..heartbeat });
+            links.send_heartbeat(node, heartbeat);
         }
     }
 }

@@ -186,6 +186,11 @@ impl Links {
         self.outbox(to, Plane::Control).set_heartbeat(heartbeat);
     }
 
+    /// Returns true if this process has tried to connect to a node, and has no connection.
+    pub(super) fn is_unconnected(&self, to: NodeId) -> bool {
+        self.outboxes.read().get(&(to, Plane::Control)).is_some_and(|it| !it.is_link_up())
+    }
+
     /// Closes all links.
     pub(super) fn close(&self) {
         for outbox in self.outboxes.read().values() {

@@ -211,6 +211,11 @@ impl<T: Send + 'static> Node<T> {
             .collect()
     }
 
+    /// Returns true if this process has tried to connect to a node, and has no connection.
+    pub fn is_unconnected(&self, node: NodeId) -> bool {
+        self.links.is_unconnected(node)
+    }
+
     /// Returns the nodes that share a group with this one and whose heartbeats have not timed out.
     pub fn heard_nodes(&self) -> BTreeSet<NodeId> {
         let unreachable = self.unreachable_nodes();

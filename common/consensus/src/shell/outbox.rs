@@ -96,6 +96,11 @@ impl Outbox {
         0
     }
 
+    /// Returns true while the link is connected.
+    pub(super) fn is_link_up(&self) -> bool {
+        self.queue.lock().up
+    }
+
     /// Waits until the link next goes down, other than by [`Outbox::close`].
     pub(super) async fn next_failure(&self) {
         self.failed.notified().await;

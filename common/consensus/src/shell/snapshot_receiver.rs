@@ -39,6 +39,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Decides whether to accept a snapshot.
 pub(super) type Admit = Box<dyn Fn(&Envelope) -> Result<(), String> + Send + Sync>;
+/// Returns the keys whose local data a snapshot would replace.
+pub(super) type Replaced = Box<dyn Fn(&Envelope) -> Option<quorate_proto::KeyRange> + Send + Sync>;
 /// Passes a complete snapshot's message to its group. Returns false if the mailbox is full.
 pub(super) type Deliver = Box<dyn Fn(NodeId, Envelope) -> bool + Send + Sync>;
 /// The response stream of one RPC.
@@ -50,6 +52,7 @@ pub(super) struct SnapshotReceiver {
     counters: Arc<NodeCounters>,
     checkpoint_bytes: u64,
     admit: Admit,
+    replaced: Replaced,
     deliver: Deliver,
     monitor: Arc<Monitor>,
     limiter: Mutex<ByteLimiter>,
@@ -75,6 +78,7 @@ impl SnapshotReceiver {
         options: &SnapshotOptions,
         engine: Arc<dyn Engine>,
         admit: Admit,
+        replaced: Replaced,
         deliver: Deliver,
         monitor: Arc<Monitor>,
         counters: Arc<NodeCounters>,
@@ -94,6 +98,7 @@ impl SnapshotReceiver {
             counters,
             checkpoint_bytes: options.checkpoint_bytes(),
             admit,
+            replaced,
             deliver,
             monitor,
             limiter: Mutex::new(ByteLimiter::new(options.receive_mib_per_sec << 20)),
@@ -142,9 +147,8 @@ impl SnapshotReceiver {
         chunks: Streaming<SnapshotChunk>,
         responses: &ResponseSender,
     ) -> Result<SnapshotAnswer, String> {
-        let bytes = self.state.lock().registry.space_needed(header.total_bytes);
         let parsed =
-            self.monitor.check_space(bytes).and_then(|()| TransferRequest::of(from, header));
+            self.check_space(&header).await.and_then(|()| TransferRequest::of(from, header));
         let admitted = parsed
             .and_then(|(request, message)| (self.admit)(&message).map(|()| (request, message)));
         let (request, message) = match admitted {
@@ -158,6 +162,22 @@ impl SnapshotReceiver {
         let (position, outcome) =
             self.receive_chunks(&request, position, stopped, chunks, responses).await;
         self.finish_rpc(&request, position, outcome, message)
+    }
+
+    /// Checks that the snapshot fits beside the reserve, or frees more space than it takes.
+    async fn check_space(&self, header: &SnapshotHeader) -> Result<(), String> {
+        let needed = self.state.lock().registry.space_needed(header.total_bytes);
+        let Err(reason) = self.monitor.check_space(needed) else { return Ok(()) };
+        let Some(keys) = header.message.as_ref().and_then(&self.replaced) else {
+            return Err(reason);
+        };
+        let engine = Arc::clone(&self.engine);
+        let size = move || engine.approximate_region_size(&keys.start, &keys.end).unwrap_or(0);
+        let replaced = background::spawn("snapshot-size", size).await.unwrap_or(0);
+        self.monitor
+            .gains_space_from(header.total_bytes, replaced, needed)
+            .then_some(())
+            .ok_or(reason)
     }
 
     /// Acquires a receive slot. First stops and awaits any earlier RPC of the same transfer.

@@ -137,10 +137,12 @@ impl<T: Send + 'static> Node<T> {
         );
         let monitor = Arc::new(Monitor::new(identity));
         let (callbacks, snapshot_mailboxes) = (replies.clone(), mailboxes.clone());
+        let range_callbacks = replies.clone();
         let receiver = Arc::new(SnapshotReceiver::new(
             &options.snapshots,
             engine.clone(),
             Box::new(move |message| callbacks.admit_snapshot(message)),
+            Box::new(move |message| range_callbacks.replaced_by_snapshot(message)),
             Box::new(move |from, message| snapshot_mailboxes.message(from, message)),
             monitor.clone(),
             counters.clone(),

@@ -11,6 +11,7 @@ mod cluster;
 mod costs;
 mod damaged_log;
 mod environment;
+mod full_disks;
 mod garbage;
 mod host;
 mod script;

@@ -103,7 +103,7 @@ fn check_replicas_caught_up(local: &LocalRegion) -> Result<(), MergeError> {
     } else if lowest_match == 0 {
         // A new leader learns its replicas' progress within a tick.
         Err(MergeError::NotReady { region, reason: "the progress of a replica is unknown" })
-    } else if lowest_match + MAX_BEHIND < committed {
+    } else if peers.iter().any(|peer| peer.stalled) || lowest_match + MAX_BEHIND < committed {
         rule("a replica lags behind")
     } else {
         Ok(())

@@ -157,7 +157,7 @@ pub fn check_successor(region: &Region, view: &GroupView, peer: &Peer) -> Result
         format!("it has the log but is {unapplied} entries behind in applying")
     } else if progress.poorly_connected && region.peers.iter().all(|it| it.role == Role::Voter) {
         // With a learner, the transfer may be needed to replace this leader.
-        "it has a broken link".to_owned()
+        "it has a broken link or a full disk".to_owned()
     } else {
         return Ok(());
     };

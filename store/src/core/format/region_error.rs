@@ -72,7 +72,7 @@ pub enum RegionError {
         /// The stores of the unreachable voters.
         silent: Vec<StoreId>,
     },
-    /// A replica's disk is full.
+    /// Too few of the region's voters have disk space.
     #[error("{}", reason::disk_full(*region, full))]
     DiskFull {
         /// The region that rejected the write.

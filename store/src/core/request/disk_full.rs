@@ -1,7 +1,7 @@
-//! Rejects writes that store values while a disk is full. Deletes, locks, commits and rollbacks are
-//! still allowed and use the reserved space.
+//! Rejects writes that store values while too few of a region's voters have disk space (ADR 52).
+//! Deletes, locks, commits and rollbacks are still allowed and use the reserved space.
 
-use quorate_proto::{NodeId, RegionId, StoreId};
+use quorate_proto::{NodeId, Peer, RegionId, Role, StoreId};
 
 use super::ClientRequest;
 use super::write::RawWrite;
@@ -13,7 +13,8 @@ impl ClientRequest {
     /// Checks that the request would add no data to a store in `full`.
     ///
     /// # Errors
-    /// [`RegionError::DiskFull`].
+    /// [`RegionError::DiskFull`] if the region has no majority without those stores, and
+    /// [`RegionError::NotLeader`] if this store is one of them and is handing the region over.
     pub fn check_space(
         &self,
         directory: &RegionDirectory,
@@ -24,14 +25,35 @@ impl ClientRequest {
         }
         // Only the leader checks: other replicas may be stale, and redirect the client anyway.
         let local = self.region_to_grow().and_then(|region| directory.get(region));
-        let led = local.filter(|local| local.view().is_leader()).and_then(|local| local.region());
-        let Some(region) = led else { return Ok(()) };
-        let full = full.iter().copied().map(StoreId::from);
-        let stores: Vec<_> = full.filter(|store| region.peer_on(*store).is_some()).collect();
-        match stores.is_empty() {
-            true => Ok(()),
-            false => Err(RegionError::DiskFull { region: region.id, full: stores }.into()),
+        let Some(local) = local.filter(|local| local.view().is_leader()) else { return Ok(()) };
+        let Some(region) = local.region() else { return Ok(()) };
+        let is_full = |peer: &Peer| full.contains(&peer.store.into());
+        if !region.peers.iter().any(is_full) {
+            return Ok(());
         }
+        let progress = local.view().replication().map(|it| it.peers).unwrap_or_default();
+        let is_stuck = |peer: &Peer| {
+            let found = progress.iter().find(|it| it.peer == peer.id);
+            found.is_some_and(|it| {
+                it.unresponsive_since.is_some() || it.stalled || it.needs_snapshot
+            })
+        };
+        let has_majority = [Role::IncomingVoter, Role::DemotingVoter].into_iter().all(|joint| {
+            let voters =
+                region.peers.iter().filter(|it| it.role == Role::Voter || it.role == joint);
+            voters.clone().filter(|it| !is_full(it) && !is_stuck(it)).count() > voters.count() / 2
+        });
+        let full_voters = region.peers.iter().filter(|it| it.role != Role::Learner && is_full(it));
+        let mut stores: Vec<StoreId> = full_voters.map(|peer| peer.store).collect();
+        if !has_majority && !stores.is_empty() {
+            stores.sort_unstable();
+            return Err(RegionError::DiskFull { region: region.id, full: stores }.into());
+        }
+        if region.peer(local.view().peer()).is_some_and(is_full) {
+            return Err(RegionError::NotLeader { region: region.id, leader: None }.into());
+        }
+        local.view().set_growing(true);
+        Ok(())
     }
 
     fn region_to_grow(&self) -> Option<RegionId> {

@@ -13,7 +13,7 @@ use quorate_wire::peer::Envelope;
 use tokio::sync::{Notify, mpsc};
 
 use crate::core::RegionDirectory;
-use crate::core::background::agent::{admit_snapshot, merged_response};
+use crate::core::background::agent::{admit_snapshot, merged_response, replaced_by_snapshot};
 use crate::core::state::placement_time::PlacementTime;
 use crate::shell::in_flight::timeline::Stage;
 use crate::shell::in_flight::token::RequestToken;
@@ -119,6 +119,10 @@ impl RaftCallbacks<RequestToken> for StoreCallbacks {
 
     fn admit_snapshot(&self, message: &Envelope) -> Result<(), String> {
         admit_snapshot(&self.directory, message)
+    }
+
+    fn replaced_by_snapshot(&self, message: &Envelope) -> Option<quorate_proto::KeyRange> {
+        replaced_by_snapshot(&self.directory, message)
     }
 }
 

@@ -370,8 +370,8 @@ impl Process {
             .collect();
         if let Some(store) = up.role.store() {
             up.liveness.links().set_placement_contact(store.placement_contact());
+            up.liveness.links().set_disk_level(up.monitor.detector.disk_level());
         }
-        let disk_full = up.monitor.is_full();
         let pressure = up.monitor.pressures.last(node);
         for (to, mut beat) in up.liveness.heartbeats(&to, time_ms, local, &up.quiescent) {
             pressure.attach(&mut beat);
@@ -379,12 +379,7 @@ impl Process {
                 beat.support.get_or_insert_default().epoch = 1;
             }
             if self.knows_address_of(to, cx) {
-                cx.send(
-                    node,
-                    to,
-                    LinkLane::Beats,
-                    Body::Beat(Box::new(Beat { disk_full, ..beat })),
-                );
+                cx.send(node, to, LinkLane::Beats, Body::Beat(Box::new(beat)));
             }
         }
     }

@@ -124,27 +124,59 @@ impl World {
             .any(|peer| self.cx.campaigns.last_two(region.id, peer.store.into()).1 > since)
     }
 
-    /// Checks that while one replica's disk is full, its region serves reads and deletes, and a put
-    /// waits until space is available.
+    /// Fills the disks of a region's voters one by one. While a majority has space, puts succeed and
+    /// do not reach the full replicas. Then only reads and deletes work until space is available.
     fn check_full_disk(&mut self) {
         let key = self.random_key();
         let Some(region) = self.cx.checks.region_of(&key) else { return };
-        let node = NodeId::from(self.one_of(&region.peers).store);
-        self.fill_disk(node, u64::MAX);
+        let voters = region.peers.iter().filter(|peer| peer.role != Role::Learner);
+        let mut voters: Vec<NodeId> = voters.map(|peer| peer.store.into()).collect();
+        let first = self.draw((0, voters.len() as u64 - 1)) as usize;
+        voters.rotate_left(first);
+        let (minority, full) = (&voters[..voters.len() / 2], &voters[..=voters.len() / 2]);
+        let is_unchanged = |it: &World| it.cx.checks.region_of(&key).is_some_and(|it| it == region);
+        let put = |value: &'static str| ClientOp::Put { key: key.clone(), value: value.into() };
+        let applied = |it: &World, node: NodeId| {
+            Some(it.store(node)?.directory.get(region.id)?.view().applied())
+        };
+
+        minority.iter().for_each(|node| self.fill_disk(*node, u64::MAX));
         self.run_for(DETECTION_TIME);
-        let allowed = [ClientOp::Get { key: key.clone() }, ClientOp::Delete { key: key.clone() }];
-        self.run_scripted_ops(allowed.into_iter());
-        let put = ClientOp::Put { key: key.clone(), value: "too much".into() };
-        self.queue_scripted_ops([put].into_iter());
+        let written = self.clients[0].written;
+        self.run_scripted_ops([put("fits")].into_iter());
+        let leader_applied = self.leader_of(region.id).and_then(|leader| applied(self, leader));
+        self.run_scripted_ops([put("fits too")].into_iter());
         self.run_for(DETECTION_TIME);
-        let is_unchanged = self.cx.checks.region_of(&key).is_some_and(|current| current == region);
-        if is_unchanged && World::is_idle(self) {
-            self.cx.checks.fail(|| format!("{} accepted a put with {node}'s disk full", region.id));
+        if is_unchanged(self) && self.clients[0].written < written + 2 {
+            self.cx.checks.fail(|| format!("a full minority stopped puts to {}", region.id));
+        }
+        for node in minority {
+            if is_unchanged(self)
+                && leader_applied.is_some_and(|at| applied(self, *node) > Some(at))
+            {
+                self.cx.checks.fail(|| format!("{node} accepted a put with its disk full"));
+            }
+        }
+
+        full.iter().for_each(|node| self.fill_disk(*node, u64::MAX));
+        self.run_for(DETECTION_TIME);
+        self.run_scripted_ops([ClientOp::Get { key: key.clone() }].into_iter());
+        self.queue_scripted_ops([put("too much")].into_iter());
+        self.run_for(DETECTION_TIME);
+        if is_unchanged(self) && World::is_idle(self) {
+            self.cx.checks.fail(|| format!("{} accepted a put with a full majority", region.id));
         }
         let written = self.clients[0].written + u64::from(!World::is_idle(self));
-        self.fill_disk(node, 0);
+        full.iter().for_each(|node| self.fill_disk(*node, 0));
         self.wait_or_fail(20_000 * MS, "a put after space is freed", |it| {
             it.clients[0].written == written
         });
+
+        // Without a replica that has fallen behind, a full majority can always delete.
+        self.converge();
+        self.store_nodes().into_iter().for_each(|node| self.fill_disk(node, u64::MAX));
+        self.run_for(DETECTION_TIME);
+        self.run_scripted_ops([ClientOp::Delete { key: key.clone() }].into_iter());
+        self.store_nodes().into_iter().for_each(|node| self.fill_disk(node, 0));
     }
 }

@@ -21,7 +21,7 @@ use quorate_wire::placement::incident::Level;
 
 use super::consistency::LocalChecks;
 use super::links::NodeIdentity;
-use crate::host::conditions::{ConditionKind, FaultDetector, FullDisks, MachineSample};
+use crate::host::conditions::{ConditionKind, DiskLevel, FaultDetector, FullDisks, MachineSample};
 use crate::liveness::pressure::NodePressures;
 use crate::time::Instant;
 
@@ -67,6 +67,21 @@ impl Monitor {
     /// Returns true while the local disk is full.
     pub fn is_full(&self) -> bool {
         self.full_nodes().contains(&self.identity.node)
+    }
+
+    /// Returns how much of its reserve the local disk has left.
+    pub fn disk_level(&self) -> DiskLevel {
+        self.detector.lock().disk_level()
+    }
+
+    /// Returns the free space below which the local disk is full.
+    pub fn reserved_bytes(&self) -> u64 {
+        self.detector.lock().reserved_bytes()
+    }
+
+    /// See [`FaultDetector::gains_space_from`].
+    pub(super) fn gains_space_from(&self, bytes: u64, replaced: u64, needed: u64) -> bool {
+        self.detector.lock().gains_space_from(bytes, replaced, needed)
     }
 
     /// Returns the nodes with a full disk, among this one and those that share a group with it.

@@ -38,7 +38,7 @@ use self::gc::GcState;
 use self::load_splits::LoadSplits;
 use self::orders::AgentProposal;
 use self::replicas::Replicas;
-pub use self::replicas::{admit_snapshot, merged_response};
+pub use self::replicas::{admit_snapshot, merged_response, replaced_by_snapshot};
 use self::reports::Reports;
 use self::splits::Splits;
 pub use self::splits::{Measurement, SplitCounts, SplitKeys};

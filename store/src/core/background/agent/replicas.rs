@@ -21,7 +21,8 @@ use std::sync::Arc;
 
 use quorate_consensus::api::{OutgoingMessage, UnknownPeer};
 use quorate_consensus::time::Instant;
-use quorate_proto::{PeerId, Region, RegionId};
+use quorate_proto::region::lower_end;
+use quorate_proto::{KeyRange, PeerId, Region, RegionId};
 use quorate_wire::peer::Envelope;
 
 use super::{Agent, AgentEffect};
@@ -162,4 +163,16 @@ pub fn admit_snapshot(directory: &RegionDirectory, message: &Envelope) -> Result
     let to = PeerId(message.to_peer);
     let admitted = directory.admit_snapshot(Arc::new(region), &snapshot_state.merged_regions, to);
     admitted.map_err(|conflict| conflict.to_string())
+}
+
+/// Returns the keys whose local data an incoming snapshot would replace or delete. The local replica
+/// has a wider range than the snapshot if it has missed a split.
+pub fn replaced_by_snapshot(directory: &RegionDirectory, message: &Envelope) -> Option<KeyRange> {
+    let new = parse_state(message.snapshot.as_ref()?.state.clone()).ok()?.region.range;
+    let Some(local) = directory.get(RegionId(message.group)).and_then(|it| it.region()) else {
+        return Some(new);
+    };
+    let old = &local.range;
+    let end = if *lower_end(&old.end, &new.end) == old.end { &new.end } else { &old.end };
+    Some(KeyRange::new(old.start.clone().min(new.start.clone()), end.clone()))
 }
