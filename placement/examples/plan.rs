@@ -210,6 +210,7 @@ fn report(store: StoreId, tree: &RegionTree) -> ReceivedReport {
         traffic: Vec::new(),
         unreachable: Vec::new(),
         heard: Vec::new(),
+        unconnected: Vec::new(),
         unreachable_members: Vec::new(),
     }
 }

@@ -7,6 +7,10 @@ use quorate_wire::reason;
 use quorate_wire::version::Feature;
 use thiserror::Error;
 
+/// Completes the engine's advice to start with an empty directory.
+const REJOIN: &str = "; for a placement member, --join takes the place of --id and --members, and \
+                      `quorate status` then names the `quorate member replace` that gives it the vote";
+
 /// An error that keeps a placement member from starting or forces it to stop. None of them loses
 /// acknowledged writes.
 #[derive(Debug, Error)]
@@ -16,7 +20,7 @@ pub enum PlacementError {
     Config(String),
     #[error(transparent)]
     Listen(#[from] ListenError),
-    #[error(transparent)]
+    #[error("{0}{advice}", advice = if .0.needs_empty_directory() { REJOIN } else { "" })]
     Engine(#[from] EngineError),
     #[error(
         "the data directory {folder} contains data that is not a placement member's, perhaps a \

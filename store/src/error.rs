@@ -60,7 +60,9 @@ pub enum StoreError {
         known: u32,
     },
     /// The contents of the data directory are corrupt.
-    #[error("the data directory {dir} is damaged: {what}; run `quorate store replace`")]
+    #[error(
+        "the data directory {dir} is damaged: {what}; move it aside, and start with an empty one"
+    )]
     Damaged {
         /// The data directory.
         dir: String,

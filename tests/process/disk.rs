@@ -1,4 +1,4 @@
-//! A full disk: puts are rejected until space is freed, and no acknowledged write is lost.
+//! A full disk: puts continue while a majority has space, and no acknowledged write is lost.
 
 #![cfg(target_os = "linux")]
 
@@ -23,7 +23,7 @@ use crate::etcd::session::{Session, call, next, put_request};
 use crate::retried;
 
 const DISK_MIB: u64 = 320;
-const RESERVE_MIB: u64 = DISK_MIB / 4;
+pub(crate) const RESERVE_MIB: u64 = DISK_MIB / 4;
 const VALUE_BYTES: usize = 256 << 10;
 /// Enough data that deleting it ends the disk-full condition, but small enough to compact in the
 /// disk space that the store reserves (`RESERVE_MIB`).
@@ -34,20 +34,20 @@ const KEPT: usize = 8;
 const MISSED_WRITES: usize = 48;
 
 /// A small tmpfs.
-struct Disk {
-    path: PathBuf,
+pub(crate) struct Disk {
+    pub(crate) path: PathBuf,
 }
 
 impl Disk {
     /// Mounts the tmpfs. Requires root.
-    fn mount(path: &Path) -> io::Result<Disk> {
+    pub(crate) fn mount(path: &Path) -> io::Result<Disk> {
         std::fs::create_dir_all(path)?;
         mount(path)?;
         Ok(Disk { path: path.to_owned() })
     }
 
     /// Resizes a filler file so that `mib` MiB are free.
-    fn set_free_mib(&self, mib: u64) {
+    pub(crate) fn set_free_mib(&self, mib: u64) {
         let filler =
             File::options().create(true).append(true).open(self.path.join("other")).unwrap();
         let taken = filler.metadata().unwrap().len();
@@ -73,8 +73,8 @@ impl Disk {
         }
     }
 
-    fn free(&self) {
-        std::fs::remove_file(self.path.join("other")).unwrap();
+    pub(crate) fn free(&self) {
+        File::create(self.path.join("other")).unwrap();
     }
 }
 
@@ -108,17 +108,13 @@ async fn put(client: &Client, key: impl Into<Bytes>, value: impl Into<Bytes>) {
     retried("a write is accepted", TIMEOUT, || client.put(key.clone(), value.clone())).await;
 }
 
-/// Moves the region's leadership to the store `leader`. Then checks that puts are rejected because
-/// the store `full` has no space, and that reads and deletes still work.
-async fn only_puts_are_refused(cluster: &Cluster, leader: StoreId, full: StoreId) {
-    let (client, placement) = (cluster.client().await, cluster.placement().await);
+/// Checks that puts are rejected because the store `full` has no space, and that reads and deletes
+/// still work.
+async fn only_puts_are_refused(cluster: &Cluster, full: StoreId) {
+    let client = cluster.client().await;
     let message = format!("disk full on {full}");
     eventually("only puts are refused", TIMEOUT, || async {
         let attempt = async {
-            let info = placement.get_region(key(0)).await?;
-            if info.leader.map(|peer| peer.store) != Some(leader) {
-                placement.transfer_leader(info.region.id, leader).await?;
-            }
             let raw = client.put("more", "x").await;
             let put_txn = client.begin().await?;
             put_txn.put("txn/more", "x")?;
@@ -141,6 +137,16 @@ async fn only_puts_are_refused(cluster: &Cluster, leader: StoreId, full: StoreId
         }
     })
     .await;
+}
+
+/// Waits until `quorate status` and the first store's `/ready` contain these words.
+fn await_said(cluster: &Cluster, by_status: &str, by_probe: &str) {
+    until("the status and the probe say what is refused", TIMEOUT, || {
+        let status = cluster.quorate(&["status", "-o", "plain"]).stdout;
+        let probe = cluster.stores[0].page("/ready").map_err(|error| error.to_string())?.body;
+        let is_said = status.contains(by_status) && probe.contains(by_probe);
+        is_said.then_some(()).ok_or(format!("{status}{probe}"))
+    });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -169,21 +175,47 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
         put(&client, key(number), value(number)).await;
     }
 
-    // The filler file takes the space, including any that compactions free.
-    let while_full = async {
-        await_condition(&cluster, &cluster.stores[0], "disk-full").await;
-        only_puts_are_refused(&cluster, ids[0], ids[0]).await;
-        only_puts_are_refused(&cluster, ids[1], ids[0]).await;
+    let placement = cluster.placement().await;
+    let lead_on_full_disk = async || {
+        let info = placement.get_region(key(0)).await.map_err(|error| error.to_string())?;
+        placement.transfer_leader(info.region.id, ids[0]).await.map_err(|error| error.to_string())
     };
-    disk.keep_full_during(while_full).await;
+    eventually("the store leads", TIMEOUT, lead_on_full_disk).await;
 
-    // Deleting data frees space without manual intervention.
-    retried("most keys are deleted", TIMEOUT, || client.delete_range(key(KEPT), key(WRITES))).await;
+    // The filler file takes the space, including any that compactions free. The full store is
+    // needed for the majority while another one is down.
+    cluster.stores[2].kill();
+    let while_needed = async {
+        await_condition(&cluster, &cluster.stores[0], "disk-full").await;
+        only_puts_are_refused(&cluster, ids[0]).await;
+        await_said(&cluster, "writes that add data are refused", "refuses writes");
+    };
+    disk.keep_full_during(while_needed).await;
+
+    // With a majority that has space, writes continue and do not reach the full disk.
+    cluster.stores[2].start();
+    let while_dispensable = async {
+        put(&client, "more", "x").await;
+        await_said(&cluster, "survives no store failure", "writes continue on the others");
+        let written = || metric(&cluster.stores[0], "quorate_raft_applied_entries_total");
+        let before = written();
+        for number in WRITES..2 * WRITES {
+            put(&client, key(number), value(number)).await;
+        }
+        assert!(written() < before + WRITES as u64 / 10, "the full store keeps up");
+    };
+    disk.keep_full_during(while_dispensable).await;
+
+    // Deleting data frees space without manual intervention, although the store has fallen behind.
+    disk.set_free_mib(RESERVE_MIB - 2);
+    retried("most keys are deleted", TIMEOUT, || client.delete_range(key(KEPT), key(2 * WRITES)))
+        .await;
     await_condition_end(&cluster, &cluster.stores[0], "disk-full").await;
     put(&client, "more", "room").await;
 
-    // The others continue without the full store, which accepts no snapshot until it has space.
-    disk.keep_full_during(only_puts_are_refused(&cluster, ids[1], ids[0])).await;
+    cluster.wait_healthy().await;
+
+    // A full store accepts no larger snapshot until it has space.
     cluster.stores[0].kill();
     for number in KEPT..KEPT + MISSED_WRITES {
         put(&client, key(number), value(number)).await;
@@ -224,12 +256,7 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     disk.free();
     store.start();
     await_event(&cluster, "disk-failed", &[&format!("{} ", ids[0])]).await;
-    let placement = cluster.placement().await;
-    eventually("the store leads again", TIMEOUT, || async {
-        let info = placement.get_region(key(0)).await.map_err(|error| error.to_string())?;
-        placement.transfer_leader(info.region.id, ids[0]).await.map_err(|error| error.to_string())
-    })
-    .await;
+    eventually("the store leads again", TIMEOUT, lead_on_full_disk).await;
     put(&client, "after", "it goes on").await;
     for number in 0..KEPT + MISSED_WRITES {
         let found = client.get(key(number)).await.unwrap();

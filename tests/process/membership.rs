@@ -187,7 +187,7 @@ async fn a_store_leaves_and_does_not_come_back() {
     let leaving = initial_stores[0];
     let request = remove_store_request(leaving);
     let refused = placement.remove_store(request).await.unwrap_err().to_string();
-    assert!(refused.contains("add a store first, or lower `replicas`"), "{refused}");
+    assert!(refused.trim_end().ends_with("add a store first"), "{refused}");
 
     let load = running_load(&cluster).await;
     let all = all_prefixes();

@@ -304,3 +304,110 @@ fn a_node_accepts_an_older_copy_of_its_whole_directory() {
         assert!(!node.data.join(part).join("ACCEPT_STALE").exists(), "{part}");
     }
 }
+
+#[test]
+fn a_node_refuses_a_join_flag_or_an_address_that_contradicts_the_cluster() {
+    let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    let home = dir.path();
+    let (mut a, mut b) = (node(home, "a", "--init"), node(home, "b", "--init"));
+    start(&mut a);
+    start(&mut b);
+    stop(&mut b);
+    set_flags(&mut b, &format!("--join={}", a.address));
+    b.start();
+    let advice = format!("move b away, and start with `--join {}`", a.address);
+    b.assert_exits_with_error(TIMEOUT, &["belongs to cluster", &advice]);
+    fs::rename(&b.data, home.join("old")).unwrap();
+    start(&mut b);
+
+    let listen = format!("--listen=127.0.0.1:{}", free_ports(0));
+    let mut c = node(home, "c", &format!("--join={} {listen}", a.address));
+    c.start();
+    c.assert_exits_with_error(TIMEOUT, &["cannot reach this node", "--advertise"]);
+    assert_eq!(succeeds(&a, "store list -o plain").lines().count(), 2);
+
+    stop(&mut b);
+    let (listen, mistyped) = (b.address.clone(), format!("127.0.0.1:{}", free_ports(0)));
+    set_flags(&mut b, &format!("--join={} --listen={listen} --advertise={mistyped}", a.address));
+    b.start();
+    b.assert_exits_with_error(TIMEOUT, &["cannot reach this node at", &mistyped]);
+}
+
+#[test]
+fn separate_members_hand_their_seats_to_nodes_which_then_restart() {
+    let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    let home = dir.path();
+    let mut member = TestProcess::new(home, "placement", 1, Vec::new());
+    member.start();
+    let mut nodes =
+        ["a", "b", "c"].map(|name| node(home, name, &format!("--join={}", member.address)));
+    nodes.iter_mut().for_each(TestProcess::start);
+    succeeds(&member, FAST_MOVES);
+    succeeds(&member, "kv put hello world");
+    until("two nodes vote", TIMEOUT, || match succeeds(&member, "node list -o plain") {
+        listed if listed.matches("voter").count() == 2 && listed.lines().count() == 3 => Ok(()),
+        listed => Err(listed),
+    });
+    through(&member, "member remove placement/1 --timeout 60").with_code(0);
+    await_voters(&nodes.each_ref(), "");
+    for node in &mut nodes {
+        node.kill();
+    }
+    nodes.iter_mut().for_each(TestProcess::start);
+    await_voters(&nodes.each_ref(), "");
+    assert_eq!(succeeds(&nodes[2], "kv get hello"), "world\n");
+}
+
+#[test]
+fn of_three_nodes_that_shrink_to_two_one_may_stop() {
+    let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    let mut a = node(dir.path(), "a", "--init");
+    start(&mut a);
+    succeeds(&a, FAST_MOVES);
+    succeeds(&a, "kv put hello world");
+    let (b, c) = (joined(dir.path(), "b", &a), joined(dir.path(), "c", &a));
+    await_voters(&[&a, &b, &c], "");
+    let remove = format!("node remove {} --timeout 60", a.address);
+    through(&b, &remove).assert_fails(1, &["node remove s1 --shrink`"]);
+    through(&b, &format!("{remove} --shrink")).with_code(0);
+    through(&b, &remove).with_code(0);
+    let mut rest = [b, c];
+    let spare = until("one node may stop", TIMEOUT, || {
+        let may_stop =
+            |it: &TestProcess| through(it, &format!("may-stop {}", it.address)).code == 0;
+        rest.iter().position(may_stop).ok_or(succeeds(&rest[0], "region list"))
+    });
+    rest[spare].kill();
+    assert_eq!(succeeds(&rest[1 - spare], "kv get hello"), "world\n");
+}
+
+#[tokio::test]
+async fn a_server_that_is_slow_to_shake_hands_gets_more_time() {
+    let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    for line in ["cert ca", "cert node local 127.0.0.1"] {
+        quorate(dir.path(), line).with_code(0);
+    }
+    let mut server = node(dir.path(), "a", "--init --tls-dir=certs");
+    start(&mut server);
+    let (timeout, target) = (Duration::from_millis(200), server.address.clone());
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let slow = quorate_proto::tls::endpoint(&listener.local_addr().unwrap().to_string()).unwrap();
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let target = target.clone();
+            tokio::spawn(async move {
+                tokio::time::sleep(timeout * 3).await;
+                let mut server = tokio::net::TcpStream::connect(target).await?;
+                tokio::io::copy_bidirectional(&mut client, &mut server).await
+            });
+        }
+    });
+    let ca = dir.path().join("certs/ca.crt").display().to_string();
+    let dialer = quorate_client::Dialer::tls(quorate_proto::tls::TlsFiles::new(&ca)).unwrap();
+    let (slow, mut failures) = (slow.connect_timeout(timeout), 0);
+    while dialer.connect(&slow).await.is_err() {
+        failures += 1;
+        assert!(failures < 8, "the handshake is abandoned every time");
+    }
+    assert!(failures > 0, "the first attempt must not wait for a hung server");
+}

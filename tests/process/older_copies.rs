@@ -12,7 +12,7 @@ use crate::conditions::{TIMEOUT, await_event};
 use crate::membership::{pause_balance, region_of};
 use crate::{retried, run_cli};
 
-const REFUSAL: [&str; 2] = ["older copy", "replace"];
+const REFUSAL: [&str; 2] = ["older copy", "an empty one and --join"];
 
 fn stop(process: &mut TestProcess) {
     process.terminate();

@@ -1,7 +1,8 @@
-//! The call by which a node learns whether to run a placement member. It is not a stable API.
+//! The calls by which nodes join, report and are removed. They are not a stable API.
 
+use quorate_wire::placement::admin_client::AdminClient;
 use quorate_wire::placement::nodes_client::NodesClient;
-use quorate_wire::placement::{NodeOrders, NodeReport};
+use quorate_wire::placement::{NodeOrders, NodeReport, ReachRequest, RemoveStoreRequest};
 
 use super::PlacementClient;
 use super::history::empty_if_older;
@@ -19,5 +20,31 @@ impl PlacementClient {
             async move { NodesClient::new(channel).report(report).await.or_else(empty_if_older) }
         };
         self.core.call("report_node", self.deadline(), call).await
+    }
+
+    /// Returns why placement's leader cannot reach a node, if it cannot. A leader of an older
+    /// release does not try.
+    ///
+    /// # Errors
+    /// As [`Self::join`].
+    #[doc(hidden)]
+    pub async fn reach_node(&self, request: ReachRequest) -> Result<Option<String>> {
+        let call = |channel| {
+            let request = request.clone();
+            async move { NodesClient::new(channel).reach(request).await.or_else(empty_if_older) }
+        };
+        let error = self.core.call("reach_node", self.deadline(), call).await?.error;
+        Ok((!error.is_empty()).then_some(error))
+    }
+
+    /// Like [`Self::remove_store`], with all fields of the request.
+    ///
+    /// # Errors
+    /// As [`Self::remove_store`].
+    #[doc(hidden)]
+    pub async fn remove_node(&self, request: RemoveStoreRequest) -> Result<u64> {
+        let call =
+            |channel, request| async move { AdminClient::new(channel).remove_store(request).await };
+        Ok(self.change("remove_store", request, call).await?.replicas)
     }
 }

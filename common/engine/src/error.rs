@@ -23,8 +23,7 @@ pub enum EngineError {
     /// Stored data is corrupt.
     #[error(
         "stored bytes are damaged ({what}): {reason}; stop this process, move its data directory \
-         aside and replace the node (`quorate store replace`, or for a placement member `quorate \
-         member replace`): the other replicas have the data"
+         aside, and start it with an empty one and --join: the other replicas have the data"
     )]
     Corrupt {
         /// The affected file or component.
@@ -91,9 +90,8 @@ pub enum EngineError {
     /// the write-ahead log.
     #[error(
         "{path} lost synced entries: recovery ended at WAL sync number {recovered}, but number \
-         {synced} had been acknowledged; do not start from this directory: replace the node \
-         (`quorate store replace`, or for a placement member `quorate member replace`); the other \
-         replicas have the data"
+         {synced} had been acknowledged; do not start from this directory: move it aside, and \
+         start with an empty one and --join; the other replicas have the data"
     )]
     LostWrites {
         /// The data directory.
@@ -106,9 +104,8 @@ pub enum EngineError {
     /// The data directory is an older copy: it lacks writes that another process has observed.
     #[error(
         "the data directory is stale: {reason}; start from the original directory if it exists, or \
-         replace the node (`quorate store replace`, or for a placement member `quorate member \
-         replace`); keep this copy until the cluster is healthy, since it may be the best one left \
-         (see docs/damage.md)"
+         with an empty one and --join; keep this copy until the cluster is healthy, since it may \
+         be the best one left (see docs/damage.md)"
     )]
     OlderCopy {
         /// A description of the missing writes and of the process that observed them.
@@ -149,6 +146,11 @@ pub enum EngineError {
 }
 
 impl EngineError {
+    /// Returns true if the error advises to start again with an empty data directory.
+    pub fn needs_empty_directory(&self) -> bool {
+        matches!(self, Self::Corrupt { .. } | Self::LostWrites { .. } | Self::OlderCopy { .. })
+    }
+
     /// Returns true if the engine or its directory is unusable, so that the process must stop.
     /// Returns false if only this call failed.
     pub fn is_fatal(&self) -> bool {

@@ -6,6 +6,7 @@
 //! and exists only here. A type that has no such line, and contains no type that has one, is the
 //! same type in both crates. See ADR 0057 for the reasons.
 
+pub mod advice;
 pub mod alignment;
 pub mod change_id;
 pub mod footprint;

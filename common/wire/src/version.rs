@@ -40,6 +40,9 @@ macro_rules! features {
 }
 
 features! {
+    /// A node's record names a member whose seat is to be handed over. Older members would drop
+    /// that mark.
+    SeatHandover: 16, "[handing a placement seat to a node](membership.md#move-to-nodes)";
     /// A region can raise its epoch above that of a discarded history. Older stores would skip the
     /// command.
     RaisedEpochs: 16, "regions that serve again after an \

@@ -15,10 +15,15 @@ use quorate_consensus::shell::clock;
 use quorate_engine::{Engine, remove_durably, write_durably};
 use quorate_server::listen::Caller;
 use quorate_wire::identity::Recipient;
-use quorate_wire::placement::{WallClockRequest, clock_client::ClockClient};
+use quorate_wire::placement::node_init_client::NodeInitClient;
+use quorate_wire::placement::{
+    InitRequest, ReachRequest, WallClockRequest, clock_client::ClockClient,
+};
+use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tonic::codegen::http::Request;
+use tonic::{Code, Status};
 
 use super::bootstrap::{self, Sockets};
 use super::context::ServiceContext;
@@ -33,6 +38,8 @@ const REFUSAL_FILE: &str = "FOUNDING_REFUSED";
 /// The interval and the timeout of [`call_silent_nodes`], which match those of Raft's links.
 const CALL_INTERVAL: Duration = Duration::from_millis(200);
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time for a connection to a node whose address is tried, and again for the call.
+const REACH_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// Watches a member's incoming calls for survivors of an existing cluster.
 #[derive(Default)]
@@ -111,6 +118,41 @@ pub(super) async fn call_silent_nodes(context: &ServiceContext) -> Infallible {
             calls.push(timeout(CALL_TIMEOUT, call(address)));
         }
         tokio::join!(join_all(calls), sleep(CALL_INTERVAL));
+    }
+}
+
+/// Tries a node's addresses, so that it learns whether they work. Returns why they do not.
+///
+/// # Errors
+/// The node accepts connections, but is too slow to tell whether it is the right one.
+pub(super) async fn try_node(
+    context: &ServiceContext,
+    ReachRequest { address, check_for, store_address }: ReachRequest,
+) -> Result<Option<String>, Status> {
+    let connect = async |address: &str| {
+        let error = match timeout(REACH_TIMEOUT, TcpStream::connect(address)).await {
+            Ok(connected) => connected.err()?.to_string(),
+            Err(_) => "no response".to_owned(),
+        };
+        Some(format!("at {address}: {error}"))
+    };
+    let (node_error, store_error) = tokio::join!(connect(&address), connect(&store_address));
+    let error = node_error.or(store_error);
+    // With an id of 0, the call would found a cluster.
+    if error.is_some() || check_for == 0 {
+        return Ok(error);
+    }
+    let call = async {
+        let channel = context.security.dialer().dial(&address).await?;
+        let response = NodeInitClient::new(channel).init(InitRequest { check_for }).await;
+        response.map(drop).map_err(|status| match status.code() {
+            Code::Unimplemented | Code::AlreadyExists => "another process responds".to_owned(),
+            _ => status.message().to_owned(),
+        })
+    };
+    match timeout(REACH_TIMEOUT, call).await {
+        Ok(result) => Ok(result.err().map(|error| format!("at {address}: {error}"))),
+        Err(_) => Err(Status::unavailable(format!("{address} has not responded yet"))),
     }
 }
 

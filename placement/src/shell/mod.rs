@@ -135,7 +135,7 @@ fn start(
 }
 
 async fn run_member(
-    config: PlacementConfig,
+    mut config: PlacementConfig,
     extra: ExtraPages,
     source: MemberConfigSource,
     own_store: Option<String>,
@@ -147,6 +147,13 @@ async fn run_member(
     let engine: Arc<dyn Engine> = Arc::new(rocks.clone());
     consistency::refuse_diverged(engine.as_ref())?;
     quorate_consensus::shell::refuse_stale(engine.as_ref(), &config.data)?;
+    // A node has no settings for its member, which may have been a process of its own.
+    if own_store.is_some()
+        && let Some(identity) = disk::read_identity(engine.as_ref(), &config.data)?
+        && identity.joined.is_none()
+    {
+        config.id = identity.member.0;
+    }
     let start = tokio::select! {
         start = start::start(&config, &engine, bound, &sockets) => start?,
         never = supervisor::report(|| Err("waiting for the other members".into())) => match never {},
@@ -160,7 +167,9 @@ async fn run_member(
             .map_err(|error| PlacementError::System { what: "set up the gRPC listener", error })?;
     let bootstrap_service =
         BootstrapService::bootstrapped(start.me.id, start.fingerprint, &start.dir_ids);
-    check_initial_stores(&config, &start.state)?;
+    if own_store.is_none() {
+        check_initial_stores(&config, &start.state)?;
+    }
 
     let local = LocalMember { own_store, ..start.local(&config) };
     let (applied, fingerprint) = (start.applied, start.fingerprint);

@@ -24,6 +24,11 @@ impl nodes_server::Nodes for PlacementService {
     async fn report(&self, request: Request<wire::NodeReport>) -> GrpcResult<wire::NodeOrders> {
         self.0.handle(request).await
     }
+
+    async fn reach(&self, request: Request<wire::ReachRequest>) -> GrpcResult<wire::ReachResponse> {
+        let error = super::founding::try_node(&self.0, request.into_inner()).await?;
+        Ok(tonic::Response::new(wire::ReachResponse { error: error.unwrap_or_default() }))
+    }
 }
 
 #[tonic::async_trait]

@@ -47,7 +47,7 @@ fn a_link_between_members_is_named_only_if_both_run() {
 
 #[test]
 fn a_link_between_a_store_and_a_member_is_named_only_if_both_report_it() {
-    assert_eq!(describe([view(1, &[], &[7])]), "link p1 ↔ s7 is broken");
+    assert_eq!(describe([view(1, &[], &[7])]), "link s7 → p1 is broken");
     assert_eq!(describe([view(1, &[], &[]), view(2, &[], &[7])]), "");
 }
 

@@ -172,6 +172,7 @@ pub fn report(store: u64, full: bool, regions: Vec<RegionStatus>) -> ReceivedRep
         traffic: Vec::new(),
         unreachable: Vec::new(),
         heard: Vec::new(),
+        unconnected: Vec::new(),
         unreachable_members: Vec::new(),
     }
 }

@@ -94,7 +94,7 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         // a denial at this point would tell clients to retry.
         ("quorate.placement.NodeInit", "Init") => Authenticated,
         ("quorate.placement.Conditions", "Report") => Node,
-        ("quorate.placement.Nodes", "Report") => Node,
+        ("quorate.placement.Nodes", "Report" | "Reach") => Node,
         ("quorate.placement.DiskLatency", "Report") => Node,
         ("quorate.placement.Performance", "Sample" | "SlowRequests") => Node,
         ("quorate.placement.Witness", "Observe") => Node,

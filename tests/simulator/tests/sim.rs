@@ -12,6 +12,9 @@
 //! --nocapture` (`QUORATE_SEEDS` sets the number of seeds per mutant, by default 100).
 #![allow(clippy::unwrap_used)]
 
+#[path = "sim/founding.rs"]
+mod founding;
+
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -289,7 +292,7 @@ fn failover_takes_less_than_the_documented_limit() {
 #[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn nodes_grow_and_shrink_under_faults() {
     for outcome in sweep_seeds(12, |seed| Some(Case::nodes(seed))) {
-        assert_eq!((outcome.removals, outcome.lost_processes), (1, 2));
+        assert_eq!((outcome.removals, outcome.lost_processes), (3, 2));
     }
 }
 

@@ -201,6 +201,11 @@ impl TestProcess {
         self.child.as_ref().map(Child::id)
     }
 
+    /// Returns true if it was started and has exited by itself.
+    pub fn has_exited(&mut self) -> bool {
+        self.child.as_mut().is_some_and(|child| child.try_wait().is_ok_and(|it| it.is_some()))
+    }
+
     /// Sends SIGKILL and waits for the process to exit.
     ///
     /// # Panics

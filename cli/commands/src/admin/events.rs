@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
+use crate::health::report::ClusterReport;
 use crate::output::{self, Format, Table};
 
 /// Delay before reconnecting.
@@ -41,14 +42,24 @@ pub async fn events(args: &EventsArgs) -> CliResult {
     let placement = args.connection.placement_client().await?;
     let format = args.output_args.format();
     let request = EventsRequest { follow: args.follow, after: 0, limit: args.limit.max(1) };
+    // Programs get the ids that they know.
+    let names = match format {
+        Format::Table => ClusterReport::fetch(&placement).await.unwrap_or_default(),
+        Format::Plain | Format::Json => ClusterReport::default(),
+    };
+    let named = |event: &Event| match event.kind.as_str() {
+        // This event says which id belongs to which node.
+        "node-joined" => event.clone(),
+        _ => Event { text: names.with_node_names(&event.text), ..event.clone() },
+    };
     if args.follow {
         // Print one line per event in every output format.
-        let show = |event: &Event| output::emit(&line(event, format)).map(|()| true);
+        let show = |event: &Event| output::emit(&line(&named(event), format)).map(|()| true);
         return follow(&placement.until(None), request, show).await;
     }
     let events = fetch_retained(&placement, request).await?;
     let mut table = Table::new(&["at", "severity", "event", "what"]).with_sentences(&["what"]);
-    events.iter().for_each(|event| table.push(row(event)));
+    events.iter().for_each(|event| table.push(row(&named(event))));
     output::emit(&match format {
         Format::Json => format!("{}\n", Value::Array(events.iter().map(to_json).collect())),
         Format::Table | Format::Plain => table.render(format),

@@ -1,7 +1,7 @@
 //! `quorate node list|remove`: manages the processes of `quorate start`.
 
 use quorate_proto::StoreId;
-use quorate_proto::wire::placement::RemoveStoreRequest;
+use quorate_wire::placement::RemoveStoreRequest;
 use serde_json::json;
 
 use super::common::AdminArgs;
@@ -25,11 +25,14 @@ pub struct NodeRemoveArgs {
     /// The node is permanently lost: do not wait for it
     #[arg(long)]
     dead: bool,
+    /// Let three nodes become two, which survive only the failure of the one without votes
+    #[arg(long)]
+    shrink: bool,
     /// Return at once; the removal continues
     #[arg(long)]
     no_wait: bool,
     /// Cancel a removal that has not finished yet
-    #[arg(long, conflicts_with_all = ["dead", "no_wait"])]
+    #[arg(long, conflicts_with_all = ["dead", "shrink", "no_wait"])]
     cancel: bool,
     #[command(flatten)]
     common: AdminArgs,
@@ -43,33 +46,49 @@ pub async fn node(command: NodeCommand) -> CliResult {
     match command {
         NodeCommand::List(common) => {
             let report = ClusterReport::fetch(&common.connection.placement_client().await?).await?;
-            output::emit(&status::nodes(&report).render(common.output_args.format()))
+            output::emit(&match common.output_args.format() {
+                Format::Table => status::nodes_by_zone(&report, true).render(Format::Table),
+                Format::Plain => status::nodes(&report).render(Format::Plain),
+                Format::Json => format!("{}\n", status::nodes_json(&report)),
+            })
         }
         NodeCommand::Remove(args) => remove(args).await,
     }
 }
 
 async fn remove(args: NodeRemoveArgs) -> CliResult {
-    let NodeRemoveArgs { node: name, dead, no_wait, cancel, common } = args;
+    let NodeRemoveArgs { node: name, dead, shrink, no_wait, cancel, common } = args;
     let placement = common.connection.placement_client().await?;
     let report = ClusterReport::fetch(&placement).await?;
-    let node = report.find_node(&name).ok_or_else(|| {
+    let present = report.find_node(&name);
+    let node = present.or_else(|| report.find_former_node(&name)).ok_or_else(|| {
         CliFailure::error(format!("{name:?} does not name one node: see `quorate node list`"))
     })?;
     let (address, id) = (&node.address, StoreId(node.store_id));
-    let request = RemoveStoreRequest { store_id: id.get(), cancel, dead, with_store_id: 0 };
-    let replicas = placement.remove_store(request).await?;
-    let to_move = output::plural(replicas, "replica");
-    output::note(&match cancel {
-        true => format!("removal cancelled: {address} ({id}) stays"),
-        false => format!("{address} ({id}) is leaving: {to_move} to move"),
+    let name = report.node_name(node);
+    if dead {
+        store::check_stopped(&report, id, &common.connection).await?;
+    }
+    let dead = dead || (present.is_none() && !cancel);
+    let request = RemoveStoreRequest { store_id: id.get(), cancel, dead, with_store_id: 0, shrink };
+    let replicas = placement.remove_node(request).await.map_err(|error| {
+        let mut failure = CliFailure::from(error);
+        failure.message = report.with_node_names(&failure.message);
+        failure
+    })?;
+    output::note(&match (cancel, present) {
+        (true, _) => format!("removal cancelled: {name} stays"),
+        (false, None) => format!("{name} has been removed already"),
+        (false, Some(_)) => {
+            format!("{name} is leaving: {} to move", output::plural(replicas, "replica"))
+        }
     });
     if common.output_args.format() == Format::Json {
         let summary = json!({ "node": address, "store": id.to_string(), "replicas": replicas });
         output::emit_done(&format!("{summary}\n"))?;
     }
-    if cancel || no_wait {
+    if cancel || no_wait || present.is_none() {
         return Ok(());
     }
-    store::watch(&placement, id, replicas, &common.connection).await
+    store::watch(&placement, &report, id, replicas, &common.connection).await
 }

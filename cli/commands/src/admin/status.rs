@@ -3,7 +3,10 @@
 use quorate_backup::clock::ClockLead;
 use quorate_placement::core::health::clocks::TOLERANCE_MS;
 use quorate_proto::wire::placement::{CollectionStatus, MemberStatus, ProcessBuild};
+use quorate_proto::{StoreId, store_state};
 use quorate_server::build_info;
+use quorate_wire::advice::Advice;
+use quorate_wire::placement::NodeStatus;
 use serde_json::{Value, json};
 
 use super::recover::{connect, with_recovery_hint};
@@ -11,6 +14,7 @@ use super::store::stores;
 use super::transport;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
+use crate::health::names::zone;
 use crate::health::report::ClusterReport;
 use crate::health::{self, Health, Level};
 use crate::output::{self, Format, Table};
@@ -58,24 +62,23 @@ fn render(
     let program = format!("quorate {} ({})", build_info::VERSION, build_info::commit());
     match format {
         Format::Table => {
-            let advice: String =
-                health.advice.iter().map(|line| output::fold_to_terminal(line) + "\n").collect();
-            let nodes = match report.nodes() {
-                [] => String::new(),
-                _ => nodes(report).render(format) + "\n",
-            };
+            let advice: String = health
+                .advice
+                .iter()
+                .map(|it| output::fold_to_terminal(&it.to_string()) + "\n")
+                .collect();
             let health = output::fold_to_terminal(&health.to_string());
             let gc_line = gc_line
                 .map(|message| output::fold_to_terminal(&message) + "\n")
                 .unwrap_or_default();
-            let tls: String =
-                tls.iter().map(|line| output::fold_to_terminal(line) + "\n").collect();
-            let [members, stores] =
-                [members, stores].map(|it| with_builds(it, builds).render(format));
+            let tls: String = tls
+                .iter()
+                .map(|line| output::fold_to_terminal(&report.with_node_names(line)) + "\n")
+                .collect();
+            let tables: Vec<String> = tables(report).iter().map(|it| it.render(format)).collect();
+            let tables = tables.join("\n");
             let lead = lead.map(|it| output::fold_to_terminal(&it) + "\n").unwrap_or_default();
-            format!(
-                "{health}\n{advice}{lead}{tls}{gc_line}\n{nodes}{members}\n{stores}\n{program}\n"
-            )
+            format!("{health}\n{advice}{lead}{tls}{gc_line}\n{tables}\n{program}\n")
         }
         Format::Plain => {
             let gc_line =
@@ -104,6 +107,7 @@ fn render(
 pub fn to_json(report: &ClusterReport, health: &Health, clock: Option<ClockLead>) -> Value {
     let (status, builds) = (&report.status, builds(report));
     let links = report.broken_links().iter().map(|it| json!({ "from": it.from, "to": it.to }));
+    let step = |it: &Advice| json!({ "condition": it.condition, "action": it.action, "command": it.command });
     json!({
         "cluster_id": status.cluster_id.to_string(),
         "cluster_version": status.cluster_version,
@@ -114,8 +118,11 @@ pub fn to_json(report: &ClusterReport, health: &Health, clock: Option<ClockLead>
         "survives_store_failures": health.tolerated_store_failures,
         "survives_placement_failures": health.tolerated_member_failures,
         "survives_node_failures": health.tolerated_node_failures,
-        "advice": health.advice,
-        "nodes": nodes(report).to_json(),
+        "advice": health.advice.iter().map(ToString::to_string).collect::<Value>(),
+        "steps": health.advice.iter().map(step).collect::<Value>(),
+        "failed_zones": report.failed_zones(),
+        "regions_refusing_writes": report.resilience.as_ref().map_or(0, |it| it.full_regions),
+        "nodes": nodes_json(report),
         "regions": status.regions,
         "tls": transport::statuses_to_json(&status.transports),
         "replicas": status.replicas,
@@ -189,7 +196,102 @@ fn gc_json(collection: &CollectionStatus) -> Value {
     })
 }
 
-/// Returns the table of nodes.
+/// Returns the tables for people: the nodes, and the members and stores that are separate processes.
+fn tables(report: &ClusterReport) -> Vec<Table> {
+    let (status, builds) = (&report.status, builds(report));
+    let has_nodes = !report.nodes().is_empty();
+    let mut separate_members = status.members.clone();
+    separate_members.retain(|member| report.node_of(&member.name).is_none());
+    let mut separate_stores = status.stores.clone();
+    separate_stores.retain(|entry| {
+        let name = health::store_id(entry).to_string();
+        report.node_of(&name).is_none()
+            && report.find_former_node(&name).is_none()
+            && !(has_nodes && entry.state == store_state::LEFT)
+    });
+    separate_stores.sort_by(|one, other| zone(one).cmp(&zone(other)));
+    let mut store_table = with_builds(stores(&separate_stores), builds);
+    if separate_stores.iter().any(|entry| zone(entry).is_some()) {
+        let zone_of = |name: &Value| {
+            let entry = separate_stores.iter().find(|it| *name == health::store_id(it).to_string());
+            json!(entry.and_then(zone))
+        };
+        store_table = store_table.with_column("zone", zone_of);
+    }
+    [
+        has_nodes.then(|| nodes_by_zone(report, false)),
+        (!has_nodes || !separate_members.is_empty())
+            .then(|| with_builds(members(&separate_members), builds)),
+        (!has_nodes || !separate_stores.is_empty()).then_some(store_table),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
+}
+
+/// Returns the table of nodes for people. `with_ids` adds the ids that other commands print.
+pub(super) fn nodes_by_zone(report: &ClusterReport, with_ids: bool) -> Table {
+    let zone_of = |node| report.node_store(node).and_then(zone);
+    let mut nodes: Vec<&NodeStatus> = report.nodes().iter().collect();
+    nodes.sort_by_key(|node| zone_of(node));
+    let first = usize::from(nodes.iter().all(|node| zone_of(node).is_none()));
+    let columns = [
+        "zone",
+        "node",
+        "state",
+        "seat",
+        "regions",
+        "leaders",
+        "data",
+        "disk",
+        "version",
+        "commit",
+        "store",
+        "placement",
+    ];
+    let shown = first..if with_ids { columns.len() } else { columns.len() - 2 };
+    let mut table = Table::new(&columns[shown.clone()]);
+    for node in nodes {
+        let (entry, member) = (report.node_store(node), report.node_member(node));
+        let last = entry.and_then(|entry| entry.last.as_ref());
+        let store = StoreId(node.store_id).to_string();
+        let build = builds(report).iter().find(|build| build.process == store);
+        let row = [
+            json!(zone_of(node)),
+            json!(report.node_name(node)),
+            json!(report.node_condition(node)),
+            json!(if member.is_some_and(|it| it.leader) { "leader" } else { &node.seat }),
+            json!(last.map(|it| it.region_count)),
+            json!(last.map(|it| it.leader_count)),
+            json!(last.map(|it| output::bytes(it.used_bytes))),
+            json!(entry.and_then(health::used_percent).map(|percent| format!("{percent} %"))),
+            json!(build.map(|build| &build.version)),
+            json!(build.map(|build| &build.commit)),
+            json!(store),
+            json!(member.map(|member| &member.name)),
+        ];
+        table.push(row[shown.clone()].to_vec());
+    }
+    table
+}
+
+/// Returns the nodes as JSON, with what the table for people adds.
+pub(super) fn nodes_json(report: &ClusterReport) -> Value {
+    let mut rows = nodes(report).to_json();
+    for (row, node) in rows.as_array_mut().into_iter().flatten().zip(report.nodes()) {
+        let entry = report.node_store(node);
+        row["name"] = json!(report.node_name(node));
+        row["condition"] = json!(report.node_condition(node));
+        row["zone"] = json!(entry.and_then(zone));
+        row["capacity_bytes"] =
+            json!(entry.and_then(|it| it.last.as_ref()).map(|it| it.capacity_bytes));
+        row["repair_in_ms"] =
+            json!(report.outlook(StoreId(node.store_id)).map(|it| it.repair_in_ms));
+    }
+    rows
+}
+
+/// Returns the table of nodes for programs.
 pub(super) fn nodes(report: &ClusterReport) -> Table {
     let mut table = Table::new(&["node", "store", "state", "placement", "seat"]);
     for node in report.nodes() {
@@ -306,7 +408,7 @@ mod tests {
             ClusterReport::new(status, Some(ResilienceResponse { builds, ..Default::default() }));
         let shown = |format| super::render(&report, &health::evaluate(&report), None, format);
         assert!(shown(Format::Table).contains("9.8.7    abc1234\n"));
-        assert!(shown(Format::Plain).ends_with("\taway\nbuild\tplacement-2\t9.8.7\tabc1234\n"));
+        assert!(shown(Format::Plain).contains("\taway\nbuild\tplacement-2\t9.8.7\tabc1234\n"));
         let document: Value = serde_json::from_str(&shown(Format::Json)).unwrap();
         assert_eq!(document["placement"][0]["version"], Value::Null);
         assert_eq!(document["placement"][1]["commit"], "abc1234");

@@ -2,6 +2,8 @@
 //!
 //! [`report`] fetches the data, and `stop` decides from it whether a process may stop.
 
+pub(crate) mod names;
+mod remedies;
 pub mod report;
 pub(crate) mod stop;
 mod survival;
@@ -11,13 +13,14 @@ use std::fmt;
 use quorate_placement::core::health::clocks::{CLOCK_WRONG, TIME_AHEAD};
 use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
 use quorate_placement::core::health::holes::KEYS_WITHOUT_REGION;
-use quorate_placement::core::health::links::largest_connected;
+use quorate_placement::core::health::links::{self, LINKS_BROKEN, largest_connected};
 use quorate_placement::core::health::slow_stores::STORE_SLOW;
 use quorate_placement::core::leader::availability::{SILENT, STORE_SILENT, quorum_advice};
 use quorate_proto::StoreId;
 use quorate_proto::store_state;
 use quorate_proto::wire::metapb;
-use quorate_proto::wire::placement::{MemberStatus, StoreStatus};
+use quorate_proto::wire::placement::{Condition, MemberStatus, StoreStatus};
+use quorate_wire::advice::Advice;
 
 use self::report::ClusterReport;
 use crate::exit::Code;
@@ -73,8 +76,8 @@ pub struct Health {
     pub(crate) tolerated_member_failures: u64,
     /// Number of nodes that can fail, each with its store and its member. `None` without nodes.
     pub(crate) tolerated_node_failures: Option<u64>,
-    /// The steps that would let a cluster of nodes survive more failures.
-    pub(crate) advice: Vec<String>,
+    /// The steps that would end the problems, or else let a cluster of nodes survive more failures.
+    pub(crate) advice: Vec<Advice>,
     /// Number of `problems` that may last indefinitely and put no data at risk: unsatisfiable
     /// placement rules and slow stores.
     tolerable_problems: usize,
@@ -161,9 +164,24 @@ pub fn evaluate(report: &ClusterReport) -> Health {
         let (reported, total) = (status.reported_stores, status.reporting_stores);
         unknown.push(format!("only {reported} of {total} stores have reported to the new leader"));
     }
+    if let Some(full @ 1..) = report.resilience.as_ref().map(|it| it.full_regions) {
+        let regions = output::plural(full, "region");
+        minor.push(format!(
+            "writes that add data are refused in {regions}: too few disks have space"
+        ));
+    }
+    minor.extend(report.failed_zones().iter().map(|zone| format!("zone {zone} is down")));
     minor.extend(status.stores.iter().filter_map(|store| store_problem(report, store)));
     let mut tolerable = Vec::new();
-    for condition in &status.conditions {
+    for (at, condition) in status.conditions.iter().enumerate() {
+        // A node's store and its member both report the faults of their machine.
+        let is_repeated = |earlier: &Condition| {
+            (earlier.kind == condition.kind && earlier.process != condition.process)
+                && report.name_of(&earlier.process) == report.name_of(&condition.process)
+        };
+        if status.conditions[..at].iter().any(is_repeated) {
+            continue;
+        }
         let problems = match condition.kind.as_str() {
             KEYS_WITHOUT_REGION => &mut severe,
             RULE_UNSATISFIABLE | STORE_SLOW | CLOCK_WRONG | TIME_AHEAD => &mut tolerable,
@@ -171,7 +189,7 @@ pub fn evaluate(report: &ClusterReport) -> Health {
             STORE_SILENT if is_shown_as_silent(report, &condition.process) => continue,
             _ => &mut minor,
         };
-        problems.push(format!("{} {}", condition.process, condition.text));
+        problems.push(describe(report, condition));
     }
     if status.under_replicated > 0 && minor.is_empty() && !survival::is_small(report) {
         minor.push("replicas are missing".to_owned());
@@ -179,11 +197,7 @@ pub fn evaluate(report: &ClusterReport) -> Health {
     let leader = status.members.iter().find(|it| it.leader).map_or("", |it| &it.name);
     // A broken link is already listed as a condition.
     for member in status.members.iter().filter(|it| !report.is_link_broken(leader, &it.name)) {
-        if !member.healthy {
-            minor.push(format!("{} is unreachable", member.name));
-        } else if !member.learner && is_lagging(report, member) {
-            minor.push(format!("{} is catching up", member.name));
-        }
+        minor.extend(member_problem(report, member));
     }
     let tolerable_problems = tolerable.len();
     minor.extend(tolerable);
@@ -206,19 +220,59 @@ pub fn evaluate(report: &ClusterReport) -> Health {
     };
     let members = connected.saturating_sub(voters.count() / 2 + 1) as u64;
     let nodes = survival::node_failures(report, stores, members);
+    let mut advice = remedies::remedies(report);
+    if let Some(survived) = nodes.filter(|_| advice.is_empty()) {
+        advice = survival::growth(report, survived);
+    }
     Health {
         level,
         problems: severe,
         tolerated_store_failures: stores,
         tolerated_member_failures: members,
         tolerated_node_failures: nodes,
-        advice: nodes.map(|survived| survival::advice(report, survived)).unwrap_or_default(),
+        advice,
         tolerable_problems,
         regions: status.regions,
         under_replicated: status.under_replicated,
         running_operators: status.operators,
         fullest_percent: status.stores.iter().filter_map(used_percent).max(),
         operations_per_second: status.operations_per_second,
+    }
+}
+
+/// Describes a condition, with nodes under their names.
+fn describe(report: &ClusterReport, condition: &Condition) -> String {
+    let name = report.name_of(&condition.process);
+    match condition.kind.as_str() {
+        LINKS_BROKEN if !report.nodes().is_empty() => {
+            let ends = report
+                .broken_links()
+                .iter()
+                .map(|it| [&it.from, &it.to].map(|it| report.name_of(it)));
+            let named: Vec<_> = ends.map(|[from, to]| links::one_way(&from, &to)).collect();
+            format!(
+                "{name} {}",
+                links::condition(&named).map_or(condition.text.clone(), |it| it.text)
+            )
+        }
+        STORE_SILENT if name != condition.process => format!("{name} is {}", condition.text),
+        _ => format!("{name} {}", report.with_node_names(&condition.text)),
+    }
+}
+
+/// Describes what is wrong with a placement member, unless its whole node has failed.
+fn member_problem(report: &ClusterReport, member: &MemberStatus) -> Option<String> {
+    let (name, failed) = match report.node_of(&member.name) {
+        Some(node) if report.node_store(node).is_some_and(|it| report.has_failed(it)) => {
+            return None;
+        }
+        Some(node) => (format!("placement on {}", report.node_name(node)), "silent"),
+        None => (member.name.clone(), "unreachable"),
+    };
+    match member.healthy {
+        false => Some(format!("{name} is {failed}")),
+        true => (!member.learner && is_lagging(report, member))
+            .then(|| format!("{name} is catching up")),
     }
 }
 
@@ -237,10 +291,15 @@ fn store_problem(report: &ClusterReport, entry: &StoreStatus) -> Option<String> 
     if report.is_link_broken(&id.to_string(), "placement") {
         return None;
     }
-    match entry.state.as_str() {
-        store_state::UP | store_state::LEAVING | store_state::LEFT => None,
-        SILENT => Some(format!("{id} silent ({silent} s)")),
-        state => Some(format!("{id} {} (silent {silent} s)", state.to_lowercase())),
+    match (entry.state.as_str(), report.node_of(&id.to_string())) {
+        (store_state::UP | store_state::LEAVING | store_state::LEFT, _) => None,
+        (_, Some(node)) => Some(format!(
+            "{} is {} ({silent} s)",
+            report.node_name(node),
+            report.node_condition(node)
+        )),
+        (SILENT, None) => Some(format!("{id} silent ({silent} s)")),
+        (state, None) => Some(format!("{id} {} (silent {silent} s)", state.to_lowercase())),
     }
 }
 
@@ -283,7 +342,7 @@ pub(crate) fn used_percent(store: &StoreStatus) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use quorate_proto::wire::metapb::Store;
-    use quorate_proto::wire::placement::{Condition, StatusResponse, StoreReport};
+    use quorate_proto::wire::placement::{StatusResponse, StoreReport};
     use quorate_wire::placement::ResilienceResponse;
 
     use super::*;

@@ -5,9 +5,10 @@ use quorate_placement::core::cluster::nodes::Seat;
 use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
 use quorate_placement::core::health::responsiveness::SILENT_AFTER;
 use quorate_placement::core::leader::availability::{SILENT, STORE_SILENT};
-use quorate_proto::wire::placement::{MemberStatus, StatusResponse};
+use quorate_proto::wire::placement::{MemberStatus, StatusResponse, StoreStatus};
 use quorate_proto::{StoreId, store_state};
-use quorate_wire::placement::{BrokenLink, NodeStatus, ResilienceResponse};
+use quorate_wire::advice::node_name;
+use quorate_wire::placement::{BrokenLink, NodeStatus, ResilienceResponse, StoreOutlook};
 
 use crate::id;
 use crate::output;
@@ -69,21 +70,27 @@ impl ClusterReport {
     /// Finds a node by its store (`s2`), its address, or its host if that has only one node. The
     /// name may start with `node/`. An address names the newest node that has it.
     pub(crate) fn find_node(&self, name: &str) -> Option<&NodeStatus> {
-        let name = name.strip_prefix("node/").unwrap_or(name);
-        let mut named = self.nodes().iter().filter(|node| {
-            node.address == name
-                || node.address.rsplit_once(':').is_some_and(|(host, _)| host == name)
-                || id::store_id(name) == Ok(StoreId(node.store_id))
-        });
-        let newest = named.next_back()?;
-        named.all(|node| node.address == newest.address).then_some(newest)
+        find_named(self.nodes(), name)
+    }
+
+    /// Like [`Self::find_node`], among the nodes that were removed or replaced.
+    pub(crate) fn find_former_node(&self, name: &str) -> Option<&NodeStatus> {
+        find_named(&self.resilience.as_ref()?.former_nodes, name)
+    }
+
+    /// Returns what can be done about a store that does not respond, if placement has said so.
+    pub(crate) fn outlook(&self, store: StoreId) -> Option<&StoreOutlook> {
+        self.resilience.as_ref()?.outlooks.iter().find(|it| it.store_id == store.0)
+    }
+
+    /// Returns the entry of a node's store.
+    pub(crate) fn node_store(&self, node: &NodeStatus) -> Option<&StoreStatus> {
+        self.status.stores.iter().find(|entry| super::store_id(entry).0 == node.store_id)
     }
 
     /// Returns the state of a node's store.
     pub(crate) fn node_state(&self, node: &NodeStatus) -> &str {
-        let mut stores = self.status.stores.iter();
-        let entry = stores.find(|it| it.store.as_ref().is_some_and(|it| it.id == node.store_id));
-        entry.map_or("", |entry| &entry.state)
+        self.node_store(node).map_or("", |entry| &entry.state)
     }
 
     /// Returns a node's placement member.
@@ -112,6 +119,19 @@ impl ClusterReport {
         let disconnected = self.resilience.as_ref().map_or(0, |it| it.disconnected_regions);
         self.status.without_quorum.saturating_sub(disconnected)
     }
+}
+
+fn find_named<'a>(nodes: &'a [NodeStatus], name: &str) -> Option<&'a NodeStatus> {
+    let name = name.strip_prefix("node/").unwrap_or(name);
+    let by_name = |node: &&NodeStatus| node.address == name || node_name(&node.address) == name;
+    let mut named = nodes.iter().filter(|node| {
+        node.address.rsplit_once(':').is_some_and(|(host, _)| host == name)
+            || id::store_id(name) == Ok(StoreId(node.store_id))
+    });
+    nodes.iter().rfind(by_name).or_else(|| {
+        let newest = named.next_back()?;
+        named.all(|node| node.address == newest.address).then_some(newest)
+    })
 }
 
 /// Prints a warning for each placement rule that the stores cannot satisfy. The caller's change is

@@ -47,6 +47,14 @@ impl fmt::Display for StopSafety {
     }
 }
 
+impl StopSafety {
+    fn with_node_names(mut self, report: &ClusterReport) -> Self {
+        let (Self::Safe(reason) | Self::OnlyVoter(reason) | Self::Unsafe(reason)) = &mut self;
+        *reason = report.with_node_names(reason);
+        self
+    }
+}
+
 /// Decides whether the named process may stop. Stopping a store is reported as safe only after
 /// every other live store has sent a new heartbeat, so that a store that has just hung does not
 /// count as live.
@@ -66,7 +74,9 @@ pub(crate) async fn check_stop(placement: &PlacementClient, name: &str) -> CliRe
         });
         let store = match (node, member) {
             (Some(node), _) => StoreId(node.store_id),
-            (None, Some(member)) => return Ok(member_safety(&report, member)),
+            (None, Some(member)) => {
+                return Ok(member_safety(&report, member).with_node_names(&report));
+            }
             (None, None) => find_store(&report, name)?,
         };
         let lacks_new_heartbeat = |entry: &StoreStatus| {
@@ -74,7 +84,7 @@ pub(crate) async fn check_stop(placement: &PlacementClient, name: &str) -> CliRe
                 && health::store_id(entry) != store
                 && (waited_ms..MAX_SILENCE_MS).contains(&entry.silent_ms)
         };
-        let safety = process_safety(&report, store);
+        let safety = process_safety(&report, store).with_node_names(&report);
         if matches!(safety, StopSafety::Unsafe(_)) {
             return Ok(safety);
         }
@@ -85,7 +95,7 @@ pub(crate) async fn check_stop(placement: &PlacementClient, name: &str) -> CliRe
             };
         };
         if is_last_poll {
-            let late = health::store_id(late);
+            let late = report.name_of(&health::store_id(late).to_string());
             return Ok(StopSafety::Unsafe(format!("{late} has not reported within the timeout")));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -141,7 +151,9 @@ fn member_safety(report: &ClusterReport, member: &MemberStatus) -> StopSafety {
     let mut causes = String::new();
     for other in voters.filter(|other| other.id != member.id) {
         if !other.healthy {
-            causes += &format!("; {} is unreachable", other.name);
+            let state =
+                if report.node_of(&other.name).is_some() { "silent" } else { "unreachable" };
+            causes += &format!("; {} is {state}", other.name);
         } else if health::is_lagging(report, other) {
             causes += &format!("; {} is catching up", other.name);
         }

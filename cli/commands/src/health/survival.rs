@@ -4,9 +4,10 @@
 
 use quorate_placement::core::cluster::nodes::{MIN_REDUNDANT_NODES, Seat};
 use quorate_placement::core::leader::MAX_VOTERS;
-use quorate_proto::store_state;
 use quorate_proto::wire::metapb;
+use quorate_wire::advice::{self, Advice};
 
+use super::remedies::add;
 use super::report::ClusterReport;
 use crate::output::plural;
 
@@ -36,48 +37,27 @@ fn count_stores(report: &ClusterReport) -> usize {
     stores.filter(|store| is_node(store.id) || store.state() == metapb::StoreState::Up).count()
 }
 
-/// Returns the steps that would let a cluster survive more than `survived` node failures.
-pub(super) fn advice(report: &ClusterReport, survived: u64) -> Vec<String> {
-    let failed = report.nodes().iter().filter(|node| {
-        let working = [store_state::JOINING, store_state::UP, store_state::LEAVING];
-        !working.contains(&report.node_state(node))
-    });
-    let repairs = failed.map(|node| {
-        let (address, store) = (&node.address, node.store_id);
-        let has_successor = report.find_node(address).is_some_and(|it| it.store_id != store);
-        match has_successor && report.node_state(node) == store_state::DOWN {
-            true => format!("wait for the new node at {address} to take over from s{store}"),
-            false => format!(
-                "start the node at {address} again; if it is lost for good, make sure that \
-                 another can take over, and run `quorate node remove s{store} --dead`"
-            ),
-        }
-    });
-    let repairs: Vec<String> = repairs.collect();
-    if repairs.is_empty() { growth(report, survived).into_iter().collect() } else { repairs }
-}
-
-/// Returns how a cluster whose nodes all work would survive one more failure.
-fn growth(report: &ClusterReport, survived: u64) -> Option<String> {
+/// Returns how a cluster whose nodes all work would survive more than `survived` failures.
+pub(super) fn growth(report: &ClusterReport, survived: u64) -> Vec<Advice> {
     let (status, nodes) = (&report.status, report.nodes());
     let needed = 2 * survived as usize + 3;
     if needed > MAX_VOTERS {
-        return None;
+        return Vec::new();
     }
     let separate = status.members.iter().filter(|it| nodes.iter().all(|n| n.member_id != it.id));
     let machines = count_stores(report).min(nodes.len() + separate.count());
     let mut steps = Vec::new();
     if machines < needed {
-        let (more, seed) = (plural(needed - machines, "node"), &nodes.first()?.address);
-        steps.push(format!("add {more} with `quorate start --advertise HOST --join {seed}`"));
+        steps.push(add(report, &plural(needed - machines, "node")));
     }
     if (status.replicas as usize) < needed {
-        steps.push(format!("run `quorate settings set replicas={needed}`"));
+        steps.push(advice::set_replicas(needed));
     }
     if steps.is_empty() {
-        steps.push("wait for replicas and placement members to catch up and vote".to_owned());
+        steps.push(advice::wait_for("replicas and placement members to catch up and vote"));
     }
-    Some(format!("to survive {}, {}", plural(survived + 1, "node failure"), steps.join(" and ")))
+    let goal = format!("to survive {}", plural(survived + 1, "node failure"));
+    steps.into_iter().zip([goal, "after that".to_owned()]).map(|(it, when)| it.when(when)).collect()
 }
 
 #[cfg(test)]

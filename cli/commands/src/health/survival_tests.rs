@@ -1,9 +1,10 @@
 //! What `status` and `may-stop` say about a cluster of nodes.
 
 use quorate_proto::StoreId;
-use quorate_proto::wire::metapb::Store;
+use quorate_proto::wire::metapb::{Store, StoreLabel};
 use quorate_proto::wire::placement::{MemberStatus, StatusResponse, StoreStatus};
-use quorate_wire::placement::{NodeStatus, ResilienceResponse};
+use quorate_wire::placement::store_outlook::Removal;
+use quorate_wire::placement::{NodeStatus, ResilienceResponse, StoreOutlook};
 
 use crate::health::report::ClusterReport;
 use crate::health::stop::{StopSafety, process_safety};
@@ -15,12 +16,15 @@ fn cluster(seats: &[&str], store_failures: u32) -> ClusterReport {
     status.under_replicated = u64::from(store_failures == 0);
     let mut nodes = Vec::new();
     for (id, &seat) in (1..).zip(seats) {
-        let store = Some(Store { id, ..Store::default() });
+        let labels = vec![StoreLabel { key: "zone".into(), value: format!("z{id}") }];
+        let store = Some(Store { id, labels, address: format!("h{id}:2381"), ..Store::default() });
         status.stores.push(StoreStatus { store, state: "Up".into(), ..Default::default() });
         let (address, member_id) = (format!("h{id}:2379"), if seat == "none" { 0 } else { id });
         nodes.push(NodeStatus { store_id: id, address, member_id, seat: seat.into() });
         let (name, learner) = (format!("p{id}"), seat == "learner");
-        let member = MemberStatus { id, name, learner, healthy: true, ..Default::default() };
+        let address = format!("h{id}:2379");
+        let member =
+            MemberStatus { id, name, address, learner, healthy: true, ..Default::default() };
         status.members.extend((member_id != 0).then_some(member));
     }
     let measured = ResilienceResponse {
@@ -36,7 +40,11 @@ fn each_step_of_growth_has_its_advice() {
     let check = |seats: &[&str], store_failures, start: &str, advice: &str| {
         let health = evaluate(&cluster(seats, store_failures));
         assert!(health.to_string().starts_with(start), "{health}");
-        assert!(health.advice[0].contains(advice), "{:?}", health.advice);
+        assert!(
+            health.advice.iter().any(|it| it.to_string().contains(advice)),
+            "{:?}",
+            health.advice
+        );
     };
     let fragile = "HEALTHY · survives no node failure";
     check(
@@ -58,7 +66,45 @@ fn a_failed_node_degrades_even_a_small_cluster() {
     report.status.stores[1].state = "Down".into();
     let health = evaluate(&report);
     assert_eq!(health.level, Level::Degraded);
-    assert!(health.advice[0].starts_with("start the node at h2:2379 again"));
+    assert_eq!(health.advice[0].to_string(), "start h2 again");
+}
+
+#[test]
+fn a_failed_node_has_one_name_and_only_advice_that_would_be_accepted() {
+    let advice = |removal: Removal| {
+        let mut report = cluster(&["voter"; 3], 0);
+        let entry = &mut report.status.stores[0];
+        (entry.state, entry.silent_ms) = ("Suspect".into(), 21_000);
+        report.status.members[0].healthy = false;
+        let (removal, repair_in_ms) = (removal.into(), 90_000);
+        let outlook = StoreOutlook { store_id: 1, removal, repair_in_ms, replicas: 2 };
+        report.resilience.as_mut().unwrap().outlooks.push(outlook);
+        let health = evaluate(&report);
+        assert_eq!(health.problems, ["zone z1 is down", "h1 is silent (21 s)"]);
+        health.advice.iter().map(ToString::to_string).collect::<Vec<_>>()
+    };
+    assert_eq!(
+        advice(Removal::Accepted),
+        [
+            "start h1 again",
+            "if h1 is lost for good, run `quorate node remove h1 --dead`",
+            "otherwise, wait for the automatic repair of h1's replicas, which begins in 90 s",
+        ]
+    );
+    assert_eq!(
+        advice(Removal::NeedsStore)[1],
+        "if h1 is lost for good, add a node with `quorate start --advertise HOST --join h2:2379,h3:2379`"
+    );
+    assert_eq!(advice(Removal::Blocked), ["start h1 again"]);
+}
+
+#[test]
+fn names_replace_whole_ids_outside_commands() {
+    let text = "s1: p2 and p3 on s3, not s12, r7/s1 or s1.example; run `quorate node remove s1`.";
+    assert_eq!(
+        cluster(&["voter"; 3], 1).with_node_names(text),
+        "h1: placement on h2 and placement on h3, not s12, r7/s1 or s1.example; run `quorate node remove s1`."
+    );
 }
 
 #[test]

@@ -232,7 +232,8 @@ impl Layers {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
         let flags = help::<S>().filter_map(|(key, _)| {
-            matches.get_one::<String>(key).map(|text| ((*key).to_owned(), text.clone()))
+            let given: Vec<&str> = matches.get_many::<String>(key)?.map(String::as_str).collect();
+            Some(((*key).to_owned(), value::of_repeated_flag(key, &given)))
         });
         let (environment, flags) = (environment.collect(), flags.collect());
         let given = Self { file, environment, flags, ..Self::default() };
@@ -346,7 +347,11 @@ pub fn flags<S: Settings>() -> Vec<Arg> {
         // clap needs a static string. The leak is a few dozen short strings, created once.
         let long: &'static str = Box::leak(flag(key).into_boxed_str());
         let help = format!("{help} [{}]", variable(key));
-        let arg = Arg::new(*key).long(long).value_name("VALUE").help(help);
+        let arg = Arg::new(*key)
+            .long(long)
+            .value_name("VALUE")
+            .help(help)
+            .action(clap::ArgAction::Append);
         // `--join` reads better when a store joins a running cluster.
         if *key == "placement" { arg.visible_alias("join") } else { arg }
     });

@@ -50,6 +50,21 @@ impl NodeConfig {
         NodeAddresses::new(&self.base, &self.join, has_tls)
     }
 
+    /// Like [`Self::addresses`], but listens on IPv6 too if the advertised name may need that.
+    ///
+    /// # Errors
+    /// An address is invalid.
+    pub fn resolved_addresses(&self) -> Result<NodeAddresses, String> {
+        let addresses = self.addresses()?;
+        let is_wildcard =
+            self.base.listen.is_empty() && addresses.node.listen.starts_with("0.0.0.0:");
+        if !is_wildcard || quorate_server::listen::has_only_ipv4(&addresses.node.advertise) {
+            return Ok(addresses);
+        }
+        let base = StoreConfig { listen: "[::]".to_owned(), ..self.base.clone() };
+        Self { base, ..self.clone() }.addresses()
+    }
+
     /// Returns the settings of the node's etcd gateway, if it has one.
     ///
     /// # Errors
@@ -88,7 +103,7 @@ impl Settings for NodeConfig {
         ("join", "HOST or HOST:PORT of any nodes or placement members of the cluster"),
         (
             "listen",
-            "HOST or HOST:PORT to listen on (empty: the advertised IP address, or 0.0.0.0 for a host name)",
+            "HOST or HOST:PORT to listen on (empty: the advertised IP address, or all addresses for a host name)",
         ),
         (
             "status_address",

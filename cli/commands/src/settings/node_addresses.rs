@@ -7,13 +7,12 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use quorate_server::listen;
 use quorate_store::StoreConfig;
+use quorate_wire::advice::DEFAULT_NODE_PORT as DEFAULT_PORT;
 
 use super::etcd::{self, EtcdSection};
 
-/// A node's first port if none is given. It is PD's, which TiKV's clients expect.
-const DEFAULT_PORT: u16 = 2379;
 /// The distance from the ports of the placement member to those of the store.
-const STORE_OFFSET: u16 = 2;
+pub(crate) const STORE_OFFSET: u16 = 2;
 const MAX_FIRST_PORT: u16 = u16::MAX - STORE_OFFSET - 1;
 const LOOPBACK: &str = "127.0.0.1";
 

@@ -86,3 +86,19 @@ fn an_etcd_gateway_takes_its_memory_and_its_host_from_the_node() {
     let error = layers("memory_mib=500 etcd.listen=a").apply::<NodeConfig>().unwrap_err();
     assert!(error.message.contains("use at least 640"), "{}", error.message);
 }
+
+#[test]
+fn a_repeated_flag_overrides_a_value_and_extends_a_list() {
+    use crate::settings::value::of_repeated_flag;
+    assert_eq!(of_repeated_flag("status_address", &["0.0.0.0", "[::]"]), "[::]");
+    assert_eq!(of_repeated_flag("join", &["a,b", "b", "c:1"]), "a,b,c:1");
+    assert_eq!(of_repeated_flag("labels", &["zone=a,disk=ssd", "zone=b"]), "disk=ssd,zone=b");
+}
+
+#[test]
+fn a_name_that_may_have_only_ipv6_is_served_on_both_families() {
+    let listen = |flags| config(flags).resolved_addresses().unwrap().node.listen;
+    assert_eq!(listen("advertise=node.invalid"), "[::]:2379");
+    assert_eq!(listen("advertise=node.invalid listen=0.0.0.0"), "0.0.0.0:2379");
+    assert_eq!(listen("advertise=127.0.0.2"), "127.0.0.2:2379");
+}

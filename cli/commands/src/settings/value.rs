@@ -57,3 +57,19 @@ pub(super) fn check(Setting { key, value, origin, .. }: &Setting) -> CliResult {
     };
     Err(CliFailure::error(format!("{key} is {value} ({origin}); {advice}")))
 }
+
+/// Returns the value of a flag that may be given several times. The last value counts, so that a
+/// wrapper's flags can be overridden. Labels and placement's addresses add up instead, and the last
+/// label of each key counts.
+pub(super) fn of_repeated_flag(key: &str, given: &[&str]) -> String {
+    if !matches!(key, "labels" | "join" | "placement") || given.len() == 1 {
+        return given.last().copied().unwrap_or_default().to_owned();
+    }
+    let name = |item: &str| item.split('=').next().unwrap_or_default().trim().to_owned();
+    let mut items: Vec<&str> = Vec::new();
+    for item in given.iter().flat_map(|text| text.split(',')).filter(|it| !it.is_empty()) {
+        items.retain(|earlier| name(earlier) != name(item));
+        items.push(item);
+    }
+    items.join(",")
+}

@@ -14,6 +14,8 @@ use super::directory::NodeDir;
 
 /// A running node.
 pub(super) struct NodeContext {
+    /// A random number, by which the node recognizes a check that has come back to it.
+    pub(super) id: u64,
     pub(super) addresses: NodeAddresses,
     pub(super) dir: NodeDir,
     /// The configuration of the placement member, without `join`.
@@ -39,6 +41,11 @@ impl NodeContext {
 
     /// Returns true if nothing indicates that this node has ever belonged to a cluster.
     pub(super) fn is_new(&self) -> bool {
-        self.store.is_new && self.store.joined.get().is_none() && self.dir.state().is_new()
+        self.dir.state().may_found(!self.store.is_new || self.store.joined.get().is_some())
+    }
+
+    /// Returns true if this node runs a placement member that founds a cluster.
+    pub(super) fn is_founding(&self) -> bool {
+        self.dir.state().is_founding(!self.store.is_new)
     }
 }

@@ -14,35 +14,16 @@ use std::{fs, io};
 use parking_lot::Mutex;
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::settings::node::SAVED_FILE;
+use quorate_commands::settings::node_addresses::NodeAddresses;
 use quorate_consensus::shell::ACCEPT_FILE;
 use quorate_engine::{remove_durably, rename_durably, write_durably};
-use serde::{Deserialize, Serialize};
+use quorate_placement::core::driver::node_start::{FlagConflict, NodeState, StartFlags};
+use quorate_wire::advice::{self, Advice};
 
 const STORE_DIR: &str = "store";
 const STATE_FILE: &str = "state.toml";
 /// The first file that the engine writes to a data directory.
 const ENGINE_FILE: &str = "FORMAT";
-
-/// A node's relation to a cluster.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(tag = "state", rename_all = "lowercase")]
-pub(super) enum NodeState {
-    /// The node has not found a cluster yet.
-    New,
-    /// The node was told to found a cluster. A restart completes that.
-    Founding,
-    /// The node was told to found a cluster, but an existing one knows its address. It must not try
-    /// again, because that cluster may be unreachable the next time.
-    Refused,
-    /// The node belongs to the cluster whose placement members last had these addresses.
-    Joined { members: Vec<String> },
-}
-
-impl NodeState {
-    pub(super) fn is_new(&self) -> bool {
-        *self == Self::New
-    }
-}
 
 /// A node's data directory. It must not be changed until the store has locked its part.
 pub(super) struct NodeDir {
@@ -56,7 +37,8 @@ impl NodeDir {
         if path.join(ENGINE_FILE).exists() {
             return Err(CliFailure::error(format!(
                 "{} is the data directory of a store or a placement member, not of a node; use \
-                 another directory",
+                 another directory, or convert the process: move this one to DIR/store or \
+                 DIR/placement, and start with --data DIR",
                 path.display()
             )));
         }
@@ -75,18 +57,20 @@ impl NodeDir {
     /// Checks that a node with these flags can come to belong to a cluster.
     pub(super) fn check_start(&self, init: bool, joins: bool) -> CliResult {
         let dir = self.path.display();
-        Err(CliFailure::error(match (self.state(), init, joins) {
-            (NodeState::New, false, false) => format!(
+        let Err(conflict) = self.state().check(StartFlags { init, joins }, self.has_member())
+        else {
+            return Ok(());
+        };
+        Err(CliFailure::error(match conflict {
+            FlagConflict::NoCluster => format!(
                 "{dir} belongs to no cluster: add --init to found a new one, or --join HOST to \
                  join an existing one"
             ),
-            (NodeState::New, true, true) => {
+            FlagConflict::InitAndJoin => {
                 "--init founds a new cluster, but join names an existing one; remove one of them"
                     .to_owned()
             }
-            (NodeState::Refused, _, false) => return Err(self.refusal()),
-            (NodeState::New | NodeState::Founding | NodeState::Refused, ..)
-            | (NodeState::Joined { .. }, ..) => return Ok(()),
+            FlagConflict::Refused => return Err(self.refusal()),
         }))
     }
 
@@ -98,6 +82,24 @@ impl NodeDir {
              `quorate recover --help`; if that cluster is gone, remove {} first",
             self.path.display()
         ))
+    }
+
+    /// Returns the advice to join the cluster at `members` with an empty directory.
+    pub(super) fn rejoin_advice(&self, members: &[String]) -> Advice {
+        advice::rejoin_empty(&self.path.display().to_string(), members)
+    }
+
+    /// Returns the advice for a node whose data cannot be used any more.
+    pub(super) fn start_over_advice(&self, addresses: &NodeAddresses) -> Advice {
+        let mut others = [&addresses.join[..], self.state().members()].concat();
+        others.retain(|address| *address != addresses.node.advertise);
+        others.sort_unstable();
+        others.dedup();
+        self.rejoin_advice(&others).when("to give this node an empty data directory")
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.path
     }
 
     pub(super) fn store(&self) -> PathBuf {

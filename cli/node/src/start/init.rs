@@ -9,6 +9,7 @@ use std::time::Duration;
 use futures::future::try_join_all;
 use quorate_client::Dialer;
 use quorate_commands::init::{CHECK_TIMEOUT, RETRY_MS, send};
+use quorate_placement::core::driver::node_start::NodeState;
 use quorate_proto::access::Requirement;
 use quorate_server::listen::Caller;
 use quorate_wire::placement::node_init_server::NodeInit;
@@ -18,7 +19,6 @@ use tokio::time::{sleep, timeout};
 use tonic::{Code, Request, Response, Status};
 
 use super::context::NodeContext;
-use super::directory::NodeState;
 
 async fn call(dialer: &Dialer, address: &str, check_for: u64) -> Result<(), Status> {
     send(dialer.dial(address).await.map_err(Status::unavailable)?, address, check_for).await
@@ -42,8 +42,6 @@ where
 /// Implements the `NodeInit` gRPC service.
 pub(super) struct InitService {
     node: Arc<NodeContext>,
-    /// Lets the node recognize its own check, if a `join` address is another name for it.
-    id: u64,
     /// Held while the node decides.
     deciding: Mutex<()>,
     /// Notified once the node is in the state [`NodeState::Founding`].
@@ -53,7 +51,7 @@ pub(super) struct InitService {
 impl InitService {
     pub(super) fn new(node: &Arc<NodeContext>) -> Self {
         let (deciding, accepted) = Default::default();
-        Self { node: Arc::clone(node), id: rand::random::<u64>().max(1), deciding, accepted }
+        Self { node: Arc::clone(node), deciding, accepted }
     }
 
     fn check_new(&self) -> Result<(), Status> {
@@ -67,7 +65,7 @@ impl InitService {
         let dialer = &self.node.store.security.dialer();
         let mut checks = Vec::new();
         for address in &self.node.addresses.join {
-            checks.push(until_verdict(move || call(dialer, address, self.id)));
+            checks.push(until_verdict(move || call(dialer, address, self.node.id)));
         }
         if let Ok(Err(objection)) = timeout(CHECK_TIMEOUT, try_join_all(checks)).await {
             return Err(objection);
@@ -82,20 +80,22 @@ impl InitService {
 #[tonic::async_trait]
 impl NodeInit for InitService {
     async fn init(&self, request: Request<InitRequest>) -> Result<Response<InitResponse>, Status> {
+        // A `join` address may be another name for this node, and placement calls back with its id.
+        let check_for = request.get_ref().check_for;
+        if check_for == self.node.id {
+            return Ok(Response::new(InitResponse {}));
+        }
         self.check_new()?;
         if Caller::of(request.extensions())?.permissions().check(Requirement::Node).is_err() {
             return Err(Status::permission_denied(
                 "founding a cluster needs a node's certificate: pass one as --tls-cert and --tls-key",
             ));
         }
-        let check_for = request.get_ref().check_for;
-        if check_for != self.id {
-            let _deciding = self.deciding.try_lock().map_err(|_| {
-                Status::aborted(format!("{} handles another `quorate init`", self.node.address()))
-            })?;
-            if check_for == 0 {
-                self.found().await?;
-            }
+        let _deciding = self.deciding.try_lock().map_err(|_| {
+            Status::aborted(format!("{} handles another `quorate init`", self.node.address()))
+        })?;
+        if check_for == 0 {
+            self.found().await?;
         }
         Ok(Response::new(InitResponse {}))
     }

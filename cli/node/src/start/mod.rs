@@ -7,6 +7,7 @@
 //! store stops first, so that placement still serves while the store hands over its leaders. An
 //! etcd gateway, if there is one, runs on a third thread and stops before both.
 
+mod addresses;
 mod certificate;
 mod context;
 pub(crate) mod directory;
@@ -15,7 +16,7 @@ mod init;
 mod report;
 mod seat;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use clap::ArgMatches;
 use futures::future::{BoxFuture, FutureExt as _};
@@ -61,7 +62,7 @@ fn run_until(
     shutdown: BoxFuture<'static, ()>,
 ) -> CliResult {
     config.validate().map_err(CliFailure::error)?;
-    let addresses = config.addresses().map_err(CliFailure::error)?;
+    let addresses = config.resolved_addresses().map_err(CliFailure::error)?;
     let dir = NodeDir::open(&config.base.data)?;
     dir.check_start(init, !config.join.is_empty())?;
     let (store, member) = server_configs(config, &addresses, &dir).map_err(CliFailure::error)?;
@@ -70,6 +71,9 @@ fn run_until(
     let saved_settings = saved_text(settings.layers())?;
     dir.pass_on_acceptance()?;
 
+    let rejoin = dir.start_over_advice(&addresses);
+
+    let wrong_address: Arc<OnceLock<CliFailure>> = Arc::default();
     let (stop_seat, stopping) = watch::channel(false);
     let (mut seat_thread, mut etcd_thread, mut joined) = (None, None, Arc::default());
     let store_settings = Arc::new(StoreSettings(settings.clone()));
@@ -77,7 +81,9 @@ fn run_until(
         quorate_server::status::share_readiness(store.pages.clone());
         joined = Arc::clone(&store.joined);
         let orders = watch::Sender::new(None);
-        let node = Arc::new(NodeContext { addresses, dir, member, settings, store, orders });
+        let gate = Arc::clone(&store.start_gate).try_lock_owned().expect("the gate is new");
+        let (id, wrong_address) = (rand::random::<u64>().max(1), Arc::clone(&wrong_address));
+        let node = Arc::new(NodeContext { id, addresses, dir, member, settings, store, orders });
         let (seat_node, (seat_running, seat_ended)) = (Arc::clone(&node), oneshot::channel::<()>());
         seat_thread =
             Some(std::thread::Builder::new().name("placement".to_owned()).spawn(move || {
@@ -101,6 +107,7 @@ fn run_until(
                 () = etcd_ended.closed(), if has_etcd => {}
                 () = shutdown => {}
                 () = report::until_removed(&node) => {}
+                Err(failure) = addresses::check(&node, gate) => drop(wrong_address.set(failure)),
                 _ = seat_ended => {}
             }
             drop(stop_etcd);
@@ -117,13 +124,20 @@ fn run_until(
             tracing::info!(reason, "this node was removed");
         }
         // Do not wait for the member, whose disk may hang too.
+        Err(error @ (StoreError::Refused(_) | StoreError::Damaged { .. })) => {
+            return Err(CliFailure::error(format!("{error}; {rejoin}")));
+        }
+        Err(StoreError::Engine(error)) if error.needs_empty_directory() => {
+            return Err(CliFailure::error(format!("{error}; {rejoin}")));
+        }
         Err(error) => return Err(CliFailure::error(error.to_string())),
     }
     seat_thread.into_iter().chain(etcd_thread).try_for_each(|thread| {
         let thread =
             thread.map_err(|error| CliFailure::error(format!("cannot start a thread: {error}")))?;
         thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-    })
+    })?;
+    wrong_address.get().map_or(Ok(()), |failure| Err(CliFailure::error(&failure.message)))
 }
 
 /// Returns the configurations of the store and of a placement member that founds a cluster.

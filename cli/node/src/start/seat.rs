@@ -12,12 +12,12 @@ use std::time::Duration;
 use futures::future::LocalBoxFuture;
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::settings::node::MemberSettings;
+use quorate_placement::core::driver::node_start::NodeState;
 use quorate_placement::{PlacementConfig, PlacementError};
 use quorate_server::status::supervisor;
 use tokio::sync::watch;
 
 use super::context::NodeContext;
-use super::directory::NodeState;
 use super::gateway;
 use crate::console::console;
 
@@ -41,7 +41,7 @@ pub(super) fn serve(
         node.dir.retire_member()?;
     }
     while !*stopping.borrow() {
-        if !node.dir.has_member() && !is_founding(node) {
+        if !node.dir.has_member() && !node.is_founding() {
             on_new_runtime(node, Box::pin(wait_for_seat(node, stopping.clone())))??;
         }
         if !*stopping.borrow() {
@@ -49,10 +49,6 @@ pub(super) fn serve(
         }
     }
     Ok(())
-}
-
-fn is_founding(node: &NodeContext) -> bool {
-    node.store.is_new && node.dir.state() == NodeState::Founding
 }
 
 /// Runs the gateway until the node is to start a member or to stop.
@@ -98,7 +94,7 @@ fn run_member(node: &NodeContext, stopping: watch::Receiver<bool>) -> CliResult 
             node.dir.retire_member()
         }
         Err(PlacementError::FoundedAlready { by, .. })
-            if is_founding(node) && node.store.joined.get().is_none() =>
+            if node.is_founding() && node.store.joined.get().is_none() =>
         {
             tracing::error!(by, "an existing cluster knows this address");
             // In the other order, a crash would leave a node that may found a cluster again.
@@ -106,24 +102,38 @@ fn run_member(node: &NodeContext, stopping: watch::Receiver<bool>) -> CliResult 
             node.dir.retire_member()?;
             Err(node.dir.refusal())
         }
-        Err(PlacementError::FoundedAlready { .. }) => Err(CliFailure::error(
-            "this node has founded a second cluster at an address of an existing one; to return to \
-             the existing one, start it with an empty data directory and --join HOST",
-        )),
-        Err(error) => Err(CliFailure::error(format!("placement member: {error}"))),
+        Err(PlacementError::FoundedAlready { .. }) => Err(CliFailure::error(format!(
+            "this node has founded a second cluster at an address of an existing one; {}",
+            node.dir.rejoin_advice(&[]).when("to return to the existing one")
+        ))),
+        Err(error) => {
+            // The member's own advice is for a separate process.
+            let rejoin = node.dir.start_over_advice(&node.addresses);
+            Err(CliFailure::error(match error {
+                PlacementError::Engine(error) if error.needs_empty_directory() => {
+                    format!("placement member: {error}; {rejoin}")
+                }
+                PlacementError::Damaged { folder, what } => {
+                    format!(
+                        "placement member: the data directory {folder} is damaged: {what}; {rejoin}"
+                    )
+                }
+                PlacementError::RunsElsewhere { .. } => {
+                    format!("placement member: {error}; {rejoin}")
+                }
+                error => format!("placement member: {error}"),
+            }))
+        }
     }
 }
 
 /// Returns the addresses at which the member looks for its group. A new member without any founds a
 /// cluster.
 fn seeds(node: &NodeContext) -> Vec<String> {
-    if is_founding(node) {
+    if node.is_founding() {
         return Vec::new();
     }
-    let mut seeds = match reported_state(node).unwrap_or_else(|| node.dir.state()) {
-        NodeState::Joined { members } => members,
-        NodeState::New | NodeState::Founding | NodeState::Refused => Vec::new(),
-    };
+    let mut seeds = reported_state(node).unwrap_or_else(|| node.dir.state()).members().to_vec();
     seeds.retain(|seed| seed != node.address() && !node.addresses.join.contains(seed));
     seeds.extend(node.addresses.join.iter().cloned());
     seeds.push(node.address().to_owned());

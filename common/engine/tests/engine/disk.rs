@@ -132,7 +132,7 @@ fn lost_synced_entries_are_detected() {
             // A failed open must not repair anything, so the second fails too.
             let error = open(damaged.path()).err().expect("opened despite lost entries");
             assert!(matches!(error, EngineError::LostWrites { synced: 4, .. }), "{error}");
-            assert!(error.to_string().contains("quorate store replace"), "{error}");
+            assert!(error.to_string().contains("an empty one and --join"), "{error}");
         }
     }
 }

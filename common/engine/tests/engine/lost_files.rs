@@ -63,7 +63,10 @@ fn seeded_damage_is_refused_or_harmless() {
                 Err(error) => assert!(matches!(error, EngineError::Damaged { .. }), "{error}"),
             }),
             Err(error) => {
-                assert!(error.to_string().contains("store replace"), "seed {seed}: {error}");
+                assert!(
+                    error.to_string().contains("an empty one and --join"),
+                    "seed {seed}: {error}"
+                );
                 assert_eq!(names(damaged.path()), before, "seed {seed}: files changed");
                 assert!(open(damaged.path()).is_err(), "seed {seed}: the second start succeeded");
             }

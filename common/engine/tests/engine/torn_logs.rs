@@ -97,7 +97,7 @@ fn every_damaged_record_type_is_refused_and_changes_no_file() {
             overwrite(&find(damaged.path()), record + 6, &[kind]);
             let before = contents(damaged.path());
             let error = open(damaged.path()).err().expect("opened despite the damage");
-            assert!(error.to_string().contains("store replace"), "{error}");
+            assert!(error.to_string().contains("an empty one and --join"), "{error}");
             assert!(contents(damaged.path()) == before && !damaged.path().join("trial").exists());
         }
     }

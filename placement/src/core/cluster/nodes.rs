@@ -20,6 +20,9 @@ pub struct NodeInfo {
     pub members: Vec<NodeId>,
     /// Whether it is asked to start a new member.
     pub is_offered_seat: bool,
+    /// A member that an administrator has asked to leave. If this node cannot take its seat,
+    /// another one does.
+    pub replacing: Option<NodeId>,
 }
 
 /// A node's part in the placement group.
@@ -67,6 +70,7 @@ impl From<&NodeInfo> for wire::Node {
             address: node.address.clone(),
             member_ids: node.members.iter().map(|member| member.0).collect(),
             is_offered_seat: node.is_offered_seat,
+            replacing: node.replacing.map_or(0, NodeId::get),
         }
     }
 }
@@ -77,6 +81,7 @@ impl From<wire::Node> for NodeInfo {
             store: StoreId(node.store_id),
             address: node.address,
             members: node.member_ids.into_iter().map(NodeId).collect(),
+            replacing: (node.replacing != 0).then_some(NodeId(node.replacing)),
             is_offered_seat: node.is_offered_seat,
         }
     }

@@ -36,6 +36,8 @@ pub struct StoreStats {
     pub stopping: bool,
     /// Whether its free disk space is at or below the reserved minimum.
     pub disk_full: bool,
+    /// That minimum in bytes; 0 if not reported.
+    pub reserved_bytes: u64,
     /// CPU time since its process started, in microseconds.
     pub cpu_us: u64,
     /// Number of snapshots that it is sending.
@@ -100,6 +102,8 @@ pub struct ReceivedReport {
     pub traffic: Vec<(RegionId, KeyTraffic)>,
     /// Stores that share a region with it and that it cannot reach.
     pub unreachable: Vec<StoreId>,
+    /// The unreachable stores to which it cannot connect.
+    pub unconnected: Vec<StoreId>,
     /// Stores whose liveness heartbeats it receives. An older release reports none.
     pub heard: Vec<StoreId>,
     /// The addresses of the placement members that it cannot call directly.
@@ -147,6 +151,7 @@ impl TryFrom<wire::StoreReport> for ReceivedReport {
             operations: wire.operations,
             stopping: wire.stopping,
             disk_full: wire.disk_full,
+            reserved_bytes: wire.reserved_bytes,
             cpu_us: wire.cpu_us,
             snapshots_sending: wire.snapshots_sending,
             snapshots_receiving: wire.snapshots_receiving,
@@ -182,6 +187,12 @@ impl TryFrom<wire::StoreReport> for ReceivedReport {
             hosted: hosted.collect(),
             traffic: traffic.collect(),
             heard: wire.heard_store_ids.into_iter().map(StoreId).collect(),
+            unconnected: wire
+                .unconnected_store_ids
+                .into_iter()
+                .take(MAX_UNREACHABLE)
+                .map(StoreId)
+                .collect(),
             unreachable_members: wire.unreachable_members,
             unreachable: wire
                 .unheard_store_ids

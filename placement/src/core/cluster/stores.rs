@@ -322,6 +322,19 @@ impl StoreContacts {
             || self.silence(store.id, now) >= self.down_after
     }
 
+    /// Returns the time until the store counts as lost if it does not report.
+    pub fn time_until_lost(&self, store: &StoreInfo, now: Instant) -> Duration {
+        match self.is_lost(store, now) {
+            true => Duration::ZERO,
+            false => self.down_after.saturating_sub(self.silence(store.id, now)),
+        }
+    }
+
+    /// Returns whether the store has not reported for the suspect timeout.
+    pub fn is_overdue(&self, store: StoreId, now: Instant) -> bool {
+        self.silence(store, now) >= self.suspect_after
+    }
+
     /// Returns why the store's replicas are known to be gone, if they are. Their replacement does
     /// not wait for the down timeout. Returns `None` while the store's report stream is connected.
     pub fn data_loss(&self, store: &StoreInfo) -> Option<DataLoss> {

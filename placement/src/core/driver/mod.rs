@@ -22,6 +22,7 @@ pub mod founding;
 mod gc;
 pub mod majority_clock;
 mod membership_check;
+pub mod node_start;
 pub mod recovery;
 mod refusal;
 pub mod requests;

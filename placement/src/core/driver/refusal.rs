@@ -222,6 +222,7 @@ impl From<RemoveRefusal> for PlacementRefusal {
         let kind = match refusal {
             RemoveRefusal::Unknown(_) => RefusalKind::NotFound,
             RemoveRefusal::Operator(error) => return error.into(),
+            RemoveRefusal::Unreported(_) => RefusalKind::Unavailable,
             RemoveRefusal::Left(_)
             | RemoveRefusal::NotLeaving(_)
             | RemoveRefusal::TooFewStores { .. }
@@ -232,6 +233,7 @@ impl From<RemoveRefusal> for PlacementRefusal {
             | RemoveRefusal::NoMajority { .. }
             | RemoveRefusal::NotUp(_)
             | RemoveRefusal::ReplaceUnsupported
+            | RemoveRefusal::CutOff(_)
             | RemoveRefusal::Alive(_) => RefusalKind::FailedPrecondition,
         };
         Self::new(kind, refusal.to_string())

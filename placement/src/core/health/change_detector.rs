@@ -80,9 +80,7 @@ impl ChangeDetector {
                 (Severity::Info, "store-joined", "has joined the cluster")
             }
             StoreState::Up => (Severity::Info, "store-up", "is up"),
-            StoreState::Suspect => {
-                (Severity::Warning, "store-suspect", "has stopped responding and is suspect")
-            }
+            StoreState::Suspect => (Severity::Warning, "store-suspect", "is silent"),
             StoreState::Down => {
                 (Severity::Critical, "store-down", "is down, its replicas are being replaced")
             }

@@ -102,7 +102,7 @@ pub fn of_members(
             if report.unreachable_members.contains(&to.address)
                 && view.unheard_store_ids.contains(&report.store_id)
             {
-                links.extend(both_ways(&StoreId(report.store_id), &to.name));
+                links.push(one_way(&StoreId(report.store_id), &to.name));
             }
         }
     }

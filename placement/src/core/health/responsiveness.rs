@@ -59,6 +59,7 @@ struct LastReport {
     /// Since when the store has been reporting without interruption.
     reporting_since: Duration,
     heard: Vec<StoreId>,
+    unconnected: Vec<StoreId>,
     unreachable_members: Vec<String>,
     /// The stores that the reporting store cannot reach, and since when.
     unreachable: BTreeMap<StoreId, Duration>,
@@ -93,6 +94,7 @@ impl FailureDetector {
             connected: true,
             reporting_since: recent.map_or(at, |last| last.reporting_since),
             heard: report.heard.clone(),
+            unconnected: report.unconnected.clone(),
             unreachable_members: report.unreachable_members.clone(),
             unreachable,
         };
@@ -184,8 +186,13 @@ impl FailureDetector {
             receiver.unreachable.iter().filter_map(move |(from, since)| {
                 let sender = self.stores.get(from)?;
                 let since = sender.reporting_since.max(*since);
+                // A store without replicas sends heartbeats only in reply. If it cannot be connected
+                // to, it is silent although its own connections work.
+                let is_unasked = receiver.unconnected.contains(from)
+                    && !sender.unreachable.contains_key(to)
+                    && !sender.heard.contains(to);
                 (sender.at > since && receiver.at >= since + BROKEN_LINK_AFTER)
-                    .then_some((*from, *to))
+                    .then_some(if is_unasked { (*to, *from) } else { (*from, *to) })
             })
         })
     }

@@ -57,6 +57,8 @@ pub(super) struct LiveStores {
     pub(super) unreported: BTreeSet<StoreId>,
     /// The live stores that are shutting down.
     stopping: BTreeSet<StoreId>,
+    /// The live stores whose disk is full.
+    pub(super) full: BTreeSet<StoreId>,
     /// The stores that another store cannot reach.
     unreachable: BTreeSet<StoreId>,
     /// The confirmed broken links between live stores, as (sender, receiver).
@@ -79,6 +81,20 @@ impl LiveStores {
         between.chain(cut).collect()
     }
 
+    /// Returns whether a majority of a region's voters is live and has disk space.
+    fn has_majority_with_space(&self, info: &RegionStatus) -> bool {
+        has_majority(info, |peer| {
+            self.live.contains(&peer.store) && !self.full.contains(&peer.store)
+        })
+    }
+
+    /// Returns whether a region has a live majority, but refuses new data for lack of disk space.
+    pub(super) fn refuses_data(&self, info: &RegionStatus) -> bool {
+        !self.full.is_empty()
+            && !self.has_majority_with_space(info)
+            && has_majority(info, |peer| self.live.contains(&peer.store))
+    }
+
     /// Returns whether a majority of a region's voters is known to run. Such a region needs no
     /// unsafe recovery, even if it has no quorum.
     pub(super) fn has_running_majority(&self, info: &RegionStatus) -> bool {
@@ -95,7 +111,8 @@ pub(super) enum ReplicaHealth {
     Unreachable,
     /// The replica needs a snapshot or has been behind for a sustained period.
     Lagging,
-    /// The replica has only just fallen behind, its store is stopping, or a report is missing.
+    /// The replica has only just fallen behind or will do so for lack of space, its store is
+    /// stopping, or a report is missing.
     Unconfirmed,
     /// The replica is live and its log is up to date.
     CaughtUp,
@@ -140,6 +157,9 @@ impl Leader {
         let is_stopping =
             |store: &&StoreId| self.stores.last(**store).is_some_and(|it| it.stats.stopping);
         let stopping = live.iter().filter(is_stopping).copied().collect();
+        let is_full =
+            |store: &&StoreId| self.stores.last(**store).is_some_and(|it| it.stats.disk_full);
+        let full = live.iter().filter(is_full).copied().collect();
         let unreachable = self.health.responsiveness.unreachable_stores().collect();
         let broken_links = self
             .health
@@ -156,6 +176,7 @@ impl Leader {
             live,
             unreported,
             stopping,
+            full,
             unreachable,
             broken_links,
             cut_from_placement,
@@ -189,6 +210,7 @@ impl Leader {
                 && !stores.unreported.contains(&store)
                 && !stores.unreachable.contains(&store)
                 && !stores.stopping.contains(&store)
+                && !stores.full.contains(&store)
         };
         let unhealthy = self.tree.stores().filter(|(store, _)| !is_healthy(*store));
         let hosted = unhealthy.flat_map(|(_, regions)| regions.replicas.iter().copied());
@@ -237,6 +259,7 @@ impl Leader {
             || info.pending.contains(&peer.id)
             || stores.unreported.contains(&peer.store)
             || stores.stopping.contains(&peer.store)
+            || (stores.full.contains(&peer.store) && stores.has_majority_with_space(info))
         {
             ReplicaHealth::Unconfirmed
         } else {
@@ -305,7 +328,7 @@ impl Leader {
             let is_silent = match self.stores.state(store, now) {
                 StoreState::Up => self.is_silent(id, now),
                 StoreState::Leaving => {
-                    is_hosting(id)
+                    (is_hosting(id) || !store.persisted_state.is_gone())
                         && (self.is_silent(id, now) || !self.stores.is_serving(store, now))
                 }
                 // The store's state already shows the problem.
@@ -325,7 +348,9 @@ impl Leader {
                 );
             }
             if let Some(count) = voters.get(&(id, ReplicaHealth::Lagging)) {
-                add(VOTERS_LAGGING, format!("is catching up in {}", regions(*count)));
+                let is_full = self.stores.last(id).is_some_and(|it| it.stats.disk_full);
+                let what = if is_full { "has fallen behind" } else { "is catching up" };
+                add(VOTERS_LAGGING, format!("{what} in {}", regions(*count)));
             }
         }
         conditions

@@ -39,6 +39,8 @@ pub struct ClusterHealth {
     pub broken_links: Vec<BrokenLink>,
     /// The number of regions that have no quorum although a majority of their voters runs.
     pub disconnected_regions: u64,
+    /// The number of regions that refuse new data, because too few voters have disk space.
+    pub full_regions: u64,
 }
 
 /// A scan in progress; see [`Leader::scan_health`].
@@ -55,6 +57,7 @@ pub struct HealthScan {
     unhealthy_voters: BTreeMap<(StoreId, ReplicaHealth), u64>,
     needed_stores: BTreeMap<StoreId, NeededStore>,
     disconnected_regions: u64,
+    full_regions: u64,
 }
 
 impl Leader {
@@ -132,6 +135,7 @@ impl Leader {
             needed_stores: scan.needed_stores.into_values().collect(),
             broken_links: stores.broken_links(),
             disconnected_regions: scan.disconnected_regions,
+            full_regions: scan.full_regions,
         }
     }
 }
@@ -146,6 +150,7 @@ impl HealthScan {
             found.map_or(ReplicaHealth::Unreachable, |(_, health)| *health)
         };
         self.counts.under_replicated += u64::from(leader.is_under_replicated(info, health));
+        self.full_regions += u64::from(stores.refuses_data(info) && !info.is_sentinel());
         if !leader.has_quorum(info, stores, health) {
             self.counts.without_quorum += 1;
             self.disconnected_regions += u64::from(stores.has_running_majority(info));

@@ -29,7 +29,8 @@
 //! | Which nodes run a placement member | `seats.rs` |
 //! | Splits by load | `load_splits.rs` |
 //! | Region merges | `merge.rs` |
-//! | Adding, removing and replacing stores | `store.rs` |
+//! | Requests to add, remove and replace stores | `store.rs` |
+//! | Completing the removal of a store | `store_removal.rs` |
 //! | Live voters, quorums and tolerated failures | `availability.rs` |
 //! | Whether a process is ready | `readiness.rs` |
 //! | Stores with slow disks | `slow_stores.rs` |
@@ -73,6 +74,7 @@ mod seats;
 mod slow_stores;
 mod stale_replicas;
 mod store;
+mod store_removal;
 mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -112,7 +114,8 @@ pub use placement_membership::{MAX_VOTERS, PLACEMENT_GROUP, PlacementGroupStep};
 pub use raft_progress::{MemberProgress, RaftProgress};
 pub use reports::ReportEffects;
 pub use requests::{MemberAction, TransferRefusal};
-pub use store::{RemoveRefusal, Replacement};
+pub use seats::Handover;
+pub use store::{RemovalOptions, RemoveRefusal, Replacement};
 pub use summary::StatusCounts;
 
 /// Interval between two scheduling rounds.

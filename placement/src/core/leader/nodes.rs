@@ -1,7 +1,10 @@
 //! Nodes' reports, their status, and the conditions for removing a node.
 
+use std::sync::Arc;
+
 use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, StoreId};
+use quorate_wire::advice;
 use quorate_wire::placement::{NodeReport, NodeStatus};
 use quorate_wire::placement_state::RegisterNode;
 
@@ -28,6 +31,43 @@ pub(super) struct NodeContact {
 /// Returns the number of voters with which placement survives as many failures as the regions.
 pub(super) fn min_voters(state: &ClusterState) -> usize {
     state.cluster().map_or(1, |cluster| cluster.replicas as usize).min(MAX_VOTERS)
+}
+
+/// Returns the two nodes that remain, if a removal with `--shrink` leaves no other store.
+pub(super) fn shrinking_to(state: &ClusterState) -> Option<[StoreId; 2]> {
+    let is_leaving =
+        |it: &Arc<StoreInfo>| matches!(it.persisted_state, PersistedStoreState::Leaving { .. });
+    state.stores().values().any(is_leaving).then(|| last_two_nodes(state, None))?
+}
+
+/// Returns the stores other than `without` that are not being removed, if they are exactly two
+/// nodes and the cluster has no separate placement member. Two nodes have one voter and one learner,
+/// as they do while a cluster grows.
+fn last_two_nodes(state: &ClusterState, without: Option<StoreId>) -> Option<[StoreId; 2]> {
+    let staying = state.stores().values().filter(|store| {
+        matches!(store.persisted_state, PersistedStoreState::Joining | PersistedStoreState::Active)
+            && Some(store.id) != without
+    });
+    let pair: [StoreId; 2] = staying.map(|store| store.id).collect::<Vec<_>>().try_into().ok()?;
+    let are_nodes = pair.iter().all(|store| state.nodes().contains_key(store))
+        && state.members().keys().all(|member| state.node_of(*member).is_some());
+    (are_nodes && min_voters(state) == MIN_REDUNDANT_NODES).then_some(pair)
+}
+
+/// Returns the node that keeps the votes of a cluster that shrinks to two nodes, and then the other.
+/// The regions follow placement, so that one node can stop without an outage.
+pub(super) fn shrink_roles(state: &ClusterState) -> Option<(StoreId, StoreId)> {
+    let [one, other] = shrinking_to(state)?;
+    // Until placement has a single voter, it is open which node keeps that vote.
+    if state.members().values().filter(|member| member.votes()).count() != 1 {
+        return None;
+    }
+    let votes = |store| state.seat_of(store).is_some_and(|member| member.votes());
+    match (votes(one), votes(other)) {
+        (true, false) => Some((one, other)),
+        (false, true) => Some((other, one)),
+        (true, true) | (false, false) => None,
+    }
 }
 
 impl Leader {
@@ -89,8 +129,17 @@ impl Leader {
 
     /// Lists the nodes that are part of the cluster.
     pub fn node_statuses(&self, state: &ClusterState) -> Vec<NodeStatus> {
+        self.list_nodes(state, false)
+    }
+
+    /// Lists the nodes that were removed or replaced.
+    pub fn former_nodes(&self, state: &ClusterState) -> Vec<NodeStatus> {
+        self.list_nodes(state, true)
+    }
+
+    fn list_nodes(&self, state: &ClusterState, retired: bool) -> Vec<NodeStatus> {
         let is_listed = |node: &&NodeInfo| {
-            state.stores().get(&node.store).is_some_and(|store| !self.is_retired(state, store))
+            state.stores().get(&node.store).is_some_and(|it| self.is_retired(state, it) == retired)
         };
         let status = |node: &NodeInfo| {
             let member = state.seat_of(node.store);
@@ -141,6 +190,17 @@ impl Leader {
             && !self.stores.is_lost(store, now)
     }
 
+    /// Returns whether `store` is a node without which two working nodes would remain.
+    pub(super) fn may_shrink(&self, state: &ClusterState, store: StoreId, now: Instant) -> bool {
+        let works = |id: &StoreId| {
+            !self.is_removal_approved(*id, now)
+                && state.stores().get(id).is_some_and(|it| self.stores.is_serving(it, now))
+                && self.stores.last(*id).is_none_or(|it| !it.stats.disk_full)
+        };
+        state.nodes().contains_key(&store)
+            && last_two_nodes(state, Some(store)).is_some_and(|pair| pair.iter().all(works))
+    }
+
     /// Checks that placement can keep enough voters without the node of `store`, if it is a node.
     pub(super) fn check_node_removal(
         &self,
@@ -150,7 +210,7 @@ impl Leader {
         now: Instant,
     ) -> Result<(), RemoveRefusal> {
         let stays = |id: &StoreId| {
-            !self.approved_removals.contains_key(id)
+            !self.is_removal_approved(*id, now)
                 && state.stores().get(id).is_some_and(|store| self.is_staying(store, now))
         };
         let could_vote = !dead && state.nodes().contains_key(&store) && stays(&store);
@@ -164,7 +224,19 @@ impl Leader {
         let needed = voters.count().min(min_voters(state));
         match remaining {
             0 => Err(RemoveRefusal::LastNode(store)),
-            _ if remaining < needed => Err(RemoveRefusal::TooFewNodes { store, remaining, needed }),
+            _ if remaining < needed => {
+                let advice = if self.may_shrink(state, store, now) {
+                    advice::shrink(store, dead).when("to accept that")
+                } else if min_voters(state) > MIN_REDUNDANT_NODES {
+                    let replicas = ((remaining - 1) | 1).max(MIN_REDUNDANT_NODES);
+                    advice::set_replicas(replicas).when("to accept that")
+                } else {
+                    // With `replicas=1`, each node would hold the only copy of some regions.
+                    advice::resolve_problems().when("if another node is down, leaving or full")
+                };
+                let advice = advice.to_string();
+                Err(RemoveRefusal::TooFewNodes { store, remaining, needed, advice })
+            }
             _ => Ok(()),
         }
     }

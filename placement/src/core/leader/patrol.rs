@@ -103,6 +103,7 @@ impl Leader {
             matches!(store.persisted_state, PersistedStoreState::Leaving { .. })
                 && !lost.contains(&store.id)
         });
+        let shrink_roles = super::nodes::shrink_roles(state);
         let evicting = self.stores_being_evicted(view, &leaving);
         let regions = self
             .tree
@@ -136,6 +137,7 @@ impl Leader {
                 lost: &lost,
                 leaving: &leaving,
                 evicting: &evicting,
+                shrink_roles,
                 records: records.as_deref().unwrap_or(self.lifecycles.of(region)),
             };
             let has_pending_change = |region| self.has_pending_change(region);

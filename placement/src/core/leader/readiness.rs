@@ -31,6 +31,12 @@ pub enum NotReady {
     /// The leader does not know the process, or does not count it as live.
     #[error("placement's leader does not count this process as live")]
     NotLive,
+    /// The store's disk is full, and its regions have a majority without it.
+    #[error("the disk is full: this store takes no new data, and writes continue on the others")]
+    DiskFull,
+    /// The store's disk is full, and the named region has no majority without it.
+    #[error("the disk is full: {0} refuses writes that add data")]
+    WritesRefused(RegionId),
     /// Some reports are too old to show whether the links of a restarted process work.
     #[error("waiting for the other processes to confirm that they reach this one")]
     Unconfirmed,
@@ -131,6 +137,13 @@ impl Leader {
         let (store, stores) = (StoreId(request.store_id), self.live_stores(state, now));
         if !stores.live.contains(&store) {
             return Err(NotReady::NotLive);
+        }
+        if stores.full.contains(&store) {
+            let mut regions = self.tree.hosted_by(store).take(REGIONS_PER_STEP);
+            let refusing = regions.find(|info| !info.is_sentinel() && stores.refuses_data(info));
+            return Err(
+                refusing.map_or(NotReady::DiskFull, |it| NotReady::WritesRefused(it.region.id))
+            );
         }
         let settled = Duration::from_millis(request.settled_ms);
         let is_outdated =

@@ -6,13 +6,14 @@ use quorate_wire::placement_state::ChangeReceipt;
 use thiserror::Error;
 
 use super::Leader;
-use crate::core::changes::lifecycle::{self, MemberChange, MemberChangeError};
+use crate::core::changes::lifecycle::{self, MemberChange, MemberChangeError, MemberIntent};
 use crate::core::changes::operators::{
     BY_REQUEST, Operator, OperatorCandidate, OperatorError, OperatorGoal, OperatorOutcome,
 };
 use crate::core::cluster::events::Severity;
-use crate::core::cluster::stores::StoreState;
+use crate::core::cluster::stores::{PersistedStoreState, StoreState};
 use crate::core::replicated::state::ClusterState;
+use crate::core::scheduling::checker::replica;
 use crate::core::scheduling::schedulers::scatter;
 
 /// The reason why a leader transfer is refused.
@@ -25,7 +26,9 @@ pub enum TransferRefusal {
     NoLeader(RegionId),
     #[error("{region} has no up-to-date voter on {to}; its up-to-date voters are on {voters}")]
     NoEligibleVoter { region: RegionId, to: StoreId, voters: String },
-    #[error("{0} has a broken link and would hand leadership back; see `quorate status`")]
+    #[error(
+        "{0} has a broken link or a full disk, and would hand leadership back; see `quorate status`"
+    )]
     PoorlyConnected(StoreId),
     #[error(
         "{0} has a slow disk and may not lead; to allow it, run `quorate settings set \
@@ -214,12 +217,23 @@ impl Leader {
             return Err(OperatorError::NoLeader(region));
         }
         let (limits, records) = (state.settings().limits(), self.lifecycles.of(region));
+        let is_shrink =
+            candidate.proposer == replica::NAME && matches!(change, MemberChange::Demote { .. });
+        let force = force || is_shrink;
         let new_records =
             |id| lifecycle::begin(&group, records, change, force, id, &limits, now_ms);
         // Validate with a dummy id: the real id exists only once the operator has started.
         new_records(0)?;
         let id = self.operators.start(candidate, now_ms)?;
-        let records = new_records(id)?;
+        let mut records = new_records(id)?;
+        for record in records.iter_mut().filter(|record| is_shrink && record.operator == id) {
+            // The replica on the remaining node becomes a standby learner, because no rule wants a
+            // learner there. It votes again once a third node joins.
+            match state.stores().get(&record.node.into()).map(|store| store.persisted_state) {
+                Some(PersistedStoreState::Active) => record.is_for_rule = true,
+                Some(_) | None => record.intent = MemberIntent::Leave { replaced_by: None },
+            }
+        }
         self.lifecycles.put(region, records);
         self.limits.consume(&goal, info.stats.bytes, now);
         self.regions_to_advance.insert(region);

@@ -6,12 +6,14 @@ use std::time::Duration;
 use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, StoreId};
 use quorate_wire::placement_state::OfferSeat;
+use quorate_wire::version::Feature;
 
-use super::nodes::min_voters;
-use super::{Leader, PLACEMENT_GROUP, RaftProgress};
+use super::nodes::{min_voters, shrinking_to};
+use super::{Leader, MemberAction, PLACEMENT_GROUP, RaftProgress};
 use crate::core::changes::lifecycle::{
-    self, Group, MemberChange, MemberIntent, MemberRecord, MemberState,
+    self, Group, MemberChange, MemberChangeError, MemberIntent, MemberRecord, MemberState,
 };
+use crate::core::changes::operators::OperatorError;
 use crate::core::cluster::events::{PendingEvent, Severity};
 use crate::core::cluster::labels::LocationInterner;
 use crate::core::cluster::nodes::NodeInfo;
@@ -24,6 +26,16 @@ use crate::core::scheduling::seats::{
 
 /// The time that nodes get to report to a new leader before it decides anything.
 const REPORT_GRACE: Duration = Duration::from_secs(3);
+
+/// How a node takes the seat of a voter that is removed on request.
+#[derive(Clone, Debug, PartialEq)]
+#[allow(clippy::large_enum_variant)] // One is returned per request.
+pub enum Handover {
+    /// A learner replaces the voter.
+    Change(MemberChange),
+    /// This command marks or unmarks the voter, and the seat planner does the rest.
+    Mark(Command),
+}
 
 impl Leader {
     /// Makes the next change to the nodes' seats, and explains it in an event. Returns a command if
@@ -49,7 +61,7 @@ impl Leader {
         let (change, why) = self.seat_view(state, &group, now).plan()?;
         let (limits, now_ms) = (state.settings().limits(), self.time_ms(now));
         let offer = |store: StoreId, is_offered| {
-            Some(Command::OfferSeat(OfferSeat { store_id: store.0, is_offered }))
+            Some(Command::OfferSeat(OfferSeat { store_id: store.0, is_offered, replacing: None }))
         };
         let (command, member_change) = match change {
             SeatChange::Offer(store) => (offer(store, true), None),
@@ -72,6 +84,78 @@ impl Leader {
             now_ms,
         ));
         command
+    }
+
+    /// Returns how a node takes over if an administrator removes a voter that placement cannot do
+    /// without, or cancels that. Returns `None` if the action needs no node, or none is free.
+    pub fn plan_handover(
+        &self,
+        state: &ClusterState,
+        raft_progress: &RaftProgress,
+        (member, action): (NodeId, &MemberAction),
+        now: Instant,
+    ) -> Option<Handover> {
+        let group = self.placement_group(state, raft_progress);
+        let records = self.lifecycles.of(PLACEMENT_GROUP);
+        let mark = |store: StoreId, is_offered, replacing| {
+            let offer = OfferSeat { store_id: store.0, is_offered, replacing: Some(replacing) };
+            Some(Handover::Mark(Command::OfferSeat(offer)))
+        };
+        match (action, state.successor_of(member).filter(|_| group.votes(member))) {
+            (MemberAction::Cancel, Some(node)) => mark(node.store, false, 0),
+            (MemberAction::Change(MemberChange::Remove { .. }), Some(node)) => {
+                mark(node.store, node.is_offered_seat, member.0)
+            }
+            (MemberAction::Change(change @ MemberChange::Remove { .. }), None) => {
+                let (limits, now_ms) = (state.settings().limits(), self.time_ms(now));
+                let alone = lifecycle::begin(&group, records, change, false, 0, &limits, now_ms);
+                let is_needed = matches!(
+                    alone,
+                    Err(MemberChangeError::TooFewVoters { .. }
+                        | MemberChangeError::NoVoterLeft(_)
+                        | MemberChangeError::NoPartner(_)
+                        | MemberChangeError::Joint(_))
+                );
+                if !is_needed || !group.votes(member) || state.nodes().is_empty() {
+                    return None;
+                }
+                let view = self.seat_view(state, &group, now);
+                match (view.spare_for(member), view.successor_of(member)) {
+                    (Some(to), _) => {
+                        Some(Handover::Change(MemberChange::Move { from: member, to }))
+                    }
+                    (None, Some(store)) if state.allows(Feature::SeatHandover) => {
+                        mark(store, true, member.0)
+                    }
+                    (None, Some(_) | None) => None,
+                }
+            }
+            (
+                MemberAction::Change(_)
+                | MemberAction::Hold
+                | MemberAction::Release
+                | MemberAction::Cancel,
+                _,
+            ) => None,
+        }
+    }
+
+    /// Rolls back the part of a voter's handover that has begun. Its mark must be cleared too, or
+    /// the handover would begin again.
+    ///
+    /// # Errors
+    /// It is too late for that.
+    pub fn cancel_handover(
+        &mut self,
+        state: &ClusterState,
+        raft_progress: &RaftProgress,
+        member: NodeId,
+        now: Instant,
+    ) -> Result<(), OperatorError> {
+        if self.lifecycles.of(PLACEMENT_GROUP).iter().all(|record| record.node != member) {
+            return Ok(());
+        }
+        self.change_placement_member(state, raft_progress, member, MemberAction::Cancel, false, now)
     }
 
     /// Counts a failure for each `lifecycle.join_ms` in which a node leaves its offer unanswered,
@@ -139,11 +223,12 @@ impl Leader {
                 });
             }
         }
-        SeatView { holders, hosts, min_voters: min_voters(state) }
+        let min_voters = if shrinking_to(state).is_some() { 1 } else { min_voters(state) };
+        SeatView { holders, hosts, min_voters }
     }
 
-    /// Returns whether a member is lost or its node is being removed. A member that responds is
-    /// never lost, whatever has happened to its store.
+    /// Returns whether a member is lost or is being removed. A member that responds is never lost,
+    /// whatever has happened to its store.
     fn departure(
         &self,
         state: &ClusterState,
@@ -151,6 +236,9 @@ impl Leader {
         member: NodeId,
         now: Instant,
     ) -> Option<Departure> {
+        if state.successor_of(member).is_some() {
+            return Some(Departure::Removal);
+        }
         let node = state.node_of(member);
         let store = node.and_then(|node| state.stores().get(&node.store));
         match store.map(|store| store.persisted_state) {

@@ -1,20 +1,19 @@
-//! Validates requests to add, remove and replace stores, and decides when a removal is complete:
-//! the store has no replicas and can receive none, and its node has no placement member.
+//! Validates requests to add, remove and replace stores.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
-use quorate_proto::text::plural;
 use quorate_proto::{NodeId, Peer, RegionId, Role, StoreId};
-use quorate_wire::reason;
+use quorate_wire::placement::StoreOutlook;
+use quorate_wire::placement::store_outlook::Removal;
 use quorate_wire::version::Feature;
+use quorate_wire::{advice, reason};
 use thiserror::Error;
 
+use super::Leader;
 use super::availability::{has_majority, quorum_advice};
-use super::{Leader, PLACEMENT_GROUP};
-use crate::core::changes::lifecycle::{MemberIntent, MemberRecord, MemberState};
+use crate::core::changes::lifecycle::MemberIntent;
 use crate::core::changes::operators::OperatorError;
 use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::stores::{PersistedStoreState, StoreInfo, StoreState};
@@ -28,6 +27,10 @@ use crate::core::scheduling::view::ClusterView;
 /// A store counts as leaving for this long after its removal is approved, regardless of the
 /// replicated state, because the command may not be applied yet.
 const REMOVAL_APPROVAL_TTL: Duration = Duration::from_secs(10);
+/// The time that a store gets to find a new placement leader before it may be declared dead.
+const RECONNECT_GRACE: Duration = Duration::from_secs(5);
+/// Maximum number of failed stores whose removal is tried out for one status.
+const MAX_OUTLOOKS: usize = 8;
 
 /// The reason why removing a store, or cancelling its removal, is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -41,16 +44,15 @@ pub enum RemoveRefusal {
     NotLeaving(StoreId),
     #[error(
         "{store} cannot leave: {region} has {voters} voters, and no other store is up that could \
-         take the one on {store}; add a store first, or lower `replicas`"
+         take the one on {store}; add a store first{}",
+        fewer_replicas(*.voters)
     )]
     TooFewStores { store: StoreId, region: RegionId, voters: usize },
     #[error(
         "{store} cannot leave: only {remaining} of the {needed} nodes that placement needs would \
-         remain, so the cluster would survive fewer failures; add a node first, or accept that \
-         with `quorate settings set replicas={}`",
-        (.remaining - 1) | 1
+         remain, so the cluster would survive fewer failures; add a node first, or, {advice}"
     )]
-    TooFewNodes { store: StoreId, remaining: usize, needed: usize },
+    TooFewNodes { store: StoreId, remaining: usize, needed: usize, advice: String },
     #[error("{0} cannot leave: no other node could run placement; add a node first")]
     LastNode(StoreId),
     #[error(
@@ -72,6 +74,13 @@ pub enum RemoveRefusal {
         "{0} is alive: stop it first, or remove it without `--dead` so it serves while draining"
     )]
     Alive(StoreId),
+    #[error(
+        "{0} is alive: other stores hear it, although placement does not; repair its network, or \
+         stop it first"
+    )]
+    CutOff(StoreId),
+    #[error("placement has a new leader, which {0} may not have found yet; try again")]
+    Unreported(StoreId),
     #[error("{0} is not up, or is the store being replaced: name a store that is up")]
     NotUp(StoreId),
     #[error(
@@ -81,6 +90,25 @@ pub enum RemoveRefusal {
     ReplaceUnsupported,
     #[error(transparent)]
     Operator(#[from] OperatorError),
+}
+
+/// Advises to lower the number of voters, unless each region would be left with a single copy.
+fn fewer_replicas(voters: usize) -> String {
+    match voters {
+        ..=3 => String::new(),
+        _ => format!(", or {}", advice::set_replicas((voters - 2) | 1)),
+    }
+}
+
+/// The options of a request to remove a store.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RemovalOptions {
+    /// Cancels the removal instead.
+    pub cancel: bool,
+    /// The store is permanently lost.
+    pub dead: bool,
+    /// Three nodes may become two.
+    pub shrink: bool,
 }
 
 /// The result of approving a store replacement.
@@ -142,6 +170,20 @@ impl Leader {
         dead: bool,
         now: Instant,
     ) -> Result<(Command, u64), RemoveRefusal> {
+        self.approve_removal(state, id, RemovalOptions { cancel, dead, shrink: false }, now)
+    }
+
+    /// Like [`Leader::remove_store`], with all options.
+    ///
+    /// # Errors
+    /// As [`Leader::remove_store`].
+    pub fn approve_removal(
+        &mut self,
+        state: &ClusterState,
+        id: StoreId,
+        RemovalOptions { cancel, dead, shrink }: RemovalOptions,
+        now: Instant,
+    ) -> Result<(Command, u64), RemoveRefusal> {
         if !Self::supports_plans(state) {
             return Err(OperatorError::ReplicaChangesUnsupported.into());
         }
@@ -149,6 +191,10 @@ impl Leader {
         let change_state = |persisted_state| Command::ChangeStore { store: id, persisted_state };
         let replicas = self.tree.hosted_by(id).count() as u64;
         match (store.persisted_state, cancel) {
+            // Placement may have retired the store since the removal was advised.
+            (PersistedStoreState::Left, false) if dead => {
+                return Ok((change_state(PersistedStoreState::Left), 0));
+            }
             (PersistedStoreState::Left, _) => return Err(RemoveRefusal::Left(id)),
             (PersistedStoreState::Leaving { .. }, true) => {
                 self.approved_removals.remove(&id);
@@ -171,15 +217,89 @@ impl Leader {
             | PersistedStoreState::Active
             | PersistedStoreState::Left => None,
         };
-        if dead && self.stores.is_alive(id, now) {
-            return Err(RemoveRefusal::Alive(id));
+        let is_leaving = matches!(store.persisted_state, PersistedStoreState::Leaving { .. });
+        self.check_removal(state, id, dead, shrink || is_leaving, now)?;
+        self.approved_removals.retain(|_, at| now.since(*at) < REMOVAL_APPROVAL_TTL);
+        self.approved_removals.insert(id, now);
+        Ok((change_state(PersistedStoreState::Leaving { dead, to }), replicas))
+    }
+
+    /// Returns whether a store's removal was approved so recently that it may not be applied yet.
+    pub(super) fn is_removal_approved(&self, store: StoreId, now: Instant) -> bool {
+        self.approved_removals.get(&store).is_some_and(|at| now.since(*at) < REMOVAL_APPROVAL_TTL)
+    }
+
+    /// Says, for stores that do not respond, whether they could be removed as dead, so that the
+    /// status advises only what would be accepted.
+    pub fn outlooks(&self, state: &ClusterState, now: Instant) -> Vec<StoreOutlook> {
+        let has_failed = |store: &&StoreInfo| {
+            store.persisted_state != PersistedStoreState::Left
+                && (self.is_silent(store.id, now) || !self.stores.is_serving(store, now))
+        };
+        let outlook = |store: &StoreInfo| {
+            let is_leaving = matches!(store.persisted_state, PersistedStoreState::Leaving { .. });
+            let removal = match self.check_removal(state, store.id, true, is_leaving, now) {
+                _ if store.persisted_state.is_gone() => Removal::Running,
+                Ok(()) => Removal::Accepted,
+                Err(
+                    RemoveRefusal::TooFewStores { .. }
+                    | RemoveRefusal::TooFewNodes { .. }
+                    | RemoveRefusal::LastNode(_),
+                ) => Removal::NeedsStore,
+                Err(RemoveRefusal::NoEligibleStore { .. }) => Removal::NeedsEligibleStore,
+                Err(_) => Removal::Blocked,
+            };
+            let repair_in = match is_leaving {
+                true => Duration::ZERO,
+                false => self.stores.time_until_lost(store, now),
+            };
+            StoreOutlook {
+                store_id: store.id.0,
+                removal: removal.into(),
+                repair_in_ms: u64::try_from(repair_in.as_millis()).unwrap_or(u64::MAX),
+                replicas: self.tree.hosted_by(store.id).count() as u64,
+            }
+        };
+        let stores = state.stores().values().map(AsRef::as_ref);
+        stores.filter(has_failed).take(MAX_OUTLOOKS).map(outlook).collect()
+    }
+
+    /// Checks that nothing shows a store to be running.
+    fn check_dead(&self, id: StoreId, now: Instant) -> Result<(), RemoveRefusal> {
+        if self.stores.is_alive(id, now) {
+            Err(RemoveRefusal::Alive(id))
+        } else if self.health.responsiveness.is_cut_from_placement(id, now) {
+            Err(RemoveRefusal::CutOff(id))
+        } else if self.stores.last(id).is_none()
+            && !self.is_silent(id, now)
+            && self.stores.silence(id, now) < RECONNECT_GRACE
+        {
+            Err(RemoveRefusal::Unreported(id))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Checks that a store's removal could finish. With `shrink`, three nodes may become two.
+    fn check_removal(
+        &self,
+        state: &ClusterState,
+        id: StoreId,
+        dead: bool,
+        shrink: bool,
+        now: Instant,
+    ) -> Result<(), RemoveRefusal> {
+        if dead {
+            self.check_dead(id, now)?;
         }
         self.check_majorities(state, id, dead, now)?;
-        self.approved_removals.retain(|_, at| now.since(*at) < REMOVAL_APPROVAL_TTL);
+        if shrink && self.may_shrink(state, id, now) {
+            return Ok(());
+        }
         self.check_node_removal(state, id, dead, now)?;
         let (mut others, mut departing) = (BTreeSet::new(), BTreeSet::new());
         for other in state.stores().values().filter(|other| other.id != id) {
-            let store_state = match self.approved_removals.contains_key(&other.id) {
+            let store_state = match self.is_removal_approved(other.id, now) {
                 true => StoreState::Leaving,
                 false => self.stores.state(other, now),
             };
@@ -192,7 +312,8 @@ impl Leader {
             };
         }
         let view = self.view(state, now);
-        self.check_targets(&view, id, &others)?;
+        let is_lost = |id| state.stores().get(&id).is_some_and(|it| self.stores.is_lost(it, now));
+        self.check_targets(&view, (id, dead || is_lost(id)), &others)?;
         // Replicas on other leaving or down stores need a target too, and this store may be their
         // only one. A dead store cannot be a target, so the check does not apply to it.
         if !dead {
@@ -201,17 +322,16 @@ impl Leader {
                 let Err(
                     RemoveRefusal::TooFewStores { region, .. }
                     | RemoveRefusal::NoEligibleStore { region, .. },
-                ) = self.check_targets(&view, other, &others)
+                ) = self.check_targets(&view, (other, is_lost(other)), &others)
                 else {
                     continue;
                 };
-                if self.check_targets(&view, other, &with_this_store).is_ok() {
+                if self.check_targets(&view, (other, is_lost(other)), &with_this_store).is_ok() {
                     return Err(RemoveRefusal::NeededAsTarget { store: id, other, region });
                 }
             }
         }
-        self.approved_removals.insert(id, now);
-        Ok((change_state(PersistedStoreState::Leaving { dead, to }), replicas))
+        Ok(())
     }
 
     /// Refuses the removal if one of the store's regions has no live majority. Declaring a store
@@ -241,7 +361,7 @@ impl Leader {
     fn check_targets(
         &self,
         view: &ClusterView,
-        from: StoreId,
+        (from, is_lost): (StoreId, bool),
         others: &BTreeSet<StoreId>,
     ) -> Result<(), RemoveRefusal> {
         for info in self.tree.hosted_by(from) {
@@ -261,7 +381,7 @@ impl Leader {
                 let region = info.region.id;
                 return Err(RemoveRefusal::TooFewStores { store: from, region, voters });
             }
-            self.check_target(view, info, from, others)?;
+            self.check_target(view, info, (from, is_lost), others)?;
         }
         Ok(())
     }
@@ -316,7 +436,7 @@ impl Leader {
         &self,
         view: &ClusterView,
         info: &RegionStatus,
-        from: StoreId,
+        (from, is_lost): (StoreId, bool),
         others: &BTreeSet<StoreId>,
     ) -> Result<(), RemoveRefusal> {
         let records = self.lifecycles.of(info.region.id);
@@ -324,11 +444,12 @@ impl Leader {
             let node = NodeId::from(peer.store);
             records.iter().any(|record| record.node == node && record.intent == MemberIntent::Learn)
         };
-        // A learner that will be promoted or removed does not rule out its store as a target.
+        // A learner that will be promoted or removed does not rule out its store as a target, and
+        // any learner takes over from a lost voter.
         let mut after_changes = info.clone();
         after_changes.region.peers.retain(|peer| match peer.role {
             Role::Voter | Role::IncomingVoter => true,
-            Role::Learner => is_permanent_learner(peer),
+            Role::Learner => !is_lost && is_permanent_learner(peer),
             Role::DemotingVoter => false,
         });
         let role = RuleRole::Voters;
@@ -345,144 +466,5 @@ impl Leader {
         let rules = view.rules_of(info).iter().map(ToString::to_string).collect::<Vec<_>>();
         let (rules, why) = (rules.join("; "), describe_filtered(&filtered));
         Err(RemoveRefusal::NoEligibleStore { store: from, region: info.region.id, rules, why })
-    }
-
-    /// Returns the commands that mark fully drained leaving stores as removed.
-    pub(super) fn complete_store_removals(
-        &mut self,
-        state: &ClusterState,
-        now: Instant,
-    ) -> Vec<Command> {
-        let is_leaving = |store: &&Arc<StoreInfo>| {
-            matches!(store.persisted_state, PersistedStoreState::Leaving { .. })
-        };
-        let mut commands = Vec::new();
-        for store in state.stores().values().filter(is_leaving) {
-            if self.remaining_replica(state, store.id, now).is_some() {
-                // Require a fresh report: earlier ones predate the removal of the last replica.
-                self.stores.mark_outdated(store.id, now);
-            } else if self.why_not_known_empty(store, now).is_none()
-                && state.seat_of(store.id).is_none()
-            {
-                commands.push(Command::ChangeStore {
-                    store: store.id,
-                    persisted_state: PersistedStoreState::Left,
-                });
-            }
-        }
-        commands
-    }
-
-    /// Returns why a leaving store's removal is not complete. Returns `None` if the store is not
-    /// leaving or is about to be marked as removed.
-    pub fn removal_blocker(
-        &self,
-        state: &ClusterState,
-        store: &StoreInfo,
-        now: Instant,
-    ) -> Option<String> {
-        match store.persisted_state {
-            PersistedStoreState::Leaving { .. } => self
-                .remaining_replica(state, store.id, now)
-                .or_else(|| self.remaining_seat(state, store.id))
-                .or_else(|| self.why_not_known_empty(store, now)),
-            PersistedStoreState::Joining
-            | PersistedStoreState::Active
-            | PersistedStoreState::Left => None,
-        }
-    }
-
-    /// Describes a replica that the store has or may still receive, as far as placement knows.
-    fn remaining_replica(
-        &self,
-        state: &ClusterState,
-        store: StoreId,
-        now: Instant,
-    ) -> Option<String> {
-        if let Some(info) = self.tree.hosted_by(store).next() {
-            return Some(format!("it still has replicas of regions such as {}", info.region.id));
-        }
-        if let Some(operator) = self.operators.iter().find(|it| it.goal.involves(store)) {
-            return Some(format!("operator {} of {} is running", operator.id, operator.region));
-        }
-        // The unreported half of a split has replicas on the same stores as its parent.
-        if !self.tree.is_complete() {
-            return Some("a region has not reported yet, and may have a replica there".to_owned());
-        }
-        // A region leader may have been ordered to add a replica that no report shows yet.
-        let mut records = self.lifecycles.iter();
-        records.find_map(|(region, record)| {
-            if region == PLACEMENT_GROUP || StoreId::from(record.node) != store {
-                return None;
-            }
-            match (record.state, record.intent) {
-                (MemberState::Removed, _) => {
-                    self.addition_may_still_apply(state, region, record, now).then(|| {
-                        format!(
-                            "adding a replica of {region} there was rolled back, but the region's \
-                         leader may already have proposed the addition; waiting until it is \
-                         applied or the region has had a quorum for lifecycle.join_ms"
-                        )
-                    })
-                }
-                (_, MemberIntent::Vote { .. } | MemberIntent::Learn) => {
-                    Some(format!("a replica of {region} is being added there"))
-                }
-                // A new placement leader may have stale region metadata that lacks this replica.
-                (_, MemberIntent::Leave { .. }) => {
-                    Some(format!("the replica of {region} there has not been removed yet"))
-                }
-            }
-        })
-    }
-
-    /// Returns why a store may still hold data even though placement knows of no replica on it.
-    fn why_not_known_empty(&self, store: &StoreInfo, now: Instant) -> Option<String> {
-        let dead = matches!(store.persisted_state, PersistedStoreState::Leaving { dead: true, .. });
-        if dead || self.stores.is_lost(store, now) {
-            return None;
-        }
-        // A live store must itself confirm that it is empty.
-        let contact = self.stores.last(store.id);
-        match contact.filter(|contact| contact.has_full_report && contact.is_current()) {
-            Some(contact) if contact.stats.regions == 0 => None,
-            Some(contact) => Some(format!(
-                "it still has {} that no region lists",
-                plural(contact.stats.regions, "replica")
-            )),
-            None => Some("it has not yet reported that it is empty".to_owned()),
-        }
-    }
-
-    /// Returns whether a rolled-back replica addition may still take effect, because the command to
-    /// the region's leader was already sent.
-    ///
-    /// That is ruled out once the region has had a leader and a quorum for `join_ms` (the timeout
-    /// for adding a replica), and its leader has reported since. Without a quorum, the change can
-    /// stay in the region's log indefinitely. A new placement leader counts only time in its own
-    /// term, because placement's clock can jump forward at a failover.
-    fn addition_may_still_apply(
-        &self,
-        state: &ClusterState,
-        region: RegionId,
-        record: &MemberRecord,
-        now: Instant,
-    ) -> bool {
-        // The addition has applied already (a configuration listed the replica), or it was never
-        // ordered (the replica has no peer id).
-        if record.first_conf_ver != 0 || record.peer.0 == 0 {
-            return false;
-        }
-        let Some(info) = self.tree.get(region) else { return true };
-        let leader = info.leader.filter(|_| info.leader_reported);
-        let Some(contact) = leader.and_then(|leader| self.stores.last(leader.store)) else {
-            return true;
-        };
-        let last_unavailable_ms =
-            self.health.changes.last_unavailable_ms(region).unwrap_or_default();
-        let from_ms = record.since_ms.max(self.started.1).max(last_unavailable_ms);
-        let available_for = Duration::from_millis(self.time_ms(now).saturating_sub(from_ms));
-        let join_timeout = Duration::from_millis(state.settings().limits().join_ms);
-        available_for.saturating_sub(join_timeout) <= now.since(contact.at)
     }
 }

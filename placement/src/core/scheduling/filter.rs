@@ -164,7 +164,9 @@ pub fn filter_target(
         return Some(FilterReason::Stopping);
     }
     let (capacity, available) = (store.stats.capacity_bytes, store.stats.available_bytes);
-    let reserve = (capacity as f64 * view.policy.min_free) as u64;
+    // A store that has just given up replicas for lack of space must not get them back.
+    let own_reserve = store.stats.reserved_bytes.saturating_add(store.stats.reserved_bytes / 2);
+    let reserve = own_reserve.max((capacity as f64 * view.policy.min_free) as u64);
     // A store that reports no capacity is not considered full.
     if store.stats.disk_full || (capacity > 0 && available < reserve.saturating_add(bytes)) {
         return Some(FilterReason::NearlyFull { available, capacity });

@@ -8,7 +8,8 @@
 //! 4. demotes two voters if a node is being removed and no other can take its seat;
 //! 5. moves a seat to a better separated node, and takes back surplus seats.
 //!
-//! Members that are separate processes count as seats, but are never removed unless they are lost.
+//! Members that are separate processes count as seats, but are removed only if they are lost, or on
+//! request.
 //! Promotions and all safety checks are left to the member lifecycle.
 
 use std::cmp::Reverse;
@@ -66,7 +67,7 @@ pub enum SeatStage {
 pub enum Departure {
     /// Its data is gone, or it has been silent for `store.down_ms`.
     Lost,
-    /// Its node is being removed.
+    /// Its node is being removed, or it was asked to leave.
     Removal,
     /// It was demoted and will not be promoted again.
     Demoted,
@@ -76,7 +77,7 @@ impl Departure {
     const fn reason(self) -> &'static str {
         match self {
             Departure::Lost => "the member is lost",
-            Departure::Removal => "the node is being removed",
+            Departure::Removal => "it is being removed",
             Departure::Demoted => "the member was demoted",
         }
     }
@@ -165,7 +166,10 @@ impl SeatView {
 
     fn take_back_unusable(&self) -> Option<SeatDecision> {
         let stages = [SeatStage::Stalled, SeatStage::Spare, SeatStage::Replacing];
-        for learner in self.holders.iter().filter(|it| it.is_on_node && stages.contains(&it.stage))
+        let is_managed =
+            |it: &&SeatHolder| it.is_on_node || it.departure == Some(Departure::Removal);
+        for learner in
+            self.holders.iter().filter(is_managed).filter(|it| stages.contains(&it.stage))
         {
             if let Some(departure) = learner.departure {
                 return Some((SeatChange::Release(learner.member), departure.reason().to_owned()));
@@ -183,11 +187,24 @@ impl SeatView {
         })
     }
 
+    /// Returns the node that could best take the seat of a voter that is asked to leave.
+    pub fn successor_of(&self, member: NodeId) -> Option<StoreId> {
+        let rank = |it: &&SeatHost| (it.failures, Reverse(self.isolation(&it.location, member)));
+        self.candidates().min_by_key(rank).map(|host| host.store)
+    }
+
+    /// Returns the learner that could best take the vote of `member`.
+    pub fn spare_for(&self, member: NodeId) -> Option<NodeId> {
+        let spares = self.at(SeatStage::Spare).filter(|spare| spare.is_alive);
+        spares
+            .min_by_key(|spare| Reverse(self.isolation(&spare.location, member)))
+            .map(|it| it.member)
+    }
+
     fn replace_departing(&self) -> Option<SeatDecision> {
         let departing = self.at(SeatStage::Voter).filter_map(|it| Some((it.departure?, it.member)));
         let (departure, from) = departing.min()?;
-        let spares = self.at(SeatStage::Spare).filter(|spare| spare.is_alive);
-        let to = spares.min_by_key(|spare| Reverse(self.isolation(&spare.location, from)))?.member;
+        let to = self.spare_for(from)?;
         Some((SeatChange::Move { from, to }, departure.reason().to_owned()))
     }
 

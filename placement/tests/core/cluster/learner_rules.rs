@@ -19,6 +19,7 @@ fn cluster_with_learners() -> Cluster {
 #[test]
 fn a_learner_can_be_promoted_once_its_rule_is_gone() {
     let mut cluster = cluster_with_learners();
+    cluster.set("placement.rules", "1 learner where tier=cold; 5 voters where tier!=cold");
     cluster.set("replicas", "5");
     cluster.run_seconds(30);
     assert_eq!(cluster.voters(FIRST), [1, 2, 3]);

@@ -111,6 +111,8 @@ pub struct ModelStore {
     pub slow: bool,
     /// Its disk is full.
     pub full: bool,
+    /// It reports that only its reserve is free.
+    pub uses_reserve: bool,
     /// It is shutting down.
     pub stopping: bool,
     /// It runs an older binary.
@@ -358,6 +360,7 @@ impl Cluster {
             regions: self.regions.values().filter(is_hosted).count() as u32 + unlisted_replicas,
             capacity_bytes,
             available_bytes: 1 << 20,
+            disk_full: self.stores[&store].uses_reserve,
             stopping: self.stores[&store].stopping,
             split_bytes: self.stores[&store].split_bytes,
             known_version: if self.stores[&store].runs_old_binary { 0 } else { CLUSTER_VERSION },

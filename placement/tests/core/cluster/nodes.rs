@@ -4,14 +4,19 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_consensus::time::Instant;
+use quorate_placement::core::changes::lifecycle::MemberChange;
 use quorate_placement::core::cluster::stores::PersistedStoreState;
+use quorate_placement::core::leader::health_scan::{ClusterHealth, HealthScan};
 use quorate_placement::core::leader::readiness::PlacementGroup;
-use quorate_placement::core::leader::{MemberProgress, PlacementGroupStep, RaftProgress};
+use quorate_placement::core::leader::{
+    Handover, MemberAction, MemberProgress, PlacementGroupStep, RaftProgress, RemovalOptions,
+};
 use quorate_placement::core::replicated::command::{
     Command, CommandOutcome, MemberJoinRequest, StoreJoinRequest,
 };
 use quorate_proto::{LogIndex, NodeId, RegionId, Role, StoreId};
 use quorate_wire::placement::NodeReport;
+use quorate_wire::placement::store_outlook::Removal;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -117,8 +122,26 @@ impl Nodes {
     }
 
     fn remove(&mut self, store: u64) -> Result<(), String> {
+        self.remove_with(store, RemovalOptions::default())
+    }
+
+    fn has_left(&self, store: u64) -> bool {
+        self.cluster.machine.state.stores()[&StoreId(store)].persisted_state
+            == PersistedStoreState::Left
+    }
+
+    fn health(&self) -> ClusterHealth {
+        let Cluster { leader, machine, now, .. } = &self.cluster;
+        leader.scan_health(&mut HealthScan::default(), &machine.state, *now).unwrap()
+    }
+
+    fn outlook(&self) -> Removal {
+        self.cluster.leader.outlooks(&self.cluster.machine.state, self.cluster.now)[0].removal()
+    }
+
+    fn remove_with(&mut self, store: u64, options: RemovalOptions) -> Result<(), String> {
         let Cluster { leader, machine, now, .. } = &mut self.cluster;
-        let approval = leader.remove_store(&machine.state, StoreId(store), false, false, *now);
+        let approval = leader.approve_removal(&machine.state, StoreId(store), options, *now);
         machine.apply(approval.map_err(|refusal| refusal.to_string())?.0);
         Ok(())
     }
@@ -326,7 +349,10 @@ fn later_nodes_take_data_and_get_seats_only_with_five_replicas() {
 fn a_cluster_shrinks_below_three_nodes_only_on_request() {
     let (mut nodes, [a, b, c]) = Nodes::grown();
     let refusal = nodes.remove(c).unwrap_err();
-    assert!(refusal.contains("only 2 of the 3 nodes") && refusal.ends_with("=1`"), "{refusal}");
+    assert!(
+        refusal.contains("only 2 of the 3 nodes") && refusal.ends_with("--shrink`"),
+        "{refusal}"
+    );
     nodes.cluster.set("replicas", "1");
     nodes.run_seconds(30);
     nodes.assert_seats(&[a, b, c], &[]);
@@ -361,7 +387,7 @@ fn a_removal_waits_for_the_seat_and_an_ignored_offer_goes_to_another_node() {
     assert!(blocker.as_ref().is_some_and(|it| it.contains("placement seat")), "{blocker:?}");
     nodes.run_seconds(30);
     nodes.assert_seats(&[b, c, e], &[]);
-    nodes.assert_event("takes over from placement-1 on s1: the node is being removed");
+    nodes.assert_event("takes over from placement-1 on s1: it is being removed");
     assert!(!nodes.running.contains_key(&a));
 }
 
@@ -472,4 +498,138 @@ fn three_well_spread_seats_remain_after_random_changes_and_failovers() {
             }
         }
     }
+}
+
+const DEAD: RemovalOptions = RemovalOptions { cancel: false, dead: true, shrink: false };
+
+#[test]
+fn three_nodes_shrink_to_a_voter_and_a_learner_and_grow_again() {
+    for (leaving, dead) in [(0, false), (1, false), (2, false), (0, true), (2, true)] {
+        let (mut nodes, all) = Nodes::grown::<3>();
+        if dead {
+            nodes.lose(all[leaving]);
+            nodes.run_seconds(10);
+        }
+        nodes
+            .remove_with(all[leaving], RemovalOptions { dead, shrink: true, cancel: false })
+            .unwrap();
+        nodes.run_seconds(90);
+        assert!(nodes.has_left(all[leaving]), "{:#?}", nodes.cluster.decisions(FIRST));
+        let (voter, learner) = (nodes.seats(Role::Voter), nodes.seats(Role::Learner));
+        assert_eq!((voter.len(), learner.len()), (1, 1));
+        for region in nodes.cluster.regions.keys() {
+            assert_eq!(nodes.cluster.voters(*region), voter);
+            assert_eq!(nodes.cluster.learners(*region), learner);
+        }
+        let mut three = [voter[0], learner[0], nodes.add(4, "a")];
+        three.sort_unstable();
+        nodes.run_seconds(60);
+        nodes.assert_seats(&three, &[]);
+        nodes.cluster.assert_all_on(three);
+    }
+}
+
+#[test]
+fn three_nodes_do_not_shrink_onto_a_full_disk_and_are_never_advised_to_keep_one_copy() {
+    let (mut nodes, [a, _, c]) = Nodes::grown();
+    nodes.cluster.stores.get_mut(&a).unwrap().uses_reserve = true;
+    nodes.run_seconds(5);
+    let shrink = RemovalOptions { shrink: true, ..RemovalOptions::default() };
+    let refusal = nodes.remove_with(c, shrink).unwrap_err();
+    assert!(refusal.ends_with("`quorate status`") && !refusal.contains("replicas="), "{refusal}");
+}
+
+#[test]
+fn a_rule_learner_takes_over_from_a_lost_voter() {
+    let (mut nodes, all) = Nodes::grown::<4>();
+    nodes.cluster.set("placement.rules", "1 learner");
+    nodes.run_seconds(60);
+    assert_eq!(nodes.cluster.learners(FIRST).len(), 1);
+    let lost = nodes.cluster.voters(FIRST)[0];
+    nodes.lose(lost);
+    nodes.run_seconds(25);
+    assert_eq!(nodes.outlook(), Removal::Accepted);
+    nodes.remove_with(lost, DEAD).unwrap();
+    nodes.run_seconds(60);
+    let rest: Vec<u64> = all.into_iter().filter(|it| *it != lost).collect();
+    assert!(nodes.cluster.regions.keys().all(|it| nodes.cluster.voters(*it) == rest));
+    assert!(nodes.has_left(lost));
+}
+
+#[test]
+fn a_rule_learner_completes_the_voters_if_no_other_node_is_left() {
+    let (mut nodes, all) = Nodes::grown::<5>();
+    nodes.cluster.set("placement.rules", "1 learner");
+    nodes.run_seconds(60);
+    nodes.cluster.set("replicas", "5");
+    nodes.run_seconds(120);
+    assert!(nodes.cluster.regions.keys().all(|it| nodes.cluster.voters(*it) == all));
+}
+
+#[test]
+fn the_outlook_of_a_lost_node_says_whether_its_removal_is_accepted() {
+    let (mut nodes, [a, ..]) = Nodes::grown::<3>();
+    nodes.lose(a);
+    assert!(nodes.remove_with(a, DEAD).unwrap_err().contains("new leader"));
+    nodes.run_seconds(25);
+    assert_eq!(nodes.outlook(), Removal::NeedsStore);
+    assert!(nodes.remove_with(a, DEAD).is_err());
+    nodes.add(4, "a");
+    nodes.run_seconds(2);
+    assert_eq!(nodes.outlook(), Removal::Accepted);
+    nodes.remove_with(a, DEAD).unwrap();
+    assert_eq!(nodes.outlook(), Removal::Running);
+}
+
+#[test]
+fn a_node_that_dies_during_its_removal_is_reported_and_removed() {
+    let (mut nodes, [a, ..]) = Nodes::grown::<4>();
+    nodes.remove(a).unwrap();
+    nodes.lose(a);
+    nodes.run_seconds(25);
+    assert!(nodes.has_left(a) || !nodes.health().store_conditions.is_empty());
+    nodes.run_seconds(20);
+    assert!(nodes.has_left(a));
+}
+
+#[test]
+fn a_replaced_disk_leaves_no_store_behind() {
+    let (mut nodes, [a, ..]) = Nodes::grown::<3>();
+    let machine = nodes.lose(a);
+    nodes.add(machine, "a");
+    nodes.run_seconds(45);
+    assert!(nodes.has_left(a));
+    nodes.remove_with(a, DEAD).unwrap();
+}
+
+#[test]
+fn a_full_disk_counts_as_a_failure_and_its_replicas_move_once_there_is_room() {
+    let (mut nodes, [a, b, c]) = Nodes::grown();
+    let fill = |nodes: &mut Nodes, store, is_full| {
+        nodes.cluster.stores.get_mut(&store).unwrap().uses_reserve = is_full;
+        nodes.run_seconds(5);
+        let health = nodes.health();
+        (health.counts.tolerated_failures, health.full_regions > 0, nodes.unready())
+    };
+    assert_eq!(fill(&mut nodes, a, true), (0, false, vec![a]));
+    assert_eq!(fill(&mut nodes, b, true), (1, true, vec![a, b]));
+    fill(&mut nodes, b, false);
+    let d = nodes.add(4, "a");
+    nodes.run_seconds(60);
+    nodes.cluster.assert_all_on([b, c, d]);
+}
+
+#[test]
+fn a_voter_that_is_removed_hands_its_seat_to_a_free_node() {
+    let (mut nodes, [a, b, c, d]) = Nodes::grown();
+    nodes.assert_seats(&[a, b, c], &[]);
+    let (member, progress) = (NodeId(1), nodes.progress());
+    let action = MemberAction::Change(MemberChange::Remove { from: member });
+    let Cluster { leader, machine, now, .. } = &mut nodes.cluster;
+    let handover = leader.plan_handover(&machine.state, &progress, (member, &action), *now);
+    let Some(Handover::Mark(command)) = handover else { panic!("{handover:?}") };
+    machine.apply(command);
+    nodes.failover();
+    nodes.run_seconds(60);
+    nodes.assert_seats(&[b, c, d], &[]);
 }

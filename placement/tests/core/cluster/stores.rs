@@ -46,9 +46,7 @@ fn a_store_that_is_silent_for_long_is_replaced() {
     cluster.run_seconds(60);
     cluster.assert_all_on([1, 3, 4]);
     let events = cluster.events();
-    for text in
-        ["s2 has stopped responding and is suspect", "s2 is down, its replicas are being replaced"]
-    {
+    for text in ["s2 is silent", "s2 is down, its replicas are being replaced"] {
         assert!(events.iter().any(|event| event == text), "{text} is not among {events:?}");
     }
     // After it returns, the store is up again.
@@ -95,7 +93,7 @@ fn a_removal_that_cannot_finish_is_refused() {
     assert_eq!(
         remove(&mut cluster, 2, false, false).unwrap_err(),
         "s2 cannot leave: r100 has 3 voters, and no other store is up that could take the one on \
-         s2; add a store first, or lower `replicas`"
+         s2; add a store first"
     );
     assert_eq!(
         remove(&mut cluster, 9, false, false).unwrap_err(),

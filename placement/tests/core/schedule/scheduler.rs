@@ -243,8 +243,14 @@ fn a_blocked_repair_does_not_prevent_the_split_at_a_rule_boundary() {
     model.observe(STEP);
     let (view, none) = (model.view(), BTreeSet::new());
     let check = |at: usize, lost: &BTreeSet<StoreId>| {
-        let ctx =
-            ReplicaContext { view: &view, lost, leaving: &none, evicting: &none, records: &[] };
+        let ctx = ReplicaContext {
+            view: &view,
+            lost,
+            leaving: &none,
+            evicting: &none,
+            shrink_roles: None,
+            records: &[],
+        };
         Checkers::default().check(ctx, None, view.regions().nth(at).unwrap().info).unwrap()
     };
     assert!(matches!(check(0, &none), (Checker::Replica, CheckResult::Blocked(_))));

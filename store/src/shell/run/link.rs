@@ -20,6 +20,10 @@ pub struct StoreLink {
     pub pages: Weak<dyn StatusPages>,
     /// Whether the data directory had no store id when it was opened.
     pub is_new: bool,
+    /// The cluster that the data directory belonged to when it was opened, or 0.
+    pub cluster_id: u64,
+    /// The store does not contact placement while this is locked. Lock it in `on_open`.
+    pub start_gate: Arc<tokio::sync::Mutex<()>>,
     /// The store's id and placement client. Set once the store serves and has found placement.
     pub joined: Arc<OnceLock<(StoreId, PlacementClient)>>,
 }

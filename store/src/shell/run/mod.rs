@@ -249,6 +249,8 @@ impl Store {
             forwarding: Arc::new(StoreForwarding::new(String::new(), addresses, connections)),
             pages: Arc::<StorePages>::downgrade(&self.pages),
             is_new: self.identity.store.0 == 0,
+            cluster_id: self.identity.cluster_id,
+            start_gate: Arc::default(),
             joined: Arc::default(),
         }
     }
@@ -259,6 +261,10 @@ impl Store {
         link: StoreLink,
         mut shutdown: Shutdown,
     ) -> Result<(), StoreError> {
+        tokio::select! {
+            _ = link.start_gate.lock() => {}
+            () = &mut shutdown => return Ok(()),
+        }
         let (configured_members, fatal) = (self.config.placement.clone(), self.fatal.clone());
         let placement =
             PlacementHandle::new(configured_members, &self.joiner, &self.identity, fatal.clone());

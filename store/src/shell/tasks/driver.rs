@@ -307,9 +307,13 @@ impl AgentDriver {
         report.capacity_bytes = disk.capacity;
         report.available_bytes = disk.available;
         report.disk_full = self.node.monitor().is_full();
+        report.reserved_bytes = self.node.monitor().reserved_bytes();
         report.used_bytes = used;
         report.operations = self.metrics.operations();
         report.unheard_store_ids = unreachable.take(MAX_UNREACHABLE).collect();
+        let unheard = report.unheard_store_ids.iter().copied();
+        report.unconnected_store_ids =
+            unheard.filter(|id| self.node.is_unconnected(quorate_proto::NodeId(*id))).collect();
         report.heard_store_ids = self.node.heard_nodes().iter().map(|node| node.0).collect();
         report.unreachable_members =
             self.joiner.addresses.unreachable_members.lock().iter().cloned().collect();

@@ -115,7 +115,7 @@ impl MemberRole {
                 && let Some(known) = self.state.stores().get(&store)
                 && let Some(leader) = self.driver.leader_state()
             {
-                let declared_dead = leader.stores().is_lost(known, host.now);
+                let declared_dead = !leader.stores().is_serving(known, host.now);
                 host.cx.checks.record_removal(store, declared_dead);
             }
         }

@@ -1,4 +1,5 @@
-//! A cluster of nodes grows from one to five, loses a node, and shrinks to three, under load.
+//! A cluster of nodes grows from one to five, loses a node, shrinks to two and grows to three again,
+//! under load.
 //!
 //! A simulated node is a store process and, if placement offers it a seat, a member process. Faults
 //! hit both at once. Nothing here changes a member or a replica: placement must do that itself.
@@ -7,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use quorate_proto::{NodeId, Region, Role, StoreId};
-use quorate_wire::placement::{NodeOrders, NodeReport, ReadinessRequest};
+use quorate_wire::placement::{NodeOrders, NodeReport, ReadinessRequest, RemoveStoreRequest};
 
 use super::World;
 use super::faults::Fault;
@@ -50,10 +51,20 @@ impl World {
         if self.cx.checks.violation.is_some() {
             return;
         }
-        for process in self.one_of(&seated) {
+        let lost = self.one_of(&seated);
+        for process in lost {
             nodes.remove(&process);
             self.lose_permanently(process);
         }
+        self.resize(nodes, 3, None);
+        // Three nodes become two only once the lost one has been given up.
+        let store = StoreId::from(lost[0]);
+        self.perform(Fault::DeclareDead { store });
+        self.wait_or_fail(STEP_TIMEOUT, "the lost node's removal", |it| {
+            it.cx.checks.lifecycle.is_fenced(store)
+        });
+        let leaving = self.one_of(&Vec::from_iter(nodes.keys().copied()));
+        self.resize(nodes, 2, Some(leaving));
         self.resize(nodes, 3, None);
         if self.check_progress() {
             self.read_all_keys();
@@ -72,7 +83,9 @@ impl World {
             if let Some(store) = leaving.map(StoreId::from)
                 && !self.leaving_stores().contains(&store)
             {
-                self.ask_placement(&PdRequest::RemoveStore(remove_store_request(store)));
+                let request =
+                    RemoveStoreRequest { shrink: count == 2, ..remove_store_request(store) };
+                self.ask_placement(&PdRequest::RemoveStore(request));
             }
             self.supervise(nodes);
             self.run_for(REPORT_INTERVAL);
@@ -182,10 +195,12 @@ impl World {
         {
             return Some(format!("placement has {:?} and {:?}", state.members(), state.nodes()));
         }
+        // Of two nodes, one has all the votes.
+        let may_vote = |store| count > 2 || state.seat_of(store).is_some_and(|seat| seat.votes());
         let is_replicated = |region: &Region| {
             let live = region.peers.iter().filter(|peer| nodes.contains_key(&peer.store.into()));
             live.clone().count() >= copies
-                && live.filter(|it| it.role == Role::Voter).count() == voters
+                && live.filter(|it| it.role == Role::Voter && may_vote(it.store)).count() == voters
         };
         let region = self.cx.checks.regions().find(|region| !is_replicated(region))?;
         Some(format!("{} has {:?}{}", region.id, region.peers, self.last_decision(region.id)))

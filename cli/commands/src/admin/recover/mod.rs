@@ -18,6 +18,7 @@ use quorate_proto::wire::recovery::{FenceRequest, RecoveryPlan};
 use quorate_proto::{RegionId, StoreId};
 
 use self::stores::SurveyedStores;
+pub(super) use self::stores::responds;
 use super::common::AdminArgs;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult, Code};

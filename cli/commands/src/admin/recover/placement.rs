@@ -20,6 +20,7 @@ use crate::admin::common::AdminArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::id::store_id;
 use crate::output::{self, Table};
+use crate::settings::node_addresses::STORE_OFFSET;
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct RebuildArgs {
@@ -110,13 +111,28 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
         .await
         .map_err(|failure| failure.after("stores may already reject the former members"))?;
     let quoted = |text| shlex::try_quote(text).unwrap_or_default();
-    output::note(&format!(
-        "Rebuilt. Never start a former member again. Start the new one, then add more members:\n  \
-         quorate placement --data {} --listen {}",
-        quoted(&data),
-        quoted(&args.advertise)
-    ));
+    output::note(&match is_node_address(&args.advertise, &stores) {
+        true => format!(
+            "Rebuilt. Never start a former member again. Stop the node at {}, and start it again \
+             after this, where NODE_DIR is its data directory:\n  mv {} NODE_DIR/placement",
+            args.advertise,
+            quoted(&data)
+        ),
+        false => format!(
+            "Rebuilt. Never start a former member again. Start the new one, then add more members:\n  \
+             quorate placement --data {} --listen {}",
+            quoted(&data),
+            quoted(&args.advertise)
+        ),
+    });
     Ok(())
+}
+
+/// Returns whether `address` belongs to a running node, so that no other process can listen there.
+fn is_node_address(address: &str, stores: &SurveyedStores) -> bool {
+    let Some((host, port)) = address.rsplit_once(':') else { return false };
+    let port = port.parse().unwrap_or(0_u16).saturating_add(STORE_OFFSET);
+    stores.contacted.get(&format!("{host}:{port}")).is_some_and(Option::is_none)
 }
 
 /// Surveys the stores given on the command line and, transitively, all stores that they know.
@@ -151,7 +167,8 @@ async fn find_stores(args: &RebuildArgs, surviving: &SurvivingState) -> CliResul
     let expected = known.values().filter(|it| {
         it.persisted_state != PersistedStoreState::Left && !args.lost.contains(&it.id)
     });
-    stores.check(expected.map(|store| (store.id, store.address.as_str())), &args.lost)?;
+    let lost: Vec<_> = args.lost.iter().map(|id| (*id, known[id].address.as_str())).collect();
+    stores.check(expected.map(|store| (store.id, store.address.as_str())), &lost)?;
     Ok(stores)
 }
 
@@ -179,10 +196,20 @@ async fn check_stopped(
                 survey.store_id
             ))),
         },
-        Some(address) => Err(CliFailure::error(format!(
-            "a placement member is alive at {address}: if its group has permanently lost its majority, \
-             stop it, and pass its data directory with --from"
-        ))),
+        Some(address) => {
+            // The store of a node must run, or the next attempt would take it for lost.
+            let steps = match is_node_address(address, stores) {
+                true => {
+                    "stop that node, move `placement` out of its data directory, start the node \
+                     again, and pass the moved directory with --from"
+                }
+                false => "stop it, and pass its data directory with --from",
+            };
+            Err(CliFailure::error(format!(
+                "a placement member is alive at {address}: if its group has permanently lost its \
+                 majority, {steps}"
+            )))
+        }
     }
 }
 

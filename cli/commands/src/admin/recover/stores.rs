@@ -1,16 +1,35 @@
 //! Surveys the stores: asks each for the state of its replicas. Each store must either
-//! respond or be declared lost.
+//! respond or be declared lost. A store that refuses the survey runs, and so is never lost.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_client::placement::{PlacementOptions, RecoveryLink};
 use quorate_proto::StoreId;
 use quorate_proto::wire::recovery::{FenceRequest, PrepareResponse, RecoveryOrder, StoreSurvey};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpStream;
 
 use super::show::join_ids;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
+
+/// The time that a process gets to send anything at all.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The start of an HTTP/2 connection. A server responds with its settings, or with a TLS alert.
+const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
+/// Returns whether a process runs at `address`. This needs no certificate. An accepted connection is
+/// not enough, because a proxy accepts for a dead process.
+pub(crate) async fn responds(address: &str) -> bool {
+    let probe = async {
+        let mut stream = TcpStream::connect(address).await?;
+        stream.write_all(PREFACE).await?;
+        stream.read_u8().await
+    };
+    matches!(tokio::time::timeout(PROBE_TIMEOUT, probe).await, Ok(Ok(_)))
+}
 
 /// The stores that responded to the survey.
 #[derive(Default)]
@@ -21,6 +40,8 @@ pub(super) struct SurveyedStores {
     relays: BTreeSet<String>,
     /// The addresses contacted, each with its error if it failed.
     pub(super) contacted: BTreeMap<String, Option<String>>,
+    /// The addresses at which a process runs that has not answered the survey.
+    refusing: BTreeSet<String>,
     /// The expected cluster id. If 0, it is taken from the first store that responds.
     pub(super) cluster_id: u64,
 }
@@ -36,7 +57,8 @@ impl SurveyedStores {
         // Include the lost stores: one that is cut off from placement may still be serving.
         let all = known.survivors.iter().chain(&known.lost);
         stores.survey_addresses(all.map(|store| store.address.clone()).collect(), connection).await;
-        let lost: Vec<_> = known.lost.iter().map(|store| StoreId(store.id)).collect();
+        let lost: Vec<_> =
+            known.lost.iter().map(|it| (StoreId(it.id), it.address.as_str())).collect();
         stores
             .check(known.survivors.iter().map(|it| (StoreId(it.id), it.address.as_str())), &lost)?;
         Ok(stores)
@@ -53,11 +75,15 @@ impl SurveyedStores {
             false => self.relays.iter().cloned().collect(),
         };
         let responses = addresses.iter().map(|address| async move {
-            let link = connection.recovery_link(address).map_err(|failure| failure.message)?;
-            let link = link.with_relays(relays.clone());
-            link.survey().await.map(|survey| (link, survey))
+            let survey = async {
+                let link = connection.recovery_link(address).map_err(|failure| failure.message)?;
+                let link = link.with_relays(relays.clone());
+                link.survey().await.map(|survey| (link, survey))
+            };
+            tokio::join!(survey, responds(address))
         });
-        for (response, address) in join_all(responses).await.into_iter().zip(addresses) {
+        for ((response, runs), address) in join_all(responses).await.into_iter().zip(addresses) {
+            self.refusing.extend((runs && response.is_err()).then(|| address.clone()));
             let recorded = response.and_then(|(link, survey)| self.record(link, survey));
             self.relays.extend(recorded.is_ok().then(|| address.clone()));
             self.contacted.insert(address, recorded.err());
@@ -82,15 +108,24 @@ impl SurveyedStores {
     pub(super) fn check<'a>(
         &self,
         expected: impl Iterator<Item = (StoreId, &'a str)>,
-        lost: &[StoreId],
+        lost: &[(StoreId, &'a str)],
     ) -> CliResult {
-        if let Some(store) = lost.iter().find(|store| self.links.contains_key(store)) {
+        if let Some((store, _)) = lost.iter().find(|(store, _)| self.links.contains_key(store)) {
             let message =
                 format!("{store} is alive: --lost must list only permanently lost stores");
             return Err(CliFailure::error(message));
         }
         let silent: Vec<_> =
             expected.filter(|(store, _)| !self.links.contains_key(store)).collect();
+        let mut unsurveyed = lost.iter().chain(&silent);
+        if let Some((store, address)) = unsurveyed.find(|(_, it)| self.refusing.contains(*it)) {
+            let why = self.contacted.get(*address).cloned().flatten().unwrap_or_default();
+            return Err(CliFailure::unavailable(format!(
+                "{store} is alive at {address}, and so is not lost, but it refuses this command: \
+                 {why}; under TLS, repeat the command with a node's certificate as --tls-cert and \
+                 --tls-key"
+            )));
+        }
         let Some((first, address)) = silent.first() else { return Ok(()) };
         let why = self.contacted.get(*address).and_then(Option::as_deref);
         let silent = silent.iter().map(|(store, _)| store);
@@ -99,7 +134,7 @@ impl SurveyedStores {
              no data; if they are permanently lost, plan a recovery with --lost {}",
             join_ids(silent.clone()),
             why.unwrap_or("another store has this address"),
-            join_ids(lost.iter().chain(silent))
+            join_ids(lost.iter().map(|(store, _)| store).chain(silent))
         )))
     }
 
@@ -122,7 +157,7 @@ impl SurveyedStores {
 
 impl ConnectArgs {
     /// Returns a recovery client for the process at `address`.
-    pub(super) fn recovery_link(&self, address: &str) -> CliResult<RecoveryLink> {
+    pub(in crate::admin) fn recovery_link(&self, address: &str) -> CliResult<RecoveryLink> {
         let deadline = self.timeout();
         Ok(RecoveryLink::new(
             &self.dialer()?,

@@ -115,7 +115,8 @@ async fn follow(
             return Ok(Some(status));
         }
         let current_step = step(&status);
-        if current_step != last_printed {
+        // A failed merge is rolled back under the same id.
+        if current_step != last_printed && status.kind == "merge" {
             output::note(&current_step);
             last_printed = current_step;
         }

@@ -4,6 +4,7 @@ mod progress;
 mod remove;
 mod watch;
 
+pub(super) use remove::check_stopped;
 pub use remove::{RemoveArgs, ReplaceArgs, remove, replace};
 pub use watch::RemovalWatcher;
 pub(super) use watch::watch;

@@ -8,9 +8,10 @@ use quorate_proto::wire::placement::{
 use serde_json::json;
 
 use super::watch::watch;
+use crate::admin::recover;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
-use crate::health::report::ClusterReport;
+use crate::health::{self, report::ClusterReport};
 use crate::id::store_id;
 use crate::output::{self, Format};
 
@@ -61,6 +62,9 @@ pub async fn remove(args: &RemoveArgs) -> CliResult {
     let RemoveArgs { store, cancel, dead, .. } = args;
     let placement = args.connection.placement_client().await?;
     let (store_id, cancel, dead) = (store.get(), *cancel, *dead);
+    if dead {
+        check_stopped(&ClusterReport::fetch(&placement).await?, *store, &args.connection).await?;
+    }
     let request = RemoveStoreRequest { store_id, cancel, dead, with_store_id: 0 };
     let replicas = placement.remove_store(request).await?;
     let summary = if cancel {
@@ -72,7 +76,11 @@ pub async fn remove(args: &RemoveArgs) -> CliResult {
     if args.output_args.format() == Format::Json {
         output::emit_done(&format!("{}\n", json!({ "replicas": replicas })))?;
     }
-    if args.watch { watch(&placement, *store, replicas, &args.connection).await } else { Ok(()) }
+    if args.watch {
+        watch(&placement, &ClusterReport::default(), *store, replicas, &args.connection).await
+    } else {
+        Ok(())
+    }
 }
 
 /// Runs `store replace`.
@@ -81,7 +89,9 @@ pub async fn remove(args: &RemoveArgs) -> CliResult {
 /// The old store is alive, the new one is not up, or placement refuses.
 pub async fn replace(args: &ReplaceArgs) -> CliResult {
     let placement = args.connection.placement_client().await?;
-    let downtime = check(&ClusterReport::fetch(&placement).await?.status, args.store, args.with)?;
+    let report = ClusterReport::fetch(&placement).await?;
+    let downtime = check(&report.status, args.store, args.with)?;
+    check_stopped(&report, args.store, &args.connection).await?;
     let request = RemoveStoreRequest {
         store_id: args.store.get(),
         cancel: false,
@@ -96,9 +106,37 @@ pub async fn replace(args: &ReplaceArgs) -> CliResult {
         output::emit_done(&format!("{report}\n"))?;
     }
     if args.watch {
-        watch(&placement, args.store, replicas, &args.connection).await
+        watch(&placement, &ClusterReport::default(), args.store, replicas, &args.connection).await
     } else {
         Ok(())
+    }
+}
+
+/// Checks that a store which placement does not hear is not running all the same, before it is
+/// declared dead. Placement itself refuses that for a store that it hears.
+///
+/// # Errors
+/// The store responds to this command, if only with a refusal.
+pub(crate) async fn check_stopped(
+    report: &ClusterReport,
+    store: StoreId,
+    connection: &ConnectArgs,
+) -> CliResult {
+    let entry = report.status.stores.iter().find(|it| health::store_id(it) == store);
+    let unheard = entry.filter(|it| report.has_failed(it)).and_then(|it| it.store.as_ref());
+    let Some(address) = unheard.map(|it| &it.address) else { return Ok(()) };
+    if !recover::responds(address).await {
+        return Ok(());
+    }
+    match connection.recovery_link(address)?.survey().await {
+        Ok(other) if (other.cluster_id, other.store_id) != (report.status.cluster_id, store.0) => {
+            Ok(())
+        }
+        Ok(_) | Err(_) => Err(CliFailure::error(format!(
+            "{} is alive: it responds at {address}, although placement does not hear it; see its \
+             log, or stop it first",
+            report.name_of(&store.to_string())
+        ))),
     }
 }
 

@@ -12,6 +12,7 @@ use quorate_proto::wire::placement::OperatorStatus;
 use super::progress::{RemovalProgress, RemovalSample, longest_wait};
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult, Code};
+use crate::health::report::ClusterReport;
 use crate::screen::Screen;
 
 /// Interval for polling placement.
@@ -23,12 +24,13 @@ const MAX_REGIONS: usize = 1_000_000;
 /// If no replica moves for this long, the reason is fetched from placement.
 const STALL_THRESHOLD: Duration = Duration::from_secs(5);
 
-/// Shows progress until the store has left the cluster.
+/// Shows progress until the store has left the cluster. Nodes get their names from `names`.
 ///
 /// # Errors
 /// Placement stops responding, or the removal is cancelled.
 pub(crate) async fn watch(
     placement: &PlacementClient,
+    names: &ClusterReport,
     store: StoreId,
     total: u64,
     connection: &ConnectArgs,
@@ -45,13 +47,13 @@ pub(crate) async fn watch(
         match watcher.poll(placement).await {
             Ok(None) => {
                 screen.clear();
-                screen
-                    .println(&format!("{store} has left: its process can be stopped permanently"));
+                let name = names.name_of(&store.to_string());
+                screen.println(&format!("{name} has left: its process can be stopped permanently"));
                 return Ok(());
             }
             Ok(Some(rows)) => {
                 failures = 0;
-                screen.set_rows(rows);
+                screen.set_rows(rows.iter().map(|row| names.with_node_names(row)).collect());
             }
             Err(failure) if failures >= MAX_FAILED_POLLS || has_timed_out(&failure) => {
                 return Err(match failure.cause.is_some() {

@@ -159,10 +159,14 @@ impl ChangeBuilder<'_> {
         let now_ms = self.now_ms;
         match self.group.member_on(to).map(|member| member.role) {
             None => self.put(MemberRecord::joining(to, intent, self.limits, now_ms)),
-            // A learner that awaits promotion is the first choice when a voter must be replaced.
+            // A learner that awaits promotion is the first choice when a voter must be replaced. A
+            // permanent one stands in only for a voter that has failed.
             Some(Role::Learner) if is_voter => {
-                let standby = self.record(to).filter(|record| {
-                    matches!(record.intent, MemberIntent::Vote { replacing: None })
+                let operator = self.operator;
+                let standby = self.record(to).filter(|record| match record.intent {
+                    MemberIntent::Vote { replacing } => replacing.is_none(),
+                    MemberIntent::Learn => !old.alive,
+                    MemberIntent::Leave { .. } => false,
                 });
                 let Some(record) = standby else {
                     return Err(MemberChangeError::AlreadyMember(
@@ -170,6 +174,9 @@ impl ChangeBuilder<'_> {
                         self.group.title(),
                     ));
                 };
+                if record.intent == MemberIntent::Learn {
+                    (record.former_intent, record.operator) = (Some(record.intent), operator);
+                }
                 record.intent = intent;
                 record.held = false;
                 record.enter(MemberState::Syncing, "being rechecked to replace a voter", now_ms);

@@ -6,7 +6,8 @@
 //!
 //! The number of voters stays odd, so a caught-up learner may have to wait for a **partner**: a
 //! second learner that is promoted with it. If none arrives, it becomes a **standby learner**,
-//! which keeps replicating until a voter is needed. An **analytics** replica is never promoted.
+//! which keeps replicating until a voter is needed. An **analytics** replica is promoted only on
+//! request, or if its region has no other way to get the voters that it needs.
 //!
 //! ```text
 //! Joining → Syncing → Ready ─┬─ analytics → KeepAsLearner

@@ -14,8 +14,8 @@ use crate::core::cluster::stores::StoreContact;
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
-use crate::core::leader::Replacement;
 use crate::core::leader::health_scan::ClusterHealth;
+use crate::core::leader::{RemovalOptions, Replacement};
 use crate::core::replicated::command::{Command, PlacementMember};
 use crate::core::replicated::settings::{self, BadSetting, PAUSED};
 use quorate_proto::RegionId;
@@ -158,7 +158,7 @@ impl AdminChange for wire::RemoveStoreRequest {
     type Memo = Self::Response;
 
     fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
-        let wire::RemoveStoreRequest { store_id, cancel, dead, with_store_id } = *self;
+        let wire::RemoveStoreRequest { store_id, cancel, dead, with_store_id, shrink } = *self;
         let (store, replacement, now) = (StoreId(store_id), StoreId(with_store_id), ctx.at.now);
         if replacement != StoreId(0) && (cancel || !dead) {
             let message = "with_store_id names the replacement for a dead store: set `dead`, \
@@ -167,7 +167,8 @@ impl AdminChange for wire::RemoveStoreRequest {
         }
         let Replacement { command, replicas, ineligible_regions: elsewhere } = match replacement {
             StoreId(0) => {
-                let removed = ctx.leader.remove_store(ctx.state, store, cancel, dead, now)?;
+                let options = RemovalOptions { cancel, dead, shrink };
+                let removed = ctx.leader.approve_removal(ctx.state, store, options, now)?;
                 let (command, replicas) = removed;
                 Replacement { command, replicas, ineligible_regions: Vec::new() }
             }

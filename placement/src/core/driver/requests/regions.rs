@@ -15,7 +15,7 @@ use crate::core::cluster::tree::RegionStatus;
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
-use crate::core::leader::{MemberAction, PLACEMENT_GROUP};
+use crate::core::leader::{Handover, MemberAction, PLACEMENT_GROUP};
 use crate::core::scheduling::split;
 
 pub(super) fn region_of(id: u64) -> Result<RegionId, PlacementRefusal> {
@@ -279,7 +279,22 @@ impl AdminChange for wire::ChangeMemberRequest {
 
     fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
         let (region, store, force) = (RegionId(self.region_id), StoreId(self.node_id), self.force);
-        let (action, state, now) = (action(self), ctx.state, ctx.at.now);
+        let (mut action, state, now) = (action(self), ctx.state, ctx.at.now);
+        if region == PLACEMENT_GROUP && !force {
+            let request = (store.into(), &action);
+            match ctx.leader.plan_handover(state, &ctx.raft_progress(), request, now) {
+                Some(_) if self.preview => return Ok((ChangeEffect::None, Default::default())),
+                Some(Handover::Mark(command)) => {
+                    if action == MemberAction::Cancel {
+                        let progress = ctx.raft_progress();
+                        ctx.leader.cancel_handover(state, &progress, store.into(), now)?;
+                    }
+                    return Ok((command.into(), Default::default()));
+                }
+                Some(Handover::Change(change)) => action = MemberAction::Change(change),
+                None => {}
+            }
+        }
         if self.preview {
             let partners =
                 match (action, region) {

@@ -40,6 +40,9 @@ impl LeaderRequest for MeasureResilience {
         Ok(RequestStep::Response(wire::ResilienceResponse {
             builds,
             nodes: ctx.leader.node_statuses(ctx.state),
+            former_nodes: ctx.leader.former_nodes(ctx.state),
+            outlooks: ctx.leader.outlooks(ctx.state, ctx.at.now),
+            full_regions: health.full_regions,
             status: Some(status),
             broken_links: health.broken_links,
             disconnected_regions: health.disconnected_regions,

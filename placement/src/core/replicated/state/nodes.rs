@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 
 use quorate_engine::WriteBatch;
 use quorate_proto::{NodeId, StoreId};
+use quorate_wire::advice::node_name;
 use quorate_wire::placement_state::{OfferSeat, RegisterNode};
 use quorate_wire::version::Feature;
 
@@ -36,6 +37,19 @@ impl ClusterState {
         self.nodes.values().find(|node| node.members.contains(&member))
     }
 
+    /// Returns what people call a store: the name of its node, or else its id. A node whose address
+    /// another has taken goes by its id too.
+    pub fn name_of(&self, store: StoreId) -> String {
+        let has_address = self.stores.get(&store).is_some_and(|it| !it.address.is_empty());
+        let node = self.nodes.get(&store).filter(|_| has_address);
+        node.map_or_else(|| store.to_string(), |node| node_name(&node.address).to_owned())
+    }
+
+    /// Returns the node that was chosen to take a member's seat on request.
+    pub fn successor_of(&self, member: NodeId) -> Option<&NodeInfo> {
+        self.nodes.values().find(|node| node.replacing == Some(member))
+    }
+
     /// Returns whether a node has a member that waits to be added to the group.
     pub fn has_pending_member(&self, node: &NodeInfo) -> bool {
         self.pending_candidates().any(|candidate| node.members.contains(&candidate.id))
@@ -63,6 +77,9 @@ impl ClusterState {
     ) -> CommandOutcome {
         if let Some(node) = self.nodes.get_mut(&StoreId(offer.store_id)) {
             node.is_offered_seat = offer.is_offered;
+            if let Some(member) = offer.replacing {
+                node.replacing = (member != 0).then_some(NodeId(member));
+            }
             StoredRecord::Node(node.clone()).put(batch);
         }
         CommandOutcome::Done

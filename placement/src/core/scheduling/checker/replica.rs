@@ -2,11 +2,13 @@
 //! service.
 //!
 //! In order of priority, it:
-//! 1. replaces a voter on a lost store, with a learner that awaits promotion if there is one;
+//! 1. replaces a voter on a lost store, with a learner that awaits promotion if there is one, and
+//!    with a permanent learner if there is no other way;
 //! 2. removes a learner on a lost store;
 //! 3. moves replicas off a leaving store, after its leaders have moved;
 //! 4. adds missing replicas, and removes surplus voters in pairs, to keep the voter count odd;
-//! 5. moves replicas that violate the rules or are poorly spread over failure domains.
+//! 5. moves replicas that violate the rules, are on a full disk, or are poorly spread over failure
+//!    domains.
 
 use std::collections::BTreeSet;
 
@@ -14,16 +16,19 @@ use quorate_proto::text::plural;
 use quorate_proto::{Peer, Role, StoreId};
 
 use super::CheckResult;
-use crate::core::changes::lifecycle::{MemberIntent, MemberRecord, MemberState, ReplicaRole};
+use crate::core::changes::lifecycle::{
+    MemberChange, MemberIntent, MemberRecord, MemberState, ReplicaRole,
+};
 use crate::core::changes::operators::{OperatorCandidate, OperatorGoal};
 use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::rule::fit::{fills_slot, fit};
+use crate::core::cluster::stores::StoreState;
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::scheduling::filter::{
-    better_isolated, describe_filtered, select_surplus, select_target_for,
+    FilterReason, better_isolated, describe_filtered, select_surplus, select_target_for,
 };
 use crate::core::scheduling::replacement;
-use crate::core::scheduling::view::ClusterView;
+use crate::core::scheduling::view::{ClusterView, StoreView};
 
 /// The checker's user-visible name.
 pub const NAME: &str = "replica-checker";
@@ -39,6 +44,8 @@ pub struct ReplicaContext<'a> {
     pub leaving: &'a BTreeSet<StoreId>,
     /// The leaving stores from which the evict-leader scheduler is still moving leaders.
     pub evicting: &'a BTreeSet<StoreId>,
+    /// While three nodes shrink to two: the one that keeps the votes, and the other.
+    pub shrink_roles: Option<(StoreId, StoreId)>,
     /// The lifecycle records of the region's members.
     pub records: &'a [MemberRecord],
 }
@@ -58,6 +65,9 @@ pub fn check(ctx: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
              see `quorate recover plan`",
             voters.len()
         ));
+    }
+    if let Some(outcome) = shrink(ctx, info, &voters) {
+        return outcome;
     }
     let lost: Vec<StoreId> = voters.iter().filter(is_lost).map(|peer| peer.store).collect();
     if let Some(outcome) = replace_lost(ctx, info, &lost, voters.len()) {
@@ -80,7 +90,13 @@ pub fn check(ctx: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
     let wanted = ctx.view.policy.rules.voters_at(start_key) as usize;
     if voters.len() + future_voters < wanted {
         let reason = format!("{} of {wanted} voters", voters.len() + future_voters);
-        return add(ctx, info, ReplicaRole::Standard, reason);
+        return match add(ctx, info, ReplicaRole::Standard, reason.clone()) {
+            blocked @ CheckResult::Blocked(_) => {
+                let expected_voters = voters.len() + future_voters;
+                promote_rule_learners(ctx, info, expected_voters, reason).unwrap_or(blocked)
+            }
+            other @ (CheckResult::Healthy | CheckResult::Repair(_)) => other,
+        };
     }
     if let Some(from) = select_surplus(ctx.view, info).filter(|_| voters.len() > wanted) {
         let reason = format!("{}, {wanted} required", plural(voters.len(), "voter"));
@@ -88,6 +104,9 @@ pub fn check(ctx: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
     }
     if let Some(misplaced) = fit.misplaced.first() {
         return replace(ctx, info, misplaced.store, "which the placement rules do not allow");
+    }
+    if let Some(outcome) = move_off_full_disk(ctx, info) {
+        return outcome;
     }
     let missing_learners = fit
         .lacking()
@@ -142,6 +161,77 @@ fn add(
     }
 }
 
+/// Leaves one of three voters, if a node is removed and only two others remain.
+fn shrink(ctx: ReplicaContext<'_>, info: &RegionStatus, voters: &[&Peer]) -> Option<CheckResult> {
+    let (keeper, other) = ctx.shrink_roles?;
+    let mut rest = voters.iter().map(|peer| peer.store).filter(|it| ![keeper, other].contains(it));
+    let leaving = rest.next().filter(|_| voters.len() == 3 && rest.next().is_none())?;
+    let goal =
+        OperatorGoal::Members(MemberChange::Demote { nodes: vec![leaving.into(), other.into()] });
+    let reason = format!("{leaving} is leaving, and of two nodes only {keeper} votes");
+    Some(repair(info, goal, reason))
+}
+
+/// Iterates over the records of the permanent learners that could vote in place of `replacing`, or
+/// in addition to the voters.
+fn promotable_learners<'a>(
+    ctx: ReplicaContext<'a>,
+    info: &'a RegionStatus,
+    replacing: Option<StoreId>,
+) -> impl Iterator<Item = &'a MemberRecord> {
+    ctx.records.iter().filter(move |record| {
+        let store = StoreId::from(record.node);
+        let others = info.region.peers.iter().filter(|peer| Some(peer.store) != replacing);
+        record.intent == MemberIntent::Learn
+            && record.state == MemberState::KeepAsLearner
+            && !record.held
+            && ctx.view.stores.get(&store).is_some_and(|it| it.is_eligible() && !it.stats.disk_full)
+            && fills_slot(ctx.view.rules_of(info), RuleRole::Voters, others, store, ctx.view)
+    })
+}
+
+/// Promotes learners that exist only for a rule, if they complete a pair of missing voters for which
+/// no store is left.
+fn promote_rule_learners(
+    ctx: ReplicaContext<'_>,
+    info: &RegionStatus,
+    expected_voters: usize,
+    reason: String,
+) -> Option<CheckResult> {
+    let is_free = |(id, store): (&StoreId, &StoreView)| {
+        info.region.peer_on(*id).is_none()
+            && !ctx.lost.contains(id)
+            && store.state < StoreState::Down
+    };
+    let missing = 1 + expected_voters % 2;
+    let learners = promotable_learners(ctx, info, None).filter(|record| record.is_for_rule);
+    let nodes: Vec<_> = learners.map(|record| record.node).take(missing).collect();
+    (nodes.len() == missing && !ctx.view.stores.iter().any(is_free)).then(|| {
+        let reason = format!("{reason}; voters come before the rule for learners");
+        repair(info, OperatorGoal::Members(MemberChange::Promote { nodes }), reason)
+    })
+}
+
+/// Moves a replica off a full disk, if another store has room.
+fn move_off_full_disk(ctx: ReplicaContext<'_>, info: &RegionStatus) -> Option<CheckResult> {
+    let is_full = |peer: &&Peer| {
+        ctx.view.stores.get(&peer.store).is_some_and(|it| it.is_eligible() && it.stats.disk_full)
+    };
+    let (from, role) = info.region.peers.iter().find(is_full).map(|it| (it.store, it.role))?;
+    let outcome = match role {
+        Role::Learner => {
+            let to = select_target_for(ctx.view, info, RuleRole::Learners, Some(from)).ok()?;
+            let reason = format!("a learner is on {from}, whose disk is full");
+            repair(info, OperatorGoal::move_replica(from, to), reason)
+        }
+        Role::Voter | Role::IncomingVoter | Role::DemotingVoter => {
+            replace(ctx, info, from, "whose disk is full")
+        }
+    };
+    // A region that cannot move may still be split, merged or improved.
+    matches!(outcome, CheckResult::Repair(_)).then_some(outcome)
+}
+
 /// Returns whether the record is a learner that will become an additional voter and is not stale
 /// (lagging without progress).
 fn is_future_voter(record: &MemberRecord) -> bool {
@@ -194,6 +284,7 @@ fn replace(ctx: ReplicaContext<'_>, info: &RegionStatus, from: StoreId, why: &st
             && is_future_voter(record)
             && !ctx.lost.contains(&store)
             && !ctx.leaving.contains(&store)
+            && ctx.view.stores.get(&store).is_none_or(|it| !it.stats.disk_full)
             && fills_slot(ctx.view.rules_of(info), RuleRole::Voters, others, store, ctx.view)
     });
     let is_behind = |record: &MemberRecord| {
@@ -213,10 +304,24 @@ fn replace(ctx: ReplicaContext<'_>, info: &RegionStatus, from: StoreId, why: &st
             )
         }
         (None, Ok(to)) => repair(info, OperatorGoal::move_replica(from, to), reason),
-        (None, Err(why)) => CheckResult::Blocked(format!(
-            "{reason}; no eligible store: {}",
-            describe_filtered(&why)
-        )),
+        (None, Err(why)) => {
+            // A learner that an administrator has placed is spared if waiting helps.
+            let may_wait =
+                why.iter().any(|(_, it)| it.is_transient() || *it == FilterReason::Unreported);
+            let learner = promotable_learners(ctx, info, Some(from))
+                .filter(|record| ctx.lost.contains(&from) && (record.is_for_rule || !may_wait))
+                .min_by_key(|record| (!record.is_for_rule, is_behind(record)));
+            match learner.map(|record| StoreId::from(record.node)) {
+                Some(to) => {
+                    let reason = format!("{reason}; only the learner on {to} can take over");
+                    repair(info, OperatorGoal::move_replica(from, to), reason)
+                }
+                None => CheckResult::Blocked(format!(
+                    "{reason}; no eligible store: {}",
+                    describe_filtered(&why)
+                )),
+            }
+        }
     }
 }
 

@@ -1,0 +1,136 @@
+//! Chooses the advice for a cluster's problems. Placement says which removals it would accept, so
+//! no command is advised that would be refused.
+
+use std::time::Duration;
+
+use quorate_consensus::host::conditions::ConditionKind;
+use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
+use quorate_proto::wire::placement::{MemberStatus, StoreStatus};
+use quorate_proto::{StoreId, store_state};
+use quorate_wire::advice::{self, Advice};
+use quorate_wire::placement::store_outlook::Removal;
+
+use super::report::ClusterReport;
+use super::store_id;
+use crate::output::{format_duration, plural};
+
+/// Maximum number of addresses in a `--join` flag.
+const MAX_SEEDS: usize = 3;
+
+/// Returns the steps that end the cluster's problems, best first.
+pub(super) fn remedies(report: &ClusterReport) -> Vec<Advice> {
+    let status = &report.status;
+    let failed: Vec<&StoreStatus> =
+        status.stores.iter().filter(|it| report.has_failed(it)).collect();
+    let mut steps: Vec<Advice> =
+        failed.iter().flat_map(|it| for_failed_store(report, it)).collect();
+    if report.lost_majorities() > 0 && !failed.is_empty() {
+        let lost: Vec<StoreId> = failed.iter().map(|entry| store_id(entry)).collect();
+        let names: Vec<String> = lost.iter().map(|it| report.name_of(&it.to_string())).collect();
+        let condition = format!("only if none of {} can return", names.join(", "));
+        steps.push(advice::plan_recovery(&lost).when(condition));
+    }
+    steps.extend(status.members.iter().filter_map(|member| for_member(report, member)));
+    let ends = report.broken_links().iter().flat_map(|link| [&link.from, &link.to]);
+    let mut ends: Vec<String> = ends.map(|process| report.name_of(process)).collect();
+    ends.sort_unstable();
+    ends.dedup();
+    steps.extend((!ends.is_empty()).then(|| advice::check_network(&ends)));
+    for full in status.conditions.iter().filter(|it| it.kind == ConditionKind::DiskFull.name()) {
+        let step = advice::free_space(&report.name_of(&full.process));
+        steps.extend((!steps.contains(&step)).then_some(step));
+    }
+    let present = status.stores.iter().filter(|it| it.state != store_state::LEFT).count();
+    let missing = (status.replicas as usize).saturating_sub(present);
+    if missing > 0 && status.conditions.iter().any(|it| it.kind == RULE_UNSATISFIABLE) {
+        let condition = format!("for {} of each region", plural(status.replicas, "replica"));
+        steps.push(add(report, &plural(missing, unit(report))).when(condition));
+    }
+    steps
+}
+
+fn unit(report: &ClusterReport) -> &'static str {
+    if report.nodes().is_empty() { "store" } else { "node" }
+}
+
+/// Advises to add `what`, which are nodes if the cluster has any.
+pub(super) fn add(report: &ClusterReport, what: &str) -> Advice {
+    let has_tls = report.status.transports.iter().any(|it| it.tls_mode != "off");
+    let running = report.status.members.iter().filter(|member| member.healthy);
+    let seeds: Vec<&str> = running.map(|member| member.address.as_str()).take(MAX_SEEDS).collect();
+    match report.nodes() {
+        [] => advice::add_stores(what, &seeds, has_tls),
+        _ => advice::add_nodes(what, &seeds, has_tls),
+    }
+}
+
+fn for_failed_store(report: &ClusterReport, entry: &StoreStatus) -> Vec<Advice> {
+    let (id, store) = (store_id(entry), entry.store.clone().unwrap_or_default());
+    let (node, name) = (report.node_of(&id.to_string()), report.name_of(&id.to_string()));
+    let outlook = report.outlook(id).copied().unwrap_or_default();
+    let is_replaced = store.address.is_empty() && entry.state == store_state::DOWN;
+    let is_leaving = entry.state == store_state::LEAVING;
+    let unit = unit(report);
+
+    let mut steps = Vec::new();
+    if is_replaced && report.lost_majorities() == 0 {
+        steps.push(advice::wait_for(format_args!("the other {unit}s to take over from {name}")));
+    } else if is_leaving && matches!(outlook.removal(), Removal::Accepted | Removal::Running) {
+        steps.push(advice::wait_for(format_args!("the removal of {name}")));
+    } else if !is_replaced && outlook.removal() != Removal::Running {
+        let address = node.map_or(&store.address, |node| &node.address);
+        steps.push(match address.is_empty() {
+            true => advice::restart(&name, "a free address"),
+            false => advice::restart(&name, address),
+        });
+    }
+    let if_lost = match outlook.removal() {
+        Removal::Accepted if is_replaced || is_leaving => None,
+        // A shell may expand the brackets of an IPv6 address.
+        Removal::Accepted if node.is_some() && name.contains(['[', ' ']) => {
+            Some(advice::remove_dead_node(&id.to_string()))
+        }
+        Removal::Accepted if node.is_some() => Some(advice::remove_dead_node(&name)),
+        Removal::Accepted => Some(advice::remove_dead_store(id)),
+        Removal::NeedsStore => Some(add(report, &format!("a {unit}"))),
+        Removal::NeedsEligibleStore => {
+            Some(add(report, &format!("a {unit} that has space and matches the placement rules")))
+        }
+        Removal::Blocked | Removal::Running => None,
+    };
+    let Some(if_lost) = if_lost else { return steps };
+    steps.push(if_lost.when(advice::if_lost(&name)));
+    if outlook.replicas > 0 && !is_replaced && !is_leaving {
+        let start = match outlook.repair_in_ms {
+            0 => "now".to_owned(),
+            millis => {
+                format!("in {}", format_duration(Duration::from_secs(millis.div_ceil(1_000))))
+            }
+        };
+        let (condition, start) = match outlook.removal() == Removal::Accepted {
+            true => ("otherwise", start),
+            false => ("after that", format!("{start} at the earliest")),
+        };
+        let repair =
+            format_args!("the automatic repair of {name}'s replicas, which begins {start}");
+        steps.push(advice::wait_for(repair).when(condition));
+    }
+    steps
+}
+
+/// Returns the advice for a placement member that is a process of its own and does not respond.
+fn for_member(report: &ClusterReport, member: &MemberStatus) -> Option<Advice> {
+    let is_linked = |name| report.broken_links().iter().any(|it| it.from == name || it.to == name);
+    if member.healthy || report.node_of(&member.name).is_some() || is_linked(member.name.as_str()) {
+        return None;
+    }
+    let mut others = report.status.members.iter().filter(|it| it.id != member.id);
+    match others.find(|it| it.address == member.address) {
+        // A node's member is replaced without a request.
+        Some(new) if report.node_of(&new.name).is_some() => None,
+        Some(new) if new.learner && !member.learner => {
+            Some(advice::replace_member(member.id, new.id))
+        }
+        Some(_) | None => Some(advice::restart(&member.name, &member.address)),
+    }
+}

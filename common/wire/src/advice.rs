@@ -1,0 +1,168 @@
+//! Every piece of advice about failed, full, new and leaving processes (ADR 105).
+//!
+//! The status, the console, refusals and logs all take their wording from here. An [`Advice`] is
+//! built only when its command would be accepted, which is the caller's duty. The operator test
+//! follows these texts on real processes.
+
+use std::fmt;
+
+use quorate_proto::StoreId;
+
+/// A node's first port if none is given. It is PD's, which TiKV's clients expect.
+pub const DEFAULT_NODE_PORT: u16 = 2379;
+
+/// What to do in some condition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Advice {
+    /// When it applies, as the start of a sentence. Empty if it always does.
+    pub condition: String,
+    /// What to do. If there is a command, this leads up to it.
+    pub action: String,
+    /// The command. Words in capitals stand for values that only the operator knows.
+    pub command: Option<String>,
+}
+
+impl Advice {
+    fn new(action: impl Into<String>) -> Self {
+        Self { condition: String::new(), action: action.into(), command: None }
+    }
+
+    fn with_command(action: impl Into<String>, arguments: impl fmt::Display) -> Self {
+        Self { command: Some(format!("quorate {arguments}")), ..Self::new(action) }
+    }
+
+    /// Restricts the advice to a condition, such as `if db1 is lost for good`.
+    #[must_use]
+    pub fn when(self, condition: impl Into<String>) -> Self {
+        Self { condition: condition.into(), ..self }
+    }
+}
+
+impl fmt::Display for Advice {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.condition.is_empty() {
+            write!(f, "{}, ", self.condition)?;
+        }
+        f.write_str(&self.action)?;
+        self.command.iter().try_for_each(|command| write!(f, " `{command}`"))
+    }
+}
+
+/// Returns the name of the node at `address`: its host, and its port unless that is the default.
+pub fn node_name(address: &str) -> &str {
+    match address.rsplit_once(':') {
+        Some((host, port)) if port.parse() == Ok(DEFAULT_NODE_PORT) => host,
+        Some(_) | None => address,
+    }
+}
+
+/// Returns the condition that a process is permanently lost.
+pub fn if_lost(name: &str) -> String {
+    format!("if {name} is lost for good")
+}
+
+/// Advises to start a process again.
+pub fn restart(name: &str, address: &str) -> Advice {
+    Advice::new(match node_name(address) == name {
+        true => format!("start {name} again"),
+        false => format!("start {name} at {address} again"),
+    })
+}
+
+/// Advises to wait for something that placement does by itself.
+pub fn wait_for(what: impl fmt::Display) -> Advice {
+    Advice::new(format!("wait for {what}"))
+}
+
+/// Advises to deal with the cluster's other problems first.
+pub fn resolve_problems() -> Advice {
+    Advice::with_command("follow the advice of", "status")
+}
+
+/// Advises to remove a dead node. `name` is its name, or its store's id.
+pub fn remove_dead_node(name: &str) -> Advice {
+    Advice::with_command("run", format_args!("node remove {name} --dead"))
+}
+
+/// Advises to remove a dead store that is a process of its own.
+pub fn remove_dead_store(store: StoreId) -> Advice {
+    Advice::with_command("run", format_args!("store remove {store} --dead"))
+}
+
+/// Advises to give the vote of a placement member to a learner that has taken its address.
+pub fn replace_member(old: u64, new: u64) -> Advice {
+    Advice::with_command(
+        "run",
+        format_args!("member replace placement/{old} --with placement/{new}"),
+    )
+}
+
+/// Advises to remove one of three nodes.
+pub fn shrink(store: StoreId, is_dead: bool) -> Advice {
+    let dead = if is_dead { " --dead" } else { "" };
+    Advice::with_command("run", format_args!("node remove {store}{dead} --shrink"))
+}
+
+/// Advises to add nodes. `what` says how many and which, such as `2 nodes`.
+pub fn add_nodes(what: &str, seeds: &[&str], has_tls: bool) -> Advice {
+    let tls = if has_tls { " --tls-dir DIR" } else { "" };
+    let arguments = format_args!("start --advertise HOST --join {}{tls}", seeds.join(","));
+    Advice::with_command(format!("add {what} with"), arguments)
+}
+
+/// Advises to add stores that are processes of their own.
+pub fn add_stores(what: &str, members: &[&str], has_tls: bool) -> Advice {
+    let tls = if has_tls { " --tls-ca FILE --tls-cert FILE --tls-key FILE" } else { "" };
+    let arguments = format_args!("store --listen HOST:PORT --placement {}{tls}", members.join(","));
+    Advice::with_command(format!("add {what} with"), arguments)
+}
+
+/// Advises to change the number of voters of each region.
+pub fn set_replicas(replicas: usize) -> Advice {
+    Advice::with_command("run", format_args!("settings set replicas={replicas}"))
+}
+
+/// Advises to make room on a full disk.
+pub fn free_space(name: &str) -> Advice {
+    Advice::new(format!("free space on {name}, or grow its disk"))
+}
+
+/// Advises to repair the network between running processes.
+pub fn check_network(names: &[String]) -> Advice {
+    Advice::new(format!("check the firewalls, routes and MTU between {}", names.join(", ")))
+}
+
+/// Advises to plan an unsafe recovery. No majority of some region may be known to run.
+pub fn plan_recovery(lost: &[StoreId]) -> Advice {
+    let lost: Vec<String> = lost.iter().map(ToString::to_string).collect();
+    let arguments = format_args!("recover plan --lost {}", lost.join(","));
+    Advice::with_command("see what a recovery would lose with", arguments)
+}
+
+/// Advises to replace a node's data directory. Without `--init`, the node cannot found a cluster,
+/// even if all others are unreachable.
+pub fn rejoin_empty(dir: &str, members: &[String]) -> Advice {
+    let members = if members.is_empty() { "HOST".to_owned() } else { members.join(",") };
+    Advice::new(format!("move {dir} away, and start with `--join {members}` and without `--init`"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advice_reads_as_a_sentence() {
+        assert_eq!(
+            remove_dead_node("db1").when(if_lost("db1")).to_string(),
+            "if db1 is lost for good, run `quorate node remove db1 --dead`"
+        );
+        assert_eq!(restart("db1", "db1:2379").to_string(), "start db1 again");
+        assert_eq!(restart("s2", "db1:20160").to_string(), "start s2 at db1:20160 again");
+    }
+
+    #[test]
+    fn a_name_omits_only_the_default_port() {
+        let names = ["db1:2379", "db1:12379", "[::1]:2379"].map(node_name);
+        assert_eq!(names, ["db1", "db1:12379", "[::1]"]);
+    }
+}
