@@ -25,7 +25,7 @@ use self::source::ConsoleSource;
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
 /// The static files, as (path under `/console/`, media type, content).
-const ASSETS: [(&str, &str, &str); 16] = [
+const ASSETS: [(&str, &str, &str); 17] = [
     ("", "text/html; charset=utf-8", include_str!("assets/index.html")),
     ("console.css", "text/css; charset=utf-8", include_str!("assets/console.css")),
     ("icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
@@ -35,6 +35,7 @@ const ASSETS: [(&str, &str, &str); 16] = [
     ("overview.js", SCRIPT, include_str!("assets/overview.js")),
     ("chart.js", SCRIPT, include_str!("assets/chart.js")),
     ("metrics.js", SCRIPT, include_str!("assets/metrics.js")),
+    ("processes.js", SCRIPT, include_str!("assets/processes.js")),
     ("store-pages.js", SCRIPT, include_str!("assets/store-pages.js")),
     ("locks.js", SCRIPT, include_str!("assets/locks.js")),
     ("nodes.js", SCRIPT, include_str!("assets/nodes.js")),

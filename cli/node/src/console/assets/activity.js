@@ -57,12 +57,19 @@ export function decisionList(decisions) {
   return h("ul.log", decisions.map(item).reverse());
 }
 
+/** Replaces the stores and placement members in `text` by the names of their nodes. */
+const withNodeNames = (text, nodes) =>
+  text.replace(/`[^`]*`|(?<![\w./-])(?:(placement-\d+)(?: on (s\d+))?|(s\d+))(?![\w/-])/g, (all, member, on, store) => {
+    const node = nodes.find((one) => one.store === (on ?? store) || (member && one.placement === member));
+    return node ? `${member ? "placement on " : ""}${node.name}` : all;
+  });
+
 /** Lists the items newest first. */
-export function eventList(all) {
+export function eventList(all, nodes = []) {
   const item = ({ sequence, at, severity, event, what, region }) => {
     const grave = severity !== "info" && badge(severity === "warning" ? "warn" : "bad", severity);
     const title = [h("strong", event), region && regionLink(region), grave];
-    return entry(sequence, at, title, h("p", what));
+    return entry(sequence, at, title, h("p", event === "node-joined" ? what : withNodeNames(what, nodes)));
   };
   return all.length ? h("ul.log", all.map(item).reverse()) : empty("No events.");
 }
@@ -121,7 +128,7 @@ export const events = {
       "event-log",
       "Events",
       h("div.tools", filter, severity),
-      eventList(found.slice(-log.shown)),
+      eventList(found.slice(-log.shown), cluster.status.nodes),
       found.length > log.shown && h("div.pager", older),
     );
   },

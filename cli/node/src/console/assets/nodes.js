@@ -1,8 +1,19 @@
 // The nodes of the cluster, and the links between their processes.
 
 import { h } from "./dom.js";
-import { build, processState } from "./overview.js";
-import { badge, card, empty, exact, muted, plural, storeLink, table } from "./widgets.js";
+import { build, processState } from "./processes.js";
+import {
+  address,
+  badge,
+  bytes,
+  card,
+  empty,
+  exact,
+  link,
+  muted,
+  plural,
+  table,
+} from "./widgets.js";
 
 /** In a larger cluster, the matrix has only the ends of broken links. */
 const MAX_ENDS = 12;
@@ -10,17 +21,19 @@ const SILENT = ["joining", "silent", "suspect", "down", "away"];
 
 export const nodes = {
   title: "Nodes",
-  render: ({ cluster }) => [
-    card("node-list", "Nodes", null, nodeTable(cluster)),
+  requests: () => ({ charts: "charts" }),
+  render: ({ cluster, responses }) => [
+    card("node-list", "Nodes", null, nodeTable(cluster, responses.charts)),
     links(cluster.status),
   ],
 };
 
-/** Returns the nodes, and then each store and placement member that is a process of its own. */
+/** Returns the nodes by zone, and then each store and placement member that is a process of its own. */
 function processes({ nodes, stores, placement }) {
-  const combined = nodes.map((node) => ({
-    name: node.node,
-    address: node.node,
+  const byZone = nodes.toSorted((one, other) => (one.zone ?? "").localeCompare(other.zone ?? ""));
+  const combined = byZone.map((node) => ({
+    name: node.name,
+    node,
     store: stores.find((one) => one.store === node.store),
     member: placement.find((one) => one.placement === node.placement),
   }));
@@ -36,20 +49,37 @@ function processes({ nodes, stores, placement }) {
 const mainPart = ({ store, member }) => store ?? member;
 const idOf = ({ store, member }) => store?.store ?? member.placement;
 
-function nodeTable({ status, store_details }) {
-  const seat = ({ placement, role, state }) => [
-    `${placement} `,
-    state === "up" ? muted(role) : processState(state),
+export function nodeTable({ status, store_details }, charts) {
+  const stateOf = (one) => one.node?.condition ?? mainPart(one).state;
+  const name = (one) => [
+    one.store ? link(address("#stores", { id: one.store.store }), one.name) : one.name,
+    one.address && muted(` ${one.address}`),
   ];
+  const zone = ({ node }) =>
+    status.failed_zones.includes(node?.zone) ? badge("bad", `${node.zone} is down`) : node?.zone;
+  const seat = (one) =>
+    one.member &&
+    (one.member.state !== "up" && stateOf(one) === "up" ? processState("silent") : one.member.role);
+  // The last sample of a silent store is out of date.
+  const usage = (show) => (one) => {
+    const point = !SILENT.includes(stateOf(one)) && charts?.data?.stores[one.store?.store];
+    return point ? show(point) : null;
+  };
+  const disk = ({ store, node }) =>
+    store?.disk && node?.capacity_bytes ? `${store.disk} of ${bytes(node.capacity_bytes)}` : store?.disk;
+  const hasZones = status.nodes.some((node) => node.zone);
   return table(processes(status), idOf, [
-    ["Address", (one) => h("code", one.address)],
-    ["State", (one) => processState(mainPart(one).state)],
-    ["Store", ({ store }) => store && storeLink(store.store)],
-    ["Placement", ({ member }) => member && seat(member)],
+    ...(hasZones ? [["Zone", zone]] : []),
+    ["Node", name],
+    ["State", (one) => processState(stateOf(one))],
+    ["Placement", seat],
     ["Labels", ({ store }) => store_details[store?.store]?.labels.join(", ") || null],
     ["Version", (one) => build(mainPart(one))],
     ["Regions", ({ store }) => exact(store?.regions), "number"],
     ["Leaders", ({ store }) => exact(store?.leaders), "number"],
+    ["CPU", usage((point) => `${point.cpu_cores.toFixed(2)} cores`), "number"],
+    ["Memory", usage((point) => bytes(point.resident_bytes)), "number"],
+    ["Disk", disk, "number"],
   ]);
 }
 
@@ -70,8 +100,8 @@ function links(status) {
   const all = processes(status);
   const ends = all.length > MAX_ENDS ? all.filter(isAffected) : all;
   const count = ends.flatMap((from) => ends.filter((to) => isBroken(from, to))).length;
-  const sender = (end) => [idOf(end), end.name !== idOf(end) && muted(` ${end.name}`)];
-  const columns = ends.map((end) => [`To ${idOf(end)}`, (from) => cell(from, end)]);
+  const sender = (end) => end.name;
+  const columns = ends.map((end) => [`To ${end.name}`, (from) => cell(from, end)]);
   return card(
     "links",
     "Links",

@@ -3,6 +3,8 @@
 import { eventList } from "./activity.js";
 import { h } from "./dom.js";
 import { charts } from "./metrics.js";
+import { nodeTable } from "./nodes.js";
+import { build, heartbeat, processState } from "./processes.js";
 import {
   badge,
   card,
@@ -24,32 +26,33 @@ const VERDICTS = {
   UNKNOWN: ["warn", "Unknown", "Placement has a new leader, which waits for the stores' reports."],
   UNAVAILABLE: ["bad", "Unavailable", "Some keys are not served."],
 };
-const TONES = { up: "good", down: "bad", away: "bad", left: "idle" };
 /** Twice the longest `--interval` of a backup stream. */
 const LAGGING_MS = 120e3;
 
 export const verdict = (status) => VERDICTS[status.health];
-export const processState = (state) => badge(TONES[state] ?? "warn", state);
-export const heartbeat = ({ silent_ms }) =>
-  silent_ms < 3e3 ? "now" : `${duration(silent_ms)} ago`;
-export const build = ({ version, commit }) => (commit ? `${version} (${commit})` : version);
 
 export const overview = {
   title: "Overview",
   requests: () => ({ charts: "charts" }),
-  render: ({ cluster: { status, events, backups }, outage, responses, params, update }) => [
-    health(status, outage),
-    charts(responses.charts, ["throughput", "latency", "error-summary"], { params, update }),
-    card("store-list", "Stores", null, stores(status.stores)),
-    h(
-      "div.pair",
-      card("members", "Placement", null, members(status.placement)),
-      card("latest", "Latest events", link("#events", "All events"), eventList(events.slice(-5))),
-    ),
-    backups && card("backups", "Continuous backup", null, streams(backups)),
-    status.tls?.some((one) => one.mode !== "off" || one.exposed.length) &&
-      card("tls", "TLS", null, transports(status.tls)),
-  ],
+  render({ cluster, outage, responses, params, update }) {
+    const { status, events, backups } = cluster;
+    const newest = eventList(events.slice(-5), status.nodes);
+    const latest = card("latest", "Latest events", link("#events", "All events"), newest);
+    const processes = status.nodes.length
+      ? [card("node-list", "Nodes", null, nodeTable(cluster, responses.charts)), latest]
+      : [
+          card("store-list", "Stores", null, stores(status.stores)),
+          h("div.pair", card("members", "Placement", null, members(status.placement)), latest),
+        ];
+    return [
+      health(status, outage),
+      charts(responses.charts, ["throughput", "latency", "error-summary"], { params, update }),
+      ...processes,
+      backups && card("backups", "Continuous backup", null, streams(backups)),
+      status.tls?.some((one) => one.mode !== "off" || one.exposed.length) &&
+        card("tls", "TLS", null, transports(status.tls)),
+    ];
+  },
 };
 
 function health(status, outage) {
@@ -88,49 +91,13 @@ function health(status, outage) {
 }
 
 function advice(status) {
-  const command = (text) => h("code.command", `quorate ${text}`);
   const sentence = (text) =>
     `${text[0].toUpperCase()}${text.slice(1)}.`
       .split("`")
       .map((part, at) => (at % 2 ? h("code.command", part) : part));
   const steps = status.advice.map(sentence);
-  const nodeOf = (name) => status.nodes.find((one) => [one.store, one.placement].includes(name));
-  // Both ends of a broken link are running.
-  const linked = new Set(status.broken_links.flatMap(({ from, to }) => [from, to]));
-  if (linked.size) {
-    steps.push(`Check the firewalls, routes and MTU between ${[...linked].join(", ")}.`);
+  if (status.broken_links.length) {
     steps.push(["See ", link("#nodes", "which links are broken"), "."]);
-  }
-  const away = status.stores.filter(
-    ({ store, state }) => ["silent", "suspect", "down"].includes(state) && !linked.has(store),
-  );
-  for (const { store, address } of away) {
-    // `status.advice` covers the nodes.
-    if (nodeOf(store)) continue;
-    if (status.without_quorum) {
-      // Without a majority no replica can be replaced.
-      if (address) steps.push(`Start ${store} at ${address}.`);
-    } else if (address) {
-      const replace = command(`store replace ${store} --with STORE`);
-      steps.push([`Start ${store} at ${address}. If it is permanently lost: `, replace]);
-    } else {
-      const remove = command(`store remove ${store} --dead`);
-      steps.push([`Another store has the address of ${store}. Remove the old store: `, remove]);
-    }
-  }
-  if (status.lost_majorities) {
-    const lost = away.map(({ store }) => store).join(",") || "STORES";
-    const reason = `Without a majority: ${plural(status.lost_majorities, "region")}. `;
-    steps.push([reason, "If the stores are permanently lost: ", command(`recover plan --lost ${lost}`)]);
-  }
-  for (const { placement, address, state } of status.placement) {
-    if (state === "up" || linked.has(placement) || nodeOf(placement)) continue;
-    steps.push(`Start ${placement} at ${address}, or repair its network.`);
-  }
-  const present = status.stores.filter(({ state }) => state !== "left");
-  if (!status.nodes.length && present.length < status.replicas) {
-    const reason = `Add stores: ${plural(status.replicas, "replica")} need as many. `;
-    steps.push([reason, command("store --join PLACEMENT")]);
   }
   if (status.leaderless || status.stopped || status.under_replicated) {
     const affected = link("#regions?unhealthy=true", "which regions are affected");

@@ -2,7 +2,7 @@
 
 import { decisionList, operatorList } from "./activity.js";
 import { h } from "./dom.js";
-import { processState } from "./overview.js";
+import { processState } from "./processes.js";
 import {
   address,
   badge,

@@ -3,7 +3,7 @@
 import { eventList, events, knownEvents } from "./activity.js";
 import { h } from "./dom.js";
 import { COMMON, chartHeading, charts } from "./metrics.js";
-import { build, heartbeat, processState } from "./overview.js";
+import { build, heartbeat, processState } from "./processes.js";
 import { regionTable } from "./regions.js";
 import { address, card, choice, duration, empty, exact, facts, link, loaded } from "./widgets.js";
 
@@ -56,7 +56,7 @@ export const stores = {
         "store-events",
         "Latest events",
         link("#events", "All events"),
-        eventList(mentions.slice(-LISTED)),
+        eventList(mentions.slice(-LISTED), cluster.status.nodes),
       ),
     ];
   },
