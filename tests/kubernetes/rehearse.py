@@ -29,6 +29,12 @@ VARIANTS = (
         "storage.className=fast,tls.secret=certs,nodeSelector.disk=ssd,tolerations[0].operator=Exists,"
         "imagePullSecrets[0].name=pull"
     ),
+    (
+        "gateway.enabled=true,serviceAccount.create=true,serviceAccount.annotations.role=backup,"
+        "extraArgs={--labels=disk=ssd},extraEnv[0].name=RUST_LOG,extraEnv[0].value=debug,"
+        "extraVolumes[0].name=extra,extraVolumes[0].configMap.name=extra,"
+        "extraVolumeMounts[0].name=extra,extraVolumeMounts[0].mountPath=/etc/extra"
+    ),
 )
 
 

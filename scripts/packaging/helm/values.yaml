@@ -8,8 +8,23 @@ nodes: 3
 init: true
 # Whether an upgrade may restart pods while some are unready. That can interrupt all writes.
 allowUnready: false
-# Further flags of `quorate start`.
+# Further flags of `quorate start`. They override the chart's own; `--join` and `--labels` add up.
 extraArgs: []
+# Further variables, volumes and mounts of the nodes, as Kubernetes writes them.
+extraEnv: []
+extraVolumes: []
+extraVolumeMounts: []
+
+# The account of all pods, for example to give the backup access to a bucket.
+serviceAccount:
+  # Default: the release's name if `create` is set, and otherwise the namespace's default account.
+  name: ""
+  create: false
+  annotations: {}
+
+gateway:
+  # Whether each node serves etcd's API on port 22379.
+  enabled: false
 
 tls:
   enabled: true

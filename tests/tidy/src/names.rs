@@ -20,7 +20,8 @@ pub struct CliCommand {
 }
 
 /// Flags of `cargo test`, git and systemctl that the docs and scripts mention.
-const FOREIGN_FLAGS: [&str; 16] = [
+const FOREIGN_FLAGS: [&str; 17] = [
+    "--cascade",
     "--bin",
     "--locked",
     "--message-format",

@@ -16,6 +16,10 @@
 {{- end }}
 
 {{- define "quorate.pod" -}}
+{{- $account := .Values.serviceAccount | default dict -}}
+{{- if or $account.name $account.create -}}
+serviceAccountName: {{ $account.name | default .Release.Name | quote }}
+{{ end -}}
 automountServiceAccountToken: false
 # A service named quorate-* would add variables that look like settings.
 enableServiceLinks: false

@@ -13,3 +13,6 @@ spec:
     - {name: console, port: 2380}
     - {name: store, port: 2381}
     - {name: status, port: 2382}
+    {{- if (.Values.gateway).enabled }}
+    - {name: etcd, port: 22379}
+    {{- end }}

@@ -54,14 +54,21 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: ZONE
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
-          # The shell omits the label if Kubernetes does not tell the pod its zone.
-          command: [sh, -c, 'exec quorate "$@" ${ZONE:+"--labels=zone=$ZONE"}', sh]
+            {{- with .Values.extraEnv }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
+          # The shell omits the label if Kubernetes does not tell the pod its zone. The last of two
+          # equal flags counts, so `extraArgs` can override each one.
+          command: [sh, -c, 'verb=$1; shift; exec quorate "$verb" ${ZONE:+"--labels=zone=$ZONE"} "$@"', sh]
           args:
             - start
             - --data=/var/lib/quorate/node
             - {{ printf "--advertise=$(POD).%s" (include "quorate.domain" .) | quote }}
             - {{ printf "--join=%s" (include "quorate.seeds" .) | quote }}
-            - --status-address=0.0.0.0
+            - "--status-address=[::]"
+            {{- if (.Values.gateway).enabled }}
+            - "--etcd-listen=[::]:22379"
+            {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
             {{- end }}
@@ -70,6 +77,9 @@ spec:
             - {name: console, containerPort: 2380}
             - {name: store, containerPort: 2381}
             - {name: status, containerPort: 2382}
+            {{- if (.Values.gateway).enabled }}
+            - {name: etcd, containerPort: 22379}
+            {{- end }}
           # Allows half an hour for replaying the write-ahead log.
           startupProbe:
             httpGet: {path: /live, port: status, scheme: {{ $scheme }}}
@@ -92,8 +102,14 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/quorate}
             {{- include "quorate.tlsMount" . | nindent 12 }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         {{- include "quorate.tlsVolume" (list . "") | nindent 8 }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
   volumeClaimTemplates:
     - apiVersion: v1
       kind: PersistentVolumeClaim
