@@ -103,7 +103,7 @@ build_tests() {
 
 process_tests() {
     local elsewhere=()
-    ! "$ci" || elsewhere=(--skip disk:: --skip upgrade:: --skip crashed_clients::crashing_client)
+    ! "$ci" || elsewhere=(--skip disk:: --skip operator:: --skip upgrade:: --skip crashed_clients::crashing_client)
     cargo_test --test process -- "${tier[@]}" "${waiting[@]}" ${elsewhere[@]+"${elsewhere[@]}"}
 }
 
@@ -112,7 +112,7 @@ root_tests() {
     if [ "$(id -u)" -ne 0 ] && sudo -n true; then
         runner=(--config "target.'cfg(unix)'.runner = 'sudo -n --preserve-env'")
     fi
-    cargo_test ${runner[@]+"${runner[@]}"} --test process -- --include-ignored disk::
+    cargo_test ${runner[@]+"${runner[@]}"} --test process -- --include-ignored disk:: operator::
 }
 
 seed_sweeps() {
@@ -173,6 +173,7 @@ last_phases() {
     "$full" || return 0
     ! runs cores || QUORATE_TRIALS=100 phase "many power cuts" cargo_test --test power_cuts
     if runs faults; then
+        QUORATE_TRIALS=10 phase "many operators" root_tests
         phase "all faults" scripts/faults.sh
         phase "all steps of the Helm chart" scripts/kubernetes.sh
         phase "Kubernetes on Quorate" scripts/demo-kubernetes.sh

@@ -61,6 +61,7 @@ mod merges;
 mod metrics;
 mod nodes;
 mod older_copies;
+mod operator;
 mod outcomes;
 mod pd_service;
 mod placement;
