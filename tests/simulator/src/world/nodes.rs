@@ -51,18 +51,11 @@ impl World {
         if self.cx.checks.violation.is_some() {
             return;
         }
-        let lost = self.one_of(&seated);
-        for process in lost {
+        for process in self.one_of(&seated) {
             nodes.remove(&process);
             self.lose_permanently(process);
         }
         self.resize(nodes, 3, None);
-        // Three nodes become two only once the lost one has been given up.
-        let store = StoreId::from(lost[0]);
-        self.perform(Fault::DeclareDead { store });
-        self.wait_or_fail(STEP_TIMEOUT, "the lost node's removal", |it| {
-            it.cx.checks.lifecycle.is_fenced(store)
-        });
         let leaving = self.one_of(&Vec::from_iter(nodes.keys().copied()));
         self.resize(nodes, 2, Some(leaving));
         self.resize(nodes, 3, None);
@@ -87,6 +80,9 @@ impl World {
                     RemoveStoreRequest { shrink: count == 2, ..remove_store_request(store) };
                 self.ask_placement(&PdRequest::RemoveStore(request));
             }
+            if count == 2 {
+                self.give_up_lost_nodes();
+            }
             self.supervise(nodes);
             self.run_for(REPORT_INTERVAL);
             let elapsed = self.cx.now() - start;
@@ -101,6 +97,18 @@ impl World {
                     self.cx.checks.fail(|| format!("{count} nodes did not settle: {problem}"));
                 }
             }
+        }
+    }
+
+    /// Declares the lost nodes dead. Until then they could return, so three nodes do not shrink.
+    fn give_up_lost_nodes(&mut self) {
+        let known = self.placement_state().into_iter().flat_map(|state| state.nodes().keys());
+        let lifecycle = &self.cx.checks.lifecycle;
+        let lost =
+            known.filter(|it| lifecycle.is_lost((**it).into()) && !lifecycle.is_fenced(**it));
+        for store in lost.copied().collect::<Vec<_>>() {
+            let request = RemoveStoreRequest { dead: true, ..remove_store_request(store) };
+            self.ask_placement(&PdRequest::RemoveStore(request));
         }
     }
 
