@@ -90,7 +90,11 @@ struct Gateway {
 impl Gateway {
     fn placement(&self) -> Result<&PlacementClient, String> {
         self.node.placement().ok_or_else(|| match self.node.is_new() {
-            true => "this node waits for a cluster; `quorate init` founds a new one".to_owned(),
+            true => "this node waits for a cluster; `quorate init` founds a new one, unless \
+                     another node in --join has one. If one has, check that --join names each \
+                     node's first port; if that cluster has lost its majority for good, see \
+                     `quorate recover placement --help`"
+                .to_owned(),
             false => "this node has not reached the placement leader yet".to_owned(),
         })
     }

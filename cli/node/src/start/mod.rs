@@ -124,7 +124,11 @@ fn run_until(
             tracing::info!(reason, "this node was removed");
         }
         // Do not wait for the member, whose disk may hang too.
-        Err(error @ (StoreError::Refused(_) | StoreError::Damaged { .. })) => {
+        Err(error @ StoreError::Refused(_)) => {
+            let rejoin = rejoin.when("only if that calls for an empty data directory");
+            return Err(CliFailure::error(format!("{error}; {rejoin}")));
+        }
+        Err(error @ StoreError::Damaged { .. }) => {
             return Err(CliFailure::error(format!("{error}; {rejoin}")));
         }
         Err(StoreError::Engine(error)) if error.needs_empty_directory() => {

@@ -246,11 +246,11 @@ impl Leader {
             }
             None => {}
         }
-        if let Some(to) = dead_target(state, info, operator)
+        if let Some(to) = self.lost_target(state, info, operator)
             && !group.is_joint()
             && !self.operators.may_enter_joint(region)
         {
-            let why = format!("{to} was declared dead");
+            let why = format!("{to} was declared dead, or has lost its data");
             self.history.record(region, &operator.proposer, why, now_ms);
             // Unlike a failure, this does not delay the region's next operator.
             return self.abort_operator(region, OperatorOutcome::Cancelled, now_ms);
@@ -286,6 +286,21 @@ impl Leader {
                 self.operators.set_step(region, None, "the change is not reported yet".to_owned());
             }
         }
+    }
+
+    /// Returns the store of the operator's new learner, if that learner can never catch up.
+    fn lost_target(
+        &self,
+        state: &ClusterState,
+        info: &RegionStatus,
+        operator: &Operator,
+    ) -> Option<StoreId> {
+        let to = operator.goal.moves_replica().1?;
+        let store = state.stores().get(&to)?;
+        let is_lost =
+            matches!(store.persisted_state, PersistedStoreState::Leaving { dead: true, .. })
+                || self.stores.data_loss(store).is_some();
+        (is_lost && info.region.peer_on(to)?.role == Role::Learner).then_some(to)
     }
 
     /// Returns whether the operator has timed out: none of its own learners has made progress for
@@ -441,14 +456,6 @@ impl Leader {
             }
         }
     }
-}
-
-/// Returns the store of the operator's new learner, if that store was declared dead.
-fn dead_target(state: &ClusterState, info: &RegionStatus, operator: &Operator) -> Option<StoreId> {
-    let to = operator.goal.moves_replica().1?;
-    let store = state.stores().get(&to)?;
-    let is_dead = matches!(store.persisted_state, PersistedStoreState::Leaving { dead: true, .. });
-    (is_dead && info.region.peer_on(to)?.role == Role::Learner).then_some(to)
 }
 
 /// `None` while the operator is running; otherwise success, or the reason for its failure.

@@ -90,6 +90,10 @@ impl Leader {
             let event = PendingEvent::new(Severity::Info, "node-joined", text, self.time_ms(now));
             self.batcher.emit(event.with_node(store));
         }
+        // Placement may yet refuse a process that claims a new address, which can be another node's.
+        if known.is_some_and(|node| node.address != address) && !self.stores.is_alive(store, now) {
+            return None;
+        }
         let contact = self.node_contacts.entry(store).or_default();
         (contact.at, contact.has_member) = (now, report.has_member);
         let lacks_member = report.has_member
@@ -195,6 +199,8 @@ impl Leader {
         let works = |id: &StoreId| {
             !self.is_removal_approved(*id, now)
                 && state.stores().get(id).is_some_and(|it| self.stores.is_serving(it, now))
+                && self.stores.is_alive(*id, now)
+                && !self.is_silent(*id, now)
                 && self.stores.last(*id).is_none_or(|it| !it.stats.disk_full)
         };
         state.nodes().contains_key(&store)

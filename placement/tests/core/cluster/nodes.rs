@@ -540,6 +540,40 @@ fn three_nodes_do_not_shrink_onto_a_full_disk_and_are_never_advised_to_keep_one_
 }
 
 #[test]
+fn three_nodes_do_not_shrink_onto_one_that_has_just_stopped() {
+    let (mut nodes, [a, _, c]) = Nodes::grown();
+    nodes.lose(a);
+    nodes.run_seconds(5);
+    let shrink = RemovalOptions { shrink: true, ..RemovalOptions::default() };
+    assert!(!nodes.remove_with(c, shrink).unwrap_err().contains("--shrink"));
+}
+
+#[test]
+fn a_node_whose_store_is_not_accepted_keeps_its_address() {
+    let (mut nodes, [_, b, _]) = Nodes::grown();
+    nodes.lose(b);
+    nodes.run_seconds(1);
+    let progress = nodes.progress();
+    let Cluster { leader, machine, now, .. } = &mut nodes.cluster;
+    let report = NodeReport { store_id: b, address: address(1), has_member: true };
+    assert_eq!(leader.handle_node_report(&machine.state, &progress, &report, *now), None);
+}
+
+#[test]
+fn a_disk_that_is_replaced_again_during_the_repair_does_not_delay_it() {
+    let (mut nodes, [a, b, c]) = Nodes::grown();
+    let machine = nodes.lose(a);
+    let second = nodes.add(machine, "a");
+    nodes.cluster.stores.get_mut(&second).unwrap().slow = true;
+    nodes.run_seconds(10);
+    assert_eq!(nodes.cluster.learners(FIRST), [second]);
+    nodes.lose(second);
+    let third = nodes.add(machine, "a");
+    nodes.run_seconds(25);
+    assert_eq!(nodes.cluster.voters(FIRST), [b, c, third]);
+}
+
+#[test]
 fn a_rule_learner_takes_over_from_a_lost_voter() {
     let (mut nodes, all) = Nodes::grown::<4>();
     nodes.cluster.set("placement.rules", "1 learner");

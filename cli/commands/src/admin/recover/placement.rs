@@ -59,7 +59,13 @@ fn to_failure(error: PlacementError) -> CliFailure {
 pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
     let former = args.from.as_ref().map(|path| {
         MemberDataDir::open_former(path).map_err(to_failure)?.ok_or_else(|| {
-            let message = "holds no placement member's state: fix --from, or use only --stores";
+            let message = match path.join("placement").is_dir() {
+                true => {
+                    "is a node's data directory: stop the node, move `placement` out of it, start \
+                     the node again, and pass the moved directory with --from"
+                }
+                false => "holds no placement member's state: fix --from, or use only --stores",
+            };
             CliFailure::error(format!("{} {message}", path.display()))
         })
     });
@@ -141,8 +147,10 @@ async fn find_stores(args: &RebuildArgs, surviving: &SurvivingState) -> CliResul
     stores.cluster_id = surviving.state().cluster().map_or(0, |cluster| cluster.id);
     stores.survey_addresses(args.stores.clone(), &args.admin.connection).await;
     if let Some((address, Some(why))) = stores.contacted.iter().find(|(_, why)| why.is_some()) {
-        let message =
-            format!("{address}: {why}; --stores must list running stores of this cluster");
+        let message = format!(
+            "{address}: {why}; --stores must list running stores of this cluster (a node's store \
+             uses the node's port plus {STORE_OFFSET})"
+        );
         return Err(CliFailure::unavailable(message));
     }
     let known = loop {
