@@ -121,7 +121,7 @@ pub(super) async fn call_silent_nodes(context: &ServiceContext) -> Infallible {
     }
 }
 
-/// Tries a node's addresses, so that it learns whether they work. Returns why they do not.
+/// Tries a node's address, so that it learns whether that works. Returns why it does not.
 ///
 /// # Errors
 /// The node accepts connections, but is too slow to tell whether it is the right one.
@@ -137,10 +137,13 @@ pub(super) async fn try_node(
         Some(format!("at {address}: {error}"))
     };
     let (node_error, store_error) = tokio::join!(connect(&address), connect(&store_address));
-    let error = node_error.or(store_error);
+    // The address is right then, and once the node has joined, the status names its broken links.
+    if let (None, Some(error)) = (&node_error, store_error) {
+        tracing::warn!(node = address, "cannot reach a node's store {error}");
+    }
     // With an id of 0, the call would found a cluster.
-    if error.is_some() || check_for == 0 {
-        return Ok(error);
+    if node_error.is_some() || check_for == 0 {
+        return Ok(node_error);
     }
     let call = async {
         let channel = context.security.dialer().dial(&address).await?;

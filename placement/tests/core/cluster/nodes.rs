@@ -549,6 +549,17 @@ fn three_nodes_do_not_shrink_onto_one_that_has_just_stopped() {
 }
 
 #[test]
+fn three_nodes_may_shrink_as_soon_as_a_replaced_disk_is_repaired() {
+    let (mut nodes, [a, b, c]) = Nodes::grown();
+    let machine = nodes.lose(a);
+    let new = nodes.add(machine, "a");
+    nodes.run_seconds(17);
+    nodes.assert_seats(&[b, c, new], &[]);
+    assert!(!nodes.has_left(a));
+    assert!(nodes.remove(c).unwrap_err().ends_with("--shrink`"));
+}
+
+#[test]
 fn a_node_whose_store_is_not_accepted_keeps_its_address() {
     let (mut nodes, [_, b, _]) = Nodes::grown();
     nodes.lose(b);
