@@ -131,6 +131,11 @@ impl Fleet {
             }
             machine.start();
         }
+        // Until all stores have joined, the status advises to add some.
+        until("all stores have joined", TIMEOUT, || match fleet.status()? {
+            status if status["stores"].as_array().is_some_and(|it| it.len() == 3) => Ok(()),
+            status => Err(status.to_string()),
+        });
         fleet
     }
 
