@@ -187,7 +187,7 @@ async fn a_run_that_ends_before_its_first_heartbeat_is_witnessed() {
         let hello = Some(Hello { incarnation, ..valid_hello() });
         let mut request =
             tonic::Request::new(tokio_stream::iter([Frame { hello, ..Frame::default() }]));
-        // The same first run, and a second one that is still going on.
+        // The same first run, and a second one that has not ended.
         let history = [1, 7, 50, 2, incarnation, u64::MAX].map(u64::to_be_bytes).concat();
         let history = tonic::metadata::MetadataValue::from_bytes(&history);
         request.metadata_mut().insert_bin("quorate-runs-bin", history);

@@ -69,6 +69,13 @@ pub struct StoreInfo {
     pub persisted_state: PersistedStoreState,
 }
 
+impl StoreInfo {
+    /// Returns whether a new store, with an empty disk, has taken this store's address.
+    pub fn is_address_taken(&self) -> bool {
+        self.address.is_empty() && !self.has_moved
+    }
+}
+
 /// A store's state, combining its replicated state with its liveness.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StoreState {
@@ -338,7 +345,7 @@ impl StoreContacts {
     /// Returns why the store's replicas are known to be gone, if they are. Their replacement does
     /// not wait for the down timeout. Returns `None` while the store's report stream is connected.
     pub fn data_loss(&self, store: &StoreInfo) -> Option<DataLoss> {
-        let loss = if store.address.is_empty() && !store.has_moved {
+        let loss = if store.is_address_taken() {
             DataLoss::AddressTaken
         } else if self.older_copies.contains_key(&store.id) {
             DataLoss::OlderCopy

@@ -45,9 +45,8 @@ pub(super) fn shrinking_to(state: &ClusterState) -> Option<[StoreId; 2]> {
 /// as they do while a cluster grows.
 fn last_two_nodes(state: &ClusterState, without: Option<StoreId>) -> Option<[StoreId; 2]> {
     // The store on a replaced disk stays active for a moment after the others have taken over.
-    let is_replaced = |store: &StoreInfo| {
-        store.address.is_empty() && !store.has_moved && state.seat_of(store.id).is_none()
-    };
+    let is_replaced =
+        |store: &StoreInfo| store.is_address_taken() && state.seat_of(store.id).is_none();
     let staying = state.stores().values().filter(|store| !is_replaced(store)).filter(|store| {
         matches!(store.persisted_state, PersistedStoreState::Joining | PersistedStoreState::Active)
             && Some(store.id) != without

@@ -172,5 +172,5 @@ fn nodes_with_the_same_join_flag_never_found_a_second_cluster() {
 #[test]
 fn a_second_cluster_of_an_emptied_node_with_init_is_given_up() {
     let second_clusters = (0..500).filter(|seed| simulate(*seed, INIT) > 1).count();
-    assert!(second_clusters > 0, "no seed emptied the founder while it heard nobody");
+    assert!(second_clusters > 0, "no seed emptied the founder while it was isolated");
 }

@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use quorate_engine::WriteBatch;
 use quorate_proto::{NodeId, StoreId};
-use quorate_wire::advice::node_name;
 use quorate_wire::placement_state::{OfferSeat, RegisterNode};
 use quorate_wire::version::Feature;
 
@@ -35,14 +34,6 @@ impl ClusterState {
     /// Returns the node of a member, or `None` if the member is a separate process.
     pub fn node_of(&self, member: NodeId) -> Option<&NodeInfo> {
         self.nodes.values().find(|node| node.members.contains(&member))
-    }
-
-    /// Returns what people call a store: the name of its node, or else its id. A node whose address
-    /// another has taken goes by its id too.
-    pub fn name_of(&self, store: StoreId) -> String {
-        let has_address = self.stores.get(&store).is_some_and(|it| !it.address.is_empty());
-        let node = self.nodes.get(&store).filter(|_| has_address);
-        node.map_or_else(|| store.to_string(), |node| node_name(&node.address).to_owned())
     }
 
     /// Returns the node that was chosen to take a member's seat on request.
