@@ -33,7 +33,9 @@ impl PlacementClient {
             let request = request.clone();
             async move { NodesClient::new(channel).reach(request).await.or_else(empty_if_older) }
         };
-        let error = self.core.call("reach_node", self.deadline(), call).await?.error;
+        // The leader waits for the node for longer than an ordinary attempt may take.
+        let (timeout, deadline) = (self.core.options().deadline, self.deadline());
+        let error = self.core.call_with_timeout("reach_node", timeout, deadline, call).await?.error;
         Ok((!error.is_empty()).then_some(error))
     }
 

@@ -127,23 +127,15 @@ pub(super) async fn call_silent_nodes(context: &ServiceContext) -> Infallible {
 /// The node accepts connections, but is too slow to tell whether it is the right one.
 pub(super) async fn try_node(
     context: &ServiceContext,
-    ReachRequest { address, check_for, store_address }: ReachRequest,
+    ReachRequest { address, check_for }: ReachRequest,
 ) -> Result<Option<String>, Status> {
-    let connect = async |address: &str| {
-        let error = match timeout(REACH_TIMEOUT, TcpStream::connect(address)).await {
-            Ok(connected) => connected.err()?.to_string(),
-            Err(_) => "no response".to_owned(),
-        };
-        Some(format!("at {address}: {error}"))
-    };
-    let (node_error, store_error) = tokio::join!(connect(&address), connect(&store_address));
-    // The address is right then, and once the node has joined, the status names its broken links.
-    if let (None, Some(error)) = (&node_error, store_error) {
-        tracing::warn!(node = address, "cannot reach a node's store {error}");
-    }
-    // With an id of 0, the call would found a cluster.
-    if node_error.is_some() || check_for == 0 {
-        return Ok(node_error);
+    let failure = |error: &str| Some(format!("at {address}: {error}"));
+    match timeout(REACH_TIMEOUT, TcpStream::connect(&address)).await {
+        Err(_) => return Ok(failure("no response")),
+        Ok(Err(error)) => return Ok(failure(&error.to_string())),
+        // With an id of 0, the call would found a cluster.
+        Ok(Ok(_)) if check_for == 0 => return Ok(None),
+        Ok(Ok(_)) => {}
     }
     let call = async {
         let channel = context.security.dialer().dial(&address).await?;
@@ -154,7 +146,7 @@ pub(super) async fn try_node(
         })
     };
     match timeout(REACH_TIMEOUT, call).await {
-        Ok(result) => Ok(result.err().map(|error| format!("at {address}: {error}"))),
+        Ok(result) => Ok(result.err().and_then(|error| failure(&error))),
         Err(_) => Err(Status::unavailable(format!("{address} has not responded yet"))),
     }
 }

@@ -80,8 +80,7 @@ fn options(deadline: Duration) -> PlacementOptions {
 }
 
 fn reach_request(node: &NodeContext, check_for: u64) -> ReachRequest {
-    let store_address = node.addresses.store.advertise.clone();
-    ReachRequest { address: node.address().to_owned(), check_for, store_address }
+    ReachRequest { address: node.address().to_owned(), check_for }
 }
 
 /// Waits until there is a cluster, and its placement leader can call this node. A store that joined
