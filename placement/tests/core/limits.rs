@@ -57,7 +57,7 @@ fn operators_per_minute_are_limited_to_rate_plus_burst() {
 
 #[test]
 fn token_cost_is_proportional_to_region_size_up_to_one() {
-    assert_eq!(cost(0), 0.05);
+    assert_eq!(cost(0), 0.005);
     assert_eq!(cost(FULL_REGION_BYTES / 2), 0.5);
     assert_eq!(cost(10 * FULL_REGION_BYTES), 1.0);
 }
@@ -76,7 +76,7 @@ fn a_move_costs_both_stores_and_a_transfer_none() {
         seconds(0),
     );
     limits.consume(&OperatorGoal::remove_replica(S2), 0, seconds(0));
-    assert_eq!(limits.tokens(S2, LimitKind::Removal, seconds(0)), full - 0.05);
+    assert_eq!(limits.tokens(S2, LimitKind::Removal, seconds(0)), full - 0.005);
     assert_eq!(limits.tokens(S2, LimitKind::Addition, seconds(0)), full - 1.0);
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_consensus::api::UnknownPeer;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_KEY_BYTES};
-use quorate_proto::{Epoch, KeyRange, NodeId, Peer, PeerId, Region, RegionId, Term};
+use quorate_proto::{Epoch, KeyRange, NodeId, Peer, PeerId, Region, RegionId, Role, Term};
 use quorate_store::core::background::agent::{
     Agent, AgentEffect, AgentEvent, AgentOptions, SplitCounts,
 };
@@ -15,7 +15,7 @@ use quorate_store::core::state::placement_time::PlacementTime;
 use quorate_store::core::{ApplyResponse, SplitOptions};
 use quorate_wire::placement::{StoreOrders, StoreReport};
 
-use super::world::{World, peer, region};
+use super::world::{World, peer, peer_progress, region};
 
 /// A store and its agent, under a clock that the test controls.
 pub(crate) struct Script {
@@ -189,6 +189,28 @@ fn every_new_stream_starts_with_a_full_report() {
         assert_eq!(describe(&script.advance_ms(1)), ["connect"], "after {pause} ms");
     }
     assert!(reports(&script.step(AgentEvent::Connected))[0].full);
+}
+
+#[test]
+fn the_progress_of_a_new_learner_is_reported_between_periodic_reports_for_a_while() {
+    let mut with_learner = region(1, "", "");
+    with_learner.peers.push(Peer { role: Role::Learner, ..peer(1, 4) });
+    let mut script = Script::new(vec![with_learner]);
+    script.step(AgentEvent::Tick);
+    script.step(AgentEvent::Connected);
+    script.step_until_reported(AgentEvent::Changed(RegionId(1)));
+    let reported_after = |script: &mut Script, matched: u64| -> Vec<u64> {
+        script.world.set_progress(1, (900, 900), vec![peer_progress(14, matched)]);
+        let effects = script.advance_ms(100);
+        let regions = reports(&effects).into_iter().flat_map(|report| &report.regions);
+        regions.map(|region| region.progress[0].match_index).collect()
+    };
+    assert_eq!(reported_after(&mut script, 0), [0; 0], "the learner has no data yet");
+    assert_eq!(reported_after(&mut script, 800), [800]);
+    assert_eq!(reported_after(&mut script, 800), [0; 0]);
+    assert_eq!(reported_after(&mut script, 850), [850]);
+    script.run_connected(10);
+    assert_eq!(reported_after(&mut script, 900), [0; 0]);
 }
 
 #[test]

@@ -14,8 +14,11 @@ use super::{SnapshotProgress, result};
 use crate::group::staged_file;
 use crate::time::Instant;
 
-/// The delay after which a rejected sender should retry.
-const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// The shortest and the longest delay after which a rejected sender should retry.
+const MIN_RETRY_AFTER: Duration = Duration::from_millis(20);
+const MAX_RETRY_AFTER: Duration = Duration::from_millis(500);
+/// The longest delay applies from this many bytes ahead in the queue.
+const LONG_QUEUE_BYTES: f64 = (16 << 20) as f64;
 /// A rejected sender that has not retried for this long no longer blocks the queue.
 pub(super) const WAITER_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Maximum number of tracked transfers. Further senders get no queue position.
@@ -97,6 +100,16 @@ pub struct CallOutcome {
     pub response: Result<SnapshotAnswer, String>,
     /// Whether to keep the staged data. If false, it must be removed.
     pub keep_staged: bool,
+}
+
+/// Estimates when a slot will be free, from the size of the transfers `ahead`. If they make no
+/// progress, the delay grows with the time since they did.
+fn retry_after(ahead: &[&IncomingTransfer], now: Instant) -> Duration {
+    let bytes = ahead.iter().map(|it| it.request.total_bytes.max(it.staged.bytes) as f64);
+    let by_size = MAX_RETRY_AFTER.mul_f64((bytes.sum::<f64>() / LONG_QUEUE_BYTES).min(1.0));
+    let running = ahead.iter().filter(|it| it.is_running());
+    let stalled_for = running.map(|it| now.since(it.last_activity)).min().unwrap_or_default();
+    by_size.max(stalled_for / 2).clamp(MIN_RETRY_AFTER, MAX_RETRY_AFTER)
 }
 
 impl TransferPosition {
@@ -218,9 +231,11 @@ impl ReceiveRegistry {
             self.transfers.values().filter(|other| other.is_running() && !is_for_same_peer(other));
         let ahead =
             self.transfers.values().filter(|other| other.is_queued_ahead_of(queue_position, now));
-        if held.count() + ahead.count() >= self.slots {
+        let ahead: Vec<&IncomingTransfer> = held.chain(ahead).collect();
+        if ahead.len() >= self.slots {
+            let wait = retry_after(&ahead, now);
             self.enqueue(request, queue_position, now);
-            return Admission::Busy(RETRY_AFTER);
+            return Admission::Busy(wait);
         }
         let superseded: Vec<String> = self
             .transfers

@@ -6,7 +6,7 @@ use quorate_proto::{NodeId, PeerId, RegionId};
 use quorate_wire::peer::StagedTransfer;
 
 use super::{
-    Admission, CallOutcome, RETRY_AFTER, ReceiveOutcome, ReceiveRegistry, TransferPosition,
+    Admission, CallOutcome, MAX_RETRY_AFTER, ReceiveOutcome, ReceiveRegistry, TransferPosition,
     TransferRequest, result,
 };
 use crate::time::Instant;
@@ -26,7 +26,7 @@ fn request(id: &str, group: u64) -> TransferRequest {
         group: RegionId(group),
         to: PeerId(9),
         from: NodeId(1),
-        total_bytes: 1_000,
+        total_bytes: 96 << 20,
     }
 }
 
@@ -44,7 +44,17 @@ fn resume_at(next: u64) -> Admission {
 }
 
 fn busy() -> Admission {
-    Admission::Busy(RETRY_AFTER)
+    Admission::Busy(MAX_RETRY_AFTER)
+}
+
+#[test]
+fn a_rejected_sender_waits_only_as_long_as_the_transfers_ahead_take() {
+    for (total_bytes, now_ms, wait_ms) in [(0, 0, 20), (4 << 20, 0, 125), (0, 400, 200)] {
+        let mut receiver = registry(1);
+        receiver.admit(TransferRequest { total_bytes, ..request("a", 1) }, at(0));
+        let wait = Duration::from_millis(wait_ms);
+        assert_eq!(receiver.admit(request("b", 2), at(now_ms)), Admission::Busy(wait));
+    }
 }
 
 #[test]

@@ -21,7 +21,7 @@ use super::operators::OperatorGoal;
 use crate::core::cluster::policy::FULL_REGION_BYTES;
 
 /// The minimum cost in tokens, which even an empty region has.
-pub const MIN_COST: f64 = 0.05;
+pub const MIN_COST: f64 = 0.005;
 /// A bucket holds the tokens that accrue in this time.
 pub const BURST: Duration = Duration::from_secs(10);
 

@@ -365,7 +365,8 @@ fn plan(ctx: &mut LeaderContext<'_>) -> Duration {
             }
         }
     }
-    SCHEDULE_INTERVAL
+    // Each step of a running operator waits for this task twice, so run it with every tick.
+    if ctx.leader.operators().iter().next().is_some() { Duration::ZERO } else { SCHEDULE_INTERVAL }
 }
 
 /// Proposes new operators, lifecycle records and events.

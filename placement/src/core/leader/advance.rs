@@ -76,7 +76,7 @@ impl Leader {
         if records.is_empty() && !group.is_joint() && self.operators.of(region).is_none() {
             return;
         }
-        let limits = state.settings().limits();
+        let limits = state.settings().limits_for(info.stats.bytes);
         if records.iter().any(|record| record.first_conf_ver > group.conf_ver) {
             // A lifecycle record has seen a newer `conf_ver`, so the report is stale: it shows
             // neither the next step nor the operator's outcome.
@@ -261,6 +261,8 @@ impl Leader {
         let is_durable = self.lifecycles.is_durable(region, state)
             && state.operators().get(&operator.id) == self.operators.of(region);
         if !is_durable {
+            // The step follows as soon as the change is replicated, not with the next round.
+            self.regions_to_advance.insert(region);
             let wait_reason = "the change is being replicated".to_owned();
             return self.operators.set_step(region, None, wait_reason);
         }

@@ -90,10 +90,12 @@ impl PlanBatcher {
         self.receipts.retain(|receipt| state.receipts().get(receipt.nonce).is_none());
         let stored = state.operators();
         let changed = |operator: &&Operator| stored.get(&operator.id) != Some(*operator);
-        let has_ended = |id: &u64| !operators.iter().any(|operator| operator.id == *id);
+        let has_ended = |known: &&Operator| {
+            operators.of(known.region).is_none_or(|operator| operator.id != known.id)
+        };
         let plan = Plan {
             operators: operators.iter().filter(changed).cloned().collect(),
-            ended: stored.keys().copied().filter(has_ended).collect(),
+            ended: stored.values().filter(has_ended).map(|known| known.id).collect(),
             lifecycles: members.to_save(state, GROUPS_PER_BATCH),
             events: EventBatch {
                 term: self.term,

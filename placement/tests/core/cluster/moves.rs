@@ -18,6 +18,27 @@ pub fn request(cluster: &mut Cluster, change: MemberChange) -> Result<u64, Strin
 }
 
 #[test]
+fn the_default_wait_before_a_promotion_grows_with_the_size_of_the_region() {
+    for (mib, setting, expected_ms) in
+        [(0, "2000", 200), (48, "2000", 1_000), (500, "2000", 2_000), (0, "3000", 3_000)]
+    {
+        let mut cluster = Cluster::new(4, 3);
+        cluster.regions.get_mut(&FIRST).unwrap().bytes = mib << 20;
+        cluster.set("lifecycle.stable_ms", setting);
+        cluster.run_seconds(2);
+        move_replica(&mut cluster, 2, 4);
+        while cluster.regions[&FIRST].matched.values().filter(|index| **index > 0).count() < 4 {
+            cluster.tick();
+        }
+        let caught_up = cluster.now;
+        cluster.run_until("r100 enter +1 -1");
+        // Placement notices the end of the wait with its next round, and then replicates the step.
+        let waited_ms = cluster.now.since(caught_up).as_millis();
+        assert!((expected_ms..=expected_ms + 400).contains(&waited_ms), "{mib} MiB: {waited_ms}");
+    }
+}
+
+#[test]
 fn a_replica_moves_on_request_step_by_step() {
     let mut cluster = Cluster::settled(4, 3);
     // Store 1 leads the region.

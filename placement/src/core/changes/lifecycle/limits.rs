@@ -1,6 +1,8 @@
 //! The timeouts and thresholds of the member lifecycle, in which a member joins a Raft group as a
 //! learner, becomes *ready* (caught up), and is promoted to voter. Each is a cluster setting.
 
+use crate::core::cluster::policy::FULL_REGION_BYTES;
+
 /// The lifecycle's timeouts (in milliseconds) and thresholds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LifecycleLimits {
@@ -26,6 +28,16 @@ pub struct LifecycleLimits {
     pub contact_ms: u64,
     /// How long all readiness conditions must hold before a learner counts as ready.
     pub stable_ms: u64,
+}
+
+impl LifecycleLimits {
+    /// Shortens `stable_ms` for a region of `bytes` bytes, to a tenth for an empty one. The wait
+    /// lets a store absorb the snapshot that it has just ingested, which takes less for less data.
+    #[must_use]
+    pub fn scaled_to(self, bytes: u64) -> Self {
+        let scaled = self.stable_ms * bytes.min(FULL_REGION_BYTES) / FULL_REGION_BYTES;
+        Self { stable_ms: scaled.max(self.stable_ms / 10), ..self }
+    }
 }
 
 impl Default for LifecycleLimits {

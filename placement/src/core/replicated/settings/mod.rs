@@ -64,7 +64,7 @@ pub const RETENTION: &str = "gc.retention_ms";
 pub const CHECK_INTERVAL: &str = "consistency.interval_ms";
 /// The setting for the minimum load of a region that is split by load.
 pub const SPLIT_LOAD: &str = "hot.split_load";
-/// The setting for how long a region must overload its store before it is split by load.
+/// The setting for how long a store must be overloaded before its regions are moved or split.
 pub const SPLIT_AFTER: &str = "hot.split_after_ms";
 /// The setting for the names of paused schedulers and checkers.
 pub const PAUSED: &str = "schedule.paused";
@@ -217,6 +217,13 @@ impl ClusterSettings {
     pub fn paused_schedulers(&self) -> BTreeSet<String> {
         let names = self.text(PAUSED).split(',').map(str::trim).filter(|name| !name.is_empty());
         names.map(str::to_owned).collect()
+    }
+
+    /// Returns the [limits](Self::limits) for a region of `bytes` bytes.
+    pub fn limits_for(&self, bytes: u64) -> LifecycleLimits {
+        let limits = self.limits();
+        // A wait that an administrator has chosen applies to every region.
+        if self.0.contains_key("lifecycle.stable_ms") { limits } else { limits.scaled_to(bytes) }
     }
 
     /// Returns the timeouts and thresholds for adding, promoting and removing Raft group members.

@@ -3,16 +3,17 @@
 //!
 //! Periodic reports carry what has changed ([`Reporter`]). A report is sent immediately if a region
 //! splits, changes membership, elects the local peer or is unknown to placement, or if an order is
-//! refused. If the stream breaks because placement changed its leader or is unreachable, a new
+//! refused. A learner's progress is then reported as it happens, for a while, because its promotion
+//! waits for that. If the stream breaks because placement changed its leader or is unreachable, a new
 //! stream starts with a full report. The store keeps serving meanwhile.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use prost::Message;
 use quorate_consensus::time::Instant;
-use quorate_proto::RegionId;
 use quorate_proto::limits::{KNOWN_VERSION, MAX_FRAME_BYTES};
+use quorate_proto::{RegionId, Role};
 use quorate_wire::placement::{OrderRefusal, RegionReport, StoreOrders, StoreReport};
 
 use super::super::backoff::RetryState;
@@ -31,6 +32,10 @@ const MIN_URGENT_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval between reports of a merge source that waits for an unresponsive replica. Placement
 /// needs them to roll the merge back early.
 const BLOCKED_MERGE_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval at which the progress of a new learner is checked, and for how long. A learner that takes
+/// longer is left to the periodic reports, which then add little to its wait.
+const LEARNER_INTERVAL: Duration = Duration::from_millis(100);
+const FOLLOW_LEARNER_FOR: Duration = Duration::from_secs(10);
 /// Longest time without any report, whatever the report interval: placement detects a paused store
 /// by missing reports.
 const KEEPALIVE: Duration = Duration::from_secs(1);
@@ -73,6 +78,9 @@ pub(super) struct Reports {
     /// Sequence number of the last report that placement responded to.
     acknowledged: u64,
     urgent_regions: BTreeSet<RegionId>,
+    /// The led regions whose learners are followed, each until the given time.
+    followed_regions: BTreeMap<RegionId, Instant>,
+    next_learner_check: Instant,
     refusals: Vec<OrderRefusal>,
     /// The store is shutting down and should receive no leaders.
     stopping: bool,
@@ -109,6 +117,8 @@ impl Reports {
             ReportStream::Open { last_seen, next, earliest_urgent, .. } => {
                 let next =
                     next.min(last_seen + idle_timeout(options)).min(self.last_sent_at + KEEPALIVE);
+                let is_following = !self.followed_regions.is_empty();
+                let next = if is_following { next.min(self.next_learner_check) } else { next };
                 if self.has_urgent() { next.min(earliest_urgent) } else { next }
             }
         }
@@ -191,8 +201,31 @@ impl Agent {
         if urgent {
             self.send_urgent_report(now);
         }
+        if now >= self.reports.next_learner_check {
+            self.report_learners(now);
+        }
         if now >= self.reports.last_sent_at + KEEPALIVE {
             self.send(RegionReports::default(), now);
+        }
+    }
+
+    /// Reports the followed regions in which a learner that has the data has made progress.
+    fn report_learners(&mut self, now: Instant) {
+        let Reports { reporter, followed_regions, next_learner_check, .. } = &mut self.reports;
+        let mut regions = RegionReports::default();
+        followed_regions.retain(|id, until| {
+            let local = self.directory.get(*id).filter(|it| now < *until && leads_a_learner(it));
+            let Some(local) = local else { return false };
+            let mut peers = local.view().replication().into_iter().flat_map(|status| status.peers);
+            // A changed region is left to the urgent report, which keeps the order of splits.
+            if reporter.has_sent(&local) && peers.all(|it| it.matched.0 > 0 && !it.needs_snapshot) {
+                regions.reports.extend(reporter.report_one(&local, now));
+            }
+            true
+        });
+        *next_learner_check = now + LEARNER_INTERVAL;
+        if !regions.reports.is_empty() {
+            self.send(regions, now);
         }
     }
 
@@ -213,6 +246,9 @@ impl Agent {
                 if reports.reporter.has_sent(&local) && !is_due {
                     continue;
                 }
+            }
+            if leads_a_learner(&local) {
+                reports.followed_regions.insert(id, now + FOLLOW_LEARNER_FOR);
             }
             regions.reports.extend(reports.reporter.report_one(&local, now));
             regions.leaderless.extend(leaderless_region(&local));
@@ -270,6 +306,11 @@ fn awaits_merge_replication(local: &LocalRegion) -> bool {
     let view = local.view();
     let awaits_replication = |frozen| view.is_leader() && view.lowest_match() < frozen;
     local.merging().is_some_and(|(_, merging)| awaits_replication(merging.frozen_index))
+}
+
+fn leads_a_learner(local: &LocalRegion) -> bool {
+    local.view().is_leader()
+        && local.region().is_some_and(|it| it.peers.iter().any(|peer| peer.role == Role::Learner))
 }
 
 fn has_unresponsive_peer(local: &LocalRegion) -> bool {
