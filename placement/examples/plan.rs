@@ -23,6 +23,7 @@ use quorate_placement::core::cluster::tree::{RegionStats, RegionStatus, RegionTr
 use quorate_placement::core::scheduling::schedulers::Schedulers;
 use quorate_placement::core::scheduling::view::{ClusterView, Sources};
 use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId, Term};
+use quorate_wire::placement::TrafficCounts;
 
 /// The system allocator, wrapped to count the bytes in use.
 struct CountingAllocator;
@@ -75,7 +76,7 @@ fn main() {
         for id in 1..=stores {
             let report = report(StoreId(id), &tree);
             alive.record_report(&report, at);
-            loads.record_report(&report, at);
+            loads.record_report(&ReceivedReport { full: false, ..report }, &tree, at);
         }
     }
     println!("regions {} KiB, rates {} KiB", tree_bytes / 1_024, (in_use() - before) / 1_024);
@@ -186,8 +187,6 @@ fn region(number: u64, regions: u64, stores: u64) -> RegionStatus {
         merging: None,
         stats: RegionStats {
             bytes: 50 * 1024 * 1024 + number % 97 * 1024 * 512,
-            written_keys: number % 13 * 10,
-            read_keys: number % 7 * 100,
             ..RegionStats::default()
         },
         leader_reported: true,
@@ -195,19 +194,24 @@ fn region(number: u64, regions: u64, stores: u64) -> RegionStatus {
 }
 
 fn report(store: StoreId, tree: &RegionTree) -> ReceivedReport {
-    let led = tree.iter().filter(|info| info.leader.is_some_and(|leader| leader.store == store));
+    let led: Vec<&Arc<RegionStatus>> = tree.led_by(store).collect();
+    let traffic = led.iter().map(|info| {
+        let id = info.region.id;
+        let (written_keys, read_keys) = (id.0 % 13 * 10, id.0 % 7 * 100);
+        (id, TrafficCounts { written_keys, read_keys, written_bytes: 0 }.into())
+    });
     ReceivedReport {
         store,
+        traffic: traffic.collect(),
         incarnation: 1,
         stats: StoreStats::default(),
-        regions: led.map(|info| info.as_ref().clone()).collect(),
+        regions: led.iter().map(|info| info.as_ref().clone()).collect(),
         full: true,
         sequence: 1,
         acked: None,
         refusals: Vec::new(),
         leaderless: Vec::new(),
         hosted: Vec::new(),
-        traffic: Vec::new(),
         unreachable: Vec::new(),
         heard: Vec::new(),
         unconnected: Vec::new(),

@@ -24,7 +24,7 @@ use quorate_placement::core::replicated::command::{
 };
 use quorate_placement::core::replicated::state::ClusterState;
 use quorate_proto::{Epoch, KeyRange, NodeId, Peer, PeerId, Region, RegionId, Role, StoreId, Term};
-use quorate_wire::placement::{RegionReport, StoreReport};
+use quorate_wire::placement::{RegionReport, RegionTraffic, StoreReport, TrafficCounts};
 
 const ZONES: u64 = 3;
 /// Scheduling rounds per second.
@@ -246,16 +246,22 @@ impl Cluster {
                 leader: region.peer_on(store).map(|peer| (*peer).into()),
                 term: 6 + self.term,
                 approximate_bytes: size(*number),
-                written_keys: number % 13 * 10,
-                read_keys: number % 7 * 100,
                 ..RegionReport::default()
             }
         });
+        let regions: Vec<RegionReport> = regions.collect();
+        let traffic = regions.iter().filter(|_| !full).map(|report| {
+            let region_id = report.region.as_ref().map_or(0, |region| region.id);
+            let (written_keys, read_keys) = (region_id % 13 * 10, region_id % 7 * 100);
+            let counts = TrafficCounts { written_keys, read_keys, written_bytes: 0 };
+            RegionTraffic { region_id, counts: Some(counts) }
+        });
         let report = StoreReport {
+            traffic: traffic.collect(),
             store_id: store.0,
             incarnation: 1,
             known_version: CLUSTER_VERSION,
-            regions: regions.collect(),
+            regions,
             full,
             ..StoreReport::default()
         };

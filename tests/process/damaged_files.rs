@@ -35,7 +35,7 @@ struct TrialCluster {
 impl TrialCluster {
     async fn start() -> Self {
         let cluster = Cluster::start(ClusterShape::default()).await;
-        run_cli(&cluster, "scheduler pause balance-leader").with_code(0);
+        run_cli(&cluster, "settings set schedule.paused=balance-leader,hot-region").with_code(0);
         Self { store: cluster.store_ids()[0], cluster, values: BTreeMap::new(), seed: 0 }
     }
 

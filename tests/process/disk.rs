@@ -169,7 +169,7 @@ async fn a_full_disk_loses_nothing_that_was_acknowledged() {
     store.replace_flag(&format!("--data={}", disk.path.join("store").display()));
     store.start();
     cluster.wait_healthy().await;
-    cluster.quorate(&["scheduler", "pause", "balance-leader"]).with_code(0);
+    cluster.quorate(&["settings", "set", "schedule.paused=balance-leader,hot-region"]).with_code(0);
     let client = cluster.client().await;
     for number in 0..WRITES {
         put(&client, key(number), value(number)).await;

@@ -80,7 +80,7 @@ async fn a_store_and_a_member_on_older_copies_stop_and_stay_stopped() {
 async fn a_replica_whose_writes_an_older_copy_has_undone_is_reported_and_rebuilt() {
     let shape = ClusterShape { placements: 1, stores: 3, ..ClusterShape::default() };
     let mut cluster = Cluster::start(shape).await;
-    cluster.quorate(&["scheduler", "pause", "balance-leader"]).with_code(0);
+    cluster.quorate(&["settings", "set", "schedule.paused=balance-leader,hot-region"]).with_code(0);
     let client = cluster.client().await;
     cluster.stores[2].kill();
     let copy = copy(&mut cluster.stores[1]);

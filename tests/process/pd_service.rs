@@ -135,7 +135,7 @@ async fn followers_serve_client_startup_requests_and_forward_to_the_leader() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn scatter_spreads_regions_and_stores_accept_gzip() {
     let mut cluster = Cluster::start(ClusterShape { placements: 1, ..Default::default() }).await;
-    for scheduler in ["balance-leader", "balance-region"] {
+    for scheduler in ["balance-leader", "balance-region", "hot-region"] {
         cluster.quorate(&["scheduler", "pause", scheduler]).with_code(0);
     }
     cluster.join_store(&[]);

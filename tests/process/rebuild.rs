@@ -33,7 +33,7 @@ fn pairs() -> Vec<(Bytes, Bytes)> {
 async fn start_with_data(stores: usize) -> Cluster {
     let shape = ClusterShape { placements: 1, stores, ..ClusterShape::default() };
     let cluster = Cluster::start(shape).await;
-    cluster.quorate(&["scheduler", "pause", "balance-leader"]).with_code(0);
+    cluster.quorate(&["settings", "set", "schedule.paused=balance-leader,hot-region"]).with_code(0);
     cluster.client().await.batch_put(pairs()).await.unwrap();
     cluster.quorate(&["region", "split", "b"]).with_code(0);
     // Otherwise a store that a test stops could lack the data, and catch up by a snapshot that is

@@ -164,7 +164,7 @@ async fn recovery_from_one_of_three_stores_fences_the_others() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ranges_without_survivors_need_accept_empty() {
     let mut cluster = Cluster::start(ClusterShape::small()).await;
-    run_cli(&cluster, "scheduler pause balance-region").with_code(0);
+    run_cli(&cluster, "settings set schedule.paused=balance-region,hot-region").with_code(0);
     let placement = cluster.placement().await;
     cluster.split(&placement, vec!["g".into(), "p".into()]).await;
     let client = cluster.client().await;

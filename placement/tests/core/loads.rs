@@ -1,24 +1,71 @@
-//! Tests of region load rates, with reports at varying intervals.
+//! Tests of the load model: the regions' rates, and what they cost the stores.
 
 use std::time::Duration;
 
-use quorate_placement::core::cluster::load::{Loads, RegionLoad, TIME_CONSTANT};
+use quorate_consensus::time::Instant;
+use quorate_placement::core::cluster::load::rate::TIME_CONSTANT;
+use quorate_placement::core::cluster::load::{Loads, Measure, RegionEstimate, RegionLoad};
+use quorate_placement::core::cluster::report::ReceivedReport;
 use quorate_placement::core::cluster::tree::RegionTree;
-use quorate_proto::{RegionId, StoreId};
+use quorate_proto::{Region, RegionId, StoreId};
+use quorate_wire::placement::TrafficCounts;
 
 use crate::support::{region, report, seconds, status_led_by};
 
-/// Reports region 7 from `store`, with the counts since its last report.
-fn report_counts(loads: &mut Loads, store: u64, at: u64, written: u64, read: u64) {
-    let mut info = status_led_by(&region(7, "a", "b", 1), store, 6);
-    info.stats.written_keys = written;
-    info.stats.written_bytes = written * 100;
-    info.stats.read_keys = read;
-    loads.record_report(&report(store, false, vec![info]), seconds(at));
+/// Regions on stores 1 to 3, initially only r7, which s1 leads.
+struct Regions {
+    loads: Loads,
+    tree: RegionTree,
+    now: Instant,
+    term: u64,
 }
 
-fn load(loads: &Loads, at: u64) -> RegionLoad {
-    loads.of(RegionId(7), seconds(at))
+impl Regions {
+    fn new() -> Self {
+        let (loads, tree) = (Loads::default(), RegionTree::default());
+        let mut regions = Self { loads, tree, now: seconds(0), term: 6 };
+        regions.route(&region(7, "a", "z", 1), 1, false);
+        (1..=3).for_each(|store| regions.report(store, &[]));
+        regions
+    }
+
+    fn route(&mut self, region: &Region, leader: u64, has_new_range: bool) {
+        self.term += 1;
+        let info = status_led_by(region, leader, self.term);
+        self.tree.insert(info.clone()).unwrap();
+        self.loads.record_route(&info, has_new_range);
+    }
+
+    /// Reports the keys written and read, by region. Each written key has 100 bytes.
+    fn report(&mut self, store: u64, counts: &[(u64, u64, u64)]) {
+        let traffic = counts.iter().map(|&(id, written_keys, read_keys)| {
+            let written_bytes = written_keys * 100;
+            (RegionId(id), TrafficCounts { written_keys, written_bytes, read_keys }.into())
+        });
+        let traffic = traffic.collect();
+        let report = ReceivedReport { traffic, ..report(store, false, Vec::new()) };
+        self.loads.record_report(&report, &self.tree, self.now);
+    }
+
+    /// Lets each store report its counts once a second.
+    fn serve(&mut self, seconds: u64, counts: [&[(u64, u64, u64)]; 3]) {
+        for _ in 0..seconds {
+            self.now = self.now + Duration::from_secs(1);
+            (1..).zip(counts).for_each(|(store, counts)| self.report(store, counts));
+        }
+    }
+
+    fn estimate(&self, id: u64) -> Option<&RegionEstimate> {
+        self.loads.regions().get(RegionId(id))
+    }
+
+    fn sustained(&self, id: u64) -> RegionLoad {
+        self.estimate(id).map(RegionEstimate::sustained).unwrap_or_default()
+    }
+
+    fn stores(&self, measure: Measure) -> [u64; 4] {
+        [1, 2, 3, 4].map(|store| self.loads.of_store(StoreId(store)).of(measure).round() as u64)
+    }
 }
 
 fn approx_eq(a: f64, b: f64) -> bool {
@@ -26,122 +73,99 @@ fn approx_eq(a: f64, b: f64) -> bool {
 }
 
 #[test]
-fn a_steady_rate_is_independent_of_the_report_interval() {
+fn a_steady_rate_is_known_at_once_and_independent_of_the_report_interval() {
     for interval in [1, 7, 30] {
-        let mut loads = Loads::default();
-        for report in 0..=(600 / interval) {
-            report_counts(&mut loads, 1, report * interval, 50 * interval, 300 * interval);
-        }
-        let at = 600 / interval * interval;
-        let load = load(&loads, at);
-        assert!(approx_eq(load.written_keys, 50.0), "{load:?}");
-        assert!(approx_eq(load.written_bytes, 5_000.0));
-        assert!(approx_eq(load.read_keys, 300.0));
-        assert!(approx_eq(load.writes(), 50.0 + 5_000.0 / 1_024.0));
-    }
-}
-
-#[test]
-fn rate_needs_two_reports_and_smooths_bursts() {
-    let mut loads = Loads::default();
-    report_counts(&mut loads, 1, 0, 1_000_000, 0);
-    assert_eq!(load(&loads, 0), RegionLoad::default(), "one report must not yield a rate");
-    report_counts(&mut loads, 1, 6, 6_000, 0);
-    let burst = load(&loads, 6).written_keys;
-    assert!(
-        (90.0..100.0).contains(&burst),
-        "expected a tenth of the burst's 1000 writes per second: {burst}"
-    );
-}
-
-#[test]
-fn a_rate_decays_without_reports() {
-    let mut loads = Loads::default();
-    for at in 0..=600 {
-        report_counts(&mut loads, 1, at, 100, 0);
-    }
-    let later = 600 + TIME_CONSTANT.as_secs();
-    assert!(approx_eq(load(&loads, later).written_keys, 100.0 / std::f64::consts::E));
-    // A late report with the counts for the whole interval restores the rate.
-    report_counts(&mut loads, 1, later, 100 * TIME_CONSTANT.as_secs(), 0);
-    assert!(approx_eq(load(&loads, later).written_keys, 100.0));
-}
-
-#[test]
-fn a_new_leader_keeps_the_rate() {
-    let mut loads = Loads::default();
-    for at in 0..=600 {
-        report_counts(&mut loads, 1, at, 100, 0);
-    }
-    // The new leader's counts start at its election.
-    report_counts(&mut loads, 2, 603, 0, 0);
-    assert!(approx_eq(load(&loads, 603).written_keys, 100.0));
-    report_counts(&mut loads, 2, 604, 100, 0);
-    assert!(approx_eq(load(&loads, 604).written_keys, 100.0));
-}
-
-#[test]
-fn cpu_usage_is_measured_and_reset_by_a_restart() {
-    let mut loads = Loads::default();
-    let mut report_cpu = |at: u64, incarnation: u64, cpu_us: u64| {
-        let mut report = report(1, false, Vec::new());
-        report.incarnation = incarnation;
-        report.stats.cpu_us = cpu_us;
-        loads.record_report(&report, seconds(at));
-        loads.cpu_usage(StoreId(1))
-    };
-    assert_eq!(report_cpu(0, 1, 5_000_000), 0.0);
-    let mut cores = 0.0;
-    for second in 1..=600 {
-        cores = report_cpu(second, 1, 5_000_000 + second * 1_500_000);
-    }
-    assert!(approx_eq(cores, 1.5), "{cores}");
-    assert_eq!(report_cpu(601, 2, 10), 0.0, "a restart must reset the CPU usage");
-}
-
-#[test]
-fn regions_that_are_gone_are_forgotten() {
-    let mut loads = Loads::default();
-    for at in 0..=60 {
-        report_counts(&mut loads, 1, at, 100, 0);
-    }
-    let mut tree = RegionTree::default();
-    tree.insert(status_led_by(&region(7, "a", "b", 1), 1, 6)).unwrap();
-    loads.mark_departed(RegionId(7));
-    loads.prune(&tree);
-    assert_eq!(loads.iter(seconds(60) + Duration::ZERO).count(), 1);
-    loads.prune(&RegionTree::default());
-    assert_eq!(loads.iter(seconds(60)).count(), 0);
-    assert!(loads.total(seconds(60)).work() < 1e-6);
-}
-
-#[test]
-fn total_load_and_lookup_by_minimum_load_match_the_rates_of_the_regions() {
-    let mut loads = Loads::default();
-    for at in 0..300 {
-        // Regions report at different intervals, change leaders, and fall idle one by one.
-        for id in (1..=20).filter(|id| at % id == 0 && at < 100 + id * 10) {
-            let store = 1 + at / 70 % 3;
-            let mut info = status_led_by(&region(id, "a", "b", 1), store, 6);
-            (info.stats.written_keys, info.stats.read_keys) = (id * id * id, id % 3 * 500);
-            loads.record_report(&report(store, false, vec![info]), seconds(at));
-        }
-        let now = seconds(at + 1);
-        let sum: f64 = loads.iter(now).map(|(_, load)| load.work()).sum();
-        assert!((loads.total(now).work() - sum).abs() < 1e-6, "at {at} s");
-        let listed: Vec<RegionId> = loads.with_work(30.0, now).collect();
-        for (id, load) in loads.iter(now).filter(|it| !(28.5..30.0).contains(&it.1.work())) {
-            assert_eq!(listed.contains(&id), load.work() >= 30.0, "{id} at {at} s");
+        let mut regions = Regions::new();
+        for report in 1..=20 {
+            regions.now = seconds(report * interval);
+            regions.report(1, &[(7, 50 * interval, 300 * interval)]);
+            let load = regions.sustained(7);
+            assert!(approx_eq(load.written_keys, 50.0), "{load:?}");
+            assert!(approx_eq(load.written_bytes, 5_000.0));
+            assert!(approx_eq(load.read_keys, 300.0));
+            assert!(approx_eq(load.writes(), 50.0 + 5_000.0 / 1_024.0));
         }
     }
 }
 
 #[test]
-fn a_leader_change_does_not_revive_the_load_of_an_idle_region() {
-    let mut loads = Loads::default();
-    for at in 0..=600 {
-        report_counts(&mut loads, 1, at, 100, 0);
+fn the_first_report_of_a_store_yields_no_rate() {
+    let mut regions = Regions::new();
+    regions.loads = Loads::default();
+    regions.report(1, &[(7, 1_000_000, 0)]);
+    assert_eq!(regions.estimate(7), None);
+    assert!(!regions.loads.has_load_of(StoreId(1)));
+    regions.serve(2, [&[], &[], &[]]);
+    assert!(regions.loads.has_load_of(StoreId(1)));
+}
+
+#[test]
+fn the_sustained_rate_rises_slowly_and_falls_quickly() {
+    let mut regions = Regions::new();
+    regions.serve(60, [&[], &[], &[]]);
+    regions.serve(1, [&[(7, 1_000, 0)], &[], &[]]);
+    assert!((90.0..100.0).contains(&regions.sustained(7).written_keys));
+    regions.serve(100, [&[(7, 1_000, 0)], &[], &[]]);
+    regions.serve(TIME_CONSTANT.as_secs(), [&[], &[], &[]]);
+    assert!(regions.sustained(7).written_keys < 20.0);
+    let peak = regions.loads.regions().of(RegionId(7)).written_keys;
+    assert!(approx_eq(peak, 1_000.0 / std::f64::consts::E), "{peak}");
+    regions.serve(120, [&[], &[], &[]]);
+    assert_eq!(regions.estimate(7), None);
+    assert_eq!(regions.stores(Measure::Work), [0; 4]);
+}
+
+#[test]
+fn a_write_costs_every_replica_and_a_read_the_one_that_serves_it() {
+    let mut regions = Regions::new();
+    regions.serve(5, [&[(7, 1_024, 1_600)], &[(7, 0, 800)], &[]]);
+    assert_eq!(regions.stores(Measure::Writes), [1_124, 1_124, 1_124, 0]);
+    assert_eq!(regions.stores(Measure::Work), [1_224, 1_224, 1_224, 0]);
+    assert_eq!(regions.stores(Measure::Served), [1_324, 100, 0, 0]);
+    // s2 already serves half as many reads as the leader.
+    let moved = |to| regions.estimate(7).unwrap().leader_cost(StoreId(to)).served.round();
+    assert_eq!([moved(2), moved(3)], [1_224.0, 1_324.0]);
+}
+
+#[test]
+fn the_load_follows_the_leader_and_the_replicas_at_once() {
+    let mut regions = Regions::new();
+    regions.serve(60, [&[(7, 1_024, 0)], &[], &[]]);
+    let mut moved = region(7, "a", "z", 1);
+    (moved.epoch.conf_ver, moved.peers[0].store) = (moved.epoch.conf_ver + 4, StoreId(4));
+    regions.route(&moved, 2, false);
+    for _ in 0..2 {
+        assert_eq!(regions.stores(Measure::Writes), [0, 1_124, 1_124, 1_124]);
+        assert_eq!(regions.stores(Measure::Served), [0, 1_124, 0, 0]);
+        regions.serve(1, [&[], &[(7, 1_024, 0)], &[]]);
     }
-    report_counts(&mut loads, 2, 1_200, 0, 0);
-    assert!(load(&loads, 1_200).written_keys < 0.01);
+}
+
+#[test]
+fn the_parts_of_a_split_are_measured_within_seconds() {
+    let mut regions = Regions::new();
+    regions.serve(60, [&[(7, 1_024, 0)], &[], &[]]);
+    regions.route(&region(8, "a", "m", 2), 1, true);
+    regions.route(&region(7, "m", "z", 2), 1, true);
+    assert_eq!(regions.stores(Measure::Served)[0], 1_124);
+    // The first period includes traffic from before the split.
+    regions.serve(1, [&[(7, 640, 0), (8, 384, 0)], &[], &[]]);
+    assert_eq!(regions.stores(Measure::Served)[0], 1_124);
+    assert!(!regions.estimate(8).unwrap().is_measured());
+    regions.serve(2, [&[(7, 256, 0), (8, 768, 0)], &[], &[]]);
+    assert!(regions.estimate(8).unwrap().is_measured());
+    assert_eq!([7, 8].map(|id| regions.sustained(id).written_keys), [256.0, 768.0]);
+}
+
+#[test]
+fn the_load_of_a_merged_region_and_of_a_silent_store_is_forgotten() {
+    let mut regions = Regions::new();
+    regions.serve(60, [&[(7, 100, 0)], &[], &[]]);
+    regions.route(&region(9, "", "z", 2), 2, true);
+    regions.serve(2, [&[], &[(9, 1_024, 0)], &[]]);
+    assert_eq!(regions.estimate(7), None);
+    assert_eq!(regions.stores(Measure::Served), [0, 1_124, 0, 0]);
+    regions.loads.forget_silent_stores(&regions.tree, regions.now + Duration::from_secs(60));
+    assert_eq!(regions.estimate(9), None);
+    assert_eq!(regions.stores(Measure::Writes), [0; 4]);
 }

@@ -272,6 +272,28 @@ impl Case {
         Self { settings, ..case }
     }
 
+    /// Creates a case in which three stores under load get three more. By turns, the load is uniform,
+    /// skewed to the keys of one region, or a hot spot that moves.
+    pub fn scale_out(seed: u64) -> Self {
+        let case = Self::failover(seed);
+        let (busy_keys, hot_spot_moves) = [(600, 0), (50, 0), (150, 2)][seed as usize % 3];
+        let settings = SimSettings {
+            failover: false,
+            final_scenario: false,
+            stores: 3,
+            replicas: 3,
+            members: 1,
+            clients: 4,
+            keys: 600,
+            busy_keys: Some((0, busy_keys - 1)),
+            hot_spot_moves,
+            writes: 0.9,
+            think_time: (4 * MS, 12 * MS),
+            ..case.settings
+        };
+        Self { settings, ..case }
+    }
+
     /// Creates a case like [`Case::failover`], in which processes return at other addresses.
     pub fn address_changes(seed: u64) -> Self {
         let case = Self::failover(seed);

@@ -177,6 +177,15 @@ impl SimClient {
 
     fn draw(&self, cx: &mut SimContext) -> ClientOp {
         let stream = self.stream_id();
+        if let Some(busy_keys) = cx.settings.busy_keys {
+            let number = cx.random_in(stream, busy_keys);
+            let (key, value) =
+                (cx.settings.key(number), format!("{}.{}", self.number, self.operations));
+            return match cx.random_bool(stream, cx.settings.writes) {
+                true => ClientOp::Put { key, value: value.into() },
+                false => ClientOp::Get { key },
+            };
+        }
         let hot = cx.random_bool(stream, cx.settings.hot);
         let last = if hot { 0 } else { cx.settings.keys - 1 };
         let number = cx.random_in(stream, (0, last));

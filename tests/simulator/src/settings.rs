@@ -124,6 +124,10 @@ pub(crate) struct SimSettings {
     pub(crate) consistency: bool,
     /// Whether placement splits regions by load, at a low threshold.
     pub(crate) load_splits: bool,
+    /// If set, raw clients put and get only the keys with these numbers, while stores join.
+    pub(crate) busy_keys: Option<Span>,
+    /// How often the busy keys move to the next ones.
+    pub(crate) hot_spot_moves: u64,
     /// Whether all transactional clients run serializable transactions, instead of the bank.
     pub(crate) serializable: bool,
     /// Whether a client follows the change feed.
@@ -410,6 +414,8 @@ impl SimSettings {
             etcd: false,
             prompt_gateways: false,
             load_splits: false,
+            busy_keys: None,
+            hot_spot_moves: 0,
             raise_at: match txn_clients + single_writers == 0 {
                 true => pick(&mut rng_for("raise"), &[0, 3_000, 6_000, 8_000]) * MS,
                 false => pick(&mut rng_for("raise"), &[0, 0, 0, 6_000]) * MS,

@@ -274,6 +274,13 @@ fn regions_are_split_by_load_under_faults() {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
+fn new_stores_share_steady_skewed_and_moving_load() {
+    // Every seed runs the whole scenario, which takes over three minutes of virtual time.
+    sweep_seeds(3, |seed| Some(Case::scale_out(seed)));
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn leaders_leave_a_slow_store() {
     // Every seed runs the whole scenario, which takes a minute of virtual time.
     sweep_seeds(4, |seed| Case::from_seed(seed).with_slow_disks());

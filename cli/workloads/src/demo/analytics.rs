@@ -28,7 +28,7 @@ const MEASURE_TIME: Duration = Duration::from_secs(8);
 /// scans. Learners share nothing with the voters except the machine's CPUs.
 const P99_MARGIN: Duration = Duration::from_millis(250);
 /// Schedulers that would move voters to the learners' store.
-const PAUSED: [&str; 2] = ["balance-region", "balance-leader"];
+const PAUSED: [&str; 3] = ["balance-region", "balance-leader", "hot-region"];
 
 /// Runs the demo.
 ///
@@ -45,7 +45,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     for name in PAUSED {
         cluster.placement.set_scheduler(name, true).await?;
     }
-    cluster.screen.println(&format!("demo settings: {} are paused", PAUSED.join(" and ")));
+    cluster.screen.println(&format!("demo settings: {} are paused", PAUSED.join(", ")));
     let load = cluster.start_load(KEY_RANGES)?;
     let regions = cluster.regions().await?;
     let watched = data_regions(&regions).next().map(|info| info.region.id);

@@ -24,8 +24,8 @@ const MOVES: usize = 8;
 const IDLE_TIME: Duration = Duration::from_secs(3);
 /// Maximum allowed ratio of the p99 during a change to the p99 before it.
 const MAX_P99_RATIO: f64 = 3.0;
-/// The scheduler that is paused to keep replicas in place, except while a store joins.
-const BALANCE: &str = "balance-region";
+/// The schedulers that are paused to keep replicas in place, except while a store joins.
+const PAUSED: [&str; 2] = ["balance-region", "hot-region"];
 
 /// Arguments of the impact demo.
 #[derive(Clone, Debug, clap::Args)]
@@ -78,7 +78,8 @@ pub(super) async fn run(args: &ImpactArgs) -> CliResult<DemoOutcome> {
     cluster.import_all().await?;
     cluster.split_into(args.regions.into()).await?;
     cluster.screen.println(&format!(
-        "demo settings: all defaults; {BALANCE} is paused except while a store joins"
+        "demo settings: all defaults; {} are paused except while a store joins",
+        PAUSED.join(" and ")
     ));
     let load = cluster.paced_load(KEY_RANGES, WritePace::Every(PACE))?;
     let window = Duration::from_secs(args.seconds.into());
@@ -125,7 +126,9 @@ struct Rounds {
 impl Rounds {
     /// Measures a baseline window, performs one change, and records the ratio of their p99.
     async fn measure(&mut self, round: u16, kind: ImpactKind) -> CliResult {
-        self.cluster.placement.set_scheduler(BALANCE, kind != ImpactKind::NewStore).await?;
+        for name in PAUSED {
+            self.cluster.placement.set_scheduler(name, kind != ImpactKind::NewStore).await?;
+        }
         self.cluster.wait_until_idle(&self.load, IDLE_TIME).await?;
         let from = self.load.elapsed();
         while self.load.elapsed() < from + self.window {

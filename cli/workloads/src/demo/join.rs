@@ -20,8 +20,8 @@ use crate::load::CheckedLoad;
 const REGIONS: usize = 6;
 /// Number of key ranges that the load writes to.
 const KEY_RANGES: usize = 12;
-/// The scheduler that would move replicas to the new stores during the demo.
-const PAUSED_SCHEDULER: &str = "balance-region";
+/// The schedulers that would move replicas to the new stores during the demo.
+const PAUSED: [&str; 2] = ["balance-region", "hot-region"];
 
 /// Runs the demo.
 ///
@@ -37,8 +37,10 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
             ("store_limit.additions", "1000"),
         ])
         .await?;
-    cluster.placement.set_scheduler(PAUSED_SCHEDULER, true).await?;
-    cluster.screen.println(&format!("demo settings: {PAUSED_SCHEDULER} is paused"));
+    for name in PAUSED {
+        cluster.placement.set_scheduler(name, true).await?;
+    }
+    cluster.screen.println(&format!("demo settings: {} are paused", PAUSED.join(" and ")));
     cluster.import_all().await?;
     cluster.split_into(REGIONS).await?;
     let regions = cluster.regions().await?;

@@ -1,7 +1,6 @@
 //! The data model of the cluster, which all other layers use.
 //!
-//! * Regions: the region [`tree`], each region's [`load`] and [`recent_load`], and the [`heat`] map
-//!   of keys.
+//! * Regions: the region [`tree`], their [`load`], and the [`heat`] map of keys.
 //! * Stores: their records and liveness ([`stores`]), [`labels`], heartbeats ([`report`]), the
 //!   history of their [`performance`], and the lists of [`slow_stores`] and of [`nodes`].
 //! * The scheduling [`policy`] and its placement [`rule`]s.
@@ -15,7 +14,6 @@ pub mod load;
 pub mod nodes;
 pub mod performance;
 pub mod policy;
-pub mod recent_load;
 pub mod report;
 pub mod rule;
 pub mod safe_points;

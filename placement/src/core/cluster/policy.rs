@@ -20,7 +20,7 @@ pub struct Policy {
     pub levels: Levels,
     /// Thresholds for balancing leaders, replicas and bytes.
     pub balance: Tolerances,
-    /// Thresholds for balancing hot regions.
+    /// Thresholds for balancing load.
     pub hot: HotSettings,
     /// Thresholds for merging regions.
     pub merge: MergeSettings,
@@ -104,41 +104,38 @@ impl Default for MergeSettings {
     }
 }
 
-/// The thresholds for classifying regions as hot, and for moving and splitting them.
+/// The thresholds for balancing load. Loads are in writes per second (see
+/// [`RegionLoad::work`](super::load::RegionLoad::work)).
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct HotSettings {
-    /// Fraction of the mean store load at which a region becomes hot. It stays hot down to half of
-    /// that.
+    /// A store is overloaded if its load exceeds the mean by this fraction.
     pub share: f64,
-    /// Minimum writes per second for a write-hot region (see [`super::load::RegionLoad::writes`]).
-    pub min_writes: f64,
-    /// Minimum keys read per second for a read-hot region.
-    pub min_reads: f64,
-    /// Minimum CPU usage, in cores, for a CPU-hot region.
-    pub min_cores: f64,
-    /// Minimum load difference between two stores that justifies a move, as a fraction of the mean
-    /// store load.
-    pub gap: f64,
     /// Assumed relative error of the measurements. A move must still be an improvement despite it.
     pub margin: f64,
-    /// Minimum [combined read and write load](super::load::RegionLoad::work), in writes per second,
-    /// at which a region is split by load. 0 disables such splits.
+    /// Minimum load at which a region is split by load. 0 disables such splits.
     pub split_load: f64,
-    /// How long a region must overload its store before it is split.
+    /// How long a store must be overloaded before its regions are moved or split.
     pub split_after: Duration,
 }
 
+impl HotSettings {
+    /// Load below `split_load / MINOR_DIVISOR` is minor. Each part of a split is planned to have
+    /// at least that much.
+    const MINOR_DIVISOR: f64 = 4.0;
+
+    /// Returns the load below which a store is never overloaded, and two regions may be merged.
+    pub fn minor_load(&self) -> f64 {
+        let load = if self.split_load > 0.0 { self.split_load } else { Self::default().split_load };
+        load / Self::MINOR_DIVISOR
+    }
+}
+
 impl Default for HotSettings {
-    /// `share` is 10 %, because moving a region with that much of a store's load makes a noticeable
-    /// difference. `gap` and `margin` are 20 %, because the rates (one-minute averages) vary by up
-    /// to that much under the same load.
+    /// The busiest store limits the throughput, so a `share` of 10 % gives at least 0.9 of what
+    /// equal loads would.
     fn default() -> Self {
         Self {
             share: 0.10,
-            min_writes: 256.0,
-            min_reads: 2_048.0,
-            min_cores: 0.05,
-            gap: 0.20,
             margin: 0.20,
             split_load: 1_000.0,
             split_after: Duration::from_secs(10),

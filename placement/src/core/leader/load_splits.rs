@@ -9,32 +9,33 @@ use crate::core::cluster::events::Severity;
 use crate::core::scheduling::schedulers::load_split::{self, LoadSplitOutcome};
 
 impl Leader {
-    /// Checks whether the running split by load has ended, and records its outcome in the event log
-    /// and in the history of scheduling decisions.
-    pub(super) fn observe_load_split(&mut self, now: Instant) {
-        let now_ms = self.time_ms(now);
+    /// Records the outcomes of the splits by load that have ended, in the event log and in the
+    /// history of scheduling decisions.
+    pub(super) fn observe_load_splits(&mut self, now: Instant) {
         let scheduler = &mut self.schedulers.load_split;
-        match scheduler.observe(&self.tree, &self.operators, &self.policy.hot, now) {
-            Some(LoadSplitOutcome::Split { region, parts, load, reason }) => {
+        for outcome in scheduler.observe(&self.tree, &self.operators, &self.policy.hot, now) {
+            self.record_load_split(outcome, self.time_ms(now));
+        }
+    }
+
+    fn record_load_split(&mut self, outcome: LoadSplitOutcome, now_ms: u64) {
+        match outcome {
+            LoadSplitOutcome::Split { region, parts, reason } => {
                 let names: Vec<String> = parts.iter().map(RegionId::to_string).collect();
                 let text =
                     format!("{region} was split by load into {}: {reason}", names.join(", "));
                 for part in parts {
-                    // Set each part's load directly: the moving averages would take minutes to show
-                    // that the load has been divided.
-                    self.loads.set(part, load, now);
                     self.history.record(part, load_split::NAME, text.clone(), now_ms);
                 }
                 self.emit(Severity::Info, "load-split", text, region, now_ms);
             }
-            Some(LoadSplitOutcome::Declined { region, why, is_repeated }) => {
+            LoadSplitOutcome::Declined { region, why, is_repeated } => {
                 let text = format!("{region} overloads its store but is not split: {why}");
                 self.history.record(region, load_split::NAME, text.clone(), now_ms);
                 if !is_repeated {
                     self.emit(Severity::Info, "load-split-declined", text, region, now_ms);
                 }
             }
-            None => {}
         }
     }
 

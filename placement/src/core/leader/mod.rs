@@ -282,7 +282,7 @@ impl Leader {
     pub fn checkers(&self) -> &Checkers {
         &self.checkers
     }
-    /// Returns the load statistics of the regions.
+    /// Returns the load of the regions and stores.
     pub fn loads(&self) -> &Loads {
         &self.loads
     }
@@ -338,8 +338,8 @@ impl Leader {
         if is_round_due {
             self.next_plan = now + SCHEDULE_INTERVAL;
             self.apply_settings(state);
-            self.loads.prune(&self.tree);
-            self.observe_load_split(now);
+            self.loads.forget_silent_stores(&self.tree, now);
+            self.observe_load_splits(now);
             self.plan(state, now);
         }
         if now >= self.next_scan {

@@ -65,17 +65,14 @@ impl Leader {
     pub fn handle_report(
         &mut self,
         store: &StoreInfo,
-        report: ReceivedReport,
+        mut report: ReceivedReport,
         now: Instant,
     ) -> ReportEffects {
         let now_ms = self.time_ms(now);
-        self.loads.record_report(&report, now);
-        self.schedulers.load_split.record_report(&report, &self.policy.hot, now);
         self.stores.record_report(&report, now);
         self.health.responsiveness.store_reported(&report, now);
-        let ReceivedReport { regions, full, refusals, leaderless, hosted, unreachable, .. } =
-            report;
-        self.health.partitions.record_unreachable(store.id, &unreachable, now);
+        let (regions, full) = (std::mem::take(&mut report.regions), report.full);
+        self.health.partitions.record_unreachable(store.id, &report.unreachable, now);
         let mut effects = ReportEffects {
             needs_activation: store.persisted_state == PersistedStoreState::Joining,
             ..ReportEffects::default()
@@ -95,6 +92,9 @@ impl Leader {
             let (id, epoch, term) = (info.region.id, info.region.epoch, info.term);
             self.record_ids(ids_of(&info.region));
             let disputed = self.disputes.contains_key(&id).then(|| info.clone());
+            // A region that this leader learns of from a full report need not be new.
+            let known_version = self.tree.get(id).map(|known| known.region.epoch.version);
+            let has_new_range = !full && known_version != Some(epoch.version);
             let insertion = match self.is_former(&info.region) {
                 true => Err(Stale::Epoch(id)),
                 false => self.tree.insert(info),
@@ -107,7 +107,6 @@ impl Leader {
                     for evicted in insertion.evicted {
                         self.stepped_down.remove(&evicted);
                         self.health.changes.forget(evicted);
-                        self.loads.mark_departed(evicted);
                         self.history.forget(evicted);
                         self.ages.forget(evicted);
                         self.health.responsiveness.forget(evicted);
@@ -118,6 +117,9 @@ impl Leader {
                         self.unsaved_routes.insert(id);
                     }
                     if let Some(info) = self.tree.get(id) {
+                        if insertion.route_changed {
+                            self.loads.record_route(info, has_new_range);
+                        }
                         self.ages.observe(info, now_ms);
                         self.health.responsiveness.region_reported(info, full, now);
                         self.operators.observe(info, now_ms);
@@ -128,10 +130,7 @@ impl Leader {
                     self.regions_to_advance.insert(id);
                     self.regions_to_advance.extend(self.operators.sources_of(id));
                 }
-                Err(_) => {
-                    self.loads.mark_departed(id);
-                    effects.stale += 1;
-                }
+                Err(_) => effects.stale += 1,
             }
             if is_accepted {
                 self.on_report_accepted(store.id, id);
@@ -140,7 +139,9 @@ impl Leader {
                 self.on_report_rejected(store.id, (id, epoch), disputed.as_ref(), now);
             }
         }
+        self.loads.record_report(&report, &self.tree, now);
         self.traffic.record(&report.traffic, &self.tree, now_ms);
+        let ReceivedReport { refusals, leaderless, hosted, .. } = report;
         while self.tree.evict_oldest_former().is_some() {}
         for info in &leaderless {
             self.record_ids(ids_of(&info.region));

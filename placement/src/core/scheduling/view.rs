@@ -4,9 +4,9 @@
 //! stores: it shares the region tree and the loads. Both are copy-on-write, so drop the view before
 //! the next store report updates them.
 //!
-//! [`ExpectedCounts`] counts a store's leaders, replicas and bytes **as they will be once all
-//! running operators finish**, so that a repeated round does not repeat a move. After starting an
-//! operator, add it to the view with [`ClusterView::begin`] before scheduling continues.
+//! [`ExpectedCounts`] counts a store's leaders, replicas, bytes and load **as they will be once
+//! all running operators finish**, so that a repeated round does not repeat a move. After starting
+//! an operator, add it to the view with [`ClusterView::begin`] before scheduling continues.
 //!
 //! The sentinel region (the empty last region) is excluded from all lists and counts.
 
@@ -20,7 +20,7 @@ use quorate_proto::{RegionId, StoreId};
 use crate::core::changes::limit::{LimitKind, LimitRates, StoreLimits, cost};
 use crate::core::changes::operators::{OperatorCandidate, OperatorGoal};
 use crate::core::cluster::labels::{Location, LocationInterner};
-use crate::core::cluster::load::{Loads, RegionLoad};
+use crate::core::cluster::load::{Loads, RegionEstimate, RegionLoads, StoreLoad};
 use crate::core::cluster::policy::Policy;
 use crate::core::cluster::report::StoreStats;
 use crate::core::cluster::rule::Rule;
@@ -34,8 +34,8 @@ use crate::core::cluster::tree::{RegionStatus, RegionTree};
 pub struct RegionView<'a> {
     /// Its last reported status.
     pub info: &'a Arc<RegionStatus>,
-    /// Its read and write rates.
-    pub load: RegionLoad,
+    /// Its load; `None` if it is idle.
+    pub load: Option<&'a RegionEstimate>,
 }
 
 /// A store, as a scheduler sees it.
@@ -53,8 +53,10 @@ pub struct StoreView {
     pub slow: Option<SlowStore>,
     /// Its latest statistics; zeros if it has sent none.
     pub stats: StoreStats,
-    /// The CPU usage of its process, in cores.
-    pub cpu_cores_used: f64,
+    /// Its current load.
+    pub load: StoreLoad,
+    /// Whether the load of the regions that it leads is known.
+    pub is_measured: bool,
     /// Its location among the failure domains.
     pub location: Location,
 }
@@ -75,6 +77,8 @@ pub struct ExpectedCounts {
     pub replicas: usize,
     /// Total size of those replicas.
     pub bytes: u64,
+    /// The load that they cause.
+    pub load: StoreLoad,
     /// Number of running operators that add a replica to it.
     pub incoming: usize,
     /// Store limit tokens left for adding replicas; a full-size region costs one.
@@ -85,18 +89,26 @@ pub struct ExpectedCounts {
 
 /// The expected counts of all stores.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct ExpectedStoreCounts(BTreeMap<StoreId, ExpectedCounts>);
+pub struct ExpectedStoreCounts {
+    stores: BTreeMap<StoreId, ExpectedCounts>,
+    loads: RegionLoads,
+}
 
 impl ExpectedStoreCounts {
     /// Returns a store's expected counts; zeros for an unknown store.
     pub fn of(&self, store: StoreId) -> ExpectedCounts {
-        self.0.get(&store).copied().unwrap_or_default()
+        self.stores.get(&store).copied().unwrap_or_default()
     }
 
     fn change(&mut self, store: StoreId, change: impl FnOnce(&mut ExpectedCounts)) {
-        if let Some(expected) = self.0.get_mut(&store) {
+        if let Some(expected) = self.stores.get_mut(&store) {
             change(expected);
         }
+    }
+
+    /// Returns a part of a region's load; zero if the region is idle.
+    fn cost(&self, info: &RegionStatus, of: impl Fn(&RegionEstimate) -> StoreLoad) -> StoreLoad {
+        self.loads.get(info.region.id).map(of).unwrap_or_default()
     }
 
     /// Adds the effects of an operator that have not been reported yet.
@@ -106,10 +118,15 @@ impl ExpectedStoreCounts {
         match goal {
             OperatorGoal::TransferLeader { from, to } => {
                 if is_led_by(*from) {
+                    let cost = self.cost(info, |load| load.leader_cost(*to));
                     self.change(*from, |expected| {
-                        expected.leaders = expected.leaders.saturating_sub(1)
+                        expected.leaders = expected.leaders.saturating_sub(1);
+                        expected.load.add(&cost, -1.0);
                     });
-                    self.change(*to, |expected| expected.leaders += 1);
+                    self.change(*to, |expected| {
+                        expected.leaders += 1;
+                        expected.load.add(&cost, 1.0);
+                    });
                 }
             }
             OperatorGoal::Members(_) => {
@@ -149,20 +166,24 @@ impl ExpectedStoreCounts {
 
     fn add_replica(&mut self, info: &RegionStatus, to: StoreId) {
         let is_new = info.region.peer_on(to).is_none();
+        let cost = self.cost(info, RegionEstimate::replica_cost);
         self.change(to, |expected| {
             expected.incoming += 1;
             if is_new {
                 expected.replicas += 1;
                 expected.bytes += info.stats.bytes;
+                expected.load.add(&cost, 1.0);
             }
         });
     }
 
     fn remove_replica(&mut self, info: &RegionStatus, from: StoreId) {
         if info.region.peer_on(from).is_some() {
+            let cost = self.cost(info, |load| load.cost_on(from));
             self.change(from, |expected| {
                 expected.replicas = expected.replicas.saturating_sub(1);
                 expected.bytes = expected.bytes.saturating_sub(info.stats.bytes);
+                expected.load.add(&cost, -1.0);
             });
         }
     }
@@ -197,8 +218,6 @@ pub struct ClusterView {
     /// differ, or `MAX_LEVELS` if none differ.
     pub widest_level: usize,
     tree: RegionTree,
-    loads: Loads,
-    now: Instant,
     /// Regions that must be skipped because an operator is running or has just failed.
     pub busy: BTreeSet<RegionId>,
     /// The (region, store) pairs that are in backoff after a failure to add a replica, with the
@@ -229,7 +248,7 @@ pub struct Sources<'a> {
     pub stores: &'a BTreeMap<StoreId, Arc<StoreInfo>>,
     /// The liveness of the stores.
     pub contacts: &'a StoreContacts,
-    /// The load of the regions.
+    /// The load of the regions and stores.
     pub loads: &'a Loads,
     /// The stores' token buckets for adding and removing replicas.
     pub limits: &'a StoreLimits,
@@ -248,11 +267,12 @@ impl ClusterView {
     ) -> Self {
         let mut view = ClusterView {
             stores: BTreeMap::new(),
-            expected_counts: ExpectedStoreCounts::default(),
+            expected_counts: ExpectedStoreCounts {
+                stores: BTreeMap::new(),
+                loads: sources.loads.regions().clone(),
+            },
             widest_level: 0,
             tree: sources.tree.clone(),
-            loads: sources.loads.clone(),
-            now,
             busy,
             add_backoffs: BTreeMap::new(),
             transfers: 0,
@@ -286,11 +306,12 @@ impl ClusterView {
                 leaders: regions.map_or(0, |regions| regions.led_regions.len()),
                 replicas: regions.map_or(0, |regions| regions.replicas.len()),
                 bytes: regions.map_or(0, |regions| regions.bytes),
+                load: sources.loads.of_store(store.id),
                 incoming: 0,
                 addition_tokens: sources.limits.tokens(store.id, LimitKind::Addition, now),
                 removal_tokens: sources.limits.tokens(store.id, LimitKind::Removal, now),
             };
-            self.expected_counts.0.insert(store.id, expected);
+            self.expected_counts.stores.insert(store.id, expected);
             self.stores.insert(
                 store.id,
                 StoreView {
@@ -300,7 +321,8 @@ impl ClusterView {
                     stopping: stats.stopping,
                     slow: None,
                     stats,
-                    cpu_cores_used: sources.loads.cpu_usage(store.id),
+                    load: expected.load,
+                    is_measured: expected.leaders == 0 || sources.loads.has_load_of(store.id),
                     location: map.locate(&store.labels),
                 },
             );
@@ -329,19 +351,13 @@ impl ClusterView {
         self.tree.led_by(store).filter_map(|info| self.with_load(info))
     }
 
-    /// Iterates over the regions whose combined read and write load is at least about `work` (see
-    /// [`Loads::with_work`]), in no particular order.
-    pub fn with_work(&self, work: f64) -> impl Iterator<Item = RegionView<'_>> {
-        self.loads.with_work(work, self.now).filter_map(|id| self.region(id))
+    /// Returns the load of the regions.
+    pub fn loads(&self) -> &RegionLoads {
+        &self.expected_counts.loads
     }
 
-    /// Returns the sum of all regions' rates.
-    pub fn total_load(&self) -> RegionLoad {
-        self.loads.total(self.now)
-    }
-
-    fn with_load<'a>(&self, info: &'a Arc<RegionStatus>) -> Option<RegionView<'a>> {
-        let load = self.loads.of(info.region.id, self.now);
+    fn with_load<'a>(&'a self, info: &'a Arc<RegionStatus>) -> Option<RegionView<'a>> {
+        let load = self.loads().get(info.region.id);
         (!info.is_sentinel()).then_some(RegionView { info, load })
     }
 

@@ -31,7 +31,8 @@ impl Cluster {
 
     /// Returns one second of traffic of these regions.
     pub(super) fn traffic(&self, regions: &[RegionId]) -> Vec<(RegionId, KeyTraffic)> {
-        let rates = regions.iter().map(|id| (*id, self.write_rate(&self.regions[id].region)));
+        let rate = |hosted: &ModelRegion| hosted.write_rate + self.write_rate(&hosted.region);
+        let rates = regions.iter().map(|id| (*id, rate(&self.regions[id])));
         let counts = |written_keys| TrafficCounts { written_keys, ..TrafficCounts::default() };
         rates.filter(|(_, rate)| *rate > 0).map(|(id, rate)| (id, counts(rate).into())).collect()
     }
@@ -72,15 +73,16 @@ impl Cluster {
         self.writes = all.map(|key| (key, rate)).collect();
     }
 
-    /// Runs for `seconds`, and keeps the write rate in each region's report up to date.
-    /// `run_seconds` alone reports the load only as traffic counts in store heartbeats.
-    fn serve(&mut self, seconds: u64) {
-        for _ in 0..seconds {
-            let rates: Vec<u64> =
-                self.regions.values().map(|it| self.write_rate(&it.region)).collect();
-            self.regions.values_mut().zip(rates).for_each(|(it, rate)| it.write_rate = rate);
-            self.run_seconds(1);
+    /// Returns the most writes that a store's replicas take, in percent of the mean.
+    fn peak_writes(&self) -> u64 {
+        let mut stores: BTreeMap<StoreId, u64> = BTreeMap::new();
+        for hosted in self.regions.values() {
+            for peer in &hosted.region.peers {
+                *stores.entry(peer.store).or_default() += self.write_rate(&hosted.region);
+            }
         }
+        100 * self.stores.len() as u64 * stores.values().max().unwrap()
+            / stores.values().sum::<u64>()
     }
 
     /// Returns the busiest store's share of the load, in percent.
@@ -118,9 +120,9 @@ fn a_hot_range_is_spread_while_its_load_lasts_and_merged_afterwards() {
     let mut cluster = cluster(1);
     cluster.set("merge.min_age_ms", "0");
     cluster.set_load(&["a"], 0..60, 6_000);
-    cluster.serve(9);
+    cluster.run_seconds(9);
     assert_eq!(cluster.executed, [""; 0], "the load has not lasted long enough");
-    cluster.serve(11);
+    cluster.run_seconds(11);
     assert_eq!((cluster.executed[0].as_str(), cluster.busiest_share()), ("r100 splits into 3", 33));
     let event = "r100 was split by load into r1001, r1002, r100: it serves 0 reads and 6000 writes \
                  per second, 100 % of the cluster's load";
@@ -130,20 +132,16 @@ fn a_hot_range_is_spread_while_its_load_lasts_and_merged_afterwards() {
     // No further operator runs, even under a new placement leader, which starts without load data.
     let done = cluster.executed.clone();
     assert_eq!(done.len(), 3, "{done:?}");
-    cluster.serve(10 * MINUTE);
-    assert!(cluster.load_split_status().ends_with("its store is not overloaded"));
+    cluster.run_seconds(10 * MINUTE);
+    assert!(cluster.load_split_status().starts_with("no store is overloaded"));
     cluster.failover();
-    // Zero the write rates in region reports, so that only the traffic counts in store heartbeats
-    // can prevent a merge. Real stores send region reports too rarely for a new placement leader
-    // to learn of a moderate load from them in time.
-    cluster.regions.values_mut().for_each(|hosted| hosted.write_rate = 0);
     cluster.run_seconds(10 * MINUTE);
     assert_eq!(cluster.executed, done);
     let why = cluster.leader.describe_merge_check(&cluster.machine.state, FIRST, cluster.now);
-    assert_eq!(why.unwrap(), "it is small, but together with r1002 it has too much load");
+    assert_eq!(why.unwrap(), "it is small, but the region has too much load");
 
     cluster.writes.clear();
-    cluster.serve(MINUTE);
+    cluster.run_seconds(MINUTE);
     assert_eq!(cluster.regions.len(), 2, "{:?}", cluster.executed);
 }
 
@@ -151,10 +149,10 @@ fn a_hot_range_is_spread_while_its_load_lasts_and_merged_afterwards() {
 fn a_hot_range_is_split_and_spread_despite_many_idle_regions() {
     let mut cluster = cluster(30);
     cluster.set_load(&["k000007"], 0..60, 1_200);
-    cluster.serve(30);
+    cluster.run_seconds(30);
     assert_eq!(cluster.busiest_share(), 33, "{:?}", cluster.executed);
     let done = cluster.executed.clone();
-    cluster.serve(10 * MINUTE);
+    cluster.run_seconds(10 * MINUTE);
     assert_eq!(cluster.executed, done);
 }
 
@@ -162,24 +160,26 @@ fn a_hot_range_is_split_and_spread_despite_many_idle_regions() {
 fn load_is_not_split_if_it_is_low_brief_spread_or_movable() {
     // Regions are led round-robin, so every third has the same leader.
     for (prefixes, total, why) in [
-        (&["k000001"][..], 960, "no region has enough load to be split"),
-        (&["k000001", "k000002", "k000003"], 90_000, "its store is not overloaded"),
+        (&["k000001"][..], 960, "its load is below hot.split_load"),
+        (&["k000001", "k000002", "k000003"], 90_000, "for long and by enough"),
         (&["k000001", "k000004", "k000007"], 90_000, "moving whole regions can even out the load"),
     ] {
         let mut cluster = cluster(9);
+        cluster.set("schedule.paused", "hot-region");
         cluster.set_load(prefixes, 0..60, total);
-        cluster.serve(20);
+        cluster.run_seconds(20);
         assert!(cluster.load_split_status().ends_with(why), "{}", cluster.load_split_status());
-        cluster.serve(5 * MINUTE);
+        cluster.set("schedule.paused", "");
+        cluster.run_seconds(5 * MINUTE);
         assert_eq!(cluster.regions.len(), 10, "{:?}", cluster.executed);
     }
 
     let mut cluster = cluster(1);
     for _ in 0..10 {
         cluster.set_load(&["a"], 0..60, 1_800);
-        cluster.serve(4);
+        cluster.run_seconds(4);
         cluster.writes.clear();
-        cluster.serve(13);
+        cluster.run_seconds(13);
     }
     assert_eq!(cluster.executed, [""; 0]);
 }
@@ -189,12 +189,31 @@ fn regions_that_cannot_be_balanced_whole_are_split_until_they_can() {
     for prefixes in [&["k000001", "k000004"][..], &["k000001", "k000002", "k000003", "k000004"]] {
         let mut cluster = cluster(9);
         cluster.set_load(prefixes, 0..60, 48_000);
-        cluster.serve(5 * MINUTE);
-        assert!(cluster.busiest_share() <= 41, "{:?}", cluster.executed);
+        cluster.run_seconds(5 * MINUTE);
+        assert!(cluster.busiest_share() <= 38, "{:?}", cluster.executed);
         assert!(cluster.splits().split <= 3, "{:?}", cluster.executed);
         let done = cluster.executed.clone();
-        cluster.serve(20 * MINUTE);
+        cluster.run_seconds(20 * MINUTE);
         assert_eq!(cluster.executed, done);
+    }
+}
+
+#[test]
+fn a_region_is_split_until_its_writes_can_be_shared_by_all_stores() {
+    for stores in [4, 5, 7, 9, 16] {
+        let mut cluster = cluster(1);
+        cluster.set_load(&["a"], 0..1_200, 24_000);
+        cluster.run_seconds(30);
+        for store in 4..=stores {
+            cluster.join(store);
+        }
+        cluster.run_seconds(MINUTE);
+        assert!(cluster.peak_writes() <= 115, "{stores} stores: {} %", cluster.peak_writes());
+        // The leaders may need further splits, and the pauses between those double.
+        cluster.run_seconds(3 * MINUTE);
+        let done = cluster.executed.clone();
+        cluster.run_seconds(6 * MINUTE);
+        assert_eq!(cluster.executed, done, "{stores} stores");
     }
 }
 
@@ -202,7 +221,7 @@ fn regions_that_cannot_be_balanced_whole_are_split_until_they_can() {
 fn a_declined_split_is_explained_once_and_tried_again() {
     let mut cluster = cluster(1);
     cluster.set_load(&["a"], 0..1, 6_000);
-    cluster.serve(10 * MINUTE);
+    cluster.run_seconds(10 * MINUTE);
     let LoadSplitCounts { split, declined } = cluster.splits();
     assert!(split == 0 && (10..=16).contains(&declined), "{:?}", cluster.executed);
     let events = cluster.events();
@@ -210,12 +229,12 @@ fn a_declined_split_is_explained_once_and_tried_again() {
     assert_eq!(events.iter().filter(explained).count(), 1, "{events:?}");
     // A refusal does not hold up repairs and moves.
     for _ in 0..MINUTE {
-        cluster.serve(1);
+        cluster.run_seconds(1);
         assert!(!cluster.leader.operators().in_backoff(FIRST, cluster.leader.time_ms(cluster.now)));
     }
 
     cluster.set_load(&["a"], 0..60, 6_000);
-    cluster.serve(MINUTE);
+    cluster.run_seconds(MINUTE);
     assert_eq!(cluster.busiest_share(), 33, "{:?}", cluster.executed);
 }
 
@@ -224,7 +243,7 @@ fn a_hot_spot_that_keeps_moving_leaves_few_regions() {
     let mut cluster = cluster(1);
     for step in 0..180 {
         cluster.set_load(&["a"], step * 60..(step + 1) * 60, 6_000);
-        cluster.serve(10);
+        cluster.run_seconds(10);
     }
     assert!((3..=8).contains(&cluster.splits().split), "{:?}", cluster.executed);
 }
@@ -235,7 +254,7 @@ fn a_pending_load_split_survives_a_failover_and_a_manual_transfer_preempts_it() 
     let store = cluster.stores.get_mut(&1).unwrap();
     (store.held_merge_orders, store.delays_all_orders) = (Some(Vec::new()), true);
     cluster.set_load(&["a"], 0..60, 6_000);
-    cluster.serve(15);
+    cluster.run_seconds(15);
     cluster.failover();
     let goal = &cluster.leader.operators().of(FIRST).unwrap().goal;
     assert_eq!(*goal, OperatorGoal::SplitByLoad { parts: 3 });
@@ -248,7 +267,7 @@ fn splits_by_load_can_be_turned_off() {
         let mut cluster = cluster(1);
         cluster.set(name, value);
         cluster.set_load(&["a"], 0..60, 6_000);
-        cluster.serve(MINUTE);
+        cluster.run_seconds(MINUTE);
         assert_eq!(cluster.executed, [""; 0]);
     }
 }
@@ -258,8 +277,9 @@ fn splits_by_load_wait_for_the_cluster_version() {
     let mut machine = TestState::at_version(LOAD_SPLITS_SINCE - 1, 3);
     machine.apply(Command::Bootstrap);
     let mut cluster = Cluster::from_state(machine, 3, 1);
+    cluster.set("schedule.paused", "");
     cluster.set_load(&["a"], 0..60, 6_000);
-    cluster.serve(MINUTE);
+    cluster.run_seconds(MINUTE);
     assert_eq!(cluster.load_split_status(), "needs cluster_version 11");
     assert_eq!(cluster.executed, [""; 0]);
     let change = [("hot.split_load".to_owned(), "1".to_owned())];
@@ -267,6 +287,6 @@ fn splits_by_load_wait_for_the_cluster_version() {
     assert_eq!(refused.to_string(), "hot.split_load needs cluster_version 11");
 
     cluster.set("cluster_version", "11");
-    cluster.serve(5);
+    cluster.run_seconds(10);
     assert_eq!(cluster.busiest_share(), 33, "{:?}", cluster.executed);
 }

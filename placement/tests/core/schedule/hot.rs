@@ -48,7 +48,8 @@ fn one_hot_region_stays_where_it_is() {
     assert_eq!(model.started.len(), 0, "moving the region would only move the hot spot");
     let status = &model.schedulers.list()[1];
     assert_eq!(status.name, "hot-region");
-    assert_eq!(status.last_summary, "1 region is hot; no move would even them out noticeably");
+    let summary = "s1 has 300 % of the mean request load; no move would relieve it now";
+    assert_eq!(status.last_summary, summary);
 }
 
 #[test]
@@ -60,7 +61,7 @@ fn load_spread_over_many_regions_makes_none_hot() {
     }
     model.run(8, STEP);
     assert_eq!(model.started.len(), 0);
-    assert_eq!(model.schedulers.list()[1].last_summary, "no region is hot");
+    assert_eq!(model.schedulers.list()[1].last_summary, "no store is overloaded");
 }
 
 #[test]
@@ -99,6 +100,7 @@ fn fluctuating_load_moves_nothing() {
         model.actual_regions.get_mut(&hot(number)).unwrap().writes = 3_000;
     }
     // Each store leads three hot regions, whose load varies by a quarter every minute.
+    model.has_constant_load = false;
     for _ in 0..20 {
         for number in 0..9 {
             let noise = model.random_below(1_500);
@@ -125,12 +127,104 @@ fn hot_regions_are_balanced_normally_while_hot_region_is_paused() {
     model.run(4, STEP);
     assert_eq!(model.started.len(), 0);
     model.schedulers.set_paused("balance-leader", false).unwrap();
-    // Remove the load. The model's convergence check (`potential.rs`) would count these regions as
-    // hot, and fail the moves for not reducing the imbalance.
-    for truth in model.actual_regions.values_mut() {
-        truth.reads = 0;
-    }
     model.run(1, STEP);
     assert!(model.skews().1 <= 0.01, "{:?}", model.counts());
     assert!(model.started.iter().all(|operator| operator.candidate.proposer == "balance-leader"));
+}
+
+/// Returns six stores, of which the first three and the last three each share 30 regions.
+fn two_sets_of_stores(bytes: u64) -> Model {
+    let mut model = Model::without_labels(6);
+    let region = |n: u64| ((0..3).map(|k| (n + k) % 3 + 1 + n / 30 * 3).collect(), bytes);
+    model.fill(&(0..60).map(region).collect::<Vec<_>>());
+    model
+}
+
+fn set_writes(model: &mut Model, regions: std::ops::Range<u64>, writes: u64) {
+    regions.for_each(|number| model.actual_regions.get_mut(&hot(number)).unwrap().writes = writes);
+}
+
+#[test]
+fn writes_are_balanced_over_all_replicas_even_if_the_leaders_are_balanced() {
+    // Each store leads two busy regions, but s1 and s2 have a replica of all twelve.
+    let mut model = Model::without_labels(6);
+    let busy = (0..12).map(|n: u64| match n % 6 + 1 {
+        leader @ (1 | 2) => vec![leader, 3 - leader, 3 + n / 6 * 2 + leader % 2],
+        leader => vec![leader, 1, 2],
+    });
+    let idle = (0..12).map(|n: u64| vec![3 + n % 4, 3 + (n + 1) % 4, 3 + (n + 2) % 4]);
+    model.fill(&busy.chain(idle).map(|stores| (stores, 24 * MIB)).collect::<Vec<_>>());
+    set_writes(&mut model, 0..12, 100);
+    assert_eq!(model.peak_loads(), (2.0, 1.0));
+    let count_balancers = ["balance-region", "balance-leader"];
+    for name in count_balancers {
+        model.schedulers.set_paused(name, true).unwrap();
+    }
+    model.run(1, STEP);
+    for name in count_balancers {
+        model.schedulers.set_paused(name, false).unwrap();
+    }
+    assert_eq!(model.peak_loads().0, 1.0);
+    let reason = &model.started.iter().find(|it| it.candidate.proposer == "hot-region").unwrap();
+    let reason = &reason.candidate.reason;
+    assert!(reason.contains("has 200 % of the mean write load"), "{reason}");
+    model.run(7, STEP);
+    assert_converged(&model);
+}
+
+#[test]
+fn a_burst_moves_nothing() {
+    let mut model = two_sets_of_stores(24 * MIB);
+    model.has_constant_load = false;
+    set_writes(&mut model, 0..60, 50);
+    for _ in 0..5 {
+        model.run(1, STEP);
+        set_writes(&mut model, 0..6, 1_000);
+        (0..8).for_each(|_| model.step(STEP));
+        set_writes(&mut model, 0..6, 50);
+    }
+    model.run(1, STEP);
+    assert_eq!(model.started.len(), 0, "{:?}", model.started);
+}
+
+#[test]
+fn a_large_replica_waits_longer_for_its_move_than_a_small_one() {
+    let first_move = |bytes: u64| {
+        let mut model = two_sets_of_stores(bytes);
+        set_writes(&mut model, 0..12, 200);
+        let start = model.now;
+        model.run(1, STEP);
+        model.started[0].at.since(start).as_secs()
+    };
+    assert_eq!([first_move(0), first_move(48 * MIB), first_move(96 * MIB)], [12, 22, 32]);
+}
+
+#[test]
+fn a_hot_spot_that_moves_is_followed_and_then_nothing_moves() {
+    let mut model = two_sets_of_stores(4 * MIB);
+    model.has_constant_load = false;
+    for first in [0, 36, 12, 48] {
+        set_writes(&mut model, 0..60, 2);
+        set_writes(&mut model, first..first + 12, 200);
+        model.run(1, STEP);
+        assert!(model.peak_loads().0 <= 1.2, "{first}: {:?}", model.peak_loads());
+    }
+    model.run(7, STEP);
+    assert_converged(&model);
+}
+
+#[test]
+fn the_random_arrival_of_few_large_writes_moves_nothing() {
+    // 20 regions cannot be shared equally, so a little noise would make a transfer look useful.
+    let mut model = Model::without_labels(3);
+    model.fill(&even(20, 24 * MIB));
+    (model.has_constant_load, model.value_bytes) = (false, 100 * 1024);
+    for _ in 0..1_200 {
+        for number in 0..20 {
+            let writes = (0..8).filter(|_| model.random_below(8) == 0).count() as u64;
+            set_writes(&mut model, number..number + 1, writes);
+        }
+        (0..4).for_each(|_| model.step(STEP));
+    }
+    assert_eq!(model.started.len(), 0, "{:?}", model.started);
 }

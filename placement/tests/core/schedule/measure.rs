@@ -4,9 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_placement::core::changes::operators::{OperatorCandidate, OperatorGoal};
-use quorate_proto::{RegionId, StoreId};
+use quorate_proto::{RegionId, Role, StoreId};
 
-use super::model::{Model, SENTINEL, StartedOperator};
+use super::model::{Model, ModelRegion, SENTINEL, StartedOperator};
+use super::potential::{ExpectedRegion, store_loads};
 use crate::support::seconds;
 
 impl Model {
@@ -44,6 +45,30 @@ impl Model {
             skew(counts.values().map(|count| count.1 as f64).collect()),
             skew(counts.values().map(|count| count.2 as f64).collect()),
         )
+    }
+
+    /// Returns the highest load of a store relative to the mean: its writes, and the work that it
+    /// serves. Moves that are running have not taken effect.
+    pub fn peak_loads(&self) -> (f64, f64) {
+        let current = |truth: &ModelRegion| {
+            let voters = truth.region.peers.iter().filter(|peer| peer.role == Role::Voter);
+            let stores = voters.map(|peer| peer.store).collect();
+            ExpectedRegion { stores, leader: Some(truth.leader), bytes: truth.bytes }
+        };
+        let plan = self.actual_regions.iter().map(|(id, truth)| (*id, current(truth))).collect();
+        let loads = store_loads(self, &plan, &self.counts().into_keys().collect());
+        let peak = |at: usize| {
+            let values = loads.values().map(|load| load[at]);
+            let mean = values.clone().sum::<f64>() / loads.len() as f64;
+            values.fold(0.0, f64::max) / mean.max(1.0)
+        };
+        (peak(0), peak(2))
+    }
+
+    /// Returns the bytes of all replicas that have started to move.
+    pub fn bytes_moved(&self) -> u64 {
+        let moves = self.started.iter().filter(|it| it.candidate.goal.changes_members());
+        moves.map(|it| self.actual_regions[&it.candidate.region].bytes).sum()
     }
 
     /// Returns the operators started in the last `minutes`.

@@ -1,6 +1,7 @@
 //! Tests that the schedulers balance a model cluster and then converge.
 
 mod execute;
+mod growth;
 mod hot;
 mod measure;
 mod model;

@@ -10,8 +10,9 @@ use std::time::Duration;
 use quorate_consensus::time::Instant;
 use quorate_placement::core::changes::limit::{LimitRates, StoreLimits};
 use quorate_placement::core::changes::operators::{OperatorCandidate, OperatorGoal};
+use quorate_placement::core::cluster::heat::KeyTraffic;
 use quorate_placement::core::cluster::load::Loads;
-use quorate_placement::core::cluster::policy::Policy;
+use quorate_placement::core::cluster::policy::{HotSettings, Policy};
 use quorate_placement::core::cluster::report::{ReceivedReport, StoreStats};
 use quorate_placement::core::cluster::stores::{StoreContacts, StoreInfo, StoreState};
 use quorate_placement::core::cluster::tree::{RegionStats, RegionStatus, RegionTree};
@@ -20,6 +21,7 @@ use quorate_placement::core::scheduling::schedulers::{Schedulers, select_target}
 use quorate_placement::core::scheduling::view::{ClusterView, Sources};
 use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId};
+use quorate_wire::placement::TrafficCounts;
 
 use super::potential;
 use crate::support::{TestState, report, seconds, status_led_by, store_join_request};
@@ -76,7 +78,11 @@ pub struct Model {
     contacts: StoreContacts,
     loads: Loads,
     pub running: BTreeMap<RegionId, RunningOperator>,
-    cpu_us: BTreeMap<StoreId, u64>,
+    /// Whether the load is constant, so that placement knows it and each operator must lower the
+    /// potential.
+    pub has_constant_load: bool,
+    /// The size of each write.
+    pub value_bytes: u64,
     reported_at: Instant,
     /// Stores that have sent a report of all the regions that they lead.
     fully_reported: BTreeSet<StoreId>,
@@ -103,12 +109,19 @@ impl Model {
             contacts: StoreContacts::new(start),
             loads: Loads::default(),
             running: BTreeMap::new(),
-            cpu_us: BTreeMap::new(),
+            has_constant_load: true,
+            value_bytes: 0,
             reported_at: start,
             fully_reported: BTreeSet::new(),
             next_peer: 1_000_000,
             rng_state: 0x9e37_79b9_7f4a_7c15,
         };
+        // The model cannot split regions; `cluster::load_splits` tests that.
+        model.policy = Policy {
+            hot: HotSettings { split_load: 0.0, ..model.policy.hot },
+            ..(*model.policy).clone()
+        }
+        .into();
         for labels in labels {
             model.add_store(labels);
         }
@@ -221,7 +234,10 @@ impl Model {
         let free_slots = 256 - self.running.len();
         let candidates = self.schedulers.plan(&view, free_slots, self.now);
         assert!(candidates.len() <= free_slots);
-        potential::assert_decreases(self, &view, &candidates);
+        let has_load = self.actual_regions.values().any(|truth| truth.writes + truth.reads > 0);
+        if !has_load || (self.has_constant_load && view.stores.values().all(|it| it.is_measured)) {
+            potential::assert_decreases(self, &view, &candidates);
+        }
         for candidate in candidates {
             assert!(!view.busy.contains(&candidate.region), "{candidate:?} is for a busy region");
             self.begin(candidate);
@@ -267,6 +283,9 @@ impl Model {
     }
 
     fn report(&mut self) {
+        if self.fully_reported.is_empty() {
+            self.reported_at = self.now;
+        }
         let elapsed = self.now.since(self.reported_at);
         let seconds = elapsed.as_secs();
         let periodic = seconds >= 1;
@@ -274,26 +293,22 @@ impl Model {
             self.reported_at = self.now;
         }
         let mut reports: BTreeMap<StoreId, Vec<RegionStatus>> = BTreeMap::new();
-        let mut weighted_ops: BTreeMap<StoreId, u64> = BTreeMap::new();
+        let mut traffic: BTreeMap<StoreId, Vec<(RegionId, KeyTraffic)>> = BTreeMap::new();
         for truth in self.actual_regions.values_mut() {
-            let loaded = truth.writes + truth.reads > 0;
-            if !(truth.changed || (periodic && loaded)) {
+            if periodic && truth.writes + truth.reads > 0 {
+                let (written_keys, read_keys) = (truth.writes * seconds, truth.reads * seconds);
+                let written_bytes = written_keys * self.value_bytes;
+                let counts = TrafficCounts { written_keys, read_keys, written_bytes };
+                traffic.entry(truth.leader).or_default().push((truth.region.id, counts.into()));
+            }
+            if !std::mem::take(&mut truth.changed) {
                 continue;
             }
-            truth.changed = false;
             let mut info = status_led_by(&truth.region, truth.leader.0, truth.term);
             info.pending = truth.pending.clone();
             let down = truth.region.peers.iter().filter(|peer| self.dead.contains(&peer.store));
             info.down = down.map(|peer| peer.id).collect();
-            let counted_seconds = if periodic { seconds } else { 0 };
-            info.stats = RegionStats {
-                bytes: truth.bytes,
-                written_keys: truth.writes * counted_seconds,
-                read_keys: truth.reads * counted_seconds,
-                ..RegionStats::default()
-            };
-            *weighted_ops.entry(truth.leader).or_default() +=
-                (truth.writes * 8 + truth.reads) * counted_seconds;
+            info.stats = RegionStats { bytes: truth.bytes, ..RegionStats::default() };
             reports.entry(truth.leader).or_default().push(info);
         }
         let stores: Vec<Arc<StoreInfo>> = self.stores.values().cloned().collect();
@@ -304,21 +319,20 @@ impl Model {
             if self.dead.contains(&store.id) || !is_due {
                 continue;
             }
-            let cpu = self.cpu_us.entry(store.id).or_default();
-            *cpu += weighted_ops.get(&store.id).copied().unwrap_or_default() * 5;
             let stats = StoreStats {
                 capacity_bytes: 1_000_000 * MIB,
                 available_bytes: 900_000 * MIB,
-                cpu_us: *cpu,
                 ..StoreStats::default()
             };
             let full = self.fully_reported.insert(store.id);
-            let report = ReceivedReport { stats, ..report(store.id.0, full, regions) };
-            self.loads.record_report(&report, self.now);
+            let traffic = traffic.remove(&store.id).unwrap_or_default();
+            let report = ReceivedReport { stats, traffic, ..report(store.id.0, full, regions) };
             self.contacts.record_report(&report, self.now);
-            for info in report.regions {
-                self.tree.insert(info).unwrap();
+            for info in &report.regions {
+                self.tree.insert(info.clone()).unwrap();
+                self.loads.record_route(info, false);
             }
+            self.loads.record_report(&report, &self.tree, self.now);
         }
     }
 }

@@ -38,17 +38,39 @@ impl ExpectedRegion {
 
 type Plan = BTreeMap<RegionId, ExpectedRegion>;
 
-/// The potential: hot load imbalance (Φ), and the imbalance of replica counts (U), bytes (B) and
-/// leader counts (L). The number of leaders to evict (E) is omitted, because the model never
-/// evicts a store's leaders.
-type Potential = (f64, f64, f64, f64);
+/// The potential: the imbalance of the replicas' load (Φᵣ), of replica counts (U), bytes (B), the
+/// served requests (Φₛ) and leader counts (L). The number of leaders to evict (E) is omitted,
+/// because the model never evicts a store's leaders.
+type Potential = [f64; 5];
+
+/// Returns each store's writes, its writes with an equal share of the reads, and the work that it
+/// serves.
+pub fn store_loads(
+    model: &Model,
+    plan: &Plan,
+    eligible: &BTreeSet<StoreId>,
+) -> BTreeMap<StoreId, [f64; 3]> {
+    let mut loads: BTreeMap<StoreId, [f64; 3]> =
+        eligible.iter().map(|store| (*store, [0.0; 3])).collect();
+    for (id, expected) in plan {
+        let truth = &model.actual_regions[id];
+        let (writes, reads) = (truth.writes as f64, truth.reads as f64 / 8.0);
+        for store in &expected.stores {
+            if let Some(load) = loads.get_mut(store) {
+                load[0] += writes;
+                load[1] += writes + reads / expected.stores.len() as f64;
+                load[2] += if expected.leader == Some(*store) { writes + reads } else { 0.0 };
+            }
+        }
+    }
+    loads
+}
 
 fn potential(model: &Model, plan: &Plan, eligible: &BTreeSet<StoreId>) -> Potential {
     // The replicas, bytes and leaders of each store.
     let mut sums: BTreeMap<StoreId, [f64; 3]> =
         eligible.iter().map(|store| (*store, [0.0; 3])).collect();
-    let mut hot: BTreeMap<StoreId, (f64, f64)> = BTreeMap::new();
-    for (id, expected) in plan {
+    for expected in plan.values() {
         for store in &expected.stores {
             if let Some(sum) = sums.get_mut(store) {
                 sum[0] += 1.0;
@@ -58,18 +80,14 @@ fn potential(model: &Model, plan: &Plan, eligible: &BTreeSet<StoreId>) -> Potent
         if let Some(sum) = expected.leader.and_then(|leader| sums.get_mut(&leader)) {
             sum[2] += 1.0;
         }
-        // The hot regions are those that the test gave load, all of one kind (reads or writes).
-        let truth = &model.actual_regions[id];
-        let load = (truth.writes + truth.reads) as f64;
-        if load > 0.0 {
-            if let Some(leader) = expected.leader {
-                hot.entry(leader).or_default().0 += load;
-            }
-            for store in &expected.stores {
-                hot.entry(*store).or_default().1 += load / expected.stores.len() as f64;
-            }
-        }
     }
+    let loads = store_loads(model, plan, eligible);
+    let work = model.actual_regions.values().map(|it| it.writes as f64 + it.reads as f64 / 8.0);
+    let total = |at: usize| loads.values().map(|load| load[at]).sum::<f64>();
+    let phi = |at: usize, total: f64| {
+        let limit = (total / loads.len() as f64 * 1.05).max(250.0);
+        loads.values().map(|load| (load[at] - limit).max(0.0).powi(2)).sum::<f64>()
+    };
     let squares = |at: usize| sums.values().map(|sum| sum[at] * sum[at]).sum::<f64>();
     let counts: Vec<f64> = sums.values().map(|sum| sum[0]).collect();
     let mean = counts.iter().sum::<f64>() / counts.len().max(1) as f64;
@@ -77,8 +95,7 @@ fn potential(model: &Model, plan: &Plan, eligible: &BTreeSet<StoreId>) -> Potent
     let max = counts.iter().copied().fold(f64::MIN, f64::max);
     let min = counts.iter().copied().fold(f64::MAX, f64::min);
     let uneven = if max - min <= tolerated { 0.0 } else { squares(0) };
-    let phi = hot.values().map(|(lead, replica)| lead * lead + replica * replica).sum();
-    (phi, uneven, squares(1), squares(2))
+    [phi(0, total(0)) + phi(1, total(1)), uneven, squares(1), phi(2, work.sum()), squares(2)]
 }
 
 /// Asserts that each operator lowers the potential and does not reduce its region's isolation (the
@@ -114,10 +131,8 @@ pub fn assert_decreases(model: &Model, view: &ClusterView, candidates: &[Operato
 
 /// Compares lexicographically, ignoring floating-point rounding.
 fn decreases(before: Potential, after: Potential) -> bool {
-    let parts =
-        [(before.0, after.0), (before.1, after.1), (before.2, after.2), (before.3, after.3)];
     let equal = |a: f64, b: f64| (a - b).abs() <= 1e-9 * a.abs().max(b.abs()).max(1.0);
-    let differs = parts.iter().find(|(before, after)| !equal(*before, *after));
+    let differs = before.into_iter().zip(after).find(|(before, after)| !equal(*before, *after));
     differs.is_some_and(|(before, after)| after < before)
 }
 

@@ -31,10 +31,10 @@ fn a_paused_scheduler_reports_it_and_proposes_nothing() {
         last,
         [
             ("evict-leader", "every store may lead"),
-            ("hot-region", "no region is hot"),
+            ("hot-region", "no store is overloaded"),
             ("balance-region", "is paused"),
             ("balance-leader", "is paused"),
-            ("load-split", "no region has enough load to be split"),
+            ("load-split", "is off: hot.split_load is 0"),
         ]
     );
     let unknown = model.schedulers.set_paused("balance", true).unwrap_err();

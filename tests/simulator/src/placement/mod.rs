@@ -160,6 +160,12 @@ impl MemberRole {
                     self.set(name, value, host);
                 }
             }
+            // The clients are far fewer than those that the default is meant for.
+            if host.cx.settings.busy_keys.is_some()
+                && self.state.settings().number(SPLIT_LOAD) != 20
+            {
+                self.set(SPLIT_LOAD, 20, host);
+            }
         } else if version.is_some() && (1..=host.cx.now()).contains(&host.cx.settings.raise_at) {
             self.set(CLUSTER_VERSION_NAME, CLUSTER_VERSION, host);
         }

@@ -21,6 +21,7 @@ mod packets;
 mod phases;
 mod placement_membership;
 mod placement_rules;
+mod scale_out;
 mod scenarios;
 mod slow_disks;
 mod store_removal;

@@ -36,6 +36,9 @@ impl World {
         if self.cx.settings.nodes {
             return self.grow_and_shrink_nodes();
         }
+        if self.cx.settings.busy_keys.is_some() {
+            return self.check_scale_out();
+        }
         self.cx.net.faulty = true;
         self.cx.schedule_after(0, SimEvent::Nemesis);
         self.cx.schedule_after(0, SimEvent::Move);

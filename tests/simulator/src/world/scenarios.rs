@@ -146,7 +146,7 @@ impl World {
     }
 
     /// Splits just after `key`, and returns the new region once any store has it.
-    fn split_after(&mut self, key: &[u8]) -> Option<RegionId> {
+    pub(super) fn split_after(&mut self, key: &[u8]) -> Option<RegionId> {
         let before: Vec<RegionId> = self.cx.checks.regions().map(|region| region.id).collect();
         let splits = self.cx.checks.splits;
         self.ask_placement(&PdRequest::Split([key, b"+"].concat().into()));

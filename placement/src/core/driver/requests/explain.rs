@@ -34,7 +34,7 @@ pub(super) fn region(
         decisions.push(wire::Decision { at_ms, by, what });
     }
     let records = leader.lifecycles().of(region);
-    let load = leader.loads().of(region, now);
+    let load = leader.loads().regions().of(region);
     let last_index = last_entry(leader, state, info, now);
     Ok(wire::ExplainRegionResponse {
         region: Some((&info.region).into()),

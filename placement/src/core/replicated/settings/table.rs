@@ -92,7 +92,8 @@ pub const DEFINITIONS: &[SettingDefinition] = &[
         "lifecycle.stable_ms",
         "2000",
         SettingKind::Number(0, DAY),
-        "milliseconds that a learner must stay caught up and reachable to be ready for promotion",
+        "milliseconds that a learner must stay caught up and reachable to be ready for promotion; \
+         the default shrinks with the region's size, to 200 for an empty one",
     ),
     timeout(
         "store.suspect_ms",
@@ -162,7 +163,8 @@ pub const DEFINITIONS: &[SettingDefinition] = &[
         "hot.share_percent",
         "10",
         PERCENT,
-        "load at which a region counts as hot, in percent of the mean store load",
+        "load beyond the mean, in percent, at which a store is overloaded and its hot regions are \
+         moved; values below 2 count as 2",
     ),
     setting(
         super::SPLIT_LOAD,
@@ -175,7 +177,8 @@ pub const DEFINITIONS: &[SettingDefinition] = &[
         super::SPLIT_AFTER,
         "10000",
         SettingKind::Number(1_000, 600_000),
-        "milliseconds for which a region must overload its store before it is split",
+        "milliseconds for which a store must be overloaded before its regions are moved or split; \
+         a full-size replica waits three times as long",
     ),
     setting(
         "store_limit.additions",

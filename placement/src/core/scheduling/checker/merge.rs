@@ -23,8 +23,7 @@ use quorate_proto::{RegionId, Role, StoreId};
 
 use super::CheckResult;
 use crate::core::changes::operators::{MergeError, OperatorCandidate, OperatorGoal};
-use crate::core::cluster::load::RegionLoad;
-use crate::core::cluster::policy::{HotSettings, MergeSettings};
+use crate::core::cluster::policy::MergeSettings;
 use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::tree::{RegionStatus, RegionTree};
 use crate::core::scheduling::filter::{
@@ -33,7 +32,7 @@ use crate::core::scheduling::filter::{
 use crate::core::scheduling::merge::ages::RegionAges;
 use crate::core::scheduling::merge::neighbours;
 use crate::core::scheduling::merge::rules;
-use crate::core::scheduling::schedulers::load_split::{LoadSplit, MERGE_DIVISOR};
+use crate::core::scheduling::schedulers::load_split::LoadSplit;
 use crate::core::scheduling::view::{ClusterView, StoreView};
 
 /// The checker's user-visible name.
@@ -44,8 +43,10 @@ pub const MERGED_SIZE_FACTOR: u64 = 3;
 /// A merged region must also stay below 5/8 of the split threshold that its stores report. The pair
 /// is (denominator, numerator).
 const SPLIT_MARGIN: (u64, u64) = (8, 5);
-/// Maximum load of a source, as a fraction of the hot-region threshold.
-const MAX_SOURCE_LOAD: f64 = 0.125;
+/// Maximum read or write load of a source and of a target, in writes per second. A source serves
+/// nothing during the merge.
+const MAX_SOURCE_LOAD: f64 = 32.0;
+const MAX_TARGET_LOAD: f64 = 256.0;
 
 /// The checker's inputs other than the region.
 #[derive(Clone, Copy)]
@@ -56,7 +57,7 @@ pub struct MergeContext<'a> {
     pub tree: &'a RegionTree,
     /// Tracks how long each region has been unchanged.
     pub ages: &'a RegionAges,
-    /// The load-split scheduler, which tracks recent load and recent splits by load.
+    /// The load-split scheduler, which tracks recent splits by load.
     pub load_split: &'a LoadSplit,
     /// Returns whether a region has a replica change in progress.
     pub has_pending_change: &'a dyn Fn(RegionId) -> bool,
@@ -147,11 +148,11 @@ fn check_pair(
     if let Some(region) = [id, target_id].into_iter().find(|region| has_pending_change(*region)) {
         return Err(MergeError::PendingChange(region).to_string());
     }
-    let load = |region| view.region(region).map(|region| region.load).unwrap_or_default();
-    if exceeds_hot_threshold(load(id), &view.policy.hot, MAX_SOURCE_LOAD) {
+    let load = |region| view.loads().of(region).writes().max(view.loads().of(region).reads());
+    if load(id) >= MAX_SOURCE_LOAD {
         return Err("the region has too much load".to_owned());
     }
-    if exceeds_hot_threshold(load(target_id), &view.policy.hot, 1.0) {
+    if load(target_id) >= MAX_TARGET_LOAD {
         return Err(format!("{target_id} is hot"));
     }
     let boundary = rules::boundary(source, target);
@@ -200,28 +201,24 @@ fn check_recent_load(
     source: &RegionStatus,
     target: &RegionStatus,
 ) -> Result<(), String> {
-    let (min_load, target_id) = (view.policy.hot.split_load, target.region.id);
-    if min_load == 0.0 {
+    let (hot, target_id) = (&view.policy.hot, target.region.id);
+    if hot.split_load == 0.0 {
         return Ok(());
     }
-    let loads = load_split.loads();
-    if ![source, target]
-        .iter()
-        .all(|info| info.leader.is_some_and(|it| loads.has_load_of(it.store)))
-    {
+    let is_measured = |info: &RegionStatus| {
+        info.leader.and_then(|it| view.stores.get(&it.store)).is_some_and(|it| it.is_measured)
+    };
+    if !is_measured(source) || !is_measured(target) {
         return Err("its load has not been measured yet".to_owned());
     }
-    if loads.work(&source.region) + loads.work(&target.region) >= min_load / MERGE_DIVISOR {
+    let work = |info: &RegionStatus| view.loads().of(info.region.id).work();
+    if work(source) + work(target) >= hot.minor_load() {
         return Err(format!("together with {target_id} it has too much load"));
     }
     if rules::boundary(source, target).is_some_and(|key| load_split.is_recent_boundary(key)) {
         return Err(format!("the region was recently split from {target_id} by load"));
     }
     Ok(())
-}
-
-fn exceeds_hot_threshold(load: RegionLoad, hot: &HotSettings, fraction: f64) -> bool {
-    load.writes() >= hot.min_writes * fraction || load.read_keys >= hot.min_reads * fraction
 }
 
 /// Finds a move of one source replica to a store of the target that keeps the stores balanced.

@@ -9,8 +9,8 @@
 //! expected count is its number of leaders once running transfers finish, so a repeated round does
 //! not repeat a move.
 //!
-//! Hot regions are counted, but only the hot-region scheduler moves them. This scheduler restores
-//! the balance by moving other leaders.
+//! No transfer raises the [imbalance of load](super::overload), so the counts stay uneven if there
+//! are too few idle regions to compensate for busy ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -62,7 +62,8 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
     } else if round.transfers_left(MAX_TRANSFERS) == 0 {
         format!("{spread}; waiting for running transfers")
     } else {
-        format!("{spread}; no leader may move: no target store has an up-to-date voter")
+        let why = "no target store has an up-to-date voter and room for its load";
+        format!("{spread}; no leader may move: {why}")
     }
 }
 
@@ -89,7 +90,11 @@ fn best_move<'a>(
             let led = strided_indexes(source.led_regions.len()).map(|at| source.led_regions[at]);
             let shared = led.filter(|id| target.replicas.binary_search(id).is_ok());
             let led = shared.filter_map(|id| tree.get(id)).map(|info| info.as_ref());
-            let mut movable = led.filter(|info| round.is_movable(info) && info.can_lead_on(*to));
+            let mut movable = led.filter(|info| {
+                round.is_free(info)
+                    && info.can_lead_on(*to)
+                    && round.keeps_load_balanced(info, (*from, *to), |it| it.leader_cost(*to))
+            });
             let mut fallback = None;
             let not_recently_moved = movable.find(|info| {
                 let is_recent = round.recently_moved.contains_key(&info.region.id);

@@ -22,8 +22,8 @@
 //! scheduling converges. If the counts allow no move by size, a large replica is **swapped** for a
 //! small one: two operators that count as one step, since both start together.
 //!
-//! Hot regions are counted, but only the hot-region scheduler moves them. This scheduler restores
-//! the balance by moving other regions.
+//! No move raises the [imbalance of load](super::overload), so the counts stay uneven if there are
+//! too few idle regions to compensate for busy ones.
 
 use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
@@ -135,7 +135,8 @@ impl BalanceScope {
             _ if round.moves_left() == 0 => format!("{spread}; waiting for running moves"),
             Some((store, why)) => format!("{spread}; no replica may move: {store} {why}"),
             None => {
-                format!("{spread}; no replica may move: their regions are busy, hot or unhealthy")
+                let why = "their regions are changing or unhealthy, or would overload a store";
+                format!("{spread}; no replica may move: {why}")
             }
         }
     }

@@ -2,7 +2,8 @@
 //!
 //! A search scans every replica of a store, so failures are cached for [`CACHE_TTL`]. Otherwise, if
 //! the rules or failure domains allow no move between two unbalanced stores, every round would
-//! repeat the scan. Store states and limits change quickly, so failures from those are not cached.
+//! repeat the scan. Store states and limits change quickly, so failures from those are not cached,
+//! and a search that skipped a region with an operator is cached for one round.
 //!
 //! A large cluster can have too many such pairs of stores for one round. A round therefore stops
 //! searching after [`MAX_SCANNED`] replicas, and the next round skips the pairs whose failure is
@@ -16,6 +17,7 @@ use quorate_consensus::time::Instant;
 use quorate_proto::{Role, StoreId};
 
 use super::round::{RoundState, strided_indexes};
+use crate::core::cluster::load::RegionEstimate;
 use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::scheduling::filter::{
@@ -46,6 +48,7 @@ pub(super) struct CandidateSearch {
     now: Instant,
     /// Number of replicas that failed searches have scanned in this round.
     scanned: usize,
+    /// The failed searches, and when each expires.
     failed: BTreeMap<(StoreId, StoreId, SearchKind), (Instant, Blocker)>,
 }
 
@@ -56,7 +59,7 @@ impl CandidateSearch {
     pub(super) fn begin_round(&mut self, now: Instant) {
         self.now = now;
         if !self.is_budget_exhausted() {
-            self.failed.retain(|_, (at, _)| now.since(*at) < CACHE_TTL);
+            self.failed.retain(|_, (expiry, _)| now < *expiry);
         }
         self.scanned = 0;
     }
@@ -122,8 +125,11 @@ impl CandidateSearch {
         }
         let found = scan(round, from, to, wanted, &sizes);
         if let Err(obstacle) = &found {
-            self.scanned += view.tree().store(from).map_or(0, |source| source.replicas.len());
-            self.failed.insert(search_key, (self.now, obstacle.clone()));
+            let replicas = view.tree().store(from).map_or(&[][..], |source| &source.replicas);
+            self.scanned += replicas.len();
+            let has_busy_region = view.busy.iter().any(|id| replicas.binary_search(id).is_ok());
+            let expiry = if has_busy_region { self.now } else { self.now + CACHE_TTL };
+            self.failed.insert(search_key, (expiry, obstacle.clone()));
         }
         found
     }
@@ -146,8 +152,9 @@ fn scan<'a>(
         let is_voter = info.region.peer_on(from).is_some_and(|peer| peer.role == Role::Voter);
         if !is_voter
             || !sizes.contains(&info.stats.bytes)
-            || !round.is_movable(info)
+            || !round.is_free(info)
             || !round.may_leave(info, from)
+            || !round.keeps_load_balanced(info, (from, to), RegionEstimate::replica_cost)
         {
             continue;
         }

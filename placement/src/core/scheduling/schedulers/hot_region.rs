@@ -1,325 +1,320 @@
-//! The *hot-region* scheduler: spreads the regions that cause most of the load.
+//! The *hot-region* scheduler: moves load off [overloaded](super::overload) stores.
 //!
-//! A load is a vector (writes, reads, CPU time), with each component divided by the mean per store,
-//! so that 1 is a fair share. For a store *s*, let *H(s)* be the total load of the hot regions that
-//! it leads. Let *P(s)* be its potential load: the sum over the hot regions that it has a voter of,
-//! each divided by its number of voters. The goal is to minimize Φ = Σ |H(s)|² + Σ |P(s)|².
+//! It first moves replicas, which carry the writes, and then leaders, which carry the requests. The
+//! most overloaded store gives up its busiest replica, relative to the replica's size, to the least
+//! loaded store that may take it. Every move lowers Φ, even if the difference between the two
+//! stores is partly an error of measurement. Loads include the running operators, so many
+//! moves can run at once.
 //!
-//! Moving a leader with load *v* from A to B changes Φ by 2·(|v|² − v·(H(A) − H(B))) and leaves P
-//! unchanged; moving a follower changes the second sum likewise and leaves H unchanged. A move is
-//! made only if `(1 − margin)·v·(H(A) − H(B)) ≥ |v|²`, so that Φ falls even if the difference is
-//! overestimated by the fraction `margin`, and if the two stores differ by at least `gap` in the
-//! direction of *v* (`margin` and `gap` are in `HotSettings`). Leaders move first, by largest gain;
-//! followers move only if no leader can. A moved region has a cooldown of [`COOLDOWN`].
+//! A region is **hot**, and worth moving, if it has at least half the load of the average region,
+//! or `hot.share_percent` of the mean store's.
 //!
-//! A region is **hot** if, in any component, it has a tenth of the mean store load (`share`) and
-//! reaches an absolute minimum. Load that is spread over many regions is evened out by balancing
-//! the leader and replica counts. The other schedulers skip hot regions, so they do not undo these
-//! moves, and this scheduler skips cold regions, which are in neither sum.
-//!
-//! No move is made while a hot region has an operator or is in backoff after a failed one, because
-//! the sums may then attribute its load to the wrong store, nor until the set of hot regions has
-//! been stable for [`STABLE_FOR`].
+//! Waits grow with the bytes to be copied. A leader or an empty replica moves once the overload has
+//! lasted `hot.split_after_ms`, and a full-size replica after [`FULL_SIZE_WAITS`] times as long.
+//! There is no wait if new stores caused the overload. What has moved stays on its new store for a
+//! [cooldown](COOLDOWN), unless the set of stores changes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
+use quorate_proto::text::plural;
 use quorate_proto::{RegionId, Role, StoreId};
 
+use super::overload::Overload;
 use super::round::{MAX_TRANSFERS, RoundState};
 use crate::core::changes::operators::OperatorGoal;
-use crate::core::cluster::load::{READS_PER_WRITE, RegionLoad};
-use crate::core::cluster::rule::RuleRole;
+use crate::core::cluster::load::{Measure, RegionEstimate, StoreLoad};
+use crate::core::cluster::policy::FULL_REGION_BYTES;
 use crate::core::cluster::tree::RegionStatus;
-use crate::core::scheduling::filter::{filter_isolation, filter_placement, filter_target};
-use crate::core::scheduling::view::ClusterView;
+use crate::core::scheduling::filter::{FilterReason, filter_source, filter_target};
 
 /// The scheduler's name.
 pub const NAME: &str = "hot-region";
-/// How long a moved region is not moved again: three time constants of the load's moving average.
-pub const COOLDOWN: Duration = Duration::from_secs(180);
-/// How long the set of hot regions must be stable before a move. If the load rises on all regions,
-/// the first ones to cross the threshold would otherwise look like a hot spot.
-pub const STABLE_FOR: Duration = Duration::from_secs(30);
-/// Maximum number of moves per round, so that their effect is reported before more are planned.
-const MAX_MOVES_PER_ROUND: usize = 4;
-/// Number of load dimensions: writes, reads and CPU time.
-const DIMENSIONS: usize = 3;
-const DIMENSION_NAMES: [&str; DIMENSIONS] = ["writes", "reads", "CPU time"];
-
-/// A load, as multiples of the mean load per store.
-type Vector = [f64; DIMENSIONS];
-
-fn dot(a: &Vector, b: &Vector) -> f64 {
-    a.iter().zip(b).map(|(a, b)| a * b).sum()
-}
-
-fn minus(a: &Vector, b: &Vector) -> Vector {
-    std::array::from_fn(|dim| a[dim] - b[dim])
-}
-
-fn scaled(a: &Vector, by: f64) -> Vector {
-    a.map(|part| part * by)
-}
+/// How long a leader or an empty replica stays after a move, and how long a full-size replica does.
+pub const COOLDOWN: [Duration; 2] = [Duration::from_secs(20), Duration::from_secs(180)];
+/// A full-size replica waits for this many times `hot.split_after_ms`.
+pub const FULL_SIZE_WAITS: f64 = 3.0;
+/// The fixed cost of a move, as a fraction of the cost of copying a full-size region.
+const FIXED_COST: f64 = 0.25;
+/// Moving the leader's replica costs this many times as much, because it needs a transfer too.
+const LEADER_COST: f64 = 1.25;
+/// Maximum number of a store's replicas for which a target is searched in one round.
+const MAX_CANDIDATES: usize = 64;
+/// Maximum number of replicas and targets that one round examines.
+const MAX_EXAMINED: usize = 20_000;
+/// A store without a possible move is skipped for this long per examined replica or target, times
+/// the number of overloads. So all stores get their turn, however many cannot be helped.
+const PAUSE_PER_EXAMINED: Duration = Duration::from_micros(50);
 
 /// The scheduler's state between rounds.
 #[derive(Debug, Default)]
 pub(super) struct HotRegion {
-    hot: BTreeMap<RegionId, Vector>,
-    /// When the set of hot regions last changed.
-    since: Instant,
-    moved: BTreeMap<RegionId, Instant>,
+    /// The start and end of each cooldown, by region, store and whether the leadership moved.
+    cooldowns: BTreeMap<(RegionId, StoreId, bool), (Instant, Instant)>,
+    skipped_until: BTreeMap<(StoreId, Measure), Instant>,
+}
+
+/// The search for moves off one overloaded store, within a round.
+struct Source<'a> {
+    overload: Overload,
+    /// The replicas that may move, best last. `None` until they are needed.
+    candidates: Option<Vec<(&'a RegionStatus, &'a RegionEstimate)>>,
+    examined: usize,
 }
 
 impl HotRegion {
-    /// Recomputes the set of hot regions. A region that is already hot stays hot down to half the
-    /// threshold.
-    pub(super) fn update(&mut self, view: &ClusterView, now: Instant) {
-        self.moved.retain(|_, at| now.since(*at) < COOLDOWN);
-        let before = std::mem::take(&mut self.hot);
-        let stores = view.stores.values().filter(|store| store.is_eligible()).count();
-        if stores == 0 {
-            return;
+    /// Proposes moves. Returns a summary of what it did, or why it did nothing. `stores_since` is
+    /// when the set of stores last changed.
+    pub(super) fn plan(
+        &mut self,
+        round: &mut RoundState<'_>,
+        stores_since: Instant,
+        now: Instant,
+    ) -> String {
+        self.cooldowns.retain(|_, (start, end)| stores_since <= *start && now < *end);
+        self.skipped_until.retain(|_, until| now < *until);
+        let worst = round.overloads.iter().max_by(|a, b| round.compare_overloads(a, b));
+        let Some(&Overload { store, measure, .. }) = worst else {
+            return "no store is overloaded".to_owned();
+        };
+        let percent = round.limits.percent(measure, round.load_of(store).of(measure));
+        let state = format!("{store} has {percent:.0} % of the mean {measure}");
+        let (split_after, mut budget) = (round.view.policy.hot.split_after, MAX_EXAMINED);
+        let is_due = |it: &&Overload| it.is_from_new_stores || it.lasted >= split_after;
+        let (leaders, replicas): (Vec<Overload>, Vec<Overload>) =
+            round.overloads.iter().filter(is_due).partition(|it| it.measure == Measure::Served);
+        if leaders.is_empty() && replicas.is_empty() {
+            return format!("{state}; waiting to see whether that lasts");
         }
-        let settings = view.policy.hot;
-        let min = [settings.min_writes, settings.min_reads, settings.min_cores];
-        let cores = cores_per_work(view);
-        let loads = |load: &RegionLoad| [load.writes(), load.read_keys, load.work() * cores];
-        let mean = loads(&view.total_load()).map(|total| total / stores as f64);
-        let threshold: Vector = std::array::from_fn(|dim| min[dim].max(mean[dim] * settings.share));
-        let mut active = [false; DIMENSIONS];
-        let mut found = Vec::new();
-        // Skip regions with less combined read and write load than this: they are below half the
-        // hot threshold in every dimension.
-        let min_work =
-            threshold[0].min(threshold[1] / READS_PER_WRITE).min(threshold[2] / cores) * 0.5;
-        for region in view.with_work(min_work) {
-            let load = loads(&region.load);
-            let id = region.info.region.id;
-            let factor = if before.contains_key(&id) { 0.5 } else { 1.0 };
-            let is_hot_in: [bool; DIMENSIONS] =
-                std::array::from_fn(|dim| load[dim] >= threshold[dim] * factor);
-            if is_hot_in.contains(&true) {
-                active = std::array::from_fn(|dim| active[dim] || is_hot_in[dim]);
-                found.push((id, load));
+        let replicas = self.relieve(round, replicas, &mut budget, now);
+        let leaders = self.relieve(round, leaders, &mut budget, now);
+        match (replicas, leaders) {
+            (0, 0) if !round.view.busy.is_empty() => {
+                format!("{state}; waiting for running changes")
+            }
+            (0, 0) => format!("{state}; no move would relieve it now"),
+            (0, _) => format!("{state}; moves {}", plural(leaders, "leader")),
+            (_, 0) => format!("{state}; moves {}", plural(replicas, "replica")),
+            (_, _) => {
+                let (replicas, leaders) = (plural(replicas, "replica"), plural(leaders, "leader"));
+                format!("{state}; moves {replicas} and {leaders}")
             }
         }
-        // Ignore dimensions in which no region is hot.
-        let shares = |load: Vector| -> Vector {
-            std::array::from_fn(|dim| if active[dim] { load[dim] / mean[dim] } else { 0.0 })
-        };
-        self.hot = found.into_iter().map(|(id, load)| (id, shares(load))).collect();
-        if !self.hot.keys().eq(before.keys()) {
-            self.since = now;
-        }
     }
 
-    /// Returns the hot regions.
-    pub(super) fn regions(&self) -> BTreeSet<RegionId> {
-        self.hot.keys().copied().collect()
-    }
-
-    /// Proposes moves. Returns a summary of what it did, or why it did nothing.
-    pub(super) fn plan(&mut self, round: &mut RoundState<'_>, now: Instant) -> String {
-        if self.hot.is_empty() {
-            return "no region is hot".to_owned();
-        }
-        let hot = match self.hot.len() {
-            1 => "1 region is hot".to_owned(),
-            count => format!("{count} regions are hot"),
-        };
-        if let Some(busy) = self.hot.keys().find(|id| round.view.busy.contains(id)) {
-            return format!("{hot}; waiting for {busy}, which is being changed");
-        }
-        if now.since(self.since) < STABLE_FOR {
-            return format!("{hot}; waiting for the hot set to stabilize");
-        }
-        let mut hot_load = HotLoad::of(round.view, &self.hot);
+    /// Proposes moves that reduce these overloads, always the worst first. Returns their number.
+    fn relieve(
+        &mut self,
+        round: &mut RoundState<'_>,
+        overloads: Vec<Overload>,
+        budget: &mut usize,
+        now: Instant,
+    ) -> usize {
+        let is_skipped = |it: &Overload| self.skipped_until.contains_key(&(it.store, it.measure));
+        let due = overloads.into_iter().filter(|it| !is_skipped(it));
+        let mut sources: Vec<Source<'_>> =
+            due.map(|overload| Source { overload, candidates: None, examined: 0 }).collect();
         let mut moved = 0;
-        while moved < MAX_MOVES_PER_ROUND {
-            let leader = if round.transfers_left(MAX_TRANSFERS) > 0 {
-                self.best_transfer(round, &hot_load)
-            } else {
-                None
+        while *budget > 0 {
+            let worst = sources.iter_mut().enumerate();
+            let worst = worst.max_by(|a, b| round.compare_overloads(&a.1.overload, &b.1.overload));
+            let Some((at, source)) = worst else { break };
+            let room = match source.overload.measure {
+                Measure::Served => round.transfers_left(MAX_TRANSFERS),
+                Measure::Writes | Measure::Work => round.moves_left(),
             };
-            let follower = || {
-                let may_move = moved == 0 && round.moves_left() > 0;
-                if may_move { self.best_move(round, &hot_load) } else { None }
-            };
-            let Some(best) = leader.or_else(follower) else { break };
-            let reason = best.describe();
-            let Move { info, from, to, load, is_transfer, .. } = best;
-            let goal = if is_transfer {
-                hot_load.leader.shift(from, to, &load);
-                OperatorGoal::TransferLeader { from, to }
-            } else {
-                hot_load.replica.shift(from, to, &load);
-                OperatorGoal::move_replica(from, to)
-            };
-            round.propose(NAME, info, goal, reason);
-            self.moved.insert(info.region.id, now);
-            moved += 1;
+            if room == 0 {
+                break;
+            }
+            let examined_before = source.examined;
+            let has_moved = self.move_one(round, source, now);
+            *budget = budget.saturating_sub(source.examined - examined_before);
+            if has_moved {
+                moved += 1;
+                continue;
+            }
+            let Source { overload, examined, .. } = sources.swap_remove(at);
+            let factor = u32::try_from(examined * round.overloads.len()).unwrap_or(u32::MAX);
+            let until = now + PAUSE_PER_EXAMINED * factor;
+            self.skipped_until.insert((overload.store, overload.measure), until);
         }
-        match moved {
-            0 => format!("{hot}; no move would even them out noticeably"),
-            moved => format!("{hot}; moving {moved} of them"),
-        }
+        moved
     }
 
+    /// Proposes the best move off a store. Returns false if it needs none or has none.
+    fn move_one<'a>(
+        &mut self,
+        round: &mut RoundState<'a>,
+        source: &mut Source<'a>,
+        now: Instant,
+    ) -> bool {
+        let Overload { store: from, measure, .. } = source.overload;
+        let (view, load) = (round.view, round.load_of(from).of(measure));
+        let is_transfer = measure == Measure::Served;
+        let counts = round.expected_counts.of(from);
+        if round.limits.excess(measure, load) == 0.0
+            || (!is_transfer && filter_source(view, &view.stores[&from], &counts).is_some())
+        {
+            return false;
+        }
+        let mut targets: Vec<(f64, StoreId)> =
+            round.limits.stores.iter().map(|id| (round.load_of(*id).of(measure), *id)).collect();
+        targets.sort_by(|a, b| a.0.total_cmp(&b.0));
+        let least = targets.first().map_or(load, |(least, _)| *least);
+        let candidates = source.candidates.get_or_insert_with(|| {
+            self.candidates(round, &source.overload, [load, least], &mut source.examined)
+        });
+        while let Some((info, estimate)) = candidates.pop() {
+            let target = match (round.is_free(info), is_transfer) {
+                (false, _) => None,
+                (true, true) => best_leader(round, info, estimate, from),
+                (true, false) => best_store(
+                    round,
+                    info,
+                    estimate,
+                    (from, measure),
+                    &targets,
+                    &mut source.examined,
+                ),
+            };
+            let Some(to) = target else { continue };
+            let (goal, cost, size) = match is_transfer {
+                true => (OperatorGoal::TransferLeader { from, to }, estimate.leader_cost(to), 0.0),
+                false => {
+                    (OperatorGoal::move_replica(from, to), estimate.replica_cost(), size(info))
+                }
+            };
+            let [from_has, to_has, moves] = [round.load_of(from), round.load_of(to), cost]
+                .map(|load| round.limits.percent(measure, load.of(measure)));
+            let reason = format!(
+                "{from} has {from_has:.0} % of the mean {measure}, {to} has {to_has:.0} %, and the \
+                 region accounts for {moves:.0} %"
+            );
+            round.propose(NAME, info, goal, reason);
+            let end = now + COOLDOWN[0] + (COOLDOWN[1] - COOLDOWN[0]).mul_f64(size);
+            self.cooldowns.insert((info.region.id, to, is_transfer), (now, end));
+            return true;
+        }
+        false
+    }
+
+    /// Returns the hot regions that may leave the overloaded store, best last. `loads` are those of
+    /// that store and of the least loaded one.
     fn candidates<'a>(
         &self,
         round: &RoundState<'a>,
-    ) -> impl Iterator<Item = (&'a RegionStatus, Vector)> {
-        self.hot.iter().filter_map(|(id, load)| {
-            let info = round.view.region(*id)?.info.as_ref();
-            (round.is_free(info) && !self.moved.contains_key(id)).then_some((info, *load))
-        })
-    }
-
-    /// Returns the leader transfer that lowers Φ most.
-    fn best_transfer<'a>(&self, round: &RoundState<'a>, hot_load: &HotLoad) -> Option<Move<'a>> {
-        let mut best = None;
-        for (info, load) in self.candidates(round) {
-            let Some(from) = leader_of(info) else { continue };
-            for to in round.leading_stores().filter(|to| *to != from && info.can_lead_on(*to)) {
-                let gain = hot_load.leader.gain(round.view, from, to, &load);
-                consider(&mut best, Move { info, from, to, load, gain, is_transfer: true });
+        overload: &Overload,
+        loads: [f64; 2],
+        examined: &mut usize,
+    ) -> Vec<(&'a RegionStatus, &'a RegionEstimate)> {
+        let (view, limits) = (round.view, &round.limits);
+        let Overload { store: from, measure, lasted, is_from_new_stores } = *overload;
+        let Some(hosted) = view.tree().store(from) else { return Vec::new() };
+        let is_transfer = measure == Measure::Served;
+        let regions = if is_transfer { &hosted.led_regions } else { &hosted.replicas };
+        let min_load = (limits.typical.of(measure) / 2.0).min(limits.gap(measure));
+        *examined += regions.len();
+        let rank = |id: &RegionId| {
+            let estimate = view.loads().get(*id).filter(|it| it.is_measured())?;
+            let load = estimate.cost_on(from).of(measure);
+            let info = view.tree().get(*id)?.as_ref();
+            let is_leader = info.reported_leader() == Some(from);
+            if load < min_load
+                || !round.is_free(info)
+                || self.cooldowns.contains_key(&(*id, from, is_transfer))
+            {
+                return None;
             }
-        }
-        best
-    }
-
-    /// Returns the follower move that lowers Φ most.
-    fn best_move<'a>(&self, round: &RoundState<'a>, hot_load: &HotLoad) -> Option<Move<'a>> {
-        let (view, role) = (round.view, RuleRole::Voters);
-        let mut best = None;
-        for (info, load) in self.candidates(round) {
-            let voters = info.region.peers.iter().filter(|peer| peer.role == Role::Voter);
-            let load = scaled(&load, 1.0 / voters.clone().count().max(1) as f64);
-            let followers = voters.map(|peer| peer.store).filter(|id| Some(*id) != leader_of(info));
-            for from in followers.filter(|from| round.may_leave(info, *from)) {
-                for (to, store) in &view.stores {
-                    let expected = round.expected_counts.of(*to);
-                    let gain = hot_load.replica.gain(view, from, *to, &load);
-                    // Do the cheap check first: most moves gain nothing.
-                    if gain.is_some()
-                        && filter_target(view, store, &expected, info.stats.bytes).is_none()
-                        && filter_placement(view, info, *to, role, Some(from)).is_none()
-                        && filter_isolation(view, info, from, *to, role).is_none()
-                    {
-                        consider(
-                            &mut best,
-                            Move { info, from, to: *to, load, gain, is_transfer: false },
-                        );
-                    }
-                }
+            if is_transfer {
+                // The load that would move depends on the target.
+                return is_leader.then_some((load, info, estimate));
             }
-        }
-        best
+            let waits = 1.0 + (FULL_SIZE_WAITS - 1.0) * size(info);
+            let may_move = load <= limits.max_move(measure, loads, &estimate.sustained())
+                && (is_from_new_stores || lasted >= view.policy.hot.split_after.mul_f64(waits))
+                && info.region.peer_on(from).is_some_and(|peer| peer.role == Role::Voter)
+                && round.may_leave(info, from);
+            let cost = (FIXED_COST + size(info)) * if is_leader { LEADER_COST } else { 1.0 };
+            may_move.then_some((load / cost, info, estimate))
+        };
+        let mut ranked: Vec<_> = regions.iter().filter_map(rank).collect();
+        ranked.sort_by(|a, b| a.0.total_cmp(&b.0));
+        // A leader has few possible targets, so all leaders can be tried.
+        let skipped = if is_transfer { 0 } else { ranked.len().saturating_sub(MAX_CANDIDATES) };
+        ranked.into_iter().skip(skipped).map(|(_, info, estimate)| (info, estimate)).collect()
     }
 }
 
-fn leader_of(info: &RegionStatus) -> Option<StoreId> {
-    info.leader.filter(|_| info.leader_reported).map(|leader| leader.store)
+/// Returns a region's size as a fraction of a full-size region's, at most 1.
+fn size(info: &RegionStatus) -> f64 {
+    (info.stats.bytes as f64 / FULL_REGION_BYTES as f64).min(1.0)
 }
 
-/// Returns the cores used per unit of [`RegionLoad::work`] (combined read and write load). It is
-/// one cluster-wide figure, because right after a move the CPU usage of the two stores does not yet
-/// reflect where the load is.
-fn cores_per_work(view: &ClusterView) -> f64 {
-    let cores: f64 = view.stores.values().map(|store| store.cpu_cores_used).sum();
-    let work = view.total_load().work();
-    if work > 0.0 { cores / work } else { 0.0 }
-}
-
-/// A candidate move.
-struct Move<'a> {
-    info: &'a RegionStatus,
-    from: StoreId,
+/// Returns whether moving `cost` is worthwhile: it lowers Φ, with a margin in `measure`.
+fn is_worthwhile(
+    round: &RoundState<'_>,
+    (from, measure): (StoreId, Measure),
     to: StoreId,
-    load: Vector,
-    /// The decrease in Φ; `None` if the move is not worthwhile.
-    gain: Option<f64>,
-    /// Whether this is a leader transfer rather than the move of a follower.
-    is_transfer: bool,
+    (estimate, cost): (&RegionEstimate, &StoreLoad),
+) -> bool {
+    let (from, to) = (round.load_of(from), round.load_of(to));
+    let loads = [from.of(measure), to.of(measure)];
+    cost.of(measure) <= round.limits.max_move(measure, loads, &estimate.sustained())
+        && round.limits.relief(&from, &to, cost).iter().sum::<f64>() > 0.0
 }
 
-impl Move<'_> {
-    fn describe(&self) -> String {
-        let dim =
-            (0..DIMENSIONS).max_by(|a, b| self.load[*a].total_cmp(&self.load[*b])).unwrap_or(0);
-        let (share, what) = (self.load[dim] * 100.0, DIMENSION_NAMES[dim]);
-        let (from, to) = (self.from, self.to);
-        format!(
-            "the region has {share:.0} % of the mean {what} per store; {from} has more hot load \
-             than {to}"
-        )
-    }
+/// Returns the least loaded voter to which it is worthwhile to transfer the leadership.
+fn best_leader(
+    round: &RoundState<'_>,
+    info: &RegionStatus,
+    estimate: &RegionEstimate,
+    from: StoreId,
+) -> Option<StoreId> {
+    let min_load = estimate.cost_on(from).served / 2.0;
+    let is_suitable = |to: &StoreId| {
+        let cost = estimate.leader_cost(*to);
+        round.may_lead(*to)
+            && info.can_lead_on(*to)
+            // Otherwise the load is mostly reads that all replicas share.
+            && cost.served >= min_load
+            && is_worthwhile(round, (from, Measure::Served), *to, (estimate, &cost))
+    };
+    let stores = info.region.peers.iter().map(|peer| peer.store).filter(is_suitable);
+    stores.min_by(|a, b| round.load_of(*a).served.total_cmp(&round.load_of(*b).served))
 }
 
-fn consider<'a>(best: &mut Option<Move<'a>>, candidate: Move<'a>) {
-    let better = candidate.gain.is_some()
-        && best.as_ref().is_none_or(|best| {
-            candidate.gain.partial_cmp(&best.gain).is_some_and(|order| order.is_gt())
-        });
-    if better {
-        *best = Some(candidate);
-    }
-}
-
-/// The hot load of each store.
-#[derive(Debug, Default)]
-struct LoadSums(BTreeMap<StoreId, Vector>);
-
-impl LoadSums {
-    fn of(&self, store: StoreId) -> Vector {
-        self.0.get(&store).copied().unwrap_or_default()
-    }
-
-    fn add(&mut self, store: StoreId, load: &Vector, sign: f64) {
-        let sum = self.0.entry(store).or_default();
-        *sum = std::array::from_fn(|dim| sum[dim] + sign * load[dim]);
-    }
-
-    fn shift(&mut self, from: StoreId, to: StoreId, load: &Vector) {
-        self.add(from, load, -1.0);
-        self.add(to, load, 1.0);
-    }
-
-    /// Returns the decrease in Φ, or `None` if it is not worth a move.
-    fn gain(&self, view: &ClusterView, from: StoreId, to: StoreId, load: &Vector) -> Option<f64> {
-        let settings = view.policy.hot;
-        let difference = dot(load, &minus(&self.of(from), &self.of(to)));
-        let squared_norm = dot(load, load);
-        let improves = difference * (1.0 - settings.margin) >= squared_norm;
-        (squared_norm > 0.0 && improves && difference / squared_norm.sqrt() >= settings.gap)
-            .then_some(2.0 * (difference - squared_norm))
-    }
-}
-
-/// The per-store sums *H* and *P* that make up Φ.
-#[derive(Debug, Default)]
-struct HotLoad {
-    leader: LoadSums,
-    replica: LoadSums,
-}
-
-impl HotLoad {
-    fn of(view: &ClusterView, hot: &BTreeMap<RegionId, Vector>) -> Self {
-        let mut hot_load = Self::default();
-        for (id, load) in hot {
-            let Some(region) = view.region(*id) else { continue };
-            let info = region.info;
-            if let Some(leader) = leader_of(info) {
-                hot_load.leader.add(leader, load, 1.0);
-            }
-            let voters = info.region.peers.iter().filter(|peer| peer.role == Role::Voter);
-            let part = scaled(load, 1.0 / voters.clone().count().max(1) as f64);
-            for peer in voters {
-                hot_load.replica.add(peer.store, &part, 1.0);
-            }
+/// Returns the first of `targets` (in ascending order of load) to which it is worthwhile to move a
+/// replica. Rather than overload a store, it waits for a better one that is only busy.
+fn best_store(
+    round: &RoundState<'_>,
+    info: &RegionStatus,
+    estimate: &RegionEstimate,
+    (from, measure): (StoreId, Measure),
+    targets: &[(f64, StoreId)],
+    examined: &mut usize,
+) -> Option<StoreId> {
+    let (cost, rates) = (&estimate.replica_cost(), estimate.sustained());
+    let (view, limits, moved) = (round.view, &round.limits, cost.of(measure));
+    let source_load = round.load_of(from).of(measure);
+    let mut has_busy_target = false;
+    for (load, to) in targets {
+        *examined += 1;
+        if moved > limits.max_move(measure, [source_load, *load], &rates)
+            || (has_busy_target && limits.excess(measure, load + moved) > 0.0)
+        {
+            break;
         }
-        hot_load
+        if !round.may_host(info, from, *to)
+            || !is_worthwhile(round, (from, measure), *to, (estimate, cost))
+        {
+            continue;
+        }
+        let counts = round.expected_counts.of(*to);
+        match filter_target(view, &view.stores[to], &counts, info.stats.bytes) {
+            None => return Some(*to),
+            Some(why) => has_busy_target |= FilterReason::is_transient(&why),
+        }
     }
+    None
 }

@@ -1,21 +1,17 @@
-//! The *load-split* scheduler: splits a region whose load is too large to be balanced by moving it,
-//! and gives the parts leaders on different stores (ADR 66).
+//! The *load-split* scheduler: splits a region whose load is too large to be balanced by moving it
+//! (ADR 66). [`hot_region`] then spreads the parts.
 //!
-//! A store's busiest region is split if all of this held in the store's last two
-//! [windows](crate::core::cluster::recent_load):
+//! The busiest region of an [overloaded](super::overload) store is split if all of this holds:
 //!
-//! * The region has at least the configured minimum load.
-//! * The store serves [`OVERLOAD`] times the mean or more. Evenly spread load is left alone,
-//!   however high it is.
-//! * Moving the region would not help: it overloads any store by itself, or it accounts for most of
-//!   the difference to the least loaded store. Otherwise it is left to [`hot_region`].
+//! * The overload has lasted `hot.split_after_ms`, and exceeds the mean by [`OVERLOAD_GAPS`] times
+//!   `hot.share_percent`. Evenly spread load is left alone, however high it is.
+//! * The region has at least the load `hot.split_load`.
+//! * A less loaded store could take a part of the region, but not all of it.
 //!
 //! The store chooses the keys from a sample of the requests, and declines if no split divides the
-//! load. One split runs at a time. After each, its key range is not split again for a while. This
-//! pause doubles with every split, so that a hot spot that keeps moving leaves few regions behind.
-//!
-//! The state is local to the placement leader. If the leader changes after a split, [`hot_region`]
-//! spreads the parts instead.
+//! load. Each store runs one split at a time. After each, its key range is not split again for a
+//! while. This pause doubles with every split, so that a hot spot that keeps moving leaves few
+//! regions behind. The state is local to the placement leader.
 //!
 //! [`hot_region`]: super::hot_region
 
@@ -24,32 +20,27 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::backoff::Backoff;
-use quorate_proto::{KeyRange, Region, RegionId, Role, StoreId};
+use quorate_proto::{KeyRange, Region, RegionId, StoreId};
 use quorate_wire::reason;
 use quorate_wire::version::{Feature, allows};
 
+use super::overload::Overload;
 use super::round::{MAX_TRANSFERS, RoundState, is_settled};
 use crate::core::changes::operators::{OperatorController, OperatorGoal, OperatorOutcome};
-use crate::core::cluster::load::RegionLoad;
+use crate::core::cluster::load::{Measure, RegionEstimate};
 use crate::core::cluster::policy::HotSettings;
-use crate::core::cluster::recent_load::{LoadWindow, RecentLoads};
-use crate::core::cluster::report::ReceivedReport;
 use crate::core::cluster::tree::{RegionStatus, RegionTree};
 
 /// The scheduler's name.
 pub const NAME: &str = "load-split";
-/// A store is overloaded at this multiple of the mean load per store.
-pub const OVERLOAD: f64 = 1.25;
-/// Adjacent regions are merged only if their combined load is below `split_load / MERGE_DIVISOR`.
-/// Each part of a split is planned to have at least that load, so a merge does not undo the split.
-pub const MERGE_DIVISOR: f64 = 4.0;
+/// A split needs an overload of this many times `hot.share_percent`, which is more than a move does.
+pub const OVERLOAD_GAPS: f64 = 1.5;
 /// Maximum number of parts of one split.
-const MAX_PARTS: f64 = 8.0;
-/// The delay between a split and the first leader transfer, for followers to create the parts.
-const SPREAD_DELAY: Duration = Duration::from_secs(1);
-/// How long the parts may take to be reported and healthy. After that this scheduler does not
-/// spread their leaders.
-const SPREAD_TIMEOUT: Duration = Duration::from_secs(20);
+const MAX_PARTS: f64 = 16.0;
+/// Maximum number of replicas that one round examines.
+const MAX_EXAMINED: usize = 20_000;
+/// How long the parts may take to be reported.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The longest pause before a range is split again, after a split and after a declined one. Both
 /// are multiples of the first pause, which is twice `hot.split_after_ms`.
 const MAX_SPLIT_PAUSE: u32 = 128;
@@ -63,8 +54,8 @@ const MAX_PAUSES: usize = 256;
 #[derive(Clone, Debug, PartialEq)]
 #[allow(missing_docs, reason = "each variant documents its fields")]
 pub enum LoadSplitOutcome {
-    /// The region was split into `parts`, each with about this `load`.
-    Split { region: RegionId, parts: Vec<RegionId>, load: RegionLoad, reason: String },
+    /// The region was split into `parts`.
+    Split { region: RegionId, parts: Vec<RegionId>, reason: String },
     /// The store found no keys that divide the load. `is_repeated` is set if the range's previous
     /// attempt failed too.
     Declined { region: RegionId, why: String, is_repeated: bool },
@@ -82,42 +73,28 @@ pub struct LoadSplitCounts {
 /// The scheduler's state between scheduling rounds.
 #[derive(Debug, Default)]
 pub struct LoadSplit {
-    loads: RecentLoads,
-    running: Option<Attempt>,
+    /// The running splits, by the overloaded store.
+    running: BTreeMap<StoreId, Attempt>,
     pauses: Vec<Pause>,
     counts: LoadSplitCounts,
+    /// The store with which the next round starts, if the last one could not examine all.
+    next_store: StoreId,
 }
 
-/// The running split.
+/// A running split.
 #[derive(Debug)]
 struct Attempt {
-    /// The region before the split, its leader's store and its load.
+    /// The region before the split.
     region: Region,
-    store: StoreId,
-    load: RegionLoad,
-    /// The load of each store without this region, as [`RegionLoad::work`].
-    other_work: BTreeMap<StoreId, f64>,
     reason: String,
-    phase: Phase,
-}
-
-#[derive(Debug)]
-enum Phase {
-    /// The operator is running.
-    Splitting,
-    /// The region has split at this time, but not all parts are reported.
-    Reporting(Instant),
-    /// The region has split at this time into these parts, whose leaders have yet to be spread.
-    Spreading(Instant, Vec<RegionId>),
+    /// When the operator finished. The attempt lasts until all parts are reported.
+    split_at: Option<Instant>,
 }
 
 /// A key range that is not split again for a while.
 #[derive(Debug)]
 struct Pause {
     range: KeyRange,
-    /// The store that led the range, and when the attempt ended.
-    store: StoreId,
-    since: Instant,
     until: Instant,
     /// The number of recent splits of the range.
     splits: u32,
@@ -127,23 +104,7 @@ struct Pause {
     blocks_merges: bool,
 }
 
-/// The mean and lowest load ([`RegionLoad::work`]) of the stores that may lead, in one window.
-struct WorkStats {
-    mean: f64,
-    least: f64,
-}
-
 impl LoadSplit {
-    /// Records the traffic in a store's report.
-    pub fn record_report(&mut self, report: &ReceivedReport, settings: &HotSettings, now: Instant) {
-        self.loads.record_report(report, settings.split_after / 2, now);
-    }
-
-    /// Returns the recent load of stores and regions.
-    pub fn loads(&self) -> &RecentLoads {
-        &self.loads
-    }
-
     /// Returns the numbers of attempts by outcome.
     pub fn counts(&self) -> LoadSplitCounts {
         self.counts
@@ -152,97 +113,66 @@ impl LoadSplit {
     /// Returns whether `boundary` may be the result of a split that is running or whose pause has
     /// not ended.
     pub fn is_recent_boundary(&self, boundary: &[u8]) -> bool {
-        let running = self.running.iter().map(|attempt| &attempt.region.range);
+        let running = self.running.values().map(|attempt| &attempt.region.range);
         let split =
             self.pauses.iter().filter(|pause| pause.blocks_merges).map(|pause| &pause.range);
         running.chain(split).any(|range| range.can_split_at(boundary))
     }
 
-    /// Returns the parts whose leaders are about to be spread.
-    pub(super) fn parts_to_spread(&self) -> &[RegionId] {
-        match self.running.as_ref().map(|attempt| &attempt.phase) {
-            Some(Phase::Spreading(_, parts)) => parts,
-            Some(Phase::Splitting | Phase::Reporting(_)) | None => &[],
-        }
-    }
-
-    /// Updates the phase of the running split. Call it before each round. Returns the split's
-    /// outcome, once.
+    /// Updates the running splits. Call it before each round. Returns each split's outcome, once.
     pub fn observe(
         &mut self,
         tree: &RegionTree,
         operators: &OperatorController,
         settings: &HotSettings,
         now: Instant,
-    ) -> Option<LoadSplitOutcome> {
+    ) -> Vec<LoadSplitOutcome> {
         self.pauses.retain(|pause| now < pause.until + FORGET_AFTER);
         self.pauses.iter_mut().for_each(|pause| pause.blocks_merges &= now < pause.until);
-        let attempt = self.running.as_mut()?;
-        let (region, range) = (attempt.region.id, &attempt.region.range);
-        let is_load_split = |goal: &OperatorGoal| matches!(goal, OperatorGoal::SplitByLoad { .. });
-        if matches!(attempt.phase, Phase::Splitting) {
-            if operators.of(region).is_some_and(|operator| is_load_split(&operator.goal)) {
-                return None;
-            }
-            let ended = operators.ended().rfind(|ended| {
-                let operator = &ended.operator;
-                (operator.region, operator.epoch) == (region, attempt.region.epoch)
-                    && is_load_split(&operator.goal)
-            });
-            match ended.map(|ended| &ended.outcome) {
-                Some(OperatorOutcome::Done) => attempt.phase = Phase::Reporting(now),
+        let mut outcomes = Vec::new();
+        for (store, mut attempt) in std::mem::take(&mut self.running) {
+            let (region, range) = (attempt.region.id, &attempt.region.range);
+            match attempt.outcome(operators) {
+                None => {
+                    self.running.insert(store, attempt);
+                }
+                Some(OperatorOutcome::Done) if tree.covers(range) => {
+                    let parts = tree.overlapping(range).map(|it| it.region.id).collect();
+                    self.counts.split += 1;
+                    self.pause(range, true, settings, now);
+                    outcomes.push(LoadSplitOutcome::Split {
+                        region,
+                        parts,
+                        reason: attempt.reason,
+                    });
+                }
+                Some(OperatorOutcome::Done) => {
+                    if now < *attempt.split_at.get_or_insert(now) + REPORT_TIMEOUT {
+                        self.running.insert(store, attempt);
+                    } else {
+                        self.pause(range, true, settings, now);
+                    }
+                }
                 Some(OperatorOutcome::Refused(why)) => {
                     self.counts.declined += 1;
-                    self.finish(settings, now);
-                    let is_repeated = self.pauses.last().is_some_and(|pause| pause.failures > 1);
-                    let why = why.clone();
-                    return Some(LoadSplitOutcome::Declined { region, why, is_repeated });
+                    let is_repeated = self.pause(range, false, settings, now) > 1;
+                    outcomes.push(LoadSplitOutcome::Declined { region, why, is_repeated });
                 }
                 Some(
                     OperatorOutcome::Superseded
                     | OperatorOutcome::TimedOut
                     | OperatorOutcome::Cancelled
                     | OperatorOutcome::Failed(_),
-                )
-                | None => {
-                    self.finish(settings, now);
-                    return None;
+                ) => {
+                    self.pause(range, false, settings, now);
                 }
             }
         }
-        match attempt.phase {
-            Phase::Reporting(at) if tree.covers(range) => {
-                let parts: Vec<RegionId> = tree.overlapping(range).map(|it| it.region.id).collect();
-                let load = attempt.load.scaled(1.0 / parts.len().max(1) as f64);
-                let reason = attempt.reason.clone();
-                attempt.phase = Phase::Spreading(at, parts.clone());
-                self.counts.split += 1;
-                Some(LoadSplitOutcome::Split { region, parts, load, reason })
-            }
-            Phase::Reporting(at) | Phase::Spreading(at, _) if now >= at + SPREAD_TIMEOUT => {
-                self.finish(settings, now);
-                None
-            }
-            Phase::Splitting | Phase::Reporting(_) | Phase::Spreading(..) => None,
-        }
+        outcomes
     }
 
-    /// Proposes a split, or the leader transfers after one. Returns a summary of what it did, or
-    /// why it did nothing.
+    /// Proposes splits. Returns a summary of what it did, or why it did nothing.
     pub(super) fn plan(&mut self, round: &mut RoundState<'_>, now: Instant) -> String {
-        let Some(attempt) = &self.running else { return self.start(round, now) };
-        let region = attempt.region.id;
-        match attempt.spread(round, now) {
-            Some(moved) => {
-                self.finish(&round.view.policy.hot, now);
-                format!("moves the leaders of {moved} parts of {region}")
-            }
-            None => format!("is splitting {region}"),
-        }
-    }
-
-    /// Proposes a split of the busiest region that needs one.
-    fn start(&mut self, round: &mut RoundState<'_>, now: Instant) -> String {
         let (view, settings) = (round.view, round.view.policy.hot);
         if settings.split_load == 0.0 {
             return "is off: hot.split_load is 0".to_owned();
@@ -250,168 +180,175 @@ impl LoadSplit {
         if !allows(view.cluster_version, Feature::LoadSplits) {
             return reason::needs_version(Feature::LoadSplits);
         }
-        let windows = |store| Some((store, self.loads.windows(store, now)?));
-        let stores: BTreeMap<StoreId, [&LoadWindow; 2]> =
-            round.leading_stores().filter_map(windows).collect();
-        let work_stats = [0_usize, 1].map(|at| {
-            let store_work = stores.values().map(|windows| windows[at].work);
-            let mean = store_work.clone().sum::<f64>() / stores.len().max(1) as f64;
-            WorkStats { mean, least: store_work.fold(f64::INFINITY, f64::min) }
+        let mut overloads = round.overloads.clone();
+        overloads.retain(|it| {
+            it.lasted >= settings.split_after
+                && round.load_of(it.store).of(it.measure)
+                    > round.limits.above_mean(it.measure, OVERLOAD_GAPS)
         });
-        let mut busiest: Vec<(StoreId, RegionId, RegionLoad)> = stores
-            .iter()
-            .filter_map(|(store, [previous, last])| {
-                let region = last.busiest?;
-                let work = previous.of(region).work().min(last.of(region).work());
-                (work >= settings.split_load).then(|| (*store, region, last.of(region)))
-            })
-            .collect();
-        busiest.sort_by(|a, b| b.2.work().total_cmp(&a.2.work()));
-        let mut obstacle = None;
-        for (store, region, load) in busiest {
-            let Some(info) = view.region(region).map(|it| it.info.as_ref()) else { continue };
-            if let Err(why) = self.check(round, info, store, stores[&store], &work_stats, now) {
-                obstacle.get_or_insert_with(|| format!("{region} is not split: {why}"));
+        let first = overloads.partition_point(|it| it.store < self.next_store);
+        overloads.rotate_left(first);
+        let (mut obstacle, mut examined) = (None, 0);
+        self.next_store = StoreId::default();
+        for overload in overloads {
+            if examined >= MAX_EXAMINED {
+                self.next_store = overload.store;
+                break;
+            }
+            if self.running.contains_key(&overload.store) {
                 continue;
             }
-            // Each part should have about the mean load per store.
-            let (work, mean) = (load.work(), work_stats[1].mean);
-            let max_parts = (work * MERGE_DIVISOR / settings.split_load).floor().min(MAX_PARTS);
-            let parts = (work / mean).round().min(max_parts).max(2.0) as usize;
-            let reason = format!(
-                "it serves {:.0} reads and {:.0} writes per second, {:.0} % of the cluster's load",
-                load.read_keys,
-                load.written_keys,
-                100.0 * work / (mean * stores.len() as f64),
-            );
-            round.propose(NAME, info, OperatorGoal::SplitByLoad { parts }, reason.clone());
-            let region_work_on = |id: StoreId| if id == store { work } else { 0.0 };
-            let other_work = stores
-                .iter()
-                .map(|(id, [_, last])| (*id, last.work - region_work_on(*id)))
-                .collect();
-            let (region, phase) = (info.region.clone(), Phase::Splitting);
-            self.running = Some(Attempt { region, store, load, other_work, reason, phase });
-            return format!("splits {} into up to {parts} parts", info.region.id);
+            examined += round.limits.stores.len();
+            let Some((info, estimate)) = busiest(round, &overload, &mut examined) else { continue };
+            match self.check(round, &overload, info, estimate, now) {
+                Ok(min_parts) => self.start(round, overload.store, info, estimate, min_parts),
+                Err(why) => {
+                    obstacle.get_or_insert(format!("{} is not split: {why}", info.region.id));
+                }
+            }
         }
-        obstacle.unwrap_or_else(|| "no region has enough load to be split".to_owned())
+        let running: Vec<String> =
+            self.running.values().map(|it| it.region.id.to_string()).collect();
+        match obstacle {
+            _ if !running.is_empty() => format!("is splitting {}", running.join(", ")),
+            Some(obstacle) => obstacle,
+            None => "no store is overloaded for long and by enough".to_owned(),
+        }
     }
 
-    /// Checks whether the busiest region of `store` should be split. The caller has checked that
-    /// its load reaches `hot.split_load`.
+    /// Checks whether the busiest region of an overloaded store should be split. Returns the number
+    /// of parts from which one could move.
     fn check(
         &self,
         round: &RoundState<'_>,
+        &Overload { store, measure, .. }: &Overload,
         info: &RegionStatus,
-        store: StoreId,
-        windows: [&LoadWindow; 2],
-        work_stats: &[WorkStats; 2],
+        estimate: &RegionEstimate,
         now: Instant,
-    ) -> Result<(), &'static str> {
-        let margin = round.view.policy.hot.margin;
-        for (window, WorkStats { mean, least }) in windows.into_iter().zip(work_stats) {
-            if window.work < mean * OVERLOAD {
-                return Err("its store is not overloaded");
-            }
-            let work = window.of(info.region.id).work();
-            if work < mean * OVERLOAD && work < (window.work - least) * (1.0 - margin) {
-                return Err("moving whole regions can even out the load");
-            }
+    ) -> Result<f64, &'static str> {
+        let limits = &round.limits;
+        if !estimate.is_measured() {
+            return Err("its load has not been measured yet");
         }
-        let is_paused = |pause: &Pause| {
-            // Windows that began before the last attempt ended do not show its effect.
-            (pause.store == store && windows[0].start < pause.since)
-                || (now < pause.until && pause.range.overlaps(&info.region.range))
+        if estimate.sustained().work() < round.view.policy.hot.split_load {
+            return Err("its load is below hot.split_load");
+        }
+        let could_take_part = |to: &&StoreId| match measure {
+            Measure::Served => {
+                round.may_lead(**to)
+                    && (info.can_lead_on(**to) || round.may_host(info, store, **to))
+            }
+            Measure::Writes | Measure::Work => round.may_host(info, store, **to),
         };
+        let own = round.load_of(store).of(measure);
+        let targets = limits.stores.iter().filter(|to| **to != store).filter(could_take_part);
+        let least = targets.map(|to| round.load_of(*to).of(measure)).fold(own, f64::min);
+        let max_move = limits.max_move(measure, [own, least], &estimate.sustained());
+        let load = estimate.cost_on(store).of(measure);
+        if max_move == 0.0 {
+            return Err("no less loaded store could take a part of it");
+        }
+        if load <= max_move && load <= limits.above_mean(measure, OVERLOAD_GAPS) {
+            return Err("moving whole regions can even out the load");
+        }
+        let is_paused = |it: &Pause| now < it.until && it.range.overlaps(&info.region.range);
         if self.pauses.iter().any(is_paused) {
             return Err("waiting after the last attempt");
         }
-        if info.region.peers.iter().filter(|peer| peer.role == Role::Voter).count() < 2 {
-            return Err("no other store has a voter that could lead one of the new regions");
-        }
-        let is_leader = info.leader.is_some_and(|leader| leader.store == store);
         let may_start = round.is_free(info) && round.transfers_left(MAX_TRANSFERS) > 0;
-        if !is_leader || !may_start || !is_settled(info) || info.merging.is_some() {
+        if !may_start || !is_settled(info) || info.merging.is_some() {
             return Err(
                 "the region is changing or unhealthy, or too many leader transfers are running",
             );
         }
-        Ok(())
+        Ok((load / max_move).ceil())
     }
 
-    /// Ends the running attempt and delays further splits of its key range.
-    fn finish(&mut self, settings: &HotSettings, now: Instant) {
-        let Some(Attempt { region, store, phase, .. }) = self.running.take() else {
-            return;
-        };
-        let range = region.range;
-        let mut earlier = self.pauses.iter().filter(|pause| pause.range.overlaps(&range));
+    fn start(
+        &mut self,
+        round: &mut RoundState<'_>,
+        store: StoreId,
+        info: &RegionStatus,
+        estimate: &RegionEstimate,
+        min_parts: f64,
+    ) {
+        let (load, stores) = (estimate.sustained(), round.limits.stores.len());
+        let shares = load.work() / round.limits.mean.served;
+        // One part per store is enough to balance the leaders. If the replicas must be spread too,
+        // smaller parts make up for errors of the sample and for stores that share unevenly.
+        let wanted =
+            if stores > info.voter_count() { (2.0 * shares).ceil() } else { shares.round() };
+        let max_parts = (load.work() / round.view.policy.hot.minor_load()).floor().min(MAX_PARTS);
+        let parts = wanted.max(min_parts).min(max_parts).max(2.0) as usize;
+        let reason = format!(
+            "it serves {:.0} reads and {:.0} writes per second, {:.0} % of the cluster's load",
+            load.read_keys,
+            load.written_keys,
+            (100.0 * shares / stores as f64).min(100.0),
+        );
+        round.propose(NAME, info, OperatorGoal::SplitByLoad { parts }, reason.clone());
+        self.running.insert(store, Attempt { region: info.region.clone(), reason, split_at: None });
+    }
+
+    /// Delays further splits of a key range after an attempt. Returns the number of attempts that
+    /// have failed since the range was last split.
+    fn pause(&mut self, range: &KeyRange, is_split: bool, hot: &HotSettings, now: Instant) -> u32 {
+        let mut earlier = self.pauses.iter().filter(|pause| pause.range.overlaps(range));
         let splits = earlier.clone().map(|pause| pause.splits).max().unwrap_or(0);
         let failures = earlier.next_back().map_or(0, |pause| pause.failures);
-        let first = settings.split_after * 2;
+        let first = hot.split_after * 2;
         let delay = |max: u32, attempts: u32| Backoff::new(first, first * max).delay(attempts);
-        let (length, splits, failures) = match phase {
-            Phase::Splitting => (delay(MAX_DECLINED_PAUSE, failures), splits, failures + 1),
-            Phase::Reporting(_) | Phase::Spreading(..) => {
-                (delay(MAX_SPLIT_PAUSE, splits), splits + 1, 0)
-            }
+        let (length, splits, failures) = match is_split {
+            true => (delay(MAX_SPLIT_PAUSE, splits), splits + 1, 0),
+            false => (delay(MAX_DECLINED_PAUSE, failures), splits, failures + 1),
         };
         self.pauses.retain(|pause| !range.covers(&pause.range));
         if self.pauses.len() == MAX_PAUSES {
             self.pauses.remove(0);
         }
-        let (until, blocks_merges) = (now + length, failures == 0);
-        self.pauses.push(Pause {
-            range,
-            store,
-            since: now,
-            until,
-            splits,
-            failures,
-            blocks_merges,
-        });
+        let (range, until) = (range.clone(), now + length);
+        self.pauses.push(Pause { range, until, splits, failures, blocks_merges: is_split });
+        failures
     }
 }
 
 impl Attempt {
-    /// Proposes leader transfers of the parts to the least loaded stores, assuming that the parts
-    /// have equal load. Returns their number, or `None` if the parts are not ready.
-    fn spread(&self, round: &mut RoundState<'_>, now: Instant) -> Option<usize> {
-        let Phase::Spreading(at, parts) = &self.phase else { return None };
-        if now < *at + SPREAD_DELAY || round.transfers_left(MAX_TRANSFERS) < parts.len() {
+    /// Returns the outcome of the operator, or `None` while it is running.
+    fn outcome(&self, operators: &OperatorController) -> Option<OperatorOutcome> {
+        let is_load_split = |goal: &OperatorGoal| matches!(goal, OperatorGoal::SplitByLoad { .. });
+        if self.split_at.is_some() {
+            return Some(OperatorOutcome::Done);
+        }
+        if operators.of(self.region.id).is_some_and(|operator| is_load_split(&operator.goal)) {
             return None;
         }
-        let view = round.view;
-        let ready = |id: &RegionId| {
-            let info = view.region(*id)?.info.as_ref();
-            (round.is_free(info) && is_settled(info)).then_some((info, info.leader?.store))
-        };
-        let parts: Vec<(&RegionStatus, StoreId)> =
-            parts.iter().map(ready).collect::<Option<_>>()?;
-        let share = self.load.work() / parts.len() as f64;
-        let mut store_work = self.other_work.clone();
-        for (_, leader) in &parts {
-            *store_work.entry(*leader).or_default() += share;
-        }
-        let mut moved = 0;
-        for (info, from) in parts {
-            let work = |store: &StoreId| store_work.get(store).copied().unwrap_or_default();
-            let targets = round.leading_stores().filter(|to| info.can_lead_on(*to));
-            let Some(to) = targets.min_by(|a, b| work(a).total_cmp(&work(b))) else { continue };
-            // Use the same condition as the hot-region scheduler, which could otherwise move the
-            // leader back.
-            if (work(&from) - work(&to)) * (1.0 - view.policy.hot.margin) < share {
-                continue;
-            }
-            let reason = format!(
-                "it is a part of {}, which was split by load; {from} has more load than {to}",
-                self.region.id
-            );
-            round.propose(NAME, info, OperatorGoal::TransferLeader { from, to }, reason);
-            *store_work.entry(from).or_default() -= share;
-            *store_work.entry(to).or_default() += share;
-            moved += 1;
-        }
-        Some(moved)
+        let ended = operators.ended().rfind(|ended| {
+            let operator = &ended.operator;
+            (operator.region, operator.epoch) == (self.region.id, self.region.epoch)
+                && is_load_split(&operator.goal)
+        });
+        Some(ended.map_or(OperatorOutcome::Superseded, |ended| ended.outcome.clone()))
     }
+}
+
+/// Returns the region that contributes most to an overload. Returns the part of a recent split
+/// instead, if there is one, because moving the parts may end the overload.
+fn busiest<'a>(
+    round: &RoundState<'a>,
+    &Overload { store, measure, .. }: &Overload,
+    examined: &mut usize,
+) -> Option<(&'a RegionStatus, &'a RegionEstimate)> {
+    let view = round.view;
+    let hosted = view.tree().store(store)?;
+    let regions = if measure == Measure::Served { &hosted.led_regions } else { &hosted.replicas };
+    *examined += regions.len();
+    let with_load = |id: &RegionId| {
+        view.loads().get(*id).map(|estimate| {
+            let load = estimate.cost_on(store).of(measure);
+            (if estimate.is_measured() || load == 0.0 { load } else { f64::MAX }, *id, estimate)
+        })
+    };
+    let (_, id, estimate) =
+        regions.iter().filter_map(with_load).max_by(|a, b| a.0.total_cmp(&b.0))?;
+    Some((view.tree().get(id)?, estimate))
 }

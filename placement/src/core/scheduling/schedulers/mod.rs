@@ -9,22 +9,24 @@
 //! # Why scheduling converges
 //! Under constant load, every proposal lowers this tuple, compared lexicographically:
 //!
-//! (*E*, Φ, *U*, *B*, *L*)
+//! (*E*, Φᵣ, *U*, *B*, Φₛ, *L*)
 //!
 //! * *E*: the number of leaders on leaving or stopping stores, with the number on slow stores as a
 //!   tie-breaker. evict-leader lowers it, and no other scheduler moves a leader to such a store.
-//! * Φ: the imbalance of hot load (see [`hot_region`]). hot-region lowers it. The others skip hot
-//!   regions, except that evict-leader moves any leader.
+//! * Φᵣ: the imbalance of the replicas' load (see [`overload`]). hot-region's replica moves lower
+//!   it, balance-region does not raise it, and leader transfers do not affect it.
 //! * *U*: 0 if all replica counts are within the tolerance, else the sum of their squares. *B*: the
 //!   sum of the stores' squared data sizes (see [`balance_region`]). balance-region lowers them;
 //!   leader transfers do not affect them.
+//! * Φₛ: the imbalance of the requests that the stores serve. hot-region's leader transfers lower
+//!   it, and balance-leader does not raise it.
 //! * *L*: the sum of the squared leader counts. balance-leader lowers it.
 //!
 //! In addition, the spread of a region's voters across failure domains never decreases. The
 //! schedulers therefore cannot undo each other's moves, and a cluster with constant load reaches a
 //! fixed point. Small changes in load are absorbed by the tolerances (counts and bytes), by the
-//! minimum load difference and the error margin that a move of a hot region must exceed, and by the
-//! cooldown of hot regions. A split by load changes the set of regions, but only finitely often:
+//! minimum load difference and the error margin that a move of a hot region must exceed, and by its
+//! waits and cooldowns. A split by load changes the set of regions, but only finitely often:
 //! each split divides the load, and a region below `hot.split_load` is not split.
 
 pub mod balance_leader;
@@ -33,6 +35,7 @@ mod candidate;
 pub mod evict_leader;
 pub mod hot_region;
 pub mod load_split;
+pub mod overload;
 mod round;
 pub mod scatter;
 
@@ -51,6 +54,7 @@ use crate::core::changes::operators::OperatorCandidate;
 use candidate::CandidateSearch;
 use hot_region::HotRegion;
 use load_split::LoadSplit;
+use overload::{LoadLimits, Overloads};
 use round::RoundState;
 use scatter::Scatter;
 
@@ -124,12 +128,13 @@ impl SchedulerStatus {
 #[derive(Debug)]
 pub struct Schedulers {
     status: [SchedulerStatus; SchedulerKind::ALL.len()],
+    overloads: Overloads,
     hot: HotRegion,
     recently_moved: BTreeMap<RegionId, Instant>,
     search: CandidateSearch,
     /// Regions that clients have asked to scatter.
     pub scatter: Scatter,
-    /// The load-based split scheduler, which also tracks recent load.
+    /// The load-based split scheduler.
     pub load_split: LoadSplit,
 }
 
@@ -137,6 +142,7 @@ impl Default for Schedulers {
     fn default() -> Self {
         Self {
             status: SchedulerKind::ALL.map(|kind| SchedulerStatus::new(kind.name())),
+            overloads: Overloads::default(),
             hot: HotRegion::default(),
             recently_moved: BTreeMap::new(),
             search: CandidateSearch::default(),
@@ -156,14 +162,14 @@ impl Schedulers {
         now: Instant,
     ) -> Vec<OperatorCandidate> {
         let leaving_stores: BTreeSet<StoreId> = evict_leader::stores_to_evict(view).collect();
-        self.hot.update(view, now);
-        // While hot-region is paused, the other schedulers treat hot regions like any other.
-        let hot_paused = self.status[SchedulerKind::HotRegion as usize].paused;
-        let mut hot = if hot_paused { BTreeSet::new() } else { self.hot.regions() };
-        hot.extend(self.load_split.parts_to_spread());
+        let limits = LoadLimits::of(view, &leaving_stores);
+        let overloads = self.overloads.update(view, &limits, now);
         self.recently_moved.retain(|_, at| now.since(*at) < RECENT_MOVE_WINDOW);
+        let load = (limits, overloads);
         let mut round =
-            RoundState::new(view, &leaving_stores, &hot, &self.recently_moved, capacity);
+            RoundState::new(view, &leaving_stores, load, &self.recently_moved, capacity);
+        // While hot-region is paused, the other schedulers treat busy regions like any other.
+        round.heeds_load = !self.status[SchedulerKind::HotRegion as usize].paused;
         self.scatter.plan(&mut round, now);
         for (kind, status) in SchedulerKind::ALL.into_iter().zip(&mut self.status) {
             if status.paused {
@@ -173,7 +179,9 @@ impl Schedulers {
             let before = round.proposed_count();
             status.last_summary = match kind {
                 SchedulerKind::EvictLeader => evict_leader::plan(&mut round),
-                SchedulerKind::HotRegion => self.hot.plan(&mut round, now),
+                SchedulerKind::HotRegion => {
+                    self.hot.plan(&mut round, self.overloads.stores_since(), now)
+                }
                 SchedulerKind::BalanceRegion => {
                     balance_region::plan(&mut round, &mut self.search, now)
                 }

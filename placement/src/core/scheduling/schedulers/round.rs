@@ -4,14 +4,18 @@
 //! later proposals account for it: the stores' expected leader and replica counts change, the
 //! region becomes unavailable to other schedulers, and one fewer operator may be proposed.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_consensus::time::Instant;
 use quorate_proto::{RegionId, StoreId};
 
+use super::overload::{LoadLimits, Overload};
 use crate::core::changes::operators::{OperatorCandidate, OperatorGoal};
+use crate::core::cluster::load::{RegionEstimate, StoreLoad};
+use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::tree::RegionStatus;
-use crate::core::scheduling::filter::filter_source;
+use crate::core::scheduling::filter::{filter_isolation, filter_placement, filter_source};
 use crate::core::scheduling::view::{ClusterView, ExpectedStoreCounts};
 
 /// Maximum concurrent leader transfers for balance. Each stalls its region for some milliseconds.
@@ -19,8 +23,9 @@ pub const MAX_TRANSFERS: usize = 16;
 /// Maximum concurrent leader transfers while all leaders are being evicted from a store. It exceeds
 /// [`MAX_TRANSFERS`] because eviction is urgent: the store may be slow or waiting to stop.
 pub const MAX_EVICTIONS: usize = 64;
-/// Maximum concurrent replica moves for balance.
-pub const MAX_MOVES: usize = 32;
+/// Maximum concurrent replica moves for balance. It leaves operators for evictions and repairs.
+/// The store limits, which count bytes, allow this many only for small regions or many stores.
+pub const MAX_MOVES: usize = 160;
 
 /// The cluster view plus the operators proposed so far in this round.
 #[derive(Debug)]
@@ -29,8 +34,11 @@ pub(super) struct RoundState<'a> {
     pub(super) expected_counts: ExpectedStoreCounts,
     /// Stores that must not lead any region.
     pub(super) no_leader_stores: &'a BTreeSet<StoreId>,
-    /// Regions that only the hot-region scheduler moves.
-    pub(super) hot: &'a BTreeSet<RegionId>,
+    pub(super) limits: LoadLimits,
+    /// The overloads at the start of the round.
+    pub(super) overloads: Vec<Overload>,
+    /// Whether moves for counts and sizes must keep the load balanced.
+    pub(super) heeds_load: bool,
     /// Recently moved regions. They move again only if no other region can.
     pub(super) recently_moved: &'a BTreeMap<RegionId, Instant>,
     /// Regions that have a proposal in this round.
@@ -47,7 +55,7 @@ impl<'a> RoundState<'a> {
     pub(super) fn new(
         view: &'a ClusterView,
         no_leaders: &'a BTreeSet<StoreId>,
-        hot: &'a BTreeSet<RegionId>,
+        (limits, overloads): (LoadLimits, Vec<Overload>),
         recently_moved: &'a BTreeMap<RegionId, Instant>,
         capacity: usize,
     ) -> Self {
@@ -55,7 +63,9 @@ impl<'a> RoundState<'a> {
             view,
             expected_counts: view.expected_counts.clone(),
             no_leader_stores: no_leaders,
-            hot,
+            limits,
+            overloads,
+            heeds_load: true,
             recently_moved,
             proposed_regions: BTreeSet::new(),
             candidates: Vec::new(),
@@ -90,10 +100,39 @@ impl<'a> RoundState<'a> {
             && !self.proposed_regions.contains(&info.region.id)
     }
 
-    /// Returns whether the balance schedulers may move a region: it passes `is_free` and is not
-    /// hot.
-    pub(super) fn is_movable(&self, info: &RegionStatus) -> bool {
-        self.is_free(info) && !self.hot.contains(&info.region.id)
+    /// Returns a store's expected load.
+    pub(super) fn load_of(&self, store: StoreId) -> StoreLoad {
+        self.expected_counts.of(store).load
+    }
+
+    /// Orders overloads by their expected load relative to the mean. Of two equal ones, the one in
+    /// the more specific measure is the greater.
+    pub(super) fn compare_overloads(&self, a: &Overload, b: &Overload) -> Ordering {
+        let percent =
+            |it: &Overload| self.limits.percent(it.measure, self.load_of(it.store).of(it.measure));
+        percent(a).total_cmp(&percent(b)).then((b.measure, b.store).cmp(&(a.measure, a.store)))
+    }
+
+    /// Returns whether the part `cost` of a region's load may move for the sake of counts or sizes:
+    /// it is known, and it adds to no excess more than it takes from one.
+    pub(super) fn keeps_load_balanced(
+        &self,
+        info: &RegionStatus,
+        (from, to): (StoreId, StoreId),
+        cost: impl Fn(&RegionEstimate) -> StoreLoad,
+    ) -> bool {
+        let estimate = self.view.loads().get(info.region.id).filter(|_| self.heeds_load);
+        let Some(estimate) = estimate else { return true };
+        let (from, to) = (self.load_of(from), self.load_of(to));
+        let is_minor = from.work.max(from.served) < self.view.policy.hot.minor_load();
+        (estimate.is_measured() || is_minor)
+            && self.limits.relief(&from, &to, &cost(estimate)).iter().all(|relief| *relief >= 0.0)
+    }
+
+    /// Returns whether the placement rules and failure domains allow moving a voter.
+    pub(super) fn may_host(&self, info: &RegionStatus, from: StoreId, to: StoreId) -> bool {
+        filter_placement(self.view, info, to, RuleRole::Voters, Some(from)).is_none()
+            && filter_isolation(self.view, info, from, to, RuleRole::Voters).is_none()
     }
 
     /// Iterates over the stores that leaders may be moved to and from.

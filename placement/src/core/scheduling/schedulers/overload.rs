@@ -1,0 +1,168 @@
+//! Decides which stores are overloaded, and how a move would change that.
+//!
+//! The busiest store limits the throughput, so only load above the mean matters. In each
+//! [`Measure`], a store's *excess* is its load beyond the *limit*, which lies above the mean by half
+//! of `hot.share_percent`. Φ is the sum of the squared excesses. No scheduler raises it.
+//!
+//! A store becomes *overloaded* above the mean plus the whole of `hot.share_percent`, and stays so
+//! until it is within the limit. The distance between the two absorbs errors of measurement. Load
+//! below [`HotSettings::minor_load`] is never an excess.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use quorate_consensus::time::Instant;
+use quorate_proto::StoreId;
+
+use crate::core::cluster::load::{Measure, RegionLoad, StoreLoad};
+use crate::core::cluster::policy::HotSettings;
+use crate::core::cluster::rule::RuleRole;
+use crate::core::scheduling::view::{ClusterView, StoreView};
+
+/// The lowest effective value of [`HotSettings::share`]. Below it, noise would move replicas.
+const MIN_SHARE: f64 = 0.02;
+/// A difference of up to this many standard deviations may be chance.
+const DEVIATIONS: f64 = 4.0;
+
+/// The stores among which load is balanced, and their mean load.
+#[derive(Debug)]
+pub(super) struct LoadLimits {
+    /// The stores that may hold voters and whose load is known.
+    pub(super) stores: Vec<StoreId>,
+    pub(super) mean: StoreLoad,
+    /// The mean load of a replica and of a leader.
+    pub(super) typical: StoreLoad,
+    settings: HotSettings,
+}
+
+impl LoadLimits {
+    /// Computes the limits. The stores in `no_leaders` do not count towards [`Measure::Served`].
+    pub(super) fn of(view: &ClusterView, no_leaders: &BTreeSet<StoreId>) -> Self {
+        let takes_part = |store: &StoreView| {
+            store.is_eligible()
+                && store.is_measured
+                && view.policy.rules.may_use(RuleRole::Voters, &store.store.labels)
+        };
+        let (mut stores, mut total) = (Vec::new(), StoreLoad::default());
+        let (mut replicas, mut leaders) = (0, 0);
+        for (id, store) in view.stores.iter().filter(|(_, store)| takes_part(store)) {
+            let expected = view.expected_counts.of(*id);
+            // The current load would count a moving replica twice, and the expected load lacks the
+            // requests of a leader whose successor is not known yet.
+            total.add(&StoreLoad { served: store.load.served, ..expected.load }, 1.0);
+            (replicas, leaders) = (replicas + expected.replicas, leaders + expected.leaders);
+            stores.push(*id);
+        }
+        let divided = |replicas: usize, leaders: usize| StoreLoad {
+            writes: total.writes / replicas.max(1) as f64,
+            work: total.work / replicas.max(1) as f64,
+            served: total.served / leaders.max(1) as f64,
+        };
+        let leading = stores.iter().filter(|id| !no_leaders.contains(id)).count();
+        let (mean, typical) = (divided(stores.len(), leading), divided(replicas, leaders));
+        Self { stores, mean, typical, settings: view.policy.hot }
+    }
+
+    /// Returns the difference between two stores below which no load is moved.
+    pub(super) fn gap(&self, measure: Measure) -> f64 {
+        self.mean.of(measure) * self.settings.share.max(MIN_SHARE)
+    }
+
+    /// Returns the mean plus this many [gaps](Self::gap), and at least the minor load.
+    pub(super) fn above_mean(&self, measure: Measure, gaps: f64) -> f64 {
+        (self.mean.of(measure) + self.gap(measure) * gaps).max(self.settings.minor_load())
+    }
+
+    /// Returns the part of `load` that is beyond the limit.
+    pub(super) fn excess(&self, measure: Measure, load: f64) -> f64 {
+        (load - self.above_mean(measure, 0.5)).max(0.0)
+    }
+
+    /// Returns by how much Φ falls, in each measure, if `moved` goes from one store to another.
+    pub(super) fn relief(&self, from: &StoreLoad, to: &StoreLoad, moved: &StoreLoad) -> [f64; 3] {
+        Measure::ALL.map(|measure| {
+            let (from, to, moved) = (from.of(measure), to.of(measure), moved.of(measure));
+            let phi =
+                |a: f64, b: f64| self.excess(measure, a).powi(2) + self.excess(measure, b).powi(2);
+            phi(from, to) - phi(from - moved, to + moved)
+        })
+    }
+
+    /// Returns the largest part of `region` that is worth moving between stores with these loads. A
+    /// larger one might only reverse their imbalance.
+    pub(super) fn max_move(
+        &self,
+        measure: Measure,
+        [from, to]: [f64; 2],
+        region: &RegionLoad,
+    ) -> f64 {
+        let (difference, chance) = (from - to, DEVIATIONS * region.deviation_of(from + to));
+        let reserve = self.gap(measure).max(chance).max(difference * self.settings.margin);
+        (difference - reserve).max(0.0)
+    }
+
+    /// Returns a load in percent of the mean.
+    pub(super) fn percent(&self, measure: Measure, load: f64) -> f64 {
+        100.0 * load / self.mean.of(measure).max(f64::MIN_POSITIVE)
+    }
+}
+
+/// A store's overload in one measure.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Overload {
+    pub(super) store: StoreId,
+    pub(super) measure: Measure,
+    /// How long it has lasted.
+    pub(super) lasted: Duration,
+    /// Whether it began when the set of stores changed. It is then known not to be a burst.
+    pub(super) is_from_new_stores: bool,
+}
+
+/// Tracks for how long stores have been overloaded.
+#[derive(Debug, Default)]
+pub(super) struct Overloads {
+    /// The start of each overload, and [`Overload::is_from_new_stores`].
+    since: BTreeMap<(StoreId, Measure), (Instant, bool)>,
+    stores: Vec<StoreId>,
+    /// When `stores` last changed.
+    stores_since: Instant,
+}
+
+impl Overloads {
+    /// Updates the overloads from the expected loads, and returns them.
+    pub(super) fn update(
+        &mut self,
+        view: &ClusterView,
+        limits: &LoadLimits,
+        now: Instant,
+    ) -> Vec<Overload> {
+        let is_new = |store: &StoreId| self.stores.binary_search(store).is_err();
+        // A store that leads regions was there before, and only its load has become known.
+        let is_idle = |store: &StoreId| view.expected_counts.of(*store).leaders == 0;
+        let has_new_stores = !self.stores.is_empty()
+            && limits.stores.iter().any(|store| is_new(store) && is_idle(store));
+        if self.stores != limits.stores {
+            (self.stores, self.stores_since) = (limits.stores.clone(), now);
+        }
+        let before = std::mem::take(&mut self.since);
+        let mut overloads = Vec::new();
+        for (store, measure) in limits.stores.iter().flat_map(|id| Measure::ALL.map(|it| (*id, it)))
+        {
+            let load = view.expected_counts.of(store).load.of(measure);
+            let (since, is_from_new_stores) = match before.get(&(store, measure)) {
+                Some(known) if limits.excess(measure, load) > 0.0 => *known,
+                None if load > limits.above_mean(measure, 1.0) => (now, has_new_stores),
+                Some(_) | None => continue,
+            };
+            self.since.insert((store, measure), (since, is_from_new_stores));
+            let lasted = now.since(since);
+            overloads.push(Overload { store, measure, lasted, is_from_new_stores });
+        }
+        overloads
+    }
+
+    /// Returns when a store last joined or left the stores among which load is balanced.
+    pub(super) fn stores_since(&self) -> Instant {
+        self.stores_since
+    }
+}
