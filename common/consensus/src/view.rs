@@ -284,7 +284,7 @@ impl GroupView {
         }
         let at = self.renew_at.load(Ordering::Relaxed);
         let renew = now.0 >= at
-            && !self.has_ample_support(now)
+            && !self.use_support(now)
             && self
                 .renew_at
                 .compare_exchange(at, u64::MAX, Ordering::Relaxed, Ordering::Relaxed)
@@ -307,7 +307,13 @@ impl GroupView {
 
     /// Returns true if store support lasts long enough that the lease needs no renewal.
     pub(crate) fn has_ample_support(&self, now: Instant) -> bool {
-        self.support.read().as_ref().is_some_and(|quorum| now + quorum.margin < quorum.until())
+        self.support.read().as_ref().is_some_and(|quorum| quorum.is_ample(now))
+    }
+
+    /// Records that a read relies on store support. Returns true if that support is ample.
+    fn use_support(&self, now: Instant) -> bool {
+        let support = self.support.read();
+        support.as_ref().inspect(|quorum| quorum.record_use()).is_some_and(|it| it.is_ample(now))
     }
 
     /// Returns true if `lease` is still valid at `now`. The caller must read the data first and the

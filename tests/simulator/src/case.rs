@@ -229,6 +229,7 @@ impl Case {
         let settings = SimSettings {
             failover: true,
             stores: drawn.stores.max(3),
+            full_rate_neighbours: drawn.full_rate_neighbours,
             members: drawn.members,
             replicas: drawn.replicas.max(3),
             workers: drawn.workers,

@@ -34,6 +34,9 @@ pub(crate) struct SimSettings {
     pub(crate) clients: u64,
     pub(crate) keys: u64,
     pub(crate) raft: RaftOptions,
+    /// The number of neighbours beyond which idle pairs of processes slow down their liveness
+    /// heartbeats. If `None`, they never do.
+    pub(crate) full_rate_neighbours: Option<usize>,
     /// A region with more keys is split.
     pub(crate) split_keys: u64,
     /// The duration of the fault phase.
@@ -314,6 +317,7 @@ impl SimSettings {
             clients: rng_for("clients").random_range(2..=6),
             keys: pick(&mut rng_for("keys"), &[1, 2, 4, 12, 40, 80]),
             raft,
+            full_rate_neighbours: pick(&mut rng_for("full rate"), &[None, Some(2)]),
             split_keys: size_factor.min(5) * pick(&mut rng_for("split keys"), &[3, 8, 20, 1_000]),
             fault_phase: rng_for("chaos").random_range(8_000..16_000) * MS,
             nemesis: (100 * MS, pick(&mut rng_for("nemesis"), &[500, 1_500, 3_000]) * MS),

@@ -32,8 +32,8 @@ use crate::time::Instant;
 
 /// Fills at least one packet, also with jumbo frames.
 static PADDING: [u8; 9_216] = [0; 9_216];
-/// One heartbeat in this many is padded, which is one per second.
-const PADDING_INTERVAL: u64 = 10;
+/// One heartbeat in this many is padded, which is one per second at the full rate.
+pub(super) const PADDING_INTERVAL: u64 = 10;
 /// The default vote promise. A shorter one does not make link detection more sensitive.
 const MIN_TIME_UNIT: Duration = Duration::from_millis(600);
 /// The time without a response from placement after which a store hands over its leaders.
@@ -176,8 +176,22 @@ impl LinkMonitor {
         neighbour.is_full = heartbeat.disk_full;
     }
 
-    /// Publishes the state of the links from `me` to `nodes`, and forgets all other nodes.
-    pub(crate) fn publish(&mut self, me: NodeId, nodes: &BTreeSet<NodeId>, now: Instant) {
+    /// Records that the link to a resting node is assumed to have worked at time `at`.
+    pub(super) fn assume_working(&mut self, node: NodeId, at: Instant) {
+        if let Some(neighbour) = self.neighbours.get_mut(&node) {
+            neighbour.link.record(at, self.timing);
+        }
+    }
+
+    /// Returns true if the link to `node` has worked without a gap for a while.
+    pub(super) fn is_steady(&self, node: NodeId, now: Instant) -> bool {
+        let state = self.neighbours.get(&node).map(|it| it.link.state(self.timing, now));
+        state == Some(LinkState::Steady)
+    }
+
+    /// Publishes the state of the links from `me` to `nodes`, and forgets all other nodes. Returns
+    /// true if the state of this node's own links or disk has changed.
+    pub(crate) fn publish(&mut self, me: NodeId, nodes: &BTreeSet<NodeId>, now: Instant) -> bool {
         self.neighbours.retain(|node, _| nodes.contains(node));
         let mut new = Connectivity { own_disk: self.own_disk, ..Connectivity::default() };
         new.full.extend((self.own_disk >= DiskLevel::Full).then_some(me));
@@ -197,21 +211,19 @@ impl LinkMonitor {
         new.own.placement_broken = placement == Some(LinkState::Broken);
         new.own.placement_unsteady = placement == Some(LinkState::Unsteady);
         let mut published = self.published.lock();
+        let has_news = (&published.own, published.own_disk) != (&new.own, new.own_disk);
         if **published != new {
             *published = Arc::new(new);
         }
+        has_news
     }
 
-    /// Adds the published state, and sometimes padding, to a heartbeat for `to`.
+    /// Adds the published state to a heartbeat for `to`.
     pub(crate) fn attach(&self, to: NodeId, heartbeat: &mut Beat, now: Instant) {
         let last_heard = self.neighbours.get(&to).and_then(|neighbour| neighbour.last_heard);
         heartbeat.silence_ms = last_heard.map_or(u64::MAX, |at| now.since(at).as_millis() as u64);
         heartbeat.links = Some(self.published.lock().own.clone());
         heartbeat.disk_full = self.own_disk >= DiskLevel::Full;
-        // Neighbours take turns, which avoids a burst.
-        if heartbeat.sequence % PADDING_INTERVAL == to.0 % PADDING_INTERVAL {
-            heartbeat.padding = padding();
-        }
     }
 }
 

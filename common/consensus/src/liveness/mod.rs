@@ -29,10 +29,11 @@
 //!
 //! The submodules hold what the heartbeats carry or measure: the digests ([`quiescence`]), leases
 //! ([`support`]), the state of links ([`connectivity`]), write [`pressure`], and which nodes are
-//! alive (`nodes`).
+//! alive (`nodes`). [`pacing`] slows down the heartbeats of idle pairs of nodes.
 
 pub mod connectivity;
 pub(crate) mod nodes;
+pub mod pacing;
 pub mod pressure;
 pub mod quiescence;
 pub mod support;
@@ -41,15 +42,18 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_proto::NodeId;
 use quorate_wire::peer::{Beat, Vouch};
 
+use crate::options::RaftOptions;
 use crate::time::Instant;
-use connectivity::LinkMonitor;
+use connectivity::{LinkMonitor, PADDING_INTERVAL, padding};
+use pacing::{HeartbeatOutcome, Pacer, RESTING_ROUNDS, SharedPacing};
 use quiescence::{QuiescentGroups, QuiescentPeriod};
 use support::StoreSupport;
 
-/// Interval between liveness heartbeats.
+/// Interval between rounds of liveness heartbeats.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 /// Heartbeats stop if a worker begins no turn (one pass over its queued input) for this long. The
 /// worker or its disk is then hung, so the groups that it leads must not appear alive.
@@ -77,6 +81,7 @@ pub struct StoreLiveness {
     sequence: u64,
     support: Arc<StoreSupport>,
     links: LinkMonitor,
+    pacer: Pacer,
     /// Sent heartbeats, as (sequence, placement's time just before sending, comparison round). A
     /// *comparison round* numbers one read of the local digests ([`QuiescentGroups::begin_round`]),
     /// so that a group can determine whether it was quiescent during that read.
@@ -101,6 +106,7 @@ impl StoreLiveness {
             incarnation,
             sequence: 0,
             links: LinkMonitor::new(support.vote_promise()),
+            pacer: Pacer::new(me),
             support,
             sent: VecDeque::new(),
             confirmed: BTreeMap::new(),
@@ -115,7 +121,24 @@ impl StoreLiveness {
         &mut self.links
     }
 
-    /// Returns one heartbeat for each neighbour, and for each node that expects one from here.
+    /// Lets idle pairs rest while this node has more than `full_rate_neighbours` neighbours. The
+    /// result must be shared with all workers of the node.
+    pub fn allow_rest(
+        &mut self,
+        options: &RaftOptions,
+        full_rate_neighbours: usize,
+    ) -> SharedPacing {
+        self.pacer.allow_rest(options, full_rate_neighbours)
+    }
+
+    /// Returns true if the connections to `node` need no keepalive of their own, because the pair
+    /// rests or, in a large cluster, shares no group.
+    pub fn is_quiet(&self, node: NodeId) -> bool {
+        self.pacer.is_quiet(node)
+    }
+
+    /// Returns a round of heartbeats: one for each neighbour, and for each node that expects one
+    /// from here. Most rounds skip the pairs that rest.
     /// `time_ms` is a lower bound on placement's clock, read before this call, or 0 if unknown.
     pub fn heartbeats(
         &mut self,
@@ -127,9 +150,14 @@ impl StoreLiveness {
         self.sequence += 1;
         self.support.record_send(self.sequence, now);
         self.last_announced.retain(|_, at| now.since(*at) < HEARTBEAT_REPLY_WINDOW);
-        let to: BTreeSet<NodeId> =
+        let neighbours: BTreeSet<NodeId> = neighbours.iter().copied().collect();
+        let mut to: BTreeSet<NodeId> =
             neighbours.iter().chain(self.last_announced.keys()).copied().collect();
-        self.links.publish(self.me, &to, now);
+        self.pacer.begin_round(&to, &neighbours, &mut self.links, &self.support, now);
+        let has_news = self.links.publish(self.me, &to, now);
+        if !has_news && !self.sequence.is_multiple_of(RESTING_ROUNDS) {
+            to.retain(|node| !self.pacer.is_at_rest(*node));
+        }
         let round = quiescent.begin_round();
         let digests: Vec<u64> = to.iter().map(|node| quiescent.leader_digest(*node)).collect();
         // A group that woke up meanwhile may be missing from the digests, so treat the time as
@@ -150,17 +178,22 @@ impl StoreLiveness {
         let heartbeat = |(node, digest): (NodeId, u64)| {
             let (echo_incarnation, echo_sequence) =
                 self.to_confirm.get(&node).copied().unwrap_or_default();
+            // Neighbours take turns to get padding, which avoids a burst.
+            let turn = self.sequence / if self.pacer.is_at_rest(node) { RESTING_ROUNDS } else { 1 };
+            let is_padded = turn % PADDING_INTERVAL == node.0 % PADDING_INTERVAL;
             // On the wire, `sleepers` is the digest and `echo_*` names the heartbeat that we
-            // confirm. `vouches` has the confirmed times.
+            // confirm. `vouches` has the confirmed times, which only the groups in a digest need.
             let mut heartbeat = Beat {
                 incarnation: self.incarnation,
                 sequence: self.sequence,
                 sleepers: digest,
                 echo_incarnation,
                 echo_sequence,
-                vouches: vouches.clone(),
+                vouches: if digest == 0 { Vec::new() } else { vouches.clone() },
                 support: Some(self.support.echo(node)),
                 wants_reply: neighbours.contains(&node),
+                padding: if is_padded { padding() } else { Bytes::new() },
+                pace: self.pacer.announce(node, now),
                 ..Beat::default()
             };
             self.links.attach(node, &mut heartbeat, now);
@@ -176,7 +209,8 @@ impl StoreLiveness {
         heartbeat: &Beat,
         now: Instant,
         quiescent: &QuiescentGroups,
-    ) {
+    ) -> HeartbeatOutcome {
+        let outcome = self.pacer.on_heartbeat(from, heartbeat, now);
         self.support.on_heartbeat(from, heartbeat, now);
         self.links.on_heartbeat(from, heartbeat, now);
         if heartbeat.echo_incarnation == self.incarnation
@@ -195,16 +229,19 @@ impl StoreLiveness {
         quiescent.record_comparison(from, is_equal, now);
         // A group that woke up meanwhile may be missing from the digest; await the next heartbeat.
         if !is_equal || !quiescent.is_undisturbed(round) {
-            return;
+            return outcome;
         }
         self.to_confirm.insert(from, (heartbeat.incarnation, heartbeat.sequence));
         let times = heartbeat.vouches.iter().map(|vouch| (NodeId(vouch.node), vouch.time_ms));
         self.received
             .insert(from, (round, QuiescenceProof { times: times.collect(), received_at: now }));
+        outcome
     }
 
     /// Returns the confirmed times that apply to a local group with this period of quiescence.
+    /// A call counts as a stale read, which keeps the leader's node at the full rate for a while.
     pub fn proof(&self, period: QuiescentPeriod) -> Option<QuiescenceProof> {
+        self.pacer.record_stale_read(period.leader);
         if period.leader != self.me {
             let (round, proof) = self.received.get(&period.leader)?;
             return period.covers_round(*round).then(|| proof.clone());

@@ -14,8 +14,20 @@ use crate::time::Instant;
 struct NodeLiveness {
     incarnation: u64,
     last_heard: Instant,
+    /// The last heartbeat that is assumed because the pair rested (see [`super::pacing`]).
+    last_assumed: Instant,
     /// Whether the node hosts a member of a local group, and so is sent heartbeats.
     is_neighbour: bool,
+}
+
+impl NodeLiveness {
+    fn new(incarnation: u64, now: Instant, is_neighbour: bool) -> Self {
+        Self { incarnation, last_heard: now, last_assumed: Instant::default(), is_neighbour }
+    }
+
+    fn last_heartbeat(&self) -> Instant {
+        self.last_heard.max(self.last_assumed)
+    }
 }
 
 /// A change in a node's liveness.
@@ -56,15 +68,22 @@ impl NodeTracker {
         self.down.is_empty()
     }
 
-    /// Returns the time of the node's last heartbeat.
+    /// Returns the time of the node's last heartbeat, real or assumed.
     pub(crate) fn last_heartbeat(&self, node: NodeId) -> Option<Instant> {
-        self.nodes.get(&node).map(|liveness| liveness.last_heard)
+        self.nodes.get(&node).map(NodeLiveness::last_heartbeat)
+    }
+
+    /// Sets the time of the node's last assumed heartbeat. Only a real one ends a timeout.
+    pub(crate) fn assume_heartbeat(&mut self, node: NodeId, at: Instant) {
+        if let Some(liveness) = self.nodes.get_mut(&node) {
+            liveness.last_assumed = at;
+        }
     }
 
     /// Starts tracking a node that hosts a member of a local group. A new node counts as alive for
     /// one timeout.
     pub(crate) fn track(&mut self, node: NodeId, now: Instant) {
-        let fresh = NodeLiveness { incarnation: 0, last_heard: now, is_neighbour: true };
+        let fresh = NodeLiveness::new(0, now, true);
         self.nodes.entry(node).or_insert(fresh).is_neighbour = true;
     }
 
@@ -74,12 +93,8 @@ impl NodeTracker {
         incarnation: u64,
         now: Instant,
     ) -> Option<LivenessChange> {
-        let liveness = self.nodes.entry(node).or_insert(NodeLiveness {
-            incarnation,
-            last_heard: now,
-            is_neighbour: false,
-        });
-        let (before, last) = (liveness.incarnation, liveness.last_heard);
+        let liveness = self.nodes.entry(node).or_insert(NodeLiveness::new(incarnation, now, false));
+        let (before, last) = (liveness.incarnation, liveness.last_heartbeat());
         liveness.incarnation = incarnation;
         liveness.last_heard = now;
         let was_down = self.down.remove(&node);
@@ -100,8 +115,9 @@ impl NodeTracker {
     pub(crate) fn detect_timeouts(&mut self, now: Instant) -> Vec<LivenessChange> {
         let mut changes = Vec::new();
         for (node, liveness) in &self.nodes {
-            if now.since(liveness.last_heard) >= self.timeout && self.down.insert(*node) {
-                changes.push(LivenessChange::TimedOut { node: *node, last: liveness.last_heard });
+            let last = liveness.last_heartbeat();
+            if now.since(last) >= self.timeout && self.down.insert(*node) {
+                changes.push(LivenessChange::TimedOut { node: *node, last });
             }
         }
         changes

@@ -18,9 +18,9 @@
 //! lasts, and its leader derives a lease from that (for the exceptions, see `group/support.rs` and
 //! `docs/adr/0067`). Older releases send no echo, so they neither give nor get support.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -69,6 +69,8 @@ pub(crate) struct GivenSupport {
 pub(crate) struct ReceivedSupport {
     pub(crate) epoch: u64,
     until: AtomicU64,
+    /// Whether a lease read has relied on the epoch since the last round of heartbeats.
+    is_used: AtomicBool,
 }
 
 /// The support epochs for which a group's other voters have pledged their votes to its leader.
@@ -149,10 +151,18 @@ impl StoreSupport {
             Some(known) if known.until() >= until => {}
             Some(known) if known.epoch == epoch => known.until.store(until.0, Ordering::Release),
             Some(_) | None => {
-                let until = AtomicU64::new(until.0);
-                state.received.insert(from, Arc::new(ReceivedSupport { epoch, until }));
+                let (until, is_used) = (AtomicU64::new(until.0), AtomicBool::new(false));
+                state.received.insert(from, Arc::new(ReceivedSupport { epoch, until, is_used }));
             }
         }
+    }
+
+    /// Returns the nodes whose support lease reads have used since the last call.
+    pub(super) fn take_used(&self) -> BTreeSet<NodeId> {
+        let state = self.state.lock();
+        let used =
+            state.received.iter().filter(|(_, it)| it.is_used.swap(false, Ordering::Relaxed));
+        used.map(|(node, _)| *node).collect()
     }
 
     /// Returns the latest epoch given to `node`, which may be withdrawn.
@@ -191,6 +201,19 @@ impl ReceivedSupport {
 }
 
 impl SupportQuorum {
+    /// Returns true if the support lasts long enough that the lease needs no renewal.
+    pub(crate) fn is_ample(&self, now: Instant) -> bool {
+        now + self.margin < self.until()
+    }
+
+    /// Records a lease read, which keeps the supporters' heartbeats at the full rate.
+    pub(crate) fn record_use(&self) {
+        // Readers on many threads share the flags, so avoid writing them.
+        for supporter in self.supporters.iter().filter(|it| !it.is_used.load(Ordering::Relaxed)) {
+            supporter.is_used.store(true, Ordering::Relaxed);
+        }
+    }
+
     /// Returns the time until which enough supporters' epochs last; zero if there are too few.
     pub(crate) fn until(&self) -> Instant {
         let ends = || self.supporters.iter().map(|supporter| supporter.until());

@@ -89,7 +89,11 @@ fn an_older_release_gets_no_support() {
 #[test]
 fn quorum_support_expires_when_too_few_supporters_remain() {
     let until = |ends: &[u64], needed| {
-        let support = |end: &u64| ReceivedSupport { epoch: 1, until: AtomicU64::new(*end) };
+        let support = |end: &u64| ReceivedSupport {
+            epoch: 1,
+            until: AtomicU64::new(*end),
+            is_used: AtomicBool::new(false),
+        };
         let supporters = ends.iter().map(support).map(Arc::new).collect();
         SupportQuorum { supporters, needed, margin: Duration::ZERO }.until().0
     };

@@ -29,6 +29,7 @@ use crate::group::{GroupContext, RaftGroup};
 pub use crate::group::{durable_entries, forget_group, has_records, last_entry};
 use crate::liveness::connectivity::{Connectivity, SharedConnectivity};
 use crate::liveness::nodes::NodeTracker;
+use crate::liveness::pacing::SharedPacing;
 use crate::liveness::quiescence::QuiescentGroups;
 use crate::liveness::support::StoreSupport;
 use crate::time::Instant;
@@ -58,6 +59,7 @@ pub struct MultiRaft<T> {
     touched: Vec<RegionId>,
     nodes: NodeTracker,
     connectivity: SharedConnectivity,
+    pacing: SharedPacing,
     to_wake: BTreeMap<RegionId, WakeReason>,
     resync: ResyncQueue,
     /// Messages for groups that are not hosted yet.
@@ -118,6 +120,7 @@ impl<T> MultiRaft<T> {
                 links: Arc::default(),
             },
             connectivity: SharedConnectivity::default(),
+            pacing: SharedPacing::default(),
             groups: HashMap::default(),
             awake: BTreeSet::new(),
             touched: Vec::new(),
@@ -150,6 +153,11 @@ impl<T> MultiRaft<T> {
     /// Shares the process's link measurements. Without them, all links count as working.
     pub fn share_connectivity(&mut self, connectivity: SharedConnectivity) {
         self.connectivity = connectivity;
+    }
+
+    /// Shares the state through which the process's idle pairs of nodes rest.
+    pub fn share_pacing(&mut self, pacing: SharedPacing) {
+        self.pacing = pacing;
     }
 
     /// Sets a lower bound on placement's clock for the following calls, in milliseconds since the
@@ -388,6 +396,7 @@ impl<T> MultiRaft<T> {
     }
 
     fn tick(&mut self, now: Instant) {
+        self.sync_pacing(now);
         for change in self.nodes.detect_timeouts(now) {
             self.node_changed(change);
         }

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_proto::{NodeId, RegionId};
+use rustc_hash::FxHashSet;
 
 use super::{MultiRaft, context, touch};
 use crate::group::RaftGroup;
@@ -61,6 +62,21 @@ impl<T> MultiRaft<T> {
             self.node_changed(change);
             self.wake_next_batch(now);
         }
+    }
+
+    /// Reads the heartbeats that are assumed for resting nodes, and reports the nodes that must not
+    /// rest: those of awake groups, and those that have timed out here.
+    pub(super) fn sync_pacing(&mut self, now: Instant) {
+        let pacing = self.pacing.lock();
+        pacing.assumed_heartbeats(now).for_each(|(node, at)| self.nodes.assume_heartbeat(node, at));
+        if !pacing.may_rest {
+            return;
+        }
+        drop(pacing);
+        let groups = self.awake.iter().filter_map(|id| self.groups.get(id));
+        let awake = groups.filter(|group| !group.is_quiescent()).flat_map(RaftGroup::nodes);
+        let needed: FxHashSet<NodeId> = awake.chain(self.unreachable_nodes()).collect();
+        self.pacing.lock().needed.extend(needed);
     }
 
     /// Queues for waking the quiescent groups that a node's timeout, return or restart affects.

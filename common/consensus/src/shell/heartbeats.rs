@@ -6,41 +6,53 @@ use parking_lot::Mutex;
 use quorate_engine::EngineError;
 use quorate_proto::NodeId;
 use quorate_wire::peer::Beat;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
 use super::links::{Links, NodeIdentity};
 use super::witness::Witness;
 use super::worker::WorkerStatus;
 use super::{Monitor, RaftCallbacks, clock};
 use crate::liveness::connectivity::SharedConnectivity;
+use crate::liveness::pacing::{FULL_RATE_NEIGHBOURS, SharedPacing};
 use crate::liveness::pressure::Pressure;
 use crate::liveness::quiescence::{QuiescentGroups, QuiescentPeriod};
 use crate::liveness::support::StoreSupport;
 use crate::liveness::{HEARTBEAT_INTERVAL, QuiescenceProof, STALL_TIMEOUT, StoreLiveness};
+use crate::options::RaftOptions;
 
 /// The liveness state shared by the heartbeat task and the peer service.
 pub(super) struct Heartbeats {
     liveness: Mutex<StoreLiveness>,
     quiescent: Arc<QuiescentGroups>,
     monitor: Arc<Monitor>,
+    pacing: SharedPacing,
+    /// Requests an extra round of heartbeats.
+    alerted: Notify,
 }
 
 impl Heartbeats {
     pub(super) fn new(
         identity: NodeIdentity,
+        options: &RaftOptions,
         quiescent: Arc<QuiescentGroups>,
         support: Arc<StoreSupport>,
         monitor: Arc<Monitor>,
     ) -> Self {
-        let liveness = Mutex::new(StoreLiveness::new(identity.node, identity.incarnation, support));
-        Self { liveness, quiescent, monitor }
+        let mut liveness = StoreLiveness::new(identity.node, identity.incarnation, support);
+        let pacing = liveness.allow_rest(options, FULL_RATE_NEIGHBOURS);
+        Self { liveness: Mutex::new(liveness), quiescent, monitor, pacing, alerted: Notify::new() }
     }
 
-    /// Handles a heartbeat from another node.
-    pub(super) fn on_heartbeat(&self, from: NodeId, heartbeat: &Beat) {
+    /// Handles a heartbeat from another node. Returns true if the workers must be told of it.
+    pub(super) fn on_heartbeat(&self, from: NodeId, heartbeat: &Beat) -> bool {
         self.monitor.update_disk_full(from, heartbeat.disk_full, clock::now());
         self.monitor.record_pressure(from, Pressure::reported_by(heartbeat));
-        self.liveness.lock().on_heartbeat(from, heartbeat, clock::now(), &self.quiescent);
+        let outcome =
+            self.liveness.lock().on_heartbeat(from, heartbeat, clock::now(), &self.quiescent);
+        if outcome.sends_round {
+            self.alerted.notify_one();
+        }
+        outcome.informs_workers
     }
 
     /// Returns the times up to which liveness heartbeats confirm that a group stayed quiescent; see
@@ -52,6 +64,11 @@ impl Heartbeats {
     /// Returns the handle through which workers read the state of the links.
     pub(super) fn connectivity(&self) -> SharedConnectivity {
         self.liveness.lock().links().connectivity()
+    }
+
+    /// Returns the handle through which workers learn which nodes rest.
+    pub(super) fn pacing(&self) -> SharedPacing {
+        Arc::clone(&self.pacing)
     }
 
     fn build(&self, to: &[NodeId], time_ms: u64) -> Vec<(NodeId, Beat)> {
@@ -71,7 +88,10 @@ pub(super) async fn send_heartbeats<T: 'static>(
     let mut interval = tokio::time::interval(HEARTBEAT_INTERVAL);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     while failed.has_changed().is_ok() {
-        interval.tick().await;
+        tokio::select! {
+            _ = interval.tick() => {}
+            () = heartbeats.alerted.notified() => {}
+        }
         let now = clock::now();
         if !worker_statuses
             .iter()
@@ -100,5 +120,9 @@ pub(super) async fn send_heartbeats<T: 'static>(
             heartbeat.sync_number = Some(witness.durable_sync_number());
             links.send_heartbeat(node, heartbeat);
         }
+        let connectivity = Arc::clone(&heartbeats.connectivity().lock());
+        let liveness = heartbeats.liveness.lock();
+        links
+            .adjust_keepalives(|node| liveness.is_quiet(node), |node| connectivity.is_broken(node));
     }
 }

@@ -4,6 +4,10 @@
 //! TCP retransmits ever more rarely, so a connection that has stalled would stay idle long after
 //! its link has healed. The control connection, which carries little, is therefore replaced after a
 //! short silence, and the data connection is replaced with it.
+//!
+//! Pings would cost a [resting](crate::liveness::pacing) pair more than its heartbeats. Its data
+//! connection is therefore closed until the next message, and its control connection is replaced by
+//! one without pings, which fails if liveness heartbeats show that the link is broken.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -186,6 +190,22 @@ impl Links {
         self.outbox(to, Plane::Control).set_heartbeat(heartbeat);
     }
 
+    /// Retires a pinged connection to a quiet node, and fails the unpinged connections over broken
+    /// links. Each call retires at most one, which spreads out the handshakes.
+    pub(super) fn adjust_keepalives(
+        &self,
+        is_quiet: impl Fn(NodeId) -> bool,
+        is_broken: impl Fn(NodeId) -> bool,
+    ) {
+        let mut has_retired = false;
+        for (&(node, _), outbox) in self.outboxes.read().iter() {
+            if is_broken(node) && outbox.is_unpinged() {
+                outbox.abort();
+            }
+            has_retired = has_retired || (is_quiet(node) && outbox.retire());
+        }
+    }
+
     /// Returns true if this process has tried to connect to a node, and has no connection.
     pub(super) fn is_unconnected(&self, to: NodeId) -> bool {
         self.outboxes.read().get(&(to, Plane::Control)).is_some_and(|it| !it.is_link_up())
@@ -200,15 +220,18 @@ impl Links {
 }
 
 /// Opens a connection to a process. It sets no HTTP/2 window size: data flows to the server, so
-/// only the server's receive window matters.
+/// only the server's receive window matters. Without `keepalive`, it is never pinged.
 pub(super) async fn connect(
     dialer: &Dialer,
     address: &str,
-    keepalive: Duration,
+    keepalive: Option<Duration>,
 ) -> Result<Channel, String> {
     let endpoint =
         endpoint(address).map_err(|error| error.to_string())?.connect_timeout(CONNECT_TIMEOUT);
-    Ok(dialer.connect_monitored(&endpoint, keepalive).await?.0)
+    match keepalive {
+        Some(keepalive) => Ok(dialer.connect_monitored(&endpoint, keepalive).await?.0),
+        None => dialer.connect(&endpoint).await,
+    }
 }
 
 /// Drains `outbox` until it is closed. `control` is the outbox of the same node's control plane.
@@ -230,6 +253,7 @@ async fn run_link(
     };
     loop {
         let attempted_at = tokio::time::Instant::now();
+        let keepalive = (!outbox.is_unpinged()).then_some(keepalive);
         let error = match addresses.address(to) {
             None => "the node's address is not known yet".to_owned(),
             Some(address) => match connect(&addresses.dialer(), &address, keepalive).await {
@@ -257,13 +281,18 @@ async fn run_link(
                         () = control.next_failure() => {
                             Err(Status::unavailable("the control connection failed"))
                         }
+                        () = outbox.next_abort() => {
+                            Err(Status::unavailable("liveness heartbeats timed out"))
+                        }
                     };
+                    drop(client);
                     if since.elapsed() >= STABLE_AFTER {
                         retries = 0;
                         last_error.clear();
                     }
                     match ended {
-                        // Only a shutdown of either side ends the stream without an error.
+                        Ok(_) if outbox.resume(plane != Plane::Control).await => continue,
+                        // Otherwise only a shutdown ends the stream without an error.
                         Ok(_) => "the other side closed the stream".to_owned(),
                         Err(status) => {
                             witness.stop_if_rejected(to, &status).await;

@@ -2,6 +2,9 @@
 //!
 //! An outbox is bounded. If it is full, the newest messages are dropped and counted, and the node
 //! is reported unreachable so that Raft resends them. A link failure drops all queued messages.
+//!
+//! An outbox also tracks whether its connection is pinged, because it must end its stream between
+//! two frames if that is to change (see [`Keepalive`]).
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -26,6 +29,17 @@ const FRAME_BYTES: usize = MAX_FRAME_BYTES / 4;
 /// message, and Raft groups limit the size of their messages so that the sum stays below this.
 pub(super) const MAX_ACCEPTED_FRAME_BYTES: usize = MAX_FRAME_BYTES * 2;
 
+/// Whether a connection is checked by HTTP/2 pings, which cannot be turned off while it is open.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Keepalive {
+    #[default]
+    Pinged,
+    /// The stream ends once the queue is drained, and loses no message.
+    Retiring,
+    /// Liveness heartbeats check the connection, until it fails.
+    Unpinged,
+}
+
 #[derive(Default)]
 struct EnvelopeQueue {
     envelopes: Vec<Envelope>,
@@ -35,6 +49,13 @@ struct EnvelopeQueue {
     /// Number of connections that have failed.
     failures: u64,
     closed: bool,
+    keepalive: Keepalive,
+}
+
+impl EnvelopeQueue {
+    fn is_empty(&self) -> bool {
+        self.envelopes.is_empty() && self.heartbeat.is_none()
+    }
 }
 
 /// A bounded queue of messages, drained in frames by one link.
@@ -43,6 +64,7 @@ pub(super) struct Outbox {
     queue: Mutex<EnvelopeQueue>,
     waker: AtomicWaker,
     failed: Notify,
+    aborted: Notify,
 }
 
 /// Estimates the encoded size of a message in bytes.
@@ -88,6 +110,7 @@ impl Outbox {
             queue.bytes = 0;
             queue.heartbeat = None;
             queue.failures += 1;
+            queue.keepalive = Keepalive::Pinged;
             if !queue.closed {
                 self.failed.notify_waiters();
             }
@@ -104,6 +127,52 @@ impl Outbox {
     /// Waits until the link next goes down, other than by [`Outbox::close`].
     pub(super) async fn next_failure(&self) {
         self.failed.notified().await;
+    }
+
+    /// Ends the stream of a pinged connection once the queue is drained. Returns true if there is
+    /// such a connection.
+    pub(super) fn retire(&self) -> bool {
+        let mut queue = self.queue.lock();
+        let is_pinged = queue.up && queue.keepalive == Keepalive::Pinged;
+        if is_pinged {
+            queue.keepalive = Keepalive::Retiring;
+            self.waker.wake();
+        }
+        is_pinged
+    }
+
+    /// Returns false unless the stream was asked to [retire](Outbox::retire). Otherwise waits until
+    /// there is something to send, and records whether the next connection `is_pinged`. Returns
+    /// false if the outbox is closed first.
+    pub(super) async fn resume(&self, is_pinged: bool) -> bool {
+        std::future::poll_fn(|context| {
+            self.waker.register(context.waker());
+            let mut queue = self.queue.lock();
+            if queue.keepalive != Keepalive::Retiring || (queue.closed && queue.is_empty()) {
+                return Poll::Ready(false);
+            }
+            if queue.is_empty() {
+                return Poll::Pending;
+            }
+            queue.keepalive = if is_pinged { Keepalive::Pinged } else { Keepalive::Unpinged };
+            Poll::Ready(true)
+        })
+        .await
+    }
+
+    /// Returns true if the current or next connection is checked only by liveness heartbeats.
+    pub(super) fn is_unpinged(&self) -> bool {
+        self.queue.lock().keepalive == Keepalive::Unpinged
+    }
+
+    /// Fails the current connection.
+    pub(super) fn abort(&self) {
+        self.aborted.notify_waiters();
+    }
+
+    /// Waits for the next call of [`Outbox::abort`].
+    pub(super) async fn next_abort(&self) {
+        self.aborted.notified().await;
     }
 
     /// Returns the number of the current connection.
@@ -127,8 +196,9 @@ impl Outbox {
         if connection != queue.failures {
             return NextFrame::Closed;
         }
-        if queue.envelopes.is_empty() && queue.heartbeat.is_none() {
-            return if queue.closed { NextFrame::Closed } else { NextFrame::Empty };
+        if queue.is_empty() {
+            let has_ended = queue.closed || queue.keepalive == Keepalive::Retiring;
+            return if has_ended { NextFrame::Closed } else { NextFrame::Empty };
         }
         let mut frame = Frame { beat: queue.heartbeat.take(), ..Frame::default() };
         if queue.bytes <= FRAME_BYTES {

@@ -120,3 +120,24 @@ fn a_replaced_connection_takes_no_messages() {
     assert_eq!(drain(&mut replaced), (Vec::new(), true));
     assert_eq!(drain(&mut frames(&outbox)).0.len(), 1);
 }
+
+#[test]
+fn a_retired_connection_loses_no_message_and_is_pinged_again_after_a_failure() {
+    let outbox = Arc::new(Outbox::default());
+    assert!(!outbox.retire(), "there is no connection");
+    outbox.set_link_up(true);
+    assert_eq!(outbox.resume(false).now_or_never(), Some(false));
+    outbox.push(vec![numbered(1)]);
+    assert!(outbox.retire());
+    let (sent, has_ended) = drain(&mut frames(&outbox));
+    assert!(has_ended && sent[0].envelopes == [numbered(1)]);
+    assert_eq!(outbox.resume(false).now_or_never(), None, "there is nothing to send");
+
+    outbox.push(vec![numbered(2)]);
+    assert_eq!(outbox.resume(false).now_or_never(), Some(true));
+    assert!(outbox.is_unpinged() && !outbox.retire());
+    let (sent, has_ended) = drain(&mut frames(&outbox));
+    assert!(!has_ended && sent[0].envelopes == [numbered(2)]);
+    outbox.set_link_up(false);
+    assert!(!outbox.is_unpinged());
+}

@@ -116,9 +116,10 @@ impl<T: Send + 'static> Peer for PeerService<T> {
                 if let Some((run, sync_number)) = run.zip(heartbeat.sync_number) {
                     self.witness.observe(from, run, sync_number);
                 }
-                self.heartbeats.on_heartbeat(from, &heartbeat);
+                if self.heartbeats.on_heartbeat(from, &heartbeat) {
+                    self.mailboxes.deliver_heartbeat(from, heartbeat.incarnation);
+                }
                 self.receiver.on_heartbeat(from);
-                self.mailboxes.deliver_heartbeat(from, heartbeat.incarnation);
             }
             if !frame.envelopes.is_empty() {
                 self.mailboxes.deliver_frame(from, frame.envelopes);

@@ -98,7 +98,7 @@ async fn open(
     })?;
     let dialer = sender.addresses.dialer();
     let channel =
-        connect(&dialer, &address, KEEPALIVE).await.map_err(DeliveryOutcome::Interrupted)?;
+        connect(&dialer, &address, Some(KEEPALIVE)).await.map_err(DeliveryOutcome::Interrupted)?;
     let (chunks, receiver) = mpsc::channel(CHUNK_QUEUE_LEN);
     let first = SnapshotChunk { header: Some(header), ..SnapshotChunk::default() };
     // The channel is empty, so this cannot fail.

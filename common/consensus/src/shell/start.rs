@@ -150,6 +150,7 @@ impl<T: Send + 'static> Node<T> {
         runtime.spawn(snapshot_receiver::sweep(Arc::downgrade(&receiver)));
         let heartbeats = Arc::new(Heartbeats::new(
             identity,
+            &options.raft,
             quiescent.clone(),
             support.clone(),
             monitor.clone(),
@@ -193,6 +194,7 @@ impl<T: Send + 'static> Node<T> {
         multi_raft.share_quiescent_groups(quiescent.clone());
         multi_raft.share_support(support.clone());
         multi_raft.share_connectivity(self.heartbeats.connectivity());
+        multi_raft.share_pacing(self.heartbeats.pacing());
         let tick = Duration::from_millis(options.raft.tick_ms);
         let limits =
             DiskLimits { hang_timeout: options.hang_timeout, backlog_bytes: options.mailbox_bytes };

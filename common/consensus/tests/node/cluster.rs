@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::future::Future;
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use futures::StreamExt;
 use parking_lot::Mutex;
 use quorate_consensus::api::{NewGroup, UnknownPeer};
 use quorate_consensus::members::GroupMember;
@@ -72,6 +74,8 @@ pub(crate) struct Setup {
     pub(crate) snapshots: SnapshotOptions,
     /// Extra bytes stored with the number that each test command writes.
     pub(crate) padding: usize,
+    /// Number of voters beyond the first three nodes.
+    pub(crate) extra_voters: u64,
 }
 
 pub(crate) struct Cluster {
@@ -84,10 +88,14 @@ pub(crate) struct Cluster {
     nodes: BTreeMap<u64, Running>,
     /// Number of node starts so far, used as each started node's incarnation number.
     starts: u64,
+    /// Number of connections that all nodes have accepted.
+    pub(crate) connections: Arc<AtomicU64>,
 }
 
-fn members() -> Vec<GroupMember> {
-    (1..=3).map(|n| GroupMember { peer: PeerId(n), node: NodeId(n), role: Role::Voter }).collect()
+fn members(voters: u64) -> Vec<GroupMember> {
+    (1..=voters)
+        .map(|n| GroupMember { peer: PeerId(n), node: NodeId(n), role: Role::Voter })
+        .collect()
 }
 
 fn runtime() -> Runtime {
@@ -99,7 +107,7 @@ impl Cluster {
         Self::set_up(Setup { raft, ..Setup::default() }, groups, 3).await
     }
 
-    /// Starts `nodes` nodes, with the groups on the first three.
+    /// Starts `nodes` nodes, with the groups on the first three and the extra voters.
     pub(crate) async fn set_up(setup: Setup, groups: &[u64], nodes: u64) -> Self {
         let rocks = Disk::Rocks(tempfile::tempdir().unwrap());
         let memory = |node| (node, Disk::Memory(MemoryEngine::new()));
@@ -111,6 +119,7 @@ impl Cluster {
             disks: (2..=nodes).map(memory).chain([(1, rocks)]).collect(),
             nodes: BTreeMap::new(),
             starts: 0,
+            connections: Arc::default(),
         };
         for node in 1..=nodes {
             cluster.start_node(node).await;
@@ -127,13 +136,14 @@ impl Cluster {
         };
         let mut views = HashMap::new();
         let mut groups = Vec::new();
-        for group in self.groups.iter().filter(|_| node <= 3) {
+        let voters = 3 + self.setup.extra_voters;
+        for group in self.groups.iter().filter(|_| node <= voters) {
             let view = GroupView::new(RegionId(*group), PeerId(node));
             views.insert(*group, view.clone());
             groups.push(NewGroup {
                 group: RegionId(*group),
                 peer: PeerId(node),
-                members: members(),
+                members: members(voters),
                 applied: applied(&*engine, RegionId(*group)).unwrap(),
                 view,
                 campaign: false,
@@ -174,9 +184,12 @@ impl Cluster {
             Some(proxy) => proxy.set_target(address),
             None => drop(self.address_book.0.lock().insert(NodeId(node), address)),
         }
-        let serving = grpc_server(16)
-            .add_service(running.peer_service())
-            .serve_with_incoming(TcpIncoming::from(listener).with_nodelay(Some(true)));
+        let connections = Arc::clone(&self.connections);
+        let incoming = TcpIncoming::from(listener).with_nodelay(Some(true)).inspect(move |_| {
+            connections.fetch_add(1, Ordering::Relaxed);
+        });
+        let serving =
+            grpc_server(16).add_service(running.peer_service()).serve_with_incoming(incoming);
         runtime.spawn(serving);
         self.nodes.insert(node, Running { node: running, engine, views, unknown_peers, runtime });
     }

@@ -5,6 +5,7 @@ mod cluster;
 mod machine;
 mod snapshots;
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quorate_consensus::api::{RaftRefusal, Reply};
@@ -53,6 +54,25 @@ async fn ten_thousand_commands_reach_every_replica() {
     }
     let counters = cluster.node(1).counters();
     assert!(counters.log_syncs.get() < 3 * 10_000, "writes share fsyncs");
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn resting_nodes_replace_their_connections_and_lose_no_message() {
+    let setup = Setup { raft: stable_leaders(), extra_voters: 6, ..Setup::default() };
+    let cluster = Cluster::set_up(setup, &[1], 9).await;
+    let leader = cluster.leader(1).await;
+    cluster.propose_all(leader, 1, 0..10).await;
+    // Each node rests with all others but its two watchers.
+    let (control, data, replaced) = (9 * 8, 2 * 8, 9 * 6);
+    let connections = || cluster.connections.load(Ordering::Relaxed);
+    eventually("the pairs rest", || connections() >= control + data + replaced).await;
+    let dropped =
+        || (1..=9).map(|n| cluster.node(n).counters().messages_dropped.get()).sum::<u64>();
+    let before = dropped();
+    cluster.propose_all(leader, 1, 10..20).await;
+    eventually("all have applied", || (1..=9).all(|node| cluster.count(node, 1) == 20)).await;
+    assert_eq!(dropped(), before);
     cluster.stop().await;
 }
 

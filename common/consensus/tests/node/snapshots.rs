@@ -23,7 +23,7 @@ const KEY_COUNT: u64 = 512;
 const BYTES: u64 = KEY_COUNT * (PADDING as u64 + 32);
 
 async fn start(snapshots: SnapshotOptions, groups: &[u64]) -> Cluster {
-    let setup = Setup { raft: crate::small_logs(), snapshots, padding: PADDING };
+    let setup = Setup { raft: crate::small_logs(), snapshots, padding: PADDING, extra_voters: 0 };
     Cluster::set_up(setup, groups, 3).await
 }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use prost::Message;
 use quorate_consensus::api::{OutgoingMessage, Plane, RaftEvent, SnapshotRequest};
 use quorate_consensus::members::conf_of;
 use quorate_consensus::options::RaftOptions;
@@ -38,6 +39,9 @@ pub(crate) struct Snapshot {
 #[derive(Default)]
 pub(crate) struct Work {
     pub(crate) messages: usize,
+    /// Liveness heartbeats, and their encoded size.
+    pub(crate) heartbeats: usize,
+    pub(crate) heartbeat_bytes: usize,
     /// Operations in log writes. Each is a memtable insert.
     pub(crate) log_records: usize,
     /// Apply tasks. Each makes the state machine write an applied index.
@@ -181,26 +185,31 @@ impl Cluster {
             self.time_ms += self.options.tick_ms;
         }
         for node in nodes {
-            let Some(host) = self.hosts.get_mut(node).filter(|host| host.is_running) else {
+            if !self.is_running(*node) {
                 continue;
-            };
-            let neighbours: Vec<NodeId> = self.workers[node].multi_raft().neighbours().collect();
-            let beats =
-                host.liveness.heartbeats(&neighbours, self.time_ms, self.now, &host.quiescent);
-            for (to, mut beat) in beats {
-                let is_old =
-                    |node: u64| self.hosts.get(&node).is_some_and(|host| host.is_old_version);
-                if is_old(*node) || is_old(to.0) {
-                    (beat.support, beat.links) = (None, None);
-                    (beat.silence_ms, beat.wants_reply) = (0, false);
-                }
-                self.post(*node, to.0, InFlight::Heartbeat(Box::new(beat)));
             }
+            self.send_heartbeats(*node);
             // A busy worker skips ticks.
             let is_tick = |msg: &WorkerMsg<u64>| matches!(msg, WorkerMsg::Event(RaftEvent::Tick));
             if !self.host(*node).msgs.iter().any(is_tick) {
                 self.step(*node, RaftEvent::Tick);
             }
+        }
+    }
+
+    fn send_heartbeats(&mut self, node: u64) {
+        let host = self.hosts.get_mut(&node).unwrap();
+        let neighbours: Vec<NodeId> = self.workers[&node].multi_raft().neighbours().collect();
+        let beats = host.liveness.heartbeats(&neighbours, self.time_ms, self.now, &host.quiescent);
+        for (to, mut beat) in beats {
+            let is_old = |node: u64| self.hosts.get(&node).is_some_and(|host| host.is_old_version);
+            if is_old(node) || is_old(to.0) {
+                (beat.support, beat.links, beat.pace) = (None, None, None);
+                (beat.silence_ms, beat.wants_reply) = (0, false);
+            }
+            self.work.heartbeats += 1;
+            self.work.heartbeat_bytes += beat.encoded_len();
+            self.post(node, to.0, InFlight::Heartbeat(Box::new(beat)));
         }
     }
 
@@ -255,8 +264,16 @@ impl Cluster {
                     RaftEvent::Message { from: from_node, envelope }
                 }
                 InFlight::Heartbeat(beat) => {
-                    let now = self.now;
-                    self.host(to).on_heartbeat(from_node, &beat, now)
+                    let (now, host) = (self.now, self.host(to));
+                    let outcome =
+                        host.liveness.on_heartbeat(from_node, &beat, now, &host.quiescent);
+                    if outcome.sends_round {
+                        self.send_heartbeats(to);
+                    }
+                    if !outcome.informs_workers {
+                        continue;
+                    }
+                    RaftEvent::LivenessHeartbeat { from: from_node, incarnation: beat.incarnation }
                 }
             };
             if self.is_running(to) {

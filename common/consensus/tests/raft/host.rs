@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_consensus::api::{ApplyTask, NewGroup, OutgoingMessage, RaftEvent, SnapshotRequest};
+use quorate_consensus::api::{ApplyTask, NewGroup, OutgoingMessage, SnapshotRequest};
 use quorate_consensus::liveness::StoreLiveness;
+use quorate_consensus::liveness::pacing::FULL_RATE_NEIGHBOURS;
 use quorate_consensus::liveness::quiescence::QuiescentGroups;
 use quorate_consensus::liveness::support::StoreSupport;
 use quorate_consensus::members::{GroupMember, Reconfigured, check_members};
@@ -20,7 +21,6 @@ use quorate_consensus::worker::{
 };
 use quorate_engine::{Cf, Direction, Engine, MemoryEngine, Reader, WriteBatch};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
-use quorate_wire::peer::Beat;
 
 use crate::show::abbreviate;
 
@@ -95,8 +95,8 @@ fn logger() -> slog::Logger {
 
 /// Returns one voter on each node.
 pub(crate) fn members(nodes: &BTreeSet<u64>) -> Vec<GroupMember> {
-    let list: Vec<String> = nodes.iter().map(u64::to_string).collect();
-    parse_members(&list.join(","))
+    let voter = |n: &u64| GroupMember { peer: PeerId(*n), node: NodeId(*n), role: Role::Voter };
+    nodes.iter().map(voter).collect()
 }
 
 /// Parses `1,2l,3i,14d`: voter, learner, incoming, demoting. A peer's last digit is its node.
@@ -165,6 +165,7 @@ impl Host {
         multi_raft.share_support(Arc::clone(&support));
         let mut liveness = StoreLiveness::new(NodeId(node), incarnation, support);
         multi_raft.share_connectivity(liveness.links().connectivity());
+        multi_raft.share_pacing(liveness.allow_rest(options, FULL_RATE_NEIGHBOURS));
         let host = Self {
             node,
             now,
@@ -202,17 +203,6 @@ impl Host {
     pub(crate) fn run(&mut self, worker: &mut Worker<u64>, job: DiskJob<u64>) {
         let outcome = job.run(self).unwrap();
         worker.finish_job(outcome, self);
-    }
-
-    /// Handles a liveness heartbeat and returns the event for the worker.
-    pub(crate) fn on_heartbeat(
-        &mut self,
-        from: NodeId,
-        beat: &Beat,
-        now: Instant,
-    ) -> RaftEvent<u64> {
-        self.liveness.on_heartbeat(from, beat, now, &self.quiescent);
-        RaftEvent::LivenessHeartbeat { from, incarnation: beat.incarnation }
     }
 
     /// Opens a stored group, or a new one. Returns `None` if the local peer was removed.

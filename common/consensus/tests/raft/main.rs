@@ -14,6 +14,7 @@ mod environment;
 mod full_disks;
 mod garbage;
 mod host;
+mod resting;
 mod script;
 mod show;
 mod stuck_replicas;

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::api;
+use quorate_consensus::liveness::pacing::HeartbeatOutcome;
 use quorate_consensus::liveness::pressure::Pressure;
 use quorate_consensus::liveness::quiescence::QuiescentGroups;
 use quorate_consensus::liveness::support::StoreSupport;
@@ -133,6 +134,8 @@ impl Process {
         }
         let support = Arc::new(StoreSupport::new(incarnation, options.lease_timing()));
         let mut liveness = StoreLiveness::new(node, incarnation, Arc::clone(&support));
+        let bound = cx.settings.full_rate_neighbours.unwrap_or(usize::MAX);
+        let pacing = liveness.allow_rest(&options, bound);
         let hang_timeout = match role {
             SimRole::Store(_) => STORE_HANG_TIMEOUT,
             SimRole::Member(_) => PLACEMENT_HANG_TIMEOUT,
@@ -144,6 +147,7 @@ impl Process {
                 MultiRaft::new(options.clone(), engine.clone(), incarnation, raft_logger(), now);
             multi_raft.share_quiescent_groups(Arc::clone(&quiescent));
             multi_raft.share_support(Arc::clone(&support));
+            multi_raft.share_pacing(Arc::clone(&pacing));
             if !cx.has_mutant(Mutant::BrokenLinksIgnored) {
                 multi_raft.share_connectivity(liveness.links().connectivity());
             }
@@ -291,12 +295,20 @@ impl Process {
             now,
         );
         up.monitor.pressures.record(from, Pressure::reported_by(beat), now);
-        if !cx.has_mutant(Mutant::FollowerReplicasNotReported) && incarnation == beat.incarnation {
-            up.liveness.on_heartbeat(from, beat, now, &up.quiescent);
+        let is_handled =
+            !cx.has_mutant(Mutant::FollowerReplicasNotReported) && incarnation == beat.incarnation;
+        let outcome = if is_handled {
+            up.liveness.on_heartbeat(from, beat, now, &up.quiescent)
         } else {
             up.liveness.links().on_heartbeat(from, beat, now);
+            HeartbeatOutcome { informs_workers: true, sends_round: false }
+        };
+        if outcome.informs_workers {
+            self.post_to_all(|| api::RaftEvent::LivenessHeartbeat { from, incarnation }, cx);
         }
-        self.post_to_all(|| api::RaftEvent::LivenessHeartbeat { from, incarnation }, cx);
+        if outcome.sends_round {
+            self.send_round(cx);
+        }
     }
 
     pub(crate) fn on_unreachable(&mut self, node: NodeId, cx: &mut SimContext) {
@@ -348,12 +360,17 @@ impl Process {
     }
 
     pub(crate) fn send_heartbeats(&mut self, cx: &mut SimContext) {
-        let (node, run_number, now, local) =
-            (self.id, self.run_number, cx.now(), self.local_time(cx));
+        let (node, run_number) = (self.id, self.run_number);
         cx.schedule_after(
             self.clock.to_virtual(HEARTBEAT_INTERVAL),
             SimEvent::SendHeartbeats { node, run_number },
         );
+        self.send_round(cx);
+    }
+
+    /// Sends a round of liveness heartbeats, unless a worker is stalled.
+    fn send_round(&mut self, cx: &mut SimContext) {
+        let (node, now, local) = (self.id, cx.now(), self.local_time(cx));
         let time_ms = self.placement_ms(local, cx);
         let up = self.running();
         if up
