@@ -51,8 +51,10 @@ pub struct ClientOptions {
     pub scan_page: u32,
     /// Timeout for opening a connection, excluding name resolution. Default: 1 s.
     pub connect_timeout: Duration,
-    /// Idle time after which a connection is probed. It is closed if the probe gets no response
-    /// within the same time, unless the probe is queued behind a large message. Default: 2 s.
+    /// A connection on which a request waits is closed if the server is silent for twice this time,
+    /// unless a large message is in transit. A connection that has been idle for this time is probed
+    /// before it carries a request that cannot be retried, and otherwise at most once a minute.
+    /// Default: 2 s.
     pub keepalive: Duration,
     /// How long a store's address is cached. Default: 60 s.
     pub address_ttl: Duration,

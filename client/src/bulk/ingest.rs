@@ -196,7 +196,6 @@ impl RegionUpload {
 async fn until_cut(client: &Client, store: StoreId, link: &Link) {
     let is_silent = || link.state().health == PathHealth::Silent;
     loop {
-        link.mark_used();
         tokio::time::sleep(TICK).await;
         if is_silent()
             && let Ok(other) = client.inner.io.directory().dial(store).await

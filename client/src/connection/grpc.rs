@@ -15,7 +15,7 @@ pub(crate) fn strip_scheme(address: &str) -> &str {
 }
 
 /// Configures a connection with `TCP_NODELAY`, flow-control windows that fit large responses, and
-/// keepalive probes.
+/// pings while a call is open.
 pub(crate) fn endpoint(
     address: &str,
     connect_timeout: Duration,
@@ -30,7 +30,7 @@ pub(crate) fn endpoint(
         .max_frame_size(256 * 1024)
         .http2_keep_alive_interval(keepalive)
         .keep_alive_timeout(keepalive)
-        .keep_alive_while_idle(true))
+        .keep_alive_while_idle(false))
 }
 
 /// Formats a gRPC status and its causes as one line.

@@ -6,6 +6,9 @@
 //! then decides when to probe that path and when to leave it. Nothing is remembered from one
 //! connection to the next. [`link`](crate::connection::link) runs this on sockets, and the
 //! simulator on its own network.
+//!
+//! A path is probed only while a caller waits for a response on it, so a quiet client costs the
+//! server no work.
 
 use std::time::Duration;
 
@@ -14,16 +17,19 @@ use std::time::Duration;
 pub const TICK: Duration = Duration::from_millis(100);
 /// How long a new connection waits for the direct handshake before it also tries relays.
 pub const HEAD_START: Duration = Duration::from_millis(250);
+/// The longest time that a caller waits for a responsive server before the path is probed.
+pub(crate) const PROBE_DELAY: Duration = TICK.saturating_mul(QUIET_TICKS + 1);
 /// Maximum number of relays that one connection attempt tries.
 const MAX_RELAYS: usize = 3;
-/// Ticks without received data before a path is probed.
+/// Ticks without received data before a path on which a caller waits is probed.
 const QUIET_TICKS: u32 = 3;
 /// Ticks without a response to a probe before a path is suspect, and before it is silent.
 const SUSPECT_TICKS: u32 = 2;
 const SILENT_TICKS: u32 = 10;
-/// Ticks after its last use during which a path is probed. An operation that needs several paths
-/// to a failed host then does not have to detect their failures one after another.
-const ACTIVE_TICKS: u32 = 100;
+/// Ticks after which a probe without a response is repeated.
+const REPEAT_TICKS: u32 = 20;
+/// Ticks for which the round trips of probes are remembered.
+const MEMORY_TICKS: u32 = 100;
 /// Ticks between two attempts to return from a relay to the direct path.
 const RETURN_TICKS: u32 = 20;
 /// A slow server gets this many of its round trips more for each of the three limits on silence.
@@ -49,7 +55,7 @@ pub enum PathHealth {
     Responsive,
     /// A probe is late. The path stays in use, but the caller may look for a new leader.
     Suspect,
-    /// A probe has had no response for a second. New calls need a new connection.
+    /// The server has not responded for a second. New calls need a new connection.
     Silent,
 }
 
@@ -68,9 +74,13 @@ pub struct PathMonitor {
     is_relayed: bool,
     ticks: u32,
     quiet_ticks: u32,
-    active_ticks_left: u32,
+    /// The ticks for which a caller has waited without any data.
+    waiting_ticks: Option<u32>,
     /// The age in ticks of the probe that awaits its response.
     probe_age: Option<u32>,
+    /// True if that probe follows an idle period. The caller's request has then had no response
+    /// for a tick, which counts towards the server's silence.
+    follows_idle_period: bool,
     /// The last two round trips in ticks, and the age of the newer one.
     round_trips: [u32; 2],
     round_trip_age: u32,
@@ -82,14 +92,27 @@ impl PathMonitor {
         Self { is_relayed, ..Self::default() }
     }
 
-    /// Records that a caller uses the path.
+    /// Records that a caller waits for a response. That holds until data arrives.
     pub fn on_use(&mut self) {
-        self.active_ticks_left = ACTIVE_TICKS;
+        self.waiting_ticks.get_or_insert(0);
     }
 
     /// Records that data has arrived, whether or not it is the response to a probe.
     pub fn on_data(&mut self) {
-        (self.quiet_ticks, self.probe_age) = (0, None);
+        (self.quiet_ticks, self.waiting_ticks, self.probe_age) = (0, None, None);
+    }
+
+    /// Returns true if ticks would change nothing until the next use, so they may be left out.
+    pub fn is_idle(&self) -> bool {
+        self.waiting_ticks.is_none() || self.health() == PathHealth::Silent
+    }
+
+    /// Records that the ticks of an [idle](Self::is_idle) period were left out.
+    pub fn on_idle(&mut self, time: Duration) {
+        let ticks = time.div_duration_f32(TICK) as u32;
+        self.ticks = self.ticks.saturating_add(ticks).min(RETURN_TICKS - 1);
+        self.quiet_ticks = self.quiet_ticks.saturating_add(ticks);
+        self.round_trip_age = self.round_trip_age.saturating_add(ticks);
     }
 
     /// Records how long a successful probe took.
@@ -109,22 +132,34 @@ impl PathMonitor {
     pub fn tick(&mut self) -> Probes {
         self.ticks = (self.ticks + 1) % RETURN_TICKS;
         self.quiet_ticks = self.quiet_ticks.saturating_add(1);
-        self.active_ticks_left = self.active_ticks_left.saturating_sub(1);
+        self.waiting_ticks = self.waiting_ticks.map(|ticks| ticks.saturating_add(1));
         self.round_trip_age = self.round_trip_age.saturating_add(1);
-        if self.round_trip_age > ACTIVE_TICKS {
+        if self.round_trip_age > MEMORY_TICKS {
             self.round_trips = [0; 2];
         }
-        let current = self.probe_age.is_none()
-            && self.active_ticks_left > 0
-            && self.quiet_ticks > QUIET_TICKS + self.extra_ticks();
-        self.probe_age = self.probe_age.map(|age| age.saturating_add(1)).or(current.then_some(0));
+        let extra = self.extra_ticks();
+        if let Some(age) = &mut self.probe_age {
+            *age = age.saturating_add(1);
+        } else if self.waiting_ticks > Some(extra) && self.quiet_ticks > QUIET_TICKS + extra {
+            self.probe_age = Some(0);
+            self.follows_idle_period = self.quiet_ticks > QUIET_TICKS + extra + 1;
+        }
+        let current = self.probe_age.is_some_and(|age| age.is_multiple_of(REPEAT_TICKS));
         Probes { current, direct: self.is_relayed && self.ticks == 0 }
+    }
+
+    /// Returns true at the one tick at which a probe first appears to be late. The caller's other
+    /// paths should then be probed too, so that an operation that needs several paths to a failed
+    /// host does not detect their failures one after another.
+    pub fn should_probe_others(&self) -> bool {
+        self.probe_age == Some(1 + self.extra_ticks())
     }
 
     /// Returns whether the server responds.
     pub fn health(&self) -> PathHealth {
+        let silent_ticks = SILENT_TICKS - u32::from(self.follows_idle_period);
         match self.probe_age.map(|age| age.saturating_sub(self.extra_ticks())) {
-            Some(SILENT_TICKS..) => PathHealth::Silent,
+            Some(age) if age >= silent_ticks => PathHealth::Silent,
             Some(SUSPECT_TICKS..) => PathHealth::Suspect,
             Some(_) | None => PathHealth::Responsive,
         }
@@ -145,7 +180,7 @@ mod tests {
             for ms in round_trips_ms {
                 monitor.on_round_trip(Duration::from_millis(ms));
             }
-            let silent_at = (1..ACTIVE_TICKS).find(|_| {
+            let silent_at = (1..MEMORY_TICKS).find(|_| {
                 monitor.tick();
                 monitor.health() == PathHealth::Silent
             });
@@ -169,14 +204,46 @@ mod tests {
     fn busy_and_unused_paths_are_not_probed() {
         let mut monitor = PathMonitor::new(false);
         monitor.on_use();
-        for tick in 0..3 * ACTIVE_TICKS {
-            if tick < ACTIVE_TICKS {
+        for tick in 0..3 * MEMORY_TICKS {
+            if tick < MEMORY_TICKS {
                 monitor.on_data();
             }
             assert_eq!(monitor.tick(), Probes { current: false, direct: false });
         }
         monitor.on_use();
         assert!(monitor.tick().current);
+    }
+
+    #[test]
+    fn a_path_is_not_probed_after_its_request_is_answered() {
+        let mut monitor = PathMonitor::new(false);
+        monitor.on_use();
+        assert!(!monitor.is_idle());
+        monitor.on_data();
+        assert!(monitor.is_idle());
+        assert!((0..MEMORY_TICKS).all(|_| !monitor.tick().current));
+    }
+
+    #[test]
+    fn the_first_request_after_an_idle_period_waits_one_second_for_a_silent_server() {
+        let mut monitor = PathMonitor::new(false);
+        monitor.on_idle(Duration::from_secs(30));
+        monitor.on_use();
+        let ticks: Vec<_> = (1..=30)
+            .map(|at| (at, monitor.tick().current, monitor.should_probe_others(), monitor.health()))
+            .collect();
+        let probes: Vec<_> = ticks.iter().filter(|it| it.1).map(|it| it.0).collect();
+        let alarms: Vec<_> = ticks.iter().filter(|it| it.2).map(|it| it.0).collect();
+        let first = |health| ticks.iter().find(|it| it.3 == health).map(|it| it.0);
+        assert_eq!((probes, alarms), (vec![1, 21], vec![2]));
+        assert_eq!((first(PathHealth::Suspect), first(PathHealth::Silent)), (Some(3), Some(10)));
+    }
+
+    #[test]
+    fn a_relayed_path_tries_the_direct_one_right_after_an_idle_period() {
+        let mut monitor = PathMonitor::new(true);
+        monitor.on_idle(Duration::from_secs(30));
+        assert!(monitor.tick().direct);
     }
 
     #[test]

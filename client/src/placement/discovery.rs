@@ -12,6 +12,7 @@ use futures::{
 };
 use quorate_proto::tls::{Dialer, is_handshake_failure};
 use quorate_proto::wire::pdpb::{self, pd_client::PdClient};
+use quorate_wire::metadata::KNOWN_MEMBERS;
 use tonic::{
     Code, Status,
     body::Body,
@@ -260,18 +261,26 @@ impl LeaderClient {
         }
     }
 
-    /// Keeps refreshing the member list from the leader, because membership changes over time.
-    /// Rediscovers the leader if it is unreachable. Never returns.
+    /// Keeps the member list current. Rediscovers the leader if it is unreachable. Never returns.
+    ///
+    /// The leader holds each call until its list differs from the client's. An older release
+    /// responds at once, so it is polled.
     pub(super) async fn refresh_members(&self, leader: &Link) {
         loop {
             tokio::time::sleep(MEMBER_REFRESH_INTERVAL).await;
-            let until = Instant::now() + GET_MEMBERS_TIMEOUT;
-            if let Ok(response) = get_members(leader.clone(), until).await
-                && self.check_cluster(leader.target(), &response).is_ok()
+            let mut request = tonic::Request::new(pdpb::GetMembersRequest { header: None });
+            // The response also carries the id of a cluster that was bootstrapped meanwhile.
+            if self.cluster_id() != 0
+                && let Ok(known) = self.members().join(",").parse()
             {
-                self.update_members(&response);
+                request.metadata_mut().insert(KNOWN_MEMBERS, known);
+            }
+            if let Ok(response) = PdClient::new(leader.passive()).get_members(request).await
+                && self.check_cluster(leader.target(), response.get_ref()).is_ok()
+            {
+                self.update_members(response.get_ref());
             } else {
-                let _ = self.discover(until + GET_MEMBERS_TIMEOUT).await;
+                let _ = self.discover(Instant::now() + GET_MEMBERS_TIMEOUT).await;
             }
         }
     }

@@ -29,7 +29,7 @@ use crate::{
     },
     connection::{
         grpc::{endpoint, strip_scheme},
-        link::Link,
+        link::{Alarm, Link},
     },
 };
 
@@ -54,6 +54,8 @@ pub(super) struct LeaderClient {
     pub(super) link: watch::Sender<Result<Link, String>>,
     /// Requests another such attempt.
     pub(super) link_wanted: Notify,
+    /// Shared by all links of this client, also those to stores.
+    pub(super) alarm: Alarm,
     /// The addresses that the client was configured with.
     pub(super) configured_endpoints: Vec<String>,
     /// The most recently reported member addresses.
@@ -80,6 +82,7 @@ impl LeaderClient {
             leader: watch::Sender::default(),
             link: watch::Sender::new(Err("not connected".to_owned())),
             link_wanted: Notify::new(),
+            alarm: Alarm::default(),
             configured_endpoints: configured,
             members: Mutex::default(),
             cluster_id: AtomicU64::new(0),

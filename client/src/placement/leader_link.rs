@@ -40,9 +40,9 @@ pub(super) fn until_retired<S: Stream>(
     link: &Link,
     requests: S,
 ) -> impl Stream<Item = S::Item> + use<S> {
-    let (used, watched) = (link.clone(), link.clone());
+    let watched = link.clone();
     let retired = async move { watched.until(|state| state.is_retired).await };
-    requests.inspect(move |_| used.mark_used()).take_until(retired.boxed())
+    requests.take_until(retired.boxed())
 }
 
 impl LeaderClient {
@@ -55,7 +55,8 @@ impl LeaderClient {
         }
         let gateways = Gateways { addresses, delay: HEAD_START };
         let connector = Connector::new(self.dialer.clone(), self.options().connect_timeout);
-        Connector { keepalive: self.options().keepalive, gateways, ..connector }
+        let (keepalive, alarm) = (self.options().keepalive, self.alarm.clone());
+        Connector { keepalive, gateways, alarm, ..connector }
     }
 
     /// Returns the link to the cached leader, or the error of the next attempt to open one.
@@ -67,7 +68,6 @@ impl LeaderClient {
                 && link.is_usable()
                 && self.leader().as_deref() == Some(link.target())
             {
-                link.mark_used();
                 return Ok(link);
             }
             self.link_wanted.notify_one();

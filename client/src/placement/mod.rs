@@ -45,7 +45,7 @@ mod tso;
 use leader::LeaderClient;
 pub use recovery::RecoveryLink;
 
-/// Interval between refreshes of the member list.
+/// Minimum interval between refreshes of the member list.
 pub const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The former name of [`MEMBER_REFRESH_INTERVAL`].
@@ -59,8 +59,8 @@ pub struct PlacementOptions {
     pub deadline: Duration,
     /// Timeout for opening a connection. Default: 1 s.
     pub connect_timeout: Duration,
-    /// Idle time after which a connection is probed. It is closed if the probe gets no response
-    /// within the same time. Default: 2 s.
+    /// A connection on which a call waits is closed if the server is silent for twice this time.
+    /// An idle connection is probed at most once a minute. Default: 2 s.
     pub keepalive: Duration,
 }
 

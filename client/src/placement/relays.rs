@@ -85,6 +85,7 @@ impl PlacementClient {
         connector: Connector,
         address: &str,
     ) -> Result<Link, String> {
+        let connector = Connector { alarm: self.core.alarm.clone(), ..connector };
         let members = self.known_members();
         if members.iter().any(|member| member == address) {
             return connector.connect(address, Box::pin(std::future::ready(members))).await;

@@ -127,7 +127,7 @@ async fn batch(
         Some(open) => open,
         None => stream.insert(open(client).await?),
     };
-    open.link.mark_used();
+    let _pending = open.link.begin_call();
     let request = pdpb::TsoRequest { header: client.header(), count };
     open.requests.send(request).await.map_err(|_| "the stream has ended".to_owned())?;
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, open.responses.message())
@@ -157,10 +157,11 @@ async fn open(client: &LeaderClient) -> Result<TimestampStream, String> {
     let first = pdpb::TsoRequest { header: client.header(), count: 1 };
     requests.send(first).await.map_err(|_| "the stream has ended".to_owned())?;
     let opened = client.call_once("timestamp", |link| async move {
-        let response = PdClient::new(link.clone()).tso(ReceiverStream::new(outgoing)).await?;
-        Ok(response.map(|responses| (link, responses)))
+        let pending = link.begin_call();
+        let response = PdClient::new(link.passive()).tso(ReceiverStream::new(outgoing)).await?;
+        Ok(response.map(|responses| (link, pending, responses)))
     });
-    let (link, mut responses) = opened.await.map_err(|error| error.to_string())?;
+    let (link, _pending, mut responses) = opened.await.map_err(|error| error.to_string())?;
     let deadline = Instant::now() + RESPONSE_TIMEOUT;
     match tokio::time::timeout_at(deadline.into(), responses.message()).await {
         Ok(Ok(Some(_))) => Ok(TimestampStream { link, requests, responses }),

@@ -25,7 +25,7 @@ impl Io {
             });
         }
         let call = async {
-            // Refreshing a route needs the store's lane. Keep it probed, so that both connections
+            // Refreshing a route needs the store's lane. Keep it open, so that both connections
             // detect a failure at the same time.
             self.connect(store);
             let (link, mut source) = self.feed_source(store).await?;

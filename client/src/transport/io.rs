@@ -125,12 +125,10 @@ impl Io {
         })
     }
 
-    /// Starts to connect to `store`, unless it is connected, and keeps the connection probed.
+    /// Starts to connect to `store`, unless it is connected.
     pub(crate) fn connect(&self, store: StoreId) {
-        if let Self::Network { stores, .. } = self
-            && let Ok(lane) = stores.lane(store, 0)
-        {
-            lane.mark_used();
+        if let Self::Network { stores, .. } = self {
+            drop(stores.lane(store, 0));
         }
     }
 

@@ -175,7 +175,7 @@ impl StoreDirectory {
                 None => self.dial(store).await,
             }
         };
-        slot.get_or_try_init(open).await.cloned().inspect(Link::mark_used)
+        slot.get_or_try_init(open).await.cloned()
     }
 
     /// Makes the next call of [`Self::channel`] reconnect, because `store` may have a new address.

@@ -76,6 +76,8 @@ pub(crate) struct State {
     /// The addresses of placement's members, and the index of their leader.
     pub(crate) members: Vec<String>,
     pub(crate) leader_index: usize,
+    /// Number of `GetMembers` calls that placement has held because its list was already known.
+    pub(crate) held_member_calls: usize,
     /// If set, placement responds to only this many more joins.
     pub(crate) joins_left: Option<usize>,
     /// The logical part of the last allocated timestamp.

@@ -11,6 +11,7 @@ mod mvcc;
 mod operations;
 mod placement;
 mod placement_calls;
+mod quiet;
 mod quorum;
 mod slow_links;
 mod spawnable;

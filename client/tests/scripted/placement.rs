@@ -17,6 +17,7 @@ use quorate_proto::{
         },
     },
 };
+use quorate_wire::metadata::KNOWN_MEMBERS;
 use tokio::net::TcpListener;
 use tonic::{Request, Response, Status, Streaming, transport};
 
@@ -80,6 +81,10 @@ impl Pd for Member {
         &self,
         request: Request<pdpb::GetMembersRequest>,
     ) -> RpcResult<pdpb::GetMembersResponse> {
+        if let Some(known) = request.metadata().get(KNOWN_MEMBERS) {
+            self.state.lock().unwrap().held_member_calls += 1;
+            crate::until(|| known != self.state.lock().unwrap().members.join(",").as_str()).await;
+        }
         assert!(request.into_inner().header.is_none() || self.check_leader().is_ok());
         let header = self.header();
         let state = self.state.lock().unwrap();

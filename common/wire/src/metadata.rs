@@ -2,6 +2,9 @@
 
 /// The milliseconds for which a status request may wait for other placement members.
 pub const MAX_WAIT_MS: &str = "quorate-max-wait-ms";
+/// The `HOST:PORT` of the members that the caller of `GetMembers` knows, in the order of the last
+/// response and separated by commas. The member delays its response while its list is the same.
+pub const KNOWN_MEMBERS: &str = "quorate-known-members";
 /// A number that all attempts at one upload share. A new attempt aborts the previous one.
 pub const UPLOAD_ID: &str = "quorate-upload-id";
 

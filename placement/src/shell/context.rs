@@ -20,7 +20,7 @@ use super::founding::FoundingGuard;
 use super::joining;
 use super::key_encodings::NumberedConnections;
 use super::metrics::PlacementMetrics;
-use super::state_machine::ProposalToken;
+use super::state_machine::{ProposalToken, member_list};
 use super::streams::Streams;
 use crate::config::PlacementConfig;
 use crate::core::driver::applied::GROUP;
@@ -52,6 +52,9 @@ pub(crate) struct ServiceContext {
     pub(crate) links: Mutex<MemberLinks>,
     /// Client connections that were given region boundaries rounded to memcomparable keys.
     pub(crate) connections: NumberedConnections,
+    /// The members' addresses in `state`, as [`KNOWN_MEMBERS`](quorate_wire::metadata::KNOWN_MEMBERS)
+    /// lists them.
+    pub(crate) member_list: watch::Sender<String>,
     /// Set when shutdown begins.
     pub(crate) stopping: watch::Sender<bool>,
     /// Set to the reason if the driver decides that the member must exit.
@@ -90,6 +93,7 @@ impl ServiceContext {
         let local = Arc::new(local);
         let context = Self {
             local: Arc::clone(&local),
+            member_list: watch::Sender::new(member_list(&state)),
             state: Arc::new(RwLock::new(state)),
             metrics: PlacementMetrics::default(),
             security: Arc::clone(security),

@@ -10,6 +10,7 @@ use futures::Stream;
 use quorate_proto::access::Requirement;
 use quorate_server::inbound::RequestStream;
 use quorate_server::listen::Caller;
+use quorate_wire::metadata::KNOWN_MEMBERS;
 use quorate_wire::metapb;
 use quorate_wire::pdpb::{self, pd_server::Pd};
 use tokio::sync::mpsc;
@@ -45,6 +46,13 @@ impl Pd for PdService {
         request: Request<pdpb::GetMembersRequest>,
     ) -> GrpcResult<pdpb::GetMembersResponse> {
         let scheme = super::pd_http::scheme(Caller::of(request.extensions())?);
+        if let Some(known) = request.metadata().get(KNOWN_MEMBERS) {
+            let mut list = self.0.member_list.subscribe();
+            tokio::select! {
+                _ = list.wait_for(|list| known != list.as_str()) => {}
+                () = shutdown_signal(&self.0) => {}
+            }
+        }
         let request = request.into_inner();
         let mut members =
             self.0.with_driver(|driver, state, _| driver.get_members(&request, state));

@@ -14,7 +14,7 @@ use quorate_proto::tls::Dialer;
 use quorate_proto::{NodeId, PeerId, RegionId};
 use quorate_server::security::Security;
 use quorate_wire::peer::Whereabouts;
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 
 use super::context::{DriverEvents, ServiceContext};
 use crate::core::driver::applied::{AppliedChanges, AppliedStatus, GROUP};
@@ -43,6 +43,11 @@ impl ProposalToken {
     }
 }
 
+/// Returns the members' addresses, separated by commas.
+pub(super) fn member_list(state: &ClusterState) -> String {
+    state.members().values().map(|member| member.address.as_str()).collect::<Vec<_>>().join(",")
+}
+
 /// Applies committed entries and snapshots to the `ClusterState`.
 pub(crate) struct PlacementStateMachine {
     engine: Arc<dyn Engine>,
@@ -53,6 +58,7 @@ pub(crate) struct PlacementStateMachine {
     events: DriverEvents,
     security: Arc<Security>,
     view: Arc<GroupView>,
+    member_list: watch::Sender<String>,
 }
 
 impl PlacementStateMachine {
@@ -66,7 +72,18 @@ impl PlacementStateMachine {
     ) -> Self {
         let (events, security) = (context.events.clone(), Arc::clone(&context.security));
         let view = Arc::clone(&context.local.view);
-        Self { engine, state, version: 0, applied, events, security, view }
+        let member_list = context.member_list.clone();
+        let machine =
+            Self { engine, state, version: 0, applied, events, security, view, member_list };
+        machine.publish_members();
+        machine
+    }
+
+    fn publish_members(&self) {
+        let list = member_list(&self.state.read());
+        if *self.member_list.borrow() != list {
+            self.member_list.send_replace(list);
+        }
     }
 
     fn enforce_roles(&self) {
@@ -86,6 +103,7 @@ impl StateMachine for PlacementStateMachine {
             super::disk::require_version(self.engine.as_ref(), &mut changes.batch, version)?;
         }
         self.enforce_roles();
+        self.publish_members();
         changes.write(self.engine.as_ref())?;
         let AppliedChanges { responses, outcome, .. } = changes;
         for (token, response) in responses {
@@ -104,6 +122,7 @@ impl StateMachine for PlacementStateMachine {
         self.state.write().replace(loaded);
         self.view.set_quarantined(false);
         self.enforce_roles();
+        self.publish_members();
         Ok(InstallOutcome { members: self.applied.raft_members(), merged: Vec::new() })
     }
 

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_placement::PlacementConfig;
-use quorate_wire::pdpb::pd_client::PdClient;
+use quorate_wire::metadata::KNOWN_MEMBERS;
+use quorate_wire::pdpb::{GetMembersRequest, pd_client::PdClient};
 use quorate_wire::placement::change_member_request::Action;
 use quorate_wire::placement::{self as wire, admin_client::AdminClient};
 use tonic::transport::Channel;
@@ -213,4 +214,19 @@ async fn a_refused_join_reports_the_reason() {
     let message = refused(config).await;
     assert!(message.contains("remove one of them"), "{message}");
     first.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_call_with_the_current_members_is_held_until_they_change() {
+    let (dir, first) = Member::start_single().await;
+    let count_members = |known: &str| {
+        let mut request = tonic::Request::new(GetMembersRequest::default());
+        request.metadata_mut().insert(KNOWN_MEMBERS, known.parse().unwrap());
+        let mut pd = first.pd();
+        tokio::spawn(async move { pd.get_members(request).await.unwrap().get_ref().members.len() })
+    };
+    let held = count_members(&first.address);
+    assert_eq!(count_members("former:1").await.unwrap(), 1);
+    let _second = Member::start(joining_config(dir.path(), "b", &[&first]));
+    assert_eq!(tokio::time::timeout(CHANGE_TIMEOUT, held).await.unwrap().unwrap(), 2);
 }

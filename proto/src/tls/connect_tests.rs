@@ -10,7 +10,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::timeout;
 
-use super::keepalive::{DialedStream, MonitoredStream};
+use super::keepalive::{DialedStream, LinkActivity, MonitoredStream};
 use super::resolve::{NameResolver, error_text};
 use super::tcp;
 
@@ -133,4 +133,16 @@ async fn silence_is_tolerated_only_during_an_upload_to_a_live_peer() {
         (1..10).contains(&probes),
         "probes must stop once even a slow upload would be done: {probes}"
     );
+}
+
+#[tokio::test]
+async fn an_on_demand_connection_times_out_only_after_a_probe() {
+    let (near, _far) = tokio::io::duplex(1);
+    let (activity, silence) = (Arc::new(LinkActivity::on_demand()), Duration::from_millis(10));
+    let redial = || std::future::ready(Err::<Box<dyn DialedStream>, _>(()));
+    let mut stream = MonitoredStream::new(Box::new(near), Arc::clone(&activity), silence, redial);
+    assert!(timeout(20 * silence, stream.read_u8()).await.is_err());
+    activity.expect_response();
+    let error = timeout(TIMEOUT, stream.read_u8()).await.unwrap().unwrap_err();
+    assert_eq!(error.kind(), io::ErrorKind::TimedOut);
 }

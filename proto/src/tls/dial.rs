@@ -24,9 +24,9 @@ use super::{
 
 /// Read buffer size of each TLS connection. Unbuffered, rustls reads only 4 KiB per system call.
 pub const READ_BUFFER_BYTES: usize = 32 << 10;
-/// A ping timeout that never expires in practice, because hyper's ping timeout cannot be switched
-/// off.
-const NO_PING_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3_600);
+/// A time that never passes in practice, because an endpoint's pings and their timeout cannot be
+/// switched off.
+const NEVER: Duration = Duration::from_secs(365 * 24 * 3_600);
 /// Minimum `TCP_USER_TIMEOUT`: the time for which a peer may accept no data before a monitored
 /// connection is closed.
 const MIN_USER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -105,15 +105,40 @@ impl Dialer {
         endpoint: &Endpoint,
         keepalive: Duration,
     ) -> Result<(Channel, Arc<LinkActivity>), String> {
+        let timeout = keepalive.saturating_mul(2);
+        self.connect_with_watchdog(endpoint, keepalive, timeout, LinkActivity::default()).await
+    }
+
+    /// Connects like [`Self::connect_monitored`], but sends no pings. The caller probes the peer
+    /// and calls [`LinkActivity::expect_response`], after which the peer may be silent for
+    /// `timeout`. This is not a stable API.
+    ///
+    /// # Errors
+    /// As for [`Self::connect`].
+    #[doc(hidden)]
+    pub async fn connect_on_demand(
+        &self,
+        endpoint: &Endpoint,
+        timeout: Duration,
+    ) -> Result<(Channel, Arc<LinkActivity>), String> {
+        self.connect_with_watchdog(endpoint, NEVER, timeout, LinkActivity::on_demand()).await
+    }
+
+    async fn connect_with_watchdog(
+        &self,
+        endpoint: &Endpoint,
+        ping_interval: Duration,
+        timeout: Duration,
+        activity: LinkActivity,
+    ) -> Result<(Channel, Arc<LinkActivity>), String> {
         let (endpoint, mut opener) = self.opener(endpoint);
         let endpoint = endpoint
-            .http2_keep_alive_interval(keepalive.min(NO_PING_TIMEOUT))
-            .keep_alive_timeout(NO_PING_TIMEOUT)
+            .http2_keep_alive_interval(ping_interval.min(NEVER))
+            .keep_alive_timeout(NEVER)
             .keep_alive_while_idle(true);
-        let timeout = keepalive.saturating_mul(2);
         // Detects a connection whose packets are dropped while new connections work.
         opener.user_timeout = Some(timeout.max(MIN_USER_TIMEOUT));
-        let activity = Arc::new(LinkActivity::default());
+        let activity = Arc::new(activity);
         let shared = Arc::clone(&activity);
         let connector = service_fn(move |uri: Uri| {
             let (opener, activity) = (opener.clone(), Arc::clone(&shared));

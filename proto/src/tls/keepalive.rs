@@ -5,6 +5,9 @@
 //! module enforces the timeout, and any received byte resets it. If it expires while sent data may
 //! still be in transit, the connection stays open as long as the peer responds on a second
 //! connection.
+//!
+//! An *on-demand* connection sends no pings. Its owner probes the peer when it needs to, and the
+//! timeout runs only from such a probe to the next received byte. No timer runs while it is idle.
 
 use std::io;
 use std::pin::Pin;
@@ -38,10 +41,19 @@ pub struct LinkActivity {
     received: AtomicU64,
     /// Sent bytes that the slowest supported link would not have delivered yet.
     backlog: AtomicU64,
+    is_on_demand: bool,
+    /// The value that `received` must reach for the last probe to count as answered.
+    expected: AtomicU64,
+    /// Wakes the watchdog of an idle on-demand connection.
+    needs_checks: Notify,
     closed: Notify,
 }
 
 impl LinkActivity {
+    pub(super) fn on_demand() -> Self {
+        Self { is_on_demand: true, ..Self::default() }
+    }
+
     /// Returns the number of bytes received so far.
     pub fn received(&self) -> u64 {
         self.received.load(Relaxed)
@@ -56,6 +68,25 @@ impl LinkActivity {
     #[doc(hidden)]
     pub fn close(&self) {
         self.closed.notify_one();
+    }
+
+    /// Starts the timeout of an on-demand connection, unless it is running. Any received byte ends
+    /// it.
+    #[doc(hidden)]
+    pub fn expect_response(&self) {
+        self.expected.store(self.received() + 1, Relaxed);
+        self.needs_checks.notify_one();
+    }
+
+    fn expects_response(&self) -> bool {
+        !self.is_on_demand || self.received() < self.expected.load(Relaxed)
+    }
+
+    fn add_backlog(&self, bytes: u64) {
+        let before = self.backlog.fetch_add(bytes, Relaxed);
+        if before < MIN_BACKLOG_BYTES && before + bytes >= MIN_BACKLOG_BYTES {
+            self.needs_checks.notify_one();
+        }
     }
 
     fn drain_backlog(&self, elapsed: Duration) {
@@ -129,7 +160,7 @@ impl MonitoredStream {
         result: Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
         if let Poll::Ready(Ok(bytes)) = result {
-            self.activity.backlog.fetch_add(bytes as u64, Relaxed);
+            self.activity.add_backlog(bytes as u64);
         }
         self.fail_if_dead(cx, result)
     }
@@ -142,14 +173,21 @@ async fn until_dead<F: Future<Output = Option<u8>>>(
     probe: impl Fn() -> F,
 ) {
     let interval = (timeout / 8).clamp(Duration::from_millis(1), CHECK_INTERVAL);
-    let (mut received, mut silence) = (activity.received(), Duration::ZERO);
+    let mut silence = Duration::ZERO;
     loop {
+        while !activity.expects_response() && !activity.has_backlog() {
+            activity.needs_checks.notified().await;
+        }
+        let (received, expects_response) = (activity.received(), activity.expects_response());
         // Count intervals instead of reading the clock, so that a pause of this process is not
         // mistaken for a silent peer.
         tokio::time::sleep(interval).await;
         activity.drain_backlog(interval);
-        let before = std::mem::replace(&mut received, activity.received());
-        silence = if received == before { silence + interval } else { Duration::ZERO };
+        if !expects_response || activity.received() != received {
+            silence = Duration::ZERO;
+            continue;
+        }
+        silence += interval;
         if silence < timeout {
             continue;
         }

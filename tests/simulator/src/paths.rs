@@ -2,7 +2,8 @@
 //! [`path`](quorate_client::connection::path) logic.
 //!
 //! Requests and responses cross both links of a relayed path, with all their faults. Probes are not
-//! packets: one succeeds if the links and the processes on its path work at that tick.
+//! packets: one succeeds if the links and the processes on its path work at that tick. Responses
+//! are not tracked either: a caller counts as waiting for [`WAITING_TICKS`] after each request.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,6 +11,9 @@ use quorate_client::connection::path::{HEAD_START, PathHealth, PathMonitor, TICK
 use quorate_proto::NodeId;
 
 use super::network::Network;
+
+/// The default deadline of an operation, in ticks.
+const WAITING_TICKS: u32 = 100;
 
 /// The connections of all callers.
 #[derive(Default)]
@@ -25,20 +29,21 @@ pub(crate) struct Paths {
 struct Connection {
     relay: Option<NodeId>,
     monitor: PathMonitor,
+    waiting_ticks_left: u32,
     /// When the caller began to open a replacement.
     reconnecting_since: Option<u64>,
 }
 
 impl Connection {
     fn new(relay: Option<NodeId>) -> Self {
-        Self { relay, monitor: PathMonitor::new(relay.is_some()), reconnecting_since: None }
+        Self { relay, monitor: PathMonitor::new(relay.is_some()), ..Self::default() }
     }
 }
 
 impl Paths {
     /// Records a request from `caller` to `server`.
     pub(crate) fn on_request(&mut self, caller: NodeId, server: NodeId) {
-        self.connections.entry((caller, server)).or_default().monitor.on_use();
+        self.connections.entry((caller, server)).or_default().waiting_ticks_left = WAITING_TICKS;
     }
 
     /// Returns the relay between a caller and a server, which may be given in either order.
@@ -61,6 +66,10 @@ impl Paths {
                 Some(relay) => reaches(caller, relay) && reaches(relay, server),
                 None => reaches(caller, server),
             };
+            connection.waiting_ticks_left = connection.waiting_ticks_left.saturating_sub(1);
+            if connection.waiting_ticks_left > 0 {
+                connection.monitor.on_use();
+            }
             let probes = connection.monitor.tick();
             let is_silent = connection.monitor.health() == PathHealth::Silent;
             if (probes.direct || is_silent) && works(None) {

@@ -31,7 +31,7 @@ const SHELLS: [&str; 4] = [
 const CLIENT_SHELLS: [&str; 13] = [
     "bulk/ingest.rs",
     "connection/grpc.rs",
-    "connection/link.rs",
+    "connection/link/",
     "dispatch/client.rs",
     "history.rs",
     "placement/",

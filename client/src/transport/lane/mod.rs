@@ -5,7 +5,7 @@
 //! requests into one message. It never delays a message to fill it, except that it yields once to
 //! other runnable tasks if there are several callers. One task ([`drive`]) handles responses and
 //! deadlines. Requests have no timers of their own: expired ones are removed every
-//! [`SWEEP_INTERVAL`].
+//! [`SWEEP_INTERVAL`]. A lane without requests has no timer at all.
 //!
 //! A lane lives as long as its connection. When the connection breaks, each request fails with an
 //! [`Outcome`] that states whether it was sent, and the next request to that store opens a new
@@ -89,6 +89,8 @@ impl Outcome {
 pub(crate) enum DeferredRequest {
     /// The store supports only unary calls.
     Unary(TikvClient<Link>, RequestCmd, Instant),
+    /// The request cannot be retried, and the store may have failed while the lane was idle.
+    Unconfirmed(Link, LaneRequest<Request, ReplySender>, oneshot::Receiver<Outcome>),
     /// The queue is full or closed.
     Refused(NotQueued<Request, ReplySender>, oneshot::Receiver<Outcome>),
 }
@@ -100,6 +102,8 @@ pub(crate) struct Lane {
     queue: Mutex<queue::LaneQueue<Request, ReplySender>>,
     /// Wakes the outgoing half.
     send_waker: AtomicWaker,
+    /// Restarts the sweeps of an idle lane.
+    sweep_wanted: Notify,
     /// Wakes callers that wait for space in a full queue.
     queue_space: Notify,
     /// The reason that the lane was closed.
@@ -126,6 +130,7 @@ impl Lane {
         Self {
             queue: Mutex::new(queue::LaneQueue::new(limits)),
             send_waker: AtomicWaker::new(),
+            sweep_wanted: Notify::new(),
             queue_space: Notify::new(),
             close_reason: OnceLock::new(),
             retire_reason: OnceLock::new(),
@@ -166,18 +171,38 @@ impl Lane {
         }
         let (reply, outcome) = oneshot::channel();
         let command = Request { cmd: Some(command) };
-        match self.push(LaneRequest { command, bytes, deadline, reply }) {
+        let request = LaneRequest { command, bytes, deadline, reply };
+        if !deadline.allows_retry()
+            && let Some(link) = self.link.get().filter(|link| link.is_stale())
+        {
+            return Err(Box::new(DeferredRequest::Unconfirmed(link.clone(), request, outcome)));
+        }
+        match self.push(request) {
             Ok(()) => Ok(outcome),
             Err(refused) => Err(Box::new(DeferredRequest::Refused(refused, outcome))),
         }
     }
 
-    /// Runs the slow path of [`Self::send`]: makes a unary call, or waits for space in the queue.
+    /// Runs the slow path of [`Self::send`]: makes a unary call, probes the store first, or waits
+    /// for space in the queue.
     pub(crate) fn send_later(&self, deferred: Box<DeferredRequest>) -> BoxFuture<'_, Outcome> {
         Box::pin(async move {
             let (mut refused, outcome) = match *deferred {
                 DeferredRequest::Unary(client, command, deadline) => {
                     return unary::call(client, command, deadline).await;
+                }
+                DeferredRequest::Unconfirmed(link, request, outcome) => {
+                    match timeout_at(request.deadline.attempt.into(), link.confirm()).await {
+                        Ok(Ok(())) => {}
+                        Ok(Err(why)) => return Outcome::NotSent(Arc::from(why)),
+                        Err(_) => return Outcome::Expired { sent: false },
+                    }
+                    match self.push(request) {
+                        Ok(()) => {
+                            return outcome.await.unwrap_or_else(|_| Outcome::runtime_ended());
+                        }
+                        Err(refused) => (refused, outcome),
+                    }
                 }
                 DeferredRequest::Refused(refused, outcome) => (refused, outcome),
             };
@@ -207,6 +232,7 @@ impl Lane {
         let pending = self.queue.lock().close();
         self.fail_requests(pending, reason);
         self.send_waker.wake();
+        self.sweep_wanted.notify_one();
     }
 
     /// Stops accepting requests and fails the unsent ones, so that they can be retried elsewhere.
@@ -233,9 +259,13 @@ impl Lane {
         self.close_reason.get().is_some()
     }
 
-    /// Keeps the connection probed for the next few seconds.
-    pub(crate) fn mark_used(&self) {
-        self.link.get().into_iter().for_each(Link::mark_used);
+    /// Waits until an idle lane gets a request or is closed, or its link becomes unusable.
+    async fn until_sweep_wanted(&self, link: &Link) {
+        tokio::select! {
+            () = self.sweep_wanted.notified() => {}
+            () = link.until(|state| !state.is_usable()) => {}
+        }
+        self.transfer.lock().skip_to(link.received());
     }
 
     /// Retires the lane if its link is unusable, and closes it after its last request.
@@ -283,7 +313,9 @@ impl Lane {
     ) -> Result<(), NotQueued<Request, ReplySender>> {
         let was_empty = self.queue.lock().push(call)?;
         if was_empty {
+            self.link.get().into_iter().for_each(Link::mark_used);
             self.send_waker.wake();
+            self.sweep_wanted.notify_one();
         }
         Ok(())
     }
@@ -291,7 +323,6 @@ impl Lane {
     /// Delivers each response in `message` to its caller.
     fn deliver(&self, message: BatchCommandsResponse) {
         self.messages_received.fetch_add(1, Ordering::Relaxed);
-        self.mark_used();
         let mut ready = Vec::with_capacity(message.responses.len());
         let can_send_more = {
             let mut queue = self.queue.lock();
@@ -355,12 +386,12 @@ impl Lane {
 async fn drive(lane: Arc<Lane>, store: StoreId, directory: Arc<StoreDirectory>) {
     let mut sweep = interval(SWEEP_INTERVAL);
     sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut stream = {
+    let (link, mut stream) = {
         let mut opening = pin!(open(&lane, store, &directory));
         loop {
             tokio::select! {
                 opened = &mut opening => match opened {
-                    Ok(Some(stream)) => break stream,
+                    Ok(Some(opened)) => break opened,
                     Ok(None) => return,
                     Err(reason) => {
                         debug!(%store, %reason, "cannot open a stream");
@@ -380,6 +411,7 @@ async fn drive(lane: Arc<Lane>, store: StoreId, directory: Arc<StoreDirectory>) 
         }
     };
     directory.record_success(store);
+    let mut is_idle = false;
     let reason = loop {
         tokio::select! {
             biased;
@@ -388,17 +420,23 @@ async fn drive(lane: Arc<Lane>, store: StoreId, directory: Arc<StoreDirectory>) 
                 Ok(None) => break format!("{store} ended the stream"),
                 Err(status) => break format!("connection to {store} lost: {}", status_message(&status)),
             },
-            _ = sweep.tick() => {
+            _ = sweep.tick(), if !is_idle => {
                 lane.check_link(store, &directory);
                 lane.expire_requests(Instant::now());
                 if lane.is_closed() {
                     return;
                 }
+                is_idle = lane.queue.lock().is_empty();
+            }
+            () = lane.until_sweep_wanted(&link), if is_idle => {
+                is_idle = false;
+                sweep.reset();
             }
         }
     };
     info!(%store, %reason, "stream closed");
     lane.close(&reason);
+    link.retire();
 }
 
 /// Connects and opens the stream. Returns `None` if the store supports only unary calls or denies
@@ -407,21 +445,24 @@ async fn open(
     lane: &Arc<Lane>,
     store: StoreId,
     directory: &Arc<StoreDirectory>,
-) -> Result<Option<Streaming<BatchCommandsResponse>>, String> {
+) -> Result<Option<(Link, Streaming<BatchCommandsResponse>)>, String> {
     let link = directory.dial_lane(store).await?;
-    link.mark_used();
-    let mut client = TikvClient::new(lane.link.get_or_init(|| link).clone())
-        .max_decoding_message_size(DECODE_BYTES)
-        .max_encoding_message_size(DECODE_BYTES);
+    let link = lane.link.get_or_init(|| link).clone();
+    let _pending = link.begin_call();
+    let client = |link| {
+        TikvClient::new(link)
+            .max_decoding_message_size(DECODE_BYTES)
+            .max_encoding_message_size(DECODE_BYTES)
+    };
     let mut requests = tonic::Request::new(outbound::Outbound::new(Arc::clone(lane)));
     if let Some(percent) = directory.background_percent {
         requests.metadata_mut().insert(BACKGROUND_PERCENT, u32::from(percent).into());
     }
-    match client.batch_commands(requests).await {
-        Ok(response) => Ok(Some(response.into_inner())),
+    match client(link.passive()).batch_commands(requests).await {
+        Ok(response) => Ok(Some((link, response.into_inner()))),
         Err(status) if status.code() == Code::Unimplemented => {
             directory.record_success(store);
-            lane.fall_back(client);
+            lane.fall_back(client(link));
             Ok(None)
         }
         // `Unauthenticated` is retried: during a certificate rotation, another store may accept.

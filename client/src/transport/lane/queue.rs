@@ -29,6 +29,11 @@ pub(crate) struct AttemptDeadline {
 }
 
 impl AttemptDeadline {
+    /// Returns true if the operation allows another attempt after this one.
+    pub(crate) fn allows_retry(self) -> bool {
+        self.attempt < self.operation
+    }
+
     fn has_passed(self, now: Instant, is_transferring: bool) -> bool {
         now >= if is_transferring { self.operation } else { self.attempt }
     }
@@ -148,7 +153,7 @@ impl<C, R> LaneQueue<C, R> {
 
     /// Removes the in-flight requests whose operation allows another attempt.
     pub(crate) fn take_retryable(&mut self) -> Vec<(R, SendState)> {
-        self.take_sent(|deadline| deadline.attempt < deadline.operation)
+        self.take_sent(AttemptDeadline::allows_retry)
     }
 
     fn take_sent(&mut self, matches: impl Fn(AttemptDeadline) -> bool) -> Vec<(R, SendState)> {
@@ -185,6 +190,11 @@ impl<C, R> LaneQueue<C, R> {
     /// Returns the number of requests awaiting a response.
     pub(crate) fn in_flight(&self) -> usize {
         self.sent.len()
+    }
+
+    /// Returns true if no request is queued or in flight.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queue.is_empty() && self.sent.is_empty()
     }
 
     /// Returns true if a request is queued and the in-flight limit allows sending it.

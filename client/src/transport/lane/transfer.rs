@@ -30,6 +30,11 @@ impl TransferDetector {
         (self.bytes, self.messages) = (bytes, messages);
     }
 
+    /// Ignores the first `bytes` received, because the pings of a long idle period add up.
+    pub(super) fn skip_to(&mut self, bytes: u64) {
+        self.bytes = bytes;
+    }
+
     /// Records that a transfer is in progress at `now`.
     pub(super) fn extend(&mut self, now: Instant) {
         self.until = Some(now + GRACE);

@@ -16,8 +16,9 @@ const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 /// Maximum calls that a client may cancel before the server has accepted them. Exceeding it closes
 /// the connection.
 const MAX_CANCELLED_CALLS: usize = 16_384;
-/// Time without requests after which a connection is pinged.
-const PING_INTERVAL: Duration = Duration::from_secs(10);
+/// Time without requests after which a connection is pinged. A ping is all that an idle client
+/// costs, so it is rare, but within the idle timeout of a minute that many proxies have.
+const PING_INTERVAL: Duration = Duration::from_secs(45);
 
 /// Returns a server builder that allows `max_streams` concurrent calls on each connection.
 pub fn grpc_server(max_streams: u32) -> Server {

@@ -3,7 +3,7 @@
 //!
 //! The kernel keeps accepting connections and bytes for a hung process, and a failed link drops
 //! them silently. A connection is therefore used only after a successful health check (*probe*),
-//! which is repeated while nothing else arrives. On a slow link the probe is queued behind large
+//! which is repeated while a caller waits and nothing else arrives ([`monitor`]). On a slow link the probe is queued behind large
 //! messages, so the server also counts as alive if any bytes arrive, or if it responds on a new
 //! connection while an upload may be in transit.
 //!
@@ -14,7 +14,7 @@ use std::{
     error::Error as _,
     pin::pin,
     sync::{
-        Arc, Weak,
+        Arc,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     task::{Context, Poll},
@@ -26,6 +26,7 @@ use futures::{
     future::{BoxFuture, FusedFuture as _},
     stream::FuturesUnordered,
 };
+use http_body_util::BodyExt as _;
 use quorate_proto::{
     forwarding::{FORWARD_TO, FORWARDED, PADDING},
     tls::{Dialer, LinkActivity},
@@ -34,7 +35,6 @@ use quorate_proto::{
 use quorate_wire::identity::{MISDIRECTED, Recipient};
 use tokio::{
     sync::watch,
-    task::JoinSet,
     time::{Instant, sleep, timeout, timeout_at},
 };
 use tonic::{
@@ -49,8 +49,13 @@ use tracing::info;
 
 use super::{
     grpc::{endpoint, status_message},
-    path::{HEAD_START, PathHealth, PathMonitor, TICK, select_relays},
+    path::{HEAD_START, PROBE_DELAY, PathHealth, select_relays},
 };
+
+mod monitor;
+
+pub(crate) use self::monitor::Alarm;
+use self::monitor::{LinkUsage, PendingCall};
 
 /// The padding of a connection's first probe. It exceeds an Ethernet frame, so a path that loses
 /// large packets fails the probe.
@@ -72,6 +77,7 @@ pub struct Connector {
     /// The server that every call names. Another one at its address rejects the call.
     pub(crate) recipient: Option<Recipient>,
     pub(crate) gateways: Gateways,
+    pub(crate) alarm: Alarm,
 }
 
 /// The relays of last resort, for a caller outside the cluster's network (ADR 82).
@@ -88,6 +94,8 @@ pub(crate) struct Gateways {
 pub struct Link {
     channel: Channel,
     shared: Arc<SharedLink>,
+    /// See [`Self::passive`].
+    is_passive: bool,
 }
 
 struct SharedLink {
@@ -97,7 +105,7 @@ struct SharedLink {
     relay: Option<(String, HeaderValue)>,
     activity: Arc<LinkActivity>,
     state: watch::Sender<LinkState>,
-    is_used: AtomicBool,
+    usage: LinkUsage,
     is_uploading: AtomicBool,
 }
 
@@ -116,7 +124,7 @@ impl LinkState {
 }
 
 impl Connector {
-    /// Creates a connector whose connections must open, and respond to pings, within `timeout`.
+    /// Creates a connector whose connections must open, and respond to probes, within `timeout`.
     pub fn new(dialer: Dialer, timeout: Duration) -> Self {
         Self {
             dialer,
@@ -125,6 +133,7 @@ impl Connector {
             fails_fast: false,
             recipient: None,
             gateways: Gateways::default(),
+            alarm: Alarm::default(),
         }
     }
 
@@ -153,7 +162,7 @@ impl Connector {
             if let Some(relay) = link.relay() {
                 info!(server = target, relay, "connected through a relay");
             }
-            tokio::spawn(self.clone().monitor(link.channel.clone(), Arc::downgrade(&link.shared)));
+            monitor::spawn(self.clone(), &link);
             Ok(link)
         })
     }
@@ -323,59 +332,16 @@ impl Connector {
             let (Ok(endpoint), Ok(header)) = (endpoint, HeaderValue::from_str(&target)) else {
                 return Err("not a valid address; expected HOST:PORT".to_owned());
             };
-            let (channel, activity) = dialer.connect_monitored(&endpoint, keepalive).await?;
-            let (state, is_used, is_uploading) = Default::default();
-            let relay = relay.map(|relay| (relay, header));
+            // The connection is closed after twice `keepalive` of silence, which begins before the
+            // probe is sent.
+            let limit = keepalive.saturating_add(keepalive.saturating_sub(PROBE_DELAY));
+            let (channel, activity) = dialer.connect_on_demand(&endpoint, limit).await?;
+            let (state, is_uploading) = Default::default();
+            let (relay, usage) = (relay.map(|relay| (relay, header)), LinkUsage::new(keepalive));
             let shared =
-                SharedLink { target, recipient, relay, activity, state, is_used, is_uploading };
-            Ok(Link { channel, shared: Arc::new(shared) })
+                SharedLink { target, recipient, relay, activity, state, usage, is_uploading };
+            Ok(Link { channel, shared: Arc::new(shared), is_passive: false })
         })
-    }
-
-    /// Runs the [`PathMonitor`] of a link until the link is dropped.
-    async fn monitor(self, channel: Channel, shared: Weak<SharedLink>) {
-        let mut monitor = PathMonitor::new(shared.upgrade().is_some_and(|it| it.relay.is_some()));
-        let (mut received, mut upload_checks, mut direct) = (0, JoinSet::new(), JoinSet::new());
-        let mut round_trips = JoinSet::new();
-        loop {
-            sleep(TICK).await;
-            let Some(shared) = shared.upgrade() else { return };
-            let link = Link { channel: channel.clone(), shared };
-            let SharedLink { target, activity, state, is_used, is_uploading, .. } = &*link.shared;
-            if is_used.swap(false, Relaxed) {
-                monitor.on_use();
-            }
-            if std::mem::replace(&mut received, activity.received()) != received {
-                monitor.on_data();
-            }
-            if let Some(Ok(Ok(_))) = upload_checks.try_join_next() {
-                is_uploading.store(true, Relaxed);
-                monitor.on_data();
-            }
-            if let Some(Ok(Ok(_))) = direct.try_join_next() {
-                info!(server = target, "the direct path works again");
-                state.send_modify(|state| state.is_retired = true);
-            }
-            while let Some(ended) = round_trips.try_join_next() {
-                if let Ok(Ok(Ok(time))) = ended {
-                    monitor.on_round_trip(time);
-                }
-            }
-            let (probes, health) = (monitor.tick(), monitor.health());
-            if probes.current {
-                // The monitor sees the response as received bytes.
-                let sent_at = Instant::now();
-                let probe = link.clone().probe(0).map(move |it| it.map(|_| sent_at.elapsed()));
-                round_trips.spawn(timeout(PROBE_LIFETIME, probe));
-            }
-            if probes.direct && direct.is_empty() && !link.state().is_retired {
-                direct.spawn(self.open(target, None, PROBE_LIFETIME));
-            }
-            if health == PathHealth::Suspect && activity.has_backlog() && upload_checks.is_empty() {
-                upload_checks.spawn(self.open(target, link.relay(), self.connect_timeout));
-            }
-            state.send_if_modified(|state| std::mem::replace(&mut state.health, health) != health);
-        }
     }
 }
 
@@ -404,9 +370,10 @@ impl Link {
         let _ = self.shared.state.subscribe().wait_for(condition).await;
     }
 
-    /// Keeps the link probed for the next few seconds.
-    pub(crate) fn mark_used(&self) {
-        self.shared.is_used.store(true, Relaxed);
+    /// Returns a handle whose calls do not keep the link probed, for streams that may be idle. The
+    /// caller reports when it waits, with [`Self::begin_call`] or [`Self::mark_used`].
+    pub(crate) fn passive(&self) -> Self {
+        Self { is_passive: true, ..self.clone() }
     }
 
     /// Returns the number of bytes received so far.
@@ -434,7 +401,7 @@ impl Link {
         if let (1.., Ok(padding)) = (padding, "~".repeat(padding).parse()) {
             request.metadata_mut().insert(PADDING, padding);
         }
-        match HealthClient::new(self.clone()).check(request).await {
+        match HealthClient::new(self.passive()).check(request).await {
             Err(status)
                 if status.source().is_some() || status.metadata().contains_key(MISDIRECTED) =>
             {
@@ -462,6 +429,7 @@ impl Service<Request<Body>> for Link {
         if let Some(recipient) = self.shared.recipient {
             recipient.attach(request.headers_mut());
         }
+        let pending = (!self.is_passive).then(|| self.begin_call());
         let (response, shared) = (self.channel.call(request), Arc::clone(&self.shared));
         Box::pin(async move {
             let response = response.await;
@@ -472,7 +440,16 @@ impl Service<Request<Body>> for Link {
             if !is_from_target {
                 shared.state.send_modify(|state| state.is_retired = true);
             }
-            response
+            let Some(pending) = pending else { return response };
+            Ok(response?.map(|body| keep_pending(body, pending)))
         })
     }
+}
+
+/// Makes a call count as pending until its response body is dropped.
+fn keep_pending(body: Body, pending: PendingCall) -> Body {
+    Body::new(body.map_frame(move |frame| {
+        let _pending = &pending;
+        frame
+    }))
 }
