@@ -101,11 +101,21 @@ fn failover() {
 
 #[test]
 fn rebalance() {
+    let output = demo("rebalance", 10_000);
+    // The verdict has the shares of the writes and of the reads, before and then after the join.
+    let lists = output.stdout.split_whitespace().filter(|word| word.contains('/'));
+    let shares: Vec<Vec<u64>> =
+        lists.filter_map(|list| list.split('/').map(|it| it.parse().ok()).collect()).collect();
     assert_passed(
-        demo("rebalance", 10_000),
+        output,
         "rebalance",
-        &["skew of replicas", "nothing moved for"],
+        &["skew of replicas", "nothing moved for", "load per store"],
     );
+    assert_eq!(shares.iter().map(Vec::len).collect::<Vec<_>>(), [3, 3, 4, 4], "{shares:?}");
+    for percents in &shares {
+        assert!((98..=102).contains(&percents.iter().sum::<u64>()), "{shares:?}");
+    }
+    assert!(shares[2][3] > 0, "the new store applies no writes: {shares:?}");
 }
 
 #[test]

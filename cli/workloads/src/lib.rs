@@ -4,6 +4,7 @@
 pub mod bench;
 pub mod demo;
 pub mod load;
+mod metrics;
 
 use quorate_commands::dispatch::block_on;
 use quorate_commands::exit::CliResult;

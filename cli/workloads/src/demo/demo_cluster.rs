@@ -415,7 +415,14 @@ impl<P> DemoCluster<P> {
         time: Duration,
     ) -> CliResult {
         let mut since = self.screen.elapsed();
+        let mut newest = None;
         while self.screen.elapsed() - since < time {
+            // An operator can start and end between two polls.
+            let latest = self.placement.operators(0, true).await?.iter().map(|it| it.id).max();
+            if latest > newest {
+                (newest, since) = (latest, self.screen.elapsed());
+                self.check_deadline("no more operators start")?;
+            }
             if let Some(operator) = self.placement.operators(0, false).await?.first() {
                 since = self.screen.elapsed();
                 self.check_deadline(&format!(

@@ -17,6 +17,7 @@ mod grow;
 mod impact;
 mod join;
 mod lineage;
+mod load_shares;
 mod rebalance;
 mod records;
 mod split;

@@ -1,4 +1,5 @@
 //! Rebalance demo: a fourth store joins, replicas and leaders rebalance, and then nothing moves.
+//! It also reports each store's share of the writes and reads, before and after.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,6 +8,7 @@ use quorate_commands::exit::CliResult;
 use quorate_commands::output;
 
 use super::demo_cluster::{ClusterShape, DemoCluster};
+use super::load_shares::LoadShares;
 use super::spread::Spread;
 use super::{DemoArgs, DemoOutcome, Faults};
 use crate::load::CheckedLoad;
@@ -22,6 +24,8 @@ const IDLE_TIME: Duration = Duration::from_secs(15);
 const MAX_REPORTED_OPERATORS: usize = 5;
 /// How long the load runs undisturbed before the store joins.
 const WARM_UP: Duration = Duration::from_secs(5);
+/// How long the stores' shares of the load are measured after rebalancing.
+const SHARES_TIME: Duration = Duration::from_secs(5);
 
 /// Arguments of the rebalance demo.
 #[derive(Clone, Debug, clap::Args)]
@@ -56,10 +60,8 @@ pub(super) async fn run(args: &RebalanceArgs) -> CliResult<DemoOutcome> {
     cluster.import_all().await?;
     cluster.split_into(args.regions.into()).await?;
     let load = cluster.start_load(KEY_RANGES)?;
-    while load.elapsed() < WARM_UP {
-        cluster.screen.set_rows(vec![load.progress_line()]);
-        cluster.pause().await;
-    }
+    let shares_before = LoadShares::measure(&mut cluster, &load, WARM_UP).await?;
+    shares_before.print(&cluster, "before the store joins");
     let baseline = load.with_timeline(|timeline| timeline.stats(WARM_UP / 2, WARM_UP));
 
     let (name, _) = cluster.add_store().await?;
@@ -79,6 +81,8 @@ pub(super) async fn run(args: &RebalanceArgs) -> CliResult<DemoOutcome> {
         "the last operator ended {} after the store joined",
         output::format_duration(settle_time)
     ));
+    let shares_after = LoadShares::measure(&mut cluster, &load, SHARES_TIME).await?;
+    shares_after.print(&cluster, "after rebalancing");
     let tally = load.stop(cluster.deadline).await?;
     let quiet_period = Duration::from_secs(args.still);
     let started = operators_started_within(&mut cluster, quiet_period).await?;
@@ -106,6 +110,11 @@ pub(super) async fn run(args: &RebalanceArgs) -> CliResult<DemoOutcome> {
         "p99 of writes {} before, {} while moving",
         output::format_duration(baseline.p99),
         output::format_duration(moving.p99)
+    ));
+    outcome.add_measurement(format!(
+        "load per store before ({}) and after ({})",
+        shares_before.summary(),
+        shares_after.summary()
     ));
     Ok(outcome)
 }
