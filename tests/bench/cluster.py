@@ -38,13 +38,14 @@ class Server:
         new.write_text(f"{millis}\n")
         new.replace(self.delay_file)
 
-    def metric(self, name: str) -> float:
-        """Returns the sum of a metric over all its labels."""
+    def metric(self, name: str, **labels: str) -> float:
+        """Returns the sum of a metric's samples that have these labels."""
         lines = self._page("/metrics").splitlines()
-        samples = [float(line.split()[-1]) for line in lines if line.startswith((f"{name} ", f"{name}{{"))]
+        samples = [line for line in lines if line.startswith((f"{name} ", f"{name}{{"))]
         if not samples:
             raise BenchmarkError(f"the store has no metric {name}")
-        return sum(samples)
+        wanted = [f'{label}="{value}"' for label, value in labels.items()]
+        return sum(float(line.split()[-1]) for line in samples if all(it in line for it in wanted))
 
     def is_ready(self) -> bool:
         try:
@@ -55,7 +56,7 @@ class Server:
 
     def is_running(self) -> bool:
         try:
-            return self._stat()[0] != "Z" or self._proc_field("status", "Threads") > 1
+            return self._stat()[0] != "Z" or _proc_field(self.pid, "status", "Threads") > 1
         except OSError:
             return False
 
@@ -67,22 +68,15 @@ class Server:
         return sum(map(int, self._stat()[11:13])) / os.sysconf("SC_CLK_TCK")
 
     def resident_bytes(self) -> int:
-        return self._proc_field("status", "VmRSS") * 1024
-
-    def written_bytes(self) -> int:
-        return self._proc_field("io", "write_bytes")
+        return _proc_field(self.pid, "status", "VmRSS") * 1024
 
     def peak_resident_mib(self) -> float:
-        return self._proc_field("status", "VmHWM") / 1024
+        return _proc_field(self.pid, "status", "VmHWM") / 1024
 
     def disk_bytes(self) -> int:
         # du fails if a compaction deletes a file meanwhile, but still prints the total.
         usage = subprocess.run(["du", "-sk", self.data], capture_output=True, text=True, check=False)
         return int(usage.stdout.split()[0]) * 1024
-
-    def _proc_field(self, file: str, name: str) -> int:
-        fields = dict(line.split(":", 1) for line in Path(f"/proc/{self.pid}/{file}").read_text().splitlines())
-        return int(fields[name].split()[0])
 
     def _stat(self) -> list[str]:
         return Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
@@ -91,6 +85,16 @@ class Server:
         without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
         with without_proxy.open(f"http://{self.status_address}{path}", timeout=30) as page:
             return page.read().decode()
+
+
+def written_bytes(pid: int) -> int:
+    """Returns the bytes that a process has written to disks."""
+    return _proc_field(pid, "io", "write_bytes")
+
+
+def _proc_field(pid: int, file: str, name: str) -> int:
+    fields = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/{file}").read_text().splitlines())
+    return int(fields[name].split()[0])
 
 
 @dataclass(frozen=True)
@@ -107,6 +111,10 @@ class Cluster:
         config = self.directory.with_suffix(".toml")
         config.write_text(settings)
         return run(*launcher, self.program, "up", *to_arguments(data=self.directory, store_config=config, **flags))
+
+    def add_store(self, launcher: Sequence[object] = ()) -> None:
+        """Starts another store, and waits until it has joined."""
+        run(*launcher, self.program, "store", "add", "--data", self.directory)
 
     def down(self) -> None:
         if (self.directory / "cluster.toml").exists():
@@ -154,14 +162,17 @@ class Cluster:
     def bench(self, label: str, **flags: object) -> Run:
         """Measures a load and prints its figures. Failed operations are only counted."""
         result = self.load().measure(may_fail=True, **flags)
-        for server in self.servers:
-            if not server.is_running():
-                log = (self.directory / "logs" / f"{server.data.name}.log").read_text(errors="replace")
-                raise BenchmarkError(f"{server.data.name} exited: {log[-1000:]}")
+        self.check_running()
         if result.operations == 0:
             raise BenchmarkError(f"{label}: no operation completed ({result.errors} errors)")
         print(f"  {label:<28} {result}")
         return result
+
+    def check_running(self) -> None:
+        for server in self.servers:
+            if not server.is_running():
+                log = (self.directory / "logs" / f"{server.data.name}.log").read_text(errors="replace")
+                raise BenchmarkError(f"{server.data.name} exited: {log[-1000:]}")
 
     def leader_changes(self) -> float:
         """Returns the leader changes that the stores have seen. Each store counts an election separately."""
@@ -176,6 +187,7 @@ def start_cluster(
     program: Path | None = None,
     launcher: Sequence[object] = (),
     slow_disks: bool = False,
+    disk: Sequence[object] = (),
     round_trip_ms: float = 0,
     verbose: bool = False,
     **flags: object,
@@ -183,6 +195,7 @@ def start_cluster(
     """Starts a cluster with these flags of `quorate up`. Stops it and deletes its data afterwards.
 
     With `round_trip_ms`, the stores are that far from each other and from clients. Placement stays close.
+    `disk` is a launcher that runs once for each store, whereas all servers share one `launcher`.
     """
     with TemporaryDirectory(dir=environment.work) as directory, ExitStack() as proxies, ExitStack() as cleanup:
         cluster = Cluster(environment, program or environment.quorate, Path(directory) / "cluster")
@@ -195,10 +208,11 @@ def start_cluster(
             ports = [proxies.enter_context(delay_proxy(HOST, port, round_trip_ms / 2000)) for port in ports]
         # `quorate up` starts all missing stores alike, so restart each one with its own disk and address.
         # The second pass closes the connections that were opened to an old address, and so bypass a proxy.
-        for _ in range(2 if round_trip_ms else 1 if slow_disks else 0):
+        for _ in range(2 if round_trip_ms else 1 if slow_disks or disk else 0):
             for store, port in zip(cluster.stores, ports, strict=True):
                 store.stop()
-                disk = [environment.slow_sync, store.delay_file] if slow_disks else launcher
-                cluster.up(f'advertise = "{HOST}:{port}"\n{settings}', disk, **flags)
+                own = [environment.slow_sync, store.delay_file] if slow_disks else disk or launcher
+                advertise = f'advertise = "{HOST}:{port}"\n' if round_trip_ms else ""
+                cluster.up(advertise + settings, own, **flags)
                 cleanup.callback(store.delay_syncs, 0)
         yield cluster

@@ -8,15 +8,14 @@ from __future__ import annotations
 import argparse
 import inspect
 import math
-import os
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 
-from cluster import Cluster, start_cluster
-from environment import Environment
+from cluster import Cluster, start_cluster, written_bytes
+from environment import BenchmarkError, Environment, use_default_settings, wait_until
 from etcd import start_gateways
 from load import Load, Run
 from options import positive
@@ -31,6 +30,8 @@ LARGE_VALUE_BYTES = 4096
 PAGE_KEYS = 500
 # The default of `quorate etcd serve --memory-mib`.
 GATEWAY_MEMORY_MIB = 1024
+# The memory of each store if there are many.
+SMALL_STORE_MIB = 512
 
 
 @dataclass(frozen=True)
@@ -130,12 +131,12 @@ def big_data(environment: Environment, *, gib: float = 4, value_size: int = 1024
         )
         _load(cluster, keys, value_size)
         store = cluster.stores[0]
-        written, changes = store.written_bytes(), cluster.leader_changes()
+        written, changes = written_bytes(store.pid), cluster.leader_changes()
         # Without a warm-up, all writes are counted. Each seed overwrites other keys.
         puts = [
             cluster.bench(f"put, run {run}", workload="put", warm_up=0, seed=1 + run, **many) for run in range(1, 9)
         ]
-        written = store.written_bytes() - written
+        written = written_bytes(store.pid) - written
         gets = cluster.bench("get", workload="get", **many)
         changes, space = cluster.leader_changes() - changes, store.disk_bytes()
     record_bytes = KEY_BYTES + value_size
@@ -274,6 +275,49 @@ def many_regions(environment: Environment, *, regions: int = 2000, seconds: floa
     return [*costs, Figure("errors", sum(run.errors for run in few + many), at_most=0)]
 
 
+def presplit(environment: Environment, *, stores: int = 24, regions: int = 800) -> list[Figure]:
+    """A nearly empty key range is split before a bulk load. Its regions should spread over all stores quickly."""
+    with _start(environment, stores=stores, memory_mib=SMALL_STORE_MIB) as cluster:
+        return [Figure("seconds until the replicas are spread", _split_and_spread(cluster, regions), at_most=60)]
+
+
+def idle_stores(environment: Environment, *, stores: int = 24, seconds: float = 20) -> list[Figure]:
+    """A store with 40 idle replicas is one of 3, and then one of many. It should cost about the same."""
+
+    def cpu_percent(count: int) -> float:
+        with _start(environment, stores=count, memory_mib=SMALL_STORE_MIB) as cluster:
+            _split_and_spread(cluster, count * 40 // 3)
+            servers = cluster.stores
+            wait_until(
+                lambda: not any(store.metric("quorate_raft_groups_awake") for store in servers),
+                "groups are still awake after five minutes",
+                300,
+            )
+            before = sum(store.cpu_seconds() for store in servers)
+            time.sleep(seconds)
+            percent = 100 * (sum(store.cpu_seconds() for store in servers) - before) / seconds / count
+        if percent == 0:
+            raise BenchmarkError("the stores used too little CPU time to measure: raise --seconds")
+        print(f"  {count} stores: {percent:.2f} % of a core each")
+        return percent
+
+    few, many = cpu_percent(3), cpu_percent(stores)
+    return [Figure("CPU of an idle store against one of 3", many / few, at_most=1.5)]
+
+
+def many_clients(environment: Environment, *, clients: int = 300, seconds: float = 15) -> list[Figure]:
+    """The same 200 transactions a second come from 10 SDK instances, then from many. They should cost the same."""
+    data = {"target": "transactions", "keys": 10_000}
+    load = {"workload": "mixed", "rate": 200, "warm_up": seconds, "seconds": seconds, **data}
+    with _start(environment) as cluster:
+        cluster.prepare(regions=10, load=True, balanced=True, **data)
+        few, many = (cluster.bench(f"{it} clients", clients=it, connections=it, **load) for it in (10, clients))
+    return [
+        Figure("servers' CPU against 10 clients", many.cpu_us_per_operation / few.cpu_us_per_operation, at_most=1.5),
+        Figure("errors", few.errors + many.errors, at_most=0),
+    ]
+
+
 CONDITIONS: dict[str, Callable[..., list[Figure]]] = {
     "cloud-disk": cloud_disk,
     "slow-store": slow_store,
@@ -285,6 +329,9 @@ CONDITIONS: dict[str, Callable[..., list[Figure]]] = {
     "hot-range": hot_range,
     "hot-keys": hot_keys,
     "many-regions": many_regions,
+    "presplit": presplit,
+    "idle-stores": idle_stores,
+    "many-clients": many_clients,
 }
 
 
@@ -297,6 +344,21 @@ def _load_few_keys(cluster: Cluster) -> None:
     cluster.prepare(keys=FEW_KEYS, regions=60, load=True, balanced=True)
 
 
+def _split_and_spread(cluster: Cluster, regions: int) -> float:
+    """Splits off nearly empty regions. Returns the seconds until no store exceeds its share by 15 %, or by one."""
+    cluster.prepare(keys=max(10_000, regions), regions=regions, load=True)
+    start, stores = time.monotonic(), cluster.stores
+    # The cluster also has the sentinel region.
+    share = (regions + 1) * min(3, len(stores)) / len(stores)
+    wait_until(
+        lambda: max(store.metric("quorate_store_regions") for store in stores) <= max(1.15 * share, share + 1),
+        "the replicas are not spread after ten minutes",
+        600,
+        interval=2,
+    )
+    return time.monotonic() - start
+
+
 def _key_count(gib: float, value_size: int) -> int:
     return math.ceil(gib * GIB / (KEY_BYTES + value_size))
 
@@ -304,9 +366,9 @@ def _key_count(gib: float, value_size: int) -> int:
 def _load(cluster: Cluster, keys: int, value_size: int) -> None:
     """Writes the keys in order, and prints the rate and the write amplification."""
     store, size = cluster.stores[0], keys * (KEY_BYTES + value_size)
-    start, written = time.monotonic(), store.written_bytes()
+    start, written = time.monotonic(), written_bytes(store.pid)
     cluster.prepare(keys=keys, value_size=value_size, load=True)
-    rate, amplification = size / (1 << 20) / (time.monotonic() - start), (store.written_bytes() - written) / size
+    rate, amplification = size / (1 << 20) / (time.monotonic() - start), (written_bytes(store.pid) - written) / size
     print(f"  loaded {size / GIB:.2f} GiB at {rate:.0f} MiB/s, write amplification {amplification:.1f}", flush=True)
 
 
@@ -328,9 +390,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
 
 
 def measure(environment: Environment, options: argparse.Namespace) -> int:
-    # The targets assume default settings.
-    for name in [name for name in os.environ if name.startswith("QUORATE_")]:
-        del os.environ[name]
+    use_default_settings()
     flags = vars(options)
     figures = CONDITIONS[flags.pop("condition")](environment, **flags)
     print(*figures, sep="\n")

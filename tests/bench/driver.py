@@ -13,9 +13,10 @@ import backup
 import compare
 import conditions
 import idle
+import scale_out
 from environment import BenchmarkError, prepare_environment, say
 
-BENCHMARKS = {"backup-impact": backup, "bench": compare, "conditions": conditions, "idle": idle}
+BENCHMARKS = {"backup-impact": backup, "bench": compare, "conditions": conditions, "idle": idle, "scale-out": scale_out}
 
 
 def main(script: str, *arguments: str) -> int:

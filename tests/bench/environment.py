@@ -48,6 +48,12 @@ def prepare_environment(name: str) -> Iterator[Environment]:
         yield Environment(ROOT / "quorate", Path(work))
 
 
+def use_default_settings() -> None:
+    """Keeps the user's environment variables from changing the settings of later servers."""
+    for name in [name for name in os.environ if name.startswith("QUORATE_")]:
+        del os.environ[name]
+
+
 def build_step(commands: str) -> str:
     """Runs functions of the scripts' library, and returns their stdout."""
     library = ROOT / "scripts/lib/common.sh"

@@ -7,6 +7,7 @@ import socket
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from cluster import Cluster, Server
 from environment import HOST, BenchmarkError, Environment, build_step, run, spawn, to_arguments, wait_until
@@ -24,15 +25,15 @@ class Etcd:
         self.label = f"etcd {version[1]}"
 
     @contextmanager
-    def start(self, environment: Environment, launcher: Sequence[object]) -> Iterator[Load]:
-        """Starts three nodes, and kills them afterwards."""
-        with ExitStack() as cleanup:
-            peers = {f"etcd-{number}": f"http://{_reserve_address(cleanup)}" for number in range(3)}
+    def start(self, environment: Environment, launcher: Sequence[object], members: int = 3) -> Iterator[Load]:
+        """Starts a cluster, each member under its own launcher. Kills it and deletes its data afterwards."""
+        with TemporaryDirectory(dir=environment.work) as directory, ExitStack() as cleanup:
+            peers = {f"etcd-{number}": f"http://{_reserve_address(cleanup)}" for number in range(members)}
             clients, pids = [_reserve_address(cleanup) for _ in peers], []
             for (name, peer), client in zip(peers.items(), clients, strict=True):
                 flags = to_arguments(
                     name=name,
-                    data_dir=environment.work / name,
+                    data_dir=Path(directory) / name,
                     listen_client_urls=f"http://{client}",
                     advertise_client_urls=f"http://{client}",
                     listen_peer_urls=peer,

@@ -2,6 +2,8 @@
 
 Reads the CSV file of scripts/bench.sh. Each workload gets a panel with logarithmic axes, and each system a
 line through its client counts. A point is the median of the rounds.
+
+`plot_over_time` draws the plot of scripts/scale-out.sh.
 """
 
 from __future__ import annotations
@@ -18,6 +20,9 @@ from statistics import median
 PANEL_WIDTH, HEIGHT = 440, 360
 LEFT, RIGHT, TOP, BOTTOM = 64, 24, 64, 48
 COLORS = ("#0072b2", "#d55e00")
+TIME_WIDTH = 800
+TIME_COLORS = (*COLORS, "#009e73")
+MEAN_COLOR = "#555"
 
 
 @dataclass(frozen=True)
@@ -25,6 +30,15 @@ class Point:
     clients: int
     per_second: float
     p99_ms: float
+
+
+@dataclass(frozen=True)
+class Line:
+    """Values over time. A line of means is dashed, and has no marks."""
+
+    label: str
+    points: list[tuple[float, float]]
+    is_mean: bool
 
 
 @dataclass(frozen=True)
@@ -47,6 +61,21 @@ class Axis:
         return round(self.start + fraction * (self.end - self.start), 1)
 
 
+class LinearAxis(Axis):
+    """A linear axis that includes zero."""
+
+    @staticmethod
+    def covering(values: list[float], start: float, end: float) -> Axis:
+        low, high = min(0, *values), max(1, *values)
+        steps = (digit * 10**power for power in range(10) for digit in (1, 2, 5))
+        step = next(step for step in steps if high - low <= 15 * step)
+        return LinearAxis([step * it for it in range(math.floor(low / step), math.ceil(high / step) + 1)], start, end)
+
+    def position(self, value: float) -> float:
+        fraction = (value - self.ticks[0]) / (self.ticks[-1] - self.ticks[0])
+        return round(self.start + fraction * (self.end - self.start), 1)
+
+
 def to_points(rows: Iterable[dict[str, str]]) -> list[Point]:
     """Returns one point for each client count."""
     rounds: dict[int, list[dict[str, str]]] = defaultdict(list)
@@ -66,19 +95,31 @@ def text(x: float, y: float, content: str, style: str = "") -> str:
     return f'<text x="{x}" y="{y}" {style}>{escape(content)}</text>'
 
 
-def panel(title: str, lines: list[list[Point]], left: float) -> Iterator[str]:
-    points = [point for line in lines for point in line]
-    x = Axis.covering([point.per_second for point in points], left + LEFT, left + PANEL_WIDTH - RIGHT)
-    y = Axis.covering([point.p99_ms for point in points], HEIGHT - BOTTOM, TOP)
-    yield text((x.start + x.end) / 2, TOP - 12, title, 'font-weight="bold"')
-    yield text((x.start + x.end) / 2, HEIGHT - 10, "operations per second")
-    yield text(-(y.start + y.end) / 2, left + 22, "p99 latency (ms)", 'transform="rotate(-90)"')
+def canvas(width: int) -> Iterator[str]:
+    yield (
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{HEIGHT}" viewBox="0 0 {width} {HEIGHT}"'
+        ' font-family="sans-serif" font-size="12" text-anchor="middle">'
+    )
+    yield f'<rect width="{width}" height="{HEIGHT}" fill="white"/>'
+
+
+def frame(x: Axis, x_label: str, y: Axis, y_label: str) -> Iterator[str]:
+    yield text((x.start + x.end) / 2, HEIGHT - 10, x_label)
+    yield text(-(y.start + y.end) / 2, x.start - LEFT + 22, y_label, 'transform="rotate(-90)"')
     for tick in x.ticks:
         yield f'<path d="M{x.position(tick)} {y.start}V{y.end}" stroke="#ddd"/>'
         yield text(x.position(tick), y.start + 16, f"{tick / 1000:g}k" if tick >= 1000 else f"{tick:g}")
     for tick in y.ticks:
         yield f'<path d="M{x.start} {y.position(tick)}H{x.end}" stroke="#ddd"/>'
         yield text(x.start - 6, y.position(tick) + 4, f"{tick:g}", 'text-anchor="end"')
+
+
+def panel(title: str, lines: list[list[Point]], left: float) -> Iterator[str]:
+    points = [point for line in lines for point in line]
+    x = Axis.covering([point.per_second for point in points], left + LEFT, left + PANEL_WIDTH - RIGHT)
+    y = Axis.covering([point.p99_ms for point in points], HEIGHT - BOTTOM, TOP)
+    yield text((x.start + x.end) / 2, TOP - 12, title, 'font-weight="bold"')
+    yield from frame(x, "operations per second", y, "p99 latency (ms)")
     for line, color in zip(lines, COLORS, strict=False):
         places = [(x.position(point.per_second), y.position(point.p99_ms)) for point in line]
         path = " ".join(f"{across},{down}" for across, down in places)
@@ -91,11 +132,7 @@ def panel(title: str, lines: list[list[Point]], left: float) -> Iterator[str]:
 def plot(rows: list[dict[str, str]], labels: dict[str, str]) -> Iterator[str]:
     workloads = list(dict.fromkeys(row["workload"] for row in rows))
     width = PANEL_WIDTH * len(workloads)
-    yield (
-        f'<svg xmlns="http://www.w3.org/2000/svg" width="{width}" height="{HEIGHT}" viewBox="0 0 {width} {HEIGHT}"'
-        ' font-family="sans-serif" font-size="12" text-anchor="middle">'
-    )
-    yield f'<rect width="{width}" height="{HEIGHT}" fill="white"/>'
+    yield from canvas(width)
     legend = (
         f'<tspan fill="{it}">● {escape(label)}</tspan>' for label, it in zip(labels.values(), COLORS, strict=False)
     )
@@ -103,6 +140,27 @@ def plot(rows: list[dict[str, str]], labels: dict[str, str]) -> Iterator[str]:
     for number, workload in enumerate(workloads):
         lines = [to_points(row for row in rows if (row["workload"], row["system"]) == (workload, it)) for it in labels]
         yield from panel(workload, lines, number * PANEL_WIDTH)
+    yield "</svg>"
+
+
+def plot_over_time(title: str, x_label: str, y_label: str, lines: list[Line]) -> Iterator[str]:
+    """Draws lines on linear axes, and marks time 0."""
+    x = LinearAxis.covering([time for line in lines for time, _ in line.points], LEFT, TIME_WIDTH - RIGHT)
+    y = LinearAxis.covering([value for line in lines for _, value in line.points], HEIGHT - BOTTOM, TOP + 16)
+    yield from canvas(TIME_WIDTH)
+    yield text(TIME_WIDTH / 2, 22, title, 'font-weight="bold" font-size="14"')
+    yield from frame(x, x_label, y, y_label)
+    yield f'<path d="M{x.position(0)} {y.start}V{y.end}" stroke="black"/>'
+    colors = iter(TIME_COLORS)
+    for number, line in enumerate(lines):
+        color, dashes = (MEAN_COLOR, "6 4") if line.is_mean else (next(colors), "none")
+        places = [(x.position(time), y.position(value)) for time, value in line.points]
+        path = " ".join(f"{across},{down}" for across, down in places)
+        yield f'<polyline points="{path}" fill="none" stroke="{color}" stroke-width="2" stroke-dasharray="{dashes}"/>'
+        if not line.is_mean:
+            yield from (f'<circle cx="{across}" cy="{down}" r="3" fill="{color}"/>' for across, down in places)
+        left, top = 150 + 280 * (number % 2), 46 + 18 * (number // 2)
+        yield text(left, top, f"{'╌' if line.is_mean else '●'} {line.label}", f'fill="{color}" text-anchor="start"')
     yield "</svg>"
 
 

@@ -1,9 +1,13 @@
 /*
- * Runs a program on a simulated slow disk: slow-sync DELAY_FILE PROGRAM [ARGUMENT...]
+ * Runs a program on a simulated slow disk: slow-sync [--rate] FILE PROGRAM [ARGUMENT...]
  *
  * Every fsync and fdatasync of the program and its descendants first waits for the milliseconds in
- * DELAY_FILE, which may be replaced at any time. Concurrent syncs wait in parallel, as on a network
- * disk. The program keeps this process's pid.
+ * FILE, which may be replaced at any time. Concurrent syncs wait in parallel, as on a network disk.
+ * The program keeps this process's pid.
+ *
+ * With --rate, FILE holds the disk's MiB per second instead (0: no limit). A sync waits for the bytes
+ * that write and pwrite have passed to its file since the previous sync, and concurrent syncs share
+ * the rate equally.
  *
  * Go programs such as etcd bypass the C library, so a preloaded library cannot delay them. Instead,
  * a seccomp filter suspends each sync until a helper process lets it continue. Needs Linux 5.19.
@@ -14,22 +18,27 @@
 #include <linux/seccomp.h>
 #include <poll.h>
 #include <signal.h>
+#include <stdbool.h>
 #include <stddef.h>
 #include <stdio.h>
 #include <string.h>
 #include <sys/ioctl.h>
 #include <sys/prctl.h>
 #include <sys/socket.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
 
 /* Further syncs queue in the kernel until one of these continues. */
 enum { MAX_DELAYED = 1024 };
+/* If two files share a counter, one pays for the other's bytes, and the total stays correct. */
+enum { FILE_COUNTERS = 65521 };
 
 struct delayed_sync {
     __u64 id;
-    double due;
+    /* The remaining time, if no other sync shares the disk. */
+    double seconds;
 };
 
 static double now(void) {
@@ -38,52 +47,77 @@ static double now(void) {
     return time.tv_sec + time.tv_nsec / 1e9;
 }
 
-/* Returns the current delay in seconds; 0 if the file is missing or empty. */
-static double read_delay(const char *path) {
-    double millis = 0;
+/* Returns the number in a file; 0 if the file is missing or empty. */
+static double read_number(const char *path) {
+    double number = 0;
     FILE *file = fopen(path, "r");
     if (file) {
-        if (fscanf(file, "%lf", &millis) != 1) millis = 0;
+        if (fscanf(file, "%lf", &number) != 1) number = 0;
         fclose(file);
     }
-    return millis / 1e3;
+    return number;
+}
+
+/* Counts a write, or returns the seconds that a sync takes at the rate in `path`. */
+static double transfer_seconds(const struct seccomp_notif *request, const char *path) {
+    static double unsynced[FILE_COUNTERS];
+    char link[64];
+    struct stat file;
+    snprintf(link, sizeof link, "/proc/%u/fd/%d", request->pid, (int)request->data.args[0]);
+    if (stat(link, &file) != 0 || !S_ISREG(file.st_mode)) return 0;
+    double *bytes = &unsynced[file.st_ino % FILE_COUNTERS];
+    if (request->data.nr == SYS_write || request->data.nr == SYS_pwrite64) {
+        *bytes += request->data.args[2];
+        return 0;
+    }
+    double rate = read_number(path) * (1 << 20), seconds = rate > 0 ? *bytes / rate : 0;
+    *bytes = 0;
+    return seconds;
 }
 
 /* Delays the syncs that arrive on `listener`, until all filtered processes have exited. */
-static void delay_syncs(int listener, const char *path) {
+static void delay_syncs(int listener, const char *path, bool is_rate) {
     static struct delayed_sync delayed[MAX_DELAYED];
     int count = 0;
-    for (;;) {
+    for (double since = now();;) {
         double wait = 60;
         for (int i = count - 1; i >= 0; i--) {
-            double left = delayed[i].due - now();
-            if (left <= 0) {
+            if (delayed[i].seconds <= 0) {
                 struct seccomp_notif_resp response = {.id = delayed[i].id, .flags = SECCOMP_USER_NOTIF_FLAG_CONTINUE};
                 /* This fails if the caller was killed meanwhile. */
                 ioctl(listener, SECCOMP_IOCTL_NOTIF_SEND, &response);
                 delayed[i] = delayed[--count];
-            } else if (left < wait) {
-                wait = left;
+            } else if (delayed[i].seconds < wait) {
+                wait = delayed[i].seconds;
             }
         }
+        int shares = is_rate && count > 0 ? count : 1;
+        wait *= shares;
         struct pollfd ready = {.fd = listener, .events = count < MAX_DELAYED ? POLLIN : 0};
         struct timespec timeout = {(time_t)wait, (long)((wait - (time_t)wait) * 1e9)};
-        if (ppoll(&ready, 1, &timeout, NULL) <= 0) continue;
+        ppoll(&ready, 1, &timeout, NULL);
+        double elapsed = now() - since;
+        since += elapsed;
+        for (int i = 0; i < count; i++) delayed[i].seconds -= elapsed / shares;
         if (ready.revents & POLLHUP) return;
         struct seccomp_notif request = {0};
         if ((ready.revents & POLLIN) && ioctl(listener, SECCOMP_IOCTL_NOTIF_RECV, &request) == 0) {
-            delayed[count++] = (struct delayed_sync){request.id, now() + read_delay(path)};
+            double seconds = is_rate ? transfer_seconds(&request, path) : read_number(path) / 1e3;
+            delayed[count++] = (struct delayed_sync){request.id, seconds};
         }
     }
 }
 
-/* Makes the syncs of this process wait for a response on the returned descriptor. */
-static int install_filter(void) {
+/* Makes the syncs of this process, and optionally its writes, wait for a response on the returned descriptor. */
+static int install_filter(bool with_writes) {
     struct sock_filter code[] = {
         BPF_STMT(BPF_LD | BPF_W | BPF_ABS, offsetof(struct seccomp_data, nr)),
-        BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, SYS_fsync, 2, 0),
-        BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, SYS_fdatasync, 1, 0),
+        BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, SYS_fsync, 5, 0),
+        BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, SYS_fdatasync, 4, 0),
+        BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, SYS_write, 2, 0),
+        BPF_JUMP(BPF_JMP | BPF_JEQ | BPF_K, SYS_pwrite64, 1, 0),
         BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW),
+        BPF_STMT(BPF_RET | BPF_K, with_writes ? SECCOMP_RET_USER_NOTIF : SECCOMP_RET_ALLOW),
         BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_USER_NOTIF),
     };
     struct sock_fprog program = {sizeof code / sizeof *code, code};
@@ -96,7 +130,10 @@ static int install_filter(void) {
 }
 
 int main(int argc, char **argv) {
-    if (argc < 3) errx(2, "usage: slow-sync DELAY_FILE PROGRAM [ARGUMENT...]");
+    bool is_rate = argc > 1 && strcmp(argv[1], "--rate") == 0;
+    argc -= is_rate;
+    argv += is_rate;
+    if (argc < 3) errx(2, "usage: slow-sync [--rate] FILE PROGRAM [ARGUMENT...]");
 
     /* The helper must not be filtered itself, so it forks first and receives the listener. */
     int sockets[2], listener;
@@ -118,11 +155,11 @@ int main(int argc, char **argv) {
         signal(SIGTERM, SIG_IGN);
         close(STDOUT_FILENO);
         close(STDERR_FILENO);
-        delay_syncs(listener, argv[1]);
+        delay_syncs(listener, argv[1], is_rate);
         return 0;
     }
 
-    listener = install_filter();
+    listener = install_filter(is_rate);
     *header = (struct cmsghdr){.cmsg_len = CMSG_LEN(sizeof listener), .cmsg_level = SOL_SOCKET, .cmsg_type = SCM_RIGHTS};
     memcpy(CMSG_DATA(header), &listener, sizeof listener);
     if (sendmsg(sockets[0], &message, 0) != 1) err(1, "sendmsg");
