@@ -24,6 +24,8 @@ pub(super) const MAX_RANKS: usize = 64;
 /// A leader that has proposed this many entries in each of two ticks is *busy*: it expects another
 /// append soon, which can replace its heartbeat.
 const BUSY_ENTRIES: usize = 4;
+/// Maximum number of election timeouts by which a transfer outlasts the leader's own fsyncs.
+const MAX_TRANSFER_EXTENSIONS: usize = 4;
 
 /// A peer's election timeout, in ticks.
 pub(super) struct ElectionTimeout {
@@ -151,7 +153,9 @@ impl<T> RaftGroup<T> {
             // Skip the tick. A campaign must wait for the vote promise and for the log's fsync.
             return !self.reads.is_idle();
         }
+        let transferee = self.raw_node.raft.lead_transferee;
         self.raw_node.tick();
+        self.extend_transfer(transferee, context);
         self.apply_election_timeout();
         if let Some(node) = self.pending_transfer.take() {
             self.transfer_leadership(node, context);
@@ -160,6 +164,26 @@ impl<T> RaftGroup<T> {
         // A pledged follower does not campaign unless it is the only voter, so otherwise the tick
         // can only affect its pending reads.
         !is_pledged || self.is_only_voter() || !self.reads.is_idle()
+    }
+
+    /// Restarts the transfer to `transferee` if it has just timed out on slow disks. Its target must
+    /// fsync the log and then its vote, and would lose if this peer accepted proposals meanwhile. So
+    /// each tick that this peer's own fsyncs take extends the transfer by two.
+    fn extend_transfer(&mut self, transferee: Option<u64>, context: &GroupContext<'_>) {
+        let (timeout, is_writing) = (self.election_timeout.base, self.is_writing());
+        let is_leader = self.is_leader();
+        let Some(leader) = self.leader_state.as_mut().filter(|_| is_leader) else { return };
+        let extra = &mut leader.extra_transfer_ticks;
+        let Some(to) = transferee else { return *extra = 0 };
+        *extra = (*extra + 2 * usize::from(is_writing)).min(MAX_TRANSFER_EXTENSIONS * timeout);
+        if self.raw_node.raft.lead_transferee.is_some() {
+            return;
+        }
+        let is_slow = *extra > timeout / 2;
+        *extra = extra.saturating_sub(timeout);
+        if is_slow && self.node_of(to).is_some_and(|node| !context.nodes.is_down(node)) {
+            self.raw_node.transfer_leader(to);
+        }
     }
 
     /// Returns false for a vote request that arrives during the vote promise, or while this peer
@@ -283,7 +307,7 @@ impl<T> RaftGroup<T> {
 
     /// Transfers leadership to the member on `node`, if it votes in the newest configuration, is
     /// alive, and does not lag in replication or apply. Proposals wait until the transfer ends, at
-    /// most an election timeout. If the target may not know that the last membership change is
+    /// most an election timeout on fast disks. If the target may not know that the last membership change is
     /// committed, it would not campaign, so it is sent a heartbeat first and the transfer starts
     /// one tick later.
     pub(crate) fn transfer_leadership(&mut self, node: NodeId, context: &GroupContext<'_>) {

@@ -21,6 +21,8 @@ pub(super) struct LeaderState {
     pub(super) are_pledges_published: bool,
     /// A term, and the earliest time in it for a transfer to a better-connected voter.
     pub(super) next_handover: (u64, Instant),
+    /// Ticks by which the running transfer may outlast an election timeout, because disks are slow.
+    pub(super) extra_transfer_ticks: usize,
 }
 
 /// What a leader knows of another member, beyond raft-rs's `Progress`.

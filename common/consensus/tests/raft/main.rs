@@ -35,6 +35,7 @@ scripts!(
     a_quiescent_leader_that_cannot_receive_is_replaced,
     slow_disks_cause_no_election,
     an_election_finishes_on_slow_disks,
+    a_transfer_finishes_on_slow_disks,
     a_transfer_waits_for_the_targets_apply,
     committed_conf_change_survives_a_crash,
     a_damaged_replica_keeps_its_log_and_vote,
