@@ -6,7 +6,7 @@
 //! short silence, and the data connection is replaced with it.
 //!
 //! Pings would cost a [resting](crate::liveness::pacing) pair more than its heartbeats. Its data
-//! connection is therefore closed until the next message, and its control connection is replaced by
+//! connection is therefore closed until any Raft message is sent, and its control connection is replaced by
 //! one without pings, which fails if liveness heartbeats show that the link is broken.
 
 use std::collections::HashMap;
@@ -173,6 +173,12 @@ impl Links {
         for ((to, plane), mut envelopes) in batches {
             if self.may_be_older(to) {
                 envelopes.iter_mut().for_each(legacy::encode_envelope);
+            }
+            // Appends are likely to follow, as after a vote, and should not wait for a handshake.
+            if plane == Plane::Control
+                && let Some(data) = self.outboxes.read().get(&(to, Plane::Data))
+            {
+                data.reopen();
             }
             let dropped = self.outbox(to, plane).push(envelopes);
             if dropped > 0 {

@@ -36,6 +36,8 @@ enum Keepalive {
     Pinged,
     /// The stream ends once the queue is drained, and loses no message.
     Retiring,
+    /// Like `Retiring`, but the next connection opens at once.
+    Reopening,
     /// Liveness heartbeats check the connection, until it fails.
     Unpinged,
 }
@@ -53,6 +55,10 @@ struct EnvelopeQueue {
 }
 
 impl EnvelopeQueue {
+    fn is_retiring(&self) -> bool {
+        matches!(self.keepalive, Keepalive::Retiring | Keepalive::Reopening)
+    }
+
     fn is_empty(&self) -> bool {
         self.envelopes.is_empty() && self.heartbeat.is_none()
     }
@@ -141,17 +147,26 @@ impl Outbox {
         is_pinged
     }
 
-    /// Returns false unless the stream was asked to [retire](Outbox::retire). Otherwise waits until
-    /// there is something to send, and records whether the next connection `is_pinged`. Returns
-    /// false if the outbox is closed first.
+    /// Opens the successor of a [retired](Outbox::retire) connection before it has a message.
+    pub(super) fn reopen(&self) {
+        let mut queue = self.queue.lock();
+        if queue.keepalive == Keepalive::Retiring {
+            queue.keepalive = Keepalive::Reopening;
+            self.waker.wake();
+        }
+    }
+
+    /// Returns false unless the stream was asked to [retire](Outbox::retire). Otherwise records
+    /// whether the next connection `is_pinged`, and if so waits until it is needed. Returns false if
+    /// the outbox is closed first.
     pub(super) async fn resume(&self, is_pinged: bool) -> bool {
         std::future::poll_fn(|context| {
             self.waker.register(context.waker());
             let mut queue = self.queue.lock();
-            if queue.keepalive != Keepalive::Retiring || (queue.closed && queue.is_empty()) {
+            if !queue.is_retiring() || (queue.closed && queue.is_empty()) {
                 return Poll::Ready(false);
             }
-            if queue.is_empty() {
+            if is_pinged && queue.is_empty() && queue.keepalive == Keepalive::Retiring {
                 return Poll::Pending;
             }
             queue.keepalive = if is_pinged { Keepalive::Pinged } else { Keepalive::Unpinged };
@@ -197,7 +212,7 @@ impl Outbox {
             return NextFrame::Closed;
         }
         if queue.is_empty() {
-            let has_ended = queue.closed || queue.keepalive == Keepalive::Retiring;
+            let has_ended = queue.closed || queue.is_retiring();
             return if has_ended { NextFrame::Closed } else { NextFrame::Empty };
         }
         let mut frame = Frame { beat: queue.heartbeat.take(), ..Frame::default() };

@@ -131,10 +131,13 @@ fn a_retired_connection_loses_no_message_and_is_pinged_again_after_a_failure() {
     assert!(outbox.retire());
     let (sent, has_ended) = drain(&mut frames(&outbox));
     assert!(has_ended && sent[0].envelopes == [numbered(1)]);
-    assert_eq!(outbox.resume(false).now_or_never(), None, "there is nothing to send");
+    assert_eq!(outbox.resume(true).now_or_never(), None, "there is nothing to send");
+    outbox.reopen();
+    assert_eq!(outbox.resume(true).now_or_never(), Some(true));
 
+    assert!(outbox.retire());
+    assert_eq!(outbox.resume(false).now_or_never(), Some(true), "heartbeats must not wait");
     outbox.push(vec![numbered(2)]);
-    assert_eq!(outbox.resume(false).now_or_never(), Some(true));
     assert!(outbox.is_unpinged() && !outbox.retire());
     let (sent, has_ended) = drain(&mut frames(&outbox));
     assert!(!has_ended && sent[0].envelopes == [numbered(2)]);
