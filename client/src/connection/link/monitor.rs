@@ -30,7 +30,7 @@ use super::{Connector, Link, PROBE_LIFETIME, SharedLink};
 use crate::connection::path::{PathHealth, PathMonitor, TICK};
 
 /// Interval between checks that an idle link has received something. Servers ping more often than
-/// this, so only a dead connection is probed.
+/// this, so only a dead or relayed connection is probed.
 const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Makes all links of a client probe their servers. Its clones share it.
@@ -136,6 +136,7 @@ pub(super) fn spawn(connector: Connector, link: &Link) {
         shared: Arc::downgrade(&link.shared),
         wake: Arc::clone(&link.shared.usage.wake),
         path: PathMonitor::new(link.relay().is_some()),
+        is_relayed: link.relay().is_some(),
         received: 0,
         round_trips: JoinSet::new(),
         upload_checks: JoinSet::new(),
@@ -152,6 +153,7 @@ struct MonitorTask {
     wake: Arc<Notify>,
     alarms: watch::Receiver<()>,
     path: PathMonitor,
+    is_relayed: bool,
     /// The received bytes that `path` knows of.
     received: u64,
     /// The probes on this link.
@@ -203,7 +205,10 @@ impl MonitorTask {
                 break (Wakeup::Used, shared.usage.received_at_use.load(Relaxed));
             }
             let received = shared.activity.received();
-            if (is_alarm || (is_due && received == before)) && shared.state.borrow().is_usable() {
+            // An idle client must not hold one of the relay's connections forever.
+            self.wants_direct |= is_due && self.is_relayed;
+            let is_due = is_due && (received == before || self.is_relayed);
+            if (is_alarm || is_due) && shared.state.borrow().is_usable() {
                 break (Wakeup::ProbeWanted, received);
             }
         };
