@@ -7,7 +7,7 @@ use quorate_placement::core::cluster::load::rate::TIME_CONSTANT;
 use quorate_placement::core::cluster::load::{Loads, Measure, RegionEstimate, RegionLoad};
 use quorate_placement::core::cluster::report::ReceivedReport;
 use quorate_placement::core::cluster::tree::RegionTree;
-use quorate_proto::{Region, RegionId, StoreId};
+use quorate_proto::{Region, RegionId, Role, StoreId};
 use quorate_wire::placement::TrafficCounts;
 
 use crate::support::{region, report, seconds, status_led_by};
@@ -125,6 +125,17 @@ fn a_write_costs_every_replica_and_a_read_the_one_that_serves_it() {
     // s2 already serves half as many reads as the leader.
     let moved = |to| regions.estimate(7).unwrap().leader_cost(StoreId(to)).served.round();
     assert_eq!([moved(2), moved(3)], [1_224.0, 1_324.0]);
+}
+
+#[test]
+fn the_reads_of_a_learner_cost_the_voters_nothing() {
+    let mut regions = Regions::new();
+    let mut with_learner = region(7, "a", "z", 1);
+    (with_learner.epoch.conf_ver, with_learner.peers[2].role) = (9, Role::Learner);
+    regions.route(&with_learner, 1, false);
+    regions.serve(5, [&[], &[], &[(7, 0, 16_000)]]);
+    assert_eq!(regions.stores(Measure::Work), [0; 4]);
+    assert_eq!(regions.stores(Measure::Served), [0, 0, 2_000, 0]);
 }
 
 #[test]

@@ -123,10 +123,16 @@ impl HotSettings {
     /// at least that much.
     const MINOR_DIVISOR: f64 = 4.0;
 
-    /// Returns the load below which a store is never overloaded, and two regions may be merged.
+    /// Returns the load below which two regions may be merged.
     pub fn minor_load(&self) -> f64 {
-        let load = if self.split_load > 0.0 { self.split_load } else { Self::default().split_load };
-        load / Self::MINOR_DIVISOR
+        self.split_load / Self::MINOR_DIVISOR
+    }
+
+    /// Returns the load below which a store is never overloaded. It is lowered with `split_load`,
+    /// so that the parts of a split are spread.
+    pub fn min_overload(&self) -> f64 {
+        let default = Self::default().minor_load();
+        if self.split_load > 0.0 { self.minor_load().min(default) } else { default }
     }
 }
 

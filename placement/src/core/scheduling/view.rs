@@ -322,7 +322,7 @@ impl ClusterView {
                     slow: None,
                     stats,
                     load: expected.load,
-                    is_measured: expected.leaders == 0 || sources.loads.has_load_of(store.id),
+                    is_measured: sources.loads.has_load_of(store.id),
                     location: map.locate(&store.labels),
                 },
             );

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_placement::core::cluster::policy::{HotSettings, Policy};
 use quorate_proto::{RegionId, StoreId};
 
 use super::model::{MIB, Model};
@@ -227,4 +228,45 @@ fn the_random_arrival_of_few_large_writes_moves_nothing() {
         (0..4).for_each(|_| model.step(STEP));
     }
     assert_eq!(model.started.len(), 0, "{:?}", model.started);
+}
+
+#[test]
+fn a_burst_moves_nothing_in_a_zone_that_is_always_overloaded() {
+    let zones = ["a", "a", "b", "b", "b", "b", "c", "c", "c", "c"].map(|zone| [("zone", zone)]);
+    let mut model = Model::new(&zones.each_ref().map(|labels| &labels[..]));
+    let stores = |n: u64| {
+        let mut stores = vec![1 + n % 2, 3 + n % 4, 7 + n % 4];
+        stores.rotate_left((n / 4 % 5).div_ceil(2) as usize);
+        (stores, 96 * MIB)
+    };
+    model.fill(&(0..40).map(stores).collect::<Vec<_>>());
+    set_writes(&mut model, 0..40, 100);
+    model.run(3, STEP);
+    model.has_constant_load = false;
+    set_writes(&mut model, 0..1, 3_000);
+    (0..12).for_each(|_| model.step(STEP));
+    set_writes(&mut model, 0..1, 100);
+    model.run(1, STEP);
+    assert_eq!(model.bytes_moved(), 0, "{:?}", model.started);
+}
+
+#[test]
+fn a_high_threshold_for_splits_does_not_stop_moves() {
+    let mut model = two_sets_of_stores(0);
+    let hot = HotSettings { split_load: 1e6, ..model.policy.hot };
+    model.policy = Policy { hot, ..(*model.policy).clone() }.into();
+    set_writes(&mut model, 0..12, 200);
+    model.run(1, STEP);
+    assert_eq!(model.peak_loads().0, 1.0);
+}
+
+#[test]
+fn a_replica_that_lags_on_an_overloaded_store_may_leave_it() {
+    let mut model = two_sets_of_stores(0);
+    set_writes(&mut model, 0..12, 200);
+    for truth in model.actual_regions.values_mut().filter(|truth| truth.leader != StoreId(1)) {
+        truth.pending.extend(truth.region.peer_on(StoreId(1)).map(|peer| peer.id));
+    }
+    model.run(1, STEP);
+    assert_eq!(model.peak_loads().0, 1.0);
 }

@@ -63,6 +63,8 @@ struct Meter {
     reported_at: Instant,
     /// Whether the last period had no traffic.
     was_idle: bool,
+    /// Whether the store led no region at its first report, so that there was nothing to measure.
+    led_nothing: bool,
 }
 
 /// The load of all regions and stores.
@@ -92,11 +94,14 @@ impl Loads {
         // A full report (the first on a stream) has no traffic, and the traffic in the first report
         // seen from a store covers an unknown period.
         let Some(meter) = self.meters.get_mut(&store).filter(|_| !report.full) else {
-            let counted_for = self.meters.get(&store).map_or(Duration::ZERO, |it| it.counted_for);
-            self.meters.insert(
-                store,
-                Meter { counted_at: now, counted_for, reported_at: now, was_idle: true },
-            );
+            let meter = self.meters.entry(store).or_insert_with(|| Meter {
+                counted_at: now,
+                counted_for: Duration::ZERO,
+                reported_at: now,
+                was_idle: true,
+                led_nothing: tree.led_by(store).next().is_none(),
+            });
+            (meter.counted_at, meter.reported_at) = (now, now);
             return;
         };
         let period = now.since(meter.counted_at);
@@ -175,7 +180,7 @@ impl Loads {
 
     /// Returns whether a store has reported for long enough that its traffic is known.
     pub fn has_load_of(&self, store: StoreId) -> bool {
-        self.meters.get(&store).is_some_and(|meter| meter.counted_for >= TRAFFIC_DELAY)
+        self.meters.get(&store).is_some_and(|it| it.led_nothing || it.counted_for >= TRAFFIC_DELAY)
     }
 }
 

@@ -29,6 +29,7 @@ pub struct RegionEstimate {
     leader: Option<StoreId>,
     replicas: Vec<StoreId>,
     voters: usize,
+    learners: Vec<StoreId>,
     /// All writes, and the reads that the leader serves.
     led: Option<Average>,
     /// The reads that other replicas serve.
@@ -39,8 +40,9 @@ pub struct RegionEstimate {
 impl RegionEstimate {
     pub(super) fn new(info: &RegionStatus) -> Self {
         let (led, follower_reads, age) = (None, BTreeMap::new(), RangeAge::Old);
+        let (replicas, learners) = (Vec::new(), Vec::new());
         let mut estimate =
-            Self { leader: None, replicas: Vec::new(), voters: 1, led, follower_reads, age };
+            Self { leader: None, replicas, voters: 1, learners, led, follower_reads, age };
         estimate.follow(info, false);
         estimate
     }
@@ -52,6 +54,8 @@ impl RegionEstimate {
         self.replicas = peers.iter().map(|peer| peer.store).collect();
         let voters = peers.iter().filter(|it| matches!(it.role, Role::Voter | Role::IncomingVoter));
         self.voters = voters.count().max(1);
+        let learners = peers.iter().filter(|peer| peer.role == Role::Learner);
+        self.learners = learners.map(|peer| peer.store).collect();
         self.follower_reads.retain(|store, _| {
             !has_new_range && Some(*store) != self.leader && self.replicas.contains(store)
         });
@@ -104,19 +108,26 @@ impl RegionEstimate {
         }
     }
 
-    fn sum(&self, rates: fn(&Average) -> RegionLoad) -> RegionLoad {
-        let averages = self.led.iter().chain(self.follower_reads.values());
+    /// Returns whether the region was split or merged in the last seconds.
+    pub fn has_new_range(&self) -> bool {
+        self.age != RangeAge::Old
+    }
+
+    fn sum(&self, rates: fn(&Average) -> RegionLoad, without: &[StoreId]) -> RegionLoad {
+        let followers = self.follower_reads.iter().filter(|(store, _)| !without.contains(store));
+        let averages = self.led.iter().chain(followers.map(|(_, average)| average));
         averages.fold(RegionLoad::default(), |sum, average| sum.plus(&rates(average), 1.0))
     }
 
-    /// Returns the sustained rates of all replicas together.
+    /// Returns the sustained rates of all voters together. Moving or splitting the region would not
+    /// relieve a learner of its reads.
     pub fn sustained(&self) -> RegionLoad {
-        self.sum(Average::sustained)
+        self.sum(Average::sustained, &self.learners)
     }
 
     /// Returns the rates of all replicas together, in a form that rises quickly and falls slowly.
     pub fn peak(&self) -> RegionLoad {
-        self.sum(Average::peak)
+        self.sum(Average::peak, &[])
     }
 
     /// Returns the rates that the replica on `store` serves.

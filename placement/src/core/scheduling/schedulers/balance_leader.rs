@@ -12,12 +12,14 @@
 //! No transfer raises the [imbalance of load](super::overload), so the counts stay uneven if there
 //! are too few idle regions to compensate for busy ones.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
+use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
 use quorate_proto::text::plural;
 
-use super::round::{MAX_TRANSFERS, RoundState, strided_indexes};
+use super::candidate::CandidateSearch;
+use super::round::{MAX_TRANSFERS, RoundState};
 use crate::core::changes::operators::OperatorGoal;
 use crate::core::cluster::policy::Tolerances;
 use crate::core::cluster::tree::RegionStatus;
@@ -28,7 +30,12 @@ pub const NAME: &str = "balance-leader";
 const MOVING_TOLERANCE_FACTOR: f64 = 2.0;
 
 /// Proposes leader transfers. Returns a summary of what it did, or why it did nothing.
-pub(super) fn plan(round: &mut RoundState<'_>) -> String {
+pub(super) fn plan(
+    round: &mut RoundState<'_>,
+    search: &mut CandidateSearch,
+    now: Instant,
+) -> String {
+    search.begin_round(now);
     let mut counts: BTreeMap<StoreId, usize> =
         round.leading_stores().map(|id| (id, round.expected_counts.of(id).leaders)).collect();
     if counts.len() < 2 {
@@ -39,10 +46,9 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
     // Replica moves will also move leaders, so correct only a clear imbalance meanwhile.
     let ratio = if round.has_replica_moves() { ratio * MOVING_TOLERANCE_FACTOR } else { ratio };
     let tolerance = Tolerances::tolerated_difference(ratio, mean);
-    let mut blocked = BTreeSet::new();
     let mut moved = 0;
     while round.transfers_left(MAX_TRANSFERS) > 0 {
-        let Some((from, to, info)) = best_move(round, &counts, tolerance, &mut blocked) else {
+        let Some((from, to, info)) = best_move(round, &counts, tolerance, search) else {
             break;
         };
         let (source_count, target_count) = (counts[&from], counts[&to]);
@@ -61,52 +67,38 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
         spread
     } else if round.transfers_left(MAX_TRANSFERS) == 0 {
         format!("{spread}; waiting for running transfers")
+    } else if search.is_budget_exhausted() {
+        format!("{spread}; is still searching for a leader that may move")
     } else {
         let why = "no target store has an up-to-date voter and room for its load";
         format!("{spread}; no leader may move: {why}")
     }
 }
 
-/// Finds a move between the stores that differ most. Adds pairs without a move to `blocked`.
+/// Finds a move between the stores that differ most.
 fn best_move<'a>(
     round: &RoundState<'a>,
     counts: &BTreeMap<StoreId, usize>,
     tolerance: usize,
-    blocked: &mut BTreeSet<(StoreId, StoreId)>,
+    search: &mut CandidateSearch,
 ) -> Option<(StoreId, StoreId, &'a RegionStatus)> {
     let mut order: Vec<(usize, StoreId)> = counts.iter().map(|(id, count)| (*count, *id)).collect();
     order.sort_unstable();
     let tree = round.view.tree();
     for (source_count, from) in order.iter().rev() {
         let Some(source) = tree.store(*from) else { continue };
+        if search.is_budget_exhausted() {
+            break;
+        }
         for (target_count, to) in &order {
             if source_count.saturating_sub(*target_count) <= tolerance {
                 break;
             }
-            if !source.leads_any_on(*to) || blocked.contains(&(*from, *to)) {
-                continue;
-            }
-            let Some(target) = tree.store(*to) else { continue };
-            let led = strided_indexes(source.led_regions.len()).map(|at| source.led_regions[at]);
-            let shared = led.filter(|id| target.replicas.binary_search(id).is_ok());
-            let led = shared.filter_map(|id| tree.get(id)).map(|info| info.as_ref());
-            let mut movable = led.filter(|info| {
-                round.is_free(info)
-                    && info.can_lead_on(*to)
-                    && round.keeps_load_balanced(info, (*from, *to), |it| it.leader_cost(*to))
-            });
-            let mut fallback = None;
-            let not_recently_moved = movable.find(|info| {
-                let is_recent = round.recently_moved.contains_key(&info.region.id);
-                if is_recent {
-                    fallback.get_or_insert(*info);
-                }
-                !is_recent
-            });
-            if let Some(info) = not_recently_moved.or(fallback) {
+            if source.leads_any_on(*to)
+                && let Some(info) = search.find_leader(round, *from, *to)
+            {
                 return Some((*from, *to, info));
             }
-            blocked.insert((*from, *to));
         }
     }
     None

@@ -1,4 +1,4 @@
-//! Searches for a replica that may move from one store to another.
+//! Searches for a replica or a leader that may move from one store to another.
 //!
 //! A search scans every replica of a store, so failures are cached for [`CACHE_TTL`]. Otherwise, if
 //! the rules or failure domains allow no move between two unbalanced stores, every round would
@@ -31,15 +31,19 @@ const MAX_COMPARED: usize = 64;
 const MAX_SCANNED: usize = 20_000;
 /// How long a failed search is cached.
 pub(super) const CACHE_TTL: Duration = Duration::from_secs(3);
+/// A failed search for a leader is cached for this long per scanned leader, up to [`CACHE_TTL`].
+/// Followers catch up within moments, and the search is cheap on a small store.
+const LEADER_CACHE_TTL: Duration = Duration::from_millis(1);
 
 /// The store and filter that blocked a move, if any did.
 pub(super) type Blocker = Option<(StoreId, FilterReason)>;
 
-/// The kind of search: for any replica, or for one within a size range.
+/// The kind of search: for any replica, for one within a size range, or for a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum SearchKind {
     Any,
     Size,
+    Leader,
 }
 
 /// Finds movable replicas, and caches failed searches.
@@ -98,6 +102,41 @@ impl CandidateSearch {
             return None;
         }
         self.search(round, (from, to, SearchKind::Size), wanted, sizes).ok()
+    }
+
+    /// Finds a leader that may be transferred from `from` to `to`. Prefers a region that has not
+    /// moved recently.
+    pub(super) fn find_leader<'a>(
+        &mut self,
+        round: &RoundState<'a>,
+        from: StoreId,
+        to: StoreId,
+    ) -> Option<&'a RegionStatus> {
+        let (tree, search_key) = (round.view.tree(), (from, to, SearchKind::Leader));
+        if self.failed.contains_key(&search_key) || self.is_budget_exhausted() {
+            return None;
+        }
+        let (led, hosted) = (&tree.store(from)?.led_regions, &tree.store(to)?.replicas);
+        let shared = strided_indexes(led.len()).map(|at| led[at]);
+        let shared = shared.filter(|id| hosted.binary_search(id).is_ok());
+        let movable = shared.filter_map(|id| tree.get(id)).filter(|info| {
+            round.is_free(info)
+                && info.can_lead_on(to)
+                && round.keeps_load_balanced(info, (from, to), |it| it.leader_cost(to))
+        });
+        let mut fallback = None;
+        for info in movable {
+            if !round.recently_moved.contains_key(&info.region.id) {
+                return Some(info);
+            }
+            fallback.get_or_insert(info.as_ref());
+        }
+        if fallback.is_none() {
+            self.scanned += led.len();
+            let ttl = LEADER_CACHE_TTL * u32::try_from(led.len()).unwrap_or(u32::MAX);
+            self.failed.insert(search_key, (self.now + ttl.min(CACHE_TTL), None));
+        }
+        fallback
     }
 
     fn search<'a>(

@@ -234,10 +234,7 @@ impl LoadSplit {
             return Err("its load is below hot.split_load");
         }
         let could_take_part = |to: &&StoreId| match measure {
-            Measure::Served => {
-                round.may_lead(**to)
-                    && (info.can_lead_on(**to) || round.may_host(info, store, **to))
-            }
+            Measure::Served => round.may_lead(**to) && info.can_lead_on(**to),
             Measure::Writes | Measure::Work => round.may_host(info, store, **to),
         };
         let own = round.load_of(store).of(measure);

@@ -36,6 +36,7 @@ pub mod evict_leader;
 pub mod hot_region;
 pub mod load_split;
 pub mod overload;
+mod relief;
 mod round;
 pub mod scatter;
 
@@ -131,7 +132,9 @@ pub struct Schedulers {
     overloads: Overloads,
     hot: HotRegion,
     recently_moved: BTreeMap<RegionId, Instant>,
-    search: CandidateSearch,
+    /// The searches of balance-region and of balance-leader.
+    replica_search: CandidateSearch,
+    leader_search: CandidateSearch,
     /// Regions that clients have asked to scatter.
     pub scatter: Scatter,
     /// The load-based split scheduler.
@@ -145,7 +148,8 @@ impl Default for Schedulers {
             overloads: Overloads::default(),
             hot: HotRegion::default(),
             recently_moved: BTreeMap::new(),
-            search: CandidateSearch::default(),
+            replica_search: CandidateSearch::default(),
+            leader_search: CandidateSearch::default(),
             scatter: Scatter::default(),
             load_split: LoadSplit::default(),
         }
@@ -183,9 +187,11 @@ impl Schedulers {
                     self.hot.plan(&mut round, self.overloads.stores_since(), now)
                 }
                 SchedulerKind::BalanceRegion => {
-                    balance_region::plan(&mut round, &mut self.search, now)
+                    balance_region::plan(&mut round, &mut self.replica_search, now)
                 }
-                SchedulerKind::BalanceLeader => balance_leader::plan(&mut round),
+                SchedulerKind::BalanceLeader => {
+                    balance_leader::plan(&mut round, &mut self.leader_search, now)
+                }
                 SchedulerKind::LoadSplit => self.load_split.plan(&mut round, now),
             };
             status.operators_started += (round.proposed_count() - before) as u64;

@@ -6,7 +6,7 @@
 //!
 //! A store becomes *overloaded* above the mean plus the whole of `hot.share_percent`, and stays so
 //! until it is within the limit. The distance between the two absorbs errors of measurement. Load
-//! below [`HotSettings::minor_load`] is never an excess.
+//! below [`HotSettings::min_overload`] is never an excess.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -68,9 +68,9 @@ impl LoadLimits {
         self.mean.of(measure) * self.settings.share.max(MIN_SHARE)
     }
 
-    /// Returns the mean plus this many [gaps](Self::gap), and at least the minor load.
+    /// Returns the mean plus this many [gaps](Self::gap), and at least the minimum overload.
     pub(super) fn above_mean(&self, measure: Measure, gaps: f64) -> f64 {
-        (self.mean.of(measure) + self.gap(measure) * gaps).max(self.settings.minor_load())
+        (self.mean.of(measure) + self.gap(measure) * gaps).max(self.settings.min_overload())
     }
 
     /// Returns the part of `load` that is beyond the limit.
@@ -114,14 +114,14 @@ pub(super) struct Overload {
     pub(super) measure: Measure,
     /// How long it has lasted.
     pub(super) lasted: Duration,
-    /// Whether it began when the set of stores changed. It is then known not to be a burst.
-    pub(super) is_from_new_stores: bool,
+    /// Whether stores have joined since it began, or caused it by lowering the mean.
+    pub(super) has_new_stores: bool,
 }
 
 /// Tracks for how long stores have been overloaded.
 #[derive(Debug, Default)]
 pub(super) struct Overloads {
-    /// The start of each overload, and [`Overload::is_from_new_stores`].
+    /// The start of each overload, and [`Overload::has_new_stores`].
     since: BTreeMap<(StoreId, Measure), (Instant, bool)>,
     stores: Vec<StoreId>,
     /// When `stores` last changed.
@@ -149,14 +149,15 @@ impl Overloads {
         for (store, measure) in limits.stores.iter().flat_map(|id| Measure::ALL.map(|it| (*id, it)))
         {
             let load = view.expected_counts.of(store).load.of(measure);
-            let (since, is_from_new_stores) = match before.get(&(store, measure)) {
+            let (since, had_new_stores) = match before.get(&(store, measure)) {
                 Some(known) if limits.excess(measure, load) > 0.0 => *known,
-                None if load > limits.above_mean(measure, 1.0) => (now, has_new_stores),
+                None if load > limits.above_mean(measure, 1.0) => (now, false),
                 Some(_) | None => continue,
             };
-            self.since.insert((store, measure), (since, is_from_new_stores));
+            let has_new_stores = has_new_stores || had_new_stores;
+            self.since.insert((store, measure), (since, has_new_stores));
             let lasted = now.since(since);
-            overloads.push(Overload { store, measure, lasted, is_from_new_stores });
+            overloads.push(Overload { store, measure, lasted, has_new_stores });
         }
         overloads
     }

@@ -8,7 +8,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_consensus::time::Instant;
-use quorate_proto::{RegionId, StoreId};
+use quorate_proto::{PeerId, RegionId, StoreId};
 
 use super::overload::{LoadLimits, Overload};
 use crate::core::changes::operators::{OperatorCandidate, OperatorGoal};
@@ -124,7 +124,7 @@ impl<'a> RoundState<'a> {
         let estimate = self.view.loads().get(info.region.id).filter(|_| self.heeds_load);
         let Some(estimate) = estimate else { return true };
         let (from, to) = (self.load_of(from), self.load_of(to));
-        let is_minor = from.work.max(from.served) < self.view.policy.hot.minor_load();
+        let is_minor = from.work.max(from.served) < self.view.policy.hot.min_overload();
         (estimate.is_measured() || is_minor)
             && self.limits.relief(&from, &to, &cost(estimate)).iter().all(|relief| *relief >= 0.0)
     }
@@ -147,14 +147,19 @@ impl<'a> RoundState<'a> {
     }
 
     /// Returns whether a replica may be moved off `from`: that store is up and within its removal
-    /// limit ([`filter_source`]), the region is healthy ([`is_settled`]), and the leader's store
-    /// can send another snapshot.
+    /// limit ([`filter_source`]), the region's other replicas are healthy, and the leader's
+    /// store can send another snapshot. The replica itself may lag, as on an overloaded store.
     pub(super) fn may_leave(&self, info: &RegionStatus, from: StoreId) -> bool {
         let view = self.view;
         let source_allows = view.stores.get(&from).is_some_and(|store| {
             filter_source(view, store, &self.expected_counts.of(from)).is_none()
         });
-        source_allows && is_settled(info) && {
+        let is_on_source = |id: &PeerId| info.region.peer(*id).is_some_and(|it| it.store == from);
+        let is_healthy = info.leader_reported
+            && info.down.is_empty()
+            && info.pending.iter().all(is_on_source)
+            && !info.is_joint();
+        source_allows && is_healthy && {
             let sender = info.leader.and_then(|leader| view.stores.get(&leader.store));
             sender.is_some_and(|store| store.stats.snapshots_sending < view.rates.snapshots)
         }
@@ -190,8 +195,8 @@ impl<'a> RoundState<'a> {
     }
 }
 
-/// Returns whether a region's replicas may be moved for balance: it has a leader, all replicas are
-/// healthy, and it is not in a joint configuration.
+/// Returns whether a region has a leader and only healthy replicas, and is not in a joint
+/// configuration.
 pub(super) fn is_settled(info: &RegionStatus) -> bool {
     info.leader_reported && info.down.is_empty() && info.pending.is_empty() && !info.is_joint()
 }
