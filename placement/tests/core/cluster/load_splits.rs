@@ -200,9 +200,11 @@ fn regions_that_cannot_be_balanced_whole_are_split_until_they_can() {
 
 #[test]
 fn a_region_is_split_until_its_writes_can_be_shared_by_all_stores() {
-    for stores in [4, 5, 7, 9, 16] {
+    for (stores, writes) in
+        [(4, 24_000), (5, 2_400), (7, 2_400), (7, 24_000), (9, 2_400), (16, 24_000)]
+    {
         let mut cluster = cluster(1);
-        cluster.set_load(&["a"], 0..1_200, 24_000);
+        cluster.set_load(&["a"], 0..1_200, writes);
         cluster.run_seconds(30);
         for store in 4..=stores {
             cluster.join(store);

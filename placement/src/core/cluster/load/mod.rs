@@ -83,6 +83,11 @@ impl Loads {
     pub fn record_route(&mut self, info: &RegionStatus, has_new_range: bool) {
         let (id, Some(leader)) = (info.region.id, info.leader) else { return };
         if has_new_range || self.regions.get(id).is_some() {
+            // The region was not there while the store was idle.
+            if let Some(meter) = self.meters.get_mut(&leader.store).filter(|it| it.was_idle) {
+                meter.counted_for += meter.reported_at.since(meter.counted_at);
+                meter.counted_at = meter.reported_at;
+            }
             self.metered.entry(leader.store).or_default().insert(id);
             self.change(info, |estimate| estimate.follow(info, has_new_range));
         }

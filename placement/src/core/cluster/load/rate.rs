@@ -49,7 +49,12 @@ impl RegionLoad {
 
     /// Returns the combined read and write load, in writes per second.
     pub fn work(&self) -> f64 {
-        self.writes() + self.reads()
+        self.work_on(1)
+    }
+
+    /// Returns the work of this many replicas together, each of which applies every write.
+    pub fn work_on(&self, replicas: usize) -> f64 {
+        self.writes() * replicas as f64 + self.reads()
     }
 
     /// Returns the standard deviation of the long average of `work`, if it consists of requests like

@@ -171,7 +171,8 @@ pub const DEFINITIONS: &[SettingDefinition] = &[
         "1000",
         SettingKind::Number(0, 1_000_000_000),
         "minimum load of a region that is split by load, in keys written per second; every 8 keys \
-         read and every 1 KiB written add as much load as one key written; 0: never split by load",
+         read and every 1 KiB written add as much load as one key written, and a write counts once per \
+         voter if its replicas overload a store; 0: never split by load",
     ),
     setting(
         super::SPLIT_AFTER,

@@ -211,7 +211,7 @@ fn check_recent_load(
     if !is_measured(source) || !is_measured(target) {
         return Err("its load has not been measured yet".to_owned());
     }
-    let work = |info: &RegionStatus| view.loads().of(info.region.id).work();
+    let work = |info: &RegionStatus| view.loads().of(info.region.id).work_on(info.voter_count());
     if work(source) + work(target) >= hot.minor_load() {
         return Err(format!("together with {target_id} it has too much load"));
     }

@@ -3,9 +3,10 @@
 //!
 //! The busiest region of an [overloaded](super::overload) store is split if all of this holds:
 //!
-//! * The overload has lasted `hot.split_after_ms`, and exceeds the mean by [`OVERLOAD_GAPS`] times
-//!   `hot.share_percent`. Evenly spread load is left alone, however high it is.
-//! * The region has at least the load `hot.split_load`.
+//! * The overload has lasted `hot.split_after_ms`. Evenly spread load is left alone, however high
+//!   it is.
+//! * The region has at least the load `hot.split_load`. If replicas overload the store, a write
+//!   counts once per voter.
 //! * A less loaded store could take a part of the region, but not all of it.
 //!
 //! The store chooses the keys from a sample of the requests, and declines if no split divides the
@@ -33,8 +34,9 @@ use crate::core::cluster::tree::{RegionStatus, RegionTree};
 
 /// The scheduler's name.
 pub const NAME: &str = "load-split";
-/// A split needs an overload of this many times `hot.share_percent`, which is more than a move does.
-pub const OVERLOAD_GAPS: f64 = 1.5;
+/// A split for the sake of leaders needs an overload of this many times `hot.share_percent`. Their
+/// load overstates the imbalance, because followers do part of the work of a write.
+const SERVED_GAPS: f64 = 1.5;
 /// Maximum number of parts of one split.
 const MAX_PARTS: f64 = 16.0;
 /// Maximum number of replicas that one round examines.
@@ -183,8 +185,7 @@ impl LoadSplit {
         let mut overloads = round.overloads.clone();
         overloads.retain(|it| {
             it.lasted >= settings.split_after
-                && round.load_of(it.store).of(it.measure)
-                    > round.limits.above_mean(it.measure, OVERLOAD_GAPS)
+                && round.load_of(it.store).of(it.measure) > split_limit(round, it.measure)
         });
         let first = overloads.partition_point(|it| it.store < self.next_store);
         overloads.rotate_left(first);
@@ -230,7 +231,8 @@ impl LoadSplit {
         if !estimate.is_measured() {
             return Err("its load has not been measured yet");
         }
-        if estimate.sustained().work() < round.view.policy.hot.split_load {
+        let copies = if measure == Measure::Served { 1 } else { info.voter_count() };
+        if estimate.sustained().work_on(copies) < round.view.policy.hot.split_load {
             return Err("its load is below hot.split_load");
         }
         let could_take_part = |to: &&StoreId| match measure {
@@ -245,7 +247,7 @@ impl LoadSplit {
         if max_move == 0.0 {
             return Err("no less loaded store could take a part of it");
         }
-        if load <= max_move && load <= limits.above_mean(measure, OVERLOAD_GAPS) {
+        if load <= max_move && load <= split_limit(round, measure) {
             return Err("moving whole regions can even out the load");
         }
         let is_paused = |it: &Pause| now < it.until && it.range.overlaps(&info.region.range);
@@ -273,9 +275,11 @@ impl LoadSplit {
         let shares = load.work() / round.limits.mean.served;
         // One part per store is enough to balance the leaders. If the replicas must be spread too,
         // smaller parts make up for errors of the sample and for stores that share unevenly.
-        let wanted =
-            if stores > info.voter_count() { (2.0 * shares).ceil() } else { shares.round() };
-        let max_parts = (load.work() / round.view.policy.hot.minor_load()).floor().min(MAX_PARTS);
+        let (wanted, work) = match stores > info.voter_count() {
+            true => ((2.0 * shares).ceil(), load.work_on(info.voter_count())),
+            false => (shares.round(), load.work()),
+        };
+        let max_parts = (work / round.view.policy.hot.minor_load()).floor().min(MAX_PARTS);
         let parts = wanted.max(min_parts).min(max_parts).max(2.0) as usize;
         let reason = format!(
             "it serves {:.0} reads and {:.0} writes per second, {:.0} % of the cluster's load",
@@ -326,6 +330,11 @@ impl Attempt {
         });
         Some(ended.map_or(OperatorOutcome::Superseded, |ended| ended.outcome.clone()))
     }
+}
+
+/// Returns the load above which a store's regions are split.
+fn split_limit(round: &RoundState<'_>, measure: Measure) -> f64 {
+    round.limits.above_mean(measure, if measure == Measure::Served { SERVED_GAPS } else { 1.0 })
 }
 
 /// Returns the region that contributes most to an overload. Returns the part of a recent split
