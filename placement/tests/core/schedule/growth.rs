@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use quorate_placement::core::changes::limit::BURST;
+
 use super::model::{MIB, Model};
 use super::{STEP, assert_converged, even};
 
@@ -71,13 +73,14 @@ fn fifty_stores_grow_to_a_hundred() {
     seconds_until(&mut model, |it| it.recently_started(5).is_empty());
     let mut moves = model.started.iter().filter(|it| it.candidate.goal.changes_members());
     let seconds = moves.next_back().unwrap().at.since(start).as_secs();
-    // Half of all replicas must move, and each new store takes 15 full-size ones per minute.
+    // Half of all replicas must move, and each new store takes 15 full-size ones per minute,
+    // after an initial burst.
     let min_bytes = regions.iter().map(|(_, bytes)| bytes * 3).sum::<u64>() / 2;
-    let min_seconds = min_bytes / 50 * 60 / (15 * 96 * MIB);
+    let min_seconds = min_bytes / 50 * 60 / (15 * 96 * MIB) - BURST.as_secs();
     let bytes = model.bytes_moved() as f64 / min_bytes as f64;
     println!(
-        "the write load was even after {load_seconds} s and the data after {seconds} s, of at \
-         least {min_seconds} s; {} GiB moved, {bytes:.2} times the minimum",
+        "the write load was even after {load_seconds} s; the last move began after {seconds} s \
+         (minimum {min_seconds} s); {} GiB moved, {bytes:.2} times half of all data",
         model.bytes_moved() >> 30,
     );
     assert!(load_seconds <= 60 && seconds <= min_seconds * 5 / 4 && bytes <= 1.1);

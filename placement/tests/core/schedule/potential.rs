@@ -108,7 +108,7 @@ pub fn assert_decreases(model: &Model, view: &ClusterView, candidates: &[Operato
     let eligible: BTreeSet<StoreId> = stores.map(|(id, _)| *id).collect();
     let mut plan = model.expected();
     let mut before = potential(model, &plan, &eligible);
-    // A swap of a large replica for a small one takes two operators, which are checked together.
+    // A swap of one replica or leader for another takes two operators, which are checked together.
     for step in candidates.chunk_by(|first, _| first.reason.contains("swapped")) {
         for candidate in step {
             let expected = plan.get_mut(&candidate.region).unwrap();

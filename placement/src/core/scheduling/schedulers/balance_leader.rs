@@ -7,7 +7,8 @@
 //! they differ by more than the tolerance (at least one). Every move therefore lowers the sum of
 //! the squared counts, so the next round cannot undo it and scheduling converges. A store's
 //! expected count is its number of leaders once running transfers finish, so a repeated round does
-//! not repeat a move.
+//! not repeat a move. If two such stores share no region that may move, a third one takes a leader
+//! from the first and gives one to the second: two operators that count as one step.
 //!
 //! No transfer raises the [imbalance of load](super::overload), so the counts stay uneven if there
 //! are too few idle regions to compensate for busy ones.
@@ -28,6 +29,8 @@ use crate::core::cluster::tree::RegionStatus;
 pub const NAME: &str = "balance-leader";
 /// Factor by which the tolerance grows while replicas are being moved.
 const MOVING_TOLERANCE_FACTOR: f64 = 2.0;
+/// Maximum number of pairs of stores for which a third one is searched in a round.
+const MAX_DETOURS: usize = 16;
 
 /// Proposes leader transfers. Returns a summary of what it did, or why it did nothing.
 pub(super) fn plan(
@@ -57,6 +60,20 @@ pub(super) fn plan(
         counts.insert(from, source_count - 1);
         counts.insert(to, target_count + 1);
         moved += 1;
+    }
+    let is_quiet = moved == 0 && round.view.busy.is_empty() && round.proposed_count() == 0;
+    if is_quiet
+        && round.transfers_left(MAX_TRANSFERS) >= 2
+        && let Some(([from, via, to], [first, second])) = detour(round, &counts, tolerance, search)
+    {
+        let (source_count, target_count) = (counts[&from], counts[&to]);
+        let reason = format!("{from} leads {source_count} regions, {to} leads {target_count}");
+        let swap = format!("{reason}; swapped for the leader of {}", second.region.id);
+        round.propose(NAME, first, OperatorGoal::TransferLeader { from, to: via }, swap);
+        let reason = format!("{reason}; {via} gets a leader from {from}");
+        round.propose(NAME, second, OperatorGoal::TransferLeader { from: via, to }, reason);
+        counts.extend([(from, source_count - 1), (to, target_count + 1)]);
+        moved = 2;
     }
     let min = counts.values().min().copied().unwrap_or_default();
     let max = counts.values().max().copied().unwrap_or_default();
@@ -102,4 +119,29 @@ fn best_move<'a>(
         }
     }
     None
+}
+
+/// Finds two transfers that move a leader from a store with the most to one with the fewest, by way
+/// of a third. Returns the three stores in that order.
+fn detour<'a>(
+    round: &RoundState<'a>,
+    counts: &BTreeMap<StoreId, usize>,
+    tolerance: usize,
+    search: &mut CandidateSearch,
+) -> Option<([StoreId; 3], [&'a RegionStatus; 2])> {
+    let (min, max) = (*counts.values().min()?, *counts.values().max()?);
+    if max - min <= tolerance {
+        return None;
+    }
+    let with = |count: usize| counts.iter().filter(move |it| *it.1 == count).map(|it| *it.0);
+    let mut leader = |from: StoreId, to: StoreId| {
+        let shares_region = from != to && round.view.tree().store(from)?.leads_any_on(to);
+        shares_region.then(|| search.find_leader(round, from, to)).flatten()
+    };
+    let pairs = with(max).flat_map(|from| with(min).map(move |to| (from, to)));
+    pairs.take(MAX_DETOURS).find_map(|(from, to)| {
+        counts
+            .keys()
+            .find_map(|&via| Some(([from, via, to], [leader(from, via)?, leader(via, to)?])))
+    })
 }
