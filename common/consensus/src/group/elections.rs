@@ -168,21 +168,28 @@ impl<T> RaftGroup<T> {
 
     /// Restarts the transfer to `transferee` if it has just timed out on slow disks. Its target must
     /// fsync the log and then its vote, and would lose if this peer accepted proposals meanwhile. So
-    /// each tick that this peer's own fsyncs take extends the transfer by two.
+    /// each tick that this peer's own fsyncs take extends the transfer by two. A target that has
+    /// failed to catch up in that time holds up proposals for so long only once.
     fn extend_transfer(&mut self, transferee: Option<u64>, context: &GroupContext<'_>) {
         let (timeout, is_writing) = (self.election_timeout.base, self.is_writing());
-        let is_leader = self.is_leader();
+        let is_reachable = |to: u64| self.node_of(to).is_some_and(|it| !context.nodes.is_down(it));
+        let (is_leader, is_reachable) = (self.is_leader(), transferee.is_some_and(is_reachable));
         let Some(leader) = self.leader_state.as_mut().filter(|_| is_leader) else { return };
         let extra = &mut leader.extra_transfer_ticks;
         let Some(to) = transferee else { return *extra = 0 };
         *extra = (*extra + 2 * usize::from(is_writing)).min(MAX_TRANSFER_EXTENSIONS * timeout);
-        if self.raw_node.raft.lead_transferee.is_some() {
+        let raft = &self.raw_node.raft;
+        if raft.lead_transferee.is_some() {
             return;
         }
         let is_slow = *extra > timeout / 2;
         *extra = extra.saturating_sub(timeout);
-        if is_slow && self.node_of(to).is_some_and(|node| !context.nodes.is_down(node)) {
+        let lags = raft.prs().get(to).is_none_or(|it| it.matched < raft.raft_log.committed);
+        let has_missed = &mut leader.follower_mut(PeerId(to)).has_missed_transfer;
+        if is_slow && is_reachable && !(lags && *has_missed) {
             self.raw_node.transfer_leader(to);
+        } else {
+            *has_missed = lags;
         }
     }
 

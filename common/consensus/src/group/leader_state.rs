@@ -35,6 +35,8 @@ pub(super) struct Follower {
     pub(super) applied: Option<u64>,
     /// Set if the member lacked entries at the last tick, and its node was alive.
     pub(super) lag: Option<Lag>,
+    /// Whether the member lacked committed entries when the last transfer to it timed out.
+    pub(super) has_missed_transfer: bool,
     /// Since when raft-rs has counted the member as inactive.
     pub(super) inactive_since: Option<Instant>,
 }

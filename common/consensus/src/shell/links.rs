@@ -46,6 +46,8 @@ const CONTROL_BACKOFF: Backoff =
 /// A link that stays up this long counts as established. If it then fails, the backoff restarts
 /// and the error is logged even if it is a repeat.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
+/// Attempts for which a node's unknown address is not logged.
+const UNKNOWN_ADDRESS_RETRIES: u32 = 5;
 /// Idle time after which the peer is pinged.
 pub(super) const KEEPALIVE: Duration = Duration::from_secs(2);
 /// The same for the control plane, unless the vote promise is longer.
@@ -314,7 +316,9 @@ async fn run_link(
         if outbox.is_closed() {
             return;
         }
-        if error != last_error {
+        // A new store's address may arrive a moment after its first replica.
+        let is_expected = addresses.address(to).is_none() && retries < UNKNOWN_ADDRESS_RETRIES;
+        if error != last_error && !is_expected {
             // Log each distinct error once, because retries happen several times a second.
             tracing::warn!(node = %to, ?plane, %error, "link is down");
             last_error = error;
