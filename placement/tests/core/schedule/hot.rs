@@ -242,6 +242,8 @@ fn a_burst_moves_nothing_in_a_zone_that_is_always_overloaded() {
     model.fill(&(0..40).map(stores).collect::<Vec<_>>());
     set_writes(&mut model, 0..40, 100);
     model.run(3, STEP);
+    let summary = &model.schedulers.list()[1].last_summary;
+    assert!(summary.ends_with("failure domains; add stores where s1 is"), "{summary}");
     model.has_constant_load = false;
     set_writes(&mut model, 0..1, 3_000);
     (0..12).for_each(|_| model.step(STEP));

@@ -5,7 +5,7 @@
 //! - its metadata, term or GC progress has changed;
 //! - placement has rejected its last report as stale;
 //! - its size has changed by an eighth;
-//! - it has served enough writes or reads to matter for load balancing;
+//! - it has served many writes or reads, by which placement of earlier releases balances load;
 //! - a replica that is not in a steady state (a learner, an incoming or outgoing voter, a lagging
 //!   or unreachable peer) has made progress.
 //!

@@ -1,8 +1,5 @@
-//! Per-region traffic since the last report to placement, for the console's heat map.
-//!
-//! A region's load is otherwise reported only if it is high enough to matter for balancing.
-//! These small counters are therefore sent with every periodic report, for each region that had
-//! traffic.
+//! Per-region traffic since the last report to placement, for its load model and the console's heat
+//! map. These small counters are sent with every periodic report, for each region that had traffic.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -40,6 +40,8 @@ const MAX_EXAMINED: usize = 20_000;
 const PAUSE_PER_EXAMINED: Duration = Duration::from_micros(50);
 /// The longest such pause of a store that can expect further moves.
 const MAX_SHORT_PAUSE: Duration = Duration::from_secs(4);
+/// Maximum number of a store's replicas that are examined to explain why none moves.
+const MAX_EXPLAINED: usize = 256;
 
 /// The scheduler's state between rounds.
 #[derive(Debug, Default)]
@@ -80,7 +82,7 @@ impl HotRegion {
         let leaders = self.relieve(round, leaders, &mut budget, now);
         let is_stuck = self.stuck.get(&(store, measure)).is_some_and(|(_, end)| now <= *end);
         match (replicas, leaders) {
-            (0, 0) if is_stuck => format!("{state}; no move would relieve it now"),
+            (0, 0) if is_stuck => format!("{state}; {}", obstacle(round, store, measure)),
             (0, 0) => {
                 format!("{state}; waiting for running changes, store limits or more evidence")
             }
@@ -185,5 +187,25 @@ impl HotRegion {
             self.skipped_until.insert(key, now + pause);
             self.stuck.insert(key, (now, now + pause));
         }
+    }
+}
+
+/// Describes why no move relieves a store.
+fn obstacle(round: &RoundState<'_>, store: StoreId, measure: Measure) -> String {
+    let load = |store: &StoreId| round.load_of(*store).of(measure);
+    let least = round.limits.stores.iter().min_by(|a, b| load(a).total_cmp(&load(b)));
+    let hosted = round.view.tree().hosted_by(store).take(MAX_EXPLAINED);
+    let mut loaded = hosted.filter(|info| round.view.loads().get(info.region.id).is_some());
+    let is_barred = |to: &&StoreId| {
+        let first = loaded.next();
+        first.is_some()
+            && first.into_iter().chain(loaded).all(|it| !round.may_host(it, store, **to))
+    };
+    match least.filter(|_| measure != Measure::Served).filter(is_barred) {
+        Some(to) => format!(
+            "its replicas may not move to {to}, which has the least, because of the placement rules \
+             or failure domains; add stores where {store} is"
+        ),
+        None => "no move would relieve it now".to_owned(),
     }
 }
