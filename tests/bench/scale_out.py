@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
-from statistics import median
+from statistics import mean, median
 
 from cluster import Cluster, start_cluster, written_bytes
 from environment import BenchmarkError, Environment, output_of, say, use_default_settings
@@ -63,9 +63,9 @@ class Figures:
 
     @staticmethod
     def over(intervals: Sequence[Figures]) -> Figures:
-        """Takes the best throughput, because a mean would depend on which period has a memtable flush."""
+        """Returns the mean throughput, and the medians of the other figures."""
         return Figures(
-            max(it.per_second for it in intervals),
+            mean(it.per_second for it in intervals),
             median(it.p99_ms for it in intervals),
             median(it.disk_mib for it in intervals),
         )
