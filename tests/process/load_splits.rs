@@ -1,6 +1,7 @@
-//! A hot range is split by load and spread over the stores, and merged once the load has ended.
+//! A hot range is split by load and spread over the stores, also new ones, and merged once the load
+//! has ended.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,6 +27,16 @@ async fn read(client: Client, seed: u64) {
         // A failed read only lowers the load.
         let _ = client.batch_get(keys).await;
         tokio::time::sleep(Duration::from_millis(40)).await;
+    }
+}
+
+/// Writes at most 100 random keys per second.
+async fn write(client: Client, seed: u64) {
+    let mut rng = SmallRng::seed_from_u64(seed);
+    loop {
+        // A failed write only lowers the load.
+        let _ = client.put(format!("hot/{:04}", rng.random_range(0..10_000)), "value").await;
+        tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
@@ -86,6 +97,38 @@ async fn a_hot_range_is_split_spread_and_merged_afterwards() {
     eventually("the parts are merged", TIMEOUT, || async {
         let parts = parts(&placement).await?;
         if parts.len() == 1 { Ok(()) } else { Err(format!("{parts:?}")) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_stores_take_their_share_of_the_writes_to_one_region() {
+    let mut cluster =
+        Cluster::start(ClusterShape { placements: 1, ..ClusterShape::default() }).await;
+    let placement = cluster.placement().await;
+    // Only the load may move replicas.
+    for setting in ["hot.split_load=12", "hot.split_after_ms=1s", "schedule.paused=balance-region"]
+    {
+        run_cli(&cluster, &format!("settings set {setting}")).with_code(0);
+    }
+    let (client, mut writers) = (cluster.client().await, JoinSet::new());
+    for seed in 0..8 {
+        writers.spawn(write(client.clone(), seed));
+    }
+    for _ in 0..2 {
+        cluster.join_store(&[]);
+    }
+    eventually("five stores each have about three fifths of the keys", TIMEOUT, || async {
+        let mut percents: BTreeMap<_, usize> = BTreeMap::new();
+        for part in parts(&placement).await? {
+            let keys = (0..100).map(|percent| format!("hot/{percent:02}50"));
+            let percent = keys.filter(|key| part.region.range.contains(key.as_bytes())).count();
+            for peer in &part.region.peers {
+                *percents.entry(peer.store).or_default() += percent;
+            }
+        }
+        let is_even = percents.len() == 5 && percents.values().all(|percent| *percent <= 78);
+        if is_even { Ok(()) } else { Err(format!("{percents:?}")) }
     })
     .await;
 }
