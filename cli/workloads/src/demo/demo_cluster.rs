@@ -459,6 +459,8 @@ fn placement_options() -> PlacementOptions {
 async fn prepare_client(placement: &PlacementClient) -> CliResult<Client> {
     // Demos count regions and follow them by id, so an import must not split one by load.
     placement.change_settings(vec![("hot.split_load".to_owned(), "0".to_owned())]).await?;
+    // They also wait for even counts, which an even load may rule out if there are few regions.
+    placement.set_scheduler("hot-region", true).await?;
     let options = ClientOptions { deadline: DEADLINE, ..ClientOptions::default() };
     Ok(Client::with_placement(placement.clone(), options).await?)
 }

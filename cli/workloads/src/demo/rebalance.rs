@@ -59,6 +59,10 @@ pub(super) async fn run(args: &RebalanceArgs) -> CliResult<DemoOutcome> {
     }
     cluster.import_all().await?;
     cluster.split_into(args.regions.into()).await?;
+    // Counts and load can both be even only if idle regions make up for the busy ones.
+    if usize::from(args.regions) >= 2 * KEY_RANGES {
+        cluster.placement.set_scheduler("hot-region", false).await?;
+    }
     let load = cluster.start_load(KEY_RANGES)?;
     let shares_before = LoadShares::measure(&mut cluster, &load, WARM_UP).await?;
     shares_before.print(&cluster, "before the store joins");
