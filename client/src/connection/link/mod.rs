@@ -3,9 +3,9 @@
 //!
 //! The kernel keeps accepting connections and bytes for a hung process, and a failed link drops
 //! them silently. A connection is therefore used only after a successful health check (*probe*),
-//! which is repeated while a caller waits and nothing else arrives ([`monitor`]). On a slow link the probe is queued behind large
-//! messages, so the server also counts as alive if any bytes arrive, or if it responds on a new
-//! connection while an upload may be in transit.
+//! which is repeated while a caller waits and nothing else arrives (`monitor.rs`). On a slow link
+//! the probe is queued behind large messages, so the server also counts as alive if any bytes
+//! arrive, or if it responds on a new connection while an upload may be in transit.
 //!
 //! A link never changes its path and never repeats a call. Its owner opens another one when it is
 //! no longer [usable](Link::is_usable).
