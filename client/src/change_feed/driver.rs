@@ -60,6 +60,8 @@ pub(super) type EventBatch = Result<Vec<FeedEvent>, FeedError>;
 pub(super) struct FeedDriver {
     client: Client,
     range: KeyRange,
+    /// The parts of the range whose regions are not read.
+    skipped: Arc<[KeyRange]>,
     merger: FeedMerger,
     /// `None` in the simulator, whose history never forks.
     history: Option<HistoryGuard>,
@@ -93,6 +95,7 @@ impl FeedDriver {
     pub(super) fn open(
         client: &Client,
         range: KeyRange,
+        skipped: Arc<[KeyRange]>,
         options: FeedOptions,
         budget: Option<Arc<dyn PageBudget>>,
     ) -> BoxFuture<'_, Result<(Self, Timestamp), FeedError>> {
@@ -105,7 +108,7 @@ impl FeedDriver {
                 let reason = format!("timestamp {after} is in the future: the cluster is at {now}");
                 return Err(Error::InvalidArgument(reason).into());
             }
-            let mut driver = Self::new(client, range, after, options, budget);
+            let mut driver = Self::new(client, range, Arc::clone(&skipped), after, options, budget);
             driver.check_start(Tso(after.as_u64())).await?;
             loop {
                 driver.wait_for_memory().await?;
@@ -117,7 +120,8 @@ impl FeedDriver {
                     Err(error @ FeedError::HistoryGap { until, .. }) if options.after.is_none() => {
                         after = until;
                         let (range, budget) = (driver.range.clone(), driver.budget.take());
-                        driver = Self::new(client, range, after, options, budget);
+                        let skipped = Arc::clone(&skipped);
+                        driver = Self::new(client, range, skipped, after, options, budget);
                         error.to_string()
                     }
                     Err(error) => return Err(error),
@@ -133,6 +137,7 @@ impl FeedDriver {
     fn new(
         client: &Client,
         range: KeyRange,
+        skipped: Arc<[KeyRange]>,
         after: Timestamp,
         options: FeedOptions,
         budget: Option<Arc<dyn PageBudget>>,
@@ -145,6 +150,7 @@ impl FeedDriver {
             history: is_real.then(|| HistoryGuard::new(client, Tso::ZERO)),
             merger: FeedMerger::new(ids, range.clone(), Tso(after.as_u64()), options),
             range,
+            skipped,
             budget,
             first_keys: BTreeMap::new(),
             read_timeout: client.inner.options.read_attempt.min(MAX_TIMEOUT),
@@ -329,6 +335,13 @@ impl FeedDriver {
         let (mut routes, mut first_keys) = (Vec::new(), BTreeMap::new());
         let mut key = self.range.start.clone();
         loop {
+            if let Some(skipped) = self.skipped.iter().find(|it| it.contains(&key)) {
+                key = lower_end(&self.range.end, &skipped.end);
+                if key == self.range.end {
+                    break;
+                }
+                continue;
+            }
             let mut attempt = inner.txn_retry_state(OPERATION);
             let route =
                 inner.route(&mut attempt, &RegionLookup::At(keys.routing_key(&key))).await?;
@@ -343,6 +356,9 @@ impl FeedDriver {
             if key == self.range.end {
                 break;
             }
+        }
+        if routes.is_empty() {
+            return Err(Error::InvalidArgument("the feed skips its whole range".to_owned()));
         }
         self.first_keys = first_keys;
         Ok(self.merger.set_routes(routes.iter().map(|(route, leader)| (&*route.region, *leader))))

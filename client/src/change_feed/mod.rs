@@ -19,6 +19,7 @@
 //! A background task (`driver`) reads one page from each store per round, and `merger` puts the
 //! pages in order. The task pauses while the consumer is behind.
 
+mod blocked;
 mod budget;
 mod driver;
 mod error;
@@ -184,11 +185,34 @@ impl Client {
         options: FeedOptions,
         budget: Option<Arc<dyn PageBudget>>,
     ) -> Result<ChangeFeed, FeedError> {
+        self.open_feed(range, &[], options, budget).await
+    }
+
+    /// Opens a feed that does not depend on the regions within `skipped`, and may lack their
+    /// changes. This is not a stable API.
+    #[doc(hidden)]
+    pub async fn change_feed_except(
+        &self,
+        range: KeyRange,
+        skipped: &[KeyRange],
+        options: FeedOptions,
+    ) -> Result<ChangeFeed, FeedError> {
+        self.open_feed(range, skipped, options, None).await
+    }
+
+    async fn open_feed(
+        &self,
+        range: KeyRange,
+        skipped: &[KeyRange],
+        options: FeedOptions,
+        budget: Option<Arc<dyn PageBudget>>,
+    ) -> Result<ChangeFeed, FeedError> {
         check_range(&range.start, &range.end)?;
         if !range.contains(&range.start) {
             return Err(Error::InvalidArgument("the range contains no keys".to_owned()).into());
         }
-        let (driver, position) = FeedDriver::open(self, range, options, budget).await?;
+        let (driver, position) =
+            FeedDriver::open(self, range, skipped.into(), options, budget).await?;
         let (sender, batches) = mpsc::channel(1);
         let trigger = FeedTrigger(Arc::default());
         driver.spawn(sender, Arc::clone(&trigger.0));

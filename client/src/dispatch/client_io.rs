@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use quorate_wire::alignment::BLOCK_TIMESTAMPS;
+
 use super::client::Client;
 use crate::{
     base::error::Result,
@@ -68,5 +70,22 @@ impl<'a> ClientIo<'a> {
     pub async fn timestamp(self) -> Result<Timestamp> {
         let at = self.0.inner.io.timestamps(1, self.0.inner.options.deadline).await?;
         Ok(Timestamp::from_u64(at.0))
+    }
+
+    /// Returns the end of the last block of timestamps that this client knows of. No commit with
+    /// the largest alignment lies between that and any timestamp that the client has received.
+    pub fn last_block(self) -> Timestamp {
+        Timestamp::from_u64(match &self.0.inner.io {
+            Io::Network { placement, .. } => placement.last_block(),
+            Io::Simulated(environment) => environment.last_block().0,
+        })
+    }
+
+    /// Advances [`Self::last_block`] to the present, for all clients.
+    ///
+    /// # Errors
+    /// As [`Self::timestamp`].
+    pub async fn allocate_block(self) -> Result<()> {
+        self.0.inner.io.timestamps(BLOCK_TIMESTAMPS, self.0.inner.options.deadline).await.map(drop)
     }
 }

@@ -232,6 +232,11 @@ impl PlacementClient {
         self.timestamps(count, self.core.options().deadline).await
     }
 
+    /// See [`ClientIo::last_block`](crate::ClientIo::last_block).
+    pub(crate) fn last_block(&self) -> u64 {
+        self.tso.last_block()
+    }
+
     /// Allocates `count` consecutive timestamps and returns the first.
     pub(crate) async fn timestamps(&self, count: u32, timeout: Duration) -> Result<Timestamp> {
         let left = self.end.map_or(timeout, |end| end.saturating_duration_since(Instant::now()));

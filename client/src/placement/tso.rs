@@ -2,12 +2,15 @@
 //! round trip form the next batch, so any number of callers costs one small message per round trip.
 
 use std::{
-    sync::Weak,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicU64, Ordering},
+    },
     time::{Duration, Instant},
 };
 
-use quorate_proto::wire::pdpb::{self, pd_client::PdClient};
 use quorate_wire::alignment::MAX_TIMESTAMPS;
+use quorate_wire::pdpb::{self, pd_client::PdClient};
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
@@ -36,6 +39,7 @@ type TimestampCaller = (u32, oneshot::Sender<Timestamp>);
 #[derive(Clone)]
 pub(super) struct TimestampQueue {
     callers: mpsc::Sender<TimestampCaller>,
+    last_block: Arc<AtomicU64>,
 }
 
 struct TimestampStream {
@@ -48,10 +52,16 @@ impl TimestampQueue {
     /// Spawns the task that serves the queue. It ends when the last handle is dropped.
     pub(super) fn start(client: Weak<LeaderClient>) -> Self {
         let (callers, waiting) = mpsc::channel(QUEUE_CAPACITY);
+        let last_block = Arc::default();
         if let Some(runtime) = client.upgrade().map(|client| client.runtime().clone()) {
-            runtime.spawn(serve(client, waiting));
+            runtime.spawn(serve(client, waiting, Arc::clone(&last_block)));
         }
-        Self { callers }
+        Self { callers, last_block }
+    }
+
+    /// Returns the end of the last block that the responses so far have reported.
+    pub(super) fn last_block(&self) -> u64 {
+        self.last_block.load(Ordering::Acquire)
     }
 
     /// Allocates `count` consecutive timestamps and returns the first.
@@ -72,7 +82,11 @@ impl TimestampQueue {
     }
 }
 
-async fn serve(client: Weak<LeaderClient>, mut callers: mpsc::Receiver<TimestampCaller>) {
+async fn serve(
+    client: Weak<LeaderClient>,
+    mut callers: mpsc::Receiver<TimestampCaller>,
+    last_block: Arc<AtomicU64>,
+) {
     let mut waiting: Vec<TimestampCaller> = Vec::new();
     let mut stream = None;
     let mut backoff = RetryDelays::new(rand::random());
@@ -85,7 +99,8 @@ async fn serve(client: Weak<LeaderClient>, mut callers: mpsc::Receiver<Timestamp
             let Some(client) = client.upgrade() else { return };
             let (served, count) = next_request(&waiting);
             match batch(&client, &mut stream, count).await {
-                Ok(mut next) => {
+                Ok((mut next, block)) => {
+                    last_block.store(block, Ordering::Release);
                     for (count, caller) in waiting.drain(..served) {
                         // A caller that has cancelled leaves a gap, which is harmless.
                         let _ = caller.send(next);
@@ -116,12 +131,12 @@ fn next_request(waiting: &[TimestampCaller]) -> (usize, u32) {
     (waiting.len(), total)
 }
 
-/// Requests `count` timestamps and returns the first.
+/// Requests `count` timestamps. Returns the first, and the end of the last block.
 async fn batch(
     client: &LeaderClient,
     stream: &mut Option<TimestampStream>,
     count: u32,
-) -> Result<Timestamp, String> {
+) -> Result<(Timestamp, u64), String> {
     stream.take_if(|open| !open.link.is_usable());
     let open = match stream {
         Some(open) => open,
@@ -145,7 +160,12 @@ async fn batch(
         (Ok(physical_ms), Ok(logical))
             if response.count == count && logical + 1 >= u64::from(count) =>
         {
-            Ok(Timestamp { physical_ms, logical: logical + 1 - u64::from(count) })
+            // If an older placement reports no block, this request may be one.
+            let block = match response.last_block {
+                0 => Timestamp { physical_ms, logical }.as_u64(),
+                block => block,
+            };
+            Ok((Timestamp { physical_ms, logical: logical + 1 - u64::from(count) }, block))
         }
         (_, _) => Err("the response does not match its request".to_owned()),
     }

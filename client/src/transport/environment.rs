@@ -35,6 +35,10 @@ pub trait Environment: Send + Sync {
     ) -> BoxFuture<'_, Result<ResponseCmd, SendError>>;
     /// Allocates `count` consecutive timestamps and returns the first.
     fn timestamps(&self, count: u32, timeout: Duration) -> BoxFuture<'_, Result<Tso>>;
+    /// See [`ClientIo::last_block`](crate::ClientIo::last_block). By default it is unknown.
+    fn last_block(&self) -> Tso {
+        Tso::MAX
+    }
     /// Looks up the region that contains `key`.
     fn region(&self, key: Bytes, deadline: Instant) -> BoxFuture<'_, Result<RegionInfo>>;
     /// Looks up the region that contains the keys just below `end`, which is unbounded if empty.

@@ -99,6 +99,11 @@ impl AtomicWrite {
         Self { condition: Condition::CommitTs(at.as_u64()), ..self }
     }
 
+    pub(super) fn with_fence(self, value: Option<Timestamp>, since: Timestamp) -> Self {
+        let (commit_ts, since) = (value.map_or(0, Timestamp::as_u64), since.as_u64());
+        Self { condition: Condition::Fence(kvrpcpb::Fence { commit_ts, since }), ..self }
+    }
+
     pub(super) fn new(key: Bytes, update: Update) -> Self {
         Self { key, update, condition: Condition::Always(true) }
     }

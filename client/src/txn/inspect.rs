@@ -145,7 +145,7 @@ impl Client {
         Ok(self.inner.call_one(&mut attempt, key, request).await?.lock_ttl)
     }
 
-    pub(super) async fn scan_locks(
+    pub(crate) async fn scan_locks(
         &self,
         mut cursor: Bytes,
         end: Bytes,

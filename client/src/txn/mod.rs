@@ -478,6 +478,14 @@ impl Transaction {
         self.write(key.len(), |writes| writes.delete(key))
     }
 
+    /// Makes the commit conflict like a write of `key`, without changing it. This is not a stable
+    /// API.
+    #[doc(hidden)]
+    pub fn lock(&self, key: Bytes) -> TxnResult<()> {
+        check_key(&key)?;
+        self.write(key.len(), |writes| writes.lock(key))
+    }
+
     /// Commits all writes atomically and durably. Returns the commit timestamp, or the start
     /// timestamp if there were no writes.
     ///

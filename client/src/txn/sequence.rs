@@ -46,14 +46,27 @@ impl Client {
         expected: Option<Timestamp>,
         values: Vec<Option<Bytes>>,
     ) -> TxnResult<SequenceOutcome> {
-        let key = key.into();
+        self.write_fenced_sequence(key.into(), expected, None, values).await
+    }
+
+    /// Like [`Self::write_sequence`]. With `since`, it is also a mismatch if a transaction that
+    /// wrote, deleted or locked the key has committed after that. This is not a stable API.
+    #[doc(hidden)]
+    pub async fn write_fenced_sequence(
+        &self,
+        key: Bytes,
+        expected: Option<Timestamp>,
+        since: Option<Timestamp>,
+        values: Vec<Option<Bytes>>,
+    ) -> TxnResult<SequenceOutcome> {
         check(&key, &values)?;
         let count = values.len() as u32;
         let values = values.into_iter().map(|value| SequenceValue { value }).collect();
         let write = AtomicWrite::new(key, Update::Sequence(ValueSequence { values }));
-        let write = match expected {
-            Some(at) => write.if_committed_at(at),
-            None => write.if_absent(),
+        let write = match (expected, since) {
+            (_, Some(since)) => write.with_fence(expected, since),
+            (Some(at), None) => write.if_committed_at(at),
+            (None, None) => write.if_absent(),
         };
         let timestamps = self.allocate_atomic(count).await?;
         Ok(match self.run_atomic(timestamps, write).await? {

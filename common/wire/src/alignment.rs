@@ -8,6 +8,9 @@ use quorate_proto::{Tso, history::OVERFLOW_START};
 /// Maximum timestamps in one request to placement. More would not fit into the part of a
 /// millisecond that all eras share (ADR 75).
 pub const MAX_TIMESTAMPS: u32 = 130_000;
+/// The smallest request for timestamps that counts as a *block*. Every commit with the largest
+/// alignment needs one, so none lies above the last block that placement has allocated.
+pub const BLOCK_TIMESTAMPS: u32 = 1 << Alignment::MAX_SHIFT;
 /// Maximum values in a sequence of writes. Their timestamps fit into one request to placement.
 pub const MAX_SEQUENCE_VALUES: usize = 63;
 /// Maximum total bytes of a sequence of several values.

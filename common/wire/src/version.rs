@@ -43,6 +43,8 @@ features! {
     /// A node's record names a member whose seat is to be handed over. Older members would drop
     /// that mark.
     SeatHandover: 16, "[handing a placement seat to a node](membership.md#move-to-nodes)";
+    /// An atomic write can have a fence. An older leader would refuse its retry.
+    FencedWrites: 16, "[layout 2](etcd.md#upgrades) of etcd's keys";
     /// A region can raise its epoch above that of a discarded history. Older stores would skip the
     /// command.
     RaisedEpochs: 16, "regions that serve again after an \

@@ -328,6 +328,7 @@ async fn serve_tso(
                 header: Some(pdpb::ResponseHeader { cluster_id, error: None }),
                 count: request.count,
                 timestamp: Some(timestamp.into()),
+                last_block: timestamp.last_block,
             };
             if sender.send(Ok(response)).await.is_err() {
                 return Ok(());

@@ -48,12 +48,26 @@ fn raise_ceiling(machine: &mut TestState, oracle: &mut TimestampOracle, at: Cloc
 #[test]
 fn the_physical_part_follows_the_clock_and_the_logical_part_counts_up() {
     let mut oracle = take_over(&mut TestState::default(), at(START_MS));
-    let granted = |physical_ms, logical| Ok(GrantedTimestamp { physical_ms, logical });
+    let last_block = START_MS << 18;
+    let granted = |physical_ms, logical| Ok(GrantedTimestamp { physical_ms, logical, last_block });
     assert_eq!(oracle.allocate(1, at(START_MS)), granted(START_MS, 0));
     assert_eq!(oracle.allocate(10, at(START_MS)), granted(START_MS, 10));
     assert_eq!(oracle.allocate(1, at(START_MS + 5)), granted(START_MS + 5, 0));
     let composed = oracle.allocate(1, at(START_MS + 5)).unwrap().composed();
     assert_eq!(composed, ((START_MS + 5) << 18) | 1);
+}
+
+#[test]
+fn the_last_block_advances_only_with_a_block_or_a_new_leader() {
+    let mut machine = TestState::default();
+    let mut oracle = take_over(&mut machine, at(START_MS));
+    oracle.allocate(1, at(START_MS)).unwrap();
+    let block = oracle.allocate(2_048, at(START_MS + 1)).unwrap();
+    assert_eq!(block.last_block, block.composed());
+    assert_eq!(oracle.allocate(2_047, at(START_MS + 9)).unwrap().last_block, block.composed());
+    let unreported = oracle.allocate(2_048, at(START_MS + 9)).unwrap();
+    let first = take_over(&mut machine, at(START_MS)).allocate(1, at(START_MS)).unwrap();
+    assert!(first.last_block > unreported.composed() && first.last_block <= first.composed());
 }
 
 #[test]

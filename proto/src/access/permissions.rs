@@ -189,7 +189,7 @@ impl Permissions {
 
     /// Returns the end of the range around `key` on which the principal has `role`. An empty end is
     /// unbounded.
-    fn end_of(&self, role: AccessRole, key: &[u8]) -> Option<&[u8]> {
+    pub fn end_of(&self, role: AccessRole, key: &[u8]) -> Option<&[u8]> {
         let ranges = match &self.scope {
             PermissionScope::Everything | PermissionScope::Admin => return Some(&[]),
             PermissionScope::Nothing(_) => return None,

@@ -14,7 +14,7 @@ use quorate_store::core::request::ClientRequest;
 use quorate_store::core::{ReadError, RegionError};
 use quorate_wire::kvrpcpb::atomic_write::{Condition, Update};
 use quorate_wire::kvrpcpb::{
-    AtomicMismatch, AtomicWrite, BatchRollbackRequest, Mutation, Op, PrewriteRequest,
+    AtomicMismatch, AtomicWrite, BatchRollbackRequest, Fence, Mutation, Op, PrewriteRequest,
     PrewriteResponse,
 };
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
@@ -181,6 +181,27 @@ fn each_commit_is_evaluated_against_its_predecessors() {
     assert!(responses[3].errors[0].abort.contains("does not fit"));
     assert_eq!(responses[6].mismatch, Some(AtomicMismatch::default()));
     assert_eq!((responses[7].sum, leader.proposals), (Some(5), 1));
+}
+
+#[test]
+fn a_fence_fails_after_any_commit_even_if_that_has_left_the_value_alone() {
+    let fenced = |start, commit_ts, since| {
+        atomic(start, Update::Put("new".into()), Condition::Fence(Fence { commit_ts, since }))
+    };
+    let mut leader = Leader::new();
+    let deletion = atomic(30, Update::Delete(true), ALWAYS);
+    let responses = leader.together([deletion, fenced(31, 0, FRESH + 9)]);
+    assert_eq!(commit_timestamps(&responses), [FRESH, 0]);
+    assert!(leader.alone(fenced(32, 0, FRESH - 1)).mismatch.is_some());
+    let written = leader.alone(fenced(33, 0, FRESH)).one_pc_commit_ts;
+    assert!(written > FRESH && leader.alone(fenced(34, 0, written)).mismatch.is_some());
+
+    let mutations = vec![Mutation { op: Op::Lock.into(), key: "a".into(), ..Mutation::default() }];
+    let lock = PrewriteRequest { mutations, blind: false, ..puts(written + 1, &[], "") };
+    leader.next_ts += 10;
+    let locked = leader.alone(lock).one_pc_commit_ts;
+    assert!(leader.alone(fenced(35, written, locked - 1)).mismatch.is_some());
+    assert!(leader.alone(fenced(36, written, locked)).one_pc_commit_ts > locked);
 }
 
 #[test]

@@ -241,7 +241,8 @@ pub(crate) enum PdReply {
     Joined(Box<wire::JoinResponse>),
     Orders(StoreOrders),
     Ids(Vec<SplitIds>),
-    Timestamp(u64),
+    /// The first timestamp, and the end of the last block.
+    Timestamp(u64, u64),
     Deadlock(Vec<LockWait>),
     Region(Option<(Region, Option<Peer>)>),
     /// The process with this data directory id was accepted as a current or pending member.

@@ -92,7 +92,7 @@ impl TimestampClient {
             return;
         }
         match placement_reply {
-            PdReply::Timestamp(timestamp) => {
+            PdReply::Timestamp(timestamp, _) => {
                 cx.checks.check_timestamp(from, self.highest_at_send, *timestamp);
                 self.received += 1;
             }

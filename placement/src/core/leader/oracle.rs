@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::history::{OVERFLOW_START, tagged_range};
+use quorate_wire::alignment::BLOCK_TIMESTAMPS;
 use thiserror::Error;
 
 /// Number of bits in the logical part.
@@ -60,6 +61,9 @@ pub struct GrantedTimestamp {
     pub physical_ms: u64,
     /// The logical counter, below [`LOGICAL_PER_MS`].
     pub logical: u64,
+    /// The composed end of the last [block](BLOCK_TIMESTAMPS) up to this request. A leader's first
+    /// request stands for the blocks of its predecessors.
+    pub last_block: u64,
 }
 
 impl GrantedTimestamp {
@@ -95,6 +99,8 @@ pub struct TimestampOracle {
     started: Instant,
     /// The tag of the current era, which selects the logical values (`docs/adr/0075`).
     tag: Option<u32>,
+    /// See [`GrantedTimestamp::last_block`].
+    last_block: Option<u64>,
 }
 
 impl TimestampOracle {
@@ -109,6 +115,7 @@ impl TimestampOracle {
             anchor,
             started: at.now,
             tag: None,
+            last_block: None,
         };
         oracle.advance(at);
         oracle
@@ -148,7 +155,10 @@ impl TimestampOracle {
         );
         self.logical = self.first_logical(count) + count;
         assert!(self.logical <= LOGICAL_PER_MS, "the logical counter overflowed");
-        Ok(GrantedTimestamp { physical_ms: self.physical_ms, logical: self.logical - 1 })
+        let (physical_ms, logical) = (self.physical_ms, self.logical - 1);
+        self.last_block.take_if(|_| count >= BLOCK_TIMESTAMPS.into());
+        let last_block = *self.last_block.get_or_insert((physical_ms << LOGICAL_BITS) | logical);
+        Ok(GrantedTimestamp { physical_ms, logical, last_block })
     }
 
     /// Returns the clock that is sent to stores, in milliseconds since the Unix epoch. It never

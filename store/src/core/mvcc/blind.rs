@@ -64,6 +64,14 @@ pub enum WriteCondition {
     Value(Option<Bytes>),
     /// The key has a value that was committed at this timestamp.
     CommittedAt(Tso),
+    /// The key has the value that was committed at `value`, or none. No transaction that wrote,
+    /// deleted or locked it has committed after `since`.
+    Fence {
+        /// The commit timestamp of the value.
+        value: Option<Tso>,
+        /// The last timestamp at which the key may have a commit.
+        since: Tso,
+    },
 }
 
 /// A change of a key's value.
@@ -295,6 +303,14 @@ impl<'a> Planner<'a> {
         let holds = match condition {
             WriteCondition::Value(value) => value.as_ref() == found.as_ref().map(|it| &it.value),
             WriteCondition::CommittedAt(at) => found.as_ref().is_some_and(|it| it.commit_ts == *at),
+            &WriteCondition::Fence { value, since } => {
+                let state = &self.keys[&write.key];
+                // GC may have removed any deletion or lock up to the safe point.
+                let newest = state.newest_commit_ts.max(self.view.safe_point);
+                found.as_ref().map(|it| it.commit_ts) == value
+                    && state.planned.is_none()
+                    && newest <= since
+            }
         };
         Ok((!holds).then_some(PlannedOutcome::Known(BlindOutcome::Mismatch(found))))
     }
@@ -421,6 +437,11 @@ impl BlindCommit {
     /// Returns the number of consecutive timestamps that contain the commit's own.
     pub fn timestamp_count(&self) -> u32 {
         self.versions() * self.alignment.block()
+    }
+
+    /// Returns true if it has a [`WriteCondition::Fence`].
+    pub fn is_fenced(&self) -> bool {
+        self.writes.iter().any(|it| matches!(it.condition, Some(WriteCondition::Fence { .. })))
     }
 
     /// Returns the number of versions that each key gets.

@@ -1,6 +1,7 @@
 //! The [`Environment`] in which the SDK's [`Client`] runs: virtual time and the simulated network.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -35,6 +36,7 @@ pub(crate) struct SdkEnvironment {
     sim: SimHandle,
     /// Stands for virtual time 0. The SDK uses only differences between instants.
     origin: Instant,
+    last_block: AtomicU64,
     pub(crate) faults: Mutex<ClientFaults>,
     pub(crate) observed: Mutex<Observations>,
 }
@@ -72,8 +74,8 @@ pub(crate) struct Observations {
 
 impl SdkEnvironment {
     pub(crate) fn new(sim: &SimHandle) -> Arc<Self> {
-        let (faults, observed) = Default::default();
-        Arc::new(Self { sim: sim.clone(), origin: Instant::now(), faults, observed })
+        let (faults, observed, last_block) = Default::default();
+        Arc::new(Self { sim: sim.clone(), origin: Instant::now(), faults, observed, last_block })
     }
 
     /// Creates a client whose timeouts and thresholds suit a run of seconds with a few keys.
@@ -242,8 +244,15 @@ impl Environment for SdkEnvironment {
     fn timestamps(&self, count: u32, timeout: Duration) -> BoxFuture<'_, Result<Tso>> {
         let until = self.sim.now() + timeout.as_nanos() as u64;
         Box::pin(async move {
-            self.sim.timestamps(count, until).await.map(Tso).ok_or_else(placement_unavailable)
+            let granted = self.sim.timestamps_and_block(count, until).await;
+            let (first, last_block) = granted.ok_or_else(placement_unavailable)?;
+            self.last_block.fetch_max(last_block, Ordering::Relaxed);
+            Ok(Tso(first))
         })
+    }
+
+    fn last_block(&self) -> Tso {
+        Tso(self.last_block.load(Ordering::Relaxed))
     }
 
     fn region(&self, key: Bytes, deadline: Instant) -> BoxFuture<'_, Result<RegionInfo>> {

@@ -376,7 +376,7 @@ impl MemberRole {
             PdReply::Joined { .. }
             | PdReply::Orders(_)
             | PdReply::Ids(_)
-            | PdReply::Timestamp(_)
+            | PdReply::Timestamp(..)
             | PdReply::Deadlock(_)
             | PdReply::Region(_)
             | PdReply::Done => return,

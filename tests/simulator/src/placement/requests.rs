@@ -119,9 +119,8 @@ impl PendingCall {
             PdRequest::Timestamps(count) => {
                 // Placement returns the highest timestamp of the batch.
                 let count = u64::from(count);
-                let lowest = move |highest: u64| PdReply::Timestamp(highest + 1 - count);
-                mapped_call(Timestamps(vec![count]), now, move |timestamps| {
-                    lowest(timestamps[0].composed())
+                mapped_call(Timestamps(vec![count]), now, move |granted| {
+                    PdReply::Timestamp(granted[0].composed() + 1 - count, granted[0].last_block)
                 })
             }
             PdRequest::Deadlock(wait) => {

@@ -283,10 +283,10 @@ impl StoreRole {
                 }
                 return;
             }
-            (Some(RequestPurpose::Timestamp(task)), PdReply::Timestamp(timestamp)) => {
+            (Some(RequestPurpose::Timestamp(task)), PdReply::Timestamp(timestamp, _)) => {
                 return self.on_timestamp(task, Some(timestamp), host);
             }
-            (Some(RequestPurpose::Time(read)), PdReply::Timestamp(timestamp)) => {
+            (Some(RequestPurpose::Time(read)), PdReply::Timestamp(timestamp, _)) => {
                 return self.on_current_time(read, Some(timestamp), host);
             }
             (Some(RequestPurpose::Deadlock(task)), PdReply::Deadlock(cycle)) => {

@@ -6,7 +6,7 @@ use quorate_proto::limits::check_value;
 use quorate_wire::alignment::{MAX_SEQUENCE_BYTES, MAX_SEQUENCE_VALUES};
 use quorate_wire::kvrpcpb::atomic_write::{Condition, Update};
 use quorate_wire::kvrpcpb::{
-    AtomicMismatch, AtomicWrite, PrewriteRequest, PrewriteResponse, ValueSequence,
+    AtomicMismatch, AtomicWrite, Fence, PrewriteRequest, PrewriteResponse, ValueSequence,
 };
 
 use super::requests::check_limit;
@@ -70,6 +70,10 @@ fn parse_atomic(user_key: Bytes, atomic: AtomicWrite) -> Result<BlindWrite, Mvcc
         Some(Condition::Value(value)) => Some(WriteCondition::Value(checked(value)?)),
         Some(Condition::Absent(_)) => Some(WriteCondition::Value(None)),
         Some(Condition::CommitTs(at)) => Some(WriteCondition::CommittedAt(Tso(at))),
+        Some(Condition::Fence(Fence { commit_ts, since })) => {
+            let value = Some(Tso(commit_ts)).filter(|at| !at.is_zero());
+            Some(WriteCondition::Fence { value, since: Tso(since) })
+        }
         None => return Err(MvccError::Invalid("the atomic write has no supported condition")),
     };
     Ok(BlindWrite { key: Key::new(&user_key), user_key, condition, update })

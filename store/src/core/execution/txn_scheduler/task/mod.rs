@@ -291,6 +291,7 @@ impl TxnTask {
         let refuse = |error: RegionError| TxnStep::Respond(Err(error.into()));
         let (what_needs, feature) = match self.cmd.is_aligned() {
             // An older leader would refuse the retry of such a request.
+            _ if self.cmd.is_fenced() => ("fenced writes need", Feature::FencedWrites),
             true => ("aligned commits need", Feature::AlignedCommits),
             // Older stores would treat MVCC writes as raw data.
             false => ("transactions need", Feature::Transactions),
