@@ -305,7 +305,7 @@ async fn a_full_store_frees_a_small_share_of_deleted_blobs() {
 async fn an_etcd_lease_gets_its_whole_ttl_after_a_full_disk() {
     const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
     const TTL: i64 = 2;
-    const TTL_REVISIONS: i64 = TTL * 128_000;
+    const TTL_MS: u64 = TTL as u64 * 1_000;
     let dir = tempfile::tempdir().unwrap();
     let disk = match Disk::mount(&dir.path().join("disk")) {
         Ok(disk) => disk,
@@ -344,20 +344,20 @@ async fn an_etcd_lease_gets_its_whole_ttl_after_a_full_disk() {
     assert_eq!(put.unwrap_err().message(), NO_SPACE);
     let delete = pb::DeleteRangeRequest { key: "a".into(), ..Default::default() };
     call(async || session.kv().delete_range(delete.clone()).await).await.unwrap();
-    let deleted = next(&mut watch).await.unwrap().header.unwrap().revision;
+    assert_eq!(next(&mut watch).await.unwrap().events.len(), 1);
+    let placement = cluster.placement().await;
+    let now_ms = async || retried("timestamp", TIMEOUT, || placement.timestamp()).await.physical_ms;
+    let deleted = now_ms().await;
     assert_eq!(call(&keep_alive).await.unwrap_err().message(), NO_SPACE);
     let freed = eventually("the lease outlasts its TTL", TIMEOUT, || async {
-        let now = session.list_at(0).await.unwrap().header.unwrap().revision;
-        (now > deleted + TTL_REVISIONS * 7 / 5).then_some(now).ok_or(String::new())
+        let now = now_ms().await;
+        (now > deleted + TTL_MS * 7 / 5).then_some(now).ok_or(String::new())
     })
     .await;
 
     disk.free();
-    let expired = eventually("the lease expires", TIMEOUT, || async {
-        let lease = session.lease(1).await;
-        (lease.ttl == -1).then_some(lease.header.unwrap().revision).ok_or(String::new())
-    })
-    .await;
-    assert!(expired >= freed + TTL_REVISIONS, "expired after {} revisions", expired - freed);
+    session.await_end(1).await;
+    let expired = now_ms().await;
+    assert!(expired >= freed + TTL_MS, "expired after {} ms", expired - freed);
     session.put("b", 0).await;
 }

@@ -5,8 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use quorate_proto::limits::{KNOWN_VERSION, ROLES_AND_RESTORE_SINCE};
-use quorate_test_support::{Cluster, ClusterShape, TestProcess, program, until};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, eventually, program, until};
+use quorate_wire::version::Feature;
 
+use crate::etcd::session::{LONG_TTL, Session, next_keys};
 use crate::load::{LoadOptions, TestLoad};
 use crate::{all_prefixes, clients};
 
@@ -119,4 +121,66 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
     load.wait_for_progress(&prefixes, 20, TIMEOUT).await;
     load.stop().await.check(1_000);
     cluster.covering_regions().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an older program: scripts/upgrade.sh"]
+async fn etcds_keys_and_leases_move_to_layout_2_while_gateways_serve() {
+    let older = std::env::var_os("QUORATE_OLDER_PROGRAM").expect("run scripts/upgrade.sh");
+    let older = PathBuf::from(older);
+    let mut cluster = Cluster::start_program(ClusterShape::small(), &older).await;
+    if cluster.wait_healthy().await.cluster_version != Feature::AlignedCommits.since() {
+        return crate::skip("the older binary does not use layout 1");
+    }
+    let placement = format!("--placement={}", cluster.placement_addresses()[0]);
+    let mut old = TestProcess::gateway(cluster.home(), 1, vec![placement]);
+    old.program.clone_from(&older);
+    old.start();
+    let first = Session::new(&old);
+    first.grant(1, LONG_TTL).await;
+    first.put("plain", 0).await;
+    for key in ["lock/1", "moved"] {
+        first.put(key, 1).await;
+    }
+    first.grant(3, LONG_TTL).await;
+    first.put("lock/3", 3).await;
+    crate::run_cli(&cluster, "backup create repo").with_code(0);
+    let new = cluster.start_gateway(2, &[]);
+    let second = Session::new(&new);
+    second.grant(2, LONG_TTL).await;
+    let mut watch = second.watch(second.put("new", 2).await + 1).await;
+    restart(&mut cluster.stores[0], &program());
+    restart(&mut cluster.placements[0], &program());
+    until("the version is raised", TIMEOUT, || {
+        let output =
+            crate::run_cli(&cluster, &format!("settings set cluster_version={KNOWN_VERSION}"));
+        if output.code == 0 { Ok(()) } else { Err(output.stderr) }
+    });
+    // The older gateway keeps serving for as long as it runs.
+    second.grant(4, 5).await;
+    first.await_end(4).await;
+    assert_eq!(first.lease(2).await.keys, ["new"]);
+    let before = first.list().await;
+
+    restart(&mut old, &program());
+    eventually("revisions become steady", TIMEOUT, || async {
+        let (earlier, later) = (first.revision().await, second.revision().await);
+        let log = old.log_text() + &new.log_text();
+        (earlier == later && log.contains("layout 2")).then_some(()).ok_or(log)
+    })
+    .await;
+    assert_eq!(second.list().await, before);
+    first.put("moved", 2).await;
+    assert_eq!(first.keep_alive(&[1]).await[0].ttl, LONG_TTL);
+    first.revoke(1).await;
+    assert_eq!([next_keys(&mut watch).await, next_keys(&mut watch).await], [["moved"], ["lock/1"]]);
+    assert_eq!(second.lease(2).await.keys, ["moved", "new"]);
+    restart(&mut old, &older);
+    first.wait_for_refusal("use a newer release").await;
+
+    // The older release's backup lacks the order of the two contenders for the lock.
+    crate::run_cli(&cluster, "backup restore repo latest --overwrite").with_code(0);
+    let reset = crate::run_cli(&cluster, "etcd reset --timeout 60").with_code(0);
+    assert!(reset.stdout.contains("revoked 2 leases"), "{reset:?}");
+    assert_eq!(Vec::from_iter(second.list().await.into_iter().map(|it| it.key)), ["new", "plain"]);
 }

@@ -10,6 +10,7 @@ use quorate_client::change_feed::{ChangeFeed, FeedError, FeedEvent, FeedOptions}
 use quorate_client::history::{FORKED, HistoryGuard, is_fork};
 use quorate_client::watch::{TimedEvent, TimedWatcher};
 use quorate_client::{Client, KeyRange, Timestamp, WatchEvent};
+use quorate_etcd::core::epoch::Stamper;
 use quorate_proto::{Tso, key};
 
 use crate::error::BackupError;
@@ -66,6 +67,7 @@ pub(crate) struct ChangeCapture {
     feed: ChangeFeed,
     /// The error that ended the feed. The changes before it can still be saved.
     pub(crate) feed_error: Option<StreamError>,
+    stamper: Stamper,
     watcher: TimedWatcher,
     buffer: Segment,
     buffered_bytes: usize,
@@ -101,8 +103,10 @@ impl ChangeCapture {
         observer: Arc<dyn Observer>,
     ) -> Result<Self, StreamError> {
         let feed = client.change_feed(KeyRange::default(), options).await?;
+        let stamper = Stamper::at(client, feed.position()).await.map_err(BackupError::from)?;
         Ok(Self {
             feed,
+            stamper,
             feed_error: None,
             watcher,
             buffer: Segment::default(),
@@ -163,7 +167,8 @@ impl ChangeCapture {
     fn add_transactional(&mut self, event: FeedEvent) {
         let FeedEvent::Commit(commit) = event else { return };
         for change in commit.changes {
-            let (at, key, value) = (commit.commit_ts.as_u64(), change.key, change.value);
+            let value = self.stamper.follow(&change.key, change.value, commit.commit_ts);
+            let (at, key) = (commit.commit_ts.as_u64(), change.key);
             let change = LoggedChange { at, key, value, ..LoggedChange::default() };
             self.buffered_bytes += size_of_val(&change) + change.encoded_len();
             self.buffer.transactional.push(change);

@@ -19,6 +19,7 @@ use crate::marker::EncryptionGuard;
 use crate::protocol::{self, ChunkPaths, Publication, SharedFiles as _};
 use crate::repository::{Repository, RepositoryOptions};
 use crate::restore::CHECKPOINT_KEY;
+use crate::revisions::EtcdRevisions;
 use crate::throttle::ByteThrottle;
 use crate::{CHECKPOINT_EVERY, MAX_TRANSFERS, join_task, marker, require_version};
 
@@ -305,6 +306,7 @@ impl BackupJob {
             0 => usize::MAX,
             rate => (rate.saturating_mul(1 << 20) / PAGES_PER_SEC).max(MIN_PAGE_BYTES),
         };
+        let mut revisions = EtcdRevisions::new(&self.client, initial.snapshot_ts());
         for (kind, range) in initial.remaining_ranges() {
             let scan = match kind {
                 DataKind::Transactional => {
@@ -325,7 +327,10 @@ impl BackupJob {
                 }
             };
             let mut chunker = Chunker::new(self.options.chunk_kib << 10);
-            while let Some(page) = scan.next_page().await? {
+            while let Some(mut page) = scan.next_page().await? {
+                if kind == DataKind::Transactional {
+                    revisions.stamp(&mut page).await?;
+                }
                 history.check_responses().await?;
                 throttle.admit(page.iter().map(|record| record.size() as u64).sum()).await;
                 for record in page {

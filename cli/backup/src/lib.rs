@@ -37,6 +37,7 @@ pub mod repository;
 pub mod restore;
 pub mod restore_point;
 pub mod retention;
+mod revisions;
 mod segment;
 pub mod stall;
 pub mod stream;

@@ -49,6 +49,13 @@ pub fn authorize_key(permissions: &Permissions, role: AccessRole, key: &[u8]) ->
     permissions.check_key(role, &[GRANT_PREFIX, key].concat())
 }
 
+/// Returns the end of the client keys from `key` on for which the caller has `role`, or `None` if it
+/// lacks that on `key`. An empty end is unbounded.
+pub fn granted_until(permissions: &Permissions, role: AccessRole, key: &[u8]) -> Option<Bytes> {
+    let end = permissions.end_of(role, &[GRANT_PREFIX, key].concat())?;
+    Some(Bytes::copy_from_slice(end.strip_prefix(GRANT_PREFIX).unwrap_or_default()))
+}
+
 impl Access<'_> {
     fn all(&self, role: AccessRole) -> Verdict {
         self.permissions.check_range(role, GRANT_PREFIX, GRANT_END)

@@ -4,11 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use futures::{FutureExt, channel::oneshot};
 use parking_lot::RwLock;
-use quorate_client::{Client, ClientIo, Isolation, Timestamp, Transaction, TxnError};
+use quorate_client::{Client, ClientIo, Isolation, Snapshot, Timestamp, Transaction, TxnError};
 
 use super::{
     error::{Error, Result},
-    layout,
+    layout::{self, Layout},
     limits::{Budget, Limits},
     record::decode_compaction,
     revision::{Revisions, SHIFT},
@@ -42,16 +42,24 @@ pub struct Context {
     pub limits: Limits,
     /// The memory of responses that are being built or sent.
     pub responses: Budget,
+    /// Like `client`, but its commits take no revisions.
+    unaligned: Client,
     revisions: RwLock<Result<Revisions>>,
+    layout: RwLock<Layout>,
+    imported: RwLock<i64>,
 }
 
 impl Context {
     /// Creates a context that refuses service until [`Self::set_revisions`] is called.
     pub fn new(client: &Client, identity: Identity, limits: Limits) -> Arc<Self> {
         let client = client.with_max_conflict_backoff(MAX_CONFLICT_BACKOFF);
-        let client = client.with_isolation(Isolation::Serializable).with_aligned_commits(SHIFT);
+        let unaligned = client.with_isolation(Isolation::Serializable);
+        let client = unaligned.with_aligned_commits(SHIFT);
         Arc::new(Self {
             client: client.expect("the SDK supports the alignment of revisions"),
+            unaligned,
+            layout: RwLock::new(Layout::One),
+            imported: RwLock::new(0),
             identity,
             limits,
             responses: Budget::new(limits.response_bytes),
@@ -88,9 +96,53 @@ impl Context {
         }
     }
 
+    /// Returns the rules by which the gateway writes.
+    pub fn layout(&self) -> Layout {
+        *self.layout.read()
+    }
+
+    /// Adopts the layout of the epoch.
+    pub fn set_layout(&self, layout: Layout) {
+        *self.layout.write() = layout;
+    }
+
+    /// Returns the last revision of the source whose import began the epoch, if one did. Nothing
+    /// changed between that revision and the epoch's first.
+    pub fn imported(&self) -> Option<i64> {
+        Some(*self.imported.read()).filter(|revision| *revision > 0)
+    }
+
+    /// Adopts [`Self::imported`] of the epoch, or 0.
+    pub fn set_imported(&self, revision: i64) {
+        *self.imported.write() = revision;
+    }
+
+    /// Returns the client for commits that change none of etcd's keys.
+    pub fn bookkeeper(&self) -> &Client {
+        match self.layout() {
+            // An older gateway would take an unaligned commit for a foreign write.
+            Layout::One => &self.client,
+            Layout::Two { .. } => &self.unaligned,
+        }
+    }
+
+    /// Returns the revision that was current at `at`, a timestamp that this gateway has fetched:
+    /// the last one that placement had allocated to a write.
+    pub fn revision_at(&self, revisions: Revisions, at: Timestamp) -> i64 {
+        revisions.revision(match self.layout() {
+            Layout::One => at,
+            Layout::Two { steady_from } => at.min(self.io().last_block().max(steady_from)),
+        })
+    }
+
     /// Returns a revision that is at least as high as any that a gateway has returned.
     pub async fn current_revision(&self) -> Result<i64> {
-        Ok(self.revisions()?.revision(self.io().timestamp().await?))
+        Ok(self.revision_at(self.revisions()?, self.io().timestamp().await?))
+    }
+
+    /// Returns a snapshot that contains all acknowledged writes.
+    pub async fn snapshot(&self) -> Result<Snapshot> {
+        Ok(self.client.snapshot(self.io().timestamp().await?))
     }
 
     /// Returns the revision below which clients had compacted the history at `at`.
@@ -112,7 +164,31 @@ impl Context {
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send,
     {
-        let (client, (caller, result)) = (self.client.clone(), oneshot::channel());
+        self.transact_with(self.client.clone(), body).await
+    }
+
+    /// Like [`Self::transact`], for a transaction that changes none of etcd's keys.
+    pub async fn keep_books<T, F>(
+        &self,
+        body: impl Fn(Transaction) -> F + Send + Sync + 'static,
+    ) -> Result<(T, Timestamp)>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T>> + Send,
+    {
+        self.transact_with(self.bookkeeper().clone(), body).await
+    }
+
+    async fn transact_with<T, F>(
+        &self,
+        client: Client,
+        body: impl Fn(Transaction) -> F + Send + Sync + 'static,
+    ) -> Result<(T, Timestamp)>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T>> + Send,
+    {
+        let (caller, result) = oneshot::channel();
         let task = async move {
             let attempt = |transaction| {
                 let attempt = (!caller.is_canceled()).then(|| body(transaction));

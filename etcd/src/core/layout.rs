@@ -6,19 +6,23 @@
 //! | `e/` | the epoch: the format and the numbering of revisions |
 //! | `e/seal` | the epoch's seal |
 //! | `g/` lease | the grant of a lease, which exists as long as the lease does |
-//! | `i/` lease key | a marker that the key is attached to the lease |
+//! | `i/` lease key | a marker that the key may be attached to the lease |
 //! | `k/` key | a client's key, as a [record](super::record) |
 //! | `m/` member | a gateway |
+//! | `m/` member `2` | a copy of that record, by a gateway that waits for [layout 2](Layout) |
+//! | `p/` | the pulse, which records outages for the leases |
+//! | `q/` id | the quiet watchers of a gateway process |
 //! | `r/` lease | the last renewal of a lease |
 //!
 //! Ids take eight bytes, big-endian.
 
 use bytes::{Buf, Bytes};
+use quorate_client::Timestamp;
 use quorate_proto::KeyRange;
 
 /// The prefix of all stored keys.
 pub const PREFIX: &[u8] = b"__etcd/";
-/// The version of this layout and of its values.
+/// The version of the values.
 pub const FORMAT: u8 = 1;
 /// Maximum length of a client's key. It leaves room for the prefixes within the stores' limit.
 pub const MAX_KEY_BYTES: usize = 8_000;
@@ -31,9 +35,24 @@ const GRANT: &[u8] = b"g/";
 const INDEX: &[u8] = b"i/";
 const DATA: &[u8] = b"k/";
 const MEMBER: &[u8] = b"m/";
+const PULSE: &[u8] = b"p/";
+const QUIET: &[u8] = b"q/";
 const RENEWAL: &[u8] = b"r/";
 /// Follows the client's key in an order marker. No client key may end like one.
 const ORDER: &[u8] = b"\0\xffquorate/order\xff";
+
+/// The rules by which gateways write (ADR 116). They read the data of both layouts alike.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Layout {
+    /// Every commit has a revision, every lease has a renewal record, and the index is exact.
+    One,
+    /// Only changes of keys and of the epoch have revisions. A grant is its lease's first renewal,
+    /// and the index may have entries of keys that are not attached.
+    Two {
+        /// Until then, the current revision advances with time, as in layout 1.
+        steady_from: Timestamp,
+    },
+}
 
 /// The meaning of a stored key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,10 +63,16 @@ pub enum StoredKey {
     Grant(i64),
     /// The last renewal of a lease.
     Renewal(i64),
-    /// A lease and a key that is attached to it.
+    /// A lease and a key that may be attached to it.
     Index(i64, Bytes),
     /// A gateway.
     Member(u64),
+    /// A gateway that supports layout 2.
+    Readiness(u64),
+    /// The pulse.
+    Pulse,
+    /// The quiet watchers of a gateway process.
+    Quiet,
     /// The epoch record or its seal.
     Epoch,
     /// The compacted revision.
@@ -64,6 +89,9 @@ pub fn parse(stored: &Bytes) -> Option<StoredKey> {
         (RENEWAL, 8) => StoredKey::Renewal(rest.get_i64()),
         (INDEX, 9..) => StoredKey::Index(rest.get_i64(), rest),
         (MEMBER, 8) => StoredKey::Member(rest.get_u64()),
+        (MEMBER, 9) => StoredKey::Readiness(rest.get_u64()),
+        (PULSE, 0) => StoredKey::Pulse,
+        (QUIET, 8) => StoredKey::Quiet,
         (EPOCH, _) => StoredKey::Epoch,
         (COMPACTION, 0) => StoredKey::Compaction,
         _ => return None,
@@ -137,7 +165,7 @@ pub fn renewals() -> KeyRange {
     section(RENEWAL)
 }
 
-/// Returns the index entry that attaches `key` to `lease`.
+/// Returns the index entry that lets `key` be attached to `lease`.
 pub fn index_key(lease: i64, key: &[u8]) -> Bytes {
     [PREFIX, INDEX, &lease.to_be_bytes(), key].concat().into()
 }
@@ -160,6 +188,26 @@ pub fn member_key(member: u64) -> Bytes {
 /// Returns the range of all gateways' records.
 pub fn members() -> KeyRange {
     section(MEMBER)
+}
+
+/// Returns the key with which a gateway shows that it supports layout 2.
+pub fn readiness_key(member: u64) -> Bytes {
+    [&member_key(member)[..], b"2"].concat().into()
+}
+
+/// Returns the key of the pulse.
+pub fn pulse_key() -> Bytes {
+    stored(PULSE, &[])
+}
+
+/// Returns the key of a process's quiet watchers.
+pub fn quiet_key(process: u64) -> Bytes {
+    stored(QUIET, &process.to_be_bytes())
+}
+
+/// Returns the range of all records of quiet watchers.
+pub fn quiet_records() -> KeyRange {
+    section(QUIET)
 }
 
 /// Returns the key of the epoch record.
@@ -199,6 +247,8 @@ mod tests {
             (member_key(1), b"__etcd/m/\0\0\0\0\0\0\0\x01", StoredKey::Member(1)),
             (epoch_key(), b"__etcd/e/", StoredKey::Epoch),
             (compaction_key(), b"__etcd/c/", StoredKey::Compaction),
+            (pulse_key(), b"__etcd/p/", StoredKey::Pulse),
+            (quiet_key(1), b"__etcd/q/\0\0\0\0\0\0\0\x01", StoredKey::Quiet),
         ] {
             assert_eq!(key, bytes);
             assert_eq!(parse(&key), Some(meaning));

@@ -16,7 +16,7 @@ use quorate_proto::Tso;
 
 use super::context::{Context, RAFT_TERM};
 use super::error::{Error, Result};
-use super::layout::{self, StoredKey};
+use super::layout::{self, Layout, StoredKey};
 use crate::pb;
 
 /// The version that clients see. They choose features by it, and 3.7 would promise `RangeStream`.
@@ -28,7 +28,7 @@ const EXPIRY_MS: u64 = 30_000;
 const IDLE_INTERVAL: Duration = Duration::from_millis(50);
 /// Time after which a request that needs no quorum in etcd is answered without the cluster.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
-const MAX_MEMBERS: usize = 1_024;
+const MAX_RECORDS: usize = 2_048;
 
 /// One gateway's view of all gateways.
 pub struct Members {
@@ -42,6 +42,19 @@ pub struct Members {
 /// Returns the id of the gateway at an address. It is never 0, and a JSON number holds it exactly.
 pub fn member_id(address: &str) -> u64 {
     (blake3::hash(address.as_bytes()).as_bytes().as_slice().get_u64() >> 11).max(1)
+}
+
+/// Returns true unless a live gateway is of a release that lacks layout 2.
+pub(super) async fn all_support_layout_2(context: &Context) -> Result<bool> {
+    let (snapshot, range) = (context.snapshot().await?, layout::members());
+    let records = BTreeMap::from_iter(snapshot.scan(range.start, range.end, MAX_RECORDS).await?);
+    let (cluster_id, now_ms) = (context.identity.cluster_id, snapshot.timestamp().physical_ms);
+    Ok(records.iter().all(|(key, record)| match layout::parse(key) {
+        Some(StoredKey::Member(id)) if live_url(record, cluster_id, now_ms).is_some() => {
+            records.get(&layout::readiness_key(id)) == Some(record)
+        }
+        _ => true,
+    }))
 }
 
 impl Members {
@@ -73,7 +86,7 @@ impl Members {
     /// Removes the gateway from the list.
     pub async fn leave(&self) -> Result<()> {
         self.context.revisions()?;
-        self.context.client.write_atomic(AtomicWrite::delete(self.own_key())).await?;
+        self.context.bookkeeper().write_atomic(AtomicWrite::delete(self.own_key())).await?;
         Ok(())
     }
 
@@ -124,9 +137,14 @@ impl Members {
     async fn renew(&self) -> Result<()> {
         let now_ms = Tso(self.context.io().timestamp().await?.as_u64()).physical_ms();
         let record = encode(self.context.identity.cluster_id, now_ms, &self.url);
-        self.context.client.write_atomic(AtomicWrite::put(self.own_key(), record)).await?;
+        let mut writes = vec![(self.own_key(), Some(Bytes::from(record)))];
+        if self.context.layout() == Layout::One {
+            let key = layout::readiness_key(self.context.identity.member_id);
+            writes.push((key, writes[0].1.clone()));
+        }
+        self.context.bookkeeper().write_blind(&writes).await?;
         for deletion in self.read().await?.1 {
-            self.context.client.write_atomic(deletion).await?;
+            self.context.bookkeeper().write_atomic(deletion).await?;
         }
         Ok(())
     }
@@ -142,19 +160,16 @@ impl Members {
         let (revisions, range) = (self.context.revisions()?, layout::members());
         let now = client.io().timestamp().await?;
         let (mut live, mut expired) = (BTreeMap::new(), Vec::new());
-        for (key, record) in client.snapshot(now).scan(range.start, range.end, MAX_MEMBERS).await? {
-            let Some(StoredKey::Member(id)) = layout::parse(&key) else { continue };
-            if let Some(url) =
-                live_url(&record, identity.cluster_id, Tso(now.as_u64()).physical_ms())
-            {
-                live.insert(id, url);
-            } else {
-                expired.push(AtomicWrite::delete(key).if_value(record));
+        for (key, record) in client.snapshot(now).scan(range.start, range.end, MAX_RECORDS).await? {
+            match (layout::parse(&key), live_url(&record, identity.cluster_id, now.physical_ms)) {
+                (Some(StoredKey::Member(id)), Some(url)) => _ = live.insert(id, url),
+                (Some(_), None) => expired.push(AtomicWrite::delete(key).if_value(record)),
+                _ => {}
             }
         }
         live.insert(identity.member_id, self.url.clone());
         *self.live.lock() = live;
-        Ok((revisions.revision(now), expired))
+        Ok((self.context.revision_at(revisions, now), expired))
     }
 }
 

@@ -3,8 +3,9 @@
 //!
 //! Each layer imports only from those below it:
 //!
-//! 1. [`gateway`] composes the services. The shell also uses [`members`] and [`access`].
-//! 2. [`concurrency`], then the services with background work: [`watch`], [`lease`] and [`epoch`].
+//! 1. [`gateway`] composes the services. The shell also uses [`access`].
+//! 2. [`concurrency`], then the services with background work: [`watch`], [`lease`], [`epoch`] and
+//!    [`members`].
 //! 3. [`kv`] reads and writes keys.
 //! 4. [`context`] is the state that all services share.
 //! 5. [`record`], [`layout`] and [`revision`] define the stored format.

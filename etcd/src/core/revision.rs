@@ -1,7 +1,7 @@
 //! The mapping between timestamps and revisions.
 //!
 //! Gateways commit only at multiples of 2^[`SHIFT`], and a revision counts those multiples. So every
-//! commit has its own revision, every revision is a snapshot, and revisions advance with time.
+//! commit has its own revision, and every revision is a snapshot.
 
 use quorate_client::Timestamp;
 

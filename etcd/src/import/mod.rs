@@ -97,8 +97,8 @@ pub async fn import(
         report,
     };
     let done = job.run(may_cut_over).await.map_err(|failure| failure.into_error(&address))?;
-    let revision =
-        claim.open(&|_, now| epoch.lowest_import_revision(now).max(done.revision)).await?;
+    let base = |_: &_, now| epoch.lowest_import_revision(now).max(done.source_revision + 1);
+    let revision = claim.open(done.source_revision, &base).await?;
     Ok(Imported { revision, ..done })
 }
 

@@ -9,7 +9,7 @@ use quorate_proto::access::{AccessDenial, Permissions};
 use quorate_server::listen::{Caller, LivePermissions};
 
 use super::node::Node;
-use crate::core::access::{Guarded, authorize, authorize_key};
+use crate::core::access::{Guarded, authorize, authorize_key, granted_until};
 use crate::core::error::{Code, Error, Result};
 use crate::core::limits::{Budget, Reservation};
 
@@ -54,8 +54,12 @@ impl Peer {
     /// Checks the keys of a request, and those of its leases.
     pub(super) async fn authorize(&self, request: &impl Guarded) -> Result<()> {
         for (lease, role) in self.check(|permissions| authorize(permissions, request))? {
-            let keys = Box::pin(self.node.backend()?.gateway.leases.keys(lease)).await?;
-            self.check(|held| keys.iter().try_for_each(|key| authorize_key(held, role, key)))?;
+            let granted =
+                |key: &[u8]| self.with_permissions(|it| granted_until(it.current(), role, key));
+            let leases = &self.node.backend()?.gateway.leases;
+            if let Some(key) = Box::pin(leases.first_key_outside(lease, &granted)).await? {
+                self.check(|held| authorize_key(held, role, &key))?;
+            }
         }
         Ok(())
     }

@@ -35,10 +35,11 @@ async fn restores_need_a_reset_which_compacts_all_that_clients_have_seen() {
     for (key, lease) in [("a", 0), ("a", 0), ("lock", 1)] {
         session.put(key, lease).await;
     }
-    let saved = session.list().await.remove(0);
+    let saved = session.list().await;
     let stream = Stream::start(&cluster, "stream repo --interval 200ms");
     stream.wait_for("builds on backup");
-    session.put("logged", 0).await;
+    session.put("logged", 1).await;
+    let logged = session.list().await;
     caught_up(&cluster, &cluster.client().await).await;
     stream.stop();
     let seen = session.put("a", 0).await;
@@ -50,14 +51,9 @@ async fn restores_need_a_reset_which_compacts_all_that_clients_have_seen() {
     next(&mut watch).await.unwrap_err();
     session.wait_for_refusal(ADVICE).await;
     let done = reset(&cluster);
-    assert!(done["deleted_keys"] == 1 && done["revoked_leases"] == 1, "{done}");
+    assert!(done["deleted_keys"] == 0 && done["leases"] == 1, "{done}");
     session.assert_compacted(seen).await;
-    let restored = session.list().await.remove(0);
-    assert_eq!(
-        (restored.version, restored.create_revision),
-        (saved.version, saved.create_revision)
-    );
-    assert!(restored.mod_revision > seen);
+    assert_eq!(session.list().await[..2], saved);
     let seen = session.put("lost", 0).await;
     drop((gateway, cluster));
 
@@ -70,8 +66,14 @@ async fn restores_need_a_reset_which_compacts_all_that_clients_have_seen() {
     retried("put", TIMEOUT, || client.put(checkpoint, "{}")).await;
     run_cli(&cluster, "etcd reset").assert_fails(1, &["restore into this cluster is unfinished"]);
     retried("delete", TIMEOUT, || client.delete(checkpoint)).await;
-    assert_eq!(reset(&cluster)["keys"], 2);
+    assert_eq!(reset(&cluster)["keys"], 3);
     session.assert_compacted(seen).await;
+    // The keys have their revisions, which order the contenders for a lock, and their lease.
+    assert_eq!(session.list().await, logged);
+    let lease = session.lease(1).await;
+    assert!(lease.ttl > LONG_TTL / 2 && lease.keys == ["lock", "logged"], "{lease:?}");
+    session.revoke(1).await;
+    assert_eq!(session.list().await, saved[..1]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -145,7 +147,7 @@ async fn an_intact_epoch_is_reset_only_by_force_or_to_pass_a_revision() {
         let seen = session.put("lock", 1).await;
         let mut watch = session.watch(seen + 1).await;
         await_use(&gateway, "leases", |used| used == 1);
-        assert_eq!(reset_with(&cluster, flag)["revoked_leases"], 1, "{flag}");
+        assert_eq!(reset_with(&cluster, &format!("{flag} --revoke-leases"))["revoked_leases"], 1);
         next(&mut watch).await.unwrap_err();
         session.assert_compacted(seen.max(HIGH)).await;
         assert_eq!(session.list().await, before);

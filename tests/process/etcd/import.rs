@@ -9,7 +9,7 @@ use quorate_test_support::{
     BackgroundCommand, TestProcess, isolated, members_flag, program, until,
 };
 
-use super::session::{LONG_TTL, Session, TIMEOUT, start};
+use super::session::{LONG_TTL, Session, TIMEOUT, next_keys, start};
 use crate::run_cli;
 
 /// Starts a second cluster. Waiting for a second `ClusterPermit` could deadlock.
@@ -72,5 +72,10 @@ async fn an_import_resumes_follows_writes_and_serves_only_a_complete_copy() {
     assert_eq!((lease.granted_ttl, target.lease(1).await.ttl), (LONG_TTL + 2, -1));
     assert_eq!(lease.keys, ["late", "leased/0/1"]);
     run_cli(&cluster, &line).assert_fails(1, &["already has"]);
-    assert!(target.put("new", -2).await > seen);
+    // A client can watch a key from its own revision, or go on where it left the source.
+    let mut of_key = target.watch_keys("plain/0/0", "", source.list().await[2].mod_revision).await;
+    let mut resumed = target.watch(source.revision().await + 1).await;
+    assert_eq!(next_keys(&mut of_key).await, ["plain/0/0"]);
+    assert!(target.put("plain/0/0", -2).await > seen);
+    assert_eq!([next_keys(&mut of_key).await, next_keys(&mut resumed).await], [["plain/0/0"]; 2]);
 }

@@ -3,20 +3,109 @@
 use std::cell::Cell;
 use std::time::{Duration, Instant};
 
-use futures::{TryStreamExt as _, future::join_all, stream};
-use quorate_etcd::pb;
-use quorate_test_support::eventually;
-use tonic::{Code, Response};
+use futures::future::join_all;
+use quorate_etcd::{core::layout, pb};
+use quorate_test_support::{Cluster, eventually};
+use tonic::Code;
 
-use super::session::{LONG_TTL, Session, TIMEOUT, call, next, put_request, start};
+use super::session::{LONG_TTL, Session, TIMEOUT, call, next, put_request, split_at, start};
+use crate::conditions::metric;
+use crate::retried;
 
-async fn keep_alive(session: &Session, ids: &[i64]) -> Vec<pb::LeaseKeepAliveResponse> {
-    let responses = call(async || {
-        let requests = Vec::from_iter(ids.iter().map(|&id| pb::LeaseKeepAliveRequest { id }));
-        let responses = session.leases().lease_keep_alive(stream::iter(requests)).await?;
-        responses.into_inner().try_collect().await.map(Response::new)
-    });
-    responses.await.unwrap()
+/// Returns the output of `work`, and the number of Raft commands during it.
+async fn with_commands<T>(cluster: &Cluster, work: impl Future<Output = T>) -> (T, u64) {
+    let count = || metric(&cluster.stores[0], "quorate_raft_proposals_total ");
+    let (before, output) = (count(), work.await);
+    (output, count() - before)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_with_a_lease_needs_no_two_phase_commit_across_regions() {
+    let (cluster, _gateway, session) = start().await;
+    split_at(&cluster, &["a", "z"]).await;
+    let grants = async {
+        for id in 1..=50 {
+            session.grant(id, LONG_TTL).await;
+        }
+    };
+    let commands = with_commands(&cluster, grants).await.1;
+    assert!(commands < 2 * 50, "{commands} commands for 50 grants");
+    let keys = Vec::from_iter((0..200).map(|number| format!("event/{number:03}")));
+    for lease in [1, 2] {
+        let puts = async {
+            for key in &keys {
+                session.put(key, lease).await;
+            }
+        };
+        let commands = with_commands(&cluster, puts).await.1;
+        assert!(commands < 200 * 5 / 2, "{commands} commands for 200 puts");
+    }
+    let together = join_all(keys.iter().map(|key| session.put(key, 3)));
+    let commands = with_commands(&cluster, together).await.1;
+    assert!(commands < 200 * 3 / 2, "{commands} commands for 200 concurrent puts");
+
+    // The keys have left the first two leases, whose index entries may still exist.
+    assert_eq!(session.lease(2).await.keys, [""; 0]);
+    session.revoke(2).await;
+    assert_eq!(session.lease(3).await.keys, keys);
+    let client = cluster.client().await;
+    eventually("only the attached keys have entries", TIMEOUT, || async {
+        let now = retried("timestamp", TIMEOUT, || client.placement().timestamp()).await;
+        let entries = client.snapshot(now).count(layout::indexes()).await;
+        (entries.as_ref().ok() == Some(&200)).then_some(()).ok_or(format!("{entries:?}"))
+    })
+    .await;
+    session.revoke(3).await;
+    assert_eq!(session.list().await, []);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lease_ends_when_every_gateway_says_it_will_despite_restarts() {
+    const TTL: i64 = 20;
+    let (mut cluster, mut first, session) = start().await;
+    session.grant(1, TTL).await;
+    let granted_at = Instant::now();
+    let await_ttl = async |session: &Session, most| {
+        eventually("the lease ages", TIMEOUT, || async {
+            let ttl = session.lease(1).await.ttl;
+            (ttl <= most).then_some(()).ok_or(format!("{ttl}"))
+        })
+        .await;
+    };
+    await_ttl(&session, TTL - 3).await;
+
+    // An outage extends the lease, and a gateway that has not seen it says so too.
+    let placement = cluster.placement().await;
+    cluster.stores[0].kill();
+    first.kill();
+    let now_ms = async || retried("timestamp", TIMEOUT, || placement.timestamp()).await.physical_ms;
+    let stopped_ms = now_ms().await;
+    eventually("the outage lasts", TIMEOUT, || async {
+        (now_ms().await > stopped_ms + 2_000).then_some(()).ok_or(String::new())
+    })
+    .await;
+    cluster.stores[0].start();
+    let second = cluster.start_gateway(2, &[]);
+    let survivor = Session::new(&second);
+    let (asked_at, promised) = (Instant::now(), survivor.lease(1).await.ttl);
+    let end = asked_at + Duration::from_secs(promised.try_into().unwrap());
+    assert!(end > granted_at + Duration::from_secs(TTL as u64), "{promised} s are left");
+
+    // The only gateway that remains starts shortly before the end, and does not wait a whole TTL.
+    await_ttl(&survivor, 4).await;
+    first.start();
+    first.wait_ready(TIMEOUT);
+    drop(second);
+    let overdue = Cell::new(None);
+    eventually("the lease expires", TIMEOUT, || async {
+        let (ttl, now_ms) = (session.lease(1).await.ttl, now_ms().await);
+        overdue.set((ttl <= 0).then(|| overdue.get().unwrap_or(now_ms)));
+        let overdue_ms = overdue.get().map_or(0, |since| now_ms - since);
+        assert!(overdue_ms < TTL as u64 * 500, "the lease outlives its TTL by half");
+        (ttl == -1).then_some(()).ok_or(format!("{ttl}"))
+    })
+    .await;
+    assert!(Instant::now() >= end, "the lease ended before the time that was promised");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -24,11 +113,10 @@ async fn keep_alives_share_commits_and_another_gateway_expires_the_rest() {
     let (cluster, mut first, session) = start().await;
     join_all((1..=100).map(|id| session.grant(id, LONG_TTL + id))).await;
     let ids = Vec::from_iter((0..=100).rev().chain([7, 7]));
-    let mut responses = keep_alive(&session, &ids).await;
+    let (responses, commands) = with_commands(&cluster, session.keep_alive(&ids)).await;
     let wanted = ids.iter().map(|&id| (id, if id == 0 { 0 } else { LONG_TTL + id }));
     assert!(responses.iter().map(|it| (it.id, it.ttl)).eq(wanted), "{responses:?}");
-    responses.dedup_by_key(|it| it.header);
-    assert!(responses.len() < 50, "{} commits", responses.len());
+    assert!(commands < 50, "{commands} commits");
 
     session.put("kept", 1).await;
     // On a slow machine, the lease may expire before it has a key or a renewal.
@@ -36,17 +124,14 @@ async fn keep_alives_share_commits_and_another_gateway_expires_the_rest() {
         session.grant(-1, 1).await;
         let put = call(async || session.kv().put(put_request("short", -1)).await).await;
         let sent_at = Instant::now();
-        if put.is_ok() && keep_alive(&session, &[-1]).await[0].ttl == 2 {
+        if put.is_ok() && session.keep_alive(&[-1]).await[0].ttl == 2 {
             break sent_at;
         }
     };
     first.kill();
     let second = cluster.start_gateway(2, &[]);
     let session = Session::new(&second);
-    eventually("the lease expires", TIMEOUT, || async {
-        (session.lease(-1).await.ttl == -1).then_some(()).ok_or(String::new())
-    })
-    .await;
+    session.await_end(-1).await;
     assert!(renewed_at.elapsed() >= Duration::from_secs(2), "the lease expired early");
     assert_eq!(session.list().await.len(), 1);
     assert_eq!(session.lease(1).await.keys, ["kept"]);

@@ -8,6 +8,8 @@ mod forks;
 mod import;
 mod kv;
 mod leases;
+mod regions;
+mod revisions;
 mod serving;
 pub(crate) mod session;
 mod watches;

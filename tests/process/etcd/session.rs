@@ -2,9 +2,12 @@
 
 use std::time::Duration;
 
-use futures::{StreamExt as _, stream};
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_etcd::core::layout;
 use quorate_etcd::pb::{self, kv_client::KvClient, lease_client::LeaseClient};
 use quorate_etcd::pb::{watch_client::WatchClient, watch_request::RequestUnion};
+use quorate_proto::memcomparable;
 use quorate_test_support::{Cluster, ClusterShape, TestProcess, eventually};
 use tonic::{Code, Response, Status, Streaming, transport::Channel};
 
@@ -21,6 +24,12 @@ pub(crate) async fn start() -> (Cluster, TestProcess, Session) {
     let gateway = cluster.start_gateway(1, &[]);
     let session = Session::new(&gateway);
     (cluster, gateway, session)
+}
+
+/// Starts a new region at each of these keys of etcd's API.
+pub(crate) async fn split_at(cluster: &Cluster, keys: &[&str]) {
+    let bound = |key: &&str| memcomparable::encode(&layout::data_key(key.as_bytes())).into();
+    cluster.split(&cluster.placement().await, keys.iter().map(bound).collect()).await;
 }
 
 /// Repeats a call while the gateway is unavailable or unreachable.
@@ -103,9 +112,47 @@ impl Session {
         call(async || self.leases().lease_time_to_live(request).await).await.unwrap()
     }
 
+    pub(crate) async fn await_end(&self, lease: i64) {
+        eventually("the lease expires", TIMEOUT, || async {
+            let found = self.lease(lease).await;
+            (found.ttl == -1).then_some(()).ok_or(format!("{found:?}"))
+        })
+        .await;
+    }
+
+    pub(crate) async fn keep_alive(&self, ids: &[i64]) -> Vec<pb::LeaseKeepAliveResponse> {
+        let responses = call(async || {
+            let requests = Vec::from_iter(ids.iter().map(|&id| pb::LeaseKeepAliveRequest { id }));
+            let responses = self.leases().lease_keep_alive(stream::iter(requests)).await?;
+            responses.into_inner().try_collect().await.map(Response::new)
+        });
+        responses.await.unwrap()
+    }
+
+    /// Returns the revision that a read reports.
+    pub(crate) async fn revision(&self) -> i64 {
+        let request = pb::RangeRequest { key: "absent".into(), ..Default::default() };
+        call(async || self.kv().range(request.clone()).await)
+            .await
+            .unwrap()
+            .header
+            .unwrap()
+            .revision
+    }
+
     /// Watches all keys, and consumes the response that confirms it.
     pub(crate) async fn watch(&self, start_revision: i64) -> Streaming<pb::WatchResponse> {
-        let (key, range_end) = ("\0".into(), "\0".into());
+        self.watch_keys("\0", "\0", start_revision).await
+    }
+
+    /// Like [`Self::watch`], for a range.
+    pub(crate) async fn watch_keys(
+        &self,
+        key: &'static str,
+        range_end: &'static str,
+        start_revision: i64,
+    ) -> Streaming<pb::WatchResponse> {
+        let (key, range_end) = (key.into(), range_end.into());
         let create =
             pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
@@ -140,6 +187,13 @@ impl Session {
             assert!([1, kv.create_revision, kv.mod_revision, now].is_sorted(), "{kv:?}");
         }
     }
+}
+
+/// Returns the keys of the events in the next response.
+pub(crate) async fn next_keys(watch: &mut Streaming<pb::WatchResponse>) -> Vec<Bytes> {
+    let response = next(watch).await.unwrap();
+    assert!(!response.canceled, "{response:?}");
+    response.events.into_iter().map(|event| event.kv.unwrap().key).collect()
 }
 
 pub(crate) async fn next(

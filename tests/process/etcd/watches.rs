@@ -187,7 +187,7 @@ async fn a_watch_from_before_a_compaction_or_gc_is_cancelled() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "waits for the cut-off time of 8 s"]
+#[ignore = "waits for the cut-off time of 4 s"]
 async fn a_cut_off_gateway_ends_only_the_streams_that_require_a_leader() {
     let (cluster, gateway, session) = start().await;
     let mut lenient = watch(&gateway, keys("a", "", 0)).await;

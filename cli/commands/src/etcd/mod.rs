@@ -18,8 +18,8 @@ pub enum EtcdCommand {
     Import(EtcdImportArgs),
     /// Let gateways serve again after a restore or a recovery
     ///
-    /// This compacts all earlier revisions, so that clients list again. It also revokes all leases,
-    /// and deletes their keys.
+    /// This compacts all earlier revisions, so that clients list again. Leases keep their keys, and
+    /// start their TTL again.
     Reset(EtcdResetArgs),
 }
 

@@ -21,6 +21,9 @@ pub struct EtcdResetArgs {
     /// Continue above this revision, even if nothing else requires a reset
     #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..MAX_REVISION / 10 * 9))]
     above: Option<i64>,
+    /// Also revoke all leases and delete their keys, so that every lock is given up
+    #[arg(long)]
+    revoke_leases: bool,
     #[command(flatten)]
     output_args: OutputArgs,
     #[command(flatten)]
@@ -29,16 +32,18 @@ pub struct EtcdResetArgs {
 
 pub(super) async fn run(args: EtcdResetArgs) -> CliResult {
     let client = connect(&args.connection).await?;
-    let options = ResetOptions { force: args.force, above: args.above.unwrap_or(0) };
+    let EtcdResetArgs { force, revoke_leases, .. } = args;
+    let options = ResetOptions { force, above: args.above.unwrap_or(0), revoke_leases };
     let reset = epoch::reset(&client, options).await.map_err(failure)?;
     let done = reset.unwrap_or_default();
     let sentence = if reset.is_some() {
         wait_for_gateways().await;
         format!(
-            "reset etcd's API: it continues at revision {} with {}, and all earlier revisions are \
-             compacted; revoked {} and deleted {}",
+            "reset etcd's API: it continues at revision {} with {} and {}, and all earlier \
+             revisions are compacted; revoked {} and deleted {}",
             done.revision,
             plural(done.keys, "key"),
+            plural(done.leases, "lease"),
             plural(done.revoked_leases, "lease"),
             plural(done.deleted_keys, "key")
         )
@@ -49,6 +54,7 @@ pub(super) async fn run(args: EtcdResetArgs) -> CliResult {
         ("reset", json!(reset.is_some())),
         ("revision", json!(reset.map(|done| done.revision))),
         ("keys", json!(reset.map(|done| done.keys))),
+        ("leases", json!(reset.map(|done| done.leases))),
         ("deleted_keys", json!(done.deleted_keys)),
         ("revoked_leases", json!(done.revoked_leases)),
     ];

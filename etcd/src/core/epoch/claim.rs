@@ -10,9 +10,10 @@ use quorate_client::{
 
 use super::history;
 use super::state::{Closure, DELETED, Epoch};
+use super::upgrade::stores_support_layout_2;
 use crate::core::context::{Context, Identity};
 use crate::core::error::{Code, Error, Result};
-use crate::core::layout;
+use crate::core::layout::{self, Layout};
 use crate::core::limits::Limits;
 use crate::core::revision::MAX_REVISION;
 
@@ -90,17 +91,24 @@ impl Claim {
         Ok(count)
     }
 
-    /// Opens a new epoch, and returns its first revision, which `base` chooses.
+    /// Opens a new epoch, and returns its first revision, which `base` chooses. `imported` is the
+    /// last revision of an import's source, or 0. The data must be valid in layout 1.
     pub(crate) async fn open(
         &self,
+        imported: i64,
         base: &(dyn Fn(&Epoch, Timestamp) -> i64 + Sync),
     ) -> Result<i64> {
         history::close_gaps(&self.context).await?;
         self.write(&vec![(layout::seal_key(), Some(SEAL))]).await?;
+        let is_supported = stores_support_layout_2(&self.context).await?;
         let opened = self.context.client.transaction(|txn| async move {
             let epoch = self.check(&txn).await?;
             let base = base(&epoch, txn.start());
-            write_successor(&txn, &epoch, base).await.map(|()| base)
+            let mut next = successor(&txn, &epoch, base).await?;
+            next.imported = imported;
+            // Gateways of an older release may be waiting for an epoch of layout 1.
+            let is_layout_2 = is_supported && epoch.layout() != Layout::One;
+            write(&txn, &if is_layout_2 { next.with_layout_2() } else { next }).map(|()| base)
         });
         Ok(opened.await?)
     }
@@ -122,13 +130,15 @@ pub(super) async fn found(context: &Context) -> Result<()> {
     context.client.write_sequence(layout::seal_key(), None, vec![Some(SEAL)]).await?;
     history::close_gaps(context).await?;
     let was_wiped = history::may_have_had_epoch(context).await?;
+    let is_layout_2 = stores_support_layout_2(context).await?;
     let founded = context.transact(move |txn| async move {
         if read(&txn, cluster_id).await?.is_some() {
             return Ok(());
         }
         let blank = Epoch::new(cluster_id);
         let base = if was_wiped { blank.unseen_revision(txn.start()) } else { 1 };
-        Ok(write_successor(&txn, &blank, base).await?)
+        let first = successor(&txn, &blank, base).await?;
+        Ok(write(&txn, &if is_layout_2 { first.with_layout_2() } else { first })?)
     });
     founded.await.map(drop)
 }
@@ -147,18 +157,19 @@ pub(super) fn write(txn: &Transaction, epoch: &Epoch) -> TxnResult<()> {
     txn.put(layout::epoch_key(), epoch.encode_to_vec())
 }
 
-/// Replaces `epoch` by one that starts at `base` with this commit. The seal must exist.
-async fn write_successor(txn: &Transaction, epoch: &Epoch, base: i64) -> TxnResult<()> {
+/// Returns the record that replaces `epoch` by one that starts at `base` with this commit. The seal
+/// must exist.
+async fn successor(txn: &Transaction, epoch: &Epoch, base: i64) -> TxnResult<Epoch> {
     if !(1..MAX_REVISION).contains(&base) {
         return Err(refusal(format!("revision {base} is not between 1 and {MAX_REVISION}")).into());
     }
     let seal = txn.get_versioned(layout::seal_key()).await?.ok_or_else(|| refusal(DELETED))?;
     txn.delete(layout::compaction_key())?;
-    write(txn, &epoch.successor(base, seal.commit_ts, txn.start()))
+    Ok(epoch.successor(base, seal.commit_ts, txn.start()))
 }
 
 async fn has_data(txn: &Transaction) -> TxnResult<bool> {
-    for KeyRange { start, end } in [all_keys(), layout::renewals()] {
+    for KeyRange { start, end } in [all_keys(), layout::grants(), layout::renewals()] {
         if !txn.scan(start, end, 1).await?.is_empty() {
             return Ok(true);
         }

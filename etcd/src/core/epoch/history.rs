@@ -1,5 +1,7 @@
 //! Asks the cluster what has happened to the gateway's keys while no feed was reading them.
 
+use std::time::Duration;
+
 use futures::TryStreamExt as _;
 use quorate_client::change_feed::{ChangeFeed, FeedError, FeedEvent, FeedOptions};
 use quorate_client::{KeyRange, Timestamp};
@@ -9,14 +11,18 @@ use crate::core::context::Context;
 use crate::core::error::Result;
 use crate::core::layout;
 
-/// Returns why the history since an epoch's `origin` is broken, if it is.
+/// A region counts as unavailable if it has not responded after this time.
+const PATIENCE: Duration = Duration::from_secs(1);
+
+/// Returns why the history after `since` is broken outside the `skipped` ranges, if it is.
 ///
 /// Stores forget a gap behind the GC safe point, but all earlier revisions are compacted by then.
-pub(super) async fn find_break(
+pub(crate) async fn find_break(
     context: &Context,
-    origin: Timestamp,
+    since: Timestamp,
+    skipped: &[KeyRange],
 ) -> Result<Option<&'static str>> {
-    match open_retained(context, layout::all(), origin).await {
+    match open_retained(context, layout::all(), skipped, since).await {
         Ok(_) => Ok(None),
         Err(FeedError::HistoryGap { .. }) => {
             Ok(Some("a restore, a recovery or a range deletion has changed the data"))
@@ -26,10 +32,16 @@ pub(super) async fn find_break(
     }
 }
 
+/// Returns the ranges of stored keys whose regions would stall a feed, or `None` if all would.
+pub(crate) async fn unavailable_ranges(context: &Context) -> Option<Vec<KeyRange>> {
+    let blocked = context.client.blocked_ranges(layout::all(), PATIENCE).await.ok()?;
+    (blocked != [layout::all()]).then_some(blocked)
+}
+
 /// Returns true if the retained history shows that an epoch may have existed.
 pub(super) async fn may_have_had_epoch(context: &Context) -> Result<bool> {
     let (now, key) = (context.io().timestamp().await?, quorate_client::only(layout::epoch_key()));
-    let mut feed = match open_retained(context, key, Timestamp::from_u64(1)).await {
+    let mut feed = match open_retained(context, key, &[], Timestamp::from_u64(1)).await {
         Err(FeedError::HistoryGap { .. }) => return Ok(true),
         feed => feed?,
     };
@@ -61,10 +73,15 @@ pub async fn is_lost(context: &Context, at: Timestamp) -> Result<bool> {
 async fn open_retained(
     context: &Context,
     range: KeyRange,
+    skipped: &[KeyRange],
     mut after: Timestamp,
 ) -> Result<ChangeFeed, FeedError> {
     loop {
-        match context.client.change_feed(range.clone(), options().after(after)).await {
+        match context
+            .client
+            .change_feed_except(range.clone(), skipped, options().after(after))
+            .await
+        {
             // The start of a millisecond belongs to every history (`docs/adr/0075`).
             Err(FeedError::TooOld { safe_point }) => {
                 after = Timestamp::from_u64(Tso::of_ms(safe_point.physical_ms + 1).0);

@@ -9,15 +9,21 @@
 mod claim;
 mod history;
 mod reset;
+mod stamp;
 mod state;
+mod upgrade;
 
 use std::time::Duration;
 
+use prost::Message as _;
+use quorate_client::Timestamp;
 use tracing::{debug, info, warn};
 
 pub(crate) use self::claim::{Claim, Writes, refusal};
 pub use self::history::is_lost;
+pub(crate) use self::history::{find_break, unavailable_ranges};
 pub use self::reset::{Reset, ResetOptions, reset};
+pub use self::stamp::Stamper;
 pub(crate) use self::state::Closure;
 use self::state::{DELETED, Epoch, RESTORED};
 use super::context::Context;
@@ -30,12 +36,25 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns true for the records that gateways write even if they have no clients.
 pub fn is_bookkeeping(key: &bytes::Bytes) -> bool {
-    matches!(layout::parse(key), Some(StoredKey::Epoch | StoredKey::Member(_)))
+    use StoredKey::{Epoch, Member, Pulse, Quiet, Readiness};
+    matches!(layout::parse(key), Some(Epoch | Member(_) | Readiness(_) | Pulse | Quiet))
+}
+
+/// Returns true if a change of the epoch record or its seal leaves `revisions` in force.
+pub(crate) fn survives(revisions: Revisions, value: Option<&[u8]>, commit_ts: Timestamp) -> bool {
+    value.is_some_and(|value| {
+        Epoch::numbering_from(value, commit_ts) == Some(revisions)
+            && Epoch::decode(value).is_ok_and(|epoch| epoch.closure.is_none())
+    })
 }
 
 /// Founds the first epoch if necessary, and tells `context` whether to serve. Never returns.
 pub async fn run(context: &Context) {
-    let mut monitor = Monitor { context, served: None, published: None };
+    futures::join!(monitor(context), upgrade::run(context));
+}
+
+async fn monitor(context: &Context) {
+    let mut monitor = Monitor { context, served: None, is_verified: false, published: None };
     loop {
         match monitor.poll().await {
             Ok(()) => {}
@@ -54,6 +73,8 @@ struct Monitor<'a> {
     context: &'a Context,
     /// The last epoch that this gateway has accepted.
     served: Option<Epoch>,
+    /// False if some regions were unavailable when the history of that epoch was checked.
+    is_verified: bool,
     published: Option<Result<Revisions>>,
 }
 
@@ -64,9 +85,17 @@ impl Monitor<'_> {
         let mut epoch = match (&self.served, stored) {
             (None, None) => return claim::found(context).await,
             (None, Some(stored)) => stored,
-            (Some(served), stored) => {
+            (Some(served), Some(stored))
+                if context.revisions().is_ok() && stored.continues(served) =>
+            {
+                context.set_layout(stored.layout());
+                if self.is_verified {
+                    return Ok(());
+                }
+                stored
+            }
+            (Some(served), _) => {
                 let reason = match context.revisions() {
-                    Ok(_) if stored.as_ref() == Some(served) => return Ok(()),
                     Ok(revisions) => {
                         context.invalidate(revisions, "the epoch has ended");
                         RESTORED.to_owned()
@@ -77,14 +106,21 @@ impl Monitor<'_> {
             }
         };
         if let Ok(Revisions { origin, .. }) = epoch.service() {
-            if let Some(reason) = history::find_break(context, origin).await? {
+            let skipped = unavailable_ranges(context).await.ok_or(Error::NoLeader)?;
+            let is_served = self.served.as_ref().is_some_and(|it| epoch.continues(it));
+            if is_served && !skipped.is_empty() {
+                return Ok(());
+            }
+            if let Some(reason) = find_break(context, origin, &skipped).await? {
                 epoch = record_break(context, &epoch, reason).await?;
                 // A reset may have opened a newer epoch, which the next poll checks.
                 if epoch.closure.is_none() {
                     return Ok(());
                 }
             } else {
-                self.served = Some(epoch.clone());
+                context.set_layout(epoch.layout());
+                context.set_imported(epoch.imported);
+                (self.served, self.is_verified) = (Some(epoch.clone()), skipped.is_empty());
             }
         }
         self.publish(epoch.service());

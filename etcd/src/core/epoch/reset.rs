@@ -1,16 +1,24 @@
 //! Replaces a broken epoch. It can be interrupted and repeated at any point.
 //!
-//! All leases are revoked: a restore loses the order of lock queues, and a recovery can separate a
-//! lease from its keys.
+//! A recovery can separate a lease from its keys, so the reset rebuilds the leases' records and their
+//! index from what is left.
 
-use quorate_client::Client;
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use quorate_client::{Client, Versioned};
 
 use super::claim::{self, Claim, Writes};
 use super::history;
-use super::state::{Closure, Epoch, is_aligned};
+use super::stamp::stamped;
+use super::state::{Closure, Epoch};
 use crate::core::error::{Error, Result};
-use crate::core::layout;
+use crate::core::layout::{self, StoredKey};
+use crate::core::lease;
 use crate::core::record::Record;
+
+/// Leases that one transaction rewrites.
+const BATCH_LEASES: usize = 512;
 
 /// The options of [`reset`].
 #[derive(Clone, Copy, Debug, Default)]
@@ -19,6 +27,8 @@ pub struct ResetOptions {
     pub force: bool,
     /// A revision that all new ones must exceed. An intact epoch that is below it is reset too.
     pub above: i64,
+    /// Revokes all leases, and deletes their keys.
+    pub revoke_leases: bool,
 }
 
 /// The result of [`reset`].
@@ -28,11 +38,16 @@ pub struct Reset {
     pub revision: i64,
     /// The number of keys that remain.
     pub keys: u64,
-    /// The number of keys that had a lease, were unreadable, or came from an unfinished import.
+    /// The number of leases that remain.
+    pub leases: u64,
+    /// The number of keys that lost their lease, were unreadable, or came from an unfinished import.
     pub deleted_keys: u64,
     /// The number of leases that were revoked.
     pub revoked_leases: u64,
 }
+
+/// The TTL of each lease, or `None` if it is to be revoked.
+type Leases = BTreeMap<i64, Option<i64>>;
 
 /// Opens a new epoch above all revisions that clients have seen. Returns `None` if none is needed.
 pub async fn reset(client: &Client, options: ResetOptions) -> Result<Option<Reset>> {
@@ -43,11 +58,15 @@ pub async fn reset(client: &Client, options: ResetOptions) -> Result<Option<Rese
         if stored.is_none() && options.above == 0 {
             return Ok(None);
         }
-        if let Some(Ok(revisions)) = stored.map(|epoch| epoch.service())
-            && revisions.revision(txn.start()) > options.above
-            && history::find_break(claim.context(), revisions.origin).await?.is_none()
+        if let Some(epoch) = stored
+            && let Ok(revisions) = epoch.service()
         {
-            return Ok(None);
+            claim.context().set_layout(epoch.layout());
+            if claim.context().revision_at(revisions, txn.start()) > options.above
+                && history::find_break(claim.context(), revisions.origin, &[]).await?.is_none()
+            {
+                return Ok(None);
+            }
         }
     }
     let epoch = claim
@@ -59,37 +78,54 @@ pub async fn reset(client: &Client, options: ResetOptions) -> Result<Option<Rese
         })
         .await?;
     // The epoch is closed now, so a timeout no longer means that nothing has changed.
-    replace(&claim, &epoch, options.above).await.map(Some).map_err(|error| match error {
+    replace(&claim, &epoch, options).await.map(Some).map_err(|error| match error {
         Error::Timeout(cause) => Error::Undetermined(format!("the reset has begun, but: {cause}")),
         Error::NoLeader => error.after_commit(),
         error => error,
     })
 }
 
-/// Rewrites the keys of the closed `epoch`, and opens its successor above the revision `above`.
-async fn replace(claim: &Claim, epoch: &Epoch, above: i64) -> Result<Reset> {
-    let mut done = Reset::default();
-    if matches!(epoch.closure, Some(Closure::Importing(_))) {
+/// Rewrites the data of the closed `epoch`, and opens its successor.
+async fn replace(claim: &Claim, epoch: &Epoch, options: ResetOptions) -> Result<Reset> {
+    let (mut done, mut leases) = (Reset::default(), read_leases(claim).await?);
+    let is_import = matches!(epoch.closure, Some(Closure::Importing(_)));
+    if is_import {
         done.deleted_keys = claim.clear(claim::all_keys()).await?;
     }
-    let (mut rest, mut highest) = (Some(claim::all_keys()), above);
+    if is_import || options.revoke_leases {
+        leases.values_mut().for_each(|ttl| *ttl = None);
+    }
+    end_unordered_queues(claim, epoch, &mut leases).await?;
+    write_leases(claim, &leases).await?;
+    done.leases = leases.values().flatten().count() as u64;
+    done.revoked_leases = leases.len() as u64 - done.leases;
+    for range in
+        [layout::indexes(), layout::quiet_records(), quorate_client::only(layout::pulse_key())]
+    {
+        claim.clear(range).await?;
+    }
+    let (mut rest, mut highest) = (Some(claim::all_keys()), options.above);
     while let Some(range) = rest {
         let (page, mut writes) = (claim.page(range).await?, Writes::new());
-        for (key, row) in page.rows {
-            let Some(mut record) = Record::decode(row.value).ok().filter(|it| it.lease == 0) else {
+        for (stored_key, row) in page.rows {
+            let is_live =
+                |it: &Record| it.lease == 0 || matches!(leases.get(&it.lease), Some(Some(_)));
+            let (Some((record, is_stamped)), Some(StoredKey::Data(key))) = (
+                with_revisions(epoch, row).filter(|it| is_live(&it.0)),
+                layout::parse(&stored_key),
+            ) else {
                 done.deleted_keys += 1;
-                writes.push((key, None));
+                writes.push((stored_key, None));
                 continue;
             };
-            // Keep the revisions that the old epoch derived from the commit timestamp. A restored
-            // key has lost that timestamp, and gets the first revision of the new epoch.
-            if let Some(old) = epoch.numbering()
-                && record.mod_revision.is_none()
-                && (is_aligned(row.commit_ts) || row.commit_ts < old.origin)
-            {
-                record.mod_revision = Some(old.revision(row.commit_ts));
-                record.create_revision = record.create_revision.or(record.mod_revision);
-                writes.push((key, Some(record.encode())));
+            if is_stamped {
+                writes.push((stored_key, Some(record.encode())));
+            }
+            if record.lease != 0 {
+                writes.push((
+                    layout::index_key(record.lease, &key),
+                    Some(layout::INDEX_VALUE.into()),
+                ));
             }
             highest = highest.max(record.mod_revision.max(record.create_revision).unwrap_or(0));
             done.keys += 1;
@@ -97,10 +133,71 @@ async fn replace(claim: &Claim, epoch: &Epoch, above: i64) -> Result<Reset> {
         claim.write(&writes).await?;
         rest = page.rest;
     }
-    claim.clear(layout::indexes()).await?;
-    claim.clear(layout::grants()).await?;
-    done.revoked_leases = claim.clear(layout::renewals()).await?;
     let lowest = highest.saturating_add(2);
-    done.revision = claim.open(&|epoch, now| epoch.unseen_revision(now).max(lowest)).await?;
+    done.revision = claim.open(0, &|epoch, now| epoch.unseen_revision(now).max(lowest)).await?;
     Ok(done)
+}
+
+/// Returns a readable record with the revisions that the old epoch derived from its commit
+/// timestamp, and whether that has changed it. Unknown ones become the first of the new epoch.
+fn with_revisions(epoch: &Epoch, row: Versioned) -> Option<(Record, bool)> {
+    let record = Record::decode(row.value).ok()?;
+    let changed = epoch.numbering().and_then(|old| stamped(record.clone(), row.commit_ts, old));
+    Some(changed.map_or((record, false), |record| (record, true)))
+}
+
+async fn read_leases(claim: &Claim) -> Result<Leases> {
+    let mut leases = Leases::new();
+    // A renewal record comes later, and replaces what the grant says.
+    for range in [layout::grants(), layout::renewals()] {
+        let mut rest = Some(range);
+        while let Some(range) = rest {
+            let page = claim.page(range).await?;
+            for (key, row) in &page.rows {
+                if let Some(StoredKey::Grant(id) | StoredKey::Renewal(id)) = layout::parse(key) {
+                    leases.insert(id, lease::live_ttl(row));
+                }
+            }
+            rest = page.rest;
+        }
+    }
+    Ok(leases)
+}
+
+async fn write_leases(claim: &Claim, leases: &Leases) -> Result<()> {
+    for batch in Vec::from_iter(leases).chunks(BATCH_LEASES) {
+        let records = batch.iter().flat_map(|(id, ttl)| {
+            lease::new_records(**id, ttl.unwrap_or(0)).map(|(key, value)| (key, ttl.map(|_| value)))
+        });
+        claim.write(&records.collect()).await?;
+    }
+    Ok(())
+}
+
+/// Marks the leases of contenders whose order is lost, as in a backup by release 0.1.4. With equal
+/// creation revisions, each could believe that it holds the lock.
+async fn end_unordered_queues(claim: &Claim, epoch: &Epoch, leases: &mut Leases) -> Result<()> {
+    let mut queues = BTreeMap::<Bytes, (Vec<i64>, bool)>::new();
+    let mut rest = leases.values().any(Option::is_some).then(claim::all_keys);
+    while let Some(range) = rest {
+        let page = claim.page(range).await?;
+        for (key, row) in page.rows {
+            if let Some((record, _)) = with_revisions(epoch, row)
+                && let Some(name) = key.strip_suffix(format!("/{:x}", record.lease).as_bytes())
+                && record.lease != 0
+            {
+                let (contenders, is_unordered) =
+                    queues.entry(Bytes::copy_from_slice(name)).or_default();
+                contenders.push(record.lease);
+                *is_unordered |= record.create_revision.is_none();
+            }
+        }
+        rest = page.rest;
+    }
+    let unordered =
+        queues.into_values().filter(|(all, is_unordered)| *is_unordered && all.len() > 1);
+    for id in unordered.flat_map(|(contenders, _)| contenders) {
+        leases.entry(id).and_modify(|ttl| *ttl = None);
+    }
+    Ok(())
 }

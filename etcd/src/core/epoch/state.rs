@@ -7,7 +7,7 @@ use prost::Message;
 use quorate_client::{Timestamp, Versioned};
 
 use crate::core::error::{Error, Result};
-use crate::core::layout::FORMAT;
+use crate::core::layout::Layout;
 use crate::core::revision::{Revisions, SHIFT};
 
 const SLOTS_PER_MS: i64 = 1 << (18 - SHIFT);
@@ -17,12 +17,16 @@ pub(super) const CALENDAR_OFFSET: i64 = -1_767_225_600_000 * SLOTS_PER_MS;
 /// How far the clock of the cluster that a backup comes from may have been ahead: one day.
 const CLOCK_ERROR: i64 = 86_400_000 * SLOTS_PER_MS;
 
+/// The time in which all gateways learn of a new layout.
+const NOTICE_MS: u64 = 3_000;
+
 pub(super) const RESTORED: &str = "the data was restored from a backup";
 pub(super) const DELETED: &str = "the epoch record was deleted or lost";
 
 /// The stored record.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Epoch {
+    /// The number of the layout.
     #[prost(uint32, tag = "1")]
     format: u32,
     #[prost(uint32, tag = "2")]
@@ -47,6 +51,12 @@ pub(crate) struct Epoch {
     /// Why gateways do not serve.
     #[prost(oneof = "Closure", tags = "9, 10")]
     pub(crate) closure: Option<Closure>,
+    /// See [`Layout::Two`].
+    #[prost(uint64, tag = "11")]
+    steady_from: u64,
+    /// The source's last revision if the epoch began with an import, and otherwise 0.
+    #[prost(int64, tag = "12")]
+    pub(super) imported: i64,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
@@ -61,8 +71,7 @@ pub(crate) enum Closure {
 
 impl Epoch {
     pub(super) fn new(cluster_id: u64) -> Self {
-        let (format, offset) = (FORMAT.into(), CALENDAR_OFFSET);
-        Self { format, shift: SHIFT, cluster_id, offset, ..Self::default() }
+        Self { format: 1, shift: SHIFT, cluster_id, offset: CALENDAR_OFFSET, ..Self::default() }
     }
 
     /// Interprets a stored record, given the commit timestamp that the seal has now.
@@ -70,7 +79,7 @@ impl Epoch {
         let Some(mut epoch) = Self::decode(&row.value[..]).ok().filter(|it| it.format != 0) else {
             return Ok(Self::new(cluster_id).broken("the epoch record is damaged"));
         };
-        if (epoch.format, epoch.shift) != (FORMAT.into(), SHIFT) {
+        if epoch.format > 2 || epoch.shift != SHIFT {
             let text = format!("the etcd data has format {}: use a newer release", epoch.format);
             return Err(Error::NotServing(text));
         }
@@ -87,6 +96,38 @@ impl Epoch {
             epoch.origin = row.commit_ts.as_u64();
         }
         Ok(epoch)
+    }
+
+    /// Returns the numbering that a version of the record gives to later commits, if any.
+    pub(super) fn numbering_from(value: &[u8], commit_ts: Timestamp) -> Option<Revisions> {
+        let epoch =
+            Self::decode(value).ok().filter(|it| it.shift == SHIFT && is_aligned(commit_ts))?;
+        let origin = if epoch.origin == 0 { commit_ts.as_u64() } else { epoch.origin };
+        Self { origin, ..epoch }.numbering()
+    }
+
+    pub(super) fn layout(&self) -> Layout {
+        match self.format {
+            2 => Layout::Two { steady_from: Timestamp::from_u64(self.steady_from) },
+            _ => Layout::One,
+        }
+    }
+
+    /// Returns the record of an epoch that has layout 2 from its start.
+    pub(super) fn with_layout_2(self) -> Self {
+        Self { format: 2, ..self }
+    }
+
+    /// Returns this record after a change to layout 2 at `now`. Revisions become steady only once
+    /// all gateways know, or one could report a higher revision than another does later.
+    pub(super) fn upgraded(self, now: Timestamp) -> Self {
+        let steady_from = Timestamp { physical_ms: now.physical_ms + NOTICE_MS, logical: 0 };
+        Self { steady_from: steady_from.as_u64(), ..self.with_layout_2() }
+    }
+
+    /// Returns true if this record differs from `served` in nothing but the layout.
+    pub(super) fn continues(&self, served: &Self) -> bool {
+        *self == Self { format: self.format, steady_from: self.steady_from, ..served.clone() }
     }
 
     /// Requires a reset, unless the epoch is closed already.

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use prost::Message;
 use quorate_client::Timestamp;
 
+mod attachments;
 mod cache;
 mod check;
 mod plan;
@@ -123,19 +124,20 @@ impl Kv {
 
     /// Makes the history below a revision unreadable on all gateways. Only GC frees its space.
     pub async fn compact(&self, request: pb::CompactionRequest) -> Result<pb::CompactionResponse> {
-        let (revisions, revision) = (self.context.revisions()?, request.revision);
-        let compaction = self.context.transact(move |transaction| async move {
+        let revision = request.revision;
+        let current = self.context.current_revision().await?;
+        let compaction = self.context.keep_books(move |transaction| async move {
             let stored = transaction.get(layout::compaction_key()).await?;
             if revision <= stored.as_deref().map_or(Ok(NEVER_COMPACTED), decode_compaction)? {
                 return Err(Error::Compacted);
             }
-            if revision > revisions.revision(transaction.start()) {
+            if revision > current {
                 return Err(Error::FutureRevision);
             }
             Ok(transaction.put(layout::compaction_key(), encode_compaction(revision))?)
         });
-        let ((), commit) = compaction.await?;
-        Ok(pb::CompactionResponse { header: self.context.header(revisions.revision(commit)) })
+        compaction.await?;
+        Ok(pb::CompactionResponse { header: self.context.header(current) })
     }
 
     /// Notes a committed change of a stored key, which may save its next write a round trip.

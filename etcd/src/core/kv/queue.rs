@@ -16,14 +16,15 @@ use parking_lot::Mutex;
 use quorate_client::{SequenceOutcome, Timestamp, TxnError, Versioned};
 
 use super::{
+    attachments::Attachments,
     cache::Guesses,
-    sequence::{OneKey, Sequence},
+    sequence::{LeaseChanges, OneKey, Sequence},
     stored::{OPTIMISTIC_ATTEMPTS, Storage, Write},
 };
 use crate::{
     core::{
         error::{Error, Result},
-        layout,
+        layout::{self, Layout},
         revision::Revisions,
     },
     pb,
@@ -37,6 +38,7 @@ const MAX_LOSSES: u32 = 6;
 /// The queues of all keys.
 pub(super) struct Queues {
     storage: Arc<Storage>,
+    attachments: Arc<Attachments>,
     state: Mutex<State>,
 }
 
@@ -76,7 +78,12 @@ impl Waiter {
 impl Queues {
     pub(super) fn new(storage: Arc<Storage>) -> Self {
         let guesses = Guesses::new(storage.context.limits.cache_bytes);
-        Self { storage, state: Mutex::new(State { arrivals: BTreeMap::new(), guesses }) }
+        let attachments = Attachments::new(Arc::clone(&storage.context));
+        Self {
+            storage,
+            attachments,
+            state: Mutex::new(State { arrivals: BTreeMap::new(), guesses }),
+        }
     }
 
     /// Updates the guess for a key, unless its task holds it.
@@ -110,8 +117,9 @@ impl Queues {
         if is_first {
             let guess = self.state.lock().guesses.take(&stored_key);
             let (queues, waiting) = (Arc::clone(self), VecDeque::new());
+            let (is_stale, losses, announced) = Default::default();
             let task =
-                KeyTask { queues, key, stored_key, waiting, guess, is_stale: false, losses: 0 };
+                KeyTask { queues, key, stored_key, waiting, guess, is_stale, losses, announced };
             io.spawn(task.run().boxed());
         }
         result.await.map_err(|_| Error::Stopped.after_commit())?
@@ -128,6 +136,8 @@ struct KeyTask {
     /// True if the guess is probably wrong, so that a read is cheaper than an attempt.
     is_stale: bool,
     losses: u32,
+    /// The lease to which the next commit may attach the key, and its fence.
+    announced: Option<(i64, Timestamp)>,
 }
 
 impl KeyTask {
@@ -166,11 +176,22 @@ impl KeyTask {
     async fn advance(&mut self) -> Result<()> {
         let revisions = self.queues.storage.context.revisions()?;
         let state = self.guessed_state(revisions)?;
-        let sequence =
-            state.clone().sequence(self.waiting.iter().map_while(Waiter::one_key_request));
+        let lease_changes = match self.queues.storage.context.layout() {
+            Layout::One => LeaseChanges::Forbidden,
+            Layout::Two { .. } => {
+                LeaseChanges::Allowed { announced: self.announced.map(|it| it.0) }
+            }
+        };
+        let requests = self.waiting.iter().map_while(Waiter::one_key_request);
+        let sequence = state.clone().sequence(requests, lease_changes);
         let needs_state = self.waiting.front().is_some_and(|it| it.key_use == Use::OnlyKey);
         if (self.is_stale && needs_state) || (sequence.requests > 0 && sequence.values.is_empty()) {
             self.read(revisions).boxed().await
+        } else if let (0, Some(lease), ..MAX_LOSSES) =
+            (sequence.requests, sequence.wanted_lease, self.losses)
+        {
+            self.announce(lease).boxed().await;
+            Ok(())
         } else if sequence.requests == 0 || self.losses >= MAX_LOSSES {
             self.transact_first().await;
             Ok(())
@@ -196,11 +217,23 @@ impl KeyTask {
         Ok(())
     }
 
+    /// Prepares the first request, which would attach the key to `lease`.
+    async fn announce(&mut self, lease: i64) {
+        match self.queues.attachments.announce(lease, &self.key).await {
+            Ok(Some(fence)) => self.announced = Some((lease, fence)),
+            // Only the key's real state shows whether the request needs the lease.
+            Ok(None) => self.transact_first().await,
+            Err(error) => {
+                self.waiting.pop_front().into_iter().for_each(|it| it.respond(Err(error.clone())))
+            }
+        }
+    }
+
     async fn transact_first(&mut self) {
         let Some(Waiter { write, caller, .. }) = self.waiting.pop_front() else { return };
         let optimistic_attempts = if self.losses >= MAX_LOSSES { 0 } else { OPTIMISTIC_ATTEMPTS };
         let _ = caller.send(self.queues.storage.transact(write, optimistic_attempts).await);
-        (self.guess, self.is_stale, self.losses) = (None, true, 0);
+        (self.guess, self.is_stale, self.losses, self.announced) = (None, true, 0, None);
     }
 
     async fn commit(
@@ -209,13 +242,18 @@ impl KeyTask {
         state: OneKey,
         revisions: Revisions,
     ) -> Result<()> {
-        let (client, Sequence { requests, values }) =
-            (&self.queues.storage.context.client, sequence);
+        let Sequence { requests, values, is_attaching, left_leases, .. } = sequence;
+        let (context, announced) = (&self.queues.storage.context, self.announced.take());
+        let fence = announced.filter(|_| is_attaching).map(|(_, fence)| fence);
         let expected = self.guess.take().map(|guess| guess.commit_ts);
         let last_value = values.last().cloned().flatten();
         let revision = |at: Timestamp| revisions.revision(at);
-        match client.write_sequence(self.stored_key.clone(), expected, values).await {
+        let key = self.stored_key.clone();
+        match context.client.write_fenced_sequence(key, expected, fence, values).await {
             Ok(SequenceOutcome::Committed(commits)) => {
+                for (lease, at) in left_leases.into_iter().zip(commits.last().into_iter().cycle()) {
+                    self.queues.attachments.on_detached(lease, &self.key, *at);
+                }
                 let last = last_value.zip(commits.last().copied());
                 self.guess = last.map(|(value, commit_ts)| Versioned { value, commit_ts });
                 self.losses = 0;
@@ -227,9 +265,12 @@ impl KeyTask {
             }
             Ok(SequenceOutcome::Mismatch { found, start }) => {
                 self.losses += 1;
+                // If only the guess was wrong, the fence may still hold.
+                let was_wrong = found.as_ref().map(|it| it.commit_ts) != expected;
+                self.announced = announced.filter(|_| was_wrong);
                 // An absence comes without a timestamp, so it is only the next guess.
                 if let Some(found) = found {
-                    let at = revision(start.max(found.commit_ts));
+                    let at = context.revision_at(revisions, start).max(revision(found.commit_ts));
                     self.on_read(Some(found), at, revisions)?;
                 }
             }

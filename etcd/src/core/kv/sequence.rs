@@ -9,7 +9,7 @@ use quorate_client::MAX_SEQUENCE_VALUES;
 use quorate_proto::KeyRange;
 
 use super::{
-    check::all_comparisons,
+    check::{all_comparisons, visit_operations},
     plan::{PENDING, Plan},
     view::{Keys, Page, Scan, View},
 };
@@ -19,7 +19,7 @@ use crate::{
         limits::{Budget, Reservation},
         record::Record,
     },
-    pb::{self, compare::TargetUnion},
+    pb::{self, compare::TargetUnion, request_op::Request},
 };
 
 /// A sequence ends once its values have this size.
@@ -29,20 +29,38 @@ const SEQUENCE_BYTES: usize = 1 << 20;
 #[derive(Clone)]
 pub(super) struct OneKey(pub(super) Option<pb::KeyValue>);
 
+/// The changes of a key's lease that a sequence may make.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum LeaseChanges {
+    Forbidden,
+    /// It may detach the key, and attach it to the lease for which it has been announced.
+    Allowed {
+        announced: Option<i64>,
+    },
+}
+
 /// The leading requests of a queue that can be served together.
+#[derive(Default)]
 pub(super) struct Sequence {
-    /// Their number, which is zero if the first request changes the key's lease.
+    /// Their number, which is zero if the first request may not change the key's lease as it would.
     pub(super) requests: usize,
     /// The stored values of those that write. `None` deletes the key.
     pub(super) values: Vec<Option<Bytes>>,
+    /// The lease to which the next request would attach the key.
+    pub(super) wanted_lease: Option<i64>,
+    /// Whether it attaches the key to the announced lease.
+    pub(super) is_attaching: bool,
+    /// The leases that the key has before or within the sequence, but not after it.
+    pub(super) left_leases: Vec<i64>,
 }
 
 impl OneKey {
-    /// Evaluates requests in order, up to one that changes the lease or depends on the revision of
-    /// an earlier one.
+    /// Evaluates requests in order, up to one that needs more than `lease_changes` or depends on
+    /// the revision of an earlier one.
     pub(super) fn sequence<'a>(
         mut self,
         requests: impl IntoIterator<Item = &'a pb::TxnRequest>,
+        lease_changes: LeaseChanges,
     ) -> Sequence {
         let stored_revision = self.0.as_ref().map_or(0, |pair| pair.mod_revision);
         // A pending revision is only known to be above the stored one.
@@ -54,22 +72,35 @@ impl OneKey {
             };
             operand <= stored_revision
         };
-        let (mut sequence, mut bytes) = (Sequence { requests: 0, values: Vec::new() }, 0);
+        let (mut sequence, mut bytes) = (Sequence::default(), 0);
         for request in requests {
             if !sequence.values.is_empty() && !all_comparisons(request, is_decided) {
                 break;
             }
             let change = match self.plan(request) {
+                // Its net effect may not show the lease that one of its writes needs.
+                Ok(plan) if plan.write_order().len() > 1 && names_lease(request) => break,
                 Ok(mut plan) => plan.changes.pop_first(),
-                Err(Error::LeaseNotFound) => break,
+                // A missing lease may take precedence over this error.
+                Err(_) if names_lease(request) => break,
                 Err(_) => None,
             };
             if let Some((key, change)) = change {
                 let is_full =
                     sequence.values.len() == MAX_SEQUENCE_VALUES || bytes >= SEQUENCE_BYTES;
                 let created = change.record.as_ref().and_then(|record| record.create_revision);
-                if is_full || created == Some(PENDING) || change.lease_change().is_some() {
+                if is_full || created == Some(PENDING) {
                     break;
+                }
+                if let Some((old, new)) = change.lease_change() {
+                    let LeaseChanges::Allowed { announced } = lease_changes else { break };
+                    if new != 0 && announced != Some(new) {
+                        sequence.wanted_lease = Some(new);
+                        break;
+                    }
+                    sequence.is_attaching |= new != 0;
+                    sequence.left_leases.retain(|lease| *lease != new);
+                    sequence.left_leases.extend((old != 0).then_some(old));
                 }
                 bytes += change.record.as_ref().map_or(0, |record| record.value.len());
                 sequence.values.push(change.record.as_ref().map(Record::encode));
@@ -88,7 +119,8 @@ impl OneKey {
     ) -> Option<Result<pb::TxnResponse>> {
         match self.plan(request) {
             Ok(plan) if plan.changes.is_empty() => Some(immediate(plan.respond(self, revision))),
-            Ok(_) | Err(Error::LeaseNotFound) => None,
+            Ok(_) => None,
+            Err(_) if names_lease(request) => None,
             Err(error) => Some(Err(error)),
         }
     }
@@ -118,6 +150,14 @@ impl OneKey {
     }
 }
 
+fn names_lease(request: &pb::TxnRequest) -> bool {
+    let mut is_named = false;
+    visit_operations(request, &mut |it| {
+        is_named |= matches!(it, Request::RequestPut(put) if put.lease != 0);
+    });
+    is_named
+}
+
 fn immediate<T>(evaluation: impl Future<Output = T>) -> T {
     evaluation.now_or_never().expect("an evaluation waits only for its view")
 }
@@ -133,9 +173,9 @@ impl Keys for OneKey {
 }
 
 impl View for OneKey {
-    /// Knows no lease, so a request that fails for that reason needs a full transaction.
+    /// Presumes that it does. A sequence attaches its key only to a lease that is known to exist.
     fn has_lease(&self, _: i64) -> BoxFuture<'_, Result<bool>> {
-        ok(false).boxed()
+        ok(true).boxed()
     }
 
     fn historical<'a>(

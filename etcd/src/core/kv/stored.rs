@@ -8,7 +8,7 @@ use std::sync::{
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
 use parking_lot::Mutex;
-use quorate_client::{PageOptions, Snapshot, Transaction, Versioned};
+use quorate_client::{PageOptions, Snapshot, Timestamp, Transaction, Versioned};
 use quorate_proto::KeyRange;
 
 use super::{
@@ -68,7 +68,13 @@ impl Storage {
     /// Returns a view that contains all acknowledged writes.
     pub(super) async fn newest(&self) -> Result<StoredView<'_>> {
         let revisions = self.context.revisions()?;
-        Ok(self.view(revisions, revisions.revision(self.context.io().timestamp().await?)))
+        Ok(self.view_at(revisions, self.context.io().timestamp().await?))
+    }
+
+    /// Returns the view at a fresh timestamp, which GC spares however old its revision is.
+    fn view_at(&self, revisions: Revisions, at: Timestamp) -> StoredView<'_> {
+        let view = self.view(revisions, self.context.revision_at(revisions, at));
+        StoredView { snapshot: self.context.client.snapshot(at), ..view }
     }
 
     fn view(&self, revisions: Revisions, revision: i64) -> StoredView<'_> {
@@ -121,22 +127,23 @@ impl Storage {
             };
             let ((plan, start), commit) = self.context.transact(body).await?;
             if plan.changes.is_empty() {
-                return plan.respond(&self.view(revisions, start), start).await;
+                let view = self.view_at(revisions, start);
+                return plan.respond(&view, view.revision).await;
             }
             let before = revisions.revision(commit) - 1;
             plan.respond(&self.view(revisions, before), before).await.map_err(Error::after_commit)
         })
     }
 
-    /// Buffers the request's writes in `transaction`. Returns its plan and the revision that it read.
+    /// Buffers the request's writes in `transaction`. Returns its plan and when it read.
     async fn attempt(
         &self,
         request: &pb::TxnRequest,
         revisions: Revisions,
         transaction: Transaction,
-    ) -> Result<(Plan, i64)> {
-        let start = revisions.revision(transaction.start());
-        let view = StoredView { transaction: Some(&transaction), ..self.view(revisions, start) };
+    ) -> Result<(Plan, Timestamp)> {
+        let start = transaction.start();
+        let view = StoredView { transaction: Some(&transaction), ..self.view_at(revisions, start) };
         let plan = Plan::new(request, &view, self.context.responses.reservation()).await?;
         write(&plan, &transaction)?;
         Ok((plan, start))
@@ -211,7 +218,10 @@ impl StoredView<'_> {
         memory: &mut Reservation,
     ) -> Result<pb::RangeResponse> {
         if request.revision >= self.revisions.base {
-            let past = self.storage.view(self.revisions, request.revision);
+            let past = match request.revision == self.revision {
+                true => self.storage.view_at(self.revisions, self.snapshot.timestamp()),
+                false => self.storage.view(self.revisions, request.revision),
+            };
             match range::evaluate(request, &past, memory).await {
                 Err(error) if error == Error::overtaken_by_gc() => {}
                 result => return result,
@@ -220,7 +230,7 @@ impl StoredView<'_> {
         // GC keeps a key's newest version, which is also its state at all revisions since. So a
         // client can read a key at its modification revision, however old that is.
         if request.range_end.is_empty() {
-            let newest = self.storage.view(self.revisions, self.revision);
+            let newest = self.storage.view_at(self.revisions, self.snapshot.timestamp());
             let pair = newest.point(request.key.clone(), Scan::all(true)).await?.pairs.pop();
             if pair.as_ref().is_some_and(|pair| pair.mod_revision <= request.revision) {
                 return range::evaluate(request, &OneKey(pair), memory).await;
@@ -240,7 +250,7 @@ impl Keys for StoredView<'_> {
 
     fn count(&self, range: KeyRange) -> BoxFuture<'_, Result<i64>> {
         Box::pin(async move {
-            let (at, range) = (self.snapshot.timestamp(), layout::data_range(&range));
+            let (at, range) = (self.revisions.timestamp(self.revision), layout::data_range(&range));
             let known = self.storage.counts.lock().take(at, &range);
             let count = match known {
                 Some((count, excess)) => count.saturating_sub(self.snapshot.count(excess).await?),

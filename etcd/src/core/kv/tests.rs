@@ -1,5 +1,7 @@
 //! Compares the evaluator with the model, and tests its checks and its use of memory.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use futures::{
     FutureExt,
@@ -11,7 +13,7 @@ use rand::{SeedableRng, rngs::SmallRng};
 
 use super::{
     model::{Generator, LEASES, Model},
-    sequence::OneKey,
+    sequence::{LeaseChanges, OneKey},
     view::{Keys, Page, Scan},
     *,
 };
@@ -116,14 +118,19 @@ fn transactions_match_the_model() {
 
 #[test]
 fn a_sequence_equals_its_requests_one_at_a_time() {
-    let mut longest = 0;
+    let (mut longest, mut attached) = (0, 0);
     for seed in 0..40 {
         let mut generator = Generator { rng: SmallRng::seed_from_u64(seed), keys: 1, revision: 0 };
         let mut model = Model::default();
         for _ in 0..40 {
             let requests = [(); 8].map(|()| valid_txn(&mut generator, &model));
             let (state, before) = (OneKey(model.pairs.values().next().cloned()), model.revision);
-            let sequence = state.clone().sequence(&requests);
+            let lease = |model: &Model| model.pairs.values().map(|it| it.lease).sum::<i64>();
+            let announced = [None, Some(1), Some(2)][seed as usize % 3];
+            let changes =
+                [LeaseChanges::Forbidden, LeaseChanges::Allowed { announced }][seed as usize % 2];
+            let (sequence, mut held) =
+                (state.clone().sequence(&requests, changes), vec![lease(&model)]);
             if sequence.values.is_empty() {
                 let expected = Some(model.txn(&requests[0])).filter(|_| sequence.requests > 0);
                 assert_eq!(state.read(&requests[0], before), expected, "seed {seed}");
@@ -133,10 +140,16 @@ fn a_sequence_equals_its_requests_one_at_a_time() {
             let mut replay = state.replay((before + 1..).take(sequence.values.len()).collect());
             let mut values = sequence.values.into_iter();
             for request in &requests[..sequence.requests] {
-                let lease = |model: &Model| model.pairs.values().map(|it| it.lease).sum::<i64>();
                 let old_lease = lease(&model);
                 assert_eq!(replay(request), model.txn(request), "seed {seed}: {request:?}");
-                assert_eq!(lease(&model), old_lease, "seed {seed}: the index would be wrong");
+                let new_lease = lease(&model);
+                if new_lease != old_lease {
+                    assert_ne!(changes, LeaseChanges::Forbidden, "seed {seed}");
+                    let is_fenced = sequence.is_attaching && announced == Some(new_lease);
+                    assert!(new_lease == 0 || is_fenced, "seed {seed}: the index would be wrong");
+                    attached += usize::from(is_fenced);
+                    held.push(new_lease);
+                }
                 if !model.written.is_empty() {
                     let stored = values.next().expect("a value").map(|it| {
                         Record::decode(it)
@@ -147,9 +160,12 @@ fn a_sequence_equals_its_requests_one_at_a_time() {
                 }
             }
             assert_eq!(values.next(), None, "seed {seed}");
+            held.retain(|it| ![0, lease(&model)].contains(it));
+            assert_eq!(BTreeSet::from_iter(sequence.left_leases), BTreeSet::from_iter(held));
         }
     }
     assert!(longest >= 4, "writes are not batched");
+    assert!(attached > 10, "only {attached} keys were attached");
 }
 
 #[test]

@@ -3,9 +3,6 @@
 //! A gateway first *ends* the lease by a compare-and-set on the renewal that it has timed, so a late
 //! feed or a paused gateway cannot expire a renewed lease. Only the winner goes on to delete the
 //! keys, unless it takes too long.
-//!
-//! A full disk refuses renewals without stalling the feed, so only a successful write shows that it
-//! has space again. After a refusal, the gateway therefore renews the lease once instead of ending it.
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 use std::time::Duration;
@@ -13,13 +10,13 @@ use std::time::Duration;
 use quorate_client::Timestamp;
 use tracing::{debug, warn};
 
-use super::{Leases, Renewal, Revocation, visit};
-use crate::core::error::{Error, Result};
-use crate::core::layout::{self, StoredKey};
+use super::outages::MAX_EXTENSION_MS;
+use super::{Leases, Renewal, Revocation, pulse, read_all};
+use crate::core::error::Result;
 
 const TICK: Duration = Duration::from_millis(100);
-/// Number of leases that a gateway expires at the same time.
-const CONCURRENCY: usize = 32;
+/// The pause after a failed attempt.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 impl Leases {
     /// Reports that the change feed has been opened, and will deliver all later renewals.
@@ -27,30 +24,37 @@ impl Leases {
         self.needs_load.store(true, Relaxed);
     }
 
-    /// Reports that the change feed has advanced.
-    pub fn on_progress(&self) {
-        self.timers.lock().on_progress(self.context.io().now());
-    }
-
-    /// Reports a version of a renewal record, or its deletion.
-    pub fn on_renewal(&self, id: i64, value: Option<&[u8]>, commit_ts: Timestamp) {
+    /// Reports a version of a grant or a renewal record, or its deletion. `now` is a timestamp that
+    /// the gateway has fetched earlier.
+    pub fn on_renewal(&self, id: i64, value: Option<&[u8]>, commit_ts: Timestamp, now: Timestamp) {
         match value.map(|value| Renewal::decode(value, commit_ts)).transpose() {
-            Ok(renewal) => self.observe(id, renewal, commit_ts),
+            Ok(None) => self.observe(id, None, commit_ts),
+            Ok(renewal) => self.observe(id, renewal, now),
             Err(error) => warn!(id, ?error, "cannot time a lease"),
         }
     }
 
     /// Expires leases. Never returns.
     pub async fn run(self: &Arc<Self>) {
-        let io = self.context.io();
+        futures::join!(self.keep_loaded(), self.keep_pulse(), self.fire_timers());
+    }
+
+    async fn keep_loaded(&self) {
         loop {
-            io.sleep(TICK).await;
+            self.context.io().sleep(TICK).await;
             if self.needs_load.swap(false, Relaxed)
                 && let Err(error) = self.load().await
             {
                 debug!(?error, "cannot load the leases");
                 self.needs_load.store(true, Relaxed);
             }
+        }
+    }
+
+    async fn fire_timers(self: &Arc<Self>) {
+        let io = self.context.io();
+        loop {
+            io.sleep(TICK).await;
             while let Some(first) = self.next_due() {
                 io.spawn(Arc::clone(self).expire_all(first));
             }
@@ -59,16 +63,12 @@ impl Leases {
 
     /// Catches up with the grants and revocations that the feed has missed, such as a reset's.
     async fn load(&self) -> Result<()> {
-        let snapshot = self.snapshot().await?;
+        let snapshot = self.context.snapshot().await?;
         let mut missing = self.timers.lock().ids();
-        visit(&snapshot, layout::renewals(), |key, row| {
-            if let StoredKey::Renewal(id) = key {
-                missing.remove(&id);
-                self.on_renewal(id, Some(&row.value), row.commit_ts);
-            }
-            Ok(())
-        })
-        .await?;
+        for (id, renewal) in read_all(&snapshot).await? {
+            missing.remove(&id);
+            self.observe(id, Some(renewal), snapshot.timestamp());
+        }
         missing.into_iter().for_each(|id| self.observe(id, None, snapshot.timestamp()));
         Ok(())
     }
@@ -77,14 +77,13 @@ impl Leases {
     fn observe(&self, id: i64, renewal: Option<Renewal>, at: Timestamp) {
         let mut timers = self.timers.lock();
         match renewal {
-            Some(it) => timers.renew(id, it.commit_ts, it.timeout(), self.context.io().now()),
+            Some(it) => timers.renew(id, it.commit_ts, self.context.io().now() + it.timeout(at)),
             None => timers.remove(id, at),
         }
     }
 
     fn next_due(&self) -> Option<(i64, Timestamp)> {
-        let mut timers = self.timers.lock();
-        (timers.expiring() < CONCURRENCY).then(|| timers.next_due(self.context.io().now()))?
+        self.timers.lock().next_due(self.context.io().now())
     }
 
     async fn expire_all(self: Arc<Self>, first: (i64, Timestamp)) {
@@ -92,33 +91,37 @@ impl Leases {
         while let Some((id, renewed)) = due {
             let result = self.expire(id, renewed).await;
             let result = result.inspect_err(|error| debug!(id, ?error, "cannot expire a lease"));
-            if result == Err(Error::NoSpace) {
-                self.timers.lock().on_refusal(id);
-            }
-            self.timers.lock().finish(id, result.is_err(), self.context.io().now());
+            self.timers.lock().finish(id, result.unwrap_or(RETRY_DELAY), self.context.io().now());
             due = self.next_due();
         }
     }
 
-    async fn expire(&self, id: i64, renewed: Timestamp) -> Result<()> {
-        let origin = self.context.revisions()?.origin;
-        let has_ended = !self.timers.lock().was_refused(id);
-        let ended = self.context.transact(move |txn| async move {
-            let found = Renewal::read(&txn, id).await?;
-            // Placement's clock must agree, in case this machine's runs fast.
-            let due = found
-                .filter(|it| it.commit_ts == renewed && it.remaining_ms(origin, txn.start()) == 0);
-            if let Some(renewal) = due.filter(|it| !it.has_ended) {
-                Renewal { has_ended, ..renewal }.write(&txn, id)?;
+    /// Returns how long to wait if the lease remains.
+    async fn expire(&self, id: i64, renewed: Timestamp) -> Result<Duration> {
+        let (origin, client) = (self.context.revisions()?.origin, self.context.client.clone());
+        let ended = self.context.keep_books(move |txn| {
+            let snapshot = client.snapshot(txn.start());
+            async move {
+                let found = Renewal::read(&snapshot, id).await?;
+                let Some(timed) = found.filter(|it| it.commit_ts <= renewed) else {
+                    return Ok((found, None, snapshot.timestamp()));
+                };
+                // Placement's clock must agree, in case this machine's runs fast.
+                let remaining_ms = timed.remaining_ms(origin, &pulse::read(&snapshot).await?);
+                if remaining_ms == 0 && !timed.has_ended {
+                    Renewal { has_ended: true, ..timed }.write(&txn, id)?;
+                }
+                Ok((found, Some(remaining_ms), snapshot.timestamp()))
             }
-            Ok((found, due.is_some()))
         });
-        let ((found, is_due), at) = ended.await?;
-        if !is_due {
-            self.observe(id, found, at);
-        } else if self.delete(id, Revocation::IfEnded).await?.is_some() {
-            self.expired.fetch_add(1, Relaxed);
+        let ((found, remaining_ms, at), _) = ended.await?;
+        match remaining_ms {
+            None => self.observe(id, found, at),
+            Some(0) if self.delete(id, Revocation::IfEnded).await?.is_some() => {
+                self.expired.fetch_add(1, Relaxed);
+            }
+            Some(_) => {}
         }
-        Ok(())
+        Ok(Duration::from_millis(remaining_ms.unwrap_or(0).min(MAX_EXTENSION_MS)))
     }
 }

@@ -1,10 +1,13 @@
 //! Leases (`docs/adr/0100`).
 //!
 //! A lease has a *grant record*, which a put reads to attach a key, a *renewal record*, which each
-//! keep-alive rewrites, and an index entry for each key. The two records are separate so that
+//! keep-alive writes, and an index entry for each key. The two records are separate so that
 //! keep-alives do not conflict with puts. No gateway owns a lease: each times all of them.
 
 mod expiry;
+mod index;
+mod outages;
+mod pulse;
 mod renewal;
 mod revoke;
 mod timers;
@@ -13,23 +16,30 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 
-use bytes::Bytes;
-use parking_lot::Mutex;
-use quorate_client::{KeyRange, PageOptions, Snapshot, Versioned};
+use std::time::Duration;
 
-pub(crate) use self::renewal::new_records;
+use futures::future::try_join_all;
+use parking_lot::Mutex;
+use quorate_client::{PageOptions, Snapshot};
+
 use self::renewal::{MAX_TTL, Renewal};
+pub(crate) use self::renewal::{live_ttl, new_records};
 use self::revoke::Revocation;
 use self::timers::Timers;
 use super::context::Context;
 use super::error::{Code, Error, Result};
-use super::layout::{self, StoredKey};
+use super::layout::{self, Layout, StoredKey};
 use crate::pb;
 
 /// The most keep-alives of a stream that should share one commit.
 pub const MAX_RENEWALS: usize = 512;
 /// The shortest TTL in seconds, as in etcd with its default election timeout.
 const MIN_TTL: i64 = 2;
+
+/// After this time, a keep-alive fails, so that its client tries another gateway.
+const RENEWAL_TIMEOUT: Duration = Duration::from_secs(4);
+/// How long the keep-alives of a stream wait for the deletion of an ended lease's keys.
+const DELETION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The Lease service, and the expiry of leases.
 pub struct Leases {
@@ -81,13 +91,22 @@ impl Leases {
             0 => (context.io().random() >> 2 | 1 << 62).cast_signed(),
             id => id,
         };
-        let granted = context.transact(move |txn| async move {
-            if Renewal::read(&txn, id).await?.is_some() {
-                return Err(Error::LeaseExists);
+        let (client, layout) = (context.client.clone(), context.layout());
+        let granted = context.keep_books(move |txn| {
+            let snapshot = client.snapshot(txn.start());
+            async move {
+                if request.id != 0 && Renewal::read(&snapshot, id).await?.is_some() {
+                    return Err(Error::LeaseExists);
+                }
+                let [(grant_key, grant), (renewal_key, renewal)] = new_records(id, ttl);
+                if layout == Layout::One {
+                    txn.put(renewal_key, renewal)?;
+                }
+                txn.put(grant_key, grant)?;
+                Ok(snapshot.timestamp())
             }
-            Ok(new_records(id, ttl).into_iter().try_for_each(|(key, value)| txn.put(key, value))?)
         });
-        let header = context.header(revisions.revision(granted.await?.1));
+        let header = context.header(context.revision_at(revisions, granted.await?.0));
         Ok(pb::LeaseGrantResponse { header, id, ttl, error: String::new() })
     }
 
@@ -95,129 +114,105 @@ impl Leases {
     pub async fn revoke(&self, request: pb::LeaseRevokeRequest) -> Result<pb::LeaseRevokeResponse> {
         let revisions = self.context.revisions()?;
         let at = self.delete(request.id, Revocation::Requested).await?;
-        let revision = revisions.revision(at.ok_or(Error::LeaseNotFound)?);
+        let at = at.ok_or(Error::LeaseNotFound)?;
+        // The store may have chosen the commit timestamp, which this gateway has then not fetched.
+        let now =
+            self.context.io().timestamp().await.map_err(|it| Error::from(it).after_commit())?;
+        let revision = self.context.revision_at(revisions, at.min(now));
         Ok(pb::LeaseRevokeResponse { header: self.context.header(revision) })
     }
 
     /// Renews leases in one commit, and responds in order. A missing lease has a TTL of 0.
     pub async fn keep_alive(&self, ids: Vec<i64>) -> Result<Vec<pb::LeaseKeepAliveResponse>> {
-        let revisions = self.context.revisions()?;
-        let shared = Arc::new((BTreeSet::from_iter(ids.iter().copied()), OnceLock::new()));
-        let renewed = self.context.transact(move |txn| {
+        let (revisions, io) = (self.context.revisions()?, self.context.io());
+        let unique = BTreeSet::from_iter(ids.iter().copied());
+        let shared = Arc::new((self.context.client.clone(), unique, OnceLock::new()));
+        let renewed = self.context.keep_books(move |txn| {
             let shared = Arc::clone(&shared);
             async move {
-                let (ids, first_start) = (&shared.0, *shared.1.get_or_init(|| txn.start()));
-                let keys = ids.iter().copied().map(layout::renewal_key).collect();
-                let rows = txn.batch_get_versioned(keys).await?;
+                let (client, ids, first_start) = &*shared;
+                let first_start = *first_start.get_or_init(|| txn.start());
+                let snapshot = client.snapshot(txn.start());
+                let reads = Vec::from_iter(ids.iter().map(|id| Renewal::read(&snapshot, *id)));
                 let mut found = BTreeMap::new();
-                for (&id, row) in ids.iter().zip(rows) {
-                    let Some(renewal) = Renewal::from_row(row)? else { continue };
+                for (&id, renewal) in ids.iter().zip(try_join_all(reads).await?) {
+                    let Some(renewal) = renewal else { continue };
                     // A renewal that has committed since this request arrived serves it too.
                     if !renewal.has_ended && renewal.commit_ts <= first_start {
                         renewal.write(&txn, id)?;
                     }
                     found.insert(id, renewal);
                 }
-                Ok(found)
+                Ok((found, snapshot.timestamp()))
             }
         });
-        let (found, at) = renewed.await.inspect_err(|error| {
-            let mut timers = self.timers.lock();
-            timers.on_outage(self.context.io().now());
-            if *error == Error::NoSpace {
-                ids.iter().for_each(|id| timers.on_refusal(*id));
-            }
-        })?;
-        let mut responses = Vec::with_capacity(ids.len());
+        let renewed = io.timeout_at(io.now() + RENEWAL_TIMEOUT, renewed).await;
+        let ((found, at), _) = renewed.ok_or(Error::NoLeader)??;
+        let (mut responses, deadline) =
+            (Vec::with_capacity(ids.len()), io.now() + DELETION_TIMEOUT);
         for id in ids {
             let ttl = match found.get(&id) {
                 // As in etcd, the keys are gone before the client learns that its lease is.
                 Some(Renewal { has_ended: true, .. }) => {
-                    self.delete(id, Revocation::IfEnded).await.map_err(Error::after_commit)?;
+                    let deleted = io.timeout_at(deadline, self.delete(id, Revocation::IfEnded));
+                    deleted.await.transpose().map_err(Error::after_commit)?;
                     0
                 }
                 renewal => renewal.map_or(0, |renewal| renewal.ttl),
             };
-            let header = self.context.header(revisions.revision(at));
+            let header = self.context.header(self.context.revision_at(revisions, at));
             responses.push(pb::LeaseKeepAliveResponse { header, id, ttl });
         }
         Ok(responses)
     }
 
-    /// Returns how long a lease will last at least, or -1 if it does not exist.
+    /// Returns how long a lease will last without a renewal, or -1 if it does not exist.
     pub async fn time_to_live(
         &self,
         pb::LeaseTimeToLiveRequest { id, keys }: pb::LeaseTimeToLiveRequest,
     ) -> Result<pb::LeaseTimeToLiveResponse> {
-        let (revisions, snapshot) = (self.context.revisions()?, self.snapshot().await?);
-        let header = self.context.header(revisions.revision(snapshot.timestamp()));
-        let Some(renewal) =
-            Renewal::from_row(snapshot.get_versioned(layout::renewal_key(id)).await?)?
-        else {
+        let (revisions, snapshot) = (self.context.revisions()?, self.context.snapshot().await?);
+        let header = self.context.header(self.context.revision_at(revisions, snapshot.timestamp()));
+        let Some(renewal) = Renewal::read(&snapshot, id).await? else {
             return Ok(pb::LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() });
         };
-        let remaining_ms = renewal.remaining_ms(revisions.origin, snapshot.timestamp());
+        let remaining_ms = renewal.remaining_ms(revisions.origin, &pulse::read(&snapshot).await?);
         let ttl = (remaining_ms.saturating_sub(1) / 1_000).cast_signed();
-        let keys = if keys { self.keys_at(&snapshot, id).await? } else { Vec::new() };
+        let keys = if keys { self.keys(&snapshot, id).await? } else { Vec::new() };
         Ok(pb::LeaseTimeToLiveResponse { header, id, ttl, granted_ttl: renewal.ttl, keys })
     }
 
     /// Lists all leases in the order of their expiry.
     pub async fn list(&self) -> Result<pb::LeaseLeasesResponse> {
-        let (revisions, snapshot) = (self.context.revisions()?, self.snapshot().await?);
-        let (mut found, mut memory) = (Vec::new(), self.context.responses.reservation());
-        visit(&snapshot, layout::renewals(), |key, row| {
-            if let StoredKey::Renewal(id) = key {
-                let renewal = Renewal::decode(&row.value, row.commit_ts)?;
-                let remaining_ms = renewal.remaining_ms(revisions.origin, snapshot.timestamp());
-                found.push((remaining_ms, row.commit_ts, id));
-            }
-            memory.grow(64)
-        })
-        .await?;
-        found.sort_unstable();
+        let (revisions, snapshot) = (self.context.revisions()?, self.context.snapshot().await?);
+        let mut memory = self.context.responses.reservation();
+        memory.grow(96 * self.count())?;
+        let outages = pulse::read(&snapshot).await?;
+        let mut found = Vec::from_iter(read_all(&snapshot).await?);
+        found.sort_by_key(|(_, it)| (it.remaining_ms(revisions.origin, &outages), it.commit_ts));
         Ok(pb::LeaseLeasesResponse {
-            header: self.context.header(revisions.revision(snapshot.timestamp())),
-            leases: found.into_iter().map(|(.., id)| pb::LeaseStatus { id }).collect(),
+            header: self.context.header(self.context.revision_at(revisions, snapshot.timestamp())),
+            leases: found.into_iter().map(|(id, _)| pb::LeaseStatus { id }).collect(),
         })
-    }
-
-    /// Returns the keys that are attached to a lease.
-    pub async fn keys(&self, id: i64) -> Result<Vec<Bytes>> {
-        self.keys_at(&self.snapshot().await?, id).await
-    }
-
-    async fn keys_at(&self, snapshot: &Snapshot, id: i64) -> Result<Vec<Bytes>> {
-        let (mut keys, mut memory) = (Vec::new(), self.context.responses.reservation());
-        visit(snapshot, layout::index_range(id), |key, _| {
-            if let StoredKey::Index(_, key) = key {
-                memory.grow(key.len() + 96)?;
-                keys.push(key);
-            }
-            Ok(())
-        })
-        .await?;
-        Ok(keys)
-    }
-
-    async fn snapshot(&self) -> Result<Snapshot> {
-        Ok(self.context.client.snapshot(self.context.io().timestamp().await?))
     }
 }
 
-/// Passes each row of `range` to `visitor`, reading one page at a time.
-async fn visit(
-    snapshot: &Snapshot,
-    range: KeyRange,
-    mut visitor: impl FnMut(StoredKey, Versioned) -> Result<()>,
-) -> Result<()> {
-    let mut rest = Some(range);
-    while let Some(range) = rest {
-        let page = snapshot.scan_versioned(range, PageOptions::default()).await?;
-        for (key, row) in page.rows {
-            layout::parse(&key).map_or(Ok(()), |key| visitor(key, row))?;
+/// Returns the state of every readable lease.
+async fn read_all(snapshot: &Snapshot) -> Result<BTreeMap<i64, Renewal>> {
+    let mut leases = BTreeMap::new();
+    for range in [layout::grants(), layout::renewals()] {
+        let mut rest = Some(range);
+        while let Some(range) = rest {
+            let page = snapshot.scan_versioned(range, PageOptions::default()).await?;
+            for (key, row) in page.rows {
+                if let Some(StoredKey::Grant(id) | StoredKey::Renewal(id)) = layout::parse(&key)
+                    && let Ok(renewal) = Renewal::decode(&row.value, row.commit_ts)
+                {
+                    leases.insert(id, renewal);
+                }
+            }
+            rest = page.rest;
         }
-        rest = page.rest;
     }
-    Ok(())
+    Ok(leases)
 }

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use quorate_client::{Client, PageOptions, Timestamp, Transaction, TxnError, TxnResult};
 
+use super::index::{keys_of, leases_of};
 use super::{Leases, Renewal};
 use crate::core::error::{Error, Result};
-use crate::core::layout::{self, StoredKey};
+use crate::core::layout;
 
 /// Revocations that need more memory than this run one at a time.
 const SMALL_BYTES: usize = 256 << 10;
@@ -34,14 +35,26 @@ enum Deleted {
 impl Leases {
     /// Returns when the lease was deleted, or `None` if there was none to delete.
     pub(super) async fn delete(&self, id: i64, mut kind: Revocation) -> Result<Option<Timestamp>> {
-        let small = self.context.transact(move |txn| async move {
-            let deleted = delete_within(txn.clone(), id, kind, SMALL_BYTES).await?;
-            if matches!(deleted, Deleted::Part) {
-                txn.rollback()?;
+        let client = self.context.client.clone();
+        let within = |limit| {
+            let client = client.clone();
+            move |txn: Transaction| {
+                let client = client.clone();
+                async move {
+                    let deleted = delete_within(&client, txn.clone(), id, kind, limit).await?;
+                    if matches!(deleted, Deleted::Part) {
+                        txn.rollback()?;
+                    }
+                    Ok(deleted)
+                }
             }
-            Ok(deleted)
-        });
-        match small.await? {
+        };
+        // As in etcd, the end of a lease without keys takes no revision.
+        let small = match self.context.keep_books(within(0)).await? {
+            (Deleted::Part, _) => self.context.transact(within(SMALL_BYTES)).await?,
+            done => done,
+        };
+        match small {
             (Deleted::Nothing, _) => return Ok(None),
             (Deleted::All, at) => return Ok(Some(at)),
             (Deleted::Part, _) => {}
@@ -51,7 +64,7 @@ impl Leases {
         let (limit, mut has_begun) = (self.context.limits.response_bytes.min(LARGE_BYTES), false);
         loop {
             let body = move |txn: Transaction| async move {
-                let deleted = delete_within(txn.clone(), id, kind, limit).await?;
+                let deleted = delete_within(client, txn.clone(), id, kind, limit).await?;
                 check_size_unchanged(client, id, txn.start()).await.map(|()| deleted)
             };
             match client.transaction_with_commit_ts(body).await.map_err(Error::from) {
@@ -77,30 +90,41 @@ async fn check_size_unchanged(client: &Client, id: i64, start: Timestamp) -> Txn
 
 /// Deletes as much of a lease as takes about `limit` bytes of memory.
 async fn delete_within(
+    client: &Client,
     txn: Transaction,
     id: i64,
     kind: Revocation,
     limit: usize,
 ) -> TxnResult<Deleted> {
-    let renewal = Renewal::read(&txn, id).await?;
+    let snapshot = client.snapshot(txn.start());
+    let renewal = Renewal::read(&snapshot, id).await?;
     let Some(renewal) = renewal.filter(|it| it.has_ended || kind == Revocation::Requested) else {
         return Ok(Deleted::Nothing);
     };
     txn.delete(layout::grant_key(id))?;
-    let options = PageOptions { max_bytes: (limit / 8).min(1 << 20), ..PageOptions::default() };
+    let options = PageOptions { max_bytes: (limit / 8).clamp(1, 1 << 20), ..Default::default() };
     let (mut rest, mut memory) = (Some(layout::index_range(id)), 0);
     while let Some(range) = rest {
         let page = txn.scan_versioned(range, options).await?;
-        for (entry, _) in page.rows {
-            if memory > limit {
-                Renewal { has_ended: true, ..renewal }.write(&txn, id)?;
-                return Ok(Deleted::Part);
+        let mut keys = keys_of(&page);
+        let named = keys.len();
+        keys.retain(|key| {
+            let fits = memory < limit;
+            memory += 4 * key.len() + 468;
+            fits
+        });
+        // These reads need no validation, because every key is written or locked. That also fails
+        // the writes that have announced a key and not yet attached it.
+        for (key, lease) in keys.iter().zip(leases_of(&snapshot, &keys).await?) {
+            txn.delete(layout::index_key(id, key))?;
+            match lease.is_none_or(|lease| lease == id) {
+                true => txn.delete(layout::data_key(key))?,
+                false => txn.lock(layout::data_key(key))?,
             }
-            memory += 4 * entry.len() + 400;
-            if let Some(StoredKey::Index(_, key)) = layout::parse(&entry) {
-                txn.delete(layout::data_key(&key))?;
-            }
-            txn.delete(entry)?;
+        }
+        if keys.len() < named {
+            Renewal { has_ended: true, ..renewal }.write(&txn, id)?;
+            return Ok(Deleted::Part);
         }
         rest = page.rest;
     }

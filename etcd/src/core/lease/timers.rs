@@ -1,43 +1,38 @@
 //! Decides when a gateway tries to expire a lease.
 //!
 //! A timer starts when the gateway learns of a renewal, which is after the client sent it, and runs
-//! on the monotonic clock. It fires only while the change feed advances. A *stall* of the feed may
-//! be an outage in which no client could renew, so it extends the timers, as an election does in
-//! etcd. The extensions of each renewal are limited, so that frequent stalls cannot keep a lease.
+//! on the monotonic clock. Whether the lease is then due depends on its stored state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use quorate_client::Timestamp;
 
-/// The feed counts as stalled if it has not advanced for this long. An idle one advances every
-/// 200 ms.
-const STALL: Duration = Duration::from_millis(800);
-/// After a stall, a lease lasts for its TTL again, up to this limit.
-const MAX_EXTENSION: Duration = Duration::from_secs(60);
-const MAX_EXTENSIONS: u8 = 3;
-/// Time after which a timer fires again if its lease still exists.
-const RETRY: Duration = Duration::from_millis(500);
+/// Number of leases that a gateway expires at the same time.
+const CONCURRENCY: usize = 32;
+/// An attempt that takes longer probably waits for an unavailable region, and no longer counts.
+const SLOW_ATTEMPT: Duration = Duration::from_secs(1);
+/// Number of attempts at the same time, including slow ones.
+const MAX_ATTEMPTS: usize = 4_096;
+/// The least time after which a timer fires again if its lease still exists.
+const RETRY: Duration = Duration::from_millis(200);
 
 /// The timers of all leases, by lease id.
 #[derive(Debug, Default)]
 pub(super) struct Timers {
     timers: BTreeMap<i64, Timer>,
+    /// The timers that have not fired.
     by_deadline: BTreeSet<(Instant, i64)>,
     /// The leases that [`Self::next_due`] has returned and [`Self::finish`] has not released.
     expiring: BTreeSet<i64>,
-    progressed_at: Option<Instant>,
-    stall_ended_at: Option<Instant>,
+    /// Those of them that are not slow yet, with the starts of their attempts.
+    recent: Vec<(i64, Instant)>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Timer {
     renewed: Timestamp,
-    ttl: Duration,
     deadline: Instant,
-    extensions: u8,
-    /// A full disk has refused a write to the lease since this renewal.
-    was_refused: bool,
 }
 
 impl Timers {
@@ -49,16 +44,15 @@ impl Timers {
         self.timers.keys().copied().collect()
     }
 
-    /// Returns the number of attempts at expiry that are running.
-    pub(super) fn expiring(&self) -> usize {
-        self.expiring.len()
+    /// Returns true if a timer has fired, or will before `limit`.
+    pub(super) fn has_deadline_before(&self, limit: Instant) -> bool {
+        !self.expiring.is_empty() || self.by_deadline.first().is_some_and(|it| it.0 < limit)
     }
 
     /// Restarts a timer for the renewal that committed at `renewed`, unless that is known already.
-    pub(super) fn renew(&mut self, id: i64, renewed: Timestamp, ttl: Duration, now: Instant) {
+    pub(super) fn renew(&mut self, id: i64, renewed: Timestamp, deadline: Instant) {
         if self.timers.get(&id).is_none_or(|timer| timer.renewed < renewed) {
-            let deadline = now + ttl;
-            self.set(id, Timer { renewed, ttl, deadline, extensions: 0, was_refused: false });
+            self.set(id, Timer { renewed, deadline });
         }
     }
 
@@ -70,54 +64,26 @@ impl Timers {
         }
     }
 
-    /// Records that the feed has advanced.
-    pub(super) fn on_progress(&mut self, now: Instant) {
-        if self.progressed_at.replace(now).is_none_or(|before| now >= before + STALL) {
-            self.on_outage(now);
-        }
-    }
-
-    /// Records that clients may have been unable to renew until `now`.
-    pub(super) fn on_outage(&mut self, now: Instant) {
-        self.stall_ended_at = Some(now);
-    }
-
-    /// Records that a full disk has refused to renew or to end a lease.
-    pub(super) fn on_refusal(&mut self, id: i64) {
-        self.timers.entry(id).and_modify(|timer| timer.was_refused = true);
-    }
-
-    /// Returns true if [`Self::on_refusal`] was called since the lease's last renewal.
-    pub(super) fn was_refused(&self, id: i64) -> bool {
-        self.timers.get(&id).is_some_and(|timer| timer.was_refused)
-    }
-
     /// Returns a lease whose time is up, and the renewal that was timed.
     pub(super) fn next_due(&mut self, now: Instant) -> Option<(i64, Timestamp)> {
-        let progressed_at = self.progressed_at.filter(|at| now < *at + STALL)?;
-        loop {
-            let &(deadline, id) = self.by_deadline.first().filter(|it| it.0 <= progressed_at)?;
-            let timer = *self.timers.get(&id)?;
-            let extended = self.stall_ended_at? + timer.ttl.min(MAX_EXTENSION);
-            if extended > deadline && timer.extensions < MAX_EXTENSIONS {
-                let extensions = timer.extensions + 1;
-                self.set(id, Timer { deadline: extended, extensions, ..timer });
-                continue;
-            }
-            self.set(id, Timer { deadline: now.max(progressed_at) + RETRY, ..timer });
+        self.recent.retain(|(_, started_at)| now < *started_at + SLOW_ATTEMPT);
+        while self.recent.len() < CONCURRENCY && self.expiring.len() < MAX_ATTEMPTS {
+            self.by_deadline.first().filter(|(deadline, _)| *deadline <= now)?;
+            let (_, id) = self.by_deadline.pop_first()?;
             if self.expiring.insert(id) {
-                return Some((id, timer.renewed));
+                self.recent.push((id, now));
+                return Some((id, self.timers.get(&id)?.renewed));
             }
         }
+        None
     }
 
-    /// Ends an attempt at expiry. If the cluster has failed it, it has probably failed renewals
-    /// too, so the lease is extended however often that has happened.
-    pub(super) fn finish(&mut self, id: i64, has_failed: bool, now: Instant) {
+    /// Ends an attempt at expiry. If the lease still exists, the next is made after `wait`.
+    pub(super) fn finish(&mut self, id: i64, wait: Duration, now: Instant) {
         self.expiring.remove(&id);
-        if let Some(&timer) = self.timers.get(&id).filter(|_| has_failed) {
-            let deadline = timer.deadline.max(now + timer.ttl.min(MAX_EXTENSION));
-            self.set(id, Timer { deadline, ..timer });
+        self.recent.retain(|(recent, _)| *recent != id);
+        if let Some(&timer) = self.timers.get(&id) {
+            self.set(id, Timer { deadline: timer.deadline.max(now + wait.max(RETRY)), ..timer });
         }
     }
 

@@ -1,7 +1,5 @@
 //! Tests of the lease timers.
 
-use proptest::prelude::*;
-
 use super::*;
 
 /// Drives timers with times in milliseconds.
@@ -15,8 +13,7 @@ impl Driver {
     /// Starts with lease 1, renewed at timestamp 10.
     fn with_lease(seconds: u64) -> Self {
         let mut driver = Self { timers: Timers::default(), start: crate::time_origin(), ms: 0 };
-        driver.step(0);
-        driver.renew(10, seconds);
+        driver.renew(1, 10, seconds);
         driver
     }
 
@@ -24,21 +21,17 @@ impl Driver {
         self.start + Duration::from_millis(self.ms)
     }
 
-    fn renew(&mut self, at: u64, seconds: u64) {
-        self.timers.renew(1, Timestamp::from_u64(at), Duration::from_secs(seconds), self.now());
+    fn renew(&mut self, id: i64, at: u64, seconds: u64) {
+        self.timers.renew(id, Timestamp::from_u64(at), self.now() + Duration::from_secs(seconds));
     }
 
-    /// Lets the feed advance after `ms`, and returns whether the lease is due.
-    fn step(&mut self, ms: u64) -> bool {
-        self.ms += ms;
-        assert_eq!(self.timers.next_due(self.now()), None, "fired without progress");
-        self.timers.on_progress(self.now());
-        self.timers.next_due(self.now()).is_some()
-    }
-
-    /// Returns when the lease is due if the feed advances every `ms`.
-    fn due_ms(&mut self, ms: u64) -> Option<u64> {
-        (0..100_000).any(|_| self.step(ms)).then_some(self.ms)
+    /// Returns when the next lease is due.
+    fn due_ms(&mut self) -> Option<u64> {
+        let mut step = || {
+            self.ms += 100;
+            self.timers.next_due(self.now()).is_some()
+        };
+        (0..1_000).any(|_| step()).then_some(self.ms)
     }
 }
 
@@ -46,9 +39,9 @@ impl Driver {
 fn only_a_newer_renewal_restarts_a_timer() {
     for (at, due) in [(9, 5_000), (10, 5_000), (11, 5_500)] {
         let mut driver = Driver::with_lease(5);
-        driver.step(500);
-        driver.renew(at, 5);
-        assert_eq!(driver.due_ms(100), Some(due));
+        driver.ms = 500;
+        driver.renew(1, at, 5);
+        assert_eq!(driver.due_ms(), Some(due));
     }
 }
 
@@ -57,52 +50,31 @@ fn a_late_removal_spares_a_lease_that_was_granted_again() {
     for (at, due) in [(9, Some(5_000)), (11, None)] {
         let mut driver = Driver::with_lease(5);
         driver.timers.remove(1, Timestamp::from_u64(at));
-        assert_eq!(driver.due_ms(100), due);
+        assert_eq!(driver.due_ms(), due);
     }
-}
-
-#[test]
-fn clients_get_time_to_renew_after_an_outage() {
-    for (ttl, outage, due) in [(5, 90_000, 95_000), (600, 590_000, 650_000), (600, 9_000, 600_000)]
-    {
-        let mut driver = Driver::with_lease(ttl);
-        assert!(!driver.step(outage));
-        assert_eq!(driver.due_ms(100), Some(due));
-    }
-}
-
-#[test]
-fn constant_stalls_do_not_keep_a_lease() {
-    assert_eq!(Driver::with_lease(5).due_ms(1_000), Some(20_000));
 }
 
 #[test]
 fn a_lease_has_one_attempt_at_a_time_until_it_is_removed() {
     let mut driver = Driver::with_lease(5);
-    assert_eq!(driver.due_ms(100), Some(5_000));
-    driver.timers.finish(1, false, driver.now());
-    assert_eq!(driver.due_ms(100), Some(5_500));
-    driver.timers.finish(1, true, driver.now());
-    assert_eq!(driver.due_ms(100), Some(10_500));
-    assert_eq!(driver.due_ms(100), None);
+    assert_eq!(driver.due_ms(), Some(5_000));
+    driver.timers.finish(1, Duration::ZERO, driver.now());
+    assert_eq!(driver.due_ms(), Some(5_200));
+    driver.timers.finish(1, Duration::from_secs(5), driver.now());
+    assert_eq!(driver.due_ms(), Some(10_200));
+    driver.renew(1, 11, 2);
+    assert_eq!(driver.due_ms(), None);
+    driver.timers.finish(1, Duration::ZERO, driver.now());
+    assert!(driver.due_ms().is_some());
 }
 
-proptest! {
-    #[test]
-    fn a_timer_is_never_early_and_boundedly_late(
-        steps in prop::collection::vec((0..2_000_u64, prop::bool::weighted(0.05)), 200),
-    ) {
-        let (mut driver, mut renewed_ms) = (Driver::with_lease(3), 0);
-        for (at, (ms, renews)) in (11..).zip(steps) {
-            if driver.step(ms) {
-                prop_assert!(driver.ms >= renewed_ms + 3_000);
-                break;
-            }
-            prop_assert!(driver.ms < renewed_ms + 4 * (3_000 + 2_000));
-            if renews {
-                driver.renew(at, 3);
-                renewed_ms = driver.ms;
-            }
-        }
-    }
+#[test]
+fn leases_of_an_unavailable_region_delay_the_others_only_briefly() {
+    let mut driver = Driver::with_lease(6);
+    (2..2 + CONCURRENCY as i64).for_each(|id| driver.renew(id, 10, 5));
+    driver.renew(99, 10, 5);
+    driver.ms = 5_000;
+    let now = driver.now();
+    assert_eq!(std::iter::from_fn(|| driver.timers.next_due(now)).count(), CONCURRENCY);
+    assert_eq!([driver.due_ms(), driver.due_ms()], [Some(6_000), Some(6_100)]);
 }

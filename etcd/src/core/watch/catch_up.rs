@@ -14,6 +14,7 @@ use std::{
 use quorate_proto::KeyRange;
 
 use super::{
+    holes::overlaps,
     log::Log,
     watcher::{State, Watcher, WatcherId, Watchers},
 };
@@ -42,6 +43,8 @@ pub(super) struct CatchUp {
 struct Slot {
     is_running: bool,
     range: KeyRange,
+    /// The parts of the range that the sweep skips.
+    holes: Vec<KeyRange>,
     /// The latest window, which outlasts its sweep.
     window: Log,
     readers: Vec<WatcherId>,
@@ -50,8 +53,11 @@ struct Slot {
 
 impl Slot {
     fn serves(&self, watcher: &Watcher) -> bool {
-        (self.window.first..=self.window.resolved).contains(&watcher.next)
-            && self.range.covers(&watcher.range)
+        (self.window.first..=self.window.resolved).contains(&watcher.next) && self.covers(watcher)
+    }
+
+    fn covers(&self, watcher: &Watcher) -> bool {
+        self.range.covers(&watcher.range) && !overlaps(&self.holes, &watcher.range)
     }
 }
 
@@ -63,9 +69,7 @@ impl CatchUp {
     /// Adds a watcher for which there is no window.
     pub(super) fn add(&mut self, id: WatcherId, watcher: &Watcher) {
         let followed = self.slots.iter().position(|slot| {
-            slot.is_running
-                && slot.window.resolved + 1 == watcher.next
-                && slot.range.covers(&watcher.range)
+            slot.is_running && slot.window.resolved + 1 == watcher.next && slot.covers(watcher)
         });
         self.behind.insert(id, followed);
         if followed.is_none() {
@@ -101,6 +105,7 @@ impl CatchUp {
         &mut self,
         slot: usize,
         watchers: &Watchers,
+        holes: &[KeyRange],
         waker: &Waker,
     ) -> Poll<Sweep> {
         let rank = |id: &WatcherId| watchers[id].windows.checked_ilog2();
@@ -127,9 +132,9 @@ impl CatchUp {
                 range.end = end.clone();
             }
         }
-        let window = Log::starting_at(oldest.next);
+        let (window, holes) = (Log::starting_at(oldest.next), holes.to_vec());
         self.slots[slot] =
-            Slot { is_running: true, range: range.clone(), window, ..Slot::default() };
+            Slot { is_running: true, range: range.clone(), holes, window, ..Slot::default() };
         Poll::Ready(Sweep { range, first: oldest.next })
     }
 

@@ -1,17 +1,17 @@
 //! Runs the change feeds: the one that fills the ring and informs the leases, and those of sweeps.
 
-use std::{future::poll_fn, time::Duration};
+use std::{future::poll_fn, pin::pin, time::Duration};
 
 use futures::{
     FutureExt, StreamExt,
-    future::{join_all, select_all},
+    future::{Either, join_all, select, select_all},
 };
 use quorate_client::{
     Timestamp,
     change_feed::{ChangeFeed, FeedError, FeedEvent, FeedOptions},
 };
 use quorate_proto::KeyRange;
-use tracing::{debug, warn};
+use tracing::{debug, info, warn};
 
 use super::{
     catch_up::{SWEEPS, Sweep},
@@ -19,6 +19,8 @@ use super::{
     service::{RETRY_DELAY, Source, TICK, Watches},
 };
 use crate::core::{
+    context::Context,
+    epoch,
     error::Error,
     kv::Kv,
     layout::{self, StoredKey},
@@ -39,6 +41,8 @@ const READER_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const WINDOWS_PER_TURN: usize = 16;
 /// The pause between two sweeps of a slot. It limits the load on stores, and lets watchers gather.
 const SWEEP_PAUSE: Duration = Duration::from_millis(200);
+/// Ticks without progress after which the gateway looks for unavailable regions.
+const PROBE_TICKS: u64 = 2;
 const FOREIGN_WRITE: &str = "the data was changed by something other than a gateway";
 
 /// The reason why a feed has ended.
@@ -50,6 +54,18 @@ enum End {
     /// Another feed can continue at its position.
     Interrupted(String),
 }
+
+/// The progress of the feed that fills the ring.
+struct Position {
+    /// When the gateway began to read this epoch.
+    opened_at: Timestamp,
+    /// All commits up to this timestamp have been read.
+    after: Timestamp,
+    has_opened: bool,
+}
+
+/// The services that the ring's feed informs, and when it was first opened.
+type Listeners<'a> = (&'a Kv, &'a Leases, Timestamp);
 
 impl From<FeedError> for End {
     fn from(error: FeedError) -> Self {
@@ -74,8 +90,10 @@ impl Watches {
             };
             let sweeps = join_all((0..SWEEPS).map(|slot| self.run_sweeps(slot, revisions)));
             let feed = self.run_feed(revisions, kv, leases);
-            select_all([self.run_ticks(revisions).boxed(), feed.boxed(), sweeps.map(drop).boxed()])
+            let (ticks, upkeep) = (self.run_ticks(revisions), self.run_upkeep(revisions));
+            select_all([ticks.boxed(), feed.boxed(), sweeps.map(drop).boxed(), upkeep.boxed()])
                 .await;
+            self.skipped.lock().clear();
             // Clients resume on a new stream, and then learn if their revision is compacted.
             *self.source.lock() = None;
             self.hub.lock().reset(&self.context.revisions().err().unwrap_or(Error::Stopped));
@@ -96,40 +114,45 @@ impl Watches {
 
     /// Fills the ring, for as long as that is possible without missing an event.
     async fn run_feed(&self, revisions: Revisions, kv: &Kv, leases: &Leases) {
-        let (io, limits) = (self.context.io(), self.context.limits);
+        let io = self.context.io();
         let now = loop {
             match io.timestamp().await {
                 Ok(now) => break now,
                 Err(_) => io.sleep(RETRY_DELAY).await,
             }
         };
-        let mut after =
-            start_of_ms(now.physical_ms.saturating_sub(LOOKBACK_MS)).max(revisions.origin);
-        let mut has_opened = false;
+        // A new watcher may need the events of the current revision, however old that is.
+        let current = self.context.revision_at(revisions, now);
+        let first_ms = now
+            .physical_ms
+            .saturating_sub(LOOKBACK_MS)
+            .min(revisions.timestamp(current - 1).physical_ms);
+        let after = start_of_ms(first_ms).max(revisions.origin);
+        let mut position = Position { opened_at: now, after, has_opened: false };
+        let mut skipped_since = after;
         loop {
-            let end = match self.open_feed(layout::all(), after, limits.feed_bytes / 8).await {
-                Ok(mut feed) => {
-                    if !std::mem::replace(&mut has_opened, true) {
-                        self.hub.lock().ring = Log::starting_at(revisions.revision(after) + 1);
+            let skipped = self.skipped.lock().clone();
+            let outcome = {
+                let reading = pin!(self.follow(revisions, &skipped, &mut position, kv, leases));
+                match select(reading, pin!(self.watch_regions(&skipped, skipped_since))).await {
+                    Either::Left((end, _)) => Err(end),
+                    Either::Right((unavailable, _)) => unavailable,
+                }
+            };
+            let end = match outcome {
+                Ok(unavailable) => {
+                    if skipped.is_empty() {
+                        skipped_since = position.after;
                     }
-                    let (opened, trigger) = (revisions.revision(now), feed.trigger());
-                    *self.source.lock() = Some(Source { revisions, opened, trigger });
-                    leases.on_feed_start();
-                    loop {
-                        match read(&mut feed, revisions, limits.ring_bytes / 2, Some((kv, leases)))
-                            .await
-                        {
-                            Ok(batch) => self.hub.lock().publish(batch),
-                            Err(end) => break end,
-                        }
-                        after = feed.position();
-                        leases.on_progress();
-                    }
+                    self.skip(unavailable);
+                    continue;
                 }
                 Err(end) => end,
             };
             match end {
-                End::TooOld(_) if !has_opened && after < now => after = now,
+                End::TooOld(safe_point) if !position.has_opened && position.after < now => {
+                    position.after = start_of_ms(safe_point.physical_ms + 1).min(now);
+                }
                 End::TooOld(_) => {
                     return warn!("GC has overtaken the change feed; ending all watch streams");
                 }
@@ -142,10 +165,105 @@ impl Watches {
         }
     }
 
+    /// Publishes the commits of one feed.
+    async fn follow(
+        &self,
+        revisions: Revisions,
+        skipped: &[KeyRange],
+        position: &mut Position,
+        kv: &Kv,
+        leases: &Leases,
+    ) -> End {
+        let (context, limits) = (&*self.context, self.context.limits);
+        let opened = self.open_feed(layout::all(), skipped, position.after, limits.feed_bytes / 8);
+        let mut feed = match opened.await {
+            Ok(feed) => feed,
+            Err(end) => return end,
+        };
+        let (opened, trigger) =
+            (context.revision_at(revisions, position.opened_at), feed.trigger());
+        if !std::mem::replace(&mut position.has_opened, true) {
+            // No revision lies between the current one and the present.
+            let last = revisions.revision(position.after).min(opened);
+            // The epoch's first revision has no events.
+            let first = if last == revisions.base { last } else { last + 1 };
+            let ring = &mut self.hub.lock().ring;
+            *ring = Log::starting_at(first);
+            ring.push(Batch::new(last));
+        }
+        *self.source.lock() = Some(Source { revisions, opened, trigger });
+        leases.on_feed_start();
+        let listeners = Some((kv, leases, position.opened_at));
+        loop {
+            match read(context, &mut feed, revisions, limits.ring_bytes / 2, listeners).await {
+                Ok(batch) => self.hub.lock().publish(batch),
+                Err(end) => return end,
+            }
+            position.after = feed.position();
+        }
+    }
+
+    /// Waits until the feed should skip other ranges than it has since `since`, and returns those.
+    async fn watch_regions(
+        &self,
+        skipped: &[KeyRange],
+        since: Timestamp,
+    ) -> Result<Vec<KeyRange>, End> {
+        let is_stalled = || self.hub.lock().silent_ticks >= PROBE_TICKS;
+        loop {
+            self.context.io().sleep(TICK / 2).await;
+            if skipped.is_empty() && !is_stalled() {
+                continue;
+            }
+            let Some(unavailable) = epoch::unavailable_ranges(&self.context).await else {
+                continue;
+            };
+            self.hub.lock().on_contact();
+            let is_within = |some: &[KeyRange], all: &[KeyRange]| {
+                some.iter().all(|range| all.iter().any(|it| it.covers(range)))
+            };
+            if is_within(skipped, &unavailable) {
+                if is_stalled() && unavailable != skipped {
+                    return Ok(unavailable);
+                }
+                continue;
+            }
+            // A recovery may have brought the region back.
+            let (io, check) =
+                (self.context.io(), epoch::find_break(&self.context, since, &unavailable));
+            match io.timeout_at(io.now() + LONG_GRACE, check).await {
+                Some(Ok(None)) => return Ok(unavailable),
+                Some(Ok(Some(reason))) => return Err(End::Broken(reason.to_owned())),
+                Some(Err(_)) | None => {}
+            }
+        }
+    }
+
+    fn skip(&self, unavailable: Vec<KeyRange>) {
+        match unavailable.len() {
+            0 => info!("all regions of etcd's keys are available again"),
+            ranges => {
+                warn!(ranges, "some regions are unavailable; the watchers of their keys wait")
+            }
+        }
+        let data = layout::data_range(&KeyRange::default());
+        let holes = unavailable.iter().filter_map(|range| range.intersection(&data));
+        self.hub.lock().set_holes(holes.map(|range| layout::client_range(&range)).collect());
+        *self.skipped.lock() = unavailable;
+    }
+
     async fn run_sweeps(&self, slot: usize, revisions: Revisions) {
         loop {
             let sweep = poll_fn(|cx| self.hub.lock().poll_sweep(slot, cx.waker())).await;
-            match self.sweep(slot, sweep, revisions).await {
+            let skipped = self.skipped.lock().clone();
+            let outdated = async {
+                while *self.skipped.lock() == skipped {
+                    self.context.io().sleep(TICK / 2).await;
+                }
+                Ok(())
+            };
+            let swept = self.sweep(slot, sweep, &skipped, revisions);
+            match select(pin!(swept), pin!(outdated)).await.factor_first().0 {
                 Ok(()) => {}
                 Err(End::TooOld(safe_point)) => {
                     let later = |ms| revisions.revision(start_of_ms(safe_point.physical_ms + ms));
@@ -159,7 +277,13 @@ impl Watches {
         }
     }
 
-    async fn sweep(&self, slot: usize, sweep: Sweep, revisions: Revisions) -> Result<(), End> {
+    async fn sweep(
+        &self,
+        slot: usize,
+        sweep: Sweep,
+        skipped: &[KeyRange],
+        revisions: Revisions,
+    ) -> Result<(), End> {
         let (io, share) = (self.context.io(), self.context.limits.feed_bytes / SWEEPS);
         let Sweep { mut range, mut first } = sweep;
         // The order marker of a key follows that key and a zero byte.
@@ -170,12 +294,12 @@ impl Watches {
         // Bounds that are too long are shortened, and may have become equal.
         range.start.truncate(layout::MAX_KEY_BYTES);
         let after = start_of_ms(revisions.timestamp(first - 1).physical_ms).max(revisions.origin);
-        let mut feed = self.open_feed(range, after, share / 16).await?;
+        let mut feed = self.open_feed(range, skipped, after, share / 16).await?;
         for count in 1.. {
             let mut window = Log::starting_at(first);
             let target = self.stats().resolved.max(first);
             while window.resolved < target && window.bytes <= share / 8 {
-                window.push(read(&mut feed, revisions, share / 2, None).await?);
+                window.push(read(&self.context, &mut feed, revisions, share / 2, None).await?);
             }
             first = window.resolved + 1;
             self.hub.lock().offer(slot, window);
@@ -198,20 +322,22 @@ impl Watches {
     async fn open_feed(
         &self,
         range: KeyRange,
+        skipped: &[KeyRange],
         after: Timestamp,
         bytes: usize,
     ) -> Result<ChangeFeed, End> {
         let options = FeedOptions::default().after(after).previous_values(true).buffer_bytes(bytes);
-        Ok(self.context.client.change_feed(range, options).await?)
+        Ok(self.context.client.change_feed_except(range, skipped, options).await?)
     }
 }
 
-/// Reads up to the next complete revision, and passes its changes to `services`.
+/// Reads up to the next complete revision, and passes its changes to `listeners`.
 async fn read(
+    context: &Context,
     feed: &mut ChangeFeed,
     revisions: Revisions,
     max_bytes: usize,
-    services: Option<(&Kv, &Leases)>,
+    listeners: Option<Listeners<'_>>,
 ) -> Result<Batch, End> {
     // The largest put always fits, with its previous value.
     let max_bytes = max_bytes.max(2 * MAX_MESSAGE_BYTES);
@@ -220,7 +346,9 @@ async fn read(
     loop {
         let commit = match feed.next().await {
             Some(Ok(FeedEvent::Commit(commit))) => commit,
-            Some(Ok(FeedEvent::Resolved(at))) => return Ok(Batch::new(revisions.revision(at))),
+            Some(Ok(FeedEvent::Resolved(at))) => {
+                return Ok(Batch::new(context.revision_at(revisions, at)));
+            }
             Some(Ok(_)) => continue,
             Some(Err(error)) if error.is_retryable() => {
                 warn!(%error, "watches are delayed");
@@ -229,22 +357,23 @@ async fn read(
             Some(Err(error)) => return Err(error.into()),
             None => return Err(End::Interrupted("the change feed has ended".to_owned())),
         };
-        batch.revision = revisions.revision(commit.commit_ts);
-        if revisions.timestamp(batch.revision) != commit.commit_ts {
-            return Err(foreign());
-        }
+        let at = commit.commit_ts;
+        batch.revision = context.revision_at(revisions, at);
+        let has_revision = revisions.timestamp(batch.revision) == at;
         for change in &commit.changes {
-            match (layout::parse(&change.key), services) {
+            let value = change.value.as_deref();
+            match (layout::parse(&change.key), listeners) {
+                (None | Some(StoredKey::Data(_)), _) if !has_revision => return Err(foreign()),
                 (Some(StoredKey::Data(key)), _) => {
                     batch.add_change(&key, change, revisions, max_bytes).map_err(|_| foreign())?;
-                    if let Some((kv, _)) = services {
-                        kv.on_change(&change.key, change.value.as_deref(), commit.commit_ts);
+                    if let Some((kv, ..)) = listeners {
+                        kv.on_change(&change.key, value, at);
                     }
                 }
-                (Some(StoredKey::Renewal(id)), Some((_, leases))) => {
-                    leases.on_renewal(id, change.value.as_deref(), commit.commit_ts);
+                (Some(StoredKey::Grant(id) | StoredKey::Renewal(id)), Some((_, leases, now))) => {
+                    leases.on_renewal(id, value, at, now);
                 }
-                (Some(StoredKey::Epoch), _) => {
+                (Some(StoredKey::Epoch), _) if !epoch::survives(revisions, value, at) => {
                     return Err(End::Broken("the epoch has ended".into()));
                 }
                 _ => {}

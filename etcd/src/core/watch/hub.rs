@@ -11,10 +11,14 @@ use std::{
     task::{Poll, Waker},
 };
 
+use quorate_proto::KeyRange;
+
 use super::{
     catch_up::{CatchUp, Sweep},
+    holes::Holes,
     intervals::Intervals,
     log::{Batch, Log, key_of},
+    quiet::QuietRecord,
     watcher::{Delivery, State, StreamId, Watcher, WatcherId, Watchers},
 };
 use crate::{
@@ -29,9 +33,11 @@ use crate::{
 pub(super) const NO_WATCHER: i64 = -1;
 /// Ticks between periodic progress notifications.
 pub(super) const PROGRESS_TICKS: u64 = 10;
-/// Ticks without news from the feed after which the gateway counts as cut off. This outlasts an
-/// election followed by the expiry of an abandoned lock.
-pub(super) const CUT_OFF_TICKS: u64 = 16;
+/// Ticks without contact with any region after which the gateway counts as cut off.
+pub(super) const CUT_OFF_TICKS: u64 = 8;
+/// Ticks without progress after which a watcher's client had better try another gateway. This
+/// outlasts an election followed by the expiry of an abandoned lock.
+pub(super) const STALL_TICKS: u64 = 16;
 /// Maximum unanswered progress requests of a stream. Further ones share the last response.
 const MAX_PROGRESS_REQUESTS: usize = 64;
 
@@ -77,6 +83,7 @@ pub(super) struct Hub {
     header: pb::ResponseHeader,
     limits: Limits,
     pub(super) ring: Log,
+    pub(super) holes: Holes,
     pub(super) catch_up: CatchUp,
     streams: BTreeMap<StreamId, Stream>,
     next_stream: StreamId,
@@ -84,6 +91,10 @@ pub(super) struct Hub {
     intervals: Intervals<WatcherId>,
     /// The held watchers, by the revision that they wait for.
     held: BTreeSet<(i64, WatcherId)>,
+    /// The blocked watchers, each with the tick at which it was blocked.
+    blocked: BTreeMap<WatcherId, u64>,
+    /// The watchers without a start revision whose creation the ring has yet to be searched for.
+    fresh: BTreeSet<WatcherId>,
     /// The sum of the watchers' weights.
     weight: usize,
     /// The streams whose progress notification waits for the feed.
@@ -91,7 +102,10 @@ pub(super) struct Hub {
     /// The highest revision that is known to have been current.
     now: i64,
     ticks: u64,
-    silent_ticks: u64,
+    /// Ticks since the feed has advanced.
+    pub(super) silent_ticks: u64,
+    /// Ticks since any region has responded.
+    isolated_ticks: u64,
     events_sent: u64,
 }
 
@@ -133,17 +147,21 @@ impl Hub {
             header,
             limits,
             ring: Log::default(),
+            holes: Holes::default(),
             catch_up: CatchUp::default(),
             streams: BTreeMap::new(),
             next_stream: 0,
             watchers: BTreeMap::new(),
             intervals: Intervals::default(),
             held: BTreeSet::new(),
+            blocked: BTreeMap::new(),
+            fresh: BTreeSet::new(),
             weight: 0,
             awaiting_feed: BTreeSet::new(),
             now: 0,
             ticks: 0,
             silent_ticks: 0,
+            isolated_ticks: 0,
             events_sent: 0,
         }
     }
@@ -256,39 +274,103 @@ impl Hub {
         } else if self.watchers.contains_key(&(stream_id, id)) {
             return Err("mvcc: duplicate watch ID provided on the WatchStream".to_owned());
         }
-        let response = response(self.header, id, watcher.created);
-        stream.outbox.push_back(pb::WatchResponse { created: true, ..response });
+        let created = response(self.header, id, watcher.created);
+        stream.outbox.push_back(pb::WatchResponse { created: true, ..created });
         watcher.last = self.ring.resolved;
+        let events = std::mem::take(&mut watcher.found);
         if watcher.start < compacted {
             watcher.state = State::Compacted;
             stream.outbox.push_back(compaction(self.header, id, compacted));
-        } else if watcher.next <= watcher.created && self.ring.resolved < watcher.created {
-            watcher.state = State::Held;
-            self.held.insert((watcher.created, (stream_id, id)));
-        } else if watcher.has_backlog() {
-            stream.schedule(id, &mut watcher);
+        } else if let Some(revision) =
+            events.last().and_then(|it| Some(it.kv.as_ref()?.mod_revision))
+        {
+            stream
+                .outbox
+                .push_back(pb::WatchResponse { events, ..response(self.header, id, revision) });
+        }
+        if watcher.start < watcher.next && watcher.start == watcher.created {
+            self.fresh.insert((stream_id, id));
         }
         self.weight += watcher.weight();
         self.intervals.insert(&watcher.range, (stream_id, id));
         self.watchers.insert((stream_id, id), Box::new(watcher));
+        self.place((stream_id, id));
         Ok(())
+    }
+
+    /// Lets an idle watcher wait for what it needs next.
+    fn place(&mut self, id: WatcherId) {
+        let Some(stream) = self.streams.get_mut(&id.0) else { return };
+        let Some(watcher) = self.watchers.get_mut(&id).filter(|it| it.state == State::Idle) else {
+            return;
+        };
+        if self.holes.blocks(&watcher.range) {
+            if !watcher.has_backlog() {
+                watcher.next = watcher.next.max(self.ring.resolved + 1);
+            }
+            watcher.state = State::Blocked;
+            self.blocked.insert(id, self.ticks);
+        } else if watcher.next <= watcher.created && self.ring.resolved < watcher.created {
+            watcher.state = State::Held;
+            self.held.insert((watcher.created, id));
+        } else if watcher.has_backlog() {
+            stream.schedule(id.1, watcher);
+        }
+    }
+
+    /// Sets the ranges that the feed skips from now on. Their watchers wait, and later catch up.
+    pub(super) fn set_holes(&mut self, open: Vec<KeyRange>) {
+        self.holes.set(open, self.ring.first, self.ring.resolved);
+        let mut changed = Vec::new();
+        for (id, watcher) in &mut self.watchers {
+            let was_blocked = watcher.state == State::Blocked;
+            if watcher.state == State::Compacted || was_blocked == self.holes.blocks(&watcher.range)
+            {
+                continue;
+            }
+            if was_blocked {
+                watcher.last = self.ring.resolved;
+            }
+            watcher.state = State::Idle;
+            self.blocked.remove(id);
+            self.held.remove(&(watcher.created, *id));
+            self.catch_up.remove(*id);
+            changed.push(*id);
+        }
+        for (id, stream) in &mut self.streams {
+            stream.ready.retain(|ready| changed.binary_search(&(*id, *ready)).is_err());
+            wake(&mut stream.response_waker);
+        }
+        changed.into_iter().for_each(|id| self.place(id));
+    }
+
+    /// Returns the watchers that have been quiet since `before`.
+    pub(super) fn quiet_record(&self, before: i64) -> QuietRecord {
+        let watchers = self.watchers.values().filter_map(|watcher| watcher.as_quiet(before));
+        QuietRecord::new(self.ring.resolved, watchers.collect())
     }
 
     fn remove(&mut self, id: WatcherId) {
         let Some(watcher) = self.watchers.remove(&id) else { return };
         self.weight -= watcher.weight();
         self.held.remove(&(watcher.created, id));
+        self.blocked.remove(&id);
+        self.fresh.remove(&id);
         self.intervals.remove(&watcher.range, id);
         self.catch_up.remove(id);
     }
 
     /// Adds the feed's next revision. An empty batch reports progress.
     pub(super) fn publish(&mut self, batch: Batch) {
-        self.silent_ticks = 0;
+        (self.silent_ticks, self.isolated_ticks) = (0, 0);
         if batch.revision <= self.ring.resolved {
             return;
         }
         let mut notify = |(stream, id): WatcherId, watcher: &mut Watcher| {
+            // The ring may lack earlier events of a blocked watcher.
+            if watcher.state == State::Blocked {
+                return;
+            }
             watcher.on_event(batch.revision);
             if watcher.state == State::Idle
                 && watcher.has_backlog()
@@ -348,6 +430,7 @@ impl Hub {
             // Unless a watcher is behind, the stream has received exactly the resolved revisions.
             if let Some(&wanted) = stream.progress.front()
                 && !self.catch_up.has_any(ids_of(id))
+                && self.blocked.range(ids_of(id)).next().is_none()
             {
                 let resolved = self.ring.resolved;
                 if wanted <= resolved {
@@ -373,7 +456,9 @@ impl Hub {
         let Some(watcher) = self.watchers.get_mut(&(stream_id, id)) else { return };
         watcher.state = State::Idle;
         if watcher.has_backlog() {
-            let ring = (watcher.next >= self.ring.first).then_some(&self.ring);
+            let is_whole =
+                watcher.next >= self.ring.first && !self.holes.hides(&watcher.range, watcher.next);
+            let ring = is_whole.then_some(&self.ring);
             let Some(log) = ring.or_else(|| self.catch_up.window_for(watcher)) else {
                 watcher.state = State::Behind;
                 return self.catch_up.add((stream_id, id), watcher);
@@ -399,9 +484,28 @@ impl Hub {
     pub(super) fn tick(&mut self) {
         self.ticks += 1;
         self.silent_ticks += 1;
+        self.isolated_ticks += 1;
+        self.fresh.retain(|id| {
+            let Some(watcher) = self.watchers.get_mut(id) else { return false };
+            let is_resolved = watcher.created <= self.ring.resolved;
+            if is_resolved
+                && watcher.created >= self.ring.first
+                && !self.holes.hides(&watcher.range, watcher.created)
+            {
+                watcher.find_preceding(&self.ring);
+            }
+            !is_resolved
+        });
         let is_cut_off = self.is_cut_off();
         for (&id, stream) in &mut self.streams {
-            if is_cut_off && stream.requires_leader {
+            // Ending a stream would also end those of its watchers that work.
+            let is_stalled =
+                |id| self.blocked.get(id).is_some_and(|since| self.ticks >= since + STALL_TICKS);
+            let is_useless = || {
+                self.blocked.range(ids_of(id)).next().is_some()
+                    && self.watchers.range(ids_of(id)).all(|(id, _)| is_stalled(id))
+            };
+            if stream.requires_leader && (is_cut_off || is_useless()) {
                 stream.fail(&Error::NoLeader);
             }
             if (self.ticks - stream.opened_at).is_multiple_of(PROGRESS_TICKS) {
@@ -414,13 +518,18 @@ impl Hub {
         }
     }
 
+    /// Records that a region has responded, although the feed may be stalled.
+    pub(super) fn on_contact(&mut self) {
+        self.isolated_ticks = 0;
+    }
+
     pub(super) fn is_cut_off(&self) -> bool {
-        self.silent_ticks >= CUT_OFF_TICKS
+        self.isolated_ticks >= CUT_OFF_TICKS || self.silent_ticks >= STALL_TICKS
     }
 
     /// Starts a sweep in the free `slot`, once a watcher needs one.
     pub(super) fn poll_sweep(&mut self, slot: usize, waker: &Waker) -> Poll<Sweep> {
-        self.catch_up.poll_sweep(slot, &self.watchers, waker)
+        self.catch_up.poll_sweep(slot, &self.watchers, self.holes.open(), waker)
     }
 
     /// Lets watchers read the next window of a sweep.

@@ -16,7 +16,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::{
     catch_up::{SWEEPS, Sweep},
-    hub::{CUT_OFF_TICKS, Command, Hub, NO_WATCHER, PROGRESS_TICKS},
+    hub::{CUT_OFF_TICKS, Command, Hub, NO_WATCHER, PROGRESS_TICKS, STALL_TICKS},
     log::{Batch, Log, key_of},
     watcher::{StreamId, Watcher},
 };
@@ -184,6 +184,54 @@ fn a_silent_feed_ends_streams_that_require_a_leader_and_a_reset_ends_all() {
 }
 
 #[test]
+fn an_unavailable_region_stops_only_its_own_watchers() {
+    let (mut hub, _) = start(Limits::default());
+    let [mixed, lost] = [(); 2].map(|()| hub.open(true).unwrap());
+    for (stream, key) in [(mixed, "a"), (mixed, "x"), (lost, "x")] {
+        hub.apply(stream, create(&keys(key, ""), 10));
+        drain(&mut hub, stream);
+    }
+    hub.set_holes(vec![KeyRange::new("w", "")]);
+    hub.apply(mixed, Command::Progress { now: 10 });
+    for _ in 0..STALL_TICKS {
+        assert!(hub.poll(lost, Waker::noop()).is_pending());
+        hub.publish(puts(11, "a", 1, usize::MAX));
+        hub.tick();
+    }
+    assert_eq!(hub.poll(lost, Waker::noop()), Poll::Ready(Err(Error::NoLeader)));
+    assert_eq!(drain(&mut hub, mixed), ["0@11 a"]);
+
+    hub.set_holes(Vec::new());
+    hub.publish(puts(12, "x", 1, usize::MAX));
+    assert_eq!(drain(&mut hub, mixed), [""; 0]);
+    assert!(matches!(hub.poll_sweep(0, Waker::noop()), Poll::Ready(Sweep { first: 11, .. })));
+    let mut window = Log::starting_at(11);
+    window.push(puts(11, "x", 1, usize::MAX));
+    hub.offer(0, window);
+    assert_eq!(drain(&mut hub, mixed), ["1@11 x", "1@12 x", "-1@12 progress"]);
+}
+
+#[test]
+fn a_record_has_what_each_quiet_watcher_would_resume_with() {
+    let (mut hub, stream) = start(Limits::default());
+    hub.publish(puts(11, "a", 1, usize::MAX));
+    let requests = ["a", "b", "c", "d"].map(|key| keys(key, ""));
+    requests.iter().for_each(|request| hub.apply(stream, create(request, 11)));
+    hub.tick();
+    hub.publish(puts(12, "c", 1, usize::MAX));
+    drain(&mut hub, stream);
+    hub.publish(puts(20, "d", 1, usize::MAX));
+    let record = hub.quiet_record(15);
+    let events = |request: &Create, start| {
+        let identity = Watcher::new(request, 20).unwrap().identity();
+        record.events_from(&identity, start).map(<[_]>::len)
+    };
+    assert_eq!(requests.each_ref().map(|it| events(it, 11)), [Some(1), Some(0), None, None]);
+    assert_eq!(requests.each_ref().map(|it| events(it, 13)), [Some(0), Some(0), Some(0), None]);
+    assert_eq!(events(&Create { prev_kv: true, ..keys("b", "") }, 13), None);
+}
+
+#[test]
 fn thousands_of_watchers_share_a_sweep_and_gc_cancels_only_the_oldest() {
     let (mut hub, stream) = start(Limits::default());
     for start_revision in (0..5_000).map(|number| 5 + number % 5).chain([4]) {
@@ -288,7 +336,12 @@ impl World {
             42..46 => self.add_watcher(number),
             46..48 => self.hub.apply(stream, Command::Cancel { id: self.rng.random_range(0..8) }),
             48..52 => self.hub.apply(stream, Command::Progress { now }),
-            52..60 => self.hub.tick(),
+            52..59 => self.hub.tick(),
+            59 => {
+                let hole = KeyRange::with_prefix(&self.key());
+                let holes = Vec::from_iter(self.rng.random_bool(0.5).then_some(hole));
+                self.set_holes(holes);
+            }
             60..75 => {
                 let slot = self.rng.random_range(0..SWEEPS);
                 self.sweep(slot);
@@ -308,9 +361,21 @@ impl World {
 
     fn batch(&self, revision: i64, range: &KeyRange) -> Batch {
         let mut batch = Batch::new(revision);
-        let events = self.history[revision as usize].iter().filter(|it| range.contains(key_of(it)));
+        let is_read =
+            |key| range.contains(key) && !self.hub.holes.open().iter().any(|it| it.contains(key));
+        let events = self.history[revision as usize].iter().filter(|it| is_read(key_of(it)));
         events.for_each(|event| batch.add(event.clone(), usize::MAX));
         batch
+    }
+
+    /// Changes the ranges that all feeds skip, which ends the sweeps.
+    fn set_holes(&mut self, holes: Vec<KeyRange>) {
+        self.hub.set_holes(holes);
+        for (slot, (_, sweep)) in self.sweeps.iter_mut().enumerate() {
+            if sweep.take().is_some() {
+                self.hub.catch_up.end_sweep(slot);
+            }
+        }
     }
 
     fn feed(&mut self) {
@@ -399,6 +464,7 @@ impl World {
     /// Checks that all events arrive, and that progress requests are answered.
     fn finish(&mut self) {
         (0..5).for_each(|_| self.write());
+        self.set_holes(Vec::new());
         self.settle();
         let now = self.now();
         for client in &mut self.clients {

@@ -1,16 +1,20 @@
 //! The Watch service (`docs/adr/0099`).
 //!
 //! `feed` reads the commits of all of etcd's keys into the `hub`, which decides what each stream
-//! receives. `service` connects clients' streams to the hub.
+//! receives. `service` connects clients' streams to the hub, and `start` prepares their watchers.
 
 mod catch_up;
 mod feed;
+mod holes;
 mod hub;
 #[cfg(test)]
 mod hub_tests;
 mod intervals;
 mod log;
+mod quiet;
 mod service;
+mod start;
+mod upkeep;
 mod watcher;
 
 pub use self::hub::WatchStats;

@@ -14,19 +14,18 @@ use futures::{
     stream::BoxStream,
 };
 use parking_lot::Mutex;
-use quorate_client::change_feed::FeedTrigger;
+use quorate_client::{Timestamp, change_feed::FeedTrigger};
 use quorate_proto::KeyRange;
 
 use super::{
     hub::{Command, Hub, WatchStats},
-    watcher::{StreamId, Watcher},
+    upkeep::QuietRecords,
+    watcher::StreamId,
 };
 use crate::{
     core::{
         context::Context,
-        epoch,
         error::{Error, Result},
-        layout,
         revision::Revisions,
     },
     pb::{self, watch_request::RequestUnion},
@@ -47,6 +46,11 @@ pub struct Watches {
     pub(super) context: Arc<Context>,
     pub(super) hub: Mutex<Hub>,
     pub(super) source: Mutex<Option<Source>>,
+    /// The ranges of stored keys that the feeds skip, because their regions are unavailable.
+    pub(super) skipped: Mutex<Vec<KeyRange>>,
+    /// The last known safe point of GC.
+    pub(super) safe_point: Mutex<Timestamp>,
+    pub(super) quiet_records: futures::lock::Mutex<Option<QuietRecords>>,
 }
 
 /// The feed that fills the hub's ring.
@@ -62,7 +66,9 @@ impl Watches {
     /// Creates the service, which works only while [`Self::run`] is polled.
     pub fn new(context: Arc<Context>) -> Arc<Self> {
         let hub = Hub::new(context.header(0).unwrap_or_default(), context.limits);
-        Arc::new(Self { context, hub: Mutex::new(hub), source: Mutex::new(None) })
+        let (source, skipped, quiet_records) = Default::default();
+        let (hub, safe_point) = (Mutex::new(hub), Mutex::new(Timestamp::from_u64(0)));
+        Arc::new(Self { context, hub, source, skipped, safe_point, quiet_records })
     }
 
     /// Opens a stream. Its responses continue after the end of `requests`. An
@@ -81,7 +87,7 @@ impl Watches {
         Ok(Box::pin(OpenStream { watches: Arc::clone(self), id, abort, has_failed: false }))
     }
 
-    /// Returns true if the feed has not advanced for several seconds.
+    /// Returns true if placement or all regions have been out of reach for several seconds.
     pub fn is_cut_off(&self) -> bool {
         self.hub.lock().is_cut_off()
     }
@@ -140,46 +146,8 @@ impl Watches {
         Ok(())
     }
 
-    /// Determines where a new watcher starts.
-    async fn prepare(&self, request: &pb::WatchCreateRequest) -> Result<Command> {
-        let (context, id) = (&self.context, request.watch_id);
-        let Source { revisions, opened, trigger } = self.source()?;
-        // The feed lags behind acknowledged writes, so only a fresh timestamp can stand for "now".
-        let at = context.io().timestamp().await?;
-        let now = revisions.revision(at);
-        let mut watcher = match Watcher::new(request, now) {
-            Ok(watcher) if watcher.next <= now => watcher,
-            Ok(watcher) => return Ok(Command::Create { id, watcher, compacted: 0 }),
-            Err(reason) => return Ok(Command::Refuse { reason, now }),
-        };
-        if self.stats().resolved < now {
-            trigger.request_round();
-        }
-        let mut compacted = context.compacted(at).await?;
-        // Revision 1 never has events. Those of any other base have been lost.
-        if revisions.base > 1 {
-            compacted = compacted.max(revisions.base + 1);
-        }
-        watcher.next = watcher.next.max(revisions.base + 1);
-        if watcher.next <= opened
-            && epoch::is_lost(context, revisions.timestamp(watcher.next)).await?
-        {
-            compacted = compacted.max(opened + 1);
-        }
-        // A key that exists shows when it last changed, even if GC has removed the history.
-        let key = &watcher.range.start;
-        let is_behind = watcher.next < self.hub.lock().ring.first;
-        if is_behind && watcher.range == KeyRange::inclusive(key.clone(), key) {
-            let stored = context.client.snapshot(at).get_versioned(layout::data_key(key)).await?;
-            if stored.is_some_and(|stored| revisions.revision(stored.commit_ts) < watcher.next) {
-                watcher.next = now + 1;
-            }
-        }
-        Ok(Command::Create { id, watcher, compacted })
-    }
-
     /// Returns the feed of the current epoch, once it is open.
-    fn source(&self) -> Result<Source> {
+    pub(super) fn source(&self) -> Result<Source> {
         let revisions = self.context.revisions()?;
         self.source.lock().clone().filter(|it| it.revisions == revisions).ok_or(Error::NoLeader)
     }

@@ -9,7 +9,10 @@ use bytes::Bytes;
 use prost::Message as _;
 use quorate_proto::KeyRange;
 
-use super::log::{Batch, Log, key_of};
+use super::{
+    log::{Batch, Log, key_of},
+    quiet::QuietWatcher,
+};
 use crate::{
     core::{error::Error, layout, limits::MAX_MESSAGE_BYTES},
     pb::{self, event::EventType, watch_create_request::FilterType},
@@ -21,6 +24,11 @@ const MAX_UNBATCHED: usize = 8;
 const MAX_REVISIONS: usize = 1000;
 /// Maximum size of a response with several revisions.
 const MAX_BATCHED_BYTES: usize = 256 << 10;
+
+/// After this many periods, which is etcd's interval, an unchanged revision is announced again.
+const MAX_SILENT_PERIODS: u32 = 120;
+/// Maximum size of the events that a quiet watcher keeps of the revision of its creation.
+const MAX_KEPT_BYTES: usize = 4 << 10;
 
 pub(super) type StreamId = u64;
 /// A watcher's stream and its id on that stream.
@@ -42,8 +50,17 @@ pub(super) struct Watcher {
     announced: i64,
     /// The number of catch-up windows that it has been given.
     pub(super) windows: u64,
+    /// It has had no event from this revision up to `next`.
+    quiet_from: i64,
+    /// Its events in the revision before that, if they are known and its client may ask for them.
+    /// etcd's Go client resumes a watch without a start revision *at* the revision of its creation.
+    pub(super) preceding: Option<Vec<pb::Event>>,
+    /// Events from before `next` that were found without the history, and are yet to be sent.
+    pub(super) found: Vec<pb::Event>,
+    /// The periods since it was last notified of progress.
+    silent_periods: u32,
     periodic: Periodic,
-    prev_kv: bool,
+    pub(super) prev_kv: bool,
     fragment: bool,
     no_put: bool,
     no_delete: bool,
@@ -60,6 +77,8 @@ pub(super) enum State {
     Ready,
     /// Its next revision is not in memory.
     Behind,
+    /// A region of its keys is unavailable.
+    Blocked,
     /// It has been cancelled. As in etcd, it keeps its id until the client cancels it too.
     Compacted,
 }
@@ -94,6 +113,10 @@ impl Watcher {
             start,
             announced: 0,
             windows: 0,
+            quiet_from: next,
+            preceding: None,
+            found: Vec::new(),
+            silent_periods: 0,
             periodic: if request.progress_notify { Periodic::Quiet } else { Periodic::Off },
             prev_kv: request.prev_kv,
             fragment: request.fragment,
@@ -105,6 +128,52 @@ impl Watcher {
     /// Returns how many watchers it counts as, which depends on the length of its keys.
     pub(super) fn weight(&self) -> usize {
         1 + (self.range.start.len() + self.range.end.len()) / 512
+    }
+
+    /// Returns a hash of all that determines its events.
+    pub(super) fn identity(&self) -> Bytes {
+        let KeyRange { start, end } = &self.range;
+        let mut hasher = blake3::Hasher::new();
+        hasher.update(&[self.prev_kv, self.no_put, self.no_delete].map(u8::from));
+        hasher.update(&(start.len() as u64).to_be_bytes()).update(start).update(end);
+        Bytes::copy_from_slice(&hasher.finalize().as_bytes()[..16])
+    }
+
+    /// Advances to `next`. Of the skipped revisions, only those of `events` have any.
+    pub(super) fn skip_to(&mut self, next: i64, events: &[pb::Event]) {
+        for event in events {
+            let revision = event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+            if revision >= self.next && self.wants(event) {
+                self.found.push(event.clone());
+                self.quiet_from = revision + 1;
+            }
+        }
+        self.next = self.next.max(next);
+    }
+
+    /// Looks up its events at the revision of its creation in `log`, which has that revision.
+    pub(super) fn find_preceding(&mut self, log: &Log) {
+        let batch = log.search(&self.range, self.created, self.created).next();
+        let events = batch.map_or(Some(Vec::new()), |batch| self.select(batch));
+        let is_small = |events: &Vec<EventRef>| {
+            events.iter().map(|it| it.get().encoded_len()).sum::<usize>() <= MAX_KEPT_BYTES
+        };
+        let events =
+            events.filter(|events| self.quiet_from == self.created + 1 && is_small(events));
+        let events = events
+            .map(|events| Delivery { fragment: false, ..self.deliver(Default::default(), events) });
+        self.preceding = events.map(|delivery| delivery.flat_map(|it| it.events).collect());
+    }
+
+    /// Describes it for a record, if it is idle and has been quiet since `before`.
+    pub(super) fn as_quiet(&self, before: i64) -> Option<QuietWatcher> {
+        (self.state == State::Idle && !self.has_backlog() && self.quiet_from <= before).then(|| {
+            QuietWatcher {
+                identity: self.identity(),
+                from: self.quiet_from - i64::from(self.preceding.is_some()),
+                events: self.preceding.clone().unwrap_or_default(),
+            }
+        })
     }
 
     pub(super) fn wants(&self, event: &pb::Event) -> bool {
@@ -134,6 +203,7 @@ impl Watcher {
 
     /// Ends a period. Returns true if a progress notification is due.
     pub(super) fn end_period(&mut self) -> bool {
+        self.silent_periods = self.silent_periods.saturating_add(1);
         self.periodic = match self.periodic {
             Periodic::Off => Periodic::Off,
             Periodic::Active => Periodic::Quiet,
@@ -145,10 +215,10 @@ impl Watcher {
     /// Returns true if a watcher without a backlog is to be notified of progress to `resolved`.
     pub(super) fn take_progress(&mut self, resolved: i64) -> bool {
         // APISIX reloads everything if a response does not raise the revision.
-        let is_due =
-            self.periodic == Periodic::Due && resolved >= self.start && resolved > self.announced;
+        let is_news = resolved > self.announced || self.silent_periods >= MAX_SILENT_PERIODS;
+        let is_due = self.periodic == Periodic::Due && resolved >= self.start && is_news;
         if is_due {
-            (self.periodic, self.announced) = (Periodic::Quiet, resolved);
+            (self.periodic, self.announced, self.silent_periods) = (Periodic::Quiet, resolved, 0);
         }
         is_due
     }
@@ -178,8 +248,11 @@ impl Watcher {
             revision = batch.revision;
         }
         (self.next, self.announced) = (next, self.announced.max(revision));
-        if !events.is_empty() && self.periodic != Periodic::Off {
-            self.periodic = Periodic::Active;
+        if !events.is_empty() {
+            (self.quiet_from, self.preceding, self.silent_periods) = (revision + 1, None, 0);
+            if self.periodic != Periodic::Off {
+                self.periodic = Periodic::Active;
+            }
         }
         Ok((revision, events))
     }

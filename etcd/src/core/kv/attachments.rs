@@ -1,0 +1,190 @@
+//! Maintains the index of leases for writes of one key, in commits that many of them share (ADR 116).
+//!
+//! A write first *announces* its key: it commits the index entry while the lease exists. It then
+//! commits the key with a fence at that timestamp. A revocation writes or locks every key in the
+//! index, so it either finds the key attached, or makes the write fail at its fence.
+//!
+//! The entries of keys that have left a lease are deleted later. If the gateway stops first, they
+//! remain until the lease ends.
+
+use std::{
+    collections::{BTreeSet, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures::channel::oneshot;
+use parking_lot::Mutex;
+use quorate_client::Timestamp;
+use tracing::debug;
+
+use crate::core::{
+    context::Context,
+    error::{Error, Result},
+    layout,
+};
+
+/// Limits of the entries in one commit.
+const BATCH_ENTRIES: usize = 512;
+const BATCH_BYTES: usize = 128 << 10;
+/// How long outdated entries gather before they are deleted.
+const DELETION_DELAY: Duration = Duration::from_secs(1);
+/// The most memory of outdated entries. Further ones remain until their leases end.
+const MAX_OUTDATED_BYTES: usize = 8 << 20;
+
+/// The index entries that a gateway has yet to write or to delete.
+pub(super) struct Attachments {
+    context: Arc<Context>,
+    announced: Mutex<Entries<Announcement>>,
+    /// Each entry has the commit timestamp of the write that detached its key.
+    outdated: Mutex<Entries<Timestamp>>,
+}
+
+struct Announcement {
+    lease: i64,
+    caller: oneshot::Sender<Result<Option<Timestamp>>>,
+}
+
+/// A queue of index entries, which one task empties.
+struct Entries<T> {
+    waiting: VecDeque<(Bytes, T)>,
+    bytes: usize,
+    has_task: bool,
+}
+
+impl<T> Entries<T> {
+    fn new() -> Mutex<Self> {
+        Mutex::new(Self { waiting: VecDeque::new(), bytes: 0, has_task: false })
+    }
+
+    /// Returns true if the caller must start the task.
+    fn push(&mut self, entry: Bytes, item: T) -> bool {
+        self.bytes += entry.len() + size_of::<(Bytes, T)>();
+        self.waiting.push_back((entry, item));
+        !std::mem::replace(&mut self.has_task, true)
+    }
+
+    /// Returns the entries of the next commit, or `None` if the task must end.
+    fn take(&mut self) -> Option<Vec<(Bytes, T)>> {
+        let (mut batch, before) = (Vec::new(), self.bytes);
+        while batch.len() < BATCH_ENTRIES
+            && before - self.bytes < BATCH_BYTES
+            && let Some((entry, item)) = self.waiting.pop_front()
+        {
+            self.bytes -= entry.len() + size_of::<(Bytes, T)>();
+            batch.push((entry, item));
+        }
+        self.has_task = !batch.is_empty();
+        self.has_task.then_some(batch)
+    }
+}
+
+impl Attachments {
+    pub(super) fn new(context: Arc<Context>) -> Arc<Self> {
+        Arc::new(Self { context, announced: Entries::new(), outdated: Entries::new() })
+    }
+
+    /// Returns the fence with which `key` may be attached, or `None` if the lease does not exist.
+    pub(super) async fn announce(
+        self: &Arc<Self>,
+        lease: i64,
+        key: &[u8],
+    ) -> Result<Option<Timestamp>> {
+        let (caller, fence) = oneshot::channel();
+        if self.announced.lock().push(layout::index_key(lease, key), Announcement { lease, caller })
+        {
+            self.context.io().spawn(Arc::clone(self).write_announced());
+        }
+        fence.await.map_err(|_| Error::Stopped)?
+    }
+
+    /// Notes that a write which committed at `at` has left `key` without `lease`.
+    pub(super) fn on_detached(self: &Arc<Self>, lease: i64, key: &[u8], at: Timestamp) {
+        let mut outdated = self.outdated.lock();
+        if outdated.bytes < MAX_OUTDATED_BYTES && outdated.push(layout::index_key(lease, key), at) {
+            drop(outdated);
+            self.context.io().spawn(Arc::clone(self).delete_outdated());
+        }
+    }
+
+    async fn write_announced(self: Arc<Self>) {
+        loop {
+            let Some(batch) = self.announced.lock().take() else { return };
+            let entries = Arc::from_iter(batch.iter().map(|(entry, it)| (entry.clone(), it.lease)));
+            let written = self.write(entries).await.map_err(|error| match error {
+                // An entry changes nothing that clients see.
+                Error::Undetermined(cause) => Error::Timeout(cause),
+                error => error,
+            });
+            for (_, Announcement { lease, caller }) in batch {
+                let fence = written.as_ref().map(|(live, at)| live.contains(&lease).then_some(*at));
+                // The caller may have gone.
+                let _ = caller.send(fence.map_err(Error::clone));
+            }
+        }
+    }
+
+    /// Writes the entries of the leases that exist, and returns those.
+    async fn write(&self, entries: Arc<[(Bytes, i64)]>) -> Result<(BTreeSet<i64>, Timestamp)> {
+        let written = self.context.keep_books(move |txn| {
+            let entries = Arc::clone(&entries);
+            async move {
+                let leases = BTreeSet::from_iter(entries.iter().map(|(_, lease)| *lease));
+                let keys = leases.iter().copied().map(layout::grant_key).collect();
+                let grants = txn.batch_get_versioned(keys).await?;
+                let found = leases.into_iter().zip(grants);
+                let live: BTreeSet<i64> = found.filter_map(|(id, it)| it.map(|_| id)).collect();
+                for (entry, _) in entries.iter().filter(|(_, lease)| live.contains(lease)) {
+                    txn.put(entry.clone(), layout::INDEX_VALUE)?;
+                }
+                Ok(live)
+            }
+        });
+        written.await
+    }
+
+    async fn delete_outdated(self: Arc<Self>) {
+        loop {
+            if self.outdated.lock().waiting.len() < BATCH_ENTRIES {
+                self.context.io().sleep(DELETION_DELAY).await;
+            }
+            let Some(batch) = self.outdated.lock().take() else { return };
+            let batch: Arc<[(Bytes, Timestamp)]> = batch.into();
+            let deleted = self.context.keep_books(move |txn| {
+                let batch = Arc::clone(&batch);
+                async move {
+                    let keys = batch.iter().map(|(entry, _)| entry.clone()).collect();
+                    for ((entry, at), row) in batch.iter().zip(txn.batch_get_versioned(keys).await?)
+                    {
+                        // The detaching write has voided the fences of earlier announcements only.
+                        if row.is_some_and(|row| row.commit_ts < *at) {
+                            txn.delete(entry.clone())?;
+                        }
+                    }
+                    Ok(())
+                }
+            });
+            if let Err(error) = deleted.await {
+                debug!(?error, "cannot delete outdated entries of the leases' index");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_task_takes_all_entries_in_bounded_batches() {
+        let entries = Entries::new();
+        let mut entries = entries.lock();
+        let starts = (0..600).filter(|at| entries.push(Bytes::from_static(b"entry"), *at)).count();
+        assert_eq!(starts, 1);
+        (0..20).for_each(|at| assert!(!entries.push(vec![0; 8_000].into(), at)));
+        let sizes = Vec::from_iter(std::iter::from_fn(|| entries.take()).map(|it| it.len()));
+        assert_eq!((sizes, entries.bytes), (vec![BATCH_ENTRIES, 104, 4], 0));
+        assert!(entries.push(Bytes::new(), 0));
+    }
+}

@@ -1,0 +1,111 @@
+//! Finds the keys of a lease. Its index entries name all of them and may name others, so only a
+//! key's own record shows whether it is attached.
+
+use bytes::Bytes;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_client::{KeyRange, PageOptions, Snapshot, VersionedPage, only};
+
+use super::Leases;
+use crate::core::error::Result;
+use crate::core::layout::{self, StoredKey};
+use crate::core::record::{MAX_HEADER_BYTES, Record};
+
+/// Keys that one scan tries to cover.
+const RUN_KEYS: usize = 256;
+/// Fewer keys are read one by one.
+const MIN_RUN_KEYS: usize = 8;
+const CONCURRENT_READS: usize = 32;
+
+/// Returns the client keys that a page of the index names.
+pub(super) fn keys_of(page: &VersionedPage) -> Vec<Bytes> {
+    let key = |(entry, _): &(Bytes, _)| match layout::parse(entry) {
+        Some(StoredKey::Index(_, key)) => Some(key),
+        _ => None,
+    };
+    page.rows.iter().filter_map(key).collect()
+}
+
+/// Returns the lease of each of the sorted `keys`: zero if it has none, and `None` if it is absent.
+pub(super) async fn leases_of(snapshot: &Snapshot, keys: &[Bytes]) -> Result<Vec<Option<i64>>> {
+    let mut leases = Vec::with_capacity(keys.len());
+    for run in keys.chunks(RUN_KEYS) {
+        let mut rest = Vec::from_iter(run.iter().map(|key| layout::data_key(key)));
+        // The keys of a lease are often neighbours.
+        if let [first, .., last] = &rest[..]
+            && rest.len() >= MIN_RUN_KEYS
+        {
+            let range = KeyRange::inclusive(first.clone(), last);
+            let page = headers(snapshot, range, rest.len() + rest.len() / 4).await?;
+            let covered =
+                rest.partition_point(|key| page.rest.as_ref().is_none_or(|it| *key < it.start));
+            for key in rest.drain(..covered) {
+                leases.push(lease_in(&page, &key)?);
+            }
+        }
+        let reads = rest
+            .into_iter()
+            .map(|key| async move { lease_in(&headers(snapshot, only(&key), 1).await?, &key) });
+        let reads = stream::iter(Vec::from_iter(reads)).buffered(CONCURRENT_READS);
+        leases.extend(reads.try_collect::<Vec<_>>().await?);
+    }
+    Ok(leases)
+}
+
+async fn headers(snapshot: &Snapshot, range: KeyRange, limit: usize) -> Result<VersionedPage> {
+    let options = PageOptions { limit, value_prefix: Some(MAX_HEADER_BYTES), ..Default::default() };
+    Ok(snapshot.scan_versioned(range, options).await?)
+}
+
+fn lease_in(page: &VersionedPage, stored_key: &Bytes) -> Result<Option<i64>> {
+    let found = page.rows.binary_search_by(|(key, _)| key.cmp(stored_key)).ok();
+    found.map(|at| Ok(Record::decode(page.rows[at].1.value.clone())?.lease)).transpose()
+}
+
+impl Leases {
+    /// Returns the first key of a lease on which a caller lacks its role. `granted` takes a key, and
+    /// returns the end of the granted range around it, if there is one. Such a range costs one read,
+    /// however many keys it has.
+    pub async fn first_key_outside(
+        &self,
+        id: i64,
+        granted: &(dyn Fn(&[u8]) -> Option<Bytes> + Sync),
+    ) -> Result<Option<Bytes>> {
+        let (snapshot, all) = (self.context.snapshot().await?, layout::index_range(id));
+        let mut rest = Some(all.clone());
+        while let Some(range) = rest.filter(|range| range.start < range.end) {
+            let page = headers(&snapshot, range, 1).await?;
+            rest = match keys_of(&page).pop().map(|key| (granted(&key), key)) {
+                Some((Some(end), _)) if end.is_empty() => None,
+                Some((Some(end), _)) => {
+                    Some(KeyRange::new(layout::index_key(id, &end), all.end.clone()))
+                }
+                Some((None, key)) => {
+                    if leases_of(&snapshot, std::slice::from_ref(&key)).await? == [Some(id)] {
+                        return Ok(Some(key));
+                    }
+                    page.rest
+                }
+                None => page.rest,
+            };
+        }
+        Ok(None)
+    }
+
+    /// Returns the keys that are attached to a lease.
+    pub(super) async fn keys(&self, snapshot: &Snapshot, id: i64) -> Result<Vec<Bytes>> {
+        let (mut attached, mut memory) = (Vec::new(), self.context.responses.reservation());
+        let mut rest = Some(layout::index_range(id));
+        while let Some(range) = rest {
+            let page = snapshot.scan_versioned(range, PageOptions::default()).await?;
+            let keys = keys_of(&page);
+            for (lease, key) in leases_of(snapshot, &keys).await?.into_iter().zip(keys) {
+                if lease == Some(id) {
+                    memory.grow(key.len() + 96)?;
+                    attached.push(key);
+                }
+            }
+            rest = page.rest;
+        }
+        Ok(attached)
+    }
+}
