@@ -179,6 +179,7 @@ last_phases() {
         phase "Kubernetes on Quorate" scripts/demo-kubernetes.sh
     fi
     if runs compatibility; then
+        phase "Kubernetes' storage tests" scripts/kubernetes-storage.sh
         phase "upgrade from the oldest release" scripts/upgrade.sh
         phase "install from git" scripts/outside.sh
     fi

@@ -57,6 +57,8 @@ lint_compat() {
         [ -z "$unformatted" ] || fail "run gofmt -w in tests/compat: $unformatted"
         go -C go vet ./...
         etcd_go vet ./...
+        # The module around this one has only imports, and would compile Kubernetes.
+        CGO_ENABLED=0 go -C kubernetes/server vet ./...
     )
     "$COMPAT_VENV/bin/ruff" check --quiet --no-cache "$QUORATE_ROOT"/tests/{compat,bench,docs,kubernetes}
     "$COMPAT_VENV/bin/ruff" format --quiet --no-cache --diff "$QUORATE_ROOT"/tests/{compat,bench,docs,kubernetes}
@@ -65,5 +67,5 @@ lint_compat() {
     "$COMPAT_VENV/bin/ruff" check --quiet --no-cache --config "$config" "${examples[@]}"
     "$COMPAT_VENV/bin/ruff" format --quiet --no-cache --config "$config" --diff "${examples[@]}"
     "$COMPAT_VENV/bin/mypy" --strict --ignore-missing-imports --cache-dir=/dev/null "${examples[@]}" \
-        "$QUORATE_ROOT"/tests/{docs,kubernetes}/*.py
+        "$QUORATE_ROOT"/tests/{docs,kubernetes,compat/kubernetes}/*.py
 }
