@@ -12,6 +12,8 @@ from typing import Any
 
 from harness import TIMEOUT, run, spawn
 
+JSON = "application/json"
+
 
 class ApiError(Exception):
     def __init__(self, status: int, body: bytes) -> None:
@@ -27,8 +29,8 @@ class ApiServer:
         run("openssl", *options.split(), "-addext", "subjectAltName=IP:127.0.0.1", "-keyout", key, "-out", cert)
         self._tls = ssl.create_default_context(cafile=cert)
         (home / "tokens.csv").write_text(f"{self._token},admin,admin,system:masters\n")
-        self.process = spawn(
-            home / "kube-apiserver.log",
+        self._log = home / "kube-apiserver.log"
+        self._command = (
             "kube-apiserver",
             f"--etcd-servers={etcd}",
             "--bind-address=127.0.0.1",
@@ -45,6 +47,10 @@ class ApiServer:
             f"--service-account-signing-key-file={key}",
             *flags,
         )
+        self.start()
+
+    def start(self) -> None:
+        self.process = spawn(self._log, *self._command)
 
     def wait_until_ready(self) -> None:
         deadline = time.monotonic() + TIMEOUT
@@ -58,9 +64,9 @@ class ApiServer:
                 time.sleep(0.2)
 
     @contextlib.contextmanager
-    def open(self, method: str, path: str, body: Any = None) -> Iterator[http.client.HTTPResponse]:
-        kind = "application/strategic-merge-patch+json" if method == "PATCH" else "application/json"
-        headers = {"Authorization": f"Bearer {self._token}", "Content-Type": kind}
+    def open(self, method: str, path: str, body: Any = None, accept: str = JSON) -> Iterator[http.client.HTTPResponse]:
+        kind = "application/strategic-merge-patch+json" if method == "PATCH" else JSON
+        headers = {"Authorization": f"Bearer {self._token}", "Content-Type": kind, "Accept": accept}
         connection = http.client.HTTPSConnection("127.0.0.1", self._port, context=self._tls, timeout=TIMEOUT)
         try:
             connection.request(method, path, body and json.dumps(body), headers)
@@ -71,8 +77,8 @@ class ApiServer:
         finally:
             connection.close()
 
-    def call(self, method: str, path: str, body: Any = None) -> Any:
-        with self.open(method, path, body) as response:
+    def call(self, method: str, path: str, body: Any = None, accept: str = JSON) -> Any:
+        with self.open(method, path, body, accept) as response:
             text = response.read()
         return json.loads(text) if text.startswith(b"{") else text
 

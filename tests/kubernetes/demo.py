@@ -1,155 +1,97 @@
-"""Runs Kubernetes' API server on Quorate: see scripts/demo-kubernetes.sh. Arguments: a directory and the program."""
+"""Runs Kubernetes' API servers on Quorate: see scripts/demo-kubernetes.sh.
 
-import base64
-import collections
-import itertools
+Arguments: a directory, the program, and the MiB of Secrets to store.
+"""
+
 import json
 import os
 import re
 import signal
 import socket
 import sys
-import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from api_server import ApiError, ApiServer
-from harness import TIMEOUT, run
+from api_server import ApiServer
+from frontends import Gateway, LoadBalancer, stop_gracefully
+from harness import TIMEOUT, require, run
+from workload import BulkData, Workload, version
 
-OBJECT_BYTES = 24 * 1024
+GATEWAYS = 3
+API_SERVERS = 2
+API_SERVER_FLAGS = ("--watch-cache-sizes=configmaps#0", "--shutdown-watch-termination-grace-period=2s")
 SPLITS_PER_PHASE = 3
 CHANGES_PER_PHASE = 500
-
-# For each object's name, its changes: the event type, and the resource version if it is known.
-History = dict[str, list[tuple[str, int | None]]]
-
-
-def require(condition: bool, problem: str) -> None:
-    if not condition:
-        raise RuntimeError(problem)
-
-
-def version(resource: Any) -> int:
-    return int(resource["metadata"]["resourceVersion"])
-
-
-def in_background(task: Callable[[], None]) -> Future[None]:
-    """Runs a task on a thread that, unlike an executor's, does not delay the exit."""
-    future: Future[None] = Future()
-
-    def complete() -> None:
-        try:
-            task()
-            future.set_result(None)
-        except Exception as error:  # noqa: BLE001
-            future.set_exception(error)
-
-    threading.Thread(target=complete, daemon=True).start()
-    return future
-
-
-class Workload:
-    """Two writers and one watcher of a kind of object."""
-
-    def __init__(self, api: ApiServer, kind: str) -> None:
-        self.api, self.kind, self.path = api, kind, f"/api/v1/namespaces/demo/{kind}"
-        self.written: History = collections.defaultdict(list)
-        self.seen: History = collections.defaultdict(list)
-        self.latencies: list[float] = []
-        self.stop = threading.Event()
-        self._numbers = itertools.count()
-        self._position = version(api.get(self.path))
-        self.watcher = in_background(self._watch)
-        self.writers = [in_background(self._write) for _ in range(2)]
-
-    def create(self, name: str) -> None:
-        data = {"payload": base64.b64encode(os.urandom(OBJECT_BYTES)).decode()}
-        self._change(name, "ADDED", "POST", self.path, {"metadata": {"name": name}, "data": data})
-
-    def verify(self) -> str:
-        for name in self.written.keys() | self.seen.keys():
-            written, seen = self.written[name], self.seen[name]
-            matches = (change in (event, (event[0], None)) for change, event in zip(written, seen))
-            require(len(written) == len(seen) and all(matches), f"{self.kind}/{name}: wrote {written}, but saw {seen}")
-        listed, token = {}, ""
-        while token is not None:
-            page = self.api.get(f"{self.path}?limit=50&continue={token}")
-            listed.update({item["metadata"]["name"]: version(item) for item in page["items"]})
-            token = page["metadata"].get("continue")
-        live = {name: events[-1][1] for name, events in self.seen.items() if events[-1][0] != "DELETED"}
-        require(listed == live, f"{self.kind}: the list and the watcher differ in {listed.items() ^ live.items()}")
-        return (
-            f"{self.kind}: the watcher saw all {len(self.latencies)} changes once and in order; "
-            f"a paged list agrees on {len(listed)} objects; the slowest write took {max(self.latencies):.1f} s"
-        )
-
-    def _write(self) -> None:
-        while not self.stop.is_set():
-            number = next(self._numbers)
-            name = f"object-{number:06}"
-            self.create(name)
-            self._change(name, "MODIFIED", "PATCH", f"{self.path}/{name}", {"metadata": {"labels": {"updated": "yes"}}})
-            if number % 3 == 0:
-                self._change(name, "DELETED", "DELETE", f"{self.path}/{name}")
-
-    def _change(self, name: str, event: str, method: str, path: str, body: Any = None) -> None:
-        """Makes a change exactly once. Repeating it after an unknown outcome has no further effect."""
-        started, acknowledged = time.monotonic(), None
-        for attempt in itertools.count():
-            try:
-                response = self.api.call(method, path, body)
-                acknowledged = None if method == "DELETE" else version(response)
-                break
-            except ApiError as error:
-                if attempt > 0 and (method, error.status) in (("POST", 409), ("DELETE", 404)):
-                    break
-                if error.status < 500 or time.monotonic() > started + TIMEOUT:
-                    raise
-                print(f"  retrying {method} of {self.kind}/{name} after status {error.status}")
-                time.sleep(0.2)
-        self.written[name].append((event, acknowledged))
-        self.latencies.append(time.monotonic() - started)
-
-    def _watch(self) -> None:
-        """Never lists again, which would hide a lost event. The API server may close a slow watcher's stream."""
-        while True:
-            with self.api.open("GET", f"{self.path}?watch=1&resourceVersion={self._position}") as lines:
-                for event in map(json.loads, lines):
-                    resource = event["object"]
-                    require(event["type"] != "ERROR", f"the watch of {self.kind} failed: {resource.get('message')}")
-                    require(version(resource) > self._position, f"version {version(resource)} after {self._position}")
-                    self._position = version(resource)
-                    self.seen[resource["metadata"]["name"]].append((event["type"], self._position))
+CHANGES_PER_RESTART = 50
 
 
 class Demo:
-    def __init__(self, home: Path, program: str) -> None:
-        self.home, self.program, self.started = home, program, time.monotonic()
+    def __init__(self, home: Path, program: str, cleanup: ExitStack) -> None:
+        self.home, self.program, self.cleanup, self.started = home, program, cleanup, time.monotonic()
+        self.gateways: list[Gateway] = []
+        self.balancer = LoadBalancer([])
         self.workloads: list[Workload] = []
 
-    def play(self) -> None:
-        run(self.program, "up", "--ephemeral", "--etcd")
-        gateway = self.member_field('role = "etcd"', "address")
-        self.step(f"three stores with 4 MiB regions serve etcd's API at {gateway}")
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            port = probe.getsockname()[1]
-        api = ApiServer(self.home, port, f"http://{gateway}", "--watch-cache-sizes=configmaps#0")
-        try:
+    def play(self, data_mib: int) -> None:
+        self.start_servers()
+        for namespace in ("demo", "bulk"):
+            self.balancer.choose().call("POST", "/api/v1/namespaces", {"metadata": {"name": namespace}})
+        bulk = BulkData(self.balancer, data_mib)
+        self.step(f"stored {data_mib} MiB in {len(bulk.versions)} secrets; {len(self.listing('region'))} regions")
+        self.workloads = [Workload(self.balancer, kind) for kind in ("configmaps", "secrets", "events")]
+        self.step("writing and watching secrets through the API servers' caches, and configmaps and events without")
+        self.grow()
+        self.restart_gracefully()
+        self.kill_store()
+        self.kill_gateway()
+        self.grow()
+        self.verify()
+        for api in self.balancer.servers:
+            bulk.verify(api)
+        self.step(f"each API server lists all {len(bulk.versions)} large secrets, unchanged")
+
+    def start_servers(self) -> None:
+        run(self.program, "up", "--ephemeral")
+        for number in range(GATEWAYS):
+            self.gateways.append(Gateway(self.program, self.home / f"gateway-{number}.log", self.reserve_port()))
+            self.cleanup.callback(kill, self.gateways[-1])
+        self.wait_for("the gateways", lambda: all(gateway.is_ready() for gateway in self.gateways))
+        endpoints = ",".join(f"http://{gateway.address}" for gateway in self.gateways)
+        self.step(f"three stores with 4 MiB regions serve etcd's API at {endpoints}")
+        for number in range(API_SERVERS):
+            (home := self.home / f"api-{number}").mkdir()
+            self.balancer.servers.append(ApiServer(home, self.reserve_port(), endpoints, *API_SERVER_FLAGS))
+            self.cleanup.callback(kill, self.balancer.servers[-1])
+        for api in self.balancer.servers:
             api.wait_until_ready()
-            self.step(f"kube-apiserver {api.get('/version')['gitVersion']} is ready")
-            api.call("POST", "/api/v1/namespaces", {"metadata": {"name": "demo"}})
-            self.workloads = [Workload(api, "configmaps"), Workload(api, "secrets")]
-            self.step("writing and watching secrets through the API server's cache, and configmaps without it")
-            self.grow()
-            self.kill_store()
-            self.grow()
-            self.verify()
-        finally:
-            api.process.kill()
-            api.process.wait()
+        self.step(f"{API_SERVERS} instances of kube-apiserver {api.get('/version')['gitVersion']} are ready")
+
+    def restart_gracefully(self) -> None:
+        earlier = len(self.failures())
+        for gateway in self.gateways:
+            stop_gracefully(gateway.process)
+            self.wait_for_changes()
+            gateway.start()
+            self.wait_for("a restarted gateway", gateway.is_ready)
+            self.wait_for_changes()
+            self.step(f"restarted the gateway at {gateway.address}")
+        for number, api in enumerate(self.balancer.servers):
+            self.balancer.restart(api)
+            self.step(f"restarted API server {number}, which is ready again")
+            self.wait_for_changes()
+        failures = self.failures()
+        require(len(failures) == earlier, f"{len(failures) - earlier} writes failed during restarts: {failures}")
+        self.step("no write failed during these restarts")
+
+    def kill_gateway(self) -> None:
+        gateway = self.gateways[0]
+        kill(gateway)
+        gateway.start()
+        self.wait_for("the killed gateway", gateway.is_ready)
+        self.step(f"killed the gateway at {gateway.address} with SIGKILL, and started it again")
 
     def grow(self) -> None:
         regions, changes = len(self.listing("region")), self.changes()
@@ -177,6 +119,22 @@ class Demo:
     def changes(self) -> int:
         return min(len(workload.latencies) for workload in self.workloads)
 
+    def failures(self) -> list[str]:
+        return [failure for workload in self.workloads for failure in workload.failures]
+
+    def wait_for_changes(self) -> None:
+        """Waits for further writes, and until the watchers have passed the start of every API server's cache."""
+        changes, now = self.changes(), version(self.balancer.choose().get("/api/v1/namespaces/bulk/configmaps"))
+        self.wait_for("writes", lambda: self.changes() >= changes + CHANGES_PER_RESTART)
+        self.wait_for("events", lambda: all(workload.position > now for workload in self.workloads))
+
+    def reserve_port(self) -> int:
+        """Returns a port that a server can listen on, and that no other socket gets while the server restarts."""
+        holder = self.cleanup.enter_context(socket.socket())
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("127.0.0.1", 0))
+        return int(holder.getsockname()[1])
+
     def listing(self, noun: str) -> Any:
         return json.loads(run(self.program, noun, "list", "--timeout", str(TIMEOUT), "-o", "json"))
 
@@ -200,16 +158,23 @@ class Demo:
         print(f"{time.monotonic() - self.started:5.1f} s  {text}")
 
 
+def kill(server: Gateway | ApiServer) -> None:
+    server.process.kill()
+    server.process.wait()
+
+
 def main() -> None:
     home = Path(sys.argv[1])
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     try:
-        Demo(home, sys.argv[2]).play()
+        with ExitStack() as cleanup:
+            Demo(home, sys.argv[2], cleanup).play(int(sys.argv[3]))
     except KeyboardInterrupt:
         sys.exit(130)
     except Exception as error:  # noqa: BLE001
-        for log in (*home.glob("*.log"), *home.glob("*/logs/etcd*.log")):
-            print(f"{log.name}:", *log.read_text(errors="replace").splitlines()[-10:], sep="\n  ", file=sys.stderr)
+        for log in (*home.glob("*.log"), *home.glob("api-*/*.log")):
+            lines = log.read_text(errors="replace").splitlines()[-10:]
+            print(f"{log.relative_to(home)}:", *lines, sep="\n  ", file=sys.stderr)
         print(f"FAIL: {error}")
         sys.exit(1)
     print("PASS")

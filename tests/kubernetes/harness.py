@@ -21,6 +21,11 @@ def say(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
+def require(condition: bool, problem: str) -> None:
+    if not condition:
+        raise RuntimeError(problem)
+
+
 def run(*command: str | Path, stdin: str = "") -> str:
     """Returns the output of a command, which must succeed."""
     done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=TIMEOUT, check=False)
