@@ -12,7 +12,9 @@
 #   expiry        scans of a region after 90 % of its keys expired, against one that never had them
 #   versions      scans of keys with old versions, before and after GC
 #   gateway       etcd's API against etcd, with 64 connections. Its workloads are put, cas, get, hot-key,
-#                 lease (puts with a lease), and watch (the latency of events with 10,000 watchers)
+#                 lease (puts with a lease), create (Kubernetes' create with a lease), watch (the latency
+#                 of events with 10,000 watchers), and page and count (the servers' CPU time for the
+#                 first 500 of all keys, and for their number, with one client)
 #   --against P   compare with the binary P, such as an older quorate, instead of etcd (raw only)
 #   --parts L     parts to run (default: all of the above),
 #                 or only "tls": TLS and a prefix role against plaintext, with 64 clients
@@ -24,7 +26,7 @@
 #   --clients L   list of client counts (default "1 64 256")
 #   --workloads L list of workloads (default "put get"; for the part gateway, all of its own)
 #   --gateways N  number of gateways (default 3)
-#   --gateway-regions N  number of regions that hold the gateways' keys (default 1)
+#   --gateway-regions N  number of regions that hold the gateways' keys (default 10)
 #   --keys N      number of keys, of 16 B each (default 100000)
 #   --regions N   number of regions that hold them for the SDK (default 100)
 #   --value-size N  bytes per value (default 256)

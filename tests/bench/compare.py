@@ -22,14 +22,21 @@ from rounds import Rounds
 REGIONS = 100
 # The methods of `Comparison` that run by default, in order. Each yields its part of the final report.
 PARTS = ["raw", "transactions", "transfers", "cas", "ids", "watchers", "feed", "expiry", "versions", "gateway"]
-# The generator's flags for each throughput workload of the part gateway.
+# The generator's flags for each workload of the part gateway. All use the same keys, and so run in this order:
+# lists come before old versions and new keys accumulate, and puts without a lease before keys have one.
 GATEWAY_WORKLOADS: dict[str, dict[str, object]] = {
+    "page": {},
+    "count": {},
     "put": {},
-    "cas": {"keys": 10_000},
+    "cas": {},
     "get": {},
     "hot-key": {"workload": "put", "keys": 1},
-    "lease": {"workload": "put", "lease": True, "prefix": "lea"},
+    "watch": {"workload": "put"},
+    "lease": {"workload": "put", "lease": True},
+    "create": {"lease": True},
 }
+# These have a single client, and are also compared by the servers' CPU time.
+LIST_WORKLOADS = ("page", "count")
 
 
 def parse(arguments: list[str]) -> argparse.Namespace:
@@ -42,7 +49,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
         slice_ms=None,
         sync_ms=None,
         gateways=3,
-        gateway_regions=1,
+        gateway_regions=10,
     )
     for flag, default in (("--parts", None), ("--clients", "1 64 256"), ("--workloads", None)):
         parser.add_argument(flag, type=str.split, default=default)
@@ -57,7 +64,8 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     for part in set(options.parts or ()) - set(allowed):
         parser.error(f"part {part} is unknown, cannot run against {options.other}, or must run alone")
     options.parts = [part for part in allowed if part in (options.parts or allowed)]
-    options.gateway_workloads = options.workloads or [*GATEWAY_WORKLOADS, "watch"]
+    order = {name: index for index, name in enumerate(GATEWAY_WORKLOADS)}
+    options.gateway_workloads = sorted(options.workloads or order, key=lambda name: order.get(name, order["watch"]))
     options.workloads = options.workloads or ["put", "get"]
     for is_invalid, message in (
         (options.slice_ms and not 10 <= options.slice_ms <= 999, "--slice-ms takes a number from 10 to 999"),
@@ -266,22 +274,30 @@ class Comparison:
                 "gateway": ours.with_flags(connections=math.ceil(64 / self.options.gateways)),
                 "etcd-members": self.systems["etcd"].with_flags(connections=math.ceil(64 / 3)),
             }
-            for workload in (it for it in workloads if it != "watch"):
+            latencies: list[str] = []
+            for workload in workloads:
                 flags = GATEWAY_WORKLOADS.get(workload, {})
                 self.systems |= {name: load.with_flags(**flags) for name, load in loads.items()}
+                if workload == "watch":
+                    latencies += self._event_latencies(list(loads))
+                    continue
                 # With time slices, the feeds' intervals and backoff delays would pass during the pauses.
-                self.rounds.measure((workload, 64, list(loads)), may_slice=False)
+                self.rounds.measure((workload, 1 if workload in LIST_WORKLOADS else 64, list(loads)), may_slice=False)
             yield self.rounds.ratios(*loads)
-            self.systems |= loads
-            watchers = min(10_000, self.options.keys)
-            for rate in (1000, None) if "watch" in workloads else ():
-                for name, runs in self.rounds.repeat(list(loads), workload="put", watchers=watchers, rate=rate).items():
-                    p50, p99 = ([run.delivery_ms(it) for run in runs] for it in ("p50", "p99"))
-                    yield (
-                        f"{name:<12} {watchers} watchers, {median(run.per_second for run in runs):6.0f} puts/s, ms from"
-                        f" write to event: p50 {median(p50):.1f}  p99 {median(p99):.1f} ({min(p99):.1f} to {max(p99):.1f})"
-                    )
+            if lists := [it for it in workloads if it in LIST_WORKLOADS]:
+                yield self.rounds.cpu_ratios(*loads, lists)
+            yield from latencies
         del self.systems["gateway"]
+
+    def _event_latencies(self, names: list[str]) -> Iterator[str]:
+        watchers = min(10_000, self.options.keys)
+        for rate in (1000, None):
+            for name, runs in self.rounds.repeat(names, watchers=watchers, rate=rate).items():
+                p50, p99 = ([run.delivery_ms(it) for run in runs] for it in ("p50", "p99"))
+                yield (
+                    f"{name:<12} {watchers} watchers, {median(run.per_second for run in runs):6.0f} puts/s, ms from"
+                    f" write to event: p50 {median(p50):.1f}  p99 {median(p99):.1f} ({min(p99):.1f} to {max(p99):.1f})"
+                )
 
     def _collected_ms(self) -> int:
         collection = json.loads(self.cluster.command("status", "-o", "json"))["collection"]

@@ -63,9 +63,12 @@ def start_gateways(cluster: Cluster, count: int) -> Iterator[tuple[Load, list[Se
 
 
 def split_etcd_keys(cluster: Cluster, keys: int, regions: int) -> None:
-    """Spreads the generator's etcd keys evenly over regions, and waits for even leaders."""
+    """Spreads the generator's loaded etcd keys evenly over regions, and waits for even leaders."""
     # A gateway stores the key K at the transactional key __etcd/k/K.
-    cluster.prepare(target="transactions", prefix="__etcd/k/key", keys=keys, regions=regions, balanced=True)
+    stored = cluster.load(target="transactions", prefix="__etcd/k/key", keys=keys)
+    if stored.measure(workload="get", clients=1, ops=10, warm_up=0).report["misses"]:
+        raise BenchmarkError("the gateways do not store their keys where the benchmark splits regions")
+    stored.prepare(regions=regions, balanced=True)
 
 
 def _load(environment: Environment, endpoints: list[str], pids: list[int]) -> Load:

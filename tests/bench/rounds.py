@@ -64,10 +64,19 @@ class Rounds:
 
     def ratios(self, one: str, other: str) -> str:
         """Compares the throughput of two systems for each workload and client count."""
-        lines = [f"workload clients {one + ' op/s':>23} {other + ' op/s':>23}   ratio: minimum median maximum"]
-        for workload, clients in dict.fromkeys((row.workload, row.clients) for row in self.rows if row.system == one):
-            cell = [row for row in self.rows if (row.workload, row.clients) == (workload, clients)]
-            ours, theirs = ([row.ops_per_second for row in cell if row.system == name] for name in (one, other))
+        return self._compare(one, other, self.rows, "ops_per_second", "op/s")
+
+    def cpu_ratios(self, one: str, other: str, workloads: list[str]) -> str:
+        """Compares the CPU time per operation of two systems' servers, in workloads that ran without time slices."""
+        rows = [row for row in self.rows if row.workload in workloads]
+        return self._compare(one, other, rows, "cpu_us_per_op", "CPU µs/op")
+
+    @staticmethod
+    def _compare(one: str, other: str, rows: list[Row], column: str, unit: str) -> str:
+        lines = [f"workload clients {f'{one} {unit}':>23} {f'{other} {unit}':>23}   ratio: minimum median maximum"]
+        for workload, clients in dict.fromkeys((row.workload, row.clients) for row in rows if row.system == one):
+            cell = [row for row in rows if (row.workload, row.clients) == (workload, clients)]
+            ours, theirs = ([getattr(row, column) for row in cell if row.system == name] for name in (one, other))
             ratios = [a / b if b else 0 for a, b in zip(ours, theirs, strict=True)]
             lines.append(
                 f"{workload:<8} {clients:>7} {int(median(ours)):23} {int(median(theirs)):23}"

@@ -1,9 +1,12 @@
 //! Checks that `quorate bench` performs the operations that it reports.
 
+use quorate_etcd::pb::RangeRequest;
+use quorate_etcd::pb::kv_client::KvClient;
 use quorate_test_support::{Cluster, ClusterShape};
 use serde_json::Value;
 
 use crate::conditions::metric;
+use crate::etcd::channel_to;
 use crate::run_cli;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -99,6 +102,14 @@ async fn workloads_run_on_an_etcd_gateway() {
         result
     };
     run("--workload list --load");
+    run("--workload page");
+    run("--workload count");
+    run("--workload create --lease");
+    let (key, range_end) = ("key".into(), "kez".into());
+    let all = RangeRequest { key, range_end, ..RangeRequest::default() };
+    let all = KvClient::new(channel_to(&gateway.address)).range(all).await.unwrap().into_inner();
+    let created = all.kvs.iter().filter(|pair| pair.lease != 0 && pair.version == 1);
+    assert_eq!((all.count, created.count()), (620, 20));
     run("--workload transfer");
     assert_eq!(run("--workload cas --lease --watchers 7")["deliveries"], 20);
     cluster.quorate(&["bench", "--lease"]).assert_fails(1, &["--target etcd"]);

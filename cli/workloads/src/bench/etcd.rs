@@ -136,6 +136,27 @@ impl EtcdTarget {
         Ok(!page.kvs.is_empty())
     }
 
+    /// Reads the first page of a list of `keys`, which also counts them all. Returns whether there
+    /// are any.
+    pub(super) async fn first_page(&mut self, keys: Range<Bytes>) -> Result<bool, String> {
+        self.list = None;
+        self.list_page(keys).await
+    }
+
+    /// Counts `keys`. Returns whether there are any.
+    pub(super) async fn count(&mut self, keys: Range<Bytes>) -> Result<bool, String> {
+        let Range { start: key, end: range_end } = keys;
+        let request = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
+        Ok(self.range(request).await?.count > 0)
+    }
+
+    /// Writes a key on the condition that it does not exist, as Kubernetes creates an object.
+    pub(super) async fn create(&mut self, key: Bytes, value: Bytes) -> Result<(), String> {
+        let put = RequestPut(self.put_request(key.clone(), value));
+        let is_created = self.transact(vec![has_revision(key, 0)], put).await?.succeeded;
+        if is_created { Ok(()) } else { Err("a key to create exists already".to_owned()) }
+    }
+
     /// Reads the revision that the next [`Self::swap`] of `key` expects.
     pub(super) async fn load_revision(&mut self, key: Bytes) -> Result<(), String> {
         let revision = self.get(key.clone()).await?;

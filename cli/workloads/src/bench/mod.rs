@@ -261,14 +261,17 @@ fn check(args: &BenchArgs) -> Result<(), String> {
     if is_cas && args.target != System::Quorate && !args.target.is_etcd() {
         return Err("--workload cas needs --target quorate or --target etcd".to_owned());
     }
-    if (args.lease || args.workload == Workload::List) && !args.target.is_etcd() {
-        return Err("--lease and --workload list need --target etcd".to_owned());
+    if (args.lease || args.workload.needs_etcd()) && !args.target.is_etcd() {
+        return Err(
+            "--lease and --workload list, page, count or create need --target etcd".to_owned()
+        );
     }
     if args.watchers > Some(keys) {
         return Err(format!("each watcher needs a key of its own: raise --keys (now {keys})"));
     }
-    // A cached pair has about 100 bytes of overhead.
-    let max_keys = MAX_REMEMBERED_BYTES / (args.prefix.len() + value_size + 100) as u64;
+    // A cached pair has about 100 bytes of overhead. For etcd, a revision replaces the value.
+    let cached_bytes = if args.target.is_etcd() { 0 } else { value_size };
+    let max_keys = MAX_REMEMBERED_BYTES / (args.prefix.len() + cached_bytes + 100) as u64;
     if is_cas && !(u64::from(clients)..=max_keys).contains(&keys) {
         return Err(format!(
             "with --workload cas each client caches its own keys: --keys must be at least --clients \

@@ -4,6 +4,7 @@
 //! 2010, and its files `workloads/workload?`). A record is one value, so an update writes all of
 //! it.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -30,6 +31,12 @@ pub(super) enum Workload {
     Scan,
     /// Lists all keys at one revision through etcd's API; an operation is a page of 500
     List,
+    /// Only the first page of such a list, which also counts all keys
+    Page,
+    /// Counts all keys through etcd's API
+    Count,
+    /// Creates keys between the loaded ones through etcd's API, as Kubernetes does; see --lease
+    Create,
     /// Reads and writes, see --reads
     Mixed,
     /// Only successful compare-and-swaps: each client has its own keys
@@ -51,6 +58,10 @@ pub(super) enum Workload {
 }
 
 impl Workload {
+    pub(super) fn needs_etcd(self) -> bool {
+        matches!(self, Self::List | Self::Page | Self::Count | Self::Create)
+    }
+
     /// Returns the workload's name, read percentage and default key distribution.
     pub(super) fn properties(self, reads: u8) -> (&'static str, u8, Distribution) {
         match self {
@@ -58,6 +69,9 @@ impl Workload {
             Self::Get => ("get", 100, Distribution::Uniform),
             Self::Scan => ("scan", 100, Distribution::Uniform),
             Self::List => ("list", 100, Distribution::Uniform),
+            Self::Page => ("page", 100, Distribution::Uniform),
+            Self::Count => ("count", 100, Distribution::Uniform),
+            Self::Create => ("create", 0, Distribution::Uniform),
             Self::Mixed => ("mixed", reads, Distribution::Uniform),
             Self::Cas => ("cas", 0, Distribution::Uniform),
             Self::Transfer => ("transfer", 0, Distribution::Uniform),
@@ -103,7 +117,9 @@ impl BenchClient {
 
     /// Performs one read. Returns whether it found anything.
     pub(super) async fn read(&mut self) -> Result<bool, String> {
-        use Workload::{A, B, C, Cas, D, E, F, Get, List, Mixed, Put, Scan, Transfer};
+        use Workload::{
+            A, B, C, Cas, Count, Create, D, E, F, Get, List, Mixed, Page, Put, Scan, Transfer,
+        };
         let key = self.generator.key();
         match self.workload {
             Scan => self.target.scan(key, SCAN_LENGTH).await,
@@ -111,14 +127,26 @@ impl BenchClient {
                 let keys = self.generator.space();
                 self.target.etcd()?.list_page(keys.key(0)..keys.key(keys.loaded)).await
             }
+            Page => {
+                let keys = self.uncached_range();
+                self.target.etcd()?.first_page(keys).await
+            }
+            Count => {
+                let keys = self.uncached_range();
+                self.target.etcd()?.count(keys).await
+            }
             E => self.target.scan(key, self.generator.random_below(SCAN_LENGTH) + 1).await,
-            Put | Get | Mixed | Cas | Transfer | A | B | C | D | F => self.target.get(key).await,
+            Put | Get | Mixed | Cas | Create | Transfer | A | B | C | D | F => {
+                self.target.get(key).await
+            }
         }
     }
 
     /// Performs one write. Returns false if the read of a read-modify-write found nothing.
     pub(super) async fn write(&mut self) -> Result<bool, String> {
-        use Workload::{A, B, C, Cas, D, E, F, Get, List, Mixed, Put, Scan, Transfer};
+        use Workload::{
+            A, B, C, Cas, Count, Create, D, E, F, Get, List, Mixed, Page, Put, Scan, Transfer,
+        };
         match self.workload {
             Cas => self.swap().await.map(|()| true),
             Transfer => {
@@ -126,9 +154,14 @@ impl BenchClient {
                 // Boxed to keep the future of other workloads small.
                 Box::pin(self.target.transfer(self.transfer.mode, &accounts)).await.map(|()| true)
             }
-            D | E => {
+            D | E | Create => {
                 let record = self.generator.space().begin_insert();
-                let put = self.put(self.generator.space().record_key(record)).await;
+                let key = self.generator.space().record_key(record);
+                let put = if self.workload == Create {
+                    self.create(key).await
+                } else {
+                    self.put(key).await
+                };
                 self.generator.space().end_insert(record);
                 put.map(|()| true)
             }
@@ -138,7 +171,7 @@ impl BenchClient {
                 let found = self.target.get(key.clone()).await?;
                 self.put(key).await.map(|()| found)
             }
-            Put | Get | Scan | List | Mixed | A | B | C => {
+            Put | Get | Scan | List | Page | Count | Mixed | A | B | C => {
                 let key = self.generator.key();
                 self.put(key).await.map(|()| true)
             }
@@ -148,6 +181,20 @@ impl BenchClient {
     async fn put(&mut self, key: Bytes) -> Result<(), String> {
         self.watcher_set.expect_write(&key);
         self.target.put(key, self.generator.value()).await
+    }
+
+    async fn create(&mut self, key: Bytes) -> Result<(), String> {
+        self.watcher_set.expect_write(&key);
+        self.target.etcd()?.create(key, self.generator.value()).await
+    }
+
+    /// Returns a range of all keys with a random end, so that no server can reuse an earlier count.
+    fn uncached_range(&mut self) -> Range<Bytes> {
+        let suffix = self.generator.random_below(usize::MAX).to_string();
+        let keys = self.generator.space();
+        // The slash sorts after the dot that follows the number in an inserted key.
+        let end = [&keys.key(keys.loaded - 1)[..], b"/", suffix.as_bytes()].concat();
+        keys.key(0)..end.into()
     }
 
     async fn swap(&mut self) -> Result<(), String> {
