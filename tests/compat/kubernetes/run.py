@@ -17,6 +17,8 @@ PACKAGES = ("etcd3", "cacher")
 # The functions through which a test gets a server.
 SERVER_FUNCTIONS = {"RunEtcd", "NewUnsecuredEtcd3TestClientServer"}
 REPORTED_LINES = 40
+# Results of subtests, and the clients of finished tests, which keep reconnecting.
+NOISE = re.compile(r"^ *--- |addrConn\.createTransport")
 
 
 @dataclass(frozen=True)
@@ -50,8 +52,7 @@ class Outcome:
         """Returns the lines that one test or subtest printed."""
         sections = re.split(r"^=== \w+ +(.*)\n", self.output, flags=re.MULTILINE)
         texts = (text for it, text in zip(sections[1::2], sections[2::2]) if f"{self.test.package}/{it}" == name)
-        lines = "".join(texts).splitlines()
-        return [it for it in lines if not it.lstrip().startswith("--- ")] or self.output.splitlines()
+        return [it for it in "".join(texts).splitlines() if not NOISE.search(it)] or self.output.splitlines()
 
 
 def go(*arguments: str | Path) -> str:
