@@ -4,7 +4,7 @@
 //! Each layer imports only from those below it:
 //!
 //! 1. [`gateway`] composes the services. The shell also uses [`access`].
-//! 2. [`concurrency`], then the services with background work: [`watch`], [`lease`], [`epoch`] and
+//! 2. [`concurrency`], then the services with background work: [`watch`], [`epoch`], [`lease`] and
 //!    [`members`].
 //! 3. [`kv`] reads and writes keys.
 //! 4. [`context`] is the state that all services share.
