@@ -1,7 +1,7 @@
 //! Reads that return commit timestamps, scans in pages of bounded size, and counts.
 
 use bytes::Bytes;
-use futures::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture, stream};
+use futures::{FutureExt, StreamExt, TryStreamExt, future, future::BoxFuture, stream};
 use quorate_proto::{KeyRange, limits::MAX_SCAN_LIMIT};
 use quorate_wire::kvrpcpb::ScanPage;
 
@@ -12,6 +12,7 @@ use super::{
 };
 use crate::{
     base::limits::{check_key, check_range},
+    dispatch::execute::RegionLookup,
     placement::Timestamp,
 };
 
@@ -89,21 +90,14 @@ impl Snapshot {
     }
 
     /// Returns the number of keys in `range`. The stores count them without reading values, in
-    /// steps that each have their own deadline.
+    /// steps that each have their own deadline, and in up to
+    /// [`batch_concurrency`](crate::ClientOptions::batch_concurrency) regions at a time.
     ///
     /// # Errors
     /// As [`Self::scan_versioned`].
     pub async fn count(&self, range: KeyRange) -> TxnResult<u64> {
         check_range(&range.start, &range.end)?;
-        let page = Some(ScanPage { count_only: true, ..ScanPage::default() });
-        let (mut cursor, mut count) = (has_keys(&range).then_some(range.start), 0);
-        while let Some(from) = cursor {
-            let (response, next) =
-                self.reader().scan_region(&from, &range.end, COUNT_STEP, false, page).await?;
-            count += response.page.map_or(0, |page| page.count);
-            cursor = next;
-        }
-        Ok(count)
+        self.reader().count(range).await
     }
 }
 
@@ -160,6 +154,44 @@ impl Transaction {
 }
 
 impl TxnSnapshot<'_> {
+    fn count(&self, range: KeyRange) -> BoxFuture<'_, TxnResult<u64>> {
+        stream::try_unfold(Some(range).filter(has_keys), |rest| self.next_region(rest))
+            .map_ok(|part| self.count_in_steps(part))
+            .try_buffer_unordered(self.client.inner.options.batch_concurrency.max(1))
+            .try_fold(0, |total, count| future::ok(total + count))
+            .boxed()
+    }
+
+    /// Divides `range` at the end of its first region.
+    async fn next_region(
+        &self,
+        range: Option<KeyRange>,
+    ) -> TxnResult<Option<(KeyRange, Option<KeyRange>)>> {
+        let Some(range) = range else { return Ok(None) };
+        let mut attempt = self.client.inner.txn_retry_state("scan");
+        let mode = attempt.key_mode();
+        let lookup = RegionLookup::At(mode.routing_key(&range.start));
+        let route = self.client.inner.route(&mut attempt, &lookup).await?;
+        let end = mode.plain_key(&route.region.range.end);
+        Ok(Some(match range.can_split_at(&end) {
+            true => (KeyRange::new(range.start, end.clone()), Some(KeyRange::new(end, range.end))),
+            false => (range, None),
+        }))
+    }
+
+    /// Counts a range sequentially. It may cover several regions if its route was outdated.
+    async fn count_in_steps(&self, range: KeyRange) -> TxnResult<u64> {
+        let page = Some(ScanPage { count_only: true, ..ScanPage::default() });
+        let (mut cursor, mut count) = (Some(range.start), 0);
+        while let Some(from) = cursor {
+            let (response, next) =
+                self.scan_region(&from, &range.end, COUNT_STEP, false, page).await?;
+            count += response.page.map_or(0, |page| page.count);
+            cursor = next;
+        }
+        Ok(count)
+    }
+
     pub(super) async fn versioned_page(
         &self,
         range: KeyRange,

@@ -386,6 +386,23 @@ async fn versions_with_adjacent_commit_timestamps_are_all_listed() {
 }
 
 #[tokio::test]
+async fn a_count_asks_every_region_before_the_first_has_responded() {
+    let cluster = MockCluster::new(&["g", "p"]);
+    let client = cluster.client().await;
+    let snapshot = client.snapshot(client.begin().await.unwrap().start());
+    (1..=3).for_each(|store| cluster.inject(store, [Fault::NoResponse]));
+    let all_are_asked = async {
+        while cluster.state().faults.values().any(|faults| !faults.is_empty()) {
+            tokio::time::sleep(Duration::from_millis(2)).await;
+        }
+    };
+    tokio::select! {
+        result = snapshot.count(Default::default()) => panic!("a region was not asked: {result:?}"),
+        () = all_are_asked => {}
+    }
+}
+
+#[tokio::test]
 async fn an_older_store_cannot_ignore_an_alignment_or_a_page() {
     let cluster = MockCluster::new(&["g", "p"]);
     let client = cluster.client().await.with_aligned_commits(11).unwrap();
