@@ -160,6 +160,12 @@ pub trait Reader {
     ) -> Result<Vec<Bytes>, EngineError> {
         scan_first_keys(self, cf, start, end, limit)
     }
+
+    /// Returns the total number of tombstones that the calling thread's scans have stepped over.
+    /// The difference between two calls measures the work of a scan that its visitor does not see.
+    fn skipped_tombstones(&self) -> u64 {
+        0
+    }
 }
 
 /// A resumed staged file, and the caller-defined note saved with its last checkpoint.

@@ -29,4 +29,8 @@ impl Reader for NonBlocking<'_> {
     ) -> Result<(), EngineError> {
         self.0.scan_nonblocking(cf, start, end, direction, visit)
     }
+
+    fn skipped_tombstones(&self) -> u64 {
+        self.0.skipped_tombstones()
+    }
 }

@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rocksdb::{DB, ReadOptions, ReadTier, SnapshotWithThreadMode};
+use rocksdb::{DB, PerfContext, PerfMetric, ReadOptions, ReadTier, SnapshotWithThreadMode};
 
 use super::options::without_version;
 use super::view::ReadView;
@@ -113,6 +113,10 @@ impl Reader for RocksSnapshot {
         let mut options = uncached_options();
         options.set_snapshot(&self.snapshot);
         scan(self.view(), cf, (start, end), Direction::Forward, options, visit)
+    }
+
+    fn skipped_tombstones(&self) -> u64 {
+        skipped_tombstones()
     }
 }
 
@@ -241,6 +245,16 @@ impl Reader for RocksEngine {
         // An ordinary scan decides whether damage affects these keys, and reports it.
         if is_read { Ok(keys) } else { crate::scan_first_keys(self, cf, start, end, limit) }
     }
+
+    fn skipped_tombstones(&self) -> u64 {
+        skipped_tombstones()
+    }
+}
+
+/// Reads a thread-local counter that RocksDB maintains at its default `PerfLevel`.
+fn skipped_tombstones() -> u64 {
+    thread_local!(static COUNTERS: PerfContext = PerfContext::default());
+    COUNTERS.with(|counters| counters.metric(PerfMetric::InternalDeleteSkippedCount))
 }
 
 fn uncached_options() -> ReadOptions {
