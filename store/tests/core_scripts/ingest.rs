@@ -38,7 +38,7 @@ fn plan<D: Disk>(
 }
 
 /// Stages pairs for a region, and returns the command.
-fn stage<D: Disk>(
+pub(super) fn stage<D: Disk>(
     world: &World<D>,
     id: u64,
     transactional: bool,

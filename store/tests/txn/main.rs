@@ -12,6 +12,8 @@ mod prewrites;
 mod reads;
 mod retries;
 mod scans;
+mod span_costs;
+mod span_model;
 mod status;
 mod wire;
 mod world;

@@ -10,6 +10,8 @@ use crate::core::format::keys::corrupt;
 
 /// Length of the timestamp suffix.
 const TIMESTAMP_BYTES: usize = 8;
+/// The suffix of [`Key::versions_end`].
+pub(super) const VERSIONS_END: [u8; TIMESTAMP_BYTES] = [u8::MAX; TIMESTAMP_BYTES];
 
 /// A key in memcomparable form, as stored in the engine. It sorts like the user key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -52,7 +54,7 @@ impl Key {
 
     /// Returns a bound that sorts after all records of this key and before the next key.
     pub(super) fn versions_end(&self) -> Bytes {
-        self.with_suffix(u64::MAX)
+        [&self.0[..], &VERSIONS_END].concat().into()
     }
 
     /// Returns the engine key of a transaction's long value or rollback record.

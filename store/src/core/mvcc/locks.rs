@@ -2,12 +2,14 @@
 
 use std::ops::ControlFlow;
 
+use bytes::Bytes;
 use quorate_engine::{Cf, Direction, EngineError};
 use quorate_proto::{KeyRange, Tso};
 
 use super::failure::LockInfo;
 use super::key::Key;
 use super::record::Lock;
+use super::spans::{PartEnd, SkippingScan, SpanKind};
 use super::view::MvccReader;
 
 /// Maximum number of locks scanned per page, whether or not they match.
@@ -33,18 +35,9 @@ pub(super) fn find_locks(
     wanted: &dyn Fn(&Key, &Lock) -> bool,
 ) -> Result<Locks, EngineError> {
     let direction = if reverse { Direction::Reverse } else { Direction::Forward };
-    let (mut found, mut scanned, mut parse_error) = (Locks::default(), 0, None);
-    let mut bytes = 0;
-    view.reader.scan(Cf::Lock, &range.start, &range.end, direction, &mut |stored, value| {
-        let parsed = Key::parse(stored)
-            .and_then(|key| Ok((key, Lock::decode(bytes::Bytes::copy_from_slice(value))?)));
-        let (key, lock) = match parsed {
-            Ok(parsed) => parsed,
-            Err(error) => {
-                parse_error = Some(error);
-                return ControlFlow::Break(());
-            }
-        };
+    let (mut found, mut scanned, mut bytes) = (Locks::default(), 0, 0);
+    let mut visit = |stored: &[u8], value: &[u8]| -> Result<_, EngineError> {
+        let (key, lock) = (Key::parse(stored)?, Lock::decode(Bytes::copy_from_slice(value))?);
         scanned += 1;
         let is_wanted = wanted(&key, &lock);
         bytes += usize::from(is_wanted) * (stored.len() + value.len());
@@ -55,9 +48,22 @@ pub(super) fn find_locks(
         if is_wanted {
             found.locks.push((key, lock));
         }
-        if found.last.is_some() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+        Ok(if found.last.is_some() { PartEnd::Interrupted } else { PartEnd::Continue })
+    };
+    SkippingScan::new(view, SpanKind::Unlocked, reverse).run(range, Tso::MAX, |scan, part| {
+        let mut end = Ok(PartEnd::Continue);
+        view.reader.scan(Cf::Lock, &part.start, &part.end, direction, &mut |stored, value| {
+            scan.count_tombstones();
+            scan.on_present(stored, Tso::ZERO);
+            end = visit(stored, value);
+            match end {
+                Ok(PartEnd::Continue) => ControlFlow::Continue(()),
+                Ok(PartEnd::Stop | PartEnd::Interrupted) | Err(_) => ControlFlow::Break(()),
+            }
+        })?;
+        end
     })?;
-    parse_error.map_or(Ok(found), Err)
+    Ok(found)
 }
 
 /// A page of locks, and the range that remains to be scanned.

@@ -16,6 +16,7 @@
 //!   [`resolve_locks`]: lock resolution by other clients.
 //! * [`collect`]: garbage collection.
 //! * [`Latches`], [`MemoryLocks`]: concurrency control for commands in flight.
+//! * [`SpanCache`]: lets scans skip deleted keys, and counts reuse earlier counts.
 //! * [`wire`]: conversion from and to client messages.
 //!
 //! `docs/adr/0045-transactions.md` explains how a store runs these functions, and why. The module
@@ -37,12 +38,14 @@ mod blind;
 mod changes;
 mod commit;
 mod concurrency;
+mod count;
 mod delete_keys;
 mod failure;
 mod gc;
 pub(super) mod history;
 mod key;
 mod latches;
+mod live_keys;
 mod locks;
 mod memory_locks;
 mod pessimistic;
@@ -53,6 +56,7 @@ mod read;
 mod read_timestamps;
 mod record;
 mod scan;
+mod spans;
 mod status;
 mod view;
 pub mod wire;
@@ -86,6 +90,7 @@ pub use self::record::{
     Lock, LockKind, MAX_LOCK_TTL_MS, SHORT_VALUE_BYTES, WriteKind, WriteRecord,
 };
 pub use self::scan::{TxnScan, row_bytes, scan, visit_rows};
+pub use self::spans::{ScanSpans, SpanBudget, SpanCache};
 pub use self::status::{
     CheckTxnStatus, SecondaryLocks, TxnStatus, check_secondary_locks, check_txn_status, heart_beat,
 };

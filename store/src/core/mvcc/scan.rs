@@ -5,26 +5,24 @@
 //! rejected as a whole.
 
 use std::collections::BTreeSet;
-use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_engine::{Cf, Direction, EngineError};
+use quorate_engine::EngineError;
 use quorate_proto::limits::PAIR_OVERHEAD;
 use quorate_proto::{KeyRange, Tso};
 
 use super::failure::{LockInfo, TxnFailure};
-use super::key::{Key, key_of};
-use super::locks::find_locks;
+use super::key::Key;
+use super::live_keys::LiveKeys;
+use super::locks::{Locks, find_locks};
 use super::rc_check_ts;
 use super::read::{FoundValue, LockEffect, ReadAt, Row, read_from_lock};
-use super::record::{Lock, WriteKind, WriteRecord};
-use super::view::{MvccReader, ValueLocation, Version, parse_write};
+use super::record::Lock;
+use super::view::{MvccReader, Version};
 
-/// Number of versions of one key after which a scan uses a point lookup and seeks past the key.
-const SEEK_THRESHOLD: usize = 16;
 /// Rows fetched from the engine at a time. Clients may request billions of rows, and a row can take
 /// 10 KiB of memory for its key and inlined value.
-const PAGE_ROWS: usize = 256;
+pub(super) const PAGE_ROWS: usize = 256;
 
 /// The parameters of a transactional scan.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -122,11 +120,21 @@ pub fn visit_rows(
 }
 
 /// A row before its value is read.
-enum UnreadRow {
+pub(super) enum UnreadRow {
     Version(Version),
     /// A lock whose transaction is known to be committed.
     CommittedLock(Lock),
     Blocked(Lock),
+}
+
+impl UnreadRow {
+    /// Returns the row of a lock that affects the read.
+    pub(super) fn of_lock(at: &ReadAt, key: &Key, lock: Lock) -> Self {
+        match at.check_lock(&key.user_key(), &lock) {
+            LockEffect::Committed => Self::CommittedLock(lock),
+            LockEffect::None | LockEffect::Blocks => Self::Blocked(lock),
+        }
+    }
 }
 
 /// Rows in scan order, and the last key covered if the page ends before the range does.
@@ -143,14 +151,9 @@ fn page(
     let last = versions.last().filter(|_| versions.len() >= wanted).map(|(key, _)| key.clone());
     let mut page: Vec<_> =
         versions.into_iter().map(|(key, version)| (key, UnreadRow::Version(version))).collect();
-    if at.ignores_locks {
-        return Ok((page, last));
-    }
     let covered =
         last.as_ref().map_or(range.clone(), |key| range_through(range, key, scan.reverse));
-    let affects_read =
-        |key: &Key, lock: &Lock| at.check_lock(&key.user_key(), lock) != LockEffect::None;
-    let found = find_locks(view, &covered, scan.reverse, wanted, &affects_read)?;
+    let found = locks_in_effect(view, at, &covered, scan.reverse, wanted)?;
     if found.locks.is_empty() && found.last.is_none() {
         return Ok((page, last));
     }
@@ -166,10 +169,7 @@ fn page(
     let locked: BTreeSet<&Key> = found.locks.iter().map(|(key, _)| key).collect();
     page.retain(|(key, _)| !locked.contains(key));
     page.extend(found.locks.into_iter().map(|(key, lock)| {
-        let unread = match at.check_lock(&key.user_key(), &lock) {
-            LockEffect::Committed => UnreadRow::CommittedLock(lock),
-            LockEffect::None | LockEffect::Blocks => UnreadRow::Blocked(lock),
-        };
+        let unread = UnreadRow::of_lock(at, &key, lock);
         (key, unread)
     }));
     page.sort_by(|(left, _), (right, _)| left.cmp(right));
@@ -177,6 +177,22 @@ fn page(
         page.reverse();
     }
     Ok((page, last))
+}
+
+/// Returns the first page of the locks in a range that affect the read.
+pub(super) fn locks_in_effect(
+    view: &MvccReader<'_>,
+    at: &ReadAt,
+    range: &KeyRange,
+    reverse: bool,
+    limit: usize,
+) -> Result<Locks, EngineError> {
+    if at.ignores_locks {
+        return Ok(Locks::default());
+    }
+    let affects_read =
+        |key: &Key, lock: &Lock| at.check_lock(&key.user_key(), lock) != LockEffect::None;
+    find_locks(view, range, reverse, limit, &affects_read)
 }
 
 /// Returns the part of a range up to and including `key`, in scan order.
@@ -188,14 +204,14 @@ fn range_through(range: &KeyRange, key: &Key, reverse: bool) -> KeyRange {
 }
 
 /// Returns the part of a range after `key`, in scan order.
-fn range_after(range: &KeyRange, key: &Key, reverse: bool) -> KeyRange {
+pub(super) fn range_after(range: &KeyRange, key: &Key, reverse: bool) -> KeyRange {
     match reverse {
         false => KeyRange::new(key.versions_end(), range.end.clone()),
         true => KeyRange::new(range.start.clone(), key.encoded().clone()),
     }
 }
 
-fn read(
+pub(super) fn read(
     view: &MvccReader<'_>,
     key_only: bool,
     key: &Key,
@@ -228,104 +244,10 @@ fn versions(
     &TxnScan { reverse, key_only, .. }: &TxnScan,
     limit: usize,
 ) -> Result<Vec<(Key, Version)>, EngineError> {
-    let direction = if reverse { Direction::Reverse } else { Direction::Forward };
-    let (mut found, mut range) = (Vec::new(), range.clone());
-    loop {
-        let mut run = VersionRun {
-            at,
-            reverse,
-            key_only,
-            limit,
-            found: &mut found,
-            key: None,
-            seen: 0,
-            value: None,
-        };
-        let (mut visit_error, mut needs_seek) = (None, false);
-        let visit = &mut |stored: &[u8], value: &[u8]| match run.visit(stored, value) {
-            Ok(ScanNext::More) => ControlFlow::Continue(()),
-            Ok(ScanNext::Stop) => ControlFlow::Break(()),
-            Ok(ScanNext::Seek) => {
-                needs_seek = true;
-                ControlFlow::Break(())
-            }
-            Err(error) => {
-                visit_error = Some(error);
-                ControlFlow::Break(())
-            }
-        };
-        view.reader.scan(Cf::Write, &range.start, &range.end, direction, visit)?;
-        visit_error.map_or(Ok(()), Err)?;
-        if !needs_seek {
-            run.end_key();
-            return Ok(found);
-        }
-        let Some(key) = run.key.take() else { return Ok(found) };
-        found.extend(view.version(&key, at)?.map(|version| (key.clone(), version)));
-        if found.len() == limit {
-            return Ok(found);
-        }
-        range = range_after(&range, &key, reverse);
-    }
-}
-
-/// One pass over write records, grouped by key: newest first, or oldest first in reverse.
-struct VersionRun<'a> {
-    at: Tso,
-    reverse: bool,
-    key_only: bool,
-    limit: usize,
-    found: &'a mut Vec<(Key, Version)>,
-    /// The current key.
-    key: Option<Key>,
-    /// Number of the key's write records visited so far.
-    seen: usize,
-    /// The key's visible version so far; `Some(None)` if that is a delete.
-    value: Option<Option<Version>>,
-}
-
-enum ScanNext {
-    More,
-    Stop,
-    /// The key has too many versions to iterate over.
-    Seek,
-}
-
-impl VersionRun<'_> {
-    fn visit(&mut self, stored: &[u8], value: &[u8]) -> Result<ScanNext, EngineError> {
-        let is_same = self.key.as_ref().is_some_and(|key| key.owns_record(Cf::Write, stored));
-        if !is_same {
-            self.end_key();
-            if self.found.len() == self.limit {
-                return Ok(ScanNext::Stop);
-            }
-            self.key = Some(Key::parse(key_of(Cf::Write, stored))?);
-        }
-        self.seen += 1;
-        if self.seen > SEEK_THRESHOLD {
-            return Ok(ScanNext::Seek);
-        }
-        let (commit_ts, WriteRecord { start_ts, kind }) = parse_write(stored, value)?;
-        if commit_ts > self.at || (self.value.is_some() && !self.reverse) {
-            return Ok(ScanNext::More);
-        }
-        let value = match kind {
-            WriteKind::Lock => return Ok(ScanNext::More),
-            WriteKind::Delete => None,
-            WriteKind::Put(None) => Some(ValueLocation::Separate),
-            WriteKind::Put(Some(_)) if self.key_only => Some(ValueLocation::Inline(Bytes::new())),
-            WriteKind::Put(Some(value)) => {
-                Some(ValueLocation::Inline(Bytes::copy_from_slice(value)))
-            }
-        };
-        self.value = Some(value.map(|value| Version { commit_ts, start_ts, value }));
-        Ok(ScanNext::More)
-    }
-
-    fn end_key(&mut self) {
-        self.seen = 0;
-        if let (Some(key), Some(Some(version))) = (self.key.take(), self.value.take()) {
-            self.found.push((key, version));
-        }
-    }
+    let mut found = Vec::new();
+    LiveKeys { view, at, reverse, key_only }.visit(range, &mut |key, version| {
+        found.push((Key::parse(key)?, version));
+        Ok(found.len() < limit)
+    })?;
+    Ok(found)
 }

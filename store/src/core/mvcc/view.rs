@@ -10,6 +10,7 @@ use quorate_wire::change_feed::HistoryGap;
 use super::failure::{MvccError, TxnFailure};
 use super::key::{Key, commit_ts_of};
 use super::record::{Lock, WriteKind, WriteRecord};
+use super::spans::ScanSpans;
 use crate::core::format::keys::corrupt;
 
 /// The data that requests are evaluated against: an engine snapshot, or the engine itself if the
@@ -22,6 +23,9 @@ pub struct MvccReader<'a> {
     pub safe_point: Tso,
     /// The region's history gaps. Records that were written before the end of one may be gone.
     pub gaps: &'a [HistoryGap],
+    /// The spans that scans may use and add to. `reader` must then be a snapshot that was taken
+    /// after they were opened, and `safe_point` must have been loaded after that.
+    pub spans: Option<&'a ScanSpans>,
 }
 
 /// A committed value.
@@ -55,7 +59,7 @@ pub(super) struct CommitHistory {
 impl<'a> MvccReader<'a> {
     /// Creates a view without history gaps, which matter only to prewrites and rollbacks.
     pub fn new(reader: &'a dyn Reader, safe_point: Tso) -> Self {
-        Self { reader, safe_point, gaps: &[] }
+        Self { reader, safe_point, gaps: &[], spans: None }
     }
 
     pub(super) fn lock(&self, key: &Key) -> Result<Option<Lock>, EngineError> {

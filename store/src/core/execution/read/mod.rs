@@ -51,12 +51,15 @@ pub use self::transactional::TxnRead;
 pub use self::watch::{WatchPoll, WatchPolls, WatchRound};
 use super::result::RequestFailure;
 use crate::core::format::region_error::RegionError;
-use crate::core::mvcc::ConcurrencyManager;
+use crate::core::mvcc::{ConcurrencyManager, ScanSpans, SpanBudget};
 use crate::core::state::directory::{AdmittedRegion, RegionDirectory};
 
 /// Maximum keys per multi-get, so that an oversized response is detected before it uses much
 /// memory.
 const MAX_MULTI_GET_KEYS: usize = 16;
+/// Memory for the span caches of all regions. A span takes about 300 bytes, and covers hundreds of
+/// keys unless live and deleted ones alternate.
+const SPAN_CACHE_BYTES: usize = 16 << 20;
 
 /// The store's entry point for reads. Cheap to clone.
 #[derive(Clone)]
@@ -64,6 +67,7 @@ pub struct ReadPath {
     directory: Arc<RegionDirectory>,
     engine: Arc<dyn Engine>,
     concurrency: Arc<ConcurrencyManager>,
+    span_budget: Arc<SpanBudget>,
 }
 
 /// Whether a read may block.
@@ -169,7 +173,8 @@ impl AdmittedRead {
 impl ReadPath {
     /// Creates the read path of a store.
     pub fn new(directory: Arc<RegionDirectory>, engine: Arc<dyn Engine>) -> Self {
-        Self { directory, engine, concurrency: Arc::default() }
+        let span_budget = Arc::new(SpanBudget::new(SPAN_CACHE_BYTES));
+        Self { directory, engine, concurrency: Arc::default(), span_budget }
     }
 
     /// Returns the in-flight transactional state that timestamped reads must check.
@@ -227,6 +232,11 @@ impl ReadPath {
             return Err(ConfirmError::Region(stale::data_not_ready(&permit.admitted, 0)));
         }
         if is_still_valid { Ok(()) } else { Err(ConfirmError::NeedsIndex(permit.region())) }
+    }
+
+    /// Opens the region's span cache for a scan. Must precede the scan's engine snapshot.
+    fn open_spans(&self, admitted: &AdmittedRegion) -> ScanSpans {
+        admitted.local.spans().open(&admitted.region, &self.span_budget)
     }
 
     fn region_changed_error(&self, admitted: &AdmittedRegion) -> RegionError {

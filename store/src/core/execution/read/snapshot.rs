@@ -14,7 +14,7 @@ use super::{AdmittedRead, LockScan, RawScan, ReadError, ReadMode, ReadPath, TxnR
 use crate::core::execution::result::RequestOutput;
 use crate::core::format::region_error::RegionError;
 use crate::core::mvcc::wire::{batch_get_response, parse_scan, scan_lock_response, scan_response};
-use crate::core::mvcc::{self, Key, MvccError, MvccReader, Row, TxnFailure};
+use crate::core::mvcc::{self, Key, MvccError, MvccReader, Row, ScanSpans, TxnFailure};
 
 /// A page ends once it holds at least this many bytes.
 const PAGE_BYTES: usize = 256 << 10;
@@ -29,17 +29,19 @@ pub(in crate::core) struct RegionSnapshot {
     reader: Box<dyn Reader + Send>,
     permit: AdmittedRead,
     safe_point: Tso,
+    spans: ScanSpans,
 }
 
 impl ReadPath {
     /// Takes a snapshot. Like any engine read, it is valid only once `ReadPath::confirm` has
     /// rechecked `permit`.
     pub(in crate::core) fn snapshot(&self, permit: &AdmittedRead) -> RegionSnapshot {
+        let spans = self.open_spans(&permit.admitted);
         let reader = self.engine.snapshot();
         // Load the safe point after the snapshot, so that it is at least as high as that of any GC
         // whose deletions the snapshot reflects.
         let safe_point = permit.admitted.local.safe_point();
-        RegionSnapshot { reader, permit: permit.clone().limited_to(usize::MAX), safe_point }
+        RegionSnapshot { reader, permit: permit.clone().limited_to(usize::MAX), safe_point, spans }
     }
 
     /// Fails if the replica has changed since the snapshot was taken. This is needed because
@@ -166,7 +168,8 @@ impl RegionSnapshot {
     }
 
     fn view(&self) -> MvccReader<'_> {
-        MvccReader::new(self.reader.as_ref(), self.safe_point)
+        let view = MvccReader::new(self.reader.as_ref(), self.safe_point);
+        MvccReader { spans: Some(&self.spans), ..view }
     }
 }
 

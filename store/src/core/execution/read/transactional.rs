@@ -136,14 +136,17 @@ impl ReadPath {
             TxnRead::Scan(at, req) => {
                 let scan = parse_scan(req, &admitted.region.range, permit.max_bytes);
 
+                let spans = self.open_spans(admitted);
                 let snapshot = self.engine.snapshot();
-                let found =
-                    self.with_view(admitted, at, &*snapshot, mode, |view| match req.page {
+                let found = self.with_view(admitted, at, &*snapshot, mode, |view| {
+                    let view = &MvccReader { spans: Some(&spans), ..*view };
+                    match req.page {
                         Some(page) => read_page(view, at, scan, page).map(Some),
                         None => {
                             Ok(mvcc::scan(view, at, &scan)?.map(|rows| scan_response(Ok(rows))))
                         }
-                    })?;
+                    }
+                })?;
                 check_size(permit, !matches!(found, Ok(None)))?;
                 let failed = |error| scan_response(Err(error));
                 ResponseCmd::Scan(Box::new(found.map_or_else(failed, Option::unwrap_or_default)))

@@ -5,7 +5,8 @@ use quorate_proto::limits::{MAX_ANSWER_BYTES, MAX_SCAN_LIMIT};
 use quorate_wire::kvrpcpb::{ScanPage, ScanPageEnd, ScanResponse};
 
 use super::responses::{COMMIT_TS_BYTES, pairs};
-use crate::core::mvcc::{MvccReader, ReadAt, TxnFailure, TxnScan, row_bytes, visit_rows};
+use crate::core::mvcc::count::count_rows;
+use crate::core::mvcc::{MvccReader, ReadAt, Row, TxnFailure, TxnScan, row_bytes, visit_rows};
 
 /// Maximum keys that one request counts.
 const MAX_COUNTED_KEYS: usize = 65_536;
@@ -29,6 +30,12 @@ pub fn read_page(
     let prefix = page.value_prefix.map_or(usize::MAX, |bytes| bytes as usize);
     scan.limit = scan.limit.min(max_rows);
     scan.key_only |= page.count_only || prefix == 0;
+    // Unusual counts go through the rows.
+    if page.count_only && !scan.reverse && scan.sample_step <= 1 && !at.rejects_newer {
+        let count = count_rows(view, at, &TxnScan { max_bytes, ..scan })?;
+        let last_key = count.last.map(|key| key.user_key());
+        return Ok(page_response(count.locked, ScanPageEnd { count: count.rows as u64, last_key }));
+    }
     let (mut rows, mut end) = (Vec::new(), ScanPageEnd::default());
     let (mut bytes, mut read_bytes) = (0, 0);
     let is_complete = visit_rows(view, at, &scan, &mut |mut row| {
@@ -53,6 +60,10 @@ pub fn read_page(
         end.count < scan.limit as u64 && read_bytes < MAX_READ_VALUE_BYTES
     })?;
     end.last_key.take_if(|_| is_complete);
+    Ok(page_response(rows, end))
+}
+
+fn page_response(rows: Vec<Row>, end: ScanPageEnd) -> ScanResponse {
     let (pairs, error) = pairs(Ok(rows), true);
-    Ok(ScanResponse { region_error: None, pairs, error, page: Some(end) })
+    ScanResponse { region_error: None, pairs, error, page: Some(end) }
 }

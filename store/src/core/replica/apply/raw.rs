@@ -122,7 +122,14 @@ impl<T> DataWriter<'_, T> {
                 return Ok(WriteOutput::Subscribed(next).into());
             }
         }
+        let earlier_writes = self.slot.unpublished.len();
         writes.into_iter().try_for_each(|write| self.write(write))?;
+        if let changed @ [_, ..] = &self.slot.unpublished[earlier_writes..] {
+            self.slot.local.spans().begin_write(changed.iter().map(|(cf, key, _)| (*cf, &key[..])));
+        }
+        if transactional {
+            self.slot.local.spans().begin_range_deletion();
+        }
         for range in ranges {
             if command.opens_gap {
                 self.slot.open_gap(&range);

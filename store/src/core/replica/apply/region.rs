@@ -34,8 +34,8 @@ pub(in crate::core) struct AppliedRegion {
     pub(in crate::core) journal: RegionJournal,
     /// The ranges that were changed outside MVCC since the safe point.
     pub(in crate::core) history_gaps: Vec<HistoryGap>,
-    /// The lock and commit records in the pending batch, for change feeds. They are collected even
-    /// without a feed, because a feed may subscribe before the batch is written.
+    /// The lock and commit records in the pending batch, for change feeds and the span cache. They
+    /// are collected even without a feed, because one may subscribe before the batch is written.
     pub(super) unpublished: Vec<AppliedWrite>,
     /// The write counters of the pending batch. They are added to the region's statistics only
     /// after the batch is written, or a concurrent size measurement could miss the data and reset
@@ -127,6 +127,7 @@ impl AppliedRegion {
     /// Publishes the region's clock, its `RegionJournal` state, its write statistics and the
     /// records for change feeds, once the batch is in the engine.
     pub(super) fn on_written(&mut self) {
+        self.local.spans().end_write();
         self.local.stats().record_write(std::mem::take(&mut self.uncounted));
         self.local.raw().publish(self.time_ms, &mut self.journal);
         self.local.feeds().publish(&self.region, std::mem::take(&mut self.unpublished));

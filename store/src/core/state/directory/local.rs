@@ -10,6 +10,7 @@ use quorate_proto::{Epoch, Peer, PeerId, Region, RegionId, Tso};
 use quorate_wire::change_feed::HistoryGap;
 
 use super::merging::{MergedRegion, PendingMerge};
+use crate::core::mvcc::SpanCache;
 use crate::core::state::feed_cache::subscribers::FeedSubscribers;
 use crate::core::state::journal::RawRegionState;
 use crate::core::state::key_sampler::KeySampler;
@@ -58,6 +59,7 @@ pub struct LocalRegion {
     sampler: KeySampler,
     raw: RawRegionState,
     feeds: FeedSubscribers,
+    spans: Arc<SpanCache>,
     history_gaps: Mutex<Arc<[HistoryGap]>>,
     safe_point: AtomicU64,
     collected_ts: AtomicU64,
@@ -85,6 +87,7 @@ impl LocalRegion {
             sampler: KeySampler::default(),
             raw: RawRegionState::default(),
             feeds: FeedSubscribers::default(),
+            spans: Arc::default(),
             history_gaps: Mutex::default(),
             safe_point: AtomicU64::new(0),
             collected_ts: AtomicU64::new(0),
@@ -185,6 +188,10 @@ impl LocalRegion {
     /// Returns the change feeds that read from this replica.
     pub(in crate::core) fn feeds(&self) -> &FeedSubscribers {
         &self.feeds
+    }
+    /// Returns what scans have learned about the replica's transactional keys.
+    pub(in crate::core) fn spans(&self) -> &Arc<SpanCache> {
+        &self.spans
     }
     /// Returns the ranges that were changed outside MVCC, which leaves a gap in their version
     /// history. Check them after reading: a gap is added before the data changes.

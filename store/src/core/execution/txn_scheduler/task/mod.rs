@@ -371,8 +371,12 @@ impl TxnTask {
         let lease = admission.admitted.local.view().lease(now);
         // Read the gaps first: one is dropped only after the safe point has passed it.
         let gaps = admission.admitted.local.history_gaps();
-        let view =
-            MvccReader { reader, safe_point: admission.admitted.local.safe_point(), gaps: &gaps };
+        let view = MvccReader {
+            reader,
+            safe_point: admission.admitted.local.safe_point(),
+            gaps: &gaps,
+            spans: None,
+        };
         if self.writes_in_open_gap(&view) {
             return self.start_closing_gaps(runtime, (admission, handle), to_wake);
         }
