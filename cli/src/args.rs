@@ -83,6 +83,10 @@ pub(crate) fn command() -> Command {
                 .args(settings::flags::<PlacementConfig>()),
         )
         .subcommand(
+            show_command("etcd", "Show an etcd gateway's settings")
+                .args(settings::flags::<EtcdConfig>()),
+        )
+        .subcommand(
             show_command("store", "Show store settings").args(settings::flags::<StoreConfig>()),
         );
     let config = admin::ConfigCommand::augment_subcommands(Command::new("config"))
@@ -133,6 +137,7 @@ fn config(matches: &ArgMatches) -> CliResult {
     match process_to_show {
         Some(("node", matches)) => settings::show::show::<NodeConfig>(matches),
         Some(("placement", matches)) => settings::show::show::<PlacementConfig>(matches),
+        Some(("etcd", matches)) => settings::show::show::<EtcdConfig>(matches),
         Some((_, matches)) => settings::show::show::<StoreConfig>(matches),
         None => parsed(admin::ConfigCommand::from_arg_matches(matches))?.run(),
     }

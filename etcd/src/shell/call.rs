@@ -4,7 +4,6 @@
 
 use std::sync::Arc;
 use std::task::{Poll, ready};
-use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
@@ -15,12 +14,11 @@ use serde::Serialize;
 use super::inbound::{Backlog, Inbound, Request};
 use super::node::Backend;
 use super::outbound::{Messages, Protocol, Response};
+use super::pacing;
+pub(super) use super::pacing::Pace;
 use super::peer::Peer;
 use crate::core::error::{Code, Error, Result};
 use crate::core::limits::Reservation;
-
-/// Interval at which a paused stream checks whether there is memory for its next message.
-const PAUSE: Duration = Duration::from_millis(20);
 
 /// The work of a call, up to the head of its response.
 pub(super) type Reply<'a> = BoxFuture<'a, Result<Response>>;
@@ -37,14 +35,6 @@ pub(super) struct Call<'a> {
     pub(super) revocations: u64,
 }
 
-/// Whether a stream waits for memory before it produces a message.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Pace {
-    WithinBudget,
-    /// For small responses whose delay would do harm.
-    Immediate,
-}
-
 impl<'a> Call<'a> {
     /// Serves a call with one request and one response.
     pub(super) fn unary<T: Request, R: Message + Serialize, F>(
@@ -58,9 +48,6 @@ impl<'a> Call<'a> {
             let request = self.request().await?;
             // A write cannot be refused once it has its response, so responses may overdraw.
             let memory = &self.backend.gateway.context.responses;
-            if memory.used() > memory.capacity() {
-                return Err(Error::TooManyRequests);
-            }
             let response = self.protocol.encode(&serve(request).await?, false)?;
             Ok(self.protocol.success(Some(self.peer.unsent.charge(response, memory)), None))
         })
@@ -84,18 +71,22 @@ impl<'a> Call<'a> {
         })
     }
 
-    /// Reads and authorizes the call's only request.
+    /// Reads and authorizes the call's only request. It waits while the connection's unread
+    /// responses exceed its share of the memory.
     pub(super) async fn request<T: Request>(&mut self) -> Result<T> {
         let request = self.inbound.only().await?;
+        let (unsent, memory) = (&self.peer.unsent, &self.backend.gateway.context.responses);
+        pacing::until(|| unsent.may_call(memory)).await;
         self.peer.authorize(&request).await?;
         Ok(request)
     }
 
     /// Takes the call's stream of requests. It continues only after the error of a denied request.
     pub(super) fn requests<T: Request>(&mut self) -> BoxStream<'static, Result<T>> {
-        let empty = Inbound::new(self.protocol, None, &self.peer.node.requests);
+        let empty =
+            Inbound::new(self.protocol, None, &self.peer.requests, self.peer.node.limits.request);
         let inbound = std::mem::replace(self.inbound, empty);
-        let state = (Backlog::<T>::start(inbound, &self.peer.node.backlog), Arc::clone(self.peer));
+        let state = (Backlog::<T>::start(inbound, &self.peer.backlog), Arc::clone(self.peer));
         let requests = stream::try_unfold(state, |(mut backlog, peer)| async move {
             let Some(request) = backlog.try_next().await? else { return Ok(None) };
             let verdict = peer.authorize(&request).await;
@@ -111,8 +102,9 @@ impl<'a> Call<'a> {
         pace: Pace,
     ) -> Result<Response> {
         let protocol = self.protocol;
-        let encoded = responses.map(move |response| protocol.encode(&response?, true));
-        let mut messages = self.supervise(encoded.boxed(), pace)?;
+        let memory = self.backend.gateway.context.responses.clone();
+        let encoded = pacing::encode(responses, pace, protocol, Arc::clone(self.peer), memory);
+        let mut messages = self.supervise(encoded)?;
         // In JSON, an error before the first message determines the HTTP status.
         let first = if protocol == Protocol::Json { messages.try_next().await? } else { None };
         let node = Arc::clone(&self.peer.node);
@@ -120,26 +112,15 @@ impl<'a> Call<'a> {
         Ok(protocol.success(first, Some(rest.boxed())))
     }
 
-    /// Keeps a stream within the memory budget, and ends it if it may no longer be served.
-    fn supervise(
-        &self,
-        mut encoded: BoxStream<'static, Result<Vec<u8>>>,
-        pace: Pace,
-    ) -> Result<Messages> {
+    /// Ends a stream if it may no longer be served.
+    fn supervise(&self, mut encoded: Messages) -> Result<Messages> {
         let (slot, peer, revocations) =
             (self.stream_slot()?, Arc::clone(self.peer), self.revocations);
-        let memory = self.backend.gateway.context.responses.clone();
-        let (mut interruption, mut pause) = (self.interruption(), None);
+        let mut interruption = self.interruption();
         let messages = stream::poll_fn(move |cx| {
             let _held = &slot;
             if let Poll::Ready(error) = interruption.poll_unpin(cx) {
                 return Poll::Ready(Some(Err(error)));
-            }
-            while pace == Pace::WithinBudget && peer.unsent.must_pause(&memory) {
-                ready!(
-                    pause.get_or_insert_with(|| Box::pin(tokio::time::sleep(PAUSE))).poll_unpin(cx)
-                );
-                pause = None;
             }
             let message = ready!(encoded.poll_next_unpin(cx)?);
             if peer.revocations() != revocations {
@@ -147,25 +128,24 @@ impl<'a> Call<'a> {
                 let text = "a role of this client was revoked; open the stream again";
                 return Poll::Ready(Some(Err(Error::Other(Code::Unavailable, text.into()))));
             }
-            Poll::Ready(message.map(|message| Ok(peer.unsent.charge(message, &memory))))
+            Poll::Ready(message.map(Ok))
         });
         Ok(messages.fuse().boxed())
     }
 
     /// Waits until the client should move its stream to another gateway.
     fn interruption(&self) -> BoxFuture<'static, Error> {
-        let (node, backend) = (Arc::clone(&self.peer.node), Arc::clone(self.backend));
-        let requires_leader = self.requires_leader;
+        let (node, requires_leader) = (Arc::clone(&self.peer.node), self.requires_leader);
         Box::pin(async move {
             tokio::select! {
                 () = node.stopping() => Error::Stopped,
-                () = backend.gateway.watches.cut_off(), if requires_leader => Error::NoLeader,
+                () = node.cut_off(), if requires_leader => Error::NoLeader,
             }
         })
     }
 
     fn stream_slot(&self) -> Result<Reservation> {
-        let mut slot = self.peer.node.streams.reservation();
+        let mut slot = self.peer.streams.reservation();
         slot.grow(1).map(|()| slot)
     }
 }

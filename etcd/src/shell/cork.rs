@@ -21,6 +21,14 @@ pub(super) struct Corked<S>(Arc<Mutex<State<S>>>);
 struct State<S> {
     socket: S,
     held: Vec<u8>,
+    is_muted: bool,
+    written: usize,
+}
+
+impl<S> Clone for Corked<S> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
 }
 
 impl<S: AsyncWrite + Unpin> State<S> {
@@ -45,17 +53,31 @@ impl<S: AsyncWrite + Unpin> Corked<S> {
     /// Runs the future of `serve`, and flushes after each poll. Ends early if the socket fails.
     /// Only a shutdown waits until a slow peer has taken the last bytes.
     pub(super) async fn drive<F: Future<Output = ()>>(socket: S, serve: impl FnOnce(Self) -> F) {
-        let state = Arc::new(Mutex::new(State { socket, held: Vec::new() }));
+        let state =
+            Arc::new(Mutex::new(State { socket, held: Vec::new(), is_muted: false, written: 0 }));
         let mut serving = pin!(serve(Self(Arc::clone(&state))));
         poll_fn(|cx| {
             let progress = serving.as_mut().poll(cx);
             let mut state = state.lock();
+            if state.is_muted {
+                return progress;
+            }
             match state.poll_flush(cx) {
                 Poll::Ready(Err(_)) => Poll::Ready(()),
                 Poll::Ready(Ok(())) | Poll::Pending => progress,
             }
         })
         .await;
+    }
+
+    /// Stops or resumes the flushes. Output that exceeds the buffer is sent nonetheless.
+    pub(super) fn set_muted(&self, is_muted: bool) {
+        self.0.lock().is_muted = is_muted;
+    }
+
+    /// Returns the number of bytes written so far, which wraps around.
+    pub(super) fn written(&self) -> usize {
+        self.0.lock().written
     }
 }
 
@@ -89,8 +111,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
             ready!(state.poll_drain(cx))?;
         }
         if length > BUFFER_BYTES {
-            return Pin::new(&mut state.socket).poll_write_vectored(cx, parts);
+            let length = ready!(Pin::new(&mut state.socket).poll_write_vectored(cx, parts))?;
+            state.written = state.written.wrapping_add(length);
+            return Poll::Ready(Ok(length));
         }
+        state.written = state.written.wrapping_add(length);
         let room = BUFFER_BYTES - state.held.len();
         state.held.reserve_exact(room);
         parts.iter().for_each(|part| state.held.extend_from_slice(part));
@@ -146,10 +171,23 @@ mod tests {
                 socket.write_all(part).await.unwrap();
                 assert!(socket.0.lock().held.capacity() <= BUFFER_BYTES);
             }
+            assert_eq!(socket.written(), sizes.iter().sum::<usize>());
             socket.shutdown().await.unwrap();
         });
         block_on(join(serving, far.read_to_end(&mut received))).1.unwrap();
         assert_eq!(received, parts.concat());
+    }
+
+    #[test]
+    fn a_muted_socket_sends_nothing() {
+        let (near, mut far) = duplex(100);
+        let serving = Corked::drive(near, async |mut socket| {
+            socket.set_muted(true);
+            socket.write_all(b"settings").await.unwrap();
+            pending().await
+        });
+        assert_eq!(serving.now_or_never(), None);
+        assert_eq!(block_on(far.read_to_end(&mut Vec::new())).unwrap(), 0);
     }
 
     #[test]

@@ -9,18 +9,18 @@ use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, skip_field};
 
 use crate::core::error::{Code, Error, Result};
-use crate::core::limits::{MAX_MESSAGE_BYTES, MAX_TXN_DEPTH, MAX_TXN_ITEMS};
+use crate::core::limits::MAX_TXN_DEPTH;
 
 /// A message starts with a compression flag and a four-byte length.
 pub(super) const PREFIX_BYTES: usize = 5;
 
 /// Returns how many more bytes complete the prefix of `frame` or, after that, its message.
-pub(super) fn missing(frame: &[u8]) -> Result<usize> {
+pub(super) fn missing(frame: &[u8], max_bytes: usize) -> Result<usize> {
     let Some(([_, length @ ..], message)) = frame.split_first_chunk::<PREFIX_BYTES>() else {
         return Ok(PREFIX_BYTES - frame.len());
     };
     let length = u32::from_be_bytes(*length) as usize;
-    check_size(length, MAX_MESSAGE_BYTES)?;
+    check_size(length, max_bytes)?;
     Ok(length - message.len())
 }
 
@@ -33,30 +33,27 @@ pub(super) fn check_size(size: usize, limit: usize) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn decompress(compressed: &[u8]) -> Result<Vec<u8>> {
+pub(super) fn decompress(compressed: &[u8], max_bytes: usize) -> Result<Vec<u8>> {
     let mut message = Vec::new();
-    let mut decoder = GzDecoder::new(compressed).take(MAX_MESSAGE_BYTES as u64 + 1);
+    let mut decoder = GzDecoder::new(compressed).take(max_bytes as u64 + 1);
     decoder.read_to_end(&mut message).map_err(malformed)?;
-    check_size(message.len(), MAX_MESSAGE_BYTES)?;
+    check_size(message.len(), max_bytes)?;
     Ok(message)
 }
 
-/// Counts the comparisons and operations of an encoded `TxnRequest` at nesting level `depth`, and
-/// checks their limits. It precedes decoding, which turns two bytes into over a hundred.
-pub(super) fn count_txn_items(txn: &[u8], depth: usize, items: &mut usize) -> Result<()> {
+/// Subtracts the comparisons and operations of an encoded `TxnRequest` at nesting level `depth` from
+/// those `left`. It precedes decoding, which turns two bytes into over a hundred.
+pub(super) fn count_txn_items(txn: &[u8], depth: usize, left: &mut usize) -> Result<()> {
     const BRANCHES: [u32; 2] = [2, 3];
     const NESTED_TXN: u32 = 4;
     for_each_child(txn, &mut |tag, item| {
-        *items += 1;
-        if *items > MAX_TXN_ITEMS {
-            return Err(Error::TooManyOps);
-        }
+        *left = left.checked_sub(1).ok_or(Error::TooManyOps)?;
         if !BRANCHES.contains(&tag) {
             return Ok(());
         }
         for_each_child(item, &mut |tag, nested| match tag {
             NESTED_TXN if depth == MAX_TXN_DEPTH => Err(Error::TooManyOps),
-            NESTED_TXN => count_txn_items(nested, depth + 1, items),
+            NESTED_TXN => count_txn_items(nested, depth + 1, left),
             _ => Ok(()),
         })
     })

@@ -6,10 +6,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::{Value, json};
 
 use crate::core::error::{Code, Error, Result};
-use crate::core::limits::MAX_MESSAGE_BYTES;
 
-/// Maximum length of a request, which leaves room for base64 and for field names.
-pub(super) const MAX_TEXT_BYTES: usize = 2 * MAX_MESSAGE_BYTES;
 /// The memory of a parsed object with a few fields.
 const OBJECT_BYTES: usize = 640;
 /// The memory of a parsed list, or of a further field or item.
@@ -60,7 +57,7 @@ impl Splitter {
 pub(super) fn transcode<T: Message + DeserializeOwned>(text: &[u8]) -> Result<Vec<u8>> {
     let mut value = serde_json::from_slice(text).map_err(malformed)?;
     normalize(&mut value)?;
-    Ok(T::deserialize(value).map_err(malformed)?.encode_to_vec())
+    Ok(serde_path_to_error::deserialize::<_, T>(value).map_err(malformed)?.encode_to_vec())
 }
 
 /// Handles the input that pbjson treats differently from etcd: it rejects null, integers such as

@@ -4,12 +4,15 @@
 //!
 //! | Module | Contents |
 //! |---|---|
-//! | `server` | the listener, the connections and the background tasks |
+//! | `server` | the listener and the background tasks |
+//! | `connection` | one connection's handshake, shutdown and eviction |
 //! | `pages` | health checks and metrics |
 //! | `routes` | the table of methods |
 //! | `call` | one call: its admission, its authorization and its responses |
-//! | `peer` | one connection's permissions and unsent responses |
+//! | `pacing` | delays calls and messages until there is memory for them |
+//! | `peer` | one connection's permissions and shares |
 //! | `node` | the state that all connections share |
+//! | `unsent` | the memory of responses that wait for their sockets |
 //! | `inbound`, `outbound` | requests and responses in either protocol |
 //! | `grpc`, `json` | the framing and the encoding of each protocol |
 //! | `authority` | makes h2 accept the invalid `:authority` that some clients send |
@@ -17,15 +20,18 @@
 
 mod authority;
 mod call;
+mod connection;
 mod cork;
 mod grpc;
 mod inbound;
 mod json;
 mod node;
 mod outbound;
+mod pacing;
 mod pages;
 mod peer;
 mod routes;
 mod server;
+mod unsent;
 
 pub use server::{Config, Server};

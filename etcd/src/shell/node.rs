@@ -8,8 +8,9 @@ use parking_lot::Mutex;
 use quorate_server::metrics::{Counter, Gauge, LatencyHistogram};
 use quorate_wire::placement::ListRegionsRequest;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
+use super::unsent::Broadcasts;
 use crate::core::error::{Error, Result};
 use crate::core::gateway::Gateway;
 use crate::core::layout;
@@ -19,6 +20,10 @@ use crate::pb;
 
 /// Minimum interval between two warnings about failed requests.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval at which a gateway checks whether gRPC clients should use it.
+pub(super) const ADMISSION_INTERVAL: Duration = Duration::from_millis(50);
+/// Time after which roles that placement has not confirmed are no longer current.
+const ROLES_LIFETIME: Duration = Duration::from_secs(4);
 /// Time after which `Status` reports the last known size.
 const SIZE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size that is reported for no data. etcdctl divides by the size.
@@ -33,6 +38,13 @@ pub(super) struct Node {
     /// The requests that wait on streams. They may wait for long, so they cannot use `requests`.
     pub(super) backlog: Budget,
     pub(super) streams: Budget,
+    /// The messages of streams that wait for response memory.
+    pub(super) paused: Budget,
+    pub(super) broadcasts: Broadcasts,
+    /// Whether gRPC clients should use this gateway.
+    pub(super) is_open: watch::Sender<bool>,
+    /// When placement last confirmed the roles in force. It is `None` in a gateway without roles.
+    pub(super) roles_confirmed: Mutex<Option<Instant>>,
     pub(super) is_stopping: watch::Sender<bool>,
     pub(super) counters: Counters,
     /// The durations of calls, in the order of the routes.
@@ -48,6 +60,8 @@ quorate_server::metrics! {
         connections: Gauge = "quorate_etcd_connections", "Open client connections.";
         evictions: Counter = "quorate_etcd_evicted_connections_total",
             "Connections that were closed because their unread responses held scarce memory.";
+        surplus: Counter = "quorate_etcd_refused_connections_total",
+            "Connections beyond the limit whose calls were refused.";
         undetermined: Counter = "quorate_etcd_undetermined_total", "Writes with an unknown outcome.";
     }
 }
@@ -68,6 +82,10 @@ impl Node {
             requests: Budget::new(limits.request_bytes),
             backlog: Budget::new(limits.request_bytes / 2),
             streams: Budget::new(limits.streams),
+            paused: Budget::new(limits.ring_bytes),
+            broadcasts: Broadcasts::default(),
+            is_open: watch::Sender::new(false),
+            roles_confirmed: Mutex::default(),
             is_stopping: watch::Sender::new(false),
             counters: Counters::default(),
             durations: (0..routes).map(|_| LatencyHistogram::default()).collect(),
@@ -81,14 +99,56 @@ impl Node {
         self.backend.get().ok_or_else(starting)
     }
 
-    /// Checks that the gateway serves. A change feed that advances shows that all regions do.
+    /// Checks that the gateway serves.
     pub(super) fn health(&self) -> Result<()> {
         let Backend { gateway, members, .. } = &**self.backend()?;
         gateway.context.revisions()?;
-        if !members.has_started() || gateway.watches.is_cut_off() {
+        if !members.has_started() || self.is_cut_off() {
             return Err(Error::NoLeader);
         }
         Ok(())
+    }
+
+    /// Returns false if a role may have been revoked without the gateway's knowledge.
+    pub(super) fn has_current_roles(&self) -> bool {
+        self.roles_confirmed.lock().is_none_or(|at| at.elapsed() < ROLES_LIFETIME)
+    }
+
+    /// Returns true if the gateway has lost its cluster.
+    pub(super) fn is_cut_off(&self) -> bool {
+        let has_lost_data = self.backend.get().is_some_and(|backend| {
+            backend.gateway.context.revisions().is_ok() && backend.gateway.watches.is_cut_off()
+        });
+        has_lost_data || !self.has_current_roles()
+    }
+
+    /// Opens the gateway to gRPC clients once it can serve, and closes it while it is cut off. One
+    /// that waits for an operator is open, because its errors say what to do.
+    pub(super) fn update_admission(&self) {
+        self.is_open.send_if_modified(|is_open| {
+            let has_started =
+                *is_open || (self.backend().is_ok() && self.health() != Err(Error::NoLeader));
+            let was_open = std::mem::replace(is_open, has_started && !self.is_cut_off());
+            if was_open && !*is_open {
+                tracing::warn!("cut off from the cluster; sending gRPC clients to other gateways");
+            }
+            was_open != *is_open
+        });
+    }
+
+    /// Waits until the gateway [is cut off](Self::is_cut_off).
+    pub(super) async fn cut_off(&self) {
+        self.await_open(false).await;
+        // A starting gateway is closed too.
+        while !self.is_cut_off() {
+            sleep(ADMISSION_INTERVAL).await;
+            self.await_open(false).await;
+        }
+    }
+
+    /// Waits until [`Self::is_open`] has this value.
+    pub(super) async fn await_open(&self, wanted: bool) {
+        self.is_open.subscribe().wait_for(|is_open| *is_open == wanted).await.ok();
     }
 
     /// Waits until the gateway begins to shut down.

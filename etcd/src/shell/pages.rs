@@ -71,7 +71,7 @@ fn metrics(Peer { node, caller, .. }: &Peer) -> String {
     let mut page = Exposition::default();
     page.gauge(
         "quorate_etcd_serving",
-        "1 if the gateway serves and its change feed advances.",
+        "1 if the gateway serves and reaches its cluster.",
         u8::from(node.health().is_ok()),
     );
     page.labeled_histogram(

@@ -21,6 +21,8 @@ use crate::pb::{self, alarm_request::AlarmAction, health_check_response::Serving
 
 /// Interval at which a health stream looks for a change.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
+/// The path of a health stream.
+pub(super) const HEALTH_WATCH: &str = "/grpc.health.v1.Health/Watch";
 /// The starts of the JSON paths that etcd has beyond [`ROUTES`].
 const UNIMPLEMENTED: [&str; 3] = ["auth/", "cluster/member/", "maintenance/"];
 
@@ -126,7 +128,7 @@ pub(super) static ROUTES: &[Route] = &[
         let health = health(&call.peer.node);
         call.unary(move |_: pb::HealthCheckRequest| async move { Ok(health) })
     }),
-    streamed("/grpc.health.v1.Health/Watch", &[], watch_health),
+    streamed(HEALTH_WATCH, &[], watch_health),
 ];
 
 /// Returns the part of a path of the JSON API that follows its version.
@@ -145,12 +147,15 @@ pub(super) async fn serve(
     let (index, requires_leader) = (find(protocol, &head), requires_leader(protocol, &head));
     drop(head);
     let is_streamed = index.as_ref().is_ok_and(|index| ROUTES[*index].is_streamed);
-    let mut inbound = Inbound::new(protocol, Some(body), &node.requests);
+    let mut inbound = Inbound::new(protocol, Some(body), &peer.requests, node.limits.request);
     let served = async {
         let (index, revocations) = (index?, peer.revocations());
+        if peer.is_surplus {
+            return Err(too_many_connections(node));
+        }
         peer.check(|permissions| permissions.check(Requirement::AnyRole))?;
         let backend = node.backend()?;
-        if requires_leader && backend.gateway.watches.is_cut_off() {
+        if !node.has_current_roles() || (requires_leader && node.is_cut_off()) {
             return Err(Error::NoLeader);
         }
         let (peer, inbound) = (&peer, &mut inbound);
@@ -190,6 +195,14 @@ fn requires_leader(protocol: Protocol, head: &Parts) -> bool {
     head.headers.get(name).is_some_and(|value| value == "true")
 }
 
+fn too_many_connections(node: &Node) -> Error {
+    let text = format!(
+        "the gateway has reached its limit of {} connections: close some, or raise its memory_mib",
+        node.limits.connections
+    );
+    Error::Other(Code::Unavailable, text)
+}
+
 fn unimplemented(what: &str) -> Error {
     let text = format!("Quorate's etcd gateway does not implement {what:.200}; see docs/etcd.md");
     Error::Other(Code::Unimplemented, text)
@@ -209,6 +222,8 @@ async fn observe(mut call: Call<'_>, gateway: &Gateway) -> Result<Response> {
 
 /// Renews the leases of all requests that have arrived in one commit.
 fn keep_alive<'a>(mut call: Call<'a>, gateway: &'a Gateway) -> Reply<'a> {
+    // The leases would expire while their client waits for a gateway that is cut off.
+    call.requires_leader = true;
     let leases = Arc::clone(&gateway.leases);
     let ids = call.requests().map_ok(|request: pb::LeaseKeepAliveRequest| request.id);
     let batches = ids.ready_chunks(MAX_RENEWALS).then(move |batch| {

@@ -1,44 +1,33 @@
 //! Accepts connections, runs the gateway's background work, and shuts both down in order.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::TcpListener;
-use std::os::fd::OwnedFd;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::{FutureExt as _, future::BoxFuture};
-use hyper::{Request, header::CONTENT_TYPE, service::service_fn};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto::Builder;
 use quorate_client::Client;
 use quorate_proto::access::AccessRules;
-use quorate_proto::limits::SLOWEST_TRANSFER;
-use quorate_server::listen::{self, Connection, Incoming, ListenerLimits};
+use quorate_server::listen::{self, Incoming, ListenerLimits};
 use quorate_server::security::Security;
-use tokio::net::TcpSocket;
+use quorate_wire::access::RoleBindings;
+use socket2::SockRef;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
-use tonic::transport::server::Connected as _;
+use tokio::time::{Instant, sleep, timeout};
 
-use super::authority::AnyAuthority;
-use super::cork::Corked;
-use super::node::{Backend, Node};
-use super::outbound::{GRPC, Protocol, Response};
-use super::peer::Peer;
-use super::{pages, routes};
+use super::node::{ADMISSION_INTERVAL, Backend, Node};
+use super::{connection, routes};
 use crate::core::context::Identity;
 use crate::core::gateway::Gateway;
-use crate::core::limits::Limits;
+use crate::core::limits::{Limits, RequestLimits};
 use crate::core::members::{Members, member_id};
 
-/// Interval at which a gateway process asks placement for the roles.
+/// Interval at which a gateway asks placement for the roles.
 const ROLES_INTERVAL: Duration = Duration::from_millis(500);
-/// Minimum time that a client has to read a message while memory is scarce.
-const SEND_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time that running calls have to finish at shutdown.
+/// Time that clients have to read their last responses at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// Further time for calls that still run then, such as writes that wait for an election.
+const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time limit for leaving the member list, which fails if the whole cluster is stopping.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -52,7 +41,7 @@ pub struct Config {
     pub memory_mib: u64,
     /// The certificates and roles.
     pub security: Arc<Security>,
-    /// Whether the gateway reloads the certificates and fetches the roles. It must not if it shares
+    /// Whether the gateway reloads the certificates and applies the roles. It must not if it shares
     /// them with a store, which persists only roles that are not yet in force.
     pub owns_security: bool,
 }
@@ -62,6 +51,7 @@ pub struct Server {
     config: Config,
     listener: TcpListener,
     advertised: String,
+    request_limits: RequestLimits,
 }
 
 impl Server {
@@ -77,7 +67,13 @@ impl Server {
         if config.owns_security {
             config.security.advertise(&advertised)?;
         }
-        Ok(Self { config, listener, advertised })
+        Ok(Self { config, listener, advertised, request_limits: RequestLimits::DEFAULT })
+    }
+
+    /// Replaces etcd's default limits on a request.
+    #[must_use]
+    pub fn with_request_limits(self, request_limits: RequestLimits) -> Self {
+        Self { request_limits, ..self }
     }
 
     /// Serves until `shutdown` resolves. Calls are refused until `client` has resolved.
@@ -89,17 +85,15 @@ impl Server {
         client: impl Future<Output = Client> + Send + 'static,
         shutdown: impl Future<Output = ()>,
     ) -> io::Result<()> {
-        let Self { config, listener, advertised } = self;
-        let limits = Limits::for_memory_mib(config.memory_mib);
+        let Self { config, listener, advertised, request_limits } = self;
+        let limits = Limits::for_memory_mib(config.memory_mib).with_request(request_limits);
         if listen::reserve_descriptors(limits.connections, 0).is_err() {
             tracing::warn!(limits.connections, "the limit on open files allows fewer connections");
         }
-        // Connections inherit this option. HTTP/1.1 has no pings to detect a vanished watcher.
-        TcpSocket::from_std_stream(OwnedFd::from(listener.try_clone()?).into())
-            .set_keepalive(true)?;
+        set_socket_options(&listener)?;
         let mut incoming = Incoming::new(
             listener,
-            ListenerLimits::for_grpc(limits.connections),
+            ListenerLimits::for_grpc(limits.connections).set_by("the etcd gateway's memory_mib"),
             &config.security,
         )?;
         tracing::info!(address = advertised, "listening for etcd's clients");
@@ -110,7 +104,7 @@ impl Server {
         loop {
             tokio::select! {
                 (connection, _) = incoming.next() => {
-                    connections.spawn(serve_connection(Arc::clone(&node), connection));
+                    connections.spawn(connection::serve(Arc::clone(&node), connection));
                 }
                 Some(_) = connections.join_next() => {}
                 ended = &mut background => return ended.map_err(io::Error::other),
@@ -119,15 +113,28 @@ impl Server {
         }
         drop(incoming);
         node.is_stopping.send_replace(true);
-        timeout(DRAIN_TIMEOUT, async { while connections.join_next().await.is_some() {} })
-            .await
-            .ok();
+        let mut closed = pin!(async { while connections.join_next().await.is_some() {} });
+        if timeout(DRAIN_TIMEOUT, &mut closed).await.is_err() && node.requests.used() > 0 {
+            timeout(CALL_TIMEOUT, closed).await.ok();
+        }
         background.abort();
         if let Ok(backend) = node.backend() {
             timeout(LEAVE_TIMEOUT, backend.members.leave()).await.ok();
         }
         Ok(())
     }
+}
+
+/// Sets the options that connections inherit.
+fn set_socket_options(listener: &TcpListener) -> io::Result<()> {
+    let socket = SockRef::from(listener);
+    // Otherwise the kernel buffers megabytes, and a slow reader's progress shows too rarely.
+    #[cfg(target_os = "linux")]
+    if let Err(error) = socket.set_tcp_notsent_lowat(64 << 10) {
+        tracing::debug!(%error, "cannot set TCP_NOTSENT_LOWAT");
+    }
+    // HTTP/1.1 has no pings to detect a vanished watcher.
+    socket.set_keepalive(true)
 }
 
 /// Waits for the cluster, starts to serve, and does the background work. Never returns.
@@ -137,14 +144,15 @@ async fn run(
     address: String,
     client: impl Future<Output = Client>,
 ) {
-    let Config { security, owns_security, .. } = config;
+    let (security, mut roles) = (&config.security, None);
     // A cluster has roles only if it requires TLS.
-    let fetches_roles = owns_security && security.status().tls_mode != "off";
-    if owns_security {
+    let fetches_roles = security.status().tls_mode != "off";
+    if config.owns_security {
         security.watch_files();
     }
     let client = client.await;
-    while fetches_roles && let Err(error) = fetch_roles(&client, &security).await {
+    while fetches_roles && let Err(error) = confirm_roles(&node, &client, &config, &mut roles).await
+    {
         tracing::warn!(error, "cannot fetch the roles; retrying");
         sleep(ROLES_INTERVAL).await;
     }
@@ -159,96 +167,43 @@ async fn run(
     let follow_roles = async {
         loop {
             sleep(ROLES_INTERVAL).await;
-            // Without placement, the gateway gets no timestamps either, and so no newer data.
-            if let Err(error) = fetch_roles(&client, &security).await {
+            if let Err(error) = confirm_roles(&node, &client, &config, &mut roles).await {
                 tracing::debug!(error, "cannot fetch the roles");
             }
         }
     };
+    let admit = async {
+        loop {
+            node.update_admission();
+            sleep(ADMISSION_INTERVAL).await;
+        }
+    };
     tokio::select! {
+        () = admit => {}
         () = backend.gateway.run() => {}
         () = backend.members.run() => {}
         () = follow_roles, if fetches_roles => {}
     }
 }
 
-async fn fetch_roles(client: &Client, security: &Security) -> Result<(), String> {
+/// Asks placement for the roles, and notes the time if they are in force. `known` holds the last ones.
+async fn confirm_roles(
+    node: &Node,
+    client: &Client,
+    config: &Config,
+    known: &mut Option<RoleBindings>,
+) -> Result<(), String> {
     let response = client.placement().roles().await.map_err(|error| error.to_string())?;
     let rules = response.rules.ok_or("placement sent no roles")?;
-    if security.rules_revision() < Some(rules.revision) {
-        security.enforce(&Arc::new(AccessRules::try_from(rules)?));
+    if !config.owns_security {
+        if config.security.rules_revision() < Some(rules.revision) {
+            return Err("the node's store has not received the current roles".to_owned());
+        }
+    } else if known.as_ref() != Some(&rules) {
+        // Revisions repeat after a copy of the cluster's data has been put back.
+        config.security.replace_rules(AccessRules::try_from(rules.clone())?);
+        *known = Some(rules);
     }
+    *node.roles_confirmed.lock() = Some(Instant::now());
     Ok(())
-}
-
-async fn serve_connection(node: Arc<Node>, connection: Connection) {
-    let peer = Arc::new(Peer::new(Arc::clone(&node), connection.connect_info()));
-    node.counters.connections.increment();
-    Corked::drive(AnyAuthority::new(connection), |socket| serve_http(peer, socket)).await;
-    node.counters.connections.decrement();
-}
-
-async fn serve_http(peer: Arc<Peer>, socket: Corked<AnyAuthority>) {
-    let service = service_fn(|request| respond(&peer, request).map(Ok::<_, Infallible>));
-    let (node, http) = (&peer.node, http_settings(&peer.node.limits));
-    let mut connection = pin!(http.serve_connection(TokioIo::new(socket), service));
-    tokio::select! {
-        biased;
-        _ = &mut connection => {}
-        () = stalled(&peer) => {
-            node.counters.evictions.add(1);
-            tracing::warn!(caller = %peer.caller, "closed a connection that did not read its responses");
-        }
-        () = node.stopping() => {
-            connection.as_mut().graceful_shutdown();
-            connection.await.ok();
-        }
-    }
-}
-
-/// Waits until the connection's unread responses hold memory that others need.
-async fn stalled(peer: &Peer) {
-    while !peer.node.backend().is_ok_and(|it| peer.unsent.tick(&it.gateway.context.responses)) {
-        sleep(SEND_TIMEOUT).await;
-    }
-}
-
-fn respond(
-    peer: &Arc<Peer>,
-    request: Request<hyper::body::Incoming>,
-) -> BoxFuture<'static, Response> {
-    let content_type = request.headers().get(CONTENT_TYPE);
-    let protocol = if content_type.is_some_and(|it| it.as_bytes().starts_with(GRPC.as_bytes())) {
-        Protocol::Grpc
-    } else if routes::json_path(request.uri().path()).is_some() {
-        Protocol::Json
-    } else {
-        return std::future::ready(pages::serve(peer, request.method(), request.uri())).boxed();
-    };
-    routes::serve(Arc::clone(peer), protocol, request).boxed()
-}
-
-fn http_settings(limits: &Limits) -> Builder<TokioExecutor> {
-    let mut http = Builder::new(TokioExecutor::new());
-    http.http1()
-        .timer(TokioTimer::new())
-        // This also limits how long a connection may be idle.
-        .header_read_timeout(Duration::from_secs(3_600))
-        .max_buf_size(32 << 10)
-        .title_case_headers(true);
-    http.http2()
-        .timer(TokioTimer::new())
-        .auto_date_header(false)
-        .initial_stream_window_size(256 << 10)
-        // As in `listen::grpc_server`, these two keep h2 from treating a burst as an attack.
-        .initial_connection_window_size(32 << 20)
-        .max_pending_accept_reset_streams(16_384)
-        // The rest of each refused request would count toward this limit, and end the connection.
-        .max_local_error_reset_streams(None)
-        // Clients wait silently at this limit, so the gateway's own limits must come first.
-        .max_concurrent_streams(u32::try_from(4 * limits.streams).unwrap_or(u32::MAX))
-        .max_send_buf_size(64 << 10)
-        .keep_alive_interval(Duration::from_secs(30))
-        .keep_alive_timeout(SLOWEST_TRANSFER);
-    http
 }

@@ -40,7 +40,8 @@ pub fn run_gateway(
     store_security: Option<Arc<Security>>,
     shutdown: BoxFuture<'static, ()>,
 ) -> CliResult {
-    let EtcdConfig { listen, advertise, placement, memory_mib, tls } = config;
+    let request_limits = config.request_limits();
+    let EtcdConfig { listen, advertise, placement, memory_mib, tls, .. } = config;
     let owns_security = store_security.is_none();
     // Binding reports an invalid address.
     let open = || Security::open(&tls, listen::resolve_all(&listen).unwrap_or_default());
@@ -48,7 +49,8 @@ pub fn run_gateway(
     let client = connect(security.dialer(), placement);
     let advertise = Some(advertise).filter(|address| !address.is_empty());
     let server = Server::bind(Config { listen, advertise, memory_mib, security, owns_security })
-        .map_err(CliFailure::error)?;
+        .map_err(CliFailure::error)?
+        .with_request_limits(request_limits);
     // Half of the cores, because a store usually runs on the same machine.
     let threads = std::thread::available_parallelism().map_or(1, NonZero::get) / 2;
     let mut builder =

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use quorate_etcd::core::limits::{DEFAULT_MEMORY_MIB, MIN_MEMORY_MIB};
+use quorate_etcd::core::limits::{DEFAULT_MEMORY_MIB, MIN_MEMORY_MIB, RequestLimits};
 use quorate_server::listen;
 use quorate_server::ranges::{SettingRange, TEBIBYTE_MIB};
 use quorate_server::security::TlsConfig;
@@ -14,6 +14,10 @@ use super::Settings;
 /// The default port of etcd's API. Placement has etcd's usual one.
 pub(crate) const DEFAULT_PORT: u16 = 22379;
 
+pub(super) const MAX_REQUEST_BYTES_HELP: &str = "maximum size of an etcd request that writes; at most 32 MiB, and one value must stay under 8 MiB";
+pub(super) const MAX_TXN_OPS_HELP: &str =
+    "maximum comparisons, or operations in one branch, of an etcd transaction; at most 65536";
+
 /// The settings of `quorate etcd serve`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -23,6 +27,8 @@ pub struct EtcdConfig {
     pub(crate) advertise: String,
     pub(crate) placement: Vec<String>,
     pub(crate) memory_mib: u64,
+    pub(crate) max_request_bytes: usize,
+    pub(crate) max_txn_ops: usize,
     pub(crate) tls: TlsConfig,
 }
 
@@ -30,7 +36,43 @@ impl Default for EtcdConfig {
     fn default() -> Self {
         let (advertise, placement, tls) = Default::default();
         let listen = format!("127.0.0.1:{DEFAULT_PORT}");
-        Self { listen, advertise, placement, memory_mib: DEFAULT_MEMORY_MIB, tls }
+        let RequestLimits { max_bytes: max_request_bytes, max_txn_ops } = RequestLimits::DEFAULT;
+        Self {
+            listen,
+            advertise,
+            placement,
+            memory_mib: DEFAULT_MEMORY_MIB,
+            max_request_bytes,
+            max_txn_ops,
+            tls,
+        }
+    }
+}
+
+impl EtcdConfig {
+    pub(crate) fn request_limits(&self) -> RequestLimits {
+        RequestLimits { max_bytes: self.max_request_bytes, max_txn_ops: self.max_txn_ops }
+    }
+
+    /// Checks the limits on a request, whose keys start with `section`.
+    pub(super) fn check_request_limits(&self, section: &str) -> Result<(), String> {
+        let (given, highest) = (self.request_limits(), RequestLimits::HIGHEST);
+        for (key, value, max) in [
+            ("max_request_bytes", given.max_bytes, highest.max_bytes),
+            ("max_txn_ops", given.max_txn_ops, highest.max_txn_ops),
+        ] {
+            if !(1..=max).contains(&value) {
+                return Err(format!("{section}{key} is {value}; use 1 to {max}"));
+            }
+        }
+        let (mib, needed) = (self.memory_mib, given.min_memory_mib());
+        if mib < needed {
+            return Err(format!(
+                "{section}memory_mib is {mib}; with this max_request_bytes and max_txn_ops, use at \
+                 least {needed}"
+            ));
+        }
+        Ok(())
     }
 }
 
@@ -43,6 +85,8 @@ impl Settings for EtcdConfig {
             "HOST:PORT of any nodes or placement members (empty: the cluster that `quorate up` started)",
         ),
         ("memory_mib", "memory in MiB, from which the gateway's limits are derived; at least 256"),
+        ("max_request_bytes", MAX_REQUEST_BYTES_HELP),
+        ("max_txn_ops", MAX_TXN_OPS_HELP),
     ];
     const DYNAMIC: &'static [&'static str] = &[];
     const RANGES: &'static [SettingRange<Self>] = &[];
@@ -59,17 +103,27 @@ impl Settings for EtcdConfig {
             listen::check_dialable(address)
                 .map_err(|reason| format!("placement {address:?} cannot be used: {reason}"))?;
         }
-        check_memory("memory_mib", self.memory_mib)
+        check_memory("memory_mib", self.memory_mib)?;
+        self.check_request_limits("")
     }
 }
 
 /// The section `etcd` of a node's settings.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct EtcdSection {
     pub(crate) listen: String,
     pub(crate) advertise: String,
     pub(crate) memory_mib: u64,
+    pub(crate) max_request_bytes: usize,
+    pub(crate) max_txn_ops: usize,
+}
+
+impl Default for EtcdSection {
+    fn default() -> Self {
+        let EtcdConfig { advertise, max_request_bytes, max_txn_ops, .. } = EtcdConfig::default();
+        Self { listen: String::new(), advertise, memory_mib: 0, max_request_bytes, max_txn_ops }
+    }
 }
 
 /// Checks a gateway's memory, which is the value of `setting`.

@@ -76,6 +76,8 @@ impl NodeConfig {
             advertise,
             placement: vec![addresses.node.advertise],
             memory_mib: self.etcd.memory_mib,
+            max_request_bytes: self.etcd.max_request_bytes,
+            max_txn_ops: self.etcd.max_txn_ops,
             ..EtcdConfig::default()
         }))
     }
@@ -122,6 +124,8 @@ impl Settings for NodeConfig {
             "HOST or HOST:PORT at which etcd's clients reach this node (empty: etcd.listen, with the advertised host in place of a wildcard)",
         ),
         ("etcd.memory_mib", "the part of memory_mib for etcd's API; at least 256 (0: a quarter)"),
+        ("etcd.max_request_bytes", etcd::MAX_REQUEST_BYTES_HELP),
+        ("etcd.max_txn_ops", etcd::MAX_TXN_OPS_HELP),
     ];
     const DYNAMIC: &'static [&'static str] = StoreConfig::DYNAMIC;
     // `validate` checks the store's ranges.
@@ -164,7 +168,9 @@ impl Settings for NodeConfig {
         Some(&self.base.data)
     }
     fn validate(&self) -> Result<(), String> {
-        self.addresses()?.etcd(&self.etcd)?;
+        if let Some(gateway) = self.etcd_gateway()? {
+            gateway.check_request_limits("etcd.")?;
+        }
         self.base.check()
     }
 }

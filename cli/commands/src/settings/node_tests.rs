@@ -88,6 +88,23 @@ fn an_etcd_gateway_takes_its_memory_and_its_host_from_the_node() {
 }
 
 #[test]
+fn the_limits_on_etcd_requests_must_fit_the_gateways_memory() {
+    let node = |flags| config(&format!("advertise=a memory_mib=1024 etcd.listen=a {flags}"));
+    let raised = node("etcd.max_request_bytes=10485760 etcd.max_txn_ops=5000");
+    let limits = raised.etcd_gateway().unwrap().unwrap().request_limits();
+    assert_eq!((limits.max_bytes, limits.max_txn_ops), (10 << 20, 5_000));
+    assert_eq!(raised.validate(), Ok(()));
+    for (flags, reason) in [
+        ("etcd.max_txn_ops=0", "etcd.max_txn_ops is 0; use 1 to 65536"),
+        ("etcd.max_request_bytes=99999999", "use 1 to 33554432"),
+        ("etcd.max_txn_ops=65536", "use at least 800"),
+    ] {
+        let error = node(flags).validate().unwrap_err();
+        assert!(error.contains(reason), "{error}");
+    }
+}
+
+#[test]
 fn a_repeated_flag_overrides_a_value_and_extends_a_list() {
     use crate::settings::value::of_repeated_flag;
     assert_eq!(of_repeated_flag("status_address", &["0.0.0.0", "[::]"]), "[::]");

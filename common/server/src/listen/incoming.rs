@@ -38,6 +38,8 @@ const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 const PREFACE_BYTES: usize = 24;
 /// Time limit for a connection beyond the client limit to identify itself as a peer.
 const PEER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Minimum interval between two warnings about refused connections.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Delay after a failed accept.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
@@ -48,12 +50,26 @@ pub struct ListenerLimits {
     reserved: usize,
     idle_timeout: Option<Duration>,
     is_grpc: bool,
+    /// The setting that the log names when the limit is reached.
+    setting: &'static str,
 }
 
 impl ListenerLimits {
     /// Returns the limits of the gRPC listener, which allows `connections` client connections.
     pub fn for_grpc(connections: usize) -> Self {
-        Self { connections, reserved: RESERVED_FOR_PEERS, idle_timeout: None, is_grpc: true }
+        Self {
+            connections,
+            reserved: RESERVED_FOR_PEERS,
+            idle_timeout: None,
+            is_grpc: true,
+            setting: "limits.connections",
+        }
+    }
+
+    /// Names another setting as the origin of the limit on connections.
+    #[must_use]
+    pub fn set_by(self, setting: &'static str) -> Self {
+        Self { setting, ..self }
     }
 
     /// Returns the limits of the status listener: 64 connections, closed after 30 s of idleness.
@@ -63,6 +79,7 @@ impl ListenerLimits {
             reserved: 0,
             idle_timeout: Some(Duration::from_secs(30)),
             is_grpc: false,
+            setting: "the status port's fixed limit",
         }
     }
 }
@@ -75,6 +92,7 @@ pub struct Incoming {
     acceptor: Acceptor,
     security: Arc<Security>,
     refused: u64,
+    next_warning: Instant,
 }
 
 impl Incoming {
@@ -89,7 +107,15 @@ impl Incoming {
     ) -> io::Result<Self> {
         let listener = TcpListener::from_std(listener)?;
         let (counts, acceptor) = (Arc::default(), Acceptor::default());
-        Ok(Self { listener, limits, counts, acceptor, security: Arc::clone(security), refused: 0 })
+        Ok(Self {
+            listener,
+            limits,
+            counts,
+            acceptor,
+            security: Arc::clone(security),
+            refused: 0,
+            next_warning: Instant::now(),
+        })
     }
 
     /// Returns the live count of open connections.
@@ -101,20 +127,21 @@ impl Incoming {
     fn admit(&mut self, stream: TcpStream, from: SocketAddr) -> Option<Connection> {
         let open = self.counts.open.load(Ordering::Relaxed);
         let clients = open.saturating_sub(self.counts.peers.load(Ordering::Relaxed));
-        let ListenerLimits { connections, reserved, idle_timeout, is_grpc } = self.limits;
+        let ListenerLimits { connections, reserved, idle_timeout, is_grpc, setting } = self.limits;
         let is_over_limit = clients >= connections;
         // Status connections are exempt: they are few, and most needed when descriptors run out.
         let lacks_descriptors = is_grpc && super::descriptors::is_in_reserved_range(&stream);
         let is_rejected = lacks_descriptors || open >= connections.saturating_add(reserved);
         if is_rejected || is_over_limit {
             self.refused += 1;
-            if self.refused.is_power_of_two() {
+            if Instant::now() >= self.next_warning {
+                self.next_warning = Instant::now() + WARNING_INTERVAL;
                 let refused = self.refused;
                 tracing::warn!(
                     connections,
                     refused,
                     lacks_descriptors,
-                    "rejecting clients' connections: limit reached (limits.connections or open files)"
+                    "rejecting clients' connections: limit reached ({setting} or open files)"
                 );
             }
         }
@@ -225,6 +252,12 @@ pub struct Connection {
 }
 
 impl Connection {
+    /// Returns true if the connection exceeds the client limit. It is then closed within seconds,
+    /// unless it identifies itself as a peer.
+    pub fn is_over_limit(&self) -> bool {
+        self.expected_input == ExpectedInput::PeerHandshake
+    }
+
     /// Updates the deadline after `bytes` were read.
     fn on_read(&mut self, bytes: usize) {
         match self.expected_input {

@@ -105,6 +105,12 @@ impl Security {
         }
     }
 
+    /// Starts enforcing `rules`, whatever their revision. They must come from a linearizable read.
+    pub fn replace_rules(&self, rules: AccessRules) {
+        *self.rules.write() = Some(Arc::new(rules));
+        self.generation.fetch_add(1, Ordering::Release);
+    }
+
     /// Returns the state that `quorate status` shows.
     pub fn status(&self) -> TransportStatus {
         TransportStatus {

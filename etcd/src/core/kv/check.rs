@@ -1,6 +1,6 @@
 //! The checks of a request that need no data, in etcd's order.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
@@ -8,7 +8,7 @@ use crate::{
     core::{
         error::{Code, Error, Result},
         layout::{MAX_KEY_BYTES, parse_order},
-        limits::MAX_TXN_OPS,
+        record::MAX_HEADER_BYTES,
     },
     pb::{
         self,
@@ -16,6 +16,9 @@ use crate::{
         request_op::Request,
     },
 };
+
+/// Maximum size of a client's value, which the stores hold together with a header.
+const MAX_VALUE_BYTES: usize = quorate_proto::limits::MAX_VALUE_BYTES - MAX_HEADER_BYTES;
 
 /// The keys that a transaction may use, over all its branches.
 #[derive(Debug, PartialEq, Eq)]
@@ -32,8 +35,8 @@ pub(super) fn check_range(range: &pb::RangeRequest) -> Result<()> {
     require(SortTarget::try_from(range.sort_target).is_ok(), Error::InvalidSortOption)
 }
 
-pub(super) fn check_txn(txn: &pb::TxnRequest) -> Result<Footprint> {
-    check_operations(txn, MAX_TXN_OPS)?;
+pub(super) fn check_txn(txn: &pb::TxnRequest, max_ops: usize) -> Result<Footprint> {
+    check_operations(txn, max_ops)?;
     check_duplicates(&txn.success)?;
     check_duplicates(&txn.failure)?;
     Ok(footprint(txn))
@@ -113,33 +116,55 @@ fn check_put(put: &pb::PutRequest) -> Result<()> {
     require(!put.key.is_empty(), Error::EmptyKey)?;
     require(!put.ignore_value || put.value.is_empty(), Error::ValueProvided)?;
     require(!put.ignore_lease || put.lease == 0, Error::LeaseProvided)?;
-    if put.key.len() > MAX_KEY_BYTES {
-        let text = format!("the key has {} bytes; the limit is {MAX_KEY_BYTES}", put.key.len());
-        return Err(Error::Other(Code::InvalidArgument, text));
-    }
-    if parse_order(&put.key).is_some() {
-        return Err(Error::Other(
-            Code::InvalidArgument,
-            "the key has a reserved suffix".to_owned(),
-        ));
-    }
-    Ok(())
+    check_pair(&put.key, &put.value)
+}
+
+/// Refuses a pair that etcd would accept, but that cannot be stored with any settings.
+pub(crate) fn check_pair(key: &Bytes, value: &[u8]) -> Result<()> {
+    let text = if key.len() > MAX_KEY_BYTES {
+        format!("the key has {} bytes; the limit is {MAX_KEY_BYTES}", key.len())
+    } else if parse_order(key).is_some() {
+        "the key has a reserved suffix".to_owned()
+    } else if value.len() > MAX_VALUE_BYTES {
+        format!("the value has {} bytes; the limit is {MAX_VALUE_BYTES}", value.len())
+    } else {
+        return Ok(());
+    };
+    Err(Error::Other(Code::InvalidArgument, text))
 }
 
 /// The writes that a branch may make.
 #[derive(Default)]
 struct Writes<'a> {
     puts: BTreeSet<&'a [u8]>,
-    deletes: Vec<&'a pb::DeleteRangeRequest>,
+    deleted_keys: BTreeSet<&'a [u8]>,
+    /// The end of each deleted range, by its start. No range contains another, so the ends ascend.
+    deleted_ranges: BTreeMap<&'a [u8], &'a [u8]>,
 }
 
 impl<'a> Writes<'a> {
     fn add_put(&mut self, key: &'a [u8]) -> Result<()> {
-        let is_deleted = self.deletes.iter().any(|delete| match &delete.range_end[..] {
-            [] => delete.key == key,
-            end => (&delete.key[..]..end).contains(&key),
-        });
+        let is_deleted =
+            self.deleted_keys.contains(key) || self.deleted_until(key).is_some_and(|end| key < end);
         require(!is_deleted && self.puts.insert(key), Error::DuplicateKey)
+    }
+
+    fn add_deletion(&mut self, start: &'a [u8], end: &'a [u8]) {
+        if end.is_empty() {
+            self.deleted_keys.insert(start);
+        } else if start < end && self.deleted_until(start) < Some(end) {
+            while let Some((&inner, _)) =
+                self.deleted_ranges.range(start..).next().filter(|(_, it)| **it <= end)
+            {
+                self.deleted_ranges.remove(inner);
+            }
+            self.deleted_ranges.insert(start, end);
+        }
+    }
+
+    /// Returns the highest end of the deleted ranges that start at or before `key`.
+    fn deleted_until(&self, key: &'a [u8]) -> Option<&'a [u8]> {
+        self.deleted_ranges.range(..=key).next_back().map(|(_, end)| *end)
     }
 }
 
@@ -149,7 +174,7 @@ fn check_duplicates(branch: &[pb::RequestOp]) -> Result<Writes<'_>> {
     let mut writes = Writes::default();
     for operation in operations(branch) {
         if let Request::RequestDeleteRange(delete) = operation {
-            writes.deletes.push(delete);
+            writes.add_deletion(&delete.key, &delete.range_end);
         }
     }
     for operation in operations(branch) {
@@ -157,7 +182,10 @@ fn check_duplicates(branch: &[pb::RequestOp]) -> Result<Writes<'_>> {
             let success = check_duplicates(&nested.success)?;
             let failure = check_duplicates(&nested.failure)?;
             success.puts.union(&failure.puts).try_for_each(|key| writes.add_put(key))?;
-            writes.deletes.extend(success.deletes.into_iter().chain(failure.deletes));
+            for Writes { deleted_keys, deleted_ranges, .. } in [success, failure] {
+                writes.deleted_keys.extend(deleted_keys);
+                deleted_ranges.into_iter().for_each(|(start, end)| writes.add_deletion(start, end));
+            }
         }
     }
     for operation in operations(branch) {

@@ -29,6 +29,7 @@ mod model;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use self::check::check_pair;
 use self::{
     check::{Footprint, check_range, check_txn, visit_operations, written_keys},
     plan::Plan,
@@ -40,7 +41,7 @@ use super::{
     context::{Context, NEVER_COMPACTED},
     error::{Error, Result},
     layout,
-    limits::{Budget, MAX_REQUEST_BYTES},
+    limits::Budget,
     record::{decode_compaction, encode_compaction},
     revision::MAX_REVISION,
 };
@@ -108,7 +109,7 @@ impl Kv {
 
     /// Runs a transaction. All its writes have one revision.
     pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse> {
-        let response = match check_txn(&request)? {
+        let response = match check_txn(&request, self.context.limits.request.max_txn_ops)? {
             Footprint::ReadOnly => Box::pin(self.read_only(&request)).await?,
             Footprint::OneKey(key) => {
                 self.check_size(self.queues.submit(key, self.admit(request)?, Use::OnlyKey).await?)?
@@ -177,7 +178,7 @@ impl Kv {
 
     fn admit(&self, request: pb::TxnRequest) -> Result<Write> {
         let mut bytes = request.encoded_len();
-        if bytes > MAX_REQUEST_BYTES {
+        if bytes > self.context.limits.request.max_bytes {
             return Err(Error::RequestTooLarge);
         }
         let physical_ms = self.context.io().wall_ms() + CLOCK_MARGIN_MS;

@@ -22,7 +22,7 @@ use crate::{
     pb::{self, compare::TargetUnion, request_op::Request},
 };
 
-/// A sequence ends once its values have this size.
+/// Maximum size of a sequence's values, unless it has only one.
 const SEQUENCE_BYTES: usize = 1 << 20;
 
 /// The state of one key, as a view for transactions that use nothing else.
@@ -86,8 +86,9 @@ impl OneKey {
                 Err(_) => None,
             };
             if let Some((key, change)) = change {
-                let is_full =
-                    sequence.values.len() == MAX_SEQUENCE_VALUES || bytes >= SEQUENCE_BYTES;
+                bytes += change.record.as_ref().map_or(0, |record| record.value.len());
+                let is_full = sequence.values.len() == MAX_SEQUENCE_VALUES
+                    || (bytes > SEQUENCE_BYTES && !sequence.values.is_empty());
                 let created = change.record.as_ref().and_then(|record| record.create_revision);
                 if is_full || created == Some(PENDING) {
                     break;
@@ -102,7 +103,6 @@ impl OneKey {
                     sequence.left_leases.retain(|lease| *lease != new);
                     sequence.left_leases.extend((old != 0).then_some(old));
                 }
-                bytes += change.record.as_ref().map_or(0, |record| record.value.len());
                 sequence.values.push(change.record.as_ref().map(Record::encode));
                 self.0 = change.record.map(|record| record.into_key_value(key, PENDING));
             }

@@ -19,7 +19,7 @@ use super::{
 };
 use crate::core::{
     error::Code,
-    limits::{Budget, Reservation},
+    limits::{Budget, MAX_TXN_OPS, Reservation},
     record::Record,
 };
 
@@ -68,7 +68,9 @@ impl View for Model {
 
 fn valid_txn(generator: &mut Generator, model: &Model) -> pb::TxnRequest {
     generator.revision = model.revision;
-    std::iter::repeat_with(|| generator.txn(2)).find(|txn| check_txn(txn).is_ok()).expect("endless")
+    std::iter::repeat_with(|| generator.txn(2))
+        .find(|txn| check_txn(txn, MAX_TXN_OPS).is_ok())
+        .expect("endless")
 }
 
 fn txn(operations: impl IntoIterator<Item = Request>) -> pb::TxnRequest {
@@ -183,15 +185,34 @@ fn requests_are_checked_and_classified() {
         (txn([nested(put("a")), nested(delete("a", ""))]), Ok(Footprint::OneKey("a".into()))),
         (txn([put("a"), delete("a", "\0")]), Ok(Footprint::ManyKeys)),
         (txn([put("c"), delete("a", "c")]), Ok(Footprint::ManyKeys)),
+        (txn([delete("b", "c"), delete("a", "e"), put("d")]), Err(Error::DuplicateKey)),
+        (txn([delete("a", "e"), delete("b", "c"), put("d")]), Err(Error::DuplicateKey)),
+        (txn([delete("a", "c"), delete("b", "d"), put("d")]), Ok(Footprint::ManyKeys)),
         (txn([nested(put(""))]), Err(Error::EmptyKey)),
         (txn(many(128)), Ok(Footprint::ManyKeys)),
         (txn(many(129)), Err(Error::TooManyOps)),
         (txn([Request::RequestTxn(txn(many(128)))]), Err(Error::TooManyOps)),
     ] {
-        assert_eq!(check_txn(&request), expected, "{request:?}");
+        assert_eq!(check_txn(&request, MAX_TXN_OPS), expected, "{request:?}");
     }
     for key in [vec![1; layout::MAX_KEY_BYTES + 1].into(), layout::order_key(b"a", 1)] {
-        assert_eq!(check_txn(&txn([put(key)])).map_err(|it| it.code()), Err(Code::InvalidArgument));
+        assert_eq!(
+            check_txn(&txn([put(key)]), MAX_TXN_OPS).map_err(|it| it.code()),
+            Err(Code::InvalidArgument)
+        );
+    }
+}
+
+#[test]
+fn a_large_value_has_a_sequence_of_its_own() {
+    let requests = [1, 7 << 20, 1].map(|bytes| {
+        let value = vec![0; bytes].into();
+        txn([Request::RequestPut(pb::PutRequest { key: "a".into(), value, ..Default::default() })])
+    });
+    let stored =
+        pb::KeyValue { key: "a".into(), create_revision: 1, version: 1, ..Default::default() };
+    for waiting in [&requests[..], &requests[1..]] {
+        assert_eq!(OneKey(Some(stored.clone())).sequence(waiting).requests, 1);
     }
 }
 

@@ -25,7 +25,6 @@ use crate::core::{
     kv::Kv,
     layout::{self, StoredKey},
     lease::Leases,
-    limits::MAX_MESSAGE_BYTES,
     revision::Revisions,
 };
 
@@ -340,7 +339,7 @@ async fn read(
     listeners: Option<Listeners<'_>>,
 ) -> Result<Batch, End> {
     // The largest put always fits, with its previous value.
-    let max_bytes = max_bytes.max(2 * MAX_MESSAGE_BYTES);
+    let max_bytes = max_bytes.max(2 * context.limits.request.message_bytes());
     let foreign = || End::Broken(FOREIGN_WRITE.to_owned());
     let mut batch = Batch::new(0);
     loop {

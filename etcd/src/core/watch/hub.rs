@@ -465,7 +465,11 @@ impl Hub {
             };
             match watcher.read(log) {
                 Ok((revision, events)) => {
-                    stream.delivery = watcher.deliver(response(self.header, id, revision), events);
+                    stream.delivery = watcher.deliver(
+                        response(self.header, id, revision),
+                        events,
+                        self.limits.request.message_bytes(),
+                    );
                 }
                 Err(too_large) => {
                     watcher.state = State::Compacted;

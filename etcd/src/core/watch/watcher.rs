@@ -14,7 +14,7 @@ use super::{
     quiet::QuietWatcher,
 };
 use crate::{
-    core::{error::Error, layout, limits::MAX_MESSAGE_BYTES},
+    core::{error::Error, layout},
     pb::{self, event::EventType, watch_create_request::FilterType},
 };
 
@@ -269,8 +269,18 @@ impl Watcher {
     }
 
     /// Prepares to send `events` in copies of the empty `response`.
-    pub(super) fn deliver(&self, response: pb::WatchResponse, events: Vec<EventRef>) -> Delivery {
-        Delivery { response, events: events.into(), prev_kv: self.prev_kv, fragment: self.fragment }
+    pub(super) fn deliver(
+        &self,
+        response: pb::WatchResponse,
+        events: Vec<EventRef>,
+        fragment_bytes: usize,
+    ) -> Delivery {
+        Delivery {
+            response,
+            events: events.into(),
+            prev_kv: self.prev_kv,
+            fragment_bytes: self.fragment.then_some(fragment_bytes),
+        }
     }
 }
 
@@ -289,7 +299,7 @@ pub(super) struct Delivery {
     response: pb::WatchResponse,
     events: VecDeque<EventRef>,
     prev_kv: bool,
-    fragment: bool,
+    fragment_bytes: Option<usize>,
 }
 
 impl Iterator for Delivery {
@@ -302,9 +312,9 @@ impl Iterator for Delivery {
         while let Some(pb::Event { r#type, kv, prev_kv }) = self.events.front().map(EventRef::get) {
             let prev_kv = prev_kv.as_ref().filter(|_| self.prev_kv).cloned();
             let event = pb::Event { r#type: *r#type, kv: kv.clone(), prev_kv };
-            if self.fragment {
+            if let Some(limit) = self.fragment_bytes {
                 bytes += 1 + prost::length_delimiter_len(event.encoded_len()) + event.encoded_len();
-                if bytes >= MAX_MESSAGE_BYTES && !response.events.is_empty() {
+                if bytes >= limit && !response.events.is_empty() {
                     return Some(response);
                 }
             }

@@ -22,7 +22,7 @@ use super::outbound::Protocol;
 use super::{grpc, json};
 use crate::core::access::Guarded;
 use crate::core::error::{Error, Result};
-use crate::core::limits::{Budget, MAX_MESSAGE_BYTES, Reservation};
+use crate::core::limits::{Budget, RequestLimits, Reservation};
 use crate::pb;
 
 /// Time limit for receiving one request, so that a stalled client cannot keep its memory.
@@ -33,6 +33,8 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 const CALL_BYTES: usize = 4 << 10;
 /// The memory of a transaction's comparison or operation, and of its result.
 const TXN_ITEM_BYTES: usize = 512;
+/// The JSON text around the keys and values of a comparison and two operations.
+const FIELD_NAME_BYTES: usize = 256;
 /// A request's bytes are also copied into a request to a store.
 const COPIES: usize = 2;
 
@@ -47,11 +49,17 @@ pub(super) struct Inbound<B = Incoming> {
     body: Option<B>,
     unread: Bytes,
     memory: Reservation,
+    limits: RequestLimits,
 }
 
 impl<B: Body<Data = Bytes, Error: ToString> + Unpin> Inbound<B> {
-    pub(super) fn new(protocol: Protocol, body: Option<B>, memory: &Budget) -> Self {
-        Self { protocol, body, unread: Bytes::new(), memory: memory.reservation() }
+    pub(super) fn new(
+        protocol: Protocol,
+        body: Option<B>,
+        memory: &Budget,
+        limits: RequestLimits,
+    ) -> Self {
+        Self { protocol, body, unread: Bytes::new(), memory: memory.reservation(), limits }
     }
 
     /// Reads the request of a call that has exactly one.
@@ -127,18 +135,21 @@ impl<B: Body<Data = Bytes, Error: ToString> + Unpin> Inbound<B> {
             return Ok(None);
         }
         let (mut frame, mut splitter) = (Vec::new(), json::Splitter::default());
+        let max_bytes = self.limits.message_bytes();
+        // This leaves room for base64 and for field names.
+        let max_text_bytes = 2 * max_bytes + FIELD_NAME_BYTES * self.limits.max_txn_ops;
         while self.fill().await? {
             let end = match self.protocol {
-                Protocol::Grpc => Some(grpc::missing(&frame)?),
+                Protocol::Grpc => Some(grpc::missing(&frame, max_bytes)?),
                 Protocol::Json => splitter.feed(&self.unread)?,
             };
             let length = end.unwrap_or(usize::MAX).min(self.unread.len());
-            grpc::check_size(frame.len() + length, json::MAX_TEXT_BYTES)?;
+            grpc::check_size(frame.len() + length, max_text_bytes)?;
             self.memory.grow(COPIES * length + std::mem::take(&mut splitter.parsed_bytes))?;
             frame.extend_from_slice(&self.unread[..length]);
             self.unread.advance(length);
             let is_complete = match self.protocol {
-                Protocol::Grpc => grpc::missing(&frame)? == 0,
+                Protocol::Grpc => grpc::missing(&frame, max_bytes)? == 0,
                 Protocol::Json => end.is_some(),
             };
             if is_complete {
@@ -153,17 +164,18 @@ impl<B: Body<Data = Bytes, Error: ToString> + Unpin> Inbound<B> {
             Protocol::Json => json::transcode::<T>(&frame)?.into(),
             Protocol::Grpc if frame[0] == 0 => frame.slice(grpc::PREFIX_BYTES..),
             Protocol::Grpc => {
-                let message = grpc::decompress(&frame[grpc::PREFIX_BYTES..])?;
+                let message =
+                    grpc::decompress(&frame[grpc::PREFIX_BYTES..], self.limits.message_bytes())?;
                 self.memory.grow(COPIES * message.len())?;
                 message.into()
             }
         };
-        grpc::check_size(message.len(), MAX_MESSAGE_BYTES)?;
+        grpc::check_size(message.len(), self.limits.message_bytes())?;
         // No other request has a list of messages.
         if TypeId::of::<T>() == TypeId::of::<pb::TxnRequest>() {
-            let mut items = 0;
-            grpc::count_txn_items(&message, 1, &mut items)?;
-            self.memory.grow(items * TXN_ITEM_BYTES)?;
+            let mut left = self.limits.txn_items();
+            grpc::count_txn_items(&message, 1, &mut left)?;
+            self.memory.grow((self.limits.txn_items() - left) * TXN_ITEM_BYTES)?;
         }
         T::decode(message).map_err(grpc::malformed)
     }

@@ -8,13 +8,13 @@ use hyper::body::Frame;
 
 use super::*;
 use crate::core::error::Code;
-use crate::core::limits::{MAX_TXN_DEPTH, MAX_TXN_ITEMS};
+use crate::core::limits::{MAX_MESSAGE_BYTES, MAX_TXN_DEPTH, MAX_TXN_ITEMS};
 
 async fn read<T: Request>(protocol: Protocol, bytes: &[u8], piece: usize) -> Result<Vec<T>> {
     let frame = |piece| Ok::<_, Error>(Frame::data(Bytes::copy_from_slice(piece)));
     let body = StreamBody::new(futures::stream::iter(bytes.chunks(piece).map(frame)));
     let (memory, mut requests) = (Budget::new(16 << 20), Vec::new());
-    let mut inbound = Inbound::new(protocol, Some(body), &memory);
+    let mut inbound = Inbound::new(protocol, Some(body), &memory, RequestLimits::DEFAULT);
     while let Some(request) = inbound.next().await? {
         requests.push(request);
     }
@@ -62,6 +62,13 @@ async fn both_protocols_limit_the_depth_and_the_items_of_a_transaction() {
             assert_eq!(read::<pb::TxnRequest>(protocol, &bytes, 999).await.err(), expected);
         }
     }
+}
+
+#[tokio::test]
+async fn a_json_error_names_its_field() {
+    let text = br#"{"success":[{},{"request_put":{"lease":"soon"}}]}"#;
+    let error = read::<pb::TxnRequest>(Protocol::Json, text, 999).await.unwrap_err();
+    assert!(error.to_string().starts_with("success[1].request_put.lease: "), "{error}");
 }
 
 #[tokio::test]
