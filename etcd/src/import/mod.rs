@@ -1,11 +1,14 @@
 //! Imports a live etcd (`docs/adr/0100`).
 //!
+//! The source is first checked against the gateways' limits, and so is every later change.
+//!
 //! A *pass* reads the source page by page, each at its latest revision. It applies the watched
 //! changes up to exactly that revision, and then makes the cluster's keys equal to the page. The
 //! first pass thus copies the data, or resumes an interrupted copy, and a later pass that finds no
 //! difference verifies it. The epoch stays closed until the source has had no writers during such a
 //! pass.
 
+mod check;
 mod source;
 mod target;
 
@@ -18,10 +21,12 @@ use quorate_client::{Client, KeyRange};
 use tokio::time::sleep;
 use tonic::Code;
 
+use self::check::{Findings, check_pairs, check_source, check_totals};
 pub use self::source::Source;
 use self::source::{ALL, Changes};
 use crate::core::epoch::{Claim, Closure, refusal};
 use crate::core::error::{Error, Result};
+use crate::core::kv::check_pair;
 use crate::core::{layout, lease};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -77,6 +82,11 @@ pub async fn import(
     if header.cluster_id == client.cluster_id() {
         return Err(refusal(format!("{address} is a gateway of the target cluster")));
     }
+    let checked = async {
+        check_source(&mut source).await?;
+        source.header().await
+    };
+    let header = checked.await.map_err(|failure| failure.into_error(&address))?;
     let claim = Claim::new(client);
     let epoch = claim
         .take(&|epoch, has_data| {
@@ -205,7 +215,10 @@ impl Job<'_> {
                     self.stage = next.map_or(Stage::Finish, Stage::Verify);
                 }
             }
-            Stage::Finish => return self.finish().await,
+            Stage::Finish => {
+                check_totals(&self.source, Findings::new(self.source.limits)).await?;
+                return self.finish().await;
+            }
         }
         Ok(None)
     }
@@ -218,6 +231,7 @@ impl Job<'_> {
     ) -> Result<(Option<Bytes>, u64), Failure> {
         let page = self.source.page(&start).await?;
         (self.report)(progress(page.count.unsigned_abs()));
+        check_pairs(self.source.limits, &page.kvs)?;
         self.advance(page.header.unwrap_or_default().revision).await?;
         let next =
             page.kvs.last().filter(|_| page.more).map(|kv| quorate_client::only(&kv.key).end);
@@ -247,6 +261,9 @@ impl Job<'_> {
                 (self.changes, self.applied) = (Some(changes), revision);
                 return Ok(());
             }
+            // An unstorable key that has been deleted was never copied.
+            batch.retain(|key, change| change.version != 0 || check_pair(key, &[]).is_ok());
+            check_pairs(self.source.limits, batch.values())?;
             if target::apply(self.claim, batch).await? {
                 self.written_at = Instant::now();
                 if matches!(self.stage, Stage::Verify(_) | Stage::Finish) {

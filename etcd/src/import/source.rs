@@ -13,6 +13,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::Failure;
+use crate::core::limits::Limits;
 use crate::pb::{self, watch_request::RequestUnion};
 use crate::pb::{auth_client::AuthClient, kv_client::KvClient};
 use crate::pb::{lease_client::LeaseClient, watch_client::WatchClient};
@@ -24,13 +25,15 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 const SILENCE: Duration = Duration::from_millis(500);
 const PAGE_BYTES: usize = 2 << 20;
 const MAX_PAGE_KEYS: usize = 2_048;
-const MAX_RESPONSE_BYTES: usize = 16 << 20;
+const MAX_RESPONSE_BYTES: usize = 64 << 20;
 
 type Result<T> = std::result::Result<T, Failure>;
 
 /// A connection to the etcd to import.
 pub struct Source {
     pub(super) address: String,
+    /// The limits that its data must fit.
+    pub(super) limits: Limits,
     channel: Channel,
     login: Option<pb::AuthenticateRequest>,
     token: Option<AsciiMetadataValue>,
@@ -40,7 +43,13 @@ pub struct Source {
 impl Source {
     /// Reads from `channel`, as the given user if any. `address` names the source in messages.
     pub fn new(address: String, channel: Channel, login: Option<pb::AuthenticateRequest>) -> Self {
-        Self { address, channel, login, token: None, page_keys: 64 }
+        Self { address, limits: Limits::default(), channel, login, token: None, page_keys: 64 }
+    }
+
+    /// Sets the limits of the gateways that will serve the data, if they are not the defaults.
+    #[must_use]
+    pub fn with_limits(self, limits: Limits) -> Self {
+        Self { limits, ..self }
     }
 
     /// Gets a new token, if there is a password.

@@ -5,6 +5,9 @@ use std::mem::discriminant;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use quorate_etcd::core::limits::{
+    DEFAULT_MEMORY_MIB, Limits, MAX_REQUEST_BYTES, MIN_MEMORY_MIB, RequestLimits,
+};
 use quorate_etcd::import::{self, Progress, Source};
 use quorate_etcd::pb::AuthenticateRequest;
 use quorate_proto::tls::{self, Dialer, TlsFiles};
@@ -32,6 +35,14 @@ pub struct EtcdImportArgs {
     /// Keep following the source until this file exists
     #[arg(long, value_name = "FILE")]
     cut_over_file: Option<PathBuf>,
+    /// The gateways' --max-request-bytes, within which every key must be writable
+    #[arg(long, value_name = "BYTES", default_value_t = MAX_REQUEST_BYTES as u64,
+          value_parser = clap::value_parser!(u64).range(1..=RequestLimits::HIGHEST.max_bytes as u64))]
+    max_request_bytes: u64,
+    /// The gateways' --memory-mib, which limits the number of leases
+    #[arg(long, value_name = "MIB", default_value_t = DEFAULT_MEMORY_MIB,
+          value_parser = clap::value_parser!(u64).range(MIN_MEMORY_MIB..))]
+    gateway_memory_mib: u64,
     /// Connect to the source with TLS, and trust the authorities in this PEM file
     #[arg(long, value_name = "FILE")]
     source_ca: Option<PathBuf>,
@@ -62,7 +73,19 @@ pub(super) async fn run(args: EtcdImportArgs) -> CliResult {
             output::note(&args.describe(progress));
         }
     };
-    let done = import::import(&client, source, &may_cut_over, &report).await.map_err(|error| {
+    let announce_check = async {
+        loop {
+            tokio::time::sleep(REPORT_INTERVAL).await;
+            if reported.get().is_none() {
+                output::note("checking the source's keys; nothing has been copied yet");
+            }
+        }
+    };
+    let done = tokio::select! {
+        done = import::import(&client, source, &may_cut_over, &report) => done,
+        never = announce_check => never,
+    };
+    let done = done.map_err(|error| {
         let failure = failure(error);
         if reported.get().is_none() {
             return failure;
@@ -121,7 +144,10 @@ impl EtcdImportArgs {
             Err(_) => Err(CliFailure::error("--source-user needs a password in ETCDCTL_PASSWORD")),
         });
         let channel = dialer.connect_lazy(&endpoint.connect_timeout(CONNECT_TIMEOUT));
-        Ok(Source::new(address.to_owned(), channel, login.transpose()?))
+        let max_bytes = self.max_request_bytes as usize;
+        let limits = Limits::for_memory_mib(self.gateway_memory_mib)
+            .with_request(RequestLimits { max_bytes, ..RequestLimits::DEFAULT });
+        Ok(Source::new(address.to_owned(), channel, login.transpose()?).with_limits(limits))
     }
 
     fn describe(&self, progress: Progress) -> String {

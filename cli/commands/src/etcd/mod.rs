@@ -13,8 +13,9 @@ use crate::exit::CliResult;
 pub enum EtcdCommand {
     /// Copy a live etcd with its revisions and leases, and verify the copy
     ///
-    /// The command follows the source's writes until they stop. Gateways serve only after it has
-    /// finished. After an interruption, run it again.
+    /// The command first checks the source against the gateways' limits. It then copies the source,
+    /// and follows its writes until they stop. Gateways serve only after it has finished.
+    /// After an interruption, run it again.
     Import(EtcdImportArgs),
     /// Let gateways serve again after a restore or a recovery
     ///
