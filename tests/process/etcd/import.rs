@@ -13,12 +13,13 @@ use super::session::{LONG_TTL, Session, TIMEOUT, next_keys, start};
 use crate::run_cli;
 
 /// Starts a second cluster. Waiting for a second `ClusterPermit` could deadlock.
-fn start_source(home: &Path) -> [TestProcess; 3] {
+pub(super) fn start_source(home: &Path, gateway_flags: &[&str]) -> [TestProcess; 3] {
     let flags = ["--id=1", "--initial-stores=1", "--replicas=1"].map(String::from);
     let mut placement = TestProcess::new(home, "placement", 9, flags.to_vec());
     placement.replace_flag(&members_flag(&[&placement.address]));
     let flags = vec![format!("--placement={}", placement.address)];
     let store = TestProcess::new(home, "store", 9, flags.clone());
+    let flags = flags.into_iter().chain(gateway_flags.iter().map(|it| (*it).to_owned())).collect();
     let mut processes = [placement, store, TestProcess::gateway(home, 9, flags)];
     processes.iter_mut().for_each(TestProcess::start);
     processes
@@ -27,7 +28,7 @@ fn start_source(home: &Path) -> [TestProcess; 3] {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_import_resumes_follows_writes_and_serves_only_a_complete_copy() {
     let (cluster, gateway, target) = start().await;
-    let [_placement, _store, source_gateway] = &start_source(cluster.home());
+    let [_placement, _store, source_gateway] = &start_source(cluster.home(), &[]);
     let source = Session::new(source_gateway);
     // This gateway has started during its cluster's bootstrap.
     assert_ne!(source.list_at(0).await.unwrap().header.unwrap().cluster_id, 0);

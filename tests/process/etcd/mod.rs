@@ -1,5 +1,6 @@
 //! etcd's API, on gateway processes.
 
+mod admission;
 mod concurrency;
 mod deployment;
 mod epochs;
@@ -9,9 +10,11 @@ mod import;
 mod kv;
 mod leases;
 mod regions;
+mod request_limits;
 mod revisions;
 mod serving;
 pub(crate) mod session;
+mod shares;
 mod watches;
 
 use quorate_test_support::TestProcess;

@@ -19,17 +19,18 @@ use super::session::{next, start};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 // HTTP/2's frame types, and a flag.
+pub(super) const GOAWAY: u8 = 7;
 const DATA: u8 = 0;
 const HEADERS: u8 = 1;
 const RST_STREAM: u8 = 3;
-const SETTINGS: u8 = 4;
+pub(super) const SETTINGS: u8 = 4;
 const END_HEADERS: u8 = 4;
 
 /// A connection that shows the chunks of HTTP/1.1, or the frames of HTTP/2.
-struct Http(BufReader<TcpStream>);
+pub(super) struct Http(pub(super) BufReader<TcpStream>);
 
 impl Http {
-    fn to(gateway: &TestProcess) -> Self {
+    pub(super) fn to(gateway: &TestProcess) -> Self {
         let socket = TcpStream::connect(&gateway.address).unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         Self(BufReader::new(socket))
@@ -42,7 +43,7 @@ impl Http {
     }
 
     /// Returns the status, and the body or its first chunk.
-    fn post(&mut self, path: &str, body: &str) -> (u16, Value) {
+    pub(super) fn post(&mut self, path: &str, body: &str) -> (u16, Value) {
         self.send(path, body.len(), body).unwrap();
         let head: Vec<_> =
             (&mut self.0).lines().map(Result::unwrap).take_while(|it| !it.is_empty()).collect();
@@ -53,14 +54,14 @@ impl Http {
         (head[0][9..12].parse().unwrap(), body)
     }
 
-    fn chunk(&mut self) -> Option<Value> {
+    pub(super) fn chunk(&mut self) -> Option<Value> {
         let length = (&mut self.0).lines().next().unwrap().unwrap();
         let chunk = self.read(u64::from_str_radix(&length, 16).unwrap() + 2);
         (length != "0")
             .then(|| serde_json::from_str(chunk.strip_suffix("\n\r\n").unwrap()).unwrap())
     }
 
-    fn send_frames(
+    pub(super) fn send_frames(
         &mut self,
         kind: u8,
         flags: u8,
@@ -76,7 +77,7 @@ impl Http {
     }
 
     /// Returns the payload of the next frame of this kind.
-    fn await_frame(&mut self, kind: u8) -> Vec<u8> {
+    pub(super) fn await_frame(&mut self, kind: u8) -> Vec<u8> {
         loop {
             let mut head = [0; 9];
             self.0.read_exact(&mut head).unwrap();
@@ -227,8 +228,12 @@ async fn calls_beyond_a_limit_are_refused_and_their_memory_returns() {
     drop(unread);
     await_use(&gateway, "response_bytes", |used| used == 0);
 
-    let leases = LeaseClient::new(channel(&gateway));
-    let open = |_| async { leases.clone().lease_keep_alive(stream::pending()).await };
+    // No connection exceeds its share of the streams.
+    let leases = Vec::from_iter((0..16).map(|_| LeaseClient::new(channel(&gateway))));
+    let open = |at: usize| {
+        let mut leases = leases[at % 16].clone();
+        async move { leases.lease_keep_alive(stream::pending()).await }
+    };
     let streams = try_join_all((1..limits.streams).map(open)).await.unwrap();
     let mut last = Http::to(&gateway);
     assert_eq!(last.post("/v3/watch", r#"{"create_request":{"key":"Yg=="}}"#).0, 200);

@@ -212,7 +212,10 @@ fn a_large_value_has_a_sequence_of_its_own() {
     let stored =
         pb::KeyValue { key: "a".into(), create_revision: 1, version: 1, ..Default::default() };
     for waiting in [&requests[..], &requests[1..]] {
-        assert_eq!(OneKey(Some(stored.clone())).sequence(waiting).requests, 1);
+        assert_eq!(
+            OneKey(Some(stored.clone())).sequence(waiting, LeaseChanges::Forbidden).requests,
+            1
+        );
     }
 }
 

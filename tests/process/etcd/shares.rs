@@ -1,0 +1,51 @@
+//! One client's streams and unread events leave room for other clients.
+
+use futures::{future::join_all, stream};
+use quorate_etcd::core::limits::{Limits, MIN_MEMORY_MIB};
+use quorate_etcd::pb::{self, lease_client::LeaseClient};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess};
+
+use super::channel;
+use super::serving::Http;
+use super::session::{Session, call, next, put_request};
+
+async fn start_smallest() -> (Cluster, TestProcess, Session) {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    let gateway = cluster.start_gateway(1, &[&format!("--memory-mib={MIN_MEMORY_MIB}")]);
+    let session = Session::new(&gateway);
+    (cluster, gateway, session)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_connection_cannot_take_all_streams() {
+    let (_cluster, gateway, other) = start_smallest().await;
+    let (leases, limit) =
+        (LeaseClient::new(channel(&gateway)), Limits::for_memory_mib(MIN_MEMORY_MIB).streams);
+    let open = |_| async { leases.clone().lease_keep_alive(stream::pending()).await };
+    let streams = join_all((0..limit).map(open)).await;
+    assert_eq!(streams.iter().flatten().count(), limit / 16 * 13);
+    other.watch(0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stalled_watchers_do_not_hold_up_another_watcher_of_their_large_values() {
+    let (_cluster, gateway, session) = start_smallest().await;
+    let stall = |_| {
+        let mut http = Http::to(&gateway);
+        let create = r#"{"create_request":{"key":"YQ==","prev_kv":true}}"#;
+        assert_eq!(http.post("/v3/watch", create).0, 200);
+        http
+    };
+    let (_stalled, mut watch) = (Vec::from_iter((0..30).map(stall)), session.watch(0).await);
+    let large = pb::PutRequest { value: vec![7; 1 << 20].into(), ..put_request("a", 0) };
+    for _ in 0..6 {
+        call(async || session.kv().put(large.clone()).await).await.unwrap();
+        assert_eq!(
+            next(&mut watch).await.unwrap().events[0].kv.as_ref().unwrap().value,
+            large.value
+        );
+    }
+    // The events have arrived without the memory of any stalled watcher.
+    let metrics = gateway.page("/metrics").unwrap().body;
+    assert!(metrics.contains("quorate_etcd_evicted_connections_total 0"), "{metrics}");
+}
