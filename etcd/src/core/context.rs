@@ -8,6 +8,7 @@ use quorate_client::{Client, ClientIo, Isolation, Snapshot, Timestamp, Transacti
 
 use super::{
     error::{Error, Result},
+    large::LargeWrites,
     layout::{self, Layout},
     limits::{Budget, Limits},
     record::decode_compaction,
@@ -42,6 +43,8 @@ pub struct Context {
     pub limits: Limits,
     /// The memory of responses that are being built or sent.
     pub responses: Budget,
+    /// The turn, the memory and the client of large writes.
+    pub large_writes: LargeWrites,
     /// Like `client`, but its commits take no revisions.
     unaligned: Client,
     revisions: RwLock<Result<Revisions>>,
@@ -55,8 +58,10 @@ impl Context {
         let client = client.with_max_conflict_backoff(MAX_CONFLICT_BACKOFF);
         let unaligned = client.with_isolation(Isolation::Serializable);
         let client = unaligned.with_aligned_commits(SHIFT);
+        let client = client.expect("the SDK supports the alignment of revisions");
         Arc::new(Self {
-            client: client.expect("the SDK supports the alignment of revisions"),
+            large_writes: LargeWrites::new(&client, &limits),
+            client,
             unaligned,
             layout: RwLock::new(Layout::One),
             imported: RwLock::new(0),
@@ -179,7 +184,8 @@ impl Context {
         self.transact_with(self.bookkeeper().clone(), body).await
     }
 
-    async fn transact_with<T, F>(
+    /// Like [`Self::transact`], with another client.
+    pub async fn transact_with<T, F>(
         &self,
         client: Client,
         body: impl Fn(Transaction) -> F + Send + Sync + 'static,

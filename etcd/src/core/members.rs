@@ -19,8 +19,8 @@ use super::error::{Error, Result};
 use super::layout::{self, Layout, StoredKey};
 use crate::pb;
 
-/// The version that clients see. They choose features by it, and 3.7 would promise `RangeStream`.
-pub const ETCD_VERSION: &str = "3.6.0";
+/// The version that clients see. They choose features by it, such as `RangeStream`.
+pub const ETCD_VERSION: &str = "3.7.0";
 const RENEWAL_INTERVAL: Duration = Duration::from_secs(5);
 /// The age at which a record is no longer listed, and is deleted.
 const EXPIRY_MS: u64 = 30_000;

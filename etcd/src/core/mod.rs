@@ -7,7 +7,7 @@
 //! 2. [`concurrency`], then the services with background work: [`watch`], [`epoch`], [`lease`] and
 //!    [`members`].
 //! 3. [`kv`] reads and writes keys.
-//! 4. [`context`] is the state that all services share.
+//! 4. [`context`] is the state that all services share, such as the turn of [`large`] writes.
 //! 5. [`record`], [`layout`] and [`revision`] define the stored format.
 //! 6. [`limits`] and [`error`].
 
@@ -18,6 +18,7 @@ pub mod epoch;
 pub mod error;
 pub mod gateway;
 pub mod kv;
+pub mod large;
 pub mod layout;
 pub mod lease;
 pub mod limits;

@@ -46,11 +46,16 @@ impl<'a> Call<'a> {
     {
         Box::pin(async move {
             let request = self.request().await?;
-            // A write cannot be refused once it has its response, so responses may overdraw.
-            let memory = &self.backend.gateway.context.responses;
-            let response = self.protocol.encode(&serve(request).await?, false)?;
-            Ok(self.protocol.success(Some(self.peer.unsent.charge(response, memory)), None))
+            self.reply(&serve(request).await?)
         })
+    }
+
+    /// Responds with one message.
+    pub(super) fn reply(&self, response: &(impl Message + Serialize)) -> Result<Response> {
+        let response = self.protocol.encode(response, false)?;
+        // A write cannot be refused once it has its response, so responses may overdraw.
+        let memory = &self.backend.gateway.context.responses;
+        Ok(self.protocol.success(Some(self.peer.unsent.charge(response, memory)), None))
     }
 
     /// Serves a unary call that may wait without limit, and therefore counts as a stream.
@@ -144,7 +149,7 @@ impl<'a> Call<'a> {
         })
     }
 
-    fn stream_slot(&self) -> Result<Reservation> {
+    pub(super) fn stream_slot(&self) -> Result<Reservation> {
         let mut slot = self.peer.streams.reservation();
         slot.grow(1).map(|()| slot)
     }

@@ -79,12 +79,18 @@ pub(super) fn malformed(cause: impl std::fmt::Display) -> Error {
 
 pub(super) fn encode(message: &impl Message) -> Result<Vec<u8>> {
     let length = message.encoded_len();
-    check_size(length, i32::MAX as usize)?;
+    let prefix = prefix(length)?;
     let mut frame = Vec::with_capacity(PREFIX_BYTES + length);
-    frame.push(0);
-    frame.extend_from_slice(&(length as u32).to_be_bytes());
+    frame.extend_from_slice(&prefix);
     message.encode_raw(&mut frame);
     Ok(frame)
+}
+
+/// Returns the prefix of an uncompressed message, which may have up to 2 GiB, as in etcd.
+pub(super) fn prefix(length: usize) -> Result<[u8; PREFIX_BYTES]> {
+    check_size(length, i32::MAX as usize)?;
+    let [a, b, c, d] = (length as u32).to_be_bytes();
+    Ok([0, a, b, c, d])
 }
 
 /// Returns the headers that end a call.

@@ -109,10 +109,14 @@ pub(super) fn encode(message: &(impl Message + Serialize), is_streamed: bool) ->
     let (before, after) = if is_streamed { ("{\"result\":", "}\n") } else { ("", "") };
     let mut text = Vec::with_capacity(256 + message.encoded_len() / 2 * 3);
     text.extend_from_slice(before.as_bytes());
-    serde_json::to_writer(&mut text, message)
-        .map_err(|error| Error::Other(Code::Internal, error.to_string()))?;
+    append(message, &mut text)?;
     text.extend_from_slice(after.as_bytes());
     Ok(text)
+}
+
+pub(super) fn append(message: &impl Serialize, text: &mut Vec<u8>) -> Result<()> {
+    serde_json::to_writer(text, message)
+        .map_err(|error| Error::Other(Code::Internal, error.to_string()))
 }
 
 pub(super) fn encode_error(error: &Error, is_streamed: bool) -> String {

@@ -8,11 +8,13 @@
 //! | `connection` | one connection's handshake, shutdown and eviction |
 //! | `pages` | health checks and metrics |
 //! | `routes` | the table of methods |
+//! | `lists` | the calls whose responses are read while they are sent |
 //! | `call` | one call: its admission, its authorization and its responses |
 //! | `pacing` | delays calls and messages until there is memory for them |
 //! | `peer` | one connection's permissions and shares |
 //! | `node` | the state that all connections share |
 //! | `unsent` | the memory of responses that wait for their sockets |
+//! | `parts` | the encoding of a large response in parts |
 //! | `inbound`, `outbound` | requests and responses in either protocol |
 //! | `grpc`, `json` | the framing and the encoding of each protocol |
 //! | `authority` | makes h2 accept the invalid `:authority` that some clients send |
@@ -25,10 +27,12 @@ mod cork;
 mod grpc;
 mod inbound;
 mod json;
+mod lists;
 mod node;
 mod outbound;
 mod pacing;
 mod pages;
+mod parts;
 mod peer;
 mod routes;
 mod server;

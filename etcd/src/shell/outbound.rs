@@ -1,6 +1,5 @@
 //! HTTP responses in either protocol.
 
-use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -29,12 +28,14 @@ pub(super) enum Protocol {
     Json,
 }
 
-/// A response body. Each message is one frame, because JSON clients parse each HTTP chunk alone.
+/// A response body. Each message of a stream is one frame, because JSON clients parse each HTTP chunk alone.
 #[derive(Default)]
 pub(super) struct Body {
     first: Option<Bytes>,
     rest: Option<Messages>,
     needs_trailers: bool,
+    /// Whether the frames form one message, to which no error can be added.
+    is_in_parts: bool,
 }
 
 /// Returns a response with a complete text.
@@ -65,7 +66,12 @@ impl Protocol {
     pub(super) fn success(self, first: Option<Bytes>, rest: Option<Messages>) -> Response {
         let is_grpc = self == Self::Grpc;
         let head = page(StatusCode::OK, if is_grpc { GRPC } else { JSON }, "");
-        head.map(|_| Body { first, rest, needs_trailers: is_grpc })
+        head.map(|_| Body { first, rest, needs_trailers: is_grpc, is_in_parts: false })
+    }
+
+    /// Returns a response with one message. After an error, HTTP breaks off and gRPC sends a status.
+    pub(super) fn success_in_parts(self, parts: Messages) -> Response {
+        self.success(None, Some(parts)).map(|body| Body { is_in_parts: true, ..body })
     }
 
     pub(super) fn failure(self, error: &Error, is_streamed: bool) -> Response {
@@ -84,12 +90,12 @@ impl Protocol {
 
 impl hyper::body::Body for Body {
     type Data = Bytes;
-    type Error = Infallible;
+    type Error = Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>>>> {
         let next = match (self.first.take(), &mut self.rest) {
             (None, Some(rest)) => ready!(rest.poll_next_unpin(cx)),
             (first, _) => first.map(Ok),
@@ -98,12 +104,14 @@ impl hyper::body::Body for Body {
             Some(Ok(message)) => return Poll::Ready(Some(Ok(Frame::data(message)))),
             end => end.and_then(Result::err),
         };
-        let last = if std::mem::take(&mut *self).needs_trailers {
-            Some(Frame::trailers(grpc::status(error.as_ref())))
+        let Self { needs_trailers, is_in_parts, .. } = std::mem::take(&mut *self);
+        Poll::Ready(if needs_trailers {
+            Some(Ok(Frame::trailers(grpc::status(error.as_ref()))))
+        } else if is_in_parts {
+            error.map(Err)
         } else {
-            error.map(|error| Frame::data(json::encode_error(&error, true).into()))
-        };
-        Poll::Ready(last.map(Ok))
+            error.map(|error| Ok(Frame::data(json::encode_error(&error, true).into())))
+        })
     }
 
     fn is_end_stream(&self) -> bool {
@@ -117,5 +125,23 @@ impl hyper::body::Body for Body {
             }
             Some(_) | None => SizeHint::default(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::{executor::block_on, stream};
+    use http_body_util::BodyExt as _;
+
+    use super::*;
+
+    #[test]
+    fn an_error_within_a_message_does_not_look_like_its_end() {
+        let receive = |protocol: Protocol| {
+            let parts = stream::iter([Ok(Bytes::from("{")), Err(Error::Compacted)]).boxed();
+            block_on(protocol.success_in_parts(parts).into_body().collect())
+        };
+        assert_eq!(receive(Protocol::Json).map(drop), Err(Error::Compacted));
+        assert_eq!(receive(Protocol::Grpc).unwrap().trailers().unwrap()["grpc-status"], "11");
     }
 }

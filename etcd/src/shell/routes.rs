@@ -54,12 +54,15 @@ const fn streamed(grpc: &'static str, json: &'static [&'static str], handler: Ha
 
 /// All methods, the most frequent first.
 pub(super) static ROUTES: &[Route] = &[
-    unary("/etcdserverpb.KV/Range", &["kv/range"], |call, to| call.unary(|it| to.kv.range(it))),
-    unary("/etcdserverpb.KV/Txn", &["kv/txn"], |call, to| call.unary(|it| to.kv.txn(it))),
+    unary("/etcdserverpb.KV/Range", &["kv/range"], |call, to| {
+        call.listing(|it| to.kv.paged_range(it))
+    }),
+    unary("/etcdserverpb.KV/Txn", &["kv/txn"], |call, to| call.listing(|it| to.kv.paged_txn(it))),
     unary("/etcdserverpb.KV/Put", &["kv/put"], |call, to| call.unary(|it| to.kv.put(it))),
     unary("/etcdserverpb.KV/DeleteRange", &["kv/deleterange"], |call, to| {
-        call.unary(|it| to.kv.delete_range(it))
+        call.listing(|it| to.kv.paged_delete_range(it))
     }),
+    streamed("/etcdserverpb.KV/RangeStream", &[], |call, to| Box::pin(call.range_stream(&to.kv))),
     unary("/etcdserverpb.KV/Compact", &["kv/compaction"], |call, to| {
         call.unary(|it| to.kv.compact(it))
     }),

@@ -113,6 +113,16 @@ func (g *generator) rangeRequest() *pb.RangeRequest {
 	}
 }
 
+// rangeStreamRequest is rarely sorted or filtered, which etcd refuses. It has no target without an
+// order, because etcd would sort each chunk alone.
+func (g *generator) rangeStreamRequest() *pb.RangeRequest {
+	request := g.rangeRequest()
+	if request.SortOrder == pb.RangeRequest_NONE || !g.oneIn(4) {
+		request.SortOrder, request.SortTarget = pick(g, pb.RangeRequest_NONE, pb.RangeRequest_ASCEND), pb.RangeRequest_KEY
+	}
+	return request
+}
+
 func (g *generator) putRequest() *pb.PutRequest {
 	put := &pb.PutRequest{Key: g.key(), PrevKv: g.oneIn(2), IgnoreValue: g.oneIn(12), IgnoreLease: g.oneIn(12)}
 	if !put.IgnoreValue || g.oneIn(8) {

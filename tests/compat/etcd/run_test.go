@@ -96,8 +96,8 @@ func (r *run) do(m method, request proto.Message) outcome {
 func (r *run) begin(m method, request proto.Message) *call {
 	ctx, cancel := context.WithCancel(r.ctx)
 	c := &call{method: m, request: request, via: r.route(), cancel: cancel}
-	// In JSON, a gateway refuses undefined enum values that etcd tolerates.
-	c.via.json = c.via.json && !hasUndefinedEnum(request)
+	// In JSON, a gateway refuses undefined enum values that etcd tolerates. RangeStream has no JSON.
+	c.via.json = c.via.json && m != kvRangeStream && !hasUndefinedEnum(request)
 	c.reference = r.reference.send(ctx, c.via, m, request)
 	c.subject = r.subject.send(ctx, c.via, m, r.toSubject(request, r.oneIn(2)))
 	return c

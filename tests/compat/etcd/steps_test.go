@@ -15,6 +15,7 @@ func (r *run) randomStep() {
 		take   func()
 	}{
 		{40, func() { r.do(kvRange, r.rangeRequest()) }},
+		{8, func() { r.do(kvRangeStream, r.rangeStreamRequest()) }},
 		{30, func() { r.do(kvPut, r.putRequest()) }},
 		{6, func() { r.do(kvDelete, r.deleteRequest()) }},
 		{50, func() { r.do(kvTxn, r.txnRequest(r.IntN(3), true)) }},
@@ -86,6 +87,8 @@ func (r *run) largeValues() {
 		r.do(kvPut, &pb.PutRequest{Key: []byte(key), Value: bytes.Repeat([]byte("L"), 750<<10)})
 	}
 	key, end := []byte(keys[1]), []byte(keys[4])
+	r.do(kvRange, &pb.RangeRequest{Key: key, RangeEnd: end})
+	r.do(kvRangeStream, &pb.RangeRequest{Key: key, RangeEnd: end})
 	for index, streams := range r.streams {
 		r.createWatch(streams, &pb.WatchCreateRequest{Key: key, RangeEnd: end, PrevKv: true, Fragment: index == 0})
 	}

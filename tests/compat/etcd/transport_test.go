@@ -8,6 +8,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"io"
 	"net/http"
 	"reflect"
 	"testing"
@@ -34,6 +35,7 @@ type method struct {
 
 var (
 	kvRange         = method{"/etcdserverpb.KV/Range", "kv/range", &pb.RangeResponse{}}
+	kvRangeStream   = method{"/etcdserverpb.KV/RangeStream", "kv/rangestream", &pb.RangeResponse{}}
 	kvPut           = method{"/etcdserverpb.KV/Put", "kv/put", &pb.PutResponse{}}
 	kvDelete        = method{"/etcdserverpb.KV/DeleteRange", "kv/deleterange", &pb.DeleteRangeResponse{}}
 	kvTxn           = method{"/etcdserverpb.KV/Txn", "kv/txn", &pb.TxnResponse{}}
@@ -127,6 +129,10 @@ func (s *server) forward(ctx context.Context, m method, read reader, outcomes ch
 
 func (s *server) openGRPC(ctx context.Context, via route, m method, request proto.Message) (reader, error) {
 	connection := s.client(via.endpoint).ActiveConnection()
+	if m == kvRangeStream {
+		chunks, err := pb.NewKVClient(connection).RangeStream(ctx, request.(*pb.RangeRequest), largeResponses)
+		return func(into response) error { return mergeChunks(chunks, into) }, err
+	}
 	if !m.streams() {
 		return func(into response) error { return connection.Invoke(ctx, m.grpc, request, into, largeResponses) }, nil
 	}
@@ -135,6 +141,21 @@ func (s *server) openGRPC(ctx context.Context, via route, m method, request prot
 		return nil, err
 	}
 	return func(into response) error { return stream.RecvMsg(into) }, stream.SendMsg(request)
+}
+
+// mergeChunks reads a whole RangeStream, which each server may divide in its own way.
+func mergeChunks(chunks pb.KV_RangeStreamClient, into response) error {
+	for {
+		chunk, err := chunks.Recv()
+		if err == io.EOF {
+			return nil
+		} else if err != nil {
+			return err
+		} else if into.GetHeader() != nil {
+			return fmt.Errorf("a chunk follows the one with the header")
+		}
+		proto.Merge(into, chunk.RangeResponse)
+	}
 }
 
 func (s *server) openJSON(ctx context.Context, via route, m method, request proto.Message) (reader, error) {

@@ -194,13 +194,16 @@ async fn large_ranges_are_paged_deleted_at_one_revision_and_bounded() {
     for byte in 1..=20 {
         etcd.put(0, put(vec![byte; MAX_KEY_BYTES], value.clone())).await;
     }
-    assert_fails(etcd.kv(0).range(range("\0", "\0")).await, Code::ResourceExhausted, "use a limit");
-    // A transaction on one key must not multiply its value beyond the budget.
+    let mut unlimited = etcd.kv(0).max_decoding_message_size(usize::MAX);
+    assert_eq!(unlimited.range(range("\0", "\0")).await.unwrap().into_inner().kvs.len(), 20);
+    // A transaction on one key may multiply its value beyond the budget.
     let (key, operation) = (vec![1; MAX_KEY_BYTES], |it| pb::RequestOp { request: Some(it) });
     let success = vec![operation(Request::RequestRange(range(key.clone(), ""))); 30];
     let failure = vec![operation(Request::RequestPut(put(key, "")))];
     let copies = pb::TxnRequest { compare: Vec::new(), success, failure };
-    assert_fails(etcd.kv(0).txn(copies).await, Code::ResourceExhausted, "memory");
+    let copies = unlimited.txn(copies).await.unwrap().into_inner().responses;
+    let has_value = |it: &pb::ResponseOp| matches!(&it.response, Some(Response::ResponseRange(it)) if it.kvs[0].value == value);
+    assert!(copies.len() == 30 && copies.iter().all(has_value));
     let newest = pb::RangeRequest { sort_target: 3, sort_order: 2, limit: 1, ..range("\0", "\0") };
     let newest = etcd.range(1, newest).await;
     assert!(newest.count == 20 && newest.kvs[0].key[0] == 20 && newest.kvs[0].value == value);

@@ -15,6 +15,7 @@ mod revisions;
 mod serving;
 pub(crate) mod session;
 mod shares;
+mod sizes;
 mod watches;
 
 use quorate_test_support::TestProcess;

@@ -112,7 +112,7 @@ fn a_gateway_without_a_cluster_is_live_and_refuses_calls() {
     gateway.start();
     let version =
         until("/version", TIMEOUT, || gateway.page("/version").map_err(|it| it.to_string()));
-    assert!(version.body.contains(r#""etcdcluster":"3.6.0""#));
+    assert!(version.body.contains(r#""etcdcluster":"3.7.0""#));
     for (path, status) in [("/livez", 200), ("/health", 503), ("/ready?local=1", 503), ("/v2", 404)]
     {
         assert_eq!(gateway.page(path).unwrap().status, status, "{path}");
@@ -219,12 +219,12 @@ async fn calls_beyond_a_limit_are_refused_and_their_memory_returns() {
     }
     kv.put(put(1_500)).await.unwrap();
 
-    // A response stays charged while its client does not read it.
+    // The unsent page of a response stays charged while its client does not read it.
     let ranges =
         json!({ "success": vec![json!({ "request_range": { "key": "YQ==" } }); 8] }).to_string();
     let mut unread = Http::to(&gateway);
     unread.send("/v3/kv/txn", ranges.len(), &ranges).unwrap();
-    await_use(&gateway, "response_bytes", |used| used > 15 << 20);
+    await_use(&gateway, "response_bytes", |used| used > 2 << 20);
     drop(unread);
     await_use(&gateway, "response_bytes", |used| used == 0);
 

@@ -7,16 +7,23 @@
 //! - If it uses one key, it joins that key's `queue`, and commits in a `sequence`.
 //! - Otherwise it is a serializable transaction (`stored`), in its turn in the queue of its first key.
 //!
+//! Size is no reason to refuse: a large `list` is read in pages while it is sent, and a large
+//! `deletion` gets memory of its own.
+//!
 //! Any call may be dropped. A write that has begun to commit then finishes in the background.
 
 use std::sync::Arc;
 
+use futures::stream::BoxStream;
 use prost::Message;
 use quorate_client::Timestamp;
 
+mod allowance;
 mod attachments;
 mod cache;
 mod check;
+mod deletion;
+mod list;
 mod plan;
 mod queue;
 mod range;
@@ -31,21 +38,31 @@ mod tests;
 
 pub(crate) use self::check::check_pair;
 use self::{
+    allowance::Allowance,
     check::{Footprint, check_range, check_txn, visit_operations, written_keys},
     plan::Plan,
     queue::{Queues, Use},
     stored::{OPTIMISTIC_ATTEMPTS, Storage, Write},
-    view::View,
+    view::{Keys, View},
+};
+pub use self::{
+    list::{Paged, Tail, Tails},
+    range::PAGE_BYTES,
 };
 use super::{
     context::{Context, NEVER_COMPACTED},
-    error::{Error, Result},
+    error::{Code, Error, Result},
     layout,
     limits::Budget,
     record::{decode_compaction, encode_compaction},
     revision::MAX_REVISION,
 };
-use crate::pb::{self, request_op::Request, response_op::Response};
+use crate::pb::{
+    self,
+    range_request::{SortOrder, SortTarget},
+    request_op::Request,
+    response_op::Response,
+};
 
 /// Writes end this long before the last revision, because placement's clock may be ahead.
 const CLOCK_MARGIN_MS: u64 = 24 * 60 * 60 * 1000;
@@ -74,53 +91,102 @@ impl Kv {
         })
     }
 
-    /// Reads a range. The read is linearizable, even if the request allows a stale one.
+    /// Like [`Self::paged_range`], but fails if the response does not fit in memory.
     pub async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse> {
+        self.paged_range(request).await?.whole(|it| vec![&mut it.kvs]).await
+    }
+
+    /// Like [`Self::paged_delete_range`], but fails if the response does not fit in memory.
+    pub async fn delete_range(
+        &self,
+        request: pb::DeleteRangeRequest,
+    ) -> Result<pb::DeleteRangeResponse> {
+        self.paged_delete_range(request).await?.whole(|it| vec![&mut it.prev_kvs]).await
+    }
+
+    /// Like [`Self::paged_txn`], but fails if the response does not fit in memory.
+    pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse> {
+        self.paged_txn(request).await?.whole(list::lists).await
+    }
+
+    /// Reads a range. The read is linearizable, even if the request allows a stale one.
+    pub async fn paged_range(&self, request: pb::RangeRequest) -> Result<Paged<pb::RangeResponse>> {
         check_range(&request)?;
-        let (view, mut memory) =
-            (self.storage.newest().await?, self.context.responses.reservation());
-        let response = match request.revision {
-            ..=0 => range::evaluate(&request, &view, &mut memory).await?,
-            1.. => view.historical(&request, &mut memory).await?,
+        let view = self.storage.newest().await?;
+        let past = if request.revision > 0 { Some(view.historical(&request).await?) } else { None };
+        let mut memory = Allowance::new(&self.context.responses);
+        let (response, tail) =
+            list::evaluate(&request, past.as_deref().unwrap_or(&view), &mut memory).await?;
+        Ok(Paged {
+            response: pb::RangeResponse { header: self.context.header(view.revision), ..response },
+            tails: Tails::from_iter(tail.map(|tail| (0, tail))),
+            has_written: false,
+            memory: memory.into_reservation(),
+        })
+    }
+
+    /// Reads a range in chunks, which merge to the response of [`Self::range`].
+    pub async fn range_stream(
+        &self,
+        request: pb::RangeRequest,
+    ) -> Result<BoxStream<'static, Result<pb::RangeStreamResponse>>> {
+        check_range(&request)?;
+        let unsupported = |what| {
+            Error::Other(Code::Unimplemented, format!("RangeStream does not support {what}"))
         };
-        Ok(pb::RangeResponse { header: self.context.header(view.revision), ..response })
+        match (request.sort_order(), request.sort_target()) {
+            (SortOrder::None, _) | (SortOrder::Ascend, SortTarget::Key) => {}
+            (SortOrder::Ascend | SortOrder::Descend, _) => {
+                return Err(unsupported("custom sort orders"));
+            }
+        }
+        if range::is_filtered(&request) {
+            return Err(unsupported("revision filters"));
+        }
+        let view = self.storage.newest().await?;
+        let keys =
+            if request.revision > 0 { view.historical(&request).await? } else { view.share() };
+        let header = self.context.header(view.revision);
+        Ok(list::chunks(&request, keys, header, &self.context.responses))
     }
 
     /// Sets a key.
     pub async fn put(&self, request: pb::PutRequest) -> Result<pb::PutResponse> {
-        let (header, response) = self.single(Request::RequestPut(request)).await?;
+        let (header, response) = self.single(Request::RequestPut(request)).await?.response;
         let Response::ResponsePut(response) = response else {
             unreachable!("a put has the response of a put")
         };
         Ok(pb::PutResponse { header, ..response })
     }
 
-    /// Deletes a range at one revision.
-    pub async fn delete_range(
+    /// Deletes a range, at one revision unless that exceeds the memory of a large write.
+    pub async fn paged_delete_range(
         &self,
         request: pb::DeleteRangeRequest,
-    ) -> Result<pb::DeleteRangeResponse> {
-        let (header, response) = self.single(Request::RequestDeleteRange(request)).await?;
-        let Response::ResponseDeleteRange(response) = response else {
-            unreachable!("a deletion has the response of a deletion")
-        };
-        Ok(pb::DeleteRangeResponse { header, ..response })
+    ) -> Result<Paged<pb::DeleteRangeResponse>> {
+        Ok(self.single(Request::RequestDeleteRange(request)).await?.map(|(header, response)| {
+            let Response::ResponseDeleteRange(response) = response else {
+                unreachable!("a deletion has the response of a deletion")
+            };
+            pb::DeleteRangeResponse { header, ..response }
+        }))
     }
 
-    /// Runs a transaction. All its writes have one revision.
-    pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse> {
-        let response = match check_txn(&request, self.context.limits.request.max_txn_ops)? {
+    /// Runs a transaction. All its writes have one revision, unless it is only a deletion.
+    pub async fn paged_txn(&self, request: pb::TxnRequest) -> Result<Paged<pb::TxnResponse>> {
+        let mut paged = match check_txn(&request, self.context.limits.request.max_txn_ops)? {
             Footprint::ReadOnly => Box::pin(self.read_only(&request)).await?,
             Footprint::OneKey(key) => {
-                self.check_size(self.queues.submit(key, self.admit(request)?, Use::OnlyKey).await?)?
+                self.charge(self.queues.submit(key, self.admit(request)?, Use::OnlyKey).await?)?
             }
             Footprint::ManyKeys => match written_keys(&request).into_iter().min().cloned() {
                 Some(key) => self.queues.submit(key, self.admit(request)?, Use::FirstKey).await?,
                 None => self.storage.transact(self.admit(request)?, OPTIMISTIC_ATTEMPTS).await?,
             },
         };
-        let header = response.header.and_then(|header| self.context.header(header.revision));
-        Ok(pb::TxnResponse { header, ..response })
+        let header = &mut paged.response.header;
+        *header = header.and_then(|header| self.context.header(header.revision));
+        Ok(paged)
     }
 
     /// Makes the history below a revision unreadable on all gateways. Only GC frees its space.
@@ -146,34 +212,34 @@ impl Kv {
         self.queues.on_change(stored_key, value, commit_ts);
     }
 
-    async fn single(&self, operation: Request) -> Result<(Option<pb::ResponseHeader>, Response)> {
+    async fn single(
+        &self,
+        operation: Request,
+    ) -> Result<Paged<(Option<pb::ResponseHeader>, Response)>> {
         let success = vec![pb::RequestOp { request: Some(operation) }];
-        let mut txn = self.txn(pb::TxnRequest { success, ..Default::default() }).await?;
-        let response = txn.responses.pop().and_then(|operation| operation.response);
-        Ok((txn.header, response.expect("every operation has a response")))
+        let txn = self.paged_txn(pb::TxnRequest { success, ..Default::default() }).await?;
+        Ok(txn.map(|mut txn| {
+            let response = txn.responses.pop().and_then(|operation| operation.response);
+            (txn.header, response.expect("every operation has a response"))
+        }))
     }
 
-    async fn read_only(&self, request: &pb::TxnRequest) -> Result<pb::TxnResponse> {
+    async fn read_only(&self, request: &pb::TxnRequest) -> Result<Paged<pb::TxnResponse>> {
         let view = self.storage.newest().await?;
-        let plan = Plan::new(request, &view, self.context.responses.reservation()).await?;
+        let plan = Plan::new(request, &view, Allowance::new(&self.context.responses)).await?;
         plan.respond(&view, view.revision).await
     }
 
-    /// Refuses a queue's response if there is no room to encode it. Until then it shares its values.
-    fn check_size(&self, response: pb::TxnResponse) -> Result<pb::TxnResponse> {
-        let bytes = response.encoded_len();
-        if bytes > TASK_BYTES
-            && let Err(error) = self.context.responses.reservation().grow(bytes)
-        {
-            let is_read =
-                |it: &pb::ResponseOp| matches!(it.response, Some(Response::ResponseRange(_)));
-            return Err(if response.responses.iter().all(is_read) {
-                error
-            } else {
-                error.after_commit()
-            });
+    /// Charges a queue's response, whose operations share the key's old and new value.
+    fn charge(&self, mut paged: Paged<pb::TxnResponse>) -> Result<Paged<pb::TxnResponse>> {
+        let bytes = paged.response.encoded_len().min(2 * self.context.limits.request.max_bytes);
+        if bytes > TASK_BYTES {
+            paged.memory = self.context.responses.reservation();
+            let charged = paged.memory.grow(bytes);
+            charged
+                .map_err(|error| if paged.has_written { error.after_commit() } else { error })?;
         }
-        Ok(response)
+        Ok(paged)
     }
 
     fn admit(&self, request: pb::TxnRequest) -> Result<Write> {

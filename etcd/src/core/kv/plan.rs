@@ -2,7 +2,8 @@
 //!
 //! [`Plan::new`] reads what decides the writes. [`Plan::respond`] runs after the commit, when the
 //! revision is known, and only then reads the transaction's ranges. They decide nothing, so they
-//! need not conflict with other writers, such as the other contenders for a lock.
+//! need not conflict with other writers, such as the other contenders for a lock. The previous
+//! values of a deleted range are read in the same way.
 
 use std::collections::BTreeSet;
 
@@ -11,15 +12,15 @@ use futures::future::{BoxFuture, try_join_all};
 use quorate_proto::KeyRange;
 
 use super::{
+    allowance::Allowance,
     check::operations,
-    range,
-    view::{Change, Changes, Keys, Overlay, Page, Scan, View, pair_bytes},
+    list::{self, Paged, Tail, Tails},
+    view::{Change, Changes, Edits, Keys, Overlay, Scan, View, pair_bytes},
 };
 use crate::{
     core::{
         error::{Error, Result},
         layout::span,
-        limits::Reservation,
         record::Record,
     },
     pb::{
@@ -34,14 +35,23 @@ use crate::{
 pub(super) const PENDING: i64 = i64::MAX;
 /// Maximum concurrent reads of one transaction.
 const CONCURRENT_READS: usize = 16;
-/// An estimate of the memory that one written key takes here and in the SDK, besides its copies.
-const WRITE_BYTES: usize = 768;
+/// An estimate of the memory that a deleted key takes here and in the SDK, besides its copies.
+const DELETION_BYTES: usize = 640;
+/// The same for its entry in the index of a lease.
+const INDEX_BYTES: usize = 256;
+/// The memory of one change or cleared range in a copy of [`Edits`].
+const EDIT_BYTES: usize = 256;
 
 /// The writes of a transaction, and what its response needs.
 pub(super) struct Plan {
+    /// The keys that are written one by one, which excludes those of range deletions.
     pub(super) changes: Changes,
+    /// If a range deletion has run out of memory, the first key that it spares.
+    pub(super) rest: Option<Bytes>,
     branch: Branch,
-    memory: Reservation,
+    memory: Allowance,
+    /// The part of `memory` that range deletions hold until the commit.
+    deletion_bytes: usize,
 }
 
 /// The chosen branch of a transaction.
@@ -52,9 +62,22 @@ struct Branch {
 
 enum Step {
     Range(pb::RangeRequest),
-    Historical(pb::RangeResponse),
-    Put { key: Bytes, change: Change, previous: Option<pb::KeyValue> },
-    Delete { deleted: Vec<pb::KeyValue>, returns_them: bool },
+    Historical(pb::RangeResponse, Option<Tail>),
+    Put {
+        key: Bytes,
+        change: Change,
+        previous: Option<pb::KeyValue>,
+    },
+    Delete {
+        deleted: Option<pb::KeyValue>,
+        returns_it: bool,
+    },
+    /// A range deletion that has found these keys with these leases.
+    Clear {
+        range: KeyRange,
+        keys: Vec<(Bytes, i64)>,
+        returns_them: bool,
+    },
     Txn(Branch),
 }
 
@@ -63,45 +86,87 @@ impl Plan {
     pub(super) async fn new(
         txn: &pb::TxnRequest,
         view: &dyn View,
-        memory: Reservation,
+        memory: Allowance,
     ) -> Result<Self> {
-        let mut planner =
-            Planner { view, changes: Changes::new(), leases: BTreeSet::new(), memory };
+        let (edits, leases) = (Edits::default(), BTreeSet::new());
+        let mut planner = Planner { view, edits, leases, memory, rest: None, deletion_bytes: 0 };
         let branch = planner.branch(txn).await?;
-        Ok(Self { changes: planner.changes, branch, memory: planner.memory })
+        let Planner { edits, memory, rest, deletion_bytes, .. } = planner;
+        Ok(Self { changes: edits.changes, rest, branch, memory, deletion_bytes })
+    }
+
+    /// Returns the net effect on each written key.
+    pub(super) fn writes(&self) -> impl Iterator<Item = (&Bytes, Change)> {
+        let cleared = self.steps().flat_map(|step| match step {
+            Step::Clear { keys, .. } => &keys[..],
+            Step::Range(_)
+            | Step::Historical(..)
+            | Step::Put { .. }
+            | Step::Delete { .. }
+            | Step::Txn(_) => &[],
+        });
+        let cleared = cleared.filter(|(key, _)| !self.changes.contains_key(key));
+        let cleared =
+            cleared.map(|(key, lease)| (key, Change { old_lease: Some(*lease), record: None }));
+        cleared.chain(self.changes.iter().map(|(key, change)| (key, change.clone())))
     }
 
     /// Returns the written keys in the order of their operations.
     pub(super) fn write_order(&self) -> Vec<&Bytes> {
-        let (mut keys, mut stack) = (Vec::new(), Vec::from_iter(self.branch.steps.iter().rev()));
-        while let Some(step) = stack.pop() {
+        let mut order = Vec::new();
+        for step in self.steps() {
             match step {
-                Step::Range(_) | Step::Historical(_) => {}
-                Step::Put { key, .. } => keys.push(key),
-                Step::Delete { deleted, .. } => keys.extend(deleted.iter().map(|pair| &pair.key)),
-                Step::Txn(nested) => stack.extend(nested.steps.iter().rev()),
+                Step::Range(_) | Step::Historical(..) | Step::Txn(_) => {}
+                Step::Put { key, .. } => order.push(key),
+                Step::Delete { deleted, .. } => order.extend(deleted.iter().map(|pair| &pair.key)),
+                Step::Clear { keys, .. } => order.extend(keys.iter().map(|(key, _)| key)),
             }
         }
-        keys
+        order
     }
 
     /// Returns the response. `keys` are those at `revision`, and any changes were committed at the
     /// next revision. The header has only the revision.
-    pub(super) async fn respond(self, keys: &dyn Keys, revision: i64) -> Result<pb::TxnResponse> {
+    pub(super) async fn respond(
+        mut self,
+        keys: &dyn Keys,
+        revision: i64,
+    ) -> Result<Paged<pb::TxnResponse>> {
         drop(self.changes);
+        self.memory.release(self.deletion_bytes);
+        let (edits, tails) = (Edits::default(), Tails::new());
         let mut responder =
-            Responder { keys, revision, changes: Changes::new(), memory: self.memory };
+            Responder { keys, revision, edits, memory: self.memory, tails, lists: 0 };
         let response = responder.branch(self.branch).await?;
-        Ok(pb::TxnResponse { header: responder.header(), ..response })
+        Ok(Paged {
+            response: pb::TxnResponse { header: responder.header(), ..response },
+            tails: responder.tails,
+            has_written: !responder.edits.is_empty(),
+            memory: responder.memory.into_reservation(),
+        })
+    }
+
+    /// Returns the steps of all levels, in order.
+    fn steps(&self) -> impl Iterator<Item = &Step> {
+        let mut stack = Vec::from_iter(self.branch.steps.iter().rev());
+        std::iter::from_fn(move || {
+            let step = stack.pop()?;
+            if let Step::Txn(nested) = step {
+                stack.extend(nested.steps.iter().rev());
+            }
+            Some(step)
+        })
     }
 }
 
 struct Planner<'a> {
     view: &'a dyn View,
-    changes: Changes,
+    edits: Edits,
     /// Leases that are known to exist.
     leases: BTreeSet<i64>,
-    memory: Reservation,
+    memory: Allowance,
+    rest: Option<Bytes>,
+    deletion_bytes: usize,
 }
 
 impl Planner<'_> {
@@ -129,15 +194,17 @@ impl Planner<'_> {
         match operation {
             Request::RequestRange(range) if range.revision == 0 => Ok(Step::Range(range.clone())),
             Request::RequestRange(range) => {
-                let response = self.view.historical(range, &mut self.memory).await?;
+                let keys = self.view.historical(range).await?;
                 // A negative revision that passes etcd's check of compaction means the newest.
-                Ok(match range.revision {
-                    ..0 => Step::Range(range.clone()),
-                    0.. => Step::Historical(response),
-                })
+                if range.revision < 0 {
+                    return Ok(Step::Range(range.clone()));
+                }
+                let (response, tail) = list::evaluate(range, &*keys, &mut self.memory).await?;
+                Ok(Step::Historical(response, tail))
             }
             Request::RequestPut(put) => self.put(put, stored).await,
-            Request::RequestDeleteRange(delete) => self.delete(delete, stored).await,
+            Request::RequestDeleteRange(it) if it.range_end.is_empty() => self.delete(it, stored),
+            Request::RequestDeleteRange(it) => self.clear(it).await,
             Request::RequestTxn(nested) => self.branch(nested).await.map(Step::Txn),
         }
     }
@@ -159,44 +226,61 @@ impl Planner<'_> {
             mod_revision: None,
         };
         let previous = previous.filter(|_| put.prev_kv);
-        self.memory.grow(2 * record.value.len() + previous.as_ref().map_or(0, pair_bytes))?;
+        self.memory.require(2 * record.value.len() + previous.as_ref().map_or(0, pair_bytes))?;
         let change = Change { old_lease, record: Some(record) };
-        self.changes.insert(put.key.clone(), change.clone());
+        self.edits.changes.insert(put.key.clone(), change.clone());
         Ok(Step::Put { key: put.key.clone(), change, previous })
     }
 
-    async fn delete(
+    fn delete(
         &mut self,
         delete: &pb::DeleteRangeRequest,
         stored: Option<pb::KeyValue>,
     ) -> Result<Step> {
-        let mut page = match delete.range_end.is_empty() {
-            true => {
-                Page { pairs: Vec::from_iter(self.with_changes(&delete.key, stored)), rest: None }
-            }
-            false => Page { pairs: Vec::new(), rest: span(&delete.key, &delete.range_end) },
-        };
-        let mut deleted = Vec::new();
-        loop {
-            for pair in page.pairs {
-                let writes = if pair.lease == 0 { 1 } else { 2 };
-                self.memory
-                    .grow(pair_bytes(&pair) + writes * (WRITE_BYTES + 3 * pair.key.len()))?;
-                record_deletion(&mut self.changes, &pair);
-                deleted.push(pair);
-            }
-            let Some(rest) = page.rest else {
-                return Ok(Step::Delete { deleted, returns_them: delete.prev_kv });
-            };
-            let keys = Overlay { base: self.view, changes: &self.changes, revision: PENDING };
-            page = keys.page(rest, Scan::all(delete.prev_kv)).await?;
+        let deleted = self.with_changes(&delete.key, stored);
+        if let Some(pair) = &deleted {
+            self.memory.require(pair.value.len() + deletion_bytes(pair))?;
+            record_deletion(&mut self.edits.changes, pair);
         }
+        Ok(Step::Delete { deleted, returns_it: delete.prev_kv })
+    }
+
+    /// Plans the deletion of a range, or of as many of its first keys as the memory allows.
+    async fn clear(&mut self, delete: &pb::DeleteRangeRequest) -> Result<Step> {
+        let nothing = Step::Delete { deleted: None, returns_it: false };
+        let Some(mut range) = span(&delete.key, &delete.range_end) else { return Ok(nothing) };
+        let (mut unread, mut keys) = (Some(range.clone()), Vec::new());
+        let view = Overlay { base: self.view, edits: &self.edits, revision: PENDING };
+        while let Some(part) = unread.filter(|_| self.rest.is_none()) {
+            let page = view.page(part, Scan::all(false)).await?;
+            for pair in page.pairs {
+                if !self.memory.hold_deletion(deletion_bytes(&pair)) {
+                    (range.end, self.rest) = (pair.key.clone(), Some(pair.key));
+                    break;
+                }
+                self.deletion_bytes += deletion_bytes(&pair);
+                keys.push((pair.key, pair.lease));
+            }
+            unread = page.rest;
+        }
+        if keys.is_empty() {
+            return Ok(nothing);
+        }
+        self.edits.clear(range.clone());
+        Ok(Step::Clear { range, keys, returns_them: delete.prev_kv })
     }
 
     fn with_changes(&self, key: &Bytes, stored: Option<pb::KeyValue>) -> Option<pb::KeyValue> {
-        let Some(change) = self.changes.get(key) else { return stored };
+        let Some(change) = self.edits.changes.get(key) else {
+            return stored.filter(|_| !self.edits.is_cleared(key));
+        };
         Some(change.record.clone()?.into_key_value(key.clone(), PENDING))
     }
+}
+
+fn deletion_bytes(pair: &pb::KeyValue) -> usize {
+    let copies = 4 * pair.key.len();
+    DELETION_BYTES + copies + if pair.lease == 0 { 0 } else { INDEX_BYTES + copies }
 }
 
 fn record_deletion(changes: &mut Changes, pair: &pb::KeyValue) {
@@ -265,13 +349,16 @@ fn satisfies(pair: &pb::KeyValue, compare: &pb::Compare) -> bool {
 struct Responder<'a> {
     keys: &'a dyn Keys,
     revision: i64,
-    changes: Changes,
-    memory: Reservation,
+    edits: Edits,
+    memory: Allowance,
+    tails: Tails,
+    /// The number of ranges and deletions so far.
+    lists: usize,
 }
 
 impl Responder<'_> {
     fn header(&self) -> Option<pb::ResponseHeader> {
-        let revision = self.revision + i64::from(!self.changes.is_empty());
+        let revision = self.revision + i64::from(!self.edits.is_empty());
         Some(pb::ResponseHeader { revision, ..Default::default() })
     }
 
@@ -287,34 +374,69 @@ impl Responder<'_> {
     }
 
     async fn step(&mut self, step: Step) -> Result<Response> {
-        let commit = self.revision + 1;
+        let (position, commit) = (self.lists, self.revision + 1);
+        self.lists += usize::from(!matches!(step, Step::Put { .. } | Step::Txn(_)));
         Ok(match step {
             Step::Range(request) => {
-                let keys = Overlay { base: self.keys, changes: &self.changes, revision: commit };
-                let response = range::evaluate(&request, &keys, &mut self.memory).await?;
+                let response = self.range(&request, position).await?;
                 Response::ResponseRange(pb::RangeResponse { header: self.header(), ..response })
             }
-            Step::Historical(response) => {
+            Step::Historical(response, tail) => {
+                self.tails.extend(tail.map(|tail| (position, tail)));
                 Response::ResponseRange(pb::RangeResponse { header: self.header(), ..response })
             }
             Step::Put { key, change, previous } => {
-                self.changes.insert(key, change);
+                self.edits.changes.insert(key, change);
                 Response::ResponsePut(pb::PutResponse { header: self.header(), prev_kv: previous })
             }
-            Step::Delete { mut deleted, returns_them } => {
-                for pair in &mut deleted {
-                    record_deletion(&mut self.changes, pair);
+            Step::Delete { mut deleted, returns_it } => {
+                if let Some(pair) = &mut deleted {
+                    record_deletion(&mut self.edits.changes, pair);
                     // This replaces `PENDING` in a pair that the transaction has put.
                     pair.create_revision = pair.create_revision.min(commit);
                     pair.mod_revision = pair.mod_revision.min(commit);
                 }
                 Response::ResponseDeleteRange(pb::DeleteRangeResponse {
                     header: self.header(),
-                    deleted: deleted.len() as i64,
-                    prev_kvs: if returns_them { deleted } else { Vec::new() },
+                    deleted: deleted.is_some().into(),
+                    prev_kvs: Vec::from_iter(deleted.filter(|_| returns_it)),
                 })
+            }
+            Step::Clear { range, keys, returns_them } => {
+                let (deleted, mut prev_kvs) = (keys.len() as i64, Vec::new());
+                drop(keys);
+                if returns_them {
+                    let range_end =
+                        if range.end.is_empty() { "\0".into() } else { range.end.clone() };
+                    let all = pb::RangeRequest {
+                        key: range.start.clone(),
+                        range_end,
+                        ..Default::default()
+                    };
+                    prev_kvs = self.range(&all, position).await?.kvs;
+                }
+                self.edits.clear(range);
+                let header = self.header();
+                Response::ResponseDeleteRange(pb::DeleteRangeResponse { header, deleted, prev_kvs })
             }
             Step::Txn(nested) => Response::ResponseTxn(self.branch(nested).await?),
         })
+    }
+
+    async fn range(
+        &mut self,
+        request: &pb::RangeRequest,
+        position: usize,
+    ) -> Result<pb::RangeResponse> {
+        let keys = Overlay { base: self.keys, edits: &self.edits, revision: self.revision + 1 };
+        let (response, tail) = list::evaluate(request, &keys, &mut self.memory).await?;
+        if let Some(tail) = tail {
+            if !self.edits.is_empty() {
+                let Edits { changes, cleared } = &self.edits;
+                self.memory.require(EDIT_BYTES * (changes.len() + cleared.len()))?;
+            }
+            self.tails.insert(position, tail);
+        }
+        Ok(response)
     }
 }

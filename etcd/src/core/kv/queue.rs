@@ -18,6 +18,7 @@ use quorate_client::{SequenceOutcome, Timestamp, TxnError, Versioned};
 use super::{
     attachments::Attachments,
     cache::Guesses,
+    list::Paged,
     sequence::{LeaseChanges, OneKey, Sequence},
     stored::{OPTIMISTIC_ATTEMPTS, Storage, Write},
 };
@@ -60,7 +61,7 @@ struct Waiter {
     key_use: Use,
     write: Write,
     deadline: Instant,
-    caller: oneshot::Sender<Result<pb::TxnResponse>>,
+    caller: oneshot::Sender<Result<Paged<pb::TxnResponse>>>,
 }
 
 impl Waiter {
@@ -69,7 +70,7 @@ impl Waiter {
         (self.key_use == Use::OnlyKey).then_some(&self.write.request)
     }
 
-    fn respond(self, result: Result<pb::TxnResponse>) {
+    fn respond(self, result: Result<Paged<pb::TxnResponse>>) {
         // The caller may have gone.
         let _ = self.caller.send(result);
     }
@@ -100,7 +101,7 @@ impl Queues {
         key: Bytes,
         write: Write,
         key_use: Use,
-    ) -> Result<pb::TxnResponse> {
+    ) -> Result<Paged<pb::TxnResponse>> {
         let (io, stored_key) = (self.storage.context.io(), layout::data_key(&key));
         let (caller, result) = oneshot::channel();
         let waiter = Waiter { key_use, write, deadline: io.now() + MAX_WAIT, caller };
@@ -289,7 +290,7 @@ impl KeyTask {
         self.guess.clone().map(decode).transpose().map(OneKey)
     }
 
-    fn respond_if(&mut self, response: impl Fn(&Waiter) -> Option<Result<pb::TxnResponse>>) {
+    fn respond_if(&mut self, response: impl Fn(&Waiter) -> Option<Result<Paged<pb::TxnResponse>>>) {
         for _ in 0..self.waiting.len() {
             let Some(waiter) = self.waiting.pop_front() else { return };
             match response(&waiter) {

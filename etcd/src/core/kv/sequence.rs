@@ -1,5 +1,7 @@
 //! Evaluates consecutive transactions on one key in memory, so that one Raft command commits them.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
 use futures::{
     FutureExt,
@@ -9,14 +11,16 @@ use quorate_client::MAX_SEQUENCE_VALUES;
 use quorate_proto::KeyRange;
 
 use super::{
+    allowance::Allowance,
     check::{all_comparisons, visit_operations},
+    list::Paged,
     plan::{PENDING, Plan},
-    view::{Keys, Page, Scan, View},
+    view::{Keys, Page, Scan, SharedKeys, View},
 };
 use crate::{
     core::{
         error::{Error, Result},
-        limits::{Budget, Reservation},
+        limits::Budget,
         record::Record,
     },
     pb::{self, compare::TargetUnion, request_op::Request},
@@ -116,7 +120,7 @@ impl OneKey {
         &self,
         request: &pb::TxnRequest,
         revision: i64,
-    ) -> Option<Result<pb::TxnResponse>> {
+    ) -> Option<Result<Paged<pb::TxnResponse>>> {
         match self.plan(request) {
             Ok(plan) if plan.changes.is_empty() => Some(immediate(plan.respond(self, revision))),
             Ok(_) => None,
@@ -130,7 +134,7 @@ impl OneKey {
     pub(super) fn replay(
         mut self,
         commits: Vec<i64>,
-    ) -> impl FnMut(&pb::TxnRequest) -> Result<pb::TxnResponse> {
+    ) -> impl FnMut(&pb::TxnRequest) -> Result<Paged<pb::TxnResponse>> {
         let (mut revision, mut commits) = (commits[0] - 1, commits.into_iter());
         move |request| {
             let mut plan = self.plan(request)?;
@@ -146,7 +150,7 @@ impl OneKey {
 
     fn plan(&self, request: &pb::TxnRequest) -> Result<Plan> {
         // The plan only shares values that are already in memory.
-        immediate(Plan::new(request, self, Budget::new(usize::MAX).reservation()))
+        immediate(Plan::new(request, self, Allowance::new(&Budget::new(usize::MAX))))
     }
 }
 
@@ -170,6 +174,10 @@ impl Keys for OneKey {
     fn count(&self, _: KeyRange) -> BoxFuture<'_, Result<i64>> {
         ok(self.0.is_some().into()).boxed()
     }
+
+    fn share(&self) -> SharedKeys {
+        Arc::new(self.clone())
+    }
 }
 
 impl View for OneKey {
@@ -178,11 +186,7 @@ impl View for OneKey {
         ok(true).boxed()
     }
 
-    fn historical<'a>(
-        &'a self,
-        _: &'a pb::RangeRequest,
-        _: &'a mut Reservation,
-    ) -> BoxFuture<'a, Result<pb::RangeResponse>> {
+    fn historical<'a>(&'a self, _: &'a pb::RangeRequest) -> BoxFuture<'a, Result<SharedKeys>> {
         err(Error::Compacted).boxed()
     }
 }

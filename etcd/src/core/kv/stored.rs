@@ -14,10 +14,10 @@ use quorate_proto::KeyRange;
 use super::{
     cache::Counts,
     check::written_keys,
+    deletion::{Outcome, Scope},
     plan::Plan,
-    range,
     sequence::OneKey,
-    view::{Keys, Page, Scan, View},
+    view::{Keys, Page, Past, Scan, SharedKeys, View},
 };
 use crate::{
     Semaphore,
@@ -34,6 +34,8 @@ use crate::{
 
 /// The attempts of an ordinary transaction before it locks the keys that it may write.
 pub(super) const OPTIMISTIC_ATTEMPTS: u32 = 2;
+/// A historical read of one key reads a larger value than this again.
+const KEPT_VALUE_BYTES: usize = 16 << 10;
 
 /// A checked request that may write. It can outlive its call, so it holds its own memory.
 pub(super) struct Write {
@@ -50,13 +52,13 @@ pub(super) struct Storage {
 }
 
 /// The stored data at one revision.
-pub(super) struct StoredView<'a> {
-    storage: &'a Storage,
+pub(super) struct StoredView {
+    storage: Arc<Storage>,
     revisions: Revisions,
     pub(super) revision: i64,
     snapshot: Snapshot,
     /// The transaction whose commit validates the pages and leases that were read.
-    transaction: Option<&'a Transaction>,
+    transaction: Option<Transaction>,
 }
 
 impl Storage {
@@ -66,20 +68,20 @@ impl Storage {
     }
 
     /// Returns a view that contains all acknowledged writes.
-    pub(super) async fn newest(&self) -> Result<StoredView<'_>> {
+    pub(super) async fn newest(self: &Arc<Self>) -> Result<StoredView> {
         let revisions = self.context.revisions()?;
         Ok(self.view_at(revisions, self.context.io().timestamp().await?))
     }
 
     /// Returns the view at a fresh timestamp, which GC spares however old its revision is.
-    fn view_at(&self, revisions: Revisions, at: Timestamp) -> StoredView<'_> {
+    fn view_at(self: &Arc<Self>, revisions: Revisions, at: Timestamp) -> StoredView {
         let view = self.view(revisions, self.context.revision_at(revisions, at));
         StoredView { snapshot: self.context.client.snapshot(at), ..view }
     }
 
-    fn view(&self, revisions: Revisions, revision: i64) -> StoredView<'_> {
+    fn view(self: &Arc<Self>, revisions: Revisions, revision: i64) -> StoredView {
         let snapshot = self.context.client.snapshot(revisions.timestamp(revision));
-        StoredView { storage: self, revisions, revision, snapshot, transaction: None }
+        StoredView { storage: Arc::clone(self), revisions, revision, snapshot, transaction: None }
     }
 
     /// Decodes a pair. Stops the gateway if the pair shows that the data is being replaced.
@@ -100,16 +102,16 @@ impl Storage {
         Ok(record.into_key_value(key, revision))
     }
 
-    /// Serves any checked request. After `optimistic_attempts`, it first locks the single keys that
-    /// it may write, because it would rarely win against a queue of writes to one of them.
-    pub(super) fn transact(
+    /// Runs a request as one transaction. After `optimistic_attempts`, it first locks the single keys
+    /// that it may write, because it would rarely win against a queue of writes to one of them.
+    pub(super) fn commit(
         self: &Arc<Self>,
-        write: Write,
+        write: Arc<Write>,
         optimistic_attempts: u32,
-    ) -> BoxFuture<'_, Result<pb::TxnResponse>> {
+        scope: Scope,
+    ) -> BoxFuture<'_, Result<Outcome>> {
         Box::pin(async move {
-            let revisions = self.context.revisions()?;
-            let (storage, write) = (Arc::clone(self), Arc::new(write));
+            let (revisions, storage) = (self.context.revisions()?, Arc::clone(self));
             let attempts = AtomicU32::new(0);
             let body = move |transaction: Transaction| {
                 let (storage, write) = (Arc::clone(&storage), Arc::clone(&write));
@@ -121,31 +123,46 @@ impl Storage {
                             Vec::from_iter(keys.into_iter().map(|key| layout::data_key(key)));
                         transaction.batch_get_for_update(keys).await?;
                     }
-                    storage.attempt(&write.request, revisions, transaction).await
+                    storage.attempt(&write.request, revisions, transaction, scope).await
                 }
                 .boxed()
             };
-            let ((plan, start), commit) = self.context.transact(body).await?;
-            if plan.changes.is_empty() {
+            let client = match scope {
+                Scope::Shared => &self.context.client,
+                Scope::Large | Scope::Part => &self.context.large_writes.client,
+            };
+            let ((mut plan, start), commit) =
+                self.context.transact_with(client.clone(), body).await?;
+            if !scope.admits(&plan) {
+                return Ok(Outcome::TooLarge);
+            }
+            let rest = plan.rest.take();
+            if plan.writes().next().is_none() {
                 let view = self.view_at(revisions, start);
-                return plan.respond(&view, view.revision).await;
+                let response = plan.respond(&view, view.revision).await?;
+                return Ok(Outcome::Done(response, rest));
             }
             let before = revisions.revision(commit) - 1;
-            plan.respond(&self.view(revisions, before), before).await.map_err(Error::after_commit)
+            let response = plan.respond(&self.view(revisions, before), before).await;
+            Ok(Outcome::Done(response.map_err(Error::after_commit)?, rest))
         })
     }
 
     /// Buffers the request's writes in `transaction`. Returns its plan and when it read.
     async fn attempt(
-        &self,
+        self: &Arc<Self>,
         request: &pb::TxnRequest,
         revisions: Revisions,
         transaction: Transaction,
+        scope: Scope,
     ) -> Result<(Plan, Timestamp)> {
         let start = transaction.start();
-        let view = StoredView { transaction: Some(&transaction), ..self.view_at(revisions, start) };
-        let plan = Plan::new(request, &view, self.context.responses.reservation()).await?;
-        write(&plan, &transaction)?;
+        let view =
+            StoredView { transaction: Some(transaction.clone()), ..self.view_at(revisions, start) };
+        let plan = Plan::new(request, &view, scope.allowance(&self.context)).await?;
+        if scope.admits(&plan) {
+            write(&plan, &transaction)?;
+        }
         Ok((plan, start))
     }
 }
@@ -154,7 +171,7 @@ fn write(plan: &Plan, transaction: &Transaction) -> Result<()> {
     for (run, keys) in (0..=u16::MAX).zip(plan.write_order().chunk_by(|a, b| a <= b)).skip(1) {
         keys.iter().try_for_each(|key| transaction.delete(layout::order_key(key, run)))?;
     }
-    for (key, change) in &plan.changes {
+    for (key, change) in plan.writes() {
         match &change.record {
             Some(record) => transaction.put(layout::data_key(key), record.encode())?,
             None => transaction.delete(layout::data_key(key))?,
@@ -170,9 +187,9 @@ fn write(plan: &Plan, transaction: &Transaction) -> Result<()> {
     Ok(())
 }
 
-impl StoredView<'_> {
+impl StoredView {
     pub(super) async fn get(&self, stored_key: Bytes) -> Result<Option<Versioned>> {
-        Ok(match self.transaction {
+        Ok(match &self.transaction {
             Some(transaction) => transaction.get_versioned(stored_key).boxed().await?,
             None => self.snapshot.get_versioned(stored_key).await?,
         })
@@ -189,7 +206,7 @@ impl StoredView<'_> {
         let value_prefix = (!with_values).then_some(MAX_HEADER_BYTES);
         let options = PageOptions { limit, reverse, value_prefix, ..PageOptions::default() };
         let _permit = self.storage.scans.acquire().await;
-        let page = match self.transaction {
+        let page = match &self.transaction {
             Some(transaction) => transaction.scan_versioned(range, options).await?,
             None => self.snapshot.scan_versioned(range, options).await?,
         };
@@ -211,36 +228,41 @@ impl StoredView<'_> {
         Ok(pb::KeyValue { value, ..pair })
     }
 
-    /// Reads at the request's revision, whether or not a client has compacted it.
-    async fn retained(
-        &self,
-        request: &pb::RangeRequest,
-        memory: &mut Reservation,
-    ) -> Result<pb::RangeResponse> {
+    /// Returns the keys at the request's revision, whether or not a client has compacted it.
+    async fn retained(&self, request: &pb::RangeRequest) -> Result<SharedKeys> {
         if request.revision >= self.revisions.base {
             let past = match request.revision == self.revision {
                 true => self.storage.view_at(self.revisions, self.snapshot.timestamp()),
                 false => self.storage.view(self.revisions, request.revision),
             };
-            match range::evaluate(request, &past, memory).await {
+            if !request.range_end.is_empty() {
+                return Ok(Arc::new(Past(Arc::new(past))));
+            }
+            match past.point(request.key.clone(), Scan::all(true)).await {
                 Err(error) if error == Error::overtaken_by_gc() => {}
-                result => return result,
+                Err(error) => return Err(error),
+                // A tail must not keep a large value in memory.
+                Ok(page) if page.pairs.iter().any(|it| it.value.len() > KEPT_VALUE_BYTES) => {
+                    return Ok(Arc::new(Past(Arc::new(past))));
+                }
+                Ok(mut page) => return Ok(Arc::new(OneKey(page.pairs.pop()))),
             }
         }
         // GC keeps a key's newest version, which is also its state at all revisions since. So a
         // client can read a key at its modification revision, however old that is.
         if request.range_end.is_empty() {
-            let newest = self.storage.view_at(self.revisions, self.snapshot.timestamp());
-            let pair = newest.point(request.key.clone(), Scan::all(true)).await?.pairs.pop();
-            if pair.as_ref().is_some_and(|pair| pair.mod_revision <= request.revision) {
-                return range::evaluate(request, &OneKey(pair), memory).await;
+            let newest = self.share();
+            let key = KeyRange::inclusive(request.key.clone(), &request.key);
+            let pair = newest.page(key, Scan::all(false)).await?.pairs.pop();
+            if pair.is_some_and(|pair| pair.mod_revision <= request.revision) {
+                return Ok(newest);
             }
         }
         Err(Error::Compacted)
     }
 }
 
-impl Keys for StoredView<'_> {
+impl Keys for StoredView {
     fn page(&self, range: KeyRange, scan: Scan) -> BoxFuture<'_, Result<Page>> {
         match range.end.strip_suffix(&[0]) == Some(&range.start) {
             true => self.point(range.start, scan).boxed(),
@@ -260,9 +282,14 @@ impl Keys for StoredView<'_> {
             Ok(count.cast_signed())
         })
     }
+
+    fn share(&self) -> SharedKeys {
+        let snapshot = self.storage.context.client.snapshot(self.snapshot.timestamp());
+        Arc::new(Self { storage: Arc::clone(&self.storage), snapshot, transaction: None, ..*self })
+    }
 }
 
-impl View for StoredView<'_> {
+impl View for StoredView {
     fn has_lease(&self, lease: i64) -> BoxFuture<'_, Result<bool>> {
         Box::pin(async move { Ok(self.get(layout::grant_key(lease)).await?.is_some()) })
     }
@@ -270,8 +297,7 @@ impl View for StoredView<'_> {
     fn historical<'a>(
         &'a self,
         request: &'a pb::RangeRequest,
-        memory: &'a mut Reservation,
-    ) -> BoxFuture<'a, Result<pb::RangeResponse>> {
+    ) -> BoxFuture<'a, Result<SharedKeys>> {
         Box::pin(async move {
             if request.revision > self.revision {
                 return Err(Error::FutureRevision);
@@ -281,8 +307,8 @@ impl View for StoredView<'_> {
                 compacted.map_or(Ok(NEVER_COMPACTED), |it| decode_compaction(&it.value))?;
             match request.revision {
                 revision if revision < compacted => Err(Error::Compacted),
-                ..0 => Ok(pb::RangeResponse::default()),
-                0.. => self.retained(request, memory).await,
+                ..0 => Ok(self.share()),
+                0.. => self.retained(request).await,
             }
         })
     }

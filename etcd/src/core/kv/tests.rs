@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use futures::{
-    FutureExt,
+    FutureExt, TryStreamExt,
     executor::block_on,
     future::{BoxFuture, err, ok},
 };
@@ -14,14 +14,10 @@ use rand::{SeedableRng, rngs::SmallRng};
 use super::{
     model::{Generator, LEASES, Model},
     sequence::{LeaseChanges, OneKey},
-    view::{Keys, Page, Scan},
+    view::{Page, Scan, SharedKeys},
     *,
 };
-use crate::core::{
-    error::Code,
-    limits::{Budget, MAX_TXN_OPS, Reservation},
-    record::Record,
-};
+use crate::core::{limits::MAX_TXN_OPS, record::Record};
 
 /// Serves pages of at most three pairs, which also end at region boundaries.
 impl Keys for Model {
@@ -50,6 +46,10 @@ impl Keys for Model {
     fn count(&self, range: KeyRange) -> BoxFuture<'_, Result<i64>> {
         ok(self.pairs.keys().filter(|key| range.contains(key)).count() as i64).boxed()
     }
+
+    fn share(&self) -> SharedKeys {
+        Arc::new(self.clone())
+    }
 }
 
 impl View for Model {
@@ -57,11 +57,7 @@ impl View for Model {
         ok(LEASES.contains(&lease)).boxed()
     }
 
-    fn historical<'a>(
-        &'a self,
-        _: &'a pb::RangeRequest,
-        _: &'a mut Reservation,
-    ) -> BoxFuture<'a, Result<pb::RangeResponse>> {
+    fn historical<'a>(&'a self, _: &'a pb::RangeRequest) -> BoxFuture<'a, Result<SharedKeys>> {
         err(Error::Compacted).boxed()
     }
 }
@@ -88,19 +84,45 @@ fn delete(key: &'static str, end: &'static str) -> Request {
     Request::RequestDeleteRange(pb::DeleteRangeRequest { key, range_end, prev_kv: false })
 }
 
+fn whole(paged: Result<Paged<pb::TxnResponse>>) -> Result<pb::TxnResponse> {
+    let memory = Budget::new(usize::MAX).reservation();
+    block_on(Paged { memory, ..paged? }.whole(list::lists))
+}
+
+fn all_keys() -> pb::RangeRequest {
+    pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }
+}
+
+/// Returns 100 keys with values of 1,000 bytes, which were written in descending order.
+fn filled() -> Model {
+    let mut model = Model::default();
+    (1..=100).rev().for_each(|key| drop(model.txn(&txn([put(vec![key])])).expect("a commit")));
+    model
+}
+
 #[test]
 fn transactions_match_the_model() {
-    for seed in 0..40 {
+    let mut tails = 0;
+    for seed in 0..80 {
+        // In odd seeds, all lists are tails, and a sorted batch has room for about three pairs.
+        let budget = Budget::new(if seed % 2 == 0 { 1 << 20 } else { 100_000 });
+        let mut others = budget.reservation();
+        others.set(30_000);
+        let allowance = || match seed % 2 {
+            0 => Allowance::new(&budget),
+            _ => Allowance::large(&budget, usize::MAX),
+        };
         let mut generator = Generator { rng: SmallRng::seed_from_u64(seed), keys: 12, revision: 0 };
         let mut model = Model::default();
         for _ in 0..200 {
             let (request, before) = (valid_txn(&mut generator, &model), model.clone());
             let expected = model.txn(&request);
-            let plan = block_on(Plan::new(&request, &before, Budget::new(1 << 20).reservation()));
+            let plan = block_on(Plan::new(&request, &before, allowance()));
             let response = plan.and_then(|plan| {
                 assert_eq!(plan.write_order(), Vec::from_iter(&model.written), "seed {seed}");
                 let mut pairs = before.pairs.clone();
-                for (key, change) in plan.changes.clone() {
+                for (key, change) in plan.writes() {
+                    let key = key.clone();
                     assert_eq!(
                         change.old_lease,
                         pairs.remove(&key).map(|it| it.lease),
@@ -111,11 +133,16 @@ fn transactions_match_the_model() {
                     pairs.extend(pair.map(|pair| (key, pair)));
                 }
                 assert_eq!(pairs, model.pairs, "seed {seed}: {request:?}");
-                block_on(plan.respond(&before, before.revision))
+                let paged = block_on(plan.respond(&before, before.revision))?;
+                assert_eq!(paged.has_written, !model.written.is_empty(), "seed {seed}");
+                tails += paged.tails.len();
+                whole(Ok(paged))
             });
             assert_eq!(response, expected, "seed {seed}: {request:?}");
         }
+        assert_eq!(budget.used(), others.amount());
     }
+    assert!(tails > 1_000, "only {tails} lists were read twice");
 }
 
 #[test]
@@ -135,7 +162,7 @@ fn a_sequence_equals_its_requests_one_at_a_time() {
                 (state.clone().sequence(&requests, changes), vec![lease(&model)]);
             if sequence.values.is_empty() {
                 let expected = Some(model.txn(&requests[0])).filter(|_| sequence.requests > 0);
-                assert_eq!(state.read(&requests[0], before), expected, "seed {seed}");
+                assert_eq!(state.read(&requests[0], before).map(whole), expected, "seed {seed}");
                 continue;
             }
             longest = longest.max(sequence.values.len());
@@ -143,7 +170,7 @@ fn a_sequence_equals_its_requests_one_at_a_time() {
             let mut values = sequence.values.into_iter();
             for request in &requests[..sequence.requests] {
                 let old_lease = lease(&model);
-                assert_eq!(replay(request), model.txn(request), "seed {seed}: {request:?}");
+                assert_eq!(whole(replay(request)), model.txn(request), "seed {seed}: {request:?}");
                 let new_lease = lease(&model);
                 if new_lease != old_lease {
                     assert_ne!(changes, LeaseChanges::Forbidden, "seed {seed}");
@@ -220,18 +247,67 @@ fn a_large_value_has_a_sequence_of_its_own() {
 }
 
 #[test]
-fn only_what_a_request_keeps_counts_against_the_budget() {
-    let (mut model, budget) = (Model::default(), Budget::new(40_000));
-    model.txn(&txn((1..=100).map(|key| put(vec![key])))).expect("a commit");
-    let run = |operation| {
-        let plan = block_on(Plan::new(&txn([operation]), &model, budget.reservation()));
-        plan.and_then(|plan| block_on(plan.respond(&model, 1))).map(drop).map_err(|it| it.code())
-    };
-    let all = pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
-    let sorted = pb::RangeRequest { sort_target: 4, sort_order: 2, limit: 5, ..all.clone() };
-    assert_eq!(run(Request::RequestRange(all.clone())), Err(Code::ResourceExhausted));
-    assert_eq!(run(delete("\0", "\0")), Err(Code::ResourceExhausted));
-    assert_eq!(run(Request::RequestRange(sorted)), Ok(()));
-    assert_eq!(run(Request::RequestRange(pb::RangeRequest { keys_only: true, ..all })), Ok(()));
+fn a_list_of_any_size_and_order_stays_within_the_budget() {
+    let (mut model, budget) = (filled(), Budget::new(40_000));
+    for (sort_target, sort_order) in (0..5).flat_map(|target| (0..3).map(move |it| (target, it))) {
+        for (limit, keys_only) in [(0, false), (0, true), (2, false), (60, false), (100, true)] {
+            let range =
+                pb::RangeRequest { sort_target, sort_order, limit, keys_only, ..all_keys() };
+            let request = txn([Request::RequestRange(range)]);
+            let plan = block_on(Plan::new(&request, &model, Allowance::new(&budget))).unwrap();
+            let mut paged = block_on(plan.respond(&model, model.revision)).unwrap();
+            assert_eq!(paged.tails.is_empty(), limit == 2, "{request:?}");
+            if let Some(mut tail) = paged.tails.remove(&0) {
+                while let Some(page) = block_on(tail.next()).unwrap() {
+                    assert!(budget.used() <= budget.capacity() / 8, "{request:?}");
+                    list::lists(&mut paged.response)[0].extend(page);
+                }
+            }
+            assert!(Ok(paged.response) == model.txn(&request), "{request:?}");
+        }
+    }
     assert_eq!(budget.used(), 0);
+}
+
+#[test]
+fn a_list_is_served_while_others_have_all_the_memory() {
+    let (mut model, budget) = (filled(), Budget::new(40_000));
+    let mut others = budget.reservation();
+    others.set(budget.capacity());
+    let request = txn([Request::RequestRange(pb::RangeRequest { limit: 1, ..all_keys() })]);
+    let plan = block_on(Plan::new(&request, &model, Allowance::new(&budget))).unwrap();
+    assert_eq!(whole(block_on(plan.respond(&model, model.revision))), model.txn(&request));
+}
+
+#[test]
+fn a_deletion_stops_at_the_end_of_its_memory() {
+    let (model, budget) = (filled(), Budget::new(40_000));
+    let run = |memory| {
+        let plan = block_on(Plan::new(&txn([delete("\0", "\0")]), &model, memory)).unwrap();
+        let deleted = Vec::from_iter(plan.writes().map(|(key, _)| key[0]));
+        assert!(deleted.iter().copied().eq(1..=deleted.len() as u8));
+        (deleted.len(), plan.rest.map(|key| key[0]))
+    };
+    assert_eq!(run(Allowance::new(&budget)), (7, Some(8)));
+    assert_eq!(run(Allowance::large(&budget, 20_000)), (31, Some(32)));
+    assert_eq!(run(Allowance::large(&budget, 70_000)), (100, None));
+    assert_eq!(budget.used(), 0);
+}
+
+#[test]
+fn the_chunks_of_a_stream_merge_to_the_range() {
+    let (mut model, budget) = (filled(), Budget::new(40_000));
+    let header = Some(pb::ResponseHeader { revision: model.revision, ..Default::default() });
+    for (limit, count_only) in [(0, false), (-1, false), (9, false), (100, false), (0, true)] {
+        let range = pb::RangeRequest { limit, count_only, ..all_keys() };
+        let chunks = list::chunks(&range, model.share(), header, &budget);
+        let chunks = chunks.map_ok(|it| it.range_response.unwrap()).try_collect();
+        let mut chunks: Vec<_> = block_on(chunks).unwrap();
+        let kvs = chunks.iter_mut().flat_map(|it| std::mem::take(&mut it.kvs)).collect();
+        let merged = pb::RangeResponse { kvs, ..chunks.pop().unwrap() };
+        assert_eq!(chunks.is_empty(), count_only);
+        assert!(chunks.iter().all(|it| *it == pb::RangeResponse::default()));
+        let expected = model.txn(&txn([Request::RequestRange(range)])).unwrap().responses.remove(0);
+        assert!(expected.response == Some(Response::ResponseRange(merged)), "limit {limit}");
+    }
 }

@@ -1,0 +1,134 @@
+//! Commits a transaction whose range deletions may exceed its share of memory.
+//!
+//! Such a transaction runs again as the gateway's one large write, still at one revision. If it
+//! exceeds even that memory, a deletion on its own is committed in parts. Any other transaction is
+//! refused, because its comparisons and operations must hold at one revision.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::{FutureExt, channel::oneshot, future::BoxFuture};
+
+use super::{
+    allowance::Allowance,
+    list::{Paged, Tail},
+    plan::Plan,
+    stored::{Storage, Write},
+};
+use crate::{
+    core::{
+        context::Context,
+        error::{Code, Error, Result},
+    },
+    pb::{self, request_op::Request, response_op::Response},
+};
+
+/// A part is this much smaller than a large write, so that its locks delay others only briefly.
+const PARTS_PER_TURN: usize = 16;
+
+/// The memory of an attempt, and what it does if its deletions need more.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scope {
+    /// It has a share of the responses' budget, and writes everything or nothing.
+    Shared,
+    /// It has the turn of a large write, and writes everything or nothing.
+    Large,
+    /// It has that turn, and deletes the first keys.
+    Part,
+}
+
+/// The result of a transaction within its [`Scope`].
+pub(super) enum Outcome {
+    /// It has ended. With a key, it was a part, and the deletion must continue there.
+    Done(Paged<pb::TxnResponse>, Option<Bytes>),
+    TooLarge,
+}
+
+impl Scope {
+    /// Returns true if the plan's writes may be committed.
+    pub(super) fn admits(self, plan: &Plan) -> bool {
+        plan.rest.is_none() || self == Self::Part
+    }
+
+    pub(super) fn allowance(self, context: &Context) -> Allowance {
+        let (budget, bytes) = (&context.responses, context.large_writes.bytes);
+        match self {
+            Self::Shared => Allowance::new(budget),
+            Self::Large => Allowance::large(budget, bytes),
+            Self::Part => Allowance::large(budget, bytes / PARTS_PER_TURN),
+        }
+    }
+}
+
+impl Storage {
+    /// Serves any checked request. See [`Self::commit`] for `optimistic_attempts`.
+    pub(super) fn transact(
+        self: &Arc<Self>,
+        write: Write,
+        optimistic_attempts: u32,
+    ) -> BoxFuture<'_, Result<Paged<pb::TxnResponse>>> {
+        Box::pin(async move {
+            let write = Arc::new(write);
+            let outcome = self.commit(Arc::clone(&write), optimistic_attempts, Scope::Shared);
+            if let Outcome::Done(response, _) = outcome.await? {
+                return Ok(response);
+            }
+            // As in etcd, a deletion that has begun outlasts its client's deadline.
+            let (storage, (caller, result)) = (Arc::clone(self), oneshot::channel());
+            let task = async move {
+                let turn = storage.context.large_writes.turn().await;
+                if caller.is_canceled() {
+                    return;
+                }
+                let outcome = storage.commit(Arc::clone(&write), 0, Scope::Large).await;
+                drop(turn);
+                let _ = caller.send(match outcome {
+                    Ok(Outcome::Done(response, _)) => Ok(response),
+                    Ok(Outcome::TooLarge) => storage.delete_in_parts(&write.request).await,
+                    Err(error) => Err(error),
+                });
+            };
+            self.context.io().spawn(task.boxed());
+            result.await.map_err(|_| Error::Stopped.after_commit())?
+        })
+    }
+
+    /// Deletes in key order. The response has the last revision, and the keys of all parts.
+    async fn delete_in_parts(
+        self: &Arc<Self>,
+        txn: &pb::TxnRequest,
+    ) -> Result<Paged<pb::TxnResponse>> {
+        let ([], [pb::RequestOp { request: Some(Request::RequestDeleteRange(delete)) }]) =
+            (&txn.compare[..], &txn.success[..])
+        else {
+            let text = "the transaction deletes too many keys for one revision: send the \
+                        deletion as a request of its own";
+            return Err(Error::Other(Code::ResourceExhausted, text.to_owned()));
+        };
+        let (mut key, mut deleted, mut previous) = (delete.key.clone(), 0, Tail::default());
+        loop {
+            let part = pb::DeleteRangeRequest { key, ..delete.clone() };
+            let success = vec![pb::RequestOp { request: Some(Request::RequestDeleteRange(part)) }];
+            let request = pb::TxnRequest { success, ..Default::default() };
+            let write = Arc::new(Write { request, _memory: self.context.responses.reservation() });
+            let _turn = self.context.large_writes.turn().await;
+            let outcome = self.commit(write, 0, Scope::Part).await;
+            let outcome = outcome.map_err(|it| if deleted > 0 { it.after_commit() } else { it })?;
+            let Outcome::Done(mut part, rest) = outcome else { unreachable!("a part always fits") };
+            let Some(Response::ResponseDeleteRange(response)) =
+                &mut part.response.responses[0].response
+            else {
+                unreachable!("a deletion has the response of a deletion")
+            };
+            deleted += response.deleted;
+            previous.append(part.tails.remove(&0).unwrap_or_default());
+            if let Some(rest) = rest {
+                key = rest;
+                continue;
+            }
+            (response.deleted, part.has_written) = (deleted, deleted > 0);
+            part.tails.extend(delete.prev_kv.then_some((0, previous)));
+            return Ok(part);
+        }
+    }
+}
