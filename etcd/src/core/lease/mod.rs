@@ -47,8 +47,6 @@ pub struct Leases {
     timers: Mutex<Timers>,
     /// The feed has started anew, so `timers` may lack leases.
     needs_load: AtomicBool,
-    /// Held while a lease with many keys is revoked, to bound memory.
-    large_revocation: futures::lock::Mutex<()>,
     expired: AtomicU64,
 }
 
@@ -59,7 +57,6 @@ impl Leases {
             context,
             timers: Mutex::default(),
             needs_load: AtomicBool::new(false),
-            large_revocation: futures::lock::Mutex::new(()),
             expired: AtomicU64::new(0),
         })
     }

@@ -5,18 +5,17 @@
 
 use std::time::Duration;
 
-use quorate_client::{Client, PageOptions, Timestamp, Transaction, TxnError, TxnResult};
+use quorate_client::{Client, KeyRange, PageOptions, Timestamp, Transaction, TxnError, TxnResult};
 
 use super::index::{keys_of, leases_of};
 use super::{Leases, Renewal};
 use crate::core::error::{Error, Result};
 use crate::core::layout;
 
-/// Revocations that need more memory than this run one at a time.
-const SMALL_BYTES: usize = 256 << 10;
-/// The most memory for one transaction. Its writes are then below the SDK's limit of 64 MiB.
-const LARGE_BYTES: usize = 120 << 20;
-const LARGE_DEADLINE: Duration = Duration::from_secs(60);
+/// Revocations that need more memory than this are large writes. Kubernetes' leases need less.
+const SMALL_BYTES: usize = 1 << 20;
+/// A region counts as unavailable if it has not responded after this time.
+const PATIENCE: Duration = Duration::from_secs(3);
 
 /// The condition of a revocation.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -59,9 +58,10 @@ impl Leases {
             (Deleted::All, at) => return Ok(Some(at)),
             (Deleted::Part, _) => {}
         }
-        let _turn = self.large_revocation.lock().await;
-        let client = &self.context.client.with_deadline(LARGE_DEADLINE);
-        let (limit, mut has_begun) = (self.context.limits.response_bytes.min(LARGE_BYTES), false);
+        self.check_regions(id).await?;
+        let large = &self.context.large_writes;
+        let _turn = large.turn().await;
+        let (client, limit, mut has_begun) = (&large.client, large.bytes / 2, false);
         loop {
             let body = move |txn: Transaction| async move {
                 let deleted = delete_within(client, txn.clone(), id, kind, limit).await?;
@@ -74,6 +74,25 @@ impl Leases {
                 Err(error) => return Err(if has_begun { error.after_commit() } else { error }),
             }
         }
+    }
+
+    /// Fails if a key of the lease is in an unavailable region. Its revocation would keep all other
+    /// large writes waiting.
+    async fn check_regions(&self, id: i64) -> Result<()> {
+        let data = layout::data_range(&KeyRange::default());
+        for blocked in self.context.client.blocked_ranges(data, PATIENCE).await? {
+            let KeyRange { start, end } = layout::client_range(&blocked);
+            let end = if end.is_empty() {
+                layout::index_range(id).end
+            } else {
+                layout::index_key(id, &end)
+            };
+            let snapshot = self.context.snapshot().await?;
+            if !snapshot.scan(layout::index_key(id, &start), end, 1).await?.is_empty() {
+                return Err(Error::NoLeader);
+            }
+        }
+        Ok(())
     }
 }
 

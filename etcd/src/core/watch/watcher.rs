@@ -160,8 +160,7 @@ impl Watcher {
         };
         let events =
             events.filter(|events| self.quiet_from == self.created + 1 && is_small(events));
-        let events = events
-            .map(|events| Delivery { fragment: false, ..self.deliver(Default::default(), events) });
+        let events = events.map(|events| self.deliver(Default::default(), events, usize::MAX));
         self.preceding = events.map(|delivery| delivery.flat_map(|it| it.events).collect());
     }
 
