@@ -70,7 +70,10 @@ impl Members {
             while self.context.revisions().is_err() {
                 self.context.io().sleep(IDLE_INTERVAL).await;
             }
-            if let Err(error) = self.renew().await {
+            // The gateway must also start while the region of these records is unavailable.
+            let io = self.context.io();
+            let renewed = io.timeout_at(io.now() + READ_TIMEOUT, self.renew()).await;
+            if let Err(error) = renewed.unwrap_or(Err(Error::NoLeader)) {
                 tracing::debug!(?error, "cannot renew the gateway's member record");
             }
             self.has_started.store(true, Relaxed);
