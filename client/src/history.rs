@@ -4,7 +4,7 @@
 //! Invariant: a guard's position moves only into a history that includes its previous position. So
 //! once a check has found a fork, every later check does.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
 use parking_lot::Mutex;
 use quorate_proto::{
@@ -33,6 +33,12 @@ pub struct HistoryGuard {
     state: Arc<Mutex<GuardState>>,
     /// Lets the concurrent polls of a watch share one check after a reconnect.
     reconnect_check: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl fmt::Debug for HistoryGuard {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HistoryGuard").finish_non_exhaustive()
+    }
 }
 
 struct GuardState {

@@ -1,5 +1,10 @@
 //! The Rust client SDK for Quorate, with routing, batching and retries.
 //!
+//! # A short tour
+//!
+//! Start a cluster with `quorate up`, and connect a [`Client`]. Its **raw** calls read and write
+//! single keys and ranges. Keys and values are strings or bytes, owned or [borrowed](IntoBytes).
+//!
 //! ```no_run
 //! # async fn example() -> quorate_client::Result<()> {
 //! use quorate_client::{Client, ClientOptions};
@@ -12,20 +17,39 @@
 //! # }
 //! ```
 //!
-//! Use a transaction to read several keys from one snapshot and write them atomically:
+//! A [`Transaction`] reads from one snapshot, sees its own writes, and commits them atomically. Its
+//! keys are separate from the raw ones. [`Client::transaction`] runs a closure again after a
+//! conflict. [`Transaction::range`] is a stream, like [`Client::range`] and [`Snapshot::range`].
 //!
 //! ```no_run
-//! # async fn example(client: quorate_client::Client) -> quorate_client::TxnResult<()> {
-//! client
-//!     .transaction(|txn| async move {
-//!         let visits = txn.get("visits").await?.map_or(0, |visits| visits.len());
-//!         txn.put("visits", vec![b'|'; visits + 1])?;
-//!         txn.put("last", "Ada")
-//!     })
-//!     .await?;
-//! # Ok(())
-//! # }
+//! use futures::TryStreamExt;
+//! use quorate_client::{Client, Isolation, TxnResult, prefix};
+//!
+//! /// Adds a message, and keeps only the ten newest.
+//! async fn post(client: &Client, key: &str, text: &str) -> TxnResult<()> {
+//!     let client = client.with_isolation(Isolation::Serializable);
+//!     client
+//!         .transaction(|txn| async move {
+//!             txn.put(&key, &text)?;
+//!             let keys: Vec<_> = txn.range(prefix("message/")).rev().keys().try_collect().await?;
+//!             keys.iter().skip(10).try_for_each(|old| txn.delete(old))
+//!         })
+//!         .await
+//! }
 //! ```
+//!
+//! | To | Use |
+//! |---|---|
+//! | return your own error type from a transaction | [`Client::try_transaction`] |
+//! | limit the time or the attempts | [`Client::with_deadline`], [`Client::with_max_attempts`] |
+//! | find out whether an [undetermined](TxnError::is_undetermined) commit was applied | [`Client::settle`] |
+//! | update a hot key | [`Client::write_atomic`], or [`Transaction::get_for_update`] as the first read |
+//! | read as of a past [`Timestamp`] | [`Client::snapshot`] |
+//! | follow changes | [`Client::watch`] for raw keys, [`Client::change_feed`] for transactional ones |
+//! | test raw calls without a cluster | [`RawKv`] and [`Fake`] |
+//! | see retries, conflicts and commits | a `tracing` subscriber with `quorate_client=debug` |
+//!
+//! # Modules
 //!
 //! The modules are layers, from the public API down. Each imports only from those after it.
 //!
@@ -49,6 +73,8 @@
 //!
 //! The SDK speaks TiKV's wire protocol and does not depend on the Raft implementation.
 
+#![warn(missing_debug_implementations)]
+
 mod base;
 pub mod bulk;
 pub mod change_feed;
@@ -68,6 +94,7 @@ mod transport;
 mod txn;
 pub mod watch;
 
+pub use base::bytes::IntoBytes;
 pub use base::category::ErrorCategory;
 pub use base::error::{Error, Result};
 pub use base::options::{ClientOptions, Isolation, ReadFrom, ReadOptions};
@@ -85,8 +112,9 @@ pub use raw::single::{Swap, Ttl};
 pub use raw_kv::fake::{Fake, FakeWatch};
 pub use raw_kv::{RawKv, WatchStream};
 pub use txn::{
-    AtomicOutcome, AtomicWrite, KeyVersion, PageOptions, ResolvedTransaction, SequenceOutcome,
-    Snapshot, Transaction, TxnError, TxnLock, TxnResult, Versioned, VersionedPage,
+    AtomicOutcome, AtomicWrite, CommitOutcome, KeyVersion, PageOptions, ResolvedTransaction,
+    SequenceOutcome, Snapshot, Transaction, TxnError, TxnLock, TxnResult, TxnScan, Versioned,
+    VersionedPage,
 };
 pub use watch::{Revision, WatchEvent, Watcher};
 

@@ -1,9 +1,11 @@
-//! The types that all layers share: errors, options, limits, key ranges and backoff.
+//! The types that all layers share: errors, options, limits, keys, key ranges and backoff.
 
 pub(crate) mod backoff;
+pub(crate) mod bytes;
 pub(crate) mod category;
 pub(crate) mod error;
 pub(crate) mod limits;
 pub(crate) mod options;
 pub(crate) mod range;
 pub(crate) mod record;
+pub(crate) mod trace;

@@ -1,7 +1,10 @@
 //! Bulk ingestion: uploads sorted records one region at a time, to be ingested as files.
 
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
+use std::{
+    fmt,
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+};
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
@@ -49,6 +52,14 @@ pub struct Ingestion {
     upload: Option<RegionUpload>,
     /// True while `add` runs. Dropping its future discards the upload, with any earlier records.
     is_adding: bool,
+}
+
+impl fmt::Debug for Ingestion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Ingestion")
+            .field("transactional", &self.transactional)
+            .finish_non_exhaustive()
+    }
 }
 
 /// The upload stream to one region's leader.

@@ -5,6 +5,8 @@
 
 mod ingest;
 
+use std::fmt;
+
 use bytes::Buf as _;
 use quorate_proto::{KeyRange, limits::EXPIRY_CF};
 use quorate_wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as RequestCmd};
@@ -32,6 +34,12 @@ use crate::{
 pub struct BulkScan {
     client: Client,
     paging: BulkPaging,
+}
+
+impl fmt::Debug for BulkScan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BulkScan").finish_non_exhaustive()
+    }
 }
 
 enum BulkPaging {

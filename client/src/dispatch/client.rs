@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    fmt,
     sync::{
         Arc,
         atomic::{AtomicUsize, Ordering},
@@ -18,9 +19,13 @@ use quorate_wire::{
 };
 use tokio::runtime::Handle;
 
-use super::execute::{Exchange, OperationKind, RegionLookup, RetryState};
+use super::{
+    execute::{Exchange, OperationKind, RegionLookup, RetryState},
+    undetermined::UndeterminedCommits,
+};
 use crate::{
     base::{
+        bytes::IntoBytes,
         error::{Error, Result},
         limits::{TxnLimits, check_bound},
         options::{ClientOptions, Isolation, ReadFrom, ReadOptions},
@@ -59,6 +64,16 @@ pub struct Client {
     pub(crate) inner: Arc<Inner>,
 }
 
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client")
+            .field("options", &self.inner.options)
+            .field("read_from", &self.inner.read_options.from)
+            .field("isolation", &self.inner.isolation)
+            .finish_non_exhaustive()
+    }
+}
+
 /// The location of a key.
 #[derive(Clone, Debug)]
 pub struct RegionRoute {
@@ -83,6 +98,8 @@ pub(crate) struct Inner {
     /// See [`with_operation_id`](crate::simulation::with_operation_id).
     pub(crate) fixed_operation_id: Option<Box<OperationId>>,
     pub(crate) isolation: Isolation,
+    /// See [`Client::with_max_attempts`].
+    pub(crate) max_attempts: u32,
     pub(crate) max_conflict_backoff: Duration,
     /// See [`Client::with_aligned_commits`].
     pub(crate) alignment: Alignment,
@@ -94,6 +111,7 @@ pub(crate) struct Inner {
     pub(crate) pending_lookups: Arc<PendingLookups>,
     pub(crate) replica_selector: Arc<ReplicaSelector>,
     pub(crate) operation_ids: Arc<OperationIdIssuer>,
+    pub(crate) undetermined: Arc<UndeterminedCommits>,
     round_robin: Arc<AtomicUsize>,
 }
 
@@ -232,6 +250,7 @@ impl Client {
                 awaits_lock_release: false,
                 fixed_operation_id: None,
                 isolation: Isolation::default(),
+                max_attempts: u32::MAX,
                 max_conflict_backoff: Duration::MAX,
                 alignment: Alignment::default(),
                 txn_limits,
@@ -240,6 +259,7 @@ impl Client {
                 pending_lookups: Arc::default(),
                 replica_selector: Arc::default(),
                 operation_ids: OperationIdIssuer::new(&io).into(),
+                undetermined: Arc::default(),
                 round_robin: Arc::default(),
                 io,
             }),
@@ -276,6 +296,13 @@ impl Client {
     #[must_use]
     pub fn with_isolation(&self, isolation: Isolation) -> Client {
         self.clone_with(|inner| inner.isolation = isolation)
+    }
+
+    /// Returns a clone whose [transactions](Self::transaction) make at most this many attempts, but
+    /// at least one, and then return the last error. The time limit still applies.
+    #[must_use]
+    pub fn with_max_attempts(&self, attempts: u32) -> Client {
+        self.clone_with(|inner| inner.max_attempts = attempts)
     }
 
     /// Returns a clone whose [transactions](Self::transaction) wait at most this long after a
@@ -346,8 +373,8 @@ impl Client {
     ///
     /// # Errors
     /// As for [`Self::get`], and [`Error::Unavailable`] while the region has no known leader.
-    pub async fn locate(&self, key: impl Into<Bytes>) -> Result<RegionRoute> {
-        let key = key.into();
+    pub async fn locate<K>(&self, key: impl IntoBytes<K>) -> Result<RegionRoute> {
+        let key = key.into_owned_bytes();
         check_bound(&key)?;
         let mut attempt = self.inner.read_retry_state("locate", ReadOptions::default());
         let (region, leader) = self.inner.find_leader(&mut attempt, key).await?;

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// A client's access to the outside, which the simulator replaces. This is not a stable API.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub struct ClientIo<'a>(&'a Client);
 
 impl Client {

@@ -17,6 +17,7 @@ use quorate_proto::{Peer, Region, Role, StoreId};
 use quorate_wire::{
     kvrpcpb, raw::OperationId, tikvpb::batch_commands_request::request::Cmd as RequestCmd,
 };
+use tracing::{debug_span, trace};
 
 use super::client::Inner;
 use crate::{
@@ -24,6 +25,7 @@ use crate::{
         backoff::{BackoffKind, RetryDelays},
         error::{Error, Result},
         options::{MAX_TIMEOUT, ReadFrom},
+        trace::traced,
     },
     idempotency::{self, OperationIdGuard},
     router::{Route, routers::KeyMode},
@@ -259,7 +261,8 @@ impl Inner {
         lookup: &'a RegionLookup,
         make: &'a RequestBuilder<'a>,
     ) -> BoxFuture<'a, Result<Exchange>> {
-        Box::pin(async move {
+        let span = debug_span!("request", operation = attempt.operation);
+        let exchange = Box::pin(async move {
             let error = match self.send_with_retries(attempt, lookup, make).await {
                 Ok(Exchange::Response(StoreResponse::Failed(message), _)) => {
                     return Err(attempt.store_error(message.into()));
@@ -268,7 +271,8 @@ impl Inner {
                 Err(error) => error,
             };
             Err(attempt.final_error(error))
-        })
+        });
+        traced(span, exchange)
     }
 
     async fn send_with_retries(
@@ -309,6 +313,7 @@ impl Inner {
                 attempt: self.attempt_deadline(attempt, bytes),
                 operation: attempt.deadline,
             };
+            trace!(region = %route.region.id, store = %peer.store, bytes, "sending");
             let outcome = self.io.send(peer.store, request, bytes, deadline).await;
             if let Some(latency_timer) = latency_timer {
                 latency_timer.end(matches!(outcome, Outcome::Response(_)), self.io.now());

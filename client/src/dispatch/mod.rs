@@ -6,3 +6,4 @@ pub(crate) mod client_io;
 pub(crate) mod execute;
 pub(crate) mod parts;
 mod retry;
+pub(crate) mod undetermined;

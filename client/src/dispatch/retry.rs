@@ -13,6 +13,7 @@ use futures::future::BoxFuture;
 use quorate_proto::{Peer, Region, key};
 use quorate_wire::reason;
 use quorate_wire::version::Feature;
+use tracing::debug;
 
 use super::{
     client::Inner,
@@ -97,6 +98,13 @@ impl Inner {
         mode: RequestMode,
         refusal: RegionError,
     ) -> Result<()> {
+        let (region, store) = (route.region.id, peer.store);
+        match &refusal {
+            RegionError::NotLeader(Some(leader)) => {
+                debug!(%region, %store, leader = %leader.store, "redirected");
+            }
+            other => debug!(%region, %store, reason = %other.reason(), "refused"),
+        }
         // Do not record `NoOperationIds` as the last error if the write will be resent at once
         // without its id: that rejection is never the cause of a timeout.
         if !matches!(refusal, RegionError::NoOperationIds) || attempt.maybe_applied {
@@ -243,6 +251,7 @@ impl Inner {
             }
             Outcome::Response(_) => unreachable!("the caller handles responses"),
         };
+        debug!(region = %route.region.id, store = %peer.store, sent, %cause, "no response");
         attempt.maybe_applied |= sent;
         if sent && !attempt.stores_without_quorum.contains(&peer.store) {
             // This store may be a slow leader, so the search has not failed yet.

@@ -8,6 +8,9 @@
 //! relays the calls (see `leader_link.rs`).
 
 use std::{
+    fmt,
+    num::ParseIntError,
+    str::FromStr,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -96,6 +99,8 @@ pub struct RegionInfo {
 
 /// A timestamp from the timestamp oracle (TSO). Timestamps strictly increase over a cluster's
 /// lifetime.
+///
+/// It prints and parses as its [integer form](Self::as_u64), which the CLI takes, as in `--at`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Timestamp {
     /// Milliseconds since the Unix epoch.
@@ -116,6 +121,20 @@ impl Timestamp {
     }
 }
 
+impl fmt::Display for Timestamp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.as_u64(), f)
+    }
+}
+
+impl FromStr for Timestamp {
+    type Err = ParseIntError;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        text.parse().map(Self::from_u64)
+    }
+}
+
 /// A client of the placement service. Cheap to clone; all clones share connections. It must not
 /// outlive the tokio runtime on which it was connected.
 #[derive(Clone)]
@@ -126,6 +145,14 @@ pub struct PlacementClient {
     /// See [`Self::until`].
     end: Option<Instant>,
     _link_task: Arc<leader_link::LinkTask>,
+}
+
+impl fmt::Debug for PlacementClient {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PlacementClient")
+            .field("cluster_id", &self.cluster_id())
+            .finish_non_exhaustive()
+    }
 }
 
 impl PlacementClient {

@@ -14,7 +14,10 @@ use tonic::{Response, Status};
 
 use super::{PlacementClient, RegionInfo, Timestamp};
 use crate::{
-    base::error::{Error, Result},
+    base::{
+        bytes::IntoBytes,
+        error::{Error, Result},
+    },
     connection::link::Link,
 };
 
@@ -40,8 +43,8 @@ impl PlacementClient {
     /// # Errors
     /// [`Error::Unavailable`] if no leader responds, or the cluster is not bootstrapped, within the
     /// deadline.
-    pub async fn get_region(&self, key: impl Into<Bytes>) -> Result<RegionInfo> {
-        self.region_until(key.into(), self.deadline()).await
+    pub async fn get_region<K>(&self, key: impl IntoBytes<K>) -> Result<RegionInfo> {
+        self.region_until(key.into_owned_bytes(), self.deadline()).await
     }
 
     /// Returns the region with this id, if it exists.
@@ -72,13 +75,13 @@ impl PlacementClient {
     ///
     /// # Errors
     /// As [`Self::get_region`].
-    pub async fn scan_regions(
+    pub async fn scan_regions<S, E>(
         &self,
-        start: impl Into<Bytes>,
-        end: impl Into<Bytes>,
+        start: impl IntoBytes<S>,
+        end: impl IntoBytes<E>,
         limit: usize,
     ) -> Result<Vec<RegionInfo>> {
-        let (mut cursor, end) = (start.into(), end.into());
+        let (mut cursor, end) = (start.into_owned_bytes(), end.into_owned_bytes());
         let deadline = self.deadline();
         let mut found: Vec<RegionInfo> = Vec::new();
         loop {

@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Maximum keys per read request. A part whose response is still too large is halved.
-const MAX_READ_KEYS: usize = 256;
+pub(crate) const MAX_READ_KEYS: usize = 256;
 /// Maximum items per call.
 const MAX_ITEMS: usize = 10_000_000;
 

@@ -1,6 +1,6 @@
 //! Named writes: a user-chosen idempotency key deduplicates a write across calls and processes.
 
-use std::time::Duration;
+use std::{fmt, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, future::join_all, stream};
@@ -17,6 +17,7 @@ use quorate_wire::{
 use super::single::{Swap, ttl_to_seconds};
 use crate::{
     base::{
+        bytes::IntoBytes,
         error::{Error, Result},
         limits::check_key,
         options::ReadOptions,
@@ -40,6 +41,12 @@ use crate::{
 pub struct Operation {
     client: Client,
     name: String,
+}
+
+impl fmt::Debug for Operation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Operation").field("name", &self.name).finish_non_exhaustive()
+    }
 }
 
 /// The progress of an [`Operation`].
@@ -68,55 +75,72 @@ impl Client {
 
 impl Operation {
     /// Runs [`Client::put`] at most once for this name.
-    pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<()> {
-        self.client.inner.put(Some(self.name()?), key.into(), value.into(), 0).await
+    pub async fn put<K, V>(&self, key: impl IntoBytes<K>, value: impl IntoBytes<V>) -> Result<()> {
+        self.client
+            .inner
+            .put(Some(self.name()?), key.into_owned_bytes(), value.into_owned_bytes(), 0)
+            .await
     }
 
     /// Runs [`Client::put_with_ttl`] at most once for this name.
-    pub async fn put_with_ttl(
+    pub async fn put_with_ttl<K, V>(
         &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
+        key: impl IntoBytes<K>,
+        value: impl IntoBytes<V>,
         ttl: Duration,
     ) -> Result<()> {
         self.client
             .inner
-            .put(Some(self.name()?), key.into(), value.into(), ttl_to_seconds(ttl)?)
+            .put(
+                Some(self.name()?),
+                key.into_owned_bytes(),
+                value.into_owned_bytes(),
+                ttl_to_seconds(ttl)?,
+            )
             .await
     }
 
     /// Runs [`Client::delete`] at most once for this name.
-    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<()> {
-        self.client.inner.delete(Some(self.name()?), key.into()).await
+    pub async fn delete<K>(&self, key: impl IntoBytes<K>) -> Result<()> {
+        self.client.inner.delete(Some(self.name()?), key.into_owned_bytes()).await
     }
 
     /// Runs [`Client::compare_and_swap`] at most once for this name.
-    pub async fn compare_and_swap(
+    pub async fn compare_and_swap<K, V>(
         &self,
-        key: impl Into<Bytes>,
+        key: impl IntoBytes<K>,
         expected: Option<Bytes>,
-        value: impl Into<Bytes>,
+        value: impl IntoBytes<V>,
     ) -> Result<Swap> {
-        self.client.inner.swap(Some(self.name()?), key.into(), expected, value.into(), 0).await
+        self.client
+            .inner
+            .swap(Some(self.name()?), key.into_owned_bytes(), expected, value.into_owned_bytes(), 0)
+            .await
     }
 
     /// Runs [`Client::compare_and_swap_with_ttl`] at most once for this name.
-    pub async fn compare_and_swap_with_ttl(
+    pub async fn compare_and_swap_with_ttl<K, V>(
         &self,
-        key: impl Into<Bytes>,
+        key: impl IntoBytes<K>,
         expected: Option<Bytes>,
-        value: impl Into<Bytes>,
+        value: impl IntoBytes<V>,
         ttl: Duration,
     ) -> Result<Swap> {
         self.client
             .inner
-            .swap(Some(self.name()?), key.into(), expected, value.into(), ttl_to_seconds(ttl)?)
+            .swap(
+                Some(self.name()?),
+                key.into_owned_bytes(),
+                expected,
+                value.into_owned_bytes(),
+                ttl_to_seconds(ttl)?,
+            )
             .await
     }
 
     /// Runs [`Client::increment`] at most once for this name.
-    pub async fn increment(&self, key: impl Into<Bytes>, by: i64) -> Result<i64> {
-        self.client.inner.increment(Some(self.name()?), key.into(), by).await
+    pub async fn increment<K>(&self, key: impl IntoBytes<K>, by: i64) -> Result<i64> {
+        self.client.inner.increment(Some(self.name()?), key.into_owned_bytes(), by).await
     }
 
     /// Returns the status by querying every region. [`Self::status_at`] is cheaper if the key is

@@ -5,6 +5,7 @@
 //! the size of the pairs. A page shorter than its limit marks the end of its region.
 
 use std::{
+    fmt,
     pin::Pin,
     task::{Context, Poll, ready},
 };
@@ -20,6 +21,7 @@ use quorate_wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as Requ
 
 use crate::{
     base::{
+        bytes::IntoBytes,
         error::{Error, Result},
         limits::check_range,
         options::ReadOptions,
@@ -77,6 +79,16 @@ pub struct Scan {
     last: Option<Bytes>,
 }
 
+impl fmt::Debug for Scan {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Scan")
+            .field("start", &self.request.start)
+            .field("end", &self.request.end)
+            .field("reverse", &self.request.reverse)
+            .finish_non_exhaustive()
+    }
+}
+
 impl Client {
     /// Streams the pairs of `range`, such as `"a".."m"`, `..` or a [`prefix`](crate::prefix). Each
     /// page has the consistency and errors of [`Client::get`], but the whole scan is not a
@@ -101,10 +113,10 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::get`].
-    pub async fn scan(
+    pub async fn scan<S, E>(
         &self,
-        start: impl Into<Bytes>,
-        end: impl Into<Bytes>,
+        start: impl IntoBytes<S>,
+        end: impl IntoBytes<E>,
         limit: usize,
     ) -> Result<Vec<KvPair>> {
         self.scan_with(start, end, limit, self.inner.read_options).await
@@ -114,14 +126,14 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::get`].
-    pub async fn scan_with(
+    pub async fn scan_with<S, E>(
         &self,
-        start: impl Into<Bytes>,
-        end: impl Into<Bytes>,
+        start: impl IntoBytes<S>,
+        end: impl IntoBytes<E>,
         limit: usize,
         options: ReadOptions,
     ) -> Result<Vec<KvPair>> {
-        let (start, end) = (start.into(), end.into());
+        let (start, end) = (start.into_owned_bytes(), end.into_owned_bytes());
         let scan = ScanRequest { start, end, limit, key_only: false, reverse: false, cf: "" };
         self.inner.scan("scan", scan, options).await
     }
@@ -131,10 +143,10 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::get`].
-    pub async fn reverse_scan(
+    pub async fn reverse_scan<S, E>(
         &self,
-        start: impl Into<Bytes>,
-        end: impl Into<Bytes>,
+        start: impl IntoBytes<S>,
+        end: impl IntoBytes<E>,
         limit: usize,
     ) -> Result<Vec<KvPair>> {
         self.reverse_scan_with(start, end, limit, self.inner.read_options).await
@@ -144,14 +156,14 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::get`].
-    pub async fn reverse_scan_with(
+    pub async fn reverse_scan_with<S, E>(
         &self,
-        start: impl Into<Bytes>,
-        end: impl Into<Bytes>,
+        start: impl IntoBytes<S>,
+        end: impl IntoBytes<E>,
         limit: usize,
         options: ReadOptions,
     ) -> Result<Vec<KvPair>> {
-        let (start, end) = (start.into(), end.into());
+        let (start, end) = (start.into_owned_bytes(), end.into_owned_bytes());
         let scan = ScanRequest { start, end, limit, key_only: false, reverse: true, cf: "" };
         self.inner.scan("reverse_scan", scan, options).await
     }
@@ -160,13 +172,13 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::get`].
-    pub async fn scan_keys(
+    pub async fn scan_keys<S, E>(
         &self,
-        start: impl Into<Bytes>,
-        end: impl Into<Bytes>,
+        start: impl IntoBytes<S>,
+        end: impl IntoBytes<E>,
         limit: usize,
     ) -> Result<Vec<Bytes>> {
-        let (start, end) = (start.into(), end.into());
+        let (start, end) = (start.into_owned_bytes(), end.into_owned_bytes());
         let scan = ScanRequest { start, end, limit, key_only: true, reverse: false, cf: "" };
         let pairs = self.inner.scan("scan_keys", scan, self.inner.read_options).await?;
         Ok(pairs.into_iter().map(|(key, _)| key).collect())
@@ -204,8 +216,12 @@ impl Client {
     /// As [`Client::put`]. If a region fails after others succeeded, returns
     /// [`Error::Undetermined`] with the key that was reached. A retry is harmless unless the range
     /// has been written to since.
-    pub async fn delete_range(&self, start: impl Into<Bytes>, end: impl Into<Bytes>) -> Result<()> {
-        let (start, end) = (start.into(), end.into());
+    pub async fn delete_range<S, E>(
+        &self,
+        start: impl IntoBytes<S>,
+        end: impl IntoBytes<E>,
+    ) -> Result<()> {
+        let (start, end) = (start.into_owned_bytes(), end.into_owned_bytes());
         check_range(&start, &end)?;
         let mut attempt = self.inner.write_retry_state("delete_range");
         let mut cursor = start.clone();

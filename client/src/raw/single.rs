@@ -15,6 +15,7 @@ use quorate_wire::{
 
 use crate::{
     base::{
+        bytes::IntoBytes,
         error::{Error, Result},
         limits::{check_key, check_pair},
         options::ReadOptions,
@@ -48,7 +49,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Error::Timeout`], [`Error::Unavailable`], [`Error::InvalidArgument`].
-    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<Bytes>> {
+    pub async fn get<K>(&self, key: impl IntoBytes<K>) -> Result<Option<Bytes>> {
         self.get_with(key, self.inner.read_options).await
     }
 
@@ -56,12 +57,12 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::get`].
-    pub async fn get_with(
+    pub async fn get_with<K>(
         &self,
-        key: impl Into<Bytes>,
+        key: impl IntoBytes<K>,
         options: ReadOptions,
     ) -> Result<Option<Bytes>> {
-        let key = key.into();
+        let key = key.into_owned_bytes();
         check_key(&key)?;
         let mut attempt = self.inner.read_retry_state("get", options);
         let make = |context| {
@@ -82,8 +83,8 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::get`].
-    pub async fn ttl(&self, key: impl Into<Bytes>) -> Result<Option<Ttl>> {
-        let key = key.into();
+    pub async fn ttl<K>(&self, key: impl IntoBytes<K>) -> Result<Option<Ttl>> {
+        let key = key.into_owned_bytes();
         check_key(&key)?;
         let mut attempt = self.inner.read_retry_state("ttl", self.inner.read_options);
         let make = |context| {
@@ -108,29 +109,31 @@ impl Client {
     /// # Errors
     /// As [`Self::get`], and also [`Error::Undetermined`] (see [`Client`]) and [`Error::Refused`]
     /// if the store's disk is full.
-    pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<()> {
-        self.inner.put(None, key.into(), value.into(), 0).await
+    pub async fn put<K, V>(&self, key: impl IntoBytes<K>, value: impl IntoBytes<V>) -> Result<()> {
+        self.inner.put(None, key.into_owned_bytes(), value.into_owned_bytes(), 0).await
     }
 
     /// Sets `key` to `value` with a TTL, which is rounded up to whole seconds.
     ///
     /// # Errors
     /// As [`Self::put`].
-    pub async fn put_with_ttl(
+    pub async fn put_with_ttl<K, V>(
         &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
+        key: impl IntoBytes<K>,
+        value: impl IntoBytes<V>,
         ttl: Duration,
     ) -> Result<()> {
-        self.inner.put(None, key.into(), value.into(), ttl_to_seconds(ttl)?).await
+        self.inner
+            .put(None, key.into_owned_bytes(), value.into_owned_bytes(), ttl_to_seconds(ttl)?)
+            .await
     }
 
     /// Deletes `key`. Deleting an absent key succeeds.
     ///
     /// # Errors
     /// As [`Self::put`].
-    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<()> {
-        self.inner.delete(None, key.into()).await
+    pub async fn delete<K>(&self, key: impl IntoBytes<K>) -> Result<()> {
+        self.inner.delete(None, key.into_owned_bytes()).await
     }
 
     /// Sets `key` to `value`, without expiry, if its current value is `expected`. `None` expects
@@ -138,27 +141,35 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::put`].
-    pub async fn compare_and_swap(
+    pub async fn compare_and_swap<K, V>(
         &self,
-        key: impl Into<Bytes>,
+        key: impl IntoBytes<K>,
         expected: Option<Bytes>,
-        value: impl Into<Bytes>,
+        value: impl IntoBytes<V>,
     ) -> Result<Swap> {
-        self.inner.swap(None, key.into(), expected, value.into(), 0).await
+        self.inner.swap(None, key.into_owned_bytes(), expected, value.into_owned_bytes(), 0).await
     }
 
     /// Like [`Self::compare_and_swap`], with a TTL. Use it to acquire or renew a lease.
     ///
     /// # Errors
     /// As [`Self::put`].
-    pub async fn compare_and_swap_with_ttl(
+    pub async fn compare_and_swap_with_ttl<K, V>(
         &self,
-        key: impl Into<Bytes>,
+        key: impl IntoBytes<K>,
         expected: Option<Bytes>,
-        value: impl Into<Bytes>,
+        value: impl IntoBytes<V>,
         ttl: Duration,
     ) -> Result<Swap> {
-        self.inner.swap(None, key.into(), expected, value.into(), ttl_to_seconds(ttl)?).await
+        self.inner
+            .swap(
+                None,
+                key.into_owned_bytes(),
+                expected,
+                value.into_owned_bytes(),
+                ttl_to_seconds(ttl)?,
+            )
+            .await
     }
 
     /// Adds `by` to the decimal integer stored at `key` and returns the sum. An absent key counts
@@ -166,8 +177,8 @@ impl Client {
     ///
     /// # Errors
     /// As [`Self::put`], and [`Error::Refused`] if the value or the sum is not an `i64`.
-    pub async fn increment(&self, key: impl Into<Bytes>, by: i64) -> Result<i64> {
-        self.inner.increment(None, key.into(), by).await
+    pub async fn increment<K>(&self, key: impl IntoBytes<K>, by: i64) -> Result<i64> {
+        self.inner.increment(None, key.into_owned_bytes(), by).await
     }
 }
 

@@ -13,6 +13,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt,
     sync::Arc,
 };
 
@@ -138,6 +139,15 @@ pub struct Router {
     by_start: FloorMap,
     starts: BTreeMap<RegionId, Bytes>,
     down: BTreeSet<StoreId>,
+}
+
+impl fmt::Debug for Router {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Router")
+            .field("regions", &self.starts.len())
+            .field("down", &self.down)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Router {

@@ -22,10 +22,11 @@ use super::{
 };
 use crate::{
     base::{
+        bytes::IntoBytes,
         error::Error,
         limits::{check_key, check_pair},
     },
-    dispatch::{client::Client, execute::RetryState},
+    dispatch::{client::Client, execute::RetryState, undetermined::UndeterminedCommit},
     placement::Timestamp,
 };
 
@@ -43,6 +44,7 @@ pub struct AtomicWrite {
 
 /// The result of [`Client::write_atomic`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use = "the condition may have been false"]
 pub enum AtomicOutcome {
     /// The write is committed.
     #[non_exhaustive]
@@ -69,23 +71,23 @@ pub(super) struct AtomicTimestamps {
 
 impl AtomicWrite {
     /// Sets `key` to `value`.
-    pub fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
-        Self::new(key.into(), Update::Put(value.into()))
+    pub fn put<K, V>(key: impl IntoBytes<K>, value: impl IntoBytes<V>) -> Self {
+        Self::new(key.into_owned_bytes(), Update::Put(value.into_owned_bytes()))
     }
 
     /// Deletes `key`.
-    pub fn delete(key: impl Into<Bytes>) -> Self {
-        Self::new(key.into(), Update::Delete(true))
+    pub fn delete<K>(key: impl IntoBytes<K>) -> Self {
+        Self::new(key.into_owned_bytes(), Update::Delete(true))
     }
 
     /// Adds `by` to the decimal integer stored at `key`. An absent key counts as 0.
-    pub fn increment(key: impl Into<Bytes>, by: i64) -> Self {
-        Self::new(key.into(), Update::Add(by))
+    pub fn increment<K>(key: impl IntoBytes<K>, by: i64) -> Self {
+        Self::new(key.into_owned_bytes(), Update::Add(by))
     }
 
     /// Writes only if the key has the value `expected`.
-    pub fn if_value(self, expected: impl Into<Bytes>) -> Self {
-        Self { condition: Condition::Value(expected.into()), ..self }
+    pub fn if_value<V>(self, expected: impl IntoBytes<V>) -> Self {
+        Self { condition: Condition::Value(expected.into_owned_bytes()), ..self }
     }
 
     /// Writes only if the key has no value.
@@ -128,7 +130,8 @@ impl Client {
     /// # async fn example(client: &quorate_client::Client) -> quorate_client::TxnResult<()> {
     /// use quorate_client::{AtomicOutcome, AtomicWrite};
     ///
-    /// client.write_atomic(AtomicWrite::increment("visits", 1)).await?;
+    /// // A write without a condition has no mismatch.
+    /// let _ = client.write_atomic(AtomicWrite::increment("visits", 1)).await?;
     /// let claim = AtomicWrite::put("owner", "Ada").if_absent();
     /// if let AtomicOutcome::Mismatch { found, .. } = client.write_atomic(claim).await? {
     ///     println!("already owned: {found:?}");
@@ -191,6 +194,8 @@ impl Client {
                 }
                 (Ok(None), result) => result,
                 (Err(error), _) => {
+                    let record = UndeterminedCommit::new(&write.key, &[], known_gap_ts);
+                    self.inner.undetermined.insert(start, record);
                     let (start, cause) = (Timestamp::from_u64(start.0), error.to_string());
                     Err(TxnError::Undetermined { start, cause })
                 }

@@ -45,7 +45,7 @@ impl SnapshotPaging {
             read_ts: self.read_ts,
             resolved_locks: &ResolvedLocks::default(),
         };
-        let (pairs, next) = snapshot.page(from, &self.end, self.page_limit, false).await?;
+        let (pairs, next) = snapshot.page(from, &self.end, self.page_limit, false, false).await?;
         let record = |(key, value)| BulkRecord { key, value, expires_ms: None };
         let records: Vec<_> = pairs.into_iter().map(record).collect();
         let bytes = records.iter().map(BulkRecord::size).sum();

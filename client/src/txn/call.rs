@@ -66,6 +66,7 @@ macro_rules! calls {
 
 calls! {
     Get: GetRequest -> GetResponse,
+    BatchGet: BatchGetRequest -> BatchGetResponse,
     Scan: ScanRequest -> ScanResponse,
     Prewrite: PrewriteRequest -> PrewriteResponse,
     Commit: CommitRequest -> CommitResponse,

@@ -321,6 +321,15 @@ impl Committer {
         self.failure.is_some()
     }
 
+    /// Returns the name of the current protocol, which a store may have changed to 2PC.
+    pub(super) fn protocol_name(&self) -> &'static str {
+        match self.protocol {
+            CommitProtocol::OnePhase => "1pc",
+            CommitProtocol::Async => "async",
+            CommitProtocol::TwoPhases => "2pc",
+        }
+    }
+
     /// Returns true if the transaction may have left locks.
     pub(super) fn has_locked(&self) -> bool {
         self.may_hold_locks

@@ -16,7 +16,7 @@ use futures::{
 };
 use quorate_proto::Tso;
 use quorate_wire::kvrpcpb::{CommitRequest, Mutation, PrewriteRequest, TxnHeartBeatRequest};
-use tracing::debug;
+use tracing::{debug, debug_span};
 
 use super::{
     call::{RegionResponse, TxnCall},
@@ -26,11 +26,12 @@ use super::{
     read_set::ReadSet,
     resolve::LockResolver,
 };
-use crate::base::error::Error;
+use crate::base::{error::Error, trace::traced};
 use crate::dispatch::{
     client::Client,
     execute::RetryState,
     parts::{BatchSpec, PART_BYTES, WRITE_ITEMS},
+    undetermined::UndeterminedCommit,
 };
 
 /// Number of transaction heartbeats within the TTL of a lock.
@@ -118,8 +119,9 @@ impl CommitDriver {
     /// Commits the transaction and returns its commit timestamp.
     pub(super) fn run(self) -> BoxFuture<'static, TxnResult<Tso>> {
         let needs_cleanup = AtomicBool::new(!self.locked_keys.is_empty());
+        let (start_ts, keys) = (self.txn_start.start.0, self.mutations.len());
         let running = RunningCommit { driver: self, needs_cleanup };
-        Box::pin(async move {
+        let commit = Box::pin(async move {
             let RunningCommit { driver, needs_cleanup } = &running;
             // Without heartbeats, the locks would expire after a few seconds.
             let (steps, heartbeats) = (driver.run_steps(needs_cleanup), driver.keep_alive());
@@ -146,7 +148,8 @@ impl CommitDriver {
                 }
             }
             commit_result.result
-        })
+        });
+        traced(debug_span!("commit", start_ts, keys), commit)
     }
 
     fn keys(&self) -> Vec<Bytes> {
@@ -162,6 +165,7 @@ impl CommitDriver {
         let mut commit = match self.prewrite(has_prewritten).await {
             Ok(commit) => commit,
             Err(error) => {
+                debug!(%error, "commit failed");
                 return CommitResult {
                     result: Err(error),
                     may_hold_locks: !self.locked_keys.is_empty(),
@@ -173,6 +177,7 @@ impl CommitDriver {
             step = match step {
                 CommitStep::CommitPrimary => Box::pin(self.commit_primary(&mut commit)).await,
                 CommitStep::DetermineOutcome => {
+                    debug!("determining the outcome");
                     let (start, others) =
                         (self.txn_start.start, commit.deciding_secondaries(&self.mutations));
                     let gap_ts = commit.known_gap_ts();
@@ -181,9 +186,14 @@ impl CommitDriver {
                     commit.on_outcome(Box::pin(outcome).await)
                 }
                 CommitStep::Committed { at, locked } => {
+                    debug!(protocol = commit.protocol_name(), commit_ts = at.0, "committed");
                     return CommitResult { result: Ok(at), may_hold_locks: locked };
                 }
                 CommitStep::Failed(error) => {
+                    debug!(protocol = commit.protocol_name(), %error, "commit failed");
+                    if error.is_undetermined() {
+                        self.remember_undetermined(&commit);
+                    }
                     // If the outcome is unknown, the transaction may have committed, so do not roll
                     // back its locks.
                     let locked = commit.has_locked() && !error.is_undetermined();
@@ -191,6 +201,12 @@ impl CommitDriver {
                 }
             };
         }
+    }
+
+    fn remember_undetermined(&self, commit: &Committer) {
+        let secondaries = commit.deciding_secondaries(&self.mutations);
+        let record = UndeterminedCommit::new(&self.primary, &secondaries, commit.known_gap_ts());
+        self.client.inner.undetermined.insert(self.txn_start.start, record);
     }
 
     async fn fresh_commit_ts(&self) -> Result<Tso, Error> {

@@ -58,6 +58,7 @@ pub enum TxnError {
     },
     /// A response was lost during the commit, and the stores cannot tell its outcome. The
     /// transaction is still atomic: all or none of its writes are applied.
+    /// [`Client::settle`](crate::Client::settle) can find out later.
     #[error(
         "outcome unknown, the transaction that began at {} may have committed ({cause}); \
          read its keys to find out",

@@ -12,6 +12,7 @@ use quorate_wire::kvrpcpb::{
 use super::{TxnError, TxnResult, call::RegionResponse, error::from_key_error, lock::is_expired};
 use crate::{
     base::{
+        bytes::IntoBytes,
         error::Error,
         limits::{check_key, check_range},
     },
@@ -58,12 +59,12 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::get`].
-    pub async fn key_versions(
+    pub async fn key_versions<K>(
         &self,
-        key: impl Into<Bytes>,
+        key: impl IntoBytes<K>,
         limit: usize,
     ) -> TxnResult<Vec<KeyVersion>> {
-        let key = key.into();
+        let key = key.into_owned_bytes();
         check_key(&key)?;
         let mut attempt = self.inner.txn_retry_state("key_versions");
         let mut found = Vec::new();
@@ -101,13 +102,13 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::get`].
-    pub async fn txn_locks(
+    pub async fn txn_locks<S, E>(
         &self,
-        start: impl Into<Bytes>,
-        end: impl Into<Bytes>,
+        start: impl IntoBytes<S>,
+        end: impl IntoBytes<E>,
         limit: usize,
     ) -> TxnResult<Vec<TxnLock>> {
-        let (start, end) = (start.into(), end.into());
+        let (start, end) = (start.into_owned_bytes(), end.into_owned_bytes());
         check_range(&start, &end)?;
         let now = self.inner.io.timestamp().await?;
         let mut locks = self.scan_locks(start, end, limit).await?;

@@ -14,7 +14,7 @@ use super::{
     resolve::by_transaction,
 };
 use crate::{
-    base::{error::Error, limits::check_range},
+    base::{bytes::IntoBytes, error::Error, limits::check_range},
     dispatch::client::Client,
     placement::Timestamp,
     raw::scan::{key_after, lower_end},
@@ -43,12 +43,13 @@ impl Client {
     ///
     /// # Errors
     /// As [`Client::get`]. Part of the range may have been removed. The call can be repeated.
-    pub async fn destroy_txn_range(
+    pub async fn destroy_txn_range<S, E>(
         &self,
-        start: impl Into<Bytes>,
-        end: impl Into<Bytes>,
+        start: impl IntoBytes<S>,
+        end: impl IntoBytes<E>,
     ) -> TxnResult<()> {
-        let (mut cursor, end, operation) = (start.into(), end.into(), "destroy_txn_range");
+        let (mut cursor, end, operation) =
+            (start.into_owned_bytes(), end.into_owned_bytes(), "destroy_txn_range");
         check_range(&cursor, &end)?;
         loop {
             let mut attempt = self.inner.txn_retry_state(operation);

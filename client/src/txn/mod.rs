@@ -18,6 +18,7 @@
 //! Transactions deliberately read only from leaders.
 
 use std::{
+    fmt,
     pin::pin,
     sync::{
         Arc, OnceLock,
@@ -30,8 +31,10 @@ use std::{
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_proto::Tso;
+use tracing::{Instrument as _, debug, debug_span};
 
 mod atomic;
+mod batch_get;
 mod blind;
 pub(crate) mod bulk;
 mod call;
@@ -43,12 +46,15 @@ mod expired_locks;
 mod inspect;
 mod lock;
 mod maintenance;
+mod own_error;
 mod pessimistic;
+mod range;
 mod read;
 mod read_set;
 mod reservation;
 mod resolve;
 mod sequence;
+mod settle;
 mod snapshot;
 mod starvation;
 mod validate;
@@ -61,7 +67,9 @@ pub use self::{
     error::{TxnError, TxnResult},
     inspect::{KeyVersion, TxnLock},
     maintenance::ResolvedTransaction,
+    range::TxnScan,
     sequence::SequenceOutcome,
+    settle::CommitOutcome,
     snapshot::Snapshot,
     versioned::{PageOptions, Versioned, VersionedPage},
 };
@@ -79,6 +87,7 @@ use self::{
 use crate::{
     base::{
         backoff::{BackoffKind, RetryDelays},
+        bytes::IntoBytes,
         error::Error,
         limits::{check_key, check_pair, check_range},
         options::{Isolation, MAX_TIMEOUT},
@@ -117,6 +126,16 @@ pub struct Transaction {
     shared: Arc<TxnShared>,
 }
 
+impl fmt::Debug for Transaction {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Transaction")
+            .field("start", &self.start())
+            .field("isolation", &self.shared.client.inner.isolation)
+            .field("has_ended", &self.shared.with_pending(|_| ()).is_err())
+            .finish_non_exhaustive()
+    }
+}
+
 struct TxnShared {
     client: Client,
     txn_start: Mutex<TxnStart>,
@@ -131,6 +150,8 @@ struct TxnShared {
     /// A copy of `open` if the body of a serializable retry has called `commit` itself, so that the
     /// next attempt can reserve its keys.
     submitted: OnceLock<Box<PendingTxn>>,
+    /// The error of a call after which another attempt is safe and may succeed ([`own_error`]).
+    retry_cause: Mutex<Option<TxnError>>,
 }
 
 #[derive(Clone, Default)]
@@ -167,6 +188,7 @@ impl Client {
             lock_requests: AsyncMutex::default(),
             open: Mutex::new(Some(PendingTxn::default())),
             submitted: OnceLock::new(),
+            retry_cause: Mutex::new(None),
         };
         Ok(Transaction { shared: Arc::new(shared) })
     }
@@ -183,6 +205,9 @@ impl Client {
     /// If a [serializable](Isolation::Serializable) transaction keeps conflicting, its next
     /// attempts first reserve the keys and ranges that it used, so that younger writers wait. For a
     /// slow transaction, the time limit is extended until four such attempts have been made.
+    ///
+    /// [`Self::with_max_attempts`] limits the attempts, and [`Self::try_transaction`] takes a `body`
+    /// with the application's own error type.
     ///
     /// ```no_run
     /// # async fn example(client: &quorate_client::Client) -> quorate_client::TxnResult<()> {
@@ -203,8 +228,8 @@ impl Client {
     ///
     /// # Errors
     /// The error of `body` or of the commit. If [`TxnError::is_undetermined`] is true, the
-    /// transaction may have committed and was not retried. Otherwise none of its writes are
-    /// applied.
+    /// transaction may have committed and was not retried: [`Self::settle`] finds out. Otherwise
+    /// none of its writes are applied.
     pub async fn transaction<T, F>(&self, body: impl Fn(Transaction) -> F) -> TxnResult<T>
     where
         F: Future<Output = TxnResult<T>>,
@@ -230,9 +255,12 @@ impl Client {
         let max_backoff = self.inner.max_conflict_backoff.min(time_limit / 16);
         let mut backoff = RetryDelays::new(self.inner.io.random());
         let mut contention = Contention::new(self);
+        let (span, mut number) = (debug_span!("transaction", isolation = ?self.inner.isolation), 0);
         loop {
+            number += 1;
             let attempted_at = self.inner.io.now();
-            let error = match self.run_once(&body, &mut contention).await {
+            let attempt = debug_span!(parent: &span, "attempt", number);
+            let error = match self.run_once(&body, &mut contention).instrument(attempt).await {
                 Ok(value) => return Ok(value),
                 Err(error) => error,
             };
@@ -243,9 +271,13 @@ impl Client {
                 false => backoff.next(BackoffKind::Ordinary, Duration::ZERO),
             };
             let has_extra_time = contention.on_failure(&error, duration);
-            if !error.is_retryable() || (elapsed + wait >= time_limit && !has_extra_time) {
+            let is_last = number >= self.inner.max_attempts
+                || (elapsed + wait >= time_limit && !has_extra_time);
+            if !error.is_retryable() || is_last {
+                debug!(parent: &span, attempts = number, %error, "giving up");
                 return Err(error);
             }
+            debug!(parent: &span, attempts = number, %error, ?wait, "retrying");
             self.inner.io.sleep(wait).await;
         }
     }
@@ -264,10 +296,13 @@ impl Client {
         let (end, mut backoff) = (io.now() + time_limit, RetryDelays::new(io.random()));
         let end = self.inner.end.map_or(end, |limit| limit.min(end));
         let mut contention = Contention::new(self);
+        let (span, mut number) = (debug_span!("transaction", isolation = ?self.inner.isolation), 0);
         loop {
+            number += 1;
             let attempted_at = io.now();
             let client = self.with_deadline(end.saturating_duration_since(io.now()));
-            let attempt = client.run_once(&body, &mut contention);
+            let attempt = debug_span!(parent: &span, "attempt", number);
+            let attempt = client.run_once(&body, &mut contention).instrument(attempt);
             let Some(result) = io.timeout_at(end + DEADLINE_MARGIN, attempt).await else {
                 let cause = format!("no result within {time_limit:?}");
                 return Err(
@@ -275,8 +310,11 @@ impl Client {
                 );
             };
             let wait = backoff.next(BackoffKind::Ordinary, Duration::ZERO);
+            let is_last =
+                number >= self.inner.max_attempts || io.now() + wait + DEADLINE_MARGIN >= end;
             match result {
-                Err(error) if error.is_retryable() && io.now() + wait + DEADLINE_MARGIN < end => {
+                Err(error) if error.is_retryable() && !is_last => {
+                    debug!(parent: &span, attempts = number, %error, ?wait, "retrying");
                     contention.on_failure(&error, io.now() - attempted_at);
                 }
                 result => return result.map(|(value, _)| value),
@@ -295,7 +333,10 @@ impl Client {
         F: Future<Output = TxnResult<T>>,
     {
         let reservation = match contention.next_reservation() {
-            Some(plan) => Some(self.reserve(plan).await?),
+            Some(plan) => {
+                debug!(ranges = plan.keys.ranges().len(), "reserving");
+                Some(self.reserve(plan).await?)
+            }
             None => None,
         };
         let result = self.run_and_commit(body, contention).await;
@@ -317,6 +358,7 @@ impl Client {
         // The body may have passed a handle to a task that outlives this attempt.
         let _rollback = RollbackGuard(&transaction);
         let start = transaction.shared.txn_start.lock().start;
+        debug!(start_ts = start.0, "began");
         transaction.shared.txn_start.lock().first_start = contention.first_start;
         contention.first_start.get_or_insert(start);
         let reserved = Some(Tso(start.0 + u64::from(RESERVED_TIMESTAMPS)));
@@ -355,13 +397,13 @@ impl Transaction {
     /// # Errors
     /// [`TxnError::Blocked`] if another transaction holds the key's lock until the deadline, and
     /// [`TxnError::Failed`] as for any read.
-    pub async fn get(&self, key: impl Into<Bytes>) -> TxnResult<Option<Bytes>> {
-        let key = key.into();
+    pub async fn get<K>(&self, key: impl IntoBytes<K>) -> TxnResult<Option<Bytes>> {
+        let key = key.into_owned_bytes();
         check_key(&key)?;
         if let Some(own) = self.shared.with_pending(|pending| pending.writes.get(&key))? {
             return Ok(own);
         }
-        let value = self.snapshot().get(&key).await?;
+        let value = self.shared.observe(self.snapshot().get(&key).await)?;
         if self.shared.is_serializable() {
             let found = value.as_deref().map(Fingerprint::of_value);
             self.shared.with_pending(|pending| pending.reads.record_point(&key, found))?;
@@ -373,16 +415,18 @@ impl Transaction {
     /// for the current holder if necessary. Use it to reduce retries on contended keys, and to
     /// prevent write skew (two transactions each reading what the other writes).
     ///
-    /// Call it before any other read if possible. The start timestamp can then still advance past
-    /// the previous holder's commit, which avoids a write conflict.
+    /// **For a contended key, make this the transaction's first read.** The start timestamp can
+    /// then still advance past the previous holder's commit. Any read fixes it, including this one.
+    /// After that, the call conflicts if the key has changed since the start, so on a hot key it can
+    /// lose every attempt. Lock several such keys with one [`Self::batch_get_for_update`].
     ///
     /// If the future is dropped, the transaction may hold the lock until it ends.
     ///
     /// # Errors
-    /// As [`Self::get`]. Also [`TxnError::Conflict`] if `key` was changed after the transaction
-    /// began, and [`TxnError::Deadlock`]; after these, the transaction cannot commit.
-    pub async fn get_for_update(&self, key: impl Into<Bytes>) -> TxnResult<Option<Bytes>> {
-        let key: Bytes = key.into();
+    /// As [`Self::get`]. Also [`TxnError::Conflict`] if the transaction has already read
+    /// and `key` was changed after its start, and [`TxnError::Deadlock`]; after these, the transaction cannot commit.
+    pub async fn get_for_update<K>(&self, key: impl IntoBytes<K>) -> TxnResult<Option<Bytes>> {
+        let key: Bytes = key.into_owned_bytes();
         Ok(self.batch_get_for_update([key]).await?.pop().flatten())
     }
 
@@ -393,13 +437,13 @@ impl Transaction {
     ///
     /// # Errors
     /// As [`Self::get_for_update`].
-    pub async fn batch_get_for_update(
+    pub async fn batch_get_for_update<K>(
         &self,
-        keys: impl IntoIterator<Item = impl Into<Bytes>>,
+        keys: impl IntoIterator<Item = impl IntoBytes<K>>,
     ) -> TxnResult<Vec<Option<Bytes>>> {
-        let keys: Vec<Bytes> = keys.into_iter().map(Into::into).collect();
+        let keys: Vec<Bytes> = keys.into_iter().map(IntoBytes::into_owned_bytes).collect();
         keys.iter().try_for_each(|key| check_key(key))?;
-        let committed = self.shared.lock_pessimistic(keys.clone()).await?;
+        let committed = self.shared.observe(self.shared.lock_pessimistic(keys.clone()).await)?;
         self.shared.with_pending(|pending| {
             let value =
                 |key| pending.writes.get(key).unwrap_or_else(|| committed.get(key).cloned());
@@ -409,23 +453,23 @@ impl Transaction {
 
     /// Returns the first `limit` pairs of `[start, end)` in key order. An empty `end` is unbounded.
     /// In a serializable transaction, a scan that reaches its limit conflicts only with changes up
-    /// to its last key.
+    /// to its last key. [`Self::range`] also reads backwards, by prefix, or only the keys.
     ///
     /// # Errors
     /// As [`Self::get`].
-    pub async fn scan(
+    pub async fn scan<S, E>(
         &self,
-        start: impl Into<Bytes>,
-        end: impl Into<Bytes>,
+        start: impl IntoBytes<S>,
+        end: impl IntoBytes<E>,
         limit: usize,
     ) -> TxnResult<Vec<KvPair>> {
-        let (start, end) = (start.into(), end.into());
+        let (start, end) = (start.into_owned_bytes(), end.into_owned_bytes());
         check_range(&start, &end)?;
         let mut found: Vec<KvPair> = Vec::new();
         let mut cursor = Some(start).filter(|start| end.is_empty() || *start < end);
         while let Some(from) = cursor.filter(|_| found.len() < limit) {
-            let (pairs, next) =
-                self.snapshot().page(&from, &end, limit - found.len(), false).await?;
+            let page = self.snapshot().page(&from, &end, limit - found.len(), false, false).await;
+            let (pairs, next) = self.shared.observe(page)?;
             let to = next.as_ref().unwrap_or(&end);
             let stored = self.shared.is_serializable().then(|| pairs.clone());
             self.shared.with_pending(|pending| {
@@ -446,8 +490,8 @@ impl Transaction {
     /// # Errors
     /// [`TxnError::Failed`] if the key or value is invalid or the writes exceed 64 MiB in total,
     /// and [`TxnError::Ended`].
-    pub fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> TxnResult<()> {
-        let (key, value) = (key.into(), value.into());
+    pub fn put<K, V>(&self, key: impl IntoBytes<K>, value: impl IntoBytes<V>) -> TxnResult<()> {
+        let (key, value) = (key.into_owned_bytes(), value.into_owned_bytes());
         check_pair(&key, &value)?;
         self.write(key.len() + value.len(), |writes| writes.put(key, value))
     }
@@ -458,8 +502,8 @@ impl Transaction {
     /// # Errors
     /// As [`Self::put`], and [`TxnError::AlreadyExists`] if this transaction has already set the
     /// key.
-    pub fn insert(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> TxnResult<()> {
-        let (key, value) = (key.into(), value.into());
+    pub fn insert<K, V>(&self, key: impl IntoBytes<K>, value: impl IntoBytes<V>) -> TxnResult<()> {
+        let (key, value) = (key.into_owned_bytes(), value.into_owned_bytes());
         check_pair(&key, &value)?;
         let bytes = key.len() + value.len();
         match self.write(bytes, |writes| writes.insert(key.clone(), value))? {
@@ -472,8 +516,8 @@ impl Transaction {
     ///
     /// # Errors
     /// As [`Self::put`].
-    pub fn delete(&self, key: impl Into<Bytes>) -> TxnResult<()> {
-        let key = key.into();
+    pub fn delete<K>(&self, key: impl IntoBytes<K>) -> TxnResult<()> {
+        let key = key.into_owned_bytes();
         check_key(&key)?;
         self.write(key.len(), |writes| writes.delete(key))
     }
@@ -505,13 +549,14 @@ impl Transaction {
             let copy = self.shared.with_pending(|pending| Box::new(pending.clone()))?;
             self.shared.submitted.get_or_init(|| copy);
         }
-        self.commit_with_proposed_ts(None).await
+        self.shared.observe_commit(self.commit_with_proposed_ts(None).await)
     }
 
     /// Commits, proposing `offer` as the 1PC commit timestamp (see
     /// [`CommitDriver::proposed_commit_ts`]).
     async fn commit_with_proposed_ts(&self, offer: Option<Tso>) -> TxnResult<Timestamp> {
         let pending = self.shared.open.lock().take().ok_or(TxnError::Ended)?;
+        self.shared.retry_cause.lock().take();
         let mutations = pending.writes.into_mutations();
         let Some(first) = mutations.first().map(|mutation| mutation.key.clone()) else {
             return Ok(self.start());

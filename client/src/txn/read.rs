@@ -1,12 +1,16 @@
 //! MVCC snapshot reads.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_proto::{Region, Tso, limits};
-use quorate_wire::kvrpcpb::{GetRequest, KeyError, LockInfo, ScanPage, ScanRequest, ScanResponse};
+use quorate_wire::kvrpcpb::{
+    BatchGetRequest, GetRequest, KeyError, LockInfo, ScanPage, ScanRequest, ScanResponse,
+};
 
 use super::{
-    call::RegionResponse,
+    call::{RegionResponse, TxnCall},
     error::{TxnResult, from_key_error, unsupported},
     resolve::{LockResolver, ResolvedLocks},
     versioned::Versioned,
@@ -16,9 +20,13 @@ use crate::{
     dispatch::{
         client::{Client, KvPair},
         execute::RetryState,
+        parts::BatchSpec,
     },
     placement::Timestamp,
-    raw::scan::{key_after, lower_end},
+    raw::{
+        batch::MAX_READ_KEYS,
+        scan::{key_after, lower_end},
+    },
 };
 
 /// Maximum concurrent point reads. They share the messages of each store's stream.
@@ -65,6 +73,49 @@ impl TxnSnapshot<'_> {
         }
     }
 
+    /// Returns the values of those `keys` that have one, with a request for each part of a region.
+    pub(super) async fn batch_get(
+        &self,
+        mut keys: Vec<Bytes>,
+    ) -> TxnResult<BTreeMap<Bytes, Bytes>> {
+        let mut attempt = self.client.inner.txn_retry_state("batch_get");
+        let mut found = BTreeMap::new();
+        while !keys.is_empty() {
+            keys.sort_unstable();
+            keys.dedup();
+            let spec = BatchSpec {
+                key: |key: &Bytes| key,
+                bytes: Bytes::len,
+                max_items: MAX_READ_KEYS,
+                make_request: |keys: &[Bytes], routing| {
+                    let (context, keys) = (Some(self.resolved_locks.context()), keys.to_vec());
+                    let version = self.read_ts.0;
+                    BatchGetRequest { context, keys, version, need_commit_ts: false }
+                        .command(routing)
+                },
+            };
+            let mut errors = Vec::new();
+            for part in
+                self.client.inner.run_parts(&attempt, std::mem::take(&mut keys), &spec).await
+            {
+                let response = BatchGetRequest::extract_response(&attempt, part.result?)?;
+                let known_errors = errors.len();
+                errors.extend(response.error);
+                errors.extend(
+                    response.pairs.iter().filter_map(|pair| pair.error.as_deref().cloned()),
+                );
+                match errors.len() == known_errors {
+                    true => found.extend(response.pairs.into_iter().map(|it| (it.key, it.value))),
+                    false => keys.extend(part.items),
+                }
+            }
+            if !errors.is_empty() {
+                self.resolve_locks(&mut attempt, errors, false).await?;
+            }
+        }
+        Ok(found)
+    }
+
     /// Returns one page of pairs from the region of `start`, and the start of the next page (`None`
     /// at the end). With `reverse`, reads downwards from `end` and returns the end of the next page.
     pub(super) async fn page(
@@ -73,10 +124,11 @@ impl TxnSnapshot<'_> {
         end: &Bytes,
         limit: usize,
         reverse: bool,
+        key_only: bool,
     ) -> TxnResult<(Vec<KvPair>, Option<Bytes>)> {
         let max_page = self.client.inner.options.scan_page.clamp(1, limits::MAX_SCAN_LIMIT);
         let limit = u32::try_from(limit).unwrap_or(max_page).clamp(1, max_page);
-        let (response, next) = self.scan_region(start, end, limit, reverse, None).await?;
+        let (response, next) = self.send_scan(start, end, limit, reverse, key_only, None).await?;
         Ok((response.pairs.into_iter().map(|pair| (pair.key, pair.value)).collect(), next))
     }
 
@@ -85,8 +137,20 @@ impl TxnSnapshot<'_> {
         &'a self,
         start: &'a Bytes,
         end: &'a Bytes,
+        limit: u32,
+        reverse: bool,
+        page: Option<ScanPage>,
+    ) -> BoxFuture<'a, TxnResult<(ScanResponse, Option<Bytes>)>> {
+        self.send_scan(start, end, limit, reverse, false, page)
+    }
+
+    fn send_scan<'a>(
+        &'a self,
+        start: &'a Bytes,
+        end: &'a Bytes,
         mut limit: u32,
         reverse: bool,
+        key_only: bool,
         page: Option<ScanPage>,
     ) -> BoxFuture<'a, TxnResult<(ScanResponse, Option<Bytes>)>> {
         Box::pin(async move {
@@ -109,6 +173,7 @@ impl TxnSnapshot<'_> {
                     start_key: from.clone(),
                     end_key: stop(boundary),
                     reverse,
+                    key_only,
                     limit,
                     version: self.read_ts.0,
                     page,

@@ -10,6 +10,7 @@ use std::{
 
 use blake3::{Hash, hash};
 use bytes::Bytes;
+use quorate_proto::KeyRange;
 use quorate_wire::kvrpcpb::{Mutation, Op};
 
 use super::versioned::Versioned;
@@ -23,6 +24,8 @@ const ENTRY_BYTES: usize = 100;
 /// What must be unchanged about a value that was read.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Fingerprint {
+    /// Only the key was read.
+    Exists,
     Value(Hash),
     /// The commit timestamp, which also determines the value.
     Version(Timestamp),
@@ -41,9 +44,14 @@ impl Fingerprint {
         matches!(self, Self::Version(_))
     }
 
+    pub(super) fn is_hash(&self) -> bool {
+        matches!(self, Self::Value(_))
+    }
+
     /// Returns true if a value, with its commit timestamp if that was read, has this fingerprint.
     pub(super) fn matches(&self, value: &[u8], commit_ts: Option<Timestamp>) -> bool {
         match self {
+            Self::Exists => true,
             Self::Value(before) => *before == hash(value),
             Self::Version(before) => Some(*before) == commit_ts,
         }
@@ -78,10 +86,32 @@ impl ReadSet {
     pub(super) fn record_range(&mut self, start: &[u8], end: &[u8], pairs: &[KvPair]) {
         self.record_bounds(start, end);
         for (key, value) in pairs.iter().take_while(|(key, _)| end.is_empty() || &key[..] < end) {
-            if !self.rows.contains_key(key) && self.reserve(key.len()) {
-                self.rows.insert(Bytes::copy_from_slice(key), Fingerprint::of_value(value));
+            self.record_row(key, Some(value));
+        }
+    }
+
+    /// Records a stored key of a recorded range, and its value if that was read.
+    pub(super) fn record_row(&mut self, key: &[u8], value: Option<&[u8]>) {
+        let fingerprint = || value.map_or(Fingerprint::Exists, Fingerprint::of_value);
+        if let Some(known) = self.rows.get_mut(key) {
+            if matches!(known, Fingerprint::Exists) {
+                *known = fingerprint();
+            }
+        } else if self.reserve(key.len()) {
+            self.rows.insert(Bytes::copy_from_slice(key), fingerprint());
+        }
+    }
+
+    /// Records `wider` in place of the range `narrower`, which it contains. The caller records the
+    /// rows that it adds.
+    pub(super) fn widen(&mut self, narrower: Option<KeyRange>, wider: &KeyRange) {
+        if let Some(KeyRange { start, end }) = narrower {
+            let bytes = start.len() + end.len() + ENTRY_BYTES;
+            if self.ranges.remove(&(start, end)) {
+                self.bytes -= bytes;
             }
         }
+        self.record_bounds(&wider.start, &wider.end);
     }
 
     /// Records a scan of `[start, end)` that returned commit timestamps.

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use quorate_proto::Tso;
+use quorate_proto::{Tso, key};
 use quorate_wire::{
     kvrpcpb::{
         BatchRollbackRequest, CheckSecondaryLocksRequest, CheckTxnStatusRequest,
@@ -120,6 +120,7 @@ impl Client {
                     LockResolver::Writer => Tso::ZERO,
                 };
                 let outcome = self.resolve_txn_status(attempt, &locks[0], read_ts, now).await?;
+                debug!(key = %key::display(&locks[0].key), holder = start, ?outcome, "found a lock");
                 let can_bypass = match caller {
                     LockResolver::Reader { at, resolved_locks, needs_commit_ts } => {
                         let is_visible = matches!(outcome, TxnOutcome::Committed(it) if it <= at);

@@ -9,13 +9,14 @@ use quorate_wire::{
 
 use super::{AtomicOutcome, AtomicWrite, TxnResult, Versioned};
 use crate::{
-    base::{error::Error, limits::check_pair},
+    base::{bytes::IntoBytes, error::Error, limits::check_pair},
     dispatch::client::Client,
     placement::Timestamp,
 };
 
 /// The result of [`Client::write_sequence`].
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use = "the key may have had another version"]
 pub enum SequenceOutcome {
     /// The values are committed, at these increasing timestamps.
     Committed(Vec<Timestamp>),
@@ -40,13 +41,13 @@ impl Client {
     /// # Errors
     /// As [`Self::write_atomic`]; a store before 0.1.4 refuses. [`Error::InvalidArgument`] unless
     /// there are 1 to [`MAX_SEQUENCE_VALUES`] values, or if several exceed 4 MiB together.
-    pub async fn write_sequence(
+    pub async fn write_sequence<K>(
         &self,
-        key: impl Into<Bytes>,
+        key: impl IntoBytes<K>,
         expected: Option<Timestamp>,
         values: Vec<Option<Bytes>>,
     ) -> TxnResult<SequenceOutcome> {
-        self.write_fenced_sequence(key.into(), expected, None, values).await
+        self.write_fenced_sequence(key.into_owned_bytes(), expected, None, values).await
     }
 
     /// Like [`Self::write_sequence`]. With `since`, it is also a mismatch if a transaction that

@@ -1,20 +1,33 @@
 //! Reads of transactional keys at a chosen timestamp, outside any transaction.
 
+use std::{fmt, sync::Arc};
+
 use bytes::Bytes;
 use quorate_proto::{KeyRange, Tso};
 
 use super::{TxnResult, read::TxnSnapshot, resolve::ResolvedLocks};
 use crate::{
-    base::limits::{check_key, check_range},
+    base::{
+        bytes::IntoBytes,
+        limits::{check_key, check_range},
+    },
     dispatch::client::{Client, KvPair},
     placement::Timestamp,
 };
 
 /// A read-only view of the transactional keys at one timestamp, created by [`Client::snapshot`].
+/// Cheap to clone.
+#[derive(Clone)]
 pub struct Snapshot {
     client: Client,
     at: Timestamp,
-    resolved_locks: ResolvedLocks,
+    resolved_locks: Arc<ResolvedLocks>,
+}
+
+impl fmt::Debug for Snapshot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Snapshot").field("at", &self.at).finish_non_exhaustive()
+    }
 }
 
 impl Client {
@@ -22,7 +35,7 @@ impl Client {
     /// than the current [timestamp](crate::PlacementClient::timestamp). Reads fail once the
     /// [safe point](crate::PlacementClient::safe_point) has passed `at`.
     pub fn snapshot(&self, at: Timestamp) -> Snapshot {
-        Snapshot { client: self.clone(), at, resolved_locks: ResolvedLocks::default() }
+        Snapshot { client: self.clone(), at, resolved_locks: Arc::default() }
     }
 }
 
@@ -36,8 +49,8 @@ impl Snapshot {
     ///
     /// # Errors
     /// As [`Transaction::get`](crate::Transaction::get).
-    pub async fn get(&self, key: impl Into<Bytes>) -> TxnResult<Option<Bytes>> {
-        let key = key.into();
+    pub async fn get<K>(&self, key: impl IntoBytes<K>) -> TxnResult<Option<Bytes>> {
+        let key = key.into_owned_bytes();
         check_key(&key)?;
         self.reader().get(&key).await
     }
@@ -46,26 +59,36 @@ impl Snapshot {
     ///
     /// # Errors
     /// As [`Self::get`].
-    pub async fn scan(
+    pub async fn scan<S, E>(
         &self,
-        start: impl Into<Bytes>,
-        end: impl Into<Bytes>,
+        start: impl IntoBytes<S>,
+        end: impl IntoBytes<E>,
         limit: usize,
     ) -> TxnResult<Vec<KvPair>> {
-        self.read(KeyRange { start: start.into(), end: end.into() }, limit, false).await
+        self.read(
+            KeyRange { start: start.into_owned_bytes(), end: end.into_owned_bytes() },
+            limit,
+            false,
+        )
+        .await
     }
 
     /// Like [`Self::scan`], but returns the last `limit` pairs in descending key order.
     ///
     /// # Errors
     /// As [`Self::get`].
-    pub async fn reverse_scan(
+    pub async fn reverse_scan<S, E>(
         &self,
-        start: impl Into<Bytes>,
-        end: impl Into<Bytes>,
+        start: impl IntoBytes<S>,
+        end: impl IntoBytes<E>,
         limit: usize,
     ) -> TxnResult<Vec<KvPair>> {
-        self.read(KeyRange { start: start.into(), end: end.into() }, limit, true).await
+        self.read(
+            KeyRange { start: start.into_owned_bytes(), end: end.into_owned_bytes() },
+            limit,
+            true,
+        )
+        .await
     }
 
     async fn read(&self, range: KeyRange, limit: usize, reverse: bool) -> TxnResult<Vec<KvPair>> {
@@ -73,7 +96,8 @@ impl Snapshot {
         check_range(&start, &end)?;
         let (reader, mut found) = (self.reader(), Vec::new());
         while found.len() < limit && (end.is_empty() || start < end) {
-            let (pairs, next) = reader.page(&start, &end, limit - found.len(), reverse).await?;
+            let (pairs, next) =
+                reader.page(&start, &end, limit - found.len(), reverse, false).await?;
             found.extend(pairs);
             match next {
                 Some(next) if reverse => end = next,

@@ -40,6 +40,8 @@ impl Client {
                 let (value_hash, commit_ts) = match found {
                     None => (Bytes::new(), 0),
                     Some(Fingerprint::Value(hash)) => (hash.as_bytes().to_vec().into(), 0),
+                    // Only scans read keys without their values.
+                    Some(Fingerprint::Exists) => return None,
                     // An older store would ignore `commit_ts`, but refuses an aligned request.
                     Some(Fingerprint::Version(_)) if !self.inner.alignment.is_required() => {
                         return None;
@@ -91,8 +93,8 @@ impl TxnSnapshot<'_> {
     async fn is_unchanged(&self, key: &Bytes, before: Option<Fingerprint>) -> TxnResult<bool> {
         Ok(match before {
             None => self.get(key).await?.is_none(),
-            Some(hash @ Fingerprint::Value(_)) => {
-                self.get(key).await?.is_some_and(|value| hash.matches(&value, None))
+            Some(before @ (Fingerprint::Exists | Fingerprint::Value(_))) => {
+                self.get(key).await?.is_some_and(|value| before.matches(&value, None))
             }
             Some(Fingerprint::Version(at)) => {
                 self.get_versioned(key).await?.is_some_and(|found| found.commit_ts == at)
@@ -112,7 +114,8 @@ impl TxnSnapshot<'_> {
 
     async fn check_range(&self, reads: &ReadSet, start: &Bytes, end: &Bytes) -> TxnResult<()> {
         let has_versions = reads.rows_in(start, end).any(|(_, row)| row.is_version());
-        let has_hashes = reads.rows_in(start, end).any(|(_, row)| !row.is_version());
+        let has_hashes = reads.rows_in(start, end).any(|(_, row)| row.is_hash());
+        let key_only = !has_hashes && reads.rows_in(start, end).next().is_some();
         let options =
             PageOptions { value_prefix: (!has_hashes).then_some(0), ..Default::default() };
         let mut cursor = Some(start.clone());
@@ -124,7 +127,7 @@ impl TxnSnapshot<'_> {
                 let rows = page.rows.iter().map(|(key, it)| (key, &it.value, Some(it.commit_ts)));
                 reads.first_change(&from, cursor.as_ref().unwrap_or(end), rows)
             } else {
-                let (pairs, next) = self.page(&from, end, usize::MAX, false).await?;
+                let (pairs, next) = self.page(&from, end, usize::MAX, false, key_only).await?;
                 cursor = next;
                 let rows = pairs.iter().map(|(key, value)| (key, value, None));
                 reads.first_change(&from, cursor.as_ref().unwrap_or(end), rows)

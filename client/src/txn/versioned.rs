@@ -11,7 +11,10 @@ use super::{
     read_set::Fingerprint,
 };
 use crate::{
-    base::limits::{check_key, check_range},
+    base::{
+        bytes::IntoBytes,
+        limits::{check_key, check_range},
+    },
     dispatch::execute::RegionLookup,
     placement::Timestamp,
 };
@@ -63,8 +66,8 @@ impl Snapshot {
     ///
     /// # Errors
     /// As [`Self::get`].
-    pub async fn get_versioned(&self, key: impl Into<Bytes>) -> TxnResult<Option<Versioned>> {
-        let key = key.into();
+    pub async fn get_versioned<K>(&self, key: impl IntoBytes<K>) -> TxnResult<Option<Versioned>> {
+        let key = key.into_owned_bytes();
         check_key(&key)?;
         self.reader().get_versioned(&key).await
     }
@@ -108,10 +111,10 @@ impl Transaction {
     ///
     /// # Errors
     /// As [`Self::get`].
-    pub async fn get_versioned(&self, key: impl Into<Bytes>) -> TxnResult<Option<Versioned>> {
-        let key = key.into();
+    pub async fn get_versioned<K>(&self, key: impl IntoBytes<K>) -> TxnResult<Option<Versioned>> {
+        let key = key.into_owned_bytes();
         check_key(&key)?;
-        let found = self.snapshot().get_versioned(&key).await?;
+        let found = self.shared.observe(self.snapshot().get_versioned(&key).await)?;
         self.shared.with_pending(|pending| {
             if self.shared.is_serializable() {
                 pending.reads.record_point(&key, found.as_ref().map(Fingerprint::of_version));
@@ -138,7 +141,8 @@ impl Transaction {
         range: KeyRange,
         options: PageOptions,
     ) -> TxnResult<VersionedPage> {
-        let page = self.snapshot().versioned_page(range.clone(), options).await?;
+        let page = self.snapshot().versioned_page(range.clone(), options).await;
+        let page = self.shared.observe(page)?;
         let (start, end) = match &page.rest {
             None => (&range.start, &range.end),
             Some(rest) if options.reverse => (&rest.end, &range.end),
@@ -229,6 +233,6 @@ where
     stream::iter(keys).map(get).buffered(CONCURRENT_GETS).try_collect().boxed()
 }
 
-fn has_keys(range: &KeyRange) -> bool {
+pub(super) fn has_keys(range: &KeyRange) -> bool {
     range.end.is_empty() || range.start < range.end
 }

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, ops::Bound};
 
 use bytes::Bytes;
+use quorate_proto::KeyRange;
 use quorate_wire::kvrpcpb::{Assertion, Mutation, Op};
 
 use crate::dispatch::client::KvPair;
@@ -110,6 +111,21 @@ impl WriteBuffer {
             }
         }
         pairs.into_iter().collect()
+    }
+
+    /// Returns the first written key of `range`, or the last with `reverse`, and its value unless it
+    /// is deleted.
+    pub(super) fn first_in(
+        &self,
+        range: &KeyRange,
+        reverse: bool,
+    ) -> Option<(Bytes, Option<Bytes>)> {
+        let KeyRange { start, end } = range;
+        let upper = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
+        let own = self.keys.range::<Bytes, _>((Bound::Included(start), upper));
+        let mut own = own.filter_map(|(key, write)| Some((key, write.visible_value()?)));
+        let (key, value) = if reverse { own.next_back() } else { own.next() }?;
+        Some((key.clone(), value.cloned()))
     }
 
     /// Converts the writes to mutations in key order.

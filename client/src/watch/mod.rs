@@ -114,6 +114,15 @@ pub struct Watcher {
     has_failed: bool,
 }
 
+impl fmt::Debug for Watcher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Watcher")
+            .field("cursors", &self.cursors)
+            .field("has_failed", &self.has_failed)
+            .finish_non_exhaustive()
+    }
+}
+
 impl Client {
     /// Watches all changes of `range` that happen after this call returns. To mirror a range, start
     /// the watch first and then read the range.

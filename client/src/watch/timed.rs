@@ -5,7 +5,7 @@
 //! record of changes to watched keys), every write that was acknowledged before that timestamp has
 //! been delivered.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeSet, fmt, sync::Arc};
 
 use bytes::Bytes;
 use quorate_proto::{Tso, limits::PAIR_OVERHEAD};
@@ -64,6 +64,12 @@ pub struct TimedWatcher {
     /// Limits the polls of backlogs. They do not use the client's `poll_permits`, where they would
     /// queue behind idle polls that each hold a permit for a second.
     backlog_permits: Arc<Semaphore>,
+}
+
+impl fmt::Debug for TimedWatcher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TimedWatcher").field("cursors", &self.cursors).finish_non_exhaustive()
+    }
 }
 
 /// The result of one poll.

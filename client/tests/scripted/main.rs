@@ -3,6 +3,7 @@
 //! Tests of the client against real gRPC servers on loopback with scripted responses, and
 //! against a mock cluster in virtual time.
 
+mod arguments;
 mod cancellation;
 mod cluster;
 mod durations;
@@ -13,7 +14,10 @@ mod placement;
 mod placement_calls;
 mod quiet;
 mod quorum;
+mod ranges;
+mod retries;
 mod slow_links;
+mod spans;
 mod spawnable;
 mod stale;
 mod store;

@@ -21,6 +21,8 @@ pub(crate) struct Mvcc {
     keys: BTreeMap<Bytes, Key>,
     /// If true, prewrites fall back from 1PC and async commit to 2PC.
     pub(crate) falls_back: bool,
+    /// The bytes of the keys and values that scans have returned.
+    pub(crate) scanned_bytes: usize,
 }
 
 #[derive(Default)]
@@ -65,6 +67,15 @@ impl Key {
             return Ok((lock.lock_type() == Op::Put).then_some((0, value)));
         }
         Err(KeyError { locked: Some(lock.clone()), ..KeyError::default() })
+    }
+
+    /// Returns the row of a scan or a batch, unless the key is absent.
+    fn pair(&self, key: &Bytes, at: u64, context: &TxnContext) -> Option<kv::KvPair> {
+        let (error, value) = match self.get(at, context) {
+            Ok(found) => (None, found?.1),
+            Err(error) => (Some(error), Bytes::new()),
+        };
+        Some(kv::KvPair { error: error.map(Box::new), key: key.clone(), value })
     }
 
     /// Commits the lock of the transaction `start` at `commit`, or rolls it back if that is 0.
@@ -143,17 +154,30 @@ impl Mvcc {
                     }
                 }))
             }
+            RequestCmd::BatchGet(m) => {
+                let context = m.context.unwrap();
+                let found =
+                    m.keys.iter().filter_map(|key| self.key(key).pair(key, m.version, &context));
+                let pairs = found.collect();
+                ResponseCmd::BatchGet(Box::new(kv::BatchGetResponse {
+                    pairs,
+                    ..Default::default()
+                }))
+            }
             RequestCmd::Scan(m) => {
-                let (context, range) = (m.context.unwrap(), KeyRange::new(m.start_key, m.end_key));
+                let (start, end) = scan_bounds(&m);
+                let (context, range) =
+                    (m.context.clone().unwrap(), KeyRange::new(start.clone(), end.clone()));
                 let inside = self.keys.iter().filter(|(key, _)| range.contains(key));
-                let found = inside.filter_map(|(key, state)| {
-                    let (error, value) = match state.get(m.version, &context) {
-                        Ok(found) => (None, found?.1),
-                        Err(error) => (Some(error), Bytes::new()),
-                    };
-                    Some(kv::KvPair { error: error.map(Box::new), key: key.clone(), value })
-                });
-                let pairs = found.take(m.limit as usize).collect();
+                let found = inside.filter_map(|(key, state)| state.pair(key, m.version, &context));
+                let mut pairs: Vec<_> = found.collect();
+                if m.reverse {
+                    pairs.reverse();
+                }
+                pairs.truncate(m.limit as usize);
+                pairs.iter_mut().filter(|_| m.key_only).for_each(|pair| pair.value.clear());
+                self.scanned_bytes +=
+                    pairs.iter().map(|it| it.key.len() + it.value.len()).sum::<usize>();
                 ResponseCmd::Scan(Box::new(kv::ScanResponse { pairs, ..Default::default() }))
             }
             RequestCmd::Prewrite(m) => ResponseCmd::Prewrite(self.prewrite(*m, fresh_ts).into()),
@@ -410,10 +434,20 @@ fn range(start: &Bytes, end: &Bytes) -> (Vec<u8>, Vec<u8>) {
     (memcomparable::encode(start), end)
 }
 
+/// Returns the lower and the upper bound of a scan.
+fn scan_bounds(m: &kv::ScanRequest) -> (&Bytes, &Bytes) {
+    if m.reverse { (&m.end_key, &m.start_key) } else { (&m.start_key, &m.end_key) }
+}
+
 kinds! {
+    BatchGet BatchGetResponse |m| covering_range(&m.keys),
     Get GetResponse |m| covering_range([&m.key]),
-    Scan ScanResponse |m| range(&m.start_key, &m.end_key),
-    Prewrite PrewriteResponse |m| covering_range(m.mutations.iter().map(|it| &it.key)),
+    Scan ScanResponse |m| range(scan_bounds(m).0, scan_bounds(m).1),
+    // An atomic write has no mutations.
+    Prewrite PrewriteResponse |m| match m.mutations.is_empty() {
+        true => covering_range([&m.primary_lock]),
+        false => covering_range(m.mutations.iter().map(|it| &it.key)),
+    },
     Commit CommitResponse |m| covering_range(&m.keys),
     BatchRollback BatchRollbackResponse |m| covering_range(&m.keys),
     PessimisticLock PessimisticLockResponse |m| covering_range(m.mutations.iter().map(|it| &it.key)),

@@ -87,7 +87,8 @@ futures! {
         resolve_expired(any, any), resolve_transaction(any, any, any),
         reverse_scan(any, text, text, any), reverse_scan_with(any, text, text, any, any),
         scan(any, text, text, any), scan_keys(any, text, text, any),
-        scan_with(any, text, text, any, any), timed_watch(any, range), transaction(any, body),
+        scan_with(any, text, text, any, any), settle(any, any), timed_watch(any, range),
+        transaction(any, body), try_transaction(any, body),
         transaction_with_commit_ts(any, body), transaction_within_deadline(any, body),
         ttl(any, text), txn_locks(any, text, text, any), watch(any, range),
         with_placement(any, any), write_atomic(any, any), write_atomic_within_deadline(any, any),
@@ -139,15 +140,16 @@ futures! {
         fence(any, any), member_of(any), placement_cluster_id(any), recover(any, any), survey(any),
     }
     Snapshot {
-        batch_get_versioned(any, any), count(any, any), get(any, text), get_versioned(any, text),
-        reverse_scan(any, text, text, any), scan(any, text, text, any),
+        batch_get(any, keys), batch_get_versioned(any, any), count(any, any), get(any, text),
+        get_versioned(any, text), reverse_scan(any, text, text, any), scan(any, text, text, any),
         scan_versioned(any, any, any),
     }
     TimedWatcher {
         next_events(any),
     }
     Transaction {
-        batch_get_for_update(any, keys), batch_get_versioned(any, any), commit(any), get(any, text),
+        batch_get(any, keys), batch_get_for_update(any, keys), batch_get_versioned(any, any),
+        commit(any), get(any, text),
         get_for_update(any, text), get_versioned(any, text), scan(any, text, text, any),
         scan_versioned(any, any, any),
     }
@@ -161,6 +163,8 @@ streams! {
     "FakeWatch" => any::<FakeWatch>(),
     "Scan" => any::<Scan>(),
     "Scan::keys" => any::<Scan>().keys(),
+    "TxnScan" => any::<TxnScan>(),
+    "TxnScan::keys" => any::<TxnScan>().keys(),
     "Watcher" => any::<Watcher>(),
 }
 

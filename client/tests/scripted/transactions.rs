@@ -15,11 +15,11 @@ use crate::cluster::{Fault, MockCluster};
 /// One key in each region, given boundaries at `g` and `p`.
 const KEYS: [&str; 3] = ["a", "h", "q"];
 
-fn short_attempts() -> ClientOptions {
+pub(crate) fn short_attempts() -> ClientOptions {
     ClientOptions { read_attempt: Duration::from_millis(100), ..ClientOptions::default() }
 }
 
-async fn write(client: &Client, keys: &[&'static str], value: &'static str) {
+pub(crate) async fn write(client: &Client, keys: &[&'static str], value: &'static str) {
     let txn = client.begin().await.unwrap();
     keys.iter().for_each(|key| txn.put(*key, value).unwrap());
     txn.commit().await.unwrap();
@@ -29,7 +29,7 @@ async fn read(client: &Client, key: &'static str) -> Option<Bytes> {
     client.begin().await.unwrap().get(key).await.unwrap()
 }
 
-async fn all(client: &Client) -> String {
+pub(crate) async fn all(client: &Client) -> String {
     let pairs = client.begin().await.unwrap().scan("", "", 100).await.unwrap();
     let format_pair = |(key, value): &(Bytes, Bytes)| {
         format!("{}={}", str::from_utf8(key).unwrap(), str::from_utf8(value).unwrap())
@@ -38,7 +38,7 @@ async fn all(client: &Client) -> String {
 }
 
 /// Waits until the background release of locks has finished.
-async fn wait_until_unlocked(cluster: &MockCluster) {
+pub(crate) async fn wait_until_unlocked(cluster: &MockCluster) {
     let until = Instant::now() + Duration::from_secs(60);
     while !cluster.state().mvcc.locked_keys().is_empty() {
         assert!(Instant::now() < until, "still locked: {:?}", cluster.state().mvcc.locked_keys());
@@ -52,7 +52,7 @@ fn assert_blocked_by(error: &TxnError, start: u64) {
 }
 
 /// Leaves a dead client's locks on `keys`. The first key of `all` is the primary.
-fn abandon(
+pub(crate) fn abandon(
     cluster: &MockCluster,
     all: &[&'static str],
     keys: &[&'static str],

@@ -12,6 +12,7 @@
 
 use std::{
     error::Error as _,
+    fmt,
     pin::pin,
     sync::{
         Arc,
@@ -80,6 +81,12 @@ pub struct Connector {
     pub(crate) alarm: Alarm,
 }
 
+impl fmt::Debug for Connector {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Connector").field("dialer", &self.dialer).finish_non_exhaustive()
+    }
+}
+
 /// The relays of last resort, for a caller outside the cluster's network (ADR 82).
 #[derive(Clone, Default)]
 pub(crate) struct Gateways {
@@ -96,6 +103,12 @@ pub struct Link {
     shared: Arc<SharedLink>,
     /// See [`Self::passive`].
     is_passive: bool,
+}
+
+impl fmt::Debug for Link {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Link").field("target", &self.shared.target).finish_non_exhaustive()
+    }
 }
 
 struct SharedLink {

@@ -8,6 +8,7 @@ mod tests;
 
 use std::{
     collections::VecDeque,
+    fmt,
     pin::Pin,
     sync::{Arc, Weak},
     task::{Context, Poll},
@@ -42,6 +43,12 @@ use crate::{
 /// ```
 #[derive(Clone, Default)]
 pub struct Fake(Arc<Mutex<FakeShared>>);
+
+impl fmt::Debug for Fake {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Fake").finish_non_exhaustive()
+    }
+}
 
 #[derive(Default)]
 struct FakeShared {
@@ -134,6 +141,12 @@ pub struct FakeWatch {
     /// Number of changes, of any key, that the watch has already yielded or skipped.
     seen: u64,
     waker: Arc<AtomicWaker>,
+}
+
+impl fmt::Debug for FakeWatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FakeWatch").field("range", &self.range).finish_non_exhaustive()
+    }
 }
 
 impl Stream for FakeWatch {
