@@ -96,7 +96,7 @@ build_tests() {
     local targets=()
     ! runs cores || targets+=(--lib --tests)
     # The process tests run the SDK's examples.
-    ! runs processes || targets+=(--test process --example={counter,lease,configuration,booking,transfer})
+    ! runs processes || targets+=(--test process --example={counter,lease,configuration,booking,transfer,table,job_queue})
     ! runs faults || targets+=(--example faults)
     cargo build "${workspace[@]}" "${targets[@]}"
 }

@@ -4,14 +4,15 @@
 
 use std::ops::Range;
 
+use futures::TryStreamExt;
 use quorate_client::{Client, ClientOptions, Isolation, Transaction, TxnError, TxnResult, prefix};
 
 /// Books `hours` unless they are taken. A booking is stored as `ROOM/START` with the value `END`.
 async fn book(txn: &Transaction, room: &str, hours: Range<u8>) -> TxnResult<bool> {
     let key = |hour: u8| format!("{room}/{hour:02}");
-    let earlier = txn.scan(key(0), key(hours.end), usize::MAX).await?;
+    let previous = txn.range(key(0)..key(hours.end)).rev().limit(1).try_next().await?;
     let start = format!("{:02}", hours.start);
-    let is_free = earlier.iter().all(|(_, end)| *end <= start);
+    let is_free = previous.is_none_or(|(_, end)| end <= start);
     if is_free {
         txn.put(key(hours.start), format!("{:02}", hours.end))?;
     }
@@ -19,9 +20,11 @@ async fn book(txn: &Transaction, room: &str, hours: Range<u8>) -> TxnResult<bool
 }
 
 async fn cancel_all(txn: Transaction, room: &str) -> TxnResult<()> {
-    let range = prefix(format!("{room}/"));
-    let bookings = txn.scan(range.start, range.end, usize::MAX).await?;
-    bookings.into_iter().try_for_each(|(key, _)| txn.delete(key))
+    let mut bookings = txn.range(prefix(format!("{room}/"))).keys();
+    while let Some(key) = bookings.try_next().await? {
+        txn.delete(key)?;
+    }
+    Ok(())
 }
 
 #[tokio::main]

@@ -5,25 +5,20 @@ use quorate_client::{Client, ClientOptions, Transaction, TxnError, TxnResult};
 const ADA: &str = "account/ada";
 const BOB: &str = "account/bob";
 
-async fn balance(txn: &Transaction, account: &'static str) -> TxnResult<u64> {
-    let value = txn.get(account).await?.ok_or_else(|| TxnError::stop("no such account"))?;
+async fn balance(txn: &Transaction, account: &str) -> TxnResult<u64> {
+    let value = txn.get(&account).await?.ok_or_else(|| TxnError::stop("no such account"))?;
     String::from_utf8_lossy(&value).parse().map_err(TxnError::stop)
 }
 
 /// Returns false if the balance is insufficient. After a conflict, the closure runs again.
-async fn transfer(
-    client: &Client,
-    from: &'static str,
-    to: &'static str,
-    amount: u64,
-) -> TxnResult<bool> {
+async fn transfer(client: &Client, from: &str, to: &str, amount: u64) -> TxnResult<bool> {
     client
         .transaction(|txn| async move {
             let Some(left) = balance(&txn, from).await?.checked_sub(amount) else {
                 return Ok(false);
             };
-            txn.put(from, left.to_string())?;
-            txn.put(to, (balance(&txn, to).await? + amount).to_string())?;
+            txn.put(&from, left.to_string())?;
+            txn.put(&to, (balance(&txn, to).await? + amount).to_string())?;
             Ok(true)
         })
         .await

@@ -1,5 +1,7 @@
 //! The SDK: its in-memory `Fake` client behaves like a real cluster, and its examples run.
 
+use std::fs::{self, File};
+use std::io::Write as _;
 use std::process::Command;
 use std::time::Duration;
 
@@ -9,9 +11,9 @@ use quorate_client::{
     Checksum, Client, ClientOptions, Error, Fake, RawKv, Scan, Swap, Ttl, WatchEvent, WatchStream,
     only, prefix,
 };
-use quorate_proto::KeyRange;
 use quorate_proto::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
-use quorate_test_support::{Cluster, ClusterShape};
+use quorate_proto::{KeyRange, memcomparable};
+use quorate_test_support::{BackgroundCommand, Cluster, ClusterShape, eventually, until};
 
 use crate::RECOVERY_TIMEOUT;
 
@@ -48,6 +50,10 @@ async fn the_examples_run() {
             "Snapshot: the room is booked twice\nSerializable: bob conflicts with booking/attic/09\n",
         ),
         ("transfer", "3 of 5 transfers done\nada 10, bob 90\n"),
+        (
+            "table",
+            "York: Di (101), Ada (36)\nYork: Ada (36), Bob (9)\nYorkton: Di (101), Cy (70)\n",
+        ),
     ] {
         let mut example = Command::new(quorate_test_support::example(name));
         example.env("QUORATE_PLACEMENT", cluster.placement_addresses().join(","));
@@ -56,6 +62,52 @@ async fn the_examples_run() {
             expected
         );
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_job_queue_counts_each_job_once_while_a_store_is_killed() {
+    let mut cluster = Cluster::start(ClusterShape::default()).await;
+    let placement = cluster.placement().await;
+    // The index, the jobs and the total each get a region.
+    let boundary = |key: &str| Bytes::from(memcomparable::encode(key.as_bytes()));
+    cluster.split(&placement, vec![boundary("queue/job/"), boundary("queue/total")]).await;
+    cluster.wait_healthy().await;
+
+    let (stdin, mut input) = std::io::pipe().unwrap();
+    let path = cluster.home().join("job_queue.out");
+    let mut command = Command::new(quorate_test_support::example("job_queue"));
+    command.env("QUORATE_PLACEMENT", cluster.placement_addresses().join(","));
+    command.stdin(stdin).stdout(File::create(&path).unwrap());
+    let mut queue = BackgroundCommand::start(command);
+    let output = || fs::read_to_string(&path).unwrap();
+
+    (1..=60).for_each(|amount| writeln!(input, "{amount}").unwrap());
+    until("some jobs are done", RECOVERY_TIMEOUT, || {
+        (output().lines().count() >= 10).then_some(()).ok_or_else(output)
+    });
+    let leader = eventually("the total has a leader", RECOVERY_TIMEOUT, || async {
+        let info = placement.get_region(boundary("queue/total")).await;
+        info.map_err(|error| error.to_string())?.leader.ok_or_else(|| "no leader".to_owned())
+    })
+    .await;
+    let victim = cluster.store_ids().iter().position(|id| *id == leader.store).unwrap();
+    cluster.stores[victim].kill();
+    (61..=90).for_each(|amount| writeln!(input, "{amount}").unwrap());
+    drop(input);
+    assert!(until("the queue is empty", 3 * RECOVERY_TIMEOUT, || queue.exit_status()).success());
+
+    let output = output();
+    let (jobs, total) = output.trim_end().rsplit_once('\n').unwrap();
+    assert_eq!(total, "total: 90 jobs, sum 4095");
+    let parse = |line: &str| -> Option<(u32, u32)> {
+        let (amount, delivery) = line.strip_prefix("job ")?.split_once(" done in delivery ")?;
+        Some((amount.parse().ok()?, delivery.parse().ok()?))
+    };
+    let mut jobs: Vec<_> = jobs.lines().map(|line| parse(line).unwrap()).collect();
+    jobs.sort_unstable();
+    assert!(jobs.iter().map(|(amount, _)| *amount).eq(1..=90), "{output}");
+    // The example abandons the first lease of every tenth job.
+    assert!(jobs.iter().all(|(amount, delivery)| amount % 10 != 0 || *delivery > 1), "{output}");
 }
 
 /// Runs the conformance suite. `advance_clock` affects only the fake, not a real cluster.
