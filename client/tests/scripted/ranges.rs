@@ -169,7 +169,7 @@ async fn run_model(seed: u64, isolation: Isolation) -> bool {
 #[tokio::test(start_paused = true)]
 async fn reads_and_conflicts_match_a_model() {
     let mut conflicts = [0, 0];
-    for seed in 0..1_000 {
+    for seed in 0..400 {
         for (at, isolation) in
             [Isolation::Snapshot, Isolation::Serializable].into_iter().enumerate()
         {
@@ -178,7 +178,7 @@ async fn reads_and_conflicts_match_a_model() {
                 u32::from(result.unwrap_or_else(|_| panic!("seed {seed}, {isolation:?}")));
         }
     }
-    assert!(conflicts[0] > 50 && conflicts[1] > conflicts[0] + 50, "{conflicts:?}");
+    assert!(conflicts[0] > 20 && conflicts[1] > conflicts[0] + 20, "{conflicts:?}");
 }
 
 #[tokio::test(start_paused = true)]

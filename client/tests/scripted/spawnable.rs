@@ -75,7 +75,8 @@ futures! {
     Client {
         batch_delete(any, any), batch_get(any, any), batch_get_with(any, any, any),
         batch_put(any, any), batch_put_with_ttl(any, any, any), batch_scan(any, any, any),
-        begin(any), change_feed(any, range, any), change_feed_within(any, any, any, any),
+        begin(any), blocked_ranges(any, any, any), change_feed(any, range, any),
+        change_feed_except(any, any, any, any), change_feed_within(any, any, any, any),
         checksum(any, range), compare_and_swap(any, text, any, text),
         compare_and_swap_with_ttl(any, text, any, text, any), connect(any, any),
         connect_with(any, any, any), delete(any, text), delete_range(any, text, text),
@@ -92,10 +93,11 @@ futures! {
         transaction_with_commit_ts(any, body), transaction_within_deadline(any, body),
         ttl(any, text), txn_locks(any, text, text, any), watch(any, range),
         with_placement(any, any), write_atomic(any, any), write_atomic_within_deadline(any, any),
-        write_blind(any, any), write_blind_within_deadline(any, any), write_sequence(any, text, any, any),
+        write_blind(any, any), write_blind_within_deadline(any, any),
+        write_fenced_sequence(any, any, any, any, any), write_sequence(any, text, any, any),
     }
     ClientIo {
-        sleep(any, any), timeout_at(any, any, ready), timestamp(any),
+        allocate_block(any), sleep(any, any), timeout_at(any, any, ready), timestamp(any),
     }
     Connector {
         connect(any, any, any),

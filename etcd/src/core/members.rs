@@ -89,7 +89,7 @@ impl Members {
     /// Removes the gateway from the list.
     pub async fn leave(&self) -> Result<()> {
         self.context.revisions()?;
-        self.context.bookkeeper().write_atomic(AtomicWrite::delete(self.own_key())).await?;
+        let _ = self.context.bookkeeper().write_atomic(AtomicWrite::delete(self.own_key())).await?;
         Ok(())
     }
 
@@ -147,7 +147,7 @@ impl Members {
         }
         self.context.bookkeeper().write_blind(&writes).await?;
         for deletion in self.read().await?.1 {
-            self.context.bookkeeper().write_atomic(deletion).await?;
+            let _ = self.context.bookkeeper().write_atomic(deletion).await?;
         }
         Ok(())
     }

@@ -26,7 +26,7 @@ async fn a_write_whose_records_were_deleted_is_undetermined_and_not_repeated() {
     };
     let (writer, other) = (connect().await, connect().await);
     let destroy = async || other.destroy_txn_range("k", "l").await.unwrap();
-    let put = async |value| other.write_atomic(AtomicWrite::put("k", value)).await.unwrap();
+    let put = async |value| drop(other.write_atomic(AtomicWrite::put("k", value)).await.unwrap());
     let read = async || other.begin().await.unwrap().get("k").await.unwrap();
 
     // Without a lost response, a transaction that began before the deletion still commits.

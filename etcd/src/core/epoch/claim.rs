@@ -127,7 +127,7 @@ const SEAL: Bytes = Bytes::from_static(b"seal");
 pub(super) async fn found(context: &Context) -> Result<()> {
     let cluster_id = context.identity.cluster_id;
     // Stores refuse this call if the cluster version is too old.
-    context.client.write_sequence(layout::seal_key(), None, vec![Some(SEAL)]).await?;
+    let _ = context.client.write_sequence(layout::seal_key(), None, vec![Some(SEAL)]).await?;
     history::close_gaps(context).await?;
     let was_wiped = history::may_have_had_epoch(context).await?;
     let is_layout_2 = stores_support_layout_2(context).await?;

@@ -63,7 +63,7 @@ impl Leases {
             Some(stored) => beat.if_committed_at(stored.commit_ts),
             None => beat.if_absent(),
         };
-        self.context.bookkeeper().write_atomic(beat).await?;
+        let _ = self.context.bookkeeper().write_atomic(beat).await?;
         Ok(Duration::from_millis(BEAT_MS))
     }
 }

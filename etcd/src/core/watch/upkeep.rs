@@ -111,7 +111,7 @@ impl Upkeep<'_> {
         let record = self.watches.hub.lock().quiet_record(before);
         // The last record stays, because its watchers may have gone only for a moment.
         if !record.watchers.is_empty() {
-            context
+            let _ = context
                 .bookkeeper()
                 .write_atomic(AtomicWrite::put(key, record.encode_to_vec()))
                 .await?;
@@ -121,7 +121,7 @@ impl Upkeep<'_> {
             context.snapshot().await?.scan_versioned(layout::quiet_records(), keys_only).await?;
         for (key, row) in stored.rows.into_iter().filter(|(_, row)| row.commit_ts < useless) {
             let deletion = AtomicWrite::delete(key).if_committed_at(row.commit_ts);
-            context.bookkeeper().write_atomic(deletion).await?;
+            let _ = context.bookkeeper().write_atomic(deletion).await?;
         }
         Ok(())
     }
