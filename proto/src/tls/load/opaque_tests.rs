@@ -8,7 +8,7 @@ use rustls::SignatureScheme;
 
 use super::*;
 
-/// Returns the PEM of a new authority, and the texts of a client whose certificate it has signed.
+/// Returns the files of a client whose certificate a new authority has signed.
 fn issue(change: impl FnOnce(&mut CertificateParams)) -> PemTexts {
     let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
     params.distinguished_name.push(DnType::CommonName, "authority");
