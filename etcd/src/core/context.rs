@@ -1,5 +1,6 @@
 //! What all parts of a gateway share: the SDK client, the limits and the numbering of revisions.
 
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::{sync::Arc, time::Duration};
 
 use futures::{FutureExt, channel::oneshot};
@@ -50,6 +51,7 @@ pub struct Context {
     revisions: RwLock<Result<Revisions>>,
     layout: RwLock<Layout>,
     imported: RwLock<i64>,
+    has_contact: AtomicBool,
 }
 
 impl Context {
@@ -65,6 +67,7 @@ impl Context {
             unaligned,
             layout: RwLock::new(Layout::One),
             imported: RwLock::new(0),
+            has_contact: AtomicBool::new(false),
             identity,
             limits,
             responses: Budget::new(limits.response_bytes),
@@ -120,6 +123,16 @@ impl Context {
     /// Adopts [`Self::imported`] of the epoch, or 0.
     pub fn set_imported(&self, revision: i64) {
         *self.imported.write() = revision;
+    }
+
+    /// Records that placement and a region have served a read.
+    pub fn on_contact(&self) {
+        self.has_contact.store(true, Relaxed);
+    }
+
+    /// Returns true if that has happened since the last call.
+    pub fn take_contact(&self) -> bool {
+        self.has_contact.swap(false, Relaxed)
     }
 
     /// Returns the client for commits that change none of etcd's keys.

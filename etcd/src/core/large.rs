@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use quorate_client::Client;
+use quorate_client::{Client, KeyRange};
 
-use super::limits::Limits;
+use super::{error::Result, layout, limits::Limits};
 use crate::Semaphore;
 
 /// The deadline of each step of a large write.
 const DEADLINE: Duration = Duration::from_secs(60);
+/// A region counts as unavailable if it has not responded after this time.
+const PATIENCE: Duration = Duration::from_secs(3);
 /// A write that counts each key four times then stays within the SDK's limits for a transaction.
 const MAX_BYTES: usize = 256 << 20;
 
@@ -28,6 +30,19 @@ impl LargeWrites {
             bytes: limits.response_bytes.saturating_mul(2).min(MAX_BYTES),
             turn: Semaphore::new(1),
         }
+    }
+
+    /// Returns the client keys whose regions are unavailable. A write of one of them must not take
+    /// the turn, which it would keep until its deadline.
+    pub async fn unavailable_keys(&self) -> Result<Vec<KeyRange>> {
+        let data = layout::data_range(&KeyRange::default());
+        Ok(self
+            .client
+            .blocked_ranges(data, PATIENCE)
+            .await?
+            .iter()
+            .map(layout::client_range)
+            .collect())
     }
 
     /// Waits for the turn, in order of arrival. It lasts until the result is dropped.

@@ -44,17 +44,18 @@ pub fn member_id(address: &str) -> u64 {
     (blake3::hash(address.as_bytes()).as_bytes().as_slice().get_u64() >> 11).max(1)
 }
 
-/// Returns true unless a live gateway is of a release that lacks layout 2.
+/// Returns true if there are live gateways, and none is of a release that lacks layout 2.
 pub(super) async fn all_support_layout_2(context: &Context) -> Result<bool> {
     let (snapshot, range) = (context.snapshot().await?, layout::members());
     let records = BTreeMap::from_iter(snapshot.scan(range.start, range.end, MAX_RECORDS).await?);
     let (cluster_id, now_ms) = (context.identity.cluster_id, snapshot.timestamp().physical_ms);
-    Ok(records.iter().all(|(key, record)| match layout::parse(key) {
+    let ready = records.iter().filter_map(|(key, record)| match layout::parse(key) {
         Some(StoredKey::Member(id)) if live_url(record, cluster_id, now_ms).is_some() => {
-            records.get(&layout::readiness_key(id)) == Some(record)
+            Some(records.get(&layout::readiness_key(id)) == Some(record))
         }
-        _ => true,
-    }))
+        _ => None,
+    });
+    Ok(ready.reduce(|all, one| all && one).unwrap_or(false))
 }
 
 impl Members {

@@ -103,7 +103,7 @@ impl Node {
     pub(super) fn health(&self) -> Result<()> {
         let Backend { gateway, members, .. } = &**self.backend()?;
         gateway.context.revisions()?;
-        if !members.has_started() || self.is_cut_off() {
+        if !members.has_started() || self.is_cut_off() || gateway.watches.is_stalled() {
             return Err(Error::NoLeader);
         }
         Ok(())

@@ -82,13 +82,18 @@ impl Monitor<'_> {
     async fn poll(&mut self) -> Result<()> {
         let (context, cluster_id) = (self.context, self.context.identity.cluster_id);
         let stored = claim::read(&context.client.begin().await?, cluster_id).await?;
+        context.on_contact();
         let mut epoch = match (&self.served, stored) {
             (None, None) => return claim::found(context).await,
             (None, Some(stored)) => stored,
             (Some(served), Some(stored))
                 if context.revisions().is_ok() && stored.continues(served) =>
             {
-                context.set_layout(stored.layout());
+                if context.layout() != stored.layout() {
+                    // A gateway that learns of it late has reported revisions that others lack.
+                    context.io().allocate_block().await?;
+                    context.set_layout(stored.layout());
+                }
                 if self.is_verified {
                     return Ok(());
                 }

@@ -15,13 +15,21 @@ use crate::core::layout::{self, Layout};
 use crate::core::members;
 
 const INTERVAL: Duration = Duration::from_secs(2);
+/// Consecutive checks that must succeed. After an outage, gateways need a while to show again that
+/// they are live.
+const CHECKS: u32 = 8;
 
 /// Upgrades the epoch once the stores and all gateways support that. Never returns.
 pub(super) async fn run(context: &Context) {
+    let mut successes = 0;
     loop {
         context.io().sleep(INTERVAL).await;
-        if context.layout() == Layout::One
+        let io = context.io();
+        let is_ready = context.layout() == Layout::One
             && context.revisions().is_ok()
+            && io.timeout_at(io.now() + INTERVAL, is_supported(context)).await == Some(Ok(true));
+        successes = if is_ready { successes + 1 } else { 0 };
+        if successes >= CHECKS
             && let Err(error) = upgrade(context).await
         {
             debug!(?error, "cannot upgrade the layout");
@@ -29,10 +37,11 @@ pub(super) async fn run(context: &Context) {
     }
 }
 
+async fn is_supported(context: &Context) -> Result<bool> {
+    Ok(stores_support_layout_2(context).await? && members::all_support_layout_2(context).await?)
+}
+
 async fn upgrade(context: &Context) -> Result<()> {
-    if !stores_support_layout_2(context).await? || !members::all_support_layout_2(context).await? {
-        return Ok(());
-    }
     let cluster_id = context.identity.cluster_id;
     let upgraded = context.transact(move |txn| async move {
         let stored = claim::read(&txn, cluster_id).await?;

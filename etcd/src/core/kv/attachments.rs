@@ -8,15 +8,15 @@
 //! remain until the lease ends.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::Arc,
     time::Duration,
 };
 
 use bytes::Bytes;
-use futures::channel::oneshot;
+use futures::{channel::oneshot, future::BoxFuture};
 use parking_lot::Mutex;
-use quorate_client::Timestamp;
+use quorate_client::{Timestamp, Transaction};
 use tracing::debug;
 
 use crate::core::{
@@ -28,10 +28,15 @@ use crate::core::{
 /// Limits of the entries in one commit.
 const BATCH_ENTRIES: usize = 512;
 const BATCH_BYTES: usize = 128 << 10;
+/// After this time, a commit of announcements no longer delays the next.
+const SLOW_COMMIT: Duration = Duration::from_millis(500);
 /// How long outdated entries gather before they are deleted.
 const DELETION_DELAY: Duration = Duration::from_secs(1);
 /// The most memory of outdated entries. Further ones remain until their leases end.
 const MAX_OUTDATED_BYTES: usize = 8 << 20;
+
+/// The leases that exist, and the commit timestamp of their entries.
+type Written = (BTreeSet<i64>, Timestamp);
 
 /// The index entries that a gateway has yet to write or to delete.
 pub(super) struct Attachments {
@@ -109,25 +114,29 @@ impl Attachments {
     }
 
     async fn write_announced(self: Arc<Self>) {
+        let io = self.context.io();
         loop {
             let Some(batch) = self.announced.lock().take() else { return };
-            let entries = Arc::from_iter(batch.iter().map(|(entry, it)| (entry.clone(), it.lease)));
-            let written = self.write(entries).await.map_err(|error| match error {
-                // An entry changes nothing that clients see.
-                Error::Undetermined(cause) => Error::Timeout(cause),
-                error => error,
-            });
-            for (_, Announcement { lease, caller }) in batch {
-                let fence = written.as_ref().map(|(live, at)| live.contains(&lease).then_some(*at));
-                // The caller may have gone.
-                let _ = caller.send(fence.map_err(Error::clone));
+            let mut written = self.write(&batch);
+            if let Some(written) = io.timeout_at(io.now() + SLOW_COMMIT, &mut written).await {
+                respond(batch, written);
+                continue;
+            }
+            // A revocation may hold one of the leases, for which the others must not wait.
+            let mut by_lease = BTreeMap::<i64, Vec<_>>::new();
+            batch.into_iter().for_each(|it| by_lease.entry(it.1.lease).or_default().push(it));
+            let mut running = (by_lease.len() == 1).then_some(written);
+            for batch in by_lease.into_values() {
+                let written = running.take().unwrap_or_else(|| self.write(&batch));
+                io.spawn(async move { respond(batch, written.await) });
             }
         }
     }
 
-    /// Writes the entries of the leases that exist, and returns those.
-    async fn write(&self, entries: Arc<[(Bytes, i64)]>) -> Result<(BTreeSet<i64>, Timestamp)> {
-        let written = self.context.keep_books(move |txn| {
+    /// Writes the entries of the leases that exist.
+    fn write(&self, batch: &[(Bytes, Announcement)]) -> BoxFuture<'static, Result<Written>> {
+        let entries: Arc<[_]> = batch.iter().map(|(entry, it)| (entry.clone(), it.lease)).collect();
+        let body = move |txn: Transaction| {
             let entries = Arc::clone(&entries);
             async move {
                 let leases = BTreeSet::from_iter(entries.iter().map(|(_, lease)| *lease));
@@ -140,8 +149,9 @@ impl Attachments {
                 }
                 Ok(live)
             }
-        });
-        written.await
+        };
+        let context = Arc::clone(&self.context);
+        Box::pin(async move { context.keep_books(body).await })
     }
 
     async fn delete_outdated(self: Arc<Self>) {
@@ -169,6 +179,19 @@ impl Attachments {
                 debug!(?error, "cannot delete outdated entries of the leases' index");
             }
         }
+    }
+}
+
+fn respond(batch: Vec<(Bytes, Announcement)>, written: Result<Written>) {
+    let written = written.map_err(|error| match error {
+        // An entry changes nothing that clients see.
+        Error::Undetermined(cause) => Error::Timeout(cause),
+        error => error,
+    });
+    for (_, Announcement { lease, caller }) in batch {
+        let fence = written.as_ref().map(|(live, at)| live.contains(&lease).then_some(*at));
+        // The caller may have gone.
+        let _ = caller.send(fence.map_err(Error::clone));
     }
 }
 

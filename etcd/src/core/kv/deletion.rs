@@ -11,6 +11,7 @@ use futures::{FutureExt, channel::oneshot, future::BoxFuture};
 
 use super::{
     allowance::Allowance,
+    check::visit_operations,
     list::{Paged, Tail},
     plan::Plan,
     stored::{Storage, Write},
@@ -19,6 +20,7 @@ use crate::{
     core::{
         context::Context,
         error::{Code, Error, Result},
+        layout::span,
     },
     pb::{self, request_op::Request, response_op::Response},
 };
@@ -73,6 +75,7 @@ impl Storage {
             if let Outcome::Done(response, _) = outcome.await? {
                 return Ok(response);
             }
+            self.check_regions(&write.request).await?;
             // As in etcd, a deletion that has begun outlasts its client's deadline.
             let (storage, (caller, result)) = (Arc::clone(self), oneshot::channel());
             let task = async move {
@@ -91,6 +94,20 @@ impl Storage {
             self.context.io().spawn(task.boxed());
             result.await.map_err(|_| Error::Stopped.after_commit())?
         })
+    }
+
+    /// Fails if a range that the transaction may delete is in an unavailable region.
+    async fn check_regions(&self, txn: &pb::TxnRequest) -> Result<()> {
+        let unavailable = self.context.large_writes.unavailable_keys().await?;
+        let mut is_blocked = false;
+        visit_operations(txn, &mut |operation| {
+            if let Request::RequestDeleteRange(delete) = operation
+                && let Some(range) = span(&delete.key, &delete.range_end)
+            {
+                is_blocked |= unavailable.iter().any(|it| it.overlaps(&range));
+            }
+        });
+        if is_blocked { Err(Error::NoLeader) } else { Ok(()) }
     }
 
     /// Deletes in key order. The response has the last revision, and the keys of all parts.

@@ -5,6 +5,8 @@ use std::sync::{
     atomic::{AtomicU32, Ordering},
 };
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
 use parking_lot::Mutex;
@@ -36,6 +38,9 @@ use crate::{
 pub(super) const OPTIMISTIC_ATTEMPTS: u32 = 2;
 /// A historical read of one key reads a larger value than this again.
 const KEPT_VALUE_BYTES: usize = 16 << 10;
+
+/// A scan that takes longer probably waits for an unavailable region, and no longer delays others.
+const SLOW_SCAN: Duration = Duration::from_millis(500);
 
 /// A checked request that may write. It can outlive its call, so it holds its own memory.
 pub(super) struct Write {
@@ -205,10 +210,16 @@ impl StoredView {
         let (range, Scan { limit, reverse, with_values }) = (layout::data_range(&range), scan);
         let value_prefix = (!with_values).then_some(MAX_HEADER_BYTES);
         let options = PageOptions { limit, reverse, value_prefix, ..PageOptions::default() };
-        let _permit = self.storage.scans.acquire().await;
-        let page = match &self.transaction {
-            Some(transaction) => transaction.scan_versioned(range, options).await?,
-            None => self.snapshot.scan_versioned(range, options).await?,
+        let (permit, io) = (self.storage.scans.acquire().await, self.storage.context.io());
+        let mut read = match &self.transaction {
+            Some(transaction) => transaction.scan_versioned(range, options).boxed(),
+            None => self.snapshot.scan_versioned(range, options).boxed(),
+        };
+        let prompt = io.timeout_at(io.now() + SLOW_SCAN, &mut read).await;
+        drop(permit);
+        let page = match prompt {
+            Some(page) => page?,
+            None => read.await?,
         };
         let mut pairs = Vec::with_capacity(page.rows.len());
         for (key, stored) in page.rows {

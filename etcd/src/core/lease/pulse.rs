@@ -15,7 +15,7 @@ use crate::core::layout;
 const TICK: Duration = Duration::from_millis(100);
 /// An outage that ends this long before a lease does cannot extend it.
 const HORIZON: Duration = Duration::from_millis(MAX_EXTENSION_MS + 5_000);
-/// A region with renewals counts as unavailable if it has not responded after this time.
+/// A region with leases counts as unavailable if it has not responded after this time.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// Returns the outages up to the time of `snapshot`.
@@ -55,8 +55,11 @@ impl Leases {
             // The gateway that beat last goes first, so that the others seldom race with it.
             return Ok(Duration::from_millis(BEAT_MS - age_ms) + TICK);
         }
-        if !self.context.client.blocked_ranges(layout::renewals(), PATIENCE).await?.is_empty() {
-            return Ok(TICK);
+        // A lease's first renewal reads its grant.
+        for range in [layout::grants(), layout::renewals()] {
+            if !self.context.client.blocked_ranges(range, PATIENCE).await?.is_empty() {
+                return Ok(TICK);
+            }
         }
         let beat = AtomicWrite::put(key, outages.at(now_ms).encode_to_vec());
         let beat = match stored {

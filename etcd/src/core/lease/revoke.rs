@@ -3,8 +3,6 @@
 //! Concurrent puts conflict with it, until it reserves its ranges (`docs/adr/0096`). A lease that is
 //! too large for one transaction is ended and closed to new keys by the first of several.
 
-use std::time::Duration;
-
 use quorate_client::{Client, KeyRange, PageOptions, Timestamp, Transaction, TxnError, TxnResult};
 
 use super::index::{keys_of, leases_of};
@@ -14,8 +12,6 @@ use crate::core::layout;
 
 /// Revocations that need more memory than this are large writes. Kubernetes' leases need less.
 const SMALL_BYTES: usize = 1 << 20;
-/// A region counts as unavailable if it has not responded after this time.
-const PATIENCE: Duration = Duration::from_secs(3);
 
 /// The condition of a revocation.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -76,12 +72,9 @@ impl Leases {
         }
     }
 
-    /// Fails if a key of the lease is in an unavailable region. Its revocation would keep all other
-    /// large writes waiting.
+    /// Fails if a key of the lease is in an unavailable region.
     async fn check_regions(&self, id: i64) -> Result<()> {
-        let data = layout::data_range(&KeyRange::default());
-        for blocked in self.context.client.blocked_ranges(data, PATIENCE).await? {
-            let KeyRange { start, end } = layout::client_range(&blocked);
+        for KeyRange { start, end } in self.context.large_writes.unavailable_keys().await? {
             let end = if end.is_empty() {
                 layout::index_range(id).end
             } else {

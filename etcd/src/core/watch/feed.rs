@@ -102,6 +102,9 @@ impl Watches {
     /// Ticks until the epoch ends. A paused process misses ticks, and so does not seem cut off.
     async fn run_ticks(&self, revisions: Revisions) {
         while self.context.revisions() == Ok(revisions) {
+            if self.context.take_contact() {
+                self.hub.lock().on_contact();
+            }
             self.hub.lock().tick();
             let source = self.source.lock().clone();
             if let Some(source) = source {

@@ -18,7 +18,7 @@ use super::{
     holes::Holes,
     intervals::Intervals,
     log::{Batch, Log, key_of},
-    quiet::QuietRecord,
+    quiet::QuietWatcher,
     watcher::{Delivery, State, StreamId, Watcher, WatcherId, Watchers},
 };
 use crate::{
@@ -181,7 +181,7 @@ impl Hub {
     }
 
     pub(super) fn open(&mut self, requires_leader: bool) -> Result<StreamId> {
-        if requires_leader && self.is_cut_off() {
+        if requires_leader && self.is_stalled() {
             return Err(Error::NoLeader);
         }
         if self.streams.len() >= self.limits.streams {
@@ -345,9 +345,8 @@ impl Hub {
     }
 
     /// Returns the watchers that have been quiet since `before`.
-    pub(super) fn quiet_record(&self, before: i64) -> QuietRecord {
-        let watchers = self.watchers.values().filter_map(|watcher| watcher.as_quiet(before));
-        QuietRecord::new(self.ring.resolved, watchers.collect())
+    pub(super) fn quiet_watchers(&self, before: i64) -> Vec<QuietWatcher> {
+        self.watchers.values().filter_map(|it| it.as_quiet(before, self.ring.resolved)).collect()
     }
 
     fn remove(&mut self, id: WatcherId) {
@@ -500,7 +499,7 @@ impl Hub {
             }
             !is_resolved
         });
-        let is_cut_off = self.is_cut_off();
+        let is_feed_stalled = self.is_stalled();
         for (&id, stream) in &mut self.streams {
             // Ending a stream would also end those of its watchers that work.
             let is_stalled =
@@ -509,7 +508,7 @@ impl Hub {
                 self.blocked.range(ids_of(id)).next().is_some()
                     && self.watchers.range(ids_of(id)).all(|(id, _)| is_stalled(id))
             };
-            if stream.requires_leader && (is_cut_off || is_useless()) {
+            if stream.requires_leader && (is_feed_stalled || is_useless()) {
                 stream.fail(&Error::NoLeader);
             }
             if (self.ticks - stream.opened_at).is_multiple_of(PROGRESS_TICKS) {
@@ -528,7 +527,11 @@ impl Hub {
     }
 
     pub(super) fn is_cut_off(&self) -> bool {
-        self.isolated_ticks >= CUT_OFF_TICKS || self.silent_ticks >= STALL_TICKS
+        self.isolated_ticks >= CUT_OFF_TICKS
+    }
+
+    pub(super) fn is_stalled(&self) -> bool {
+        self.is_cut_off() || self.silent_ticks >= STALL_TICKS
     }
 
     /// Starts a sweep in the free `slot`, once a watcher needs one.

@@ -18,6 +18,7 @@ use super::{
     catch_up::{SWEEPS, Sweep},
     hub::{CUT_OFF_TICKS, Command, Hub, NO_WATCHER, PROGRESS_TICKS, STALL_TICKS},
     log::{Batch, Log, key_of},
+    quiet::QuietRecord,
     watcher::{StreamId, Watcher},
 };
 use crate::{
@@ -184,6 +185,19 @@ fn a_silent_feed_ends_streams_that_require_a_leader_and_a_reset_ends_all() {
 }
 
 #[test]
+fn a_stalled_feed_ends_streams_but_does_not_cut_off_a_gateway_that_reaches_its_regions() {
+    let (mut hub, _) = start(Limits::default());
+    let strict = hub.open(true).unwrap();
+    for _ in 0..STALL_TICKS {
+        assert!(hub.poll(strict, Waker::noop()).is_pending());
+        hub.on_contact();
+        hub.tick();
+    }
+    assert_eq!(hub.poll(strict, Waker::noop()), Poll::Ready(Err(Error::NoLeader)));
+    assert!(!hub.is_cut_off());
+}
+
+#[test]
 fn an_unavailable_region_stops_only_its_own_watchers() {
     let (mut hub, _) = start(Limits::default());
     let [mixed, lost] = [(); 2].map(|()| hub.open(true).unwrap());
@@ -221,10 +235,10 @@ fn a_record_has_what_each_quiet_watcher_would_resume_with() {
     hub.publish(puts(12, "c", 1, usize::MAX));
     drain(&mut hub, stream);
     hub.publish(puts(20, "d", 1, usize::MAX));
-    let record = hub.quiet_record(15);
+    let record = QuietRecord::default().updated(hub.quiet_watchers(15), 0);
     let events = |request: &Create, start| {
         let identity = Watcher::new(request, 20).unwrap().identity();
-        record.events_from(&identity, start).map(<[_]>::len)
+        record.of(&identity).find_map(|it| it.events_from(start)).map(<[_]>::len)
     };
     assert_eq!(requests.each_ref().map(|it| events(it, 11)), [Some(1), Some(0), None, None]);
     assert_eq!(requests.each_ref().map(|it| events(it, 13)), [Some(0), Some(0), Some(0), None]);

@@ -3,58 +3,70 @@
 //! A client resumes a watch after the last revision that it has received, which GC may have passed
 //! long ago. So each gateway stores up to which revision its watchers have missed nothing.
 
+use std::cmp::Reverse;
+
 use bytes::Bytes;
 use prost::Message;
 
 use crate::pb;
 
-/// The most bytes of one record, which holds about 100,000 watchers.
+/// The most bytes of one record, which holds about 80,000 watchers.
 const MAX_BYTES: usize = 3 << 20;
 
-/// The quiet watchers of one gateway process.
+/// The quiet watchers of one gateway process, including those that have left it.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct QuietRecord {
-    /// The revision up to which they have received all events.
-    #[prost(int64, tag = "1")]
-    pub(super) through: i64,
-    /// Sorted.
-    #[prost(message, repeated, tag = "2")]
+    /// Sorted by identity.
+    #[prost(message, repeated, tag = "1")]
     pub(super) watchers: Vec<QuietWatcher>,
 }
 
+/// All events of a watcher in the revisions `from..=through`.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct QuietWatcher {
     /// A hash of its keys and options.
     #[prost(bytes = "bytes", tag = "1")]
     pub(super) identity: Bytes,
-    /// The first revision of which all events are known.
     #[prost(int64, tag = "2")]
     pub(super) from: i64,
-    /// The events of that revision. No later one has any.
-    #[prost(message, repeated, tag = "3")]
+    #[prost(int64, tag = "3")]
+    pub(super) through: i64,
+    /// They all have the revision `from`.
+    #[prost(message, repeated, tag = "4")]
     pub(super) events: Vec<pb::Event>,
 }
 
 impl QuietRecord {
-    /// Keeps the earliest of each kind of watcher, as far as there is room.
-    pub(super) fn new(through: i64, mut watchers: Vec<QuietWatcher>) -> Self {
-        watchers.sort_by(|a, b| (&a.identity, a.from).cmp(&(&b.identity, b.from)));
-        watchers.dedup_by(|later, earlier| later.identity == earlier.identity);
+    /// Adds the present watchers. Drops those that end before `oldest` or add nothing, and those
+    /// that end first if there is no room.
+    pub(super) fn updated(self, mut watchers: Vec<QuietWatcher>, oldest: i64) -> Self {
+        watchers.extend(self.watchers.into_iter().filter(|it| it.through >= oldest));
+        let order = |it: &QuietWatcher| (it.identity.clone(), it.from, Reverse(it.through));
+        watchers.sort_by_key(order);
+        watchers.dedup_by(|it, earlier| {
+            it.identity == earlier.identity && it.through <= earlier.through
+        });
+        watchers.sort_by_key(|it| Reverse(it.through));
         let mut bytes = 0;
         watchers.retain(|watcher| {
             bytes += watcher.encoded_len() + 4;
             bytes <= MAX_BYTES
         });
-        Self { through, watchers }
+        watchers.sort_by_key(order);
+        Self { watchers }
     }
 
-    /// Returns all events of a watcher in the revisions `start..=self.through`, if they are known.
-    pub(super) fn events_from(&self, identity: &Bytes, start: i64) -> Option<&[pb::Event]> {
-        let found = self.watchers.binary_search_by(|it| it.identity.cmp(identity)).ok()?;
-        let QuietWatcher { from, events, .. } = &self.watchers[found];
-        (*from..=self.through)
-            .contains(&start)
-            .then(|| if start == *from { &events[..] } else { &[] })
+    pub(super) fn of<'a>(&'a self, identity: &'a Bytes) -> impl Iterator<Item = &'a QuietWatcher> {
+        let first = self.watchers.partition_point(|it| it.identity < *identity);
+        self.watchers[first..].iter().take_while(move |it| it.identity == *identity)
+    }
+}
+
+impl QuietWatcher {
+    /// Returns all events in the revisions `start..=self.through`, if they are known.
+    pub(super) fn events_from(&self, start: i64) -> Option<&[pb::Event]> {
+        let events = if start == self.from { &self.events[..] } else { &[] };
+        (self.from..=self.through).contains(&start).then_some(events)
     }
 }
 
@@ -62,24 +74,25 @@ impl QuietRecord {
 mod tests {
     use super::*;
 
+    fn watcher(identity: &'static str, from: i64, through: i64, events: usize) -> QuietWatcher {
+        let events = vec![pb::Event::default(); events];
+        QuietWatcher { identity: identity.into(), from, through, events }
+    }
+
     #[test]
-    fn a_record_vouches_only_for_the_same_watcher_within_its_revisions() {
-        let watcher = |identity: &'static str, from, events| QuietWatcher {
-            identity: identity.into(),
-            from,
-            events: vec![pb::Event::default(); events],
-        };
-        let record = QuietRecord::new(
-            20,
-            vec![watcher("b", 15, 0), watcher("b", 10, 2), watcher("a", 5, 0)],
-        );
-        let events = |identity: &'static str, start| {
-            record.events_from(&identity.into(), start).map(<[_]>::len)
-        };
-        assert_eq!(
-            [9, 10, 11, 20, 21].map(|start| events("b", start)),
-            [None, Some(2), Some(0), Some(0), None]
-        );
-        assert_eq!([events("a", 5), events("c", 10)], [Some(0), None]);
+    fn a_watcher_vouches_only_for_its_revisions() {
+        let watcher = watcher("a", 10, 20, 2);
+        let events = [9, 10, 11, 20, 21].map(|start| watcher.events_from(start).map(<[_]>::len));
+        assert_eq!(events, [None, Some(2), Some(0), Some(0), None]);
+    }
+
+    #[test]
+    fn a_watcher_that_has_left_stays_until_gc_passes_it() {
+        let present = |through| vec![watcher("b", 15, through, 0), watcher("b", 10, through, 0)];
+        let first = [present(20), vec![watcher("a", 5, 20, 0)]].concat();
+        let record = QuietRecord::default().updated(first, 0).updated(present(30), 20);
+        assert_eq!(record.watchers, [watcher("a", 5, 20, 0), watcher("b", 10, 30, 0)]);
+        assert_eq!(record.of(&"a".into()).count(), 1);
+        assert_eq!(record.updated(present(40), 21).watchers, [watcher("b", 10, 40, 0)]);
     }
 }

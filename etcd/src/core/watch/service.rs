@@ -73,7 +73,7 @@ impl Watches {
 
     /// Opens a stream. Its responses continue after the end of `requests`. An
     /// [`Error::PermissionDenied`] among the requests refuses one watcher, and any other error ends
-    /// the stream. With `require_leader`, it also ends if the gateway [is cut off](Self::is_cut_off).
+    /// the stream. With `require_leader`, it also ends if the feed [is stalled](Self::is_stalled).
     pub fn open(
         self: &Arc<Self>,
         requests: impl Stream<Item = Result<pb::WatchRequest>> + Send + 'static,
@@ -92,11 +92,9 @@ impl Watches {
         self.hub.lock().is_cut_off()
     }
 
-    /// Waits until the gateway [is cut off](Self::is_cut_off).
-    pub async fn cut_off(&self) {
-        while !self.is_cut_off() {
-            self.context.io().sleep(TICK).await;
-        }
+    /// Returns true if the gateway is cut off, or its feed has not advanced for even longer.
+    pub fn is_stalled(&self) -> bool {
+        self.hub.lock().is_stalled()
     }
 
     /// Returns the current figures.

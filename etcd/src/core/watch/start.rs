@@ -106,12 +106,12 @@ impl Watches {
             return Ok(());
         }
         let (records, identity) = (self.quiet_records(at).await?, watcher.identity());
-        let mut records = Vec::from_iter(records.iter());
-        // One record may begin where another ends.
-        records.sort_by_key(|record| record.through);
-        for record in records {
-            if let Some(events) = record.events_from(&identity, watcher.next) {
-                watcher.skip_to(record.through + 1, events);
+        let mut known = Vec::from_iter(records.iter().flat_map(|record| record.of(&identity)));
+        // One may begin where another ends.
+        known.sort_by_key(|it| it.through);
+        for quiet in known {
+            if let Some(events) = quiet.events_from(watcher.next) {
+                watcher.skip_to(quiet.through + 1, events);
             }
         }
         Ok(())

@@ -37,13 +37,20 @@ struct Upkeep<'a> {
     process: u64,
     /// When the record was last brought up to date.
     recorded_ms: u64,
+    record: QuietRecord,
 }
 
 impl Watches {
     /// Never returns.
     pub(super) async fn run_upkeep(&self, revisions: Revisions) {
         let io = self.context.io();
-        let mut upkeep = Upkeep { watches: self, revisions, process: io.random(), recorded_ms: 0 };
+        let mut upkeep = Upkeep {
+            watches: self,
+            revisions,
+            process: io.random(),
+            recorded_ms: 0,
+            record: QuietRecord::default(),
+        };
         loop {
             let period_ms =
                 upkeep.step().await.inspect_err(|error| debug!(?error, "upkeep has failed"));
@@ -105,15 +112,16 @@ impl Upkeep<'_> {
         Ok(period_ms)
     }
 
-    /// Stores the watchers that have been quiet since `before`, and deletes useless records.
-    async fn record(&self, before: i64, useless: Timestamp) -> Result<()> {
+    /// Stores the watchers that have been quiet since `before`, and drops what ends before `useless`.
+    async fn record(&mut self, before: i64, useless: Timestamp) -> Result<()> {
         let (context, key) = (&self.watches.context, layout::quiet_key(self.process));
-        let record = self.watches.hub.lock().quiet_record(before);
-        // The last record stays, because its watchers may have gone only for a moment.
-        if !record.watchers.is_empty() {
+        let present = self.watches.hub.lock().quiet_watchers(before);
+        if !present.is_empty() {
+            self.record =
+                std::mem::take(&mut self.record).updated(present, self.revisions.revision(useless));
             let _ = context
                 .bookkeeper()
-                .write_atomic(AtomicWrite::put(key, record.encode_to_vec()))
+                .write_atomic(AtomicWrite::put(key, self.record.encode_to_vec()))
                 .await?;
         }
         let keys_only = PageOptions { value_prefix: Some(0), ..PageOptions::default() };

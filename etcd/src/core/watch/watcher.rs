@@ -165,10 +165,11 @@ impl Watcher {
     }
 
     /// Describes it for a record, if it is idle and has been quiet since `before`.
-    pub(super) fn as_quiet(&self, before: i64) -> Option<QuietWatcher> {
+    pub(super) fn as_quiet(&self, before: i64, through: i64) -> Option<QuietWatcher> {
         (self.state == State::Idle && !self.has_backlog() && self.quiet_from <= before).then(|| {
             QuietWatcher {
                 identity: self.identity(),
+                through,
                 from: self.quiet_from - i64::from(self.preceding.is_some()),
                 events: self.preceding.clone().unwrap_or_default(),
             }
