@@ -131,12 +131,24 @@ where
     loop {
         match client.try_transaction(&body).await {
             Err(QueueError::Database(error)) if error.is_undetermined() => {
-                if let CommitOutcome::Committed(_) = client.settle(&error).await? {
-                    return Ok(());
+                match settle(client, &error).await? {
+                    CommitOutcome::Committed(_) => return Ok(()),
+                    CommitOutcome::RolledBack => {}
+                    CommitOutcome::Unknown { .. } => return Err(error.into()),
                 }
             }
             Err(QueueError::Database(error)) if error.is_retryable() => eprintln!("{error}"),
             result => return result,
+        }
+    }
+}
+
+/// Waits for the outcome of an undetermined commit, however long the outage lasts.
+async fn settle(client: &Client, error: &TxnError) -> Result<CommitOutcome> {
+    loop {
+        match client.settle(error).await {
+            Err(again) if again.is_undetermined() => eprintln!("{again}"),
+            outcome => return Ok(outcome?),
         }
     }
 }

@@ -122,6 +122,11 @@ lint_text() {
 lint_rust() {
     need_component clippy
     cargo clippy --locked --workspace --all-targets -- -D warnings
+    # The workspace's builds enable features that an application's build of the SDK lacks.
+    cargo clippy --locked -p quorate-client --lib -- -D warnings
+    local crates
+    crates="$(cargo tree --locked -p quorate-client --edges normal,build --prefix none)"
+    ! grep -E '^(axum|x509-parser) ' <<<"$crates" || fail "the SDK must not depend on these crates"
 }
 
 need_component() {

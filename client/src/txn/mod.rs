@@ -29,8 +29,9 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures::TryStreamExt as _;
 use parking_lot::Mutex;
-use quorate_proto::Tso;
+use quorate_proto::{KeyRange, Tso};
 use tracing::{Instrument as _, debug, debug_span};
 
 mod atomic;
@@ -89,12 +90,11 @@ use crate::{
         backoff::{BackoffKind, RetryDelays},
         bytes::IntoBytes,
         error::Error,
-        limits::{check_key, check_pair, check_range},
+        limits::{check_key, check_pair},
         options::{Isolation, MAX_TIMEOUT},
     },
     dispatch::client::{Client, KvPair},
     placement::Timestamp,
-    raw::scan::key_after,
     transport::io::AsyncMutex,
 };
 
@@ -249,6 +249,18 @@ impl Client {
     where
         F: Future<Output = TxnResult<T>>,
     {
+        self.run_attempts(body, || ()).await
+    }
+
+    /// Runs and commits `body` until that succeeds or must stop. Calls `on_retry` between attempts.
+    async fn run_attempts<T, F>(
+        &self,
+        body: impl Fn(Transaction) -> F,
+        on_retry: impl Fn(),
+    ) -> TxnResult<(T, Timestamp)>
+    where
+        F: Future<Output = TxnResult<T>>,
+    {
         let started_at = self.inner.io.now();
         let time_limit = self.inner.options.deadline.saturating_mul(DEADLINE_MULTIPLIER);
         // Leave room for many attempts within a short time limit.
@@ -278,6 +290,7 @@ impl Client {
                 return Err(error);
             }
             debug!(parent: &span, attempts = number, %error, ?wait, "retrying");
+            on_retry();
             self.inner.io.sleep(wait).await;
         }
     }
@@ -463,26 +476,8 @@ impl Transaction {
         end: impl IntoBytes<E>,
         limit: usize,
     ) -> TxnResult<Vec<KvPair>> {
-        let (start, end) = (start.into_owned_bytes(), end.into_owned_bytes());
-        check_range(&start, &end)?;
-        let mut found: Vec<KvPair> = Vec::new();
-        let mut cursor = Some(start).filter(|start| end.is_empty() || *start < end);
-        while let Some(from) = cursor.filter(|_| found.len() < limit) {
-            let page = self.snapshot().page(&from, &end, limit - found.len(), false, false).await;
-            let (pairs, next) = self.shared.observe(page)?;
-            let to = next.as_ref().unwrap_or(&end);
-            let stored = self.shared.is_serializable().then(|| pairs.clone());
-            self.shared.with_pending(|pending| {
-                found.extend(pending.writes.overlay(pairs, &from, to));
-                if let Some(stored) = stored {
-                    let cut = found.get(limit - 1).map(|(last, _)| key_after(last));
-                    pending.reads.record_range(&from, cut.as_ref().unwrap_or(to), &stored);
-                }
-            })?;
-            cursor = next;
-        }
-        found.truncate(limit);
-        Ok(found)
+        let range = KeyRange { start: start.into_owned_bytes(), end: end.into_owned_bytes() };
+        self.range(range).limit(limit).try_collect().await
     }
 
     /// Sets `key` to `value`. Other transactions do not see the write before the commit.

@@ -12,9 +12,10 @@ impl Client {
     /// Like [`Self::transaction`], for a `body` with the application's own error type, which can be
     /// any type that `?` converts a [`TxnError`] to.
     ///
-    /// An error of `body` rolls the transaction back and is returned as it is. But if a call of the
-    /// transaction has failed with a [retryable](TxnError::is_retryable) error, such as a conflict,
-    /// `body` runs again, whatever it has made of that error.
+    /// An error of `body` rolls the transaction back and is returned as it is. But if it follows a
+    /// [retryable](TxnError::is_retryable) failure of a call on the transaction, such as a
+    /// conflict, `body` runs again. The failure of any other call, such as a raw read, is not
+    /// retried.
     ///
     /// ```no_run
     /// use quorate_client::{Client, TxnError};
@@ -40,7 +41,8 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// The last error of `body`, or else the converted error of [`Self::transaction`].
+    /// The error of `body` in the last attempt, or else the converted error of
+    /// [`Self::transaction`].
     pub async fn try_transaction<T, E, F>(&self, body: impl Fn(Transaction) -> F) -> Result<T, E>
     where
         F: Future<Output = Result<T, E>>,
@@ -50,7 +52,6 @@ impl Client {
         let attempt = |txn: Transaction| {
             let result = body(txn.clone());
             async move {
-                last_error.lock().take();
                 result.await.map_err(|error| {
                     *last_error.lock() = Some(error);
                     let cause = txn.shared.retry_cause.lock().take();
@@ -58,7 +59,7 @@ impl Client {
                 })
             }
         };
-        let result = self.transaction_with_commit_ts(attempt).await;
+        let result = self.run_attempts(attempt, || drop(last_error.lock().take())).await;
         result
             .map(|(value, _)| value)
             .map_err(|error| last_error.lock().take().unwrap_or_else(|| error.into()))

@@ -14,7 +14,7 @@ use quorate_proto::KeyRange;
 use quorate_wire::kvrpcpb::{Mutation, Op};
 
 use super::versioned::Versioned;
-use crate::{base::error::Error, dispatch::client::KvPair, placement::Timestamp};
+use crate::{base::error::Error, placement::Timestamp};
 
 /// Maximum size of a read set. Values do not count.
 const MAX_BYTES: usize = 128 * 1024 * 1024;
@@ -79,14 +79,6 @@ impl ReadSet {
         } else if self.reserve(key.len()) {
             // Keys are copied, because a slice would keep a whole response in memory.
             self.points.insert(Bytes::copy_from_slice(key), found);
-        }
-    }
-
-    /// Records a scan of `[start, end)`. Ignores the pairs beyond `end`.
-    pub(super) fn record_range(&mut self, start: &[u8], end: &[u8], pairs: &[KvPair]) {
-        self.record_bounds(start, end);
-        for (key, value) in pairs.iter().take_while(|(key, _)| end.is_empty() || &key[..] < end) {
-            self.record_row(key, Some(value));
         }
     }
 

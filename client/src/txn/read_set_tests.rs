@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn pairs(text: &'static str) -> Vec<KvPair> {
+fn pairs(text: &'static str) -> Vec<(Bytes, Bytes)> {
     let pairs = text.split_whitespace().map(|pair| pair.split_once('=').unwrap());
     pairs.map(|(key, value)| (key.into(), value.into())).collect()
 }
@@ -14,7 +14,8 @@ fn mutation(op: Op, key: &'static str) -> Mutation {
 #[test]
 fn every_change_of_a_range_names_its_key() {
     let mut reads = ReadSet::default();
-    reads.record_range(b"a", b"f", &pairs("b=1 d= f=beyond"));
+    reads.widen(None, &KeyRange { start: "a".into(), end: "f".into() });
+    pairs("b=1 d=").iter().for_each(|(key, value)| reads.record_row(key, Some(value)));
     assert_eq!(Vec::from_iter(reads.rows.keys().cloned()), ["b", "d"]);
     let first_change = |start: &'static str, end: &'static str, now| {
         let now = pairs(now);

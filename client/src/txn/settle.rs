@@ -12,13 +12,19 @@ use crate::{
 };
 
 /// The result of [`Client::settle`]. It is final.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "the transaction may have been rolled back"]
 pub enum CommitOutcome {
     /// All writes are applied, at this commit timestamp.
     Committed(Timestamp),
     /// No write was or will be applied, so the transaction can be run again.
     RolledBack,
+    /// This client cannot find out: GC or a range deletion has removed the transaction's records,
+    /// or the client does not remember it or may not read it.
+    Unknown {
+        /// The cause, for a log.
+        reason: String,
+    },
 }
 
 impl Client {
@@ -33,21 +39,23 @@ impl Client {
     /// # async fn example(client: &quorate_client::Client) -> quorate_client::TxnResult<()> {
     /// use quorate_client::CommitOutcome;
     ///
-    /// let is_booked = match client.transaction(|txn| async move { txn.put("seat", "Ada") }).await {
-    ///     Ok(()) => true,
-    ///     Err(error) if error.is_undetermined() => {
-    ///         client.settle(&error).await? != CommitOutcome::RolledBack
+    /// let result = client.transaction(|txn| async move { txn.put("seat", "Ada") }).await;
+    /// if let Err(error) = &result
+    ///     && error.is_undetermined()
+    /// {
+    ///     match client.settle(error).await? {
+    ///         CommitOutcome::Committed(at) => println!("booked at {at}"),
+    ///         CommitOutcome::RolledBack => println!("not booked"),
+    ///         CommitOutcome::Unknown { reason } => println!("check the seat: {reason}"),
     ///     }
-    ///     Err(_) => false,
-    /// };
+    /// }
     /// # Ok(())
     /// # }
     /// ```
     ///
     /// # Errors
-    /// [`TxnError::Undetermined`] again while the stores are unavailable. It stays undetermined if
-    /// GC or a range deletion has removed the transaction's records, or if this client does not
-    /// remember it. [`Error::InvalidArgument`] if `error` is not undetermined.
+    /// [`TxnError::Undetermined`] again while the cluster is unavailable: repeat the call.
+    /// [`Error::InvalidArgument`] if `error` is not undetermined.
     pub async fn settle(&self, error: &TxnError) -> TxnResult<CommitOutcome> {
         let TxnError::Undetermined { start, .. } = *error else {
             let reason = format!("only an undetermined commit can be settled, not this: {error}");
@@ -57,19 +65,30 @@ impl Client {
         outcome.await.map_err(|cause| TxnError::Undetermined { start, cause })
     }
 
+    /// Fails with the cause if a later call may succeed.
     fn outcome_of(&self, start: Timestamp) -> BoxFuture<'_, Result<CommitOutcome, String>> {
         Box::pin(async move {
             let start = Tso(start.as_u64());
-            let UndeterminedCommit { primary, secondaries, known_gap_ts } =
-                self.inner.undetermined.get(start).ok_or("this client does not remember it")?;
+            let Some(UndeterminedCommit { primary, secondaries, known_gap_ts }) =
+                self.inner.undetermined.get(start)
+            else {
+                let reason = "this client does not remember the transaction".to_owned();
+                return Ok(CommitOutcome::Unknown { reason });
+            };
             let outcome = self.determine_outcome(start, &primary, &secondaries, known_gap_ts).await;
             debug!(?outcome, "checked the outcome");
-            match outcome.map_err(|error| error.to_string())? {
-                TxnOutcome::Committed(at) => {
+            match outcome {
+                Ok(TxnOutcome::Committed(at)) => {
                     Ok(CommitOutcome::Committed(Timestamp::from_u64(at.0)))
                 }
-                TxnOutcome::RolledBack => Ok(CommitOutcome::RolledBack),
-                TxnOutcome::Alive { .. } => Err("the transaction still holds its locks".to_owned()),
+                Ok(TxnOutcome::RolledBack) => Ok(CommitOutcome::RolledBack),
+                Ok(TxnOutcome::Alive { .. }) => {
+                    Err("the transaction still holds its locks".to_owned())
+                }
+                Err(error) if error.is_retryable() || error.is_undetermined() => {
+                    Err(error.to_string())
+                }
+                Err(error) => Ok(CommitOutcome::Unknown { reason: error.to_string() }),
             }
         })
     }

@@ -3,14 +3,12 @@
 use std::{fmt, sync::Arc};
 
 use bytes::Bytes;
+use futures::TryStreamExt as _;
 use quorate_proto::{KeyRange, Tso};
 
 use super::{TxnResult, read::TxnSnapshot, resolve::ResolvedLocks};
 use crate::{
-    base::{
-        bytes::IntoBytes,
-        limits::{check_key, check_range},
-    },
+    base::{bytes::IntoBytes, limits::check_key},
     dispatch::client::{Client, KvPair},
     placement::Timestamp,
 };
@@ -65,12 +63,8 @@ impl Snapshot {
         end: impl IntoBytes<E>,
         limit: usize,
     ) -> TxnResult<Vec<KvPair>> {
-        self.read(
-            KeyRange { start: start.into_owned_bytes(), end: end.into_owned_bytes() },
-            limit,
-            false,
-        )
-        .await
+        let range = KeyRange { start: start.into_owned_bytes(), end: end.into_owned_bytes() };
+        self.range(range).limit(limit).try_collect().await
     }
 
     /// Like [`Self::scan`], but returns the last `limit` pairs in descending key order.
@@ -83,29 +77,8 @@ impl Snapshot {
         end: impl IntoBytes<E>,
         limit: usize,
     ) -> TxnResult<Vec<KvPair>> {
-        self.read(
-            KeyRange { start: start.into_owned_bytes(), end: end.into_owned_bytes() },
-            limit,
-            true,
-        )
-        .await
-    }
-
-    async fn read(&self, range: KeyRange, limit: usize, reverse: bool) -> TxnResult<Vec<KvPair>> {
-        let KeyRange { mut start, mut end } = range;
-        check_range(&start, &end)?;
-        let (reader, mut found) = (self.reader(), Vec::new());
-        while found.len() < limit && (end.is_empty() || start < end) {
-            let (pairs, next) =
-                reader.page(&start, &end, limit - found.len(), reverse, false).await?;
-            found.extend(pairs);
-            match next {
-                Some(next) if reverse => end = next,
-                Some(next) => start = next,
-                None => break,
-            }
-        }
-        Ok(found)
+        let range = KeyRange { start: start.into_owned_bytes(), end: end.into_owned_bytes() };
+        self.range(range).rev().limit(limit).try_collect().await
     }
 
     pub(super) fn reader(&self) -> TxnSnapshot<'_> {

@@ -6,8 +6,6 @@ use bytes::Bytes;
 use quorate_proto::KeyRange;
 use quorate_wire::kvrpcpb::{Assertion, Mutation, Op};
 
-use crate::dispatch::client::KvPair;
-
 /// The buffered operation on one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum BufferedWrite {
@@ -84,33 +82,6 @@ impl WriteBuffer {
     /// Returns the transaction's own write to `key`, or `None` if it has not written the key.
     pub(super) fn get(&self, key: &Bytes) -> Option<Option<Bytes>> {
         self.keys.get(key)?.visible_value().map(|value| value.cloned())
-    }
-
-    /// Overlays the buffered writes on the committed pairs of `[start, end)`. An empty `end` is
-    /// unbounded.
-    pub(super) fn overlay(
-        &self,
-        committed: Vec<KvPair>,
-        start: &Bytes,
-        end: &Bytes,
-    ) -> Vec<KvPair> {
-        let upper = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
-        if !end.is_empty() && start >= end {
-            return committed;
-        }
-        let own = self.keys.range::<Bytes, _>((Bound::Included(start), upper));
-        let mut own = own.filter_map(|(key, write)| Some((key, write.visible_value()?))).peekable();
-        if own.peek().is_none() {
-            return committed;
-        }
-        let mut pairs: BTreeMap<Bytes, Bytes> = committed.into_iter().collect();
-        for (key, value) in own {
-            match value {
-                Some(value) => drop(pairs.insert(key.clone(), value.clone())),
-                None => drop(pairs.remove(key)),
-            }
-        }
-        pairs.into_iter().collect()
     }
 
     /// Returns the first written key of `range`, or the last with `reverse`, and its value unless it
@@ -198,17 +169,13 @@ mod tests {
         let get = |key: &'static str| writes.get(&Bytes::from(key));
         assert_eq!(get("a"), Some(Some(Bytes::from("1"))));
         assert_eq!((get("b"), get("d"), get("e"), get("x")), (Some(None), None, Some(None), None));
-        let pair = |key: &'static str, value: &'static str| (Bytes::from(key), Bytes::from(value));
-        let seen = |start: &'static str, end: &'static str| {
-            let stored = vec![pair("b", "old"), pair("c", "old"), pair("d", "old")];
-            writes.overlay(stored, &Bytes::from(start), &Bytes::from(end))
+        let first = |start: &'static str, end: &'static str, reverse| {
+            writes.first_in(&KeyRange { start: start.into(), end: end.into() }, reverse)
         };
-        assert_eq!(seen("", ""), vec![pair("a", "1"), pair("c", "3"), pair("d", "old")]);
-        assert_eq!(
-            seen("b", "c"),
-            vec![pair("c", "old"), pair("d", "old")],
-            "writes outside the range must be ignored"
-        );
-        assert_eq!(seen("z", ""), vec![pair("b", "old"), pair("c", "old"), pair("d", "old")]);
+        assert_eq!(first("", "", false), Some(("a".into(), Some("1".into()))));
+        assert_eq!(first("", "", true), Some(("e".into(), None)));
+        assert_eq!(first("b", "c", true), Some(("b".into(), None)));
+        assert_eq!(first("b", "e", true), Some(("c".into(), Some("3".into()))));
+        assert_eq!((first("d", "e", false), first("z", "", false)), (None, None));
     }
 }

@@ -1,7 +1,11 @@
 //! Tests of an application's control over a transaction: its own errors, the number of attempts,
 //! and undetermined commits.
 
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::{
+    cell::RefCell,
+    sync::atomic::{AtomicU32, Ordering::Relaxed},
+    time::Duration,
+};
 
 use quorate_client::{AtomicWrite, Client, CommitOutcome, Error, TxnError};
 
@@ -104,6 +108,21 @@ async fn a_closure_that_has_committed_is_not_run_again() {
     assert_eq!((result.await, attempts.load(Relaxed)), (Err(AppError::SoldOut), 1));
 }
 
+#[tokio::test]
+async fn the_error_is_that_of_the_last_attempt() {
+    let mut cluster = MockCluster::new(&[]);
+    let client = &cluster.client().await.with_deadline(Duration::from_secs(2)).with_max_attempts(2);
+    let placement = &RefCell::new(&mut cluster.members[0]);
+    let result = client.try_transaction(|txn| async move {
+        txn.get("h").await?;
+        write(client, &["a"], "rival").await;
+        assert!(txn.get_for_update("a").await.unwrap_err().is_retryable());
+        placement.borrow_mut().kill();
+        Err::<(), _>(AppError::SoldOut)
+    });
+    assert!(matches!(result.await, Err(AppError::Database(_))));
+}
+
 /// Runs a transaction on a key that a rival changes at the start of each attempt. Returns whether
 /// it committed, and its attempts.
 async fn update_hot_key(client: &Client, reads_first: bool) -> (bool, u32) {
@@ -152,10 +171,11 @@ async fn an_undetermined_commit_is_settled_later() {
 
             cluster.state().faults.clear();
             let stranger = cluster.virtual_client(short_attempts());
-            assert!(stranger.settle(&error).await.unwrap_err().is_undetermined());
+            assert!(matches!(stranger.settle(&error).await, Ok(CommitOutcome::Unknown { .. })));
             let outcome = client.settle(&error).await.unwrap();
             assert_eq!(client.settle(&error).await.unwrap(), outcome);
-            assert_eq!(outcome != CommitOutcome::RolledBack, is_applied);
+            assert_eq!(outcome == CommitOutcome::RolledBack, !is_applied);
+            assert_eq!(matches!(outcome, CommitOutcome::Committed(_)), is_applied);
             assert_eq!(
                 all(&client).await.matches("=1").count(),
                 keys.len() * usize::from(is_applied)
@@ -165,6 +185,21 @@ async fn an_undetermined_commit_is_settled_later() {
             }
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn settling_rolls_back_the_locks_of_a_fallback_to_2pc() {
+    let (cluster, client) = start();
+    cluster.state().mvcc.falls_back = true;
+    let txn = client.with_deadline(SHORT_DEADLINE).begin().await.unwrap();
+    txn.put("a", "1").unwrap();
+    silence(&cluster, 1, Fault::ApplyAndReset);
+    let error = txn.commit().await.unwrap_err();
+    cluster.state().faults.clear();
+    assert_eq!(cluster.state().mvcc.locked_keys(), ["a"]);
+    assert_eq!(client.settle(&error).await.unwrap(), CommitOutcome::RolledBack);
+    assert!(cluster.state().mvcc.locked_keys().is_empty());
+    assert_eq!(all(&client).await, "");
 }
 
 #[tokio::test(start_paused = true)]

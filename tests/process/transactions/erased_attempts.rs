@@ -2,7 +2,7 @@
 
 use futures::FutureExt as _;
 use futures::future::LocalBoxFuture;
-use quorate_client::{AtomicWrite, Client, ClientOptions, Transaction, TxnResult};
+use quorate_client::{AtomicWrite, Client, ClientOptions, CommitOutcome, Transaction, TxnResult};
 use quorate_test_support::{ClusterPermit, TestProcess, eventually};
 
 use crate::RECOVERY_TIMEOUT;
@@ -64,6 +64,8 @@ async fn a_write_whose_records_were_deleted_is_undetermined_and_not_repeated() {
             proxy.heal();
         });
         assert!(result.as_ref().is_err_and(|error| error.is_undetermined()), "{result:?}");
+        let outcome = writer.settle(&result.unwrap_err()).await;
+        assert!(matches!(outcome, Ok(CommitOutcome::Unknown { .. })), "{outcome:?}");
         assert_eq!(read().await, None);
     }
 }

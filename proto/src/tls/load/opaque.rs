@@ -5,7 +5,10 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use rustls::CertificateError::{ExpiredContext, InvalidPurpose, InvalidPurposeContext, Other};
+use rustls::CertificateError::{
+    ExpiredContext, InvalidPurpose, InvalidPurposeContext, Other,
+    UnsupportedSignatureAlgorithmContext, UnsupportedSignatureAlgorithmForPublicKeyContext,
+};
 use rustls::Error::{InconsistentKeys, InvalidCertificate};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -95,9 +98,14 @@ fn check_leaf(
         return Err(expired(path));
     }
     match fault_at(expiry) {
-        Some(error @ InvalidCertificate(InvalidPurpose | InvalidPurposeContext { .. })) => {
-            Err(rejected(error))
-        }
+        Some(
+            error @ InvalidCertificate(
+                InvalidPurpose
+                | InvalidPurposeContext { .. }
+                | UnsupportedSignatureAlgorithmContext { .. }
+                | UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
+            ),
+        ) => Err(rejected(error)),
         // rustls has no variant for this error of webpki.
         Some(InvalidCertificate(Other(other))) if other.to_string() == "CaUsedAsEndEntity" => {
             Err(rejected(InvalidCertificate(Other(other))))

@@ -2,9 +2,9 @@
 
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    date_time_ymd,
+    SanType, date_time_ymd,
 };
-use rustls::SignatureScheme;
+use rustls::{ClientConnection, Connection, ServerConfig, ServerConnection, SignatureScheme};
 
 use super::*;
 
@@ -58,4 +58,41 @@ fn unusable_files_are_refused_with_their_cause() {
         let message = load(&texts).unwrap_err().to_string();
         assert!(message.contains(expected), "{message}");
     }
+}
+
+#[test]
+fn a_server_accepts_the_certificate() {
+    let texts = issue(|it| {
+        it.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+        it.subject_alt_names.push(SanType::DnsName("store".try_into().unwrap()));
+    });
+    let (path, provider) = (Path::new(""), provider());
+    let authorities = certificates(path, &texts.ca, Some).unwrap();
+    let (roots, _) = anonymous_client(path, authorities, &provider).unwrap();
+    let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider.clone());
+    let chain = certificates(path, &texts.cert, Some).unwrap();
+    let server = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_client_cert_verifier(verifier.build().unwrap())
+        .with_single_cert(chain.clone(), texts.private_key(path).unwrap())
+        .unwrap();
+    let client = ClientConnection::new(load(&texts).unwrap().client, "store".try_into().unwrap());
+    let server = ServerConnection::new(Arc::new(server));
+    let (mut from, mut to) = (Connection::from(client.unwrap()), Connection::from(server.unwrap()));
+    // TLS 1.3 has three flights.
+    for _ in 0..3 {
+        let mut flight = Vec::new();
+        while from.wants_write() {
+            from.write_tls(&mut flight).unwrap();
+        }
+        let mut unread = &flight[..];
+        while !unread.is_empty() {
+            to.read_tls(&mut unread).unwrap();
+            to.process_new_packets().unwrap();
+        }
+        (from, to) = (to, from);
+    }
+    assert!(matches!(from, Connection::Server(_)) && !from.is_handshaking());
+    assert_eq!(from.peer_certificates(), Some(&chain[..]));
 }
