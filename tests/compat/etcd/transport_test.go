@@ -153,6 +153,8 @@ func mergeChunks(chunks pb.KV_RangeStreamClient, into response) error {
 			return err
 		} else if into.GetHeader() != nil {
 			return fmt.Errorf("a chunk follows the one with the header")
+		} else if len(chunk.RangeResponse.Kvs) == 0 && proto.Size(into) > 0 {
+			return fmt.Errorf("an empty chunk follows the last pair")
 		}
 		proto.Merge(into, chunk.RangeResponse)
 	}

@@ -162,6 +162,9 @@ async fn a_revocation_deletes_all_keys_at_one_revision_despite_concurrent_puts()
     };
     assert!(session.list_at(revision - 1).await.unwrap().count > 1_000);
     assert_eq!(session.list_at(revision).await.unwrap().count, 1);
+    let client = cluster.client().await;
+    let now = retried("timestamp", TIMEOUT, || client.placement().timestamp()).await;
+    assert_eq!(client.snapshot(now).count(layout::indexes()).await.unwrap(), 0);
 
     // These keys exceed what a small gateway deletes in one transaction.
     let small = cluster.start_gateway(2, &["--memory-mib=256"]);

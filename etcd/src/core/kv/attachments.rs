@@ -1,7 +1,7 @@
 //! Maintains the index of leases for writes of one key, in commits that many of them share (ADR 116).
 //!
-//! A write first *announces* its key: it commits the index entry while the lease exists. It then
-//! commits the key with a fence at that timestamp. A revocation writes or locks every key in the
+//! A write first *announces* its key: it commits the index entry, and checks that the lease still
+//! exists. It then commits the key with a fence at the entry's timestamp. A revocation writes or locks every key in the
 //! index, so it either finds the key attached, or makes the write fail at its fence.
 //!
 //! The entries of keys that have left a lease are deleted later. If the gateway stops first, they
@@ -16,7 +16,7 @@ use std::{
 use bytes::Bytes;
 use futures::{channel::oneshot, future::BoxFuture};
 use parking_lot::Mutex;
-use quorate_client::{Timestamp, Transaction};
+use quorate_client::{Isolation, Timestamp, Transaction, TxnResult};
 use tracing::debug;
 
 use crate::core::{
@@ -133,25 +133,9 @@ impl Attachments {
         }
     }
 
-    /// Writes the entries of the leases that exist.
     fn write(&self, batch: &[(Bytes, Announcement)]) -> BoxFuture<'static, Result<Written>> {
-        let entries: Arc<[_]> = batch.iter().map(|(entry, it)| (entry.clone(), it.lease)).collect();
-        let body = move |txn: Transaction| {
-            let entries = Arc::clone(&entries);
-            async move {
-                let leases = BTreeSet::from_iter(entries.iter().map(|(_, lease)| *lease));
-                let keys = leases.iter().copied().map(layout::grant_key).collect();
-                let grants = txn.batch_get_versioned(keys).await?;
-                let found = leases.into_iter().zip(grants);
-                let live: BTreeSet<i64> = found.filter_map(|(id, it)| it.map(|_| id)).collect();
-                for (entry, _) in entries.iter().filter(|(_, lease)| live.contains(lease)) {
-                    txn.put(entry.clone(), layout::INDEX_VALUE)?;
-                }
-                Ok(live)
-            }
-        };
-        let context = Arc::clone(&self.context);
-        Box::pin(async move { context.keep_books(body).await })
+        let entries = batch.iter().map(|(entry, it)| (entry.clone(), it.lease)).collect();
+        Box::pin(write_entries(Arc::clone(&self.context), entries))
     }
 
     async fn delete_outdated(self: Arc<Self>) {
@@ -179,6 +163,56 @@ impl Attachments {
                 debug!(?error, "cannot delete outdated entries of the leases' index");
             }
         }
+    }
+}
+
+/// Writes the entries of the leases that exist. A serializable transaction would need a second Raft
+/// command to check the leases, so they are read again after the commit.
+async fn write_entries(context: Arc<Context>, entries: Arc<[(Bytes, i64)]>) -> Result<Written> {
+    let to_write = Arc::clone(&entries);
+    let body = move |txn: Transaction| {
+        let entries = Arc::clone(&to_write);
+        async move {
+            let leases = BTreeSet::from_iter(entries.iter().map(|(_, lease)| *lease));
+            let grants = txn.batch_get(leases.iter().copied().map(layout::grant_key)).await?;
+            let live = with_records(&leases, grants);
+            for (entry, _) in entries.iter().filter(|(_, lease)| live.contains(lease)) {
+                txn.put(entry, layout::INDEX_VALUE)?;
+            }
+            Ok(live)
+        }
+    };
+    let client = context.bookkeeper().with_isolation(Isolation::Snapshot);
+    let (written, at) = context.transact_with(client, body).await?;
+    let snapshot = context.snapshot().await?;
+    let grants = snapshot.batch_get(written.iter().copied().map(layout::grant_key)).await?;
+    let live = with_records(&written, grants);
+    for &lease in written.difference(&live) {
+        let late = entries.iter().filter(|it| it.1 == lease).map(|it| it.0.clone());
+        let late: Arc<[Bytes]> = late.collect();
+        let body = move |txn| {
+            let late = Arc::clone(&late);
+            async move { Ok(delete_late(txn, lease, &late).await?) }
+        };
+        if let Err(error) = context.keep_books(body).await {
+            debug!(?error, "cannot delete the index entries of a revoked lease");
+        }
+    }
+    Ok((live, at))
+}
+
+/// Returns those of `leases` for which `records`, in the same order, has a value.
+fn with_records(leases: &BTreeSet<i64>, records: Vec<(Bytes, Option<Bytes>)>) -> BTreeSet<i64> {
+    leases.iter().zip(records).filter_map(|(id, (_, record))| record.map(|_| *id)).collect()
+}
+
+/// Deletes entries that came too late for the revocation of their lease. Keeps them if that has
+/// further parts or the id was granted again, because they may then name attached keys.
+async fn delete_late(txn: Transaction, lease: i64, entries: &[Bytes]) -> TxnResult<()> {
+    let records = txn.batch_get([layout::grant_key(lease), layout::renewal_key(lease)]).await?;
+    match records.iter().all(|(_, record)| record.is_none()) {
+        true => entries.iter().try_for_each(|entry| txn.delete(entry)),
+        false => Ok(()),
     }
 }
 

@@ -161,23 +161,28 @@ pub(super) async fn evaluate(
 }
 
 /// Returns the chunks of a `RangeStream`. Only the last has `header`, `more` and `count`.
+///
+/// As in etcd, the last pair is in the last chunk, because Kubernetes stops reading once it has its
+/// limit. So each chunk leaves one pair to the next.
 pub(super) fn chunks(
     request: &pb::RangeRequest,
     keys: SharedKeys,
     header: Option<pb::ResponseHeader>,
     budget: &Budget,
 ) -> BoxStream<'static, Result<pb::RangeStreamResponse>> {
-    let state = Some((Cursor::new(request, budget), keys, FIRST_CHUNK));
-    let chunks = stream::try_unfold(state, move |state| async move {
-        let Some((mut cursor, keys, max_pairs)) = state else { return Ok(None) };
-        let mut kvs = Vec::new();
-        while kvs.is_empty() && !cursor.is_done() {
-            kvs = cursor.next(&*keys, max_pairs).await?;
+    let state = (Cursor::new(request, budget), keys, FIRST_CHUNK, None, budget.reservation());
+    let chunks = stream::try_unfold(Some(state), move |state| async move {
+        let Some((mut cursor, keys, max_pairs, held, mut memory)) = state else { return Ok(None) };
+        let mut kvs = Vec::from_iter(held);
+        while kvs.len() < 2 && !cursor.is_done() {
+            kvs.extend(cursor.next(&*keys, max_pairs.saturating_add(1) - kvs.len()).await?);
         }
         Ok(Some(if cursor.is_done() {
             (pb::RangeResponse { header, kvs, ..cursor.finish(&*keys).await? }, None)
         } else {
-            let state = Some((cursor, keys, max_pairs.saturating_mul(2)));
+            let held = kvs.pop();
+            memory.set(held.as_ref().map_or(0, pair_bytes));
+            let state = Some((cursor, keys, max_pairs.saturating_mul(2), held, memory));
             (pb::RangeResponse { kvs, ..Default::default() }, state)
         }))
     });

@@ -298,14 +298,15 @@ fn a_deletion_stops_at_the_end_of_its_memory() {
 fn the_chunks_of_a_stream_merge_to_the_range() {
     let (mut model, budget) = (filled(), Budget::new(40_000));
     let header = Some(pb::ResponseHeader { revision: model.revision, ..Default::default() });
-    for (limit, count_only) in [(0, false), (-1, false), (9, false), (100, false), (0, true)] {
+    for (limit, count_only) in (-1..=100).map(|limit| (limit, false)).chain([(0, true)]) {
         let range = pb::RangeRequest { limit, count_only, ..all_keys() };
         let chunks = list::chunks(&range, model.share(), header, &budget);
         let chunks = chunks.map_ok(|it| it.range_response.unwrap()).try_collect();
         let mut chunks: Vec<_> = block_on(chunks).unwrap();
+        assert!(chunks.iter().all(|it| it.kvs.is_empty() == count_only), "limit {limit}");
         let kvs = chunks.iter_mut().flat_map(|it| std::mem::take(&mut it.kvs)).collect();
         let merged = pb::RangeResponse { kvs, ..chunks.pop().unwrap() };
-        assert_eq!(chunks.is_empty(), count_only);
+        assert!(chunks.is_empty() == count_only || (1..100).contains(&limit), "limit {limit}");
         assert!(chunks.iter().all(|it| *it == pb::RangeResponse::default()));
         let expected = model.txn(&txn([Request::RequestRange(range)])).unwrap().responses.remove(0);
         assert!(expected.response == Some(Response::ResponseRange(merged)), "limit {limit}");

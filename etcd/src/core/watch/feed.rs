@@ -389,6 +389,6 @@ async fn read(
 
 /// Returns a timestamp at which a feed can start although placement never issued it. Other logical
 /// parts could be mistaken for the tag of a foreign history (ADR 75).
-fn start_of_ms(physical_ms: u64) -> Timestamp {
+pub(super) fn start_of_ms(physical_ms: u64) -> Timestamp {
     Timestamp { physical_ms, logical: 0 }
 }

@@ -14,7 +14,7 @@ use futures::{
     stream::BoxStream,
 };
 use parking_lot::Mutex;
-use quorate_client::{Timestamp, change_feed::FeedTrigger};
+use quorate_client::change_feed::FeedTrigger;
 use quorate_proto::KeyRange;
 
 use super::{
@@ -48,8 +48,6 @@ pub struct Watches {
     pub(super) source: Mutex<Option<Source>>,
     /// The ranges of stored keys that the feeds skip, because their regions are unavailable.
     pub(super) skipped: Mutex<Vec<KeyRange>>,
-    /// The last known safe point of GC.
-    pub(super) safe_point: Mutex<Timestamp>,
     pub(super) quiet_records: futures::lock::Mutex<Option<QuietRecords>>,
 }
 
@@ -67,8 +65,7 @@ impl Watches {
     pub fn new(context: Arc<Context>) -> Arc<Self> {
         let hub = Hub::new(context.header(0).unwrap_or_default(), context.limits);
         let (source, skipped, quiet_records) = Default::default();
-        let (hub, safe_point) = (Mutex::new(hub), Mutex::new(Timestamp::from_u64(0)));
-        Arc::new(Self { context, hub, source, skipped, safe_point, quiet_records })
+        Arc::new(Self { context, hub: Mutex::new(hub), source, skipped, quiet_records })
     }
 
     /// Opens a stream. Its responses continue after the end of `requests`. An

@@ -4,6 +4,7 @@ use quorate_client::Timestamp;
 use quorate_proto::KeyRange;
 
 use super::{
+    feed::start_of_ms,
     hub::Command,
     service::{Source, Watches},
     watcher::Watcher,
@@ -93,10 +94,15 @@ impl Watches {
         let is_blocked = self.hub.lock().holes.blocks(&watcher.range);
         // A key that exists shows when it last changed. Only the history has its previous value.
         if !is_blocked && let Some(pair) = self.only_key(watcher, revisions, at).await? {
-            let is_collected = revisions.timestamp(pair.mod_revision) <= *self.safe_point.lock();
             let is_whole = pair.version == 1 || !watcher.prev_kv;
+            let is_collected = async || {
+                let before = start_of_ms(revisions.timestamp(pair.mod_revision - 1).physical_ms);
+                let read =
+                    self.context.client.snapshot(before).get(layout::data_key(&pair.key)).await;
+                read.is_err_and(|error| error.safe_point().is_some())
+            };
             if pair.mod_revision < watcher.next
-                || (pair.mod_revision == watcher.next && is_collected && is_whole)
+                || (pair.mod_revision == watcher.next && is_whole && is_collected().await)
             {
                 watcher.skip_to(watcher.created + 1, &[put(pair)]);
                 return Ok(());

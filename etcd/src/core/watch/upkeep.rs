@@ -35,6 +35,8 @@ struct Upkeep<'a> {
     revisions: Revisions,
     /// Identifies this process, whose record must outlive it.
     process: u64,
+    /// The last known safe point of GC.
+    safe_point: Timestamp,
     /// When the record was last brought up to date.
     recorded_ms: u64,
     record: QuietRecord,
@@ -48,6 +50,7 @@ impl Watches {
             watches: self,
             revisions,
             process: io.random(),
+            safe_point: Timestamp::from_u64(0),
             recorded_ms: 0,
             record: QuietRecord::default(),
         };
@@ -91,9 +94,9 @@ impl Upkeep<'_> {
         let ancient = context.client.snapshot(Timestamp::from_u64(1));
         let refusal = io.timeout_at(io.now() + PATIENCE, ancient.get(layout::pulse_key())).await;
         if let Some(safe_point) = refusal.and_then(|it| it.err()?.safe_point()) {
-            *watches.safe_point.lock() = safe_point;
+            self.safe_point = safe_point;
         }
-        let (now, safe_point) = (io.timestamp().await?, *watches.safe_point.lock());
+        let (now, safe_point) = (io.timestamp().await?, self.safe_point);
         let retention_ms = now.physical_ms.saturating_sub(safe_point.physical_ms);
         let period_ms = (retention_ms / PERIODS_PER_RETENTION).clamp(MIN_PERIOD_MS, MAX_PERIOD_MS);
         let recent =
