@@ -4,7 +4,8 @@ use std::{borrow::Cow, sync::Arc};
 
 use bytes::{Bytes, BytesMut};
 
-/// A key or a value: anything that is `Into<Bytes>`, or a reference to a string or to bytes.
+/// A key or a value: anything that is `Into<Bytes>`, a byte array, or a reference to a string or to
+/// bytes.
 ///
 /// To keep a variable, pass `&variable`, whether it is a `String`, a `&str`, a `Vec<u8>`, a
 /// `&[u8]` or a `Bytes`:
@@ -35,7 +36,7 @@ pub trait IntoBytes<Form> {
 #[derive(Debug)]
 pub enum Owned {}
 
-/// The form of an argument that is a reference.
+/// The form of an argument that is a reference or an array.
 #[derive(Debug)]
 pub enum Borrowed {}
 
@@ -69,6 +70,12 @@ impl IntoBytes<Borrowed> for &Bytes {
 impl<const N: usize> IntoBytes<Borrowed> for &[u8; N] {
     fn into_owned_bytes(self) -> Bytes {
         Bytes::copy_from_slice(self)
+    }
+}
+
+impl<const N: usize> IntoBytes<Borrowed> for [u8; N] {
+    fn into_owned_bytes(self) -> Bytes {
+        Bytes::copy_from_slice(&self)
     }
 }
 

@@ -28,6 +28,12 @@ impl IntoKeyRange for KeyRange {
     }
 }
 
+impl IntoKeyRange for &KeyRange {
+    fn into_key_range(self) -> KeyRange {
+        self.clone()
+    }
+}
+
 impl IntoKeyRange for RangeFull {
     fn into_key_range(self) -> KeyRange {
         KeyRange::default()

@@ -457,7 +457,7 @@ impl Scan {
     }
 
     /// Yields only the keys. Stores do not send the values.
-    pub fn keys(mut self) -> impl Stream<Item = Result<Bytes>> + Send + Unpin {
+    pub fn keys(mut self) -> impl Stream<Item = Result<Bytes>> + Send + Unpin + fmt::Debug {
         self.reset_to_remaining().key_only = true;
         self.map_ok(|(key, _)| key)
     }

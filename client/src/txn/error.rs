@@ -61,7 +61,7 @@ pub enum TxnError {
     /// [`Client::settle`](crate::Client::settle) can find out later.
     #[error(
         "outcome unknown, the transaction that began at {} may have committed ({cause}); \
-         read its keys to find out",
+         settle it or read its keys to find out",
         start.as_u64()
     )]
     Undetermined {
@@ -165,7 +165,8 @@ pub(super) fn from_key_error(operation: &'static str, error: kvrpcpb::KeyError) 
     let reason = [error.abort, error.retryable].into_iter().find(|message| !message.is_empty());
     let reason = reason.unwrap_or_else(|| "the store gave no reason".to_owned());
     if reason::classify(&reason) == Some(Cause::PessimisticLockNotFound) {
-        return TxnError::RolledBack { reason };
+        // The error's own text ends with the same advice.
+        return TxnError::RolledBack { reason: reason.replace("; run it again", "") };
     }
     Error::Refused { operation, reason }.into()
 }

@@ -81,9 +81,11 @@ impl Transaction {
     /// Streams the pairs of `range`, such as `"a".."m"`, `..` or a [`prefix`](crate::prefix).
     ///
     /// Each item reflects the transaction's own writes until then, so a key that is written ahead
-    /// of the stream is yielded too. A serializable transaction conflicts only with changes among
-    /// the keys that the stream has passed, whether it reached its end or its limit or was dropped.
-    /// After [`TxnScan::keys`], a changed value is no conflict.
+    /// of the stream is yielded too: to copy keys within the range, collect them first.
+    ///
+    /// A serializable transaction conflicts only with changes among the keys that the stream has
+    /// passed, whether it reached its end or its limit or was dropped. After [`TxnScan::keys`], a
+    /// changed value is no conflict.
     ///
     /// The stream holds a clone of the transaction.
     ///
@@ -134,7 +136,7 @@ impl TxnScan {
     }
 
     /// Yields only the keys. Stores do not send the values.
-    pub fn keys(self) -> impl Stream<Item = TxnResult<Bytes>> + Send + Unpin {
+    pub fn keys(self) -> impl Stream<Item = TxnResult<Bytes>> + Send + Unpin + fmt::Debug {
         Self { key_only: true, ..self }.map_ok(|(key, _)| key)
     }
 

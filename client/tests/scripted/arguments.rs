@@ -3,7 +3,8 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
-use quorate_client::{ClientOptions, Timestamp, Transaction, TxnResult};
+use futures::TryStreamExt as _;
+use quorate_client::{ClientOptions, Timestamp, Transaction, TxnResult, prefix};
 
 use crate::cluster::MockCluster;
 
@@ -44,6 +45,8 @@ async fn owned_and_borrowed_arguments_name_the_same_key() {
             txn.get(&Cow::from(text)).await?,
             txn.get(&Bytes::from("k")).await?,
             txn.get(b"k").await?,
+            txn.get(107_u8.to_be_bytes()).await?,
+            txn.range(&prefix(text)).try_next().await?.map(|(_, value)| value),
             txn.get("k").await?,
             txn.get(&b"k"[..]).await?,
             txn.get(vec![107; 1]).await?,
@@ -69,6 +72,6 @@ async fn timestamps_print_as_integers_and_transactions_without_their_writes() {
     let client = MockCluster::without_servers(&[]).virtual_client(ClientOptions::default());
     let txn = client.begin().await.unwrap();
     txn.put("password", "secret").unwrap();
-    let text = format!("{client:?} {txn:?} {:?} {:?}", client.snapshot(at), txn.range(..));
+    let text = format!("{client:?} {txn:?} {:?} {:?}", client.snapshot(at), txn.range(..).keys());
     assert!(text.contains("has_ended: false") && !text.contains("secret"), "{text}");
 }
