@@ -12,7 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_proto::{Peer, Region, RegionId};
+use quorate_proto::{KeyRange, Peer, Region, RegionId};
 use quorate_wire::{
     alignment::Alignment, kvrpcpb, raw::OperationId,
     tikvpb::batch_commands_request::request::Cmd as RequestCmd,
@@ -101,6 +101,8 @@ pub(crate) struct Inner {
     /// See [`Client::with_max_attempts`].
     pub(crate) max_attempts: u32,
     pub(crate) max_conflict_backoff: Duration,
+    /// See [`Client::with_reservation`].
+    pub(crate) reservation: Option<Arc<[KeyRange]>>,
     /// See [`Client::with_aligned_commits`].
     pub(crate) alignment: Alignment,
     pub(crate) txn_limits: TxnLimits,
@@ -251,6 +253,7 @@ impl Client {
                 fixed_operation_id: None,
                 isolation: Isolation::default(),
                 max_attempts: u32::MAX,
+                reservation: None,
                 max_conflict_backoff: Duration::MAX,
                 alignment: Alignment::default(),
                 txn_limits,
@@ -311,6 +314,15 @@ impl Client {
     #[must_use]
     pub fn with_max_conflict_backoff(&self, max: Duration) -> Client {
         self.clone_with(|inner| inner.max_conflict_backoff = max)
+    }
+
+    /// Returns a clone whose serializable [transactions](Self::transaction) reserve `ranges` from
+    /// their first attempt, as if they were starving. They must write within the first range. This
+    /// is not a stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_reservation(&self, ranges: Vec<KeyRange>) -> Client {
+        self.clone_with(|inner| inner.reservation = Some(ranges.into()))
     }
 
     /// Returns a clone whose commit timestamps are multiples of 2^`shift`. No two aligned commits

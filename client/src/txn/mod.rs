@@ -345,6 +345,9 @@ impl Client {
     where
         F: Future<Output = TxnResult<T>>,
     {
+        if contention.lacks_first_start() {
+            contention.first_start = Some(self.inner.io.timestamp().await?);
+        }
         let reservation = match contention.next_reservation() {
             Some(plan) => {
                 debug!(ranges = plan.keys.ranges().len(), "reserving");

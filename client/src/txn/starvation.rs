@@ -54,7 +54,24 @@ impl Contention {
             // One second by default. Short transactions on hot keys do better with backoff alone.
             Isolation::Serializable => Some(client.inner.txn_limits.lock_ttl / 3),
         };
-        Self { optimistic_for, ..Self::default() }
+        let mut contention = Self { optimistic_for, ..Self::default() };
+        if let (Some(ranges), Some(_)) = (&client.inner.reservation, optimistic_for) {
+            contention.starve(ranges, client.inner.options.deadline);
+        }
+        contention
+    }
+
+    /// Acts as if attempts of this `duration` had lost their conflicts in `ranges`.
+    fn starve(&mut self, ranges: &[KeyRange], duration: Duration) {
+        (self.conflicts, self.optimistic_for) = (MIN_CONFLICTS, Some(Duration::ZERO));
+        self.longest_attempt = duration;
+        self.write_key = ranges.first().map(|range| range.start.clone());
+        self.add(ranges.iter().cloned());
+    }
+
+    /// Returns true if the first attempt has a reservation, and so needs `first_start` beforehand.
+    pub(super) fn lacks_first_start(&self) -> bool {
+        self.first_start.is_none() && self.write_key.is_some()
     }
 
     /// Records the keys of an attempt whose body has ended.

@@ -33,6 +33,18 @@ fn a_short_transaction_stays_optimistic_for_a_while() {
 }
 
 #[test]
+fn known_ranges_are_reserved_at_once_and_other_keys_after_one_conflict() {
+    let mut contention = Contention::default();
+    assert!(!contention.lacks_first_start());
+    contention.starve(&[KeyRange::new("a", "c")], Duration::from_secs(60));
+    assert!(contention.lacks_first_start());
+    contention.first_start = Some(Tso(10));
+    assert_eq!(contention.next_reservation().unwrap().keys.ranges(), [KeyRange::new("a", "c")]);
+    let keys = lose(&mut contention, &["k".into(), "m".into()], 0).1.unwrap();
+    assert!(["b", "k", "m"].iter().all(|key| keys.contains(key.as_bytes())));
+}
+
+#[test]
 fn a_slow_transaction_gets_extra_time_only_while_a_reservation_may_help() {
     assert_eq!(lose_all([60; 6]).map(|(extra, _)| extra), [true, true, true, true, true, false]);
     for (holder, expected) in [(9, [false, false]), (11, [true, false])] {

@@ -37,6 +37,7 @@ async fn owned_and_borrowed_arguments_name_the_same_key() {
         client.put(&string, &slice).await.unwrap();
         let txn = client.begin().await?;
         txn.put(&text, &vector)?;
+        let range = prefix(text);
         let values = [
             client.get(&text).await?,
             txn.get(&string).await?,
@@ -46,7 +47,8 @@ async fn owned_and_borrowed_arguments_name_the_same_key() {
             txn.get(&Bytes::from("k")).await?,
             txn.get(b"k").await?,
             txn.get(107_u8.to_be_bytes()).await?,
-            txn.range(&prefix(text)).try_next().await?.map(|(_, value)| value),
+            txn.range(&range).try_next().await?.map(|(_, value)| value),
+            txn.range(range).keys().try_next().await?,
             txn.get("k").await?,
             txn.get(&b"k"[..]).await?,
             txn.get(vec![107; 1]).await?,

@@ -17,7 +17,7 @@ const MAX_BYTES: usize = 256 << 20;
 /// Runs a gateway's large writes one at a time, outside the budgets of other requests.
 pub struct LargeWrites {
     /// A client with a longer deadline.
-    pub client: Client,
+    client: Client,
     /// The memory that the holder of the turn may use: up to a quarter of the gateway's.
     pub bytes: usize,
     turn: Semaphore,
@@ -30,6 +30,12 @@ impl LargeWrites {
             bytes: limits.response_bytes.saturating_mul(2).min(MAX_BYTES),
             turn: Semaphore::new(1),
         }
+    }
+
+    /// Returns the client for a write to the stored `ranges`. Other writers of those wait from its
+    /// first attempt, because the locks of every attempt delay all watches.
+    pub fn client(&self, ranges: Vec<KeyRange>) -> Client {
+        self.client.with_reservation(ranges)
     }
 
     /// Returns the client keys whose regions are unavailable. A write of one of them must not take

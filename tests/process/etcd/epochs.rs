@@ -147,6 +147,8 @@ async fn an_intact_epoch_is_reset_only_by_force_or_to_pass_a_revision() {
         let seen = session.put("lock", 1).await;
         let mut watch = session.watch(seen + 1).await;
         await_use(&gateway, "leases", |used| used == 1);
+        let refusal = run_cli(&cluster, "etcd reset --revoke-leases").with_code(1);
+        assert!(refusal.stderr.contains("--force"), "{}", refusal.stderr);
         assert_eq!(reset_with(&cluster, &format!("{flag} --revoke-leases"))["revoked_leases"], 1);
         next(&mut watch).await.unwrap_err();
         session.assert_compacted(seen.max(HIGH)).await;

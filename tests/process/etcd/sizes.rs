@@ -1,5 +1,6 @@
 //! Lists and deletions that exceed the memory of the smallest gateway.
 
+use std::cell::Cell;
 use std::io::Write as _;
 use std::net::TcpStream;
 
@@ -137,4 +138,30 @@ async fn a_large_deletion_has_one_revision_and_a_larger_one_several() {
     assert!((1..1_300).contains(&count_at(revision - 1).await));
     assert_eq!(count_at(revision).await, 0);
     assert!(session.lease(LEASE).await.keys.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_deletion_locks_its_keys_only_once_despite_concurrent_puts() {
+    let (cluster, _gateway, session) = start().await;
+    let keys = (0..1_000).map(|number| Bytes::from(format!("k{number:04}{:7000}", "")));
+    fill(&session, &Vec::from_iter(keys), "v".into(), 50).await;
+    let rollbacks = || {
+        let page = cluster.stores[0].page("/metrics").unwrap().body;
+        let samples = page.lines().filter(|it| it.starts_with("quorate_store_requests_total"));
+        Vec::from_iter(samples.filter(|it| it.contains("kv_batch_rollback")).map(str::to_owned))
+    };
+    let (before, is_deleted) = (rollbacks(), Cell::new(false));
+    let puts = async {
+        while !is_deleted.get() {
+            session.put("k1", 0).await;
+        }
+    };
+    let deletion = async {
+        let all = pb::DeleteRangeRequest { key: "k".into(), range_end: "l".into(), prev_kv: false };
+        let deleted = session.kv().delete_range(all).await.unwrap().into_inner().deleted;
+        is_deleted.set(true);
+        deleted
+    };
+    assert!(tokio::join!(puts, deletion).1 >= 1_000);
+    assert_eq!(rollbacks(), before);
 }

@@ -35,6 +35,11 @@ pub(super) async fn run(args: EtcdResetArgs) -> CliResult {
     let EtcdResetArgs { force, revoke_leases, .. } = args;
     let options = ResetOptions { force, above: args.above.unwrap_or(0), revoke_leases };
     let reset = epoch::reset(&client, options).await.map_err(failure)?;
+    if reset.is_none() && revoke_leases {
+        return Err(CliFailure::error(
+            "etcd's API needs no reset, so no lease was revoked; add --force to revoke them anyway",
+        ));
+    }
     let done = reset.unwrap_or_default();
     let sentence = if reset.is_some() {
         wait_for_gateways().await;

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::{FutureExt, channel::oneshot, future::BoxFuture};
+use quorate_client::{Client, KeyRange};
 
 use super::{
     allowance::Allowance,
@@ -20,7 +21,7 @@ use crate::{
     core::{
         context::Context,
         error::{Code, Error, Result},
-        layout::span,
+        layout::{data_range, span},
     },
     pb::{self, request_op::Request, response_op::Response},
 };
@@ -50,6 +51,15 @@ impl Scope {
     /// Returns true if the plan's writes may be committed.
     pub(super) fn admits(self, plan: &Plan) -> bool {
         plan.rest.is_none() || self == Self::Part
+    }
+
+    pub(super) fn client(self, context: &Context, txn: &pb::TxnRequest) -> Client {
+        match self {
+            Self::Shared => context.client.clone(),
+            Self::Large | Self::Part => {
+                context.large_writes.client(deleted_ranges(txn).iter().map(data_range).collect())
+            }
+        }
     }
 
     pub(super) fn allowance(self, context: &Context) -> Allowance {
@@ -99,14 +109,8 @@ impl Storage {
     /// Fails if a range that the transaction may delete is in an unavailable region.
     async fn check_regions(&self, txn: &pb::TxnRequest) -> Result<()> {
         let unavailable = self.context.large_writes.unavailable_keys().await?;
-        let mut is_blocked = false;
-        visit_operations(txn, &mut |operation| {
-            if let Request::RequestDeleteRange(delete) = operation
-                && let Some(range) = span(&delete.key, &delete.range_end)
-            {
-                is_blocked |= unavailable.iter().any(|it| it.overlaps(&range));
-            }
-        });
+        let is_blocked =
+            deleted_ranges(txn).iter().any(|range| unavailable.iter().any(|it| it.overlaps(range)));
         if is_blocked { Err(Error::NoLeader) } else { Ok(()) }
     }
 
@@ -148,4 +152,15 @@ impl Storage {
             return Ok(part);
         }
     }
+}
+
+/// Returns the ranges that either branch of a transaction deletes.
+fn deleted_ranges(txn: &pb::TxnRequest) -> Vec<KeyRange> {
+    let mut ranges = Vec::new();
+    visit_operations(txn, &mut |operation| {
+        if let Request::RequestDeleteRange(delete) = operation {
+            ranges.extend(span(&delete.key, &delete.range_end));
+        }
+    });
+    ranges
 }

@@ -117,6 +117,7 @@ impl Storage {
     ) -> BoxFuture<'_, Result<Outcome>> {
         Box::pin(async move {
             let (revisions, storage) = (self.context.revisions()?, Arc::clone(self));
+            let client = scope.client(&self.context, &write.request);
             let attempts = AtomicU32::new(0);
             let body = move |transaction: Transaction| {
                 let (storage, write) = (Arc::clone(&storage), Arc::clone(&write));
@@ -132,12 +133,7 @@ impl Storage {
                 }
                 .boxed()
             };
-            let client = match scope {
-                Scope::Shared => &self.context.client,
-                Scope::Large | Scope::Part => &self.context.large_writes.client,
-            };
-            let ((mut plan, start), commit) =
-                self.context.transact_with(client.clone(), body).await?;
+            let ((mut plan, start), commit) = self.context.transact_with(client, body).await?;
             if !scope.admits(&plan) {
                 return Ok(Outcome::TooLarge);
             }

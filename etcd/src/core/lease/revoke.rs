@@ -3,7 +3,7 @@
 //! Concurrent puts conflict with it, until it reserves its ranges (`docs/adr/0096`). A lease that is
 //! too large for one transaction is ended and closed to new keys by the first of several.
 
-use quorate_client::{Client, KeyRange, PageOptions, Timestamp, Transaction, TxnError, TxnResult};
+use quorate_client::{Client, KeyRange, PageOptions, Timestamp, Transaction, TxnResult};
 
 use super::index::{keys_of, leases_of};
 use super::{Leases, Renewal};
@@ -57,12 +57,10 @@ impl Leases {
         self.check_regions(id).await?;
         let large = &self.context.large_writes;
         let _turn = large.turn().await;
-        let (client, limit, mut has_begun) = (&large.client, large.bytes / 2, false);
+        let client = &large.client(vec![layout::index_range(id)]);
+        let (limit, mut has_begun) = (large.bytes / 2, false);
         loop {
-            let body = move |txn: Transaction| async move {
-                let deleted = delete_within(client, txn.clone(), id, kind, limit).await?;
-                check_size_unchanged(client, id, txn.start()).await.map(|()| deleted)
-            };
+            let body = move |txn| delete_within(client, txn, id, kind, limit);
             match client.transaction_with_commit_ts(body).await.map_err(Error::from) {
                 Ok((Deleted::Nothing, at)) => return Ok(has_begun.then_some(at)),
                 Ok((Deleted::All, at)) => return Ok(Some(at)),
@@ -86,17 +84,6 @@ impl Leases {
             }
         }
         Ok(())
-    }
-}
-
-/// Reports a conflict if a lease has gained or lost keys since `start`. The commit would find that
-/// only after locking all keys, which delays every watch.
-async fn check_size_unchanged(client: &Client, id: i64, start: Timestamp) -> TxnResult<()> {
-    let before = client.snapshot(start).count(layout::index_range(id)).await?;
-    let now = client.snapshot(client.io().timestamp().await?);
-    match now.count(layout::index_range(id)).await? == before {
-        true => Ok(()),
-        false => Err(TxnError::Conflict { key: layout::index_range(id).start }),
     }
 }
 

@@ -35,9 +35,12 @@ pub(super) const NO_WATCHER: i64 = -1;
 pub(super) const PROGRESS_TICKS: u64 = 10;
 /// Ticks without contact with any region after which the gateway counts as cut off.
 pub(super) const CUT_OFF_TICKS: u64 = 8;
-/// Ticks without progress after which a watcher's client had better try another gateway. This
-/// outlasts an election followed by the expiry of an abandoned lock.
+/// Ticks of waiting for a region after which a watcher's client had better try another gateway.
+/// This outlasts an election.
 pub(super) const STALL_TICKS: u64 = 16;
+/// The same if the feed makes no progress although its regions respond. This outlasts the locks of
+/// a large write, for which all gateways wait.
+pub(super) const FEED_STALL_TICKS: u64 = 120;
 /// Maximum unanswered progress requests of a stream. Further ones share the last response.
 const MAX_PROGRESS_REQUESTS: usize = 64;
 
@@ -531,7 +534,7 @@ impl Hub {
     }
 
     pub(super) fn is_stalled(&self) -> bool {
-        self.is_cut_off() || self.silent_ticks >= STALL_TICKS
+        self.is_cut_off() || self.silent_ticks >= FEED_STALL_TICKS
     }
 
     /// Starts a sweep in the free `slot`, once a watcher needs one.

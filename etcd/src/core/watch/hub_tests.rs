@@ -16,7 +16,7 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::{
     catch_up::{SWEEPS, Sweep},
-    hub::{CUT_OFF_TICKS, Command, Hub, NO_WATCHER, PROGRESS_TICKS, STALL_TICKS},
+    hub::{CUT_OFF_TICKS, Command, FEED_STALL_TICKS, Hub, NO_WATCHER, PROGRESS_TICKS, STALL_TICKS},
     log::{Batch, Log, key_of},
     quiet::QuietRecord,
     watcher::{StreamId, Watcher},
@@ -188,7 +188,7 @@ fn a_silent_feed_ends_streams_that_require_a_leader_and_a_reset_ends_all() {
 fn a_stalled_feed_ends_streams_but_does_not_cut_off_a_gateway_that_reaches_its_regions() {
     let (mut hub, _) = start(Limits::default());
     let strict = hub.open(true).unwrap();
-    for _ in 0..STALL_TICKS {
+    for _ in 0..FEED_STALL_TICKS {
         assert!(hub.poll(strict, Waker::noop()).is_pending());
         hub.on_contact();
         hub.tick();
