@@ -2,10 +2,13 @@
 //! the older binary and runs this test; [`released`](crate::released) needs no older binary.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::Duration;
 
 use quorate_proto::limits::{KNOWN_VERSION, ROLES_AND_RESTORE_SINCE};
-use quorate_test_support::{Cluster, ClusterShape, TestProcess, eventually, program, until};
+use quorate_test_support::{
+    Cluster, ClusterShape, TestProcess, eventually, isolated, program, run_to_exit, until,
+};
 use quorate_wire::version::Feature;
 
 use crate::etcd::session::{LONG_TTL, Session, next_keys};
@@ -133,7 +136,7 @@ async fn etcds_keys_and_leases_move_to_layout_2_while_gateways_serve() {
         return crate::skip("the older binary does not use layout 1");
     }
     let placement = format!("--placement={}", cluster.placement_addresses()[0]);
-    let mut old = TestProcess::gateway(cluster.home(), 1, vec![placement]);
+    let mut old = TestProcess::gateway(cluster.home(), 1, vec![placement.clone()]);
     old.program.clone_from(&older);
     old.start();
     let first = Session::new(&old);
@@ -144,7 +147,8 @@ async fn etcds_keys_and_leases_move_to_layout_2_while_gateways_serve() {
     }
     first.grant(3, LONG_TTL).await;
     first.put("lock/3", 3).await;
-    crate::run_cli(&cluster, "backup create repo").with_code(0);
+    let backup = ["backup", "create", "repo", &placement];
+    run_to_exit(isolated(Command::new(&older), cluster.home()).args(backup), &backup).with_code(0);
     let new = cluster.start_gateway(2, &[]);
     let second = Session::new(&new);
     second.grant(2, LONG_TTL).await;
@@ -180,7 +184,8 @@ async fn etcds_keys_and_leases_move_to_layout_2_while_gateways_serve() {
 
     // The older release's backup lacks the order of the two contenders for the lock.
     crate::run_cli(&cluster, "backup restore repo latest --overwrite").with_code(0);
-    let reset = crate::run_cli(&cluster, "etcd reset --timeout 60").with_code(0);
-    assert!(reset.stdout.contains("revoked 2 leases"), "{reset:?}");
+    let reset = crate::run_cli(&cluster, "etcd reset -o json --timeout 60").with_code(0);
+    let reset: serde_json::Value = serde_json::from_str(&reset.stdout).unwrap();
+    assert_eq!(reset["revoked_leases"], 2, "{reset}");
     assert_eq!(Vec::from_iter(second.list().await.into_iter().map(|it| it.key)), ["new", "plain"]);
 }

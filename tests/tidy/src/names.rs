@@ -40,7 +40,8 @@ const FOREIGN_FLAGS: [&str; 17] = [
     "--signal",
 ];
 /// Commands whose flags are not checked.
-const FOREIGN_COMMANDS: [&str; 4] = ["curl ", "cargo install ", "helm ", "kubectl create "];
+const FOREIGN_COMMANDS: [&str; 6] =
+    ["curl ", "cargo install ", "etcdctl ", "etcdutl ", "helm ", "kubectl create "];
 /// The prefix that [`joined`] gives to comments.
 const COMMENT: &str = "// ";
 /// File extensions, which distinguish file names from setting keys.
@@ -113,7 +114,8 @@ pub fn check_flags(path: &str, text: &str, root: &CliCommand) -> Vec<String> {
     let part_of_flag = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-';
     let mut problems = Vec::new();
     for part in prose(path, text) {
-        let is_foreign = |line: &str| FOREIGN_COMMANDS.iter().any(|it| line.starts_with(it));
+        let is_foreign =
+            |line: &str| FOREIGN_COMMANDS.iter().any(|it| line.trim_start().starts_with(it));
         let ours = part.lines().filter(|line| !is_foreign(line));
         for word in ours.flat_map(|line| line.split(|c: char| !part_of_flag(c))) {
             let is_flag = word.len() > 3 && word.starts_with("--") && !word.starts_with("---");
