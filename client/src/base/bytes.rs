@@ -20,7 +20,8 @@ use bytes::{Bytes, BytesMut};
 /// ```
 ///
 /// Without that `&`, a `&str` or `&[u8]` converts as `Bytes` defines it: without a copy, and only if
-/// it is `'static`. The compiler then reports that "borrowed data escapes".
+/// it is `'static`. The compiler then reports that "borrowed data escapes". Implementations cannot
+/// differ in a lifetime alone, so no bound accepts both those and every `Into<Bytes>`.
 ///
 /// The compiler infers `Form`, which only keeps the two kinds of implementations apart.
 #[diagnostic::on_unimplemented(
