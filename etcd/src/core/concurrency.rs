@@ -246,7 +246,8 @@ impl Concurrency {
             };
             Ok(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })
         };
-        let responses = self.watches.open(stream::iter(ranges).map(create), false)?;
+        let requests = stream::iter(ranges).map(create);
+        let responses = self.watches.open(requests, false, &self.watches.budget)?;
         let running = responses.try_take_while(|response| {
             let is_refused = response.created && response.canceled;
             ready(if is_refused { Err(Error::TooManyRequests) } else { Ok(!response.canceled) })

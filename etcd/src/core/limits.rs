@@ -75,7 +75,7 @@ pub struct Limits {
     pub feed_bytes: usize,
     /// Memory of caches.
     pub cache_bytes: usize,
-    /// Maximum watchers, at about 512 bytes each.
+    /// Maximum watchers, at about 512 bytes each. One client can have 13/16 of them.
     pub watchers: usize,
     /// Maximum leases, whose timers take about 128 bytes each.
     pub leases: usize,
@@ -100,7 +100,7 @@ impl Limits {
             ring_bytes: bytes / 8,
             feed_bytes: bytes / 8,
             cache_bytes: bytes / 64,
-            watchers: bytes / 16 / 512,
+            watchers: bytes / 13 / 512,
             leases: bytes / 16 / 128,
             streams: bytes / 8 / (4 << 10),
             connections: bytes / 8 / (32 << 10),

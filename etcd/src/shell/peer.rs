@@ -1,6 +1,6 @@
 //! The state of one connection: its caller's permissions, and its shares of the gateway's budgets.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use quorate_proto::access::{AccessDenial, Permissions};
@@ -21,6 +21,8 @@ pub(super) struct Peer {
     pub(super) requests: Budget,
     pub(super) backlog: Budget,
     pub(super) streams: Budget,
+    /// Created on first use, because a connection may precede the gateway's services.
+    pub(super) watchers: OnceLock<Budget>,
     pub(super) unsent: Unsent,
     /// Created on first use, because the caller is known only after the TLS handshake.
     permissions: Mutex<Option<LivePermissions>>,
@@ -35,6 +37,7 @@ impl Peer {
             node,
             caller,
             is_surplus,
+            watchers: OnceLock::new(),
             unsent: Unsent::new(),
             permissions: Mutex::default(),
         }

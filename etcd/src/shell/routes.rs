@@ -214,7 +214,8 @@ fn unimplemented(what: &str) -> Error {
 async fn watch(mut call: Call<'_>, gateway: &Gateway) -> Result<Response> {
     // The core ends a watch stream itself if the gateway is cut off.
     let requires_leader = std::mem::take(&mut call.requires_leader);
-    let responses = gateway.watches.open(call.requests(), requires_leader)?;
+    let share = call.peer.watchers.get_or_init(|| gateway.watches.budget.share());
+    let responses = gateway.watches.open(call.requests(), requires_leader, share)?;
     call.stream(responses, Pace::WithinBudget).await
 }
 

@@ -3,11 +3,12 @@
 use futures::{future::join_all, stream};
 use quorate_etcd::core::limits::{Limits, MIN_MEMORY_MIB};
 use quorate_etcd::pb::{self, lease_client::LeaseClient};
+use quorate_etcd::pb::{watch_client::WatchClient, watch_request::RequestUnion};
 use quorate_test_support::{Cluster, ClusterShape, TestProcess};
 
 use super::channel;
 use super::serving::Http;
-use super::session::{Session, call, next, put_request};
+use super::session::{Session, call, next, next_keys, put_request};
 
 async fn start_smallest() -> (Cluster, TestProcess, Session) {
     let cluster = Cluster::start(ClusterShape::small()).await;
@@ -25,6 +26,29 @@ async fn one_connection_cannot_take_all_streams() {
     let streams = join_all((0..limit).map(open)).await;
     assert_eq!(streams.iter().flatten().count(), limit / 16 * 13);
     other.watch(0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_that_leaks_watchers_leaves_room_for_others() {
+    let (_cluster, gateway, other) = start_smallest().await;
+    let create = pb::WatchCreateRequest { key: "leaked".into(), ..Default::default() };
+    let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
+    let (watches, attempts) = (WatchClient::new(channel(&gateway)), 200);
+    let leak = |_| async {
+        let requests = stream::iter(vec![request.clone(); attempts]);
+        let mut responses = watches.clone().watch(requests).await.unwrap().into_inner();
+        let mut admitted = 0;
+        for _ in 0..attempts {
+            admitted += usize::from(!next(&mut responses).await.unwrap().canceled);
+        }
+        (responses, admitted)
+    };
+    let streams = join_all((0..110).map(leak)).await;
+    assert_eq!(streams.iter().map(|(_, admitted)| admitted).sum::<usize>(), 16_384);
+
+    let mut watch = other.watch(0).await;
+    other.put("a", 0).await;
+    assert_eq!(next_keys(&mut watch).await, ["a"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

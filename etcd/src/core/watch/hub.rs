@@ -24,7 +24,7 @@ use super::{
 use crate::{
     core::{
         error::{Error, Result},
-        limits::Limits,
+        limits::{Budget, Limits},
     },
     pb,
 };
@@ -98,8 +98,6 @@ pub(super) struct Hub {
     blocked: BTreeMap<WatcherId, u64>,
     /// The watchers without a start revision whose creation the ring has yet to be searched for.
     fresh: BTreeSet<WatcherId>,
-    /// The sum of the watchers' weights.
-    weight: usize,
     /// The streams whose progress notification waits for the feed.
     awaiting_feed: BTreeSet<StreamId>,
     /// The highest revision that is known to have been current.
@@ -112,9 +110,10 @@ pub(super) struct Hub {
     events_sent: u64,
 }
 
-#[derive(Default)]
 struct Stream {
     requires_leader: bool,
+    /// The budget from which its watchers reserve their weights.
+    budget: Budget,
     /// The tick at which it was opened.
     opened_at: u64,
     next_id: i64,
@@ -132,6 +131,22 @@ struct Stream {
 }
 
 impl Stream {
+    fn new(requires_leader: bool, budget: Budget, opened_at: u64) -> Self {
+        Self {
+            requires_leader,
+            budget,
+            opened_at,
+            next_id: 0,
+            delivery: Delivery::default(),
+            outbox: VecDeque::new(),
+            ready: VecDeque::new(),
+            progress: VecDeque::new(),
+            failure: None,
+            response_waker: None,
+            request_waker: None,
+        }
+    }
+
     fn schedule(&mut self, id: i64, watcher: &mut Watcher) {
         watcher.state = State::Ready;
         self.ready.push_back(id);
@@ -159,7 +174,6 @@ impl Hub {
             held: BTreeSet::new(),
             blocked: BTreeMap::new(),
             fresh: BTreeSet::new(),
-            weight: 0,
             awaiting_feed: BTreeSet::new(),
             now: 0,
             ticks: 0,
@@ -183,7 +197,7 @@ impl Hub {
         };
     }
 
-    pub(super) fn open(&mut self, requires_leader: bool) -> Result<StreamId> {
+    pub(super) fn open(&mut self, requires_leader: bool, budget: Budget) -> Result<StreamId> {
         if requires_leader && self.is_stalled() {
             return Err(Error::NoLeader);
         }
@@ -191,10 +205,7 @@ impl Hub {
             return Err(Error::TooManyRequests);
         }
         self.next_stream += 1;
-        self.streams.insert(
-            self.next_stream,
-            Stream { requires_leader, opened_at: self.ticks, ..Stream::default() },
-        );
+        self.streams.insert(self.next_stream, Stream::new(requires_leader, budget, self.ticks));
         Ok(self.next_stream)
     }
 
@@ -265,7 +276,9 @@ impl Hub {
         compacted: i64,
     ) -> Result<(), String> {
         let Some(stream) = self.streams.get_mut(&stream_id) else { return Ok(()) };
-        if self.weight + watcher.weight() > self.limits.watchers {
+        let reservation = stream.budget.reservation();
+        let weight = watcher.weight();
+        if watcher.reservation.insert(reservation).grow(weight).is_err() {
             return Err(Error::TooManyRequests.to_string());
         }
         if id == 0 {
@@ -294,7 +307,6 @@ impl Hub {
         if watcher.start < watcher.next && watcher.start == watcher.created {
             self.fresh.insert((stream_id, id));
         }
-        self.weight += watcher.weight();
         self.intervals.insert(&watcher.range, (stream_id, id));
         self.watchers.insert((stream_id, id), Box::new(watcher));
         self.place((stream_id, id));
@@ -354,7 +366,6 @@ impl Hub {
 
     fn remove(&mut self, id: WatcherId) {
         let Some(watcher) = self.watchers.remove(&id) else { return };
-        self.weight -= watcher.weight();
         self.held.remove(&(watcher.created, id));
         self.blocked.remove(&id);
         self.fresh.remove(&id);

@@ -25,7 +25,7 @@ use crate::{
     core::{
         error::Error,
         layout,
-        limits::{Limits, MAX_MESSAGE_BYTES},
+        limits::{Budget, Limits, MAX_MESSAGE_BYTES},
     },
     pb::{self, WatchCreateRequest as Create},
 };
@@ -34,8 +34,12 @@ use crate::{
 fn start(limits: Limits) -> (Hub, StreamId) {
     let mut hub = Hub::new(pb::ResponseHeader::default(), limits);
     hub.ring = Log::starting_at(11);
-    let stream = hub.open(false).unwrap();
+    let stream = hub.open(false, Budget::new(limits.watchers)).unwrap();
     (hub, stream)
+}
+
+fn ample() -> Budget {
+    Budget::new(Limits::default().watchers)
 }
 
 fn keys(key: &'static str, range_end: &'static str) -> Create {
@@ -82,9 +86,26 @@ fn drain(hub: &mut Hub, stream: StreamId) -> Vec<String> {
 }
 
 #[test]
+fn a_client_that_leaks_watchers_leaves_room_for_others() {
+    let ((mut hub, _), budget) = (start(Limits::default()), Budget::new(32));
+    let leaking = budget.share();
+    let mut fill = |share: &Budget, count| {
+        let stream = hub.open(false, share.clone()).unwrap();
+        (0..count).for_each(|_| hub.apply(stream, create(&keys("a", ""), 10)));
+        (stream, drain(&mut hub, stream).iter().filter(|it| it.ends_with("created")).count())
+    };
+    let (first, admitted) = fill(&leaking, 40);
+    assert_eq!((admitted, fill(&leaking, 1).1, fill(&budget.share(), 3).1), (26, 0, 3));
+    hub.close(first);
+    assert_eq!(budget.used(), 3);
+    hub.reset(&Error::Stopped);
+    assert_eq!(budget.used(), 0);
+}
+
+#[test]
 fn ids_are_unique_and_limits_refuse_at_once() {
     let (mut hub, stream) = start(Limits { watchers: 3, streams: 1, ..Limits::default() });
-    assert_eq!(hub.open(false), Err(Error::TooManyRequests));
+    assert_eq!(hub.open(false, ample()), Err(Error::TooManyRequests));
     for watch_id in [1, 1, 0, 0, 0] {
         hub.apply(stream, create(&Create { watch_id, ..keys("a", "") }, 10));
     }
@@ -170,16 +191,16 @@ fn periodic_progress_skips_active_and_future_watchers() {
 #[test]
 fn a_silent_feed_ends_streams_that_require_a_leader_and_a_reset_ends_all() {
     let (mut hub, lenient) = start(Limits::default());
-    let strict = hub.open(true).unwrap();
+    let strict = hub.open(true, ample()).unwrap();
     for _ in 0..CUT_OFF_TICKS {
         assert!(hub.poll(strict, Waker::noop()).is_pending());
         hub.tick();
     }
     assert_eq!(hub.poll(strict, Waker::noop()), Poll::Ready(Err(Error::NoLeader)));
-    assert_eq!(hub.open(true), Err(Error::NoLeader));
+    assert_eq!(hub.open(true, ample()), Err(Error::NoLeader));
     assert!(hub.poll(lenient, Waker::noop()).is_pending());
     hub.publish(Batch::new(11));
-    hub.open(true).unwrap();
+    hub.open(true, ample()).unwrap();
     hub.reset(&Error::Stopped);
     assert_eq!(hub.poll(lenient, Waker::noop()), Poll::Ready(Err(Error::Stopped)));
 }
@@ -187,7 +208,7 @@ fn a_silent_feed_ends_streams_that_require_a_leader_and_a_reset_ends_all() {
 #[test]
 fn a_stalled_feed_ends_streams_but_does_not_cut_off_a_gateway_that_reaches_its_regions() {
     let (mut hub, _) = start(Limits::default());
-    let strict = hub.open(true).unwrap();
+    let strict = hub.open(true, ample()).unwrap();
     for _ in 0..FEED_STALL_TICKS {
         assert!(hub.poll(strict, Waker::noop()).is_pending());
         hub.on_contact();
@@ -200,7 +221,7 @@ fn a_stalled_feed_ends_streams_but_does_not_cut_off_a_gateway_that_reaches_its_r
 #[test]
 fn an_unavailable_region_stops_only_its_own_watchers() {
     let (mut hub, _) = start(Limits::default());
-    let [mixed, lost] = [(); 2].map(|()| hub.open(true).unwrap());
+    let [mixed, lost] = [(); 2].map(|()| hub.open(true, ample()).unwrap());
     for (stream, key) in [(mixed, "a"), (mixed, "x"), (lost, "x")] {
         hub.apply(stream, create(&keys(key, ""), 10));
         drain(&mut hub, stream);
@@ -326,8 +347,8 @@ impl World {
     fn new(seed: u64) -> Self {
         let ring_bytes = [0, 4_000, 60_000, 1 << 20][seed as usize % 4];
         let (mut hub, _) = start(Limits { ring_bytes, ..Limits::default() });
-        let clients =
-            [(); 3].map(|()| Client { stream: hub.open(false).unwrap(), ..Client::default() });
+        let clients = [(); 3]
+            .map(|()| Client { stream: hub.open(false, ample()).unwrap(), ..Client::default() });
         let (rng, history) = (StdRng::seed_from_u64(seed), vec![Vec::new(); 11]);
         Self { rng, hub, ring_bytes, history, clients, sweeps: Default::default(), windows: 0 }
     }

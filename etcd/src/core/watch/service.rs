@@ -26,6 +26,7 @@ use crate::{
     core::{
         context::Context,
         error::{Error, Result},
+        limits::Budget,
         revision::Revisions,
     },
     pb::{self, watch_request::RequestUnion},
@@ -43,6 +44,8 @@ pub type Responses<T> = BoxStream<'static, Result<T>>;
 
 /// The Watch service.
 pub struct Watches {
+    /// The gateway's limit on watchers, of which each client should get a share.
+    pub budget: Budget,
     pub(super) context: Arc<Context>,
     pub(super) hub: Mutex<Hub>,
     pub(super) source: Mutex<Option<Source>>,
@@ -65,19 +68,22 @@ impl Watches {
     pub fn new(context: Arc<Context>) -> Arc<Self> {
         let hub = Hub::new(context.header(0).unwrap_or_default(), context.limits);
         let (source, skipped, quiet_records) = Default::default();
-        Arc::new(Self { context, hub: Mutex::new(hub), source, skipped, quiet_records })
+        let budget = Budget::new(context.limits.watchers);
+        Arc::new(Self { budget, context, hub: Mutex::new(hub), source, skipped, quiet_records })
     }
 
     /// Opens a stream. Its responses continue after the end of `requests`. An
     /// [`Error::PermissionDenied`] among the requests refuses one watcher, and any other error ends
     /// the stream. With `require_leader`, it also ends if the feed [is stalled](Self::is_stalled).
+    /// Its watchers count toward `budget`, which is [`Self::budget`] or a share of it.
     pub fn open(
         self: &Arc<Self>,
         requests: impl Stream<Item = Result<pb::WatchRequest>> + Send + 'static,
         require_leader: bool,
+        budget: &Budget,
     ) -> Result<Responses<pb::WatchResponse>> {
         self.context.revisions()?;
-        let id = self.hub.lock().open(require_leader)?;
+        let id = self.hub.lock().open(require_leader, budget.clone())?;
         // Requests have their own task, because a slow client must not suspend a call of the SDK.
         let (task, abort) = abortable(Arc::clone(self).receive(id, requests));
         self.context.io().spawn(task.map(drop));

@@ -14,7 +14,7 @@ use super::{
     quiet::QuietWatcher,
 };
 use crate::{
-    core::{error::Error, layout},
+    core::{error::Error, layout, limits::Reservation},
     pb::{self, event::EventType, watch_create_request::FilterType},
 };
 
@@ -38,6 +38,8 @@ pub(super) type Watchers = BTreeMap<WatcherId, Box<Watcher>>;
 pub(super) struct Watcher {
     pub(super) range: KeyRange,
     pub(super) state: State,
+    /// Its weight in the budget of watchers, once the hub has admitted it.
+    pub(super) reservation: Option<Reservation>,
     /// All events below this revision have been sent.
     pub(super) next: i64,
     /// No event above this revision is waiting. If it is below `next`, none is waiting at all.
@@ -107,6 +109,7 @@ impl Watcher {
         Ok(Self {
             range: range.ok_or("mvcc: watcher range is empty")?,
             state: State::Idle,
+            reservation: None,
             next,
             last: 0,
             created: now,

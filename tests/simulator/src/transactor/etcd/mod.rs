@@ -135,7 +135,8 @@ impl Endpoints for SimEndpoints {
         let (sim, is_slow) = (self.sim.clone(), self.sim.once_in(4));
         self.gateways[gateway].spawn(|gateway| async move {
             let requests = requests.map(move |request| Ok(mutants::alter_watch(request, mutant)));
-            let Ok(mut responses) = gateway.watches.open(requests, false) else { return };
+            let watches = &gateway.watches;
+            let Ok(mut responses) = watches.open(requests, false, &watches.budget) else { return };
             while let Some(Ok(mut response)) = responses.next().await {
                 if is_slow {
                     sim.sleep(sim.random_below(400)).await;
