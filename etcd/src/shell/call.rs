@@ -2,8 +2,10 @@
 //!
 //! A call has no deadline of its own. Its client cancels it, which drops its future.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Poll, ready};
+use std::time::Duration;
 
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
@@ -17,8 +19,12 @@ use super::outbound::{Messages, Protocol, Response};
 use super::pacing;
 pub(super) use super::pacing::Pace;
 use super::peer::Peer;
-use crate::core::error::{Code, Error, Result};
+use crate::core::access::authorize;
+use crate::core::error::{Error, Result};
 use crate::core::limits::Reservation;
+
+/// Interval at which a waiting call checks that its caller still has the role.
+const ROLE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The work of a call, up to the head of its response.
 pub(super) type Reply<'a> = BoxFuture<'a, Result<Response>>;
@@ -58,20 +64,28 @@ impl<'a> Call<'a> {
         Ok(self.protocol.success(Some(self.peer.unsent.charge(response, memory)), None))
     }
 
-    /// Serves a unary call that may wait without limit, and therefore counts as a stream.
-    pub(super) fn waiting<T: Request, R: Message + Serialize, F>(
+    /// Serves a unary call that may wait without limit, and therefore counts as a stream. It ends
+    /// if the caller loses its role.
+    pub(super) fn waiting<T: Request + Clone, R: Message + Serialize, F>(
         self,
         serve: impl FnOnce(T) -> F + Send + 'a,
     ) -> Reply<'a>
     where
         F: Future<Output = Result<R>> + Send,
     {
-        let (slot, node) = (self.stream_slot(), &self.peer.node);
-        self.unary(move |request| async move {
-            let _slot = slot?;
-            tokio::select! {
-                response = serve(request) => response,
-                () = node.stopping() => Err(Error::Stopped),
+        let (slot, peer) = (self.stream_slot(), self.peer);
+        self.unary(move |request: T| async move {
+            let (_slot, mut served) = (slot?, pin!(serve(request.clone())));
+            loop {
+                let response = tokio::select! {
+                    response = &mut served => Some(response),
+                    () = peer.node.stopping() => return Err(Error::Stopped),
+                    () = tokio::time::sleep(ROLE_INTERVAL) => None,
+                };
+                peer.check(|permissions| authorize(permissions, &request))?;
+                if let Some(response) = response {
+                    return response;
+                }
             }
         })
     }
@@ -86,18 +100,22 @@ impl<'a> Call<'a> {
         Ok(request)
     }
 
-    /// Takes the call's stream of requests. It continues only after the error of a denied request.
-    pub(super) fn requests<T: Request>(&mut self) -> BoxStream<'static, Result<T>> {
+    /// Takes the call's stream of requests, in batches of at most `max` that have arrived. It
+    /// continues only after the error of a denied request.
+    pub(super) fn requests<T: Request>(
+        &mut self,
+        max: usize,
+    ) -> BoxStream<'static, Vec<Result<T>>> {
         let empty =
             Inbound::new(self.protocol, None, &self.peer.requests, self.peer.node.limits.request);
         let inbound = std::mem::replace(self.inbound, empty);
-        let state = (Backlog::<T>::start(inbound, &self.peer.backlog), Arc::clone(self.peer));
-        let requests = stream::try_unfold(state, |(mut backlog, peer)| async move {
-            let Some(request) = backlog.try_next().await? else { return Ok(None) };
-            let verdict = peer.authorize(&request).await;
-            Ok(Some((verdict.map(|()| request), (backlog, peer))))
+        let (backlog, peer) =
+            (Backlog::<T>::start(inbound, &self.peer.backlog), Arc::clone(self.peer));
+        let authorized = backlog.ready_chunks(max).then(move |batch| {
+            let peer = Arc::clone(&peer);
+            async move { peer.authorize_all(batch).await }
         });
-        requests.map(|request: Result<_>| request?).fuse().boxed()
+        authorized.boxed()
     }
 
     /// Responds with a stream.
@@ -128,11 +146,7 @@ impl<'a> Call<'a> {
                 return Poll::Ready(Some(Err(error)));
             }
             let message = ready!(encoded.poll_next_unpin(cx)?);
-            if peer.revocations() != revocations {
-                // Clients reconnect after this code, and resume the watches that are still allowed.
-                let text = "a role of this client was revoked; open the stream again";
-                return Poll::Ready(Some(Err(Error::Other(Code::Unavailable, text.into()))));
-            }
+            peer.check_revocations(revocations)?;
             Poll::Ready(message.map(Ok))
         });
         Ok(messages.fuse().boxed())

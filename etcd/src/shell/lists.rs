@@ -1,5 +1,6 @@
 //! Sends responses with large lists, one page at a time and as fast as the client reads them.
 
+use std::convert::identity;
 use std::sync::Arc;
 
 use futures::stream::{self, BoxStream};
@@ -33,9 +34,9 @@ impl<'a> Call<'a> {
             let parts = Parts::new(self.protocol, response, tails).map_err(failed)?;
             let parts =
                 stream::try_unfold((parts, memory), move |(mut parts, memory)| async move {
-                    Ok(parts.next().await.map_err(failed)?.map(|part| (part, (parts, memory))))
+                    Ok(parts.next().await?.map(|part| (part, (parts, memory))))
                 });
-            Ok(self.protocol.success_in_parts(self.paced(parts.boxed()).map_err(failed)?))
+            Ok(self.protocol.success_in_parts(self.paced(parts.boxed(), failed).map_err(failed)?))
         })
     }
 
@@ -43,18 +44,25 @@ impl<'a> Call<'a> {
     pub(super) async fn range_stream(mut self, kv: &Kv) -> Result<Response> {
         let (chunks, protocol) = (kv.range_stream(self.request().await?).await?, self.protocol);
         let encoded = chunks.map(move |chunk| protocol.encode(&chunk?, true));
-        Ok(protocol.success(None, Some(self.paced(encoded.boxed())?)))
+        Ok(protocol.success(None, Some(self.paced(encoded.boxed(), identity)?)))
     }
 
-    /// Reads each page only when the connection has room for it.
-    fn paced(&self, pages: BoxStream<'static, Result<Vec<u8>>>) -> Result<Messages> {
-        let (slot, peer) = (self.stream_slot()?, Arc::clone(self.peer));
+    /// Reads each page only when the connection has room for it, and while the caller has its roles.
+    /// `failed` converts the error that ends the pages.
+    fn paced(
+        &self,
+        pages: BoxStream<'static, Result<Vec<u8>>>,
+        failed: impl Fn(Error) -> Error + Send + 'static,
+    ) -> Result<Messages> {
+        let (slot, peer, revocations) =
+            (self.stream_slot()?, Arc::clone(self.peer), self.revocations);
         let (memory, node) =
             (self.backend.gateway.context.responses.clone(), Arc::clone(&peer.node));
         let pages = stream::try_unfold((pages, slot), move |(mut pages, slot)| {
             let (peer, memory) = (Arc::clone(&peer), memory.clone());
             async move {
                 pacing::until(|| peer.unsent.has_room(PAGE_BYTES, &memory)).await;
+                peer.check_revocations(revocations)?;
                 // Without this charge, all lists of a connection could start a page at once.
                 let room = peer.unsent.charge(Vec::with_capacity(PAGE_BYTES), &memory);
                 // A read holds one of the gateway's scans, so it must not wait for the client.
@@ -66,6 +74,6 @@ impl<'a> Call<'a> {
                 read.join_next().await.and_then(Result::ok).unwrap_or(Err(Error::Stopped))
             }
         });
-        Ok(pages.inspect_err(move |error| node.record_failure(error)).boxed())
+        Ok(pages.map_err(failed).inspect_err(move |error| node.record_failure(error)).boxed())
     }
 }

@@ -2,8 +2,9 @@
 
 use std::sync::{Arc, OnceLock};
 
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
-use quorate_proto::access::{AccessDenial, Permissions};
+use quorate_proto::access::{AccessDenial, AccessRole, Permissions};
 use quorate_server::listen::{Caller, LivePermissions};
 
 use super::node::Node;
@@ -11,6 +12,9 @@ use super::unsent::Unsent;
 use crate::core::access::{Guarded, authorize, authorize_key, granted_until};
 use crate::core::error::{Code, Error, Result};
 use crate::core::limits::Budget;
+
+/// The leases of one call whose keys are checked at the same time.
+const CONCURRENT_CHECKS: usize = 64;
 
 /// A client's connection.
 pub(super) struct Peer {
@@ -62,20 +66,46 @@ impl Peer {
 
     /// Checks the keys of a request, and those of its leases.
     pub(super) async fn authorize(&self, request: &impl Guarded) -> Result<()> {
-        for (lease, role) in self.check(|permissions| authorize(permissions, request))? {
-            let granted =
-                |key: &[u8]| self.with_permissions(|it| granted_until(it.current(), role, key));
-            let leases = &self.node.backend()?.gateway.leases;
-            if let Some(key) = Box::pin(leases.first_key_outside(lease, &granted)).await? {
-                self.check(|held| authorize_key(held, role, &key))?;
-            }
+        let leases = self.check(|permissions| authorize(permissions, request))?;
+        if leases.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        let checks = Vec::from_iter(leases.into_iter().map(|it| self.authorize_lease(it.0, it.1)));
+        stream::iter(checks).buffered(CONCURRENT_CHECKS).try_collect().await
+    }
+
+    /// Checks the requests of a batch concurrently, and replaces those that fail with their errors.
+    pub(super) async fn authorize_all<T: Guarded>(&self, batch: Vec<Result<T>>) -> Vec<Result<T>> {
+        let check = |request: Result<T>| async move {
+            let request = request?;
+            self.authorize(&request).await.map(|()| request)
+        };
+        let checks = Vec::from_iter(batch.into_iter().map(check));
+        stream::iter(checks).buffered(CONCURRENT_CHECKS).collect().await
+    }
+
+    async fn authorize_lease(&self, lease: i64, role: AccessRole) -> Result<()> {
+        let granted =
+            |key: &[u8]| self.with_permissions(|it| granted_until(it.current(), role, key));
+        match self.node.backend()?.gateway.leases.first_key_outside(lease, &granted).await? {
+            Some(key) => self.check(|held| authorize_key(held, role, &key)),
+            None => Ok(()),
+        }
     }
 
     /// Returns the number of times that the caller has lost read access to some keys.
     pub(super) fn revocations(&self) -> u64 {
         self.with_permissions(LivePermissions::revocations)
+    }
+
+    /// Fails if the caller has lost read access to some keys since it had `revocations`.
+    pub(super) fn check_revocations(&self, revocations: u64) -> Result<()> {
+        if self.revocations() == revocations {
+            return Ok(());
+        }
+        // Clients reconnect after this code, and resume the watches that are still allowed.
+        let text = "a role of this client was revoked; open the stream again";
+        Err(Error::Other(Code::Unavailable, text.into()))
     }
 
     fn with_permissions<T>(&self, read: impl FnOnce(&mut LivePermissions) -> T) -> T {

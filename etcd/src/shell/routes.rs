@@ -215,7 +215,8 @@ async fn watch(mut call: Call<'_>, gateway: &Gateway) -> Result<Response> {
     // The core ends a watch stream itself if the gateway is cut off.
     let requires_leader = std::mem::take(&mut call.requires_leader);
     let share = call.peer.watchers.get_or_init(|| gateway.watches.budget.share());
-    let responses = gateway.watches.open(call.requests(), requires_leader, share)?;
+    let requests = call.requests(1).flat_map(stream::iter);
+    let responses = gateway.watches.open(requests, requires_leader, share)?;
     call.stream(responses, Pace::WithinBudget).await
 }
 
@@ -229,11 +230,10 @@ fn keep_alive<'a>(mut call: Call<'a>, gateway: &'a Gateway) -> Reply<'a> {
     // The leases would expire while their client waits for a gateway that is cut off.
     call.requires_leader = true;
     let leases = Arc::clone(&gateway.leases);
-    let ids = call.requests().map_ok(|request: pb::LeaseKeepAliveRequest| request.id);
-    let batches = ids.ready_chunks(MAX_RENEWALS).then(move |batch| {
+    let batches = call.requests::<pb::LeaseKeepAliveRequest>(MAX_RENEWALS).then(move |batch| {
         let leases = Arc::clone(&leases);
         // A refused request ends the stream, but must not let the client's other leases expire.
-        let ids: Vec<i64> = batch.iter().flatten().copied().collect();
+        let ids: Vec<i64> = batch.iter().flatten().map(|request| request.id).collect();
         let refusal = batch.into_iter().find_map(Result::err);
         Box::pin(async move {
             let renewed = if ids.is_empty() { Vec::new() } else { leases.keep_alive(ids).await? };

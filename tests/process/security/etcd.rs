@@ -1,8 +1,10 @@
 //! TLS and roles on an etcd gateway.
 
-use futures::stream;
+use futures::{TryStreamExt as _, future::try_join_all, stream};
+use quorate_etcd::core::layout;
 use quorate_etcd::pb::{self, kv_client::KvClient, watch_client::WatchClient};
-use quorate_test_support::{ClusterPermit, free_port};
+use quorate_etcd::pb::{lease_client::LeaseClient, lock_client::LockClient};
+use quorate_test_support::{ClusterPermit, eventually, free_port};
 use serde_json::{from_value, json};
 use tonic::Code;
 
@@ -16,19 +18,116 @@ fn post(dialer: &Dialer, address: &str, path: &str, body: &str) -> u16 {
     sent.and_then(http::read_status).unwrap()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn roles_cover_the_keys_leases_and_watches_of_a_gateway() {
+/// Returns a cluster with these grants, a gateway that is ready, and the dialers `admin` and `shop`.
+async fn start(grants: &str) -> (TlsCluster, TestProcess, Dialer, Dialer) {
     let cluster = TlsCluster::start(1).await;
-    // In base64, the keys a, b and c are YQ, Yg and Yw.
-    cluster.role("grant admin=admin shop=write:etcd:a shop=read:etcd:b");
+    cluster.role(&format!("grant admin=admin {grants}"));
     let home = cluster.store.data.parent().unwrap();
     let (certs, placement) = (&home.join("certs"), &cluster.members[0].address);
     let mut gateway = TestProcess::gateway(home, 1, vec![format!("--placement={placement}")]);
     use_certificates(&mut gateway, certs);
     gateway.start();
-    let (address, admin, shop) =
-        (&gateway.address, &dialer(certs, "admin"), &dialer(certs, "shop"));
-    let nobody = &Dialer::tls(TlsFiles::new(certs.join("ca.crt"))).unwrap();
+    let (admin, shop) = (dialer(certs, "admin"), dialer(certs, "shop"));
+    await_text("200 OK", || https(&shop, &gateway.address, "/readyz"));
+    (cluster, gateway, admin, shop)
+}
+
+/// Returns the sum of the store's samples that start with `name`.
+fn store_metric(cluster: &TlsCluster, admin: &Dialer, name: &str) -> u64 {
+    let page = https(admin, &cluster.store.status_address, "/metrics");
+    let samples = page.lines().filter(|line| line.starts_with(name));
+    samples.map(|line| line.rsplit(' ').next().unwrap().parse::<u64>().unwrap()).sum()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keep_alives_with_a_prefix_role_share_commits() {
+    let (cluster, gateway, admin, shop) = start("shop=write:etcd:a").await;
+    let leases = LeaseClient::new(shop.dial(&gateway.address).await.unwrap());
+    let grant = async |id| leases.clone().lease_grant(pb::LeaseGrantRequest { id, ttl: 600 }).await;
+    try_join_all((1..=301).map(grant)).await.unwrap();
+    assert_eq!(post(&admin, &gateway.address, "kv/put", r#"{"key":"Yw","lease":301}"#), 200);
+
+    let commands = || store_metric(&cluster, &admin, "quorate_raft_proposals_total ");
+    let before = commands();
+    let requests = stream::iter((1..=301).map(|id| pb::LeaseKeepAliveRequest { id }));
+    let mut responses = leases.clone().lease_keep_alive(requests).await.unwrap().into_inner();
+    for id in 1..=300 {
+        let response = responses.message().await.unwrap().unwrap();
+        assert_eq!((response.id, response.ttl), (id, 600));
+    }
+    assert_eq!(responses.message().await.unwrap_err().code(), Code::PermissionDenied);
+    let commands = commands() - before;
+    assert!((1..50).contains(&commands), "{commands} commits");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn outdated_entries_of_a_lease_are_checked_in_runs() {
+    let (cluster, gateway, admin, shop) = start("shop=write:etcd:a").await;
+    let address = &gateway.address;
+    assert_eq!(post(&shop, address, "lease/grant", r#"{"ID":1,"TTL":600}"#), 200);
+    // A gateway that stops just after deleting these keys leaves their entries.
+    let txn = cluster.admin.begin().await.unwrap();
+    for at in 0..600 {
+        txn.put(layout::index_key(1, format!("b{at}").as_bytes()), layout::INDEX_VALUE).unwrap();
+    }
+    txn.commit().await.unwrap();
+
+    let scans = || store_metric(&cluster, &admin, "quorate_store_requests_total{kind=\"kv_scan\"");
+    let before = scans();
+    assert_eq!(post(&shop, address, "kv/put", r#"{"key":"YQ","lease":1}"#), 200);
+    let scans = scans() - before;
+    assert!((1..100).contains(&scans), "{scans} scans");
+    assert_eq!(post(&admin, address, "kv/put", r#"{"key":"Yw","lease":1}"#), 200);
+    assert_eq!(post(&shop, address, "lease/revoke", r#"{"ID":1}"#), 403);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_waiting_lock_and_a_streamed_list_end_with_their_role() {
+    let (cluster, gateway, admin, shop) = start("shop=write:etcd:a shop=read:etcd:b").await;
+    let address = &gateway.address;
+    let mut kv = KvClient::new(admin.dial(address).await.unwrap());
+    for at in 0..40 {
+        let (key, value) = (format!("ab{at}").into(), vec![7; 1 << 20].into());
+        kv.put(pb::PutRequest { key, value, ..Default::default() }).await.unwrap();
+    }
+    let range = |key: &'static str, end: &'static str| pb::RangeRequest {
+        key: key.into(),
+        range_end: end.into(),
+        ..Default::default()
+    };
+    let await_contenders = async |wanted: i64| {
+        eventually("the queue has the contenders", TIMEOUT, || async {
+            let count = kv.clone().range(range("a/", "a0")).await.unwrap().into_inner().count;
+            (count == wanted).then_some(()).ok_or(format!("{count} contenders"))
+        })
+        .await;
+    };
+    assert_eq!(post(&admin, address, "lease/grant", r#"{"ID":1,"TTL":600}"#), 200);
+    assert_eq!(post(&admin, address, "lock/lock", r#"{"name":"YQ","lease":1}"#), 200);
+    assert_eq!(post(&shop, address, "lease/grant", r#"{"ID":2,"TTL":600}"#), 200);
+    let mut locks = LockClient::new(shop.dial(address).await.unwrap());
+    let request = pb::LockRequest { name: "a".into(), lease: 2 };
+    let waiting = tokio::spawn(async move { locks.lock(request).await });
+    await_contenders(2).await;
+    let mut reader = KvClient::new(shop.dial(address).await.unwrap());
+    let mut list = reader.range_stream(range("ab", "ac")).await.unwrap().into_inner();
+    assert!(list.message().await.unwrap().is_some());
+
+    cluster.role("revoke shop=write:etcd:a");
+    await_text("403", || post(&shop, address, "kv/range", r#"{"key":"YQ"}"#).to_string());
+    let rest = list.map_ok(drop).try_collect::<()>().await;
+    assert_eq!(rest.unwrap_err().code(), Code::Unavailable);
+    await_contenders(1).await;
+    assert_eq!(waiting.await.unwrap().unwrap_err().code(), Code::PermissionDenied);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn roles_cover_the_keys_leases_and_watches_of_a_gateway() {
+    // In base64, the keys a, b and c are YQ, Yg and Yw.
+    let (cluster, gateway, admin, shop) = start("shop=write:etcd:a shop=read:etcd:b").await;
+    let (address, admin, shop) = (&gateway.address, &admin, &shop);
+    let ca = cluster.store.data.with_file_name("certs/ca.crt");
+    let nobody = &Dialer::tls(TlsFiles::new(ca)).unwrap();
     await_text("200 OK", || https(nobody, address, "/readyz"));
     await_text("403 Forbidden", || https(shop, address, "/metrics"));
     await_text("quorate_etcd_serving 1", || https(admin, address, "/metrics"));

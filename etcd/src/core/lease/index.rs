@@ -15,6 +15,8 @@ const RUN_KEYS: usize = 256;
 /// Fewer keys are read one by one.
 const MIN_RUN_KEYS: usize = 8;
 const CONCURRENT_READS: usize = 32;
+/// Entries that a check of a caller's role reads at first. Most leases have no more.
+const FIRST_ENTRIES: usize = 4;
 
 /// Returns the client keys that a page of the index names.
 pub(super) fn keys_of(page: &VersionedPage) -> Vec<Bytes> {
@@ -63,28 +65,29 @@ fn lease_in(page: &VersionedPage, stored_key: &Bytes) -> Result<Option<i64>> {
 
 impl Leases {
     /// Returns the first key of a lease on which a caller lacks its role. `granted` takes a key, and
-    /// returns the end of the granted range around it, if there is one. Such a range costs one read,
-    /// however many keys it has.
+    /// returns the end of the granted range around it, if there is one. Such a range costs at most
+    /// one read, however many keys it has.
     pub async fn first_key_outside(
         &self,
         id: i64,
         granted: &(dyn Fn(&[u8]) -> Option<Bytes> + Sync),
     ) -> Result<Option<Bytes>> {
         let (snapshot, all) = (self.context.snapshot().await?, layout::index_range(id));
-        let mut rest = Some(all.clone());
+        let (mut rest, mut limit) = (Some(all.clone()), FIRST_ENTRIES);
         while let Some(range) = rest.filter(|range| range.start < range.end) {
-            let page = headers(&snapshot, range, 1).await?;
-            rest = match keys_of(&page).pop().map(|key| (granted(&key), key)) {
-                Some((Some(end), _)) if end.is_empty() => None,
-                Some((Some(end), _)) => {
-                    Some(KeyRange::new(layout::index_key(id, &end), all.end.clone()))
-                }
-                Some((None, key)) => {
-                    if leases_of(&snapshot, std::slice::from_ref(&key)).await? == [Some(id)] {
-                        return Ok(Some(key));
-                    }
-                    page.rest
-                }
+            let page = headers(&snapshot, range, limit).await?;
+            let mut keys = keys_of(&page);
+            let granted_until = keys.last().and_then(|key| granted(key));
+            keys.retain(|key| granted(key).is_none());
+            let leases = leases_of(&snapshot, &keys).await?;
+            if let Some(at) = leases.iter().position(|lease| *lease == Some(id)) {
+                return Ok(Some(keys.swap_remove(at)));
+            }
+            // Outdated entries come in runs.
+            limit = if keys.is_empty() { FIRST_ENTRIES } else { RUN_KEYS };
+            rest = match granted_until {
+                Some(end) if end.is_empty() || page.rest.is_none() => None,
+                Some(end) => Some(KeyRange::new(layout::index_key(id, &end), all.end.clone())),
                 None => page.rest,
             };
         }
