@@ -1,9 +1,10 @@
-//! Finds the regions that would stall a change feed.
+//! Finds the regions and locks that would stall a change feed.
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::{StreamExt as _, stream};
-use quorate_proto::KeyRange;
+use quorate_proto::{KeyRange, limits::MAX_FEED_LOCKS};
 use quorate_wire::kvrpcpb::{LockInfo, Op};
 
 use crate::{
@@ -17,11 +18,13 @@ use crate::{
 const CONCURRENT_PROBES: usize = 1_024;
 /// Maximum locks of a region that are examined.
 const MAX_LOCKS: usize = 256;
+/// Maximum ranges that cover the stuck locks of a region.
+const MAX_LOCK_RANGES: usize = 16;
 
 impl Client {
     /// Returns the sorted, disjoint parts of `range` whose regions do not respond within `patience`,
-    /// or have a lock that only such a region can resolve. The range must start at a valid key. This
-    /// is not a stable API.
+    /// and those around the locks that only such a region can resolve. The range must start at a
+    /// valid key. This is not a stable API.
     ///
     /// # Errors
     /// Placement does not respond.
@@ -74,33 +77,84 @@ fn blocked(parts: &[(KeyRange, Option<Vec<LockInfo>>)]) -> Vec<KeyRange> {
             && silent.iter().any(|part| part.contains(&lock.primary_lock))
     };
     let mut ranges: Vec<KeyRange> = Vec::new();
-    for (part, _) in
-        parts.iter().filter(|it| it.1.as_ref().is_none_or(|it| it.iter().any(is_stuck)))
-    {
-        match ranges.last_mut() {
-            Some(last) if last.end == part.start => last.end = part.end.clone(),
-            Some(_) | None => ranges.push(part.clone()),
+    for (part, locks) in parts {
+        let stuck =
+            Vec::from_iter(locks.iter().flatten().filter(|it| is_stuck(it)).map(|it| &it.key));
+        let mut found = cover(&stuck);
+        let has_room = found.is_empty() || ranges.len() + found.len() <= MAX_FEED_LOCKS;
+        match (locks, found.last_mut()) {
+            (Some(locks), Some(last)) if has_room && locks.len() >= MAX_LOCKS => {
+                last.end = part.end.clone();
+            }
+            (Some(_), _) if has_room => {}
+            _ => found = vec![part.clone()],
+        }
+        for range in found {
+            match ranges.last_mut() {
+                Some(last) if last.end == range.start => last.end = range.end,
+                Some(_) | None => ranges.push(range),
+            }
         }
     }
     ranges
+}
+
+/// Covers sorted keys with a few ranges, which part the neighbours that differ earliest.
+fn cover(keys: &[&Bytes]) -> Vec<KeyRange> {
+    let common =
+        |at: &usize| keys[at - 1].iter().zip(keys[*at]).take_while(|(a, b)| a == b).count();
+    let mut ends = Vec::from_iter(1..keys.len());
+    ends.sort_by_key(common);
+    ends.truncate(MAX_LOCK_RANGES - 1);
+    ends.extend((!keys.is_empty()).then_some(keys.len()));
+    ends.sort_unstable();
+    let starts = [0].into_iter().chain(ends.clone());
+    let range =
+        |(start, end): (usize, usize)| KeyRange::inclusive(keys[start].clone(), keys[end - 1]);
+    starts.zip(ends).map(range).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    #[test]
-    fn a_lock_blocks_its_region_only_if_the_region_of_its_primary_is_silent() {
-        let locked = |primary: &'static str| {
-            Some(vec![LockInfo { primary_lock: primary.into(), ..LockInfo::default() }])
+    fn locks(keys: impl IntoIterator<Item = String>, primary: &'static str) -> Vec<LockInfo> {
+        let lock = |key: String| LockInfo {
+            key: key.into(),
+            primary_lock: primary.into(),
+            ..LockInfo::default()
         };
+        keys.into_iter().map(lock).collect()
+    }
+
+    #[test]
+    fn a_lock_blocks_its_key_only_if_the_region_of_its_primary_is_silent() {
         let parts = [
             (KeyRange::new("a", "b"), None),
-            (KeyRange::new("b", "c"), locked("a1")),
-            (KeyRange::new("c", "d"), locked("b1")),
+            (KeyRange::new("b", "c"), Some(locks(["b", "b5"].map(String::from), "a1"))),
+            (KeyRange::new("c", "d"), Some(locks(["c1".to_owned()], "b1"))),
             (KeyRange::new("d", "e"), None),
             (KeyRange::new("e", ""), Some(Vec::new())),
         ];
-        assert_eq!(blocked(&parts), [KeyRange::new("a", "c"), KeyRange::new("d", "e")]);
+        let wanted = [("a", "b\0"), ("b5", "b5\0"), ("d", "e")];
+        assert_eq!(blocked(&parts), wanted.map(|(start, end)| KeyRange::new(start, end)));
+    }
+
+    #[test]
+    fn many_locks_take_few_ranges_that_spare_other_prefixes() {
+        for (count, has_unseen_locks) in [(100, false), (MAX_LOCKS / 2, true)] {
+            let keys = ["c", "x"]
+                .into_iter()
+                .flat_map(|it| (0..count).map(move |at| format!("{it}/{at:03}")));
+            let stuck = locks(keys, "a1");
+            let ranges = blocked(&[
+                (KeyRange::new("a", "b"), None),
+                (KeyRange::new("b", ""), Some(stuck.clone())),
+            ]);
+            let is_blocked = |key: &[u8]| ranges.iter().any(|range| range.contains(key));
+            assert_eq!(ranges.len(), 1 + MAX_LOCK_RANGES);
+            assert!(stuck.iter().all(|lock| is_blocked(&lock.key)));
+            assert_eq!((is_blocked(b"m"), is_blocked(b"z")), (false, has_unseen_locks));
+        }
     }
 }

@@ -60,7 +60,7 @@ pub(super) type EventBatch = Result<Vec<FeedEvent>, FeedError>;
 pub(super) struct FeedDriver {
     client: Client,
     range: KeyRange,
-    /// The parts of the range whose regions are not read.
+    /// The sorted parts of the range that are not read.
     skipped: Arc<[KeyRange]>,
     merger: FeedMerger,
     /// `None` in the simulator, whose history never forks.
@@ -333,7 +333,7 @@ impl FeedDriver {
     async fn build_routes(&mut self) -> Result<bool> {
         let (inner, keys) = (&self.client.inner, KeyMode::Transactional);
         let (mut routes, mut first_keys) = (Vec::new(), BTreeMap::new());
-        let mut key = self.range.start.clone();
+        let (mut key, mut skipped_parts) = (self.range.start.clone(), Vec::new());
         loop {
             if let Some(skipped) = self.skipped.iter().find(|it| it.contains(&key)) {
                 key = lower_end(&self.range.end, &skipped.end);
@@ -351,7 +351,10 @@ impl FeedDriver {
                 return Err(attempt.timeout_error());
             };
             first_keys.insert(route.region.id.0, key);
-            key = lower_end(&self.range.end, &keys.plain_key(&route.region.range.end));
+            let (start, end) = (&route.region.range.start, &route.region.range.end);
+            let region = KeyRange::new(keys.plain_key(start), keys.plain_key(end));
+            skipped_parts.extend(self.skipped.iter().filter(|it| it.overlaps(&region)).cloned());
+            key = lower_end(&self.range.end, &region.end);
             routes.push((route, leader));
             if key == self.range.end {
                 break;
@@ -361,6 +364,8 @@ impl FeedDriver {
             return Err(Error::InvalidArgument("the feed skips its whole range".to_owned()));
         }
         self.first_keys = first_keys;
+        skipped_parts.dedup();
+        self.merger.set_skipped(skipped_parts);
         Ok(self.merger.set_routes(routes.iter().map(|(route, leader)| (&*route.region, *leader))))
     }
 

@@ -98,6 +98,13 @@ impl FeedMerger {
         old.values().map(|it| &it.regions).ne(self.sources.values().map(|it| &it.regions))
     }
 
+    /// Sets the sorted, disjoint ranges whose locks and commits the stores should ignore.
+    pub fn set_skipped(&mut self, ranges: impl IntoIterator<Item = KeyRange>) {
+        let ranges = ranges.into_iter().take(MAX_FEED_LOCKS);
+        self.template.skipped =
+            ranges.map(|KeyRange { start, end }| read_request::Range { start, end }).collect();
+    }
+
     /// Starts a round of reads at a fresh timestamp. Returns a request for each store. If its
     /// buffer is full, the request asks for no changes and only keeps the store's index of this
     /// feed's unread commits from expiring.

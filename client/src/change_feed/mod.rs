@@ -188,8 +188,8 @@ impl Client {
         self.open_feed(range, &[], options, budget).await
     }
 
-    /// Opens a feed that does not depend on the regions within `skipped`, and may lack their
-    /// changes. This is not a stable API.
+    /// Opens a feed that does not depend on the regions and locks within the sorted, disjoint ranges
+    /// `skipped`, and may lack their changes. This is not a stable API.
     #[doc(hidden)]
     pub async fn change_feed_except(
         &self,

@@ -188,6 +188,27 @@ fn a_lock_holds_back_later_commits_until_its_min_commit_ts_is_pushed() {
 }
 
 #[test]
+fn only_the_locks_outside_its_skipped_ranges_hold_back_a_feed() {
+    let mut store = Store::new();
+    store.lock_keys(10, &["b".into(), "d".into()]);
+    let mut feed = Feed::of_all_keys(&store, 0);
+    feed.merger.set_skipped([KeyRange::new("b", "c")]);
+    assert_eq!(feed.read_page(&store, 20), Ok(10));
+    feed.merger.set_skipped([KeyRange::new("b", "c"), KeyRange::new("d", "e")]);
+    assert_eq!(feed.read_page(&store, 20), Ok(20));
+
+    store.lock_keys(21, &["bb".into(), "c".into(), "dd".into()]);
+    store.unlock_key(21, "bb", 22);
+    assert_eq!(feed.read_page(&store, 30), Ok(21));
+    store.unlock_key(21, "c", 22);
+    store.unlock_key(10, "b", 11);
+    assert_eq!(feed.read_page(&store, 30), Ok(30));
+    assert_eq!(feed.delivered, [(22, "c".into())]);
+    feed.feeds.expire(NOW + Duration::from_secs(60));
+    assert_eq!(feed.feeds.index_bytes(), 0);
+}
+
+#[test]
 fn a_store_ahead_of_the_others_pauses_and_resumes_without_a_rescan() {
     let mut store = Store::new();
     for number in 1..100 {

@@ -211,14 +211,18 @@ impl ChangeFeeds {
             }
         }
         self.directory.check_cluster(request.cluster_id).map_err(ReadResult::Invalid)?;
-        if request.pushed.len() > MAX_FEED_LOCKS {
+        if request.pushed.len().max(request.skipped.len()) > MAX_FEED_LOCKS {
             return invalid(format!(
-                "a read may list at most {MAX_FEED_LOCKS} pushed transactions"
+                "a read may list at most {MAX_FEED_LOCKS} pushed transactions or skipped ranges"
             ));
         }
         let delivered = request.delivered.as_ref().unwrap_or(from);
         let keys = [&request.start_key, &request.end_key, &from.key, &delivered.key];
-        keys.into_iter().try_for_each(|key| check_bound(key)).or_else(|it| invalid(it.to_string()))
+        let bounds = request.skipped.iter().flat_map(|range| [&range.start, &range.end]);
+        keys.into_iter()
+            .chain(bounds)
+            .try_for_each(|key| check_bound(key))
+            .or_else(|it| invalid(it.to_string()))
     }
 
     fn admit_region(

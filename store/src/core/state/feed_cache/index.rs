@@ -13,7 +13,7 @@ use std::task::{Poll, Waker};
 
 use bytes::Bytes;
 use quorate_proto::{KeyRange, Region, RegionId, Tso};
-use quorate_wire::change_feed::{Position, ReadRequest};
+use quorate_wire::change_feed::{Position, ReadRequest, read_request};
 
 use super::log_pass::LogPass;
 use super::scan::ScanCursor;
@@ -58,6 +58,8 @@ pub(in crate::core) struct FeedIndex {
     /// The `min_commit_ts` to which the feed's client has raised (*pushed*) the primary locks of
     /// running transactions, keyed by start timestamp.
     pushed: BTreeMap<Tso, Tso>,
+    /// The sorted ranges of user keys that the feed ignores, and that therefore have no entries.
+    skipped: Vec<KeyRange>,
     /// The timestamp of the feed's last read.
     read_ts: Tso,
     waker: Option<Waker>,
@@ -78,6 +80,7 @@ impl FeedIndex {
             changed_locks: None,
             log_pass: None,
             pushed: BTreeMap::new(),
+            skipped: Vec::new(),
             read_ts: Tso::ZERO,
             waker: None,
             memory,
@@ -95,8 +98,9 @@ impl FeedIndex {
         regions: &BTreeMap<RegionId, Leadership>,
     ) -> bool {
         let (has_rewound, before) = (*from < self.retained_from, self.regions.len());
+        let is_outdated = self.set_skipped(&request.skipped) || has_rewound;
         self.regions.retain(|id, it| {
-            !has_rewound && it.leadership.is_some() && it.leadership.as_ref() == regions.get(id)
+            !is_outdated && it.leadership.is_some() && it.leadership.as_ref() == regions.get(id)
         });
         if self.regions.len() < before {
             self.remove_entries_of_other_regions();
@@ -133,6 +137,26 @@ impl FeedIndex {
         self.locks_by_key.retain(|key, lock| {
             self.locks.contains_key(&Position { commit_ts: lock.min_commit_ts.0, key: key.clone() })
         });
+    }
+
+    /// Returns true if the ranges have changed.
+    fn set_skipped(&mut self, ranges: &[read_request::Range]) -> bool {
+        let known = self.skipped.iter().map(|it| (&it.start, &it.end));
+        if known.eq(ranges.iter().map(|it| (&it.start, &it.end))) {
+            return false;
+        }
+        let size = |range: &KeyRange| ENTRY_BYTES + range.start.len() + range.end.len();
+        self.memory.shrink(self.skipped.iter().map(size).sum());
+        // Slices would keep the request's buffer in memory.
+        let copy = |it: &read_request::Range| KeyRange::new(it.start.to_vec(), it.end.to_vec());
+        self.skipped = ranges.iter().map(copy).collect();
+        self.memory.grow(self.skipped.iter().map(size).sum());
+        true
+    }
+
+    fn is_skipped(&self, key: &[u8]) -> bool {
+        let starts_before = self.skipped.partition_point(|range| range.start <= key);
+        self.skipped[..starts_before].last().is_some_and(|range| range.contains(key))
     }
 
     fn set_pushed(&mut self, pushed: impl Iterator<Item = (Tso, Tso)>) {
@@ -273,6 +297,7 @@ impl FeedIndex {
 
     pub(super) fn add_commit(&mut self, region: RegionId, at: Position) {
         if at >= self.retained_from
+            && !self.is_skipped(&at.key)
             && !self.is_evicted(region, &at)
             && !self.commits.contains_key(&at)
         {
@@ -289,7 +314,7 @@ impl FeedIndex {
             self.locks.remove(&at);
             self.memory.shrink(size(&at));
         }
-        let Some(mut lock) = lock else { return };
+        let Some(mut lock) = lock.filter(|_| !self.is_skipped(&at.key)) else { return };
         let pushed = self.pushed.get(&lock.start_ts).copied().unwrap_or_default();
         lock.min_commit_ts = lock.min_commit_ts.max(pushed);
         at.commit_ts = lock.min_commit_ts.0;
