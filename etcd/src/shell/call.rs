@@ -77,15 +77,14 @@ impl<'a> Call<'a> {
         self.unary(move |request: T| async move {
             let (_slot, mut served) = (slot?, pin!(serve(request.clone())));
             loop {
-                let response = tokio::select! {
-                    response = &mut served => Some(response),
+                // A lock that has been won is not denied, because its key would stay.
+                tokio::select! {
+                    biased;
+                    response = &mut served => return response,
                     () = peer.node.stopping() => return Err(Error::Stopped),
-                    () = tokio::time::sleep(ROLE_INTERVAL) => None,
-                };
-                peer.check(|permissions| authorize(permissions, &request))?;
-                if let Some(response) = response {
-                    return response;
+                    () = tokio::time::sleep(ROLE_INTERVAL) => {}
                 }
+                peer.check(|permissions| authorize(permissions, &request))?;
             }
         })
     }
