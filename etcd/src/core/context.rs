@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 use futures::{FutureExt, channel::oneshot};
 use parking_lot::RwLock;
 use quorate_client::{Client, ClientIo, Isolation, Snapshot, Timestamp, Transaction, TxnError};
+use quorate_proto::KeyRange;
 
 use super::{
     error::{Error, Result},
@@ -51,6 +52,7 @@ pub struct Context {
     revisions: RwLock<Result<Revisions>>,
     layout: RwLock<Layout>,
     imported: RwLock<i64>,
+    unavailable: RwLock<Arc<[KeyRange]>>,
     has_contact: AtomicBool,
 }
 
@@ -67,6 +69,7 @@ impl Context {
             unaligned,
             layout: RwLock::new(Layout::One),
             imported: RwLock::new(0),
+            unavailable: RwLock::default(),
             has_contact: AtomicBool::new(false),
             identity,
             limits,
@@ -123,6 +126,22 @@ impl Context {
     /// Adopts [`Self::imported`] of the epoch, or 0.
     pub fn set_imported(&self, revision: i64) {
         *self.imported.write() = revision;
+    }
+
+    /// Returns the sorted ranges of stored keys that the change feed skips, because their regions or
+    /// those of their locks were unavailable at its last check.
+    pub fn unavailable(&self) -> Arc<[KeyRange]> {
+        Arc::clone(&self.unavailable.read())
+    }
+
+    /// Returns true if a stored key is [unavailable](Self::unavailable).
+    pub fn is_unavailable(&self, stored_key: &[u8]) -> bool {
+        self.unavailable.read().iter().any(|range| range.contains(stored_key))
+    }
+
+    /// Replaces [`Self::unavailable`].
+    pub fn set_unavailable(&self, ranges: Vec<KeyRange>) {
+        *self.unavailable.write() = ranges.into();
     }
 
     /// Records that placement and a region have served a read.

@@ -130,6 +130,12 @@ pub fn client_range(stored: &KeyRange) -> KeyRange {
     KeyRange::new(bound(&stored.start), bound(&stored.end))
 }
 
+/// Returns the client keys within ranges of stored keys of any kind.
+pub fn client_ranges(stored: &[KeyRange]) -> Vec<KeyRange> {
+    let data = data_range(&KeyRange::default());
+    stored.iter().filter_map(|range| Some(client_range(&range.intersection(&data)?))).collect()
+}
+
 /// Returns the marker which says that `key` is in the ascending run `run` of a transaction's writes.
 ///
 /// The change feed sorts a commit by key, but watchers expect the order of its operations. So a

@@ -220,7 +220,15 @@ impl KeyTask {
 
     /// Prepares the first request, which would attach the key to `lease`.
     async fn announce(&mut self, lease: i64) {
-        match self.queues.attachments.announce(lease, &self.key).await {
+        let storage = &self.queues.storage;
+        let announced = async {
+            // The entry of a write that cannot succeed would keep the lease from ending.
+            if storage.context.is_unavailable(&self.stored_key) {
+                storage.newest().await?.get(self.stored_key.clone()).await?;
+            }
+            self.queues.attachments.announce(lease, &self.key).await
+        };
+        match announced.await {
             Ok(Some(fence)) => self.announced = Some((lease, fence)),
             // Only the key's real state shows whether the request needs the lease.
             Ok(None) => self.transact_first().await,

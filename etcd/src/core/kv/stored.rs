@@ -54,6 +54,8 @@ pub(super) struct Storage {
     counts: Mutex<Counts>,
     /// Limits the pages in flight, whose memory is reserved only when they have arrived.
     scans: Semaphore,
+    /// The same for scans of unavailable keys, for which the others must not queue.
+    stalled_scans: Semaphore,
 }
 
 /// The stored data at one revision.
@@ -69,7 +71,8 @@ pub(super) struct StoredView {
 impl Storage {
     pub(super) fn new(context: Arc<Context>) -> Self {
         let pages = context.limits.response_bytes / 4 / PageOptions::default().max_bytes;
-        Self { context, counts: Mutex::default(), scans: Semaphore::new(pages.max(1)) }
+        let [scans, stalled_scans] = [(); 2].map(|()| Semaphore::new(pages.max(1)));
+        Self { context, counts: Mutex::default(), scans, stalled_scans }
     }
 
     /// Returns a view that contains all acknowledged writes.
@@ -206,7 +209,10 @@ impl StoredView {
         let (range, Scan { limit, reverse, with_values }) = (layout::data_range(&range), scan);
         let value_prefix = (!with_values).then_some(MAX_HEADER_BYTES);
         let options = PageOptions { limit, reverse, value_prefix, ..PageOptions::default() };
-        let (permit, io) = (self.storage.scans.acquire().await, self.storage.context.io());
+        let Storage { context, scans, stalled_scans, .. } = &*self.storage;
+        let may_stall = context.unavailable().iter().any(|it| it.overlaps(&range));
+        let (permit, io) =
+            (if may_stall { stalled_scans } else { scans }.acquire().await, context.io());
         let mut read = match &self.transaction {
             Some(transaction) => transaction.scan_versioned(range, options).boxed(),
             None => self.snapshot.scan_versioned(range, options).boxed(),

@@ -7,20 +7,30 @@
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 use std::time::Duration;
 
-use quorate_client::Timestamp;
+use quorate_client::{KeyRange, Timestamp};
 use tracing::{debug, warn};
 
 use super::outages::MAX_EXTENSION_MS;
 use super::{Leases, Renewal, Revocation, pulse, read_all};
 use crate::core::error::Result;
+use crate::core::layout;
 
 const TICK: Duration = Duration::from_millis(100);
 /// The pause after a failed attempt.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// When to try again to expire a lease that may remain.
+enum Retry {
+    After(Duration),
+    /// Once other keys than these are unavailable.
+    UnlessUnavailable(Arc<[KeyRange]>),
+}
+
 impl Leases {
-    /// Reports that the change feed has been opened, and will deliver all later renewals.
+    /// Reports that the change feed has been opened, and will deliver all later renewals. That also
+    /// follows each change of the unavailable keys.
     pub fn on_feed_start(&self) {
+        self.timers.lock().resume();
         self.needs_load.store(true, Relaxed);
     }
 
@@ -91,13 +101,20 @@ impl Leases {
         while let Some((id, renewed)) = due {
             let result = self.expire(id, renewed).await;
             let result = result.inspect_err(|error| debug!(id, ?error, "cannot expire a lease"));
-            self.timers.lock().finish(id, result.unwrap_or(RETRY_DELAY), self.context.io().now());
-            due = self.next_due();
+            let (mut timers, now) = (self.timers.lock(), self.context.io().now());
+            match result {
+                // Under the lock, this cannot miss the call that resumes the timers.
+                Ok(Retry::UnlessUnavailable(keys)) if keys == self.context.unavailable() => {
+                    timers.park(id, now);
+                }
+                Ok(Retry::After(wait)) => timers.finish(id, wait, now),
+                Ok(Retry::UnlessUnavailable(_)) | Err(_) => timers.finish(id, RETRY_DELAY, now),
+            }
+            due = timers.next_due(now);
         }
     }
 
-    /// Returns how long to wait if the lease remains.
-    async fn expire(&self, id: i64, renewed: Timestamp) -> Result<Duration> {
+    async fn expire(&self, id: i64, renewed: Timestamp) -> Result<Retry> {
         let (origin, client) = (self.context.revisions()?.origin, self.context.client.clone());
         let ended = self.context.keep_books(move |txn| {
             let snapshot = client.snapshot(txn.start());
@@ -115,13 +132,18 @@ impl Leases {
             }
         });
         let ((found, remaining_ms, at), _) = ended.await?;
+        let unavailable = self.context.unavailable();
         match remaining_ms {
             None => self.observe(id, found, at),
+            // Attempts that wait for a region would delay the expiry of all other leases.
+            Some(0) if self.has_entry_in(id, &layout::client_ranges(&unavailable)).await? => {
+                return Ok(Retry::UnlessUnavailable(unavailable));
+            }
             Some(0) if self.delete(id, Revocation::IfEnded).await?.is_some() => {
                 self.expired.fetch_add(1, Relaxed);
             }
             Some(_) => {}
         }
-        Ok(Duration::from_millis(remaining_ms.unwrap_or(0).min(MAX_EXTENSION_MS)))
+        Ok(Retry::After(Duration::from_millis(remaining_ms.unwrap_or(0).min(MAX_EXTENSION_MS))))
     }
 }

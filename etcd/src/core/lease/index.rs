@@ -94,6 +94,21 @@ impl Leases {
         Ok(None)
     }
 
+    /// Returns true if the index of a lease names a key in the sorted, disjoint `ranges`.
+    pub(super) async fn has_entry_in(&self, id: i64, mut ranges: &[KeyRange]) -> Result<bool> {
+        while let Some(first) = ranges.first() {
+            let rest =
+                KeyRange::new(layout::index_key(id, &first.start), layout::index_range(id).end);
+            let page = headers(&self.context.snapshot().await?, rest, 1).await?;
+            let Some(key) = keys_of(&page).pop() else { break };
+            ranges = &ranges[ranges.partition_point(|it| !it.end.is_empty() && it.end <= key)..];
+            if ranges.first().is_some_and(|range| range.contains(&key)) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
     /// Returns the keys that are attached to a lease.
     pub(super) async fn keys(&self, snapshot: &Snapshot, id: i64) -> Result<Vec<Bytes>> {
         let (mut attached, mut memory) = (Vec::new(), self.context.responses.reservation());

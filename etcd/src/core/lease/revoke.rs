@@ -3,7 +3,7 @@
 //! Concurrent puts conflict with it, until it reserves its ranges (`docs/adr/0096`). A lease that is
 //! too large for one transaction is ended and closed to new keys by the first of several.
 
-use quorate_client::{Client, KeyRange, PageOptions, Timestamp, Transaction, TxnResult};
+use quorate_client::{Client, PageOptions, Timestamp, Transaction, TxnResult};
 
 use super::index::{keys_of, leases_of};
 use super::{Leases, Renewal};
@@ -54,8 +54,10 @@ impl Leases {
             (Deleted::All, at) => return Ok(Some(at)),
             (Deleted::Part, _) => {}
         }
-        self.check_regions(id).await?;
         let large = &self.context.large_writes;
+        if self.has_entry_in(id, &large.unavailable_keys().await?).await? {
+            return Err(Error::NoLeader);
+        }
         let _turn = large.turn().await;
         let client = &large.client(vec![layout::index_range(id)]);
         let (limit, mut has_begun) = (large.bytes / 2, false);
@@ -68,22 +70,6 @@ impl Leases {
                 Err(error) => return Err(if has_begun { error.after_commit() } else { error }),
             }
         }
-    }
-
-    /// Fails if a key of the lease is in an unavailable region.
-    async fn check_regions(&self, id: i64) -> Result<()> {
-        for KeyRange { start, end } in self.context.large_writes.unavailable_keys().await? {
-            let end = if end.is_empty() {
-                layout::index_range(id).end
-            } else {
-                layout::index_key(id, &end)
-            };
-            let snapshot = self.context.snapshot().await?;
-            if !snapshot.scan(layout::index_key(id, &start), end, 1).await?.is_empty() {
-                return Err(Error::NoLeader);
-            }
-        }
-        Ok(())
     }
 }
 

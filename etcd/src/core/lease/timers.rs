@@ -27,6 +27,8 @@ pub(super) struct Timers {
     expiring: BTreeSet<i64>,
     /// Those of them that are not slow yet, with the starts of their attempts.
     recent: Vec<(i64, Instant)>,
+    /// The ended leases that wait for an unavailable region. Their timers do not fire.
+    parked: BTreeSet<i64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -61,6 +63,7 @@ impl Timers {
         if let Some(timer) = self.timers.get(&id).filter(|timer| timer.renewed <= at) {
             self.by_deadline.remove(&(timer.deadline, id));
             self.timers.remove(&id);
+            self.parked.remove(&id);
         }
     }
 
@@ -84,6 +87,22 @@ impl Timers {
         self.recent.retain(|(recent, _)| *recent != id);
         if let Some(&timer) = self.timers.get(&id) {
             self.set(id, Timer { deadline: timer.deadline.max(now + wait.max(RETRY)), ..timer });
+        }
+    }
+
+    /// Ends an attempt at expiry, and makes no other until [`Self::resume`] or a renewal.
+    pub(super) fn park(&mut self, id: i64, now: Instant) {
+        self.finish(id, Duration::ZERO, now);
+        if let Some(timer) = self.timers.get(&id) {
+            self.by_deadline.remove(&(timer.deadline, id));
+            self.parked.insert(id);
+        }
+    }
+
+    /// Lets the timers of all parked leases fire again.
+    pub(super) fn resume(&mut self) {
+        for id in std::mem::take(&mut self.parked) {
+            self.by_deadline.extend(self.timers.get(&id).map(|timer| (timer.deadline, id)));
         }
     }
 

@@ -78,3 +78,13 @@ fn leases_of_an_unavailable_region_delay_the_others_only_briefly() {
     assert_eq!(std::iter::from_fn(|| driver.timers.next_due(now)).count(), CONCURRENCY);
     assert_eq!([driver.due_ms(), driver.due_ms()], [Some(6_000), Some(6_100)]);
 }
+
+#[test]
+fn a_parked_lease_waits_until_it_is_resumed() {
+    let mut driver = Driver::with_lease(5);
+    assert_eq!(driver.due_ms(), Some(5_000));
+    driver.timers.park(1, driver.now());
+    assert_eq!(driver.due_ms(), None);
+    driver.timers.resume();
+    assert_eq!([driver.due_ms(), driver.due_ms()], [Some(105_100), None]);
+}

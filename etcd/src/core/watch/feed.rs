@@ -92,7 +92,7 @@ impl Watches {
             let (ticks, upkeep) = (self.run_ticks(revisions), self.run_upkeep(revisions));
             select_all([ticks.boxed(), feed.boxed(), sweeps.map(drop).boxed(), upkeep.boxed()])
                 .await;
-            self.skipped.lock().clear();
+            self.context.set_unavailable(Vec::new());
             // Clients resume on a new stream, and then learn if their revision is compacted.
             *self.source.lock() = None;
             self.hub.lock().reset(&self.context.revisions().err().unwrap_or(Error::Stopped));
@@ -133,7 +133,7 @@ impl Watches {
         let mut position = Position { opened_at: now, after, has_opened: false };
         let mut skipped_since = after;
         loop {
-            let skipped = self.skipped.lock().clone();
+            let skipped = self.context.unavailable();
             let outcome = {
                 let reading = pin!(self.follow(revisions, &skipped, &mut position, kv, leases));
                 match select(reading, pin!(self.watch_regions(&skipped, skipped_since))).await {
@@ -248,18 +248,16 @@ impl Watches {
                 warn!(ranges, "some regions are unavailable; the watchers of their keys wait")
             }
         }
-        let data = layout::data_range(&KeyRange::default());
-        let holes = unavailable.iter().filter_map(|range| range.intersection(&data));
-        self.hub.lock().set_holes(holes.map(|range| layout::client_range(&range)).collect());
-        *self.skipped.lock() = unavailable;
+        self.hub.lock().set_holes(layout::client_ranges(&unavailable));
+        self.context.set_unavailable(unavailable);
     }
 
     async fn run_sweeps(&self, slot: usize, revisions: Revisions) {
         loop {
             let sweep = poll_fn(|cx| self.hub.lock().poll_sweep(slot, cx.waker())).await;
-            let skipped = self.skipped.lock().clone();
+            let skipped = self.context.unavailable();
             let outdated = async {
-                while *self.skipped.lock() == skipped {
+                while self.context.unavailable() == skipped {
                     self.context.io().sleep(TICK / 2).await;
                 }
                 Ok(())

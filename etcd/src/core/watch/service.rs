@@ -15,7 +15,6 @@ use futures::{
 };
 use parking_lot::Mutex;
 use quorate_client::change_feed::FeedTrigger;
-use quorate_proto::KeyRange;
 
 use super::{
     hub::{Command, Hub, WatchStats},
@@ -49,8 +48,6 @@ pub struct Watches {
     pub(super) context: Arc<Context>,
     pub(super) hub: Mutex<Hub>,
     pub(super) source: Mutex<Option<Source>>,
-    /// The ranges of stored keys that the feeds skip, because their regions are unavailable.
-    pub(super) skipped: Mutex<Vec<KeyRange>>,
     pub(super) quiet_records: futures::lock::Mutex<Option<QuietRecords>>,
 }
 
@@ -67,9 +64,9 @@ impl Watches {
     /// Creates the service, which works only while [`Self::run`] is polled.
     pub fn new(context: Arc<Context>) -> Arc<Self> {
         let hub = Hub::new(context.header(0).unwrap_or_default(), context.limits);
-        let (source, skipped, quiet_records) = Default::default();
+        let (source, quiet_records) = Default::default();
         let budget = Budget::new(context.limits.watchers);
-        Arc::new(Self { budget, context, hub: Mutex::new(hub), source, skipped, quiet_records })
+        Arc::new(Self { budget, context, hub: Mutex::new(hub), source, quiet_records })
     }
 
     /// Opens a stream. Its responses continue after the end of `requests`. An

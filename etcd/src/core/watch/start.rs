@@ -37,7 +37,7 @@ impl Watches {
             trigger.request_round();
         }
         // It is better to serve history that a client has compacted than to wait for that region.
-        let mut compacted = match self.is_skipped(&layout::compaction_key()) {
+        let mut compacted = match self.context.is_unavailable(&layout::compaction_key()) {
             true => 0,
             false => context.compacted(at).await?,
         };
@@ -108,7 +108,7 @@ impl Watches {
                 return Ok(());
             }
         }
-        if self.is_skipped(&layout::quiet_records().start) {
+        if self.context.is_unavailable(&layout::quiet_records().start) {
             return Ok(());
         }
         let (records, identity) = (self.quiet_records(at).await?, watcher.identity());
@@ -140,11 +140,6 @@ impl Watches {
             Record::decode(stored.value)?
                 .into_key_value(key.clone(), revisions.revision(stored.commit_ts)),
         ))
-    }
-
-    /// Returns true if the feed skips the region of a stored key.
-    fn is_skipped(&self, stored_key: &[u8]) -> bool {
-        self.skipped.lock().iter().any(|range| range.contains(stored_key))
     }
 }
 
