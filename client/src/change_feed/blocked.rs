@@ -8,7 +8,7 @@ use quorate_proto::{KeyRange, limits::MAX_FEED_LOCKS};
 use quorate_wire::kvrpcpb::{LockInfo, Op};
 
 use crate::{
-    base::error::Result,
+    base::{error::Result, range::only},
     dispatch::{client::Client, execute::RegionLookup},
     raw::scan::lower_end,
     router::routers::KeyMode,
@@ -21,19 +21,23 @@ const MAX_LOCKS: usize = 256;
 /// Maximum ranges that cover the stuck locks of a region.
 const MAX_LOCK_RANGES: usize = 16;
 
+/// The parts of a range that would stall a feed, as sorted, disjoint ranges.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Blocked {
+    /// The regions that do not respond.
+    pub silent: Vec<KeyRange>,
+    /// Those, and the ranges around the locks that only such a region can resolve.
+    pub all: Vec<KeyRange>,
+}
+
 impl Client {
-    /// Returns the sorted, disjoint parts of `range` whose regions do not respond within `patience`,
-    /// and those around the locks that only such a region can resolve. The range must start at a
-    /// valid key. This is not a stable API.
+    /// Asks each region of `range`, which must start at a valid key, and waits for at most
+    /// `patience`. This is not a stable API.
     ///
     /// # Errors
     /// Placement does not respond.
     #[doc(hidden)]
-    pub async fn blocked_ranges(
-        &self,
-        range: KeyRange,
-        patience: Duration,
-    ) -> Result<Vec<KeyRange>> {
+    pub async fn blocked_ranges(&self, range: KeyRange, patience: Duration) -> Result<Blocked> {
         let client = self.with_deadline(patience);
         let now = client.io().timestamp().await?;
         let probes = client.region_parts(range).await?.into_iter().map(|part| {
@@ -41,9 +45,13 @@ impl Client {
             async move {
                 let KeyRange { start, end } = part.clone();
                 let probe = async {
+                    let locks = client.scan_locks(start.clone(), end, MAX_LOCKS).await.ok()?;
+                    let unlocked = locks.iter().fold(start, |key, lock| {
+                        if lock.key == key { only(&key).end } else { key }
+                    });
                     // Like a feed's read, this one needs a confirmed leader.
-                    client.snapshot(now).get(start.clone()).await.ok()?;
-                    client.scan_locks(start, end, MAX_LOCKS).await.ok()
+                    client.snapshot(now).get(unlocked).await.ok()?;
+                    Some(locks)
                 };
                 (part, client.io().timeout_at(client.io().now() + patience, probe).await.flatten())
             }
@@ -70,8 +78,8 @@ impl Client {
 }
 
 /// Takes the locks of each part in key order, or `None` if its region has not responded.
-fn blocked(parts: &[(KeyRange, Option<Vec<LockInfo>>)]) -> Vec<KeyRange> {
-    let silent = Vec::from_iter(parts.iter().filter(|it| it.1.is_none()).map(|it| &it.0));
+fn blocked(parts: &[(KeyRange, Option<Vec<LockInfo>>)]) -> Blocked {
+    let silent = Vec::from_iter(parts.iter().filter(|it| it.1.is_none()).map(|it| it.0.clone()));
     let is_stuck = |lock: &LockInfo| {
         lock.lock_type() != Op::PessimisticLock
             && silent.iter().any(|part| part.contains(&lock.primary_lock))
@@ -96,7 +104,7 @@ fn blocked(parts: &[(KeyRange, Option<Vec<LockInfo>>)]) -> Vec<KeyRange> {
             }
         }
     }
-    ranges
+    Blocked { silent, all: ranges }
 }
 
 /// Covers sorted keys with a few ranges, which part the neighbours that differ earliest.
@@ -137,7 +145,8 @@ mod tests {
             (KeyRange::new("e", ""), Some(Vec::new())),
         ];
         let wanted = [("a", "b\0"), ("b5", "b5\0"), ("d", "e")];
-        assert_eq!(blocked(&parts), wanted.map(|(start, end)| KeyRange::new(start, end)));
+        assert_eq!(blocked(&parts).all, wanted.map(|(start, end)| KeyRange::new(start, end)));
+        assert_eq!(blocked(&parts).silent, [KeyRange::new("a", "b"), KeyRange::new("d", "e")]);
     }
 
     #[test]
@@ -147,7 +156,7 @@ mod tests {
                 .into_iter()
                 .flat_map(|it| (0..count).map(move |at| format!("{it}/{at:03}")));
             let stuck = locks(keys, "a1");
-            let ranges = blocked(&[
+            let Blocked { all: ranges, .. } = blocked(&[
                 (KeyRange::new("a", "b"), None),
                 (KeyRange::new("b", ""), Some(stuck.clone())),
             ]);

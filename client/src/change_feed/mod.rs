@@ -40,6 +40,8 @@ use futures::Stream;
 use quorate_proto::KeyRange;
 
 #[doc(hidden)]
+pub use self::blocked::Blocked;
+#[doc(hidden)]
 pub use self::budget::PageBudget;
 use self::driver::{EventBatch, FeedDriver};
 pub use self::error::FeedError;

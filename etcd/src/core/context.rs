@@ -5,8 +5,8 @@ use std::{sync::Arc, time::Duration};
 
 use futures::{FutureExt, channel::oneshot};
 use parking_lot::RwLock;
+use quorate_client::change_feed::Blocked;
 use quorate_client::{Client, ClientIo, Isolation, Snapshot, Timestamp, Transaction, TxnError};
-use quorate_proto::KeyRange;
 
 use super::{
     error::{Error, Result},
@@ -52,7 +52,7 @@ pub struct Context {
     revisions: RwLock<Result<Revisions>>,
     layout: RwLock<Layout>,
     imported: RwLock<i64>,
-    unavailable: RwLock<Arc<[KeyRange]>>,
+    unavailable: RwLock<Arc<Blocked>>,
     has_contact: AtomicBool,
 }
 
@@ -128,19 +128,18 @@ impl Context {
         *self.imported.write() = revision;
     }
 
-    /// Returns the sorted ranges of stored keys that the change feed skips, because their regions or
-    /// those of their locks were unavailable at its last check.
-    pub fn unavailable(&self) -> Arc<[KeyRange]> {
+    /// Returns the ranges of stored keys that the change feed skips.
+    pub fn unavailable(&self) -> Arc<Blocked> {
         Arc::clone(&self.unavailable.read())
     }
 
     /// Returns true if a stored key is [unavailable](Self::unavailable).
     pub fn is_unavailable(&self, stored_key: &[u8]) -> bool {
-        self.unavailable.read().iter().any(|range| range.contains(stored_key))
+        self.unavailable.read().all.iter().any(|range| range.contains(stored_key))
     }
 
     /// Replaces [`Self::unavailable`].
-    pub fn set_unavailable(&self, ranges: Vec<KeyRange>) {
+    pub fn set_unavailable(&self, ranges: Blocked) {
         *self.unavailable.write() = ranges.into();
     }
 

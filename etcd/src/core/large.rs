@@ -42,7 +42,7 @@ impl LargeWrites {
     /// the turn, which it would keep until its deadline.
     pub async fn unavailable_keys(&self) -> Result<Vec<KeyRange>> {
         let data = layout::data_range(&KeyRange::default());
-        Ok(layout::client_ranges(&self.client.blocked_ranges(data, PATIENCE).await?))
+        Ok(layout::client_ranges(&self.client.blocked_ranges(data, PATIENCE).await?.all))
     }
 
     /// Waits for the turn, in order of arrival. It lasts until the result is dropped.

@@ -52,12 +52,24 @@ async fn a_lock_that_only_the_lost_region_can_resolve_stops_only_the_watchers_of
     let mut healthy = session.watch_keys("y/", "y0", 0).await;
     let mut affected = session.watch_keys("z/", "z0", 0).await;
     cluster.stores[1].kill();
-    leave_lock(&cluster, "z/locked", "m/primary").await;
+    // The first key of a region is also the one that a probe would read.
+    for key in ["m0", "z/locked"] {
+        leave_lock(&cluster, key, "m/primary").await;
+    }
     session.put("z/1", 0).await;
     for key in ["y/1", "y/2"] {
         session.put(key, 0).await;
         assert_eq!(next_keys(&mut healthy).await, [key]);
     }
+    // So many locks are skipped together with the keys between them, whose leases must still end.
+    for at in 0..40 {
+        leave_lock(&cluster, &format!("x/{at:02}"), "m/primary").await;
+    }
+    session.put("y/3", 0).await;
+    assert_eq!(next_keys(&mut healthy).await, ["y/3"]);
+    session.put_with_short_lease("x/38+", 1).await;
+    session.await_end(1).await;
+
     cluster.stores[1].start();
     assert_eq!(next_keys(&mut affected).await, ["z/1"]);
     session.put("z/locked", 0).await;
@@ -126,13 +138,7 @@ async fn watches_and_leases_depend_only_on_the_regions_of_their_keys() {
     cluster.stores[1].kill();
     let written = session.put("z/1", 0).await;
     assert_eq!(next_keys(&mut healthy).await, ["z/1"]);
-    // On a slow machine, the lease may expire before it has its key.
-    loop {
-        session.grant(1, 3).await;
-        if session.kv().put(put_request("z/lock", 1)).await.is_ok() {
-            break;
-        }
-    }
+    session.put_with_short_lease("z/lock", 1).await;
     for _ in ["put", "deletion"] {
         assert_eq!(next_keys(&mut healthy).await, ["z/lock"]);
     }

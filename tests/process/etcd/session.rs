@@ -74,6 +74,17 @@ impl Session {
         response.unwrap().header.unwrap().revision
     }
 
+    /// Grants a lease for a few seconds, and attaches `key`.
+    pub(crate) async fn put_with_short_lease(&self, key: &str, lease: i64) {
+        // On a slow machine, the lease may expire before it has its key.
+        loop {
+            self.grant(lease, 3).await;
+            if self.kv().put(put_request(key, lease)).await.is_ok() {
+                break;
+            }
+        }
+    }
+
     /// Puts `hundreds` times 100 keys that start with `prefix`.
     pub(crate) async fn fill(&self, prefix: &str, hundreds: usize, lease: i64) {
         for batch in 0..hundreds {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::TryStreamExt as _;
-use quorate_client::change_feed::{ChangeFeed, FeedError, FeedEvent, FeedOptions};
+use quorate_client::change_feed::{Blocked, ChangeFeed, FeedError, FeedEvent, FeedOptions};
 use quorate_client::{KeyRange, Timestamp};
 use quorate_proto::Tso;
 
@@ -32,10 +32,10 @@ pub(crate) async fn find_break(
     }
 }
 
-/// Returns the ranges of stored keys whose regions would stall a feed, or `None` if all would.
-pub(crate) async fn unavailable_ranges(context: &Context) -> Option<Vec<KeyRange>> {
+/// Returns the ranges of stored keys that would stall a feed, or `None` if all would.
+pub(crate) async fn unavailable_ranges(context: &Context) -> Option<Blocked> {
     let blocked = context.client.blocked_ranges(layout::all(), PATIENCE).await.ok()?;
-    (blocked != [layout::all()]).then_some(blocked)
+    (blocked.all != [layout::all()]).then_some(blocked)
 }
 
 /// Returns true if the retained history shows that an epoch may have existed.

@@ -111,7 +111,7 @@ impl Monitor<'_> {
             }
         };
         if let Ok(Revisions { origin, .. }) = epoch.service() {
-            let skipped = unavailable_ranges(context).await.ok_or(Error::NoLeader)?;
+            let skipped = unavailable_ranges(context).await.ok_or(Error::NoLeader)?.all;
             let is_served = self.served.as_ref().is_some_and(|it| epoch.continues(it));
             if is_served && !skipped.is_empty() {
                 return Ok(());

@@ -210,7 +210,7 @@ impl StoredView {
         let value_prefix = (!with_values).then_some(MAX_HEADER_BYTES);
         let options = PageOptions { limit, reverse, value_prefix, ..PageOptions::default() };
         let Storage { context, scans, stalled_scans, .. } = &*self.storage;
-        let may_stall = context.unavailable().iter().any(|it| it.overlaps(&range));
+        let may_stall = context.unavailable().all.iter().any(|it| it.overlaps(&range));
         let (permit, io) =
             (if may_stall { stalled_scans } else { scans }.acquire().await, context.io());
         let mut read = match &self.transaction {

@@ -7,7 +7,7 @@
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 use std::time::Duration;
 
-use quorate_client::{KeyRange, Timestamp};
+use quorate_client::{Timestamp, change_feed::Blocked};
 use tracing::{debug, warn};
 
 use super::outages::MAX_EXTENSION_MS;
@@ -23,7 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 enum Retry {
     After(Duration),
     /// Once other keys than these are unavailable.
-    UnlessUnavailable(Arc<[KeyRange]>),
+    UnlessUnavailable(Arc<Blocked>),
 }
 
 impl Leases {
@@ -105,7 +105,7 @@ impl Leases {
             match result {
                 // Under the lock, this cannot miss the call that resumes the timers.
                 Ok(Retry::UnlessUnavailable(keys)) if keys == self.context.unavailable() => {
-                    timers.park(id, now);
+                    timers.park(id, renewed, now);
                 }
                 Ok(Retry::After(wait)) => timers.finish(id, wait, now),
                 Ok(Retry::UnlessUnavailable(_)) | Err(_) => timers.finish(id, RETRY_DELAY, now),
@@ -133,10 +133,11 @@ impl Leases {
         });
         let ((found, remaining_ms, at), _) = ended.await?;
         let unavailable = self.context.unavailable();
+        let lost = layout::client_ranges(&unavailable.silent);
         match remaining_ms {
             None => self.observe(id, found, at),
             // Attempts that wait for a region would delay the expiry of all other leases.
-            Some(0) if self.has_entry_in(id, &layout::client_ranges(&unavailable)).await? => {
+            Some(0) if self.has_entry_in(id, &lost).await? => {
                 return Ok(Retry::UnlessUnavailable(unavailable));
             }
             Some(0) if self.delete(id, Revocation::IfEnded).await?.is_some() => {

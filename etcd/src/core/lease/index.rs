@@ -20,11 +20,14 @@ const FIRST_ENTRIES: usize = 4;
 
 /// Returns the client keys that a page of the index names.
 pub(super) fn keys_of(page: &VersionedPage) -> Vec<Bytes> {
-    let key = |(entry, _): &(Bytes, _)| match layout::parse(entry) {
+    page.rows.iter().filter_map(|(entry, _)| key_of(entry)).collect()
+}
+
+fn key_of(entry: &Bytes) -> Option<Bytes> {
+    match layout::parse(entry) {
         Some(StoredKey::Index(_, key)) => Some(key),
         _ => None,
-    };
-    page.rows.iter().filter_map(key).collect()
+    }
 }
 
 /// Returns the lease of each of the sorted `keys`: zero if it has none, and `None` if it is absent.
@@ -99,8 +102,8 @@ impl Leases {
         while let Some(first) = ranges.first() {
             let rest =
                 KeyRange::new(layout::index_key(id, &first.start), layout::index_range(id).end);
-            let page = headers(&self.context.snapshot().await?, rest, 1).await?;
-            let Some(key) = keys_of(&page).pop() else { break };
+            let entries = self.context.snapshot().await?.scan(rest.start, rest.end, 1).await?;
+            let Some(key) = entries.first().and_then(|(entry, _)| key_of(entry)) else { break };
             ranges = &ranges[ranges.partition_point(|it| !it.end.is_empty() && it.end <= key)..];
             if ranges.first().is_some_and(|range| range.contains(&key)) {
                 return Ok(true);

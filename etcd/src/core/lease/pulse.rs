@@ -57,7 +57,7 @@ impl Leases {
         }
         // A lease's first renewal reads its grant.
         for range in [layout::grants(), layout::renewals()] {
-            if !self.context.client.blocked_ranges(range, PATIENCE).await?.is_empty() {
+            if !self.context.client.blocked_ranges(range, PATIENCE).await?.all.is_empty() {
                 return Ok(TICK);
             }
         }

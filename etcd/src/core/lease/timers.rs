@@ -90,10 +90,11 @@ impl Timers {
         }
     }
 
-    /// Ends an attempt at expiry, and makes no other until [`Self::resume`] or a renewal.
-    pub(super) fn park(&mut self, id: i64, now: Instant) {
+    /// Ends an attempt at expiry, and makes no other until [`Self::resume`] or a renewal after
+    /// `renewed`.
+    pub(super) fn park(&mut self, id: i64, renewed: Timestamp, now: Instant) {
         self.finish(id, Duration::ZERO, now);
-        if let Some(timer) = self.timers.get(&id) {
+        if let Some(timer) = self.timers.get(&id).filter(|timer| timer.renewed <= renewed) {
             self.by_deadline.remove(&(timer.deadline, id));
             self.parked.insert(id);
         }

@@ -80,11 +80,14 @@ fn leases_of_an_unavailable_region_delay_the_others_only_briefly() {
 }
 
 #[test]
-fn a_parked_lease_waits_until_it_is_resumed() {
+fn a_parked_lease_waits_until_it_is_resumed_or_renewed() {
     let mut driver = Driver::with_lease(5);
     assert_eq!(driver.due_ms(), Some(5_000));
-    driver.timers.park(1, driver.now());
+    driver.timers.park(1, Timestamp::from_u64(10), driver.now());
     assert_eq!(driver.due_ms(), None);
     driver.timers.resume();
     assert_eq!([driver.due_ms(), driver.due_ms()], [Some(105_100), None]);
+    driver.renew(1, 11, 2);
+    driver.timers.park(1, Timestamp::from_u64(10), driver.now());
+    assert_eq!(driver.due_ms(), Some(207_100));
 }

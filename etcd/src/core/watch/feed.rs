@@ -8,7 +8,7 @@ use futures::{
 };
 use quorate_client::{
     Timestamp,
-    change_feed::{ChangeFeed, FeedError, FeedEvent, FeedOptions},
+    change_feed::{Blocked, ChangeFeed, FeedError, FeedEvent, FeedOptions},
 };
 use quorate_proto::KeyRange;
 use tracing::{debug, info, warn};
@@ -92,7 +92,7 @@ impl Watches {
             let (ticks, upkeep) = (self.run_ticks(revisions), self.run_upkeep(revisions));
             select_all([ticks.boxed(), feed.boxed(), sweeps.map(drop).boxed(), upkeep.boxed()])
                 .await;
-            self.context.set_unavailable(Vec::new());
+            self.context.set_unavailable(Blocked::default());
             // Clients resume on a new stream, and then learn if their revision is compacted.
             *self.source.lock() = None;
             self.hub.lock().reset(&self.context.revisions().err().unwrap_or(Error::Stopped));
@@ -133,7 +133,7 @@ impl Watches {
         let mut position = Position { opened_at: now, after, has_opened: false };
         let mut skipped_since = after;
         loop {
-            let skipped = self.context.unavailable();
+            let skipped = self.context.unavailable().all.clone();
             let outcome = {
                 let reading = pin!(self.follow(revisions, &skipped, &mut position, kv, leases));
                 match select(reading, pin!(self.watch_regions(&skipped, skipped_since))).await {
@@ -206,11 +206,7 @@ impl Watches {
     }
 
     /// Waits until the feed should skip other ranges than it has since `since`, and returns those.
-    async fn watch_regions(
-        &self,
-        skipped: &[KeyRange],
-        since: Timestamp,
-    ) -> Result<Vec<KeyRange>, End> {
+    async fn watch_regions(&self, skipped: &[KeyRange], since: Timestamp) -> Result<Blocked, End> {
         let is_stalled = || self.hub.lock().silent_ticks >= PROBE_TICKS;
         loop {
             self.context.io().sleep(TICK / 2).await;
@@ -224,15 +220,15 @@ impl Watches {
             let is_within = |some: &[KeyRange], all: &[KeyRange]| {
                 some.iter().all(|range| all.iter().any(|it| it.covers(range)))
             };
-            if is_within(skipped, &unavailable) {
-                if is_stalled() && unavailable != skipped {
+            if is_within(skipped, &unavailable.all) {
+                if is_stalled() && unavailable.all != skipped {
                     return Ok(unavailable);
                 }
                 continue;
             }
             // A recovery may have brought the region back.
             let (io, check) =
-                (self.context.io(), epoch::find_break(&self.context, since, &unavailable));
+                (self.context.io(), epoch::find_break(&self.context, since, &unavailable.all));
             match io.timeout_at(io.now() + LONG_GRACE, check).await {
                 Some(Ok(None)) => return Ok(unavailable),
                 Some(Ok(Some(reason))) => return Err(End::Broken(reason.to_owned())),
@@ -241,14 +237,14 @@ impl Watches {
         }
     }
 
-    fn skip(&self, unavailable: Vec<KeyRange>) {
-        match unavailable.len() {
+    fn skip(&self, unavailable: Blocked) {
+        match unavailable.all.len() {
             0 => info!("all regions of etcd's keys are available again"),
             ranges => {
                 warn!(ranges, "some regions are unavailable; the watchers of their keys wait")
             }
         }
-        self.hub.lock().set_holes(layout::client_ranges(&unavailable));
+        self.hub.lock().set_holes(layout::client_ranges(&unavailable.all));
         self.context.set_unavailable(unavailable);
     }
 
@@ -262,7 +258,7 @@ impl Watches {
                 }
                 Ok(())
             };
-            let swept = self.sweep(slot, sweep, &skipped, revisions);
+            let swept = self.sweep(slot, sweep, &skipped.all, revisions);
             match select(pin!(swept), pin!(outdated)).await.factor_first().0 {
                 Ok(()) => {}
                 Err(End::TooOld(safe_point)) => {

@@ -63,8 +63,8 @@ pub(in crate::core) struct FeedIndex {
     /// The timestamp of the feed's last read.
     read_ts: Tso,
     waker: Option<Waker>,
-    /// The bytes of the entries. They may not exceed the claim's headroom, so that no feed and no
-    /// caller can take all memory.
+    /// The bytes of the entries and of `skipped`. Entries beyond the claim's headroom are evicted, so
+    /// that no feed and no caller can take all memory.
     memory: Claim,
     region_slots: Claim,
 }
