@@ -1,10 +1,12 @@
-//! Key ranges in Rust's range syntax.
+//! Key ranges in Rust's range syntax, and the coarsening of sets of them.
 
+use std::cmp::Reverse;
 use std::ops::{
     Bound, Range, RangeBounds, RangeFrom, RangeFull, RangeInclusive, RangeTo, RangeToInclusive,
 };
 
 use quorate_proto::KeyRange;
+use quorate_wire::range_set::RangeSet;
 
 /// A key range: `"a".."b"`, `"a"..`, `..=b"z"`, `..`, a pair of [`Bound`]s, [`prefix`] or [`only`].
 pub trait IntoKeyRange {
@@ -20,6 +22,20 @@ pub fn prefix(prefix: impl AsRef<[u8]>) -> KeyRange {
 /// Returns the range that contains only `key`.
 pub fn only(key: impl AsRef<[u8]>) -> KeyRange {
     KeyRange::inclusive(key.as_ref().to_vec(), key.as_ref())
+}
+
+/// Closes the gaps between the most similar keys until `set` has at most `max` ranges.
+pub(crate) fn close_gaps(set: &mut RangeSet, max: usize) {
+    let Some(excess @ 1..) = set.ranges().len().checked_sub(max) else { return };
+    let gap = |pair: &[KeyRange]| KeyRange::new(pair[0].end.clone(), pair[1].start.clone());
+    let mut gaps: Vec<KeyRange> = set.ranges().windows(2).map(gap).collect();
+    gaps.sort_by_cached_key(|gap| Reverse(shared_prefix(&gap.start, &gap.end)));
+    set.extend(gaps.into_iter().take(excess));
+}
+
+/// Returns the length of the longest common prefix.
+pub(crate) fn shared_prefix(a: &[u8], b: &[u8]) -> usize {
+    a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
 impl IntoKeyRange for KeyRange {

@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use quorate_proto::{KeyRange, limits::MAX_FEED_LOCKS};
 use quorate_wire::kvrpcpb::{LockInfo, Op};
+use quorate_wire::range_set::RangeSet;
 
 use crate::{
-    base::{error::Result, range::only},
+    base::{
+        error::Result,
+        range::{close_gaps, only},
+    },
     dispatch::{client::Client, execute::RegionLookup},
     raw::scan::lower_end,
     router::routers::KeyMode,
@@ -84,42 +87,22 @@ fn blocked(parts: &[(KeyRange, Option<Vec<LockInfo>>)]) -> Blocked {
         lock.lock_type() != Op::PessimisticLock
             && silent.iter().any(|part| part.contains(&lock.primary_lock))
     };
-    let mut ranges: Vec<KeyRange> = Vec::new();
-    for (part, locks) in parts {
-        let stuck =
-            Vec::from_iter(locks.iter().flatten().filter(|it| is_stuck(it)).map(|it| &it.key));
-        let mut found = cover(&stuck);
-        let has_room = found.is_empty() || ranges.len() + found.len() <= MAX_FEED_LOCKS;
-        match (locks, found.last_mut()) {
-            (Some(locks), Some(last)) if has_room && locks.len() >= MAX_LOCKS => {
-                last.end = part.end.clone();
-            }
-            (Some(_), _) if has_room => {}
-            _ => found = vec![part.clone()],
-        }
-        for range in found {
-            match ranges.last_mut() {
-                Some(last) if last.end == range.start => last.end = range.end,
-                Some(_) | None => ranges.push(range),
-            }
+    let mut all = RangeSet::from_iter(silent.iter().cloned());
+    for (part, locks) in parts.iter().filter_map(|(part, locks)| Some((part, locks.as_ref()?))) {
+        let stuck = locks.iter().filter(|it| is_stuck(it));
+        let mut found = RangeSet::from_iter(stuck.map(|it| only(&it.key)));
+        close_gaps(&mut found, MAX_LOCK_RANGES);
+        let Some(last) = found.ranges().last() else { continue };
+        if all.ranges().len() + found.ranges().len() > MAX_FEED_LOCKS {
+            all.extend([part.clone()]);
+        } else {
+            // The region may have further locks than those that were examined.
+            let rest = (locks.len() >= MAX_LOCKS)
+                .then(|| KeyRange::new(last.start.clone(), part.end.clone()));
+            all.extend(found.ranges().iter().cloned().chain(rest));
         }
     }
-    Blocked { silent, all: ranges }
-}
-
-/// Covers sorted keys with a few ranges, which part the neighbours that differ earliest.
-fn cover(keys: &[&Bytes]) -> Vec<KeyRange> {
-    let common =
-        |at: &usize| keys[at - 1].iter().zip(keys[*at]).take_while(|(a, b)| a == b).count();
-    let mut ends = Vec::from_iter(1..keys.len());
-    ends.sort_by_key(common);
-    ends.truncate(MAX_LOCK_RANGES - 1);
-    ends.extend((!keys.is_empty()).then_some(keys.len()));
-    ends.sort_unstable();
-    let starts = [0].into_iter().chain(ends.clone());
-    let range =
-        |(start, end): (usize, usize)| KeyRange::inclusive(keys[start].clone(), keys[end - 1]);
-    starts.zip(ends).map(range).collect()
+    Blocked { silent, all: all.ranges().to_vec() }
 }
 
 #[cfg(test)]

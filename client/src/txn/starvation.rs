@@ -4,7 +4,7 @@
 //! reads. So after repeated conflicts, an attempt first reserves the keys and ranges that earlier
 //! attempts used ([`reservation`](super::reservation)), and takes its snapshot afterwards.
 
-use std::{cmp::Reverse, time::Duration};
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::{KeyRange, Tso};
@@ -13,6 +13,7 @@ use quorate_wire::range_set::RangeSet;
 use super::{PendingTxn, TxnError, reservation::ReservationPlan};
 use crate::{
     base::options::{DEFAULT_DEADLINE, Isolation},
+    base::range::{close_gaps, only, shared_prefix},
     dispatch::client::Client,
 };
 
@@ -134,20 +135,8 @@ impl Contention {
     /// Adds used ranges. If there are too many, it closes the gaps between the most similar keys.
     fn add(&mut self, ranges: impl IntoIterator<Item = KeyRange>) {
         self.used.extend(ranges.into_iter().map(with_short_bounds));
-        let Some(excess @ 1..) = self.used.ranges().len().checked_sub(MAX_RANGES) else { return };
-        let gap = |pair: &[KeyRange]| KeyRange::new(pair[0].end.clone(), pair[1].start.clone());
-        let mut gaps: Vec<KeyRange> = self.used.ranges().windows(2).map(gap).collect();
-        gaps.sort_by_cached_key(|gap| Reverse(shared_prefix(&gap.start, &gap.end)));
-        self.used.extend(gaps.into_iter().take(excess));
+        close_gaps(&mut self.used, MAX_RANGES);
     }
-}
-
-fn only(key: &Bytes) -> KeyRange {
-    KeyRange::inclusive(key.clone(), key)
-}
-
-fn shared_prefix(a: &[u8], b: &[u8]) -> usize {
-    a.iter().zip(b).take_while(|(a, b)| a == b).count()
 }
 
 /// Widens a range until its bounds have at most [`MAX_BOUND_BYTES`].

@@ -66,7 +66,7 @@ fn a_transaction_whose_keys_keep_changing_reserves_their_prefix() {
         assert!(!after(key).contains(b"job/19"));
     }
     assert_eq!(after("job/13").ranges()[0], KeyRange::with_prefix(b"job/1"));
-    assert_eq!(after("job/25").ranges(), [KeyRange::with_prefix(b"job/"), only(&"sum".into())]);
+    assert_eq!(after("job/25").ranges(), [KeyRange::with_prefix(b"job/"), only("sum")]);
     assert!(!after("other").contains(b"p"));
 }
 

@@ -67,7 +67,7 @@ async fn a_lock_that_only_the_lost_region_can_resolve_stops_only_the_watchers_of
     }
     session.put("y/3", 0).await;
     assert_eq!(next_keys(&mut healthy).await, ["y/3"]);
-    session.put_with_short_lease("x/38+", 1).await;
+    session.put_with_short_lease("x/00+", 1).await;
     session.await_end(1).await;
 
     cluster.stores[1].start();

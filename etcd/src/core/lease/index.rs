@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::{KeyRange, PageOptions, Snapshot, VersionedPage, only};
+use quorate_wire::range_set::RangeSet;
 
 use super::Leases;
 use crate::core::error::Result;
@@ -97,17 +98,19 @@ impl Leases {
         Ok(None)
     }
 
-    /// Returns true if the index of a lease names a key in the sorted, disjoint `ranges`.
-    pub(super) async fn has_entry_in(&self, id: i64, mut ranges: &[KeyRange]) -> Result<bool> {
+    /// Returns true if the index of a lease names a key in `ranges`.
+    pub(super) async fn has_entry_in(&self, id: i64, ranges: &[KeyRange]) -> Result<bool> {
+        let keys = RangeSet::from_iter(ranges.iter().cloned());
+        let mut ranges = keys.ranges();
         while let Some(first) = ranges.first() {
             let rest =
                 KeyRange::new(layout::index_key(id, &first.start), layout::index_range(id).end);
             let entries = self.context.snapshot().await?.scan(rest.start, rest.end, 1).await?;
             let Some(key) = entries.first().and_then(|(entry, _)| key_of(entry)) else { break };
-            ranges = &ranges[ranges.partition_point(|it| !it.end.is_empty() && it.end <= key)..];
-            if ranges.first().is_some_and(|range| range.contains(&key)) {
+            if keys.contains(&key) {
                 return Ok(true);
             }
+            ranges = keys.ranges_from(&key);
         }
         Ok(false)
     }

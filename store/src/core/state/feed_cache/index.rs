@@ -14,6 +14,7 @@ use std::task::{Poll, Waker};
 use bytes::Bytes;
 use quorate_proto::{KeyRange, Region, RegionId, Tso};
 use quorate_wire::change_feed::{Position, ReadRequest, read_request};
+use quorate_wire::range_set::RangeSet;
 
 use super::log_pass::LogPass;
 use super::scan::ScanCursor;
@@ -58,8 +59,8 @@ pub(in crate::core) struct FeedIndex {
     /// The `min_commit_ts` to which the feed's client has raised (*pushed*) the primary locks of
     /// running transactions, keyed by start timestamp.
     pushed: BTreeMap<Tso, Tso>,
-    /// The sorted ranges of user keys that the feed ignores, and that therefore have no entries.
-    skipped: Vec<KeyRange>,
+    /// The user keys that the feed ignores, and that therefore have no entries.
+    skipped: RangeSet,
     /// The timestamp of the feed's last read.
     read_ts: Tso,
     waker: Option<Waker>,
@@ -80,7 +81,7 @@ impl FeedIndex {
             changed_locks: None,
             log_pass: None,
             pushed: BTreeMap::new(),
-            skipped: Vec::new(),
+            skipped: RangeSet::default(),
             read_ts: Tso::ZERO,
             waker: None,
             memory,
@@ -141,22 +142,17 @@ impl FeedIndex {
 
     /// Returns true if the ranges have changed.
     fn set_skipped(&mut self, ranges: &[read_request::Range]) -> bool {
-        let known = self.skipped.iter().map(|it| (&it.start, &it.end));
-        if known.eq(ranges.iter().map(|it| (&it.start, &it.end))) {
+        // Slices would keep the request's buffer in memory.
+        let copy = |it: &read_request::Range| KeyRange::new(it.start.to_vec(), it.end.to_vec());
+        let skipped = RangeSet::from_iter(ranges.iter().map(copy));
+        if skipped == self.skipped {
             return false;
         }
         let size = |range: &KeyRange| ENTRY_BYTES + range.start.len() + range.end.len();
-        self.memory.shrink(self.skipped.iter().map(size).sum());
-        // Slices would keep the request's buffer in memory.
-        let copy = |it: &read_request::Range| KeyRange::new(it.start.to_vec(), it.end.to_vec());
-        self.skipped = ranges.iter().map(copy).collect();
-        self.memory.grow(self.skipped.iter().map(size).sum());
+        self.memory.shrink(self.skipped.ranges().iter().map(size).sum());
+        self.memory.grow(skipped.ranges().iter().map(size).sum());
+        self.skipped = skipped;
         true
-    }
-
-    fn is_skipped(&self, key: &[u8]) -> bool {
-        let starts_before = self.skipped.partition_point(|range| range.start <= key);
-        self.skipped[..starts_before].last().is_some_and(|range| range.contains(key))
     }
 
     fn set_pushed(&mut self, pushed: impl Iterator<Item = (Tso, Tso)>) {
@@ -297,7 +293,7 @@ impl FeedIndex {
 
     pub(super) fn add_commit(&mut self, region: RegionId, at: Position) {
         if at >= self.retained_from
-            && !self.is_skipped(&at.key)
+            && !self.skipped.contains(&at.key)
             && !self.is_evicted(region, &at)
             && !self.commits.contains_key(&at)
         {
@@ -314,7 +310,7 @@ impl FeedIndex {
             self.locks.remove(&at);
             self.memory.shrink(size(&at));
         }
-        let Some(mut lock) = lock.filter(|_| !self.is_skipped(&at.key)) else { return };
+        let Some(mut lock) = lock.filter(|_| !self.skipped.contains(&at.key)) else { return };
         let pushed = self.pushed.get(&lock.start_ts).copied().unwrap_or_default();
         lock.min_commit_ts = lock.min_commit_ts.max(pushed);
         at.commit_ts = lock.min_commit_ts.0;
