@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{BufRead as _, BufReader, PipeWriter, Write as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,6 +14,9 @@ use quorate_client::{Client, ReadOptions, Swap, TxnResult};
 use quorate_test_support::BackgroundCommand;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
+
+/// Number of log lines printed when the Go client exits.
+const SHOWN_LINES: usize = 20;
 
 /// An operation. In requests and replies, an empty value stands for an absent key.
 #[derive(Serialize)]
@@ -108,26 +111,34 @@ pub(crate) struct GoClient {
     requests: Mutex<PipeWriter>,
     next_id: AtomicU64,
     waiting: Arc<Mutex<BTreeMap<u64, oneshot::Sender<Reply>>>>,
+    log: PathBuf,
     _process: BackgroundCommand,
 }
 
 impl GoClient {
     /// Starts the client for `system`, which is `tikv`, `tikv-tls` or `etcd`. It logs into `home`.
+    ///
+    /// Waits until it has connected, because client-go's `txnkv.NewClient` fails if placement's
+    /// leader changes meanwhile.
     pub(crate) fn start(program: &Path, system: &str, arguments: &[String], home: &Path) -> Self {
         let (stdin, requests) = std::io::pipe().unwrap();
         let (replies, stdout) = std::io::pipe().unwrap();
-        let log = File::create(home.join("go-client.log")).unwrap();
+        let log = home.join("go-client.log");
+        let stderr = File::create(&log).unwrap();
         let mut command = Command::new(program);
-        command.env_clear().arg(system).args(arguments).stdin(stdin).stdout(stdout).stderr(log);
+        command.env_clear().arg(system).args(arguments).stdin(stdin).stdout(stdout).stderr(stderr);
         let client = Self {
             requests: Mutex::new(requests),
             next_id: AtomicU64::new(0),
             waiting: Arc::default(),
+            log,
             _process: BackgroundCommand::start(command),
         };
+        let mut replies = BufReader::new(replies).lines();
+        assert_eq!(replies.next().unwrap_or_else(|| client.report_exit()).unwrap(), "connected");
         let waiting = Arc::clone(&client.waiting);
         std::thread::spawn(move || {
-            for line in BufReader::new(replies).lines() {
+            for line in replies {
                 let reply: Reply = serde_json::from_str(&line.unwrap()).unwrap();
                 // The caller may have been cancelled.
                 let _ = waiting.lock().remove(&reply.id).unwrap().send(reply);
@@ -144,7 +155,19 @@ impl GoClient {
         let mut request = serde_json::to_value(request).unwrap();
         request["id"] = id.into();
         let line = format!("{request}\n");
-        self.requests.lock().write_all(line.as_bytes()).expect("the Go client has exited");
-        reply.await.expect("the Go client has exited")
+        self.requests.lock().write_all(line.as_bytes()).unwrap_or_else(|_| self.report_exit());
+        reply.await.unwrap_or_else(|_| self.report_exit())
+    }
+
+    /// Panics with the client's own crash message, or else with the end of its log.
+    fn report_exit(&self) -> ! {
+        let log = std::fs::read(&self.log).unwrap();
+        let log = String::from_utf8_lossy(&log);
+        let lines: Vec<&str> = log.lines().collect();
+        let is_crash = |line: &&str| line.starts_with("panic:") || line.starts_with("fatal error:");
+        let first =
+            lines.iter().position(is_crash).unwrap_or(lines.len().saturating_sub(SHOWN_LINES));
+        let shown = &lines[first..lines.len().min(first + SHOWN_LINES)];
+        panic!("the Go client has exited:\n{}", shown.join("\n"))
     }
 }

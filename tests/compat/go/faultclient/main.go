@@ -3,12 +3,13 @@
 //	faultclient tikv|etcd ENDPOINT...
 //	faultclient tikv-tls CERTIFICATE_DIRECTORY ENDPOINT...
 //
-// Requests and replies are lines of JSON on stdin and stdout, matched by id. The caller,
-// tests/examples/faults, records and checks the history.
+// It prints the line "connected". After that, requests and replies are lines of JSON on stdin and
+// stdout, matched by id. The caller, tests/examples/faults, records and checks the history.
 package main
 
 import (
 	"encoding/json"
+	"fmt"
 	"os"
 	"sync"
 )
@@ -33,6 +34,7 @@ type handler func(request, *reply) error
 func main() {
 	connect := map[string]func([]string) handler{"tikv": connectTiKV, "tikv-tls": connectTiKVWithTLS, "etcd": connectEtcd}
 	handle := connect[os.Args[1]](os.Args[2:])
+	fmt.Println("connected")
 	requests, replies := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)
 	var writing sync.Mutex
 	for requests.More() {
