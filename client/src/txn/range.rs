@@ -174,7 +174,9 @@ impl TxnScan {
                 false => page.range.end == rest.end,
                 true => page.range.start == rest.start,
             };
-            if !has_keys(rest) || (is_last_page && matches!(step, Step::PageEnd)) {
+            // TiKV's clients can write the empty key, which as an end would mean no bound.
+            let is_exhausted = !has_keys(rest) || (reverse && rest.end.is_empty());
+            if is_exhausted || (is_last_page && matches!(step, Step::PageEnd)) {
                 self.rest = None;
             }
             match step {

@@ -182,6 +182,23 @@ async fn reads_and_conflicts_match_a_model() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_reverse_range_ends_at_the_empty_key() {
+    for limit in [3, 4, 5, usize::MAX] {
+        let (cluster, client) = start(ClientOptions::default());
+        // TiKV's clients can write this key.
+        cluster.state().mvcc.add_version("", 1);
+        write(&client, &["b"], "old").await;
+        let txn = client.with_isolation(Isolation::Serializable).begin().await.unwrap();
+        txn.put("c", "own").unwrap();
+        txn.put("z", "own").unwrap();
+        let found: Vec<_> = txn.range(.."m").rev().limit(limit).try_collect().await.unwrap();
+        assert_eq!(Vec::from_iter(found.into_iter().map(|(key, _)| key)), ["c", "b", ""]);
+        write(&client, &["b"], "new").await;
+        assert!(matches!(txn.commit().await, Err(TxnError::Conflict { key }) if key == "b"));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn stores_send_only_what_a_range_asks_for() {
     let (cluster, client) = start(ClientOptions::default());
     write(&client, &KEYS, "value").await;
