@@ -286,7 +286,9 @@ impl Client {
             let is_last = number >= self.inner.max_attempts
                 || (elapsed + wait >= time_limit && !has_extra_time);
             if !error.is_retryable() || is_last {
-                debug!(parent: &span, attempts = number, %error, "giving up");
+                // The application's own error may quote a value.
+                let shown = (!matches!(error, TxnError::Stopped(_))).then_some(&error);
+                debug!(parent: &span, attempts = number, error = shown.map(display), "giving up");
                 return Err(error);
             }
             debug!(parent: &span, attempts = number, %error, ?wait, "retrying");
@@ -434,13 +436,13 @@ impl Transaction {
     /// **For a contended key, make this the transaction's first read.** The start timestamp can
     /// then still advance past the previous holder's commit. Any read fixes it, including this one.
     /// After that, the call conflicts if the key has changed since the start, so on a hot key it can
-    /// lose every attempt. Lock several such keys with one [`Self::batch_get_for_update`].
+    /// lose every attempt. For several such keys, see [`Self::batch_get_for_update`].
     ///
     /// If the future is dropped, the transaction may hold the lock until it ends.
     ///
     /// # Errors
-    /// As [`Self::get`]. Also [`TxnError::Conflict`] if the transaction has already read
-    /// and `key` was changed after its start, and [`TxnError::Deadlock`]; after these, the transaction cannot commit.
+    /// As [`Self::get`]. Also [`TxnError::Conflict`] if `key` was changed after a start that can no
+    /// longer advance, and [`TxnError::Deadlock`]; after these, the transaction cannot commit.
     pub async fn get_for_update<K>(&self, key: impl IntoBytes<K>) -> TxnResult<Option<Bytes>> {
         let key: Bytes = key.into_owned_bytes();
         Ok(self.batch_get_for_update([key]).await?.pop().flatten())
@@ -450,6 +452,9 @@ impl Transaction {
     ///
     /// It locks them in key order, and up to 64 keys of a region together. That takes one Raft round
     /// trip, and holds none of those keys while it waits for another.
+    ///
+    /// Only the first of these groups can advance the start timestamp. So if hot keys may lie in
+    /// different regions, let all their writers first lock and write one common key.
     ///
     /// # Errors
     /// As [`Self::get_for_update`].

@@ -11,7 +11,7 @@ use crate::{
     placement::Timestamp,
 };
 
-/// The result of [`Client::settle`]. It is final.
+/// The result of [`Client::settle`]. `Committed` and `RolledBack` are final.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "the transaction may have been rolled back"]
 pub enum CommitOutcome {

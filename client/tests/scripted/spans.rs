@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use quorate_client::ClientOptions;
+use quorate_client::{ClientOptions, TxnError};
 use tracing::{Dispatch, subscriber::NoSubscriber};
 
 use crate::{
@@ -55,6 +55,8 @@ async fn spans_show_redirects_conflicts_and_the_commit_protocol() {
         txn.put("q", "secret")
     });
     result.await.unwrap();
+    let stopped = client.transaction(|_| async { Err::<(), _>(TxnError::stop("bad row: secret")) });
+    stopped.await.unwrap_err();
 
     let log = String::from_utf8(log.0.lock().unwrap().clone()).unwrap();
     for parts in [
@@ -63,6 +65,7 @@ async fn spans_show_redirects_conflicts_and_the_commit_protocol() {
         &["attempt{number=1}:commit{", "committed protocol=\"1pc\""],
         &["transaction{isolation=Snapshot}", "retrying attempts=1", "was changed"],
         &["transaction{isolation=Snapshot}:attempt{number=2}:commit{", "protocol=\"async\""],
+        &["transaction{isolation=Snapshot}", "giving up attempts=1"],
     ] {
         let is_logged = log.lines().any(|line| parts.iter().all(|part| line.contains(part)));
         assert!(is_logged, "{parts:?} in {log}");
