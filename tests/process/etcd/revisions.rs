@@ -4,7 +4,7 @@ use quorate_client::Timestamp;
 use quorate_etcd::pb;
 use quorate_test_support::{Cluster, eventually};
 
-use super::session::{LONG_TTL, Session, TIMEOUT, call, next, next_keys, start};
+use super::session::{LONG_TTL, Session, TIMEOUT, call, next, next_keys, put_request, start};
 use crate::{retried, run_cli};
 
 async fn now(cluster: &Cluster) -> Timestamp {
@@ -46,7 +46,9 @@ async fn only_a_change_of_keys_takes_a_revision() {
 async fn quiet_watches_and_an_idle_revision_outlast_the_retention() {
     let (cluster, mut gateway, session) = start().await;
     run_cli(&cluster, "settings set gc.retention_ms=8000").with_code(0);
-    let created = session.put("a/1", 0).await;
+    let large = pb::PutRequest { value: vec![7; 1 << 20].into(), ..put_request("a/1", 0) };
+    let put = call(async || session.kv().put(large.clone()).await).await.unwrap();
+    let created = put.header.unwrap().revision;
     let _from_now = session.watch_keys("a/", "a0", 0).await;
     let mut busy = session.watch_keys("b/", "b0", created + 1).await;
     let seen = session.put("b/1", 0).await;

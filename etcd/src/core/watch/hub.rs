@@ -18,7 +18,7 @@ use super::{
     holes::Holes,
     intervals::Intervals,
     log::{Batch, Log, key_of},
-    quiet::QuietWatcher,
+    quiet::{KeptEvents, QuietWatcher},
     watcher::{Delivery, State, StreamId, Watcher, WatcherId, Watchers},
 };
 use crate::{
@@ -98,6 +98,7 @@ pub(super) struct Hub {
     blocked: BTreeMap<WatcherId, u64>,
     /// The watchers without a start revision whose creation the ring has yet to be searched for.
     fresh: BTreeSet<WatcherId>,
+    kept: KeptEvents,
     /// The streams whose progress notification waits for the feed.
     awaiting_feed: BTreeSet<StreamId>,
     /// The highest revision that is known to have been current.
@@ -174,6 +175,7 @@ impl Hub {
             held: BTreeSet::new(),
             blocked: BTreeMap::new(),
             fresh: BTreeSet::new(),
+            kept: KeptEvents::default(),
             awaiting_feed: BTreeSet::new(),
             now: 0,
             ticks: 0,
@@ -359,9 +361,18 @@ impl Hub {
         changed.into_iter().for_each(|id| self.place(id));
     }
 
-    /// Returns the watchers that have been quiet since `before`.
+    /// Returns the distinct watchers that have been quiet since `before`.
     pub(super) fn quiet_watchers(&self, before: i64) -> Vec<QuietWatcher> {
-        self.watchers.values().filter_map(|it| it.as_quiet(before, self.ring.resolved)).collect()
+        let quiet = self
+            .watchers
+            .values()
+            .filter_map(|it| Some(((it.known_from(before)?, it.identity()), it)));
+        let described =
+            BTreeMap::from_iter(quiet).into_iter().map(|((from, identity), watcher)| {
+                let events = watcher.preceding.as_deref().unwrap_or_default().to_vec();
+                QuietWatcher { identity, from, through: self.ring.resolved, events }
+            });
+        described.collect()
     }
 
     fn remove(&mut self, id: WatcherId) {
@@ -502,6 +513,7 @@ impl Hub {
         self.ticks += 1;
         self.silent_ticks += 1;
         self.isolated_ticks += 1;
+        self.kept.trim();
         self.fresh.retain(|id| {
             let Some(watcher) = self.watchers.get_mut(id) else { return false };
             let is_resolved = watcher.created <= self.ring.resolved;
@@ -509,7 +521,7 @@ impl Hub {
                 && watcher.created >= self.ring.first
                 && !self.holes.hides(&watcher.range, watcher.created)
             {
-                watcher.find_preceding(&self.ring);
+                watcher.find_preceding(&self.ring, &mut self.kept);
             }
             !is_resolved
         });

@@ -267,6 +267,28 @@ fn a_record_has_what_each_quiet_watcher_would_resume_with() {
 }
 
 #[test]
+fn quiet_watchers_share_large_events_within_a_limit() {
+    let (mut hub, first) = start(Limits::default());
+    let second = hub.open(false, ample()).unwrap();
+    // Returns the number of events with which such watchers would resume.
+    let write_and_watch = |hub: &mut Hub, stream, revision, key, size| {
+        hub.publish(puts(revision, key, size, usize::MAX));
+        let request = Create { prev_kv: true, ..keys(key, "") };
+        (0..100).for_each(|_| hub.apply(stream, create(&request, revision)));
+        hub.tick();
+        let record = QuietRecord::default().updated(hub.quiet_watchers(99), 0);
+        let identity = Watcher::new(&request, revision).unwrap().identity();
+        record.of(&identity).find_map(|it| it.events_from(revision)).map(<[_]>::len)
+    };
+    assert_eq!(write_and_watch(&mut hub, first, 11, "a", 500_000), Some(1));
+    assert_eq!(write_and_watch(&mut hub, second, 12, "b", 500_000), Some(1));
+    assert_eq!(write_and_watch(&mut hub, second, 13, "c", 500_000), None);
+    assert_eq!(write_and_watch(&mut hub, second, 14, "d", 1), Some(1));
+    hub.close(first);
+    assert_eq!(write_and_watch(&mut hub, second, 15, "e", 500_000), Some(1));
+}
+
+#[test]
 fn thousands_of_watchers_share_a_sweep_and_gc_cancels_only_the_oldest() {
     let (mut hub, stream) = start(Limits::default());
     for start_revision in (0..5_000).map(|number| 5 + number % 5).chain([4]) {

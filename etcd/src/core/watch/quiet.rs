@@ -3,15 +3,19 @@
 //! A client resumes a watch after the last revision that it has received, which GC may have passed
 //! long ago. So each gateway stores up to which revision its watchers have missed nothing.
 
-use std::cmp::Reverse;
+use std::{cmp::Reverse, collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use prost::Message;
 
 use crate::pb;
 
-/// The most bytes of one record, which holds about 80,000 watchers.
-const MAX_BYTES: usize = 3 << 20;
+/// Events up to this encoded size are kept for every watcher.
+const SMALL_EVENT_BYTES: usize = 4 << 10;
+/// The most memory of the larger events of all watchers. Any of them fit in one response.
+const LARGE_EVENT_BYTES: usize = 2 << 20;
+/// The most bytes of one record, which holds those and about 80,000 watchers.
+const MAX_BYTES: usize = LARGE_EVENT_BYTES + (3 << 20);
 
 /// The quiet watchers of one gateway process, including those that have left it.
 #[derive(Clone, PartialEq, Message)]
@@ -34,6 +38,48 @@ pub(super) struct QuietWatcher {
     /// They all have the revision `from`.
     #[prost(message, repeated, tag = "4")]
     pub(super) events: Vec<pb::Event>,
+}
+
+/// The large events that watchers keep of the revision of their creation. Equal watchers share them.
+#[derive(Default)]
+pub(super) struct KeptEvents {
+    /// The events and their memory, by the watchers' identity and that revision.
+    large: BTreeMap<(Bytes, i64), (Events, usize)>,
+}
+
+pub(super) type Events = Arc<[pb::Event]>;
+
+impl KeptEvents {
+    /// Returns a copy of `events` for a watcher to keep, if there is room.
+    pub(super) fn keep(
+        &mut self,
+        watcher: (Bytes, i64),
+        events: impl Iterator<Item = pb::Event>,
+    ) -> Option<Events> {
+        if let Some((shared, _)) = self.large.get(&watcher) {
+            return Some(Arc::clone(shared));
+        }
+        let used: usize = self.large.values().map(|(_, memory)| memory).sum();
+        let (mut kept, mut encoded, mut memory) = (Vec::new(), 0, 0);
+        for event in events {
+            encoded += event.encoded_len();
+            kept.push(event);
+            memory = encoded + size_of_val(&kept[..]);
+            if encoded > SMALL_EVENT_BYTES && used + memory > LARGE_EVENT_BYTES {
+                return None;
+            }
+        }
+        let kept = Events::from(kept);
+        if encoded > SMALL_EVENT_BYTES {
+            self.large.insert(watcher, (Arc::clone(&kept), memory));
+        }
+        Some(kept)
+    }
+
+    /// Frees the events that no watcher keeps any longer.
+    pub(super) fn trim(&mut self) {
+        self.large.retain(|_, (events, _)| Arc::strong_count(events) > 1);
+    }
 }
 
 impl QuietRecord {

@@ -11,7 +11,7 @@ use quorate_proto::KeyRange;
 
 use super::{
     log::{Batch, Log, key_of},
-    quiet::QuietWatcher,
+    quiet::{Events, KeptEvents},
 };
 use crate::{
     core::{error::Error, layout, limits::Reservation},
@@ -27,8 +27,6 @@ const MAX_BATCHED_BYTES: usize = 256 << 10;
 
 /// After this many periods, which is etcd's interval, an unchanged revision is announced again.
 const MAX_SILENT_PERIODS: u32 = 120;
-/// Maximum size of the events that a quiet watcher keeps of the revision of its creation.
-const MAX_KEPT_BYTES: usize = 4 << 10;
 
 pub(super) type StreamId = u64;
 /// A watcher's stream and its id on that stream.
@@ -56,7 +54,7 @@ pub(super) struct Watcher {
     quiet_from: i64,
     /// Its events in the revision before that, if they are known and its client may ask for them.
     /// etcd's Go client resumes a watch without a start revision *at* the revision of its creation.
-    pub(super) preceding: Option<Vec<pb::Event>>,
+    pub(super) preceding: Option<Events>,
     /// Events from before `next` that were found without the history, and are yet to be sent.
     pub(super) found: Vec<pb::Event>,
     /// The periods since it was last notified of progress.
@@ -155,28 +153,21 @@ impl Watcher {
     }
 
     /// Looks up its events at the revision of its creation in `log`, which has that revision.
-    pub(super) fn find_preceding(&mut self, log: &Log) {
+    pub(super) fn find_preceding(&mut self, log: &Log, kept: &mut KeptEvents) {
         let batch = log.search(&self.range, self.created, self.created).next();
         let events = batch.map_or(Some(Vec::new()), |batch| self.select(batch));
-        let is_small = |events: &Vec<EventRef>| {
-            events.iter().map(|it| it.get().encoded_len()).sum::<usize>() <= MAX_KEPT_BYTES
-        };
-        let events =
-            events.filter(|events| self.quiet_from == self.created + 1 && is_small(events));
-        let events = events.map(|events| self.deliver(Default::default(), events, usize::MAX));
-        self.preceding = events.map(|delivery| delivery.flat_map(|it| it.events).collect());
+        let events = events.filter(|_| self.quiet_from == self.created + 1);
+        self.preceding = events.and_then(|events| {
+            let copies = events.iter().map(|event| event.copy(self.prev_kv));
+            kept.keep((self.identity(), self.created), copies)
+        });
     }
 
-    /// Describes it for a record, if it is idle and has been quiet since `before`.
-    pub(super) fn as_quiet(&self, before: i64, through: i64) -> Option<QuietWatcher> {
-        (self.state == State::Idle && !self.has_backlog() && self.quiet_from <= before).then(|| {
-            QuietWatcher {
-                identity: self.identity(),
-                through,
-                from: self.quiet_from - i64::from(self.preceding.is_some()),
-                events: self.preceding.clone().unwrap_or_default(),
-            }
-        })
+    /// Returns the first revision whose events it knows, if it is idle and has been quiet since `before`.
+    pub(super) fn known_from(&self, before: i64) -> Option<i64> {
+        let is_quiet =
+            self.state == State::Idle && !self.has_backlog() && self.quiet_from <= before;
+        is_quiet.then(|| self.quiet_from - i64::from(self.preceding.is_some()))
     }
 
     pub(super) fn wants(&self, event: &pb::Event) -> bool {
@@ -294,6 +285,12 @@ impl EventRef {
     fn get(&self) -> &pb::Event {
         &self.0.events[self.1]
     }
+
+    fn copy(&self, with_previous: bool) -> pb::Event {
+        let pb::Event { r#type, kv, prev_kv } = self.get();
+        let prev_kv = prev_kv.as_ref().filter(|_| with_previous).cloned();
+        pb::Event { r#type: *r#type, kv: kv.clone(), prev_kv }
+    }
 }
 
 /// Yields one response, or its fragments, which are built only as the client takes them.
@@ -312,9 +309,7 @@ impl Iterator for Delivery {
         self.events.front()?;
         let mut response = pb::WatchResponse { fragment: true, ..self.response.clone() };
         let mut bytes = response.encoded_len();
-        while let Some(pb::Event { r#type, kv, prev_kv }) = self.events.front().map(EventRef::get) {
-            let prev_kv = prev_kv.as_ref().filter(|_| self.prev_kv).cloned();
-            let event = pb::Event { r#type: *r#type, kv: kv.clone(), prev_kv };
+        while let Some(event) = self.events.front().map(|event| event.copy(self.prev_kv)) {
             if let Some(limit) = self.fragment_bytes {
                 bytes += 1 + prost::length_delimiter_len(event.encoded_len()) + event.encoded_len();
                 if bytes >= limit && !response.events.is_empty() {
