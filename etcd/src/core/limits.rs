@@ -79,7 +79,8 @@ pub struct Limits {
     pub watchers: usize,
     /// Maximum leases, whose timers take about 128 bytes each.
     pub leases: usize,
-    /// Maximum open streams and calls that wait for a lock or an election.
+    /// Maximum open streams and calls that wait for a lock or an election, at about 4 KiB each. One
+    /// client can have 13/16 of them.
     pub streams: usize,
     /// Maximum client connections.
     pub connections: usize,
@@ -102,7 +103,7 @@ impl Limits {
             cache_bytes: bytes / 64,
             watchers: bytes / 13 / 512,
             leases: bytes / 16 / 128,
-            streams: bytes / 8 / (4 << 10),
+            streams: bytes / 13 / (2 << 10),
             connections: bytes / 8 / (32 << 10),
         }
     }

@@ -24,7 +24,7 @@ async fn one_connection_cannot_take_all_streams() {
         (LeaseClient::new(channel(&gateway)), Limits::for_memory_mib(MIN_MEMORY_MIB).streams);
     let open = |_| async { leases.clone().lease_keep_alive(stream::pending()).await };
     let streams = join_all((0..limit).map(open)).await;
-    assert_eq!(streams.iter().flatten().count(), limit / 16 * 13);
+    assert_eq!(streams.iter().flatten().count(), 4_096);
     other.watch(0).await;
 }
 
