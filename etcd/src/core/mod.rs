@@ -8,7 +8,7 @@
 //!    [`members`].
 //! 3. [`kv`] reads and writes keys.
 //! 4. [`context`] is the state that all services share, such as the turn of [`large`] writes.
-//! 5. [`record`], [`layout`] and [`revision`] define the stored format.
+//! 5. [`record`], [`layout`] and [`revision`] define the stored format, and `headers` reads a part of it.
 //! 6. [`limits`] and [`error`].
 
 pub mod access;
@@ -17,6 +17,7 @@ pub mod context;
 pub mod epoch;
 pub mod error;
 pub mod gateway;
+mod headers;
 pub mod kv;
 pub mod large;
 pub mod layout;

@@ -8,7 +8,9 @@ use quorate_etcd::{core::layout, pb};
 use quorate_test_support::{Cluster, eventually};
 use tonic::Code;
 
-use super::session::{LONG_TTL, Session, TIMEOUT, call, next, put_request, split_at, start};
+use super::session::{
+    LONG_TTL, Session, TIMEOUT, await_index_entries, call, next, put_request, split_at, start,
+};
 use crate::conditions::metric;
 use crate::retried;
 
@@ -48,13 +50,7 @@ async fn a_write_with_a_lease_needs_no_two_phase_commit_across_regions() {
     assert_eq!(session.lease(2).await.keys, [""; 0]);
     session.revoke(2).await;
     assert_eq!(session.lease(3).await.keys, keys);
-    let client = cluster.client().await;
-    eventually("only the attached keys have entries", TIMEOUT, || async {
-        let now = retried("timestamp", TIMEOUT, || client.placement().timestamp()).await;
-        let entries = client.snapshot(now).count(layout::indexes()).await;
-        (entries.as_ref().ok() == Some(&200)).then_some(()).ok_or(format!("{entries:?}"))
-    })
-    .await;
+    await_index_entries(&cluster, 200).await;
     session.revoke(3).await;
     assert_eq!(session.list().await, []);
 }
@@ -172,6 +168,22 @@ async fn a_revocation_deletes_all_keys_at_one_revision_despite_concurrent_puts()
     session.fill(&"k".repeat(7_900), 11, 1).await;
     Session::new(&small).revoke(1).await;
     assert_eq!((session.list().await.len(), session.lease(1).await.ttl), (1, -1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_large_revocation_outlasts_the_deadline_of_its_client() {
+    let (_cluster, _gateway, session) = start().await;
+    session.grant(1, LONG_TTL).await;
+    session.fill("many/", 50, 1).await;
+    // A call with so short a deadline may end before it reaches the gateway.
+    eventually("the lease ends", TIMEOUT, || async {
+        let mut leases = session.leases();
+        let revoked = leases.lease_revoke(pb::LeaseRevokeRequest { id: 1 });
+        let result = tokio::time::timeout(Duration::from_millis(5), revoked).await;
+        (session.lease(1).await.ttl == -1).then_some(()).ok_or(format!("{result:?}"))
+    })
+    .await;
+    assert_eq!(session.list().await, []);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

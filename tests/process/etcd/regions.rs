@@ -8,7 +8,9 @@ use quorate_proto::wire::kvrpcpb::{Mutation, PrewriteRequest, TxnContext};
 use quorate_proto::wire::{metapb, tikvpb::tikv_client::TikvClient};
 use quorate_test_support::{Cluster, ClusterShape, TestProcess, until};
 
-use super::session::{LONG_TTL, Session, TIMEOUT, next_keys, put_request, split_at};
+use super::session::{
+    LONG_TTL, Session, TIMEOUT, await_index_entries, call, next, next_keys, put_request, split_at,
+};
 use crate::run_cli;
 
 /// Starts a cluster whose second store has the only replica of the keys `m/…`.
@@ -98,6 +100,47 @@ async fn only_leases_with_keys_in_the_lost_region_wait_for_it() {
     cluster.stores[1].start();
     join_all((1..=100).map(|id| session.await_end(id))).await;
     assert_eq!(session.list().await, []);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_create_that_has_lost_does_not_tie_its_lease_to_the_region() {
+    let (mut cluster, _gateway, session) = start().await;
+    session.grant(1, LONG_TTL).await;
+    for (key, lease) in [("z/own", 1), ("m/taken", 0)] {
+        // The gateway does not cache so large a value, and so announces the key as if it were absent.
+        let large = pb::PutRequest { value: vec![7; 1 << 20].into(), ..put_request(key, lease) };
+        call(async || session.kv().put(large.clone()).await).await.unwrap();
+        let put = pb::request_op::Request::RequestPut(put_request(key, 1));
+        let create = pb::TxnRequest {
+            compare: vec![pb::Compare { key: key.into(), ..Default::default() }],
+            success: vec![pb::RequestOp { request: Some(put) }],
+            ..Default::default()
+        };
+        assert!(!call(async || session.kv().txn(create.clone()).await).await.unwrap().succeeded);
+    }
+    await_index_entries(&cluster, 1).await;
+
+    cluster.stores[1].kill();
+    session.revoke(1).await;
+    cluster.stores[1].start();
+    assert_eq!(Vec::from_iter(session.list().await.into_iter().map(|kv| kv.key)), ["m/taken"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watcher_from_before_a_reset_does_not_make_its_stream_wait_for_the_region() {
+    let (mut cluster, mut gateway, session) = start().await;
+    let written = session.put("m/old", 0).await;
+    gateway.kill();
+    run_cli(&cluster, "etcd reset --force --timeout 60").with_code(0);
+    gateway.start();
+    let mut healthy = session.watch_keys("z/", "z0", 0).await;
+    cluster.stores[1].kill();
+    session.put("z/1", 0).await;
+    assert_eq!(next_keys(&mut healthy).await, ["z/1"]);
+
+    // A stream handles its next request only after this response.
+    let created = tokio::time::timeout(TIMEOUT, session.watch_keys("m/old", "", written)).await;
+    assert!(next(&mut created.unwrap()).await.unwrap().compact_revision > written);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -32,6 +32,17 @@ pub(crate) async fn split_at(cluster: &Cluster, keys: &[&str]) {
     cluster.split(&cluster.placement().await, keys.iter().map(bound).collect()).await;
 }
 
+/// Waits until the index of all leases has this many entries.
+pub(crate) async fn await_index_entries(cluster: &Cluster, count: u64) {
+    let client = cluster.client().await;
+    eventually("only the attached keys have entries", TIMEOUT, || async {
+        let now = crate::retried("timestamp", TIMEOUT, || client.placement().timestamp()).await;
+        let entries = client.snapshot(now).count(layout::indexes()).await;
+        (entries.as_ref().ok() == Some(&count)).then_some(()).ok_or(format!("{entries:?}"))
+    })
+    .await;
+}
+
 /// Repeats a call while the gateway is unavailable or unreachable.
 pub(crate) async fn call<T>(
     request: impl AsyncFn() -> Result<Response<T>, Status>,

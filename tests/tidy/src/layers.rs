@@ -54,6 +54,7 @@ pub const STACKS: [(&str, &[&str]); 10] = [
             "revision",
             "layout",
             "record",
+            "headers",
             "large",
             "context",
             "kv",

@@ -4,8 +4,8 @@
 //! exists. It then commits the key with a fence at the entry's timestamp. A revocation writes or locks every key in the
 //! index, so it either finds the key attached, or makes the write fail at its fence.
 //!
-//! The entries of keys that have left a lease are deleted later. If the gateway stops first, they
-//! remain until the lease ends.
+//! The entries of keys that have left a lease, or have not joined it, are deleted later. If the
+//! gateway stops first, they remain until the lease ends.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -22,7 +22,8 @@ use tracing::debug;
 use crate::core::{
     context::Context,
     error::{Error, Result},
-    layout,
+    headers::leases_of,
+    layout::{self, StoredKey},
 };
 
 /// Limits of the entries in one commit.
@@ -42,8 +43,15 @@ type Written = (BTreeSet<i64>, Timestamp);
 pub(super) struct Attachments {
     context: Arc<Context>,
     announced: Mutex<Entries<Announcement>>,
-    /// Each entry has the commit timestamp of the write that detached its key.
-    outdated: Mutex<Entries<Timestamp>>,
+    outdated: Mutex<Entries<Outdated>>,
+}
+
+/// Why an entry may no longer be needed.
+pub(super) enum Outdated {
+    /// A write that committed at this timestamp has left the key without the lease.
+    Detached(Timestamp),
+    /// The write that announced the key is not known to have attached it.
+    Unused,
 }
 
 struct Announcement {
@@ -104,10 +112,11 @@ impl Attachments {
         fence.await.map_err(|_| Error::Stopped)?
     }
 
-    /// Notes that a write which committed at `at` has left `key` without `lease`.
-    pub(super) fn on_detached(self: &Arc<Self>, lease: i64, key: &[u8], at: Timestamp) {
+    /// Schedules the deletion of the entry of `key` in `lease`.
+    pub(super) fn on_outdated(self: &Arc<Self>, lease: i64, key: &[u8], why: Outdated) {
         let mut outdated = self.outdated.lock();
-        if outdated.bytes < MAX_OUTDATED_BYTES && outdated.push(layout::index_key(lease, key), at) {
+        if outdated.bytes < MAX_OUTDATED_BYTES && outdated.push(layout::index_key(lease, key), why)
+        {
             drop(outdated);
             self.context.io().spawn(Arc::clone(self).delete_outdated());
         }
@@ -144,26 +153,51 @@ impl Attachments {
                 self.context.io().sleep(DELETION_DELAY).await;
             }
             let Some(batch) = self.outdated.lock().take() else { return };
-            let batch: Arc<[(Bytes, Timestamp)]> = batch.into();
+            let (context, batch) = (Arc::clone(&self.context), Arc::new(batch));
             let deleted = self.context.keep_books(move |txn| {
-                let batch = Arc::clone(&batch);
-                async move {
-                    let keys = batch.iter().map(|(entry, _)| entry.clone()).collect();
-                    for ((entry, at), row) in batch.iter().zip(txn.batch_get_versioned(keys).await?)
-                    {
-                        // The detaching write has voided the fences of earlier announcements only.
-                        if row.is_some_and(|row| row.commit_ts < *at) {
-                            txn.delete(entry.clone())?;
-                        }
-                    }
-                    Ok(())
-                }
+                let (context, batch) = (Arc::clone(&context), Arc::clone(&batch));
+                async move { delete_entries(&context, txn, &batch).await }
             });
             if let Err(error) = deleted.await {
                 debug!(?error, "cannot delete outdated entries of the leases' index");
             }
         }
     }
+}
+
+/// Deletes those entries of `batch` that no attached key and no running write relies on.
+async fn delete_entries(
+    context: &Context,
+    txn: Transaction,
+    batch: &[(Bytes, Outdated)],
+) -> Result<()> {
+    let entries = batch.iter().map(|(entry, _)| entry.clone()).collect();
+    let mut unused = BTreeSet::new();
+    for ((entry, why), row) in batch.iter().zip(txn.batch_get_versioned(entries).await?) {
+        let Some(row) = row else { continue };
+        match why {
+            // The detaching write has voided the fences of earlier announcements only.
+            Outdated::Detached(at) if row.commit_ts < *at => txn.delete(entry)?,
+            Outdated::Detached(_) => {}
+            Outdated::Unused => {
+                if let Some(StoredKey::Index(lease, key)) = layout::parse(entry)
+                    && !context.is_unavailable(&layout::data_key(&key))
+                {
+                    unused.insert((key, lease));
+                }
+            }
+        }
+    }
+    let keys = Vec::from_iter(unused.iter().map(|(key, _)| key.clone()));
+    let attached = leases_of(&context.client.snapshot(txn.start()), &keys).await?;
+    for ((key, lease), attached) in unused.into_iter().zip(attached) {
+        if attached != Some(lease) {
+            // This voids the fence of any other write that has announced the key.
+            txn.lock(layout::data_key(&key))?;
+            txn.delete(layout::index_key(lease, &key))?;
+        }
+    }
+    Ok(())
 }
 
 /// Writes the entries of the leases that exist. A serializable transaction would need a second Raft

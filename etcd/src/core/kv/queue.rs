@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use quorate_client::{SequenceOutcome, Timestamp, TxnError, Versioned};
 
 use super::{
-    attachments::Attachments,
+    attachments::{Attachments, Outdated},
     cache::Guesses,
     list::Paged,
     sequence::{LeaseChanges, OneKey, Sequence},
@@ -118,9 +118,18 @@ impl Queues {
         if is_first {
             let guess = self.state.lock().guesses.take(&stored_key);
             let (queues, waiting) = (Arc::clone(self), VecDeque::new());
-            let (is_stale, losses, announced) = Default::default();
-            let task =
-                KeyTask { queues, key, stored_key, waiting, guess, is_stale, losses, announced };
+            let (is_stale, losses, announced, unused) = Default::default();
+            let task = KeyTask {
+                queues,
+                key,
+                stored_key,
+                waiting,
+                guess,
+                is_stale,
+                losses,
+                announced,
+                unused,
+            };
             io.spawn(task.run().boxed());
         }
         result.await.map_err(|_| Error::Stopped.after_commit())?
@@ -139,6 +148,8 @@ struct KeyTask {
     losses: u32,
     /// The lease to which the next commit may attach the key, and its fence.
     announced: Option<(i64, Timestamp)>,
+    /// The lease of the last announcement, until a fenced commit attaches the key.
+    unused: Option<i64>,
 }
 
 impl KeyTask {
@@ -155,6 +166,16 @@ impl KeyTask {
                 self.guess = None;
                 self.respond_if(|_| Some(Err(error.clone())));
             }
+        }
+        self.replace_unused(None);
+    }
+
+    /// Gives up the entry of an unused announcement, which would tie its lease to the key's region.
+    fn replace_unused(&mut self, next: Option<i64>) {
+        if let Some(lease) = std::mem::replace(&mut self.unused, next)
+            && next != Some(lease)
+        {
+            self.queues.attachments.on_outdated(lease, &self.key, Outdated::Unused);
         }
     }
 
@@ -220,6 +241,7 @@ impl KeyTask {
 
     /// Prepares the first request, which would attach the key to `lease`.
     async fn announce(&mut self, lease: i64) {
+        self.replace_unused(Some(lease));
         let storage = &self.queues.storage;
         let announced = async {
             // The entry of a write that cannot succeed would keep the lease from ending.
@@ -261,7 +283,10 @@ impl KeyTask {
         match context.client.write_fenced_sequence(key, expected, fence, values).await {
             Ok(SequenceOutcome::Committed(commits)) => {
                 for (lease, at) in left_leases.into_iter().zip(commits.last().into_iter().cycle()) {
-                    self.queues.attachments.on_detached(lease, &self.key, *at);
+                    self.queues.attachments.on_outdated(lease, &self.key, Outdated::Detached(*at));
+                }
+                if fence.is_some() {
+                    self.unused = None;
                 }
                 let last = last_value.zip(commits.last().copied());
                 self.guess = last.map(|(value, commit_ts)| Versioned { value, commit_ts });

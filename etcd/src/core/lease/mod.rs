@@ -18,7 +18,7 @@ use std::sync::{Arc, OnceLock};
 
 use std::time::Duration;
 
-use futures::future::try_join_all;
+use futures::{channel::oneshot, future::try_join_all};
 use parking_lot::Mutex;
 use quorate_client::{PageOptions, Snapshot};
 
@@ -107,10 +107,17 @@ impl Leases {
         Ok(pb::LeaseGrantResponse { header, id, ttl, error: String::new() })
     }
 
-    /// Deletes a lease and its keys.
-    pub async fn revoke(&self, request: pb::LeaseRevokeRequest) -> Result<pb::LeaseRevokeResponse> {
+    /// Deletes a lease and its keys. As in etcd, that continues if the call is dropped.
+    pub async fn revoke(
+        self: &Arc<Self>,
+        request: pb::LeaseRevokeRequest,
+    ) -> Result<pb::LeaseRevokeResponse> {
         let revisions = self.context.revisions()?;
-        let at = self.delete(request.id, Revocation::Requested).await?;
+        let (leases, (caller, deleted)) = (Arc::clone(self), oneshot::channel());
+        self.context.io().spawn(Box::pin(async move {
+            let _ = caller.send(leases.delete(request.id, Revocation::Requested).await);
+        }));
+        let at = deleted.await.map_err(|_| Error::Stopped.after_commit())??;
         let at = at.ok_or(Error::LeaseNotFound)?;
         // The store may have chosen the commit timestamp, which this gateway has then not fetched.
         let now =

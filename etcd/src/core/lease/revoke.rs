@@ -5,9 +5,10 @@
 
 use quorate_client::{Client, PageOptions, Timestamp, Transaction, TxnResult};
 
-use super::index::{keys_of, leases_of};
+use super::index::keys_of;
 use super::{Leases, Renewal};
 use crate::core::error::{Error, Result};
+use crate::core::headers::leases_of;
 use crate::core::layout;
 
 /// Revocations that need more memory than this are large writes. Kubernetes' leases need less.

@@ -91,9 +91,8 @@ impl Watches {
         revisions: Revisions,
         at: Timestamp,
     ) -> Result<()> {
-        let is_blocked = self.hub.lock().holes.blocks(&watcher.range);
         // A key that exists shows when it last changed. Only the history has its previous value.
-        if !is_blocked && let Some(pair) = self.only_key(watcher, revisions, at).await? {
+        if let Some(pair) = self.only_key(watcher, revisions, at).await? {
             let is_whole = pair.version == 1 || !watcher.prev_kv;
             let is_collected = async || {
                 let before = start_of_ms(revisions.timestamp(pair.mod_revision - 1).physical_ms);
@@ -123,7 +122,7 @@ impl Watches {
         Ok(())
     }
 
-    /// Returns the pair at `at`, if the watcher has only one key and that exists.
+    /// Returns the pair at `at`, if the watcher has only one key, which exists and is available.
     async fn only_key(
         &self,
         watcher: &Watcher,
@@ -131,7 +130,9 @@ impl Watches {
         at: Timestamp,
     ) -> Result<Option<pb::KeyValue>> {
         let key = &watcher.range.start;
-        if watcher.range != KeyRange::inclusive(key.clone(), key) {
+        // Waiting for its region would delay the other watchers of the stream.
+        let is_blocked = self.hub.lock().holes.blocks(&watcher.range);
+        if is_blocked || watcher.range != KeyRange::inclusive(key.clone(), key) {
             return Ok(None);
         }
         let stored = self.context.client.snapshot(at).get_versioned(layout::data_key(key)).await?;
