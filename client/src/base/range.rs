@@ -76,6 +76,11 @@ ranges!(
 );
 
 fn between<K: AsRef<[u8]>>(start: Bound<&K>, end: Bound<&K>) -> KeyRange {
+    if let (Bound::Excluded(start), Bound::Excluded(end)) = (start, end)
+        && start.as_ref() == end.as_ref()
+    {
+        return KeyRange::new(only(start).end, only(end).end);
+    }
     let start = match start {
         Bound::Included(key) => only(key).start,
         Bound::Excluded(key) => only(key).end,

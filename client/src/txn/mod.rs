@@ -396,7 +396,7 @@ impl Client {
         match transaction.commit_with_proposed_ts(offer).await {
             Ok(at) => Ok((value, at)),
             // `Ended` means that the body itself committed or rolled back.
-            Err(TxnError::Ended) => Ok((value, Timestamp::from_u64(start.0))),
+            Err(TxnError::Ended) => Ok((value, transaction.start())),
             Err(error) => Err(error),
         }
     }
@@ -442,7 +442,7 @@ impl Transaction {
     ///
     /// # Errors
     /// As [`Self::get`]. Also [`TxnError::Conflict`] if `key` was changed after a start that can no
-    /// longer advance, and [`TxnError::Deadlock`]; after these, the transaction cannot commit.
+    /// longer advance, and [`TxnError::Deadlock`]; after these, run the transaction again.
     pub async fn get_for_update<K>(&self, key: impl IntoBytes<K>) -> TxnResult<Option<Bytes>> {
         let key: Bytes = key.into_owned_bytes();
         Ok(self.batch_get_for_update([key]).await?.pop().flatten())
@@ -454,7 +454,8 @@ impl Transaction {
     /// trip, and holds none of those keys while it waits for another.
     ///
     /// Only the first of these groups can advance the start timestamp. So if hot keys may lie in
-    /// different regions, let all their writers first lock and write one common key.
+    /// different regions, let all their writers first lock one common key, in a call of its own, and
+    /// write it.
     ///
     /// # Errors
     /// As [`Self::get_for_update`].

@@ -15,7 +15,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "the transaction may have been rolled back"]
 pub enum CommitOutcome {
-    /// All writes are applied, at this commit timestamp.
+    /// All writes are applied, at this commit timestamp. For a sequence, it is the first value's.
     Committed(Timestamp),
     /// No write was or will be applied, so the transaction can be run again.
     RolledBack,

@@ -1,6 +1,7 @@
 //! Tests of `range` and `batch_get` in transactions and snapshots.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::Excluded;
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt};
@@ -196,6 +197,14 @@ async fn a_reverse_range_ends_at_the_empty_key() {
         write(&client, &["b"], "new").await;
         assert!(matches!(txn.commit().await, Err(TxnError::Conflict { key }) if key == "b"));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_range_between_a_key_and_itself_is_empty() {
+    let (_cluster, client) = start(ClientOptions::default());
+    write(&client, &KEYS, "value").await;
+    let mut scan = client.begin().await.unwrap().range((Excluded("a"), Excluded("a")));
+    assert_eq!(scan.try_next().await.unwrap(), None);
 }
 
 #[tokio::test(start_paused = true)]

@@ -72,6 +72,19 @@ async fn conflicts_are_retried_although_they_became_own_errors() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_closure_that_rolls_back_returns_the_timestamp_of_its_reads() {
+    let (_cluster, client) = &start();
+    let result = client.transaction_with_commit_ts(|txn| async move {
+        write(client, &["a"], "rival").await;
+        let found = txn.get_for_update("a").await?;
+        txn.rollback()?;
+        Ok(found)
+    });
+    let (found, at) = result.await.unwrap();
+    assert_eq!(client.snapshot(at).get("a").await.unwrap(), found);
+}
+
+#[tokio::test(start_paused = true)]
 async fn every_kind_of_read_is_retried() {
     use futures::TryStreamExt as _;
     for kind in 0..4 {
