@@ -28,6 +28,8 @@ const ROLES_INTERVAL: Duration = Duration::from_millis(500);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Further time for calls that still run then, such as writes that wait for an election.
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time limit for the cleanup that the last writes have deferred.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time limit for leaving the member list, which fails if the whole cluster is stopping.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -119,6 +121,7 @@ impl Server {
         }
         background.abort();
         if let Ok(backend) = node.backend() {
+            timeout(FLUSH_TIMEOUT, backend.gateway.kv.flush()).await.ok();
             timeout(LEAVE_TIMEOUT, backend.members.leave()).await.ok();
         }
         Ok(())

@@ -187,6 +187,31 @@ async fn a_large_revocation_outlasts_the_deadline_of_its_client() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn repeated_revocations_spare_a_later_lease_with_the_same_id() {
+    let (_cluster, _gateway, session) = start().await;
+    session.grant(1, LONG_TTL).await;
+    session.fill("many/", 30, 1).await;
+    let revoke =
+        |_| async { session.leases().lease_revoke(pb::LeaseRevokeRequest { id: 1 }).await };
+    let request = pb::LeaseGrantRequest { id: 1, ttl: LONG_TTL };
+    // Without a pause, the grant follows the first revocation while the others still wait.
+    let grant = async { while session.leases().lease_grant(request).await.is_err() {} };
+    let granted = tokio::time::timeout(TIMEOUT, grant);
+    tokio::join!(join_all((0..30).map(revoke)), granted).1.unwrap();
+    assert_eq!((session.lease(1).await.granted_ttl, session.list().await), (LONG_TTL, vec![]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_gateway_deletes_outdated_index_entries_before_it_stops() {
+    let (cluster, gateway, session) = start().await;
+    session.grant(1, LONG_TTL).await;
+    session.put("a", 1).await;
+    session.put("a", 0).await;
+    gateway.terminate();
+    await_index_entries(&cluster, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn many_leases_expire_together() {
     let (_cluster, _gateway, session) = start().await;
     session.grant(1, LONG_TTL).await;

@@ -5,7 +5,7 @@
 //! index, so it either finds the key attached, or makes the write fail at its fence.
 //!
 //! The entries of keys that have left a lease, or have not joined it, are deleted later. If the
-//! gateway stops first, they remain until the lease ends.
+//! gateway crashes first, they remain until the lease ends.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -44,6 +44,8 @@ pub(super) struct Attachments {
     context: Arc<Context>,
     announced: Mutex<Entries<Announcement>>,
     outdated: Mutex<Entries<Outdated>>,
+    /// Held while a batch of those is being deleted.
+    deleting: futures::lock::Mutex<()>,
 }
 
 /// Why an entry may no longer be needed.
@@ -95,7 +97,12 @@ impl<T> Entries<T> {
 
 impl Attachments {
     pub(super) fn new(context: Arc<Context>) -> Arc<Self> {
-        Arc::new(Self { context, announced: Entries::new(), outdated: Entries::new() })
+        Arc::new(Self {
+            context,
+            announced: Entries::new(),
+            outdated: Entries::new(),
+            deleting: Default::default(),
+        })
     }
 
     /// Returns the fence with which `key` may be attached, or `None` if the lease does not exist.
@@ -152,16 +159,25 @@ impl Attachments {
             if self.outdated.lock().waiting.len() < BATCH_ENTRIES {
                 self.context.io().sleep(DELETION_DELAY).await;
             }
-            let Some(batch) = self.outdated.lock().take() else { return };
-            let (context, batch) = (Arc::clone(&self.context), Arc::new(batch));
-            let deleted = self.context.keep_books(move |txn| {
-                let (context, batch) = (Arc::clone(&context), Arc::clone(&batch));
-                async move { delete_entries(&context, txn, &batch).await }
-            });
-            if let Err(error) = deleted.await {
-                debug!(?error, "cannot delete outdated entries of the leases' index");
+            if !self.delete_batch().await {
+                return;
             }
         }
+    }
+
+    /// Deletes the next outdated entries. Returns false if there are none.
+    pub(super) async fn delete_batch(&self) -> bool {
+        let _deleting = self.deleting.lock().await;
+        let Some(batch) = self.outdated.lock().take() else { return false };
+        let (context, batch) = (Arc::clone(&self.context), Arc::new(batch));
+        let deleted = self.context.keep_books(move |txn| {
+            let (context, batch) = (Arc::clone(&context), Arc::clone(&batch));
+            async move { delete_entries(&context, txn, &batch).await }
+        });
+        if let Err(error) = deleted.await {
+            debug!(?error, "cannot delete outdated entries of the leases' index");
+        }
+        true
     }
 }
 

@@ -91,6 +91,11 @@ impl Kv {
         })
     }
 
+    /// Finishes the cleanup that writes have deferred, before the gateway stops.
+    pub async fn flush(&self) {
+        while self.queues.attachments.delete_batch().await {}
+    }
+
     /// Like [`Self::paged_range`], but fails if the response does not fit in memory.
     pub async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse> {
         self.paged_range(request).await?.whole(|it| vec![&mut it.kvs]).await

@@ -39,7 +39,7 @@ const MAX_LOSSES: u32 = 6;
 /// The queues of all keys.
 pub(super) struct Queues {
     storage: Arc<Storage>,
-    attachments: Arc<Attachments>,
+    pub(super) attachments: Arc<Attachments>,
     state: Mutex<State>,
 }
 

@@ -113,9 +113,10 @@ impl Leases {
         request: pb::LeaseRevokeRequest,
     ) -> Result<pb::LeaseRevokeResponse> {
         let revisions = self.context.revisions()?;
+        let kind = Revocation::RequestedAt(self.context.io().timestamp().await?);
         let (leases, (caller, deleted)) = (Arc::clone(self), oneshot::channel());
         self.context.io().spawn(Box::pin(async move {
-            let _ = caller.send(leases.delete(request.id, Revocation::Requested).await);
+            let _ = caller.send(leases.delete(request.id, kind).await);
         }));
         let at = deleted.await.map_err(|_| Error::Stopped.after_commit())??;
         let at = at.ok_or(Error::LeaseNotFound)?;

@@ -3,7 +3,7 @@
 //! Concurrent puts conflict with it, until it reserves its ranges (`docs/adr/0096`). A lease that is
 //! too large for one transaction is ended and closed to new keys by the first of several.
 
-use quorate_client::{Client, PageOptions, Timestamp, Transaction, TxnResult};
+use quorate_client::{Client, PageOptions, Snapshot, Timestamp, Transaction, TxnResult};
 
 use super::index::keys_of;
 use super::{Leases, Renewal};
@@ -14,12 +14,25 @@ use crate::core::layout;
 /// Revocations that need more memory than this are large writes. Kubernetes' leases need less.
 const SMALL_BYTES: usize = 1 << 20;
 
-/// The condition of a revocation.
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// The condition of a revocation. Each spares a lease that has been granted again with the same id.
+#[derive(Clone, Copy)]
 pub(super) enum Revocation {
-    Requested,
-    /// Spares a lease that has been granted again with the same id.
+    /// A client has asked for it at this time, and may have given up since.
+    RequestedAt(Timestamp),
     IfEnded,
+}
+
+impl Revocation {
+    async fn applies(self, snapshot: &Snapshot, id: i64, renewal: Renewal) -> TxnResult<bool> {
+        Ok(match self {
+            Self::IfEnded => renewal.has_ended,
+            Self::RequestedAt(at) if renewal.has_ended || renewal.commit_ts <= at => true,
+            Self::RequestedAt(at) => {
+                let grant = snapshot.get_versioned(layout::grant_key(id)).await?;
+                grant.is_none_or(|grant| grant.commit_ts <= at)
+            }
+        })
+    }
 }
 
 enum Deleted {
@@ -83,10 +96,10 @@ async fn delete_within(
     limit: usize,
 ) -> TxnResult<Deleted> {
     let snapshot = client.snapshot(txn.start());
-    let renewal = Renewal::read(&snapshot, id).await?;
-    let Some(renewal) = renewal.filter(|it| it.has_ended || kind == Revocation::Requested) else {
+    let Some(renewal) = Renewal::read(&snapshot, id).await? else { return Ok(Deleted::Nothing) };
+    if !kind.applies(&snapshot, id, renewal).await? {
         return Ok(Deleted::Nothing);
-    };
+    }
     txn.delete(layout::grant_key(id))?;
     let options = PageOptions { max_bytes: (limit / 8).clamp(1, 1 << 20), ..Default::default() };
     let (mut rest, mut memory) = (Some(layout::index_range(id)), 0);
