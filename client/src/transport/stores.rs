@@ -1,6 +1,6 @@
 //! Store addresses and the connections (lanes) to each store.
 //!
-//! Addresses come from placement and are cached with a TTL. While placement is down, the
+//! Addresses come from placement and are cached with a TTL (`moka`). While placement is down, the
 //! last known address is used. If a store is unreachable or unresponsive, the client reconnects in
 //! the background with exponential backoff. Meanwhile, requests to it fail immediately instead of
 //! queueing for a dead address.
@@ -15,6 +15,7 @@ use std::{
 };
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use moka::sync::Cache;
 use parking_lot::Mutex;
 use quorate_proto::{StoreId, backoff::Backoff};
 use quorate_wire::{identity::Recipient, metapb};
@@ -40,6 +41,8 @@ const LARGE_REQUEST_BYTES: usize = 1024 * 1024;
 /// Maximum large requests in flight per lane. Others wait in the client, where they cost the store
 /// nothing.
 const LARGE_IN_FLIGHT: usize = 4;
+/// Capacity of the address cache.
+const MAX_STORES: u64 = 10_000;
 
 /// State shared by all lanes: store addresses, reconnect backoffs and connection options.
 pub(crate) struct StoreDirectory {
@@ -49,18 +52,13 @@ pub(crate) struct StoreDirectory {
     runtime: Handle,
     /// See [`Client::in_background`](crate::Client::in_background).
     pub(crate) background_percent: Option<u8>,
-    addresses: Mutex<BTreeMap<StoreId, KnownAddress>>,
+    address_cache: Cache<StoreId, Arc<str>>,
+    /// The fallback while placement does not respond, so it never expires.
+    last_known: Mutex<BTreeMap<StoreId, Arc<str>>>,
     backoffs: Mutex<BTreeMap<StoreId, ReconnectBackoff>>,
     /// The connections that change feeds share.
     channels: Mutex<BTreeMap<StoreId, Arc<OnceCell<Link>>>>,
     opened_lanes: AtomicUsize,
-}
-
-/// The last address that placement reported for a store.
-struct KnownAddress {
-    address: Arc<str>,
-    /// After this time, the address is used only if placement does not respond.
-    fresh_until: Instant,
 }
 
 /// The reconnect backoff of an unreachable or unresponsive store.
@@ -77,13 +75,16 @@ impl StoreDirectory {
         routers: Arc<Routers>,
         runtime: Handle,
     ) -> Self {
+        let address_cache =
+            Cache::builder().max_capacity(MAX_STORES).time_to_live(options.address_ttl).build();
         Self {
             options,
             placement,
             routers,
             runtime,
             background_percent: None,
-            addresses: Mutex::default(),
+            address_cache,
+            last_known: Mutex::default(),
             backoffs: Mutex::default(),
             channels: Mutex::default(),
             opened_lanes: AtomicUsize::new(0),
@@ -111,10 +112,8 @@ impl StoreDirectory {
     /// # Errors
     /// Returns a message if the address is unknown or the store was removed.
     pub(crate) async fn address(&self, store: StoreId) -> Result<Arc<str>, String> {
-        if let Some(known) = self.addresses.lock().get(&store)
-            && Instant::now() < known.fresh_until
-        {
-            return Ok(Arc::clone(&known.address));
+        if let Some(address) = self.address_cache.get(&store) {
+            return Ok(address);
         }
         let deadline = Instant::now() + self.options.connect_timeout;
         match self.placement.store_until(store, deadline).await {
@@ -123,24 +122,16 @@ impl StoreDirectory {
             }
             Ok(found) => {
                 let address: Arc<str> = Arc::from(strip_scheme(&found.address));
-                let fresh_until = Instant::now() + self.options.address_ttl;
-                let known = KnownAddress { address: Arc::clone(&address), fresh_until };
-                self.addresses.lock().insert(store, known);
+                self.address_cache.insert(store, Arc::clone(&address));
+                self.last_known.lock().insert(store, Arc::clone(&address));
                 Ok(address)
             }
             Err(error) => self
-                .addresses
+                .last_known
                 .lock()
                 .get(&store)
-                .map(|known| Arc::clone(&known.address))
+                .cloned()
                 .ok_or_else(|| format!("the address of {store} is not known: {error}")),
-        }
-    }
-
-    /// Makes the next use of the address of `store` ask placement first.
-    fn expire_address(&self, store: StoreId) {
-        if let Some(known) = self.addresses.lock().get_mut(&store) {
-            known.fresh_until = Instant::now();
         }
     }
 
@@ -164,7 +155,7 @@ impl StoreDirectory {
         let connector = connector.expecting(Recipient::store(self.placement.cluster_id(), store));
         let connected = self.placement.open_link(connector, &address).await;
         // The store may have moved.
-        let connected = connected.inspect_err(|_| self.expire_address(store));
+        let connected = connected.inspect_err(|_| self.address_cache.invalidate(&store));
         connected.map_err(|why| format!("{store} at {address}: {why}"))
     }
 
@@ -209,7 +200,7 @@ impl StoreDirectory {
 
     /// Records that `store` is unreachable or unresponsive, and extends its backoff.
     pub(crate) fn record_failure(&self, store: StoreId, why: &str) {
-        self.expire_address(store);
+        self.address_cache.invalidate(&store);
         let now = Instant::now();
         let why = Arc::from(why);
         let first = {
@@ -229,7 +220,7 @@ impl StoreDirectory {
 
     /// Evicts the cached address of `store`, which now belongs to another store.
     pub(crate) fn forget_address(&self, store: StoreId) {
-        self.expire_address(store);
+        self.address_cache.invalidate(&store);
         self.forget_channel(store);
     }
 

@@ -49,11 +49,6 @@ pub(super) fn missing_key(file: &[u8]) -> &'static str {
     }
 }
 
-/// Explains why rustls cannot sign with a private key of an unknown type.
-pub(super) fn unknown_key() -> String {
-    format!("is damaged, lacks its public part or is of an unsupported type; {KEY_ADVICE}")
-}
-
 pub(super) fn missing_usage(side: &str) -> String {
     format!(
         "does not allow {side} authentication; add {side}Auth to its extended key usage \

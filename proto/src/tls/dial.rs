@@ -18,7 +18,8 @@ use tower::service_fn;
 use super::keepalive::{DialedStream, LinkActivity, MonitoredStream};
 use super::resolve::{RESOLVE_TIMEOUT, SYSTEM_RESOLVER};
 use super::{
-    CertificateError, Certificates, ReloadOutcome, TlsFiles, diagnose, patience, server_name, tcp,
+    CertificateError, CertificateInfo, Certificates, ReloadOutcome, TlsFiles, diagnose, patience,
+    server_name, tcp,
 };
 
 /// Read buffer size of each TLS connection. Unbuffered, rustls reads only 4 KiB per system call.
@@ -246,11 +247,9 @@ async fn handshake(
     let connector = TlsConnector::from(Arc::clone(&certificates.current().client));
     let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
     let stream = connector.connect(name, stream).await.map_err(explain_handshake_error)?;
-    // Without this feature, the certificates of a node cannot be loaded.
-    #[cfg(feature = "x509")]
     if is_node {
         let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let presented = presented.and_then(|der| super::CertificateInfo::parse(der));
+        let presented = presented.and_then(|der| CertificateInfo::parse(der));
         if !presented.is_some_and(|presented| presented.is_named(certificates.node_names())) {
             return Err(
                 HandshakeError("its certificate has no name in tls.node_names".to_owned()).into()

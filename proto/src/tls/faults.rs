@@ -6,7 +6,7 @@ use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate, X509Version}
 use x509_parser::public_key::PublicKey;
 
 use super::chain::{ParsedCertificate, is_signed_by};
-use super::diagnose::{DIGEST_ADVICE, KEY_ADVICE, missing_usage, rejection, unknown_key};
+use super::diagnose::{DIGEST_ADVICE, KEY_ADVICE, missing_usage, rejection};
 
 /// Size limits of RSA keys in the `ring` crate, in bits.
 const RSA_MIN: usize = 2048;
@@ -17,7 +17,9 @@ const RSA_MAX_VERIFYING: usize = 8192;
 pub(super) fn unusable_key(leaf: &[u8]) -> String {
     match parse(leaf).and_then(|leaf| unsupported_key(&leaf, RSA_MAX_SIGNING)) {
         Some(kind) => format!("is {kind}, which is not supported; {KEY_ADVICE}"),
-        None => unknown_key(),
+        None => {
+            format!("is damaged, lacks its public part or is of an unsupported type; {KEY_ADVICE}")
+        }
     }
 }
 

@@ -5,15 +5,12 @@
 //! session could outlive its certificate) are deliberately unsupported.
 
 mod certificates;
-#[cfg(feature = "x509")]
 mod chain;
 #[cfg(test)]
 mod connect_tests;
 mod diagnose;
 mod dial;
-#[cfg(feature = "x509")]
 mod faults;
-#[cfg(feature = "x509")]
 mod inspect;
 mod keepalive;
 mod load;
@@ -24,16 +21,12 @@ mod tcp;
 use std::path::{Path, PathBuf};
 
 pub use certificates::{Certificates, RELOAD_EVERY, ReloadOutcome};
-#[cfg(feature = "x509")]
 pub use chain::{chain_expiry, is_signed_by};
 pub use diagnose::{is_host_mismatch, rejection};
 pub use dial::{Dialer, READ_BUFFER_BYTES, endpoint, is_handshake_failure, with_causes};
-#[cfg(feature = "x509")]
 pub use inspect::CertificateInfo;
 pub use keepalive::LinkActivity;
-#[cfg(feature = "x509")]
-pub use load::parsed::read_certificates;
-pub use load::{TlsConfigs, server_name};
+pub use load::{TlsConfigs, read_certificates, server_name};
 
 /// The default of `tls.node_names`: the name that identifies a node's certificate.
 pub const NODE_NAME: &str = "quorate-node";

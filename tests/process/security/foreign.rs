@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use quorate_proto::tls::Certificates;
+use quorate_test_support::ClusterPermit;
 
 use super::*;
 
@@ -124,4 +125,38 @@ fn a_client_certificate_is_refused_only_if_no_server_could_accept_it() {
     assert!(server_only.to_string().contains("add clientAuth"), "{server_only}");
     // Servers may trust an authority that the client does not.
     load("key other; root other 900; node other").unwrap();
+}
+
+/// Issues two client certificates from authorities that have the name of `ca` and another type of
+/// key. Only the servers trust the issuer of `rotated`. `ca` has signed the issuer of `linked`.
+const REKEYED_AUTHORITIES: &str = r"
+mkdir servers rsa; cp n.crt servers/node.crt; cp n.key servers/node.key
+(cd rsa; key ca -algorithm RSA; root ca 900)
+cat ca.crt rsa/ca.crt > servers/ca.crt
+key rotated; sign rotated rsa/ca 300 extendedKeyUsage=clientAuth
+mkdir link; (cd link; key ca -algorithm ED25519; sign ca ../ca 800 $CA)
+key linked; sign linked link/ca 300 extendedKeyUsage=clientAuth; cat link/ca.crt >> linked.crt
+";
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_sdk_and_the_cli_accept_a_certificate_from_a_rekeyed_authority() {
+    let _permit = tokio::task::spawn_blocking(ClusterPermit::take).await.unwrap();
+    let dir = generate(REKEYED_AUTHORITIES);
+    let home = dir.path();
+    let single_store = ["--initial-stores=1", "--replicas=1"].map(str::to_owned);
+    let mut member = TestProcess::new(home, "placement", 1, single_store.into());
+    let members = [member.address.clone()];
+    let placement = format!("--placement={}", members[0]);
+    let mut store = TestProcess::new(home, "store", 1, vec![placement.clone()]);
+    for node in [&mut member, &mut store] {
+        use_certificates(node, &home.join("servers"));
+        node.start();
+        await_text("200 OK", || https(&dialer(home, "n"), &node.status_address, "/ready"));
+    }
+    for name in ["rotated", "linked"] {
+        connect(dialer(home, name), &members).await.put("writer", name).await.unwrap();
+        let files = format!("--tls-ca=ca.crt --tls-cert={name}.crt --tls-key={name}.key");
+        let get = format!("kv get writer {placement} {files}");
+        assert_eq!(quorate(home, &get).with_code(0).stdout.trim(), name);
+    }
 }

@@ -1,47 +1,96 @@
-//! Loads certificates and checks their contents. A node (store or placement member) verifies its own
+//! Builds rustls configurations from PEM files. A node (store or placement member) verifies its own
 //! certificate as its peers will, so that a bad one fails at load time with a clear message instead
 //! of in their handshakes.
 
+use std::fs;
 use std::path::Path;
 use std::sync::Arc;
 
-use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier as _;
+use rustls::client::{Resumption, WebPkiServerVerifier};
 use rustls::crypto::CryptoProvider;
-use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
-use rustls::{RootCertStore, ServerConfig};
+use rustls::{ClientConfig, RootCertStore, ServerConfig};
 
-use super::{
-    H2, HTTP1, PemTexts, TlsConfigs, anonymous_client, certificates, expired, key_mismatch,
-    provider, read, server_name, unusable,
-};
-use crate::tls::chain::{ParsedCertificate, chain_expiry};
-use crate::tls::{CertificateError, CertificateInfo, TlsFiles, diagnose, faults};
+use super::chain::{ParsedCertificate, chain_expiry};
+use super::{CertificateError, CertificateInfo, TlsFiles, diagnose, faults};
+
+/// Maximum file size. A bundle of all public CAs is about a quarter of it.
+const MAX_FILE_BYTES: u64 = 1 << 20;
+const H2: &[u8] = b"h2";
+const HTTP1: &[u8] = b"http/1.1";
 
 type CertificateList = Vec<ParsedCertificate>;
 
+/// The rustls configurations built from one version of the files.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct TlsConfigs {
+    /// The configuration for outgoing connections.
+    pub client: Arc<ClientConfig>,
+    /// The server configuration for gRPC. Only nodes have one.
+    pub grpc: Option<Arc<ServerConfig>>,
+    /// The server configuration for the status pages. Only nodes have one.
+    pub pages: Option<Arc<ServerConfig>>,
+    /// The earliest expiry in the chain from the local certificate to the root authority, in
+    /// milliseconds since the Unix epoch; 0 without a certificate.
+    pub expires_ms: u64,
+}
+
+/// The contents of the CA, certificate and key files.
+#[derive(PartialEq, Eq)]
+pub(super) struct PemTexts {
+    ca: Vec<u8>,
+    cert: Vec<u8>,
+    key: Vec<u8>,
+}
+
 impl PemTexts {
+    pub(super) fn read(files: &TlsFiles) -> Result<Self, CertificateError> {
+        let (cert, key) = match &files.identity {
+            Some((cert, key)) => (read(cert)?, read(key)?),
+            None => Default::default(),
+        };
+        Ok(Self { ca: read(&files.ca)?, cert, key })
+    }
+
     /// Builds the configurations. If `node_names` is not empty, they are for a node advertised at
     /// `address`.
-    pub(in crate::tls) fn load(
+    pub(super) fn load(
         &self,
         files: &TlsFiles,
         node_names: &[String],
         address: Option<&str>,
     ) -> Result<TlsConfigs, CertificateError> {
-        let provider = provider();
-        let authorities = certificates(&files.ca, &self.ca, parse)?;
-        let trusted = authorities.iter().map(|(der, _)| der.clone());
-        let (roots, mut client) = anonymous_client(&files.ca, trusted, &provider)?;
+        #[allow(
+            deprecated,
+            reason = "ring lacks post-quantum key exchange, as the manual documents"
+        )]
+        let provider = Arc::new(rustls::crypto::ring::default_provider());
+        let authorities = certificates(&files.ca, &self.ca)?;
+        let mut roots = RootCertStore::empty();
+        for (der, _) in &authorities {
+            roots.add(der.clone()).map_err(unusable(&files.ca))?;
+        }
+        let roots = Arc::new(roots);
+        let builder = ClientConfig::builder_with_provider(Arc::clone(&provider));
+        let builder = builder.with_safe_default_protocol_versions().map_err(unusable(&files.ca))?;
+        let mut client = builder.with_root_certificates(Arc::clone(&roots)).with_no_client_auth();
+        client.alpn_protocols = vec![H2.to_vec(), HTTP1.to_vec()];
+        client.resumption = Resumption::disabled();
         let (mut server, mut expires_ms) = (None, 0);
         if let Some((cert, key)) = &files.identity {
-            let mut chain = certificates(cert, &self.cert, parse)?;
+            let mut chain = certificates(cert, &self.cert)?;
             let certified_key = Arc::new(self.certified_key(&mut chain, cert, key, &provider)?);
             expires_ms = chain_expiry(&chain, &authorities);
             if chain[0].1.expires_ms / 1_000 < UnixTime::now().as_secs() {
-                return Err(expired(cert));
+                return Err(CertificateError::new(
+                    cert,
+                    "has expired; renew it (`quorate cert --help`)",
+                ));
             }
             if let Some(fault) = faults::leaf_fault(&chain[0].0) {
                 return Err(CertificateError::new(cert, fault));
@@ -78,7 +127,9 @@ impl PemTexts {
         key: &Path,
         provider: &CryptoProvider,
     ) -> Result<CertifiedKey, CertificateError> {
-        let secret = self.private_key(key)?;
+        // Drop the parser's error, because it may quote the key.
+        let secret = PrivateKeyDer::from_pem_slice(&self.key)
+            .map_err(|_| CertificateError::new(key, diagnose::missing_key(&self.key)))?;
         let secret = provider.key_provider.load_private_key(secret).map_err(|_| {
             let is_issuer = |name| chain.iter().any(|(_, info)| info.issuer == name);
             let leaf = chain.iter().find(|(_, info)| !is_issuer(info.subject.as_str()));
@@ -94,7 +145,13 @@ impl PemTexts {
             CertifiedKey::new(chain.iter().map(|(der, _)| der.clone()).collect(), secret);
         match certified_key.keys_match() {
             Ok(()) => Ok(certified_key),
-            Err(rustls::Error::InconsistentKeys(_)) => Err(key_mismatch(cert, key)),
+            Err(rustls::Error::InconsistentKeys(_)) => {
+                let reason = format!(
+                    "is not the key of {}; use a matching certificate and key",
+                    cert.display()
+                );
+                Err(CertificateError::new(key, reason))
+            }
             Err(error) => {
                 let fault = faults::leaf_fault(&chain[0].0);
                 Err(CertificateError::new(
@@ -162,14 +219,51 @@ impl NodeCertificate<'_> {
     }
 }
 
+/// Returns the server name for which a certificate must be valid at `HOST:PORT`.
+///
+/// # Errors
+/// Fails if the host is neither a DNS name nor an IP address.
+pub fn server_name(address: &str) -> std::io::Result<ServerName<'static>> {
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    ServerName::try_from(host.to_owned()).map_err(|_| {
+        std::io::Error::other(format!("{host:?} is neither a host name nor an IP address"))
+    })
+}
+
 /// Reads the certificates in a PEM file.
 ///
 /// # Errors
 /// Fails if the file is unreadable, is damaged or contains no certificate.
 pub fn read_certificates(path: &Path) -> Result<CertificateList, CertificateError> {
-    certificates(path, &read(path)?, parse)
+    certificates(path, &read(path)?)
 }
 
-fn parse(der: CertificateDer<'static>) -> Option<ParsedCertificate> {
-    CertificateInfo::parse(&der).map(|info| (der, info))
+fn certificates(path: &Path, pem: &[u8]) -> Result<CertificateList, CertificateError> {
+    let parsed = CertificateDer::pem_slice_iter(pem).map(|der| {
+        let der = der.ok()?;
+        CertificateInfo::parse(&der).map(|info| (der, info))
+    });
+    match parsed.collect::<Option<CertificateList>>() {
+        Some(all) if !all.is_empty() => Ok(all),
+        Some(_) => Err(CertificateError::new(path, diagnose::missing_certificate(pem))),
+        None => Err(CertificateError::new(path, "holds a damaged certificate; copy it again")),
+    }
+}
+
+fn read(path: &Path) -> Result<Vec<u8>, CertificateError> {
+    let failed = |error| CertificateError::new(path, format!("cannot be read: {error}"));
+    let metadata = fs::metadata(path).map_err(failed)?;
+    // A pipe could not be reloaded, and reading it could block.
+    if !metadata.is_file() || metadata.len() > MAX_FILE_BYTES {
+        return Err(CertificateError::new(
+            path,
+            "is not a regular file of at most 1 MiB; specify a PEM file",
+        ));
+    }
+    let bytes = fs::read(path).map_err(failed)?;
+    Ok(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).to_vec())
+}
+
+fn unusable<E: std::fmt::Display>(path: &Path) -> impl Fn(E) -> CertificateError {
+    move |error| CertificateError::new(path, format!("cannot be used: {error}"))
 }
