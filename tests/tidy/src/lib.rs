@@ -6,8 +6,10 @@
 
 pub mod crates;
 pub mod docs;
+pub mod features;
 pub mod layers;
 pub mod names;
+pub mod packages;
 pub mod source;
 pub mod tables;
 pub mod tiers;

@@ -2,7 +2,7 @@
 //! of a *core* (deterministic logic), does no IO. The backup engine does not use the terminal.
 
 /// Names banned in cores, each with the reason.
-const BANNED_IN_CORES: [(&str, &str); 14] = [
+const BANNED_IN_CORES: [(&str, &str); 15] = [
     ("tokio", "deterministic code must not use an async runtime"),
     ("tonic::", "deterministic code must not make RPCs"),
     ("quorate_server", "deterministic code must not use threads or sockets"),
@@ -13,6 +13,7 @@ const BANNED_IN_CORES: [(&str, &str); 14] = [
     ("Instant::now", "pass the time as an argument"),
     ("SystemTime", "pass the time as an argument"),
     (".elapsed()", "pass the time as an argument"),
+    ("moka", "its caches read the clock and hash randomly"),
     ("rand::random", "pass the random generator as an argument"),
     ("thread_rng", "pass the random generator as an argument"),
     ("rand::rng", "pass the random generator as an argument"),
@@ -57,6 +58,12 @@ pub fn is_core(path: &str) -> bool {
     path.contains("/src/core/")
         || ((path.starts_with("common/consensus/src/") || path.starts_with("common/engine/src/"))
             && !SHELLS.iter().any(|shell| path.starts_with(shell)))
+}
+
+/// Returns whether a file's path marks it as a test or a helper of tests.
+pub fn is_test(path: &str) -> bool {
+    path.split('/').any(|part| part == "tests" || part == "testing.rs")
+        || path.ends_with("tests.rs")
 }
 
 /// Checks that a file starts with a `//!` module doc.
@@ -108,8 +115,7 @@ pub fn check_no_text_matching(path: &str, text: &str) -> Result<(), String> {
     const TEXTS: [&str; 6] = ["cause", "error", "message", "message()", "reason", "to_string()"];
     const SEARCHES: [&str; 6] =
         ["contains", "ends_with", "split", "split_once", "starts_with", "strip_prefix"];
-    let is_test = path.split('/').any(|part| part == "tests") || path.ends_with("tests.rs");
-    if is_test || TEXT_READERS.contains(&path) {
+    if is_test(path) || TEXT_READERS.contains(&path) {
         return Ok(());
     }
     for (number, line) in (1..).zip(text.lines().take_while(|line| *line != "mod tests {")) {

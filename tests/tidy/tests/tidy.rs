@@ -4,7 +4,7 @@
 
 use std::path::Path;
 
-use quorate_tidy::{Workspace, crates, docs, layers, source, tiers};
+use quorate_tidy::{Workspace, crates, docs, features, layers, packages, source, tiers};
 
 /// Fails with all problems, not only the first.
 fn assert_none(problems: &[String]) {
@@ -44,6 +44,22 @@ fn dependencies_point_down() {
     }
     assert_eq!(checked, crates::ALLOWED_DEPENDENCIES.len(), "unexpected number of crates");
     assert_none(&problems);
+}
+
+#[test]
+fn shipped_code_uses_every_core_package() {
+    let unused = packages::unused(&Workspace::open().unwrap().texts("rs").unwrap());
+    assert!(unused.is_empty(), "no shipped code imports {unused:?}");
+}
+
+#[test]
+fn features_of_the_sdk_have_no_effect() {
+    let workspace = Workspace::open().unwrap();
+    let files = ["rs", "toml"].into_iter().flat_map(|kind| workspace.texts(kind).unwrap());
+    let problems = files.filter_map(|(path, text)| {
+        features::check_no_effect(&path, &text).err().map(|why| format!("{path} {why}"))
+    });
+    assert_none(&problems.collect::<Vec<_>>());
 }
 
 #[test]
