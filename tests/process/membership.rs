@@ -5,13 +5,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_client::PlacementClient;
 use quorate_proto::wire::placement as wire;
-use quorate_proto::{Region, Role, StoreId};
+use quorate_proto::{Region, RegionId, Role, StoreId};
 use quorate_test_support::{Cluster, ClusterShape, eventually};
 
 use crate::{RECOVERY_TIMEOUT, all_prefixes, retried, running_load};
 
 /// Timeout of a membership change on a busy machine.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
+/// A setting under which learners catch up, but none is ready for promotion.
+pub(crate) const BLOCK_PROMOTIONS: (&str, &str) = ("lifecycle.stable_ms", "86400000");
+/// Ends [`BLOCK_PROMOTIONS`].
+pub(crate) const ALLOW_PROMOTIONS: (&str, &str) = ("lifecycle.stable_ms", "300");
 
 pub(crate) async fn region_of(placement: &PlacementClient, letter: u8) -> Region {
     let find = || placement.get_region(Bytes::copy_from_slice(&[letter]));
@@ -59,8 +63,38 @@ pub(crate) async fn wait_for_voters_on(
     .await
 }
 
+/// Changes settings of the cluster, once placement has a leader.
+pub(crate) async fn change_settings(placement: &PlacementClient, settings: &[(&str, &str)]) {
+    let owned = settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
+    let changes: Vec<(String, String)> = owned.collect();
+    let change = || placement.change_settings(changes.clone());
+    retried("settings are changed", RECOVERY_TIMEOUT, change).await;
+}
+
+/// Waits until a member is joining on `store`, and pauses (*holds*) or resumes its promotion.
+pub(crate) async fn hold(
+    placement: &PlacementClient,
+    region: RegionId,
+    store: StoreId,
+    held: bool,
+) {
+    use wire::change_member_request::Action;
+    let action = if held { Action::Hold } else { Action::Release };
+    let request = wire::ChangeMemberRequest {
+        region_id: region.0,
+        node_id: store.0,
+        action: action.into(),
+        with_node_id: 0,
+        force: false,
+        preview: false,
+    };
+    retried("a member is held or released", CHANGE_TIMEOUT, || placement.change_member(request))
+        .await;
+}
+
+/// Pauses the schedulers that move or split the regions of healthy stores.
 pub(crate) async fn pause_balance(placement: &PlacementClient) {
-    for name in ["balance-region", "balance-leader", "hot-region"] {
+    for name in ["balance-region", "balance-leader", "hot-region", "load-split"] {
         placement.set_scheduler(name, true).await.unwrap();
     }
 }
@@ -117,9 +151,11 @@ async fn replicas_move_to_a_fourth_store_while_placement_fails_over() {
     let from = *initial_stores.iter().find(|store| region.peer_on(**store).is_some()).unwrap();
     let request =
         wire::ChangeReplicaRequest { region_id: region.id.0, remove_store_id: from.0, ..request };
+    change_settings(&placement, &[BLOCK_PROMOTIONS]).await;
     change_replicas(&placement, request).await;
     let leader = cluster.placement_leader().await;
     cluster.placements[leader].kill();
+    change_settings(&placement, &[ALLOW_PROMOTIONS]).await;
     wait_for_voters_on(&placement, b'b', &with_replacement(&initial_stores, from, fourth)).await;
     cluster.placements[leader].start();
     cluster.wait_healthy().await;

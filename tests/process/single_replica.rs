@@ -6,8 +6,8 @@ use quorate_proto::{Role, StoreId};
 use quorate_test_support::{Cluster, ClusterShape, VoterMonitor, eventually};
 
 use crate::membership::{
-    CHANGE_TIMEOUT, await_removal, pause_balance, region_of, remove_store_request,
-    wait_for_voters_on,
+    ALLOW_PROMOTIONS, BLOCK_PROMOTIONS, CHANGE_TIMEOUT, await_removal, change_settings, hold,
+    pause_balance, region_of, remove_store_request, wait_for_voters_on,
 };
 use crate::{RECOVERY_TIMEOUT, all_prefixes, retried, running_load};
 
@@ -36,10 +36,15 @@ async fn the_only_store_leaves_while_placement_fails_over_and_nothing_is_lost() 
     let load = running_load(&cluster).await;
     let all = all_prefixes();
     let second = cluster.join_store(&[]);
+    change_settings(&placement, &[BLOCK_PROMOTIONS]).await;
     let replicas =
         retried("the removal begins", RECOVERY_TIMEOUT, || placement.remove_store(request)).await;
     // One region for each of the twelve key prefixes, and the empty last region (the sentinel).
     assert_eq!(replicas, 13);
+    // Hold one move, so that the removal cannot end before the failover.
+    let held = region_of(&placement, b'a').await.id;
+    hold(&placement, held, second, true).await;
+    change_settings(&placement, &[ALLOW_PROMOTIONS]).await;
     eventually("some replicas have moved", CHANGE_TIMEOUT, || async {
         match replicas_on(&placement, first).await {
             left if left < all.len() => Ok(()),
@@ -49,6 +54,7 @@ async fn the_only_store_leaves_while_placement_fails_over_and_nothing_is_lost() 
     .await;
     let leader = cluster.placement_leader().await;
     cluster.placements[leader].kill();
+    hold(&placement, held, second, false).await;
     await_removal(&placement, first).await;
     cluster.placements[leader].start();
     for letter in all.iter().copied() {

@@ -109,6 +109,7 @@ async fn the_largest_values_arrive_by_snapshot() {
     transaction.commit().await.unwrap();
 
     let (first, second) = (cluster.store_ids()[0], cluster.join_store(&[]));
+    cluster.wait_healthy().await;
     cluster.quorate(&["store", "remove", &first.0.to_string()]).with_code(0);
     eventually("the other store has the only replica", TRANSFER_TIMEOUT, || async {
         let region = cluster.covering_regions().await.remove(0).region;

@@ -1,10 +1,11 @@
 //! kill -9 of the placement leader and of the region leader at every step of a membership change,
 //! under a workload whose results are verified.
 //!
-//! Each step is prolonged so that the kill hits it reliably: snapshots are throttled, learners are
-//! held back from promotion, and a joint configuration is kept in force by pausing the voters
-//! needed to leave it. If a step ends before the kill, it is retried on another region, a bounded
-//! number of times. A step that is never hit fails the test.
+//! Each step is prolonged before it begins: a placement rule excludes the second learner's store,
+//! learners are held back from promotion, snapshots are throttled, and a joint configuration is kept
+//! in force by pausing the voters needed to leave it. The last two work only for seconds. If such a
+//! step ends before the kill, it is retried on another region, a bounded number of times. A step
+//! that is never hit fails the test.
 //!
 //! After each kill the process is restarted and the change must complete. At the end no operator is
 //! running, no even voter count was observed, each promotion has exactly one event, and the
@@ -22,16 +23,14 @@ use quorate_test_support::{Cluster, eventually};
 use self::progress::{ChangeGoal, ChangeProgress, Step};
 use self::scenario::{Change, KillScenario, Killed, Victim};
 use crate::membership::{
-    CHANGE_TIMEOUT, change_replicas, region_of, wait_for_voters_on, with_replacement,
+    ALLOW_PROMOTIONS, BLOCK_PROMOTIONS, CHANGE_TIMEOUT, change_replicas, region_of,
+    wait_for_voters_on, with_replacement,
 };
 
 /// Maximum number of regions to grow from three voters to five. At least two are needed.
 const MAX_GROWTHS: usize = 5;
 /// Maximum number of regions in which to move a replica. At least four are needed.
 const MAX_SWAPS: usize = 9;
-/// Settings that allow and forbid placement to add replicas.
-const ADDITIONS: (&str, &str) = ("store_limit.additions", "1000");
-const NO_ADDITIONS: (&str, &str) = ("store_limit.additions", "0");
 /// Enough data for a throttled snapshot to take a few seconds.
 const DATA_KIB: usize = 3_072;
 
@@ -53,32 +52,37 @@ async fn join_and_promotion_survive_a_leader_kill_at_every_step() {
     scenario.end(&grown).await;
 }
 
-/// Grows a region from three voters to five, killing leaders at the steps not yet covered.
+/// Grows a region from three voters to five, killing leaders at the steps not yet covered. The last
+/// of `rules` must be that of the region.
 async fn grow(scenario: &mut KillScenario, letter: u8, rules: String) -> RegionId {
     let region = region_of(&scenario.placement, letter).await.id;
     let change = Change { region, wanted: ChangeGoal::Growth };
     fill(&scenario.cluster, letter).await;
-    scenario.set(&[("placement.rules", &rules), ADDITIONS]).await;
-    scenario.kill_at_step(change, Step::Added).await;
-    // Block the second learner, so that the first one catches up and waits for it
-    // (`Step::Pairing`).
-    scenario.set(&[NO_ADDITIONS]).await;
+    let (first, second) = (scenario.stores[3], scenario.stores[4]);
+
+    // With only four eligible stores, the first learner catches up and waits for a second one.
+    let without_second = format!("{rules} where spare!=2");
+    scenario.set(&[("placement.rules", &without_second)]).await;
     scenario.kill_at_step(change, Step::Syncing).await;
     scenario.kill_at_step(change, Step::Pairing).await;
-    scenario.set(&[ADDITIONS]).await;
+    // The first learner's operator cannot end while promotions are blocked.
+    scenario.await_idle().await;
 
-    // Learners are promoted in pairs, so holding back the second also delays the first.
-    let first = scenario.fetch_progress(change).await.stores_with_role(Role::Learner)[0];
-    let second = eventually("a second learner is added", CHANGE_TIMEOUT, || async {
+    scenario.set(&[("placement.rules", &rules), BLOCK_PROMOTIONS]).await;
+    eventually("a second learner is added", CHANGE_TIMEOUT, || async {
         let progress = ChangeProgress::fetch(&scenario.placement, region).await?;
-        let mut others = progress.states.iter().filter(|(store, _)| *store != first);
-        others.next().map(|(store, _)| *store).ok_or_else(|| format!("{progress:?}"))
+        let is_added =
+            progress.region.peer_on(second).is_some() && progress.is_at(Step::Added, change.wanted);
+        if is_added { Ok(()) } else { Err(format!("{progress:?}")) }
     })
     .await;
+    scenario.kill_at_step(change, Step::Added).await;
+
+    // Learners are promoted in pairs, so holding back the second also delays the first.
     scenario.hold(change, second, true).await;
-    if scenario.wait_until_caught_up(change, &[first, second]).await {
-        kill_in_joint(scenario, change, &[first, second], second, Step::Joint).await;
-    }
+    scenario.set(&[ALLOW_PROMOTIONS]).await;
+    scenario.wait_until_caught_up(change, &[first, second]).await;
+    kill_in_joint(scenario, change, &[first, second], second, Step::Joint).await;
 
     scenario.kill_at_step(change, Step::Left).await;
     let stores = scenario.stores.clone();
@@ -119,14 +123,14 @@ async fn swap(scenario: &mut KillScenario, letter: u8) -> RegionId {
     };
     let wanted = ChangeGoal::Swap { from, to };
     let replica_move = Change { region: region.id, wanted };
+    scenario.set(&[BLOCK_PROMOTIONS]).await;
     change_replicas(&scenario.placement, request).await;
     scenario.hold(replica_move, to, true).await;
     scenario.kill_at_step(replica_move, Step::Added).await;
-    if scenario.wait_until_caught_up(replica_move, &[to]).await {
-        let step =
-            if scenario.next_victim(Step::Joint).is_some() { Step::Joint } else { Step::Left };
-        kill_in_joint(scenario, replica_move, &[to], to, step).await;
-    }
+    scenario.set(&[ALLOW_PROMOTIONS]).await;
+    scenario.wait_until_caught_up(replica_move, &[to]).await;
+    let step = if scenario.next_victim(Step::Joint).is_some() { Step::Joint } else { Step::Left };
+    kill_in_joint(scenario, replica_move, &[to], to, step).await;
 
     scenario.kill_at_step(replica_move, Step::Removed).await;
     let stores: Vec<StoreId> = region.peers.iter().map(|peer| peer.store).collect();
@@ -169,7 +173,9 @@ async fn kill_in_joint(
     let killed = match (joint, step) {
         (Some(joint), Step::Joint) => {
             let killed = scenario.kill(victim, leader, &joint);
-            scenario.record_kill(step, victim);
+            if killed.is_some() {
+                scenario.record_kill(step, victim);
+            }
             scenario.resume(&paused);
             killed
         }

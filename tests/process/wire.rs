@@ -7,9 +7,10 @@ use quorate_test_support::tikv::{
     RawGetRequest, RawGetResponse, RawPutRequest, RawPutResponse, RawScanRequest, RawScanResponse,
     RegionEpoch, RequestHeader, TikvConnection, TsoRequest,
 };
-use quorate_test_support::{Cluster, ClusterShape, eventually};
+use quorate_test_support::{Cluster, ClusterShape, eventually, split_keys};
 
-use crate::RECOVERY_TIMEOUT;
+use crate::membership::pause_balance;
+use crate::{RECOVERY_TIMEOUT, SLOW_ELECTIONS};
 
 /// A minimal TiKV client: it connects to placement's leader and looks up the route for every
 /// request.
@@ -83,7 +84,11 @@ impl TikvClient {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tikv_client_starts_reads_and_writes() {
-    let mut cluster = Cluster::start(ClusterShape::default()).await;
+    // This client follows no redirect, so all leaders must stay where they are.
+    let placement_flags = vec![SLOW_ELECTIONS.to_owned()];
+    let shape = ClusterShape { placement_flags, ..ClusterShape::default() };
+    let cluster = Cluster::start(shape.store_flag(SLOW_ELECTIONS)).await;
+    pause_balance(&cluster.placement().await).await;
     let mut client = TikvClient::connect(&cluster).await;
 
     // The timestamp stream is opened by every client, before anything else.
@@ -141,11 +146,11 @@ async fn a_tikv_client_starts_reads_and_writes() {
     assert_eq!(deleted, RawDeleteResponse::default());
     assert!(client.get(b"one").await.not_found);
 
-    check_routing_errors(&mut cluster, &mut client).await;
+    check_routing_errors(&cluster, &mut client).await;
 }
 
 /// Checks that routing errors are region errors with details, not gRPC statuses.
-async fn check_routing_errors(cluster: &mut Cluster, client: &mut TikvClient) {
+async fn check_routing_errors(cluster: &Cluster, client: &mut TikvClient) {
     let get = |context: &Context| RawGetRequest {
         context: Some(context.clone()),
         key: b"scan5".to_vec(),
@@ -161,7 +166,7 @@ async fn check_routing_errors(cluster: &mut Cluster, client: &mut TikvClient) {
     let error = response.region_error.expect("a request for another store's peer should fail");
     assert!(error.store_not_match.is_some() || error.not_leader.is_some(), "{error:?}");
 
-    cluster.split_and_spread_leaders().await;
+    cluster.split(&cluster.placement().await, split_keys()).await;
     let response: RawGetResponse = leader.kv("RawGet", get(&old)).await.unwrap();
     let error = response.region_error.expect("a request with the pre-split epoch should fail");
     let current = error.epoch_not_match.expect("should be EpochNotMatch").current_regions;

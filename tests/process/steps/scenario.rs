@@ -10,15 +10,14 @@ use quorate_test_support::{Cluster, ClusterShape, TestProcess, VoterMonitor, eve
 
 use super::progress::{ChangeGoal, ChangeProgress, Step};
 use crate::load::{LoadOptions, TestLoad};
-use crate::membership::{CHANGE_TIMEOUT, pause_balance};
+use crate::membership::{ALLOW_PROMOTIONS, CHANGE_TIMEOUT, change_settings, hold, pause_balance};
 use crate::{RECOVERY_TIMEOUT, all_prefixes, clients};
 
 /// Store flags. Snapshots are throttled so that one is observed in flight, and reports are frequent
 /// so that placement soon learns that a learner has caught up.
 const STORE_FLAGS: [&str; 2] = ["--snapshot-send-mib-per-sec=1", "--report-interval-ms=200"];
 /// Cluster settings under which a caught-up learner soon becomes ready for promotion.
-const SETTINGS: [(&str, &str); 2] =
-    [("lifecycle.stable_ms", "300"), ("lifecycle.catch_up_ms", "5000")];
+const SETTINGS: [(&str, &str); 2] = [ALLOW_PROMOTIONS, ("lifecycle.catch_up_ms", "5000")];
 /// Timeout of one request while a configuration change is blocked.
 const QUICK_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long to wait for a step while stores are paused (SIGSTOP) to prolong it. A leader without a
@@ -65,6 +64,8 @@ pub(super) struct KillScenario {
 impl KillScenario {
     /// Starts three stores with a region per key prefix, `empty_stores` more without regions, and a
     /// workload. Each of `steps` needs one kill of each kind of leader.
+    ///
+    /// The empty stores have the label `spare`, whose values count from 1.
     pub(super) async fn begin(empty_stores: usize, steps: &[Step]) -> KillScenario {
         let shape =
             STORE_FLAGS.iter().fold(ClusterShape::default(), |shape, flag| shape.store_flag(flag));
@@ -72,8 +73,9 @@ impl KillScenario {
         cluster.split_and_spread_leaders().await;
         let placement = cluster.placement().await;
         pause_balance(&placement).await;
-        for _ in 0..empty_stores {
-            cluster.join_store(&STORE_FLAGS);
+        for number in 1..=empty_stores {
+            let label = format!("--labels=spare={number}");
+            cluster.join_store(&[&STORE_FLAGS[..], &[label.as_str()]].concat());
         }
         let options = PlacementOptions { deadline: QUICK_TIMEOUT, ..PlacementOptions::default() };
         let quick_client = PlacementClient::connect(&cluster.placement_addresses(), options).await;
@@ -96,13 +98,7 @@ impl KillScenario {
 
     /// Changes settings of the cluster.
     pub(super) async fn set(&self, settings: &[(&str, &str)]) {
-        let owned = settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-        let changes: Vec<(String, String)> = owned.collect();
-        eventually("settings are changed", RECOVERY_TIMEOUT, || async {
-            let changed = self.placement.change_settings(changes.clone()).await;
-            changed.map(|_| ()).map_err(|error| error.to_string())
-        })
-        .await;
+        change_settings(&self.placement, settings).await;
     }
 
     /// Returns the next leader that is still to be killed at `step`, if any.
@@ -170,7 +166,7 @@ impl KillScenario {
         let (Some(victim), Some(seen)) = (self.next_victim(step), seen) else { return };
         let killed = self.kill(victim, leader, &seen);
         let after = self.fetch_progress(change).await;
-        if !after.is_past(step, change.wanted) {
+        if killed.is_some() && !after.is_past(step, change.wanted) {
             self.record_kill(step, victim);
         }
         self.restart(killed).await;
@@ -223,36 +219,18 @@ impl KillScenario {
 
     /// Pauses (*holds*) a joining member's progress towards promotion, or resumes it.
     pub(super) async fn hold(&self, change: Change, store: StoreId, held: bool) {
-        use wire::change_member_request::Action;
-        let action = if held { Action::Hold } else { Action::Release };
-        let request = wire::ChangeMemberRequest {
-            region_id: change.region.0,
-            node_id: store.0,
-            action: action.into(),
-            with_node_id: 0,
-            force: false,
-            preview: false,
-        };
-        eventually("a member is held or released", RECOVERY_TIMEOUT, || async {
-            self.placement.change_member(request).await.map_err(|error| error.to_string())
-        })
-        .await;
+        hold(&self.placement, change.region, store, held).await;
     }
 
-    /// Waits until these members have caught up. Returns false if they were held too late and are
-    /// already voters.
-    pub(super) async fn wait_until_caught_up(&self, change: Change, stores: &[StoreId]) -> bool {
+    /// Waits until these members, of which one must be held, are ready for promotion.
+    pub(super) async fn wait_until_caught_up(&self, change: Change, stores: &[StoreId]) {
         eventually("the learners are ready", CHANGE_TIMEOUT, || async {
             let current = ChangeProgress::fetch(&self.placement, change.region).await?;
             let ready =
                 |store: &StoreId| matches!(current.state(*store), Some("Ready" | "Pairing"));
-            match (stores.iter().all(ready), current.is_past(Step::Joint, change.wanted)) {
-                (true, _) => Ok(true),
-                (false, true) => Ok(false),
-                (false, false) => Err(format!("{current:?}")),
-            }
+            if stores.iter().all(ready) { Ok(()) } else { Err(format!("{current:?}")) }
         })
-        .await
+        .await;
     }
 
     /// Waits until no operator is running.
