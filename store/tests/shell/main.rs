@@ -124,7 +124,9 @@ async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cl
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("store-1");
     let placement = FakePlacement::start(7, 1).await;
-    let store = RunningStore::start(config(&data, &placement.address));
+    // The store restarts on this port. The kernel could reassign an ephemeral one meanwhile.
+    let listen = format!("127.0.0.1:{}", quorate_test_support::free_port());
+    let store = RunningStore::start(StoreConfig { listen, ..config(&data, &placement.address) });
 
     // The store waits for a second store to join, then creates the first region and leads it.
     let first = placement.until("the store leads its region", |state| state.regions().pop()).await;
@@ -220,6 +222,8 @@ async fn a_store_that_waits_for_placement_can_be_stopped() {
     let status = placement
         .until("the store has joined", |state| Some(state.joins.last()?.status_address.clone()))
         .await;
+    let address = placement.state.lock().joins[0].address.clone();
+    assert!(!address.ends_with(":0"), "the store must advertise the port that it has bound");
     let ready = http(&status, "/ready").await;
     assert_eq!(ready.status, 503, "{}", ready.body);
     store.stop().await;

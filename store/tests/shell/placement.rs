@@ -47,7 +47,9 @@ struct Member {
 
 impl FakePlacement {
     pub(crate) async fn start(cluster_id: u64, missing: u32) -> Self {
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        // A store calls this port after `kill`, when the kernel could reassign an ephemeral one.
+        let port = quorate_test_support::free_port();
+        let listener = tokio::net::TcpListener::bind(("127.0.0.1", port)).await.unwrap();
         let state = Arc::new(Mutex::new(PlacementState {
             missing_stores: missing,
             last_id: 100,
