@@ -1,5 +1,7 @@
 //! Power cuts that tear unsynced writes, and failed fsyncs of the MANIFEST, on real processes.
 
+#![cfg(target_os = "linux")]
+
 use std::collections::BTreeMap;
 
 use quorate_test_support::power::RecordedDisk;
@@ -16,9 +18,6 @@ fn processes(cluster: &mut Cluster) -> impl Iterator<Item = &mut TestProcess> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tearing_the_unsynced_writes_of_all_processes_loses_no_write() {
-    if !cfg!(target_os = "linux") {
-        return skip("LD_PRELOAD requires Linux");
-    }
     let (home, mut disks) = (tempfile::tempdir().unwrap(), BTreeMap::new());
     let shape = ClusterShape::default().store_flag("--engine-wal-mib=1");
     let mut cluster = Cluster::start_with(shape, |process| {

@@ -247,9 +247,11 @@ async fn placement_is_rebuilt_from_a_directory_and_then_from_one_store() {
     cluster.split(&cluster.placement().await, vec!["m".into()]).await;
     assert_eq!(read(&cluster.client().await, "a").await.unwrap(), "kept");
     let highest = cluster.covering_regions().await.iter().map(|it| it.region.id).max().unwrap();
-    let clock = WallClock::new(cluster.home()).unwrap();
-    clock.set_ahead(Duration::from_secs(3_600)).unwrap();
-    clock.install(&mut cluster.placements[0]);
+    if cfg!(target_os = "linux") {
+        let clock = WallClock::new(cluster.home()).unwrap();
+        clock.set_ahead(Duration::from_secs(3_600)).unwrap();
+        clock.install(&mut cluster.placements[0]);
+    }
     cluster.placements[0].kill();
     cluster.placements[0].start();
     let last = cluster.placement().await.timestamp().await.unwrap();

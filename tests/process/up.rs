@@ -16,10 +16,20 @@ use crate::RECOVERY_TIMEOUT;
 /// Timeout for a new placement member to be promoted. It normally takes seconds.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Returns whether a process is running and not a zombie.
+/// Returns whether any thread of a process is running.
 pub(crate) fn is_alive(pid: u32) -> bool {
-    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit_once(')').is_some_and(|(_, rest)| !rest.trim_start().starts_with(['Z', 'X']))
+    if cfg!(target_os = "linux") {
+        // The main thread can be a zombie while the others still hold the ports and file locks.
+        let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+        let field = |name: &str| status.split_whitespace().skip_while(|word| *word != name).nth(1);
+        !matches!(
+            (field("State:"), field("Threads:")),
+            (None, _) | (Some("Z" | "X"), Some("0" | "1"))
+        )
+    } else {
+        let listed = Command::new("ps").args(["-o", "stat=", "-p", &pid.to_string()]).output();
+        listed.unwrap().stdout.trim_ascii().first().is_some_and(|state| *state != b'Z')
+    }
 }
 
 /// Sends SIGKILL to processes of the test's cluster and waits for them to exit.
@@ -30,6 +40,11 @@ pub(crate) fn kill_9(pids: &[u32]) {
             if is_alive(*pid) { Err(String::new()) } else { Ok(()) }
         });
     }
+}
+
+/// Returns how an error names the holder of a port: by `name` on Linux, which alone reveals it.
+fn port_holder(name: &str) -> &str {
+    if cfg!(target_os = "linux") { name } else { "in use by another process" }
 }
 
 fn assert_one_line_error(output: &CommandOutput) {
@@ -59,7 +74,7 @@ fn up_handles_moved_directories_copies_and_dead_processes() {
     assert_one_line_error(&refused);
     refused.assert_fails(
         1,
-        &["placement-1 cannot start", "in use by quorate (pid", "stop that process"],
+        &["placement-1 cannot start", port_holder("in use by quorate (pid"), "stop that process"],
     );
     assert!(pids.iter().all(|pid| is_alive(*pid)), "the original cluster must keep running");
     assert_eq!(up.run(&["kv", "get", "hello"]).with_code(0).stdout, "world\n");
@@ -115,7 +130,10 @@ fn port_conflicts_name_their_owner_and_concurrent_commands_are_serialized() {
     assert_one_line_error(&refused);
     let port = format!("port {} is in use by", taken.local_addr().unwrap().port());
     let pid = format!("(pid {})", std::process::id());
-    refused.assert_fails(1, &["store-1 cannot start", &port, &pid, "left running", "quorate down"]);
+    refused.assert_fails(
+        1,
+        &["store-1 cannot start", &port, port_holder(&pid), "left running", "quorate down"],
+    );
     drop(taken);
     let both: Vec<CommandOutput> = std::thread::scope(|scope| {
         let started = [(); 2].map(|()| scope.spawn(|| up.up(&[])));

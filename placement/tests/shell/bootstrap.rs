@@ -15,7 +15,7 @@ async fn a_sole_initial_member_uses_its_advertised_address() {
     let port = config.listen.rsplit(':').next().unwrap().to_owned();
     config.listen = format!("0.0.0.0:{port}");
     // A sole member may change its address between starts.
-    for host in ["127.0.0.1", "127.0.0.2"] {
+    for host in ["127.0.0.1", "localhost"] {
         config.advertise = format!("{host}:{port}");
         let mut member = Member::start(config.clone());
         member.address = config.advertise.clone();

@@ -16,7 +16,7 @@ use super::*;
 
 /// Returns true if this process has a connection from `local` to `remote`.
 fn is_own_socket(local: SocketAddr, remote: SocketAddr) -> bool {
-    let open = fs::read_dir("/proc/self/fd").unwrap().flatten();
+    let open = fs::read_dir("/dev/fd").unwrap().flatten();
     open.filter_map(|file| file.file_name().to_str()?.parse::<i32>().ok()).any(|descriptor| {
         // SAFETY: the descriptor is never closed here, and only its addresses are read. That fails
         // if it is not an open socket.

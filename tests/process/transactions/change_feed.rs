@@ -176,10 +176,13 @@ async fn unread_feeds_stay_within_the_memory_budget_and_block_no_other_feed() {
             }
         }
     }
-    let status = std::fs::read_to_string(format!("/proc/{}/status", store.pid().unwrap())).unwrap();
-    let peak = status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1).unwrap();
-    println!("peak memory: {peak} KiB");
-    assert!(peak.parse::<u64>().unwrap() < 512 << 10);
+    if cfg!(target_os = "linux") {
+        let status =
+            std::fs::read_to_string(format!("/proc/{}/status", store.pid().unwrap())).unwrap();
+        let peak = status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1).unwrap();
+        println!("peak memory: {peak} KiB");
+        assert!(peak.parse::<u64>().unwrap() < 512 << 10);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -7,6 +7,7 @@
 //! `QUORATE_TRIALS` sets the number of rounds, and `QUORATE_FIRST` the seed. Threads make each trace
 //! different, so a crash state that fails is kept.
 
+#![cfg(target_os = "linux")]
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod workload;
