@@ -27,7 +27,6 @@ use crate::core::driver::RaftOutcome;
 use crate::core::driver::applied::GROUP;
 use crate::core::driver::consistency::{CheckSchedule, state_checksum};
 use crate::core::replicated::command::{Command, PlacementMember};
-use crate::core::replicated::settings::CHECK_INTERVAL;
 
 /// Maximum number of concurrent scheduled checks in the cluster.
 const CONCURRENT: usize = 2;
@@ -74,7 +73,8 @@ impl MemberChecks {
             }
             let as_leader = self.context.with_leader(|leader, state| {
                 let is_allowed = state.allows(Feature::ConsistencyChecks);
-                let interval = if is_allowed { state.settings().number(CHECK_INTERVAL) } else { 0 };
+                let interval =
+                    if is_allowed { state.settings().consistency_interval_ms() } else { 0 };
                 let regions = leader.tree().iter().map(|info| info.region.id);
                 schedule.advance(clock::wall_ms(), interval, regions.chain([GROUP]));
             });

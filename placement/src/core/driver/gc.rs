@@ -15,7 +15,6 @@ use super::LeaderContext;
 use super::tasks::LeaderProposal;
 use crate::core::cluster::safe_points::{SafePointChange, SafePoints};
 use crate::core::replicated::command::Command;
-use crate::core::replicated::settings::RETENTION;
 
 /// Interval between two runs of this task.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -38,7 +37,7 @@ pub(super) fn advance_safe_points(ctx: &mut LeaderContext<'_>) -> Duration {
     {
         ctx.leader.resolved_ts = resolved;
     }
-    let (now_ms, retention_ms) = (ctx.clock_ms(), ctx.state.settings().number(RETENTION));
+    let (now_ms, retention_ms) = (ctx.clock_ms(), ctx.state.settings().gc_retention_ms());
     let retention_cutoff = Tso::of_ms(now_ms.saturating_sub(retention_ms));
     let oldest_service = ctx.state.service_safe_points().oldest(now_ms);
     let to = oldest_service
@@ -63,7 +62,7 @@ impl LeaderContext<'_> {
 
     /// Returns the user-visible status of garbage collection.
     pub(super) fn gc_status(&mut self) -> wire::CollectionStatus {
-        let (now_ms, retention_ms) = (self.clock_ms(), self.state.settings().number(RETENTION));
+        let (now_ms, retention_ms) = (self.clock_ms(), self.state.settings().gc_retention_ms());
         let SafePoints { txn, gc } = self.state.safe_points();
         let retention_cutoff = Tso::of_ms(now_ms.saturating_sub(retention_ms));
         let oldest = self.state.service_safe_points().oldest(now_ms);

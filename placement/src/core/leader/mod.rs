@@ -366,8 +366,10 @@ impl Leader {
         if is_unchanged {
             return;
         }
-        let millis = |name| Duration::from_millis(settings.number(name));
-        self.stores.set_limits(millis("store.suspect_ms"), millis("store.down_ms"));
+        self.stores.set_limits(
+            Duration::from_millis(settings.store_suspect_ms()),
+            Duration::from_millis(settings.store_down_ms()),
+        );
         self.limits.set_rates(settings.limit_rates());
         // Settings were validated when they were set. A cluster created with an even number of
         // replicas uses the next lower odd number.

@@ -151,7 +151,7 @@ impl Leader {
         limits: &LifecycleLimits,
         now_ms: u64,
     ) -> Option<Vec<MemberRecord>> {
-        let timeout = state.settings().number("store.down_ms");
+        let timeout = state.settings().store_down_ms();
         let is_leaving = |record: &&MemberRecord| {
             matches!(record.intent, MemberIntent::Leave { .. })
                 && record.state != MemberState::Removed

@@ -255,7 +255,7 @@ impl Leader {
         });
         let is_lost = has_lost_data
             || store.is_some_and(|store| self.stores.is_lost(store, now))
-            || silent.silent_ms >= state.settings().number("store.down_ms");
+            || silent.silent_ms >= state.settings().store_down_ms();
         is_lost.then_some(Departure::Lost)
     }
 }

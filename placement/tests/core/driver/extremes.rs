@@ -172,7 +172,7 @@ fn durations_and_sizes_are_converted_to_the_unit_of_the_setting() {
 fn only_plain_numbers_are_replicated_and_stored_ones_stay_valid() {
     let mut node = TestMember::leader(7);
     set(&mut node, "gc.retention_ms", "2h").unwrap();
-    assert_eq!(node.state.settings().text("gc.retention_ms"), "7200000");
+    assert_eq!(node.state.settings().gc_retention_ms(), 7_200_000);
     set(&mut node, "gc.retention_ms", "1h").unwrap();
     assert!(node.state.settings().overrides().is_empty(), "a default value must not be stored");
     assert!(set(&mut node, "schedule.paused", "balance").unwrap_err().contains("no scheduler"));
@@ -180,6 +180,6 @@ fn only_plain_numbers_are_replicated_and_stored_ones_stay_valid() {
     assert!(set(&mut node, "store.suspect_ms", "20").unwrap_err().contains("from 1000 to"));
     // An earlier release may have written this out-of-range value to the log.
     node.state.apply(Command::ChangeSettings(vec![("store.suspect_ms".into(), "20".into())]));
-    assert_eq!(node.state.settings().number("store.suspect_ms"), 20);
+    assert_eq!(node.state.settings().store_suspect_ms(), 20);
     set(&mut node, "merge.max_bytes", "10MiB").unwrap();
 }

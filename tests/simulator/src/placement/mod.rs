@@ -134,12 +134,12 @@ impl MemberRole {
         }
         // Propose this run's cluster settings until they are applied.
         let down_ms = host.cx.settings.down_ms;
-        if down_ms > 0 && self.state.settings().number("store.down_ms") != down_ms {
+        if down_ms > 0 && self.state.settings().store_down_ms() != down_ms {
             let settings = Command::ChangeSettings(host.cx.settings.cluster_settings());
             self.propose(settings.encode(), PlacementWaiter::Own(0), host);
         }
         if !host.cx.settings.schedulers_run
-            && self.state.settings().text(PAUSED).is_empty()
+            && self.state.settings().schedule_paused().is_empty()
             && let Some(leader) = self.driver.leader_state()
         {
             let mut names = Checker::ALL.map(Checker::name).to_vec();
@@ -152,17 +152,19 @@ impl MemberRole {
         };
         let version = self.state.cluster().map(|cluster| cluster.version);
         if version == Some(CLUSTER_VERSION) {
-            if self.state.settings().number(RETENTION) != retention_ms {
+            if self.state.settings().gc_retention_ms() != retention_ms {
                 self.set(RETENTION, retention_ms, host);
             }
-            for (name, value) in [(SPLIT_LOAD, 5), (SPLIT_AFTER, 1_000)] {
-                if host.cx.settings.load_splits && self.state.settings().number(name) != value {
-                    self.set(name, value, host);
+            if host.cx.settings.load_splits {
+                if self.state.settings().hot_split_load() != 5 {
+                    self.set(SPLIT_LOAD, 5, host);
+                }
+                if self.state.settings().hot_split_after_ms() != 1_000 {
+                    self.set(SPLIT_AFTER, 1_000, host);
                 }
             }
             // The clients are far fewer than those that the default is meant for.
-            if host.cx.settings.busy_keys.is_some()
-                && self.state.settings().number(SPLIT_LOAD) != 20
+            if host.cx.settings.busy_keys.is_some() && self.state.settings().hot_split_load() != 20
             {
                 self.set(SPLIT_LOAD, 20, host);
             }

@@ -83,7 +83,7 @@ impl World {
         // Replicas move only on request. Leaders are still balanced.
         let pause = PdRequest::ChangeSetting(PAUSED, "balance-region".to_owned());
         let is_paused = |it: &World| {
-            it.placement_state().is_some_and(|state| !state.settings().text(PAUSED).is_empty())
+            it.placement_state().is_some_and(|state| !state.settings().schedule_paused().is_empty())
         };
         let goal: Goal = (pause, Box::new(is_paused));
         self.pursue(&goal, waiting)?;

@@ -65,7 +65,7 @@ impl World {
     }
 
     fn current_rules(&self) -> Option<RangeRules> {
-        let text = self.placement_state()?.settings().text(RULES);
+        let text = self.placement_state()?.settings().placement_rules();
         CHOICES.into_iter().find(|rules| !text.is_empty() && rules.text() == text)
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{BadSetting, ClusterSettings, LEVELS, ON, RULES, SPLIT_AFTER, SPLIT_LOAD};
+use super::{BadSetting, ClusterSettings, LEVELS, RULES};
 use crate::core::changes::limit::LimitRates;
 use crate::core::cluster::labels::Levels;
 use crate::core::cluster::policy::{
@@ -17,53 +17,52 @@ impl ClusterSettings {
     /// If the placement rules or failure domain levels are invalid.
     pub fn policy(&self, replicas: u32) -> Result<Policy, BadSetting> {
         let conflict = |message: String| BadSetting::Conflict(message);
-        let fraction = |name| self.number(name) as f64 / 100.0;
+        let fraction = |percent: u64| percent as f64 / 100.0;
         Ok(Policy {
-            rules: RuleSet::parse(self.text(RULES), replicas)
+            rules: RuleSet::parse(self.placement_rules(), replicas)
                 .map_err(|error| conflict(format!("{RULES}: {error}")))?,
-            levels: Levels::parse(self.text(LEVELS))
+            levels: Levels::parse(self.placement_levels())
                 .map_err(|error| conflict(format!("{LEVELS}: {error}")))?,
             balance: Tolerances {
-                leaders: fraction("balance.leaders_percent"),
-                replicas: fraction("balance.replicas_percent"),
-                bytes: fraction("balance.bytes_percent"),
+                leaders: fraction(self.balance_leaders_percent()),
+                replicas: fraction(self.balance_replicas_percent()),
+                bytes: fraction(self.balance_bytes_percent()),
                 ..Tolerances::default()
             },
             hot: HotSettings {
-                share: fraction("hot.share_percent"),
-                split_load: self.number(SPLIT_LOAD) as f64,
-                split_after: Duration::from_millis(self.number(SPLIT_AFTER)),
+                share: fraction(self.hot_share_percent()),
+                split_load: self.hot_split_load() as f64,
+                split_after: Duration::from_millis(self.hot_split_after_ms()),
                 ..HotSettings::default()
             },
             merge: MergeSettings {
-                enabled: self.text("merge.enabled") == ON,
-                max_bytes: self.number("merge.max_bytes"),
-                max_keys: self.number("merge.max_keys"),
-                min_age_ms: self.number("merge.min_age_ms"),
-                max_concurrent: usize::try_from(self.number("merge.at_once")).unwrap_or(usize::MAX),
+                enabled: self.merge_enabled(),
+                max_bytes: self.merge_max_bytes(),
+                max_keys: self.merge_max_keys(),
+                min_age_ms: self.merge_min_age_ms(),
+                max_concurrent: usize::try_from(self.merge_at_once()).unwrap_or(usize::MAX),
             },
-            min_free: fraction("store_limit.free_percent"),
+            min_free: fraction(self.store_limit_free_percent()),
         })
     }
 
     /// Builds the thresholds for detecting slow stores.
     pub fn slow_stores(&self) -> SlowStoreSettings {
         SlowStoreSettings {
-            enabled: self.text("slow_store.enabled") == ON,
-            min_fsync: Duration::from_millis(self.number("slow_store.min_fsync_ms")),
-            ratio: u32::try_from(self.number("slow_store.ratio")).unwrap_or(u32::MAX),
-            recovery: Duration::from_millis(self.number("slow_store.recovery_ms")),
+            enabled: self.slow_store_enabled(),
+            min_fsync: Duration::from_millis(self.slow_store_min_fsync_ms()),
+            ratio: u32::try_from(self.slow_store_ratio()).unwrap_or(u32::MAX),
+            recovery: Duration::from_millis(self.slow_store_recovery_ms()),
         }
     }
 
     /// Builds the store limits.
     pub fn limit_rates(&self) -> LimitRates {
-        let number = |name| self.number(name);
         LimitRates {
-            additions: number("store_limit.additions") as f64,
-            removals: number("store_limit.removals") as f64,
-            snapshots: u32::try_from(number("store_limit.snapshots")).unwrap_or(u32::MAX),
-            max_incoming: usize::try_from(number("store_limit.arriving")).unwrap_or(usize::MAX),
+            additions: self.store_limit_additions() as f64,
+            removals: self.store_limit_removals() as f64,
+            snapshots: u32::try_from(self.store_limit_snapshots()).unwrap_or(u32::MAX),
+            max_incoming: usize::try_from(self.store_limit_arriving()).unwrap_or(usize::MAX),
         }
     }
 }

@@ -68,6 +68,8 @@ pub const SPLIT_LOAD: &str = "hot.split_load";
 pub const SPLIT_AFTER: &str = "hot.split_after_ms";
 /// The setting for the names of paused schedulers and checkers.
 pub const PAUSED: &str = "schedule.paused";
+/// The setting for how long a learner must stay caught up before its promotion.
+const STABLE_FOR: &str = "lifecycle.stable_ms";
 
 /// The reason why a change of settings is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -172,7 +174,7 @@ impl ClusterSettings {
             }
             after.0.insert(name.clone(), value.clone());
         }
-        if after.number("store.suspect_ms") >= after.number("store.down_ms") {
+        if after.store_suspect_ms() >= after.store_down_ms() {
             let message = "store.down_ms must exceed store.suspect_ms".to_owned();
             return Err(BadSetting::Conflict(message));
         }
@@ -190,32 +192,27 @@ impl ClusterSettings {
         }
     }
 
-    /// Returns the value of a setting.
-    ///
-    /// # Panics
-    /// If there is no such setting; callers pass only constant names.
-    pub fn text(&self, name: &str) -> &str {
-        match (self.0.get(name), find(name)) {
-            (Some(value), _) => value,
-            (None, Ok(known)) => known.default,
-            (None, Err(error)) => panic!("{error}"),
+    /// Returns the value of a setting in its replicated form. To read a particular setting, use its
+    /// accessor, such as [`Self::store_down_ms`].
+    pub(super) fn text(&self, setting: &SettingDefinition) -> &str {
+        self.0.get(setting.name).map_or(setting.default, String::as_str)
+    }
+
+    fn number(&self, setting: &SettingDefinition) -> u64 {
+        match self.text(setting).parse() {
+            Ok(number) => number,
+            Err(_) => panic!("the setting {} is not a number", setting.name),
         }
     }
 
-    /// Returns the value of a numeric setting.
-    ///
-    /// # Panics
-    /// If there is no such setting or it is not numeric; callers pass only constant names.
-    pub fn number(&self, name: &str) -> u64 {
-        match self.text(name).parse() {
-            Ok(number) => number,
-            Err(_) => panic!("the setting {name} is not a number"),
-        }
+    fn is_on(&self, setting: &SettingDefinition) -> bool {
+        self.text(setting) == ON
     }
 
     /// Returns the names of the paused schedulers and checkers.
     pub fn paused_schedulers(&self) -> BTreeSet<String> {
-        let names = self.text(PAUSED).split(',').map(str::trim).filter(|name| !name.is_empty());
+        let names =
+            self.schedule_paused().split(',').map(str::trim).filter(|name| !name.is_empty());
         names.map(str::to_owned).collect()
     }
 
@@ -223,21 +220,21 @@ impl ClusterSettings {
     pub fn limits_for(&self, bytes: u64) -> LifecycleLimits {
         let limits = self.limits();
         // A wait that an administrator has chosen applies to every region.
-        if self.0.contains_key("lifecycle.stable_ms") { limits } else { limits.scaled_to(bytes) }
+        if self.0.contains_key(STABLE_FOR) { limits } else { limits.scaled_to(bytes) }
     }
 
     /// Returns the timeouts and thresholds for adding, promoting and removing Raft group members.
     pub fn limits(&self) -> LifecycleLimits {
         LifecycleLimits {
-            join_ms: self.number("lifecycle.join_ms"),
-            pairing_ms: self.number("lifecycle.pairing_ms"),
-            promotion_ms: self.number("lifecycle.promotion_ms"),
-            stall_ms: self.number("lifecycle.stall_ms"),
-            zombie_ms: self.number("lifecycle.zombie_ms"),
-            catch_up_ms: self.number("lifecycle.catch_up_ms"),
-            max_lag: self.number("lifecycle.max_lag").min(MAX_LAG),
-            contact_ms: self.number("lifecycle.contact_ms"),
-            stable_ms: self.number("lifecycle.stable_ms"),
+            join_ms: self.lifecycle_join_ms(),
+            pairing_ms: self.lifecycle_pairing_ms(),
+            promotion_ms: self.lifecycle_promotion_ms(),
+            stall_ms: self.lifecycle_stall_ms(),
+            zombie_ms: self.lifecycle_zombie_ms(),
+            catch_up_ms: self.lifecycle_catch_up_ms(),
+            max_lag: self.lifecycle_max_lag().min(MAX_LAG),
+            contact_ms: self.lifecycle_contact_ms(),
+            stable_ms: self.lifecycle_stable_ms(),
         }
     }
 }

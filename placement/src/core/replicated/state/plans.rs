@@ -11,7 +11,7 @@ use super::ClusterState;
 use crate::core::replicated::command::{CLUSTER_VERSION, Command, Plan};
 use crate::core::replicated::record::{self, StoredRecord};
 use crate::core::replicated::settings::{
-    BadSetting, CLUSTER_VERSION_NAME, ClusterSettings, PAUSED, REPLICAS, SPLIT_AFTER, SPLIT_LOAD,
+    BadSetting, CLUSTER_VERSION_NAME, PAUSED, REPLICAS, SPLIT_AFTER, SPLIT_LOAD,
 };
 
 impl ClusterState {
@@ -154,7 +154,7 @@ impl ClusterState {
             let value = match definition.name {
                 REPLICAS => cluster.map(|cluster| cluster.replicas.to_string()),
                 CLUSTER_VERSION_NAME => cluster.map(|cluster| cluster.version.to_string()),
-                name => Some(ClusterSettings::text(&self.settings, name).to_owned()),
+                _ => Some(self.settings.text(definition).to_owned()),
             };
             (definition, value.unwrap_or_else(|| definition.default.to_owned()))
         };
