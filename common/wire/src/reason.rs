@@ -48,7 +48,7 @@ const DISK_FULL: &str = "disk full";
 const NEWER_VERSION: &str = "a newer cluster version";
 const RAISE_VERSION: &str = "`quorate settings set cluster_version=";
 const NEEDS_VERSION: &str = "needs cluster_version ";
-/// Further wordings of a version that is too low, mostly from releases up to 0.1.4.
+/// Further wordings of a version that is too low, from releases up to 0.1.5.
 const OTHER_VERSION_MARKS: [&str; 2] = ["need cluster_version ", "require cluster_version "];
 
 /// Returns the cause that a reason reports, if it is one of [`Cause`].

@@ -5,6 +5,9 @@
 //! accepts only after every process supports it. [`crate::reason::version_too_low`] refuses a
 //! request for such a feature.
 //!
+//! The first release founded clusters at version 5, but lower versions still occur: placement
+//! starts at version 1 if it is rebuilt from stores that have not recorded a version.
+//!
 //! The table of versions in `docs/upgrades.md` is generated from the summaries here.
 
 use quorate_proto::{forwarding, history, limits};

@@ -6,8 +6,8 @@
 //! frozen.
 
 use quorate_consensus::time::Instant;
-use quorate_proto::{RegionId, StoreId};
-use quorate_wire::version::{Feature, allows};
+use quorate_proto::RegionId;
+use quorate_wire::version::Feature;
 
 use super::Leader;
 use crate::core::changes::operators::{
@@ -24,22 +24,9 @@ use crate::core::scheduling::merge::{self, MergeStep};
 const PROPOSER: &str = "merge-checker";
 
 impl Leader {
-    /// Returns whether the cluster version supports merges. This suffices to continue a merge;
-    /// starting one also needs [`Self::may_merge`].
+    /// Returns whether the cluster version supports merges.
     pub(super) fn supports_merges(state: &ClusterState) -> bool {
         state.allows(Feature::Merges)
-    }
-
-    /// Returns whether a merge may start: all members and stores must support merges, since an
-    /// older store would apply the commands as no-ops. A store that has not reported is ignored,
-    /// because it takes part in no merge.
-    pub(super) fn may_merge(&self, state: &ClusterState) -> bool {
-        let lacks_merge_support = |store: &StoreId| {
-            self.stores
-                .last(*store)
-                .is_some_and(|contact| !allows(contact.stats.known_version, Feature::Merges))
-        };
-        Self::supports_merges(state) && !state.stores().keys().any(lacks_merge_support)
     }
 
     /// Advances a region's merge, or starts its rollback. Returns false if the region is not the
@@ -190,7 +177,7 @@ impl Leader {
         candidate: OperatorCandidate,
         now: Instant,
     ) -> Result<u64, OperatorError> {
-        if !self.may_merge(state) {
+        if !Self::supports_merges(state) {
             return Err(OperatorError::MergesUnsupported);
         }
         let (region, now_ms) = (candidate.region, self.time_ms(now));
@@ -250,7 +237,7 @@ impl Leader {
         into: Option<RegionId>,
         now: Instant,
     ) -> Result<RegionId, OperatorError> {
-        if !self.may_merge(state) {
+        if !Self::supports_merges(state) {
             return Err(OperatorError::MergesUnsupported);
         }
         let view = self.view(state, now);
@@ -305,7 +292,7 @@ impl Leader {
         now: Instant,
     ) -> Option<String> {
         let info = self.tree.get(region)?;
-        if !self.may_merge(state) || self.operators.check_start(region).is_err() {
+        if !Self::supports_merges(state) || self.operators.check_start(region).is_err() {
             return None;
         }
         let view = self.view(state, now);

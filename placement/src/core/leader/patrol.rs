@@ -94,7 +94,7 @@ impl Leader {
             return;
         }
         let now_ms = self.time_ms(now);
-        let merges_allowed = self.may_merge(state);
+        let merges_allowed = Self::supports_merges(state);
         let stores_where = |predicate: &dyn Fn(&StoreInfo) -> bool| -> BTreeSet<StoreId> {
             state.stores().values().filter(|store| predicate(store)).map(|store| store.id).collect()
         };

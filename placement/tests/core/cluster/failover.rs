@@ -169,7 +169,8 @@ fn moves_are_refused_until_the_cluster_version_is_raised() {
     cluster.failover();
     cluster.run_seconds(3);
     let refused = request(&mut cluster, moves(2, 4)).unwrap_err();
-    assert!(refused.starts_with("replica changes require cluster_version 2"), "{refused}");
+    assert!(refused.starts_with("replica changes need a newer cluster version"), "{refused}");
+    assert!(refused.contains("`quorate settings set cluster_version=2`"), "{refused}");
     assert_eq!(cluster.machine.state.events().last(), 0);
     cluster.set("cluster_version", "2");
     move_replica(&mut cluster, 2, 4);

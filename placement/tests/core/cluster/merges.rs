@@ -9,6 +9,7 @@ use quorate_placement::core::replicated::command::Command;
 use quorate_proto::{LogIndex, RegionId, StoreId};
 
 use super::{Cluster, FIRST};
+use crate::support::TestState;
 
 const SECOND: RegionId = RegionId(101);
 const THIRD: RegionId = RegionId(102);
@@ -299,6 +300,19 @@ fn store_refusal_ends_the_merge_and_names_the_rule() {
 }
 
 #[test]
+fn merges_are_refused_until_the_cluster_version_is_raised() {
+    let mut cluster = Cluster::new(3, 3);
+    cluster.machine = TestState::at_version(3, 3);
+    cluster.failover();
+    cluster.run_seconds(3);
+    let refused = request_merge(&mut cluster, SECOND, Some(FIRST)).unwrap_err();
+    assert!(refused.starts_with("region merges need a newer cluster version"), "{refused}");
+    assert!(refused.contains("`quorate settings set cluster_version=4`"), "{refused}");
+    cluster.set("cluster_version", "4");
+    merge(&mut cluster);
+}
+
+#[test]
 fn invalid_merges_are_refused_with_the_violated_rule() {
     let mut cluster = Cluster::settled(4, 4);
     let sentinel = RegionId(104);
@@ -322,11 +336,6 @@ fn invalid_merges_are_refused_with_the_violated_rule() {
     let refused = request_merge(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
     assert!(refused.contains("would cross a placement rule boundary at k000001"), "{refused}");
     cluster.set("placement.rules", "");
-    cluster.stores.get_mut(&4).unwrap().runs_old_binary = true;
-    cluster.run_seconds(2);
-    let refused = request_merge(&mut cluster, FIRST, Some(SECOND)).unwrap_err();
-    assert!(refused.contains("upgrade all placement members"), "{refused}");
-    cluster.stores.get_mut(&4).unwrap().runs_old_binary = false;
     cluster.run_seconds(2);
     cluster.stores.get_mut(&3).unwrap().dead = true;
     cluster.run_seconds(2);

@@ -23,7 +23,7 @@ fn keyspaces_wait_for_the_upgrade() {
     let mut node = TestMember::of_version(10, MembershipStatus::NoCheckNeeded, 0);
     node.elect(6);
     let refusal = node.change(change("shop", 1, State::Enabled)).unwrap_err();
-    assert!(refusal.message.contains("cluster_version 11"), "{refusal}");
+    assert!(refusal.message.contains("`quorate settings set cluster_version=11`"), "{refusal}");
     assert_eq!(load(&mut node, "DEFAULT"), Ok(0));
 }
 

@@ -78,7 +78,8 @@ fn leaders_are_not_transferred_for_moves_that_cannot_start() {
     assert_eq!(model.schedulers.plan(&view, 100, model.now), []);
     let status = model.schedulers.list().iter().find(|status| status.name == "balance-region");
     let text = &status.unwrap().last_summary;
-    assert!(text.contains("replica changes require cluster_version 2"), "{text}");
+    assert!(text.contains("replica changes need a newer cluster version"), "{text}");
+    assert!(text.contains("`quorate settings set cluster_version=2`"), "{text}");
 }
 
 #[test]

@@ -33,18 +33,9 @@ pub enum OperatorError {
     Rule(#[from] MemberChangeError),
     #[error(transparent)]
     Merge(#[from] MergeError),
-    #[error(
-        "region merges require cluster_version {}: upgrade all placement members and all stores, \
-         then run {}",
-        Feature::Merges.since(),
-        reason::raise_to(Feature::Merges)
-    )]
+    #[error("{}", reason::version_too_low("region merges need", Feature::Merges))]
     MergesUnsupported,
-    #[error(
-        "replica changes require cluster_version {since}: upgrade all members of placement, then \
-         set cluster_version to {since}",
-        since = Feature::Plans.since()
-    )]
+    #[error("{}", reason::version_too_low("replica changes need", Feature::Plans))]
     ReplicaChangesUnsupported,
     #[error(
         "{}",

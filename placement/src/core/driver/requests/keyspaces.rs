@@ -8,6 +8,7 @@ use quorate_wire::placement::{
     KeyspaceChange, KeyspaceChangeResponse, KeyspaceEntry, ListKeyspacesRequest,
     ListKeyspacesResponse,
 };
+use quorate_wire::reason;
 use quorate_wire::version::Feature;
 
 use super::RequestResult;
@@ -73,10 +74,7 @@ impl AdminChange for KeyspaceChange {
     fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
         let refusal = |reason| PlacementRefusal::new(RefusalKind::FailedPrecondition, reason);
         if !ctx.state.allows(Feature::Keyspaces) {
-            let since = Feature::Keyspaces.since();
-            return Err(refusal(format!(
-                "keyspaces need cluster_version {since}: finish the upgrade first"
-            )));
+            return Err(refusal(reason::version_too_low("keyspaces need", Feature::Keyspaces)));
         }
         // Keeps invalid changes out of the log. Applying the command checks again.
         ctx.state.keyspaces().validate_change(self).map_err(refusal)?;
