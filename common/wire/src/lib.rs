@@ -9,6 +9,7 @@
 pub mod advice;
 pub mod alignment;
 pub mod change_id;
+pub mod clock_offset;
 pub mod footprint;
 pub mod generation;
 pub mod identity;

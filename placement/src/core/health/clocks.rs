@@ -69,23 +69,6 @@ impl StoreClocks {
     }
 }
 
-/// Formats a difference between clocks in at most two units: `8 h ahead of`, `1 min 5 s behind`.
-pub fn describe_offset(ahead_ms: i64) -> String {
-    let ms = ahead_ms.unsigned_abs();
-    let (large, small, small_ms, ratio) = match ms / 1_000 {
-        0..3_570 => ("min", "s", 1_000, 60),
-        3_570..172_800 => ("h", "min", 60_000, 60),
-        _ => ("days", "h", 3_600_000, 24),
-    };
-    let count = (ms + small_ms / 2) / small_ms;
-    let direction = if ahead_ms < 0 { "behind" } else { "ahead of" };
-    match (count / ratio, count % ratio) {
-        (0, rest) => format!("{rest} {small} {direction}"),
-        (whole, 0) => format!("{whole} {large} {direction}"),
-        (whole, rest) => format!("{whole} {large} {rest} {small} {direction}"),
-    }
-}
-
 fn millis(at: Instant) -> u64 {
     at.0 / 1_000_000
 }

@@ -2,7 +2,7 @@
 
 use quorate_placement::core::driver::requests::resilience::MeasureResilience;
 use quorate_placement::core::driver::requests::tso::Timestamps;
-use quorate_placement::core::health::clocks::{CLOCK_WRONG, TIME_AHEAD, describe_offset};
+use quorate_placement::core::health::clocks::{CLOCK_WRONG, TIME_AHEAD};
 use quorate_proto::StoreId;
 
 use super::TestClock::{Ahead, Down, OlderRelease};
@@ -144,13 +144,4 @@ fn a_stores_wrong_clock_is_named_but_a_delayed_reading_is_not() {
     assert_eq!(report(500, HOUR), "s1 has a clock 1 h ahead of placement's majority");
     assert_eq!(report(500, -HOUR), "s1 has a clock 1 h behind placement's majority");
     assert_eq!(report(20_000, -19_500), "");
-}
-
-#[test]
-fn offsets_are_rounded_to_two_units() {
-    assert_eq!(
-        [2_600, -65_000, 8 * HOUR - 20, MONTH + HOUR].map(describe_offset),
-        ["3 s ahead of", "1 min 5 s behind", "8 h ahead of", "30 days 1 h ahead of"]
-    );
-    assert!(describe_offset(i64::MIN).ends_with("behind"));
 }

@@ -6,12 +6,12 @@ use std::path::PathBuf;
 use futures::future::join_all;
 use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::driver::recovery::rebuild::{RebuiltPlacement, SurvivingState};
-use quorate_placement::core::health::clocks::describe_offset;
 use quorate_placement::core::replicated::command::PlacementMember;
 use quorate_placement::{MemberDataDir, PlacementError};
 use quorate_proto::wire::recovery::FenceRequest;
 use quorate_proto::{NodeId, Role, StoreId, Tso};
 use quorate_server::listen;
+use quorate_wire::clock_offset::describe_offset;
 use quorate_wire::version::{Feature, allows};
 use serde_json::json;
 

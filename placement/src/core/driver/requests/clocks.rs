@@ -2,13 +2,12 @@
 
 use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
+use quorate_wire::clock_offset::describe_offset;
 use quorate_wire::placement::{ClockRequest, ClockResponse, Condition};
 
 use super::RequestResult;
 use crate::core::driver::{LeaderContext, LeaderRequest, PlacementDriver, RequestStep};
-use crate::core::health::clocks::{
-    CLOCK_WRONG, ClockOffset, TIME_AHEAD, TOLERANCE_MS, describe_offset,
-};
+use crate::core::health::clocks::{CLOCK_WRONG, ClockOffset, TIME_AHEAD, TOLERANCE_MS};
 
 /// The lead of placement's clock at which the cluster is degraded. Failovers and a rebuild of
 /// placement cause less.
