@@ -54,18 +54,15 @@ impl EtcdConfig {
         RequestLimits { max_bytes: self.max_request_bytes, max_txn_ops: self.max_txn_ops }
     }
 
-    /// Checks the limits on a request, whose keys start with `section`.
-    pub(super) fn check_request_limits(&self, section: &str) -> Result<(), String> {
-        let (given, highest) = (self.request_limits(), RequestLimits::HIGHEST);
-        for (key, value, max) in [
-            ("max_request_bytes", given.max_bytes, highest.max_bytes),
-            ("max_txn_ops", given.max_txn_ops, highest.max_txn_ops),
-        ] {
-            if !(1..=max).contains(&value) {
-                return Err(format!("{section}{key} is {value}; use 1 to {max}"));
+    /// Checks the memory and the limits on a request, whose keys start with `section`.
+    pub(super) fn check_limits(&self, section: &str) -> Result<(), String> {
+        for &SettingRange { key, min, max, get } in Self::RANGES {
+            let value = get(self);
+            if !(min..=max).contains(&value) {
+                return Err(format!("{section}{key} is {value}; use {min} to {max}"));
             }
         }
-        let (mib, needed) = (self.memory_mib, given.min_memory_mib());
+        let (mib, needed) = (self.memory_mib, self.request_limits().min_memory_mib());
         if mib < needed {
             return Err(format!(
                 "{section}memory_mib is {mib}; with this max_request_bytes and max_txn_ops, use at \
@@ -89,7 +86,19 @@ impl Settings for EtcdConfig {
         ("max_txn_ops", MAX_TXN_OPS_HELP),
     ];
     const DYNAMIC: &'static [&'static str] = &[];
-    const RANGES: &'static [SettingRange<Self>] = &[];
+    const RANGES: &'static [SettingRange<Self>] = &[
+        SettingRange::new("memory_mib", MIN_MEMORY_MIB..=TEBIBYTE_MIB, |it: &Self| it.memory_mib),
+        SettingRange::new(
+            "max_request_bytes",
+            1..=RequestLimits::HIGHEST.max_bytes as u64,
+            |it: &Self| it.max_request_bytes as u64,
+        ),
+        SettingRange::new(
+            "max_txn_ops",
+            1..=RequestLimits::HIGHEST.max_txn_ops as u64,
+            |it: &Self| it.max_txn_ops as u64,
+        ),
+    ];
 
     fn help() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
         let tls = StoreConfig::HELP.iter().filter(|(key, _)| key.starts_with("tls."));
@@ -103,8 +112,7 @@ impl Settings for EtcdConfig {
             listen::check_dialable(address)
                 .map_err(|reason| format!("placement {address:?} cannot be used: {reason}"))?;
         }
-        check_memory("memory_mib", self.memory_mib)?;
-        self.check_request_limits("")
+        self.check_limits("")
     }
 }
 

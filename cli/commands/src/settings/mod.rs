@@ -73,6 +73,10 @@ pub trait Settings: Default + Serialize + DeserializeOwned + 'static {
     fn help() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
         Self::HELP.iter()
     }
+    /// Describes the values that the numeric setting `key` accepts, such as `1 to 64`.
+    fn valid_numbers(key: &str) -> String {
+        value::describe_range(Self::RANGES, key)
+    }
     /// Returns the file with the settings of the previous start, if they apply to this one.
     fn saved_file(&self) -> Option<PathBuf> {
         None
@@ -114,6 +118,12 @@ impl Settings for PlacementConfig {
     const DYNAMIC: &'static [&'static str] = quorate_placement::config::DYNAMIC;
     const RANGES: &'static [SettingRange<Self>] = quorate_placement::config::RANGES;
     const FORMER_RANGES: FormerRanges = former_ranges::PLACEMENT;
+    fn valid_numbers(key: &str) -> String {
+        match key {
+            "replicas" => "1, 3 or 5".to_owned(),
+            _ => value::describe_range(Self::RANGES, key),
+        }
+    }
     fn dir(&self) -> Option<&Path> {
         Some(&self.data)
     }
@@ -317,7 +327,7 @@ impl Layers {
                 Setting { key, value: used, origin, replaced: Some(value) }
             })
             .collect();
-        settings.iter().try_for_each(value::check)?;
+        settings.iter().try_for_each(value::check::<S>)?;
         let invalid = |error: toml::de::Error| {
             let message = error.to_string().trim().replace('\n', " ");
             CliFailure::error(format!(

@@ -140,6 +140,12 @@ impl Settings for NodeConfig {
             .filter(|(key, _)| *key != "placement" && Self::HELP.iter().all(|(own, _)| own != key));
         Self::HELP.iter().chain(inherited)
     }
+    fn valid_numbers(key: &str) -> String {
+        match key.strip_prefix("etcd.") {
+            Some(key) => EtcdConfig::valid_numbers(key),
+            None => StoreConfig::valid_numbers(key),
+        }
+    }
     fn for_memory(memory_mib: u64, machine: &Machine) -> Self {
         Self::with_defaults(StoreConfig::for_memory(memory_mib.saturating_sub(MEMBER_MIB), machine))
     }
@@ -153,7 +159,9 @@ impl Settings for NodeConfig {
         let (key, min) = ("etcd.memory_mib", Self::MIN_MEMORY_MIB);
         let share = match get(table, key).and_then(Value::as_integer) {
             Some(0) | None => etcd::memory_share(memory_mib, min),
-            Some(given) => u64::try_from(given).map_err(|_| format!("{key} is negative"))?,
+            // `value::check` rejects a negative number, and names its origin.
+            Some(..0) => return Ok(memory_mib),
+            Some(given) => given.unsigned_abs(),
         };
         etcd::check_memory(key, share)?;
         super::set(table, key, Value::Integer(share as i64));
@@ -169,7 +177,7 @@ impl Settings for NodeConfig {
     }
     fn validate(&self) -> Result<(), String> {
         if let Some(gateway) = self.etcd_gateway()? {
-            gateway.check_request_limits("etcd.")?;
+            gateway.check_limits("etcd.")?;
         }
         self.base.check()
     }

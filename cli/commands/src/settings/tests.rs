@@ -236,6 +236,39 @@ fn out_of_range_numbers_are_rejected_without_a_panic() {
 }
 
 #[test]
+fn the_smallest_number_advised_for_a_negative_one_is_accepted() {
+    fn check<S: Settings>(file: &str) {
+        let all = flatten(&defaults::<S>().unwrap());
+        for (key, _) in all.iter().filter(|(_, value)| value.is_integer()) {
+            let with = |text: &str| layers(file, &[], &[(key.as_str(), text)]).apply::<S>();
+            let message = with("-1").map(drop).unwrap_err().message;
+            let (_, advice) = message.split_once("); ").expect(&message);
+            let smallest = advice.split([' ', ',']).nth(1).unwrap();
+            let Layered { node, settings, .. } = with(smallest).expect(&message);
+            assert_eq!(node.validate(), Ok(()), "{message}");
+            assert_eq!(settings.iter().find_map(Setting::warning), None, "{message}");
+        }
+    }
+    // At their defaults, these settings would raise the minimums of other Raft settings.
+    let raft = "[raft]\nlease_ms = 0\nvote_promise_ms = 0\nmax_append_bytes = 1024\n";
+    check::<StoreConfig>(raft);
+    check::<NodeConfig>(raft);
+    check::<PlacementConfig>("");
+    check::<EtcdConfig>("");
+}
+
+#[test]
+fn a_node_advises_the_ranges_of_its_gateway() {
+    let file = "memory_mib = 1024\netcd.listen = '127.0.0.1'\n";
+    for (key, advice) in
+        [("etcd.max_txn_ops", "write 1 to 65536"), ("etcd.memory_mib", "write 256 to 1048576")]
+    {
+        let message = layers(file, &[], &[(key, "-1")]).apply::<NodeConfig>().unwrap_err().message;
+        assert!(message.ends_with(advice), "{message}");
+    }
+}
+
+#[test]
 fn every_former_range_is_wider_than_the_current_one() {
     fn check<S: Settings>() {
         for (key, former) in S::FORMER_RANGES {

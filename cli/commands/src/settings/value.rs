@@ -2,9 +2,10 @@
 //! file, the environment or a flag.
 
 use quorate_placement::core::replicated::settings::SettingUnit;
+use quorate_server::ranges::{SettingRange, UNLIMITED};
 use toml::{Table, Value};
 
-use super::{Setting, get, set};
+use super::{Setting, Settings, get, set};
 use crate::exit::{CliFailure, CliResult};
 use crate::logging;
 
@@ -40,13 +41,22 @@ pub(super) fn assign(table: &mut Table, key: &str, text: &str, source: &str) -> 
     Ok(())
 }
 
+/// Describes the range of the numeric setting `key`.
+pub(super) fn describe_range<S>(ranges: &[SettingRange<S>], key: &str) -> String {
+    let range = ranges.iter().find(|range| range.key == key);
+    match range.map_or((0, UNLIMITED), |range| (range.min, range.max)) {
+        (min, UNLIMITED) => format!("{min} or more"),
+        (min, max) => format!("{min} to {max}"),
+    }
+}
+
 /// Rejects a value that has the right type but is invalid. The error names the value's origin.
-pub(super) fn check(Setting { key, value, origin, .. }: &Setting) -> CliResult {
-    let advice = match (key.as_str(), value) {
+pub(super) fn check<S: Settings>(Setting { key, value, origin, .. }: &Setting) -> CliResult {
+    let valid = match (key.as_str(), value) {
         // Every number is a size, a count or a time.
-        (_, Value::Integer(..0)) => "write 0 or more",
+        (_, Value::Integer(..0)) => S::valid_numbers(key),
         ("log.format", Value::String(format)) if format != "text" && format != "json" => {
-            "write text or json"
+            "text or json".to_owned()
         }
         ("log.level", Value::String(level)) => {
             let checked = logging::check_levels(level).and_then(|()| logging::filter(level));
@@ -55,7 +65,7 @@ pub(super) fn check(Setting { key, value, origin, .. }: &Setting) -> CliResult {
         }
         _ => return Ok(()),
     };
-    Err(CliFailure::error(format!("{key} is {value} ({origin}); {advice}")))
+    Err(CliFailure::error(format!("{key} is {value} ({origin}); write {valid}")))
 }
 
 /// Returns the value of a flag that may be given several times. The last value counts, so that a
