@@ -30,7 +30,7 @@ async fn dynamic_settings_apply_at_once_and_persist() {
     for (line, expected_error) in [
         ("s1 split.concurrent=2 listen=a:1", "with --listen, and restart"),
         ("s1 split.concurrent=0", "set it to 1 or more"),
-        ("s1 split.concurrent=-1", "write 0 or more"),
+        ("s1 split.concurrent=-1", "write 1 or more"),
         ("s1 split.concurrent=many", "a whole number"),
         ("s1 split.concurent=2", "did you mean split.concurrent?"),
         ("s1 merge.enabled=off", "cluster-wide"),

@@ -41,7 +41,7 @@ fn config_errors_take_one_line() {
         (b"\xef\xbb\xbfdatta = 'x'\n", &["line 1", "did you mean `data`?"]),
         (b"[raft]\ntick_ms = '50'\n", &["line 2", "`raft.tick_ms` must be a whole number"]),
         (b"[raft]\ntick_ms = 5.5\n", &["line 2", "`raft.tick_ms` must be a whole number"]),
-        (b"[raft]\ntick_ms = -5\n", &["raft.tick_ms is -5", "bad.toml", "write 0 or more"]),
+        (b"[raft]\ntick_ms = -5\n", &["raft.tick_ms is -5", "bad.toml", "write 1 to 10000"]),
         (b"[engine]\nopen_files = 5000000000\n", &["engine.open_files", "not valid"]),
         (b"placement = 'a:1'\n", &["line 1", "`placement` must be a list of strings in quotes"]),
         (b"placement = ['a:1'\n", &["bad.toml line", "correct it"]),
