@@ -11,7 +11,7 @@ pub const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("etcd", &["client", "proto", "server", "wire"]),
     ("placement", &["consensus", "engine", "proto", "server", "wire"]),
     ("store", &["client", "consensus", "engine", "proto", "server", "wire"]),
-    ("cli/backup", &["client", "consensus", "engine", "etcd", "placement", "proto", "wire"]),
+    ("cli/backup", &["client", "consensus", "engine", "etcd", "proto", "wire"]),
     (
         "cli/commands",
         &[
