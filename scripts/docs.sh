@@ -12,24 +12,6 @@ set -euo pipefail
 # shellcheck source=scripts/lib/common.sh
 . "$(dirname "$0")/lib/common.sh"
 
-MDBOOK_VERSION=0.5.2
-
-set_up_mdbook() {
-    local dir="$QUORATE_CACHE/mdbook-$MDBOOK_VERSION" conda
-    export PATH="$PATH:$dir/bin"
-    command -v mdbook >/dev/null && return
-    say "fetching mdBook $MDBOOK_VERSION"
-    mkdir -p "$QUORATE_CACHE"
-    rm -rf "$dir"
-    if conda="$(conda_client)"; then
-        "$conda" create --yes --quiet --prefix "$dir" --override-channels --channel conda-forge \
-            "mdbook=$MDBOOK_VERSION" >&2 && return
-        say "conda-forge's mdBook cannot be installed: building it"
-    fi
-    command -v cargo >/dev/null || fail "needs mdbook, micromamba or cargo on the PATH"
-    cargo install --locked --root "$dir" --version "$MDBOOK_VERSION" mdbook
-}
-
 case "$*" in
 "") ;;
 -h | --help) exec sed -n '2,/^set /s/^# \{0,1\}//p' "$0" ;;

@@ -33,8 +33,8 @@ case "$*" in
     ;;
 esac
 
-set_up_harness kubernetes
 set_up_kubernetes
+set_up_harness kubernetes
 python="$(python3 -c 'import sys; print(sys.executable)')"
 # The pods' user must be able to run the program.
 install -m 755 "$QUORATE" "$work/quorate"

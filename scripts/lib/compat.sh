@@ -5,10 +5,7 @@ COMPAT_VENV="$QUORATE_CACHE/compat-venv"
 
 # Installs version $2 of the PyPI package $1 into COMPAT_VENV, unless it is there.
 pip_install() {
-    if [ ! -x "$COMPAT_VENV/bin/pip" ]; then
-        python3 -c 'import ensurepip, venv' >/dev/null 2>&1 || install_packages "Python with venv" python3-venv
-        python3 -m venv "$COMPAT_VENV"
-    fi
+    set_up_venv "$COMPAT_VENV"
     if ! compgen -G "$COMPAT_VENV/lib/*/site-packages/${1//-/_}-$2.dist-info" >/dev/null; then
         say "fetching $1 $2 from PyPI"
         "$COMPAT_VENV/bin/pip" install --quiet --disable-pip-version-check "$1==$2"
@@ -23,19 +20,13 @@ have_go() {
 # Puts a suitable Go on the PATH: the installed one, conda-forge's, or Debian's.
 set_up_go() {
     have_go && return
-    local wanted conda prefix="$QUORATE_CACHE/go"
+    local wanted prefix="$QUORATE_CACHE/go"
     wanted="$(sed -n 's/^go //p' "$QUORATE_ROOT/tests/compat/etcd/go.mod")"
     unset GOROOT
     export PATH="$prefix/bin:$PATH"
     have_go && return
-    if conda="$(conda_client)"; then
-        say "fetching Go from conda-forge"
-        rm -rf "$prefix"
-        "$conda" create --yes --quiet --prefix "$prefix" --override-channels --channel conda-forge \
-            "go-nocgo>=$wanted" >&2 || true
-    elif command -v apt-get >/dev/null; then
+    if ! conda_create "$prefix" "go-nocgo>=$wanted" && apt_install golang-go; then
         # From version 1.21 on, Go downloads the toolchain that a module asks for.
-        install_packages "Go" golang-go
         export GOTOOLCHAIN=auto
     fi
     hash -r
@@ -43,14 +34,19 @@ set_up_go() {
 }
 
 set_up_java() {
-    command -v javac >/dev/null || install_packages "a JDK" default-jdk-headless
-    command -v mvn >/dev/null || install_packages "Maven" maven
+    javac -version >/dev/null 2>&1 || install_packages "a JDK" default-jdk-headless
+    need_program mvn maven
+}
+
+set_up_python_linters() {
+    pip_install ruff 0.17.8
+    pip_install mypy 2.5.0
 }
 
 # Checks the format of the Go and Python programs, and runs their linters.
 lint_compat() {
     set_up_go
-    pip_install ruff 0.17.8
+    set_up_python_linters
     (
         cd "$QUORATE_ROOT/tests/compat" || exit
         unformatted="$("$(go env GOROOT)/bin/gofmt" -l .)"
@@ -63,7 +59,6 @@ lint_compat() {
     "$COMPAT_VENV/bin/ruff" check --quiet --no-cache "$QUORATE_ROOT"/tests/{compat,bench,docs,kubernetes}
     "$COMPAT_VENV/bin/ruff" format --quiet --no-cache --diff "$QUORATE_ROOT"/tests/{compat,bench,docs,kubernetes}
     local examples=("$QUORATE_ROOT"/client/examples/*.py) config="$QUORATE_ROOT/tests/compat/ruff.toml"
-    pip_install mypy 2.5.0
     "$COMPAT_VENV/bin/ruff" check --quiet --no-cache --config "$config" "${examples[@]}"
     "$COMPAT_VENV/bin/ruff" format --quiet --no-cache --config "$config" --diff "${examples[@]}"
     "$COMPAT_VENV/bin/mypy" --strict --ignore-missing-imports --cache-dir=/dev/null "${examples[@]}" \

@@ -5,14 +5,11 @@ KUBERNETES_VERSION=1.34
 KUBERNETES_TOOLS="$QUORATE_CACHE/kubernetes-$KUBERNETES_VERSION"
 
 set_up_kubernetes() {
-    command -v python3 >/dev/null || install_packages "Python" python3
-    command -v openssl >/dev/null || install_packages "OpenSSL" openssl
+    need_program python3 python3
+    need_program openssl openssl
     [ ! -e "$KUBERNETES_TOOLS/complete" ] || return 0
-    local conda
-    conda="$(conda_client)" || fail "install micromamba, mamba or conda, which fetches Kubernetes"
-    say "fetching Kubernetes $KUBERNETES_VERSION, Helm and etcd from conda-forge"
-    rm -rf "$KUBERNETES_TOOLS"
-    "$conda" create --yes --quiet --prefix "$KUBERNETES_TOOLS" --override-channels --channel conda-forge \
-        "kubernetes-server=$KUBERNETES_VERSION" "kubernetes-client=$KUBERNETES_VERSION" kubernetes-helm=4 etcd=3 >&2
+    conda_client >/dev/null || fail "Kubernetes is missing: install micromamba, mamba or conda, which fetches it"
+    conda_create "$KUBERNETES_TOOLS" kubernetes-{server,client}="$KUBERNETES_VERSION" kubernetes-helm=4 etcd=3 ||
+        fail "cannot fetch Kubernetes, Helm and etcd from conda-forge"
     touch "$KUBERNETES_TOOLS/complete"
 }

@@ -15,16 +15,29 @@ rocksdb_crate_version() {
 
 rocksdb_cache() { printf '%s\n' "$QUORATE_CACHE/rocksdb/$(rocksdb_crate_version "$QUORATE_ROOT")-$(uname -m)"; }
 
-conda_client() { type -P micromamba || type -P mamba || type -P conda; }
+# Prints the cache's name for a compiled library. It depends on the flags, so that a library that was
+# compiled without one of them is not reused.
+rocksdb_source_kind() {
+    echo "source-$(sed -n '/^CXXFLAGS/p' "$QUORATE_ROOT/.cargo/config.toml" | cksum | cut -d' ' -f1)"
+}
 
-supports_prebuilt_rocksdb() { [ "$(uname -sm)" = "Linux x86_64" ] && getconf GNU_LIBC_VERSION >/dev/null 2>&1; }
+# Prints conda's name for this platform. Fails if the prebuilt library cannot be used on it.
+prebuilt_rocksdb_platform() {
+    getconf GNU_LIBC_VERSION >/dev/null 2>&1 || return
+    case "$(uname -sm)" in
+    "Linux x86_64") echo linux-64 ;;
+    "Linux aarch64") echo linux-aarch64 ;;
+    *) return 1 ;;
+    esac
+}
 
 # Says how to avoid compiling RocksDB, if only a conda client is missing for that.
 advise_on_rocksdb() {
     local base
     base="$(rocksdb_cache)"
-    if [ -n "${ROCKSDB_LIB_DIR:-}${QUORATE_ROCKSDB:-}" ] || conda_client >/dev/null || ! supports_prebuilt_rocksdb ||
-        [ -f "$base/prebuilt/librocksdb.a" ] || [ -f "$base/source/librocksdb.a" ]; then
+    if [ -n "${ROCKSDB_LIB_DIR:-}${QUORATE_ROCKSDB:-}" ] || conda_client >/dev/null ||
+        ! prebuilt_rocksdb_platform >/dev/null ||
+        [ -f "$base/prebuilt/librocksdb.a" ] || [ -f "$base/$(rocksdb_source_kind)/librocksdb.a" ]; then
         return
     fi
     say "To avoid compiling RocksDB (up to half an hour), press Ctrl-C, put micromamba, mamba or conda on the
@@ -40,12 +53,13 @@ PATH, and run this again: it then downloads a prebuilt RocksDB. micromamba is on
 # Exports the variables that make librocksdb-sys link the cached library. Creates it if needed.
 set_up_rocksdb() {
     [ -z "${ROCKSDB_LIB_DIR:-}" ] || return 0
-    local version base kinds=(prebuilt source) kind
+    local version base compiled kinds kind
+    compiled="$(rocksdb_source_kind)"
     version="$(rocksdb_crate_version "$QUORATE_ROOT")"
     base="$(rocksdb_cache)"
     case "${QUORATE_ROCKSDB:-}" in
-    "") ;;
-    source) kinds=(source) ;;
+    "") kinds=(prebuilt "$compiled") ;;
+    source) kinds=("$compiled") ;;
     *) fail "QUORATE_ROCKSDB must be 'source' or unset, not '$QUORATE_ROCKSDB'" ;;
     esac
     for kind in "${kinds[@]}"; do
@@ -61,7 +75,7 @@ set_up_rocksdb() {
     if [ "${kinds[0]}" = prebuilt ] && fetch_rocksdb "${version#*+}" "$scratch"; then
         kind=prebuilt
     else
-        kind=source
+        kind="$compiled"
         compile_rocksdb "$base/build" "$scratch"
     fi
     # The rename is atomic, so an interrupted run leaves no partial library.
@@ -80,13 +94,11 @@ compile_rocksdb() {
 
 # Builds $2/librocksdb.a from conda-forge's RocksDB $1. Returns 1 if that is not possible.
 fetch_rocksdb() {
-    local version="$1" scratch="$2" conda
-    supports_prebuilt_rocksdb || return 1
-    conda="$(conda_client)" || return 1
+    local version="$1" scratch="$2" platform
+    platform="$(prebuilt_rocksdb_platform)" && conda_client >/dev/null || return 1
     say "fetching RocksDB $version from conda-forge"
     if ! {
-        "$conda" create --yes --quiet --prefix "$scratch/env" --override-channels --channel conda-forge \
-            "rocksdb=$version=*default" zstd-static zlib libstdcxx-devel_linux-64 &&
+        conda_create "$scratch/env" "rocksdb=$version=*default" zstd-static zlib "libstdcxx-devel_$platform" &&
             link_rocksdb_statically "$scratch"
     } >"$scratch/log" 2>&1; then
         say "the prebuilt RocksDB cannot be used:"
@@ -103,9 +115,15 @@ link_rocksdb_statically() (
     crate="$(dirname "$manifest")"
     cd "$1" || exit
     flags=(-c -O3 -fPIC -DNDEBUG -std=c++20)
-    # conda-forge builds for the x86-64 baseline, without the CRC32C instruction (.cargo/config.toml).
-    c++ "${flags[@]}" -msse4.2 -mpclmul -DOS_LINUX -DROCKSDB_PLATFORM_POSIX -I"$crate/rocksdb" \
-        -I"$crate/rocksdb/include" "$crate/rocksdb/util/crc32c.cc" -o crc32c.cc.o || exit
+    # conda-forge builds for baseline processors. Compile CRC-32C with the flags of .cargo/config.toml.
+    read -ra crc_flags < <(sed -n "s/^CXXFLAGS_$(uname -m)_unknown_linux_gnu = \"\(.*\)\"/\1/p" \
+        "$QUORATE_ROOT/.cargo/config.toml")
+    # Without getauxval, RocksDB assumes that an Arm processor lacks the instructions.
+    crc_flags+=(-DOS_LINUX -DROCKSDB_PLATFORM_POSIX -DROCKSDB_AUXV_GETAUXVAL_PRESENT)
+    for file in crc32c.cc crc32c_arm64.cc; do
+        c++ "${flags[@]}" "${crc_flags[@]}" -I"$crate/rocksdb" -I"$crate/rocksdb/include" \
+            "$crate/rocksdb/util/$file" -o "$file.o" || exit
+    done
     # Its RocksDB refers to Snappy, of which it has no static build. Quorate itself only uses LZ4.
     # The bundled Snappy lacks one overload of later versions.
     cat >snappy.cc <<END
@@ -121,8 +139,7 @@ END
     ar -M <<SCRIPT || exit
 CREATE librocksdb.a
 ADDLIB env/lib/librocksdb.a
-DELETE crc32c.cc.o
-ADDMOD crc32c.cc.o snappy.o
+ADDMOD snappy.o
 ADDLIB env/lib/libzstd.a
 ADDLIB env/lib/libz.a
 ADDLIB stdcxx.a
@@ -130,6 +147,7 @@ SAVE
 END
 SCRIPT
     strip --strip-debug librocksdb.a || exit
+    ar rs librocksdb.a crc32c.cc.o crc32c_arm64.cc.o || exit
 
     cat >probe.c <<END
 #include <rocksdb/c.h>
