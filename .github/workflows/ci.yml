@@ -69,3 +69,56 @@ jobs:
       - uses: ./.github/actions/test
         with:
           group: ${{ matrix.group }}
+
+  # The other events run the long forms of these suites, in the job above.
+  suites:
+    name: ${{ matrix.script }} --quick
+    if: github.event_name == 'push' || github.event_name == 'pull_request'
+    needs: program
+    strategy:
+      fail-fast: false
+      matrix:
+        script: [compat.sh, kubernetes.sh]
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    env:
+      QUORATE_PROGRAM: ${{ github.workspace }}/data/program/quorate
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/download-artifact@v4
+        with:
+          name: program
+          path: data/program
+      - run: chmod +x "$QUORATE_PROGRAM"
+      - uses: ./.github/actions/set-up
+        with:
+          cache: ${{ matrix.script }}
+      - run: scripts/${{ matrix.script }} --quick
+      - if: failure()
+        uses: actions/upload-artifact@v4
+        with:
+          name: logs-${{ matrix.script }}
+          path: data/compat-failed
+          if-no-files-found: ignore
+
+  cargo-test:
+    runs-on: ubuntu-latest
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/set-up
+        with:
+          cache: cargo-test
+      - run: scripts/cargo.sh test --locked --no-fail-fast
+
+  advisories:
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+      - uses: ./.github/actions/set-up
+        with:
+          cache: advisories
+      - run: cargo install --locked --version 0.22.1 cargo-audit
+      # .cargo/audit.toml lists the exceptions.
+      - run: cargo audit --deny warnings
