@@ -30,7 +30,8 @@ if [ $# -gt 0 ]; then
     read -ra targets <<<"--lib $selected"
     set_up
     # With the second package, dependencies get the same features as in a run of the whole workspace.
-    exec cargo test --locked -p "quorate-$crate" -p quorate-process-tests "${targets[@]}" -- "$@"
+    exec cargo test --locked -p "quorate-$crate" -p quorate-process-tests \
+        --features quorate-process-tests/virtual-time "${targets[@]}" -- "$@"
 fi
 
 set_up

@@ -3,7 +3,7 @@
 # A store is killed in every part except quickstart, rust and etcd*, and in most parts regions split.
 #
 #   scripts/compat.sh [--regions default|small] [PART...]   default: all parts, with both region sizes
-#   scripts/compat.sh --quick [PART...]                     short forms, with default regions; CI runs this
+#   scripts/compat.sh --quick [PART...]                     short forms, with default regions
 #
 #   go, go-tls     client-go: its features, and histories checked with Porcupine
 #   ycsb           go-ycsb, workloads A to F, raw and transactional

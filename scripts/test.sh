@@ -3,24 +3,31 @@
 #
 # By default: quick lints, a test of every guarantee and feature, and a few seeds of each sweep.
 #   --ci           all lints, tests and seeds, including those that need root or other programs,
-#                  short forms of the compatibility suites and fault tests, and a rolling upgrade
-#   --full         also the long forms
+#                  a short check of each client, a few faults, and a rolling upgrade
+#   --full         also the long compatibility suites, all faults, and Kubernetes
 #   --only GROUP   only this group of phases; may be repeated. The groups are lints, cores,
 #                  simulator, processes and, with --ci, compatibility and faults
+#   --repeat N     only the phases that depend on timing, N times; counts the failures of each test.
+#                  Further arguments select the tests whose names contain one of them
+#   --busy         with --repeat: beside a busy loop on each core
 #
-# Further arguments go to `cargo test --workspace`, which then runs instead of the phases.
+# Otherwise further arguments go to `cargo test --workspace`, which then runs instead of the phases.
 set -euo pipefail
 # shellcheck source=scripts/lib/common.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
 # shellcheck source=scripts/lib/phases.sh
 . "$QUORATE_ROOT/scripts/lib/phases.sh"
+# shellcheck source=scripts/lib/test-builds.sh
+. "$QUORATE_ROOT/scripts/lib/test-builds.sh"
 
 previous_release=b549c41e
 mutant_tests=(mutants_are_noticed pinned_cases_show_their_bugs)
+# The parts of scripts/compat.sh that --ci runs. The process tests check TiKV's Rust client.
+short_checks=(go go-tls java python raw quickstart feed tls etcd-import)
 main_sweep=seeds_violate_no_invariant
 cores="$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)"
 
-ci=false full=false only=""
+ci=false full=false only="" rounds=0 busy=false filters=()
 while [ $# -gt 0 ]; do
     case "$1" in
     --ci) ci=true ;;
@@ -33,40 +40,61 @@ while [ $# -gt 0 ]; do
         *) fail "unknown group '$1': see --help" ;;
         esac
         ;;
-    -h | --help) sed -n '2,11s/^# \{0,1\}//p' "$0" && exit ;;
-    *) break ;;
+    --repeat)
+        needs_value "$1" $#
+        shift
+        [[ "$1" =~ ^[1-9][0-9]{0,5}$ ]] || fail "--repeat needs a number from 1 to 999999, not '$1'"
+        rounds="$1"
+        ;;
+    --busy) busy=true ;;
+    -h | --help) sed -n '2,14s/^# \{0,1\}//p' "$0" && exit ;;
+    *)
+        [ "$rounds" -gt 0 ] || break
+        [[ "$1" == [!-]* ]] || fail "'$1' is neither an option nor a part of a test's name: see --help"
+        filters+=("$1")
+        ;;
     esac
     shift
 done
 if ! "$ci" && [[ "$only" =~ compatibility|faults ]]; then
     fail "the group ${BASH_REMATCH[0]} needs --ci or --full"
 fi
+if [ "$rounds" -eq 0 ]; then
+    [[ " $* " != *" --repeat "* ]] || fail "--repeat must come before '$1'"
+    ! "$busy" || fail "--busy needs --repeat"
+elif [[ "$only" =~ lints|simulator ]]; then
+    fail "the group ${BASH_REMATCH[0]} does not depend on timing, so --repeat does not run it"
+elif [[ ${#filters[@]} -gt 0 && "$only" =~ compatibility|faults ]]; then
+    fail "the group ${BASH_REMATCH[0]} has no tests to select by name"
+fi
 
 # Succeeds if this run includes one of these groups.
 runs() {
     local group
     for group in "$@"; do
-        case "$group" in compatibility | faults) "$ci" || continue ;; esac
+        case "$group" in
+        compatibility | faults) [[ "$ci" = true && ${#filters[@]} -eq 0 ]] || continue ;;
+        lints | simulator) [ "$rounds" -eq 0 ] || continue ;;
+        esac
         [[ -n "$only" && "$only" != *" $group "* ]] || return 0
     done
     return 1
 }
 
-# The simulator runs only in the release profile.
-workspace=(--locked --workspace --exclude quorate-simulator)
+cargo_test() { cargo_real_time test --no-fail-fast "$@"; }
 
-cargo_test() { cargo test "${workspace[@]}" --no-fail-fast "$@"; }
-
-# With quorate-cli selected too, the simulator shares the libraries of the program's build.
-simulator() { cargo test --locked --release -p quorate-simulator -p quorate-cli --test sim "$@"; }
+simulator() { cargo_test --test sim "$@"; }
 
 # Sets the test harness's options for this tier: $tier selects the tests, and $waiting runs more of
 # them at once than there are cores, for those that mostly wait for servers.
 choose_tests() {
     local name threads=$((3 * cores / 2))
     tier=(--include-ignored)
-    if ! "$ci"; then
-        tier=(--exact) threads=$((3 * cores))
+    "$ci" || tier=() threads=$((3 * cores))
+    if [ ${#filters[@]} -gt 0 ]; then
+        tier+=("${filters[@]}")
+    elif ! "$ci"; then
+        tier=(--exact)
         while read -r name; do
             tier+=(--skip "$name")
         done < <(grep '^[a-z]' tests/ci-only.txt)
@@ -74,31 +102,51 @@ choose_tests() {
     waiting=(--test-threads "${RUST_TEST_THREADS:-$threads}")
 }
 
-# Sorts the test targets into those that wait for servers or disks, and those that only compute.
-find_targets() {
-    local file name
-    loopback_targets=() core_targets=()
+# Adds to $targets the test targets of the build $1 that have the kind $2: loopback targets wait for
+# servers or disks, and core targets only compute.
+add_targets() {
+    local file name kind
+    [[ "$2" = core || "$1" = store ]] || targets+=(--lib)
     for file in {*,*/*}/tests/{*.rs,*/main.rs}; do
         name="$(basename "${file%/main.rs}" .rs)"
         case "$name" in
-        sim | '*') ;;
-        engine | node | power_cuts | scripted | shell) loopback_targets+=(--test "$name") ;;
-        *) core_targets+=(--test "$name") ;;
+        sim | '*') continue ;;
+        engine | node | power_cuts | scripted | shell) kind=loopback ;;
+        *) kind=core ;;
         esac
+        [ "$(build_of "${file%/tests/*}") $kind" != "$1 $2" ] || targets+=(--test "$name")
     done
 }
 
-build_simulator() {
-    ! runs simulator || phase "build the simulator" simulator --no-run
+# Runs the targets of the kind $1 in every build. Further arguments go to the test harness.
+test_kind() {
+    local build targets status=0
+    for build in "${test_builds[@]}"; do
+        targets=()
+        add_targets "$build" "$1"
+        [ ${#targets[@]} -gt 0 ] || continue
+        "cargo_$build" test --no-fail-fast "${targets[@]}" -- "${tier[@]}" "${@:2}" || status=$?
+    done
+    return "$status"
 }
 
 build_tests() {
-    local targets=()
-    ! runs cores || targets+=(--lib --tests)
+    local build targets
+    for build in "${test_builds[@]}"; do
+        targets=()
+        if runs cores; then
+            add_targets "$build" loopback
+            add_targets "$build" core
+        fi
+        if [ "$build" = real_time ]; then
+            ! runs simulator || targets+=(--test sim)
+            ! runs processes compatibility || targets+=(--test process)
+        fi
+        [ ${#targets[@]} -eq 0 ] || "cargo_$build" test --no-run "${targets[@]}"
+    done
     # The process tests run the SDK's examples.
-    ! runs processes || targets+=(--test process --example={counter,lease,configuration,booking,transfer,table,job_queue})
-    ! runs faults || targets+=(--example faults)
-    cargo build "${workspace[@]}" "${targets[@]}"
+    ! runs processes || cargo_virtual_time build --example={counter,lease,configuration,booking,transfer,table,job_queue}
+    ! runs faults || cargo_real_time build --example faults
 }
 
 process_tests() {
@@ -113,6 +161,11 @@ root_tests() {
         runner=(--config "target.'cfg(unix)'.runner = 'sudo -n --preserve-env'")
     fi
     cargo_test ${runner[@]+"${runner[@]}"} --test process -- --include-ignored disk:: operator::
+}
+
+doc_tests() {
+    cargo_test --doc
+    cargo_virtual_time test --no-fail-fast --doc
 }
 
 seed_sweeps() {
@@ -132,31 +185,31 @@ cluster_lane() {
     if "$full"; then
         phase "compatibility suites" scripts/compat.sh
     else
-        phase "compatibility suites" scripts/compat.sh --quick
+        phase "compatibility suites" scripts/compat.sh --quick "${short_checks[@]}"
     fi
 }
 
 loopback_lane() {
     runs cores || return 0
-    phase "unit and loopback tests" cargo_test --lib --bins "${loopback_targets[@]}" -- "${tier[@]}" "${waiting[@]}"
+    phase "unit and loopback tests" test_kind loopback "${waiting[@]}"
 }
 
-# This lane uses the CPU time that the others leave. The phases that lock the dev profile's build
+# This lane uses the CPU time that the others leave. The phases that lock the build
 # directory come last, when the other lanes have started their tests.
 compute_lane() {
     if runs lints; then
         phase "format and script lints" lint_text
+        phase "features of dependencies" lint_features
         ! "$ci" || phase "Go and Python lints" lint_compat
         ! "$ci" || phase "site and its links" scripts/docs.sh
     fi
-    ! runs cores || phase "core tests" cargo_test "${core_targets[@]}" -- "${tier[@]}"
+    ! runs cores || phase "core tests" test_kind core
     ! runs simulator || phase "seed sweeps" seed_sweeps
     "$ci" || return 0
-    ! runs lints || phase "clippy" lint_rust
-    ! runs cores || phase "doc tests" cargo_test --doc
+    ! runs lints || phase "clippy" lint_rust --release
+    ! runs cores || phase "doc tests" doc_tests
     ! runs compatibility || phase "build etcd" build_etcd
-    ! runs faults || phase "fetch Kubernetes" scripts/kubernetes.sh --fetch
-    ! runs lints || phase "rustdoc" env RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
+    ! runs lints || phase "rustdoc" env RUSTDOCFLAGS="-D warnings" cargo doc --locked --release --workspace --no-deps
     ! runs simulator || phase "mutants" simulator -- "${mutant_tests[@]}"
     ! runs compatibility || phase "build the previous release" scripts/upgrade.sh --build-only "$previous_release"
 }
@@ -165,17 +218,14 @@ compute_lane() {
 last_phases() {
     "$ci" || return 0
     ! runs processes || phase "tests that need root" root_tests
-    if runs faults; then
-        phase "faults" scripts/faults.sh --quick
-        phase "Helm chart" scripts/kubernetes.sh --quick
-    fi
+    ! runs faults || phase "faults" scripts/faults.sh --quick
     ! runs compatibility || phase "upgrade from the previous release" scripts/upgrade.sh "$previous_release"
     "$full" || return 0
     ! runs cores || QUORATE_TRIALS=100 phase "many power cuts" cargo_test --test power_cuts
     if runs faults; then
         QUORATE_TRIALS=10 phase "many operators" root_tests
         phase "all faults" scripts/faults.sh
-        phase "all steps of the Helm chart" scripts/kubernetes.sh
+        phase "Helm chart" scripts/kubernetes.sh
         phase "Kubernetes on Quorate" scripts/demo-kubernetes.sh
     fi
     if runs compatibility; then
@@ -185,18 +235,16 @@ last_phases() {
     fi
 }
 
+run_once() {
+    start_lane 0 loopback_lane
+    [ "$rounds" -gt 0 ] || start_lane 19 compute_lane
+    cluster_lane
+    wait_for_lanes
+    [ ${#filters[@]} -gt 0 ] || last_phases
+}
+
+set_up_test_tools
 set_up
-command -v openssl >/dev/null || install_packages "OpenSSL" openssl
-if "$ci" && runs processes; then
-    set_up_browser
-    set_up_s3
-    set_up_prometheus
-    set_up_packaging
-fi
-if "$ci" && runs lints compatibility faults; then
-    set_up_go
-fi
-! runs compatibility || set_up_java
 if [ $# -gt 0 ]; then
     cargo test --locked --workspace --no-fail-fast "$@"
     exit
@@ -205,21 +253,19 @@ fi
 begin_phases
 phase_row ok "$SECONDS" "set up"
 ! runs processes compatibility faults || phase "build the program" build
-# The simulator compiles on one core, and in another profile's directory.
-start_lane 0 build_simulator
-! runs cores processes faults || phase "build the tests" build_tests
-wait_for_lanes
+phases_passed || end_phases
+! runs cores simulator processes compatibility faults || phase "build the tests" build_tests
 phases_passed || end_phases
 if runs processes compatibility faults; then
     QUORATE_PROGRAM="$(realpath "$QUORATE")"
-    export QUORATE_PROGRAM QUORATE_EXAMPLES="$CARGO_TARGET_DIR/debug/examples"
+    export QUORATE_PROGRAM QUORATE_EXAMPLES="$CARGO_TARGET_DIR/release/examples"
 fi
 
 choose_tests
-find_targets
-start_lane 0 loopback_lane
-start_lane 19 compute_lane
-cluster_lane
-wait_for_lanes
-last_phases
+if [ "$rounds" -gt 0 ]; then
+    ! "$busy" || start_busy_loops "$cores"
+    repeat_phases "$rounds" run_once
+else
+    run_once
+fi
 end_phases

@@ -8,6 +8,8 @@
 set -euo pipefail
 # shellcheck source=scripts/lib/common.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
+# shellcheck source=scripts/lib/test-builds.sh
+. "$QUORATE_ROOT/scripts/lib/test-builds.sh"
 
 name=f1725df build_only=""
 for argument in "$@"; do
@@ -35,7 +37,7 @@ build_older() (
         say "building $name with its own RocksDB, which takes 11 to 30 minutes on 2 cores"
     fi
     cd "$build_dir"
-    CARGO_TARGET_DIR=target CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false \
+    CARGO_TARGET_DIR=target CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false \
         cargo build --locked -p quorate-cli --bin quorate --config profile.dev.package.quorate-placement.opt-level=0
     mv target/debug/quorate "$older"
     rm -rf "$build_dir"
@@ -50,4 +52,4 @@ if [ -n "$build_only" ]; then
 fi
 set_up
 QUORATE_PROGRAM="$(realpath "$QUORATE")" QUORATE_OLDER_PROGRAM="$older" \
-    cargo test --locked --workspace --test process upgrade:: -- --ignored --nocapture
+    cargo_real_time test --test process upgrade:: -- --ignored --nocapture

@@ -8,7 +8,7 @@ use quorate_tidy::{Workspace, names};
 
 use super::*;
 
-/// clap validates a command only with debug assertions, which `Cargo.toml` enables for it.
+/// clap validates a command only with debug assertions, which `.cargo/tests.toml` enables for it.
 #[test]
 fn the_command_line_is_consistent() {
     let same_flag = || {

@@ -20,9 +20,22 @@ failure_messages() {
         END { exit !panics }' "$1" || tail -n 15 "$1"
 }
 
+# Prints the names of the Rust and Go tests that failed in the log $1. If there are none, or a test
+# program was killed, also prints the name of the phase, $2.
+failed_tests() {
+    awk -v phase="$2" '
+        /^---- [^ ]* stdout ----$/ { print $2; found = 1 }
+        /^--- FAIL: / { print $3; found = 1 }
+        /process didn.t exit successfully.*signal: / { killed = 1 }
+        END { if (killed || !found) print "(" phase ")" }' "$1" | sort -u
+}
+
+phase_round=""
+
 # Runs a command as the phase $1, and prints its result and time. A failure does not end the script.
 phase() {
-    local name="$1" log="$phase_logs/${1// /-}.log" started=$SECONDS status
+    local subject="$1" name="$1${phase_round:+, round $phase_round}" started=$SECONDS status
+    local log="$phase_logs/${1// /-}${phase_round:+.$phase_round}.log"
     shift
     # In a condition, `set -e` would not apply to the command.
     set +e
@@ -38,6 +51,7 @@ phase() {
         grep -av '^test .* \.\.\. ok$' "$log" || true
         phase_row FAILED $((SECONDS - started)) "$name" | tee -a "$phase_logs/failed"
         { echo "--- $name" && failure_messages "$log"; } >>"$phase_logs/messages"
+        failed_tests "$log" "$subject" >>"$phase_logs/failed-tests"
     fi
 }
 
@@ -68,20 +82,46 @@ wait_for_lanes() {
     trap - EXIT INT
 }
 
+# Starts $1 busy loops, which end with the script, even if it is killed.
+start_busy_loops() {
+    local loop
+    for ((loop = 0; loop < $1; loop++)); do
+        while kill -0 $$; do :; done >/dev/null 2>&1 &
+    done
+}
+
+# Runs the function $2 in $1 rounds. Every round runs every test, whatever has failed before.
+repeat_phases() {
+    local round
+    for ((round = 1; round <= $1; round++)); do
+        phase_round=$round
+        "$2"
+        # A phase that is not a Rust test program prints neither of these lines.
+        if phases_passed && grep -qa '^running 0 tests' "$phase_logs"/*.log &&
+            ! grep -qaE '^test result: ok\. [1-9]' "$phase_logs"/*.log; then
+            fail "no test has run: check the names, and add --ci for a test that needs another program"
+        fi
+    done
+}
+
 # Prints the failures, the skipped tests and the totals, and exits if a phase has failed.
 end_phases() {
     local result=ok failed_phases=0
     if ! phases_passed; then
         result=FAILED failed_phases="$(wc -l <"$phase_logs/failed")"
         cat "$phase_logs/messages" "$phase_logs/failed"
+        if [ -n "$phase_round" ]; then
+            echo "failures in $phase_round rounds, by test:"
+            sort "$phase_logs/failed-tests" | uniq -c | sort -k1,1nr
+        fi
     fi
     phase_row "$result" "$SECONDS" total
     awk -v failed_phases="$failed_phases" '
-        /^SKIPPED / { print; skipped++; passed-- }
+        /^SKIPPED / { if (!listed[$0]++) print; skipped++; passed-- }
         /^test .* \.\.\. ignored, .*scripts\// {
             name = $2
             sub(/.* ignored, /, "")
-            print "SKIPPED " name ": " $0
+            if (!listed[name]++) print "SKIPPED " name ": " $0
             skipped++
         }
         /^test result: / { passed += $4; failed += $6 }

@@ -1,0 +1,12 @@
+#!/bin/sh
+# The compiler wrapper of .cargo/tests.toml. It leaves test programs unoptimised, which a profile can
+# only do together with their package's library. It must never change how a library is compiled:
+# Cargo would not notice, and would link that library into the program.
+for argument; do
+    case "$argument" in
+    # The sweeps run for longer than they compile.
+    tests/simulator/*) break ;;
+    --test | tests/examples/faults/main.rs) exec "$@" -C opt-level=0 ;;
+    esac
+done
+exec "$@"
