@@ -12,6 +12,7 @@ use tonic::Code;
 
 use super::serving::await_use;
 use super::session::{LONG_TTL, Session, TIMEOUT, call};
+use crate::conditions::metric;
 
 const LEASE: i64 = 7;
 
@@ -145,11 +146,8 @@ async fn a_large_deletion_locks_its_keys_only_once_despite_concurrent_puts() {
     let (cluster, _gateway, session) = start().await;
     let keys = (0..1_000).map(|number| Bytes::from(format!("k{number:04}{:7000}", "")));
     fill(&session, &Vec::from_iter(keys), "v".into(), 50).await;
-    let rollbacks = || {
-        let page = cluster.stores[0].page("/metrics").unwrap().body;
-        let samples = page.lines().filter(|it| it.starts_with("quorate_store_requests_total"));
-        Vec::from_iter(samples.filter(|it| it.contains("kv_batch_rollback")).map(str::to_owned))
-    };
+    let sample = r#"quorate_store_requests_total{kind="kv_batch_rollback",outcome="ok"}"#;
+    let rollbacks = || metric(&cluster.stores[0], sample);
     let (before, is_deleted) = (rollbacks(), Cell::new(false));
     let puts = async {
         while !is_deleted.get() {
@@ -163,5 +161,8 @@ async fn a_large_deletion_locks_its_keys_only_once_despite_concurrent_puts() {
         deleted
     };
     assert!(tokio::join!(puts, deletion).1 >= 1_000);
-    assert_eq!(rollbacks(), before);
+    // A put that is sent twice and then finds its key deleted rolls back its own first attempt, in
+    // one request. An attempt of the deletion has 14 MB of keys, which take at least 27 requests.
+    let requests = rollbacks() - before;
+    assert!(requests < 10, "{requests} rollback requests");
 }
