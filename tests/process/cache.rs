@@ -9,6 +9,7 @@ use quorate_test_support::{Cluster, ClusterShape, eventually, key_prefixes};
 
 use crate::RECOVERY_TIMEOUT;
 use crate::load::prefixed_key;
+use crate::membership::pause_balance;
 
 /// Writes and reads `count` keys under every prefix.
 async fn write_and_read(client: &Client, count: usize, tag: &str) {
@@ -26,6 +27,7 @@ async fn write_and_read(client: &Client, count: usize, tag: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_old_cache_works_after_splits_moves_and_without_placement() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
+    pause_balance(&cluster.placement().await).await;
     // This client caches the single initial region.
     let stale_client = cluster.client().await;
     write_and_read(&stale_client, 1, "one region").await;

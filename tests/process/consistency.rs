@@ -9,6 +9,7 @@ use quorate_test_support::{Cluster, ClusterShape, TestProcess, eventually, until
 use serde_json::{Value, json};
 
 use crate::conditions::{TIMEOUT, await_event, metric};
+use crate::membership::pause_balance;
 use crate::run_cli;
 
 const UNRESOLVED: &str = "quorate_consistency_unresolved";
@@ -53,6 +54,7 @@ fn expect(cluster: &Cluster, target: &str, code: i32, verdict: &str) -> Value {
 
 async fn cluster_with_data(placements: usize) -> Cluster {
     let cluster = Cluster::start(ClusterShape { placements, ..ClusterShape::default() }).await;
+    pause_balance(&cluster.placement().await).await;
     run_cli(&cluster, "region split g p").with_code(0);
     let client = cluster.client().await;
     let _watcher = client.watch("a".."z").await.unwrap();

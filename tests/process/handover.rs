@@ -7,12 +7,13 @@ use quorate_proto::{Peer, Region};
 use quorate_test_support::tikv::{self, TikvConnection};
 use quorate_test_support::{Cluster, ClusterShape, until};
 
+use crate::membership::pause_balance;
 use crate::{RECOVERY_TIMEOUT, all_prefixes, led_by, retried, running_load};
 
 /// Timeout for a store to transfer its leaders and exit.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// A time too short for an election: none can succeed within 600 ms of a leader's last message.
-const BEFORE_ELECTIONS: Duration = Duration::from_millis(500);
+/// A time too short for an election: none can succeed within the test's `raft.vote_promise_ms`.
+const BEFORE_ELECTIONS: Duration = Duration::from_secs(2);
 /// The duration of a pause, longer than the leader lease and than the time for which followers
 /// refuse to vote after hearing from their leader.
 const PAUSE: Duration = Duration::from_secs(2);
@@ -35,7 +36,11 @@ pub(crate) fn context_of(region: &Region, peer: Peer) -> tikv::Context {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn terminated_store_transfers_its_leaders_first() {
-    let mut cluster = Cluster::start(ClusterShape::default()).await;
+    let shape = ClusterShape::default()
+        .store_flag("--raft-election-ticks=30")
+        .store_flag("--raft-vote-promise-ms=3000");
+    let mut cluster = Cluster::start(shape).await;
+    pause_balance(&cluster.placement().await).await;
     cluster.split_and_spread_leaders().await;
     let all = all_prefixes();
     let load = running_load(&cluster).await;
@@ -68,6 +73,7 @@ async fn terminated_store_transfers_its_leaders_first() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn paused_leader_serves_no_stale_read() {
     let mut cluster = Cluster::start(ClusterShape::default()).await;
+    pause_balance(&cluster.placement().await).await;
     cluster.split_and_spread_leaders().await;
     let all = all_prefixes();
     let client = cluster.client().await;
@@ -92,7 +98,7 @@ async fn paused_leader_serves_no_stale_read() {
         };
         let first: tikv::RawGetResponse = direct.kv("RawGet", request.clone()).await.unwrap();
         if first.region_error.is_some() {
-            // The leader balancer has moved this region in the meantime.
+            // An election has moved the leader in the meantime.
             continue;
         }
         assert_eq!(first.value, b"old");

@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use quorate_test_support::{Cluster, ClusterShape};
+use quorate_test_support::{Cluster, ClusterShape, eventually};
 
 const RECORDS: usize = 20_000;
 
@@ -71,8 +71,11 @@ async fn import_succeeds_while_regions_split() {
             (wanted_key.as_bytes(), wanted_value.as_bytes())
         );
     }
-    let regions = cluster.covering_regions().await.len();
-    println!("{regions} regions");
-    assert!(regions >= 8, "only {regions} regions: expected at least 8 after splits");
+    // The import may end before the last splits.
+    eventually("at least 8 regions", crate::RECOVERY_TIMEOUT, || async {
+        let regions = cluster.covering_regions().await.len();
+        (regions >= 8).then_some(()).ok_or(format!("{regions} regions"))
+    })
+    .await;
     cluster.wait_healthy().await;
 }

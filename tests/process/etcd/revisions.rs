@@ -60,6 +60,8 @@ async fn quiet_watches_and_an_idle_revision_outlast_the_retention() {
     session.put("elsewhere", 0).await;
     assert_eq!(session.list_at(idle).await.unwrap().count, 2);
 
+    // GC must not pass the record of the quiet watchers while no gateway renews it.
+    run_cli(&cluster, "settings reset gc.retention_ms").with_code(0);
     gateway.kill();
     gateway.start();
     // etcd's Go client resumes the first watch at the revision of its creation.
