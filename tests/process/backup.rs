@@ -222,7 +222,12 @@ async fn only_recent_backups_resume_and_restores_keep_their_mode() {
     let mut manifest: Value = serde_json::from_str(text.lines().next().unwrap()).unwrap();
     manifest["checkpoint_ms"] = 1.into();
     std::fs::write(&pending, format!("{manifest}\n")).unwrap();
-    let sum = Command::new("sha256sum").arg(&pending).output().unwrap().stdout;
+    let (tool, flags) = if cfg!(target_os = "macos") {
+        ("shasum", &["-a", "256"][..])
+    } else {
+        ("sha256sum", &[][..])
+    };
+    let sum = Command::new(tool).args(flags).arg(&pending).output().unwrap().stdout;
     std::fs::write(&pending, format!("{manifest}\n{}\n", sum[..64].escape_ascii())).unwrap();
     let partial = ["old", "new"].map(|id| pending.with_file_name(format!(".chunk-{id}")));
     std::fs::File::create(&partial[0]).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();

@@ -63,6 +63,9 @@ async fn a_missing_blob_file_costs_only_its_keys_until_it_is_put_back() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn expiring_keys_do_not_reread_large_values() {
+    if !cfg!(target_os = "linux") {
+        return crate::skip("this system has no /proc");
+    }
     let cluster = start().await;
     let store = &cluster.stores[0];
     let bytes_read = || {

@@ -71,6 +71,9 @@ fn ping(socket: &mut TcpStream) {
 }
 
 fn assert_survives(process: &TestProcess, burst: &[u8]) {
+    if !cfg!(target_os = "linux") {
+        return crate::skip("the burst needs Linux's socket buffers");
+    }
     let (mut socket, _) = connect(process);
     process.pause();
     let written = socket.write_all(burst);

@@ -24,8 +24,12 @@ async fn unusual_data_round_trips() {
     import_handles_common_encodings(&cluster, &client).await;
     // A cluster has a GC safe point only after it has issued a timestamp.
     client.placement().timestamp().await.unwrap();
-    output_for_pipes_and_narrow_windows(&cluster);
-    only_prose_is_wrapped(&cluster);
+    if cfg!(target_os = "linux") {
+        output_for_pipes_and_narrow_windows(&cluster);
+        only_prose_is_wrapped(&cluster);
+    } else {
+        crate::skip("a narrow terminal needs `script` of util-linux");
+    }
     documented_metrics_and_endpoints_exist(&cluster);
 }
 

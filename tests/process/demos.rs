@@ -188,6 +188,9 @@ fn processes_of(dir: &Path) -> Vec<String> {
 
 #[test]
 fn a_terminated_demo_cleans_up() {
+    if !cfg!(target_os = "linux") {
+        return crate::skip("this system has no /proc");
+    }
     let _permit = ClusterPermit::take();
     // Terminate the demo while its stores are starting, and again once all are running.
     for stores in [1, 3] {

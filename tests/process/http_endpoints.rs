@@ -57,7 +57,8 @@ async fn every_process_serves_health_readiness_and_metrics() {
         let has_sample = |sample: &str| page.body.lines().any(|line| line == sample);
         let joined = has_sample(r#"quorate_placement_events_total{kind="store-joined"} 1"#);
         let partition = has_sample(r#"quorate_placement_events_total{kind="partition-found"} 0"#);
-        let memory = page.body.contains("\nprocess_resident_memory_bytes ");
+        let memory =
+            !cfg!(target_os = "linux") || page.body.contains("\nprocess_resident_memory_bytes ");
         if joined && partition && memory { Ok(()) } else { Err(page.body) }
     })
     .await;
@@ -79,7 +80,10 @@ fn alerts_are_about_metrics_that_exist(cluster: &Cluster) {
     for word in
         rules.split(|c: char| !part_of_name(c)).filter(|it| !it.starts_with("quorate_backup_"))
     {
-        if word.starts_with("quorate_") || word.starts_with("process_") {
+        // A process knows its memory and descriptors only on Linux.
+        if word.starts_with("quorate_")
+            || (cfg!(target_os = "linux") && word.starts_with("process_"))
+        {
             assert!(names.contains(word), "no process has the metric {word}");
             checked += 1;
         }

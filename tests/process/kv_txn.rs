@@ -102,7 +102,9 @@ async fn past_values_are_readable(cluster: &Cluster, client: &Client) {
     kv(cluster, "put --txn p old", 0);
     let old = client.key_versions("p", 1).await.unwrap()[0].committed;
     let (seconds, ms) = (old.physical_ms / 1_000, old.physical_ms % 1_000);
-    let time = sh(cluster, &format!("TZ=XXX-2 date -d @{seconds}.{ms:03} --rfc-3339=ns")).stdout;
+    let flag = if cfg!(target_os = "linux") { "-d @" } else { "-r " };
+    let date = format!("TZ=XXX-2 date {flag}{seconds} '+%F %T.{ms:03}000000+02:00'");
+    let time = sh(cluster, &date).with_code(0).stdout;
     while client.placement().timestamp().await.unwrap().physical_ms == old.physical_ms {}
     kv(cluster, "put --txn p new", 0);
     for at in [old.as_u64().to_string(), time] {
