@@ -107,6 +107,7 @@ choose_tests() {
 add_targets() {
     local file name kind
     [[ "$2" = core || "$1" = store ]] || targets+=(--lib)
+    [[ "$2" = core || "$1" != real_time ]] || targets+=(--bins)
     for file in {*,*/*}/tests/{*.rs,*/main.rs}; do
         name="$(basename "${file%/main.rs}" .rs)"
         case "$name" in
@@ -156,11 +157,16 @@ process_tests() {
 }
 
 root_tests() {
-    local runner=()
+    local runner=() names=(disk:: operator::)
+    if [ ${#filters[@]} -gt 0 ]; then
+        read -ra names <<<"$(cargo_test --test process -- --list "${filters[@]}" |
+            sed -nE 's/^(.*(disk|operator)::.*): test$/\1/p' | xargs)"
+        [ ${#names[@]} -gt 0 ] || return 0
+    fi
     if [ "$(id -u)" -ne 0 ] && sudo -n true; then
         runner=(--config "target.'cfg(unix)'.runner = 'sudo -n --preserve-env'")
     fi
-    cargo_test ${runner[@]+"${runner[@]}"} --test process -- --include-ignored disk:: operator::
+    cargo_test ${runner[@]+"${runner[@]}"} --test process -- --include-ignored "${names[@]}"
 }
 
 doc_tests() {
@@ -220,7 +226,7 @@ last_phases() {
     ! runs processes || phase "tests that need root" root_tests
     ! runs faults || phase "faults" scripts/faults.sh --quick
     ! runs compatibility || phase "upgrade from the previous release" scripts/upgrade.sh "$previous_release"
-    "$full" || return 0
+    [[ "$full" = true && ${#filters[@]} -eq 0 ]] || return 0
     ! runs cores || QUORATE_TRIALS=100 phase "many power cuts" cargo_test --test power_cuts
     if runs faults; then
         QUORATE_TRIALS=10 phase "many operators" root_tests
@@ -240,9 +246,11 @@ run_once() {
     [ "$rounds" -gt 0 ] || start_lane 19 compute_lane
     cluster_lane
     wait_for_lanes
-    [ ${#filters[@]} -gt 0 ] || last_phases
+    last_phases
 }
 
+# `cargo test` runs no lint and no other script, and so needs none of their tools.
+[ $# -eq 0 ] || only=" cores processes "
 set_up_test_tools
 set_up
 if [ $# -gt 0 ]; then

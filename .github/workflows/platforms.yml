@@ -59,3 +59,5 @@ jobs:
         with:
           cache: oldest-compiler
       - run: scripts/cargo.sh check --locked --workspace --all-targets
+      # The workspace enables features of dependencies that an application of the SDK lacks.
+      - run: scripts/cargo.sh check --locked -p quorate-client

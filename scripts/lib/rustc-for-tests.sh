@@ -5,7 +5,7 @@
 for argument; do
     case "$argument" in
     # The sweeps run for longer than they compile.
-    tests/simulator/*) break ;;
+    tests/simulator/tests/*) break ;;
     --test | tests/examples/faults/main.rs) exec "$@" -C opt-level=0 ;;
     esac
 done
