@@ -12,7 +12,6 @@ use tonic::Code;
 
 use super::serving::await_use;
 use super::session::{LONG_TTL, Session, TIMEOUT, call};
-use crate::conditions::metric;
 
 const LEASE: i64 = 7;
 
@@ -146,8 +145,13 @@ async fn a_large_deletion_locks_its_keys_only_once_despite_concurrent_puts() {
     let (cluster, _gateway, session) = start().await;
     let keys = (0..1_000).map(|number| Bytes::from(format!("k{number:04}{:7000}", "")));
     fill(&session, &Vec::from_iter(keys), "v".into(), 50).await;
-    let sample = r#"quorate_store_requests_total{kind="kv_batch_rollback",outcome="ok"}"#;
-    let rollbacks = || metric(&cluster.stores[0], sample);
+    let rollbacks = || {
+        let name = r#"quorate_store_requests_total{kind="kv_batch_rollback","#;
+        let page = cluster.stores[0].page("/metrics").unwrap().body;
+        let samples = page.lines().filter(|line| line.starts_with(name));
+        let counts = samples.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap());
+        counts.reduce(|sum, count| sum + count).expect("the metric is missing")
+    };
     let (before, is_deleted) = (rollbacks(), Cell::new(false));
     let puts = async {
         while !is_deleted.get() {
@@ -161,8 +165,8 @@ async fn a_large_deletion_locks_its_keys_only_once_despite_concurrent_puts() {
         deleted
     };
     assert!(tokio::join!(puts, deletion).1 >= 1_000);
-    // A put that is sent twice and then finds its key deleted rolls back its own first attempt, in
-    // one request. An attempt of the deletion has 14 MB of keys, which take at least 27 requests.
+    // One put overlaps the commit. If it is sent twice, it rolls back its own first attempt in one
+    // request. An attempt of the deletion has 14 MB of keys, which take at least 27 requests.
     let requests = rollbacks() - before;
-    assert!(requests < 10, "{requests} rollback requests");
+    assert!(requests <= 1, "{requests} rollback requests");
 }
