@@ -3,6 +3,7 @@
 mod clocks;
 mod encryption;
 mod forks;
+mod gate;
 mod latest;
 pub(crate) mod point_in_time;
 mod pruning;
@@ -23,6 +24,8 @@ use quorate_test_support::{
 use rustix::process::Signal;
 use serde_json::Value;
 use tikv_client::{Config, RawClient, TransactionClient};
+
+use self::gate::FileGate;
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 const DAY: Duration = Duration::from_secs(86_400);
@@ -84,6 +87,7 @@ fn chunks(repository: &tempfile::TempDir) -> BTreeSet<u64> {
 
 /// Starts a backup and kills it after its first checkpoint. Returns its name and timestamp.
 fn start_and_kill_backup(cluster: &Cluster) -> (String, Timestamp) {
+    let _gate = FileGate::for_backup(cluster);
     let _running = BackgroundCommand::start(command(cluster, SLOW_BACKUP));
     wait_for_checkpoint(cluster)
 }
@@ -188,7 +192,8 @@ async fn backup_restores_into_a_larger_cluster_across_kills() {
 
     let (target, client) = start(3, &repository).await;
     let restore = format!("restore repo {name} --region-mib 1");
-    let running = BackgroundCommand::start(command(&target, &format!("{restore} --mib-per-sec 1")));
+    let gate = FileGate::for_restore(repository.path(), &name);
+    let running = BackgroundCommand::start(command(&target, &restore));
     eventually("a checkpoint", TIMEOUT, || async {
         // An unfinished restore keeps its progress in this marker key.
         let marker = client.get("\0quorate/unfinished-restore").await.unwrap().ok_or("none")?;
@@ -196,7 +201,7 @@ async fn backup_restores_into_a_larger_cluster_across_kills() {
         (marker["chunks"] != 0).then_some(()).ok_or(marker.to_string())
     })
     .await;
-    drop(running);
+    drop((running, gate));
     let other = format!("restore repo {}", second["name"].as_str().unwrap());
     backup(&target, &other).assert_fails(1, &[&name, "unfinished"]);
     backup(&target, "create repo").assert_fails(1, &["unfinished"]);
@@ -239,15 +244,17 @@ async fn only_recent_backups_resume_and_restores_keep_their_mode() {
         "the recent partial chunk is kept, because another run may be writing it"
     );
     assert!(rerun.stderr.contains("abandoned too long ago"), "{rerun:?}");
-    assert_ne!(json(rerun)["name"], name);
+    let rerun = json(rerun);
+    assert_ne!(rerun["name"], name);
 
-    let overwrite = command(&cluster, "restore repo latest --overwrite --mib-per-sec 1");
+    let gate = FileGate::for_restore(repository.path(), rerun["name"].as_str().unwrap());
+    let overwrite = command(&cluster, "restore repo latest --overwrite");
     let running = BackgroundCommand::start(overwrite);
     eventually("the restore has started", TIMEOUT, || async {
         client.get("\0quorate/unfinished-restore").await.unwrap().ok_or("no marker".to_owned())
     })
     .await;
-    drop(running);
+    drop((running, gate));
     assert_eq!(json(backup(&cluster, "restore repo latest"))["ingested_bytes"], 0);
 }
 
@@ -256,12 +263,14 @@ async fn first_of_two_concurrent_backups_wins() {
     let repository = tempfile::tempdir().unwrap();
     let (cluster, client) = start(1, &repository).await;
     client.batch_put(rows(80_000)).await.unwrap();
+    let gate = FileGate::for_backup(&cluster);
     let (mut slow, output_file) = (command(&cluster, SLOW_BACKUP), cluster.home().join("output"));
     slow.stdout(std::fs::File::create(&output_file).unwrap()).stderr(Stdio::inherit());
     let mut slow = BackgroundCommand::start(slow);
     let signal = |signal| send_signal(slow.id(), signal);
     let (name, _) = wait_for_checkpoint(&cluster);
     signal(Signal::STOP);
+    drop(gate);
     let quick = json(backup(&cluster, "create repo"));
     let manifest = || std::fs::read(repository.path().join(format!("backups/{name}"))).unwrap();
     let first = manifest();

@@ -6,7 +6,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use quorate_client::change_feed::FeedOptions;
-use quorate_test_support::{Cluster, ClusterShape, TestProcess, until};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, preload, until};
 use rand::rngs::SmallRng;
 use rand::{RngCore as _, SeedableRng as _};
 
@@ -15,6 +15,31 @@ use crate::retried;
 use crate::transactions::change_feed::catch_up;
 
 const KEYS_PER_REGION: usize = 600;
+
+/// Source of a preloaded library that prolongs the scrub thread's sleep while a marker file exists.
+const SCRUB_GATE: &str = r#"
+#include <errno.h>
+#include <poll.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/prctl.h>
+#include <sys/syscall.h>
+#include <time.h>
+#include <unistd.h>
+
+int clock_nanosleep(clockid_t id, int flags, const struct timespec *span, struct timespec *left) {
+    char thread[17] = "";
+    if (syscall(SYS_clock_nanosleep, id, flags, span, left) != 0) return errno;
+    prctl(PR_GET_NAME, thread);
+    while (strcmp(thread, "scrub") == 0 && access(getenv("SCRUB_HELD"), F_OK) == 0)
+        poll(NULL, 0, 10);
+    return 0;
+}
+
+int nanosleep(const struct timespec *span, struct timespec *left) {
+    return clock_nanosleep(CLOCK_MONOTONIC, 0, span, left) == 0 ? 0 : -1;
+}
+"#;
 
 /// Returns the pairs of both regions. The values of the second are large enough for blob files.
 fn pairs() -> Vec<(Bytes, Bytes)> {
@@ -172,6 +197,16 @@ async fn a_damaged_placement_leader_is_rebuilt_and_a_damaged_applied_log_loses_n
         retried("a put", TIMEOUT, || client.put(key.clone(), value.clone())).await;
     }
 
+    // No scrub may begin until the damage is done and the damaged member leads.
+    let scrub_gate = tempfile::NamedTempFile::new().unwrap();
+    if cfg!(target_os = "linux") {
+        let library = preload::build(cluster.home(), "scrub-gate", SCRUB_GATE).unwrap();
+        for process in [&mut cluster.placements[0], &mut cluster.stores[0]] {
+            process.preload(&library);
+            process.set_variable("SCRUB_HELD", scrub_gate.path());
+        }
+    }
+
     // At startup, the member flushes its state to an SST file, which begins with a data block.
     let member = &mut cluster.placements[0];
     stop(member);
@@ -191,6 +226,7 @@ async fn a_damaged_placement_leader_is_rebuilt_and_a_damaged_applied_log_loses_n
         (flipped > 0).then_some(()).ok_or("not yet".to_owned())
     });
     let _ = cluster.quorate(&["placement", "transfer-leader", "1"]);
+    drop(scrub_gate);
 
     await_event(&cluster, "data-damaged", &["placement-1 ", "waits for a snapshot"]).await;
     await_event(&cluster, "data-damaged-ended", &["placement-1 "]).await;

@@ -141,6 +141,11 @@ async fn past_times_are_restored_after_kills_splits_and_a_second_stream() {
     caught_up(&source, &client).await;
     source.stores[leader.unwrap()].start();
     drop(second);
+    // The newest segment so far is neither the first nor the last that the restore replays.
+    let segments = fs::read_dir(repository.path().join("log")).unwrap();
+    let names = segments.map(|it| it.unwrap().file_name().into_string().unwrap());
+    // A name with `#` is that of an unfinished upload.
+    let middle_segment = names.filter(|name| !name.contains('#')).max().unwrap();
 
     // No stream is running now, so the next one must catch up on these changes.
     source.split(client.placement(), vec!["k/00200".into()]).await;
@@ -163,14 +168,15 @@ async fn past_times_are_restored_after_kills_splits_and_a_second_stream() {
 
     let (target, client) = start(1, &repository).await;
     let restore = format!("restore repo --at {before}");
-    let running = BackgroundCommand::start(command(&target, &format!("{restore} --mib-per-sec 1")));
+    let gate = FileGate::at(repository.path().join("log").join(middle_segment));
+    let running = BackgroundCommand::start(command(&target, &restore));
     eventually("a replayed segment", TIMEOUT, || async {
         let marker = client.get("\0quorate/unfinished-restore").await.unwrap().ok_or("none")?;
         let marker: Value = serde_json::from_slice(&marker).unwrap();
         (marker["replay"]["replayed"] != 0).then_some(()).ok_or(marker.to_string())
     })
     .await;
-    drop(running);
+    drop((running, gate));
     for other in ["restore repo latest", &format!("restore repo --at {after}")] {
         backup(&target, other).assert_fails(1, &["unfinished", &format!("--at {before}")]);
     }

@@ -81,12 +81,14 @@ async fn a_paused_backup_keeps_its_chunks_or_stores_them_again() {
     let (cluster, client) = start(1, &repository).await;
     client.batch_put(rows(40_000)).await.unwrap();
     let first = name(backup(&cluster, CREATE));
+    let gate = FileGate::for_backup(&cluster);
     let mut slow = command(&cluster, SLOW_BACKUP);
     slow.stdout(Stdio::null()).stderr(Stdio::inherit());
     let mut slow = BackgroundCommand::start(slow);
     let signal = |signal| send_signal(slow.id(), signal);
     let (second, _) = wait_for_checkpoint(&cluster);
     signal(Signal::STOP);
+    drop(gate);
 
     let before = chunks(&repository);
     let deleted = json(backup(&cluster, &format!("delete repo {first} --yes")));

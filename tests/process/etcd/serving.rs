@@ -253,13 +253,17 @@ async fn requests_that_wait_on_a_stream_are_charged_and_limited() {
     let request_union = Some(pb::watch_request::RequestUnion::CreateRequest(create));
     let requests = |count| vec![pb::WatchRequest { request_union: request_union.clone() }; count];
     let mut watches = WatchClient::new(channel(&gateway));
+    // Open both streams first: a gateway that is cut off takes no new calls, but continues these.
+    let (few, rest) = futures::channel::mpsc::unbounded::<pb::WatchRequest>();
+    let mut modest = watches.watch(rest).await.unwrap().into_inner();
+    let (more, rest) = futures::channel::mpsc::unbounded();
+    let mut flood = watches.watch(rest).await.unwrap().into_inner();
 
     // No watcher is created without a timestamp.
     cluster.placements[0].pause();
-    let mut modest = watches.watch(stream::iter(requests(200))).await.unwrap().into_inner();
+    requests(200).into_iter().for_each(|it| few.unbounded_send(it).unwrap());
+    drop(few);
     await_use(&gateway, "backlog_bytes", |used| used >= 2 * 200 * 4_096);
-    let (more, rest) = futures::channel::mpsc::unbounded();
-    let mut flood = watches.watch(rest).await.unwrap().into_inner();
     let send = |count| requests(count).into_iter().for_each(|it| _ = more.unbounded_send(it));
     send(1_000);
     await_use(&gateway, "backlog_bytes", |used| used >= 8 << 20);

@@ -28,6 +28,8 @@ struct Shared {
     is_stalled: watch::Sender<bool>,
     /// Closes the connections whose responses are being lost.
     healed: watch::Sender<()>,
+    /// Closes all connections.
+    closed: watch::Sender<()>,
 }
 
 #[derive(Default)]
@@ -40,6 +42,7 @@ struct State {
     marker: Option<Vec<u8>>,
     cut_after: Option<u64>,
     flip_after: Option<u64>,
+    stall_after: Option<u64>,
     cuts: usize,
     flips: usize,
     forwarded_bytes: usize,
@@ -104,6 +107,18 @@ impl Proxy {
         self.shared.is_stalled.send_replace(is_stalled);
     }
 
+    /// Holds back all data once a connection has carried `bytes` to the server.
+    pub fn stall_after(&self, bytes: u64) {
+        self.shared.state.lock().stall_after = Some(bytes);
+    }
+
+    /// Closes all connections, which loses the data held back, and ends [`Proxy::stall_after`].
+    pub fn reset(&self) {
+        self.shared.state.lock().stall_after = None;
+        self.shared.closed.send_replace(());
+        self.set_stalled(false);
+    }
+
     /// Discards all responses on a connection once a request on it has contained `marker`.
     pub fn lose_responses_to(&self, marker: &[u8]) {
         self.shared.state.lock().marker = Some(marker.to_vec());
@@ -146,6 +161,7 @@ impl Proxy {
         let mut server = TcpStream::connect(target).await?;
         caller.set_nodelay(true).and(server.set_nodelay(true))?;
         let mut healed = shared.healed.subscribe();
+        let mut closed = shared.closed.subscribe();
         let ((from_caller, to_caller), (from_server, to_server)) = (caller.split(), server.split());
         let (is_muted, mut sent) = (AtomicBool::new(false), 0);
         let requests = shared.pump(from_caller, to_server, |data| {
@@ -153,6 +169,9 @@ impl Proxy {
             let mut state = shared.state.lock();
             if state.marker.as_ref().is_some_and(|it| data.windows(it.len()).any(|at| at == it)) {
                 is_muted.store(true, Ordering::Relaxed);
+            }
+            if state.stall_after.is_some_and(|limit| sent >= limit) {
+                shared.is_stalled.send_replace(true);
             }
             state.damage(data, sent)
         });
@@ -162,6 +181,8 @@ impl Proxy {
         let reset =
             async { while healed.changed().await.is_ok() && !is_muted.load(Ordering::Relaxed) {} };
         tokio::select! {
+            biased;
+            _ = closed.changed() => Ok(()),
             ended = async { tokio::try_join!(requests, responses) } => ended.map(drop),
             () = reset => Ok(()),
         }

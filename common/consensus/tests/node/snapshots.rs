@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use quorate_consensus::snapshot::{SnapshotOptions, SnapshotProgress};
+use quorate_test_support::Proxy;
 use quorate_wire::peer::peer_client::PeerClient;
 use quorate_wire::peer::snapshot_answer::Answer;
 use quorate_wire::peer::{
@@ -27,7 +28,7 @@ async fn start(snapshots: SnapshotOptions, groups: &[u64]) -> Cluster {
     Cluster::set_up(setup, groups, 3).await
 }
 
-/// Returns options under which a transfer takes seconds, long enough to inject a fault.
+/// Returns options under which few chunks are in flight or unsynced when a fault occurs.
 fn slow_options() -> SnapshotOptions {
     SnapshotOptions { send_mib_per_sec: 2, checkpoint_mib: 1, ..SnapshotOptions::default() }
 }
@@ -53,13 +54,19 @@ async fn make_lag(cluster: &mut Cluster, lagging: u64, groups: &[u64]) {
 }
 
 /// Returns a cluster with one group, in which `lagging` has just restarted and needs a snapshot.
-/// All connections to it pass through a proxy.
-async fn catching_up(snapshots: SnapshotOptions, lagging: u64) -> Cluster {
+/// All connections to it pass through a proxy, whose fault `arm` sets before the restart.
+async fn catching_up(snapshots: SnapshotOptions, lagging: u64, arm: fn(&Proxy)) -> Cluster {
     let mut cluster = start(snapshots, &[1]).await;
     make_lag(&mut cluster, lagging, &[1]).await;
     cluster.route_through_proxy(lagging);
+    arm(cluster.proxy(lagging));
     cluster.start_node(lagging).await;
     cluster
+}
+
+/// Keeps the transfer from finishing until the proxy is reset.
+fn hold_transfer(proxy: &Proxy) {
+    proxy.stall_after(BYTES * 3 / 4);
 }
 
 fn receiving(cluster: &Cluster, node: u64) -> Option<SnapshotProgress> {
@@ -91,8 +98,8 @@ async fn await_caught_up(cluster: &Cluster, node: u64, group: u64) {
 async fn a_transfer_resumes_after_a_cut_connection() {
     // Node 1 is on RocksDB, node 3 in memory.
     for lagging in [1, 3] {
-        let cluster = catching_up(slow_options(), lagging).await;
-        cluster.proxy(lagging).cut_after(BYTES / 2);
+        let cluster =
+            catching_up(slow_options(), lagging, |proxy| proxy.cut_after(BYTES / 2)).await;
         let leader = cluster.leader(1).await;
         await_caught_up(&cluster, lagging, 1).await;
         assert_eq!(cluster.proxy(lagging).fault_counts().0, 1, "expected one cut connection");
@@ -114,16 +121,18 @@ async fn a_transfer_resumes_after_a_cut_connection() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transfer_resumes_after_a_receiver_restart() {
     for (lagging, killed) in [(1, false), (3, false), (3, true)] {
-        let mut cluster = catching_up(slow_options(), lagging).await;
+        let mut cluster = catching_up(slow_options(), lagging, hold_transfer).await;
         let before = await_staged(&cluster, lagging, BYTES / 2).await;
         if killed {
             cluster.kill_node(lagging).await;
         } else {
             cluster.stop_node(lagging).await;
         }
+        cluster.proxy(lagging).set_stalled(true);
         cluster.start_node(lagging).await;
         let found = receiving(&cluster, lagging).expect("the staged chunks should survive");
         assert!(found.bytes >= BYTES / 4, "{found:?}");
+        cluster.proxy(lagging).reset();
         let leader = cluster.leader(1).await;
         await_caught_up(&cluster, lagging, 1).await;
         let counters = cluster.node(leader).counters();
@@ -140,11 +149,12 @@ async fn a_transfer_resumes_after_a_receiver_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_sender_starts_a_new_transfer() {
-    let mut cluster = catching_up(slow_options(), 3).await;
+    let mut cluster = catching_up(slow_options(), 3, hold_transfer).await;
     let before = await_staged(&cluster, 3, BYTES / 2).await;
     let old = cluster.engine(3).unfinished_files().unwrap();
     let leader = cluster.leader(1).await;
     cluster.stop_node(leader).await;
+    cluster.proxy(3).reset();
     cluster.start_node(leader).await;
     await_caught_up(&cluster, 3, 1).await;
     // The new transfer has another id, and the old one's file is removed.
@@ -156,8 +166,7 @@ async fn a_restarted_sender_starts_a_new_transfer() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_chunk_damaged_in_transit_is_resent() {
-    let cluster = catching_up(slow_options(), 1).await;
-    cluster.proxy(1).flip_after(BYTES / 3);
+    let cluster = catching_up(slow_options(), 1, |proxy| proxy.flip_after(BYTES / 3)).await;
     await_caught_up(&cluster, 1, 1).await;
     assert_eq!(cluster.proxy(1).fault_counts().1, 1, "expected one flipped byte");
     let leader = cluster.leader(1).await;
@@ -216,7 +225,7 @@ async fn concurrency_and_bandwidth_limits_are_enforced() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_abandoned_transfer_is_removed() {
     let options = SnapshotOptions { resume_secs: 1, ..slow_options() };
-    let mut cluster = catching_up(options, 3).await;
+    let mut cluster = catching_up(options, 3, hold_transfer).await;
     await_staged(&cluster, 3, BYTES / 3).await;
     // Stop all possible senders.
     cluster.stop_node(1).await;
