@@ -46,6 +46,7 @@ while [ $# -gt 0 ]; do
         [[ "$1" =~ ^[1-9][0-9]{0,5}$ ]] || fail "--repeat needs a number from 1 to 999999, not '$1'"
         rounds="$1"
         ;;
+    --only=* | --repeat=*) set -- "$1" "${1%%=*}" "${1#*=}" "${@:2}" ;;
     --busy) busy=true ;;
     -h | --help) sed -n '2,14s/^# \{0,1\}//p' "$0" && exit ;;
     *)
@@ -60,7 +61,8 @@ if ! "$ci" && [[ "$only" =~ compatibility|faults ]]; then
     fail "the group ${BASH_REMATCH[0]} needs --ci or --full"
 fi
 if [ "$rounds" -eq 0 ]; then
-    [[ " $* " != *" --repeat "* ]] || fail "--repeat must come before '$1'"
+    misplaced=' (--(ci|full|only|repeat|busy))[ =]'
+    [[ ! " $* " =~ $misplaced ]] || fail "${BASH_REMATCH[1]} must come before '$1'"
     ! "$busy" || fail "--busy needs --repeat"
 elif [[ "$only" =~ lints|simulator ]]; then
     fail "the group ${BASH_REMATCH[0]} does not depend on timing, so --repeat does not run it"
@@ -80,6 +82,9 @@ runs() {
     done
     return 1
 }
+
+# Core tests do not depend on timing, so they are repeated only by name.
+runs_core_tests() { runs cores && [[ "$rounds" -eq 0 || ${#filters[@]} -gt 0 ]]; }
 
 cargo_test() { cargo_real_time test --no-fail-fast "$@"; }
 
@@ -135,10 +140,8 @@ build_tests() {
     local build targets
     for build in "${test_builds[@]}"; do
         targets=()
-        if runs cores; then
-            add_targets "$build" loopback
-            add_targets "$build" core
-        fi
+        ! runs cores || add_targets "$build" loopback
+        ! runs_core_tests || add_targets "$build" core
         if [ "$build" = real_time ]; then
             ! runs simulator || targets+=(--test sim)
             ! runs processes compatibility || targets+=(--test process)
@@ -209,9 +212,9 @@ compute_lane() {
         ! "$ci" || phase "Go and Python lints" lint_compat
         ! "$ci" || phase "site and its links" scripts/docs.sh
     fi
-    ! runs cores || phase "core tests" test_kind core
+    ! runs_core_tests || phase "core tests" test_kind core
     ! runs simulator || phase "seed sweeps" seed_sweeps
-    "$ci" || return 0
+    [[ "$ci" = true && "$rounds" -eq 0 ]] || return 0
     ! runs lints || phase "clippy" lint_rust --release
     ! runs cores || phase "doc tests" doc_tests
     ! runs compatibility || phase "build etcd" build_etcd
@@ -243,10 +246,11 @@ last_phases() {
 
 run_once() {
     start_lane 0 loopback_lane
-    [ "$rounds" -gt 0 ] || start_lane 19 compute_lane
-    cluster_lane
+    start_lane 19 compute_lane
+    start_lane 0 cluster_lane
     wait_for_lanes
     last_phases
+    [ ${#filters[@]} -eq 0 ] || require_tests "${filters[@]}"
 }
 
 # `cargo test` runs no lint and no other script, and so needs none of their tools.

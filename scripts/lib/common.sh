@@ -2,6 +2,8 @@
 # Helpers that the scripts share: the build directory, lints, building, and temporary clusters.
 # Sourced, not run.
 
+# With CDPATH, cd prints its destination.
+unset CDPATH
 QUORATE_ROOT="$(cd "$(dirname "${BASH_SOURCE[0]}")/../.." && pwd)"
 # All checkouts share one cache of builds and downloads.
 QUORATE_CACHE="${XDG_CACHE_HOME:-$HOME/.cache}/quorate"

@@ -24,7 +24,7 @@ failure_messages() {
 # program was killed, also prints the name of the phase, $2.
 failed_tests() {
     awk -v phase="$2" '
-        /^---- [^ ]* stdout ----$/ { print $2; found = 1 }
+        /^---- [^ ]* stdout ----$/ || /^test [^ ]* \.\.\. FAILED/ { print $2; found = 1 }
         /^--- FAIL: / { print $3; found = 1 }
         /process didn.t exit successfully.*signal: / { killed = 1 }
         END { if (killed || !found) print "(" phase ")" }' "$1" | sort -u
@@ -64,7 +64,7 @@ start_lane() {
     # A process group of its own lets an interrupted run end all of the lane's work.
     set -m
     (
-        [ "$1" -eq 0 ] || renice -n "$1" -p "$(exec sh -c 'echo "$PPID"')" >/dev/null
+        [ "$1" -eq 0 ] || renice -n "$1" -p "$(exec sh -c 'echo "$PPID"')" >/dev/null || true
         "$2"
     ) &
     lanes+=("$!")
@@ -96,11 +96,25 @@ repeat_phases() {
     for ((round = 1; round <= $1; round++)); do
         phase_round=$round
         "$2"
-        # A phase that is not a Rust test program prints neither of these lines.
-        if phases_passed && grep -qa '^running 0 tests' "$phase_logs"/*.log &&
-            ! grep -qaE '^test result: ok\. [1-9]' "$phase_logs"/*.log; then
-            fail "no test has run: check the names, and add --ci for a test that needs another program"
-        fi
+        # An interrupted run does not reach end_phases.
+        [ "$round" -eq "$1" ] || phases_passed || count_failures
+    done
+}
+
+count_failures() {
+    echo "failures by test, after round $phase_round:"
+    sort "$phase_logs/failed-tests" | uniq -c | sort -k1,1nr
+}
+
+# Fails unless each argument is part of the name of a test that has run, or a phase has failed.
+require_tests() {
+    phases_passed || return 0
+    local part results
+    for part in "$@"; do
+        results="$(awk -v part="$part" '$1 == "test" && $3 == "..." && index($2, part)' "$phase_logs"/*.log)"
+        [ -n "$results" ] || fail "no unit, core or process test that this run includes has '$part' in its name"
+        grep -qv ' ignored' <<<"$results" || fail "every test with '$part' in its name was skipped:
+$results"
     done
 }
 
@@ -110,10 +124,7 @@ end_phases() {
     if ! phases_passed; then
         result=FAILED failed_phases="$(wc -l <"$phase_logs/failed")"
         cat "$phase_logs/messages" "$phase_logs/failed"
-        if [ -n "$phase_round" ]; then
-            echo "failures in $phase_round rounds, by test:"
-            sort "$phase_logs/failed-tests" | uniq -c | sort -k1,1nr
-        fi
+        [ -z "$phase_round" ] || count_failures
     fi
     phase_row "$result" "$SECONDS" total
     awk -v failed_phases="$failed_phases" '
