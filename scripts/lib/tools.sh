@@ -92,7 +92,7 @@ need_component() {
 # plain cargo and editors, so it is preferred if it needs no password.
 set_up_libclang() {
     have_libclang && return
-    local dir="$QUORATE_CACHE/libclang" libraries headers
+    local dir="$QUORATE_CACHE/libclang" library_dirs headers
     if [ ! -e "$dir/complete" ]; then
         if [ "$(id -u)" -eq 0 ] || sudo -n true 2>/dev/null; then
             apt_install libclang-dev && return
@@ -102,15 +102,15 @@ set_up_libclang() {
         touch "$dir/complete"
     fi
     if [ -d "$dir/conda-meta" ]; then
-        libraries=("$dir/lib") headers=("$dir"/lib/clang/*/include)
+        library_dirs=("$dir/lib") headers=("$dir"/lib/clang/*/include)
     else
         # The cache has only those packages that the system lacks.
-        libraries=("$dir"/usr/lib/*-linux-gnu*) headers=("$dir"/usr/lib/llvm-*/lib/clang/*/include)
-        export LD_LIBRARY_PATH="${LD_LIBRARY_PATH:+$LD_LIBRARY_PATH:}${libraries[0]}"
-        compgen -G "${libraries[0]}/libclang-[0-9]*.so.*" >/dev/null || libraries=("${libraries[0]#"$dir"}")
+        library_dirs=("$dir"/usr/lib/*-linux-gnu*) headers=("$dir"/usr/lib/llvm-*/lib/clang/*/include)
+        export LD_LIBRARY_PATH="${LD_LIBRARY_PATH:+$LD_LIBRARY_PATH:}${library_dirs[0]}"
+        compgen -G "${library_dirs[0]}/libclang-[0-9]*.so.*" >/dev/null || library_dirs=("${library_dirs[0]#"$dir"}")
         [ -d "${headers[0]}" ] || headers=(/usr/lib/llvm-*/lib/clang/*/include)
     fi
-    export LIBCLANG_PATH="${libraries[0]}"
+    export LIBCLANG_PATH="${library_dirs[0]}"
     export BINDGEN_EXTRA_CLANG_ARGS="${BINDGEN_EXTRA_CLANG_ARGS:-} -isystem \"${headers[0]}\""
 }
 
