@@ -51,7 +51,7 @@ fn only_well_formed_local_addresses_can_be_bound() {
         ("::1:0", "brackets"),
         // Neither this name nor the next address can belong to the local machine.
         (&format!("{}:1", "n".repeat(64)), "write HOST:PORT of this machine"),
-        ("[::2]:1", "write HOST:PORT of this machine"),
+        ("[::2]:2379", "write HOST:PORT of this machine"),
         ("http://localhost:1", "scheme"),
     ] {
         let refusal = bind("listen", bad).unwrap_err().to_string();
