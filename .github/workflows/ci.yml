@@ -70,9 +70,9 @@ jobs:
         with:
           group: ${{ matrix.group }}
 
-  # The other events run the long forms of these suites, in the job above.
+  # The other events run the long forms of scripts/compat.sh and scripts/kubernetes.sh, in the job above.
   suites:
-    name: ${{ matrix.script }} --quick
+    name: ${{ matrix.script }}
     if: github.event_name == 'push' || github.event_name == 'pull_request'
     needs: program
     strategy:

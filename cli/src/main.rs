@@ -6,7 +6,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Replaces macOS's `fsync`, which leaves data in the drive's cache.
 ///
-/// RocksDB calls it if it was compiled without `HAVE_FULLFSYNC`, as it is by `cargo install --git`,
+/// RocksDB calls it if it was compiled without `HAVE_FULLFSYNC`, as in an installation from git,
 /// which ignores `.cargo/config.toml`. Rust's own syncs always use `F_FULLFSYNC`.
 #[cfg(target_os = "macos")]
 #[unsafe(no_mangle)]

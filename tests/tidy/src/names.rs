@@ -19,8 +19,8 @@ pub struct CliCommand {
     pub is_runnable: bool,
 }
 
-/// Flags of `cargo test`, git and systemctl that the docs and scripts mention.
-const FOREIGN_FLAGS: [&str; 17] = [
+/// Flags of Cargo, rustup, git and systemctl that the docs and scripts mention.
+const FOREIGN_FLAGS: [&str; 20] = [
     "--cascade",
     "--bin",
     "--locked",
@@ -38,6 +38,9 @@ const FOREIGN_FLAGS: [&str; 17] = [
     "--git-path",
     "--error-unmatch",
     "--signal",
+    "--no-fail-fast",
+    "--deny",
+    "--profile",
 ];
 /// Commands whose flags are not checked.
 const FOREIGN_COMMANDS: [&str; 6] =
