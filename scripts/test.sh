@@ -153,6 +153,12 @@ build_tests() {
     ! runs faults || cargo_real_time build --example faults
 }
 
+build_lane() {
+    ! runs processes compatibility faults || phase "build the program" build
+    phases_passed || return 0
+    ! runs cores simulator processes compatibility faults || phase "build the tests" build_tests
+}
+
 process_tests() {
     local elsewhere=()
     ! "$ci" || elsewhere=(--skip disk:: --skip operator:: --skip upgrade:: --skip crashed_clients::crashing_client)
@@ -246,7 +252,8 @@ last_phases() {
 
 run_once() {
     start_lane 0 loopback_lane
-    start_lane 19 compute_lane
+    # Busy loops would starve a lane with the lowest priority.
+    if "$busy"; then start_lane 0 compute_lane; else start_lane 19 compute_lane; fi
     start_lane 0 cluster_lane
     wait_for_lanes
     last_phases
@@ -264,9 +271,8 @@ fi
 
 begin_phases
 phase_row ok "$SECONDS" "set up"
-! runs processes compatibility faults || phase "build the program" build
-phases_passed || end_phases
-! runs cores simulator processes compatibility faults || phase "build the tests" build_tests
+start_lane 0 build_lane
+wait_for_lanes
 phases_passed || end_phases
 if runs processes compatibility faults; then
     QUORATE_PROGRAM="$(realpath "$QUORATE")"

@@ -4,9 +4,9 @@
 # Cargo would not notice, and would link that library into the program.
 for argument; do
     case "$argument" in
-    # The sweeps run for longer than they compile.
-    tests/simulator/tests/*) break ;;
-    --test | tests/examples/faults/main.rs) exec "$@" -C opt-level=0 ;;
+    # These model whole clusters, and run for longer than they compile.
+    tests/simulator/tests/* | placement/tests/core/*) break ;;
+    --test | tests/examples/faults/main.rs) exec "$@" -C opt-level=0 -C debug-assertions=off ;;
     esac
 done
 exec "$@"
