@@ -20,7 +20,7 @@ pub struct CliCommand {
 }
 
 /// Flags of Cargo, rustup, git and systemctl that the docs and scripts mention.
-const FOREIGN_FLAGS: [&str; 20] = [
+const FOREIGN_FLAGS: [&str; 21] = [
     "--cascade",
     "--bin",
     "--locked",
@@ -39,6 +39,7 @@ const FOREIGN_FLAGS: [&str; 20] = [
     "--error-unmatch",
     "--signal",
     "--no-fail-fast",
+    "--all-targets",
     "--deny",
     "--profile",
 ];
