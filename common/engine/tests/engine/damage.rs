@@ -101,12 +101,28 @@ pub(crate) fn assert_damaged<T: std::fmt::Debug>(result: Result<T, EngineError>)
     assert!(matches!(result, Err(EngineError::Damaged { cf: Cf::Data, .. })), "{result:?}");
 }
 
+#[track_caller]
 pub(crate) fn wait_until(mut condition: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(60);
     while !condition() {
         assert!(Instant::now() < deadline, "timed out");
         std::thread::sleep(Duration::from_millis(20));
     }
+}
+
+/// Waits until compacted files are deleted. If a point read or a background job held the last
+/// reference to one, RocksDB deletes it only after the next flush.
+#[track_caller]
+fn wait_for_deletion(engine: &RocksEngine, is_deleted: impl Fn() -> bool) {
+    wait_until(|| {
+        if is_deleted() {
+            return true;
+        }
+        // No test damages this family, so its compactions cannot remove the files instead.
+        put(engine, Cf::Rollback, 0..1);
+        engine.flush().unwrap();
+        false
+    });
 }
 
 /// Checks reads on an engine with `KEYS` keys and one narrow damaged range, then excises the range.
@@ -146,7 +162,7 @@ fn a_damaged_block_loses_only_its_own_keys() {
     let (_dir, engine, file) = one_file(Cf::Data);
     flip(&file, |size| size / 2);
     check_reads_and_excise(&engine);
-    wait_until(|| !file.exists());
+    wait_for_deletion(&engine, || !file.exists());
 }
 
 #[test]
@@ -191,7 +207,7 @@ fn failing_compactions_report_the_damage_and_do_not_stall_writers() {
     (0..40).for_each(|_| add_file());
     assert_eq!(engine.stall_error(), None);
     check_reads_and_excise(&engine);
-    wait_until(|| files(dir.path(), Cf::Data).len() < 10);
+    wait_for_deletion(&engine, || files(dir.path(), Cf::Data).len() < 10);
 }
 
 #[test]
@@ -236,13 +252,7 @@ fn a_database_opens_without_a_files_metadata() {
         assert_eq!((0..KEYS + 5).filter(|it| covers(damage, &key(*it))).count(), KEYS as usize);
         engine.excise(damage).unwrap();
         assert_eq!(count(&engine, Cf::Data, Direction::Forward), Ok(5));
-        // The job that opens files in the background may have held the last reference to the file.
-        // RocksDB then deletes it only after the next flush.
-        wait_until(|| {
-            engine.sync().unwrap();
-            engine.flush().unwrap();
-            !file.exists()
-        });
+        wait_for_deletion(&engine, || !file.exists());
         drop(engine);
         let engine = open(dir.path()).unwrap();
         assert_eq!(count(&engine, Cf::Data, Direction::Forward), Ok(5));
@@ -271,7 +281,7 @@ fn the_rest_of_a_partly_excised_range_stays_unreadable() {
         let (first, boundary) = (key(lost[0]), key(lost[lost.len() / 2]));
         let left = quorate_proto::KeyRange::new(Vec::new(), boundary.clone());
         engine.excise(&damage.intersection(Cf::Data, &left).unwrap()).unwrap();
-        wait_until(|| !file.exists());
+        wait_for_deletion(&engine, || !file.exists());
         put(&engine, Cf::Data, lost[..1].iter().copied());
 
         let check = |engine: &RocksEngine| {
@@ -315,7 +325,7 @@ fn damaged_metadata_of_an_open_file_is_repaired_from_memory() {
         scrub(&engine).unwrap();
         assert_eq!(engine.damage(), []);
         assert_eq!(count(&engine, cf, Direction::Forward), Ok(KEYS));
-        wait_until(|| !file.exists());
+        wait_for_deletion(&engine, || !file.exists());
     }
 }
 
@@ -378,7 +388,7 @@ fn damage_in_a_truncated_part_of_the_log_is_harmless() {
     put(&engine, Cf::Raft, 490..510);
     flip(&file, |size| size / 2);
     scrub(&engine).unwrap();
-    wait_until(|| !file.exists());
+    wait_for_deletion(&engine, || !file.exists());
     drop(engine);
     assert_eq!(count(&open(dir.path()).unwrap(), Cf::Raft, Direction::Reverse), Ok(120));
 }
