@@ -85,13 +85,19 @@ async fn tampering_is_detected_and_a_killed_backup_resumes() {
     run(&format!("delete repo {second} --yes")).with_code(0);
 
     client.batch_put(rows(40_000)).await.unwrap();
+    // The manifest is unreadable, so find a late chunk by the time at which a backup writes it.
+    let probe = name(run("create repo --chunk-kib 16 --mib-per-sec 0"));
+    let written_at = |path: &PathBuf| path.metadata().unwrap().modified().unwrap();
+    let late_chunk = files(&data.join("chunks")).into_keys().max_by_key(written_at).unwrap();
+    run(&format!("delete repo {probe} --yes")).with_code(0);
+    let gate = FileGate::at(late_chunk);
     let slow =
         BackgroundCommand::start(command(&cluster, &format!("{SLOW_BACKUP} --key-file key")));
     until("a checkpoint", TIMEOUT, || {
         let listed = json(run("list repo"));
         listed[1]["keys"].as_u64().filter(|keys| *keys > 0).ok_or(listed.to_string())
     });
-    drop(slow);
+    drop((slow, gate));
     let checkpoint = fs::read(data.join(format!("pending/{}", client.cluster_id()))).unwrap();
     assert!(!checkpoint.escape_ascii().to_string().contains("k/00000"));
     assert_ne!(json(run("create repo"))["resumed_keys"], 0);
