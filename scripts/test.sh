@@ -86,6 +86,8 @@ runs() {
 # Core tests do not depend on timing, so they are repeated only by name.
 runs_core_tests() { runs cores && [[ "$rounds" -eq 0 || ${#filters[@]} -gt 0 ]]; }
 
+runs_many_seeds() { "$ci" || [ -n "${QUORATE_SEEDS:-}" ]; }
+
 cargo_test() { cargo_real_time test --no-fail-fast "$@"; }
 
 simulator() { cargo_test --test sim "$@"; }
@@ -180,12 +182,15 @@ root_tests() {
 
 doc_tests() {
     cargo_test --doc
+    cargo_store test --no-fail-fast --doc
+    # With virtual time, the store's library would be compiled for this alone.
+    local virtual_time_packages=(quorate-client quorate-server)
     cargo_virtual_time test --no-fail-fast --doc
 }
 
 seed_sweeps() {
     local skip_mutants=("${mutant_tests[@]/#/--skip=}")
-    if "$ci" || [ -n "${QUORATE_SEEDS:-}" ]; then
+    if runs_many_seeds; then
         simulator -- "${skip_mutants[@]}"
     else
         QUORATE_SEEDS=30 simulator -- "$main_sweep"
@@ -269,6 +274,7 @@ if [ $# -gt 0 ]; then
     exit
 fi
 
+runs_many_seeds || simulator_level='"s"'
 begin_phases
 phase_row ok "$SECONDS" "set up"
 start_lane 0 build_lane

@@ -7,6 +7,9 @@ test_builds=(real_time store virtual_time)
 virtual_time_packages=(quorate-client quorate-server quorate-store)
 real_time_selection=(--workspace "${virtual_time_packages[@]/#/--exclude=}")
 
+# At level "s", the simulator compiles faster and runs slower, which pays only for a few seeds.
+simulator_level=3
+
 # Prints the build that has the integration tests of the package in the directory $1.
 build_of() {
     if [ "$1" = store ]; then
@@ -25,7 +28,10 @@ cargo_for_tests() {
 }
 
 # Runs the Cargo command $1 on the packages whose tests link the program's own libraries.
-cargo_real_time() { cargo_for_tests "$1" "${real_time_selection[@]}" "${@:2}"; }
+cargo_real_time() {
+    cargo_for_tests "$1" --config "profile.release.package.quorate-simulator.opt-level=$simulator_level" \
+        "${real_time_selection[@]}" "${@:2}"
+}
 
 # Runs the Cargo command $1 on the packages whose tests pause tokio's clock. Selecting the process
 # tests as well gives all other dependencies the features that they have in cargo_real_time.
