@@ -3,8 +3,8 @@
 #
 # By default: quick lints, a test of every guarantee and feature, and a few seeds of each sweep.
 #   --ci           all lints, tests and seeds, including those that need root or other programs,
-#                  a short check of each client, a few faults, and a rolling upgrade
-#   --full         also the long compatibility suites, all faults, and Kubernetes
+#                  a short check of each client, and a few faults
+#   --full         also the long compatibility suites, rolling upgrades, all faults, and Kubernetes
 #   --only GROUP   only this group of phases; may be repeated. The groups are lints, cores,
 #                  simulator, processes and, with --ci, compatibility and faults
 #   --repeat N     only the phases that depend on timing, N times; counts the failures of each test.
@@ -231,6 +231,7 @@ compute_lane() {
     ! runs compatibility || phase "build etcd" build_etcd
     ! runs lints || phase "rustdoc" env RUSTDOCFLAGS="-D warnings" cargo doc --locked --release --workspace --no-deps
     ! runs simulator || phase "mutants" simulator -- "${mutant_tests[@]}"
+    "$full" || return 0
     ! runs compatibility || phase "build the previous release" scripts/upgrade.sh --build-only "$previous_release"
 }
 
@@ -239,7 +240,6 @@ last_phases() {
     "$ci" || return 0
     ! runs processes || phase "tests that need root" root_tests
     ! runs faults || phase "faults" scripts/faults.sh --quick
-    ! runs compatibility || phase "upgrade from the previous release" scripts/upgrade.sh "$previous_release"
     [[ "$full" = true && ${#filters[@]} -eq 0 ]] || return 0
     ! runs cores || QUORATE_TRIALS=100 phase "many power cuts" cargo_test --test power_cuts
     if runs faults; then
@@ -250,6 +250,7 @@ last_phases() {
     fi
     if runs compatibility; then
         phase "Kubernetes' storage tests" scripts/kubernetes-storage.sh
+        phase "upgrade from the previous release" scripts/upgrade.sh "$previous_release"
         phase "upgrade from the oldest release" scripts/upgrade.sh
         phase "install from git" scripts/outside.sh
     fi

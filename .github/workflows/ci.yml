@@ -101,6 +101,19 @@ jobs:
           path: data/compat-failed
           if-no-files-found: ignore
 
+  upgrade:
+    if: github.event_name == 'push' || github.event_name == 'pull_request'
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+      - uses: ./.github/actions/set-up
+        with:
+          cache: upgrade
+      - run: scripts/upgrade.sh "$(sed -n 's/^previous_release=//p' scripts/test.sh)"
+
   cargo-test:
     runs-on: ubuntu-latest
     timeout-minutes: 180
