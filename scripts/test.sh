@@ -146,7 +146,7 @@ build_tests() {
         ! runs_core_tests || add_targets "$build" core
         if [ "$build" = real_time ]; then
             ! runs simulator || targets+=(--test sim)
-            ! runs processes compatibility || targets+=(--test process)
+            ! runs processes || targets+=(--test process)
         fi
         [ ${#targets[@]} -eq 0 ] || "cargo_$build" test --no-run "${targets[@]}"
     done
@@ -158,7 +158,7 @@ build_tests() {
 build_lane() {
     ! runs processes compatibility faults || phase "build the program" build
     phases_passed || return 0
-    ! runs cores simulator processes compatibility faults || phase "build the tests" build_tests
+    ! runs cores simulator processes faults || phase "build the tests" build_tests
 }
 
 process_tests() {
