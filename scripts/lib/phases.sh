@@ -111,9 +111,12 @@ require_tests() {
     phases_passed || return 0
     local part results
     for part in "$@"; do
-        results="$(awk -v part="$part" '$1 == "test" && $3 == "..." && index($2, part)' "$phase_logs"/*.log)"
+        results="$(awk -v part="$part" '
+            $1 == "SKIPPED" { skipped[$2] = $0 }
+            $1 == "test" && $3 == "..." && index($2, part) { result[$2 ":"] = $0 }
+            END { for (name in result) print (name in skipped ? skipped[name] : result[name]) }' "$phase_logs"/*.log)"
         [ -n "$results" ] || fail "no unit, core or process test that this run includes has '$part' in its name"
-        grep -qv ' ignored' <<<"$results" || fail "every test with '$part' in its name was skipped:
+        grep -qvE '^SKIPPED | ignored' <<<"$results" || fail "every test with '$part' in its name was skipped:
 $results"
     done
 }

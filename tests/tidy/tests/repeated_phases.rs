@@ -35,6 +35,13 @@ fn failures_are_counted_by_test_and_a_later_pass_hides_none() {
 }
 
 #[test]
+fn a_test_that_skips_itself_does_not_count_as_run() {
+    let phase = r"phase tests printf '%s\n' 'SKIPPED page: no browser' 'test page ... ok'";
+    let (passed, output) = repeat("skipped", &format!("{phase}; require_tests page"));
+    assert!(!passed && output.contains("no browser"), "{output}");
+}
+
+#[test]
 fn a_name_that_selects_no_running_test_is_an_error() {
     let phase = r"phase tests printf '%s\n' 'test a::b ... ok' 'test disk ... ignored, needs root'";
     for (names, expected) in [("a:: typo", "has 'typo' in its name"), ("disk", "needs root")] {
