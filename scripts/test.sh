@@ -20,7 +20,7 @@ set -euo pipefail
 # shellcheck source=scripts/lib/test-builds.sh
 . "$QUORATE_ROOT/scripts/lib/test-builds.sh"
 
-previous_release=b549c41e
+previous_release=f6be2c8c
 mutant_tests=(mutants_are_noticed pinned_cases_show_their_bugs)
 # The parts of scripts/compat.sh that --ci runs. The process tests check TiKV's Rust client.
 short_checks=(go go-tls java python raw quickstart feed tls etcd-import)
