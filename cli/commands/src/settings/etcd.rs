@@ -56,11 +56,8 @@ impl EtcdConfig {
 
     /// Checks the memory and the limits on a request, whose keys start with `section`.
     pub(super) fn check_limits(&self, section: &str) -> Result<(), String> {
-        for &SettingRange { key, min, max, get } in Self::RANGES {
-            let value = get(self);
-            if !(min..=max).contains(&value) {
-                return Err(format!("{section}{key} is {value}; use {min} to {max}"));
-            }
+        for range in Self::RANGES {
+            range.check(self).map_err(|reason| format!("{section}{reason}"))?;
         }
         let (mib, needed) = (self.memory_mib, self.request_limits().min_memory_mib());
         if mib < needed {

@@ -361,6 +361,8 @@ pub fn flags<S: Settings>() -> Vec<Arg> {
             .long(long)
             .value_name("VALUE")
             .help(help)
+            // A negative value is refused later, with the setting's range.
+            .allow_negative_numbers(true)
             .action(clap::ArgAction::Append);
         // `--join` reads better when a store joins a running cluster.
         if *key == "placement" { arg.visible_alias("join") } else { arg }

@@ -95,8 +95,8 @@ fn the_limits_on_etcd_requests_must_fit_the_gateways_memory() {
     assert_eq!((limits.max_bytes, limits.max_txn_ops), (10 << 20, 5_000));
     assert_eq!(raised.validate(), Ok(()));
     for (flags, reason) in [
-        ("etcd.max_txn_ops=0", "etcd.max_txn_ops is 0; use 1 to 65536"),
-        ("etcd.max_request_bytes=99999999", "use 1 to 33554432"),
+        ("etcd.max_txn_ops=0", "etcd.max_txn_ops is 0; set it to 1 or more"),
+        ("etcd.max_request_bytes=99999999", "set it to 33554432 or less"),
         ("etcd.max_txn_ops=65536", "use at least 800"),
     ] {
         let error = node(flags).validate().unwrap_err();

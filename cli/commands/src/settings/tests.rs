@@ -236,6 +236,13 @@ fn out_of_range_numbers_are_rejected_without_a_panic() {
 }
 
 #[test]
+fn a_negative_number_after_a_flag_is_its_value() {
+    let command = clap::Command::new("test").args(super::flags::<TestSettings>());
+    let matches = command.try_get_matches_from(["test", "--raft-tick-ms", "-1"]).unwrap();
+    assert_eq!(matches.get_one::<String>("raft.tick_ms").unwrap(), "-1");
+}
+
+#[test]
 fn the_smallest_number_advised_for_a_negative_one_is_accepted() {
     fn check<S: Settings>(file: &str) {
         let all = flatten(&defaults::<S>().unwrap());
