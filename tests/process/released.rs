@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use quorate_etcd::pb::{RangeRequest, kv_client::KvClient};
+use quorate_proto::limits::KNOWN_VERSION;
 use quorate_test_support::{UpCluster, until};
 
 use crate::RECOVERY_TIMEOUT;
@@ -65,6 +66,26 @@ fn check_cluster_and_restored_backup(up: &UpCluster) {
     stdout_of(&["backup", "verify", backups.to_str().unwrap()]);
 }
 
+/// The archive has a fourth store with three learners: one for a rule, and two that were added on
+/// request. Balancing is paused.
+#[test]
+fn version_16_cluster_keeps_its_data_and_its_learners_until_they_are_pruned() {
+    let up = check_upgrade_with_feed("f6be2c8c");
+    let stdout_of = |line: &str| up.run(&Vec::from_iter(line.split(' '))).with_code(0).stdout;
+    let learners = || stdout_of("region list -o plain").matches("(learner)").count();
+    let status = || up.run(&["status", "-o", "plain"]).stdout;
+    let advice = "2 learners of unknown purpose that no rule needs, run `quorate member prune`";
+    assert!(status().contains(advice), "{}", status());
+    assert_eq!(learners(), 3);
+    up.run(&["member", "prune", "s999999"]).assert_fails(1, &["s999999 is not known"]);
+    assert_eq!(stdout_of("member prune -o plain"), "2\n");
+    until("only the rule's learner is left", RECOVERY_TIMEOUT, || match learners() {
+        1 => Ok(()),
+        _ => Err(stdout_of("member list")),
+    });
+    assert!(!status().contains("prune"), "{}", status());
+}
+
 /// The archive was made after `kill -9`. It also has a gateway, through which the key `config` was
 /// written twice.
 #[tokio::test]
@@ -107,7 +128,7 @@ fn check_upgrade_with_feed(commit: &str) -> UpCluster {
     let watch_stderr =
         up.run(&["kv", "watch", "--txn", "account", "--limit", "0"]).with_code(0).stderr;
     let position = &watch_stderr[watch_stderr.rfind("--").unwrap()..];
-    stdout_of("settings set cluster_version=16");
+    stdout_of(&format!("settings set cluster_version={KNOWN_VERSION}"));
     up.down().with_code(0);
     up.up(&[]).with_code(0);
     check();

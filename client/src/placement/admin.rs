@@ -138,6 +138,20 @@ impl PlacementClient {
         Ok(self.change("change_member", request, call).await?.operator_id)
     }
 
+    /// Has placement remove the learners of unknown purpose that no rule needs, from one store or
+    /// from all. Returns their number. Each is removed once its region's voters are healthy.
+    ///
+    /// # Errors
+    /// As [`Self::change_settings`]. Rejected before cluster version 17, or if the store is unknown.
+    pub async fn prune_learners(&self, store: Option<quorate_proto::StoreId>) -> Result<u64> {
+        use quorate_wire::placement::admin_client::AdminClient;
+        let request = wire::PruneLearnersRequest { store_id: store.map_or(0, |store| store.0) };
+        let call = |channel: Link, request| async move {
+            AdminClient::new(channel).prune_learners(request).await
+        };
+        Ok(self.change("prune_learners", request, call).await?.learners)
+    }
+
     /// Adds, removes or moves a replica of a region. Returns the operator's id.
     ///
     /// # Errors

@@ -97,6 +97,13 @@ pub fn replace_member(old: u64, new: u64) -> Advice {
     )
 }
 
+/// Advises to remove the learners whose purpose is unknown.
+pub fn prune_learners(count: u64) -> Advice {
+    let learners = quorate_proto::text::plural(count, "learner");
+    Advice::with_command("run", "member prune")
+        .when(format!("to remove {learners} of unknown purpose that no rule needs"))
+}
+
 /// Advises to remove one of three nodes.
 pub fn shrink(store: StoreId, is_dead: bool) -> Advice {
     let dead = if is_dead { " --dead" } else { "" };

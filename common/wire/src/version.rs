@@ -43,6 +43,15 @@ macro_rules! features {
 }
 
 features! {
+    /// Placement records failing stores, drained stores and manual leader transfers. Older members
+    /// would drop or misread those records.
+    LeaderEviction: 17, "[failing stores](troubleshooting.md#a-store-keeps-failing), \
+        [drains and held leaders](operations.md#drain-a-node)";
+    /// A lifecycle record has its learner's purpose and its region's keys. Older members would drop
+    /// both.
+    LearnerPurposes: 17, "the recorded [purpose of each learner](membership.md#learners)";
+    /// Stores compress log entries and snapshots. An older store would append empty entries.
+    Compression: 17, "compressed replication and snapshots";
     /// A node's record names a member whose seat is to be handed over. Older members would drop
     /// that mark.
     SeatHandover: 16, "[handing a placement seat to a node](membership.md#move-to-nodes)";

@@ -95,6 +95,8 @@ admin_methods! {
     set_scheduler(SetSchedulerRequest),
     change_member(ChangeMemberRequest),
     change_replica(ChangeReplicaRequest),
+    prune_learners(PruneLearnersRequest),
     merge_region(MergeRegionRequest),
     remove_store(RemoveStoreRequest),
+    drain_store(DrainStoreRequest),
 }

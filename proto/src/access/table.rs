@@ -79,6 +79,7 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ) => AnyRole,
         ("etcdserverpb.Cluster", "MemberList") | ("pdpb.PD", "GetGCSafePoint") => Authenticated,
         ("meta_storagepb.MetaStorage", "Get") => Authenticated,
+        ("quorate.placement.Locator", "Locate") => AnyRole,
         ("pdpb.PD", "QueryRegion" | "GetOperator") => AnyRole,
         // Scattering moves regions regardless of the caller's key ranges.
         ("pdpb.PD", "ScatterRegion") => WriteAll,
@@ -123,7 +124,7 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         (
             "quorate.placement.Admin",
             "CancelOperator" | "SetScheduler" | "ChangeMember" | "ChangeReplica" | "MergeRegion"
-            | "RemoveStore" | "ChangeSettings",
+            | "PruneLearners" | "RemoveStore" | "DrainStore" | "ChangeSettings",
         ) => Admin,
         ("quorate.placement.Admin", "BeginChange") => Authenticated,
         ("quorate.placement.Config", "Get") => Monitor,

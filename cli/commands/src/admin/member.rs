@@ -2,18 +2,18 @@
 
 use std::time::SystemTime;
 
-use quorate_proto::RegionId;
 use quorate_proto::wire::placement::change_member_request::Action;
 use quorate_proto::wire::placement::{
     ChangeMemberRequest, Event, EventsRequest, MemberLifecycle, MembersRequest,
 };
+use quorate_proto::{RegionId, StoreId};
 use serde_json::{Value, json};
 
 use super::events;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
-use crate::id::{GroupId, MemberId, parse_group, parse_member};
-use crate::output::{self, Table};
+use crate::id::{GroupId, MemberId, parse_group, parse_member, store_id};
+use crate::output::{self, Format, Table};
 
 /// Manages membership changes. A member is written as r7/s4 (the replica of region r7 on store s4)
 /// or placement/4 (the placement member 4).
@@ -51,6 +51,16 @@ pub enum MemberCommand {
     Cancel(MemberArgs),
     /// Remove a member from its Raft group
     Remove(MemberArgs),
+    /// Remove the learners of unknown purpose that no rule needs; `hold` those to keep first
+    Prune {
+        /// Remove only the learners on this store: s4
+        #[arg(value_parser = store_id)]
+        store: Option<StoreId>,
+        #[command(flatten)]
+        output_args: output::OutputArgs,
+        #[command(flatten)]
+        connection: ConnectArgs,
+    },
     /// Replace a member with one on another store or placement process
     Replace {
         #[command(flatten)]
@@ -108,6 +118,18 @@ pub async fn member(command: MemberCommand) -> CliResult {
                 Ok(true)
             })
             .await;
+        }
+        MemberCommand::Prune { store, output_args, connection } => {
+            let learners = connection.placement_client().await?.prune_learners(store).await?;
+            return output::emit(&match (output_args.format(), learners) {
+                (Format::Json, _) => format!("{}\n", json!({ "learners": learners })),
+                (Format::Plain, _) => format!("{learners}\n"),
+                (Format::Table, 0) => "there is no learner to remove\n".to_owned(),
+                (Format::Table, _) => format!(
+                    "removing {}, each once its region's voters are healthy\n",
+                    output::plural(learners, "learner")
+                ),
+            });
         }
         MemberCommand::Promote(change) => (Action::Promote, change, 0),
         MemberCommand::Demote(change) => (Action::Demote, change, 0),
@@ -222,7 +244,6 @@ pub(super) fn table(members: &[MemberLifecycle], now: SystemTime) -> Table {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::output::Format;
 
     #[test]
     fn each_member_lifecycle_is_formatted_as_a_row() {

@@ -1,5 +1,7 @@
 //! `quorate status`: a health summary, followed by the nodes, placement members and stores.
 
+use std::time::{Duration, Instant};
+
 use quorate_backup::clock::ClockLead;
 use quorate_placement::core::health::clocks::TOLERANCE_MS;
 use quorate_proto::wire::placement::{CollectionStatus, MemberStatus, ProcessBuild};
@@ -13,15 +15,21 @@ use super::recover::{connect, with_recovery_hint};
 use super::store::stores;
 use super::transport;
 use crate::cluster::find::ConnectArgs;
-use crate::exit::{CliFailure, CliResult};
+use crate::exit::{CliFailure, CliResult, Code};
 use crate::health::names::zone;
 use crate::health::report::ClusterReport;
+use crate::health::settling::{Settlement, SettlementWatcher};
 use crate::health::{self, Health, Level};
 use crate::output::{self, Format, Table};
 
 /// Shows the cluster's health. Exit code: 0 healthy, 2 degraded or unknown, 3 unavailable.
 #[derive(Clone, Debug, clap::Args)]
 pub struct StatusArgs {
+    /// First wait until placement has nothing left to repair or balance. After SECONDS (600 if
+    /// omitted), print what remains and exit with 2
+    #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "600",
+          value_parser = clap::value_parser!(u64).range(..=31_536_000))]
+    wait_settled: Option<u64>,
     #[command(flatten)]
     output_args: output::OutputArgs,
     #[command(flatten)]
@@ -31,18 +39,27 @@ pub struct StatusArgs {
 /// Runs the command.
 ///
 /// # Errors
-/// Placement does not respond, or the cluster is not healthy.
+/// Placement does not respond, or the cluster is not healthy or has not settled in time.
 pub async fn status(args: &StatusArgs) -> CliResult {
-    let placement = connect(&args.connection).await?;
+    let mut placement = connect(&args.connection).await?;
+    let mut unsettled = None;
+    if let Some(seconds) = args.wait_settled {
+        placement = placement.until(None);
+        let watcher = SettlementWatcher::until(Instant::now() + Duration::from_secs(seconds));
+        let verdict = with_recovery_hint(watcher.wait(&placement).await, &args.connection).await?;
+        if let Settlement::Unsettled(why) = verdict {
+            unsettled = Some(format!("placement has not settled within {seconds} s: {why}"));
+        }
+    }
     let (report, clock) =
         tokio::join!(ClusterReport::fetch(&placement), ClockLead::measure(&placement));
     let report = with_recovery_hint(report.map_err(Into::into), &args.connection).await?;
     let health = health::evaluate(&report);
     output::emit(&render(&report, &health, clock, args.output_args.format()))?;
     match health.level {
-        Level::Healthy => Ok(()),
+        Level::Healthy => unsettled.map_or(Ok(()), |why| Err(CliFailure::new(Code::Degraded, why))),
         Level::Degraded | Level::Unknown | Level::Unavailable => {
-            Err(CliFailure::quiet(health.level.code()))
+            Err(CliFailure::new(health.level.code(), unsettled.unwrap_or_default()))
         }
     }
 }
@@ -108,13 +125,15 @@ pub fn to_json(report: &ClusterReport, health: &Health, clock: Option<ClockLead>
     let (status, builds) = (&report.status, builds(report));
     let links = report.broken_links().iter().map(|it| json!({ "from": it.from, "to": it.to }));
     let step = |it: &Advice| json!({ "condition": it.condition, "action": it.action, "command": it.command });
-    json!({
+    let mut document = json!({
         "cluster_id": status.cluster_id.to_string(),
         "cluster_version": status.cluster_version,
         "version": build_info::VERSION,
         "commit": build_info::commit(),
         "health": health.level.to_string(),
         "troubles": health.problems,
+        "drained": health.drained,
+        "saturated": health.saturated,
         "survives_store_failures": health.tolerated_store_failures,
         "survives_placement_failures": health.tolerated_member_failures,
         "survives_node_failures": health.tolerated_node_failures,
@@ -122,6 +141,7 @@ pub fn to_json(report: &ClusterReport, health: &Health, clock: Option<ClockLead>
         "steps": health.advice.iter().map(step).collect::<Value>(),
         "failed_zones": report.failed_zones(),
         "regions_refusing_writes": report.resilience.as_ref().map_or(0, |it| it.full_regions),
+        "unexplained_learners": report.resilience.as_ref().map_or(0, |it| it.unexplained_learners),
         "nodes": nodes_json(report),
         "regions": status.regions,
         "tls": transport::statuses_to_json(&status.transports),
@@ -142,7 +162,11 @@ pub fn to_json(report: &ClusterReport, health: &Health, clock: Option<ClockLead>
         "collection": status.collection.as_ref().map(gc_json),
         "placement": with_builds(members(&status.members), builds).to_json(),
         "stores": with_builds(stores(&status.stores), builds).to_json(),
-    })
+    });
+    let reasons = report.settling().map(|it| &it.reasons);
+    document["settled"] = json!(reasons.map(Vec::is_empty));
+    document["unsettled_reasons"] = json!(reasons);
+    document
 }
 
 fn builds(report: &ClusterReport) -> &[ProcessBuild] {

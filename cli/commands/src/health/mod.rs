@@ -5,6 +5,7 @@
 pub(crate) mod names;
 mod remedies;
 pub mod report;
+pub mod settling;
 pub(crate) mod stop;
 mod survival;
 
@@ -14,13 +15,15 @@ use quorate_placement::core::health::clocks::{CLOCK_WRONG, TIME_AHEAD};
 use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
 use quorate_placement::core::health::holes::KEYS_WITHOUT_REGION;
 use quorate_placement::core::health::links::{self, LINKS_BROKEN, largest_connected};
-use quorate_placement::core::health::slow_stores::STORE_SLOW;
+use quorate_placement::core::health::slow_stores::{STORE_FAILING, STORE_SLOW};
 use quorate_placement::core::leader::availability::{SILENT, STORE_SILENT, quorum_advice};
+use quorate_placement::core::leader::drains::STORE_DRAINED;
 use quorate_proto::StoreId;
 use quorate_proto::store_state;
 use quorate_proto::wire::metapb;
 use quorate_proto::wire::placement::{Condition, MemberStatus, StoreStatus};
 use quorate_wire::advice::Advice;
+use quorate_wire::placement::SaturatedStore;
 
 use self::report::ClusterReport;
 use crate::exit::Code;
@@ -69,6 +72,10 @@ pub struct Health {
     pub(crate) level: Level,
     /// Descriptions of the problems, most severe first.
     pub(crate) problems: Vec<String>,
+    /// The names of the drained nodes and stores.
+    pub(crate) drained: Vec<String>,
+    /// Descriptions of the saturated stores. They slow their heaviest clients, which is no fault.
+    pub(crate) saturated: Vec<String>,
     /// Number of stores that can fail while every region keeps a majority of live, caught-up
     /// voters.
     pub(crate) tolerated_store_failures: u64,
@@ -109,8 +116,11 @@ impl Health {
 impl fmt::Display for Health {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.level)?;
-        for problem in &self.problems {
+        for problem in self.problems.iter().chain(&self.saturated) {
             write!(f, " · {problem}")?;
+        }
+        for name in &self.drained {
+            write!(f, " · {name} is drained")?;
         }
         let unit = if self.tolerated_node_failures.is_some() { "node" } else { "store" };
         match self.tolerated_node_failures.unwrap_or(self.tolerated_store_failures) {
@@ -173,6 +183,7 @@ pub fn evaluate(report: &ClusterReport) -> Health {
     minor.extend(report.failed_zones().iter().map(|zone| format!("zone {zone} is down")));
     minor.extend(status.stores.iter().filter_map(|store| store_problem(report, store)));
     let mut tolerable = Vec::new();
+    let mut drained = Vec::new();
     for (at, condition) in status.conditions.iter().enumerate() {
         // A node's store and its member both report the faults of their machine.
         let is_repeated = |earlier: &Condition| {
@@ -184,7 +195,13 @@ pub fn evaluate(report: &ClusterReport) -> Health {
         }
         let problems = match condition.kind.as_str() {
             KEYS_WITHOUT_REGION => &mut severe,
-            RULE_UNSATISFIABLE | STORE_SLOW | CLOCK_WRONG | TIME_AHEAD => &mut tolerable,
+            STORE_DRAINED => {
+                drained.push(report.name_of(&condition.process));
+                continue;
+            }
+            RULE_UNSATISFIABLE | STORE_SLOW | STORE_FAILING | CLOCK_WRONG | TIME_AHEAD => {
+                &mut tolerable
+            }
             // Already reported through the store's state.
             STORE_SILENT if is_shown_as_silent(report, &condition.process) => continue,
             _ => &mut minor,
@@ -224,9 +241,15 @@ pub fn evaluate(report: &ClusterReport) -> Health {
     if let Some(survived) = nodes.filter(|_| advice.is_empty()) {
         advice = survival::growth(report, survived);
     }
+    if let Some(learners @ 1..) = report.resilience.as_ref().map(|it| it.unexplained_learners) {
+        advice.push(quorate_wire::advice::prune_learners(learners));
+    }
+    let saturated = report.resilience.iter().flat_map(|it| &it.saturated);
     Health {
         level,
         problems: severe,
+        drained,
+        saturated: saturated.filter_map(|store| saturation(report, store)).collect(),
         tolerated_store_failures: stores,
         tolerated_member_failures: members,
         tolerated_node_failures: nodes,
@@ -238,6 +261,19 @@ pub fn evaluate(report: &ClusterReport) -> Health {
         fullest_percent: status.stores.iter().filter_map(used_percent).max(),
         operations_per_second: status.operations_per_second,
     }
+}
+
+/// Describes the write queue of a saturated store.
+fn saturation(report: &ClusterReport, store: &SaturatedStore) -> Option<String> {
+    let queue = store.queue.as_ref()?;
+    Some(format!(
+        "{} is saturated ({} queued for up to {} ms, {} % from {})",
+        report.name_of(&StoreId(store.store_id).to_string()),
+        output::plural(queue.waiting_writes, "write"),
+        queue.wait_ms,
+        queue.client_percent,
+        queue.client
+    ))
 }
 
 /// Describes a condition, with nodes under their names.

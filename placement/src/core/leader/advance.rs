@@ -7,18 +7,16 @@
 
 use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, PeerId, RegionId, Role, StoreId};
-use quorate_wire::version::{Feature, allows};
+use quorate_wire::version::Feature;
 
 use super::Leader;
 use crate::core::changes::lifecycle::{
-    self, ConfChange, ConfStep, Group, MemberChange, MemberIntent, MemberRecord, MemberState,
-    ReplicaRole,
+    self, ConfChange, ConfStep, Group, MemberChange, MemberRecord, MemberState, ReplicaRole,
 };
 use crate::core::changes::operators::{
     Operator, OperatorCandidate, OperatorGoal, OperatorOutcome, OperatorStep, Order,
 };
 use crate::core::cluster::events::{PendingEvent, Severity};
-use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::stores::PersistedStoreState;
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::replicated::state::ClusterState;
@@ -59,7 +57,7 @@ impl Leader {
             if self.is_gone(region) {
                 // The region was merged or split into regions with other ids. `expire` ends its
                 // operator.
-                self.lifecycles.put(region, Vec::new());
+                self.retire_records(state, region, now);
             }
             return;
         };
@@ -72,7 +70,8 @@ impl Leader {
         let group = self.group(state, &info, now);
         self.lifecycles.sync_peer_ids(region, state);
         let mut records = self.lifecycles.of(region).to_vec();
-        self.adopt_learners(&info, &group, &mut records, now_ms);
+        self.inherit_learners(&info, &group, &mut records, now_ms);
+        lifecycle::record_spans(&mut records, &info.region);
         if records.is_empty() && !group.is_joint() && self.operators.of(region).is_none() {
             return;
         }
@@ -87,11 +86,12 @@ impl Leader {
             }
             return;
         }
-        self.follow_learner_rules(state, &info, &mut records, now_ms);
+        self.follow_learner_rules(state, &info, &group, &mut records, now_ms);
         let step_result = lifecycle::step(&group, &records, &limits, now_ms);
         self.emit_lifecycle_events(step_result.events);
         self.lifecycles.put(region, step_result.records);
         self.destroy_removed(&info, &group);
+        self.resume_inherited_move(&info, now_ms);
         match self.operators.of(region).cloned() {
             Some(operator) if operator.goal.changes_members() => {
                 self.drive_operator(state, &info, &group, &operator, step_result.next, now_ms);
@@ -106,92 +106,6 @@ impl Leader {
         for event in all {
             self.history.record(event.region, "lifecycle", event.text.clone(), event.at_ms);
             self.batcher.emit(event);
-        }
-    }
-
-    /// Creates lifecycle records for learners that have none because a split copied them from the
-    /// parent region. Each inherits the `MemberIntent` (become a voter, stay a learner or leave) of
-    /// the neighbouring region's learner on its store.
-    fn adopt_learners(
-        &self,
-        info: &RegionStatus,
-        group: &Group,
-        records: &mut Vec<MemberRecord>,
-        now_ms: u64,
-    ) {
-        if group.is_joint() || group.leader.is_none() {
-            return;
-        }
-        let untracked = group.members.iter().filter(|member| member.role == Role::Learner);
-        let untracked: Vec<_> = untracked
-            .filter(|member| records.iter().all(|record| record.node != member.node))
-            .cloned()
-            .collect();
-        for learner in untracked {
-            let neighbours = [
-                self.tree
-                    .find(&info.region.range.end)
-                    .filter(|_| !info.region.range.end.is_empty()),
-                self.tree.left_neighbour(&info.region.range.start),
-            ];
-            let neighbour_record = neighbours
-                .into_iter()
-                .flatten()
-                .flat_map(|other| self.lifecycles.of(other.region.id))
-                .find(|record| record.node == learner.node);
-            let intent = match neighbour_record.map(|record| record.intent) {
-                Some(MemberIntent::Learn) => MemberIntent::Learn,
-                Some(MemberIntent::Vote { replacing: Some(old) })
-                    if group.member_on(old).is_some_and(|member| member.role == Role::Voter) =>
-                {
-                    let leave = MemberIntent::Leave { replaced_by: Some(learner.node) };
-                    records.retain(|record| record.node != old);
-                    if let Some(voter) = group.member_on(old) {
-                        records.push(MemberRecord::for_existing(
-                            group,
-                            voter,
-                            leave,
-                            MemberState::Active,
-                            now_ms,
-                        ));
-                    }
-                    MemberIntent::Vote { replacing: Some(old) }
-                }
-                // The parent's learner was about to be removed, so remove this one too.
-                Some(MemberIntent::Leave { .. }) => MemberIntent::Leave { replaced_by: None },
-                Some(MemberIntent::Vote { .. }) | None => MemberIntent::Vote { replacing: None },
-            };
-            records.push(MemberRecord {
-                is_for_rule: neighbour_record.is_some_and(|record| record.is_for_rule),
-                ..MemberRecord::for_existing(group, &learner, intent, MemberState::Syncing, now_ms)
-            });
-        }
-    }
-
-    /// Puts the permanent learners on standby whose placement rule is gone.
-    fn follow_learner_rules(
-        &mut self,
-        state: &ClusterState,
-        info: &RegionStatus,
-        records: &mut [MemberRecord],
-        now_ms: u64,
-    ) {
-        let version = state.cluster().map_or(0, |cluster| cluster.version);
-        if !allows(version, Feature::RuleLearners) || !info.leader_reported {
-            return;
-        }
-        for record in records {
-            let Some(store) = state.stores().get(&record.node.into()) else { continue };
-            let mut rules = self.policy.rules.at(&info.region.range.start).iter();
-            let is_wanted =
-                rules.any(|it| it.role == RuleRole::Learners && it.allows(&store.labels));
-            // A running move waits for its new learner to become permanent.
-            let may_change = is_wanted || self.operators.of(info.region.id).is_none();
-            if may_change && record.follow_rules(is_wanted, now_ms) {
-                let (region, why) = (info.region.id, &record.reason);
-                let text = format!("{region} {} is now a standby learner: {why}", store.id);
-                self.emit(Severity::Info, "member-standby", text, region, now_ms);
-            }
         }
     }
 
@@ -444,7 +358,7 @@ impl Leader {
         if !is_leave_joint && self.operators.in_backoff(region, now_ms) {
             return;
         }
-        let by = if is_leave_joint { "joint-checker" } else { "learner-checker" };
+        let by = if is_leave_joint { "joint-checker" } else { super::learners::PROPOSER };
         let candidate =
             OperatorCandidate { region, epoch: info.region.epoch, goal, proposer: by, reason };
         let what = format!("{}: {}", candidate.goal, candidate.reason);

@@ -7,34 +7,48 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_proto::{PeerId, RegionId};
+use quorate_proto::{PeerId, Region, RegionId};
+use quorate_wire::version::Feature;
 
-use crate::core::changes::lifecycle::{CatchUpProgress, MemberRecord};
+use crate::core::changes::lifecycle::{
+    CatchUpProgress, LearnerPurpose, MemberRecord, record_spans,
+};
 use crate::core::replicated::state::ClusterState;
+
+/// A batch takes no further group once its records have this many bytes of keys.
+const SAVED_KEY_BYTES: usize = 512 << 10;
 
 /// The lifecycle records of all groups, and which of them have changed.
 #[derive(Clone, Debug, Default)]
 pub struct Lifecycles {
     groups: BTreeMap<RegionId, Vec<MemberRecord>>,
     dirty: BTreeSet<RegionId>,
+    /// Whether the cluster version allowed purposes and spans in the last batch.
+    saves_purposes: bool,
 }
 
 impl Lifecycles {
     /// Copies the replicated records. Catch-up progress is measured from scratch.
     pub fn new(state: &ClusterState, now_ms: u64) -> Self {
-        let with_fresh_progress = |record: &MemberRecord| MemberRecord {
-            catch_up: CatchUpProgress::new(now_ms),
-            ..record.clone()
-        };
-        let groups = state.lifecycles().iter();
-        Self {
-            groups: groups
-                .map(|(region, records)| {
-                    (*region, records.iter().map(with_fresh_progress).collect())
-                })
-                .collect(),
-            dirty: BTreeSet::new(),
+        let mut groups = state.lifecycles().clone();
+        for (region, records) in &mut groups {
+            records.iter_mut().for_each(|record| record.catch_up = CatchUpProgress::new(now_ms));
+            if let Some(saved) = state.saved_regions().get(*region) {
+                record_spans(records, &saved.region);
+            }
         }
+        Self { groups, ..Self::default() }
+    }
+
+    /// Returns the records of the region that last held the keys of `child`. Scans all records.
+    pub fn of_parent(&self, child: &Region) -> Vec<&MemberRecord> {
+        let version = |record: &MemberRecord| {
+            record.span.as_ref().filter(|span| span.precedes(child)).map(|span| span.version)
+        };
+        let others = self.iter().filter(|(region, _)| *region != child.id);
+        let parent = others.filter_map(|(region, record)| Some((version(record)?, region))).max();
+        let records = parent.into_iter().flat_map(|(_, region)| self.of(region));
+        records.filter(|record| version(record).is_some()).collect()
     }
 
     /// Returns the records of a group.
@@ -89,7 +103,20 @@ impl Lifecycles {
     /// [`MemberRecord::is_same`] compares.
     pub fn is_durable(&self, region: RegionId, state: &ClusterState) -> bool {
         let stored = state.lifecycles().get(&region).map_or(&[][..], Vec::as_slice);
-        is_same(self.of(region), stored)
+        is_same(&self.stored_form(region, state), stored)
+    }
+
+    /// Returns a group's records without the fields that the cluster version cannot replicate.
+    fn stored_form(&self, region: RegionId, state: &ClusterState) -> Vec<MemberRecord> {
+        let mut records = self.of(region).to_vec();
+        for record in &mut records {
+            record.catch_up = CatchUpProgress::new(record.since_ms);
+            record.was_ready_ms = record.was_ready_ms.filter(|_| state.supports_outcomes());
+            if !state.allows(Feature::LearnerPurposes) {
+                (record.purpose, record.span) = (LearnerPurpose::Unknown, None);
+            }
+        }
+        records
     }
 
     /// Returns at most `limit` groups whose records differ from the replicated ones.
@@ -98,19 +125,23 @@ impl Lifecycles {
         state: &ClusterState,
         limit: usize,
     ) -> Vec<(RegionId, Vec<MemberRecord>)> {
+        if !self.saves_purposes && state.allows(Feature::LearnerPurposes) {
+            self.saves_purposes = true;
+            self.dirty.extend(self.groups.keys());
+        }
+        let mut key_bytes = 0;
         let dirty: Vec<RegionId> = self.dirty.iter().copied().collect();
         let mut differing = Vec::new();
         for region in dirty {
             self.sync_peer_ids(region, state);
             if self.is_durable(region, state) {
                 self.dirty.remove(&region);
-            } else if differing.len() < limit {
-                let stored = |record: &MemberRecord| {
-                    let progress = CatchUpProgress::new(record.since_ms);
-                    let was_ready_ms = record.was_ready_ms.filter(|_| state.supports_outcomes());
-                    MemberRecord { catch_up: progress, was_ready_ms, ..record.clone() }
-                };
-                differing.push((region, self.of(region).iter().map(stored).collect()));
+            } else if differing.len() < limit && key_bytes < SAVED_KEY_BYTES {
+                let records = self.stored_form(region, state);
+                for span in records.iter().flat_map(|record| &record.span) {
+                    key_bytes += span.range.start.len() + span.range.end.len();
+                }
+                differing.push((region, records));
             }
         }
         differing

@@ -22,8 +22,10 @@
 //! | Regions whose replicas have lost part of their history | `forks.rs` |
 //! | Destroying removed replicas, and other orders without an operator | `stale_replicas.rs` |
 //! | Running the checkers and schedulers | `patrol.rs` |
+//! | Whether they have anything left to do | `settling.rs` |
 //! | Administrative requests for regions and replicas | `requests.rs` |
 //! | Membership changes of a region | `advance.rs` |
+//! | Why each learner exists | `learners.rs` |
 //! | Membership changes of the placement group | `placement_membership.rs` |
 //! | Reports, status and removal of nodes | `nodes.rs` |
 //! | Which nodes run a placement member | `seats.rs` |
@@ -33,7 +35,8 @@
 //! | Completing the removal of a store | `store_removal.rs` |
 //! | Live voters, quorums and tolerated failures | `availability.rs` |
 //! | Whether a process is ready | `readiness.rs` |
-//! | Stores with slow disks | `slow_stores.rs` |
+//! | Stores that are slow or keep failing | `slow_stores.rs` |
+//! | Drained stores | `drains.rs` |
 //! | Status counts | `health_scan.rs` |
 //! | Region health and listings | `summary.rs` |
 //! | Generating events | `event_scan.rs` |
@@ -53,11 +56,13 @@
 mod advance;
 pub mod availability;
 pub mod deadlocks;
+pub mod drains;
 mod event_scan;
 mod forks;
 pub mod health_scan;
 pub mod history;
 pub mod ids;
+mod learners;
 pub mod lifecycle_records;
 mod load_splits;
 mod merge;
@@ -71,6 +76,7 @@ pub mod readiness;
 mod reports;
 mod requests;
 mod seats;
+mod settling;
 mod slow_stores;
 mod stale_replicas;
 mod store;
@@ -92,6 +98,7 @@ use self::lifecycle_records::Lifecycles;
 use self::nodes::NodeContact;
 use self::oracle::CEILING_AHEAD_MS;
 use self::plan_batcher::PlanBatcher;
+use self::settling::Settling;
 use crate::core::changes::limit::{LimitRates, StoreLimits};
 use crate::core::changes::operators::{OperatorController, Order};
 use crate::core::cluster::events::{PendingEvent, Severity};
@@ -141,6 +148,7 @@ pub struct Leader {
     history: DecisionHistory,
     schedulers: Schedulers,
     checkers: Checkers,
+    settling: Settling,
     loads: Loads,
     traffic: TrafficWindows,
     ages: RegionAges,
@@ -206,7 +214,7 @@ impl Leader {
             tree: state.saved_regions().clone(),
             stores: StoreContacts::new(now),
             node_contacts: BTreeMap::new(),
-            health: Health::new(state, now),
+            health: Health::new(state),
             operators: OperatorController::new(
                 term,
                 state.operators().values(),
@@ -218,6 +226,7 @@ impl Leader {
             history: DecisionHistory::from_state(state),
             schedulers: Schedulers::default(),
             checkers: Checkers::default(),
+            settling: Settling::new(now),
             loads: Loads::default(),
             traffic: TrafficWindows::new(now_ms),
             ages: RegionAges::default(),
@@ -317,7 +326,7 @@ impl Leader {
     /// Advances running changes, expires overdue operators and runs a scheduling round if one is
     /// due. Returns the stores that have orders waiting.
     pub fn tick(&mut self, state: &ClusterState, now: Instant) -> BTreeSet<StoreId> {
-        self.health.responsiveness.tick(now);
+        self.stores.tick(now);
         let now_ms = self.time_ms(now);
         let regions = self.operators.iter().map(|operator| operator.region);
         let gone: BTreeSet<RegionId> = regions.filter(|region| self.is_gone(*region)).collect();
@@ -340,7 +349,9 @@ impl Leader {
             self.apply_settings(state);
             self.loads.forget_silent_stores(&self.tree, now);
             self.observe_load_splits(now);
+            let cursor = self.patrol_cursor;
             self.plan(state, now);
+            self.observe_round(state, cursor, now);
         }
         if now >= self.next_scan {
             self.next_scan = now + EVENT_SCAN_INTERVAL;

@@ -27,6 +27,7 @@ impl Leader {
             return;
         }
         let mut view = self.view(state, now);
+        self.checkers.reclaims.update(&mut view, now);
         self.check_regions(state, &mut view, now);
         let capacity = self.operators.free_slots();
         if capacity > 0 {
@@ -54,8 +55,15 @@ impl Leader {
         let mut view = ClusterView::of(sources, running, self.operators.busy_regions(now_ms), now);
         for (id, store) in &mut view.stores {
             store.slow = self.slow_stores().get(id).copied();
+            store.drained =
+                state.drained_stores().contains(id) && !store.store.persisted_state.is_gone();
         }
+        let holds = state.held_leaders(now_ms).filter(|(region, store)| {
+            self.tree.get(*region).is_some_and(|info| info.reported_leader() == Some(*store))
+        });
+        view.held_leaders = holds.map(|(region, _)| region).collect();
         view.add_backoffs = self.operators.failed_additions(now_ms);
+        view.pinned_learners = self.pinned_learners();
         view.may_move = Self::supports_plans(state);
         view.cluster_version = state.cluster().map_or(0, |cluster| cluster.version);
         view
@@ -99,6 +107,7 @@ impl Leader {
             state.stores().values().filter(|store| predicate(store)).map(|store| store.id).collect()
         };
         let lost = stores_where(&|store| self.stores.is_lost(store, now));
+        let silent = stores_where(&|store| self.is_silent(store.id, now));
         let leaving = stores_where(&|store| {
             matches!(store.persisted_state, PersistedStoreState::Leaving { .. })
                 && !lost.contains(&store.id)
@@ -135,6 +144,7 @@ impl Leader {
             let ctx = replica::ReplicaContext {
                 view,
                 lost: &lost,
+                silent: &silent,
                 leaving: &leaving,
                 evicting: &evicting,
                 shrink_roles,

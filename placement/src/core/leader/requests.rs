@@ -6,7 +6,9 @@ use quorate_wire::placement_state::ChangeReceipt;
 use thiserror::Error;
 
 use super::Leader;
-use crate::core::changes::lifecycle::{self, MemberChange, MemberChangeError, MemberIntent};
+use crate::core::changes::lifecycle::{
+    self, LearnerPurpose, MemberChange, MemberChangeError, MemberIntent,
+};
 use crate::core::changes::operators::{
     BY_REQUEST, Operator, OperatorCandidate, OperatorError, OperatorGoal, OperatorOutcome,
 };
@@ -35,6 +37,13 @@ pub enum TransferRefusal {
          slow_store.enabled=off`"
     )]
     SlowStore(StoreId),
+    #[error(
+        "{0} keeps failing and may not lead yet; see `quorate status`, or run `quorate settings \
+         set slow_store.enabled=off`"
+    )]
+    FailingStore(StoreId),
+    #[error("{0} is drained and may not lead; to allow it, run `quorate store undrain {0}`")]
+    Drained(StoreId),
     #[error(transparent)]
     Operator(#[from] OperatorError),
 }
@@ -145,8 +154,10 @@ impl Leader {
             let voters = eligible.map(|peer| peer.store.to_string()).collect::<Vec<_>>().join(", ");
             return Err(TransferRefusal::NoEligibleVoter { region, to, voters });
         }
-        if self.slow_stores().contains_key(&to) {
-            return Err(TransferRefusal::SlowStore(to));
+        match self.slow_stores().get(&to) {
+            Some(slow) if slow.is_failing() => return Err(TransferRefusal::FailingStore(to)),
+            Some(_) => return Err(TransferRefusal::SlowStore(to)),
+            None => {}
         }
         let candidate = OperatorCandidate {
             region,
@@ -226,6 +237,7 @@ impl Leader {
         new_records(0)?;
         let id = self.operators.start(candidate, now_ms)?;
         let mut records = new_records(id)?;
+        self.record_purposes(state, &info, change, &mut records);
         for record in records.iter_mut().filter(|record| is_shrink && record.operator == id) {
             // The replica on the remaining node becomes a standby learner, because no rule wants a
             // learner there. It votes again once a third node joins.
@@ -372,6 +384,10 @@ impl Leader {
             .into());
         };
         record.held = held;
+        // An administrator claims a learner of unknown purpose by holding it.
+        if held && record.purpose == LearnerPurpose::Unknown && region != super::PLACEMENT_GROUP {
+            record.purpose = LearnerPurpose::Request;
+        }
         self.lifecycles.put(region, records);
         let description = format!(
             "{} is {}",

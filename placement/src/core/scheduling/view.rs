@@ -15,16 +15,18 @@ use std::sync::Arc;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::KNOWN_VERSION;
-use quorate_proto::{RegionId, StoreId};
+use quorate_proto::{RegionId, Role, StoreId};
 
+use super::disk::{Disk, disks_of};
+use crate::core::changes::lifecycle::{MemberChange, ReplicaRole};
 use crate::core::changes::limit::{LimitKind, LimitRates, StoreLimits, cost};
 use crate::core::changes::operators::{OperatorCandidate, OperatorGoal};
 use crate::core::cluster::labels::{Location, LocationInterner};
 use crate::core::cluster::load::{Loads, RegionEstimate, RegionLoads, StoreLoad};
 use crate::core::cluster::policy::Policy;
 use crate::core::cluster::report::StoreStats;
-use crate::core::cluster::rule::Rule;
 use crate::core::cluster::rule::fit::Labels;
+use crate::core::cluster::rule::{Rule, RuleRole};
 use crate::core::cluster::slow_stores::SlowStore;
 use crate::core::cluster::stores::{StoreContacts, StoreInfo, StoreState};
 use crate::core::cluster::tree::{RegionStatus, RegionTree};
@@ -49,10 +51,16 @@ pub struct StoreView {
     pub fully_reported: bool,
     /// Whether it is shutting down and transferring its leaders away by itself.
     pub stopping: bool,
-    /// Set if its disk is much slower than its peers'. It then keeps its replicas but no leaders.
+    /// Set if it has a slow disk or keeps failing. It then keeps its replicas but no leaders.
     pub slow: Option<SlowStore>,
+    /// Whether a user has drained it. It then keeps its replicas but no leaders.
+    pub drained: bool,
+    /// Whether it has stopped responding, which shows long before its state changes.
+    pub silent: bool,
     /// Its latest statistics; zeros if it has sent none.
     pub stats: StoreStats,
+    /// Its disk.
+    pub disk: Disk,
     /// Its current load.
     pub load: StoreLoad,
     /// Whether the load of the regions that it leads is known.
@@ -81,10 +89,31 @@ pub struct ExpectedCounts {
     pub load: StoreLoad,
     /// Number of running operators that add a replica to it.
     pub incoming: usize,
+    /// Total size of the replicas that running operators add.
+    pub incoming_bytes: u64,
+    /// Total size of the replicas that running operators remove.
+    pub outgoing_bytes: u64,
+    /// How many of its replicas are learners.
+    pub learners: usize,
+    /// Total size of the learners.
+    pub learner_bytes: u64,
     /// Store limit tokens left for adding replicas; a full-size region costs one.
     pub addition_tokens: f64,
     /// Store limit tokens left for removing replicas.
     pub removal_tokens: f64,
+}
+
+impl ExpectedCounts {
+    /// Returns the number and the total size of the replicas in a role.
+    pub fn in_role(&self, role: RuleRole) -> (usize, u64) {
+        match role {
+            RuleRole::Learners => (self.learners, self.learner_bytes),
+            RuleRole::Voters => (
+                self.replicas.saturating_sub(self.learners),
+                self.bytes.saturating_sub(self.learner_bytes),
+            ),
+        }
+    }
 }
 
 /// The expected counts of all stores.
@@ -129,8 +158,9 @@ impl ExpectedStoreCounts {
                     });
                 }
             }
-            OperatorGoal::Members(_) => {
+            OperatorGoal::Members(change) => {
                 let (from, to) = goal.moves_replica();
+                self.change_learners(info, change, from, to);
                 if let Some(from) = from {
                     self.remove_replica(info, from);
                     if is_led_by(from) && to.is_some() {
@@ -149,6 +179,8 @@ impl ExpectedStoreCounts {
                 for peer in &info.region.peers {
                     self.change(peer.store, |expected| {
                         expected.replicas = expected.replicas.saturating_sub(1);
+                        let is_learner = usize::from(peer.role == Role::Learner);
+                        expected.learners = expected.learners.saturating_sub(is_learner);
                     });
                     if is_led_by(peer.store) {
                         self.change(peer.store, |expected| {
@@ -164,11 +196,38 @@ impl ExpectedStoreCounts {
         }
     }
 
+    /// Counts the replicas on `from` and `to` in the roles that they have after `change`. A voter
+    /// that moves is a learner first on its new store, and then on its old one.
+    fn change_learners(
+        &mut self,
+        info: &RegionStatus,
+        change: &MemberChange,
+        from: Option<StoreId>,
+        to: Option<StoreId>,
+    ) {
+        let peers = [from, to].map(|store| info.region.peer_on(store?));
+        for peer in peers.iter().flatten().filter(|peer| peer.role == Role::Learner) {
+            self.change(peer.store, |expected| {
+                expected.learners = expected.learners.saturating_sub(1);
+                expected.learner_bytes = expected.learner_bytes.saturating_sub(info.stats.bytes);
+            });
+        }
+        let will_vote = matches!(change, MemberChange::Add { role: ReplicaRole::Standard, .. })
+            || peers.iter().flatten().any(|peer| peer.role != Role::Learner);
+        if let Some(to) = to.filter(|_| !will_vote) {
+            self.change(to, |expected| {
+                expected.learners += 1;
+                expected.learner_bytes = expected.learner_bytes.saturating_add(info.stats.bytes);
+            });
+        }
+    }
+
     fn add_replica(&mut self, info: &RegionStatus, to: StoreId) {
         let is_new = info.region.peer_on(to).is_none();
         let cost = self.cost(info, RegionEstimate::replica_cost);
         self.change(to, |expected| {
             expected.incoming += 1;
+            expected.incoming_bytes = expected.incoming_bytes.saturating_add(info.stats.bytes);
             if is_new {
                 expected.replicas += 1;
                 expected.bytes += info.stats.bytes;
@@ -183,6 +242,7 @@ impl ExpectedStoreCounts {
             self.change(from, |expected| {
                 expected.replicas = expected.replicas.saturating_sub(1);
                 expected.bytes = expected.bytes.saturating_sub(info.stats.bytes);
+                expected.outgoing_bytes = expected.outgoing_bytes.saturating_add(info.stats.bytes);
                 expected.load.add(&cost, -1.0);
             });
         }
@@ -220,9 +280,13 @@ pub struct ClusterView {
     tree: RegionTree,
     /// Regions that must be skipped because an operator is running or has just failed.
     pub busy: BTreeSet<RegionId>,
+    /// Regions whose leader a user has recently chosen. Balancing leaves them alone.
+    pub held_leaders: BTreeSet<RegionId>,
     /// The (region, store) pairs that are in backoff after a failure to add a replica, with the
     /// number of consecutive failures and the remaining milliseconds.
     pub add_backoffs: BTreeMap<(RegionId, StoreId), (u32, u64)>,
+    /// The learners that an administrator has placed or held. Only repairs move them.
+    pub pinned_learners: BTreeSet<(RegionId, StoreId)>,
     /// Number of running leader transfers.
     pub transfers: usize,
     /// Number of running replica moves.
@@ -274,7 +338,9 @@ impl ClusterView {
             widest_level: 0,
             tree: sources.tree.clone(),
             busy,
+            held_leaders: BTreeSet::new(),
             add_backoffs: BTreeMap::new(),
+            pinned_learners: BTreeSet::new(),
             transfers: 0,
             moves: 0,
             merges: 0,
@@ -308,6 +374,10 @@ impl ClusterView {
                 bytes: regions.map_or(0, |regions| regions.bytes),
                 load: sources.loads.of_store(store.id),
                 incoming: 0,
+                incoming_bytes: 0,
+                outgoing_bytes: 0,
+                learners: regions.map_or(0, |regions| regions.learners as usize),
+                learner_bytes: regions.map_or(0, |regions| regions.learner_bytes),
                 addition_tokens: sources.limits.tokens(store.id, LimitKind::Addition, now),
                 removal_tokens: sources.limits.tokens(store.id, LimitKind::Removal, now),
             };
@@ -320,7 +390,10 @@ impl ClusterView {
                     fully_reported: contact.is_some_and(|contact| contact.has_full_report),
                     stopping: stats.stopping,
                     slow: None,
+                    drained: false,
+                    silent: sources.contacts.is_silent(store.id, now),
                     stats,
+                    disk: Disk::default(),
                     load: expected.load,
                     is_measured: sources.loads.has_load_of(store.id),
                     location: map.locate(&store.labels),
@@ -328,6 +401,12 @@ impl ClusterView {
             );
         }
         self.widest_level = map.widest_level();
+        let is_out = |state| matches!(state, StoreState::Down | StoreState::Left);
+        let in_service = self.stores.iter().filter(|(_, store)| !is_out(store.state));
+        let disks = disks_of(&in_service.map(|(id, store)| (*id, &store.stats)).collect());
+        for (id, disk) in disks {
+            self.stores.entry(id).and_modify(|store| store.disk = disk);
+        }
     }
 
     /// Returns the region tree, which includes the sentinel.

@@ -3,9 +3,12 @@
 mod admin;
 mod balance;
 mod chaos;
+mod drains;
 mod events;
+mod failing_stores;
 mod failover;
 mod health;
+mod learner_purposes;
 mod learner_rules;
 mod load_splits;
 mod merge_checker;
@@ -18,9 +21,11 @@ mod preemption;
 mod readiness;
 mod replace;
 mod scatter;
+mod settling;
 mod single_voter;
 mod slow_stores;
 mod stores;
+mod sweep;
 mod timeouts;
 mod unreported;
 
@@ -125,6 +130,13 @@ pub struct ModelStore {
     pub unlisted_replicas: u32,
     /// Number of reports sent. Each acknowledges the response to the previous one.
     pub reports: u64,
+    /// How often its process has restarted, and how often it has frozen.
+    pub restarts: u64,
+    pub pauses: u64,
+    /// The number of late heartbeats from each store.
+    pub late_heartbeats: BTreeMap<StoreId, u64>,
+    /// Writes queue at it.
+    pub saturated: bool,
 }
 
 pub struct Cluster {
@@ -362,6 +374,8 @@ impl Cluster {
             available_bytes: 1 << 20,
             disk_full: self.stores[&store].uses_reserve,
             stopping: self.stores[&store].stopping,
+            pauses: self.stores[&store].pauses,
+            saturated: self.stores[&store].saturated,
             split_bytes: self.stores[&store].split_bytes,
             known_version: if self.stores[&store].runs_old_binary { 0 } else { CLUSTER_VERSION },
             ..StoreStats::default()
@@ -372,9 +386,16 @@ impl Cluster {
             acked: if self.stores[&store].runs_old_binary { None } else { Some(sequence - 1) },
             refusals,
             unreachable: self.stores[&store].unreachable_stores.clone(),
+            incarnation: 1 + self.stores[&store].restarts,
+            late_heartbeats: self.stores[&store].late_heartbeats.clone(),
             heard: self.stores[&store].heard_stores.clone(),
             ..report(store, full, regions)
         }
+    }
+
+    /// Returns the leader counts of stores 1 to 3, including the sentinel region.
+    pub fn leader_counts(&self) -> [usize; 3] {
+        [1, 2, 3].map(|store| self.regions.values().filter(|it| it.leader.0 == store).count())
     }
 
     pub fn voters(&self, region: RegionId) -> Vec<u64> {

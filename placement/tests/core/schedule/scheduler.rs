@@ -247,6 +247,7 @@ fn a_blocked_repair_does_not_prevent_the_split_at_a_rule_boundary() {
         let ctx = ReplicaContext {
             view: &view,
             lost,
+            silent: &none,
             leaving: &none,
             evicting: &none,
             shrink_roles: None,
@@ -293,4 +294,32 @@ fn a_long_search_for_a_movable_replica_spans_several_rounds() {
     assert_eq!(round(0), []);
     assert_eq!(round(1), []);
     assert_eq!(round(2)[0].goal, OperatorGoal::move_replica(StoreId(1), StoreId(4)));
+}
+
+#[test]
+fn a_lagging_learner_does_not_keep_the_voters_in_place() {
+    let mut model = Model::new(&[&[], &[], &[], &[], &[("tier", "cold")]]);
+    let rules = RuleSet::parse("3 voters where tier!=cold; 1 learner where tier=cold", 3).unwrap();
+    model.policy = Policy { rules, ..(*model.policy).clone() }.into();
+    model.fill(&even(12, MIB));
+    for truth in model.actual_regions.values_mut() {
+        let id = PeerId(truth.region.id.0);
+        truth.region.peers.push(Peer { id, store: StoreId(5), role: Role::Learner });
+        truth.pending.push(id);
+    }
+    model.run(1, STEP);
+    assert_eq!(model.counts()[&StoreId(4)].0, 9);
+}
+
+#[test]
+fn balancing_moves_nothing_to_a_store_that_has_just_gone_silent() {
+    let mut model = Model::without_labels(4);
+    model.fill(&vec![(vec![1, 2, 3], MIB); 12]);
+    model.observe(STEP);
+    // The regions' leaders have not noticed yet.
+    model.dead.extend([StoreId(3), StoreId(4)]);
+    (0..20).for_each(|_| model.observe(STEP));
+    let planned = model.schedulers.plan(&model.view(), 100, model.now);
+    let goals: Vec<_> = planned.into_iter().map(|candidate| candidate.goal).collect();
+    assert_eq!(goals, vec![OperatorGoal::TransferLeader { from: StoreId(1), to: StoreId(2) }; 6]);
 }

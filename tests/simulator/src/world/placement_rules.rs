@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use quorate_placement::core::changes::lifecycle::MemberIntent;
+use quorate_placement::core::changes::lifecycle::{LearnerPurpose, MemberIntent};
 use quorate_placement::core::replicated::settings::RULES;
 use quorate_proto::{KeyRange, Region, Role, StoreId};
 
@@ -107,6 +107,23 @@ impl World {
         })
     }
 
+    /// Returns whether a region with all its voters has a learner that placement added for a voter,
+    /// or whose purpose it has lost.
+    fn has_leaked_learner(&self, region: &Region, rules: RangeRules) -> bool {
+        let settings = &self.cx.settings;
+        let Some(leader) = self.placement_leader_state() else { return false };
+        let is_leaked = |purpose| match purpose {
+            LearnerPurpose::Voter => rules.voters >= settings.replicas as usize,
+            LearnerPurpose::Unknown => settings.raise_at == 0,
+            LearnerPurpose::Rule | LearnerPurpose::Request => false,
+        };
+        settings.schedulers_run
+            && leader.lifecycles().of(region.id).iter().any(|record| {
+                region.peer(record.peer).is_some_and(|peer| peer.role == Role::Learner)
+                    && is_leaked(record.purpose)
+            })
+    }
+
     /// Describes how a region's replicas depart from the rules, if they do.
     pub(super) fn rule_problem(&self, region: &Region) -> Option<String> {
         if self.cx.settings.down_ms == 0 {
@@ -133,6 +150,8 @@ impl World {
             format!("voters only on {allowed:?}")
         } else if learners < rules.learners {
             format!("{} learners", rules.learners)
+        } else if self.has_leaked_learner(region, rules) {
+            "no learner that placement has left behind".to_owned()
         } else if learners == 0 && zones(&voters) < zones(&allowed).min(rules.voters) {
             "voters in more zones".to_owned()
         } else {

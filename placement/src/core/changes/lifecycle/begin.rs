@@ -11,7 +11,7 @@ use super::batch::safe_batch;
 use super::group::{Group, MemberStatus};
 use super::limits::LifecycleLimits;
 use super::safety::{UnsafeChange, can_commit, check_joint_change};
-use super::{MemberChange, MemberIntent, MemberRecord, MemberState, ReplicaRole};
+use super::{LearnerPurpose, MemberChange, MemberIntent, MemberRecord, MemberState, ReplicaRole};
 
 /// The reason why a membership change is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -124,6 +124,7 @@ impl ChangeBuilder<'_> {
     /// Inserts a record, replacing any existing record of its node.
     fn put(&mut self, mut record: MemberRecord) {
         record.operator = self.operator;
+        record.span = self.record(record.node).and_then(|old| old.span.take());
         self.records.retain(|other| other.node != record.node);
         self.records.push(record);
     }
@@ -156,9 +157,16 @@ impl ChangeBuilder<'_> {
             (false, true) => MemberIntent::Learn,
             (false, false) => MemberIntent::Vote { replacing: None },
         };
+        let (purpose, is_for_rule) = self
+            .record(from)
+            .map_or((LearnerPurpose::Unknown, false), |it| (it.purpose, it.is_for_rule));
         let now_ms = self.now_ms;
         match self.group.member_on(to).map(|member| member.role) {
-            None => self.put(MemberRecord::joining(to, intent, self.limits, now_ms)),
+            None => self.put(MemberRecord {
+                purpose,
+                is_for_rule,
+                ..MemberRecord::joining(to, intent, self.limits, now_ms)
+            }),
             // A learner that awaits promotion is the first choice when a voter must be replaced. A
             // permanent one stands in only for a voter that has failed.
             Some(Role::Learner) if is_voter => {
@@ -195,6 +203,8 @@ impl ChangeBuilder<'_> {
         let former = (!is_voter).then_some(intent);
         self.put(MemberRecord {
             former_intent: former,
+            purpose,
+            is_for_rule,
             ..MemberRecord::for_existing(self.group, &old, leave, state, now_ms)
         });
         Ok(())

@@ -38,8 +38,8 @@
 //!   applied index can only delay its readiness.
 //! * A healthy learner is never removed for lack of a partner.
 //!
-//! Deliberately absent: choosing where replicas go (the schedulers do that), and delivering a step
-//! to the group's leader (the operator controller does).
+//! Deliberately absent: choosing where replicas go and which are surplus (the schedulers and
+//! checkers do that), and delivering a step to the group's leader (the operator controller does).
 
 mod batch;
 mod begin;
@@ -51,6 +51,7 @@ mod limits;
 mod next;
 mod observe;
 mod promotion;
+mod purpose;
 mod safety;
 mod step;
 
@@ -66,6 +67,7 @@ pub use change::{ConfChange, ConfStep, MemberChange, StepResult};
 pub use group::{Group, MemberStatus, name, title};
 pub use limits::{LifecycleLimits, MAX_LAG};
 pub use promotion::Promotion;
+pub use purpose::{KeySpan, LearnerPurpose, SPARE, absorb, inherit, record_spans};
 pub use safety::{UnsafeChange, check_joint_change};
 pub use step::step;
 
@@ -236,6 +238,11 @@ pub struct MemberRecord {
     pub held: bool,
     /// Whether it is a permanent learner only for as long as a placement rule wants one there.
     pub is_for_rule: bool,
+    /// Why it is a learner. Always unknown in the placement group.
+    pub purpose: LearnerPurpose,
+    /// Its region's keys when the record was created, or after the last merge. The regions that
+    /// are split from them inherit the record.
+    pub span: Option<KeySpan>,
     /// Why it is in this state, or what blocks it.
     pub reason: String,
     /// The id of the operator that is changing it; 0 if there is none or it has ended.
@@ -284,6 +291,8 @@ impl MemberRecord {
             was_ready_ms: None,
             held: false,
             is_for_rule: false,
+            purpose: LearnerPurpose::Unknown,
+            span: None,
             reason: String::new(),
             operator: 0,
             first_conf_ver: 0,
@@ -299,21 +308,25 @@ impl MemberRecord {
         }
     }
 
-    /// Ties a permanent learner to the placement rules if they want a learner on its store. Once
-    /// they no longer do, it becomes a standby learner; otherwise its store could never hold a voter
-    /// of the region. Returns whether that happened.
-    pub fn follow_rules(&mut self, is_wanted: bool, now_ms: u64) -> bool {
+    /// Makes a learner permanent for as long as a placement rule wants it.
+    pub fn tie_to_rule(&mut self, now_ms: u64) {
         if self.intent != MemberIntent::Learn {
-            return false;
+            self.intent = MemberIntent::Learn;
+            self.enter(MemberState::Syncing, "a rule wants a learner there", now_ms);
         }
-        self.is_for_rule |= is_wanted;
-        let is_released =
-            self.is_for_rule && !is_wanted && self.state == MemberState::KeepAsLearner;
-        if is_released {
-            (self.intent, self.is_for_rule) = (MemberIntent::Vote { replacing: None }, false);
-            self.enter(MemberState::StandbyLearner, "no rule wants a learner there", now_ms);
-        }
-        is_released
+        self.is_for_rule = true;
+        self.purpose = self.purpose.max(LearnerPurpose::Rule);
+    }
+
+    /// Turns a learner into a standby learner, which may be promoted.
+    pub fn stand_by(&mut self, why: &str, now_ms: u64) {
+        (self.intent, self.is_for_rule) = (SPARE, false);
+        self.enter(MemberState::StandbyLearner, why, now_ms);
+    }
+
+    /// Returns whether it stands by for a limited time, in case the rule that it served returns.
+    pub fn has_lost_its_rule(&self) -> bool {
+        self.purpose == LearnerPurpose::Rule && self.intent == SPARE
     }
 
     /// Returns whether a change is pending; false for a member in a steady state.
@@ -345,6 +358,8 @@ impl MemberRecord {
                 was_ready_ms: _,
                 reason: _,
                 catch_up: _,
+                purpose: _,
+                span: _,
                 node,
                 peer,
                 intent,
@@ -366,7 +381,7 @@ impl MemberRecord {
                 (since_ms, joined_ms, former_intent, stale, held, is_for_rule, operator, seen),
             )
         };
-        durable(self) == durable(other)
+        durable(self) == durable(other) && self.purpose == other.purpose && self.span == other.span
     }
 
     /// Returns the time since the last contact with the member. For a `Syncing` member, only the

@@ -66,6 +66,9 @@ admin_actions! {
         let remove = label_with_id(" -s", req.remove_store_id);
         format!("change the replicas of r{}:{add}{remove}", req.region_id)
     };
+    wire::PruneLearnersRequest, req => {
+        format!("prune the learners{}", label_with_id(" on s", req.store_id))
+    };
     wire::MergeRegionRequest, req => {
         format!("merge r{}{}", req.source_id, label_with_id(" into r", req.target_id))
     };
@@ -75,6 +78,9 @@ admin_actions! {
             format!("replace s{}{}", req.store_id, label_with_id(" with s", req.with_store_id))
         }
         (false, false) => format!("remove s{}", req.store_id),
+    };
+    wire::DrainStoreRequest, req => {
+        format!("{} s{}", if req.drained { "drain" } else { "undrain" }, req.store_id)
     };
     wire::ChangeSettingsRequest, req => {
         let all = req.settings.iter().map(|set| format!("{}={:?}", set.name, set.value));

@@ -4,7 +4,9 @@ use quorate_consensus::time::Instant;
 use quorate_proto::{Peer, RegionId, StoreId};
 use quorate_wire::placement as wire;
 
-use crate::core::changes::lifecycle::{Group, MAX_LAG, MemberRecord, MemberStatus, ReplicaRole};
+use crate::core::changes::lifecycle::{
+    Group, MAX_LAG, MemberIntent, MemberRecord, MemberStatus, ReplicaRole,
+};
 use crate::core::changes::operators::{Operator, OperatorError, OperatorOutcome, progress};
 use crate::core::cluster::events::ClusterEvent;
 use crate::core::cluster::tree::RegionStatus;
@@ -147,6 +149,12 @@ fn lifecycle(
     last_index: u64,
     record: &MemberRecord,
 ) -> wire::MemberLifecycle {
+    let has_purpose = region != RegionId(0) && !matches!(record.intent, MemberIntent::Leave { .. });
+    let reason = match (has_purpose, record.reason.as_str()) {
+        (false, reason) => reason.to_owned(),
+        (true, "") => record.purpose.describe().to_owned(),
+        (true, reason) => format!("{reason}; {}", record.purpose.describe()),
+    };
     wire::MemberLifecycle {
         region_id: region.0,
         peer_id: record.peer.0,
@@ -155,7 +163,7 @@ fn lifecycle(
         role: record.role().name().to_owned(),
         since_ms: record.since_ms,
         deadline_ms: record.state.deadline_ms(&state.settings().limits()),
-        reason: record.reason.clone(),
+        reason,
         match_index: record.catch_up.matched().0,
         last_index,
         held: record.held,

@@ -17,6 +17,7 @@ pub mod group;
 mod history;
 pub mod key_lookup;
 mod keyspaces;
+mod learners;
 mod nodes;
 pub mod once;
 pub mod pre_split;

@@ -39,9 +39,12 @@ impl LeaderRequest for MeasureResilience {
         }
         Ok(RequestStep::Response(wire::ResilienceResponse {
             builds,
+            saturated: ctx.leader.saturated_stores(ctx.at.now),
+            settling: Some(ctx.leader.settling(ctx.at.now)),
             nodes: ctx.leader.node_statuses(ctx.state),
             former_nodes: ctx.leader.former_nodes(ctx.state),
             outlooks: ctx.leader.outlooks(ctx.state, ctx.at.now),
+            unexplained_learners: ctx.leader.unexplained_learners(ctx.state, None).len() as u64,
             full_regions: health.full_regions,
             status: Some(status),
             broken_links: health.broken_links,

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use quorate_proto::{Epoch, NodeId, PeerId, RegionId, StoreId, Term};
+use quorate_proto::{Epoch, KeyRange, NodeId, PeerId, RegionId, StoreId, Term};
 use quorate_wire::legacy;
 use quorate_wire::placement_state::goal::{self, Kind};
 use quorate_wire::placement_state::{self as wire, LifecycleState as Stage};
@@ -15,11 +15,12 @@ use quorate_wire::version::Feature;
 use super::v5_encoding::{ended_from_wire, ended_to_wire};
 use super::{BadCommand, Plan};
 use crate::core::changes::lifecycle::{
-    CatchUpProgress, MemberChange, MemberIntent, MemberRecord, MemberState, ReplicaRole,
+    CatchUpProgress, KeySpan, LearnerPurpose, MemberChange, MemberIntent, MemberRecord,
+    MemberState, ReplicaRole,
 };
 use crate::core::changes::operators::{Operator, OperatorGoal};
 use crate::core::cluster::events::{ClusterEvent, EventBatch, MAX_BATCH, PendingEvent, Severity};
-use crate::core::cluster::slow_stores::{SlowStore, SlowStores};
+use crate::core::cluster::slow_stores::{Fault, SlowCause, SlowStore, SlowStores};
 use crate::core::replicated::operator_history::MAX_OUTCOMES_PER_ENTRY;
 
 impl From<&Plan> for wire::SavePlan {
@@ -80,22 +81,41 @@ impl TryFrom<wire::SavePlan> for Plan {
 
 pub(crate) fn slow_stores_to_wire(stores: &SlowStores) -> wire::SlowStores {
     let micros = |duration: Duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
-    let stores = stores.iter().map(|(id, slow)| wire::SlowStore {
-        store_id: id.0,
-        fsync_us: micros(slow.fsync_latency),
-        peers_fsync_us: micros(slow.peers_fsync),
-        relapses: slow.relapses,
+    let stores = stores.iter().map(|(id, slow)| {
+        let mut entry =
+            wire::SlowStore { store_id: id.0, relapses: slow.relapses, ..Default::default() };
+        match slow.cause {
+            SlowCause::Disk { fsync_latency, peers_fsync } => {
+                (entry.fsync_us, entry.peers_fsync_us) =
+                    (micros(fsync_latency), micros(peers_fsync));
+            }
+            SlowCause::Failing(fault) => entry.fault = fault_to_wire(fault).into(),
+        }
+        entry
     });
     wire::SlowStores { stores: stores.collect() }
 }
 
+fn fault_to_wire(fault: Fault) -> wire::StoreFault {
+    match fault {
+        Fault::Crash => wire::StoreFault::Crash,
+        Fault::Restart => wire::StoreFault::Restart,
+        Fault::Freeze => wire::StoreFault::Freeze,
+        Fault::Network => wire::StoreFault::Network,
+        Fault::Outage => wire::StoreFault::Outage,
+        Fault::LostLeadership => wire::StoreFault::LostLeadership,
+        Fault::FailedTransfer => wire::StoreFault::FailedTransfer,
+    }
+}
+
 pub(crate) fn slow_stores_from_wire(wire: wire::SlowStores) -> SlowStores {
     let entry = |wire: wire::SlowStore| {
-        let [fsync, peers_fsync] = [wire.fsync_us, wire.peers_fsync_us].map(Duration::from_micros);
-        (
-            StoreId(wire.store_id),
-            SlowStore { fsync_latency: fsync, peers_fsync, relapses: wire.relapses },
-        )
+        let [fsync_latency, peers_fsync] =
+            [wire.fsync_us, wire.peers_fsync_us].map(Duration::from_micros);
+        let fault = Fault::ALL.into_iter().find(|it| i32::from(fault_to_wire(*it)) == wire.fault);
+        let cause =
+            fault.map_or(SlowCause::Disk { fsync_latency, peers_fsync }, SlowCause::Failing);
+        (StoreId(wire.store_id), SlowStore { cause, relapses: wire.relapses })
     };
     wire.stores.into_iter().map(entry).collect()
 }
@@ -250,6 +270,12 @@ fn record_to_wire(record: &MemberRecord) -> wire::Lifecycle {
         MemberState::Zombie => (Stage::Zombie, 0, 0),
         MemberState::Removed => (Stage::Removed, 0, 0),
     };
+    let purpose = match record.purpose {
+        LearnerPurpose::Unknown => wire::LearnerPurpose::UnknownPurpose,
+        LearnerPurpose::Voter => wire::LearnerPurpose::ForVoter,
+        LearnerPurpose::Rule => wire::LearnerPurpose::ForRule,
+        LearnerPurpose::Request => wire::LearnerPurpose::OnRequest,
+    };
     wire::Lifecycle {
         node_id: record.node.0,
         peer_id: record.peer.0,
@@ -270,6 +296,12 @@ fn record_to_wire(record: &MemberRecord) -> wire::Lifecycle {
             wire::FormerAim { aim: intent.into(), node_id }
         }),
         is_for_rule: record.is_for_rule,
+        purpose: purpose.into(),
+        span: record.span.clone().map(|KeySpan { range, version }| wire::RecordedSpan {
+            start_key: range.start,
+            end_key: range.end,
+            version,
+        }),
         was_ready_ms: record.was_ready_ms.map_or(0, |(since_ms, _)| since_ms),
         lapsed_ms: record.was_ready_ms.map_or(0, |(_, until_ms)| until_ms),
     }
@@ -322,6 +354,16 @@ fn record_from_wire(wire: wire::Lifecycle) -> Result<MemberRecord, BadCommand> {
         former_intent: former,
         stale: wire.stale,
         is_for_rule: wire.is_for_rule,
+        purpose: match wire::LearnerPurpose::try_from(wire.purpose).map_err(bad)? {
+            wire::LearnerPurpose::UnknownPurpose => LearnerPurpose::Unknown,
+            wire::LearnerPurpose::ForVoter => LearnerPurpose::Voter,
+            wire::LearnerPurpose::ForRule => LearnerPurpose::Rule,
+            wire::LearnerPurpose::OnRequest => LearnerPurpose::Request,
+        },
+        span: wire.span.map(|span| KeySpan {
+            range: KeyRange::new(span.start_key, span.end_key),
+            version: span.version,
+        }),
         was_ready_ms: (wire.lapsed_ms != 0).then_some((wire.was_ready_ms, wire.lapsed_ms)),
         held: wire.held,
         reason: wire.reason,

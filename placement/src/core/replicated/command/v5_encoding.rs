@@ -7,8 +7,9 @@ use quorate_wire::placement_state as wire;
 use quorate_wire::version::Feature;
 
 use super::{BadCommand, Plan};
-use crate::core::changes::lifecycle::MemberRecord;
+use crate::core::changes::lifecycle::{LearnerPurpose, MemberRecord};
 use crate::core::changes::operators::{EndedOperator, Operator, OperatorOutcome};
+use crate::core::cluster::slow_stores::{SlowStore, SlowStores};
 use crate::core::cluster::stores::PersistedStoreState;
 
 impl Plan {
@@ -17,16 +18,27 @@ impl Plan {
         let lifecycles = self.lifecycles.iter().map(|(_, records)| lifecycle_min_version(records));
         let operators = self.operators.iter().map(Operator::min_cluster_version);
         let outcomes = self.outcomes.first().map(|_| Feature::OperatorOutcomes.since());
-        let slow_stores = self.slow_stores.as_ref().map(|_| Feature::SlowStores.since());
+        let slow_stores = self.slow_stores.as_ref().map(slow_stores_min_version);
         let receipts = self.receipts.first().map(|_| Feature::Receipts.since());
         let all = operators.chain(lifecycles).chain(outcomes).chain(slow_stores).chain(receipts);
         all.max().unwrap_or(Feature::Plans.since())
     }
 }
 
+/// Returns the minimum cluster version that can represent a list of slow stores.
+pub(crate) fn slow_stores_min_version(stores: &SlowStores) -> u32 {
+    match stores.values().any(SlowStore::is_failing) {
+        true => Feature::LeaderEviction.since(),
+        false => Feature::SlowStores.since(),
+    }
+}
+
 /// Returns the minimum cluster version that can represent the records of a Raft group's joining and
 /// leaving members.
 pub(crate) fn lifecycle_min_version(records: &[MemberRecord]) -> u32 {
+    if records.iter().any(|it| it.purpose != LearnerPurpose::Unknown || it.span.is_some()) {
+        return Feature::LearnerPurposes.since();
+    }
     if records.iter().any(|record| record.is_for_rule) {
         return Feature::RuleLearners.since();
     }

@@ -7,7 +7,7 @@ use super::{
 
 use crate::core::replicated::command::CLUSTER_VERSION;
 
-const _: () = assert!(CLUSTER_VERSION == 16, "update the default of cluster_version below");
+const _: () = assert!(CLUSTER_VERSION == 17, "update the default of cluster_version below");
 
 const fn setting(
     name: &'static str,
@@ -72,7 +72,7 @@ cluster_settings! {
     setting(REPLICAS, "3", SettingKind::Odd, "number of voters per region: 1, 3, 5 or 7");
     setting(
         CLUSTER_VERSION_NAME,
-        "16",
+        "17",
         SettingKind::Number(1, CLUSTER_VERSION as u64),
         "format version of replicated data; raise it once every placement member and every \
          store runs the newer binary",
@@ -143,7 +143,7 @@ cluster_settings! {
         "slow_store.enabled",
         ON,
         SettingKind::Switch,
-        "on: a store whose fsyncs are much slower than its peers' leads no regions",
+        "on: a store that keeps failing, or whose fsyncs are much slower than its peers', leads no regions",
     );
     fn slow_store_min_fsync_ms: Number = setting(
         "slow_store.min_fsync_ms",
@@ -160,8 +160,8 @@ cluster_settings! {
     fn slow_store_recovery_ms: Number = timeout(
         "slow_store.recovery_ms",
         "30000",
-        "milliseconds of fast fsyncs after which a slow store may lead again; doubles each time \
-         the store becomes slow again",
+        "milliseconds without slow fsyncs or faults after which a slow or failing store may lead \
+         again; doubles with each relapse",
     );
     fn placement_rules: Text = setting(
         RULES,
@@ -174,6 +174,12 @@ cluster_settings! {
         "zone,rack,host",
         SettingKind::Text(256),
         "store labels that define failure domains, from widest to narrowest",
+    );
+    fn balance_manual_hold_ms: Number = setting(
+        super::MANUAL_HOLD,
+        "60000",
+        SettingKind::Number(0, DAY),
+        "milliseconds for which balancing leaves a leader where `region transfer-leader` has put it",
     );
     fn balance_leaders_percent: Number = setting(
         "balance.leaders_percent",
@@ -205,7 +211,7 @@ cluster_settings! {
         "1000",
         SettingKind::Number(0, 1_000_000_000),
         "minimum load of a region that is split by load, in keys written per second; every 8 keys \
-         read and every 1 KiB written add as much load as one key written, and a write counts once per \
+         or KiB read and every KiB written add as much load as one key written, and a write counts once per \
          voter if its replicas overload a store; 0: never split by load",
     );
     fn hot_split_after_ms: Number = setting(
@@ -243,7 +249,7 @@ cluster_settings! {
         "store_limit.free_percent",
         "5",
         PERCENT,
-        "minimum free disk space, in percent, for a store to get more replicas",
+        "minimum free disk space, in percent, for a store to get more replicas; near it, it sheds some",
     );
     fn merge_enabled: Switch = setting(
         "merge.enabled",

@@ -19,15 +19,15 @@
 //! many such moves as it has replicas. If no suitable move exists, the checker reports that and
 //! does nothing.
 
-use quorate_proto::{RegionId, Role, StoreId};
+use quorate_proto::{RegionId, StoreId};
 
 use super::CheckResult;
 use crate::core::changes::operators::{MergeError, OperatorCandidate, OperatorGoal};
 use crate::core::cluster::policy::MergeSettings;
-use crate::core::cluster::rule::RuleRole;
+use crate::core::cluster::rule::fit::role_of;
 use crate::core::cluster::tree::{RegionStatus, RegionTree};
 use crate::core::scheduling::filter::{
-    filter_isolation, filter_placement, filter_source, filter_target,
+    filter_balancing_target, filter_isolation, filter_placement, filter_source,
 };
 use crate::core::scheduling::merge::ages::RegionAges;
 use crate::core::scheduling::merge::neighbours;
@@ -234,38 +234,40 @@ fn find_colocating_move(
             "{target_id} is on other stores, and the limit on replica moves for a merge is reached"
         ));
     }
-    let has_voter_on = |info: &RegionStatus, store: &StoreId| {
-        info.region.peer_on(*store).is_some_and(|peer| peer.role == Role::Voter)
-    };
+    let role_on = |info: &RegionStatus, store: &StoreId| info.region.peer_on(*store).map(role_of);
     let replicas = |store: &StoreId| view.expected_counts.of(*store).replicas;
     let mut from: Vec<StoreId> = source_stores
         .difference(&target_stores)
         .copied()
-        .filter(|store| has_voter_on(source, store))
+        .filter(|store| !view.pinned_learners.contains(&(source.region.id, *store)))
         .collect();
     from.sort_by_key(|store| (std::cmp::Reverse(replicas(store)), *store));
-    let mut to: Vec<StoreId> = target_stores
-        .difference(&source_stores)
-        .copied()
-        .filter(|store| has_voter_on(target, store))
-        .collect();
+    let mut to: Vec<StoreId> = target_stores.difference(&source_stores).copied().collect();
     to.sort_by_key(|store| (replicas(store), *store));
     for from in &from {
         for to in &to {
             let (from_counts, to_counts) =
                 (view.expected_counts.of(*from), view.expected_counts.of(*to));
-            // Stay well within balance-region's byte tolerance.
-            let slack = view.policy.balance.bytes_floor / 2;
-            let keeps_balance = to_counts.replicas <= from_counts.replicas
-                && to_counts.bytes <= from_counts.bytes + slack;
             let (Some(from_store), Some(to_store)) = (view.stores.get(from), view.stores.get(to))
             else {
                 continue;
             };
-            let role = RuleRole::Voters;
+            // Stay well within balance-region's byte tolerance.
+            let slack = view.policy.balance.bytes_floor / 2;
+            let scaled = |held: u64| {
+                (held as f64 * to_store.disk.weight / from_store.disk.weight).round() as u64
+            };
+            let Some(role) = role_on(source, from).filter(|it| role_on(target, to) == Some(*it))
+            else {
+                continue;
+            };
+            let keeps_balance = to_counts.in_role(role).0 as u64
+                <= scaled(from_counts.in_role(role).0 as u64)
+                && to_counts.bytes <= scaled(from_counts.bytes).saturating_add(slack);
+            let (stores, counts) = ([from_store, to_store], &view.expected_counts);
             let obstacle = filter_placement(view, source, *to, role, Some(*from))
                 .or_else(|| filter_isolation(view, source, *from, *to, role))
-                .or_else(|| filter_target(view, to_store, &to_counts, source.stats.bytes))
+                .or_else(|| filter_balancing_target(view, stores, counts, source.stats.bytes))
                 .or_else(|| filter_source(view, from_store, &from_counts));
             if keeps_balance && obstacle.is_none() {
                 return Ok((*from, *to));

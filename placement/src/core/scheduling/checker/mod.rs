@@ -5,19 +5,21 @@
 //! * [`merge`]: small adjacent regions.
 //!
 //! The membership change state machine (`lifecycle`), not a checker, handles joint configurations
-//! and learners, including those that are stale, unresponsive, left over, or waiting to be promoted
+//! and learners, including those that are stale, unresponsive, rolled back, or waiting to be promoted
 //! in a pair (to keep the voter count odd). If the lifecycle needs a change that no operator is
 //! driving, the placement leader creates an operator for it.
 //!
 //! Checkers only read; they never start an operator themselves.
 
 pub mod boundary;
+pub mod learners;
 pub mod merge;
 pub mod replica;
 
 use super::schedulers::SchedulerStatus;
 use crate::core::changes::operators::OperatorCandidate;
 use crate::core::cluster::tree::RegionStatus;
+use crate::core::scheduling::space::Reclaims;
 
 /// The checkers, in the order in which they run; the first to find a problem wins. To add one, add
 /// a variant here and an arm in `Checker::check`.
@@ -68,6 +70,8 @@ impl Checker {
 #[derive(Debug)]
 pub struct Checkers {
     status: [SchedulerStatus; Checker::ALL.len()],
+    /// The space that disks are about to regain.
+    pub reclaims: Reclaims,
 }
 
 impl Default for Checkers {
@@ -77,6 +81,7 @@ impl Default for Checkers {
                 last_summary: "has found nothing to do yet".to_owned(),
                 ..SchedulerStatus::new(checker.name())
             }),
+            reclaims: Reclaims::default(),
         }
     }
 }

@@ -8,7 +8,10 @@
 //! 3. moves replicas off a leaving store, after its leaders have moved;
 //! 4. adds missing replicas, and removes surplus voters in pairs, to keep the voter count odd;
 //! 5. moves replicas that violate the rules, are on a full disk, or are poorly spread over failure
-//!    domains.
+//!    domains;
+//! 6. removes a learner that placement no longer [needs](super::learners), if all voters are healthy.
+//!
+//! A repair that no store can take does not hold up the later ones.
 
 use std::collections::BTreeSet;
 
@@ -16,19 +19,21 @@ use quorate_proto::text::plural;
 use quorate_proto::{Peer, Role, StoreId};
 
 use super::CheckResult;
+use super::learners::LearnerNeeds;
 use crate::core::changes::lifecycle::{
-    MemberChange, MemberIntent, MemberRecord, MemberState, ReplicaRole,
+    LearnerPurpose, MemberChange, MemberIntent, MemberRecord, MemberState, ReplicaRole,
 };
 use crate::core::changes::operators::{OperatorCandidate, OperatorGoal};
 use crate::core::cluster::rule::RuleRole;
-use crate::core::cluster::rule::fit::{fills_slot, fit};
+use crate::core::cluster::rule::fit::{Fit, fills_slot, fit, role_of};
 use crate::core::cluster::stores::StoreState;
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::scheduling::filter::{
-    FilterReason, better_isolated, describe_filtered, select_surplus, select_target_for,
+    FilterReason, better_isolated, describe_filtered, filter_isolation, has_busy_target,
+    select_surplus, select_target_for,
 };
-use crate::core::scheduling::replacement;
 use crate::core::scheduling::view::{ClusterView, StoreView};
+use crate::core::scheduling::{replacement, space};
 
 /// The checker's user-visible name.
 pub const NAME: &str = "replica-checker";
@@ -40,6 +45,8 @@ pub struct ReplicaContext<'a> {
     pub view: &'a ClusterView,
     /// Stores that are declared dead or have sent no heartbeat for too long.
     pub lost: &'a BTreeSet<StoreId>,
+    /// Stores that have stopped responding, even if only a moment ago.
+    pub silent: &'a BTreeSet<StoreId>,
     /// Stores that are being removed on request and are not lost.
     pub leaving: &'a BTreeSet<StoreId>,
     /// The leaving stores from which the evict-leader scheduler is still moving leaders.
@@ -52,10 +59,39 @@ pub struct ReplicaContext<'a> {
 
 /// Checks a region's replicas and proposes the most urgent repair.
 pub fn check(ctx: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
-    let region = &info.region;
     if info.is_joint() || !info.leader_reported {
         return CheckResult::Healthy;
     }
+    match check_required(ctx, info) {
+        repair @ CheckResult::Repair(_) => repair,
+        // A learner must not outlast its purpose because some rule cannot be met.
+        other @ (CheckResult::Healthy | CheckResult::Blocked(_)) => {
+            remove_unneeded_learner(ctx, info).unwrap_or(other)
+        }
+    }
+}
+
+/// Removes a learner of placement's own that is no longer needed. While a voter is unhealthy, the
+/// learner is the fastest replacement, and stays.
+fn remove_unneeded_learner(ctx: ReplicaContext<'_>, info: &RegionStatus) -> Option<CheckResult> {
+    let needs = LearnerNeeds { info, rules: ctx.view.rules_of(info), labels: ctx.view };
+    let from = StoreId::from(*needs.unneeded(ctx.records, LearnerPurpose::Voter).first()?);
+    let is_healthy = |peer: &Peer| {
+        ctx.view.stores.get(&peer.store).is_some_and(StoreView::is_eligible)
+            && !ctx.lost.contains(&peer.store)
+            && !ctx.silent.contains(&peer.store)
+            && !info.down.contains(&peer.id)
+            && !info.pending.contains(&peer.id)
+    };
+    info.region.peers.iter().filter(|peer| peer.role == Role::Voter).all(is_healthy).then(|| {
+        let reason = format!("no rule, move or missing voter needs the learner on {from}");
+        repair(info, OperatorGoal::remove_replica(from), reason)
+    })
+}
+
+/// Checks the replicas that the rules require.
+fn check_required(ctx: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
+    let region = &info.region;
     let voters: Vec<&Peer> = region.peers.iter().filter(|peer| peer.role == Role::Voter).collect();
     let is_lost = |peer: &&&Peer| ctx.lost.contains(&peer.store);
     if !has_quorum(ctx, info) {
@@ -70,65 +106,124 @@ pub fn check(ctx: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
         return outcome;
     }
     let lost: Vec<StoreId> = voters.iter().filter(is_lost).map(|peer| peer.store).collect();
-    if let Some(outcome) = replace_lost(ctx, info, &lost, voters.len()) {
-        return outcome;
-    }
-    let learners = || region.peers.iter().filter(|peer| peer.role == Role::Learner);
-    if let Some(lost_learner) = learners().find(|peer| ctx.lost.contains(&peer.store)) {
-        let from = lost_learner.store;
-        let reason = format!("the learner on {from} is on a lost store");
-        return repair(info, OperatorGoal::remove_replica(from), reason);
-    }
-    let mut all = voters.iter().copied().chain(learners());
-    if let Some(leaving) = all.find(|peer| ctx.leaving.contains(&peer.store)) {
-        return move_off_leaving_store(ctx, info, leaving, voters.len());
-    }
-    let rules = ctx.view.rules_of(info);
-    let fit = fit(rules, &region.peers, ctx.view);
-    let future_voters = ctx.records.iter().filter(|record| is_future_voter(record)).count();
-    let start_key = region.range.start.as_ref();
-    let wanted = ctx.view.policy.rules.voters_at(start_key) as usize;
-    if voters.len() + future_voters < wanted {
-        let reason = format!("{} of {wanted} voters", voters.len() + future_voters);
-        return match add(ctx, info, ReplicaRole::Standard, reason.clone()) {
+    let fit = fit(ctx.view.rules_of(info), &region.peers, ctx.view);
+    let repairs: [&dyn Fn() -> Option<CheckResult>; 9] = [
+        &|| replace_lost(ctx, info, &lost, voters.len()),
+        &|| remove_lost_learner(ctx, info),
+        &|| {
+            let learners = region.peers.iter().filter(|peer| peer.role == Role::Learner);
+            let all = voters.iter().copied().chain(learners);
+            let leaving = all.filter(|peer| ctx.leaving.contains(&peer.store));
+            first_possible(leaving.map(|it| move_off_leaving_store(ctx, info, it, voters.len())))
+        },
+        &|| add_voter(ctx, info, voters.len()),
+        &|| {
+            let why = "which the placement rules do not allow";
+            first_possible(fit.misplaced.iter().map(|peer| replace(ctx, info, peer.store, why)))
+        },
+        &|| remove_surplus_voter(ctx, info, &fit, voters.len()),
+        &|| move_off_full_disk(ctx, info),
+        &|| add_learner(ctx, info, &fit),
+        &|| improve_isolation(ctx, info),
+    ];
+    let mut outcomes = repairs.iter().filter_map(|repair| repair()).peekable();
+    // An urgent repair that only has to wait must not lose its turn to a lesser one, and only the
+    // replacement of a lost voter may preempt the region's operator.
+    let must_wait = matches!(outcomes.peek(), Some(CheckResult::Blocked(_)))
+        && (ctx.view.busy.contains(&region.id)
+            || !ctx.evicting.is_empty()
+            || has_busy_target(ctx.view, info));
+    let outcome = if must_wait { outcomes.next() } else { first_possible(outcomes) };
+    outcome.unwrap_or(CheckResult::Healthy)
+}
+
+/// Returns the first repair that is possible, or else the first outcome.
+fn first_possible(mut outcomes: impl Iterator<Item = CheckResult>) -> Option<CheckResult> {
+    let is_repair = |outcome: &CheckResult| matches!(outcome, CheckResult::Repair(_));
+    let first = outcomes.next()?;
+    Some(if is_repair(&first) { first } else { outcomes.find(is_repair).unwrap_or(first) })
+}
+
+fn remove_lost_learner(ctx: ReplicaContext<'_>, info: &RegionStatus) -> Option<CheckResult> {
+    let mut learners = info.region.peers.iter().filter(|peer| peer.role == Role::Learner);
+    let from = learners.find(|peer| ctx.lost.contains(&peer.store))?.store;
+    let reason = format!("the learner on {from} is on a lost store");
+    Some(repair(info, OperatorGoal::remove_replica(from), reason))
+}
+
+fn add_voter(ctx: ReplicaContext<'_>, info: &RegionStatus, voters: usize) -> Option<CheckResult> {
+    let expected = voters + ctx.records.iter().filter(|record| is_future_voter(record)).count();
+    let wanted = ctx.view.policy.rules.voters_at(&info.region.range.start) as usize;
+    (expected < wanted).then(|| {
+        let reason = format!("{expected} of {wanted} voters");
+        match add(ctx, info, ReplicaRole::Standard, reason.clone()) {
             blocked @ CheckResult::Blocked(_) => {
-                let expected_voters = voters.len() + future_voters;
-                promote_rule_learners(ctx, info, expected_voters, reason).unwrap_or(blocked)
+                promote_rule_learners(ctx, info, expected, reason).unwrap_or(blocked)
             }
             other @ (CheckResult::Healthy | CheckResult::Repair(_)) => other,
-        };
+        }
+    })
+}
+
+/// Removes a voter beyond the required number. If a rule cannot be met, that is a misplaced one.
+fn remove_surplus_voter(
+    ctx: ReplicaContext<'_>,
+    info: &RegionStatus,
+    fit: &Fit<'_>,
+    voters: usize,
+) -> Option<CheckResult> {
+    let wanted = ctx.view.policy.rules.voters_at(&info.region.range.start) as usize;
+    if voters <= wanted {
+        return None;
     }
-    if let Some(from) = select_surplus(ctx.view, info).filter(|_| voters.len() > wanted) {
-        let reason = format!("{}, {wanted} required", plural(voters.len(), "voter"));
-        return repair(info, OperatorGoal::remove_replica(from), reason);
+    let from = select_surplus(ctx.view, info).or(fit.misplaced.first().map(|peer| peer.store))?;
+    let reason = format!("{}, {wanted} required", plural(voters, "voter"));
+    Some(repair(info, OperatorGoal::remove_replica(from), reason))
+}
+
+fn add_learner(ctx: ReplicaContext<'_>, info: &RegionStatus, fit: &Fit<'_>) -> Option<CheckResult> {
+    let lacking = fit.lacking().filter(|(rule, _)| rule.role == RuleRole::Learners);
+    let missing: u32 = lacking.map(|(_, count)| count).sum();
+    let intended = ctx.records.iter().filter(|record| record.intent == MemberIntent::Learn).count();
+    let existing = info.region.peers.iter().filter(|peer| peer.role == Role::Learner).count();
+    (missing > 0 && intended <= existing).then(|| {
+        let reason = format!("the placement rules require {}", plural(missing, "more learner"));
+        match add(ctx, info, ReplicaRole::PermanentLearner, reason) {
+            blocked @ CheckResult::Blocked(_) => {
+                make_room_for_learner(ctx, info).unwrap_or(blocked)
+            }
+            other @ (CheckResult::Healthy | CheckResult::Repair(_)) => other,
+        }
+    })
+}
+
+/// Moves a voter to a store where it is better isolated, once no other voter is being added.
+fn improve_isolation(ctx: ReplicaContext<'_>, info: &RegionStatus) -> Option<CheckResult> {
+    if ctx.records.iter().any(|record| is_future_voter(record) && record.has_pending_change()) {
+        return None;
     }
-    if let Some(misplaced) = fit.misplaced.first() {
-        return replace(ctx, info, misplaced.store, "which the placement rules do not allow");
+    let (from, to) = better_isolated(ctx.view, info)?;
+    let reason = format!("the replica is better isolated on {to} than on {from}");
+    Some(repair(info, OperatorGoal::move_replica(from, to), reason))
+}
+
+/// Moves a voter away if voters occupy all stores on which a missing learner could be.
+fn make_room_for_learner(ctx: ReplicaContext<'_>, info: &RegionStatus) -> Option<CheckResult> {
+    let (view, peers) = (ctx.view, &info.region.peers);
+    let suits_learner =
+        |store| fills_slot(view.rules_of(info), RuleRole::Learners, peers.iter(), store, view);
+    let mut stores = view.stores.iter().filter(|(_, store)| store.state < StoreState::Down);
+    if stores.any(|(id, _)| info.region.peer_on(*id).is_none() && suits_learner(*id)) {
+        return None;
     }
-    if let Some(outcome) = move_off_full_disk(ctx, info) {
-        return outcome;
-    }
-    let missing_learners = fit
-        .lacking()
-        .filter(|(rule, _)| rule.role == RuleRole::Learners)
-        .map(|(_, n)| n)
-        .sum::<u32>();
-    let intended_learners =
-        ctx.records.iter().filter(|record| record.intent == MemberIntent::Learn).count();
-    let existing_learners = learners().count();
-    if missing_learners > 0 && intended_learners <= existing_learners {
-        let reason =
-            format!("the placement rules require {}", plural(missing_learners, "more learner"));
-        return add(ctx, info, ReplicaRole::PermanentLearner, reason);
-    }
-    // Improving isolation can wait until no other replica is being added.
-    if future_voters == 0
-        && let Some((from, to)) = better_isolated(ctx.view, info)
-    {
-        let reason = format!("the replica is better isolated on {to} than on {from}");
-        return repair(info, OperatorGoal::move_replica(from, to), reason);
-    }
-    CheckResult::Healthy
+    let voters = peers.iter().filter(|peer| peer.role == Role::Voter).map(|peer| peer.store);
+    voters.filter(|from| suits_learner(*from)).find_map(|from| {
+        let to = select_target_for(view, info, RuleRole::Voters, Some(from)).ok()?;
+        filter_isolation(view, info, from, to, RuleRole::Voters).is_none().then(|| {
+            let reason = format!("a voter is on {from}, where the rules need a learner");
+            repair(info, OperatorGoal::move_replica(from, to), reason)
+        })
+    })
 }
 
 /// Returns whether a majority of the region's voters is on stores that are not lost.
@@ -212,24 +307,29 @@ fn promote_rule_learners(
     })
 }
 
-/// Moves a replica off a full disk, if another store has room.
+/// Moves a replica that is part of a disk's excess, if another store has more room. Only a disk
+/// that is already full is a reason to reduce the region's isolation.
 fn move_off_full_disk(ctx: ReplicaContext<'_>, info: &RegionStatus) -> Option<CheckResult> {
-    let is_full = |peer: &&Peer| {
-        ctx.view.stores.get(&peer.store).is_some_and(|it| it.is_eligible() && it.stats.disk_full)
-    };
-    let (from, role) = info.region.peers.iter().find(is_full).map(|it| (it.store, it.role))?;
-    let outcome = match role {
-        Role::Learner => {
-            let to = select_target_for(ctx.view, info, RuleRole::Learners, Some(from)).ok()?;
-            let reason = format!("a learner is on {from}, whose disk is full");
-            repair(info, OperatorGoal::move_replica(from, to), reason)
-        }
-        Role::Voter | Role::IncomingVoter | Role::DemotingVoter => {
-            replace(ctx, info, from, "whose disk is full")
-        }
-    };
-    // A region that cannot move may still be split, merged or improved.
-    matches!(outcome, CheckResult::Repair(_)).then_some(outcome)
+    let view = ctx.view;
+    let mut excess = info.region.peers.iter().filter(|it| space::is_excess(view, info, it.store));
+    excess.find_map(|peer| {
+        let (from, role) = (peer.store, role_of(peer));
+        let is_full = view.stores[&from].stats.disk_full;
+        let why = if is_full { "whose disk is full" } else { "whose disk is nearly full" };
+        let outcome = match role {
+            RuleRole::Learners => {
+                let to = select_target_for(view, info, role, Some(from)).ok()?;
+                let reason = format!("a learner is on {from}, {why}");
+                repair(info, OperatorGoal::move_replica(from, to), reason)
+            }
+            RuleRole::Voters => replace(ctx, info, from, why),
+        };
+        // A region that cannot move may still be split, merged or improved.
+        let CheckResult::Repair(candidate) = &outcome else { return None };
+        let to = candidate.goal.moves_replica().1?;
+        let is_allowed = is_full || filter_isolation(view, info, from, to, role).is_none();
+        (is_allowed && space::relieves(view, from, to, info.stats.bytes)).then_some(outcome)
+    })
 }
 
 /// Returns whether the record is a learner that will become an additional voter and is not stale
