@@ -11,13 +11,18 @@
 //!
 //! The file is memory-mapped, so an update costs no system call and survives any process exit. Its
 //! blocks are allocated before it is mapped, or a full disk would kill the process with SIGBUS at
-//! the first update. The file itself is never fsynced. A power failure can leave an older number,
-//! which weakens the check but never causes a false alarm.
+//! the first update.
+//!
+//! A thread fsyncs the file [`SYNC_DELAY`] after it has changed, so no commit waits for that. A power
+//! failure can leave a number of that age, which weakens the check but never causes a false alarm.
 
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::mpsc::{self, Receiver, SyncSender};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use memmap2::MmapMut;
 use tracing::warn;
@@ -25,11 +30,16 @@ use tracing::warn;
 /// The file's size: magic bytes, the sync number (little endian), and a CRC-32 of both.
 const BYTES: usize = 16;
 const MAGIC: &[u8; 4] = b"QSYN";
+/// The time for which changes are collected before one fsync makes them durable.
+const SYNC_DELAY: Duration = Duration::from_millis(200);
 
 /// The memory-mapped `SYNCED` file.
 #[derive(Debug)]
 pub(super) struct SyncedFile {
     bytes: MmapMut,
+    file: Arc<File>,
+    /// Wakes the thread that fsyncs the file.
+    changed: SyncSender<()>,
 }
 
 impl SyncedFile {
@@ -50,12 +60,41 @@ impl SyncedFile {
         if number.is_none() && bytes[..] != [0; BYTES] {
             warn!(path = %path.display(), "the WAL sync counter file is damaged; cannot check for lost writes");
         }
-        Ok((Self { bytes }, number.unwrap_or(0)))
+        let (file, (changed, changes)) = (Arc::new(file), mpsc::sync_channel(1));
+        let to_sync = Arc::downgrade(&file);
+        let thread = std::thread::Builder::new().name("sync-counter".to_owned());
+        thread.spawn(move || sync_changes(&to_sync, &changes))?;
+        Ok((Self { bytes, file, changed }, number.unwrap_or(0)))
     }
 
     /// Replaces the number.
     pub(super) fn set(&mut self, number: u64) {
         self.bytes.copy_from_slice(&encode(number));
+        // If the channel is full, an fsync is still to begin.
+        let _ = self.changed.try_send(());
+    }
+}
+
+impl Drop for SyncedFile {
+    fn drop(&mut self) {
+        sync(&self.file);
+    }
+}
+
+/// Fsyncs the file after changes, until the [`SyncedFile`] is dropped.
+fn sync_changes(file: &Weak<File>, changes: &Receiver<()>) {
+    while changes.recv().is_ok() {
+        std::thread::sleep(SYNC_DELAY);
+        let _ = changes.try_recv();
+        let Some(file) = file.upgrade() else { return };
+        sync(&file);
+    }
+}
+
+/// Fsyncs the file. A failure loses no data, and the next change writes the whole file again.
+fn sync(file: &File) {
+    if let Err(error) = file.sync_data() {
+        warn!(%error, "cannot fsync the WAL sync counter file");
     }
 }
 

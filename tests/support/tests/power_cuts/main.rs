@@ -15,10 +15,12 @@ mod workload;
 use std::collections::BTreeMap;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
+use std::time::Duration;
 
+use quorate_engine::{Engine as _, RocksEngine, RocksOptions};
 use quorate_test_support::power::{DiskModel, Event, Operation, RecordedDisk, Unsynced};
-use quorate_test_support::skip;
+use quorate_test_support::{skip, until};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
 use rand::{Rng as _, SeedableRng as _};
@@ -91,6 +93,38 @@ fn every_crash_state_opens_with_a_prefix_that_has_all_synced_writes() {
     println!("crash states: {checked:?}; {newest:?}");
     assert_eq!(checked.len(), SITUATIONS.len(), "the load reached only {checked:?}");
     assert!(newest.batch > 0 && newest.snapshot > 0, "the load made no progress: {newest:?}");
+}
+
+#[test]
+fn the_sync_counter_becomes_durable_without_an_fsync_for_each_commit() {
+    const NAME: &str = "the_sync_counter_becomes_durable_without_an_fsync_for_each_commit";
+    const COMMITS: usize = 200;
+    if let Some(root) = std::env::var_os(WORKLOAD_ROOT).map(PathBuf::from) {
+        let engine = RocksEngine::open(root.join("store"), &RocksOptions::default()).unwrap();
+        (0..COMMITS).for_each(|_| engine.sync().unwrap());
+        std::fs::write(root.join("done"), "done").unwrap();
+        // The engine stays open until the parent closes the pipe.
+        std::io::stdin().read_line(&mut String::new()).unwrap();
+        return;
+    }
+    let (home, root) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let disk = match RecordedDisk::new(root.path(), home.path()) {
+        Ok(disk) => disk,
+        Err(error) => return skip(error),
+    };
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args(["--exact", NAME]).env(WORKLOAD_ROOT, disk.root());
+    disk.apply_to(&mut command, u32::MAX);
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    until("the counter is durable", Duration::from_secs(60), || {
+        let unsynced = disk.model().map_err(|error| error.to_string())?.unsynced().contents;
+        let is_durable = count(&unsynced, "done") == 1 && count(&unsynced, "SYNCED") == 0;
+        is_durable.then_some(()).ok_or(format!("{unsynced:?}"))
+    });
+    assert!(child.wait().unwrap().success());
+    let is_sync =
+        |it: &&Event| it.path.ends_with("SYNCED") && matches!(it.operation, Operation::EndSync(_));
+    assert!((1..COMMITS).contains(&disk.history().unwrap().1.iter().filter(is_sync).count()));
 }
 
 /// Runs the workload in a child process, which is killed at its `syncs`th fsync.
