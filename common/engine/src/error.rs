@@ -46,8 +46,8 @@ pub enum EngineError {
     },
     /// The disk, or a quota on it, is full.
     #[error(
-        "no space left on the disk while {during}; free some space or grow the disk, then restart \
-         this process: no acknowledged write is lost"
+        "no space left on the disk while {during}; free some space (or inodes: see `df -i`) or \
+         grow the disk, then restart this process: no acknowledged write is lost"
     )]
     Full {
         /// The operation that failed.

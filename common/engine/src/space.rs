@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-/// The space on a directory's file system, in bytes.
+/// The space on a directory's file system, in bytes or in inodes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Space {
     /// Total size.
@@ -11,9 +11,16 @@ pub struct Space {
     pub available: u64,
 }
 
-/// Returns the space on the file system of a directory, or `None` if the query fails.
+/// Returns the bytes on the file system of a directory, or `None` if the query fails.
 pub fn space(dir: &Path) -> Option<Space> {
     let stats = rustix::fs::statvfs(dir).ok()?;
     let block = stats.f_frsize;
     Some(Space { capacity: stats.f_blocks * block, available: stats.f_bavail * block })
+}
+
+/// Returns the inodes on the file system of a directory, or `None` if the query fails or there is
+/// no limit, as on Btrfs.
+pub fn inodes(dir: &Path) -> Option<Space> {
+    let stats = rustix::fs::statvfs(dir).ok()?;
+    (stats.f_files > 0).then_some(Space { capacity: stats.f_files, available: stats.f_favail })
 }

@@ -15,6 +15,7 @@ use std::path::PathBuf;
 
 use bytes::Buf;
 use crc::{CRC_32_ISCSI, Crc, Table};
+use rocksdb::{ColumnFamily, DB};
 
 use super::blob_references::BlobReference;
 use super::sst::{self, damaged};
@@ -77,8 +78,7 @@ pub(super) fn list(shared: &RocksShared, cf: Cf) -> Result<FamilyBlobs, EngineEr
     let text = shared.database().property_value_cf(shared.family(cf), "rocksdb.sstables");
     let text = text.map_err(|error| EngineError::from_rocks("listing blob files", &error))?;
     for line in text.as_deref().unwrap_or_default().lines() {
-        let field =
-            |name: &str| line.split_once(name)?.1.split([' ', '(']).next()?.parse::<u64>().ok();
+        let field = |name: &str| number_after(name, line);
         if let (Some(number), Some(bytes), Some(garbage)) = (
             field("blob_file_number: "),
             field("total_blob_bytes: "),
@@ -94,6 +94,19 @@ pub(super) fn list(shared: &RocksShared, cf: Cf) -> Result<FamilyBlobs, EngineEr
         }
     }
     Ok(blobs)
+}
+
+/// Returns the numbers of a family's blob files, or `None` if not all of them can be read.
+pub(super) fn numbers(database: &DB, family: &ColumnFamily) -> Option<Vec<u64>> {
+    let count = database.property_int_value_cf(family, "rocksdb.num-blob-files").ok()??;
+    let text = database.property_value_cf(family, "rocksdb.sstables").ok()??;
+    let numbers: Vec<u64> =
+        text.lines().filter_map(|line| number_after("blob_file_number: ", line)).collect();
+    (numbers.len() as u64 == count).then_some(numbers)
+}
+
+fn number_after(name: &str, line: &str) -> Option<u64> {
+    line.split_once(name)?.1.split([' ', '(']).next()?.parse().ok()
 }
 
 /// Lists the blob files of all families.

@@ -20,6 +20,7 @@ mod expendable;
 mod ffi;
 mod idle;
 mod ingest;
+mod leftovers;
 mod list;
 mod log_file;
 mod lost;

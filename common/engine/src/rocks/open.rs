@@ -27,7 +27,7 @@ use super::options::StagedOptions;
 use super::synced::SyncedFile;
 use super::{list, verify};
 use crate::durable::{create_dir_durably, sync_dir, write_durably};
-use crate::space::space;
+use crate::space::{inodes, space};
 use crate::{EngineError, RocksOptions};
 
 /// Version of the directory layout and data format. 2 added the MVCC families, 3 `Cf::Journal`.
@@ -37,6 +37,8 @@ pub(super) const FORMAT: u32 = 3;
 /// If less space is free than this, or than the memtables hold, a failed flush or compaction is
 /// attributed to a full disk.
 const LOW_SPACE_BYTES: u64 = 64 << 20;
+/// The same for inodes. A flush writes one or two files for each family.
+const LOW_INODES: u64 = 16;
 
 /// An opened data directory.
 pub(super) struct OpenedDatabase {
@@ -62,7 +64,8 @@ pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase
     let database_dir = path.join("db");
     let found = check_format(path, &database_dir)?;
     let (synced, acknowledged) = SyncedFile::open(&path.join("SYNCED")).map_err(io)?;
-    verify::Recovery { path, options, format: found, synced: acknowledged }.run()?;
+    let recovery = verify::Recovery { path, options, format: found, synced: acknowledged };
+    recovery.run()?;
     let staged_dir = path.join("staged");
     create_dir_durably(&staged_dir).map_err(io)?;
 
@@ -81,7 +84,13 @@ pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase
                 &prepared.suspects,
             )
         })
-        .map_err(|error| open_failed(path, &error))?;
+        .map_err(|error| open_failed(path, &error))
+        .inspect_err(|error| {
+            // Free the space of this attempt's files. If that fails too, the next start does it.
+            if matches!(error, EngineError::Full { .. }) {
+                let _ = recovery.run();
+            }
+        })?;
     let chain = verify::recover_chain(path, &database, acknowledged)?;
     sync_dir(path).map_err(io)?;
     if found < FORMAT {
@@ -184,7 +193,9 @@ pub(super) fn wal_bytes(database_dir: &Path) -> u64 {
 /// full disk it keeps retrying while writes are stalled.
 pub(super) fn background_failure(path: &Path, memtable_bytes: u64) -> EngineError {
     let during = "flushing or compacting".to_owned();
-    if space(path).is_some_and(|space| space.available < LOW_SPACE_BYTES.max(memtable_bytes)) {
+    if space(path).is_some_and(|space| space.available < LOW_SPACE_BYTES.max(memtable_bytes))
+        || inodes(path).is_some_and(|inodes| inodes.available < LOW_INODES)
+    {
         return EngineError::Full { during };
     }
     let reason = format!("see {} for the reason", path.join("LOG").display());

@@ -26,6 +26,7 @@ use std::{fs, io};
 use rocksdb::{DB, DBPath};
 
 use super::chain::SyncChain;
+use super::leftovers::LiveFiles;
 use super::open::{FORMAT, directory_error, open_failed};
 use super::torn::Logs;
 use super::{expendable, ffi, manifest};
@@ -39,6 +40,13 @@ pub(super) struct Recovery<'a> {
     pub(super) format: u32,
     /// The number in the file `SYNCED`.
     pub(super) synced: u64,
+}
+
+/// What the verification has found.
+struct Verified {
+    /// The bytes of the MANIFEST that are known to be durable.
+    durable_bytes: u64,
+    files: Option<LiveFiles>,
 }
 
 impl Recovery<'_> {
@@ -63,29 +71,37 @@ impl Recovery<'_> {
         let Some(number) = numbers.into_iter().filter(|number| *number <= named).max() else {
             return Err(corrupt(&current, "the MANIFEST that it names is missing"));
         };
-        self.recover_from(&dir, number, number == named)?;
+        let Verified { files, .. } = self.recover_from(&dir, number, number == named)?;
         // A later one is unfinished, and the next start must not take it for the previous one.
-        manifest::remove_after(&dir, number).map_err(|error| self.failed(&error))
+        manifest::remove_after(&dir, number)
+            .and_then(|()| files.map_or(Ok(()), |live| live.remove_others(&dir, number)))
+            .map_err(|error| self.failed(&error))
     }
 
-    fn recover_from(&self, dir: &Path, manifest: u64, is_current: bool) -> Result<(), EngineError> {
+    fn recover_from(
+        &self,
+        dir: &Path,
+        manifest: u64,
+        is_current: bool,
+    ) -> Result<Verified, EngineError> {
         let (io, trial_dir) = (|error| self.failed(&error), self.path.join("trial"));
         if trial_dir.exists() {
             fs::remove_dir_all(&trial_dir).map_err(io)?;
         }
         let mut logs = Logs::scan(dir, manifest, is_current).map_err(io)?;
         if logs.are_whole() {
-            return self.verify(dir, dir, &logs).map(drop);
+            return self.verify(dir, dir, &logs);
         }
         let trial = logs.try_in(trial_dir).map_err(io)?;
-        let durable_bytes = self.verify(dir, &trial.dir, &logs);
-        logs.keep_manifest_bytes(durable_bytes.map_err(|error| relocate(error, &trial.dir, dir))?);
-        logs.cut(dir).map_err(io)
+        let verified = self
+            .verify(dir, &trial.dir, &logs)
+            .map_err(|error| relocate(error, &trial.dir, dir))?;
+        logs.keep_manifest_bytes(verified.durable_bytes);
+        logs.cut(dir).map(|()| verified).map_err(io)
     }
 
-    /// Verifies the database with the SST files in `dir` and the logs in `log_dir`. Returns how
-    /// many bytes of the MANIFEST are known to be durable.
-    fn verify(&self, dir: &Path, log_dir: &Path, logs: &Logs) -> Result<u64, EngineError> {
+    /// Verifies the database with the SST files in `dir` and the logs in `log_dir`.
+    fn verify(&self, dir: &Path, log_dir: &Path, logs: &Logs) -> Result<Verified, EngineError> {
         let prepared = self.options.prepare();
         let failed = |error| open_failed(self.path, &error);
         let names = DB::list_cf(&prepared.database, log_dir).map_err(failed)?;
@@ -99,14 +115,15 @@ impl Recovery<'_> {
             DB::open_cf_descriptors_read_only(&lazy, log_dir, families, false).map_err(failed)?;
 
         let durable_bytes = manifest::verify(&database, dir, logs.manifest_number)?;
-        // After a power cut the file `SYNCED` can be many seconds old.
+        // After a power cut the file `SYNCED` may lack the latest syncs.
         let synced = self.synced.max(logs.last_begun_sync.saturating_sub(1));
         recover_chain(self.path, &database, synced)?;
         // Missing families are expected in an older format, or if the database was never synced.
         if let Some(family) = missing.first().filter(|_| self.format == FORMAT && self.synced > 0) {
             return Err(corrupt(dir, &format!("column family {} is missing", family.name())));
         }
-        self.verify_ssts(dir, &database, logs).map(|()| durable_bytes)
+        self.verify_ssts(dir, &database, logs)?;
+        Ok(Verified { durable_bytes, files: LiveFiles::of(&database, &names) })
     }
 
     /// Checks the sizes of the SST files of the Raft log and of metadata. A lost file of region
