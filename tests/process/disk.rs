@@ -2,6 +2,8 @@
 
 #![cfg(target_os = "linux")]
 
+mod small;
+
 use std::ffi::CString;
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -79,7 +81,7 @@ impl Disk {
 }
 
 fn mount(path: &Path) -> io::Result<()> {
-    let options = CString::new(format!("size={DISK_MIB}m")).unwrap();
+    let options = CString::new(format!("size={DISK_MIB}m,nr_inodes=4096")).unwrap();
     Ok(rustix::mount::mount("tmpfs", path, "tmpfs", MountFlags::empty(), options.as_c_str())?)
 }
 

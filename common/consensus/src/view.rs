@@ -38,6 +38,9 @@ pub struct GroupView {
     lost_entries: AtomicBool,
     diverged: AtomicBool,
     growing: AtomicBool,
+    long_log: AtomicBool,
+    /// `u64::MAX` if unknown.
+    data_bytes: AtomicU64,
     /// Locked when the closed timestamp advances (about ten times a second) and for stale reads.
     staleness: Mutex<(ClosedTimestamp, QuiescentPeriod)>,
     /// Since when the leader has been unresponsive; 0 if it is responsive.
@@ -143,6 +146,8 @@ impl GroupView {
             lost_entries: AtomicBool::new(false),
             diverged: AtomicBool::new(false),
             growing: AtomicBool::new(false),
+            long_log: AtomicBool::new(false),
+            data_bytes: AtomicU64::new(u64::MAX),
             staleness: Mutex::default(),
             unresponsive_since: AtomicU64::new(0),
             lost_quorum: Mutex::new(None),
@@ -240,6 +245,23 @@ impl GroupView {
     /// member then gets no more entries. The owner clears it once no member's disk is full.
     pub fn set_growing(&self, growing: bool) {
         self.growing.store(growing, Ordering::Release);
+    }
+    /// Returns true if the log is so long that [`GroupView::data_bytes`] should be accurate.
+    pub fn has_long_log(&self) -> bool {
+        self.long_log.load(Ordering::Relaxed)
+    }
+    /// Owner only: sets whether the log is long.
+    pub fn set_long_log(&self, is_long: bool) {
+        self.long_log.store(is_long, Ordering::Relaxed);
+    }
+    /// Returns the size of the group's data, if the state machine has reported it.
+    pub fn data_bytes(&self) -> Option<u64> {
+        Some(self.data_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes != u64::MAX)
+    }
+    /// Sets the estimated size of the group's data, which limits the log that is retained for an
+    /// absent member. Only the state machine calls this.
+    pub fn set_data_bytes(&self, bytes: Option<u64>) {
+        self.data_bytes.store(bytes.unwrap_or(u64::MAX), Ordering::Relaxed);
     }
     /// Prevents or allows quiescence. The state machine prevents it while it needs to exchange
     /// messages with the other replicas. Does not wake a group that is already quiescent.

@@ -39,9 +39,8 @@ impl StoreConfig {
         let memtables = (memory / 10).min((memory / 64).clamp(128, 1_024));
         config.engine.memtable_mib = memtables;
         config.engine.wal_mib = memtables * 4 / 3;
-        // Raft log entries that are truncated before a flush never reach an SST file. If each log
-        // is truncated at a thousandth of the memtable size, the logs of a hundred busy regions add
-        // at most a tenth of that size to a flush.
+        // Raft log entries that are truncated before a flush never reach an SST file. A worker's
+        // logs together keep 32 times this size, which is 3% of the memtables.
         config.raft.truncate_bytes = (memtables << 10).max(64 << 10);
 
         // With three jobs, level 0 need not wait for a long compaction of another level.

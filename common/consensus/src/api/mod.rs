@@ -284,6 +284,8 @@ pub struct SnapshotRequest {
     pub term: Term,
     /// Minimum index of the snapshot.
     pub min_index: LogIndex,
+    /// Whether the group has no majority without the receiver, which may then use its disk's reserve.
+    pub is_needed: bool,
 }
 
 /// A received snapshot to install. `batch` holds the matching log and hard state. The state machine

@@ -6,24 +6,27 @@
 //! counts as failed. Replication resumes when the member has space or is needed for a majority.
 //!
 //! A paused member misses deletes too. The leader therefore offers it a snapshot from time to time,
-//! which it accepts if that frees space.
+//! which it accepts if that frees space. An idle group becomes quiescent although a member is
+//! *left behind* in this way, and stays so during an offer that is refused.
 //!
 //! Safety never depends on this module: it only withholds and drops messages.
 
 use std::time::Duration;
 
-use quorate_proto::{NodeId, PeerId};
+use quorate_proto::{NodeId, PeerId, Role};
 use raft::ProgressState;
 use raft::eraftpb::Message;
 
 use super::{GroupContext, RaftGroup};
-use crate::host::conditions::DiskLevel;
+use crate::host::conditions::{DiskLevel, MIN_GAIN_BYTES};
 use crate::members::{GroupMember, has_majority};
 use crate::time::Instant;
 
 /// The time until the first offer of a snapshot. It doubles with each offer.
 const FIRST_OFFER_INTERVAL: Duration = Duration::from_secs(4);
 const MAX_OFFER_INTERVAL: Duration = Duration::from_secs(64);
+/// The longest interval while the group applies nothing, so that an offer repeats a refused one.
+const MAX_IDLE_OFFER_INTERVAL: Duration = Duration::from_secs(512);
 /// An append of at most this size is accepted on any disk. It lets a member that has missed only a
 /// few deletes or elections rejoin a majority that needs it.
 const SMALL_APPEND_BYTES: usize = 4 << 10;
@@ -32,8 +35,18 @@ const SMALL_APPEND_BYTES: usize = 4 << 10;
 #[derive(Debug)]
 pub(super) struct PausedMember {
     peer: PeerId,
-    next_offer: Instant,
+    /// The time of the last offer, or else of the pause.
+    offered_at: Instant,
+    /// The applied index at the last offer.
+    offered_index: u64,
     offer_interval: Duration,
+}
+
+impl PausedMember {
+    fn interval_at(&self, applied: u64) -> Duration {
+        let is_idle = applied == self.offered_index;
+        self.offer_interval.min(if is_idle { MAX_IDLE_OFFER_INTERVAL } else { MAX_OFFER_INTERVAL })
+    }
 }
 
 impl<T> RaftGroup<T> {
@@ -42,11 +55,46 @@ impl<T> RaftGroup<T> {
         let full = context.links.full_nodes();
         full.contains(&node)
             && has_majority(&self.members, |voter| {
-                !full.contains(&voter.node)
-                    && !context.nodes.is_down(voter.node)
-                    && !context.links.is_broken(voter.node)
-                    && (voter.peer == self.peer || !self.is_stuck(voter.peer, context))
+                !full.contains(&voter.node) && self.can_acknowledge(voter, context)
             })
+    }
+
+    /// Returns true if the peer is a voter without which the leader cannot commit.
+    pub(super) fn is_needed(&self, peer: PeerId, context: &GroupContext<'_>) -> bool {
+        self.members.iter().any(|member| member.peer == peer && member.role != Role::Learner)
+            && !has_majority(&self.members, |voter| {
+                voter.peer != peer && self.can_acknowledge(voter, context)
+            })
+    }
+
+    fn can_acknowledge(&self, voter: &GroupMember, context: &GroupContext<'_>) -> bool {
+        context.reaches(voter.node)
+            && (voter.peer == self.peer || !self.is_stuck(voter.peer, context))
+    }
+
+    /// Returns true if a member on a full disk has stopped taking entries, and is not needed.
+    pub(super) fn is_left_behind(&self, member: &GroupMember, context: &GroupContext<'_>) -> bool {
+        context.links.full_nodes().contains(&member.node)
+            && self.is_stalled(member.peer, context)
+            && !self.is_needed(member.peer, context)
+    }
+
+    pub(super) fn is_paused(&self, peer: PeerId) -> bool {
+        self.paused.iter().any(|paused| paused.peer == peer)
+    }
+
+    pub(crate) fn has_paused_member(&self) -> bool {
+        !self.paused.is_empty()
+    }
+
+    /// Returns true if a paused member now has space or is needed.
+    pub(super) fn has_member_to_resume(&self, context: &GroupContext<'_>) -> bool {
+        self.other_members().any(|it| self.is_paused(it.peer) && !self.should_pause(it, context))
+    }
+
+    /// Returns true if the next [`RaftGroup::collect`] would offer a snapshot.
+    pub(crate) fn has_offer_due(&self, now: Instant) -> bool {
+        self.paused.iter().any(|paused| self.is_offer_due(paused, now))
     }
 
     /// Returns true if the local peer is dispensable.
@@ -75,18 +123,13 @@ impl<T> RaftGroup<T> {
         let mut before = std::mem::take(&mut self.paused);
         for peer in wanted {
             let known = before.iter().position(|paused| paused.peer == peer);
-            let mut paused = known.map_or_else(
-                || PausedMember {
-                    peer,
-                    next_offer: context.now + FIRST_OFFER_INTERVAL,
-                    offer_interval: FIRST_OFFER_INTERVAL,
-                },
-                |at| before.swap_remove(at),
-            );
+            let mut paused = known
+                .map_or_else(|| self.begin_pause(peer, context.now), |at| before.swap_remove(at));
             self.keep_paused(&mut paused, context.now);
             self.paused.push(paused);
         }
         for resumed in before {
+            self.wake_leader();
             self.resume_member(resumed.peer, context);
         }
     }
@@ -97,25 +140,40 @@ impl<T> RaftGroup<T> {
         let is_behind = raft.prs().get(member.peer.0).is_some_and(|progress| {
             progress.state == ProgressState::Probe && progress.next_idx < raft.raft_log.committed
         });
-        let is_paused = self.paused.iter().any(|paused| paused.peer == member.peer);
+        let would_grow = self.is_paused(member.peer) || is_behind || self.view.is_growing();
         self.is_leader()
-            && (is_paused || is_behind || self.view.is_growing())
-            && self.is_dispensable(member.node, context)
+            && ((would_grow && self.is_dispensable(member.node, context))
+                || self.is_left_behind(member, context))
+    }
+
+    fn begin_pause(&self, peer: PeerId, now: Instant) -> PausedMember {
+        // A snapshot is unlikely to free space if the member has only little data.
+        let is_small = self.entries_behind(peer).is_some()
+            && self.view.data_bytes().is_some_and(|bytes| bytes < MIN_GAIN_BYTES);
+        let offer_interval = if is_small { MAX_OFFER_INTERVAL } else { FIRST_OFFER_INTERVAL };
+        PausedMember { peer, offered_at: now, offered_index: 0, offer_interval }
+    }
+
+    fn is_offer_due(&self, paused: &PausedMember, now: Instant) -> bool {
+        let applied = self.raw_node.store().applied_index();
+        now.since(paused.offered_at) >= paused.interval_at(applied)
+            && !self.view.is_quarantined()
+            // raft-rs sends no snapshot to a member that is not active.
+            && self.raw_node.raft.prs().get(paused.peer.0).is_some_and(|it| {
+                it.matched < applied && it.recent_active && it.state != ProgressState::Snapshot
+            })
     }
 
     /// raft-rs sends nothing to a member that is in the state `Replicate` and has a window of 0. A
     /// rejection, a lost connection or a snapshot ends that state, so it is set again each time.
     fn keep_paused(&mut self, paused: &mut PausedMember, now: Instant) {
         let applied = self.raw_node.store().applied_index();
+        let is_offer_due = self.is_offer_due(paused, now);
         let (raft, peer) = (&mut self.raw_node.raft, paused.peer.0);
-        let is_intact = !self.view.is_quarantined();
         let Some(progress) = raft.mut_prs().get_mut(peer) else { return };
-        if progress.state == ProgressState::Snapshot {
-            return;
-        }
-        if now >= paused.next_offer && progress.matched < applied && is_intact {
-            paused.offer_interval = (paused.offer_interval * 2).min(MAX_OFFER_INTERVAL);
-            paused.next_offer = now + paused.offer_interval;
+        if is_offer_due {
+            paused.offer_interval = paused.interval_at(applied) * 2;
+            (paused.offered_at, paused.offered_index) = (now, applied);
             progress.become_probe();
             progress.pending_request_snapshot = applied;
             raft.send_append(peer);

@@ -94,7 +94,7 @@ impl<T> RaftGroup<T> {
     }
 
     /// Returns true if this is a leader that must tick because links or disks have changed: to hand
-    /// over, or to publish which members are poorly connected.
+    /// over, to resume replication, or to publish which members are poorly connected.
     pub(crate) fn is_affected_by_links(&self, context: &GroupContext<'_>) -> bool {
         if !self.is_leader() {
             return false;
@@ -102,7 +102,9 @@ impl<T> RaftGroup<T> {
         let published = self.view.replication().into_iter().flat_map(|status| status.peers);
         let published = published.filter(|peer| peer.poorly_connected).map(|peer| peer.peer);
         let current = self.other_members().filter(|it| self.is_poorly_connected(it, context));
-        self.has_better_voter(context) || !published.eq(current.map(|member| member.peer))
+        self.has_better_voter(context)
+            || self.has_member_to_resume(context)
+            || !published.eq(current.map(|member| member.peer))
     }
 
     /// Returns the time after which a pending request fails. A peer that is cut off from its leader

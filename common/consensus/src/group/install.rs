@@ -15,7 +15,7 @@ use raft::eraftpb::Message;
 use raft::prelude::Ready;
 use raft::{ProgressState, Storage};
 
-use super::{RaftGroup, message};
+use super::{GroupContext, RaftGroup, message};
 use crate::api::{Effects, RaftRefusal, Reply, SnapshotInstall, SnapshotRequest};
 use crate::members::GroupMember;
 
@@ -150,7 +150,12 @@ impl<T> RaftGroup<T> {
     }
 
     /// Turns a snapshot message of raft-rs into a request to build and send a snapshot.
-    pub(super) fn request_snapshot_send(&self, message: &Message, effects: &mut Effects<T>) {
+    pub(super) fn request_snapshot_send(
+        &self,
+        message: &Message,
+        context: &GroupContext<'_>,
+        effects: &mut Effects<T>,
+    ) {
         if let Some(node) = self.node_of(message.to) {
             effects.snapshots.push(SnapshotRequest {
                 group: self.id,
@@ -159,6 +164,7 @@ impl<T> RaftGroup<T> {
                 node,
                 term: Term(message.term),
                 min_index: LogIndex(message.get_snapshot().get_metadata().index),
+                is_needed: self.is_needed(PeerId(message.to), context),
             });
         }
     }

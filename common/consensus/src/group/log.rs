@@ -18,6 +18,10 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use super::records;
 
+/// The size of a loaded log is extrapolated from its last entries, up to this number and size.
+const SAMPLED_ENTRIES: u64 = 8;
+const SAMPLED_BYTES: u64 = 64 << 10;
+
 pub(crate) struct GroupLog {
     engine: Arc<dyn Engine>,
     group: RegionId,
@@ -32,7 +36,7 @@ pub(crate) struct GroupLog {
     last_term_since: u64,
     tail: VecDeque<Entry>,
     tail_bytes: usize,
-    /// Estimated size of the log in bytes. Entries written before `load` are not counted.
+    /// Estimated size of the log in bytes.
     bytes: u64,
     /// An engine error that occurred inside raft-rs, which reports only a generic storage error.
     /// The caller of `step` takes it from here.
@@ -68,10 +72,17 @@ impl GroupLog {
         };
         let mut last = truncated;
         let (start, end) = records::entry_bounds(group);
-        let mut damaged = None;
-        engine.scan(Cf::Raft, &start, &end, Direction::Reverse, &mut |key, value| {
+        let (mut damaged, mut sampled, mut sampled_bytes) = (None, 0_u64, 0_u64);
+        let scanned = engine.scan(Cf::Raft, &start, &end, Direction::Reverse, &mut |key, value| {
             match (records::entry_index(key), records::entry_term(group, value)) {
-                (Some(index), Ok(term)) if index > truncated.0 => last = (index, term),
+                (Some(index), Ok(term)) if index > truncated.0 => {
+                    last = last.max((index, term));
+                    (sampled, sampled_bytes) = (sampled + 1, sampled_bytes + value.len() as u64);
+                    let has_more = index > truncated.0 + 1;
+                    if has_more && sampled < SAMPLED_ENTRIES && sampled_bytes < SAMPLED_BYTES {
+                        return ControlFlow::Continue(());
+                    }
+                }
                 (Some(_), Ok(_)) => {}
                 (None, _) => {
                     damaged = Some(records::BadRecord { group, what: "log entry key" });
@@ -79,9 +90,11 @@ impl GroupLog {
                 (_, Err(error)) => damaged = Some(error),
             }
             ControlFlow::Break(())
-        })?;
-        if let Some(error) = damaged {
-            return Err(bad(error));
+        });
+        // Only the last entry must be readable. The earlier ones may never be needed.
+        if sampled == 0 {
+            scanned?;
+            damaged.map_or(Ok(()), |error| Err(bad(error)))?;
         }
         hard.commit = hard.commit.max(applied.0);
         if last.0 < hard.commit {
@@ -99,7 +112,7 @@ impl GroupLog {
             last_term_since: last.0,
             tail: VecDeque::new(),
             tail_bytes: 0,
-            bytes: 0,
+            bytes: (last.0 - truncated.0).saturating_mul(sampled_bytes / sampled.max(1)),
             engine_error: RefCell::new(None),
         })
     }
@@ -122,6 +135,12 @@ impl GroupLog {
 
     pub(crate) fn bytes(&self) -> u64 {
         self.bytes
+    }
+
+    /// Estimates the size of the applied entries after `index`.
+    pub(crate) fn applied_bytes_after(&self, index: u64) -> u64 {
+        let average = self.bytes / (self.last.0 - self.truncated.0).max(1);
+        average * self.applied.0.saturating_sub(index.max(self.truncated.0))
     }
 
     /// Puts entries that raft-rs wants persisted into the tail and into the batch. They may
@@ -230,6 +249,7 @@ impl GroupLog {
         let share = (index - self.truncated.0) as f64 / (self.last.0 - self.truncated.0) as f64;
         self.bytes -= (self.bytes as f64 * share) as u64;
         self.shrink_tail(index);
+        self.bytes = self.bytes.max(self.tail_bytes as u64);
         batch.delete_range(
             Cf::Raft,
             records::entry_key(self.group, self.truncated.0 + 1),

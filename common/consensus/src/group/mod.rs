@@ -104,6 +104,7 @@ pub(crate) use ready::RENEW_DIVISOR;
 use rebuild::Rebuilds;
 pub use records::forget_group;
 use support::Pledge;
+pub(crate) use truncate::LogShare;
 
 /// Returns the name of the staged file that belongs to a received snapshot message.
 pub(crate) fn staged_file(envelope: &Envelope) -> Option<String> {
@@ -155,6 +156,14 @@ pub(crate) struct GroupContext<'a> {
     /// The promises not to vote that this process and the others exchange in liveness heartbeats,
     /// which renew leader leases.
     pub(crate) support: &'a StoreSupport,
+    pub(crate) log_share: LogShare,
+}
+
+impl GroupContext<'_> {
+    /// Returns true if the node is alive and the link to it works.
+    fn reaches(&self, node: NodeId) -> bool {
+        !self.nodes.is_down(node) && !self.links.is_broken(node)
+    }
 }
 
 const TOO_MANY_UNCOMMITTED_BYTES: RaftRefusal =
@@ -200,7 +209,7 @@ pub(crate) struct RaftGroup<T> {
     rebuilds: Rebuilds,
     /// The term of a leader whose log contradicts the entries that this peer has applied.
     diverged_in: Option<u64>,
-    /// The index up to which every member has the log, as reported by the leader.
+    /// The index up to which no member needs the log, as reported by the leader.
     safe_truncate: u64,
     is_log_damaged: bool,
     /// When the group was opened.

@@ -137,7 +137,7 @@ impl<T> RaftGroup<T> {
         progress.is_some_and(|it| self.needs_snapshot(peer, it) || self.is_stalled(peer, context))
     }
 
-    fn is_stalled(&self, peer: PeerId, context: &GroupContext<'_>) -> bool {
+    pub(super) fn is_stalled(&self, peer: PeerId, context: &GroupContext<'_>) -> bool {
         let lag = self.follower(peer).and_then(|it| it.lag);
         lag.is_some_and(|lag| lag.ticks * context.options.tick_ms >= STALL_TIMEOUT_MS)
     }
@@ -213,6 +213,10 @@ impl<T> RaftGroup<T> {
         }
         // Members of a quiescent group send nothing, and no later tick would correct the result.
         if self.quiescence.is_quiescent() {
+            return None;
+        }
+        // A full node has no replica to respond if it was not sent the split that creates it.
+        if context.links.full_nodes().contains(&member.node) && context.reaches(member.node) {
             return None;
         }
         let since = self.follower(member.peer).and_then(|it| it.inactive_since);

@@ -6,6 +6,9 @@
 //! heartbeats, and its node's liveness heartbeats stand in for them. Any message or request wakes a
 //! peer, except a lease read, which is served without messages.
 //!
+//! A member that is left behind on a full disk (see `full_disks.rs`) is asked too, but need not
+//! agree. It counts in its node's digest, which proves its term, and serves no stale reads from it.
+//!
 //! A follower that became quiescent while its leader did not is woken by the next heartbeat.
 //! A peer that the state machine keeps awake neither requests quiescence nor agrees to it.
 
@@ -24,6 +27,9 @@ use crate::time::Instant;
 
 /// Ticks that a leader waits for its members' acknowledgements. It sends no heartbeats meanwhile.
 const ACK_TIMEOUT_TICKS: u32 = 3;
+/// The `index` of a request to a member that is left behind; `commit` then has the leader's last
+/// index. No log ends here, so releases before 0.1.6 ignore the request.
+const LEFT_BEHIND: u64 = u64::MAX;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Quiescence {
@@ -107,16 +113,16 @@ impl<T> RaftGroup<T> {
         {
             return false;
         }
-        let missing: BTreeSet<PeerId> = live.iter().map(|member| member.peer).collect();
+        let awaited = live.iter().filter(|member| self.has_whole_log(member.peer));
+        let missing: BTreeSet<PeerId> = awaited.map(|member| member.peer).collect();
+        let safe_truncate = self.truncation_for_quiescence(context);
+        for to in live {
+            self.send(Envelope { safe_truncate, ..self.quiescence_request(to.peer) }, effects);
+        }
         self.quiesced_with_member_down = !down.is_empty();
         let term = raft.term;
-        let safe_truncate = self.truncation_for_quiescence();
-        for to in &missing {
-            let envelope = message::control_message(self.id, HIBERNATE, self.peer, *to, term, last);
-            self.send(Envelope { safe_truncate, ..envelope }, effects);
-        }
         if missing.is_empty() {
-            self.quiesce();
+            self.quiesce(None);
         } else {
             self.quiescence =
                 Quiescence::AwaitingAcks { term, last, missing, ticks: 0, since: context.now };
@@ -124,21 +130,35 @@ impl<T> RaftGroup<T> {
         true
     }
 
-    /// Returns true if all members on live nodes have the whole log.
-    fn are_live_members_caught_up(&self, context: &GroupContext<'_>) -> bool {
-        let raft = &self.raw_node.raft;
-        let last = raft.raft_log.last_index();
-        let mut live = self.members.iter().filter(|member| !context.nodes.is_down(member.node));
-        live.all(|member| raft.prs().get(member.peer.0).is_some_and(|p| p.matched == last))
+    fn quiescence_request(&self, to: PeerId) -> Envelope {
+        let (term, last) = (self.raw_node.raft.term, self.raw_node.raft.raft_log.last_index());
+        let request = message::control_message(self.id, HIBERNATE, self.peer, to, term, last);
+        match self.has_whole_log(to) {
+            true => request,
+            false => Envelope { index: LEFT_BEHIND, commit: last, ..request },
+        }
     }
 
-    fn quiesce(&mut self) {
+    fn has_whole_log(&self, peer: PeerId) -> bool {
+        let raft = &self.raw_node.raft;
+        raft.prs().get(peer.0).is_some_and(|it| it.matched == raft.raft_log.last_index())
+    }
+
+    /// Returns true if all members on live nodes have the whole log, or are left behind.
+    fn are_live_members_caught_up(&self, context: &GroupContext<'_>) -> bool {
+        let mut live = self.members.iter().filter(|member| !context.nodes.is_down(member.node));
+        live.all(|member| self.has_whole_log(member.peer) || self.is_left_behind(member, context))
+    }
+
+    /// Stops ticking. `behind` is the leader's last index if this peer is left behind.
+    fn quiesce(&mut self, behind: Option<u64>) {
         // This peer may already be quiescent, if its leader woke up unnoticed and asks again.
         self.leave_quiescence();
-        let (term, last) = (self.raw_node.raft.term, self.raw_node.raft.raft_log.last_index());
-        // Liveness heartbeats rely on quiescent replicas having applied their whole log.
-        let applied = self.raw_node.store().applied_index();
-        assert!(applied == last, "{}: quiescing with applied {applied} != last {last}", self.id);
+        let term = self.raw_node.raft.term;
+        let last = behind.unwrap_or(self.raw_node.raft.raft_log.last_index());
+        // Stale reads rely on quiescent replicas having applied their whole log.
+        let (id, applied) = (self.id, self.raw_node.store().applied_index());
+        assert!(behind.is_some() || applied == last, "{id}: quiescing at {applied} of {last}");
         let mark = if self.is_leader() {
             // Record the group as quiescent only for the members' nodes. Other nodes may have sent
             // messages to the group, but they were not asked to quiesce.
@@ -147,7 +167,8 @@ impl<T> RaftGroup<T> {
         } else {
             self.leader_node().map(|leader| QuiescentMark::followed(self.id, term, last, leader))
         };
-        let since = mark.as_ref().map_or(u64::MAX, |mark| self.quiescent.enter(mark));
+        let entered = mark.as_ref().map(|mark| self.quiescent.enter(mark));
+        let since = entered.filter(|_| behind.is_none()).unwrap_or(u64::MAX);
         self.quiescence = Quiescence::Quiescent(mark);
         let leader = self.leader_node().unwrap_or_default();
         self.view.set_quiesced(QuiescentPeriod { leader, since, until: u64::MAX });
@@ -168,13 +189,17 @@ impl<T> RaftGroup<T> {
     ) {
         let raft = &self.raw_node.raft;
         let log = self.raw_node.store();
+        let behind = (envelope.index == LEFT_BEHIND).then_some(envelope.commit);
+        let has_expected_log = match behind {
+            Some(_) => self.is_initialised() && !self.view.needs_rebuild(),
+            None => [raft.raft_log.last_index(), raft.raft_log.committed] == [envelope.index; 2],
+        };
         let agrees = raft.term == envelope.term
             && raft.leader_id == envelope.from_peer
             && !self.is_leader()
             && !self.view.is_kept_awake()
-            && raft.raft_log.last_index() == envelope.index
-            && raft.raft_log.committed == envelope.index
-            && log.applied_index() == envelope.index
+            && has_expected_log
+            && log.applied_index() == raft.raft_log.committed
             && self.reads.is_idle()
             && !self.is_writing()
             && !self.is_installing();
@@ -187,7 +212,7 @@ impl<T> RaftGroup<T> {
         self.pledge_to_leader(context);
         self.clear_unresponsive();
         self.safe_truncate = self.safe_truncate.max(envelope.safe_truncate);
-        self.quiesce();
+        self.quiesce(behind);
         let response =
             message::control_message(self.id, HIBERNATE_ACK, self.peer, from, term, index);
         self.send(response, effects);
@@ -220,7 +245,7 @@ impl<T> RaftGroup<T> {
             // A node that was down when quiescence was requested may be back. Its return is
             // reported only once, so check again here, or its replica would never catch up.
             if self.are_live_members_caught_up(context) {
-                self.quiesce();
+                self.quiesce(None);
             } else {
                 self.wake();
             }
@@ -229,11 +254,8 @@ impl<T> RaftGroup<T> {
 
     /// Repeats the quiescence request to a member that may be awake.
     pub(super) fn propose_quiescence_again(&self, to: PeerId, effects: &mut Effects<T>) {
-        let raft = &self.raw_node.raft;
-        let (term, last) = (raft.term, raft.raft_log.last_index());
-        if self.is_leader() && raft.prs().get(to.0).is_some_and(|p| p.matched == last) {
-            let envelope = message::control_message(self.id, HIBERNATE, self.peer, to, term, last);
-            self.send(envelope, effects);
+        if self.is_leader() && (self.has_whole_log(to) || self.is_paused(to)) {
+            self.send(self.quiescence_request(to), effects);
         }
     }
 

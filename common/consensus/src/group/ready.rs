@@ -63,7 +63,7 @@ impl<T> RaftGroup<T> {
             let max_bytes = if self.is_applying() { 0 } else { context.options.max_apply_bytes() };
             self.raw_node.raft.set_max_committed_size_per_ready(max_bytes);
             let ready = self.raw_node.ready();
-            sync = self.handle_ready(write, ready, effects, batch);
+            sync = self.handle_ready(write, ready, context, effects, batch);
         }
         self.start_apply(effects);
         let applied = self.raw_node.store().applied_index();
@@ -71,7 +71,7 @@ impl<T> RaftGroup<T> {
             effects.replies.push((token, Reply::ReadAt(LogIndex(applied))));
         });
         self.publish_lease(context);
-        self.evict_entries();
+        self.evict_entries(context);
         self.truncate(context, effects, batch);
         self.rebuilds.save(self.id, batch) || sync
     }
@@ -177,6 +177,7 @@ impl<T> RaftGroup<T> {
         &mut self,
         write: u64,
         mut ready: Ready,
+        context: &GroupContext<'_>,
         effects: &mut Effects<T>,
         batch: &mut WriteBatch,
     ) -> bool {
@@ -196,7 +197,7 @@ impl<T> RaftGroup<T> {
                 }
                 self.view.revoke();
             }
-            self.send_raft(message, effects);
+            self.send_raft(message, context, effects);
         }
         // A sole voter becomes leader before its term is durable. After a crash, it could reuse
         // that term for different entries, so hold its messages to learners until the fsync.
@@ -289,9 +290,14 @@ impl<T> RaftGroup<T> {
         }
     }
 
-    fn send_raft(&self, mut message: Message, effects: &mut Effects<T>) {
+    fn send_raft(
+        &self,
+        mut message: Message,
+        context: &GroupContext<'_>,
+        effects: &mut Effects<T>,
+    ) {
         if message.msg_type == MessageType::MsgSnapshot {
-            return self.request_snapshot_send(&message, effects);
+            return self.request_snapshot_send(&message, context, effects);
         }
         // Round the commit index down (see `COMMIT_STEP`), but not below a read index that a
         // follower may be waiting for. A membership change carries the exact index, which tells the

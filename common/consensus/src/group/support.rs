@@ -219,7 +219,9 @@ impl<T> RaftGroup<T> {
             let is_accepting = progress.matched == last
                 || (progress.state == ProgressState::Replicate
                     && !self.was_behind_at(peer, progress.matched));
-            progress.committed_index >= last || (defer_commit && is_accepting)
+            // A paused member can learn only of the commits of the entries that it has.
+            let known = if self.is_paused(peer) { progress.matched } else { last };
+            progress.committed_index >= known || (defer_commit && is_accepting)
         };
         let is_covered = |peer: PeerId| {
             let pledged = self.follower(peer).and_then(|follower| follower.pledge.as_ref());
@@ -227,7 +229,7 @@ impl<T> RaftGroup<T> {
                 pledged.support.until() > context.now
                     && context.now.since(pledged.responded_at) < max_silence
             }) && raft.prs().get(peer.0).is_some_and(|progress| is_caught_up(peer, progress))
-                && self.unapplied(peer) <= MAX_BEHIND
+                && (self.unapplied(peer) <= MAX_BEHIND || self.is_paused(peer))
         };
         // A learner needs Raft heartbeats even if its node seems down: a new learner's node sends
         // no liveness heartbeats until a message of the group reaches it.

@@ -1,29 +1,67 @@
 //! Raft log truncation.
 //!
-//! The leader sends the minimum match index of all members with its appends and heartbeats, and
-//! each peer truncates up to it independently, in batches. The log that a lagging or unavailable
-//! member needs is retained up to a limit of entries and bytes; beyond that the member gets a
-//! snapshot. A group that becomes quiescent does not wait for a full batch, because its log would
-//! keep a copy of data that may have been deleted.
+//! The leader sends the index up to which no member needs the log with its appends and heartbeats,
+//! and each peer truncates up to it independently, in batches. A group that becomes quiescent does
+//! not wait for a full batch, because its log would keep a copy of data that may have been deleted.
 //!
-//! From the time a snapshot is taken until its receiver has installed it, the log after the
-//! snapshot's index is retained, unless that part alone exceeds the limit. Otherwise the receiver
-//! could need another snapshot after every installation.
+//! The log that a member lacks is retained within the limits below; beyond them the member gets a
+//! snapshot (`docs/adr/0129`).
+//!
+//! | Member | Limit, besides `max_log_entries` and `max_log_bytes` |
+//! |---|---|
+//! | unreachable, or paused on a full disk | the size of the data, and the log's share of the disk |
+//! | lagging | the log's share of the disk |
+//! | receiving or installing a snapshot | none, or it could need another after every installation |
 
 use quorate_engine::WriteBatch;
-use quorate_proto::PeerId;
-use raft::{Progress, ProgressState};
+use raft::ProgressState;
 
 use super::{GroupContext, RaftGroup};
 use crate::api::Effects;
+use crate::members::GroupMember;
 
-/// Maximum bytes of log that a quiescent group keeps, if all members have that log.
-const QUIESCENT_BYTES: u64 = 64 << 10;
+/// A log of up to this size is kept by a quiescent group, and on any disk.
+const SHORT_LOG_BYTES: u64 = 64 << 10;
+/// This much is retained however small the data is, so that a brief restart needs no snapshot.
+const MIN_RETAINED_BYTES: u64 = 8 << 20;
+
+/// The limits of each log that follow from the worker's other groups and from the disk.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct LogShare {
+    /// The size beyond which the entries that no member needs are truncated.
+    pub(crate) truncate_bytes: u64,
+    /// The size for which the disk has room.
+    pub(crate) disk_bytes: u64,
+}
+
+impl LogShare {
+    fn retained_bytes(self) -> u64 {
+        self.disk_bytes.max(SHORT_LOG_BYTES)
+    }
+}
 
 impl<T> RaftGroup<T> {
     /// Returns the truncation index that a leader sends with its request to become quiescent.
-    pub(super) fn truncation_for_quiescence(&self) -> u64 {
-        if self.raw_node.store().bytes() > QUIESCENT_BYTES { self.lowest_match() } else { 0 }
+    pub(super) fn truncation_for_quiescence(&self, context: &GroupContext<'_>) -> u64 {
+        match self.has_short_log() {
+            true => self.raw_node.store().truncated_index(),
+            false => self.lowest_retained(context),
+        }
+    }
+
+    /// Returns the estimated size of the log.
+    pub(crate) fn log_bytes(&self) -> u64 {
+        self.raw_node.store().bytes()
+    }
+
+    /// Returns true if the log is too short to count against the disk's space.
+    pub(crate) fn has_short_log(&self) -> bool {
+        self.log_bytes() <= SHORT_LOG_BYTES
+    }
+
+    /// Tells the state machine whether the size of its data may soon limit the log.
+    pub(crate) fn publish_log_size(&self) {
+        self.view.set_long_log(self.log_bytes() > MIN_RETAINED_BYTES / 2);
     }
 
     /// Makes the next write truncate all applied entries. A member that needs them gets a snapshot.
@@ -31,29 +69,43 @@ impl<T> RaftGroup<T> {
         self.is_log_damaged = true;
     }
 
-    /// Returns the minimum match index of all members, counting snapshots in flight as delivered.
-    fn lowest_match(&self) -> u64 {
-        let truncated = self.raw_node.store().truncated_index();
-        let progress = self.raw_node.raft.prs();
-        let match_index = |peer: u64| {
-            let progress: &Progress = progress.get(peer)?;
-            let requested = match progress.state {
-                ProgressState::Snapshot => progress.pending_snapshot,
-                ProgressState::Probe | ProgressState::Replicate => 0,
-            };
-            // The snapshot may have been taken at a later index than raft-rs requested.
-            let snapshot_index = self.snapshots.in_flight.get(&PeerId(peer)).copied();
-            Some(snapshot_index.unwrap_or(requested).max(progress.matched))
+    /// Returns the index after which a leader retains the log for some member.
+    fn lowest_retained(&self, context: &GroupContext<'_>) -> u64 {
+        self.members.iter().filter_map(|it| self.retained_for(it, context)).min().unwrap_or(0)
+    }
+
+    /// Returns the index after which the log is retained for a member, if any of it is.
+    fn retained_for(&self, member: &GroupMember, context: &GroupContext<'_>) -> Option<u64> {
+        let (log, progress) = (self.raw_node.store(), self.raw_node.raft.prs().get(member.peer.0)?);
+        if progress.matched >= log.applied_index() {
+            return Some(progress.matched);
+        }
+        let truncated = log.truncated_index();
+        let (is_paused, is_reachable) = (self.is_paused(member.peer), context.reaches(member.node));
+        let share = context.log_share.retained_bytes();
+        let limit = match is_reachable && !is_paused {
+            true => share.max(MIN_RETAINED_BYTES),
+            false => share.min(self.view.data_bytes().unwrap_or(u64::MAX).max(MIN_RETAINED_BYTES)),
         };
-        self.members
-            .iter()
-            .filter_map(|member| match_index(member.peer.0))
-            // Zero means that the member has not acknowledged any entry in this term, so it may
-            // need the whole log. A member whose log ends before ours begins needs a snapshot
-            // anyway, so nothing is retained for it.
-            .filter(|matched| *matched == 0 || *matched >= truncated)
-            .min()
-            .unwrap_or(0)
+        let fits = |index: &u64| log.applied_bytes_after(*index) <= limit;
+
+        // The snapshot may have been taken at a later index than raft-rs requested.
+        let taken = self.snapshots.in_flight.get(&member.peer).copied();
+        let requested =
+            (progress.state == ProgressState::Snapshot).then_some(progress.pending_snapshot);
+        let snapshot = taken.or(requested).map(|index| index.max(progress.matched));
+        let log_end = match progress.matched {
+            // The member has acknowledged nothing in this term. It may need the whole log, unless
+            // raft-rs has found that to be too short. The position of a paused member is not probed.
+            0 => (is_paused || (snapshot.is_none() && progress.next_idx > truncated))
+                .then_some(truncated),
+            matched => (matched >= truncated).then_some(matched),
+        };
+        // The member may refuse the snapshot, so it counts only if the log cannot serve instead.
+        let is_receiving = taken.is_some() && is_reachable;
+        let snapshot =
+            snapshot.filter(|index| *index >= truncated && (is_receiving || fits(index)));
+        log_end.filter(fits).or(snapshot)
     }
 
     /// Forgets the snapshot transfers whose receivers have reached the snapshot's index or were
@@ -71,9 +123,9 @@ impl<T> RaftGroup<T> {
     /// Evicts applied entries from memory, except those that a leader still has to replicate. An
     /// entry keeps its whole receive buffer alive, which is cheapest to reuse while it is still in
     /// the CPU's cache.
-    pub(super) fn evict_entries(&mut self) {
+    pub(super) fn evict_entries(&mut self, context: &GroupContext<'_>) {
         if self.raw_node.store().holds_applied_entries() {
-            let index = if self.is_leader() { self.lowest_match() } else { u64::MAX };
+            let index = if self.is_leader() { self.lowest_retained(context) } else { u64::MAX };
             self.raw_node.mut_store().shrink_tail(index);
         }
     }
@@ -89,35 +141,14 @@ impl<T> RaftGroup<T> {
         if std::mem::take(&mut self.is_log_damaged) && !self.is_installing() {
             self.raw_node.mut_store().rewrite_applied(batch);
         }
-        let options = context.options;
         let log = self.raw_node.store();
-        let (applied, truncated, bytes) = (log.applied_index(), log.truncated_index(), log.bytes());
-        let span = applied.saturating_sub(truncated);
-        let max_bytes = match self.quiescence.is_quiescent() {
-            true => options.truncate_bytes.min(QUIESCENT_BYTES),
-            false => options.truncate_bytes,
-        };
-        let due = |span: u64| span >= options.truncate_entries || (span > 0 && bytes > max_bytes);
-        if !due(span) {
+        let truncated = log.truncated_index();
+        if !self.is_worth_truncating(log.applied_index(), context) {
             return;
         }
         self.forget_transfers();
-        if self.is_leader() {
-            self.safe_truncate = self.lowest_match();
-        }
-        let mut to = self.safe_truncate.min(applied);
-        if span > options.max_log_entries || bytes > options.max_log_bytes {
-            let half = truncated + span.div_ceil(2);
-            // The log is over its limit, so truncate half of the applied entries, but not past a
-            // snapshot in flight. Ignore a snapshot at or before the log's start: the entries after
-            // it alone exceed the limit.
-            let retained =
-                self.snapshots.in_flight.values().copied().filter(|index| *index > truncated).min();
-            to = to.max(retained.map_or(half, |index| half.min(index)));
-        }
-        if !due(to.saturating_sub(truncated)) {
-            return;
-        }
+        self.safe_truncate = self.unneeded_index(context);
+        let Some(to) = self.truncation_index(self.safe_truncate, context) else { return };
         match self.raw_node.mut_store().truncate(to, batch) {
             Ok(()) => {
                 effects.truncated_counts.push(self.raw_node.store().truncated_index() - truncated)
@@ -126,5 +157,43 @@ impl<T> RaftGroup<T> {
                 tracing::debug!(group = %self.id, %error, "could not truncate the log");
             }
         }
+    }
+
+    /// Returns true if the next [`RaftGroup::collect`] would truncate the log.
+    pub(crate) fn is_truncation_due(&self, context: &GroupContext<'_>) -> bool {
+        self.truncation_index(self.unneeded_index(context), context).is_some()
+    }
+
+    fn unneeded_index(&self, context: &GroupContext<'_>) -> u64 {
+        if self.is_leader() { self.lowest_retained(context) } else { self.safe_truncate }
+    }
+
+    /// Returns the index to truncate to, if no member needs the entries up to `unneeded`.
+    fn truncation_index(&self, unneeded: u64, context: &GroupContext<'_>) -> Option<u64> {
+        let (options, log) = (context.options, self.raw_node.store());
+        let (applied, truncated) = (log.applied_index(), log.truncated_index());
+        let span = applied.saturating_sub(truncated);
+        // A follower may have less space than its leader.
+        let lacks_space = !self.is_leader()
+            && log.applied_bytes_after(truncated) > context.log_share.retained_bytes();
+        let mut to = unneeded.min(applied);
+        if span > options.max_log_entries || log.bytes() > options.max_log_bytes || lacks_space {
+            let half = truncated + span.div_ceil(2);
+            // The log is over its limit, so truncate half of the applied entries, but not past a
+            // snapshot in flight. Ignore a snapshot at or before the log's start: the entries after
+            // it alone exceed the limit.
+            let retained =
+                self.snapshots.in_flight.values().copied().filter(|index| *index > truncated).min();
+            to = to.max(retained.map_or(half, |index| half.min(index)));
+        }
+        self.is_worth_truncating(to, context).then_some(to)
+    }
+
+    fn is_worth_truncating(&self, to: u64, context: &GroupContext<'_>) -> bool {
+        let entries = to.saturating_sub(self.raw_node.store().truncated_index());
+        let share = context.log_share;
+        let kept = if self.is_quiescent() { SHORT_LOG_BYTES } else { share.retained_bytes() };
+        entries >= context.options.truncate_entries
+            || (entries > 0 && self.log_bytes() > share.truncate_bytes.min(kept))
     }
 }

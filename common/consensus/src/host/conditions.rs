@@ -30,6 +30,8 @@ const STALLED_SAMPLES: u32 = 20;
 const RECOVERY_SAMPLES: u32 = 4;
 /// Minimum gap between samples that counts as a process pause.
 pub const PAUSE: Duration = Duration::from_secs(10);
+/// Minimum time without running that counts as a freeze. Placement counts those of each store.
+pub(crate) const FREEZE: Duration = Duration::from_millis(500);
 /// Minimum wall clock jump that is reported, in milliseconds. A leap second exceeds it.
 const JUMP_MS: u64 = 500;
 /// The descriptors-low condition starts below this many free file descriptors, and ends at twice
@@ -39,7 +41,9 @@ const MIN_FREE_DESCRIPTORS: u64 = 128;
 /// sent no data, so its disk must not block writes.
 pub(crate) const FULL_DISK_EXPIRY: Duration = Duration::from_secs(5);
 /// The smallest difference between two estimates of a region's size that counts as freed space.
-const MIN_GAIN_BYTES: u64 = 1 << 20;
+pub(crate) const MIN_GAIN_BYTES: u64 = 1 << 20;
+/// Inodes to keep free for the files of flushes and compactions.
+const RESERVED_INODES: u64 = 256;
 
 /// One sample of the host. Values that the OS does not report are `None` and change nothing.
 #[derive(Debug, Clone, Copy, Default)]
@@ -50,6 +54,8 @@ pub struct MachineSample {
     pub wall_offset_ms: Option<i64>,
     /// Space on the data directory's disk.
     pub space: Option<Space>,
+    /// Inodes on that disk.
+    pub inodes: Option<Space>,
     /// File descriptor usage of the process.
     pub descriptors: Option<Descriptors>,
     /// Time of the last progress of the Raft worker that has been stalled longest.
@@ -68,7 +74,7 @@ pub struct Descriptors {
 /// The kinds of lasting fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConditionKind {
-    /// Free space is below the amount reserved for flushes and compactions.
+    /// Free space or free inodes are below the amount reserved for flushes and compactions.
     DiskFull,
     /// A Raft worker is blocked in the engine.
     DiskStalled,
@@ -125,6 +131,8 @@ pub struct FaultDetector {
     pub clock_jumps: u64,
     /// Number of process pauses detected.
     pub pauses: u64,
+    /// Number of freezes, which include the pauses.
+    pub(crate) freezes: u64,
 }
 
 impl FaultDetector {
@@ -139,6 +147,7 @@ impl FaultDetector {
         self.last = MachineSample {
             wall_offset_ms: sample.wall_offset_ms.or(before.wall_offset_ms),
             space: sample.space.filter(|space| space.capacity > 0).or(before.space),
+            inodes: sample.inodes.or(before.inodes),
             descriptors: sample.descriptors.or(before.descriptors),
             ..sample
         };
@@ -242,6 +251,22 @@ impl FaultDetector {
         !self.is_active(ConditionKind::DiskFull) && self.last.space.is_none_or(fits)
     }
 
+    /// Returns true if `bytes` more leave half of the reserve. A replica that its group needs for a
+    /// majority may use the other half.
+    pub fn fits_reserve(&self, bytes: u64) -> bool {
+        let fits =
+            |space: Space| space.available >= bytes.saturating_add(self.reserved_bytes() / 2);
+        self.last.space.is_none_or(fits) && !self.has_fewer_inodes_than(self.reserved_inodes() / 2)
+    }
+
+    /// Returns the bytes that all Raft logs may take: a quarter of the space beyond the reserve, or
+    /// else an eighth of the reserve. It is rounded down to a power of two, so that it rarely changes.
+    pub fn log_budget(&self) -> Option<u64> {
+        let reserve = self.reserved_bytes();
+        let spare = self.last.space?.available.saturating_sub(reserve);
+        Some(1 << (spare / 4).max(reserve / 8).max(1).ilog2())
+    }
+
     /// Returns true if a full disk should take a snapshot of `bytes` because it replaces clearly
     /// more. That is how a replica that has fallen behind gets rid of deleted data. `needed` also
     /// counts the other transfers in progress.
@@ -250,12 +275,12 @@ impl FaultDetector {
             |space: Space| space.available >= needed.saturating_add(self.reserved_bytes() / 4);
         bytes.saturating_add(MIN_GAIN_BYTES.max(replaced / 8)) <= replaced
             && self.last.space.is_some_and(fits)
+            && !self.has_fewer_inodes_than(self.reserved_inodes() / 4)
     }
 
     /// Returns how much of its reserve the disk has left.
     pub fn disk_level(&self) -> DiskLevel {
-        let is_critical = |space: Space| space.available < self.reserved_bytes() / 2;
-        match (self.is_active(ConditionKind::DiskFull), self.last.space.is_some_and(is_critical)) {
+        match (self.is_active(ConditionKind::DiskFull), !self.fits_reserve(0)) {
             (false, _) => DiskLevel::HasSpace,
             (true, false) => DiskLevel::Full,
             (true, true) => DiskLevel::Critical,
@@ -265,12 +290,33 @@ impl FaultDetector {
     /// Returns true if the disk is full but has enough space left to compact deleted data away.
     pub fn should_reclaim(&self) -> bool {
         let has_minimum_space = |space: Space| space.available >= self.reserved_bytes() / 4;
-        self.is_active(ConditionKind::DiskFull) && self.last.space.is_some_and(has_minimum_space)
+        self.is_active(ConditionKind::DiskFull)
+            && self.last.space.is_some_and(has_minimum_space)
+            && !self.has_fewer_inodes_than(self.reserved_inodes() / 4)
     }
 
     /// Returns the free bytes at which the disk-full condition ends.
     pub(crate) fn recovery_threshold(&self) -> u64 {
         self.reserved_bytes() + self.reserved_bytes() / 4
+    }
+
+    fn reserved_inodes(&self) -> u64 {
+        let inodes = self.last.inodes.filter(|_| self.configured_reserve > 0);
+        inodes.map_or(0, |inodes| RESERVED_INODES.min(inodes.capacity / 4))
+    }
+
+    /// Returns the free inodes below which the disk becomes, or stays, full.
+    fn wanted_inodes(&self) -> u64 {
+        let reserve = self.reserved_inodes();
+        if self.is_active(ConditionKind::DiskFull) { reserve + reserve / 4 } else { reserve }
+    }
+
+    fn has_fewer_inodes_than(&self, wanted: u64) -> bool {
+        self.last.inodes.is_some_and(|inodes| inodes.available < wanted)
+    }
+
+    fn lacks_inodes(&self) -> bool {
+        self.has_fewer_inodes_than(self.wanted_inodes())
     }
 
     fn evaluate(&self, kind: ConditionKind) -> bool {
@@ -279,7 +325,7 @@ impl FaultDetector {
             ConditionKind::DiskFull => {
                 let wanted =
                     if was_active { self.recovery_threshold() } else { self.reserved_bytes() };
-                self.last.space.is_some_and(|space| space.available < wanted)
+                self.last.space.is_some_and(|space| space.available < wanted) || self.lacks_inodes()
             }
             ConditionKind::DataDamaged => !self.damage.is_empty(),
             ConditionKind::DiskStalled if was_active => self.progress_samples < RECOVERY_SAMPLES,
@@ -296,6 +342,10 @@ impl FaultDetector {
         let free = self.last.space.unwrap_or_default().available >> 20;
         let Descriptors { open, limit } = self.last.descriptors.unwrap_or_default();
         match (kind, self.is_active(kind)) {
+            (ConditionKind::DiskFull, true) if self.lacks_inodes() => {
+                let free = self.last.inodes.unwrap_or_default().available;
+                format!("has a full disk ({free} inodes free, needs {})", self.wanted_inodes())
+            }
             (ConditionKind::DiskFull, true) => {
                 let needed = self.recovery_threshold().div_ceil(1 << 20);
                 format!("has a full disk ({free} MiB free, needs {needed})")
@@ -318,6 +368,9 @@ impl FaultDetector {
     fn record_change(&mut self, kind: ConditionKind) {
         let (name, text) = (kind.name(), self.describe(kind));
         let (level, advice) = match kind {
+            ConditionKind::DiskFull if self.lacks_inodes() => {
+                (Level::Critical, "delete other programs' files or grow the disk")
+            }
             ConditionKind::DiskFull => (Level::Critical, "free some space or grow the disk"),
             ConditionKind::DiskStalled | ConditionKind::DataDamaged => {
                 (Level::Critical, "check the disk")

@@ -60,6 +60,33 @@ fn a_full_disk_takes_a_snapshot_only_if_it_fits_and_clearly_frees_space() {
 }
 
 #[test]
+fn a_needed_replica_gets_half_of_the_reserve_and_logs_a_part_of_the_rest() {
+    let mut detector = FaultDetector::new(GIB);
+    detector.observe(disk(100 * GIB, 10 * GIB));
+    assert_eq!(detector.log_budget(), Some(2 * GIB));
+    detector.observe(disk(100 * GIB, 600 * MIB));
+    assert_eq!(detector.log_budget(), Some(128 * MIB));
+    assert!(detector.fits_reserve(88 * MIB) && !detector.fits_reserve(89 * MIB));
+}
+
+#[test]
+fn a_disk_without_free_inodes_is_full() {
+    let mut detector = FaultDetector::new(GIB);
+    for (available, expected, level) in [
+        (256, "", DiskLevel::HasSpace),
+        (255, "disk-full", DiskLevel::Full),
+        (0, "", DiskLevel::Critical),
+        (319, "", DiskLevel::Full),
+        (320, "disk-full-ended", DiskLevel::HasSpace),
+    ] {
+        let inodes = Some(Space { capacity: 1 << 20, available });
+        let sample = MachineSample { inodes, ..disk(100 * GIB, 50 * GIB) };
+        assert_eq!(observe_after(&mut detector, SAMPLE_INTERVAL, sample), expected);
+        assert_eq!(detector.disk_level(), level);
+    }
+}
+
+#[test]
 fn small_disks_and_disks_of_unknown_size_are_usable() {
     for (reserve, sample) in [(GIB, disk(GIB, 300 * MIB)), (GIB, disk(0, 0)), (0, disk(GIB, MIB))] {
         let mut detector = FaultDetector::new(reserve);

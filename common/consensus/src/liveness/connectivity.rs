@@ -13,6 +13,10 @@
 //! Some heartbeats carry [`padding`]. If a link loses large packets, as with a wrong MTU, the
 //! padding blocks its connection, and the fault looks like any other broken link.
 //!
+//! TCP turns packet loss into delay, which is mostly too short to make a link unsteady. Each
+//! heartbeat therefore says how long after its predecessor it was sent. If it arrives much longer
+//! after it, it is *late*. Stores report their counts to placement (`docs/adr/0125`).
+//!
 //! Heartbeats also say whose disk is full, which leaders read here too (see `group/full_disks.rs`).
 //!
 //! Safety never depends on this module.
@@ -25,6 +29,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_proto::NodeId;
 use quorate_wire::peer::{Beat, LinkReport};
+use quorate_wire::placement::LateHeartbeats;
 
 use crate::host::conditions::{DiskLevel, FULL_DISK_EXPIRY};
 use crate::members::{GroupMember, has_majority};
@@ -36,6 +41,11 @@ static PADDING: [u8; 9_216] = [0; 9_216];
 pub(super) const PADDING_INTERVAL: u64 = 10;
 /// The default vote promise. A shorter one does not make link detection more sensitive.
 const MIN_TIME_UNIT: Duration = Duration::from_millis(600);
+/// The delay at which a heartbeat is late. TCP notices a lost one when the next one arrives, which
+/// takes a little longer than this.
+const LATE_AFTER: Duration = Duration::from_millis(90);
+/// A node whose own rounds of heartbeats are further apart is too busy to time those of others.
+const MAX_ROUND_GAP: Duration = Duration::from_millis(140);
 /// The time without a response from placement after which a store hands over its leaders.
 pub const PLACEMENT_LOST_AFTER: Duration = Duration::from_millis(3_200);
 /// Placement responds to a store every second. A store that loses only the link to placement's
@@ -60,6 +70,7 @@ pub struct Connectivity {
     /// The nodes whose disk is full, including this one.
     full: Vec<NodeId>,
     own_disk: DiskLevel,
+    log_budget: Option<u64>,
 }
 
 /// A process's latest [`Connectivity`]. Its heartbeat task writes it, and its workers read it.
@@ -82,6 +93,11 @@ impl Connectivity {
     /// Returns how much of its reserve this node's disk has left.
     pub(crate) fn own_disk(&self) -> DiskLevel {
         self.own_disk
+    }
+
+    /// Returns the disk space for the logs of one Raft worker, if it is limited.
+    pub(crate) fn log_budget(&self) -> Option<u64> {
+        self.log_budget
     }
 
     /// Returns true if this node has any broken link.
@@ -126,7 +142,11 @@ pub struct LinkMonitor {
     /// `None` on a placement member.
     placement: Option<Link>,
     own_disk: DiskLevel,
+    log_budget: Option<u64>,
     published: SharedConnectivity,
+    last_round: Instant,
+    /// Since when this node's own rounds have been on time.
+    punctual_since: Instant,
 }
 
 #[derive(Debug)]
@@ -135,6 +155,9 @@ struct Neighbour {
     last_heard: Option<Instant>,
     report: Option<LinkReport>,
     is_full: bool,
+    incarnation: u64,
+    last_sent: Option<Instant>,
+    late_heartbeats: u64,
 }
 
 impl LinkMonitor {
@@ -147,7 +170,17 @@ impl LinkMonitor {
             steady_after: unit * 4,
         };
         let (neighbours, placement, own_disk, published) = Default::default();
-        Self { timing, neighbours, placement, own_disk, published }
+        let (last_round, punctual_since) = Default::default();
+        Self {
+            timing,
+            neighbours,
+            placement,
+            own_disk,
+            log_budget: None,
+            published,
+            last_round,
+            punctual_since,
+        }
     }
 
     /// Returns the handle through which workers read the results.
@@ -166,14 +199,34 @@ impl LinkMonitor {
         self.own_disk = level;
     }
 
+    /// Divides the disk space for this store's Raft logs among its workers.
+    pub fn set_log_budget(&mut self, bytes: Option<u64>, workers: usize) {
+        self.log_budget = bytes.map(|bytes| bytes / workers.max(1) as u64);
+    }
+
     /// Handles a heartbeat from another node.
     pub fn on_heartbeat(&mut self, from: NodeId, heartbeat: &Beat, now: Instant) {
         let neighbour = self.neighbours.entry(from).or_insert_with(|| Neighbour::new(now));
         let silence_ns = heartbeat.silence_ms.saturating_mul(1_000_000);
         neighbour.link.record(Instant(now.0.saturating_sub(silence_ns)), self.timing);
+        if let (Some(last), Some(interval_ms)) = (neighbour.last_heard, heartbeat.interval_ms)
+            && neighbour.incarnation == heartbeat.incarnation
+            && last >= self.punctual_since
+            && now.since(self.last_round) <= MAX_ROUND_GAP
+            && now.since(last).saturating_sub(Duration::from_millis(interval_ms)) >= LATE_AFTER
+        {
+            neighbour.late_heartbeats += 1;
+        }
+        neighbour.incarnation = heartbeat.incarnation;
         neighbour.last_heard = Some(now);
         neighbour.report.clone_from(&heartbeat.links);
         neighbour.is_full = heartbeat.disk_full;
+    }
+
+    /// Returns the number of late heartbeats from each neighbour that has had any.
+    pub(super) fn late_heartbeats(&self) -> Vec<LateHeartbeats> {
+        let late = self.neighbours.iter().filter(|(_, it)| it.late_heartbeats > 0);
+        late.map(|(id, it)| LateHeartbeats { store_id: id.0, count: it.late_heartbeats }).collect()
     }
 
     /// Records that the link to a resting node is assumed to have worked at time `at`.
@@ -192,8 +245,15 @@ impl LinkMonitor {
     /// Publishes the state of the links from `me` to `nodes`, and forgets all other nodes. Returns
     /// true if the state of this node's own links or disk has changed.
     pub(crate) fn publish(&mut self, me: NodeId, nodes: &BTreeSet<NodeId>, now: Instant) -> bool {
+        if now.since(std::mem::replace(&mut self.last_round, now)) > MAX_ROUND_GAP {
+            self.punctual_since = now;
+        }
         self.neighbours.retain(|node, _| nodes.contains(node));
-        let mut new = Connectivity { own_disk: self.own_disk, ..Connectivity::default() };
+        let mut new = Connectivity {
+            own_disk: self.own_disk,
+            log_budget: self.log_budget,
+            ..Connectivity::default()
+        };
         new.full.extend((self.own_disk >= DiskLevel::Full).then_some(me));
         for &node in nodes {
             let neighbour = self.neighbours.entry(node).or_insert_with(|| Neighbour::new(now));
@@ -219,7 +279,9 @@ impl LinkMonitor {
     }
 
     /// Adds the published state to a heartbeat for `to`.
-    pub(crate) fn attach(&self, to: NodeId, heartbeat: &mut Beat, now: Instant) {
+    pub(crate) fn attach(&mut self, to: NodeId, heartbeat: &mut Beat, now: Instant) {
+        let last_sent = self.neighbours.get_mut(&to).and_then(|it| it.last_sent.replace(now));
+        heartbeat.interval_ms = last_sent.map(|at| now.since(at).as_millis() as u64);
         let last_heard = self.neighbours.get(&to).and_then(|neighbour| neighbour.last_heard);
         heartbeat.silence_ms = last_heard.map_or(u64::MAX, |at| now.since(at).as_millis() as u64);
         heartbeat.links = Some(self.published.lock().own.clone());
@@ -229,7 +291,15 @@ impl LinkMonitor {
 
 impl Neighbour {
     fn new(now: Instant) -> Self {
-        Self { link: Link::new(now), last_heard: None, report: None, is_full: false }
+        Self {
+            link: Link::new(now),
+            last_heard: None,
+            report: None,
+            is_full: false,
+            incarnation: 0,
+            last_sent: None,
+            late_heartbeats: 0,
+        }
     }
 }
 

@@ -10,6 +10,7 @@
 //! per pair of nodes covers all quiescent ones.
 
 mod hosting;
+mod log_budget;
 mod parked;
 mod waking;
 
@@ -25,7 +26,7 @@ use rustc_hash::FxBuildHasher;
 use crate::api::{
     Effects, NewGroup, OutgoingMessage, PersistTask, RaftEvent, RaftRefusal, Reply, SnapshotRequest,
 };
-use crate::group::{GroupContext, RaftGroup};
+use crate::group::{GroupContext, LogShare, RaftGroup};
 pub use crate::group::{durable_entries, forget_group, has_records, last_entry};
 use crate::liveness::connectivity::{Connectivity, SharedConnectivity};
 use crate::liveness::nodes::NodeTracker;
@@ -61,6 +62,8 @@ pub struct MultiRaft<T> {
     connectivity: SharedConnectivity,
     pacing: SharedPacing,
     to_wake: BTreeMap<RegionId, WakeReason>,
+    /// The groups with a long log or a paused member.
+    to_review: BTreeSet<RegionId>,
     resync: ResyncQueue,
     /// Messages for groups that are not hosted yet.
     parked: Parked,
@@ -88,6 +91,7 @@ struct SharedContext {
     support: Arc<StoreSupport>,
     /// The state of the links as of the last tick.
     links: Arc<Connectivity>,
+    log_share: LogShare,
 }
 
 /// A hosted group, with its context and the effects to add to.
@@ -106,6 +110,7 @@ impl<T> MultiRaft<T> {
     ) -> Self {
         let no_votes_before = now + options.vote_promise();
         let support = Arc::new(StoreSupport::new(incarnation, options.lease_timing()));
+        let log_share = LogShare { truncate_bytes: options.truncate_bytes, disk_bytes: u64::MAX };
         Self {
             nodes: NodeTracker::new(options.node_silence()),
             options: options.bounded(),
@@ -118,6 +123,7 @@ impl<T> MultiRaft<T> {
                 quiescent: Arc::default(),
                 support,
                 links: Arc::default(),
+                log_share,
             },
             connectivity: SharedConnectivity::default(),
             pacing: SharedPacing::default(),
@@ -125,6 +131,7 @@ impl<T> MultiRaft<T> {
             awake: BTreeSet::new(),
             touched: Vec::new(),
             to_wake: BTreeMap::new(),
+            to_review: BTreeSet::new(),
             resync: ResyncQueue::default(),
             parked: Parked::default(),
             deleting: BTreeMap::new(),
@@ -271,6 +278,9 @@ impl<T> MultiRaft<T> {
             } else if group.has_more() {
                 group.touched = true;
                 self.touched.push(id);
+            }
+            if log_budget::needs_review(group) {
+                self.to_review.insert(id);
             }
             if let Some(error) = group.take_failure() {
                 self.engine_error = Some(error);
@@ -428,6 +438,9 @@ impl<T> MultiRaft<T> {
         for id in quiescent_ids {
             self.awake.remove(&id);
         }
+        if self.ticks.is_multiple_of(log_budget::REVIEW_INTERVAL_TICKS) {
+            self.review_logs(now);
+        }
     }
 
     fn report_unreachable(&mut self, node: NodeId) {
@@ -462,7 +475,7 @@ fn context<'a>(
     shared: &'a SharedContext,
     now: Instant,
 ) -> GroupContext<'a> {
-    let SharedContext { no_votes_before, time_ms, quiescent, support, links } = shared;
+    let SharedContext { no_votes_before, time_ms, quiescent, support, links, log_share } = shared;
     GroupContext {
         options,
         now,
@@ -472,5 +485,6 @@ fn context<'a>(
         time_ms: *time_ms,
         quiescent,
         support,
+        log_share: *log_share,
     }
 }

@@ -34,6 +34,8 @@ pub(super) enum WakeReason {
     QuorumLost,
     /// A link has changed in a way that matters to the local leader.
     LinksChanged,
+    /// The local leader retains less log than before, which its followers must learn.
+    LogTruncated,
 }
 
 /// Quiescent groups that must repeat their acknowledgement to their leader.
@@ -150,9 +152,10 @@ impl<T> MultiRaft<T> {
             let Some(group) = self.groups.get_mut(&id) else { continue };
             match why {
                 WakeReason::LeaderDown(last) => group.wake_on_leader_loss(last, &context),
-                WakeReason::NodeRecovered | WakeReason::QuorumLost | WakeReason::LinksChanged => {
-                    group.wake_leader()
-                }
+                WakeReason::NodeRecovered
+                | WakeReason::QuorumLost
+                | WakeReason::LinksChanged
+                | WakeReason::LogTruncated => group.wake_leader(),
             }
             if !group.is_quiescent() {
                 self.awake.insert(id);

@@ -6,6 +6,7 @@ use parking_lot::Mutex;
 use quorate_engine::EngineError;
 use quorate_proto::NodeId;
 use quorate_wire::peer::Beat;
+use quorate_wire::placement::LateHeartbeats;
 use tokio::sync::{Notify, watch};
 
 use super::links::{Links, NodeIdentity};
@@ -71,6 +72,11 @@ impl Heartbeats {
         Arc::clone(&self.pacing)
     }
 
+    /// See [`StoreLiveness::late_heartbeats`].
+    pub(super) fn late(&self) -> Vec<LateHeartbeats> {
+        self.liveness.lock().late_heartbeats()
+    }
+
     fn build(&self, to: &[NodeId], time_ms: u64) -> Vec<(NodeId, Beat)> {
         self.liveness.lock().heartbeats(to, time_ms, clock::now(), &self.quiescent)
     }
@@ -108,9 +114,11 @@ pub(super) async fn send_heartbeats<T: 'static>(
         let time_ms = callbacks.placement_ms(now);
         if let Some(at) = callbacks.placement_contact() {
             let disk_level = heartbeats.monitor.disk_level();
+            let log_budget = heartbeats.monitor.log_budget();
             let mut liveness = heartbeats.liveness.lock();
             liveness.links().set_placement_contact(at);
             liveness.links().set_disk_level(disk_level);
+            liveness.links().set_log_budget(log_budget, worker_statuses.len());
         }
         let pressure = heartbeats.monitor.own_pressure();
         for (node, mut heartbeat) in heartbeats.build(&to, time_ms) {

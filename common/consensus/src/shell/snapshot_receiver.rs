@@ -17,6 +17,7 @@ use quorate_wire::peer::{Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tonic::{Status, Streaming};
 
+use super::compression::decompress_chunk;
 use super::{Monitor, NodeCounters, clock};
 use crate::snapshot::{
     Admission, ChunkOutcome, ChunkWriter, ReceiveOutcome, ReceiveRegistry, SnapshotOptions,
@@ -164,10 +165,14 @@ impl SnapshotReceiver {
         self.finish_rpc(&request, position, outcome, message)
     }
 
-    /// Checks that the snapshot fits beside the reserve, or frees more space than it takes.
+    /// Checks that the snapshot fits beside the reserve, fits into it and is needed for a majority,
+    /// or frees more space than it takes.
     async fn check_space(&self, header: &SnapshotHeader) -> Result<(), String> {
         let needed = self.state.lock().registry.space_needed(header.total_bytes);
         let Err(reason) = self.monitor.check_space(needed) else { return Ok(()) };
+        if header.is_needed && self.monitor.fits_reserve(needed) {
+            return Ok(());
+        }
         let Some(keys) = header.message.as_ref().and_then(&self.replaced) else {
             return Err(reason);
         };
@@ -298,7 +303,8 @@ impl SnapshotReceiver {
             () = self.await_silence(from) => return Err("the sender is unreachable".to_owned()),
         };
         match received {
-            Ok(Ok(Some(chunk))) => {
+            Ok(Ok(Some(mut chunk))) => {
+                decompress_chunk(&mut chunk)?;
                 let wait = self.limiter.lock().take(chunk.data.len() as u64, clock::now());
                 if !wait.is_zero() {
                     tokio::time::sleep(wait).await;

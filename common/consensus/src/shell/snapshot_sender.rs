@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_engine::Engine;
+use quorate_proto::NodeId;
 use quorate_proto::rate_limit::ByteLimiter;
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
@@ -19,6 +20,11 @@ use crate::snapshot::{
     DeliveryOutcome, OutgoingSnapshot, SendQueue, SendTask, SendTicket, SnapshotOptions,
     SnapshotProgress, SnapshotSource,
 };
+use crate::time::Instant;
+
+/// Minimum time between warnings about one receiver's refusals. A full store refuses a snapshot of
+/// each of its regions.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The callbacks through which the sender reaches the Raft workers.
 pub(super) trait SenderHost: Send + Sync + 'static {
@@ -46,6 +52,8 @@ struct SenderState {
     queue: SendQueue,
     /// Cancellation handles of the running RPCs. Dropping a handle cancels its RPC.
     calls: HashMap<SendTicket, oneshot::Sender<()>>,
+    /// When a refusal by each receiver was last logged as a warning.
+    warned_at: HashMap<NodeId, Instant>,
     closed: bool,
 }
 
@@ -68,7 +76,12 @@ impl SnapshotSender {
             limiter: Mutex::new(ByteLimiter::new(options.send_mib_per_sec << 20)),
             runtime: runtime.clone(),
             host,
-            state: Mutex::new(SenderState { queue, calls: HashMap::new(), closed: false }),
+            state: Mutex::new(SenderState {
+                queue,
+                calls: HashMap::new(),
+                warned_at: HashMap::new(),
+                closed: false,
+            }),
             changed: Arc::new(Notify::new()),
         });
         runtime.spawn(run_tasks(Arc::downgrade(&sender)));
@@ -176,11 +189,26 @@ impl SnapshotSender {
                 self.counters.snapshots_broken.add(1);
                 tracing::info!(%group, %to, %reason, "snapshot transfer interrupted; will resume");
             }
+            DeliveryOutcome::Refused(reason) if !self.state.lock().take_warning(to) => {
+                self.counters.snapshots_failed.add(1);
+                tracing::debug!(%group, %to, %reason, "snapshot not delivered");
+            }
             DeliveryOutcome::Interrupted(reason) | DeliveryOutcome::Refused(reason) => {
                 self.counters.snapshots_failed.add(1);
                 tracing::warn!(%group, %to, %reason, "snapshot not delivered");
             }
         }
+    }
+}
+
+impl SenderState {
+    /// Returns true at most once per [`WARNING_INTERVAL`] for each receiver.
+    fn take_warning(&mut self, receiver: NodeId) -> bool {
+        let now = clock::now();
+        self.warned_at.retain(|_, at| now.since(*at) < WARNING_INTERVAL);
+        let is_first = !self.warned_at.contains_key(&receiver);
+        self.warned_at.entry(receiver).or_insert(now);
+        is_first
     }
 }
 

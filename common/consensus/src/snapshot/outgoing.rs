@@ -53,6 +53,8 @@ pub struct OutgoingSnapshot {
     chunk_index: ChunkIndex,
     /// Estimated total size of all chunks; 0 until it is computed.
     pub total_bytes: u64,
+    /// See [`SnapshotRequest::is_needed`].
+    is_needed: bool,
 }
 
 impl OutgoingSnapshot {
@@ -82,7 +84,7 @@ impl OutgoingSnapshot {
             ..Envelope::default()
         };
         let chunk_index = ChunkIndex::new(source.start.clone());
-        Self { message, source, chunk_index, total_bytes: 0 }
+        Self { message, source, chunk_index, total_bytes: 0, is_needed: request.is_needed }
     }
 
     /// Returns the transfer id.
@@ -93,7 +95,7 @@ impl OutgoingSnapshot {
     /// Returns the header that starts an RPC.
     pub fn header(&self, hello: Option<Hello>) -> SnapshotHeader {
         let (message, total_bytes) = (Some(self.message.clone()), self.total_bytes);
-        SnapshotHeader { hello, message, total_bytes }
+        SnapshotHeader { hello, message, total_bytes, is_needed: self.is_needed }
     }
 
     /// Interprets the receiver's first response: the chunk to resume at, and the bytes before it.

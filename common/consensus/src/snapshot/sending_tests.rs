@@ -26,6 +26,7 @@ fn request(group: u64, node: u64, term: u64) -> SnapshotRequest {
         node: NodeId(node),
         term: Term(term),
         min_index: LogIndex(7),
+        is_needed: false,
     }
 }
 

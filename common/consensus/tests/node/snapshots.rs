@@ -274,8 +274,12 @@ impl Sender {
             snapshot: Some(Box::new(meta)),
             ..Envelope::default()
         };
-        let header =
-            SnapshotHeader { hello: Some(hello), message: Some(message), total_bytes: 100 };
+        let header = SnapshotHeader {
+            hello: Some(hello),
+            message: Some(message),
+            total_bytes: 100,
+            is_needed: false,
+        };
         let (chunks, receiver) = mpsc::channel(16);
         chunks
             .send(SnapshotChunk { header: Some(header), ..SnapshotChunk::default() })
@@ -388,5 +392,18 @@ async fn an_unreachable_sender_does_not_keep_its_slot() {
     let status = sender.response().await.unwrap_err();
     assert_eq!(status.message(), "the sender is unreachable");
     assert!(receiving(&cluster, 3).is_none_or(|snapshot| !snapshot.running));
+    cluster.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_is_compressed_once_the_nodes_allow_it() {
+    let mut cluster = start(SnapshotOptions::default(), &[1]).await;
+    make_lag(&mut cluster, 3, &[1]).await;
+    assert_eq!([1, 2].map(|node| cluster.node(node).counters().compression_saved.get()), [0, 0]);
+    cluster.allow_compression();
+    cluster.route_through_proxy(3);
+    cluster.start_node(3).await;
+    await_caught_up(&cluster, 3, 1).await;
+    assert!((cluster.proxy(3).forwarded_bytes() as u64) < BYTES / 4);
     cluster.stop().await;
 }

@@ -358,6 +358,11 @@ impl Cluster {
         }
     }
 
+    /// Returns the requests of the snapshots that are held.
+    pub(crate) fn held_snapshots(&self) -> impl Iterator<Item = &SnapshotRequest> {
+        self.snapshots.iter().map(|snapshot| &snapshot.request)
+    }
+
     /// Takes all requested snapshots.
     pub(crate) fn take_snapshots(&mut self) {
         let mut msgs = Vec::new();

@@ -14,6 +14,8 @@ mod environment;
 mod full_disks;
 mod garbage;
 mod host;
+mod late_heartbeats;
+mod log_retention;
 mod resting;
 mod script;
 mod show;

@@ -4,6 +4,7 @@
 //! in which order. This module executes those steps on a simulated disk and network, in virtual
 //! time.
 
+mod device;
 mod environment;
 mod log_mutants;
 mod monitor;
@@ -24,7 +25,7 @@ use quorate_consensus::liveness::quiescence::QuiescentGroups;
 use quorate_consensus::liveness::support::StoreSupport;
 use quorate_consensus::liveness::{self, STALL_TIMEOUT, StoreLiveness};
 use quorate_consensus::multi_raft::MultiRaft;
-use quorate_consensus::shell::raft_logger;
+use quorate_consensus::shell::{MAILBOX_BYTES, raft_logger};
 use quorate_consensus::time::Instant;
 use quorate_consensus::worker::{
     DiskLimits, PLACEMENT_HANG_TIMEOUT, STORE_HANG_TIMEOUT, Worker, WorkerMsg, worker_index,
@@ -35,6 +36,7 @@ use quorate_store::core::background::agent::admit_snapshot;
 use quorate_wire::peer::{Beat, Envelope};
 use raft::eraftpb::MessageType;
 
+use self::device::Device;
 use self::monitor::SimMonitor;
 use self::receiving::IncomingSnapshots;
 use self::role::{Host, SimRole};
@@ -70,6 +72,8 @@ pub(crate) struct Process {
     pub(crate) throttle_delay: u64,
     /// The disk is full, except for its reserved space, until this time.
     pub(crate) full_until: u64,
+    /// The bytes of the snapshots that have created replicas here, if the run limits its disks.
+    pub(crate) copied_bytes: u64,
     pub(crate) up: Option<RunningProcess>,
 }
 
@@ -83,7 +87,8 @@ pub(crate) struct RunningProcess {
     /// groups.
     liveness: StoreLiveness,
     quiescent: Arc<QuiescentGroups>,
-    monitor: SimMonitor,
+    pub(crate) monitor: SimMonitor,
+    pub(crate) device: Device,
 }
 
 fn incarnation(node: NodeId, run_number: u64) -> u64 {
@@ -103,6 +108,7 @@ impl Process {
             throttled_until: 0,
             throttle_delay: 0,
             full_until: 0,
+            copied_bytes: 0,
             up: None,
         }
     }
@@ -140,8 +146,9 @@ impl Process {
             SimRole::Store(_) => STORE_HANG_TIMEOUT,
             SimRole::Member(_) => PLACEMENT_HANG_TIMEOUT,
         };
-        let limits = DiskLimits { hang_timeout, backlog_bytes: BACKLOG_BYTES };
-        let mut threads = Vec::new();
+        let backlog_bytes = cx.settings.overload.map_or(BACKLOG_BYTES, |_| MAILBOX_BYTES);
+        let limits = DiskLimits { hang_timeout, backlog_bytes };
+        let (mut threads, disk_load) = (Vec::new(), Arc::default());
         for _ in 0..cx.settings.workers {
             let mut multi_raft =
                 MultiRaft::new(options.clone(), engine.clone(), incarnation, raft_logger(), now);
@@ -151,10 +158,12 @@ impl Process {
             if !cx.has_mutant(Mutant::BrokenLinksIgnored) {
                 multi_raft.share_connectivity(liveness.links().connectivity());
             }
-            threads.push(Thread::new(
-                Worker::new(multi_raft, tick, limits, self.local_time(cx)),
-                cx.now(),
-            ));
+            let mut worker = Worker::new(multi_raft, tick, limits, self.local_time(cx));
+            // Only a limited bandwidth makes the workers' writes delay each other.
+            if cx.settings.overload.is_some() {
+                worker = worker.with_disk_load(Arc::clone(&disk_load));
+            }
+            threads.push(Thread::new(worker, cx.now()));
         }
         let delay = cx.random_in(StreamId::Process(node), (0, HEARTBEAT_INTERVAL));
         cx.schedule_after(delay, SimEvent::SendHeartbeats { node, run_number });
@@ -174,6 +183,7 @@ impl Process {
             liveness,
             quiescent,
             monitor,
+            device: Device::new(cx.settings.workers, self.disk.stats().written_bytes),
         });
         self.sample_disk(cx);
         for worker in 0..cx.settings.workers {
@@ -388,6 +398,11 @@ impl Process {
         if let Some(store) = up.role.store() {
             up.liveness.links().set_placement_contact(store.placement_contact());
             up.liveness.links().set_disk_level(up.monitor.detector.disk_level());
+            if !cx.has_mutant(Mutant::LogsIgnoreFreeSpace) {
+                up.liveness
+                    .links()
+                    .set_log_budget(up.monitor.detector.log_budget(), up.threads.len());
+            }
         }
         let pressure = up.monitor.pressures.last(node);
         for (to, mut beat) in up.liveness.heartbeats(&to, time_ms, local, &up.quiescent) {
@@ -426,6 +441,7 @@ impl Process {
             disk,
             monitor,
             liveness,
+            device: &up.device,
             raft_events: Vec::new(),
             pause: 0,
         };

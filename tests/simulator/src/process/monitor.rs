@@ -5,7 +5,7 @@ use quorate_consensus::host::conditions::{
 };
 use quorate_consensus::liveness::pressure::{NodePressures, Pressure};
 use quorate_consensus::time::Instant;
-use quorate_engine::Space;
+use quorate_engine::{Engine as _, Space};
 use quorate_proto::NodeId;
 
 use super::Process;
@@ -20,6 +20,8 @@ pub(crate) struct SimMonitor {
     pub(crate) detector: FaultDetector,
     pub(crate) full: FullDisks,
     pub(crate) pressures: NodePressures,
+    /// The last sample of a disk whose size the run limits.
+    pub(crate) space: Option<Space>,
     /// When the next sample is taken.
     due: Instant,
 }
@@ -31,6 +33,7 @@ impl SimMonitor {
             detector,
             full: FullDisks::default(),
             pressures: NodePressures::default(),
+            space: None,
             due: Instant::default(),
         }
     }
@@ -49,12 +52,17 @@ impl Process {
     /// do not fail.
     pub(super) fn sample_disk(&mut self, cx: &SimContext) {
         let (node, now) = (self.id, self.local_time(cx));
-        let available = if cx.now() < self.full_until { RESERVE / 2 } else { CAPACITY / 2 };
-        let up = self.running();
-        if now < up.monitor.due {
+        let available = if cx.now() < self.full_until { RESERVE / 4 * 3 } else { CAPACITY / 2 };
+        if now < self.running().monitor.due {
             return;
         }
-        let space = Some(Space { capacity: CAPACITY, available });
+        let limited = cx.settings.overload.map(|it| Space {
+            capacity: it.disk_bytes,
+            available: it.disk_bytes.saturating_sub(self.disk.stats().memtable_bytes),
+        });
+        let space = limited.or(Some(Space { capacity: CAPACITY, available }));
+        let up = self.running();
+        up.monitor.space = limited;
         let last_progress = up.threads.iter().map(|thread| thread.last_progress(now)).min();
         let monitor = &mut up.monitor;
         monitor.due = now + SAMPLE_INTERVAL;

@@ -97,10 +97,10 @@ impl Process {
         cx: &mut SimContext,
     ) -> Result<(), EngineError> {
         let running = self.running();
-        let has_space = running
-            .monitor
-            .detector
-            .has_space_for(running.receiving.registry.space_needed(header.total_bytes));
+        let bytes = running.receiving.registry.space_needed(header.total_bytes);
+        let detector = &running.monitor.detector;
+        let has_space =
+            detector.has_space_for(bytes) || (header.is_needed && detector.fits_reserve(bytes));
         let reason = match TransferRequest::of(from, header) {
             Ok(_) if !has_space => "not enough disk space".to_owned(),
             Ok((transfer, message)) if self.admits(&message) => {

@@ -13,6 +13,10 @@ const FAULT_DURATION: Span = (500 * MS, 9_000 * MS);
 const THROTTLE_DURATION: u64 = 6_000 * MS;
 /// The time for a process to detect a full disk and announce it in its heartbeats.
 const DETECTION_TIME: u64 = 1_000 * MS;
+/// The time for an election and a snapshot.
+const CATCH_UP_TIME: u64 = 20_000 * MS;
+/// The most puts with which a scenario tries to have a log truncated.
+const MAX_MISSED_PUTS: u64 = 100;
 
 impl World {
     pub(super) fn inject_disk_fault(&mut self) {
@@ -47,6 +51,7 @@ impl World {
     pub(super) fn check_single_disk_fault(&mut self) {
         self.run_weighted(&[
             (2, World::check_full_disk),
+            (1, World::check_needed_full_disk),
             (2, World::check_disk_stall),
             (1, World::check_throttled_disks),
         ]);
@@ -122,6 +127,35 @@ impl World {
             .peers
             .iter()
             .any(|peer| self.cx.campaigns.last_two(region.id, peer.store.into()).1 > since)
+    }
+
+    /// A full voter misses more puts than the log retains, and then another one dies. The full one
+    /// must catch up in its reserve.
+    fn check_needed_full_disk(&mut self) {
+        let key = self.random_key();
+        let Some(region) = self.cx.checks.region_of(&key) else { return };
+        let voters = region.peers.iter().filter(|peer| peer.role != Role::Learner);
+        let voters: Vec<NodeId> = voters.map(|peer| peer.store.into()).collect();
+        let [full, lost, _] = voters[..] else { return };
+        let applied = |it: &World, node: NodeId| {
+            Some(it.store(node)?.directory.get(region.id)?.view().applied())
+        };
+        self.fill_disk(full, u64::MAX);
+        self.run_for(DETECTION_TIME);
+        for number in 0..(2 * self.cx.settings.raft.max_log_entries).min(MAX_MISSED_PUTS) {
+            let value = format!("missed.{number}").into();
+            self.run_scripted_ops([ClientOp::Put { key: key.clone(), value }].into_iter());
+        }
+        let missed = applied(self, lost);
+        self.kill(lost, CATCH_UP_TIME);
+        self.run_for(CATCH_UP_TIME - MS);
+        let is_unchanged = self.cx.checks.region_of(&key).is_some_and(|it| it == region);
+        if is_unchanged && applied(self, full) < missed {
+            self.cx.checks.fail(|| format!("{} needs {full}, which stays behind", region.id));
+        }
+        self.fill_disk(full, 0);
+        self.run_for(DETECTION_TIME);
+        self.converge();
     }
 
     /// Fills the disks of a region's voters one by one. While a majority has space, puts succeed and

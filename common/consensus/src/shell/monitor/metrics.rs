@@ -39,6 +39,11 @@ impl Monitor {
             ("quorate_disk_capacity_bytes", "Size of the data disk.", space.capacity),
             ("quorate_disk_available_bytes", "Free space on the data disk.", space.available),
             (
+                "quorate_disk_available_inodes",
+                "Free inodes on the data disk; 0 also if it has no limit.",
+                detector.last().inodes.unwrap_or_default().available,
+            ),
+            (
                 "quorate_disk_reserve_bytes",
                 "Free space below which the disk counts as full.",
                 detector.reserved_bytes(),

@@ -74,9 +74,24 @@ impl Monitor {
         self.detector.lock().disk_level()
     }
 
+    /// Returns how often this process has not run for half a second or more.
+    pub fn freezes(&self) -> u64 {
+        self.detector.lock().freezes
+    }
+
     /// Returns the free space below which the local disk is full.
     pub fn reserved_bytes(&self) -> u64 {
         self.detector.lock().reserved_bytes()
+    }
+
+    /// See [`FaultDetector::log_budget`].
+    pub(super) fn log_budget(&self) -> Option<u64> {
+        self.detector.lock().log_budget()
+    }
+
+    /// See [`FaultDetector::fits_reserve`].
+    pub(super) fn fits_reserve(&self, bytes: u64) -> bool {
+        self.detector.lock().fits_reserve(bytes)
     }
 
     /// See [`FaultDetector::gains_space_from`].

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use quorate_engine::{Engine, space};
+use quorate_engine::{Engine, inodes, space};
 use quorate_server::{background, listen};
 use tokio::sync::watch;
 
@@ -83,7 +83,12 @@ fn probe(dir: &Path, round: u64) -> MachineSample {
     let descriptors =
         round.is_multiple_of(DESCRIPTOR_SAMPLE_RATIO).then(listen::count_descriptors).flatten();
     let descriptors = descriptors.map(|(open, limit)| Descriptors { open, limit });
-    MachineSample { space: space(dir), descriptors, ..MachineSample::default() }
+    MachineSample {
+        space: space(dir),
+        inodes: inodes(dir),
+        descriptors,
+        ..MachineSample::default()
+    }
 }
 
 fn probe_loop(dir: PathBuf, probes: &watch::Sender<MachineSample>) {

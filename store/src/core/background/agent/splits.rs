@@ -185,10 +185,11 @@ impl Agent {
         let options = self.options.split;
         let max_splits = self.options.concurrent_splits.saturating_sub(running.len());
         let is_running_or_paused = |id| running.contains_key(&id) || paused_until.contains_key(&id);
+        let mut regions = self.directory.all();
+        regions.iter().for_each(|local| split::publish_size(local));
         if *measuring || max_splits == 0 {
             return;
         }
-        let mut regions = self.directory.all();
         regions.retain(|local| {
             !is_running_or_paused(local.id()) && split::needs_check(local, &options)
         });

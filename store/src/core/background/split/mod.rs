@@ -22,7 +22,7 @@ use quorate_wire::command::SplitTo;
 use quorate_wire::placement::{AskSplitRequest, SplitIds};
 use thiserror::Error;
 
-pub(in crate::core) use self::load::plan_by_load;
+pub(in crate::core) use self::load::{MIN_SAMPLES, plan_by_load};
 pub use self::plan::{MAX_PARTS, SplitPlan, plan_half, plan_split};
 use crate::core::format::command::{CommandError, split as split_command};
 use crate::core::format::region_error::RegionError;
@@ -84,7 +84,8 @@ const BYTES_PER_REMOVED_KEY: u64 = 4 << 10;
 /// - the region was not measured since the process started or installed a snapshot of it;
 /// - its estimated size exceeds a threshold, and an eighth of a threshold was written since the
 ///   last check;
-/// - a quarter of its keys may have been deleted, which the estimate does not reflect; or
+/// - a quarter of its keys may have been deleted, which the estimate does not reflect;
+/// - its size may limit its Raft log, and half of the estimate may be overwritten data; or
 /// - it is the cluster's last region (the sentinel) and was written to.
 pub fn needs_check(local: &LocalRegion, options: &SplitOptions) -> bool {
     let stats = local.stats();
@@ -93,10 +94,18 @@ pub fn needs_check(local: &LocalRegion, options: &SplitOptions) -> bool {
         || stats.unchecked_keys() >= options.max_keys / 8;
     let Some(region) = local.region().filter(|_| local.view().is_leader()) else { return false };
     let is_sentinel_written = region.is_sentinel() && stats.unchecked_keys() > 0;
+    let may_limit_log = local.view().has_long_log() && stats.unchecked_bytes() > stats.bytes() / 2;
     !stats.is_measured()
+        || may_limit_log
         || (exceeds_threshold && grown)
         || may_have_shrunk(local, options)
         || is_sentinel_written
+}
+
+/// Tells Raft the region's size, which limits the log that it retains for an absent member.
+pub(in crate::core) fn publish_size(local: &LocalRegion) {
+    let stats = local.stats();
+    local.view().set_data_bytes(stats.is_measured().then(|| stats.bytes()));
 }
 
 /// Returns true if enough was deleted to justify reading the whole region.
@@ -136,7 +145,7 @@ pub fn check(
                 .set_measured(local.stats().bytes().max(options.max_bytes), local.stats().keys());
             Ok(None)
         }
-        result => result,
+        result => result.inspect(|_| publish_size(local)),
     }
 }
 
