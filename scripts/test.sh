@@ -251,6 +251,7 @@ last_phases() {
     if runs compatibility; then
         phase "Kubernetes' storage tests" scripts/kubernetes-storage.sh
         phase "upgrade from the previous release" scripts/upgrade.sh "$previous_release"
+        phase "upgrade from etcd layout 1" scripts/upgrade.sh b549c41e
         phase "upgrade from the oldest release" scripts/upgrade.sh
         phase "install from git" scripts/outside.sh
     fi
