@@ -70,6 +70,10 @@ pub trait AddressResolver: Send + Sync + 'static {
     fn is_fenced(&self, _node: NodeId) -> bool {
         false
     }
+    /// Returns true if messages may be compressed, which every other node must then support.
+    fn may_compress(&self) -> bool {
+        false
+    }
 
     /// Returns the address that this node announces when it connects to another.
     fn own_address(&self) -> Option<Whereabouts> {

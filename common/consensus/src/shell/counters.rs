@@ -25,6 +25,8 @@ quorate_server::metrics! {
             "Raft messages sent to other processes.";
         frames_sent: Counter = "quorate_raft_frames_sent_total",
             "Frames (batches of Raft messages) sent.";
+        compression_saved: Counter = "quorate_raft_compression_saved_bytes_total",
+            "Bytes by which compression shrank the entries and snapshots sent.";
         messages_received: Counter = "quorate_raft_messages_received_total",
             "Raft messages received.";
         messages_dropped: Counter = "quorate_raft_messages_dropped_total",
@@ -62,6 +64,6 @@ quorate_server::metrics! {
         log_truncated_entries: Counter = "quorate_raft_log_truncated_entries_total",
             "Raft log entries removed by truncation.";
         leader_changes: Counter = "quorate_raft_leader_changes_total",
-            "Leader changes observed.";
+            "Leader changes observed. A transfer or an election counts up to twice on each replica.";
     }
 }

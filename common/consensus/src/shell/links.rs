@@ -13,6 +13,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use parking_lot::RwLock;
 use quorate_proto::NodeId;
 use quorate_proto::backoff::Backoff;
@@ -27,6 +28,7 @@ use tokio::runtime::Handle;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use super::compression::Compressor;
 use super::outbox::{Frames, MAX_ACCEPTED_FRAME_BYTES, Outbox};
 use super::witness::Witness;
 use super::{AddressResolver, NodeCounters};
@@ -282,6 +284,8 @@ async fn run_link(
                         first: Some(first),
                         counters: counters.clone(),
                     };
+                    let mut compressor = Compressor::new(addresses.clone(), counters.clone());
+                    let frames = frames.map(move |frame| compressor.frame(frame));
                     let mut client = PeerClient::new(channel)
                         .max_encoding_message_size(MAX_ACCEPTED_FRAME_BYTES);
                     let ended = tokio::select! {

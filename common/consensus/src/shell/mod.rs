@@ -5,6 +5,7 @@
 
 mod api;
 pub mod clock;
+mod compression;
 pub mod consistency;
 mod counters;
 mod heartbeats;
@@ -209,6 +210,11 @@ impl<T: Send + 'static> Node<T> {
             .iter()
             .flat_map(|worker_status| worker_status.unreachable_nodes.lock().clone())
             .collect()
+    }
+
+    /// Returns how often the network has lost or delayed each neighbour's liveness heartbeats.
+    pub fn late_heartbeats(&self) -> Vec<quorate_wire::placement::LateHeartbeats> {
+        self.heartbeats.late()
     }
 
     /// Returns true if this process has tried to connect to a node, and has no connection.

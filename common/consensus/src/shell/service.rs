@@ -12,6 +12,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::AddressResolver;
+use super::compression::decompress_frame;
 use super::heartbeats::Heartbeats;
 use super::links::{Links, NodeIdentity, PROTOCOL};
 use super::mailbox::Mailboxes;
@@ -108,6 +109,7 @@ impl<T: Send + 'static> Peer for PeerService<T> {
         }
         while let Some(mut frame) = frames.message().await? {
             self.check_fence(from)?;
+            decompress_frame(&mut frame).map_err(Status::invalid_argument)?;
             // Snapshot messages are accepted only through the snapshot RPC, after their data.
             frame.envelopes.retain(|envelope| envelope.snapshot.is_none());
             frame.envelopes.iter_mut().for_each(legacy::decode_envelope);

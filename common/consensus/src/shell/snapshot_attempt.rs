@@ -11,6 +11,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use super::clock;
+use super::compression::Compressor;
 use super::links::{KEEPALIVE, connect};
 use super::snapshot_sender::SnapshotSender;
 use crate::api::{Plane, SnapshotRequest};
@@ -66,8 +67,9 @@ pub(super) async fn run(
     sender.record_progress(ticket, (sent, total));
     let sender = Arc::clone(sender);
     let reader_task = background::spawn("snapshot-send", move || {
+        let mut compressor = Compressor::new(sender.addresses.clone(), sender.counters.clone());
         let read = snapshot.read(from, CHUNK_BYTES, &mut |chunk, sent| {
-            send(&sender, chunk, &chunks) && {
+            send(&sender, &mut compressor, chunk, &chunks) && {
                 sender.record_progress(ticket, (sent, total));
                 true
             }
@@ -125,8 +127,11 @@ fn outcome_of(response: Result<Option<SnapshotAnswer>, Status>) -> DeliveryOutco
 }
 
 /// Sends one chunk once the rate limit allows it. Returns false if the RPC has ended.
+///
+/// The limit also protects the disks, so it counts the bytes before compression.
 fn send(
     sender: &SnapshotSender,
+    compressor: &mut Compressor,
     chunk: SnapshotChunk,
     chunks: &mpsc::Sender<SnapshotChunk>,
 ) -> bool {
@@ -135,7 +140,7 @@ fn send(
     if !wait.is_zero() {
         std::thread::sleep(wait);
     }
-    if chunks.blocking_send(chunk).is_err() {
+    if chunks.blocking_send(compressor.chunk(chunk)).is_err() {
         return false;
     }
     sender.counters.snapshot_chunks_sent.add(1);

@@ -128,7 +128,7 @@ impl<'a> Chunker<'a> {
         let data = self.data.freeze();
         let crc = crc32fast::hash(&data);
         let digest = fold_digest(self.chunk_start.digest, crc);
-        SnapshotChunk { header: None, sequence, data, crc, last: true, records, digest }
+        SnapshotChunk { sequence, data, crc, last: true, records, digest, ..Default::default() }
     }
 }
 

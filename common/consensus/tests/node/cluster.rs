@@ -41,12 +41,16 @@ pub(crate) async fn eventually(what: &str, mut condition: impl FnMut() -> bool) 
     }
 }
 
+/// The addresses of the nodes, and whether they compress their messages.
 #[derive(Default)]
-struct AddressBook(Mutex<HashMap<NodeId, String>>);
+struct AddressBook(Mutex<HashMap<NodeId, String>>, Mutex<bool>);
 
 impl AddressResolver for AddressBook {
     fn address(&self, node: NodeId) -> Option<String> {
         self.0.lock().get(&node).cloned()
+    }
+    fn may_compress(&self) -> bool {
+        *self.1.lock()
     }
     fn learn_address(&self, node: NodeId, at: Whereabouts) {
         self.0.lock().insert(node, at.address);
@@ -125,6 +129,10 @@ impl Cluster {
             cluster.start_node(node).await;
         }
         cluster
+    }
+
+    pub(crate) fn allow_compression(&self) {
+        *self.address_book.1.lock() = true;
     }
 
     pub(crate) async fn start_node(&mut self, node: u64) {

@@ -9,6 +9,7 @@ use quorate_consensus::shell::AddressResolver;
 use quorate_proto::tls::Dialer;
 use quorate_proto::{NodeId, StoreId};
 use quorate_wire::identity::Recipient;
+use quorate_wire::version::{Feature, allows};
 
 use crate::core::state::cluster_cache::ClusterCache;
 use crate::shell::process::identity::StoreIdentity;
@@ -56,6 +57,10 @@ impl AddressBook {
 impl AddressResolver for AddressBook {
     fn dialer(&self) -> Dialer {
         self.dialer.clone()
+    }
+
+    fn may_compress(&self) -> bool {
+        allows(self.cluster.version(), Feature::Compression)
     }
 
     fn is_fenced(&self, node: NodeId) -> bool {
