@@ -11,14 +11,15 @@ mod panics;
 
 use std::process::ExitCode;
 
+use quorate_commands::{logging, output};
 pub use quorate_workloads::load;
 
 /// Runs this process's command line and returns its exit code.
 pub fn run() -> ExitCode {
     quorate_server::build_info::set_commit(env!("QUORATE_BUILD_COMMIT"));
     panics::install();
-    match args::parse().and_then(|matches| args::run(&matches)) {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => quorate_commands::output::report_failure(&failure),
-    }
+    let failure = args::parse().and_then(|matches| args::run(&matches)).err();
+    let code = failure.as_ref().map_or(ExitCode::SUCCESS, |failure| failure.code.into());
+    logging::finish(move || failure.iter().for_each(output::report_failure));
+    code
 }

@@ -18,15 +18,13 @@ pub(crate) fn install() {
         let location = info.location().map_or_else(String::new, |location| {
             format!(" at {}:{}", location.file(), location.line())
         });
-        // A single write, so that other threads' lines cannot interleave. Ignore a closed stderr.
-        let _ = std::io::stderr().write_all(
-            format!(
-                "quorate: aborting on a broken promise (internal invariant violated: {}{location}); no acknowledged \
-                 data is lost: start it again, and report this line as a bug\n",
-                message.replace('\n', " ")
-            )
-            .as_bytes(),
+        let line = format!(
+            "quorate: aborting on a broken promise (internal invariant violated: {}{location}); no acknowledged \
+             data is lost: start it again, and report this line as a bug\n",
+            message.replace('\n', " ")
         );
+        // A single write, so that other threads' lines cannot interleave. Ignore a closed stderr.
+        quorate_commands::logging::finish(move || _ = std::io::stderr().write_all(line.as_bytes()));
         std::process::abort();
     }));
 }

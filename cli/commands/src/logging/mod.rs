@@ -2,18 +2,27 @@
 
 mod former_modules;
 mod log_file;
+mod queue;
 
-use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+use std::{io, thread};
 
 use serde::{Deserialize, Serialize};
 use tracing_subscriber::filter::LevelFilter;
-use tracing_subscriber::fmt::writer::BoxMakeWriter;
 use tracing_subscriber::prelude::*;
 use tracing_subscriber::{EnvFilter, Registry, reload};
 
 use self::log_file::{LogFile, reopen_on_hangup};
+use self::queue::LogQueue;
 use crate::exit::{CliFailure, CliResult};
+
+/// The most bytes of lines that wait to be written.
+const QUEUE_BYTES: usize = 4 << 20;
+/// How long an exiting process waits for its log, and then for stderr.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+
+static QUEUE: OnceLock<LogQueue> = OnceLock::new();
 
 /// The logging settings of a process.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -110,12 +119,16 @@ pub fn start(settings: &LogSettings) -> CliResult<LogFilter> {
             settings.file
         ))
     })?;
-    let writer = file.clone().map_or_else(|| BoxMakeWriter::new(io::stderr), BoxMakeWriter::new);
-    reopen_on_hangup(file)
+    reopen_on_hangup(file.clone())
         .map_err(|error| CliFailure::error(format!("cannot handle SIGHUP: {error}")))?;
-    // Drop lines that cannot be written (full disk, closed stderr). Reporting that on stderr could
-    // abort the process, because `eprintln!` panics on failure.
-    let logs = tracing_subscriber::fmt::layer().with_writer(writer).log_internal_errors(false);
+    let queue = QUEUE.get_or_init(|| LogQueue::new(QUEUE_BYTES));
+    let writer = thread::Builder::new().name("log".to_owned()).spawn(move || match file {
+        Some(file) => queue.run(&mut &*file),
+        None => queue.run(&mut io::stderr()),
+    });
+    writer.map_err(|error| CliFailure::error(format!("logging cannot start: {error}")))?;
+    // Internal errors would go to stderr with `eprintln!`, which can block or panic.
+    let logs = tracing_subscriber::fmt::layer().with_writer(queue).log_internal_errors(false);
     let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     let colours = to_stderr && !plain && io::IsTerminal::is_terminal(&io::stderr());
     let logs = logs.with_ansi(colours);
@@ -130,6 +143,28 @@ pub fn start(settings: &LogSettings) -> CliResult<LogFilter> {
     };
     result.map_err(|error| CliFailure::error(format!("logging cannot start: {error}")))?;
     Ok(LogFilter(handle))
+}
+
+/// Waits until the queued lines are written, or for `timeout`.
+pub fn flush(timeout: Duration) {
+    QUEUE.get().into_iter().for_each(|queue| queue.flush(timeout));
+}
+
+/// Writes the queued lines, and then runs `report`, which may write to stderr. A server waits only
+/// briefly for each, so that a stalled reader cannot prevent its exit.
+pub fn finish(report: impl Fn() + Send + Sync + 'static) {
+    let Some(queue) = QUEUE.get() else { return report() };
+    queue.flush(EXIT_TIMEOUT);
+    let (report, (done, finished)) = (Arc::new(report), crossbeam_channel::bounded(1));
+    let shared = Arc::clone(&report);
+    let reporter = thread::Builder::new().spawn(move || {
+        shared();
+        done.send(())
+    });
+    match reporter {
+        Ok(_) => _ = finished.recv_timeout(EXIT_TIMEOUT),
+        Err(_) => report(),
+    }
 }
 
 #[cfg(test)]

@@ -8,7 +8,6 @@
 //! Only line breaks and tabs are kept, and only outside of cells and wrapped lines.
 
 use std::io::{self, IsTerminal as _, Write as _};
-use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
 use quorate_proto::key;
@@ -320,12 +319,11 @@ pub fn note(text: &str) {
     let _ = writeln!(io::stderr(), "{}", printable(text, LAYOUT));
 }
 
-/// Writes the message of a failed command to stderr, and returns its exit code.
-pub fn report_failure(failure: &CliFailure) -> ExitCode {
+/// Writes the message of a failed command to stderr.
+pub fn report_failure(failure: &CliFailure) {
     if !failure.message.is_empty() {
         note(&format!("quorate: {}", failure.message));
     }
-    failure.code.into()
 }
 
 /// Formats a size in human-readable units: `1.4 GiB`.

@@ -7,6 +7,7 @@ pub(crate) mod cpu_features;
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use clap::ArgMatches;
 use quorate_commands::exit::{CliFailure, CliResult, exit_process};
@@ -73,6 +74,7 @@ pub(crate) async fn shutdown_signal() {
     info!(signal = name, "shutting down gracefully; a second signal exits immediately");
     tokio::spawn(async move {
         next_signal(&mut terminate, &mut interrupt).await;
+        logging::flush(Duration::from_millis(100));
         exit_process(FORCED_EXIT_CODE.into());
     });
 }

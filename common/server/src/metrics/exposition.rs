@@ -3,7 +3,7 @@
 use prometheus::TextEncoder;
 use prometheus::proto::{self, MetricFamily, MetricType};
 
-use super::{BOUNDS_US, LatencyHistogram};
+use super::{BOUNDS_US, DROPPED_AUDIT_LINES, DROPPED_LOG_LINES, LatencyHistogram};
 use crate::usage;
 
 /// Collects the metrics of one scrape.
@@ -61,13 +61,19 @@ impl Exposition {
         }
     }
 
-    /// Adds the standard Prometheus metrics for the process's CPU and memory.
+    /// Adds the metrics of the process's CPU, memory and log.
     pub fn add_process_metrics(&mut self) {
         let cpu = usage::processor_time().as_secs_f64();
         self.counter("process_cpu_seconds_total", "CPU time used.", cpu);
         if let Some(resident) = usage::resident_bytes() {
             self.gauge("process_resident_memory_bytes", "Resident memory.", resident);
         }
+        let mut dropped = self.labeled_counter(
+            "quorate_log_dropped_lines_total",
+            "Lines dropped because the log was blocked or unwritable: audit, other.",
+        );
+        dropped.sample(&[("kind", "audit")], DROPPED_AUDIT_LINES.get());
+        dropped.sample(&[("kind", "other")], DROPPED_LOG_LINES.get());
     }
 
     /// Returns the text of the `/metrics` page.

@@ -40,6 +40,11 @@ macro_rules! metrics {
     };
 }
 
+/// Log lines that were not written, except audit lines. All servers of a process share its log.
+pub static DROPPED_LOG_LINES: Counter = Counter(AtomicU64::new(0));
+/// Audit lines that were not written.
+pub static DROPPED_AUDIT_LINES: Counter = Counter(AtomicU64::new(0));
+
 /// The storage of one metric family.
 pub trait Metric {
     /// Adds the family and its current samples to `page`.
