@@ -65,7 +65,7 @@ impl RequestLimits {
 pub struct Limits {
     /// The limits on one request.
     pub request: RequestLimits,
-    /// Memory of all requests that are being received or served.
+    /// Memory of all requests that are being served.
     pub request_bytes: usize,
     /// Memory of all responses that are being built or sent.
     pub response_bytes: usize,
@@ -89,8 +89,8 @@ pub struct Limits {
 impl Limits {
     /// Divides a budget, which is raised to at least [`MIN_MEMORY_MIB`].
     ///
-    /// The limits share half of it. The rest is for the program, network buffers, the copies made
-    /// while encoding, and freed memory that the allocator has not yet returned.
+    /// The limits share half of it. The rest is for waiting requests, the program, network buffers,
+    /// the copies made while encoding, and freed memory that the allocator has not yet returned.
     pub fn for_memory_mib(mib: u64) -> Self {
         let bytes = mib.max(MIN_MEMORY_MIB).saturating_mul(1 << 20) / 2;
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
@@ -181,6 +181,11 @@ impl Budget {
     /// Returns the sum of the reservations of all shares.
     pub fn used(&self) -> usize {
         self.pool.used.load(Relaxed)
+    }
+
+    /// Returns the sum of this share's reservations, or 0 if it is not a share.
+    pub fn held(&self) -> usize {
+        self.held.as_ref().map_or(0, |held| held.load(Relaxed))
     }
 
     /// Returns the most that can be reserved.

@@ -14,11 +14,8 @@ use std::task::{Context, Poll, ready};
 use quorate_server::listen::Connection;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-const HEAD_BYTES: usize = 9;
-const HEADERS: u8 = 1;
-const CONTINUATION: u8 = 9;
-const PADDED: u8 = 0x08;
+use super::flow::frames::{CONTINUATION, HEAD_BYTES, HEADERS, PADDED, PREFACE};
+
 const PRIORITY: u8 = 0x20;
 const PRIORITY_BYTES: usize = 5;
 const NAME: &[u8] = b":authority";

@@ -92,7 +92,8 @@ impl<'a> Call<'a> {
     /// Reads and authorizes the call's only request. It waits while the connection's unread
     /// responses exceed its share of the memory.
     pub(super) async fn request<T: Request>(&mut self) -> Result<T> {
-        let request = self.inbound.only().await?;
+        let request: T = self.inbound.only(&self.peer.uploads, &self.peer.requests).await?;
+        self.peer.on_request(&request);
         let (unsent, memory) = (&self.peer.unsent, &self.backend.gateway.context.responses);
         pacing::until(|| unsent.may_call(memory)).await;
         self.peer.authorize(&request).await?;
@@ -105,8 +106,13 @@ impl<'a> Call<'a> {
         &mut self,
         max: usize,
     ) -> BoxStream<'static, Vec<Result<T>>> {
-        let empty =
-            Inbound::new(self.protocol, None, &self.peer.requests, self.peer.node.limits.request);
+        let empty = Inbound::new(
+            self.protocol,
+            None,
+            None,
+            &self.peer.stream_queue,
+            self.peer.node.limits.request,
+        );
         let inbound = std::mem::replace(self.inbound, empty);
         let (backlog, peer) =
             (Backlog::<T>::start(inbound, &self.peer.backlog), Arc::clone(self.peer));
@@ -164,6 +170,8 @@ impl<'a> Call<'a> {
 
     pub(super) fn stream_slot(&self) -> Result<Reservation> {
         let mut slot = self.peer.streams.reservation();
-        slot.grow(1).map(|()| slot)
+        slot.grow(1)?;
+        self.peer.flow.refresh();
+        Ok(slot)
     }
 }

@@ -23,6 +23,7 @@ use tonic::transport::server::Connected as _;
 
 use super::authority::AnyAuthority;
 use super::cork::Corked;
+use super::flow::{OPEN_WINDOW, Throttled};
 use super::node::Node;
 use super::outbound::{GRPC, Protocol, Response};
 use super::peer::Peer;
@@ -81,7 +82,10 @@ async fn serve_http(peer: &Arc<Peer>, mut socket: Socket) {
             pending::<()>().await;
         }
     };
-    let mut connection = pin!(http.serve_connection(TokioIo::new(socket.clone()), service));
+    let limited = Arc::clone(peer);
+    let throttled =
+        Throttled::new(socket.clone(), Arc::clone(&peer.flow), move || limited.stream_limit());
+    let mut connection = pin!(http.serve_connection(TokioIo::new(throttled), service));
     tokio::select! {
         biased;
         _ = &mut connection => return,
@@ -140,13 +144,13 @@ fn http_settings(peer: &Peer) -> Builder<TokioExecutor> {
     http.http2()
         .timer(TokioTimer::new())
         .auto_date_header(false)
-        .initial_stream_window_size(256 << 10)
+        .initial_stream_window_size(OPEN_WINDOW)
         // As in `listen::grpc_server`, these two keep h2 from treating a burst as an attack.
         .initial_connection_window_size(32 << 20)
         .max_pending_accept_reset_streams(16_384)
         // The rest of each refused request would count toward this limit, and end the connection.
         .max_local_error_reset_streams(None)
-        // Clients wait silently at this limit, so the gateway's own limits must come first.
+        // Clients are told a lower limit, which grows with their watches and locks.
         .max_concurrent_streams(u32::try_from(4 * peer.node.limits.streams).unwrap_or(u32::MAX))
         .max_send_buf_size(64 << 10)
         .keep_alive_interval(Duration::from_secs(30))

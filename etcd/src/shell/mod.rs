@@ -18,12 +18,14 @@
 //! | `inbound`, `outbound` | requests and responses in either protocol |
 //! | `grpc`, `json` | the framing and the encoding of each protocol |
 //! | `authority` | makes h2 accept the invalid `:authority` that some clients send |
+//! | `flow` | limits how many calls a client starts, and how much it sends of each |
 //! | `cork` | joins small writes |
 
 mod authority;
 mod call;
 mod connection;
 mod cork;
+mod flow;
 mod grpc;
 mod inbound;
 mod json;

@@ -10,6 +10,7 @@ use quorate_wire::placement::ListRegionsRequest;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::inbound::QUEUED_CALL_BYTES;
 use super::unsent::Broadcasts;
 use crate::core::error::{Error, Result};
 use crate::core::gateway::Gateway;
@@ -34,6 +35,13 @@ pub(super) struct Node {
     /// Set once the gateway has reached its cluster.
     pub(super) backend: OnceLock<Arc<Backend>>,
     pub(super) limits: Limits,
+    /// The first bytes of requests, which clients send without asking.
+    pub(super) queue: Budget,
+    /// The calls by which connections have raised their limits. They can fill half of the queue.
+    pub(super) extra_calls: Budget,
+    /// The large requests that are being received, or wait for `requests`.
+    pub(super) uploads: Budget,
+    /// The requests that are being served.
     pub(super) requests: Budget,
     /// The requests that wait on streams. They may wait for long, so they cannot use `requests`.
     pub(super) backlog: Budget,
@@ -79,6 +87,9 @@ impl Node {
         Self {
             backend: OnceLock::new(),
             limits,
+            queue: Budget::new(2 * limits.request_bytes),
+            extra_calls: Budget::new(limits.request_bytes / QUEUED_CALL_BYTES),
+            uploads: Budget::new(limits.request_bytes / 8 * 5),
             requests: Budget::new(limits.request_bytes),
             backlog: Budget::new(limits.request_bytes / 2),
             streams: Budget::new(limits.streams),

@@ -89,6 +89,8 @@ fn metrics(Peer { node, caller, .. }: &Peer) -> String {
         let (gateway, limits) = (&backend.gateway, node.limits);
         let watches = gateway.watches.stats();
         let resources = [
+            ("queue_bytes", node.queue.used(), node.queue.capacity()),
+            ("upload_bytes", node.uploads.used(), node.uploads.capacity()),
             ("request_bytes", node.requests.used(), limits.request_bytes),
             ("backlog_bytes", node.backlog.used(), node.backlog.capacity()),
             ("response_bytes", gateway.context.responses.used(), limits.response_bytes),
@@ -99,7 +101,7 @@ fn metrics(Peer { node, caller, .. }: &Peer) -> String {
         ];
         let mut family = page.labeled_gauge(
             "quorate_etcd_used",
-            "Use of request_bytes, backlog_bytes, response_bytes, event_bytes, streams, watchers and leases.",
+            "Use of queue_bytes, upload_bytes, request_bytes, backlog_bytes, response_bytes, event_bytes, streams, watchers and leases.",
         );
         resources.iter().for_each(|(name, used, _)| family.sample(&[("resource", name)], *used));
         let mut family = page.labeled_gauge("quorate_etcd_limit", "The limit of each resource.");

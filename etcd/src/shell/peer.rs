@@ -1,12 +1,15 @@
 //! The state of one connection: its caller's permissions, and its shares of the gateway's budgets.
 
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use quorate_proto::access::{AccessDenial, AccessRole, Permissions};
 use quorate_server::listen::{Caller, LivePermissions};
 
+use super::flow::{CallLimit, Flow, INITIAL_WINDOW};
+use super::inbound::Line;
 use super::node::Node;
 use super::unsent::Unsent;
 use crate::core::access::{Guarded, authorize, authorize_key, granted_until};
@@ -22,7 +25,13 @@ pub(super) struct Peer {
     pub(super) caller: Caller,
     /// Whether it exceeds the limit on connections, and therefore gets only the status pages.
     pub(super) is_surplus: bool,
-    pub(super) requests: Budget,
+    pub(super) flow: Arc<Flow>,
+    calls: Mutex<CallLimit>,
+    pub(super) queue: Budget,
+    /// The share of the queue for requests on streams, which a burst of calls must not fail.
+    pub(super) stream_queue: Budget,
+    pub(super) uploads: Line,
+    pub(super) requests: Line,
     pub(super) backlog: Budget,
     pub(super) streams: Budget,
     /// Created on first use, because a connection may precede the gateway's services.
@@ -35,7 +44,12 @@ pub(super) struct Peer {
 impl Peer {
     pub(super) fn new(node: Arc<Node>, caller: Caller, is_surplus: bool) -> Self {
         Self {
-            requests: node.requests.share(),
+            queue: node.queue.share(),
+            uploads: Line::new(&node.uploads),
+            requests: Line::new(&node.requests),
+            flow: Arc::default(),
+            calls: CallLimit::new(&node.extra_calls, Instant::now()).into(),
+            stream_queue: node.queue.share(),
             backlog: node.backlog.share(),
             streams: node.streams.share(),
             node,
@@ -44,6 +58,20 @@ impl Peer {
             watchers: OnceLock::new(),
             unsent: Unsent::new(),
             permissions: Mutex::default(),
+        }
+    }
+
+    /// Returns the number of HTTP/2 streams at which the client must wait. Watches and locks may
+    /// never end, so they raise it.
+    pub(super) fn stream_limit(&self) -> u32 {
+        u32::try_from(self.calls.lock().get() + self.streams.held()).unwrap_or(u32::MAX)
+    }
+
+    /// Lets small requests raise the limit on calls. Only they need many calls to fill a link.
+    pub(super) fn on_request(&self, request: &impl prost::Message) {
+        let is_small = request.encoded_len() < INITIAL_WINDOW as usize / 2;
+        if is_small && self.calls.lock().on_small_request(Instant::now()) {
+            self.flow.refresh();
         }
     }
 

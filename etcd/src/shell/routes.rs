@@ -148,9 +148,10 @@ pub(super) async fn serve(
     let (node, started) = (&peer.node, Instant::now());
     let (head, body) = request.into_parts();
     let (index, requires_leader) = (find(protocol, &head), requires_leader(protocol, &head));
+    let window = peer.flow.window(&head);
     drop(head);
     let is_streamed = index.as_ref().is_ok_and(|index| ROUTES[*index].is_streamed);
-    let mut inbound = Inbound::new(protocol, Some(body), &peer.requests, node.limits.request);
+    let mut inbound = Inbound::new(protocol, Some(body), window, &peer.queue, node.limits.request);
     let served = async {
         let (index, revocations) = (index?, peer.revocations());
         if peer.is_surplus {

@@ -116,7 +116,8 @@ impl Server {
         drop(incoming);
         node.is_stopping.send_replace(true);
         let mut closed = pin!(async { while connections.join_next().await.is_some() {} });
-        if timeout(DRAIN_TIMEOUT, &mut closed).await.is_err() && node.requests.used() > 0 {
+        let has_calls = || node.queue.used() + node.uploads.used() + node.requests.used() > 0;
+        if timeout(DRAIN_TIMEOUT, &mut closed).await.is_err() && has_calls() {
             timeout(CALL_TIMEOUT, closed).await.ok();
         }
         background.abort();

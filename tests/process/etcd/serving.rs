@@ -198,14 +198,21 @@ async fn calls_beyond_a_limit_are_refused_and_their_memory_returns() {
     assert_eq!(kv.put(put(1_536)).await.unwrap_err().message(), "etcdserver: request is too large");
     assert_eq!(kv.put(put(2_048)).await.unwrap_err().code(), Code::ResourceExhausted);
 
-    // Incomplete requests take the memory for large requests, but not that for small ones.
+    // Incomplete requests delay large requests, but not small ones.
     let start = format!("{{\"value\":\"{}", "A".repeat(3 << 20));
     let mut uploads = [Http::to(&gateway), Http::to(&gateway)];
     uploads.iter_mut().for_each(|http| http.send("/v3/kv/put", 4 << 20, &start).unwrap());
-    await_use(&gateway, "request_bytes", |used| used >= limits.request_bytes / 4 * 3);
-    assert_eq!(kv.put(put(1_500)).await.unwrap_err().message(), "etcdserver: too many requests");
+    await_use(&gateway, "upload_bytes", |used| used >= 8 << 20);
+    kv = KvClient::new(channel(&gateway));
     kv.put(put(1)).await.unwrap();
+    let mut same = kv.clone();
+    let delayed = tokio::spawn(async move { same.put(put(1_500)).await });
+    await_use(&gateway, "queue_bytes", |used| used == 20 << 10);
+    kv.put(put(1)).await.unwrap();
+    assert!(!delayed.is_finished());
     drop(uploads);
+    delayed.await.unwrap().unwrap();
+    await_use(&gateway, "upload_bytes", |used| used == 0);
     await_use(&gateway, "request_bytes", |used| used == 0);
     // The largest write and the largest read fit, even in base64.
     let value = |bytes: usize| "AAAA".repeat((bytes - 64) / 3);
@@ -281,4 +288,35 @@ async fn requests_that_wait_on_a_stream_are_charged_and_limited() {
     };
     assert_eq!(refusal.message(), "etcdserver: too many requests");
     await_use(&gateway, "backlog_bytes", |used| used == 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bursts_beyond_the_memory_are_slowed_down() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    let gateway = cluster.start_gateway(1, &[&format!("--memory-mib={MIN_MEMORY_MIB}")]);
+    let connection = channel(&gateway);
+    // These outnumber the calls that a new connection may start, and must not block the bursts.
+    let open = |_| {
+        let mut leases = LeaseClient::new(connection.clone());
+        async move { leases.lease_keep_alive(stream::pending()).await }
+    };
+    let streams = tokio::time::timeout(TIMEOUT, try_join_all((0..1_500).map(open)));
+    let _streams = streams.await.unwrap().unwrap();
+
+    let plain = KvClient::new(connection);
+    let gzip = plain.clone().send_compressed(CompressionEncoding::Gzip);
+    for (kv, count, bytes) in
+        [(&plain, 2_000, 20_000), (&plain, 30, 1_000_000), (&gzip, 20, 1_000_000)]
+    {
+        let put = pb::PutRequest { value: vec![1; bytes].into(), ..Default::default() };
+        let calls = (0..count).map(|at| {
+            let request = pb::PutRequest { key: format!("{bytes}/{at}").into(), ..put.clone() };
+            let mut kv = kv.clone();
+            async move { kv.put(request).await }
+        });
+        tokio::time::timeout(TIMEOUT, try_join_all(calls)).await.unwrap().unwrap();
+    }
+    for resource in ["queue_bytes", "upload_bytes", "request_bytes"] {
+        await_use(&gateway, resource, |used| used == 0);
+    }
 }

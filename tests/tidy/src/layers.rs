@@ -71,6 +71,7 @@ pub const STACKS: [(&str, &[&str]); 10] = [
         "etcd/src/shell/",
         &[
             "cork",
+            "flow",
             "authority",
             "grpc",
             "json",

@@ -84,7 +84,8 @@ impl Kv {
         let storage = Arc::new(Storage::new(Arc::clone(&context)));
         let queues = Arc::new(Queues::new(Arc::clone(&storage)));
         Arc::new(Self {
-            writes: Budget::new(context.limits.request_bytes),
+            // A small write counts for slightly more than its request.
+            writes: Budget::new(context.limits.request_bytes / 8 * 9),
             context,
             storage,
             queues,

@@ -1,13 +1,17 @@
 //! Reads the requests of a call, in either protocol, within the limits on their memory.
 //!
-//! A request that does not fit is refused, not delayed: its unread bytes would fill the connection's
-//! flow control window, and block the requests that it waits for.
+//! A call with one request passes three budgets. Its first bytes are charged to the *queue*. If more
+//! are to come, it waits for an *upload* of its whole size, and only then lets its client continue.
+//! Once complete, it waits for the memory of a *request* that is being served. No call waits for a
+//! budget of which it holds a part, so calls cannot deadlock. Only a full queue refuses a call.
 
 mod backlog;
+mod line;
 #[cfg(test)]
 mod tests;
 
 use std::any::TypeId;
+use std::future::pending;
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
@@ -18,6 +22,8 @@ use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 pub(super) use self::backlog::Backlog;
+pub(super) use self::line::Line;
+use super::flow::{INITIAL_WINDOW, Window};
 use super::outbound::Protocol;
 use super::{grpc, json};
 use crate::core::access::Guarded;
@@ -31,12 +37,18 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 /// The memory of a call's task and HTTP state.
 const CALL_BYTES: usize = 4 << 10;
+/// The most memory of a call that waits for an upload.
+pub(super) const QUEUED_CALL_BYTES: usize = CALL_BYTES + INITIAL_WINDOW as usize;
 /// The memory of a transaction's comparison or operation, and of its result.
 const TXN_ITEM_BYTES: usize = 512;
 /// The JSON text around the keys and values of a comparison and two operations.
 const FIELD_NAME_BYTES: usize = 256;
 /// A request's bytes are also copied into a request to a store.
 const COPIES: usize = 2;
+
+/// A request that is incomplete after this many bytes needs an upload. A client may not be able to
+/// use the rest of its window, for example because it pads its frames.
+const UPLOAD_FROM_BYTES: usize = INITIAL_WINDOW as usize / 2;
 
 /// A request of etcd's API.
 pub(super) trait Request: Message + DeserializeOwned + Guarded + Default + 'static {}
@@ -47,39 +59,84 @@ impl<T: Message + DeserializeOwned + Guarded + Default + 'static> Request for T 
 pub(super) struct Inbound<B = Incoming> {
     protocol: Protocol,
     body: Option<B>,
+    /// The stream's window in HTTP/2, until it is opened.
+    window: Option<Window>,
     unread: Bytes,
     memory: Reservation,
     limits: RequestLimits,
+}
+
+/// The part of a request that has arrived.
+#[derive(Default)]
+struct Received {
+    frame: Vec<u8>,
+    splitter: json::Splitter,
+    is_complete: bool,
+}
+
+impl Received {
+    /// Returns the memory that serving the request takes, as far as it is known before decoding.
+    fn memory_bytes(&self) -> usize {
+        COPIES * self.frame.len() + self.splitter.parsed_bytes
+    }
 }
 
 impl<B: Body<Data = Bytes, Error: ToString> + Unpin> Inbound<B> {
     pub(super) fn new(
         protocol: Protocol,
         body: Option<B>,
-        memory: &Budget,
+        window: Option<Window>,
+        queue: &Budget,
         limits: RequestLimits,
     ) -> Self {
-        Self { protocol, body, unread: Bytes::new(), memory: memory.reservation(), limits }
+        Self { protocol, body, window, unread: Bytes::new(), memory: queue.reservation(), limits }
     }
 
     /// Reads the request of a call that has exactly one.
-    pub(super) async fn only<T: Request>(&mut self) -> Result<T> {
+    pub(super) async fn only<T: Request>(&mut self, uploads: &Line, requests: &Line) -> Result<T> {
         self.memory.grow(CALL_BYTES)?;
-        match (self.receive().await?, self.protocol) {
-            (Some(frame), _) => {
-                self.discard().await;
-                self.decode(frame)
+        let length = self.body.as_ref().and_then(|body| body.size_hint().exact());
+        let mut received = Received::default();
+        self.receive(&mut received, UPLOAD_FROM_BYTES).await?;
+        if received.frame.is_empty() && self.body.is_none() {
+            return match self.protocol {
+                Protocol::Json => Ok(T::default()),
+                Protocol::Grpc => Err(grpc::malformed("the call has no request")),
+            };
+        }
+        if !received.is_complete {
+            Box::pin(self.upload(&mut received, length, uploads)).await?;
+        }
+        self.discard().await;
+        let known = CALL_BYTES + received.memory_bytes();
+        let (frame, mut bytes) = (Bytes::from(received.frame.into_boxed_slice()), known);
+        loop {
+            let mut memory = requests.reserve(bytes).await?;
+            let (message, more) = self.unpack::<T>(&frame)?;
+            bytes = known + more;
+            // If the rest does not fit, release everything and wait for the whole amount.
+            if bytes == memory.amount() || memory.grow(more).is_ok() {
+                self.memory = memory;
+                return T::decode(message).map_err(grpc::malformed);
             }
-            (None, Protocol::Json) => Ok(T::default()),
-            (None, Protocol::Grpc) => Err(grpc::malformed("the call has no request")),
         }
     }
 
     /// Reads the next request of a stream, or `None` at its end.
     pub(super) async fn next<T: Request>(&mut self) -> Result<Option<T>> {
         self.memory.set(0);
-        self.await_start().await?;
-        self.receive().await?.map(|frame| self.decode(frame)).transpose()
+        self.open_window();
+        while self.fill().await? && self.skip_whitespace() > 0 {}
+        let mut received = Received::default();
+        self.receive(&mut received, usize::MAX).await?;
+        if !received.is_complete {
+            return Ok(None);
+        }
+        self.memory.set(0);
+        self.memory.grow(received.memory_bytes())?;
+        let (message, more) = self.unpack::<T>(&received.frame.into_boxed_slice().into())?;
+        self.memory.grow(more)?;
+        T::decode(message).map(Some).map_err(grpc::malformed)
     }
 
     /// Gives up a request that has failed.
@@ -93,6 +150,9 @@ impl<B: Body<Data = Bytes, Error: ToString> + Unpin> Inbound<B> {
     async fn discard(&mut self) {
         self.unread = Bytes::new();
         if let (Some(mut body), Protocol::Json) = (self.body.take(), self.protocol) {
+            if !body.is_end_stream() {
+                self.open_window();
+            }
             let rest = async { while let Some(Ok(_)) = body.frame().await {} };
             timeout(DISCARD_TIMEOUT, rest).await.ok();
         }
@@ -114,59 +174,114 @@ impl<B: Body<Data = Bytes, Error: ToString> + Unpin> Inbound<B> {
         Ok(true)
     }
 
-    /// Waits for the first byte of a request. Returns false at the end of the body.
-    async fn await_start(&mut self) -> Result<bool> {
-        while self.fill().await? {
-            if self.protocol == Protocol::Grpc || !self.unread[0].is_ascii_whitespace() {
-                return Ok(true);
+    fn open_window(&mut self) {
+        self.window.take().into_iter().for_each(Window::open);
+    }
+
+    /// Skips the unread whitespace before a request, and returns its length.
+    fn skip_whitespace(&mut self) -> usize {
+        let length = match self.protocol {
+            Protocol::Grpc => 0,
+            Protocol::Json => self.unread.len() - self.unread.trim_ascii_start().len(),
+        };
+        self.unread.advance(length);
+        length
+    }
+
+    /// Returns the most bytes of a request, with room for base64 and for field names.
+    fn max_text_bytes(&self) -> usize {
+        2 * self.limits.message_bytes() + FIELD_NAME_BYTES * self.limits.max_txn_ops
+    }
+
+    /// Waits for memory for the rest of a request whose body has this `length`, and receives it.
+    async fn upload(
+        &mut self,
+        received: &mut Received,
+        length: Option<u64>,
+        uploads: &Line,
+    ) -> Result<()> {
+        let size = match self.protocol {
+            Protocol::Grpc => {
+                received.frame.len() + grpc::missing(&received.frame, self.limits.message_bytes())?
             }
-            self.unread.advance(self.unread.len() - self.unread.trim_ascii_start().len());
-        }
-        Ok(false)
+            Protocol::Json => length.unwrap_or(u64::MAX).min(self.max_text_bytes() as u64) as usize,
+        };
+        // What a client sends meanwhile must not stay in h2's buffers, where no budget counts it.
+        let meanwhile = async {
+            if self.window.is_none() {
+                pending::<()>().await;
+            }
+            self.collect(received, usize::MAX).await
+        };
+        let memory = tokio::select! {
+            biased;
+            memory = uploads.reserve(CALL_BYTES + size) => memory?,
+            result = meanwhile => return result,
+        };
+        self.memory = memory;
+        self.open_window();
+        received.frame.reserve_exact(size.saturating_sub(received.frame.len()));
+        self.receive(received, usize::MAX).await?;
+        received.frame.shrink_to_fit();
+        self.memory.set(CALL_BYTES + received.frame.len());
+        Ok(())
     }
 
-    async fn receive(&mut self) -> Result<Option<Bytes>> {
-        let received = timeout(RECEIVE_TIMEOUT, self.collect()).await;
-        received.map_err(|_| Error::Timeout("the client did not complete its request".into()))?
+    async fn receive(&mut self, received: &mut Received, enough: usize) -> Result<()> {
+        let result = timeout(RECEIVE_TIMEOUT, self.collect(received, enough)).await;
+        result.map_err(|_| Error::Timeout("the client did not complete its request".into()))?
     }
 
-    async fn collect(&mut self) -> Result<Option<Bytes>> {
-        if !self.await_start().await? {
-            return Ok(None);
-        }
-        let (mut frame, mut splitter) = (Vec::new(), json::Splitter::default());
-        let max_bytes = self.limits.message_bytes();
-        // This leaves room for base64 and for field names.
-        let max_text_bytes = 2 * max_bytes + FIELD_NAME_BYTES * self.limits.max_txn_ops;
-        while self.fill().await? {
+    /// Reads until the request is complete, `enough` bytes have arrived, or the body has ended
+    /// without a request. Cancelling it loses nothing.
+    async fn collect(&mut self, received: &mut Received, enough: usize) -> Result<()> {
+        let Received { frame, splitter, is_complete } = received;
+        let (max_bytes, mut skipped) = (self.limits.message_bytes(), 0);
+        while !*is_complete && skipped + frame.len() < enough {
+            if !self.fill().await? {
+                return frame
+                    .is_empty()
+                    .then_some(())
+                    .ok_or_else(|| json::malformed("unexpected EOF"));
+            }
+            if frame.is_empty()
+                && let length @ 1.. = self.skip_whitespace()
+            {
+                skipped += length;
+                continue;
+            }
             let end = match self.protocol {
-                Protocol::Grpc => Some(grpc::missing(&frame, max_bytes)?),
+                Protocol::Grpc => Some(grpc::missing(frame, max_bytes)?),
                 Protocol::Json => splitter.feed(&self.unread)?,
             };
             let length = end.unwrap_or(usize::MAX).min(self.unread.len());
-            grpc::check_size(frame.len() + length, max_text_bytes)?;
-            self.memory.grow(COPIES * length + std::mem::take(&mut splitter.parsed_bytes))?;
+            grpc::check_size(frame.len() + length, self.max_text_bytes())?;
+            if let more @ 1.. =
+                (CALL_BYTES + frame.len() + length).saturating_sub(self.memory.amount())
+            {
+                self.memory.grow(more)?;
+            }
             frame.extend_from_slice(&self.unread[..length]);
             self.unread.advance(length);
-            let is_complete = match self.protocol {
-                Protocol::Grpc => grpc::missing(&frame, max_bytes)? == 0,
+            *is_complete = match self.protocol {
+                Protocol::Grpc => grpc::missing(frame, max_bytes)? == 0,
                 Protocol::Json => end.is_some(),
             };
-            if is_complete {
-                return Ok(Some(frame.into_boxed_slice().into()));
-            }
         }
-        Err(json::malformed("unexpected EOF"))
+        Ok(())
     }
 
-    fn decode<T: Request>(&mut self, frame: Bytes) -> Result<T> {
+    /// Returns the protobuf message in a frame, and the memory that it needs beyond
+    /// [`Received::memory_bytes`].
+    fn unpack<T: Request>(&self, frame: &Bytes) -> Result<(Bytes, usize)> {
+        let mut more = 0;
         let message: Bytes = match self.protocol {
-            Protocol::Json => json::transcode::<T>(&frame)?.into(),
+            Protocol::Json => json::transcode::<T>(frame)?.into(),
             Protocol::Grpc if frame[0] == 0 => frame.slice(grpc::PREFIX_BYTES..),
             Protocol::Grpc => {
                 let message =
                     grpc::decompress(&frame[grpc::PREFIX_BYTES..], self.limits.message_bytes())?;
-                self.memory.grow(COPIES * message.len())?;
+                more += COPIES * message.len();
                 message.into()
             }
         };
@@ -175,8 +290,8 @@ impl<B: Body<Data = Bytes, Error: ToString> + Unpin> Inbound<B> {
         if TypeId::of::<T>() == TypeId::of::<pb::TxnRequest>() {
             let mut left = self.limits.txn_items();
             grpc::count_txn_items(&message, 1, &mut left)?;
-            self.memory.grow((self.limits.txn_items() - left) * TXN_ITEM_BYTES)?;
+            more += (self.limits.txn_items() - left) * TXN_ITEM_BYTES;
         }
-        T::decode(message).map_err(grpc::malformed)
+        Ok((message, more))
     }
 }

@@ -1,8 +1,10 @@
 //! Reads requests from bodies that arrive in pieces of any size.
 
 use std::io::Write as _;
+use std::pin::pin;
 
 use flate2::{Compression, write::GzEncoder};
+use futures::FutureExt as _;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 
@@ -14,7 +16,7 @@ async fn read<T: Request>(protocol: Protocol, bytes: &[u8], piece: usize) -> Res
     let frame = |piece| Ok::<_, Error>(Frame::data(Bytes::copy_from_slice(piece)));
     let body = StreamBody::new(futures::stream::iter(bytes.chunks(piece).map(frame)));
     let (memory, mut requests) = (Budget::new(16 << 20), Vec::new());
-    let mut inbound = Inbound::new(protocol, Some(body), &memory, RequestLimits::DEFAULT);
+    let mut inbound = Inbound::new(protocol, Some(body), None, &memory, RequestLimits::DEFAULT);
     while let Some(request) = inbound.next().await? {
         requests.push(request);
     }
@@ -82,4 +84,16 @@ async fn a_small_request_cannot_claim_much_memory() {
         let error = read::<pb::PutRequest>(protocol, &bytes, 999).await.unwrap_err();
         assert_eq!(error.code(), Code::ResourceExhausted, "{error}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_line_keeps_its_order_and_refuses_only_if_it_stalls() {
+    let line = Line::new(&Budget::new(1 << 20));
+    let held = line.reserve(600 << 10).await.unwrap();
+    let (mut first, mut second) = (pin!(line.reserve(600 << 10)), pin!(line.reserve(20 << 10)));
+    assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());
+    assert!(line.reserve(CALL_BYTES).now_or_never().unwrap().is_ok());
+    drop(held);
+    let _held = (first.await.unwrap(), second.await.unwrap());
+    assert_eq!(line.reserve(600 << 10).await.unwrap_err(), Error::TooManyRequests);
 }
