@@ -25,6 +25,8 @@ use crate::{
 pub const FORKED: &str = quorate_wire::reason::FORKED;
 /// Interval between checks while nothing indicates a fork.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How long responses wait for placement if no store has started since the last check.
+const OPTIONAL_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A consumer's position in the cluster's history. Clones share it.
 #[derive(Clone)]
@@ -45,6 +47,8 @@ struct GuardState {
     position: Tso,
     /// The number of connections that the client had opened before the last check, if it passed.
     checked_lanes: Option<usize>,
+    /// When the last check that passed began.
+    checked_at: Option<std::time::Instant>,
     next_check: Instant,
 }
 
@@ -56,7 +60,12 @@ pub fn is_fork(error: &Error) -> bool {
 impl HistoryGuard {
     /// Creates a guard for a consumer at `position`. Every history includes [`Tso::ZERO`].
     pub fn new(client: &Client, position: Tso) -> Self {
-        let state = GuardState { position, checked_lanes: None, next_check: Instant::now() };
+        let state = GuardState {
+            position,
+            checked_lanes: None,
+            checked_at: None,
+            next_check: Instant::now(),
+        };
         Self {
             client: client.clone(),
             state: Arc::new(Mutex::new(state)),
@@ -75,6 +84,7 @@ impl HistoryGuard {
     /// The history [has forked](is_fork), or placement does not respond.
     pub async fn check(&self, since: Tso) -> Result<TimestampHistory> {
         let (position, lanes) = (self.position(), self.opened_lanes());
+        let started_at = std::time::Instant::now();
         let response = self.client.placement().history(since.min(position)).await?;
         let (history, mut state) = (response.history.unwrap_or_default(), self.state.lock());
         if history.excludes(position) {
@@ -87,13 +97,15 @@ impl HistoryGuard {
         if state.position == position {
             state.position = history.position();
             state.checked_lanes = Some(lanes);
+            state.checked_at = Some(started_at);
             state.next_check = Instant::now() + CHECK_INTERVAL;
         }
         Ok(history)
     }
 
     /// Checks that the responses that stores have sent so far continue the guarded history. A fork
-    /// of their data restarts the stores, so this waits for placement only after a new connection.
+    /// of their data restarts the stores, so this waits for placement only after a new connection,
+    /// and needs its response only if that store has started since the last check.
     ///
     /// # Errors
     /// As [`Self::check`].
@@ -103,7 +115,19 @@ impl HistoryGuard {
         if !is_checked() {
             let _turn = self.reconnect_check.lock().await;
             while !is_checked() {
-                self.check(Tso::MAX).await?;
+                if self.has_unchecked_store() {
+                    self.check(Tso::MAX).await?;
+                    continue;
+                }
+                match tokio::time::timeout(OPTIONAL_CHECK_TIMEOUT, self.check(Tso::MAX)).await {
+                    Ok(Err(Error::Unavailable { .. })) | Err(_) => {
+                        let mut state = self.state.lock();
+                        // A concurrent check may have found a fork.
+                        state.checked_lanes =
+                            state.checked_lanes.and(lanes).max(state.checked_lanes);
+                    }
+                    Ok(result) => _ = result?,
+                }
             }
         } else if self.take_due_check() {
             // If this finds a fork, the next call reports it.
@@ -130,6 +154,13 @@ impl HistoryGuard {
             self.check(Tso::MAX).await?;
         }
         Ok(now)
+    }
+
+    /// Returns false if the last check passed, and began while all stores in use were serving.
+    fn has_unchecked_store(&self) -> bool {
+        let started_at = self.client.inner.io.directory().last_store_start();
+        let state = self.state.lock();
+        state.checked_lanes.is_none() || state.checked_at <= started_at
     }
 
     fn take_due_check(&self) -> bool {

@@ -111,6 +111,8 @@ pub(crate) struct Inner {
     pub(crate) lookup_permits: Arc<Semaphore>,
     pub(crate) poll_permits: Arc<Semaphore>,
     pub(crate) pending_lookups: Arc<PendingLookups>,
+    /// When placement last failed to serve a lookup in time, unless it has served one since.
+    pub(super) placement_missed_at: Arc<Mutex<Option<Instant>>>,
     pub(crate) replica_selector: Arc<ReplicaSelector>,
     pub(crate) operation_ids: Arc<OperationIdIssuer>,
     pub(crate) undetermined: Arc<UndeterminedCommits>,
@@ -260,6 +262,7 @@ impl Client {
                 routers,
                 lookup_permits: Semaphore::new(MAX_LOOKUPS).into(),
                 pending_lookups: Arc::default(),
+                placement_missed_at: Arc::default(),
                 replica_selector: Arc::default(),
                 operation_ids: OperationIdIssuer::new(&io).into(),
                 undetermined: Arc::default(),

@@ -4,6 +4,7 @@
 pub(crate) mod client;
 pub(crate) mod client_io;
 pub(crate) mod execute;
+mod fallback;
 pub(crate) mod parts;
 mod retry;
 pub(crate) mod undetermined;

@@ -25,6 +25,7 @@ use crate::{
         error::{Error, Result},
         options::ReadFrom,
     },
+    placement::RegionInfo,
     router::{RetryAction, Route, routers::KeyMode},
     transport::{command::RequestMode, lane::Outcome, region_error::RegionError},
 };
@@ -322,12 +323,14 @@ impl Inner {
     }
 
     /// Looks up the region that now contains the start key of `region`. Does nothing if a lookup is
-    /// in flight or placement is down; the caller then backs off and relies on the stores' leader
-    /// hints.
+    /// in flight or fails; the caller then backs off and relies on the stores' leader hints.
     async fn refresh(&self, region: &Region, keys: KeyMode, deadline: Instant) {
         let Some(_guard) = self.pending_lookups.start(region.id) else { return };
         let deadline = deadline.min(self.io.now() + self.options.connect_timeout);
-        if let Ok(found) = self.io.region(keys.start(region), deadline).await {
+        let lookup = RegionLookup::At(keys.start(region));
+        let call = async { self.io.region(keys.start(region), deadline).await.map(|it| vec![it]) };
+        let found = self.with_fallback(Box::pin(call), &lookup, &region.peers, deadline).await;
+        for found in found.unwrap_or_default() {
             let leader = found.leader.map(|peer| peer.id);
             if let Some(current) = keys.round_region(found.region) {
                 self.routers.for_mode(keys).write().refresh(region, current, leader);
@@ -335,7 +338,23 @@ impl Inner {
         }
     }
 
-    /// Fetches an uncached region and some of its neighbours from placement.
+    /// Asks placement for a region and some of its neighbours.
+    async fn prefetch(&self, lookup: &RegionLookup, deadline: Instant) -> Result<Vec<RegionInfo>> {
+        match lookup {
+            RegionLookup::At(key) => {
+                let prefetched = self.io.regions_from(key.clone(), PREFETCH, deadline).await?;
+                if prefetched.iter().any(|info| info.region.range.contains(key)) {
+                    return Ok(prefetched);
+                }
+                Ok(vec![self.io.region(key.clone(), deadline).await?])
+            }
+            RegionLookup::Below(end) => {
+                Ok(vec![self.io.region_below(end.clone(), deadline).await?])
+            }
+        }
+    }
+
+    /// Fetches an uncached region, and caches its route.
     pub(crate) fn fetch_route<'a>(
         &'a self,
         attempt: &'a mut RetryState,
@@ -354,20 +373,8 @@ impl Inner {
                 if let Some(route) = self.cached_route(attempt.key_mode(), lookup) {
                     return Ok(route);
                 }
-                let found = match lookup {
-                    RegionLookup::At(key) => {
-                        let prefetched =
-                            self.io.regions_from(key.clone(), PREFETCH, attempt.deadline).await?;
-                        if prefetched.iter().any(|info| info.region.range.contains(key)) {
-                            prefetched
-                        } else {
-                            vec![self.io.region(key.clone(), attempt.deadline).await?]
-                        }
-                    }
-                    RegionLookup::Below(end) => {
-                        vec![self.io.region_below(end.clone(), attempt.deadline).await?]
-                    }
-                };
+                let call = Box::pin(self.prefetch(lookup, attempt.deadline));
+                let found = self.with_fallback(call, lookup, &[], attempt.deadline).await?;
                 {
                     let mut router = self.routers.for_mode(attempt.key_mode()).write();
                     for info in found {

@@ -113,6 +113,11 @@ impl PlacementClient {
     /// # Errors
     /// As [`Self::get_region`].
     pub async fn get_all_stores(&self) -> Result<Vec<metapb::Store>> {
+        self.stores_until(self.deadline()).await
+    }
+
+    /// Like [`Self::get_all_stores`], but retries until `deadline`.
+    pub(crate) async fn stores_until(&self, deadline: Instant) -> Result<Vec<metapb::Store>> {
         let call = |channel| {
             let request = pdpb::GetAllStoresRequest {
                 header: self.core.header(),
@@ -124,7 +129,7 @@ impl PlacementClient {
                 Ok(Response::new(response.stores))
             }
         };
-        self.core.call("get_all_stores", self.deadline(), call).await
+        self.core.call("get_all_stores", deadline, call).await
     }
 
     /// Returns the transaction safe point: the oldest timestamp at which transactional keys can be

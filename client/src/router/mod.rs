@@ -5,7 +5,7 @@
 //! error returns a [`RetryAction`], which determines how to retry the request.
 //!
 //! Invariants: cached ranges never overlap; a known leader is always one of the region's peers; a
-//! region descriptor replaces a newer one for the same keys only if it comes from placement after
+//! region descriptor replaces a newer one for the same keys only if it comes from a lookup after
 //! that one has failed. The cluster may then have been restored from a copy.
 //!
 //! Entries deliberately never expire. A descriptor is used until a store rejects it, so requests to

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_proto::{StoreId, Tso};
 use quorate_wire::change_feed::{ReadRequest, WaitRequest, read_response::Result as ReadResult};
+use quorate_wire::placement::{LocateRequest, LocateResponse};
 use quorate_wire::tikvpb::{
     batch_commands_request::request::Cmd as RequestCmd,
     batch_commands_response::response::Cmd as ResponseCmd,
@@ -43,6 +44,19 @@ pub trait Environment: Send + Sync {
     fn region(&self, key: Bytes, deadline: Instant) -> BoxFuture<'_, Result<RegionInfo>>;
     /// Looks up the region that contains the keys just below `end`, which is unbounded if empty.
     fn region_below(&self, end: Bytes, deadline: Instant) -> BoxFuture<'_, Result<RegionInfo>>;
+    /// Returns the stores that may be asked for a region. By default there are none.
+    fn known_stores(&self) -> Vec<StoreId> {
+        Vec::new()
+    }
+    /// Asks a store for a region, and waits for its response until `deadline` at the latest.
+    fn locate(
+        &self,
+        _store: StoreId,
+        _request: LocateRequest,
+        _deadline: Instant,
+    ) -> BoxFuture<'_, Option<LocateResponse>> {
+        Box::pin(std::future::ready(None))
+    }
     /// Sends a read of a change feed, and waits for its response until `deadline` at the latest.
     fn read_feed(
         &self,

@@ -16,6 +16,7 @@ use futures::{
     future::{Either, select},
 };
 use quorate_proto::{StoreId, Tso};
+use quorate_wire::placement::{LocateRequest, LocateResponse};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 // These two are fair and need no runtime, so deterministic code may use them.
 pub(crate) use tokio::sync::{Mutex as AsyncMutex, Semaphore};
@@ -120,6 +121,9 @@ impl Io {
                 }
             }
             Self::Simulated(environment) => {
+                let mut request = request;
+                let timeout = deadline.operation.saturating_duration_since(environment.now());
+                super::command::set_timeout(&mut request, timeout);
                 environment.send(store, request, deadline.attempt).map(Outcome::from).boxed()
             }
         })
@@ -187,6 +191,35 @@ impl Io {
                 placement.regions_until(key, Bytes::new(), limit, deadline).await
             }
             Self::Simulated(environment) => Ok(vec![environment.region(key, deadline).await?]),
+        }
+    }
+
+    /// Returns the stores that may be asked for a region.
+    pub(crate) fn known_stores(&self) -> Vec<StoreId> {
+        match self {
+            Self::Network { stores, .. } => stores.directory().addresses.serving_stores(),
+            Self::Simulated(environment) => environment.known_stores(),
+        }
+    }
+
+    /// Asks a store for a region. Returns `None` if there is no response by `deadline`.
+    pub(crate) async fn locate(
+        &self,
+        store: StoreId,
+        request: LocateRequest,
+        deadline: Instant,
+    ) -> Option<LocateResponse> {
+        match self {
+            Self::Network { stores, .. } => {
+                let call = stores.directory().locate(store, request);
+                let response = self.timeout_at(deadline, call).await.flatten();
+                if response.is_none() {
+                    // Only a lane records that a store is down, or up again.
+                    self.connect(store);
+                }
+                response
+            }
+            Self::Simulated(environment) => environment.locate(store, request, deadline).await,
         }
     }
 

@@ -1,6 +1,7 @@
 //! Sends one request to one store, without retries. Requests pass through [`io`], either to a
 //! [`lane`] of [`stores`] or to a simulated [`environment`].
 
+pub(crate) mod addresses;
 pub(crate) mod command;
 pub(crate) mod environment;
 pub(crate) mod feed;

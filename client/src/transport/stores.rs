@@ -1,9 +1,8 @@
-//! Store addresses and the connections (lanes) to each store.
+//! The connections (lanes) to each store.
 //!
-//! Addresses come from placement and are cached with a TTL (`moka`). While placement is down, the
-//! last known address is used. If a store is unreachable or unresponsive, the client reconnects in
-//! the background with exponential backoff. Meanwhile, requests to it fail immediately instead of
-//! queueing for a dead address.
+//! If a store is unreachable or unresponsive, the client reconnects in the background with
+//! exponential backoff. Meanwhile, requests to it fail immediately instead of queueing for a dead
+//! address.
 
 use std::{
     collections::BTreeMap,
@@ -15,20 +14,20 @@ use std::{
 };
 
 use arc_swap::{ArcSwap, ArcSwapOption};
-use moka::sync::Cache;
 use parking_lot::Mutex;
 use quorate_proto::{StoreId, backoff::Backoff};
-use quorate_wire::{identity::Recipient, metapb};
+use quorate_wire::{
+    identity::Recipient,
+    placement::{LocateRequest, LocateResponse, locator_client::LocatorClient},
+};
 use tokio::{runtime::Handle, sync::OnceCell};
+use tonic::Code;
 use tracing::debug;
 
-use super::lane::Lane;
+use super::{addresses::StoreAddresses, lane::Lane};
 use crate::{
     base::options::ClientOptions,
-    connection::{
-        grpc::strip_scheme,
-        link::{Connector, Link},
-    },
+    connection::link::{Connector, Link},
     placement::PlacementClient,
     router::routers::Routers,
 };
@@ -41,8 +40,6 @@ const LARGE_REQUEST_BYTES: usize = 1024 * 1024;
 /// Maximum large requests in flight per lane. Others wait in the client, where they cost the store
 /// nothing.
 const LARGE_IN_FLIGHT: usize = 4;
-/// Capacity of the address cache.
-const MAX_STORES: u64 = 10_000;
 
 /// State shared by all lanes: store addresses, reconnect backoffs and connection options.
 pub(crate) struct StoreDirectory {
@@ -52,13 +49,12 @@ pub(crate) struct StoreDirectory {
     runtime: Handle,
     /// See [`Client::in_background`](crate::Client::in_background).
     pub(crate) background_percent: Option<u8>,
-    address_cache: Cache<StoreId, Arc<str>>,
-    /// The fallback while placement does not respond, so it never expires.
-    last_known: Mutex<BTreeMap<StoreId, Arc<str>>>,
+    pub(super) addresses: Arc<StoreAddresses>,
     backoffs: Mutex<BTreeMap<StoreId, ReconnectBackoff>>,
     /// The connections that change feeds share.
     channels: Mutex<BTreeMap<StoreId, Arc<OnceCell<Link>>>>,
     opened_lanes: AtomicUsize,
+    last_store_start: Mutex<Option<Instant>>,
 }
 
 /// The reconnect backoff of an unreachable or unresponsive store.
@@ -75,19 +71,18 @@ impl StoreDirectory {
         routers: Arc<Routers>,
         runtime: Handle,
     ) -> Self {
-        let address_cache =
-            Cache::builder().max_capacity(MAX_STORES).time_to_live(options.address_ttl).build();
+        let addresses = StoreAddresses::new(&options, placement.clone(), runtime.clone());
         Self {
             options,
             placement,
             routers,
             runtime,
             background_percent: None,
-            address_cache,
-            last_known: Mutex::default(),
+            addresses,
             backoffs: Mutex::default(),
             channels: Mutex::default(),
             opened_lanes: AtomicUsize::new(0),
+            last_store_start: Mutex::default(),
         }
     }
 
@@ -112,27 +107,23 @@ impl StoreDirectory {
     /// # Errors
     /// Returns a message if the address is unknown or the store was removed.
     pub(crate) async fn address(&self, store: StoreId) -> Result<Arc<str>, String> {
-        if let Some(address) = self.address_cache.get(&store) {
-            return Ok(address);
+        self.addresses.resolve(store).await
+    }
+
+    /// Asks `store` for a region, and learns the addresses that it knows. Returns `None` if the call
+    /// fails, as it does on a store of an older release.
+    pub(super) async fn locate(
+        &self,
+        store: StoreId,
+        request: LocateRequest,
+    ) -> Option<LocateResponse> {
+        let response = LocatorClient::new(self.channel(store).await.ok()?).locate(request).await;
+        if response.as_ref().is_err_and(|status| status.code() != Code::Unimplemented) {
+            self.forget_channel(store);
         }
-        let deadline = Instant::now() + self.options.connect_timeout;
-        match self.placement.store_until(store, deadline).await {
-            Ok(found) if found.state() == metapb::StoreState::Tombstone => {
-                Err(format!("{store} was removed from the cluster"))
-            }
-            Ok(found) => {
-                let address: Arc<str> = Arc::from(strip_scheme(&found.address));
-                self.address_cache.insert(store, Arc::clone(&address));
-                self.last_known.lock().insert(store, Arc::clone(&address));
-                Ok(address)
-            }
-            Err(error) => self
-                .last_known
-                .lock()
-                .get(&store)
-                .cloned()
-                .ok_or_else(|| format!("the address of {store} is not known: {error}")),
-        }
+        let response = response.ok()?.into_inner();
+        self.addresses.learn(&response.stores, |store| self.last_failure(store).is_some());
+        Some(response)
     }
 
     /// Opens a connection to `store`, if necessary through a relay.
@@ -155,7 +146,7 @@ impl StoreDirectory {
         let connector = connector.expecting(Recipient::store(self.placement.cluster_id(), store));
         let connected = self.placement.open_link(connector, &address).await;
         // The store may have moved.
-        let connected = connected.inspect_err(|_| self.address_cache.invalidate(&store));
+        let connected = connected.inspect_err(|_| self.addresses.invalidate(store));
         connected.map_err(|why| format!("{store} at {address}: {why}"))
     }
 
@@ -189,6 +180,17 @@ impl StoreDirectory {
         self.opened_lanes.load(Ordering::Relaxed)
     }
 
+    /// Returns a time by which the processes of all opened lanes were serving.
+    pub(crate) fn last_store_start(&self) -> Option<Instant> {
+        *self.last_store_start.lock()
+    }
+
+    /// Records for how long the process of a new lane has been serving; zero if that is unknown.
+    pub(super) fn record_uptime(&self, uptime: Duration) {
+        let mut last = self.last_store_start.lock();
+        *last = (*last).max(Instant::now().checked_sub(uptime));
+    }
+
     /// Records that `store` responded to an attempt to open a `BatchCommands` stream, and clears
     /// its backoff.
     pub(crate) fn record_success(&self, store: StoreId) {
@@ -200,7 +202,7 @@ impl StoreDirectory {
 
     /// Records that `store` is unreachable or unresponsive, and extends its backoff.
     pub(crate) fn record_failure(&self, store: StoreId, why: &str) {
-        self.address_cache.invalidate(&store);
+        self.addresses.invalidate(store);
         let now = Instant::now();
         let why = Arc::from(why);
         let first = {
@@ -220,7 +222,7 @@ impl StoreDirectory {
 
     /// Evicts the cached address of `store`, which now belongs to another store.
     pub(crate) fn forget_address(&self, store: StoreId) {
-        self.address_cache.invalidate(&store);
+        self.addresses.invalidate(store);
         self.forget_channel(store);
     }
 

@@ -8,6 +8,7 @@ mod cancellation;
 mod cluster;
 mod durations;
 mod failures;
+mod fallback;
 mod mvcc;
 mod operations;
 mod placement;

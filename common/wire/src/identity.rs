@@ -8,6 +8,9 @@ use tonic::Request;
 use tonic::codegen::http::{HeaderMap, HeaderValue};
 use tonic::metadata::MetadataMap;
 
+/// The `BatchCommands` response header with the milliseconds for which the process has been serving.
+pub const UPTIME_HEADER: &str = "quorate-uptime-ms";
+
 /// Request metadata: the [`Recipient`], as `CLUSTER/KIND/ID`.
 const RECIPIENT: &str = "quorate-recipient";
 /// Marks the error of a server that is not the recipient. The call has had no effect.

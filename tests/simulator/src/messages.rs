@@ -171,6 +171,15 @@ pub(crate) enum Body {
         call: u64,
         result: Box<change_feed::read_response::Result>,
     },
+    /// A region lookup at a store.
+    LocateRequest {
+        call: u64,
+        request: Box<wire::LocateRequest>,
+    },
+    LocateResponse {
+        call: u64,
+        response: Box<wire::LocateResponse>,
+    },
     /// A request to placement.
     PdRequest {
         call: u64,

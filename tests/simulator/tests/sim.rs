@@ -153,6 +153,25 @@ fn writes_stay_correct_under_admission_control() {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
+fn queued_writes_stay_correct_under_faults() {
+    let outcomes = sweep(|seed| Some(Case::from_seed(seed).with_write_queue()));
+    for what in ["queued writes", "writes that the queue refused", "copies that shared a result"] {
+        let seen: u64 = outcomes.iter().filter_map(|it| it.client_events.get(what)).sum();
+        println!("{what}: {seen}");
+        assert!(outcomes.len() < 30 || seen > 0, "no {what}");
+    }
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
+fn overload_slows_only_the_heavy_clients() {
+    for outcome in sweep_seeds(8, |seed| Some(Case::overload(seed))) {
+        assert!(outcome.client_events.get("queued writes") > Some(&100), "the disks kept up");
+    }
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn change_feeds_deliver_every_commit_once_and_in_order() {
     let outcomes = sweep(|seed| {
         let case = Case::from_seed(seed).with_change_feed()?;
@@ -385,6 +404,7 @@ fn seeds_violate_no_invariant() {
         client_event("raw reverse scans", count),
         client_event("transactional reverse scans", count / 2),
         client_event("API V2 requests", count),
+        client_event("routes from stores", count / 10),
         client_event("streamed responses", count),
         ("follower reads", sum(|outcome| outcome.follower_reads), count),
         ("deadlocks", sum(|outcome| outcome.deadlocks), count / 50),

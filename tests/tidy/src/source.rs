@@ -29,7 +29,7 @@ const SHELLS: [&str; 4] = [
 ];
 
 /// The parts of `client/src` that may do IO. The rest reaches the outside only through `io.rs`.
-const CLIENT_SHELLS: [&str; 13] = [
+const CLIENT_SHELLS: [&str; 14] = [
     "bulk/ingest.rs",
     "connection/grpc.rs",
     "connection/link/",
@@ -37,6 +37,7 @@ const CLIENT_SHELLS: [&str; 13] = [
     "history.rs",
     "placement/",
     "raw_kv/fake/",
+    "transport/addresses.rs",
     "transport/feed.rs",
     "transport/io.rs",
     "transport/lane/",

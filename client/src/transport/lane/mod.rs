@@ -323,6 +323,10 @@ impl Lane {
     /// Delivers each response in `message` to its caller.
     fn deliver(&self, message: BatchCommandsResponse) {
         self.messages_received.fetch_add(1, Ordering::Relaxed);
+        if message.responses.is_empty() {
+            // The store has queued this lane's writes, and its queue is moving.
+            self.transfer.lock().extend(Instant::now());
+        }
         let mut ready = Vec::with_capacity(message.responses.len());
         let can_send_more = {
             let mut queue = self.queue.lock();
@@ -459,8 +463,14 @@ async fn open(
         requests.metadata_mut().insert(BACKGROUND_PERCENT, u32::from(percent).into());
     }
     match client(link.passive()).batch_commands(requests).await {
-        Ok(response) => Ok(Some((link, response.into_inner()))),
+        Ok(response) => {
+            let uptime = response.metadata().get(quorate_wire::identity::UPTIME_HEADER);
+            let uptime_ms = uptime.and_then(|value| value.to_str().ok()?.parse().ok());
+            directory.record_uptime(Duration::from_millis(uptime_ms.unwrap_or(0)));
+            Ok(Some((link, response.into_inner())))
+        }
         Err(status) if status.code() == Code::Unimplemented => {
+            directory.record_uptime(Duration::ZERO);
             directory.record_success(store);
             lane.fall_back(client(link));
             Ok(None)

@@ -28,6 +28,7 @@ mod dispatch;
 mod follower;
 pub(crate) mod keyspace;
 mod kinds;
+pub mod locate;
 mod open_scans;
 mod paged;
 pub(crate) mod quota;
@@ -38,6 +39,7 @@ pub mod split_region;
 mod txn_parse;
 mod unsupported;
 mod write;
+pub mod write_queue;
 
 use quorate_consensus::api::RaftRefusal;
 use quorate_proto::RegionId;

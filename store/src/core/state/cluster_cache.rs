@@ -245,6 +245,18 @@ impl ClusterCache {
         stores.get(&node).filter(|store| !is_tombstone(store)).map(|store| store.address.clone())
     }
 
+    /// Returns the id, state and client address of every store.
+    pub fn client_addresses(&self) -> Vec<metapb::Store> {
+        let brief = |store: &metapb::Store| metapb::Store {
+            id: store.id,
+            address: store.address.clone(),
+            state: store.state,
+            node_state: store.node_state,
+            ..metapb::Store::default()
+        };
+        self.stores.read().values().map(brief).collect()
+    }
+
     /// Returns the store that clients know under `address`, unless it has left the cluster.
     pub fn store_at(&self, address: &str) -> Option<NodeId> {
         let stores = self.stores.read();

@@ -4,6 +4,7 @@
 pub(crate) mod addresses;
 mod barriers;
 mod join;
+pub(crate) mod locator;
 pub(crate) mod raft;
 pub(crate) mod services;
 pub(crate) mod witness;

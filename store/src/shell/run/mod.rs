@@ -48,6 +48,7 @@ use crate::shell::admin::settings::DynamicSettings;
 use crate::shell::admin::status_pages::{RunningComponents, StorePages, StorePhase};
 use crate::shell::admin::upload::IngestService;
 use crate::shell::cluster::addresses::AddressBook;
+use crate::shell::cluster::locator::LocatorService;
 use crate::shell::cluster::raft::Raft;
 use crate::shell::cluster::services::ClusterServices;
 use crate::shell::cluster::{Joiner, PlacementHandle, witness};
@@ -513,6 +514,10 @@ impl Store {
             .add_service(health.server())
             .add_service(FeedSourceService::start(&running.handler))
             .add_service(FeedGateway::server(Arc::clone(&running.placement), &self.config.limits))
+            .add_service(LocatorService::server(
+                running.handler.directory(),
+                &self.joiner.addresses,
+            ))
             .add_service(running.performance.clone())
             .add_service(ReservationService::server(&running.handler))
             .add_service(running.recovery.server())

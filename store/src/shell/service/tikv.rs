@@ -1,11 +1,13 @@
 //! Implements TiKV's `Tikv` gRPC service: unary calls and `BatchCommands` streams.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use quorate_proto::access::AccessRole;
 use quorate_proto::limits::BACKGROUND_PERCENT;
 use quorate_server::inbound::RequestStream;
 use quorate_server::listen::{Caller, LivePermissions};
+use quorate_wire::identity::UPTIME_HEADER;
 use quorate_wire::kvrpcpb::*;
 use quorate_wire::tikvpb::BatchCommandsRequest;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
@@ -24,12 +26,13 @@ use crate::shell::in_flight::budget::ResponseQuota;
 #[derive(Clone)]
 pub(crate) struct TikvService {
     handler: Arc<RequestHandler>,
+    started_at: Instant,
 }
 
 impl TikvService {
     /// Creates the service on top of a store's request handler.
     pub(crate) fn new(handler: Arc<RequestHandler>) -> Self {
-        Self { handler }
+        Self { handler, started_at: Instant::now() }
     }
 
     /// Serves `UnsafeDestroyRange`. The store deletes the range with its own credentials, so the
@@ -159,7 +162,10 @@ macro_rules! calls {
                 let messages = RequestStream::new(&extensions, messages);
                 let stream = BatchStream::new(Arc::clone(&self.handler), messages);
                 let stream = stream.with_quota(quota).with_permissions(caller_permissions);
-                Ok(Reply::new(stream.with_background_share(percent)))
+                let mut reply = Reply::new(stream.with_background_share(percent));
+                let uptime_ms = self.started_at.elapsed().as_millis() as u64;
+                reply.metadata_mut().insert(UPTIME_HEADER, uptime_ms.into());
+                Ok(reply)
             }
         }
     };

@@ -1,5 +1,6 @@
 //! The [`Environment`] in which the SDK's [`Client`] runs: virtual time and the simulated network.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -13,6 +14,7 @@ use quorate_client::{Client, ClientOptions, Error, RegionInfo, Result};
 use quorate_proto::{StoreId, Tso};
 use quorate_wire::change_feed::read_response::Result as ReadResult;
 use quorate_wire::change_feed::{ReadRequest, Retry, WaitRequest};
+use quorate_wire::placement::{LocateRequest, LocateResponse};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
@@ -37,6 +39,7 @@ pub(crate) struct SdkEnvironment {
     /// Stands for virtual time 0. The SDK uses only differences between instants.
     origin: Instant,
     last_block: AtomicU64,
+    known_stores: Mutex<BTreeSet<StoreId>>,
     pub(crate) faults: Mutex<ClientFaults>,
     pub(crate) observed: Mutex<Observations>,
 }
@@ -74,8 +77,15 @@ pub(crate) struct Observations {
 
 impl SdkEnvironment {
     pub(crate) fn new(sim: &SimHandle) -> Arc<Self> {
-        let (faults, observed, last_block) = Default::default();
-        Arc::new(Self { sim: sim.clone(), origin: Instant::now(), faults, observed, last_block })
+        let (faults, observed, last_block, known_stores) = Default::default();
+        Arc::new(Self {
+            sim: sim.clone(),
+            origin: Instant::now(),
+            faults,
+            observed,
+            last_block,
+            known_stores,
+        })
     }
 
     /// Creates a client whose timeouts and thresholds suit a run of seconds with a few keys.
@@ -261,6 +271,7 @@ impl Environment for SdkEnvironment {
             let found =
                 self.sim.ask_placement(PdRequest::Region(key), self.virtual_time(deadline), parse);
             let (region, leader) = found.await.ok_or_else(placement_unavailable)?;
+            self.known_stores.lock().extend(region.peers.iter().map(|peer| peer.store));
             Ok(RegionInfo { region, leader })
         })
     }
@@ -273,6 +284,28 @@ impl Environment for SdkEnvironment {
             key.resize(MAX_BOUNDARY_BYTES, 0xff);
         }
         self.region(key.into(), deadline)
+    }
+
+    fn known_stores(&self) -> Vec<StoreId> {
+        self.known_stores.lock().iter().copied().collect()
+    }
+
+    fn locate(
+        &self,
+        store: StoreId,
+        request: LocateRequest,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Option<LocateResponse>> {
+        Box::pin(async move {
+            let timeout = self.virtual_time(deadline).saturating_sub(self.sim.now());
+            let body = self.sim.io(IoRequest::Locate(store, request.into()), timeout).await?;
+            let Body::LocateResponse { response, .. } = body else { return None };
+            self.known_stores.lock().extend(response.stores.iter().map(|it| StoreId(it.id)));
+            if response.leader.is_some_and(|leader| leader.store_id == store.0) {
+                self.sim.count("routes from stores");
+            }
+            Some(*response)
+        })
     }
 
     fn read_feed(

@@ -1,6 +1,7 @@
 //! Runs the tasks of one client process in virtual time, and executes their IO.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 use std::sync::{Arc, mpsc};
 
 use futures::channel::oneshot;
@@ -12,6 +13,7 @@ use quorate_proto::{NodeId, StoreId};
 use quorate_tests::change_feed::FeedLog;
 use quorate_tests::snapshot_isolation::Transaction;
 use quorate_wire::change_feed::{ReadRequest, WaitRequest};
+use quorate_wire::placement::LocateRequest;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use rand::rngs::SmallRng;
 
@@ -25,6 +27,8 @@ use crate::transactor::EtcdRun;
 
 /// The usual timeout of one request.
 pub(crate) const REQUEST_TIMEOUT: u64 = 700 * MS;
+/// The trace omits the content of larger requests.
+const MAX_TRACED_BYTES: usize = 4 << 10;
 
 /// An IO request from a task to the simulator.
 pub(crate) enum IoRequest {
@@ -32,6 +36,7 @@ pub(crate) enum IoRequest {
     Store(StoreId, Box<RequestCmd>),
     Feed(Box<ReadRequest>),
     FeedWait(StoreId, Box<WaitRequest>),
+    Locate(StoreId, Box<LocateRequest>),
     Sleep,
 }
 
@@ -257,10 +262,9 @@ impl ClientHost {
                 }
                 IoRequest::Store(store, mut request) => {
                     api_mutants::mutate_request(&mut request, cx);
-                    cx.note(format_args!(
-                        "{} sends call {call} to {store}: {request:?}",
-                        self.node
-                    ));
+                    let shown: &dyn Debug =
+                        if request.encoded_len() < MAX_TRACED_BYTES { &request } else { &"..." };
+                    cx.note(format_args!("{} sends call {call} to {store}: {shown:?}", self.node));
                     if self.send_later(store, call, &request, cx) {
                         continue;
                     }
@@ -271,6 +275,9 @@ impl ClientHost {
                 }
                 IoRequest::FeedWait(store, request) => {
                     (store.into(), Body::FeedWait { call, request })
+                }
+                IoRequest::Locate(store, request) => {
+                    (store.into(), Body::LocateRequest { call, request })
                 }
                 IoRequest::Sleep => continue,
             };
@@ -329,6 +336,7 @@ impl ClientHost {
         let (Body::PdResponse { call, .. }
         | Body::KvResponse { call, .. }
         | Body::StaleResponse { call, .. }
+        | Body::LocateResponse { call, .. }
         | Body::FeedResponse { call, .. }) = body
         else {
             panic!("unexpected packet for a client: {body:?}");

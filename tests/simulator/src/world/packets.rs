@@ -2,6 +2,7 @@
 
 use quorate_engine::EngineError;
 use quorate_proto::{NodeId, StoreId};
+use quorate_store::core::request::locate::locate;
 
 use super::World;
 use super::nemesis::NEMESIS_NODE;
@@ -34,6 +35,8 @@ impl World {
                 | Body::KvRequest { .. }
                 | Body::FeedRequest { .. }
                 | Body::FeedWait { .. }
+                | Body::LocateRequest { .. }
+                | Body::LocateResponse { .. }
                 | Body::FeedResponse { .. }
                 | Body::KvResponse { .. }
                 | Body::PdRequest { .. } => {}
@@ -100,7 +103,15 @@ impl World {
             Body::FeedRequest { call, request } => {
                 process.with_store(cx, |store, host| store.read_feed(from, call, *request, host));
             }
-            Body::StaleResponse { .. } | Body::FeedResponse { .. } => {}
+            Body::LocateRequest { call, request } => {
+                if let Some(store) = process.store() {
+                    let response = locate(&store.directory, &store.cluster_cache, &request).into();
+                    cx.send(to, from, LinkLane::Services, Body::LocateResponse { call, response });
+                }
+            }
+            Body::StaleResponse { .. }
+            | Body::FeedResponse { .. }
+            | Body::LocateResponse { .. } => {}
         }
         Ok(())
     }
@@ -172,6 +183,7 @@ impl World {
             }
             Body::KvRequest { call, .. }
             | Body::FeedRequest { call, .. }
+            | Body::LocateRequest { call, .. }
             | Body::FeedWait { call, .. } => {
                 let body = Body::KvResponse { call, response: None };
                 self.cx.send(to, from, LinkLane::Services, body);
@@ -180,6 +192,7 @@ impl World {
             | Body::Clock(_)
             | Body::KvResponse { .. }
             | Body::FeedResponse { .. }
+            | Body::LocateResponse { .. }
             | Body::PdResponse { .. } => {}
         }
     }

@@ -15,6 +15,7 @@ mod merging;
 mod reservations;
 
 use std::collections::HashMap;
+use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
@@ -171,6 +172,15 @@ impl RegionDirectory {
         let (_, local) = index.ranges.range::<[u8], _>(bounds_through(key)).next_back()?;
         let inside = local.state().region().is_some_and(|region| region.range.contains(key));
         inside.then(|| Arc::clone(local))
+    }
+    /// Returns the initialized region that contains the keys just below `end`, which is unbounded if
+    /// empty.
+    pub fn find_below(&self, end: &[u8]) -> Option<Arc<LocalRegion>> {
+        let index = self.index.read();
+        let upper = if end.is_empty() { Bound::Unbounded } else { Bound::Excluded(end) };
+        let (_, local) = index.ranges.range::<[u8], _>((Bound::Unbounded, upper)).next_back()?;
+        let last = local.state().region()?.range.end.clone();
+        (last.is_empty() || (!end.is_empty() && end <= &last[..])).then(|| Arc::clone(local))
     }
     /// Returns all initialized regions, ordered by start key.
     pub fn all(&self) -> Vec<Arc<LocalRegion>> {
