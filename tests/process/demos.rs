@@ -43,6 +43,7 @@ fn demo_in(home: &Path, name: &str, extra_args: &[&str]) -> CommandOutput {
             output.stderr.contains(temporary.to_str().unwrap()),
             "the demo ran in another directory"
         );
+        assert!(!output.stderr.contains("schedule.paused"), "the demo paused a scheduler");
         let left: Vec<_> = temporary.read_dir().unwrap().collect();
         assert!(left.is_empty(), "left behind: {left:?}");
     }
@@ -89,6 +90,9 @@ fn split_generates_its_records_and_runs_no_script_from_a_parent_directory() {
 
     let output = demo_in(&home, "split", &["--count", "40000"]);
     assert!(!scripts.join("dataset.sh.ran").exists(), "the demo ran {}", script.display());
+    for settings in ["cluster settings: all defaults", "split.region_keys=5000"] {
+        assert!(output.stderr.contains(settings), "{}", output.stderr);
+    }
     assert_passed(output, "split", &["→", "regions", "40000 records equal"]);
 }
 

@@ -124,8 +124,7 @@ pub struct BenchArgs {
     /// With --load, write this many extra keys after each key, with a TTL of five seconds
     #[arg(long, value_name = "COUNT", default_value_t = 0, requires = "load")]
     expiring: u16,
-    /// Wait until the stores' leader counts differ by at most 10 % of their mean, or by one
-    /// (ignored for etcd)
+    /// Wait until placement has nothing left to repair or balance (ignored for etcd)
     #[arg(long)]
     balanced: bool,
     /// Only prepare (--regions, --load, --balanced), without measuring
@@ -379,7 +378,7 @@ async fn prepare(args: &BenchArgs, targets: &[BenchTarget], generator: &KeyGener
                 prepare::split(&placement, args.target, generator.space(), regions).await?;
             }
             if args.balanced {
-                prepare::wait_for_leader_balance(&placement).await?;
+                prepare::wait_until_settled(&placement).await?;
             }
         }
     }

@@ -1,4 +1,4 @@
-//! Prepares a run: splits regions, loads the keys, and waits for leaders to balance.
+//! Prepares a run: splits regions, loads the keys, and waits for placement to settle.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -7,9 +7,10 @@ use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quorate_client::PlacementClient;
 use quorate_commands::exit::{CliFailure, CliResult};
+use quorate_commands::health::settling::{Settlement, SettlementWatcher};
 use quorate_commands::output;
 use quorate_proto::memcomparable;
-use quorate_proto::wire::placement::{SplitRegionRequest, StatusResponse};
+use quorate_proto::wire::placement::SplitRegionRequest;
 
 use super::keys::{BenchKeys, KeyGenerator};
 use super::target::{BenchTarget, System};
@@ -18,11 +19,10 @@ use super::target::{BenchTarget, System};
 const SPLIT_KEYS: usize = 16;
 /// Concurrent writes while loading.
 const LOAD_CONCURRENCY: usize = 256;
-/// Timeout for leaders to become balanced.
-const BALANCE_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for placement to settle.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// TTL of the keys written for `--expiring`.
 const TTL: Duration = Duration::from_secs(5);
-const POLL: Duration = Duration::from_millis(200);
 
 /// Splits the benchmark's key space evenly into `regions` regions.
 ///
@@ -106,50 +106,20 @@ fn check_write(done: Option<Result<(), String>>) -> CliResult {
         .map_err(|message| CliFailure::error(format!("loading stopped: {message}")))
 }
 
-/// Waits until the stores' leader counts differ by at most a tenth of their mean, or by one.
+/// Waits until placement has nothing left to repair or balance.
 ///
 /// # Errors
-/// The leaders are not balanced within the timeout.
-pub(super) async fn wait_for_leader_balance(placement: &PlacementClient) -> CliResult {
-    let deadline = Instant::now() + BALANCE_TIMEOUT;
-    loop {
-        let leaders = leaders(&placement.status().await?);
-        if is_balanced(&leaders) {
-            output::note(&format!("leaders per store: {leaders:?}"));
-            return Ok(());
-        }
-        if Instant::now() >= deadline {
-            return Err(CliFailure::error(format!(
-                "leaders are not balanced within {} s: {leaders:?} per store; see `quorate store list`",
-                BALANCE_TIMEOUT.as_secs()
-            )));
-        }
-        tokio::time::sleep(POLL).await;
+/// Placement has not settled within the timeout.
+pub(super) async fn wait_until_settled(placement: &PlacementClient) -> CliResult {
+    let watcher = SettlementWatcher::until(Instant::now() + SETTLE_TIMEOUT);
+    if let Settlement::Unsettled(why) = watcher.wait(placement).await? {
+        return Err(CliFailure::error(format!(
+            "placement has not settled within {} s: {why}; `quorate status --wait-settled` waits longer",
+            SETTLE_TIMEOUT.as_secs()
+        )));
     }
-}
-
-fn leaders(status: &StatusResponse) -> Vec<u32> {
-    let reports = status.stores.iter().filter_map(|store| store.last.as_ref());
-    reports.map(|report| report.leader_count).collect()
-}
-
-fn is_balanced(leaders: &[u32]) -> bool {
-    let (Some(min), Some(max)) = (leaders.iter().min(), leaders.iter().max()) else {
-        return false;
-    };
-    let mean = leaders.iter().sum::<u32>() as f64 / leaders.len() as f64;
-    f64::from(max - min) <= (mean / 10.0).max(1.0)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_difference_of_a_tenth_counts_as_balanced() {
-        assert!(is_balanced(&[33, 34, 35]));
-        assert!(is_balanced(&[1, 1, 0]));
-        assert!(!is_balanced(&[30, 34, 36]));
-        assert!(!is_balanced(&[]));
-    }
+    let reports = placement.status().await?.stores.into_iter().filter_map(|store| store.last);
+    let leaders: Vec<u32> = reports.map(|report| report.leader_count).collect();
+    output::note(&format!("leaders per store: {leaders:?}"));
+    Ok(())
 }

@@ -10,7 +10,6 @@ use quorate_client::{Client, ClientOptions, ReadOptions};
 use quorate_commands::cluster::probe;
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::output;
-use quorate_proto::wire::placement::{ChangeReplicaRequest, MembersRequest};
 
 use super::demo_cluster::{ClusterShape, DemoCluster};
 use super::event_follower::EventFollower;
@@ -27,8 +26,9 @@ const MEASURE_TIME: Duration = Duration::from_secs(8);
 /// Allowed increase in write p99 while learners serve scans, over the worse of no scans and leader
 /// scans. Learners share nothing with the voters except the machine's CPUs.
 const P99_MARGIN: Duration = Duration::from_millis(250);
-/// Schedulers that would move voters to the learners' store.
-const PAUSED: [&str; 3] = ["balance-region", "balance-leader", "hot-region"];
+/// The settings of the learners' store, and the rules that reserve it for them.
+const LEARNER_STORE: &str = r#"labels = ["tier=analytics"]"#;
+const RULES: &str = "1 learner where tier=analytics; 3 voters where tier!=analytics";
 
 /// Runs the demo.
 ///
@@ -42,47 +42,19 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         .await?;
     cluster.import_all().await?;
     cluster.split_into(REGIONS).await?;
-    for name in PAUSED {
-        cluster.placement.set_scheduler(name, true).await?;
-    }
-    cluster.screen.println(&format!("demo settings: {} are paused", PAUSED.join(", ")));
     let load = cluster.start_load(KEY_RANGES)?;
     let regions = cluster.regions().await?;
     let watched = data_regions(&regions).next().map(|info| info.region.id);
     let watched = watched.ok_or_else(|| CliFailure::error("there are no regions"))?;
     let mut events = EventFollower::listen(&cluster.placement);
 
-    let (name, store) = cluster.add_store().await?;
-    for info in data_regions(&regions) {
-        let request = ChangeReplicaRequest {
-            region_id: info.region.id.get(),
-            add_store_id: store.get(),
-            remove_store_id: 0,
-            analytics: true,
-        };
-        cluster.placement.change_replica(request).await?;
-    }
-    loop {
-        events.print_events(&cluster, watched);
-        let request = MembersRequest { region_id: 0, placement: false };
-        let members = cluster.placement.lifecycles(request).await?;
-        let ready = members
-            .iter()
-            .filter(|member| member.node_id == store.get() && member.state == "KeepAsLearner")
-            .count();
-        if ready >= REGIONS {
-            break;
-        }
-        cluster.screen.set_rows(vec![
-            format!("{ready} of {REGIONS} learners are ready"),
-            load.progress_line(),
-        ]);
-        cluster.check_deadline("every region has its learner")?;
-        cluster.pause().await;
-    }
+    cluster.change_settings(&[("placement.rules", RULES)]).await?;
+    let (name, store) = cluster.add_store_with(LEARNER_STORE).await?;
+    cluster.wait_until_settled(Some(&load)).await?;
     events.print_events(&cluster, watched);
+    let learners = cluster.spread().await?.on(store).learners;
     cluster.screen.println(&format!(
-        "every region has a learner on {store} ({name}), which will not be promoted"
+        "{learners} regions have a learner on {store} ({name}), which will not be promoted"
     ));
 
     let baseline = measure(&mut cluster, &load, None, "no scans").await?;
@@ -93,17 +65,14 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         measure(&mut cluster, &load, Some(ReadOptions::learner()), "scans from learners").await?;
     let served = scans_served(&cluster, &name)?.saturating_sub(before);
     cluster.screen.clear();
-    let stores: Vec<_> = {
-        let ids = cluster.local.store_ids(cluster.deadline).await?;
-        ids.into_values().map(quorate_proto::StoreId).collect()
-    };
-    let counts = Spread::of(&cluster.regions().await?, &stores).on(store);
+    let regions = cluster.regions().await?;
+    let counts = Spread::of(&regions, &[store]).on(store);
     let tally = load.stop(cluster.deadline).await?;
 
     let mut outcome = DemoOutcome::default();
     outcome.add_measurement(format!("{} learners stayed learners", counts.learners));
     outcome.check(
-        counts.learners == REGIONS as u64 && counts.voters == 0,
+        counts.learners == data_regions(&regions).count() as u64 && counts.voters == 0,
         format!("{store} has {} learners and {} voters", counts.learners, counts.voters),
     );
     let records = cluster.records.keys.len() as u64;

@@ -16,15 +16,16 @@ use quorate_commands::cluster::shutdown;
 use quorate_commands::cluster::spawn::Attachment;
 use quorate_commands::cluster::{TemporaryNode, plan_temporary};
 use quorate_commands::exit::{CliFailure, CliResult};
+use quorate_commands::health::settling::{Settlement, SettlementWatcher};
 use quorate_commands::kv::import::{self, ImportOptions};
 use quorate_commands::output;
 use quorate_commands::screen::{self, Screen};
-use quorate_proto::StoreId;
 use quorate_proto::wire::placement::{SplitRegionRequest, StatusResponse};
+use quorate_proto::{StoreId, store_state};
 
-use super::DemoArgs;
 use super::records::Records;
-use super::spread::Spread;
+use super::spread::{Spread, data_regions};
+use super::{DemoArgs, settings};
 use crate::load::{CheckedLoad, Keys, LoadOptions, PAUSE, WritePace};
 
 /// Interval for polling a condition.
@@ -79,6 +80,13 @@ impl DemoDir {
             ))
         })?;
         Ok(Self { path, keep })
+    }
+
+    /// Sets the TOML settings of the stores that start from now on.
+    fn configure_stores(&self, toml: &str) -> CliResult {
+        let file = self.path.join("store.toml");
+        std::fs::write(&file, toml)
+            .map_err(|error| CliFailure::error(format!("cannot write {}: {error}", file.display())))
     }
 }
 
@@ -141,10 +149,7 @@ impl DemoCluster {
             output::plural(u64::from(shape.stores), "store"),
             dir.path.display(),
         ));
-        let settings = dir.path.join("store.toml");
-        std::fs::write(&settings, shape.store_settings).map_err(|error| {
-            CliFailure::error(format!("cannot write {}: {error}", settings.display()))
-        })?;
+        dir.configure_stores(shape.store_settings)?;
         let (cluster, ports_lock) = plan_temporary(shape.placements, shape.stores).await?;
         cluster.save(&dir.path)?;
         let mut local = Processes(LocalCluster::open(&dir.path, Attachment::ThisProcess)?);
@@ -153,9 +158,23 @@ impl DemoCluster {
         drop(ports_lock);
         local.wait_healthy(deadline).await?;
         let placement = local.cluster().connect(placement_options()).await?;
-        let client = prepare_client(&placement).await?;
+        let client = connect_client(&placement).await?;
         screen.println("healthy");
-        Ok(Self { screen, local, placement, records, deadline, client, dir })
+        let cluster = Self { screen, local, placement, records, deadline, client, dir };
+        cluster.print_settings().await?;
+        Ok(cluster)
+    }
+
+    /// Like [`Self::add_store`], with other TOML settings for this and all later stores.
+    ///
+    /// # Errors
+    /// The store does not join in time.
+    pub(super) async fn add_store_with(&mut self, toml: &str) -> CliResult<(String, StoreId)> {
+        self.dir.configure_stores(toml)?;
+        let added = self.add_store().await?;
+        self.local.wait_ready(|member| member.name() == added.0, self.deadline).await?;
+        self.print_settings().await?;
+        Ok(added)
     }
 
     /// Adds a store and waits until it has joined. Returns its name and id.
@@ -196,9 +215,11 @@ impl DemoCluster<Vec<TemporaryNode>> {
         let placement =
             PlacementClient::connect(std::slice::from_ref(&node.address), placement_options())
                 .await?;
-        let client = prepare_client(&placement).await?;
+        let client = connect_client(&placement).await?;
         screen.println(&format!("node-1 at {} founded the cluster", node.address));
-        Ok(Self { screen, local: vec![node], placement, records, deadline, client, dir })
+        let cluster = Self { screen, local: vec![node], placement, records, deadline, client, dir };
+        cluster.print_settings().await?;
+        Ok(cluster)
     }
 }
 
@@ -317,11 +338,12 @@ impl<P> DemoCluster<P> {
         self.start_load(ranges)
     }
 
-    /// Splits the records into `regions` regions, and waits until they are balanced.
+    /// Splits the records into `regions` regions, and waits until placement has settled. It may
+    /// have split others by load.
     ///
     /// # Errors
-    /// Placement rejects a split, or the stores are not balanced in time.
-    pub(super) async fn split_into(&self, regions: usize) -> CliResult {
+    /// Placement rejects a split, or does not settle in time.
+    pub(super) async fn split_into(&mut self, regions: usize) -> CliResult {
         let step = self.records.keys.len() / regions;
         let keys: Vec<Bytes> =
             (1..regions).map(|number| self.records.keys[number * step].clone()).collect();
@@ -329,33 +351,46 @@ impl<P> DemoCluster<P> {
             let request = SplitRegionRequest { keys: keys.to_vec(), region_id: 0 };
             self.placement.split_region(request).await?;
         }
-        self.wait_until_balanced().await?;
-        self.screen.println(&format!("{regions} regions, spread over the stores"));
+        self.wait_until_settled(None).await?;
+        let (regions, spread) =
+            (data_regions(&self.regions().await?).count(), self.spread().await?);
+        self.screen.println(&format!("{regions} regions have settled: {}", spread.summary()));
         Ok(())
     }
 
-    /// Waits until every store has its share of replicas and leaders.
-    ///
-    /// # Errors
-    /// The stores are not balanced in time.
-    pub(super) async fn wait_until_balanced(&self) -> CliResult {
-        self.wait_for_spread(Spread::is_even).await
-    }
-
-    /// Waits until the spread of replicas and leaders satisfies `is_done`.
+    /// Waits until placement has nothing left to repair or balance, and shows the stores meanwhile.
+    /// Returns the time since its last work.
     ///
     /// # Errors
     /// The time limit passes first.
-    pub(super) async fn wait_for_spread(&self, is_done: fn(&Spread) -> bool) -> CliResult {
-        let ids = self.store_ids().await?;
+    pub(super) async fn wait_until_settled(
+        &mut self,
+        load: Option<&CheckedLoad>,
+    ) -> CliResult<Duration> {
+        let mut watcher = SettlementWatcher::until(self.deadline);
         loop {
-            let spread = Spread::of(&self.regions().await?, &ids);
-            if is_done(&spread) {
-                return Ok(());
-            }
-            self.check_deadline(&format!("the stores are balanced ({})", spread.summary()))?;
+            let why = match watcher.poll(&self.placement).await? {
+                Settlement::Settled(quiet) => {
+                    self.screen.clear();
+                    return Ok(quiet);
+                }
+                Settlement::Unsettled(why) => why,
+            };
+            self.check_deadline(&format!("placement has settled ({why})"))?;
+            let spread = self.spread().await?;
+            let mut rows = spread.rows();
+            rows.extend(load.map(CheckedLoad::progress_line));
+            self.screen.update_rows(rows, || format!("{} · {why}", spread.summary()));
             self.pause().await;
         }
+    }
+
+    /// Counts the replicas and leaders of each store.
+    ///
+    /// # Errors
+    /// Placement does not respond.
+    pub(super) async fn spread(&self) -> CliResult<Spread> {
+        Ok(Spread::of(&self.regions().await?, &self.store_ids().await?))
     }
 
     /// Relaxes the settings that throttle replica moves, so that the demo finishes quickly.
@@ -371,24 +406,31 @@ impl<P> DemoCluster<P> {
         .await
     }
 
-    /// Changes cluster settings and prints the changes.
+    /// Changes cluster settings and prints all that differ from the defaults.
     ///
     /// # Errors
     /// Placement rejects the change.
     pub(super) async fn change_settings(&self, settings: &[(&str, &str)]) -> CliResult {
         let changes =
             settings.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-        let changed = self.placement.change_settings(changes.collect()).await?;
-        let message: Vec<String> = settings
-            .iter()
-            .map(|(name, value)| {
-                let default = changed.iter().find(|setting| setting.name == *name);
-                let default = default.map_or("", |setting| setting.default_value.as_str());
-                format!("{name} {value} (default {default})")
-            })
-            .collect();
-        self.screen.println(&format!("demo settings: {}", message.join(", ")));
+        self.placement.change_settings(changes.collect()).await?;
+        self.print_cluster_settings().await
+    }
+
+    async fn print_cluster_settings(&self) -> CliResult {
+        let changed = settings::of_cluster(&self.placement).await?;
+        self.screen.println(&format!("cluster settings: {changed}"));
         Ok(())
+    }
+
+    /// Prints the settings of the stores and of the cluster that differ from the defaults.
+    ///
+    /// # Errors
+    /// Placement or a store does not respond.
+    async fn print_settings(&self) -> CliResult {
+        let changed = settings::of_stores(&self.placement).await?;
+        self.screen.println(&format!("store settings: {changed}"));
+        self.print_cluster_settings().await
     }
 
     /// Checks the demo's time limit.
@@ -436,12 +478,13 @@ impl<P> DemoCluster<P> {
         Ok(())
     }
 
-    /// Returns the ids of all stores.
+    /// Returns the ids of the stores that have not left.
     ///
     /// # Errors
     /// Placement does not respond.
     pub(super) async fn store_ids(&self) -> CliResult<Vec<StoreId>> {
         let stores = self.status().await?.stores.into_iter();
+        let stores = stores.filter(|entry| entry.state != store_state::LEFT);
         Ok(stores.filter_map(|entry| Some(StoreId(entry.store?.id))).collect())
     }
 
@@ -455,12 +498,7 @@ fn placement_options() -> PlacementOptions {
     PlacementOptions { deadline: DEADLINE, ..PlacementOptions::default() }
 }
 
-/// Applies the settings that all demos need, and returns a key-value client.
-async fn prepare_client(placement: &PlacementClient) -> CliResult<Client> {
-    // Demos count regions and follow them by id, so an import must not split one by load.
-    placement.change_settings(vec![("hot.split_load".to_owned(), "0".to_owned())]).await?;
-    // They also wait for even counts, which an even load may rule out if there are few regions.
-    placement.set_scheduler("hot-region", true).await?;
+async fn connect_client(placement: &PlacementClient) -> CliResult<Client> {
     let options = ClientOptions { deadline: DEADLINE, ..ClientOptions::default() };
     Ok(Client::with_placement(placement.clone(), options).await?)
 }

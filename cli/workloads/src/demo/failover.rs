@@ -58,7 +58,6 @@ pub struct FailoverArgs {
 pub(super) async fn run(args: &FailoverArgs) -> CliResult<DemoOutcome> {
     let shape = ClusterShape { placements: 3, stores: 3, store_settings: SETTINGS };
     let mut cluster = DemoCluster::start("failover", &args.common, &shape).await?;
-    cluster.screen.println("demo settings: none, all defaults");
     cluster.import_all().await?;
     let regions = usize::from(args.regions);
     cluster.split_into(regions).await?;
@@ -98,8 +97,9 @@ pub(super) async fn run(args: &FailoverArgs) -> CliResult<DemoOutcome> {
         cluster.local.start(&name)?;
         cluster.local.wait_ready(|member| member.name() == name, cluster.deadline).await?;
         cluster.local.wait_healthy(cluster.deadline).await?;
-        cluster.wait_until_balanced().await?;
-        cluster.screen.println(&format!("{name} is back and has caught up; leaders are balanced"));
+        cluster.wait_until_settled(Some(&load)).await?;
+        let spread = cluster.spread().await?.summary();
+        cluster.screen.println(&format!("{name} is back and has caught up: {spread}"));
     }
     cluster.screen.clear();
     let tally = load.stop(cluster.deadline).await?;

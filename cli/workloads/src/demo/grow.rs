@@ -10,7 +10,6 @@ use quorate_proto::StoreId;
 use quorate_proto::wire::placement::RemoveStoreRequest;
 
 use super::demo_cluster::{DemoCluster, NODE_MEMORY};
-use super::spread::Spread;
 use super::{DemoArgs, DemoOutcome, Faults};
 use crate::load::CheckedLoad;
 
@@ -34,8 +33,9 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     wait_for_groups(&mut cluster, &load, 3, 0).await?;
     add_node(&mut cluster).await?;
     add_node(&mut cluster).await?;
-    cluster.wait_for_spread(Spread::is_shared).await?;
-    cluster.screen.println("5 nodes: each has its share of the replicas, and leads some");
+    cluster.wait_until_settled(Some(&load)).await?;
+    let spread = cluster.spread().await?;
+    cluster.screen.println(&format!("5 nodes have settled: {}", spread.summary()));
     for _ in 0..2 {
         remove_oldest_node(&mut cluster, &load).await?;
     }
@@ -49,6 +49,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         "1→3→5→3 nodes, longest gap between writes to a region {}",
         output::format_duration(gap)
     ));
+    outcome.check(spread.is_shared(), format!("uneven on 5 nodes: {}", spread.summary()));
     for member in cluster.status().await?.members {
         let remains = cluster.local.iter().any(|node| node.address == member.address);
         outcome.check(remains, format!("{} has left but still has a seat", member.address));

@@ -3,15 +3,16 @@
 
 use std::time::Duration;
 
+use quorate_client::Error;
 use quorate_client::placement::RegionInfo;
-use quorate_commands::exit::CliResult;
+use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::output;
 use quorate_proto::store_state;
 use quorate_proto::wire::placement::{ChangeReplicaRequest, RemoveStoreRequest};
 use quorate_proto::{Role, StoreId};
 
 use super::demo_cluster::{ClusterShape, DemoCluster};
-use super::spread::{Spread, data_regions};
+use super::spread::data_regions;
 use super::{DemoArgs, DemoOutcome, Faults};
 use crate::load::{CheckedLoad, WritePace};
 
@@ -20,12 +21,8 @@ const KEY_RANGES: usize = 24;
 const PACE: Duration = Duration::from_millis(50);
 /// Number of replicas moved at once.
 const MOVES: usize = 8;
-/// The cluster counts as idle after this long without an operator.
-const IDLE_TIME: Duration = Duration::from_secs(3);
 /// Maximum allowed ratio of the p99 during a change to the p99 before it.
 const MAX_P99_RATIO: f64 = 3.0;
-/// The schedulers that are paused to keep replicas in place, except while a store joins.
-const PAUSED: [&str; 2] = ["balance-region", "hot-region"];
 
 /// Arguments of the impact demo.
 #[derive(Clone, Debug, clap::Args)]
@@ -77,10 +74,6 @@ pub(super) async fn run(args: &ImpactArgs) -> CliResult<DemoOutcome> {
     let mut cluster = DemoCluster::start("impact", &args.common, &shape).await?;
     cluster.import_all().await?;
     cluster.split_into(args.regions.into()).await?;
-    cluster.screen.println(&format!(
-        "demo settings: all defaults; {} are paused except while a store joins",
-        PAUSED.join(" and ")
-    ));
     let load = cluster.paced_load(KEY_RANGES, WritePace::Every(PACE))?;
     let window = Duration::from_secs(args.seconds.into());
     let mut rounds = Rounds { cluster, load, window, ratios: Vec::new() };
@@ -126,10 +119,7 @@ struct Rounds {
 impl Rounds {
     /// Measures a baseline window, performs one change, and records the ratio of their p99.
     async fn measure(&mut self, round: u16, kind: ImpactKind) -> CliResult {
-        for name in PAUSED {
-            self.cluster.placement.set_scheduler(name, kind != ImpactKind::NewStore).await?;
-        }
-        self.cluster.wait_until_idle(&self.load, IDLE_TIME).await?;
+        self.cluster.wait_until_settled(Some(&self.load)).await?;
         let from = self.load.elapsed();
         while self.load.elapsed() < from + self.window {
             self.cluster.screen.set_rows(vec![self.load.progress_line()]);
@@ -137,13 +127,17 @@ impl Rounds {
             self.cluster.pause().await;
         }
         let started_at = self.load.elapsed();
-        let added_store = match kind {
+        let (mut added_store, mut quiet) = (None, Duration::ZERO);
+        match kind {
             ImpactKind::Growth => self.set_replica_count(5).await?,
             ImpactKind::Removal => self.set_replica_count(3).await?,
             ImpactKind::Move => self.move_replicas().await?,
-            ImpactKind::NewStore => Some(self.join_store().await?),
-        };
-        let ended = self.load.elapsed();
+            ImpactKind::NewStore => {
+                added_store = Some(self.cluster.add_store().await?);
+                quiet = self.cluster.wait_until_settled(Some(&self.load)).await?;
+            }
+        }
+        let ended = self.load.elapsed().saturating_sub(quiet).max(started_at);
         let (before, during) = self.load.with_timeline(|timeline| {
             (timeline.stats(from, started_at), timeline.stats(started_at, ended))
         });
@@ -176,23 +170,22 @@ impl Rounds {
         }
     }
 
-    async fn set_replica_count(&mut self, count: usize) -> CliResult<Option<(String, StoreId)>> {
+    async fn set_replica_count(&mut self, count: usize) -> CliResult {
         self.cluster.change_settings(&[("replicas", &count.to_string())]).await?;
         let what = format!("every region has {count} voters");
         let has_target_voters = |regions: &[RegionInfo]| {
             data_regions(regions).all(|r| r.region.voters() == (count, count))
         };
-        self.until(&what, has_target_voters).await?;
-        Ok(None)
+        self.until(&what, has_target_voters).await
     }
 
     /// For several evenly spaced regions, moves one follower to a store that has no replica yet.
-    async fn move_replicas(&mut self) -> CliResult<Option<(String, StoreId)>> {
+    async fn move_replicas(&mut self) -> CliResult {
         let stores = self.cluster.store_ids().await?;
         let regions = self.cluster.regions().await?;
         let all: Vec<&RegionInfo> = data_regions(&regions).collect();
         let step = (all.len() / MOVES).max(1);
-        let mut moves = Vec::new();
+        let mut requests = Vec::new();
         for (number, info) in all.iter().step_by(step).take(MOVES).enumerate() {
             let Some((from, to)) = pick_move(info, &stores, number) else { continue };
             let request = ChangeReplicaRequest {
@@ -201,28 +194,34 @@ impl Rounds {
                 remove_store_id: from.get(),
                 analytics: false,
             };
-            self.cluster.placement.change_replica(request).await?;
-            moves.push((info.region.id, from, to));
+            requests.push(self.cluster.placement.change_replica(request));
+        }
+        let mut moves = Vec::new();
+        for result in futures::future::join_all(requests).await {
+            match result {
+                // The schedulers react to the first moves, and may take a region of a later one.
+                Err(Error::Refused { reason, .. }) => {
+                    self.cluster.screen.println(&format!("a move is left out: {reason}"));
+                }
+                result => moves.push(result?),
+            }
+        }
+        if moves.is_empty() {
+            return Err(CliFailure::error("placement accepted no move"));
         }
         let what = format!("{} have moved", output::plural(moves.len() as u64, "replica"));
-        let moved = |regions: &[RegionInfo]| {
-            moves.iter().all(|(id, from, to)| {
-                regions.iter().find(|info| info.region.id == *id).is_some_and(|info| {
-                    info.region.peer_on(*from).is_none() && info.region.peer_on(*to).is_some()
-                })
-            })
-        };
-        self.until(&what, moved).await?;
-        Ok(None)
-    }
-
-    /// Adds a store and waits until it has its share of replicas and leaders.
-    async fn join_store(&mut self) -> CliResult<(String, StoreId)> {
-        let (name, id) = self.cluster.add_store().await?;
-        let stores = self.cluster.store_ids().await?;
-        let even = |regions: &[RegionInfo]| Spread::of(regions, &stores).is_even();
-        self.until(&format!("{name} has its share of replicas and leaders"), even).await?;
-        Ok((name, id))
+        // The schedulers may move replicas back, so only the operators show that these have moved.
+        self.until(&what, |_| true).await?;
+        let ended = self.cluster.placement.operators(0, true).await?;
+        match ended
+            .iter()
+            .find(|it| moves.contains(&it.id) && !["", "done"].contains(&it.ended.as_str()))
+        {
+            Some(it) => {
+                Err(CliFailure::error(format!("the move of r{}: {}", it.region_id, it.ended)))
+            }
+            None => Ok(()),
+        }
     }
 
     /// Removes the added store, so that every round starts from the same state.

@@ -20,8 +20,6 @@ use crate::load::CheckedLoad;
 const REGIONS: usize = 6;
 /// Number of key ranges that the load writes to.
 const KEY_RANGES: usize = 12;
-/// The schedulers that would move replicas to the new stores during the demo.
-const PAUSED: [&str; 2] = ["balance-region", "hot-region"];
 
 /// Runs the demo.
 ///
@@ -37,10 +35,6 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
             ("store_limit.additions", "1000"),
         ])
         .await?;
-    for name in PAUSED {
-        cluster.placement.set_scheduler(name, true).await?;
-    }
-    cluster.screen.println(&format!("demo settings: {} are paused", PAUSED.join(" and ")));
     cluster.import_all().await?;
     cluster.split_into(REGIONS).await?;
     let regions = cluster.regions().await?;
@@ -81,7 +75,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         .collect();
     outcome.add_measurement(format!(
         "3→5 voters in {} regions after {}, promoted in pairs",
-        REGIONS,
+        data_region_ids.len(),
         output::format_duration(took)
     ));
     let unpaired: Vec<String> =

@@ -64,6 +64,11 @@ impl LoadShares {
         format!("writes {} %, reads {} %", each(|work| work.writes), each(|work| work.reads))
     }
 
+    /// Returns whether no store applies more than 120 % of the mean store's writes.
+    pub(super) fn has_even_writes(&self) -> bool {
+        self.percents(|work| work.writes).all(|percent| percent * self.stores.len() as u64 <= 120)
+    }
+
     /// Returns the work of each store since it started.
     async fn read(cluster: &DemoCluster) -> CliResult<Self> {
         let ids = cluster.local.store_ids(cluster.deadline).await?;

@@ -5,7 +5,7 @@
 //! result is the only line on stdout. Exit code 0 is PASS, 1 is FAIL.
 //!
 //! Demos use smaller regions and shorter delays than the defaults, so that they finish quickly.
-//! Each prints the settings that it changes.
+//! All schedulers run, and each demo prints the changed settings as its cluster reports them.
 
 mod analytics;
 mod bank;
@@ -20,6 +20,7 @@ mod lineage;
 mod load_shares;
 mod rebalance;
 mod records;
+mod settings;
 mod split;
 mod spread;
 

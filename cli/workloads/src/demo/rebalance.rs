@@ -11,14 +11,13 @@ use super::demo_cluster::{ClusterShape, DemoCluster};
 use super::load_shares::LoadShares;
 use super::spread::Spread;
 use super::{DemoArgs, DemoOutcome, Faults};
-use crate::load::CheckedLoad;
 
 /// Number of key ranges that the load writes to.
 const KEY_RANGES: usize = 24;
 /// Maximum skew: the largest minus the smallest replica or leader count of a store, in percent of
 /// the mean.
 const MAX_SKEW: f64 = 10.0;
-/// Rebalancing counts as finished after this long without an operator.
+/// How long the load must run without an operator after rebalancing.
 const IDLE_TIME: Duration = Duration::from_secs(15);
 /// Maximum number of unexpected operators that are reported.
 const MAX_REPORTED_OPERATORS: usize = 5;
@@ -40,7 +39,7 @@ pub struct RebalanceArgs {
     #[arg(long, value_name = "SECONDS", default_value_t = 0,
           value_parser = clap::value_parser!(u64).range(..=31_536_000))]
     still: u64,
-    /// Keep all settings at their defaults
+    /// Keep all cluster settings at their defaults
     #[arg(long)]
     defaults: bool,
 }
@@ -52,46 +51,36 @@ pub struct RebalanceArgs {
 pub(super) async fn run(args: &RebalanceArgs) -> CliResult<DemoOutcome> {
     let shape = ClusterShape { placements: 3, stores: 3, store_settings: "" };
     let mut cluster = DemoCluster::start("rebalance", &args.common, &shape).await?;
-    if args.defaults {
-        cluster.screen.println("demo settings: none, all defaults");
-    } else {
+    if !args.defaults {
         cluster.relax_move_limits().await?;
     }
     cluster.import_all().await?;
     cluster.split_into(args.regions.into()).await?;
-    // Counts and load can both be even only if idle regions make up for the busy ones.
-    if usize::from(args.regions) >= 2 * KEY_RANGES {
-        cluster.placement.set_scheduler("hot-region", false).await?;
-    }
     let load = cluster.start_load(KEY_RANGES)?;
     let shares_before = LoadShares::measure(&mut cluster, &load, WARM_UP).await?;
     shares_before.print(&cluster, "before the store joins");
     let baseline = load.with_timeline(|timeline| timeline.stats(WARM_UP / 2, WARM_UP));
 
-    let (name, _) = cluster.add_store().await?;
+    let (name, store) = cluster.add_store().await?;
     let (from, started_at) = (load.elapsed(), cluster.screen.elapsed());
     let mut outcome = DemoOutcome::default();
-    let spread = wait_until_balanced(&mut cluster, &load).await?;
-    let (to, took) = (load.elapsed(), cluster.screen.elapsed() - started_at);
+    let quiet = cluster.wait_until_settled(Some(&load)).await?;
+    let took = (cluster.screen.elapsed() - started_at).saturating_sub(quiet);
+    let (to, spread) = (from + took, cluster.spread().await?);
     cluster.screen.println(&format!(
-        "balanced after {}: {}",
+        "settled after {}: {}",
         output::format_duration(took),
         spread.summary()
     ));
     let moving = load.with_timeline(|timeline| timeline.stats(from, to));
     cluster.wait_until_idle(&load, IDLE_TIME).await?;
-    let settle_time = cluster.screen.elapsed() - started_at - IDLE_TIME;
-    cluster.screen.println(&format!(
-        "the last operator ended {} after the store joined",
-        output::format_duration(settle_time)
-    ));
     let shares_after = LoadShares::measure(&mut cluster, &load, SHARES_TIME).await?;
     shares_after.print(&cluster, "after rebalancing");
     let tally = load.stop(cluster.deadline).await?;
     let quiet_period = Duration::from_secs(args.still);
     let started = operators_started_within(&mut cluster, quiet_period).await?;
     cluster.screen.clear();
-    let spread = Spread::of(&cluster.regions().await?, &cluster.store_ids().await?);
+    let spread = cluster.spread().await?;
 
     outcome.add_measurement(format!(
         "{name} has its share after {}, skew of replicas {:.1} %, of leaders {:.1} % (wanted: at \
@@ -107,7 +96,15 @@ pub(super) async fn run(args: &RebalanceArgs) -> CliResult<DemoOutcome> {
         ));
     }
     outcome.check(started.is_empty(), format!("unexpected operators: {}", started.join("; ")));
-    outcome.check(is_balanced(&spread), format!("uneven: {}", spread.summary()));
+    // Counts and load can both be even only if idle regions make up for the busy ones.
+    let yields_to_load = !is_balanced(&spread)
+        && usize::from(args.regions) < 2 * KEY_RANGES
+        && spread.on(store).leaders > 0
+        && shares_after.has_even_writes();
+    if yields_to_load {
+        outcome.add_measurement("too few idle regions to even out both the load and the counts");
+    }
+    outcome.check(is_balanced(&spread) || yields_to_load, format!("uneven: {}", spread.summary()));
     outcome.check_load(&tally, Faults::None);
     outcome.check_records(cluster.verify().await);
     outcome.add_measurement(format!(
@@ -126,21 +123,6 @@ pub(super) async fn run(args: &RebalanceArgs) -> CliResult<DemoOutcome> {
 /// Returns whether the skew is within the limit, or the counts are as even as they can be.
 fn is_balanced(spread: &Spread) -> bool {
     spread.is_even() || (spread.replica_skew() <= MAX_SKEW && spread.leader_skew() <= MAX_SKEW)
-}
-
-/// Waits until the skew is within the limit.
-async fn wait_until_balanced(cluster: &mut DemoCluster, load: &CheckedLoad) -> CliResult<Spread> {
-    let stores = cluster.store_ids().await?;
-    loop {
-        let spread = Spread::of(&cluster.regions().await?, &stores);
-        if is_balanced(&spread) {
-            return Ok(spread);
-        }
-        show(cluster, load, &spread);
-        cluster
-            .check_deadline(&format!("replicas and leaders are balanced ({})", spread.summary()))?;
-        cluster.pause().await;
-    }
 }
 
 /// Returns the operators that start within `quiet_period`, including those that have already ended.
@@ -171,10 +153,4 @@ async fn operators_started_within(
         cluster.pause().await;
     }
     Ok(started.into_values().collect())
-}
-
-fn show(cluster: &mut DemoCluster, load: &CheckedLoad, spread: &Spread) {
-    let mut rows = spread.rows();
-    rows.push(load.progress_line());
-    cluster.screen.update_rows(rows, || format!("{} · {}", spread.summary(), load.progress_line()));
 }

@@ -30,9 +30,6 @@ const QUIET_TIME: Duration = Duration::from_secs(3);
 pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     let shape = ClusterShape { placements: 3, stores: 3, store_settings: SETTINGS };
     let mut cluster = DemoCluster::start("split", common, &shape).await?;
-    cluster.screen.println(
-        "demo settings: a region splits at 1 MiB or 5,000 keys (default: 96 MiB, 960,000)",
-    );
     let mut lineage = Lineage::default();
     poll_splits(&mut lineage, &cluster).await?;
     let before = data_regions(&cluster.regions().await?).count();

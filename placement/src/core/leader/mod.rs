@@ -78,6 +78,7 @@ mod requests;
 mod seats;
 mod settling;
 mod slow_stores;
+mod span_index;
 mod stale_replicas;
 mod store;
 mod store_removal;

@@ -50,7 +50,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     let stores = cluster.stores();
     let rounds = stores.len() + 1;
     split(&cluster, &accounts, 0, rounds).await?;
-    cluster.wait_until_balanced().await?;
+    cluster.wait_until_settled(None).await?;
     let warm_up_end = cluster.screen.elapsed() + WARM_UP;
     while cluster.screen.elapsed() < warm_up_end {
         cluster.screen.set_rows(vec![bank.progress_line()]);

@@ -16,8 +16,8 @@
 use std::collections::BTreeMap;
 
 use quorate_consensus::time::Instant;
-use quorate_proto::StoreId;
 use quorate_proto::text::plural;
+use quorate_proto::{RegionId, StoreId};
 
 use super::candidate::CandidateSearch;
 use super::round::{MAX_TRANSFERS, RoundState};
@@ -86,10 +86,27 @@ pub(super) fn plan(
         format!("{spread}; waiting for running transfers")
     } else if search.is_budget_exhausted() {
         format!("{spread}; is still searching for a leader that may move")
+    } else if let Some(region) = held_surplus(round, &counts, tolerance) {
+        round.defer();
+        format!("{spread}; {region} is held for balance.manual_hold_ms")
     } else {
         let why = "no target store has an up-to-date voter and room for its load";
         format!("{spread}; no leader may move: {why}")
     }
+}
+
+/// Returns a region whose leader would even out the counts, if a manual transfer did not hold it.
+fn held_surplus(
+    round: &RoundState<'_>,
+    counts: &BTreeMap<StoreId, usize>,
+    tolerance: usize,
+) -> Option<RegionId> {
+    round.view.held_leaders.iter().find_map(|id| {
+        let info = round.view.region(*id)?.info;
+        let own = *counts.get(&info.reported_leader()?)?;
+        let mut others = info.region.peers.iter().filter_map(|peer| counts.get(&peer.store));
+        others.any(|count| count + tolerance < own).then_some(*id)
+    })
 }
 
 /// Finds a move between the stores that differ most.
