@@ -222,7 +222,6 @@ impl Cluster {
     fn tick(&mut self, leader: &mut Leader, steps: &mut Steps) {
         self.now = self.now + SCHEDULE_INTERVAL;
         let commands = steps.time(|| {
-            leader.record_running(self.now);
             leader.tick(&self.state, self.now);
             leader.to_propose(&self.state, self.now)
         });
@@ -254,7 +253,7 @@ impl Cluster {
             let region_id = report.region.as_ref().map_or(0, |region| region.id);
             let (written_keys, read_keys) = (region_id % 13 * 10, region_id % 7 * 100);
             let counts = TrafficCounts { written_keys, read_keys, written_bytes: 0 };
-            RegionTraffic { region_id, counts: Some(counts) }
+            RegionTraffic { region_id, counts: Some(counts), read_bytes: 0 }
         });
         let report = StoreReport {
             traffic: traffic.collect(),

@@ -219,3 +219,28 @@ fn sampling_yields_to_other_changes_of_the_region() {
     let effects = script.advance_ms(2_000);
     assert_eq!((asks_for_ids(&effects), refusal(&effects)), (None, None));
 }
+
+#[test]
+fn reads_weigh_by_their_size() {
+    let mut script = Script::connected();
+    for number in 0..9 {
+        script.world.put(1, &format!("k{number:06}"), &"v".repeat(100_000));
+    }
+    let client = Client::new(&script.world);
+    client.get(0);
+    client.batch_get(1);
+    // This scan returns only keys.
+    client.scan(2);
+    assert_eq!(script.world.local(1).stats().read_bytes() / 1_000, 200);
+    drop(client);
+    assert_near(&split(script, |client, n| client.get(n % 27)).unwrap(), [3, 6], 1);
+}
+
+#[test]
+fn sampling_is_extended_if_requests_are_rare() {
+    let mut script = Script::connected();
+    order(&mut script, 9, by_load(3));
+    let nine = |client: &Client<'_>, n| (n..9).take(1).for_each(|n| client.get(n));
+    let effects: Vec<_> = (0..8).flat_map(|_| run_period(&mut script, 0, nine)).collect();
+    assert_eq!((refusal(&effects), asks_for_ids(&effects)), (None, Some(2)));
+}

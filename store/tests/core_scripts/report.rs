@@ -88,7 +88,7 @@ fn any_traffic_is_reported_once_and_writes_only_by_the_leader() {
     world.put(1, "a", "led here");
     world.put(2, "n", "led elsewhere");
     assert_eq!(traffic(), [(1, 0, 1)]);
-    world.local(2).stats().record_read(3);
+    world.local(2).stats().record_read(3, 0);
     assert_eq!(traffic(), [(2, 3, 0)]);
     world.lead(2);
     assert_eq!(traffic(), []);
@@ -119,9 +119,9 @@ fn load_is_reported_once_it_reaches_the_threshold() {
     assert!(second.written_bytes > 2_000_000);
     assert_eq!(second.approximate_keys, 12);
 
-    world.local(1).stats().record_read(65_535);
+    world.local(1).stats().record_read(65_535, 0);
     assert!(reporter.report(&directory, NOW).reports.is_empty());
-    world.local(1).stats().record_read(1);
+    world.local(1).stats().record_read(1, 0);
     assert_eq!(reporter.report(&directory, NOW).reports[0].read_keys, 65_536);
     world.local(1).stats().set_measured(1_000, 10);
     let shrunk = reporter.report(&directory, NOW).reports.remove(0);
@@ -323,4 +323,25 @@ fn snapshot_is_reported_with_its_bytes_and_queue_position() {
     assert!(size > 1_000);
     // A queued snapshot is estimated at the size of its region, and at least 1 byte.
     assert_eq!(reported, [(14, 300, 900, 0), (15, 0, size, 301), (24, 0, 1, 302), (25, 0, 0, 0)]);
+}
+
+#[test]
+fn a_queued_snapshot_is_not_reported_for_a_peer_that_has_caught_up() {
+    let mut world = World::new(vec![region(1, "", "")]);
+    world.lead(1);
+    world.set_progress(1, (9, 9), vec![peer_progress(14, 9)]);
+    let regions = Reporter::new().report(&world.directory(), NOW).reports;
+    let mut report = StoreReport { regions, ..StoreReport::default() };
+    let queued = SnapshotProgress {
+        group: RegionId(1),
+        peer: PeerId(14),
+        node: NodeId(4),
+        sending: true,
+        running: false,
+        bytes: 0,
+        total_bytes: 0,
+        queue_progress: 7,
+    };
+    add_snapshots(&mut report, &[queued]);
+    assert_eq!(report.regions[0].progress[0].snapshot_total_bytes, 0);
 }

@@ -12,7 +12,8 @@ use crate::core::state::directory::LocalRegion;
 /// The counters of this store's replicas as of the last report.
 #[derive(Debug, Default)]
 pub(in crate::core) struct TrafficMeter {
-    last: BTreeMap<RegionId, TrafficCounts>,
+    /// The counts and the bytes read.
+    last: BTreeMap<RegionId, (TrafficCounts, u64)>,
 }
 
 impl TrafficMeter {
@@ -27,17 +28,23 @@ impl TrafficMeter {
                 written_keys: stats.written_keys(),
                 written_bytes: stats.written_bytes(),
             };
-            self.last.insert(local.id(), current);
-            let before = last.get(&local.id()).copied().unwrap_or_default();
+            let read_bytes = stats.read_bytes();
+            self.last.insert(local.id(), (current, read_bytes));
+            let (before, read_before) = last.get(&local.id()).copied().unwrap_or_default();
             let read_keys = current.read_keys.saturating_sub(before.read_keys);
+            let read_bytes = read_bytes.saturating_sub(read_before);
             let mut counts = TrafficCounts { read_keys, ..TrafficCounts::default() };
             // Every replica applies a write, so count it only on the leader.
             if local.view().is_leader() {
                 counts.written_keys = current.written_keys.saturating_sub(before.written_keys);
                 counts.written_bytes = current.written_bytes.saturating_sub(before.written_bytes);
             }
-            if counts != TrafficCounts::default() {
-                traffic.push(RegionTraffic { region_id: local.id().0, counts: Some(counts) });
+            if counts != TrafficCounts::default() || read_bytes > 0 {
+                traffic.push(RegionTraffic {
+                    region_id: local.id().0,
+                    counts: Some(counts),
+                    read_bytes,
+                });
             }
         }
         traffic

@@ -137,7 +137,7 @@ impl PagedRead {
             size.field = page.field;
             size.bytes += page.bytes;
             size.largest_page = size.largest_page.max(page.bytes);
-            rows += page.rows as u64;
+            rows += page.rows;
             if size.bytes > limit {
                 Err(RegionError::ResponseTooLarge { region, limit })
             } else {
@@ -147,7 +147,7 @@ impl PagedRead {
         if let Err(changed) = reads.check_snapshot(&self.snapshot) {
             return Measurement::Failed(Err(changed.into()));
         }
-        self.snapshot.record_read(rows);
+        self.record_read(rows, size.bytes);
         match result {
             Ok(None) => Measurement::Size(size),
             Ok(Some(response)) => Measurement::Failed(Ok(response.into())),
@@ -167,6 +167,24 @@ impl PagedRead {
     pub fn encode(&self, send: &mut dyn FnMut(Bytes) -> bool) -> Result<(), ReadError> {
         let stopped = || RegionError::Busy("the response is no longer needed");
         self.pages(&mut |page| send(page.encode()).then_some(()).ok_or_else(stopped)).map(drop)
+    }
+
+    fn record_read(&self, rows: usize, bytes: usize) {
+        let keys: Vec<&Bytes> = match &self.op {
+            ReadOp::Transactional(read) => {
+                return self.snapshot.record_read(read.stored_keys(), rows, bytes);
+            }
+            ReadOp::Scan(scan) => vec![&scan.start],
+            ReadOp::BatchScan(scans) => scans.iter().map(|scan| &scan.start).collect(),
+            ReadOp::BatchGet(keys) => keys.iter().collect(),
+            ReadOp::Locks(_)
+            | ReadOp::Get(_)
+            | ReadOp::ExpiryScan(_)
+            | ReadOp::Ttl(_)
+            | ReadOp::Checksum { .. }
+            | ReadOp::Operation(_) => Vec::new(),
+        };
+        self.snapshot.record_read(keys.iter(), rows, bytes);
     }
 
     fn pages(

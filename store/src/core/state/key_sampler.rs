@@ -15,6 +15,8 @@ use quorate_proto::limits::MAX_KEY_BYTES;
 const MAX_SAMPLES: usize = 1_024;
 /// The weight of a written key, relative to a key that is read. Placement uses the same ratio.
 const WRITE_WEIGHT: u64 = 8;
+/// Number of bytes read that weigh as much as one more key, as in placement.
+const BYTES_PER_READ: u64 = 1_024;
 
 /// A sampled key, in its stored form.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,19 +53,23 @@ impl KeySampler {
         std::mem::take(&mut *reservoir).samples
     }
 
-    /// Records point reads.
-    #[inline]
-    pub(in crate::core) fn record_reads(&self, keys: impl IntoIterator<Item = impl AsRef<[u8]>>) {
-        if self.is_on() {
-            self.offer(keys, 1);
-        }
+    /// Returns the number of samples so far.
+    pub(in crate::core) fn count(&self) -> usize {
+        self.reservoir.lock().samples.len()
     }
 
-    /// Records a scan that read `rows` rows, the first of which has this key.
+    /// Records a read of `rows` rows and `bytes` bytes in all. `keys` are those that it names, or
+    /// the first key of a scan.
     #[inline]
-    pub(in crate::core) fn scan(&self, first: &[u8], rows: u64) {
+    pub(in crate::core) fn record_reads(
+        &self,
+        keys: impl ExactSizeIterator<Item = impl AsRef<[u8]>>,
+        rows: u64,
+        bytes: u64,
+    ) {
         if self.is_on() {
-            self.offer([first], rows.max(1));
+            let weight = (rows + bytes / BYTES_PER_READ) / keys.len().max(1) as u64;
+            self.offer(keys, weight.max(1));
         }
     }
 

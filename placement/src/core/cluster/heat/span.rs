@@ -28,14 +28,25 @@ impl TrafficMetric {
     pub const ALL: [Self; 3] = [Self::ReadKeys, Self::WrittenKeys, Self::WrittenBytes];
 }
 
-/// A count for each [`TrafficMetric`].
+/// A count for each [`TrafficMetric`], and the bytes read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct KeyTraffic([u64; 3]);
+pub struct KeyTraffic([u64; 4]);
 
 impl KeyTraffic {
     /// Returns the count for `metric`.
     pub fn of(self, metric: TrafficMetric) -> u64 {
         self.0[metric as usize]
+    }
+
+    /// Returns the bytes read.
+    pub fn read_bytes(self) -> u64 {
+        self.0[3]
+    }
+
+    /// Returns the traffic without its writes.
+    pub fn reads(self) -> Self {
+        let Self([keys, _, _, bytes]) = self;
+        Self([keys, 0, 0, bytes])
     }
 
     /// Returns part `index` of `parts` nearly equal parts that sum to the whole.
@@ -54,12 +65,19 @@ impl AddAssign for KeyTraffic {
 
 impl From<wire::TrafficCounts> for KeyTraffic {
     fn from(counts: wire::TrafficCounts) -> Self {
-        Self([counts.read_keys, counts.written_keys, counts.written_bytes])
+        Self([counts.read_keys, counts.written_keys, counts.written_bytes, 0])
+    }
+}
+
+impl From<wire::RegionTraffic> for KeyTraffic {
+    fn from(traffic: wire::RegionTraffic) -> Self {
+        let counts = traffic.counts.unwrap_or_default();
+        Self([counts.read_keys, counts.written_keys, counts.written_bytes, traffic.read_bytes])
     }
 }
 
 impl From<KeyTraffic> for wire::TrafficCounts {
-    fn from(KeyTraffic([read_keys, written_keys, written_bytes]): KeyTraffic) -> Self {
+    fn from(KeyTraffic([read_keys, written_keys, written_bytes, _]): KeyTraffic) -> Self {
         Self { read_keys, written_keys, written_bytes }
     }
 }

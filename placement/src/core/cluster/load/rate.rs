@@ -19,6 +19,8 @@ const SHORT_TIME_CONSTANT: Duration = Duration::from_secs(2);
 pub const BYTES_PER_WRITE: f64 = 1024.0;
 /// Number of key reads that cost as much as one write. A read is not replicated, synced or applied.
 pub const READS_PER_WRITE: f64 = 8.0;
+/// Number of bytes read that cost as much as one additional key read.
+pub const BYTES_PER_READ: f64 = 1024.0;
 /// Less [work](RegionLoad::work) than this counts as no sustained load.
 const IDLE_WORK: f64 = 1.0;
 /// An average with less work than this is dropped after a period without traffic.
@@ -33,6 +35,8 @@ pub struct RegionLoad {
     pub written_keys: f64,
     /// Keys read per second.
     pub read_keys: f64,
+    /// Bytes read per second.
+    pub read_bytes: f64,
 }
 
 impl RegionLoad {
@@ -44,7 +48,7 @@ impl RegionLoad {
 
     /// Returns the read load, in writes per second.
     pub fn reads(&self) -> f64 {
-        self.read_keys / READS_PER_WRITE
+        (self.read_keys + self.read_bytes / BYTES_PER_READ) / READS_PER_WRITE
     }
 
     /// Returns the combined read and write load, in writes per second.
@@ -66,7 +70,8 @@ impl RegionLoad {
     fn deviation_over(&self, work: f64, time_constant: Duration) -> f64 {
         let per_write =
             if self.written_keys > 0.0 { self.writes() / self.written_keys } else { 1.0 };
-        let squares = self.writes() * per_write + self.reads() / READS_PER_WRITE;
+        let per_read = if self.read_keys > 0.0 { self.reads() / self.read_keys } else { 1.0 };
+        let squares = self.writes() * per_write + self.reads() * per_read;
         let per_request = squares / self.work().max(f64::MIN_POSITIVE);
         (work * per_request / (2.0 * time_constant.as_secs_f64())).sqrt()
     }
@@ -77,6 +82,7 @@ impl RegionLoad {
             written_bytes: self.written_bytes + other.written_bytes * factor,
             written_keys: self.written_keys + other.written_keys * factor,
             read_keys: self.read_keys + other.read_keys * factor,
+            read_bytes: self.read_bytes + other.read_bytes * factor,
         }
     }
 }
@@ -117,6 +123,7 @@ impl Average {
             written_bytes: rate(TrafficMetric::WrittenBytes),
             written_keys: rate(TrafficMetric::WrittenKeys),
             read_keys: rate(TrafficMetric::ReadKeys),
+            read_bytes: counts.read_bytes() as f64 / step.period.as_secs_f64(),
         };
         let approach = |old: &RegionLoad, gain| old.plus(&measured.plus(old, -1.0), gain);
         let long = approach(&self.long, step.long_gain);

@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_proto::{Role, StoreId};
-use quorate_wire::placement::TrafficCounts;
 
 use super::rate::{Average, RegionLoad, Step, TIME_CONSTANT};
 use super::store::StoreLoad;
-use crate::core::cluster::heat::{KeyTraffic, TrafficMetric};
+use crate::core::cluster::heat::KeyTraffic;
 use crate::core::cluster::tree::RegionStatus;
 
 /// How long a new range is measured before its load counts as known.
@@ -77,8 +76,7 @@ impl RegionEstimate {
             let is_young = age < TIME_CONSTANT && self.led.is_some();
             self.age = if is_young { RangeAge::Young(age) } else { RangeAge::Old };
         } else if self.replicas.contains(&store) {
-            let read_keys = counts.of(TrafficMetric::ReadKeys);
-            let reads = TrafficCounts { read_keys, ..TrafficCounts::default() }.into();
+            let reads = counts.reads();
             let before = self.follower_reads.remove(&store).unwrap_or_default();
             self.follower_reads.extend(before.after(reads, step).map(|after| (store, after)));
         }

@@ -11,12 +11,15 @@ use quorate_consensus::time::Instant;
 use quorate_proto::RegionId;
 
 use super::Agent;
-use crate::core::background::split::plan_by_load;
+use crate::core::background::split::{MIN_SAMPLES, plan_by_load};
 use crate::core::state::directory::AdmittedRegion;
 use crate::core::state::key_sampler::SampledKey;
 
 /// The duration of each of the two samples.
 const SAMPLE_PERIOD: Duration = Duration::from_secs(1);
+/// Large requests overload a store at a low rate, so a sample with too few is extended. Both
+/// together get this many more periods, which is within the timeout of placement's operator.
+const MAX_EXTENSIONS: u32 = 12;
 /// Maximum number of regions that are sampled at once. Further orders are refused.
 const MAX_SAMPLED_REGIONS: usize = 4;
 
@@ -32,6 +35,7 @@ struct Sampling {
     /// The sample of the first period, once that has ended.
     first_sample: Option<Vec<SampledKey>>,
     period_end: Instant,
+    extensions: u32,
 }
 
 impl LoadSplits {
@@ -68,9 +72,10 @@ impl Agent {
         }
         admitted.local.sampler().switch(true);
         let period_end = now + SAMPLE_PERIOD;
-        self.load_splits
-            .0
-            .insert(id, Sampling { admitted, operator, parts, first_sample: None, period_end });
+        self.load_splits.0.insert(
+            id,
+            Sampling { admitted, operator, parts, first_sample: None, period_end, extensions: 0 },
+        );
         Ok(())
     }
 
@@ -89,6 +94,13 @@ impl Agent {
                 let why = "the region is already being split".to_owned();
                 self.reports.refuse(sampling.operator, id, why);
                 continue;
+            }
+            if now >= sampling.period_end
+                && sampling.extensions < MAX_EXTENSIONS
+                && (1..MIN_SAMPLES).contains(&sampler.count())
+            {
+                (sampling.extensions, sampling.period_end) =
+                    (sampling.extensions + 1, now + SAMPLE_PERIOD);
             }
             if now >= sampling.period_end {
                 let samples = sampler.switch(sampling.first_sample.is_none());

@@ -12,7 +12,7 @@ use super::MAX_PARTS;
 use crate::core::state::key_sampler::SampledKey;
 
 /// Minimum number of keys in each sample.
-const MIN_SAMPLES: usize = 32;
+pub(in crate::core) const MIN_SAMPLES: usize = 32;
 /// Maximum share of the load that one part may keep, in percent.
 const MAX_SHARE_PERCENT: u64 = 80;
 /// Each part must get at least `total load / parts / MIN_SHARE_DIVISOR`.

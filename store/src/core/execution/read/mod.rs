@@ -141,6 +141,18 @@ pub enum ConfirmError {
 }
 
 impl AdmittedRead {
+    /// Adds a read to the region's load, and attributes it to these stored keys.
+    fn record_read(
+        &self,
+        keys: impl ExactSizeIterator<Item = impl AsRef<[u8]>>,
+        rows: usize,
+        bytes: usize,
+    ) {
+        let (local, rows, bytes) = (&self.admitted.local, rows as u64, bytes as u64);
+        local.stats().record_read(rows, bytes);
+        local.sampler().record_reads(keys, rows, bytes);
+    }
+
     fn new(admitted: AdmittedRegion, guarantee: ReadGuarantee) -> Self {
         let applied_ms = admitted.local.raw().time_ms();
         Self { applied_ms, admitted, guarantee, time_ms: 0, max_bytes: MAX_READ_BYTES }
@@ -275,8 +287,7 @@ impl ReadPath {
             ReadMode::NonBlocking => self.engine.get_nonblocking(Cf::Data, key)?,
             ReadMode::Blocking => self.engine.get(Cf::Data, key)?,
         };
-        permit.admitted.local.stats().record_read(1);
-        permit.admitted.local.sampler().record_reads([key]);
+        permit.record_read([key].iter(), 1, stored.as_ref().map_or(0, Bytes::len));
         let Some(stored) = stored else { return Ok(None) };
         Ok(permit
             .unexpired_value(&stored)?
@@ -322,8 +333,7 @@ impl ReadPath {
             }
             chunk_len = (MAX_ANSWER_BYTES / largest).clamp(1, MAX_MULTI_GET_KEYS);
         }
-        permit.admitted.local.stats().record_read(keys.len() as u64);
-        permit.admitted.local.sampler().record_reads(keys);
+        permit.record_read(keys.iter(), keys.len(), size_of_pairs(&pairs));
         Ok(pairs)
     }
 
@@ -379,12 +389,14 @@ impl ReadPath {
         collector: Collector,
     ) -> Result<Vec<KvPair>, ReadError> {
         let pairs = collector.finish();
-        permit.admitted.local.stats().record_read(pairs.len() as u64);
-        if let Some(first) = pairs.first() {
-            permit.admitted.local.sampler().scan(&first.key, pairs.len() as u64);
-        }
+        let first = pairs.iter().take(1).map(|pair| &pair.key);
+        permit.record_read(first, pairs.len(), size_of_pairs(&pairs));
         Ok(pairs)
     }
+}
+
+fn size_of_pairs(pairs: &[KvPair]) -> usize {
+    pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum()
 }
 
 impl From<ReadError> for RequestFailure {

@@ -70,9 +70,14 @@ impl RegionSnapshot {
         self.permit.tick()
     }
 
-    /// Counts a read of `rows` rows in the region's statistics.
-    pub(in crate::core) fn record_read(&self, rows: u64) {
-        self.permit.admitted.local.stats().record_read(rows);
+    /// Adds a read to the region's load, and attributes it to these stored keys.
+    pub(in crate::core) fn record_read(
+        &self,
+        keys: impl ExactSizeIterator<Item = impl AsRef<[u8]>>,
+        rows: usize,
+        bytes: usize,
+    ) {
+        self.permit.record_read(keys, rows, bytes);
     }
 
     /// Reads like [`ReadPath::batch_scan`].

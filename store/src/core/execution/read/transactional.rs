@@ -55,13 +55,14 @@ impl TxnRead {
         }
     }
 
-    /// Returns the keys to read, or the key at which the scan starts.
-    fn keys(&self) -> &[Bytes] {
-        match self {
+    /// Returns the keys to read, or the key at which the scan starts, in their stored form.
+    pub(in crate::core) fn stored_keys(&self) -> impl ExactSizeIterator<Item = impl AsRef<[u8]>> {
+        let keys: &[Bytes] = match self {
             TxnRead::Get(_, key) => std::slice::from_ref(key),
             TxnRead::BatchGet(_, keys) => keys,
             TxnRead::Scan(_, req) => std::slice::from_ref(&req.start_key),
-        }
+        };
+        keys.iter().map(|key| memcomparable::encode(key))
     }
 
     pub(in crate::core) fn is_scan(&self) -> bool {
@@ -152,11 +153,13 @@ impl ReadPath {
                 ResponseCmd::Scan(Box::new(found.map_or_else(failed, Option::unwrap_or_default)))
             }
         };
-        admitted.local.stats().record_read(read.max_keys().min(1));
-        admitted
-            .local
-            .sampler()
-            .record_reads(read.keys().iter().map(|key| memcomparable::encode(key)));
+        let keys = read.stored_keys();
+        let rows = if let ResponseCmd::Scan(scan) = &response {
+            scan.pairs.len().max(1)
+        } else {
+            keys.len()
+        };
+        permit.record_read(keys, rows, response.encoded_len());
         Ok(response)
     }
 

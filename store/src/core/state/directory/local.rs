@@ -249,6 +249,7 @@ pub struct LocalRegionStats {
     written_bytes: AtomicU64,
     written_keys: AtomicU64,
     read_keys: AtomicU64,
+    read_bytes: AtomicU64,
     written_bytes_at_measurement: AtomicU64,
     written_keys_at_measurement: AtomicU64,
     removed: AtomicU64,
@@ -275,6 +276,10 @@ impl LocalRegionStats {
     /// Returns the total number of keys read.
     pub fn read_keys(&self) -> u64 {
         self.read_keys.load(Ordering::Relaxed)
+    }
+    /// Returns the total bytes read.
+    pub fn read_bytes(&self) -> u64 {
+        self.read_bytes.load(Ordering::Relaxed)
     }
     /// Returns true if this process has measured the region's size.
     pub fn is_measured(&self) -> bool {
@@ -307,8 +312,9 @@ impl LocalRegionStats {
     pub(in crate::core) fn invalidate_measurement(&self) {
         self.measured.store(0, Ordering::Relaxed);
     }
-    /// Counts keys that were read.
-    pub fn record_read(&self, keys: u64) {
+    /// Counts keys that were read, and their size.
+    pub fn record_read(&self, keys: u64, bytes: u64) {
+        self.read_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.read_keys.fetch_add(keys, Ordering::Relaxed);
     }
     /// Records applied writes. Until the next measurement, every put counts as a new key.
