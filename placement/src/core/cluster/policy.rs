@@ -134,6 +134,12 @@ impl HotSettings {
         let default = Self::default().minor_load();
         if self.split_load > 0.0 { self.minor_load().min(default) } else { default }
     }
+
+    /// Returns the load at which a store is busy even if it is not saturated: 10,000 by default,
+    /// and lowered with `split_load`.
+    pub fn busy_load(&self) -> f64 {
+        10.0 * Self::MINOR_DIVISOR * self.min_overload()
+    }
 }
 
 impl Default for HotSettings {

@@ -1,5 +1,6 @@
 //! Store reports (heartbeats), parsed and validated once on receipt.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_proto::{
@@ -24,6 +25,8 @@ pub struct StoreStats {
     pub capacity_bytes: u64,
     /// Free disk space in bytes.
     pub available_bytes: u64,
+    /// Identifies its file system, which other stores may share; 0 if not reported.
+    pub disk_id: u64,
     /// Size of its data in bytes.
     pub used_bytes: u64,
     /// Number of regions that it hosts a peer of.
@@ -40,6 +43,10 @@ pub struct StoreStats {
     pub reserved_bytes: u64,
     /// CPU time since its process started, in microseconds.
     pub cpu_us: u64,
+    /// How often its process has not run for half a second or more.
+    pub pauses: u64,
+    /// Whether writes to the regions that it leads keep waiting to enter Raft.
+    pub saturated: bool,
     /// Number of snapshots that it is sending.
     pub snapshots_sending: u32,
     /// Number of snapshots that it is receiving.
@@ -106,8 +113,12 @@ pub struct ReceivedReport {
     pub unconnected: Vec<StoreId>,
     /// Stores whose liveness heartbeats it receives. An older release reports none.
     pub heard: Vec<StoreId>,
+    /// How often the network has lost or delayed each store's heartbeats to this process.
+    pub late_heartbeats: BTreeMap<StoreId, u64>,
     /// The addresses of the placement members that it cannot call directly.
     pub unreachable_members: Vec<String>,
+    /// Its write queue, if it is saturated.
+    pub saturation: Option<wire::Saturation>,
 }
 
 /// The reason why a report is rejected. The rejection ends the report stream.
@@ -145,6 +156,7 @@ impl TryFrom<wire::StoreReport> for ReceivedReport {
         let stats = StoreStats {
             capacity_bytes: wire.capacity_bytes,
             available_bytes: wire.available_bytes,
+            disk_id: wire.disk_id,
             used_bytes: wire.used_bytes,
             regions: wire.region_count,
             leaders: wire.leader_count,
@@ -153,6 +165,8 @@ impl TryFrom<wire::StoreReport> for ReceivedReport {
             disk_full: wire.disk_full,
             reserved_bytes: wire.reserved_bytes,
             cpu_us: wire.cpu_us,
+            pauses: wire.pauses,
+            saturated: wire.saturation.is_some(),
             snapshots_sending: wire.snapshots_sending,
             snapshots_receiving: wire.snapshots_receiving,
             split_bytes: wire.split_bytes,
@@ -172,8 +186,7 @@ impl TryFrom<wire::StoreReport> for ReceivedReport {
             conf_ver: replica.conf_ver,
         });
         let traffic = wire.traffic.into_iter();
-        let traffic =
-            traffic.map(|it| (RegionId(it.region_id), it.counts.unwrap_or_default().into()));
+        let traffic = traffic.map(|it| (RegionId(it.region_id), it.into()));
         Ok(Self {
             store,
             incarnation: wire.incarnation,
@@ -186,6 +199,11 @@ impl TryFrom<wire::StoreReport> for ReceivedReport {
             leaderless: leaderless.collect::<Result<_, _>>()?,
             hosted: hosted.collect(),
             traffic: traffic.collect(),
+            late_heartbeats: wire
+                .late_heartbeats
+                .iter()
+                .map(|it| (StoreId(it.store_id), it.count))
+                .collect(),
             heard: wire.heard_store_ids.into_iter().map(StoreId).collect(),
             unconnected: wire
                 .unconnected_store_ids
@@ -194,6 +212,7 @@ impl TryFrom<wire::StoreReport> for ReceivedReport {
                 .map(StoreId)
                 .collect(),
             unreachable_members: wire.unreachable_members,
+            saturation: wire.saturation,
             unreachable: wire
                 .unheard_store_ids
                 .into_iter()

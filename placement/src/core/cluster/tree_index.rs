@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_proto::{RegionId, StoreId, Tso};
+use quorate_proto::{RegionId, Role, StoreId, Tso};
 
 use super::tree::RegionStatus;
 
@@ -19,6 +19,10 @@ pub struct StoreRegions {
     pub replicas: Vec<RegionId>,
     /// The total size of those replicas.
     pub bytes: u64,
+    /// How many of those replicas are learners.
+    pub learners: u64,
+    /// The total size of the learners.
+    pub learner_bytes: u64,
     /// For each store, how many of the regions in `led_regions` have a replica there.
     led_replicas_by_store: BTreeMap<StoreId, usize>,
 }
@@ -91,13 +95,12 @@ impl TreeIndex {
             (false, Update::Remove) => _ = self.unsteady.remove(&info.region.id),
         }
         for peer in info.region.peers.iter().filter(|_| !info.is_sentinel()) {
-            let bytes = &mut self.stores.entry(peer.store).or_default().bytes;
-            // Wrap instead of saturating: if a bogus reported size overflows the sum, subtracting
-            // that size later restores the exact value.
-            *bytes = match update {
-                Update::Add => bytes.wrapping_add(info.stats.bytes),
-                Update::Remove => bytes.wrapping_sub(info.stats.bytes),
-            };
+            let store = self.stores.entry(peer.store).or_default();
+            update.apply_to_sum(&mut store.bytes, info.stats.bytes);
+            if peer.role == Role::Learner {
+                update.apply_to_sum(&mut store.learners, 1);
+                update.apply_to_sum(&mut store.learner_bytes, info.stats.bytes);
+            }
         }
     }
 
@@ -112,6 +115,15 @@ impl TreeIndex {
 }
 
 impl Update {
+    /// Applies the update to a sum. It wraps instead of saturating: if a bogus reported size
+    /// overflows the sum, subtracting that size later restores the exact value.
+    fn apply_to_sum(self, sum: &mut u64, term: u64) {
+        *sum = match self {
+            Update::Add => sum.wrapping_add(term),
+            Update::Remove => sum.wrapping_sub(term),
+        };
+    }
+
     /// Applies the update to a sorted list.
     fn apply_to_list(self, list: &mut Vec<RegionId>, id: RegionId) {
         match (self, list.binary_search(&id)) {

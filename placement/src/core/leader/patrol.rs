@@ -241,7 +241,7 @@ impl Leader {
             info.region.peers.iter().any(|peer| {
                 peer.store != from
                     && info.can_lead_on(peer.store)
-                    && view.stores.get(&peer.store).is_some_and(|store| store.is_eligible())
+                    && view.stores.get(&peer.store).is_some_and(|it| it.is_eligible() && !it.silent)
             })
         };
         let has_movable_leader = |from: &StoreId| {

@@ -14,7 +14,8 @@ use std::fmt;
 
 use quorate_proto::{Peer, StoreId};
 
-use super::view::{ClusterView, ExpectedCounts, StoreView};
+use super::space::{AMPLE_ROOM, MIN_ROOM, Space};
+use super::view::{ClusterView, ExpectedCounts, ExpectedStoreCounts, StoreView};
 use crate::core::cluster::labels::{Isolation, Location};
 use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::rule::fit::{fills_slot, fit, role_of};
@@ -30,6 +31,8 @@ pub enum FilterReason {
     Unreported,
     /// The store is shutting down.
     Stopping,
+    /// The store is silent, slow, failing or drained, so only repairs add replicas to it.
+    Avoided,
     /// The store is low on disk space.
     NearlyFull {
         /// Free bytes.
@@ -80,6 +83,7 @@ impl FilterReason {
             FilterReason::State(_)
             | FilterReason::Unreported
             | FilterReason::Stopping
+            | FilterReason::Avoided
             | FilterReason::Failed { .. }
             | FilterReason::AddLimit { .. }
             | FilterReason::RemoveLimit { .. }
@@ -99,6 +103,7 @@ impl FilterReason {
             FilterReason::State(_)
             | FilterReason::Unreported
             | FilterReason::Stopping
+            | FilterReason::Avoided
             | FilterReason::NearlyFull { .. }
             | FilterReason::Failed { .. }
             | FilterReason::HasReplica
@@ -114,6 +119,7 @@ impl fmt::Display for FilterReason {
             FilterReason::State(state) => write!(f, "is {}", state.name()),
             FilterReason::Unreported => f.write_str("has not yet reported the regions it leads"),
             FilterReason::Stopping => f.write_str("is stopping"),
+            FilterReason::Avoided => f.write_str("is silent, slow, failing or drained"),
             FilterReason::NearlyFull { available, capacity } => {
                 let mib = |bytes: &u64| bytes / (1024 * 1024);
                 write!(f, "has {} of {} MiB free", mib(available), mib(capacity))
@@ -148,10 +154,10 @@ pub fn describe_filtered(filtered: &[(StoreId, FilterReason)]) -> String {
 }
 
 /// Returns why a store cannot receive a replica of `bytes` bytes, if it cannot.
-pub fn filter_target(
+fn filter_target(
     view: &ClusterView,
     store: &StoreView,
-    expected: &ExpectedCounts,
+    counts: &ExpectedStoreCounts,
     bytes: u64,
 ) -> Option<FilterReason> {
     if store.state != StoreState::Up {
@@ -163,24 +169,43 @@ pub fn filter_target(
     if store.stopping {
         return Some(FilterReason::Stopping);
     }
-    let (capacity, available) = (store.stats.capacity_bytes, store.stats.available_bytes);
-    // A store that has just given up replicas for lack of space must not get them back.
-    let own_reserve = store.stats.reserved_bytes.saturating_add(store.stats.reserved_bytes / 2);
-    let reserve = own_reserve.max((capacity as f64 * view.policy.min_free) as u64);
-    // A store that reports no capacity is not considered full.
-    if store.stats.disk_full || (capacity > 0 && available < reserve.saturating_add(bytes)) {
-        return Some(FilterReason::NearlyFull { available, capacity });
+    let (space, expected) = (Space::of(view, counts, store), counts.of(store.store.id));
+    if store.stats.disk_full || space.free < bytes as f64 {
+        return Some(nearly_full(store));
     }
     if store.stats.snapshots_receiving >= view.rates.snapshots {
         return Some(FilterReason::Snapshots(store.stats.snapshots_receiving));
     }
-    if expected.incoming >= view.rates.max_incoming {
+    // Part of the bytes in flight may be on the disk already, so this is not final.
+    if expected.incoming >= view.rates.max_incoming || space.free < space.incoming + bytes as f64 {
         return Some(FilterReason::TooManyIncoming(expected.incoming));
     }
     if expected.addition_tokens <= 0.0 {
         return Some(FilterReason::AddLimit { per_minute: view.rates.additions });
     }
     None
+}
+
+/// Returns the reason, if any, why balancing may not move a replica of `bytes` bytes from `source`
+/// to `target`. Unlike a repair, it spares a store that is in trouble or short of room.
+pub fn filter_balancing_target(
+    view: &ClusterView,
+    [source, target]: [&StoreView; 2],
+    counts: &ExpectedStoreCounts,
+    bytes: u64,
+) -> Option<FilterReason> {
+    if target.is_avoided() {
+        return Some(FilterReason::Avoided);
+    }
+    filter_target(view, target, counts, bytes).or_else(|| {
+        let has_room =
+            Space::of(view, counts, target).accepts(&Space::of(view, counts, source), bytes);
+        (!has_room).then(|| nearly_full(target))
+    })
+}
+
+fn nearly_full(StoreView { stats, .. }: &StoreView) -> FilterReason {
+    FilterReason::NearlyFull { available: stats.available_bytes, capacity: stats.capacity_bytes }
 }
 
 /// Returns the reason, if any, why balancing may not move a replica off this store.
@@ -274,12 +299,24 @@ pub(crate) fn filter_store(
 ) -> Option<FilterReason> {
     let id = store_view.store.id;
     filter_placement(view, info, id, role, replacing)
-        .or_else(|| filter_target(view, store_view, &view.expected_counts.of(id), info.stats.bytes))
+        .or_else(|| filter_target(view, store_view, &view.expected_counts, info.stats.bytes))
+}
+
+/// Returns whether a store without a replica of the region could take one after a short wait.
+pub(crate) fn has_busy_target(view: &ClusterView, info: &RegionStatus) -> bool {
+    let mut others = view.stores.iter().filter(|(id, _)| info.region.peer_on(**id).is_none());
+    others.any(|(_, store)| {
+        filter_target(view, store, &view.expected_counts, info.stats.bytes)
+            .is_some_and(|why| why.is_transient() || why == FilterReason::Unreported)
+    })
 }
 
 /// Selects the best store for an additional voter, or for one that replaces the voter on
-/// `replacing`. Prefers the best isolation, then the fewest replicas, then the fewest bytes. If a
-/// store with better isolation is only temporarily busy, selects none, so that the replica waits.
+/// `replacing`. Prefers the best isolation, then a store that is not avoided, then ample room, then
+/// the fewest replicas in the role for the size of the disk, then the fewest bytes.
+///
+/// Selects none, so that the replica waits, if a store with better isolation is only temporarily
+/// busy. A replica that is not lost also waits rather than go to a disk that would shed it again.
 ///
 /// # Errors
 /// If no store is eligible, returns the reason for each filtered store.
@@ -303,27 +340,43 @@ pub fn select_target_for(
 ) -> Result<StoreId, Vec<(StoreId, FilterReason)>> {
     let mut filtered = Vec::new();
     let mut best = None;
-    let mut best_busy_isolation = Isolation::default();
+    let may_wait = replacing.and_then(|id| view.stores.get(&id)).is_some_and(|source| {
+        source.state != StoreState::Down && !source.store.persisted_state.is_gone()
+    });
+    let would_stay = |id| may_wait && room_with(view, info, id) >= MIN_ROOM;
+    let mut best_busy = (Isolation::default(), false);
     for (id, store) in &view.stores {
         let expected = view.expected_counts.of(*id);
         let isolation = isolation_on(view, info, *id, role, replacing);
         match filter_store(view, info, store, role, replacing) {
             None => {
-                let rank = (Reverse(isolation), expected.replicas, expected.bytes, *id);
+                let room = room_with(view, info, *id).min(AMPLE_ROOM);
+                // Whole percents, so that disks with about the same room compare by their counts.
+                let room = Reverse((room * 100.0) as i64);
+                let count = (expected.in_role(role).0 as f64 + 0.5) / store.disk.weight;
+                let rank =
+                    (Reverse(isolation), store.is_avoided(), room, count, expected.bytes, *id);
                 if best.is_none_or(|best| rank < best) {
                     best = Some(rank);
                 }
             }
             Some(why) => {
                 if why.is_transient() {
-                    best_busy_isolation = best_busy_isolation.max(isolation);
+                    best_busy = best_busy.max((isolation, would_stay(*id)));
                 }
                 filtered.push((*id, why));
             }
         }
     }
-    let best = best.filter(|(Reverse(isolation), ..)| *isolation >= best_busy_isolation);
+    let best =
+        best.filter(|(Reverse(isolation), .., id)| (*isolation, would_stay(*id)) >= best_busy);
     best.map(|(.., store)| store).ok_or(filtered)
+}
+
+/// Returns the room that a store's disk would have with another replica of the region.
+fn room_with(view: &ClusterView, info: &RegionStatus, store: StoreId) -> f64 {
+    let space = view.stores.get(&store).map(|it| Space::of(view, &view.expected_counts, it));
+    space.map_or(0.0, |space| space.room_after(info.stats.bytes as f64))
 }
 
 /// Returns the source and target store of a voter move that improves isolation. Each such move
@@ -352,7 +405,9 @@ pub fn better_isolated(view: &ClusterView, info: &RegionStatus) -> Option<(Store
         }
         let Ok(to) = select_target(view, info, Some(from)) else { continue };
         let after = isolation_at(to);
-        if after > current && best.is_none_or(|(max, ..)| after > max) {
+        // A disk that has shed replicas to other failure domains must not be filled again.
+        let has_room = room_with(view, info, to) >= room_with(view, info, from).min(AMPLE_ROOM);
+        if has_room && after > current && best.is_none_or(|(max, ..)| after > max) {
             best = Some((after, from, to));
         }
     }
@@ -361,7 +416,8 @@ pub fn better_isolated(view: &ClusterView, info: &RegionStatus) -> Option<(Store
 
 /// Selects the voter to remove if there are more than the rules require. Among the voters that no
 /// rule needs, prefers one on a store that is not up, then the least isolated, then a follower,
-/// then the one on the store with the most replicas. Returns `None` if there is no surplus.
+/// then the one on the store with the most replicas for its disk. Returns `None` if there is no
+/// surplus.
 pub fn select_surplus(view: &ClusterView, info: &RegionStatus) -> Option<StoreId> {
     let rules = view.rules_of(info);
     if fit(rules, &info.region.peers, view).surplus_voters.is_empty() {
@@ -378,7 +434,8 @@ pub fn select_surplus(view: &ClusterView, info: &RegionStatus) -> Option<StoreId
         let down = info.down.contains(&peer.id);
         let isolation = isolation_on(view, info, peer.store, RuleRole::Voters, None);
         let is_leader = info.leader.is_some_and(|leader| leader.id == peer.id);
-        let replicas = view.expected_counts.of(peer.store).replicas;
+        let weight = view.stores.get(&peer.store).map_or(1.0, |store| store.disk.weight);
+        let replicas = (view.expected_counts.of(peer.store).replicas as f64 / weight) as u64;
         (up && !down, isolation, is_leader, Reverse(replicas), peer.store)
     };
     spare.min_by_key(keep_priority).map(|peer| peer.store)

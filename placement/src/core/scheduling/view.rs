@@ -70,6 +70,11 @@ pub struct StoreView {
 }
 
 impl StoreView {
+    /// Returns whether it gets a replica only if a repair has no better store.
+    pub fn is_avoided(&self) -> bool {
+        self.silent || self.slow.is_some() || self.drained
+    }
+
     /// Returns whether leaders and replicas may be moved to and from this store.
     pub fn is_eligible(&self) -> bool {
         self.state == StoreState::Up && self.fully_reported && !self.stopping

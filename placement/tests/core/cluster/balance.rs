@@ -153,6 +153,7 @@ fn no_leader_moves_to_a_store_that_has_not_reported() {
     cluster.report_led(1, true);
     for _ in 0..10 {
         assert_eq!(stores_with_orders(&mut cluster, 500), []);
+        cluster.report_led(1, false);
     }
     cluster.report_led(2, true);
     assert_eq!(stores_with_orders(&mut cluster, 500), [StoreId(1)]);
@@ -202,4 +203,23 @@ proptest! {
         cluster.run_seconds(30);
         prop_assert_eq!(cluster.executed.len(), moves, "scheduling did not converge");
     }
+}
+
+#[test]
+fn voters_and_learners_are_each_shared_with_new_stores() {
+    let mut cluster = Cluster::settled(4, 24);
+    cluster.set("placement.rules", "3 voters; 1 learner");
+    cluster.run_seconds(30);
+    for store in 5..=8 {
+        cluster.join(store);
+    }
+    cluster.set("schedule.paused", "");
+    cluster.run_seconds(120);
+    for &store in cluster.stores.keys() {
+        let regions = || cluster.regions.keys().take(24);
+        let voters = regions().filter(|id| cluster.voters(**id).contains(&store)).count();
+        let learners = regions().filter(|id| cluster.learners(**id).contains(&store)).count();
+        assert_eq!((voters, learners), (9, 3), "s{store}");
+    }
+    assert_balanced_and_stable(&mut cluster);
 }

@@ -82,6 +82,7 @@ impl Model {
                 true
             }
             _ => {
+                self.disks.removed.push((from, truth.bytes, self.now));
                 truth.region.peers.retain(|peer| peer.store != from);
                 truth.region.epoch.conf_ver += 1;
                 false

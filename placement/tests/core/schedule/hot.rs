@@ -272,3 +272,69 @@ fn a_replica_that_lags_on_an_overloaded_store_may_leave_it() {
     model.run(1, STEP);
     assert_eq!(model.peak_loads().0, 1.0);
 }
+
+#[test]
+fn stores_that_are_not_busy_copy_a_replica_only_once_that_has_paid() {
+    let mut model = two_sets_of_stores(4 * MIB);
+    (model.has_constant_load, model.is_saturated) = (false, false);
+    for first in [0, 36, 12, 48, 6, 30] {
+        set_writes(&mut model, 0..60, 0);
+        set_writes(&mut model, first..first + 12, 200);
+        model.run(3, STEP);
+    }
+    assert_eq!(model.bytes_moved(), 0);
+    let summary = &model.schedulers.list()[1].last_summary;
+    assert!(summary.ends_with("to repay a copy"), "{summary}");
+    model.run(10, STEP);
+    assert_eq!(model.peak_loads().0, 1.0);
+}
+
+#[test]
+fn light_load_moves_at_once_to_a_new_store_but_not_to_one_that_returns() {
+    let mut model = two_sets_of_stores(4 * MIB);
+    (model.has_constant_load, model.is_saturated) = (false, false);
+    model.schedulers.set_paused("balance-region", true).unwrap();
+    set_writes(&mut model, 0..12, 200);
+    model.run(1, STEP);
+    model.kill(StoreId(6));
+    model.run(1, STEP);
+    model.dead.clear();
+    model.run(1, STEP);
+    assert_eq!(model.bytes_moved(), 0);
+    model.add_store(&[]);
+    model.run(1, STEP);
+    assert!(model.peak_loads().0 <= 1.2, "{:?}", model.peak_loads());
+}
+
+#[test]
+fn few_large_reads_are_spread() {
+    let mut model = Model::without_labels(3);
+    model.fill(&even(30, 24 * MIB));
+    (model.has_constant_load, model.value_bytes) = (false, 512 * 1024);
+    for number in [0, 3, 6] {
+        model.actual_regions.get_mut(&hot(number)).unwrap().reads = 20;
+    }
+    model.run(1, STEP);
+    assert_eq!(leader_loads(&model).into_values().collect::<Vec<_>>(), [20; 3]);
+}
+
+#[test]
+fn an_import_leaves_its_leaders_spread_for_the_load_that_follows() {
+    let mut model = Model::without_labels(3);
+    model.fill(&even(31, 40 * MIB));
+    model.has_constant_load = false;
+    for number in 31..63 {
+        let last = model.actual_regions.get_mut(&hot(30)).unwrap();
+        (last.region.epoch.version, last.changed) = (last.region.epoch.version + 1, true);
+        let mut part = last.clone();
+        (part.region.id, part.writes, last.writes) = (hot(number), 0, 30_000);
+        part.region.range.end = format!("k{number:06}").into();
+        last.region.range.start = part.region.range.end.clone();
+        model.actual_regions.insert(hot(number), part);
+        (0..8).for_each(|_| model.step(STEP));
+    }
+    let before = model.started.len();
+    set_writes(&mut model, 30..63, 1_000);
+    model.run(3, STEP);
+    assert!(model.started.len() - before <= 2, "{} transfers", model.started.len() - before);
+}

@@ -1,5 +1,6 @@
 //! Tests that the schedulers balance a model cluster and then converge.
 
+mod disks;
 mod execute;
 mod growth;
 mod hot;

@@ -18,11 +18,13 @@ use quorate_placement::core::cluster::stores::{StoreContacts, StoreInfo, StoreSt
 use quorate_placement::core::cluster::tree::{RegionStats, RegionStatus, RegionTree};
 use quorate_placement::core::replicated::command::{Command, CommandOutcome, StoreJoinRequest};
 use quorate_placement::core::scheduling::schedulers::{Schedulers, select_target};
+use quorate_placement::core::scheduling::space::{self, Reclaims};
 use quorate_placement::core::scheduling::view::{ClusterView, Sources};
 use quorate_proto::limits::SENTINEL_START;
 use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId};
-use quorate_wire::placement::TrafficCounts;
+use quorate_wire::placement::{RegionTraffic, TrafficCounts};
 
+use super::disks::Disks;
 use super::potential;
 use crate::support::{TestState, report, seconds, status_led_by, store_join_request};
 
@@ -81,8 +83,12 @@ pub struct Model {
     /// Whether the load is constant, so that placement knows it and each operator must lower the
     /// potential.
     pub has_constant_load: bool,
-    /// The size of each write.
+    /// The size of each write and read.
     pub value_bytes: u64,
+    /// Whether the stores report that they are saturated.
+    pub is_saturated: bool,
+    pub disks: Disks,
+    reclaims: Reclaims,
     reported_at: Instant,
     /// Stores that have sent a report of all the regions that they lead.
     fully_reported: BTreeSet<StoreId>,
@@ -111,6 +117,9 @@ impl Model {
             running: BTreeMap::new(),
             has_constant_load: true,
             value_bytes: 0,
+            is_saturated: true,
+            disks: Disks::default(),
+            reclaims: Reclaims::default(),
             reported_at: start,
             fully_reported: BTreeSet::new(),
             next_peer: 1_000_000,
@@ -227,6 +236,7 @@ impl Model {
     pub fn step(&mut self, time: Duration) {
         self.observe(time);
         let mut view = self.view();
+        self.reclaims.update(&mut view, self.now);
         for candidate in repair(&view) {
             view.begin(&candidate);
             self.begin(candidate);
@@ -235,7 +245,8 @@ impl Model {
         let candidates = self.schedulers.plan(&view, free_slots, self.now);
         assert!(candidates.len() <= free_slots);
         let has_load = self.actual_regions.values().any(|truth| truth.writes + truth.reads > 0);
-        if !has_load || (self.has_constant_load && view.stores.values().all(|it| it.is_measured)) {
+        let knows_load = self.has_constant_load && view.stores.values().all(|it| it.is_measured);
+        if self.disks.are_equal() && (!has_load || knows_load) {
             potential::assert_decreases(self, &view, &candidates);
         }
         for candidate in candidates {
@@ -299,6 +310,8 @@ impl Model {
                 let (written_keys, read_keys) = (truth.writes * seconds, truth.reads * seconds);
                 let written_bytes = written_keys * self.value_bytes;
                 let counts = TrafficCounts { written_keys, read_keys, written_bytes };
+                let (region_id, read_bytes) = (truth.region.id.0, read_keys * self.value_bytes);
+                let counts = RegionTraffic { region_id, counts: Some(counts), read_bytes };
                 traffic.entry(truth.leader).or_default().push((truth.region.id, counts.into()));
             }
             if !std::mem::take(&mut truth.changed) {
@@ -319,11 +332,7 @@ impl Model {
             if self.dead.contains(&store.id) || !is_due {
                 continue;
             }
-            let stats = StoreStats {
-                capacity_bytes: 1_000_000 * MIB,
-                available_bytes: 900_000 * MIB,
-                ..StoreStats::default()
-            };
+            let stats = StoreStats { saturated: self.is_saturated, ..self.disk_stats(store.id) };
             let full = self.fully_reported.insert(store.id);
             let traffic = traffic.remove(&store.id).unwrap_or_default();
             let report = ReceivedReport { stats, traffic, ..report(store.id.0, full, regions) };
@@ -337,30 +346,37 @@ impl Model {
     }
 }
 
-/// A minimal replica checker: replaces the replicas on stores that are down.
+/// A minimal replica checker: replaces the replicas on stores that are down, and the excess of disks.
 fn repair(view: &ClusterView) -> Vec<OperatorCandidate> {
     let mut candidates = Vec::new();
     let mut view = view.clone();
-    let lost: Vec<StoreId> = view
+    let sources: Vec<StoreId> = view
         .stores
         .iter()
-        .filter(|(_, store)| store.state == StoreState::Down)
+        .filter(|(_, store)| store.state == StoreState::Down || store.stats.disk_id != 0)
         .map(|(id, _)| *id)
         .collect();
-    for from in lost {
+    for from in sources {
         let infos: Vec<Arc<RegionStatus>> =
             view.tree().hosted_by(from).filter(|info| !info.is_sentinel()).cloned().collect();
         for info in infos.iter().filter(|info| info.leader_reported) {
             if view.busy.contains(&info.region.id) || view.busy.len() >= 64 {
                 continue;
             }
+            let is_down = view.stores[&from].state == StoreState::Down;
+            if !is_down && !space::is_excess(&view, info, from) {
+                continue;
+            }
             let Ok(to) = select_target(&view, info, Some(from)) else { continue };
+            if !is_down && !space::relieves(&view, from, to, info.stats.bytes) {
+                continue;
+            }
             let candidate = OperatorCandidate {
                 region: info.region.id,
                 epoch: info.region.epoch,
                 goal: OperatorGoal::move_replica(from, to),
                 proposer: "replica-checker",
-                reason: format!("{from} is down"),
+                reason: format!("{from} is down or short of space"),
             };
             view.begin(&candidate);
             candidates.push(candidate);

@@ -323,3 +323,25 @@ fn balancing_moves_nothing_to_a_store_that_has_just_gone_silent() {
     let goals: Vec<_> = planned.into_iter().map(|candidate| candidate.goal).collect();
     assert_eq!(goals, vec![OperatorGoal::TransferLeader { from: StoreId(1), to: StoreId(2) }; 6]);
 }
+
+#[test]
+fn repairs_spare_a_store_that_is_drained_or_short_of_room() {
+    let zones = ["a", "a", "b", "c", "c"].map(|zone| [("zone", zone)]);
+    let mut model = Model::new(&zones.each_ref().map(|labels| &labels[..]));
+    model.fill(&even(1, MIB));
+    model.observe(STEP);
+    let mut view = model.view();
+    let (info, [s1, s4, s5]) =
+        (view.region(RegionId(100)).unwrap().info.clone(), [1, 4, 5].map(StoreId));
+    view.stores.get_mut(&s4).unwrap().drained = true;
+    assert_eq!(select_target(&view, &info, Some(s1)), Ok(s5));
+
+    let short = view.stores.get_mut(&s4).unwrap();
+    (short.stats.available_bytes, short.disk.used_bytes) = (100_000 * MIB, 900_000 * MIB);
+    view.stores.get_mut(&s5).unwrap().stats.snapshots_receiving = 9;
+    assert!(select_target(&view, &info, Some(s1)).is_err(), "s5 is only busy");
+    view.stores.get_mut(&s1).unwrap().state = StoreState::Down;
+    assert_eq!(select_target(&view, &info, Some(s1)), Ok(s4));
+    view.stores.get_mut(&s5).unwrap().state = StoreState::Down;
+    assert_eq!(better_isolated(&view, &info), None);
+}

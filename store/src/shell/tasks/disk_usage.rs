@@ -3,7 +3,9 @@
 //! Both queries access files. Heartbeats to placement are built on the network thread, which must
 //! not block, so they use the latest sample.
 
-use std::sync::Arc;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use quorate_engine::{Space, space};
@@ -21,6 +23,8 @@ pub(crate) struct DiskUsage {
     pub(crate) disk: Space,
     /// Bytes used by the engine.
     pub(crate) used: u64,
+    /// Identifies the file system; 0 if unknown.
+    pub(crate) id: u64,
 }
 
 /// Takes a sample and publishes it in `last`.
@@ -29,7 +33,8 @@ pub(crate) async fn take(joiner: &Joiner, last: &watch::Sender<DiskUsage>) {
     let task = tokio::task::spawn_blocking(move || {
         let stats = engine.stats();
         let disk = space(&dir).unwrap_or_default();
-        DiskUsage { disk, used: stats.sst_bytes + stats.blob_bytes + stats.wal_bytes }
+        let id = disk_id(&dir).unwrap_or(0);
+        DiskUsage { disk, id, used: stats.sst_bytes + stats.blob_bytes + stats.wal_bytes }
     });
     match task.await {
         Ok(sample) => drop(last.send_replace(sample)),
@@ -37,6 +42,16 @@ pub(crate) async fn take(joiner: &Joiner, last: &watch::Sender<DiskUsage>) {
         // The process is exiting.
         Err(_) => {}
     }
+}
+
+/// Returns a number that the stores on one file system share, also from different containers. The
+/// file system's own id would not do, because disks that are cloned from one image share it.
+fn disk_id(dir: &Path) -> Option<u64> {
+    static BOOT_ID: LazyLock<Option<u64>> = LazyLock::new(|| {
+        let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
+        u64::from_str_radix(text.replace('-', "").get(..16)?, 16).ok()
+    });
+    Some((*BOOT_ID)? ^ dir.metadata().ok()?.dev())
 }
 
 /// Takes samples periodically, forever.

@@ -297,7 +297,7 @@ impl AgentDriver {
     }
 
     /// Fills in the report's fields that the IO-free `Agent` does not know, such as disk usage.
-    fn fill_report(&self, report: &mut StoreReport, DiskUsage { disk, used }: DiskUsage) {
+    fn fill_report(&self, report: &mut StoreReport, DiskUsage { disk, used, id }: DiskUsage) {
         let (counters, snapshots) = (self.node.counters(), self.node.snapshots());
         let unreachable = self.node.unreachable_nodes().into_iter().map(|node| node.0);
         add_snapshots(report, &snapshots);
@@ -309,12 +309,16 @@ impl AgentDriver {
         report.disk_full = self.node.monitor().is_full();
         report.reserved_bytes = self.node.monitor().reserved_bytes();
         report.used_bytes = used;
+        report.saturation = self.handler.budget().writes.lock().saturation(clock::now());
+        report.disk_id = id;
         report.operations = self.metrics.operations();
         report.unheard_store_ids = unreachable.take(MAX_UNREACHABLE).collect();
         let unheard = report.unheard_store_ids.iter().copied();
         report.unconnected_store_ids =
             unheard.filter(|id| self.node.is_unconnected(quorate_proto::NodeId(*id))).collect();
         report.heard_store_ids = self.node.heard_nodes().iter().map(|node| node.0).collect();
+        report.late_heartbeats = self.node.late_heartbeats();
+        report.pauses = self.node.monitor().freezes();
         report.unreachable_members =
             self.joiner.addresses.unreachable_members.lock().iter().cloned().collect();
         report.log_truncations = counters.log_truncations.get();

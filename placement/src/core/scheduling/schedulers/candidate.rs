@@ -10,18 +10,20 @@
 //! cached.
 
 use std::collections::BTreeMap;
+use std::iter::successors;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
-use quorate_proto::{Role, StoreId};
+use quorate_proto::StoreId;
 
 use super::round::{RoundState, strided_indexes};
 use crate::core::cluster::load::RegionEstimate;
 use crate::core::cluster::rule::RuleRole;
-use crate::core::cluster::tree::RegionStatus;
+use crate::core::cluster::rule::fit::role_of;
+use crate::core::cluster::tree::{RegionStatus, RegionTree};
 use crate::core::scheduling::filter::{
-    FilterReason, filter_isolation, filter_placement, filter_source, filter_target,
+    FilterReason, filter_balancing_target, filter_isolation, filter_placement, filter_source,
 };
 
 /// Maximum number of eligible replicas that are compared to find the best fit.
@@ -41,8 +43,8 @@ pub(super) type Blocker = Option<(StoreId, FilterReason)>;
 /// The kind of search: for any replica, for one within a size range, or for a leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum SearchKind {
-    Any,
-    Size,
+    Any(RuleRole),
+    Size(RuleRole),
     Leader,
 }
 
@@ -81,31 +83,32 @@ impl CandidateSearch {
     pub(super) fn find_any<'a>(
         &mut self,
         round: &RoundState<'a>,
-        from: StoreId,
-        to: StoreId,
+        role: RuleRole,
+        (from, to): (StoreId, StoreId),
         wanted: u64,
+        max_bytes: u64,
     ) -> Result<&'a RegionStatus, Blocker> {
-        self.search(round, (from, to, SearchKind::Any), wanted, 0..=u64::MAX)
+        self.search(round, role, (from, to, SearchKind::Any(role)), wanted, 0..=max_bytes)
     }
 
     /// Like [`CandidateSearch::find_any`], but only among replicas whose size is in `sizes`.
     pub(super) fn find_by_size<'a>(
         &mut self,
         round: &RoundState<'a>,
-        from: StoreId,
-        to: StoreId,
+        role: RuleRole,
+        (from, to): (StoreId, StoreId),
         wanted: u64,
         sizes: RangeInclusive<u64>,
     ) -> Option<&'a RegionStatus> {
         // If no replica may move at all, none of this size may either.
-        if self.failed.contains_key(&(from, to, SearchKind::Any)) {
+        if self.failed.contains_key(&(from, to, SearchKind::Any(role))) {
             return None;
         }
-        self.search(round, (from, to, SearchKind::Size), wanted, sizes).ok()
+        self.search(round, role, (from, to, SearchKind::Size(role)), wanted, sizes).ok()
     }
 
     /// Finds a leader that may be transferred from `from` to `to`. Prefers a region that has not
-    /// moved recently.
+    /// moved recently, then an idle one, then one from a run of regions that `from` leads.
     pub(super) fn find_leader<'a>(
         &mut self,
         round: &RoundState<'a>,
@@ -124,24 +127,26 @@ impl CandidateSearch {
                 && info.can_lead_on(to)
                 && round.keeps_load_balanced(info, (from, to), |it| it.leader_cost(to))
         });
-        let mut fallback = None;
-        for info in movable {
-            if !round.recently_moved.contains_key(&info.region.id) {
-                return Some(info);
-            }
-            fallback.get_or_insert(info.as_ref());
-        }
-        if fallback.is_none() {
+        let rank = |info: &RegionStatus| {
+            let load = round.view.loads().get(info.region.id);
+            let is_busy = load.is_some_and(|it| it.sustained().work() > 0.0);
+            (is_busy, neighbours_led_by(tree, info, to) - neighbours_led_by(tree, info, from))
+        };
+        let rested = movable.clone().filter(|it| !round.recently_moved.contains_key(&it.region.id));
+        let best = rested.take(MAX_COMPARED).min_by_key(|info| rank(info));
+        let best = best.or_else(|| movable.take(MAX_COMPARED).min_by_key(|info| rank(info)));
+        if best.is_none() {
             self.scanned += led.len();
             let ttl = LEADER_CACHE_TTL * u32::try_from(led.len()).unwrap_or(u32::MAX);
             self.failed.insert(search_key, (self.now + ttl.min(CACHE_TTL), None));
         }
-        fallback
+        best.map(AsRef::as_ref)
     }
 
     fn search<'a>(
         &mut self,
         round: &RoundState<'a>,
+        role: RuleRole,
         search_key: (StoreId, StoreId, SearchKind),
         wanted: u64,
         sizes: RangeInclusive<u64>,
@@ -158,11 +163,11 @@ impl CandidateSearch {
         {
             return Err(Some((from, why)));
         }
-        if let Some(why) = filter_target(view, &view.stores[&to], &round.expected_counts.of(to), 0)
-        {
+        let stores = [&view.stores[&from], &view.stores[&to]];
+        if let Some(why) = filter_balancing_target(view, stores, &round.expected_counts, 0) {
             return Err(Some((to, why)));
         }
-        let found = scan(round, from, to, wanted, &sizes);
+        let found = scan(round, role, from, to, wanted, &sizes);
         if let Err(obstacle) = &found {
             let replicas = view.tree().store(from).map_or(&[][..], |source| &source.replicas);
             self.scanned += replicas.len();
@@ -174,33 +179,49 @@ impl CandidateSearch {
     }
 }
 
+/// Counts the regions that `store` leads among the two on either side of a region. Adjacent regions
+/// tend to become busy together, and their leaders would then have to move under load.
+fn neighbours_led_by(tree: &RegionTree, info: &RegionStatus, store: StoreId) -> isize {
+    let range = &info.region.range;
+    let left = successors(tree.left_neighbour(&range.start), |it| {
+        tree.left_neighbour(&it.region.range.start)
+    });
+    let right = successors(tree.find(&range.end), |it| tree.find(&it.region.range.end));
+    let neighbours = left.take(2).chain(right.take_while(|it| !it.is_sentinel()).take(2));
+    neighbours.map(|it| isize::from(it.reported_leader() == Some(store))).sum()
+}
+
 fn scan<'a>(
     round: &RoundState<'a>,
+    role: RuleRole,
     from: StoreId,
     to: StoreId,
     wanted: u64,
     sizes: &RangeInclusive<u64>,
 ) -> Result<&'a RegionStatus, Blocker> {
     let view = round.view;
-    let (target, target_counts) = (&view.stores[&to], round.expected_counts.of(to));
+    let stores = [&view.stores[&from], &view.stores[&to]];
+    let heeds_load = !round.space_of(from).is_outgrown(&round.space_of(to));
     let replicas = view.tree().store(from).map_or(&[][..], |source| &source.replicas);
     let mut obstacle = None;
     let mut found = Vec::new();
     for info in strided_indexes(replicas.len()).filter_map(|at| view.tree().get(replicas[at])) {
         let info = info.as_ref();
-        let is_voter = info.region.peer_on(from).is_some_and(|peer| peer.role == Role::Voter);
-        if !is_voter
+        if info.region.peer_on(from).map(role_of) != Some(role)
+            || view.pinned_learners.contains(&(info.region.id, from))
             || !sizes.contains(&info.stats.bytes)
-            || !round.is_free(info)
+            || !round.is_idle(info)
             || !round.may_leave(info, from)
-            || !round.keeps_load_balanced(info, (from, to), RegionEstimate::replica_cost)
+            || (heeds_load
+                && !round.keeps_load_balanced(info, (from, to), RegionEstimate::replica_cost))
         {
             continue;
         }
-        let role = RuleRole::Voters;
         let why = filter_placement(view, info, to, role, Some(from))
             .or_else(|| filter_isolation(view, info, from, to, role))
-            .or_else(|| filter_target(view, target, &target_counts, info.stats.bytes));
+            .or_else(|| {
+                filter_balancing_target(view, stores, &round.expected_counts, info.stats.bytes)
+            });
         match why {
             None => found.push(info),
             // An existing replica is not reported as an obstacle: a user cannot change that.

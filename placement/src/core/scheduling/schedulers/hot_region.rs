@@ -9,12 +9,15 @@
 //! A region is **hot**, and worth moving, if it has at least half the load of the average region,
 //! or `hot.share_percent` of the mean store's.
 //!
+//! Unless its store is busy or stores have joined, a replica moves only once the overload has lasted
+//! long enough to repay the copy (ADR 124).
+//!
 //! Waits grow with the bytes to be copied. A leader or an empty replica moves once moving has been
 //! worthwhile for `hot.split_after_ms`, and a full-size replica after [`FULL_SIZE_WAITS`] times as
 //! long. There is no wait after stores have joined. What has moved stays on its new store for a
 //! [cooldown](COOLDOWN), unless the set of stores changes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
@@ -51,6 +54,8 @@ pub(super) struct HotRegion {
     skipped_until: BTreeMap<(StoreId, Measure), Instant>,
     /// The start and end of the last period in which no move could relieve an overload.
     stuck: BTreeMap<(StoreId, Measure), (Instant, Instant)>,
+    /// The overloads whose last search found a move that has not repaid its copy.
+    unpaid: BTreeSet<(StoreId, Measure)>,
 }
 
 impl HotRegion {
@@ -76,6 +81,7 @@ impl HotRegion {
         let (leaders, replicas): (Vec<Overload>, Vec<Overload>) =
             round.overloads.iter().filter(is_due).partition(|it| it.measure == Measure::Served);
         if leaders.is_empty() && replicas.is_empty() {
+            round.defer();
             return format!("{state}; waiting to see whether that lasts");
         }
         let replicas = self.relieve(round, replicas, &mut budget, now);
@@ -83,7 +89,13 @@ impl HotRegion {
         let is_stuck = self.stuck.get(&(store, measure)).is_some_and(|(_, end)| now <= *end);
         match (replicas, leaders) {
             (0, 0) if is_stuck => format!("{state}; {}", obstacle(round, store, measure)),
+            (0, 0) if self.unpaid.contains(&(store, measure)) => {
+                format!(
+                    "{state}; it is not busy, and that has not lasted long enough to repay a copy"
+                )
+            }
             (0, 0) => {
+                round.defer();
                 format!("{state}; waiting for running changes, store limits or more evidence")
             }
             (0, _) => format!("{state}; moves {}", plural(leaders, "leader")),
@@ -120,8 +132,15 @@ impl HotRegion {
             }
             let is_cooling =
                 |region| self.cooldowns.contains_key(&(region, overload.store, is_transfer));
-            let relief =
-                search.next(round, is_cooling, |it| self.is_due(round, &overload, it, now));
+            let mut is_unpaid = false;
+            let relief = search.next(round, is_cooling, |it| {
+                let pays = self.pays(&overload, it, now);
+                is_unpaid |= !pays;
+                pays && self.is_due(round, &overload, it, now)
+            });
+            let key = (overload.store, overload.measure);
+            self.unpaid.remove(&key);
+            self.unpaid.extend(is_unpaid.then_some(key));
             *budget = budget.saturating_sub(search.examined - examined_before);
             match relief {
                 Some(relief) => {
@@ -132,6 +151,15 @@ impl HotRegion {
             }
         }
         moved
+    }
+
+    /// Returns whether a move is worth its copy, assuming that the overload goes on for as long as
+    /// a move could already have relieved it.
+    fn pays(&self, overload: &Overload, relief: &Relief<'_>, now: Instant) -> bool {
+        let &Overload { store, measure, lasted, is_pressing, .. } = overload;
+        let stuck = self.stuck.get(&(store, measure));
+        let lasted = stuck.map_or(lasted, |(_, end)| lasted.min(now.since(*end)));
+        measure == Measure::Served || is_pressing || lasted >= relief.payback(measure)
     }
 
     /// Returns whether a move has been worthwhile for long enough. An overload that no move can
@@ -201,7 +229,12 @@ fn obstacle(round: &RoundState<'_>, store: StoreId, measure: Measure) -> String 
         first.is_some()
             && first.into_iter().chain(loaded).all(|it| !round.may_host(it, store, **to))
     };
-    match least.filter(|_| measure != Measure::Served).filter(is_barred) {
+    let least = least.filter(|_| measure != Measure::Served);
+    let writes = round.limits.typical.writes;
+    if let Some(to) = least.filter(|to| !round.has_room_for_load(store, **to, 0, writes)) {
+        return format!("{to}, which has the least, lacks the disk space for more");
+    }
+    match least.filter(is_barred) {
         Some(to) => format!(
             "its replicas may not move to {to}, which has the least, because of the placement rules \
              or failure domains; add stores where {store} is"

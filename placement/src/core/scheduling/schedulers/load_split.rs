@@ -5,8 +5,8 @@
 //!
 //! * The overload has lasted `hot.split_after_ms`. Evenly spread load is left alone, however high
 //!   it is.
-//! * The region has at least the load `hot.split_load`. If replicas overload the store, a write
-//!   counts once per voter.
+//! * The region has at least the load `hot.split_load`. If replicas overload the store, and moving
+//!   them would pay, a write counts once per voter.
 //! * A less loaded store could take a part of the region, but not all of it.
 //!
 //! The store chooses the keys from a sample of the requests, and declines if no split divides the
@@ -26,6 +26,7 @@ use quorate_wire::reason;
 use quorate_wire::version::{Feature, allows};
 
 use super::overload::Overload;
+use super::relief::payback;
 use super::round::{MAX_TRANSFERS, RoundState, is_settled};
 use crate::core::changes::operators::{OperatorController, OperatorGoal, OperatorOutcome};
 use crate::core::cluster::load::{Measure, RegionEstimate};
@@ -222,7 +223,7 @@ impl LoadSplit {
     fn check(
         &self,
         round: &RoundState<'_>,
-        &Overload { store, measure, .. }: &Overload,
+        &Overload { store, measure, lasted, is_pressing, .. }: &Overload,
         info: &RegionStatus,
         estimate: &RegionEstimate,
         now: Instant,
@@ -231,19 +232,27 @@ impl LoadSplit {
         if !estimate.is_measured() {
             return Err("its load has not been measured yet");
         }
-        let copies = if measure == Measure::Served { 1 } else { info.voter_count() };
+        let load = estimate.cost_on(store).of(measure);
+        // The parts make the replica counts uneven, so a split copies data even if they stay.
+        let moves_replicas =
+            measure != Measure::Served && (is_pressing || lasted >= payback(info, load));
+        let copies = if moves_replicas { info.voter_count() } else { 1 };
         if estimate.sustained().work_on(copies) < round.view.policy.hot.split_load {
             return Err("its load is below hot.split_load");
         }
         let could_take_part = |to: &&StoreId| match measure {
             Measure::Served => round.may_lead(**to) && info.can_lead_on(**to),
-            Measure::Writes | Measure::Work => round.may_host(info, store, **to),
+            Measure::Writes | Measure::Work => {
+                let writes = estimate.sustained().writes() / MAX_PARTS;
+                round.may_lead(**to)
+                    && round.may_host(info, store, **to)
+                    && round.has_room_for_load(store, **to, 0, writes)
+            }
         };
         let own = round.load_of(store).of(measure);
         let targets = limits.stores.iter().filter(|to| **to != store).filter(could_take_part);
         let least = targets.map(|to| round.load_of(*to).of(measure)).fold(own, f64::min);
         let max_move = limits.max_move(measure, [own, least], &estimate.sustained());
-        let load = estimate.cost_on(store).of(measure);
         if max_move == 0.0 {
             return Err("no less loaded store could take a part of it");
         }
@@ -254,7 +263,7 @@ impl LoadSplit {
         if self.pauses.iter().any(is_paused) {
             return Err("waiting after the last attempt");
         }
-        let may_start = round.is_free(info) && round.transfers_left(MAX_TRANSFERS) > 0;
+        let may_start = round.is_idle(info) && round.transfers_left(MAX_TRANSFERS) > 0;
         if !may_start || !is_settled(info) || info.merging.is_some() {
             return Err(
                 "the region is changing or unhealthy, or too many leader transfers are running",

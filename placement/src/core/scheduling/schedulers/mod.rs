@@ -22,6 +22,8 @@
 //!   it, and balance-leader does not raise it.
 //! * *L*: the sum of the squared leader counts. balance-leader lowers it.
 //!
+//! Disk [space](super::space) comes before all of these: no move undoes one that made room.
+//!
 //! In addition, the spread of a region's voters across failure domains never decreases. The
 //! schedulers therefore cannot undo each other's moves, and a cluster with constant load reaches a
 //! fixed point. Small changes in load are absorbed by the tolerances (counts and bytes), by the
@@ -129,6 +131,8 @@ impl SchedulerStatus {
 #[derive(Debug)]
 pub struct Schedulers {
     status: [SchedulerStatus; SchedulerKind::ALL.len()],
+    /// The schedulers that proposed or deferred an operator in the last round.
+    unfinished: Vec<SchedulerKind>,
     overloads: Overloads,
     hot: HotRegion,
     recently_moved: BTreeMap<RegionId, Instant>,
@@ -145,6 +149,7 @@ impl Default for Schedulers {
     fn default() -> Self {
         Self {
             status: SchedulerKind::ALL.map(|kind| SchedulerStatus::new(kind.name())),
+            unfinished: Vec::new(),
             overloads: Overloads::default(),
             hot: HotRegion::default(),
             recently_moved: BTreeMap::new(),
@@ -175,6 +180,7 @@ impl Schedulers {
         // While hot-region is paused, the other schedulers treat busy regions like any other.
         round.heeds_load = !self.status[SchedulerKind::HotRegion as usize].paused;
         self.scatter.plan(&mut round, now);
+        self.unfinished.clear();
         for (kind, status) in SchedulerKind::ALL.into_iter().zip(&mut self.status) {
             if status.paused {
                 "is paused".clone_into(&mut status.last_summary);
@@ -195,10 +201,29 @@ impl Schedulers {
                 SchedulerKind::LoadSplit => self.load_split.plan(&mut round, now),
             };
             status.operators_started += (round.proposed_count() - before) as u64;
+            if round.take_deferred() || round.proposed_count() > before {
+                self.unfinished.push(kind);
+            }
         }
         let candidates = round.into_candidates();
         self.recently_moved.extend(candidates.iter().map(|candidate| (candidate.region, now)));
         candidates
+    }
+
+    /// Iterates over the schedulers that proposed or deferred an operator in the last round.
+    pub fn unfinished(&self) -> impl Iterator<Item = &SchedulerStatus> {
+        self.unfinished.iter().map(|kind| &self.status[*kind as usize])
+    }
+
+    /// Returns whether the last round left a search for a move to the next one.
+    pub fn is_searching(&self) -> bool {
+        let searches = [
+            (SchedulerKind::BalanceRegion, &self.replica_search),
+            (SchedulerKind::BalanceLeader, &self.leader_search),
+        ];
+        searches.iter().any(|(kind, search)| {
+            !self.status[*kind as usize].paused && search.is_budget_exhausted()
+        })
     }
 
     /// Pauses or resumes a scheduler.

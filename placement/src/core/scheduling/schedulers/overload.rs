@@ -7,6 +7,9 @@
 //! A store becomes *overloaded* above the mean plus the whole of `hot.share_percent`, and stays so
 //! until it is within the limit. The distance between the two absorbs errors of measurement. Load
 //! below [`HotSettings::min_overload`] is never an excess.
+//!
+//! An overload is relative, so even a nearly idle store can have one. A store is *busy* if it keeps
+//! reporting that it is saturated, or has the load [`HotSettings::busy_load`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,6 +26,14 @@ use crate::core::scheduling::view::{ClusterView, StoreView};
 const MIN_SHARE: f64 = 0.02;
 /// A difference of up to this many standard deviations may be chance.
 const DEVIATIONS: f64 = 4.0;
+/// A store is busy once it has this much saturated time. Up to three times as much is remembered,
+/// and it drains at half the speed at which it builds up.
+const BUSY_AFTER: Duration = Duration::from_secs(4);
+/// How long stores count as new if they join under load. Spreading that load can take several
+/// rounds of splits and moves.
+const JOIN_WINDOW: Duration = Duration::from_secs(180);
+/// The window closes early after this long without an overload: the load has spread or ended.
+const CALM_AFTER: Duration = Duration::from_secs(20);
 
 /// The stores among which load is balanced, and their mean load.
 #[derive(Debug)]
@@ -116,6 +127,8 @@ pub(super) struct Overload {
     pub(super) lasted: Duration,
     /// Whether stores have joined since it began, or caused it by lowering the mean.
     pub(super) has_new_stores: bool,
+    /// Whether the store is busy or the cluster has just grown, so that a copy need not be repaid.
+    pub(super) is_pressing: bool,
 }
 
 /// Tracks for how long stores have been overloaded.
@@ -126,6 +139,13 @@ pub(super) struct Overloads {
     stores: Vec<StoreId>,
     /// When `stores` last changed.
     stores_since: Instant,
+    /// The recent saturated time of every store that has ever been in `stores`.
+    saturated_for: BTreeMap<StoreId, Duration>,
+    /// The end of the [`JOIN_WINDOW`].
+    growing_until: Instant,
+    /// When a store was last overloaded.
+    overloaded_at: Instant,
+    updated_at: Instant,
 }
 
 impl Overloads {
@@ -136,7 +156,7 @@ impl Overloads {
         limits: &LoadLimits,
         now: Instant,
     ) -> Vec<Overload> {
-        let is_new = |store: &StoreId| self.stores.binary_search(store).is_err();
+        let is_new = |store: &StoreId| !self.saturated_for.contains_key(store);
         // A store that leads regions was there before, and only its load has become known.
         let is_idle = |store: &StoreId| view.expected_counts.of(*store).leaders == 0;
         let has_new_stores = !self.stores.is_empty()
@@ -144,6 +164,7 @@ impl Overloads {
         if self.stores != limits.stores {
             (self.stores, self.stores_since) = (limits.stores.clone(), now);
         }
+        self.track_saturation(view, now);
         let before = std::mem::take(&mut self.since);
         let mut overloads = Vec::new();
         for (store, measure) in limits.stores.iter().flat_map(|id| Measure::ALL.map(|it| (*id, it)))
@@ -154,12 +175,36 @@ impl Overloads {
                 None if load > limits.above_mean(measure, 1.0) => (now, false),
                 Some(_) | None => continue,
             };
-            let has_new_stores = has_new_stores || had_new_stores;
+            if has_new_stores {
+                self.growing_until = now + JOIN_WINDOW;
+            }
+            let is_growing = now < self.growing_until;
+            let is_pressing = is_growing
+                || self.saturated_for[&store] >= BUSY_AFTER
+                || load >= view.policy.hot.busy_load();
+            let has_new_stores = has_new_stores || (had_new_stores && is_growing);
             self.since.insert((store, measure), (since, has_new_stores));
             let lasted = now.since(since);
-            overloads.push(Overload { store, measure, lasted, has_new_stores });
+            overloads.push(Overload { store, measure, lasted, has_new_stores, is_pressing });
+        }
+        if !overloads.is_empty() {
+            self.overloaded_at = now;
+        } else if now.since(self.overloaded_at) >= CALM_AFTER {
+            self.growing_until = now;
         }
         overloads
+    }
+
+    fn track_saturation(&mut self, view: &ClusterView, now: Instant) {
+        // A report says nothing about a longer gap between two rounds.
+        let elapsed = now.since(std::mem::replace(&mut self.updated_at, now)).min(BUSY_AFTER / 4);
+        for store in &self.stores {
+            let time = self.saturated_for.entry(*store).or_default();
+            *time = match view.stores[store].stats.saturated {
+                true => (*time + elapsed).min(BUSY_AFTER * 3),
+                false => time.saturating_sub(elapsed / 2),
+            };
+        }
     }
 
     /// Returns when a store last joined or left the stores among which load is balanced.

@@ -1,16 +1,21 @@
 //! Searches for the moves that relieve one overloaded store, best first.
 
+use std::time::Duration;
+
 use quorate_proto::{RegionId, Role, StoreId};
 
 use super::overload::Overload;
 use super::round::RoundState;
+use crate::core::cluster::load::rate::BYTES_PER_WRITE;
 use crate::core::cluster::load::{Measure, RegionEstimate, StoreLoad};
 use crate::core::cluster::policy::FULL_REGION_BYTES;
 use crate::core::cluster::tree::RegionStatus;
-use crate::core::scheduling::filter::{filter_source, filter_target};
+use crate::core::scheduling::filter::{filter_balancing_target, filter_source};
 
 /// The fixed cost of a move, as a fraction of the cost of copying a full-size region.
 const FIXED_COST: f64 = 0.25;
+/// Copying a byte costs as much as this many written ones: it is read, sent, written and deleted.
+const COPY_COST: f64 = 4.0;
 /// Moving the leader's replica costs this many times as much, because it needs a transfer too.
 const LEADER_COST: f64 = 1.25;
 /// Maximum number of a store's replicas for which a target is searched in one round.
@@ -25,6 +30,19 @@ pub(super) struct Relief<'a> {
     pub(super) cost: StoreLoad,
     /// The bytes to be copied, as a fraction of a full-size region's; at most 1.
     pub(super) size: f64,
+}
+
+impl Relief<'_> {
+    /// Returns the time in which the load that moves adds up to the cost of copying the replica.
+    pub(super) fn payback(&self, measure: Measure) -> Duration {
+        payback(self.info, self.cost.of(measure))
+    }
+}
+
+/// Returns the time in which `load` adds up to the cost of copying a replica of the region.
+pub(super) fn payback(info: &RegionStatus, load: f64) -> Duration {
+    let bytes = FIXED_COST * FULL_REGION_BYTES as f64 + info.stats.bytes as f64;
+    Duration::try_from_secs_f64(COPY_COST * bytes / BYTES_PER_WRITE / load).unwrap_or(Duration::MAX)
 }
 
 /// The search for one overload, within a round.
@@ -48,7 +66,7 @@ impl<'a> ReliefSearch<'a> {
         &mut self,
         round: &RoundState<'a>,
         is_cooling: impl Fn(RegionId) -> bool,
-        is_due: impl Fn(&Relief<'a>) -> bool,
+        mut is_due: impl FnMut(&Relief<'a>) -> bool,
     ) -> Option<Relief<'a>> {
         let Overload { store: from, measure, .. } = self.overload;
         let (view, load) = (round.view, round.load_of(from).of(measure));
@@ -73,7 +91,7 @@ impl<'a> ReliefSearch<'a> {
                 (true, false) => self.best_move(round, info, estimate, &targets),
             };
             self.has_prospects |= relief.is_some();
-            if let Some(relief) = relief.filter(&is_due) {
+            if let Some(relief) = relief.filter(&mut is_due) {
                 return Some(relief);
             }
         }
@@ -171,11 +189,14 @@ impl<'a> ReliefSearch<'a> {
                 break;
             }
             let relief = Relief { info, estimate, to, cost, size: size(info) };
-            if !round.may_host(info, from, to) || !self.is_worthwhile(round, &relief) {
+            if !round.may_host(info, from, to)
+                || !self.is_worthwhile(round, &relief)
+                || !round.has_room_for_load(from, to, info.stats.bytes, cost.writes)
+            {
                 continue;
             }
-            let counts = round.expected_counts.of(to);
-            match filter_target(view, &view.stores[&to], &counts, info.stats.bytes) {
+            let stores = [&view.stores[&from], &view.stores[&to]];
+            match filter_balancing_target(view, stores, &round.expected_counts, info.stats.bytes) {
                 None => return Some(relief),
                 Some(why) => has_busy_target |= why.is_transient(),
             }

@@ -8,7 +8,7 @@ use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_consensus::time::Instant;
-use quorate_proto::{PeerId, RegionId, StoreId};
+use quorate_proto::{Peer, PeerId, RegionId, Role, StoreId};
 
 use super::overload::{LoadLimits, Overload};
 use crate::core::changes::operators::{OperatorCandidate, OperatorGoal};
@@ -16,6 +16,7 @@ use crate::core::cluster::load::{RegionEstimate, StoreLoad};
 use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::scheduling::filter::{filter_isolation, filter_placement, filter_source};
+use crate::core::scheduling::space::Space;
 use crate::core::scheduling::view::{ClusterView, ExpectedStoreCounts};
 
 /// Maximum concurrent leader transfers for balance. Each stalls its region for some milliseconds.
@@ -48,6 +49,7 @@ pub(super) struct RoundState<'a> {
     capacity: usize,
     transfers: usize,
     moves: usize,
+    has_deferred: bool,
 }
 
 impl<'a> RoundState<'a> {
@@ -72,6 +74,7 @@ impl<'a> RoundState<'a> {
             capacity,
             transfers: view.transfers,
             moves: view.moves,
+            has_deferred: false,
         }
     }
 
@@ -93,9 +96,14 @@ impl<'a> RoundState<'a> {
         self.moves > 0
     }
 
+    /// Returns whether a region is idle, and no user has recently chosen its leader.
+    pub(super) fn is_free(&self, info: &RegionStatus) -> bool {
+        self.is_idle(info) && !self.view.held_leaders.contains(&info.region.id)
+    }
+
     /// Returns whether a region has no running or recently failed operator, and no proposal in this
     /// round yet.
-    pub(super) fn is_free(&self, info: &RegionStatus) -> bool {
+    pub(super) fn is_idle(&self, info: &RegionStatus) -> bool {
         !self.view.busy.contains(&info.region.id)
             && !self.proposed_regions.contains(&info.region.id)
     }
@@ -129,6 +137,23 @@ impl<'a> RoundState<'a> {
             && self.limits.relief(&from, &to, &cost(estimate)).iter().all(|relief| *relief >= 0.0)
     }
 
+    /// Returns the space on a known store's disk.
+    pub(super) fn space_of(&self, store: StoreId) -> Space<'a> {
+        Space::of(self.view, &self.expected_counts, &self.view.stores[&store])
+    }
+
+    /// Returns whether `to` has room for a replica of `bytes` bytes from `from`, and for its writes.
+    pub(super) fn has_room_for_load(
+        &self,
+        from: StoreId,
+        to: StoreId,
+        bytes: u64,
+        writes: f64,
+    ) -> bool {
+        let (source, target) = (self.space_of(from), self.space_of(to));
+        target.accepts(&source, bytes) && !target.would_be_outgrown(&source, writes)
+    }
+
     /// Returns whether the placement rules and failure domains allow moving a voter.
     pub(super) fn may_host(&self, info: &RegionStatus, from: StoreId, to: StoreId) -> bool {
         filter_placement(self.view, info, to, RuleRole::Voters, Some(from)).is_none()
@@ -143,23 +168,26 @@ impl<'a> RoundState<'a> {
     /// Returns whether leaders may be moved to and from a store.
     pub(super) fn may_lead(&self, id: StoreId) -> bool {
         let store = self.view.stores.get(&id);
-        store.is_some_and(|store| store.is_eligible() && !self.no_leader_stores.contains(&id))
+        store.is_some_and(|store| {
+            store.is_eligible() && !store.silent && !self.no_leader_stores.contains(&id)
+        })
     }
 
     /// Returns whether a replica may be moved off `from`: that store is up and within its removal
-    /// limit ([`filter_source`]), the region's other replicas are healthy, and the leader's
+    /// limit ([`filter_source`]), the region's other voters are healthy, and the leader's
     /// store can send another snapshot. The replica itself may lag, as on an overloaded store.
     pub(super) fn may_leave(&self, info: &RegionStatus, from: StoreId) -> bool {
         let view = self.view;
         let source_allows = view.stores.get(&from).is_some_and(|store| {
             filter_source(view, store, &self.expected_counts.of(from)).is_none()
         });
-        let is_on_source = |id: &PeerId| info.region.peer(*id).is_some_and(|it| it.store == from);
         let is_healthy = info.leader_reported
-            && info.down.is_empty()
-            && info.pending.iter().all(is_on_source)
+            && voters_among(info, &info.down).next().is_none()
+            && voters_among(info, &info.pending).all(|peer| peer.store == from)
             && !info.is_joint();
-        source_allows && is_healthy && {
+        let is_held =
+            view.held_leaders.contains(&info.region.id) && info.reported_leader() == Some(from);
+        source_allows && is_healthy && !is_held && {
             let sender = info.leader.and_then(|leader| view.stores.get(&leader.store));
             sender.is_some_and(|store| store.stats.snapshots_sending < view.rates.snapshots)
         }
@@ -184,6 +212,17 @@ impl<'a> RoundState<'a> {
         self.candidates.push(OperatorCandidate { region, epoch, goal, proposer: by, reason });
     }
 
+    /// Records that the running scheduler expects to propose an operator once a wait has ended, so
+    /// that the cluster does not count as settled.
+    pub(super) fn defer(&mut self) {
+        self.has_deferred = true;
+    }
+
+    /// Returns whether [`Self::defer`] was called since the last call.
+    pub(super) fn take_deferred(&mut self) -> bool {
+        std::mem::take(&mut self.has_deferred)
+    }
+
     /// Returns the number of operators proposed so far.
     pub(super) fn proposed_count(&self) -> usize {
         self.candidates.len()
@@ -195,15 +234,24 @@ impl<'a> RoundState<'a> {
     }
 }
 
-/// Returns whether a region has a leader and only healthy replicas, and is not in a joint
+/// Returns whether a region has a leader and only healthy voters, and is not in a joint
 /// configuration.
 pub(super) fn is_settled(info: &RegionStatus) -> bool {
-    info.leader_reported && info.down.is_empty() && info.pending.is_empty() && !info.is_joint()
+    let mut unhealthy = voters_among(info, &info.down).chain(voters_among(info, &info.pending));
+    info.leader_reported && unhealthy.next().is_none() && !info.is_joint()
+}
+
+/// Iterates over those of a region's `peers` that vote. A learner's health puts no quorum at risk.
+pub(super) fn voters_among<'a>(
+    info: &'a RegionStatus,
+    peers: &'a [PeerId],
+) -> impl Iterator<Item = &'a Peer> {
+    peers.iter().filter_map(|id| info.region.peer(*id)).filter(|peer| peer.role != Role::Learner)
 }
 
 /// Returns a permutation of `0..len` with consecutive items far apart. Neighbours in a list of
 /// regions are often adjacent in the key space, and their load should not move to the same store.
-pub(super) fn strided_indexes(len: usize) -> impl Iterator<Item = usize> {
+pub(super) fn strided_indexes(len: usize) -> impl Iterator<Item = usize> + Clone {
     // The golden ratio gives the largest gaps; a step coprime to `len` visits every index.
     let mut step = (len as f64 * 0.618_034) as usize | 1;
     while gcd(step, len) > 1 {

@@ -8,7 +8,7 @@
 //! source store has at least two more of the group's replicas (or leaders) than the target. Each
 //! step lowers the group's sum of squared counts, so scattering ends, and a group that is already
 //! balanced does not move. Placement rules, failure-domain isolation and store limits apply as for
-//! balancing.
+//! balancing, and replica counts are relative to the size of the disk.
 //!
 //! Requests are not replicated. After a placement failover the running operators complete, and
 //! regions that were still waiting stay where they are.
@@ -20,13 +20,14 @@ use std::time::Duration;
 use quorate_consensus::time::Instant;
 use quorate_proto::{RegionId, Role, StoreId};
 
-use super::round::{MAX_TRANSFERS, RoundState};
+use super::round::{MAX_TRANSFERS, RoundState, voters_among};
 use crate::core::changes::operators::{OperatorGoal, OperatorOutcome};
 use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::scheduling::filter::{
-    filter_isolation, filter_placement, filter_source, filter_target,
+    filter_balancing_target, filter_isolation, filter_placement, filter_source,
 };
+use crate::core::scheduling::view::StoreView;
 
 /// The name of scatter's operators. TiKV's clients match on this exact string.
 pub const NAME: &str = "scatter-region";
@@ -176,7 +177,7 @@ impl Counts {
         self.0.entry(store).and_modify(|count| *count -= 1);
     }
 
-    /// Returns whether moving a replica or leader from `from` to `to` makes the counts more even.
+    /// Returns whether moving a leader from `from` to `to` makes the counts more even.
     fn improves(&self, from: StoreId, to: StoreId) -> bool {
         self.of(from) >= self.of(to) + 2
     }
@@ -211,8 +212,9 @@ fn leader(info: &RegionStatus) -> Option<StoreId> {
 }
 
 fn next_action(round: &RoundState<'_>, info: &RegionStatus, counts: &GroupCounts) -> NextAction {
-    let is_catching_up = info.pending.iter().any(|peer| !info.down.contains(peer));
-    let is_ready = round.is_free(info) && !info.is_joint() && !is_catching_up;
+    let is_catching_up =
+        voters_among(info, &info.pending).any(|peer| !info.down.contains(&peer.id));
+    let is_ready = round.is_idle(info) && !info.is_joint() && !is_catching_up;
     let Some(leader) = leader(info).filter(|_| is_ready) else { return NextAction::Wait };
     match move_replica(round, info, leader, &counts.voters) {
         NextAction::Done => move_leader(round, info, leader, &counts.leaders),
@@ -227,19 +229,24 @@ fn move_replica(
     counts: &Counts,
 ) -> NextAction {
     let (view, role) = (round.view, RuleRole::Voters);
-    // Move no replica if one is down. The checkers replace it only after the store's down timeout
+    // Move no replica if a voter is down. The checkers replace it only after the store's down timeout
     // (30 minutes by default), and the client should not wait that long.
-    if !view.may_move || !info.down.is_empty() {
+    if !view.may_move || voters_among(info, &info.down).next().is_some() {
         return NextAction::Done;
     }
     let (mut possible, mut is_limited) = (Vec::new(), false);
     for from in voters(info) {
         let Some(source) = view.stores.get(&from) else { continue };
-        for (&to, target) in view.stores.iter().filter(|(to, _)| counts.improves(from, **to)) {
+        let evens_out = |(to, target): &(&StoreId, &StoreView)| {
+            (counts.of(from) as f64 - 0.5) / source.disk.weight
+                > (counts.of(**to) as f64 + 0.5) / target.disk.weight
+        };
+        for (&to, target) in view.stores.iter().filter(evens_out) {
             let obstacle = filter_placement(view, info, to, role, Some(from))
                 .or_else(|| filter_isolation(view, info, from, to, role))
                 .or_else(|| {
-                    filter_target(view, target, &round.expected_counts.of(to), info.stats.bytes)
+                    let counts = &round.expected_counts;
+                    filter_balancing_target(view, [source, target], counts, info.stats.bytes)
                 })
                 .or_else(|| filter_source(view, source, &round.expected_counts.of(from)));
             match obstacle {
@@ -253,7 +260,7 @@ fn move_replica(
     }
     let rank = |&(from, to): &(StoreId, StoreId)| {
         (
-            Reverse(counts.of(from) - counts.of(to)),
+            Reverse(counts.of(from).saturating_sub(counts.of(to))),
             from == leader,
             round.expected_counts.of(to).replicas,
         )
