@@ -7,9 +7,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_proto::{PeerId, Region, RegionId};
+use quorate_proto::{KeyRange, PeerId, Region, RegionId};
 use quorate_wire::version::Feature;
 
+use super::span_index::SpanIndex;
 use crate::core::changes::lifecycle::{
     CatchUpProgress, LearnerPurpose, MemberRecord, record_spans,
 };
@@ -22,6 +23,7 @@ const SAVED_KEY_BYTES: usize = 512 << 10;
 #[derive(Clone, Debug, Default)]
 pub struct Lifecycles {
     groups: BTreeMap<RegionId, Vec<MemberRecord>>,
+    spans: SpanIndex,
     dirty: BTreeSet<RegionId>,
     /// Whether the cluster version allowed purposes and spans in the last batch.
     saves_purposes: bool,
@@ -30,23 +32,25 @@ pub struct Lifecycles {
 impl Lifecycles {
     /// Copies the replicated records. Catch-up progress is measured from scratch.
     pub fn new(state: &ClusterState, now_ms: u64) -> Self {
-        let mut groups = state.lifecycles().clone();
+        let (mut groups, mut spans) = (state.lifecycles().clone(), SpanIndex::default());
         for (region, records) in &mut groups {
             records.iter_mut().for_each(|record| record.catch_up = CatchUpProgress::new(now_ms));
             if let Some(saved) = state.saved_regions().get(*region) {
                 record_spans(records, &saved.region);
             }
+            spans.replace(*region, [], spans_of(records));
         }
-        Self { groups, ..Self::default() }
+        Self { groups, spans, ..Self::default() }
     }
 
-    /// Returns the records of the region that last held the keys of `child`. Scans all records.
+    /// Returns the records of the region that last held the keys of `child`.
     pub fn of_parent(&self, child: &Region) -> Vec<&MemberRecord> {
         let version = |record: &MemberRecord| {
             record.span.as_ref().filter(|span| span.precedes(child)).map(|span| span.version)
         };
-        let others = self.iter().filter(|(region, _)| *region != child.id);
-        let parent = others.filter_map(|(region, record)| Some((version(record)?, region))).max();
+        let others = self.spans.near(&child.range).into_iter().filter(|id| *id != child.id);
+        let newest = |region: RegionId| self.of(region).iter().filter_map(version).max();
+        let parent = others.filter_map(|region| Some((newest(region)?, region))).max();
         let records = parent.into_iter().flat_map(|(_, region)| self.of(region));
         records.filter(|record| version(record).is_some()).collect()
     }
@@ -76,7 +80,9 @@ impl Lifecycles {
 
     /// Replaces the records of a group.
     pub fn put(&mut self, region: RegionId, records: Vec<MemberRecord>) {
-        if !is_same(self.of(region), &records) {
+        let old = self.groups.get(&region).map_or(&[][..], Vec::as_slice);
+        if !is_same(old, &records) {
+            self.spans.replace(region, spans_of(old), spans_of(&records));
             self.dirty.insert(region);
         }
         match records.is_empty() {
@@ -146,6 +152,10 @@ impl Lifecycles {
         }
         differing
     }
+}
+
+fn spans_of(records: &[MemberRecord]) -> impl Iterator<Item = &KeyRange> {
+    records.iter().flat_map(|record| &record.span).map(|span| &span.range)
 }
 
 fn is_same(one: &[MemberRecord], other: &[MemberRecord]) -> bool {

@@ -1,9 +1,12 @@
 //! A learner stays for as long as its purpose lasts, through splits, merges and failovers.
 
-use quorate_placement::core::changes::lifecycle::{MemberChange, ReplicaRole};
+use quorate_placement::core::changes::lifecycle::{
+    KeySpan, MemberChange, MemberRecord, ReplicaRole,
+};
 use quorate_placement::core::leader::MemberAction;
+use quorate_placement::core::leader::lifecycle_records::Lifecycles;
 use quorate_placement::core::replicated::command::{Command, StoreJoinRequest};
-use quorate_proto::{NodeId, RegionId, StoreId};
+use quorate_proto::{KeyRange, NodeId, Region, RegionId, StoreId};
 
 use super::moves::{move_replica, request};
 use super::{Cluster, FIRST, ModelRegion};
@@ -154,6 +157,40 @@ fn a_learner_outlasts_its_rule_only_for_a_while_and_a_requested_one_stays() {
     cluster.set("placement.rules", "1 learner where tier=missing");
     cluster.run_with_failover(3_200, 100);
     assert_replicas(&cluster, &[FIRST], &[1, 2, 3], &[5]);
+}
+
+#[test]
+fn a_rule_that_returns_while_voters_are_missing_lets_the_cluster_settle() {
+    let mut cluster = cluster(1, &[4, 5]);
+    for rules in [COLD_RULE, "", "1 learner where tier=cold; 5 voters where tier!=cold"] {
+        cluster.set("placement.rules", rules);
+        cluster.run_seconds(10);
+    }
+    cluster.run_seconds(400);
+    assert_replicas(&cluster, &[FIRST], &[1, 2, 3], &[4]);
+    assert_eq!(cluster.leader.settling(cluster.now).reasons, [""; 0]);
+}
+
+#[test]
+fn a_parent_is_found_exactly_if_its_span_overlaps() {
+    let mut cluster = cluster(1, &[]);
+    add_learner(&mut cluster, 4);
+    let mut lifecycles = Lifecycles::new(&cluster.machine.state, 0);
+    let record = lifecycles.of(FIRST)[0].clone();
+    let mut child = Region { id: RegionId(500), ..cluster.regions[&FIRST].region.clone() };
+    child.epoch.version = 2;
+    let keys = ["", "a", "aa", "aaa", "aab", "ab", "aba", "b", "ba", "bb"];
+    let all = keys.into_iter().flat_map(|start| keys.map(|end| KeyRange::new(start, end)));
+    let ranges: Vec<KeyRange> = all.filter(|range| range.contains(&range.start)).collect();
+    for parent in &ranges {
+        let span = Some(KeySpan { range: parent.clone(), version: 1 });
+        lifecycles.put(FIRST, vec![MemberRecord { span, ..record.clone() }]);
+        for range in &ranges {
+            child.range = range.clone();
+            let is_found = !lifecycles.of_parent(&child).is_empty();
+            assert_eq!(is_found, parent.overlaps(range), "{parent:?} and {range:?}");
+        }
+    }
 }
 
 #[test]

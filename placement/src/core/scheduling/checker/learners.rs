@@ -57,10 +57,8 @@ impl<L: Labels> LearnerNeeds<'_, L> {
                 LearnerPurpose::Unknown => is_permanent && self.allows_learner(record.node.into()),
                 LearnerPurpose::Rule | LearnerPurpose::Voter => in_slots.contains(&record.node),
             };
-            if is_wanted {
-                if is_permanent || has_all_voters {
-                    record.tie_to_rule(now_ms);
-                }
+            if is_wanted && (is_permanent || has_all_voters) {
+                record.tie_to_rule(now_ms);
             } else if is_permanent {
                 if record.is_for_rule || record.purpose == LearnerPurpose::Rule {
                     record.stand_by("no rule wants a learner there", now_ms);
