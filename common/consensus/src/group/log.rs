@@ -18,10 +18,6 @@ use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 
 use super::records;
 
-/// The size of a loaded log is extrapolated from its last entries, up to this number and size.
-const SAMPLED_ENTRIES: u64 = 8;
-const SAMPLED_BYTES: u64 = 64 << 10;
-
 pub(crate) struct GroupLog {
     engine: Arc<dyn Engine>,
     group: RegionId,
@@ -72,17 +68,10 @@ impl GroupLog {
         };
         let mut last = truncated;
         let (start, end) = records::entry_bounds(group);
-        let (mut damaged, mut sampled, mut sampled_bytes) = (None, 0_u64, 0_u64);
-        let scanned = engine.scan(Cf::Raft, &start, &end, Direction::Reverse, &mut |key, value| {
+        let mut damaged = None;
+        engine.scan(Cf::Raft, &start, &end, Direction::Reverse, &mut |key, value| {
             match (records::entry_index(key), records::entry_term(group, value)) {
-                (Some(index), Ok(term)) if index > truncated.0 => {
-                    last = last.max((index, term));
-                    (sampled, sampled_bytes) = (sampled + 1, sampled_bytes + value.len() as u64);
-                    let has_more = index > truncated.0 + 1;
-                    if has_more && sampled < SAMPLED_ENTRIES && sampled_bytes < SAMPLED_BYTES {
-                        return ControlFlow::Continue(());
-                    }
-                }
+                (Some(index), Ok(term)) if index > truncated.0 => last = (index, term),
                 (Some(_), Ok(_)) => {}
                 (None, _) => {
                     damaged = Some(records::BadRecord { group, what: "log entry key" });
@@ -90,17 +79,21 @@ impl GroupLog {
                 (_, Err(error)) => damaged = Some(error),
             }
             ControlFlow::Break(())
-        });
-        // Only the last entry must be readable. The earlier ones may never be needed.
-        if sampled == 0 {
-            scanned?;
-            damaged.map_or(Ok(()), |error| Err(bad(error)))?;
+        })?;
+        if let Some(error) = damaged {
+            return Err(bad(error));
         }
         hard.commit = hard.commit.max(applied.0);
         if last.0 < hard.commit {
             let reason = format!("last index {} is below commit index {}", last.0, hard.commit);
             return Err(corrupt(group, reason));
         }
+        // A damaged entry must not stop the start, because it may never be needed.
+        let first = records::entry_key(group, truncated.0 + 1);
+        let bytes = match last.0 > truncated.0 {
+            true => engine.approximate_size(Cf::Raft, &first, &end).unwrap_or(0),
+            false => 0,
+        };
         Ok(Self {
             engine,
             group,
@@ -112,7 +105,7 @@ impl GroupLog {
             last_term_since: last.0,
             tail: VecDeque::new(),
             tail_bytes: 0,
-            bytes: (last.0 - truncated.0).saturating_mul(sampled_bytes / sampled.max(1)),
+            bytes,
             engine_error: RefCell::new(None),
         })
     }

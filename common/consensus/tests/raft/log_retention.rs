@@ -47,6 +47,9 @@ fn a_shrinking_disk_takes_the_longest_logs_also_after_a_restart() {
     let mut runner = started();
     runner.play("create r2 1,2,3; tick 60; stop 3; tick 30");
     write(&mut runner, 1, 20, 100 * KIB);
+    // The last entries of both logs are unlike the rest.
+    write(&mut runner, 1, 10, 1);
+    write(&mut runner, 2, 20, 1);
     write(&mut runner, 2, 2, 100 * KIB);
     runner.play("tick 40; stop 1 keep 100; stop 2 keep 100; restart 1; restart 2; tick 60");
     let (long, short) = (entries(&runner, 1), entries(&runner, 2));
