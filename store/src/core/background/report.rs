@@ -314,7 +314,10 @@ pub fn add_snapshots(report: &mut StoreReport, snapshots: &[SnapshotProgress]) {
     (report.snapshots_sending, report.snapshots_receiving) = (running(true), running(false));
     for report in &mut report.regions {
         let region = report.region.as_ref().map_or(0, |region| region.id);
-        for progress in &mut report.progress {
+        // A peer can catch up while a second snapshot is still queued for it. Its region is not
+        // reported again when that one is dropped, so placement would wait for it indefinitely.
+        let all = report.progress.iter_mut();
+        for progress in all.filter(|it| report.pending_peers.contains(&it.peer_id)) {
             let is_sent_to_peer = |snapshot: &&SnapshotProgress| {
                 snapshot.sending
                     && (snapshot.group.0, snapshot.peer.0) == (region, progress.peer_id)
