@@ -1,6 +1,7 @@
-//! Checkers of recorded histories, which the simulator and the tests on real processes share.
+//! Checkers of histories and end states, which simulations and the tests on real processes share.
 
 pub mod change_feed;
+pub mod end_state;
 pub mod etcd;
 pub mod linearize;
 pub mod serializability;

@@ -55,7 +55,7 @@ pub const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
 ];
 
 /// The crates that the tests of any crate may use.
-const FOR_TESTS: [&str; 2] = ["test-support", "tidy"];
+const FOR_TESTS: [&str; 3] = ["test-support", "tests", "tidy"];
 
 /// Checks that the manifest of the crate in `dir` has only allowed dependencies.
 pub fn check_dependencies(dir: &str, manifest: &str) -> Result<(), String> {

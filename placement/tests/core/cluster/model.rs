@@ -18,6 +18,18 @@ use crate::support::status_led_by;
 const FREEZE_VERSION_GAP: u64 = 65_536;
 
 impl ModelRegion {
+    /// Returns why a store without faults refuses an order for this region, if it does.
+    pub fn refusal(&self, store: StoreId, order: &Order) -> Option<String> {
+        if self.region.epoch != order.epoch {
+            Some("epoch mismatch".to_owned())
+        } else if self.leader != store {
+            Some("not leader".to_owned())
+        } else {
+            let resumes = matches!(order.step, OperatorStep::RollbackMerge { .. });
+            (self.merging.is_some() && !resumes).then(|| "frozen".to_owned())
+        }
+    }
+
     fn has_only_live_replicas(&self, dead: &BTreeSet<u64>) -> bool {
         self.region.peers.iter().all(|peer| !dead.contains(&peer.store.0))
     }
@@ -49,16 +61,8 @@ impl Cluster {
         let behaviour = &self.stores[&store.0];
         // The region may have been merged since the order was issued.
         let Some(hosted) = self.regions.get(&order.region) else { return };
-        let refusal_reason = if hosted.region.epoch != order.epoch {
-            Some("epoch mismatch".to_owned())
-        } else if hosted.leader != store {
-            Some("not leader".to_owned())
-        } else {
-            let is_frozen = hosted.merging.is_some()
-                && !matches!(order.step, OperatorStep::RollbackMerge { .. });
-            let frozen_refusal = is_frozen.then(|| "frozen".to_owned());
-            frozen_refusal.or_else(|| behaviour.refusal(&order.step))
-        };
+        let refusal_reason =
+            hosted.refusal(store, &order).or_else(|| behaviour.refusal(&order.step));
         if let Some(reason) = refusal_reason {
             let refusal = OrderRefusal { operator: order.operator, region: order.region, reason };
             return self.report(store.0, &[], false, vec![refusal]);
@@ -87,7 +91,7 @@ impl Cluster {
         self.report_all(false);
     }
 
-    fn apply_order(&mut self, Order { region, step, .. }: Order) {
+    pub fn apply_order(&mut self, Order { region, step, .. }: Order) {
         let hosted = self.regions.get_mut(&region).unwrap();
         let epoch = &mut hosted.region.epoch;
         let text = match step {

@@ -1,0 +1,164 @@
+//! Describes a run to the oracle. Only the verdict and the operators come from placement.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use quorate_proto::{RegionId, Role};
+use quorate_tests::end_state::{Condition, EndState, Region, Rule, Store, Verdict};
+
+use super::data::{TABLE, keys_of, overlap};
+use super::hosts::{Fault, Host};
+use super::{MIB, Run};
+use crate::cluster::{Cluster, ModelRegion};
+use crate::support::health;
+
+/// The placement rules of a run.
+#[derive(Clone, Copy)]
+pub struct Rules {
+    pub voters: usize,
+    /// The number of learners on analytics stores. If there are any, those stores get no voters.
+    pub learners: usize,
+    /// Whether the keys [`Self::PINNED`] have two voters in zone `a`, and one elsewhere.
+    pub pins_tables: bool,
+}
+
+impl Rules {
+    pub const DEFAULT: Self = Self { voters: 3, learners: 0, pins_tables: false };
+    pub const PINNED: Range<u64> = b'c' as u64 * TABLE..b'e' as u64 * TABLE;
+
+    /// Returns the value of `placement.rules`.
+    pub fn text(self) -> String {
+        let (mut text, mut tier) = (format!("{} voters", self.voters), "");
+        if self.learners > 0 {
+            text += &format!(" where !tier; {} learners where tier=analytics", self.learners);
+            tier = ", !tier";
+        }
+        if self.pins_tables {
+            text += &format!(r#"; 2 voters from "c" to "e" where zone=a{tier}"#);
+            text += &format!(r#"; 1 voter from "c" to "e" where zone!=a{tier}"#);
+        }
+        text
+    }
+}
+
+impl Run {
+    pub fn end_state(&self, quiet_seconds: u64) -> EndState {
+        let store = |host: &Host| Store {
+            zone: host.zone.clone(),
+            condition: match host.fault {
+                Some(Fault::Dead) => Condition::Lost,
+                Some(Fault::Lossy | Fault::Freezing(_) | Fault::Crashing(_)) => Condition::Failing,
+                None if host.is_removed => Condition::Leaving,
+                None if host.is_drained => Condition::Drained,
+                None => Condition::Up,
+            },
+            capacity_bytes: host.usable_bytes(),
+            used_bytes: host.used_bytes,
+        };
+        let hosts = self.hosts.iter().filter(|(_, host)| !host.is_removed || host.replicas > 0);
+        let is_active = self.second < self.active_at + quiet_seconds;
+        EndState {
+            stores: hosts.map(|(id, host)| (*id, store(host))).collect(),
+            regions: self.cluster.regions.values().map(|hosted| self.region(hosted)).collect(),
+            late_operators: Vec::from_iter(is_active.then(|| self.newest_operator.1.clone())),
+            copied_bytes: self.copied_bytes,
+            necessary_bytes: self.necessary_bytes,
+            verdict: Some(self.verdict()),
+        }
+    }
+
+    fn region(&self, hosted: &ModelRegion) -> Region {
+        let keys = keys_of(&hosted.region);
+        let with_role = |is_learner| {
+            let peers = hosted.region.peers.iter();
+            peers
+                .filter(|it| (it.role == Role::Learner) == is_learner)
+                .map(|it| it.store.0)
+                .collect()
+        };
+        let requested = self.requested_learners.iter();
+        let requested =
+            requested.filter(|it| overlap(&it.0, &keys) > 0 && !self.hosts[&it.1].is_removed);
+        let cpu_us: f64 = self.loads.iter().map(|it| it.rate_in(&keys) * it.cost_us() as f64).sum();
+        Region {
+            id: hosted.region.id.0,
+            bytes: hosted.bytes,
+            leader: Some(hosted.leader.0),
+            voters: with_role(false),
+            learners: with_role(true),
+            rules: self.rules_for(&keys),
+            requested_learners: requested.map(|(_, store)| *store).collect(),
+            load_percent: (cpu_us / 10_000.0).round() as u64,
+            is_sentinel: keys.is_empty(),
+        }
+    }
+
+    fn rules_for(&self, keys: &Range<u64>) -> Vec<Rule> {
+        let stores = |permits: &dyn Fn(&Host) -> bool| -> Vec<u64> {
+            self.hosts
+                .iter()
+                .filter(|(_, it)| !it.is_removed && permits(it))
+                .map(|it| *it.0)
+                .collect()
+        };
+        let may_vote = |host: &Host| self.rules.learners == 0 || !host.is_for_analytics;
+        let mut rules =
+            vec![Rule::learners(self.rules.learners, stores(&|it| it.is_for_analytics))];
+        if self.rules.pins_tables && overlap(keys, &Rules::PINNED) > 0 {
+            rules.push(Rule::voters(2, stores(&|it| may_vote(it) && it.zone == "a")));
+            rules.push(Rule::voters(1, stores(&|it| may_vote(it) && it.zone != "a")));
+        } else {
+            rules.push(Rule::voters(self.rules.voters, stores(&may_vote)));
+        }
+        rules
+    }
+
+    /// Collects what `quorate status` and `quorate region explain` get from placement.
+    fn verdict(&self) -> Verdict {
+        let Cluster { leader, machine, now, .. } = &self.cluster;
+        let (state, now) = (&machine.state, *now);
+        let scan = health(leader, state, now);
+        let conditions = [leader.conditions(now), scan.store_conditions].concat();
+        let blamed = state.stores().values().filter(|store| {
+            !["Up", "Leaving", "Left"].contains(&leader.state_name(store, now))
+                // The status shows a drained store as such, whatever happens to it.
+|| state.drained_stores().contains(&store.id)
+|| conditions.iter().any(|it| it.process == store.id.to_string())
+        });
+        let blamed_stores: BTreeSet<u64> = blamed.map(|store| store.id.0).collect();
+        let has_unsatisfiable_rule = !leader.rule_conditions(state, now).is_empty();
+        let unhealthy =
+            leader.tree().iter().filter(|it| leader.health(state, it, now) != "healthy");
+        let counts = scan.counts;
+        Verdict {
+            is_healthy: conditions.is_empty()
+                && blamed_stores.is_empty()
+                && !has_unsatisfiable_rule
+                && counts.under_replicated + counts.leaderless + counts.without_quorum == 0,
+            blamed_stores,
+            has_unsatisfiable_rule,
+            unhealthy_regions: unhealthy.map(|info| info.region.id.0).collect(),
+            unsettled: leader.settling(now).reasons,
+        }
+    }
+
+    pub fn trace_state(&self, state: &EndState) {
+        self.cluster.events().iter().for_each(|event| self.trace(format_args!("event: {event}")));
+        for (id, Store { zone, condition, capacity_bytes, used_bytes }) in &state.stores {
+            let (used, capacity) = (used_bytes / MIB, capacity_bytes / MIB);
+            self.trace(format_args!(
+                "s{id} in zone {zone:?}: {condition:?}, {used} of {capacity} MiB"
+            ));
+        }
+        for it in &state.regions {
+            let (mib, leader, load) = (it.bytes / MIB, it.leader.unwrap(), it.load_percent);
+            let decision = self.cluster.decisions(RegionId(it.id)).pop().unwrap_or_default();
+            self.trace(format_args!(
+                "{it}, led by s{leader}, {mib} MiB, load {load} %; {decision}"
+            ));
+        }
+        for scheduler in self.cluster.leader.schedulers().list() {
+            self.trace(format_args!("{}: {}", scheduler.name, scheduler.last_summary));
+        }
+    }
+}

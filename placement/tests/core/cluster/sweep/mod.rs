@@ -1,0 +1,163 @@
+//! A seeded sweep with all schedulers on and default settings, which the end-state oracle checks.
+//!
+//! A seed draws a cluster and a few episodes. In an episode, things happen to the cluster
+//! (`episodes`). Then faults and load stop changing, and the cluster must come to rest in a state
+//! that the oracle accepts (`facts`). The sweep gives the store model disks, snapshots that take
+//! time, splits and load (`data`), and faults and incremental reports (`hosts`).
+//!
+//! `QUORATE_SEEDS` and `QUORATE_FIRST` select the seeds. `QUORATE_SEED` replays one with a trace.
+
+mod data;
+mod episodes;
+mod facts;
+mod hosts;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::time::Duration;
+
+use quorate_proto::{PeerId, RegionId};
+use quorate_tests::end_state::{self, Violation, ViolationKind};
+use rand::Rng as _;
+use rand::rngs::SmallRng;
+
+use self::data::Load;
+use self::facts::Rules;
+use self::hosts::Host;
+use super::Cluster;
+
+const MIB: u64 = 1 << 20;
+/// A cluster is at rest after this long without an operator.
+const QUIET_SECONDS: u64 = 60;
+/// The same at the end of a long run. It outlasts placement's waits, and so reveals slow cycles.
+const LONG_QUIET_SECONDS: u64 = 600;
+/// The time that a cluster gets to reach a good state.
+const SETTLE_SECONDS: u64 = 1_200;
+
+/// The run of one seed.
+struct Run {
+    cluster: Cluster,
+    rng: SmallRng,
+    is_traced: bool,
+    /// Whether imports are slow and long, and the run ends with [`LONG_QUIET_SECONDS`].
+    is_long: bool,
+    second: u64,
+    /// The number of zones; 0 if the stores have no zone labels.
+    zones: u8,
+    hosts: BTreeMap<u64, Host>,
+    rules: Rules,
+    /// The keys and the store of each learner that an administrator has added.
+    requested_learners: Vec<(Range<u64>, u64)>,
+    loads: Vec<Load>,
+    /// The bytes received so far by each replica that waits for a snapshot.
+    snapshots: BTreeMap<PeerId, u64>,
+    /// The regions that are due to be reported.
+    changed: BTreeSet<RegionId>,
+    /// The bytes that this episode has copied, and those that its events made necessary.
+    copied_bytes: u64,
+    necessary_bytes: u64,
+    /// The last second in which an operator ran, and the id and description of the newest one.
+    active_at: u64,
+    newest_operator: (u64, String),
+}
+
+#[test]
+fn every_cluster_comes_to_rest_in_a_good_state() {
+    let variable = |name| std::env::var(name).ok().map(|it| it.parse::<u64>().expect(name));
+    let replayed = variable("QUORATE_SEED");
+    let first = replayed.or(variable("QUORATE_FIRST")).unwrap_or(0);
+    let default = if cfg!(debug_assertions) { 4 } else { 50 };
+    let count = replayed.map(|_| 1).or(variable("QUORATE_SEEDS")).unwrap_or(default);
+    let fails = |seed: &u64| {
+        let outcome = std::panic::catch_unwind(|| Run::new(*seed, replayed.is_some()).run());
+        let Ok(outcome) = outcome else { return true };
+        let Err(mut violations) = outcome else { return false };
+        violations.sort_by_key(|violation| violation.kind);
+        violations.dedup_by_key(|violation| violation.kind);
+        violations.iter().for_each(|violation| println!("seed {seed}: {violation}"));
+        true
+    };
+    let failed: Vec<u64> = (first..first + count).filter(fails).collect();
+    assert!(failed.is_empty(), "replay these seeds with QUORATE_SEED: {failed:?}");
+}
+
+impl Run {
+    fn run(mut self) -> Result<(), Vec<Violation>> {
+        self.change_cluster();
+        self.settle(QUIET_SECONDS)?;
+        match self.rng.random_range(0..100) {
+            0 => self.lose_a_store_for_an_hour(),
+            1..30 => self.apply_periodic_load(),
+            30..45 => self.start_large_reads(),
+            45..55 => self.start_heavy_writes(),
+            _ => self.change_cluster(),
+        }
+        self.settle(if self.is_long { LONG_QUIET_SECONDS } else { QUIET_SECONDS })
+    }
+
+    /// Runs until the oracle accepts the cluster, which ends the episode.
+    fn settle(&mut self, quiet_seconds: u64) -> Result<(), Vec<Violation>> {
+        let deadline = self.second + SETTLE_SECONDS + quiet_seconds;
+        loop {
+            self.run_seconds(QUIET_SECONDS);
+            while self.second < deadline.min(self.active_at + quiet_seconds) {
+                self.run_seconds(1);
+            }
+            let state = self.end_state(quiet_seconds);
+            let violations = end_state::check(&state);
+            if violations.is_empty() {
+                self.trace("at rest");
+                (self.copied_bytes, self.necessary_bytes) = (0, 0);
+                return Ok(());
+            }
+            let is_final = violations.iter().any(|it| it.kind == ViolationKind::ExcessCopies);
+            if is_final || self.second >= deadline {
+                self.trace_state(&state);
+                return Err(violations);
+            }
+        }
+    }
+
+    fn run_seconds(&mut self, seconds: u64) {
+        for _ in 0..seconds {
+            self.second += 1;
+            self.inject_faults();
+            self.replicate();
+            self.serve_load();
+            self.send_periodic_reports();
+            self.tick();
+            self.tick();
+        }
+    }
+
+    /// Advances placement by the longest step that it does not take for a pause of its own.
+    fn tick(&mut self) {
+        let now = self.cluster.now + Duration::from_millis(500);
+        self.cluster.now = now;
+        let due = self.cluster.leader.tick(&self.cluster.machine.state, now);
+        let mut running = Vec::from_iter(self.cluster.leader.operators().iter());
+        running.sort_by_key(|operator| operator.id);
+        for it in running {
+            self.active_at = self.second;
+            if it.id > self.newest_operator.0 {
+                let text = format!("{}: {} {}: {}", it.proposer, it.region, it.goal, it.reason);
+                self.trace(&text);
+                self.newest_operator = (it.id, text);
+            }
+        }
+        for store in due {
+            if self.hosts[&store.0].is_reachable() {
+                for order in self.cluster.leader.orders_for(store, 64, now) {
+                    self.execute(store, order);
+                }
+            }
+        }
+        self.cluster.replicate();
+    }
+
+    fn trace(&self, text: impl std::fmt::Display) {
+        if self.is_traced {
+            println!("{:5} s  {text}", self.second);
+        }
+    }
+}
