@@ -19,7 +19,7 @@ use super::links::Links;
 use super::mailbox::{Mailbox, Mailboxes};
 use super::snapshot_sender::SnapshotSender;
 use super::worker_slot::{JobSpeed, WorkerSlot};
-use super::{NodeCounters, RaftCallbacks, RecentSyncs, clock};
+use super::{Node, NodeCounters, RaftCallbacks, RecentSyncs, clock};
 use crate::api::{LeaderChange, OutgoingMessage, RaftEvent, Reply, SnapshotRequest, UnknownPeer};
 use crate::snapshot::{SendTicket, SnapshotSource};
 use crate::time::Instant;
@@ -36,8 +36,9 @@ const HUNG_POLL: Duration = Duration::from_millis(20);
 pub(super) struct WorkerStatus {
     /// When the worker last began a turn.
     last_turn: AtomicU64,
-    /// When the worker's running log write started. If no write is running, when its last turn
-    /// began.
+    /// When the worker's running log write started, or 0.
+    writing_since: AtomicU64,
+    /// [`Worker::last_progress`] as of its last turn.
     pub(super) last_progress: AtomicU64,
     /// Whether the worker has opened its groups, which can be slow even on a healthy disk.
     pub(super) has_started: AtomicBool,
@@ -147,6 +148,7 @@ pub(super) fn run<M: StateMachine>(
         }
         if !needs_turn && let Some(mut job) = running.worker.take_job(now) {
             node.report_applying(&mut job, &running, now);
+            node.worker_status.record_write(running.worker.writing_since());
             let kind = match &job {
                 DiskJob::Write(persist, _) if persist.sync => JobKind::SyncedWrite,
                 DiskJob::Write(..) => JobKind::UnsyncedWrite,
@@ -178,7 +180,8 @@ pub(super) fn run<M: StateMachine>(
         needs_turn = false;
         mailbox.take(&mut msgs, wait);
         let now = clock::now();
-        node.worker_status.record_turn(now, worker.writing_since());
+        node.worker_status.record_turn(now, Some(worker.last_progress(now)));
+        node.worker_status.record_write(worker.writing_since());
         node.report_proposing(&mut msgs, now);
         node.counters.count_msgs(&msgs);
         if worker.begin_turn(&mut msgs, &mut node) {
@@ -347,11 +350,23 @@ impl NodeCounters {
     }
 }
 
+impl<T> Node<T> {
+    /// Returns the start of the oldest running log write.
+    pub fn writing_since(&self) -> Option<Instant> {
+        let starts = self.worker_statuses.iter().map(|it| it.writing_since.load(Ordering::Relaxed));
+        starts.filter(|start| *start > 0).min().map(Instant)
+    }
+}
+
 impl WorkerStatus {
-    /// Records the start of a turn, and of the running log write.
-    pub(super) fn record_turn(&self, now: Instant, writing_since: Option<Instant>) {
+    /// Records the start of a turn, and the disk's last progress.
+    pub(super) fn record_turn(&self, now: Instant, progress: Option<Instant>) {
         self.last_turn.store(now.0, Ordering::Relaxed);
-        self.last_progress.store(writing_since.unwrap_or(now).0, Ordering::Relaxed);
+        self.last_progress.store(progress.unwrap_or(now).0, Ordering::Relaxed);
+    }
+
+    fn record_write(&self, since: Option<Instant>) {
+        self.writing_since.store(since.unwrap_or_default().0, Ordering::Relaxed);
     }
 
     /// Returns true if the worker has begun a turn within `limit`.

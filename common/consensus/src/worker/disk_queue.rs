@@ -7,13 +7,19 @@
 //! between them would lose the entry.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
 
 use super::disk_job::{DiskJob, Lane};
+use super::disk_load::{DiskLoad, LoadMark};
 use crate::api::{ApplyTask, PersistTask};
 use crate::time::Instant;
 
 /// A write of this many bytes is not postponed, because its size dominates its cost.
 const LARGE_WRITE_BYTES: usize = 64 << 10;
+
+/// The disk is behind if the queued log write would take this long.
+const BEHIND: Duration = Duration::from_secs(1);
 
 /// A queued job of the state machine. These run one at a time, concurrently with log writes.
 struct MachineJob<T> {
@@ -28,6 +34,8 @@ pub(super) struct DiskQueue<T> {
     /// The merged log writes that have not started, and the number of entries that each of their
     /// truncations removes.
     next_write: Option<(PersistTask, Vec<u64>)>,
+    /// The bytes of the appends in the current turn, which are not yet part of `next_write`.
+    pub(super) arriving_bytes: usize,
     /// Whether `next_write` was postponed.
     is_postponed: bool,
     machine_jobs: VecDeque<MachineJob<T>>,
@@ -39,12 +47,18 @@ pub(super) struct DiskQueue<T> {
     machine_busy_since: Option<Instant>,
     /// Bytes of log queued since the running job of the state machine started.
     bytes_during_machine_job: usize,
+    pub(super) load: Arc<DiskLoad>,
+    /// The load at the start of the running log write, and whether that write is synced.
+    running_write: (LoadMark, bool),
+    /// The bytes of the entries that are being applied.
+    applying_bytes: usize,
 }
 
 impl<T> DiskQueue<T> {
     pub(super) fn new() -> Self {
         Self {
             next_write: None,
+            arriving_bytes: 0,
             is_postponed: false,
             machine_jobs: VecDeque::new(),
             last_write: 0,
@@ -52,6 +66,9 @@ impl<T> DiskQueue<T> {
             log_busy_since: None,
             machine_busy_since: None,
             bytes_during_machine_job: 0,
+            load: Arc::default(),
+            running_write: Default::default(),
+            applying_bytes: 0,
         }
     }
 
@@ -136,21 +153,32 @@ impl<T> DiskQueue<T> {
         {
             self.log_busy_since = Some(now);
             self.is_postponed = false;
+            let is_synced = persist.sync && !persist.batch.is_empty();
+            self.running_write = (self.load.add(persist.batch.bytes()), is_synced);
             return Some(DiskJob::Write(persist, truncated));
         }
         self.startable_machine_job()?;
         self.machine_busy_since = Some(now);
-        self.machine_jobs.pop_front().map(|next| next.job)
+        let job = self.machine_jobs.pop_front()?.job;
+        if let DiskJob::Apply(tasks) = &job {
+            let entries = tasks.iter().flat_map(|task| &task.entries);
+            self.applying_bytes = entries.map(|entry| entry.data.len()).sum();
+        }
+        Some(job)
     }
 
-    pub(super) fn finish_write(&mut self, number: u64) {
-        assert!(self.log_busy_since.take().is_some(), "write {number} finished but never started");
+    pub(super) fn finish_write(&mut self, number: u64, now: Instant) {
+        let start = self.log_busy_since.take().expect("a write finished but never started");
+        if let (mark, true) = self.running_write {
+            self.load.record_sync(mark, now.since(start));
+        }
         self.written = number;
     }
 
     pub(super) fn finish_machine_job(&mut self) {
         assert!(self.machine_busy_since.take().is_some(), "a job finished but never started");
         self.bytes_during_machine_job = 0;
+        self.load.add(std::mem::take(&mut self.applying_bytes));
     }
 
     /// Returns the start time of the running log write or state machine job, as selected by `lane`.
@@ -159,6 +187,17 @@ impl<T> DiskQueue<T> {
             Lane::Log => self.log_busy_since,
             Lane::Machine => self.machine_busy_since,
         }
+    }
+
+    /// Returns how long the running log write should take.
+    pub(super) fn expected_write_time(&self) -> Duration {
+        self.load.expected_time(self.running_write.0)
+    }
+
+    /// Returns true if the disk needs long for the log that waits behind the running write.
+    pub(super) fn is_behind(&self) -> bool {
+        let bytes = self.next_write.as_ref().map_or(0, |(persist, _)| persist.batch.bytes());
+        self.load.time_for((bytes + self.arriving_bytes) as u64) >= BEHIND
     }
 
     /// Returns the bytes of log that have accumulated behind the running jobs.
@@ -216,11 +255,33 @@ mod tests {
         write(&mut queue, 2, true);
         write(&mut queue, 3, false);
         assert_eq!((take(&mut queue).as_str(), queue.backlog_bytes()), ("nothing", 200));
-        queue.finish_write(1);
+        queue.finish_write(1, NOW);
         assert_eq!(take(&mut queue), "write 3: 2 ops, sync true");
         assert!(!queue.is_idle());
-        queue.finish_write(3);
+        queue.finish_write(3, NOW);
         assert!(queue.is_idle());
+    }
+
+    #[test]
+    fn large_writes_are_judged_by_the_bandwidth_that_all_workers_have_measured() {
+        let write_mib = |queue: &mut DiskQueue<()>, number, mib: usize| {
+            let mut batch = WriteBatch::new();
+            batch.put(Cf::Raft, vec![1], vec![0; mib << 20]);
+            queue.push_write(PersistTask { number, batch, sync: true }, Vec::new());
+        };
+        for (millis_per_mib, expected_seconds) in [(2, 0), (900, 7)] {
+            let (mut queue, mut other) = (DiskQueue::new(), DiskQueue::new());
+            other.load = Arc::clone(&queue.load);
+            write_mib(&mut queue, 1, 1);
+            take(&mut queue);
+            queue.finish_write(1, NOW + Duration::from_millis(millis_per_mib));
+            write_mib(&mut queue, 2, 8);
+            assert_eq!(queue.is_behind(), expected_seconds > 0);
+            take(&mut queue);
+            write(&mut other, 1, true);
+            take(&mut other);
+            assert_eq!(other.expected_write_time().as_secs(), expected_seconds);
+        }
     }
 
     #[test]
@@ -232,7 +293,7 @@ mod tests {
                 assert_eq!(queue.try_postpone_sync(), number == first);
             }
             assert_eq!(take(&mut queue), format!("write {}: 5 ops, sync true", first + 4));
-            queue.finish_write(first + 4);
+            queue.finish_write(first + 4, NOW);
         }
     }
 
@@ -247,7 +308,7 @@ mod tests {
         take(&mut queue);
         assert!(queue.try_postpone_sync());
         take(&mut queue);
-        queue.finish_write(2);
+        queue.finish_write(2, NOW);
         (3..1_000).for_each(|number| write(&mut queue, number, true));
         assert!(!queue.try_postpone_sync());
     }
@@ -264,7 +325,7 @@ mod tests {
         assert_eq!(take(&mut queue), "apply [1, 2]");
         queue.finish_machine_job();
         assert_eq!(take(&mut queue), "nothing");
-        queue.finish_write(1);
+        queue.finish_write(1, NOW);
         assert_eq!(take(&mut queue), "destroy");
         queue.finish_machine_job();
         assert_eq!(take(&mut queue), "apply [3]");
@@ -278,7 +339,7 @@ mod tests {
         for number in 1..=3 {
             write(&mut queue, number, true);
             take(&mut queue);
-            queue.finish_write(number);
+            queue.finish_write(number, NOW);
         }
         assert_eq!(queue.backlog_bytes(), 300);
         queue.finish_machine_job();

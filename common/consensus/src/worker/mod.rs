@@ -12,11 +12,13 @@
 //! steps and during each job, in which the process may crash, pause or serve requests.
 
 mod disk_job;
+mod disk_load;
 mod disk_queue;
 mod environment;
 mod turn;
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_engine::EngineError;
@@ -24,6 +26,7 @@ use quorate_proto::{NodeId, PeerId, RegionId};
 use quorate_wire::peer::Envelope;
 
 pub use disk_job::{DiskJob, JobOutcome, Lane};
+pub use disk_load::DiskLoad;
 pub use environment::{ApplyOutcome, ApplyProgress, Environment, InstallOutcome, StateMachine};
 pub use turn::TurnStep;
 
@@ -46,13 +49,20 @@ pub const PLACEMENT_HANG_TIMEOUT: Duration = Duration::from_secs(2);
 /// fsyncs, and the job may also wait for another worker's job.
 const MACHINE_TIMEOUT_FACTOR: u32 = 6;
 
+/// A large log write may take this many times as long as its size suggests.
+const BUSY_FACTOR: u32 = 3;
+/// Appends of this many bytes are dropped while the disk is behind, so that a slower follower's own
+/// regions do not wait behind an ever larger fsync. Their leader resends them.
+const LARGE_APPEND_BYTES: usize = 4 << 10;
+
 const BACKLOGGED: RaftRefusal =
     RaftRefusal::Busy { reason: "too many Raft log writes are waiting for the disk" };
 
 /// Limits on a worker's unfinished disk work.
 #[derive(Debug, Clone, Copy)]
 pub struct DiskLimits {
-    /// A log write that takes this long counts as hung; see [`Worker::is_hung`].
+    /// A log write that takes this long counts as hung, unless its size explains that; see
+    /// [`Worker::is_hung`].
     pub hang_timeout: Duration,
     /// Maximum bytes of log writes queued behind a running job. Beyond it, proposals are rejected
     /// as busy and appends are dropped; their leader resends them.
@@ -107,6 +117,13 @@ impl<T> Worker<T> {
         }
     }
 
+    /// Makes the worker use the estimate of its node's other workers.
+    #[must_use]
+    pub fn with_disk_load(mut self, load: Arc<DiskLoad>) -> Self {
+        self.disk.load = load;
+        self
+    }
+
     /// Returns the worker's groups.
     pub fn multi_raft(&self) -> &MultiRaft<T> {
         &self.multi_raft
@@ -133,13 +150,22 @@ impl<T> Worker<T> {
         self.disk.busy_since(Lane::Log)
     }
 
+    /// Returns the time from which the hang timeout of the running log write counts, or `now`. That
+    /// is its start, unless the write is too large to finish within the timeout.
+    pub fn last_progress(&self, now: Instant) -> Instant {
+        let Some(start) = self.writing_since() else { return now };
+        let timeout = self.limits.hang_timeout;
+        let allowed = self.disk.expected_write_time().saturating_mul(BUSY_FACTOR);
+        now.min(start + allowed.min(timeout * MACHINE_TIMEOUT_FACTOR).saturating_sub(timeout))
+    }
+
     /// Returns true while a job is overdue; see [`DiskLimits::hang_timeout`]. The caller must then
     /// begin no turn. All heartbeats stop, and the other replicas elect new leaders.
     pub fn is_hung(&self, now: Instant) -> bool {
-        let exceeds =
-            |lane, limit| self.disk.busy_since(lane).is_some_and(|at| now.since(at) >= limit);
         let timeout = self.limits.hang_timeout;
-        exceeds(Lane::Log, timeout) || exceeds(Lane::Machine, timeout * MACHINE_TIMEOUT_FACTOR)
+        let machine_start = self.disk.busy_since(Lane::Machine).unwrap_or(now);
+        now.since(self.last_progress(now)) >= timeout
+            || now.since(machine_start) >= timeout * MACHINE_TIMEOUT_FACTOR
     }
 
     /// Begins a turn with all queued input. Returns true if a tick was due.
@@ -180,6 +206,7 @@ impl<T> Worker<T> {
                 WorkerMsg::Stop => self.stopping = true,
             }
         }
+        self.disk.arriving_bytes = 0;
         let is_tick_due = now >= self.next_tick;
         if is_tick_due {
             // Missed ticks are skipped. Otherwise a paused process would count its own pause as
@@ -208,6 +235,11 @@ impl<T> Worker<T> {
         if !envelope.entries.is_empty() && self.is_backlogged() {
             return;
         }
+        let bytes = envelope.entries.iter().map(|entry| entry.data.len()).sum::<usize>();
+        if bytes >= LARGE_APPEND_BYTES && self.disk.is_behind() {
+            return;
+        }
+        self.disk.arriving_bytes += bytes;
         if envelope.snapshot.is_some() {
             let (group, staged) = (RegionId(envelope.group), staged_file(&envelope));
             // If this snapshot was rejected before, cancel the queued deletion of its file.
@@ -275,7 +307,7 @@ impl<T> Worker<T> {
         assert!(self.steps.is_empty(), "finish_job was called during a turn");
         match outcome {
             JobOutcome::Written(number) => {
-                self.disk.finish_write(number);
+                self.disk.finish_write(number, environment.now());
                 return self.multi_raft.on_persisted(number);
             }
             JobOutcome::Applied(groups, outcome) => {

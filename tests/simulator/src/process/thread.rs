@@ -61,7 +61,7 @@ impl Thread {
 
     /// Returns when its running log write started, or `now` if there is none.
     pub(super) fn last_progress(&self, now: Instant) -> Instant {
-        self.worker().writing_since().unwrap_or(now)
+        self.worker().last_progress(now)
     }
 
     pub(super) fn worker(&self) -> &Worker<SimToken> {

@@ -1,0 +1,68 @@
+//! Estimates how long the disk needs for the bytes that it has been given, which tells a busy disk
+//! from a hung one.
+//!
+//! All workers of a node share one estimate, because they share one WAL: an fsync also writes the
+//! other workers' entries, and everything that was applied since the previous fsync.
+
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+/// An fsync of fewer bytes says little about the disk's bandwidth.
+const MIN_SAMPLE_BYTES: u64 = 128 << 10;
+/// The highest estimate, which is about 256 KiB/s. A slower fsync is taken for a stall.
+const MAX_NANOS_PER_KIB: u64 = 4_000_000;
+/// The longest time that is expected of a disk without a measurement, which may well be fast.
+const MAX_UNMEASURED: Duration = Duration::from_secs(4);
+
+/// Counts the bytes that a node's workers write, and measures how fast they become durable.
+#[derive(Debug, Default)]
+pub struct DiskLoad {
+    written_bytes: AtomicU64,
+    synced_bytes: AtomicU64,
+    /// Zero until it has been measured.
+    nanos_per_kib: AtomicU64,
+}
+
+/// The counts of a [`DiskLoad`] at the start of a log write.
+#[derive(Debug, Default, Clone, Copy)]
+pub(super) struct LoadMark {
+    written_bytes: u64,
+    synced_bytes: u64,
+}
+
+impl DiskLoad {
+    /// Counts bytes that the next fsync must write.
+    pub(super) fn add(&self, bytes: usize) -> LoadMark {
+        let synced_bytes = self.synced_bytes.load(Relaxed);
+        let written_bytes = self.written_bytes.fetch_add(bytes as u64, Relaxed) + bytes as u64;
+        LoadMark { written_bytes, synced_bytes }
+    }
+
+    /// Records the end of the fsync that began at `mark`.
+    pub(super) fn record_sync(&self, mark: LoadMark, took: Duration) {
+        self.synced_bytes.fetch_max(mark.written_bytes, Relaxed);
+        let bytes = mark.written_bytes.saturating_sub(mark.synced_bytes);
+        if bytes >= MIN_SAMPLE_BYTES {
+            let sample = (took.as_nanos() as u64 / (bytes >> 10)).clamp(1, MAX_NANOS_PER_KIB);
+            let before = Some(self.nanos_per_kib.load(Relaxed)).filter(|it| *it > 0);
+            self.nanos_per_kib.store(sample.midpoint(before.unwrap_or(sample)), Relaxed);
+        }
+    }
+
+    /// Returns the time that `bytes` take. A disk that has not been measured is assumed to write
+    /// 1 MB/s.
+    pub(super) fn time_for(&self, bytes: u64) -> Duration {
+        match self.nanos_per_kib.load(Relaxed) {
+            0 => Duration::from_micros(bytes),
+            nanos => Duration::from_nanos(nanos.saturating_mul(bytes >> 10)),
+        }
+    }
+
+    /// Returns how long the write that began at `mark` should take.
+    pub(super) fn expected_time(&self, mark: LoadMark) -> Duration {
+        let time =
+            self.time_for(self.written_bytes.load(Relaxed).saturating_sub(mark.synced_bytes));
+        if self.nanos_per_kib.load(Relaxed) == 0 { time.min(MAX_UNMEASURED) } else { time }
+    }
+}
