@@ -214,7 +214,9 @@ fn report(store: StoreId, tree: &RegionTree) -> ReceivedReport {
         hosted: Vec::new(),
         unreachable: Vec::new(),
         heard: Vec::new(),
+        late_heartbeats: Default::default(),
         unconnected: Vec::new(),
         unreachable_members: Vec::new(),
+        saturation: None,
     }
 }

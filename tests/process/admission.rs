@@ -1,9 +1,10 @@
-//! A follower whose compactions fall behind slows bulk writers down, and no request fails.
+//! Busy disks and compactions that fall behind slow bulk writers down, and no request fails.
 
 #![cfg(target_os = "linux")]
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use quorate_test_support::{Cluster, ClusterShape, StuckDisk, eventually};
 
@@ -70,4 +71,85 @@ async fn a_follower_with_compaction_debt_throttles_its_leader() {
         (pressures == [0, 0]).then_some(()).ok_or(format!("{pressures:?}"))
     })
     .await;
+}
+
+/// Starts three stores whose disks write 1 MB/s.
+async fn throttled_cluster() -> std::io::Result<Cluster> {
+    let mut cluster = Cluster::start(ClusterShape { stores: 3, ..ClusterShape::small() }).await;
+    let home = cluster.home().to_owned();
+    for store in &mut cluster.stores {
+        StuckDisk::install(store, &home)?.throttle()?;
+        store.kill();
+        store.start();
+    }
+    cluster.wait_healthy().await;
+    Ok(cluster)
+}
+
+fn total(cluster: &Cluster, name: &str) -> u64 {
+    cluster.stores.iter().map(|store| metric(store, name)).sum()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_burst_is_logged_once_and_named_while_another_client_overtakes_it() {
+    const WRITES: u64 = 200;
+    let cluster = match throttled_cluster().await {
+        Ok(cluster) => cluster,
+        Err(error) => return crate::skip(error),
+    };
+    let (heavy, light) = (cluster.client().await.with_deadline(TIMEOUT), cluster.client().await);
+    heavy.put("key", "first").await.unwrap();
+    let proposals = total(&cluster, "quorate_raft_proposals_total");
+    let burst = tokio::spawn(async move {
+        futures::future::try_join_all((0..WRITES).map(|_| heavy.put("key", vec![7; 16 << 10])))
+            .await
+    });
+    eventually("the status names the client", TIMEOUT, || async {
+        let status = cluster.quorate(&["status"]).stdout;
+        let is_named = status.contains("is saturated") && status.contains("100 % from 127.");
+        is_named.then_some(()).ok_or(status)
+    })
+    .await;
+    let pages = cluster.stores.iter().map(|store| store.page("/metrics").unwrap().body);
+    assert!(String::from_iter(pages).contains("quorate_store_saturated{client=\"127."));
+    light.put("key", "light").await.unwrap();
+
+    burst.await.unwrap().unwrap();
+    assert_eq!(light.get("key").await.unwrap().unwrap().len(), 16 << 10, "the burst ends last");
+    let proposals = total(&cluster, "quorate_raft_proposals_total") - proposals;
+    assert!(proposals < WRITES * 5 / 4, "{proposals} proposals");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_that_would_miss_their_deadline_are_not_logged() {
+    let cluster = match throttled_cluster().await {
+        Ok(cluster) => cluster,
+        Err(error) => return crate::skip(error),
+    };
+    let client = cluster.client().await;
+    client.put("key", "first").await.unwrap();
+    let hurried = client.with_deadline(Duration::from_secs(3));
+    let put = |number| hurried.put(format!("key{number}"), vec![7; 16 << 10]);
+    let results = futures::future::join_all((0..300).map(put)).await;
+    // This write follows all that were logged.
+    client.put("key", "last").await.unwrap();
+    let mut refused = 0;
+    for (number, result) in results.iter().enumerate() {
+        if result.as_ref().is_err_and(|error| !error.is_undetermined()) {
+            assert_eq!(client.get(format!("key{number}")).await.unwrap(), None);
+            refused += 1;
+        }
+    }
+    assert!(refused > 0 && results.iter().any(Result::is_ok), "{results:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_that_takes_longer_than_the_hang_timeout_is_no_stall() {
+    let cluster = match throttled_cluster().await {
+        Ok(cluster) => cluster,
+        Err(error) => return crate::skip(error),
+    };
+    cluster.client().await.with_deadline(TIMEOUT).put("key", vec![7; 7 << 20]).await.unwrap();
+    let events = cluster.quorate(&["events"]).stdout;
+    assert!(!events.is_empty() && !events.contains("stalled"), "{events}");
 }

@@ -32,7 +32,8 @@ pub struct ClientOptions {
     pub deadline: Duration,
     /// Timeout of one read or write attempt, after which the request is retried with refreshed
     /// routing information. For a write or a transactional request it grows with each MiB and each
-    /// earlier timeout. No attempt times out while a large message is in transit on its connection.
+    /// earlier timeout. No attempt times out while a large message is in transit on its connection,
+    /// or while the store is working through a queue of that connection's writes.
     /// A raw write without an operation id is limited only by `deadline`. Default: 2 s.
     pub read_attempt: Duration,
     /// Connections to each store (1 to 64), each with one batched stream. One is best on a shared

@@ -44,6 +44,35 @@ pub(crate) fn context(route: &Route, peer: Peer, mode: RequestMode) -> kvrpcpb::
         api_version: 0,
         stale_ms,
         cluster_id: 0,
+        max_execution_duration_ms: 0,
+    }
+}
+
+/// Tells the store how long the caller still waits for a write, which is not logged after that.
+pub(crate) fn set_timeout(command: &mut RequestCmd, timeout: Duration) {
+    macro_rules! set {
+        ($($kind:ident),*) => {
+            $(if let RequestCmd::$kind(write) = command
+                && let Some(context) = &mut write.context
+            {
+                context.max_execution_duration_ms = (timeout.as_millis() as u64).max(1);
+            })*
+        };
+    }
+    set!(
+        RawPut,
+        RawBatchPut,
+        RawDelete,
+        RawBatchDelete,
+        RawDeleteRange,
+        RawCas,
+        Increment,
+        Prewrite
+    );
+    if let RequestCmd::Once(once) = command
+        && let Some(write) = once.write.as_mut().and_then(|it| it.cmd.as_mut())
+    {
+        set_timeout(write, timeout);
     }
 }
 

@@ -172,8 +172,10 @@ pub fn report(store: u64, full: bool, regions: Vec<RegionStatus>) -> ReceivedRep
         traffic: Vec::new(),
         unreachable: Vec::new(),
         heard: Vec::new(),
+        late_heartbeats: Default::default(),
         unconnected: Vec::new(),
         unreachable_members: Vec::new(),
+        saturation: None,
     }
 }
 

@@ -128,7 +128,7 @@ impl Store {
             FirstStep::Wait(_, PendingOp::Transaction(task)) => {
                 return self.finish(*task, Some(Tso(PRESENT))).map(drop);
             }
-            FirstStep::Wait(region, PendingOp::Propose(command)) => {
+            FirstStep::Wait(region, PendingOp::Propose(command, _)) => {
                 self.world.apply(region.0, command);
                 return Ok(());
             }

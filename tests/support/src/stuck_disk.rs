@@ -13,6 +13,7 @@ const SOURCE: &str = r#"
 #include <stdio.h>
 #include <string.h>
 #include <sys/prctl.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
@@ -35,11 +36,21 @@ static int fails_once(long call, int file) {
     return has_in_path(file, "MANIFEST") && unlink(marker) == 0;
 }
 
+static void throttle(int file) {
+    static off_t synced[4096];
+    struct stat now;
+    if (file >= 4096 || fstat(file, &now) != 0) return;
+    off_t added = now.st_size - synced[file];
+    synced[file] = now.st_size;
+    if (added > 0 && access(getenv("DISK_THROTTLED"), F_OK) == 0) usleep(added);
+}
+
 static int sync_with_faults(long call, int file) {
     while (access(getenv("DISK_STUCK"), F_OK) == 0) usleep(10000);
     while (access(getenv("COMPACTIONS_STUCK"), F_OK) == 0 && is_compaction_output(file))
         usleep(10000);
     if (access(getenv("DISK_SLOW"), F_OK) == 0) usleep(400000);
+    throttle(file);
     if (access(getenv("DISK_FAILS"), F_OK) == 0 || fails_once(call, file)) {
         errno = EIO;
         return -1;
@@ -67,6 +78,7 @@ impl StuckDisk {
         node.set_variable("DISK_STUCK", &marker);
         node.set_variable("DISK_FAILS", marker.with_extension("fails"));
         node.set_variable("DISK_SLOW", marker.with_extension("slow"));
+        node.set_variable("DISK_THROTTLED", marker.with_extension("throttled"));
         node.set_variable("COMPACTIONS_STUCK", marker.with_extension("compactions"));
         Ok(Self(marker))
     }
@@ -95,6 +107,14 @@ impl StuckDisk {
     pub fn set_slow(&self, slow: bool) -> io::Result<()> {
         let marker = self.0.with_extension("slow");
         if slow { fs::write(marker, "") } else { fs::remove_file(marker) }
+    }
+
+    /// Makes every later fsync write its file's new bytes at 1 MB/s.
+    ///
+    /// # Errors
+    /// If the marker file cannot be created.
+    pub fn throttle(&self) -> io::Result<()> {
+        fs::write(self.0.with_extension("throttled"), "")
     }
 
     /// Sets whether fsync blocks for the output of compactions. Flushes and the WAL are unaffected.

@@ -5,12 +5,14 @@ use std::{
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
+    time::Instant,
 };
 
 use futures::Stream;
-use quorate_wire::tikvpb::BatchCommandsRequest;
+use quorate_wire::tikvpb::{BatchCommandsRequest, batch_commands_request::Request};
 
-use super::Lane;
+use super::{AttemptDeadline, Lane};
+use crate::transport::command::set_timeout;
 
 /// The stream of outgoing messages, polled by the connection's own task.
 pub(super) struct Outbound {
@@ -52,7 +54,14 @@ impl Stream for Outbound {
             }
             let max = queue.next_batch_len();
             (requests, request_ids) = (Vec::with_capacity(max), Vec::with_capacity(max));
-            queue.drain(|reply| reply.is_closed(), &mut requests, &mut request_ids);
+            let now = Instant::now();
+            let take = |mut request: Request, deadline: AttemptDeadline| {
+                if let Some(command) = &mut request.cmd {
+                    set_timeout(command, deadline.operation.saturating_duration_since(now));
+                }
+                requests.push(request);
+            };
+            queue.drain(|reply| reply.is_closed(), take, &mut request_ids);
         }
         this.yielded = false;
         this.last_batch_len = request_ids.len();

@@ -24,7 +24,7 @@ pub(crate) struct AttemptDeadline {
     /// The deadline of this attempt.
     pub(crate) attempt: Instant,
     /// The deadline of the operation, including retries. It replaces `attempt` while a large
-    /// message is in transit on the connection.
+    /// message is in transit on the connection, or the store reports that its writes are queued.
     pub(crate) operation: Instant,
 }
 
@@ -104,7 +104,7 @@ impl<C, R> LaneQueue<C, R> {
     pub(crate) fn drain(
         &mut self,
         abandoned: impl Fn(&R) -> bool,
-        commands: &mut Vec<C>,
+        mut take: impl FnMut(C, AttemptDeadline),
         ids: &mut Vec<u64>,
     ) {
         let mut bytes = 0;
@@ -121,7 +121,7 @@ impl<C, R> LaneQueue<C, R> {
             }
             bytes += request.bytes;
             ids.push(self.sent.insert((request.deadline, request.reply)).data().as_ffi());
-            commands.push(request.command);
+            take(request.command, request.deadline);
         }
     }
 

@@ -31,7 +31,11 @@ impl Script {
     }
     fn drain(&mut self) -> (Vec<&'static str>, Vec<u64>) {
         let (mut commands, mut ids) = (Vec::new(), Vec::new());
-        self.lane.drain(|reply| *reply == "abandoned", &mut commands, &mut ids);
+        self.lane.drain(
+            |reply| *reply == "abandoned",
+            |command, _| commands.push(command),
+            &mut ids,
+        );
         (commands, ids)
     }
 }

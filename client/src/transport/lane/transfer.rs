@@ -3,7 +3,8 @@
 //!
 //! On a slow link a large request or response takes longer than one attempt. A retry would only
 //! queue another copy behind the first. While a transfer is in progress, the requests of the lane
-//! therefore wait until the deadline of their operation. The caller passes in the time.
+//! therefore wait until the deadline of their operation. So they do while the store reports that
+//! their writes are queued. The caller passes in the time.
 
 use std::time::{Duration, Instant};
 

@@ -1,50 +1,60 @@
 //! Detectors that the placement leader feeds with store reports. All their state is in memory.
 //!
-//! They find unresponsive stores ([`responsiveness`]), [`slow_stores`], network [`partition`]s and
-//! [`holes`] (key ranges that no known region covers). [`conditions`] holds the problems that
-//! processes report about themselves, and [`change_detector`] turns changes in the cluster into
-//! events. [`links`] names the broken links for the status. [`Health`] holds the detectors of one
-//! term.
+//! They find lagging replicas ([`responsiveness`]), [`slow_stores`], stores with repeated
+//! [`faults`], network [`partition`]s and [`holes`] (key ranges that no known region covers).
+//! [`conditions`] holds the problems that processes report about themselves, and
+//! [`change_detector`] turns changes in the cluster into events. [`links`] names the broken links
+//! for the status. [`Health`] holds the detectors of one term.
 
 pub mod change_detector;
 pub mod clocks;
 pub mod conditions;
+pub mod faults;
 pub mod holes;
 pub mod links;
 pub mod partition;
 pub mod responsiveness;
 pub mod slow_stores;
 
-use quorate_consensus::time::Instant;
+use std::collections::BTreeMap;
+
+use quorate_proto::StoreId;
+use quorate_wire::placement::Saturation;
 
 use self::change_detector::ChangeDetector;
 use self::conditions::ClusterConditions;
+use self::faults::FaultHistory;
 use self::holes::Holes;
 use self::partition::Partitions;
-use self::responsiveness::FailureDetector;
+use self::responsiveness::LagDetector;
 use self::slow_stores::SlowStoreDetector;
 use crate::core::replicated::state::ClusterState;
 
 /// The detectors of one placement leader.
 #[derive(Debug)]
 pub struct Health {
-    pub(super) responsiveness: FailureDetector,
+    pub(super) responsiveness: LagDetector,
+    pub(super) faults: FaultHistory,
     pub(super) slow_stores: SlowStoreDetector,
     pub(super) partitions: Partitions,
     pub(super) holes: Holes,
+    /// The write queue in the last report of each store.
+    pub(super) saturation: BTreeMap<StoreId, Option<Saturation>>,
     /// Host problems, such as a full disk, reported by stores and placement members.
     pub(super) conditions: ClusterConditions,
     pub(super) changes: ChangeDetector,
 }
 
 impl Health {
-    /// Creates the detectors for a term that starts at `now`.
-    pub fn new(state: &ClusterState, now: Instant) -> Self {
+    /// Creates the detectors for a new term.
+    pub fn new(state: &ClusterState) -> Self {
         Self {
-            responsiveness: FailureDetector::new(now),
+            responsiveness: LagDetector::default(),
+            faults: FaultHistory::default(),
             slow_stores: SlowStoreDetector::new(state.slow_stores().clone()),
             partitions: Partitions::default(),
             holes: Holes::default(),
+            saturation: BTreeMap::new(),
             conditions: ClusterConditions::default(),
             changes: ChangeDetector::new(state),
         }

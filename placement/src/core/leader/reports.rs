@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 use quorate_consensus::host::conditions::DATA_LOST;
 use quorate_consensus::time::Instant;
 use quorate_proto::{Region, RegionId, StoreId};
-use quorate_wire::placement::ConditionReport;
+use quorate_wire::placement::{ConditionReport, SaturatedStore};
 use quorate_wire::version::{Feature, allows};
 
 use super::Leader;
@@ -41,6 +41,14 @@ pub struct ReportEffects {
 }
 
 impl Leader {
+    /// Returns the write queues of the stores that are running and saturated.
+    pub fn saturated_stores(&self, now: Instant) -> Vec<SaturatedStore> {
+        let all = self.health.saturation.iter();
+        all.filter(|(store, queue)| queue.is_some() && !self.is_silent(**store, now))
+            .map(|(store, queue)| SaturatedStore { store_id: store.0, queue: queue.clone() })
+            .collect()
+    }
+
     /// Returns the newest active cluster version that every store supports. Stores are sent this
     /// version, so that no store sends a format that the receiving store would reject. Returns
     /// `None` while a store that may have replicas has not reported to this leader and may run an
@@ -69,10 +77,10 @@ impl Leader {
         now: Instant,
     ) -> ReportEffects {
         let now_ms = self.time_ms(now);
+        self.health.faults.record_report(&report, &self.stores, now);
         self.stores.record_report(&report, now);
-        self.health.responsiveness.store_reported(&report, now);
+        self.health.saturation.insert(store.id, report.saturation.take());
         let (regions, full) = (std::mem::take(&mut report.regions), report.full);
-        self.health.partitions.record_unreachable(store.id, &report.unreachable, now);
         let mut effects = ReportEffects {
             needs_activation: store.persisted_state == PersistedStoreState::Joining,
             ..ReportEffects::default()
@@ -115,13 +123,19 @@ impl Leader {
                     if insertion.route_changed {
                         effects.routes_changed = true;
                         self.unsaved_routes.insert(id);
+                        self.observe_leader(id, now_ms);
                     }
                     if let Some(info) = self.tree.get(id) {
                         if insertion.route_changed {
                             self.loads.record_route(info, has_new_range);
                         }
                         self.ages.observe(info, now_ms);
-                        self.health.responsiveness.region_reported(info, full, now);
+                        self.health.responsiveness.region_reported(
+                            info,
+                            full,
+                            now,
+                            self.stores.running_time(now),
+                        );
                         self.operators.observe(info, now_ms);
                         if let Some(leader) = info.leader {
                             self.health.changes.leader(id, leader.store, info.term);
@@ -195,15 +209,9 @@ impl Leader {
         self.batcher.last_event_number()
     }
 
-    /// Records that the leader is running, so that its own pauses do not count as store silence.
-    pub fn record_running(&mut self, now: Instant) {
-        self.stores.record_running(now);
-    }
-
     /// Records that a store's report stream has ended.
     pub fn on_disconnected(&mut self, store: StoreId) {
         self.stores.record_disconnect(store);
-        self.health.responsiveness.record_disconnect(store);
     }
 
     /// Adds the leaderless regions that are not yet known. Returns whether any was added.

@@ -103,6 +103,14 @@ pub enum RegionError {
     /// A resource limit was reached (backpressure).
     #[error("{0}; try again later")]
     Busy(&'static str),
+    /// The write waited behind others, and was not logged.
+    #[error(
+        "writes arrive faster than it can log them; send fewer at once, or see `quorate status`"
+    )]
+    Overloaded {
+        /// How long the client should wait before it sends the write again.
+        backoff_ms: u64,
+    },
     /// An older transaction has reserved a key that the request writes or locks.
     #[error(
         "{} is reserved by the serializable transaction that began at {}; try again later, or see \
@@ -268,6 +276,10 @@ impl RegionError {
             }
             RegionError::NoOperationIds => {
                 error.no_operation_ids = Some(errorpb::NoOperationIds {})
+            }
+            &RegionError::Overloaded { backoff_ms } => {
+                let reason = error.message.clone();
+                error.server_is_busy = Some(errorpb::ServerIsBusy { reason, backoff_ms });
             }
             RegionError::Busy(reason) => {
                 let reason = (*reason).to_owned();

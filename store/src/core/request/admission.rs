@@ -36,7 +36,7 @@ use crate::core::state::directory::RegionDirectory;
 /// The longest delay of a write: half of the time after which the SDK repeats an attempt.
 pub const MAX_DELAY: Duration = Duration::from_secs(1);
 /// Writes of up to this many bytes are small.
-const SMALL_WRITE_BYTES: usize = 4 << 10;
+pub(super) const SMALL_WRITE_BYTES: usize = 4 << 10;
 /// The rate of one bucket as the pressure starts to rise, in bytes per second.
 const MAX_RATE: u64 = 128 << 20;
 /// The rate is halved this many times up to [`Pressure::STALL`], where it is 2 MiB/s.

@@ -5,6 +5,7 @@ use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, RegionId, StoreId};
 use quorate_wire::kvrpcpb::{Context, ScanRequest};
 
+use super::write_queue::WriteInfo;
 use super::{ClientRequest, ReadRequest};
 use crate::core::execution::read::WatchPoll;
 use crate::core::execution::result::RequestFailure;
@@ -27,7 +28,7 @@ pub enum FirstStep {
 #[derive(Debug)]
 pub enum PendingOp {
     /// Replication of this command.
-    Propose(Bytes),
+    Propose(Bytes, WriteInfo),
     /// Replication of this command, which advances the region's replicated clock past the TTL
     /// expiry of a key that the read has found.
     Tick(Bytes, Box<ReadRequest>),
@@ -54,23 +55,34 @@ impl PendingOp {
     /// control](crate::core::request::admission).
     #[inline]
     pub fn is_throttled(&self) -> bool {
+        self.write_info().is_some()
+    }
+
+    /// Describes the operation for the [write queue](super::write_queue), if it is throttled.
+    #[inline]
+    pub fn write_info(&self) -> Option<WriteInfo> {
         match self {
-            PendingOp::Propose(_) => true,
-            PendingOp::Transaction(transaction) => transaction.is_prewrite(),
+            PendingOp::Propose(_, info) => Some(*info),
+            // A resent prewrite needs no identity: it finds the locks of the first, and logs nothing.
+            PendingOp::Transaction(task) => task.is_prewrite().then(|| WriteInfo {
+                bytes: task.bytes(),
+                context: task.context,
+                identity: None,
+            }),
             PendingOp::Tick(..)
             | PendingOp::ReadIndex(_)
             | PendingOp::ReadBarrier(..)
             | PendingOp::BlockingRead(_)
             | PendingOp::InFlightCommit(_)
             | PendingOp::TimestampCheck(_)
-            | PendingOp::Watch(_) => false,
+            | PendingOp::Watch(_) => None,
         }
     }
 
     /// Returns the bytes that count against `limits.write_bytes` while the request waits.
     pub fn bytes(&self) -> usize {
         match self {
-            PendingOp::Propose(command) | PendingOp::Tick(command, _) => command.len(),
+            PendingOp::Propose(command, _) | PendingOp::Tick(command, _) => command.len(),
             PendingOp::ReadIndex(_)
             | PendingOp::ReadBarrier(..)
             | PendingOp::BlockingRead(_)
@@ -90,7 +102,7 @@ impl PendingOp {
             | PendingOp::BlockingRead(read)
             | PendingOp::InFlightCommit(read)
             | PendingOp::TimestampCheck(read) => read.batch_bytes(),
-            PendingOp::Propose(_) | PendingOp::Watch(_) | PendingOp::Transaction(_) => 0,
+            PendingOp::Propose(..) | PendingOp::Watch(_) | PendingOp::Transaction(_) => 0,
         }
     }
 }
@@ -127,8 +139,8 @@ impl ClientRequest {
             }
             Self::Read(read) => FirstStep::Read(read.with_time(time.at(now))),
             Self::Write(write) => {
-                let (region, command) = write.prepare_command(directory, time.at(now))?;
-                FirstStep::Wait(region, PendingOp::Propose(command))
+                let (command, info) = write.prepare(directory, time.at(now))?;
+                FirstStep::Wait(info.region(), PendingOp::Propose(command, info))
             }
             Self::Transaction(mut task) => {
                 task.compare_with_clock(time.upper_bound_at(now));

@@ -1,5 +1,7 @@
 //! Validates raw writes and encodes them as commands.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
+
 use bytes::Bytes;
 use quorate_proto::RegionId;
 use quorate_proto::limits::{self, MAX_BATCH_ITEMS};
@@ -10,6 +12,7 @@ use quorate_wire::reason;
 use quorate_wire::version::{Feature, allows};
 
 use super::keyspace;
+use super::write_queue::{WriteIdentity, WriteInfo};
 use crate::core::execution::result::RequestFailure;
 use crate::core::format::command::{self, CommandError, Stamp};
 use crate::core::format::region_error::RegionError;
@@ -61,6 +64,15 @@ impl WriteRequest {
         directory: &RegionDirectory,
         time_ms: u64,
     ) -> Result<(RegionId, Bytes), RequestFailure> {
+        self.prepare(directory, time_ms).map(|(command, info)| (info.region(), command))
+    }
+
+    /// Like [`Self::prepare_command`], but also describes the write for the queue.
+    pub(super) fn prepare(
+        &self,
+        directory: &RegionDirectory,
+        time_ms: u64,
+    ) -> Result<(Bytes, WriteInfo), RequestFailure> {
         let region = directory.admit(&self.context)?;
         region.check_leader()?;
         self.check_supported(directory.version(), time_ms, region.local.raw().time_ms())?;
@@ -80,7 +92,19 @@ impl WriteRequest {
             _ => RequestFailure::from(error),
         })?;
         change.sample(region.local.sampler());
-        Ok((region.region.id, command))
+        let identity = self.identity(&region);
+        let info = WriteInfo { bytes: command.len(), context: self.context, identity };
+        Ok((command, info))
+    }
+
+    /// Identifies the copies of this write. The keys count, because the parts of a batch may share
+    /// an id. The term counts, because an earlier term's proposal may never get a result.
+    fn identity(&self, admitted: &AdmittedRegion) -> Option<WriteIdentity> {
+        let (id, mut hasher) = (self.operation.as_ref()?, DefaultHasher::new());
+        let (region, term) = (&admitted.region, admitted.local.view().term());
+        (&id.client, [id.fingerprint, region.id.0, region.epoch.version, term.0]).hash(&mut hasher);
+        self.change.hash_target(&mut hasher);
+        Some(WriteIdentity { sequence: id.sequence, digest: hasher.finish() })
     }
 
     /// Checks that the cluster version allows the write and that this store has an estimate of
@@ -150,6 +174,21 @@ impl RawWrite {
             Self::BatchDelete(keys) => region.check_keys(keys.iter().map(Bytes::as_ref)),
             Self::DeleteRange(start, end) => region.check_range(start, end),
             Self::Subscribe(cursor, _) => region.check_key(&cursor.start),
+        }
+    }
+
+    /// Hashes the kind of write and its keys.
+    fn hash_target(&self, hasher: &mut impl Hasher) {
+        std::mem::discriminant(self).hash(hasher);
+        match self {
+            Self::Put(pair) | Self::CompareAndSwap(pair, _) => pair.key.hash(hasher),
+            Self::Delete(key) | Self::CompareAndDelete(key, _) | Self::Increment(key, _) => {
+                key.hash(hasher);
+            }
+            Self::BatchPut(pairs) => pairs.iter().for_each(|pair| pair.key.hash(hasher)),
+            Self::BatchDelete(keys) => keys.hash(hasher),
+            Self::DeleteRange(start, end) => (start, end).hash(hasher),
+            Self::Subscribe(cursor, _) => (&cursor.start, &cursor.end).hash(hasher),
         }
     }
 

@@ -205,6 +205,7 @@ fn write_running(page: &mut Exposition, running: &RunningComponents) {
     page.counter("quorate_store_expired_keys_total", help, expired);
     let (regions, leaders, quiescent) = count_regions(running.handler.directory());
     let budget = running.handler.budget();
+    budget.writes.write_metrics(page);
     let connections = running.connections.load(Ordering::Relaxed);
     let all = running.handler.directory().all();
     let merging = all.iter().filter(|local| local.merging().is_some()).count();

@@ -7,6 +7,7 @@ use quorate_consensus::liveness::pressure::NodePressures;
 use quorate_consensus::liveness::quiescence::QuiescentPeriod;
 use quorate_consensus::shell::Node;
 use quorate_consensus::snapshot::SnapshotProgress;
+use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, RegionId};
 use quorate_server::metrics::Exposition;
 
@@ -35,6 +36,10 @@ pub(crate) trait Raft: Send + Sync + 'static {
     fn is_stalled(&self) -> bool {
         false
     }
+    /// Returns the start of the oldest running write of the local log.
+    fn writing_since(&self) -> Option<Instant> {
+        None
+    }
     /// Returns the number of entries applied in all groups since the process started.
     fn applied_entries(&self) -> u64 {
         0
@@ -62,6 +67,9 @@ impl Raft for Node<RequestToken> {
     }
     fn is_stalled(&self) -> bool {
         self.monitor().is_stalled()
+    }
+    fn writing_since(&self) -> Option<Instant> {
+        Node::writing_since(self)
     }
     fn applied_entries(&self) -> u64 {
         self.counters().applied_entries.get()

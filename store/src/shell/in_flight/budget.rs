@@ -4,6 +4,8 @@
 //! request completes. To prevent starvation, every stream may always have a few requests in flight.
 //! The keys of waiting batch reads have a separate limit of the same size as that of writes, so that
 //! readers cannot hold up writers. Beyond it, large batches are refused.
+//! Small requests, such as commits, may pass the limit on bytes. Writes that wait for long to enter
+//! Raft ([`WriteGate`]) keep only half of the limits, so that their own streams are read again.
 //!
 //! Responses are limited too, because they accumulate if a client does not read them. Memory for a
 //! potentially large response is reserved before the read and released when the response is written
@@ -21,10 +23,16 @@ use quorate_server::listen::Caller;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::outbox::{MemoryHolder, MemoryHolders, Outbox};
+use super::write_gate::WriteGate;
 use crate::core::request::PendingOp;
+use crate::core::request::write_queue::QueueLimits;
 
 /// Number of in-flight requests that each stream is allowed, regardless of the store-wide limits.
 pub(crate) const GUARANTEED_REQUESTS: usize = 4;
+/// Maximum number of writes that keep waiting: fewer than one stream may have in flight by default.
+const MAX_WAITING_WRITES: usize = 3_072;
+/// The largest request for which there is [headroom](Budget::has_headroom).
+const SMALL_REQUEST_BYTES: usize = 2 << 10;
 /// A batch read of at most this many bytes is limited only by the number of requests.
 const SMALL_READ_BYTES: usize = 4 << 10;
 
@@ -91,6 +99,7 @@ pub(crate) struct Budget {
     response_units: usize,
     streaming_slots: Arc<Semaphore>,
     holders: Arc<MemoryHolders>,
+    pub(crate) writes: WriteGate,
 }
 
 impl Budget {
@@ -103,6 +112,10 @@ impl Budget {
             response_units,
             streaming_slots: Arc::new(Semaphore::new((response_units / UNITS_PER_STREAMED).max(1))),
             holders: Arc::default(),
+            writes: WriteGate::new(QueueLimits {
+                bytes: usize::try_from(max_bytes / 2).unwrap_or(usize::MAX),
+                writes: (max_requests / 2).min(MAX_WAITING_WRITES),
+            }),
             requests: AtomicUsize::new(0),
             bytes: AtomicU64::new(0),
             read_bytes: AtomicU64::new(0),
@@ -118,6 +131,15 @@ impl Budget {
         in_flight < GUARANTEED_REQUESTS
             || (self.requests.load(Ordering::Relaxed) < self.max_requests
                 && self.bytes.load(Ordering::Relaxed) < self.max_bytes)
+    }
+
+    /// Returns true if a request of `bytes` bytes may start although large writes have used up the
+    /// limit on bytes. All such requests together use at most as much again.
+    pub(crate) fn has_headroom(&self, bytes: usize) -> bool {
+        let requests = self.requests();
+        bytes <= SMALL_REQUEST_BYTES
+            && requests < self.max_requests
+            && (requests as u64) < self.max_bytes / SMALL_REQUEST_BYTES as u64
     }
 
     /// Counts one request of `bytes` bytes until the permit is dropped.

@@ -23,6 +23,7 @@ use quorate_server::listen::Caller;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::budget::MemoryPermit;
+use super::origin::CallOrigin;
 use crate::core::request::{PagedRead, ResponseSize};
 use crate::shell::process::fatal::FatalErrors;
 
@@ -38,8 +39,7 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 /// The outgoing side of one call or batched stream.
 #[derive(Debug)]
 pub(crate) struct Outbox {
-    caller: Caller,
-    may_stream: bool,
+    pub(crate) origin: CallOrigin,
     /// When the transport took its last frame, in nanoseconds; 0 while the transport is waiting for
     /// the next frame.
     blocked_since: AtomicU64,
@@ -95,20 +95,21 @@ impl fmt::Debug for StreamedResponse {
 }
 
 impl Outbox {
-    /// Creates the outbox of a call. Without `may_stream`, large responses are refused.
-    pub(crate) fn new(caller: Caller, may_stream: bool) -> Arc<Self> {
+    /// Creates the outbox of a call.
+    pub(crate) fn new(origin: CallOrigin) -> Arc<Self> {
         let (blocked_since, queue) = Default::default();
-        Arc::new(Self { caller, may_stream, blocked_since, queue })
+        Arc::new(Self { origin, blocked_since, queue })
     }
 
     /// Returns the client's connection.
     pub(crate) fn caller(&self) -> &Caller {
-        &self.caller
+        &self.origin.caller
     }
 
-    /// Returns true if the client accepts responses of any size.
+    /// Returns true if the client accepts responses of any size. Our own SDK does not: every release
+    /// has a receive limit, and retries with smaller pages if a response is rejected as too large.
     pub(crate) fn may_stream(&self) -> bool {
-        self.may_stream
+        !self.origin.is_sdk
     }
 
     /// Holds the memory reservation of a response that the encoder has consumed.
@@ -150,8 +151,8 @@ impl Outbox {
     pub(crate) fn disconnect_if_stalled(&self, timeout: Duration) {
         let since = self.blocked_since.load(Ordering::Relaxed);
         let stalled = clock::now().since(Instant(since));
-        if since != 0 && stalled >= timeout && self.caller.disconnect() {
-            let client = &self.caller;
+        if since != 0 && stalled >= timeout && self.caller().disconnect() {
+            let client = self.caller();
             tracing::warn!(%client, ?stalled, "disconnected a client that does not read its responses");
         }
     }

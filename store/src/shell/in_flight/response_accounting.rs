@@ -43,6 +43,7 @@ pub(crate) fn outcome(response: &RequestResult) -> RequestOutcome {
         | RegionError::NoOperationIds
         | RegionError::StaleCommand => RequestOutcome::Rerouted,
         RegionError::Busy(_)
+        | RegionError::Overloaded { .. }
         | RegionError::DiskFull { .. }
         | RegionError::NoQuorum { .. }
         | RegionError::ReadNotReady(_)

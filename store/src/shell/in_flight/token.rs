@@ -8,6 +8,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Waker;
 
 use futures::task::AtomicWaker;
@@ -23,6 +24,7 @@ use super::outbox::StreamedResponse;
 use super::timeline::{Stage, Timeline};
 use crate::core::execution::result::RequestResult;
 use crate::core::request::ReadRequest;
+use crate::core::request::write_queue::Ticket;
 use crate::core::{AppliedRequest, ApplyListener, ApplyResponse, RegionError, WriteOutput};
 
 /// The outcome of a request's wait.
@@ -45,6 +47,19 @@ pub(crate) enum WaitOutcome {
     Lost,
 }
 
+impl WaitOutcome {
+    /// Returns the outcome for a resent copy of the same write.
+    fn for_copy(&self) -> Self {
+        match self {
+            Self::Done => Self::Done,
+            Self::Completed(result) => Self::Completed(result.clone()),
+            Self::Refused(refusal) => Self::Refused(refusal.clone()),
+            Self::RegionError(error) => Self::RegionError(error.clone()),
+            Self::ReadReady(_) | Self::Streamed(_) | Self::Lost => Self::Lost,
+        }
+    }
+}
+
 /// The outcome of a wait, and the time that the request has spent in each stage so far.
 pub(crate) type Completion = (WaitOutcome, Timeline);
 
@@ -58,6 +73,7 @@ slotmap::new_key_type! {
 pub(crate) struct Inbox {
     queue: Mutex<VecDeque<(SlotId, Completion)>>,
     waker: AtomicWaker,
+    is_closed: AtomicBool,
 }
 
 impl Inbox {
@@ -67,6 +83,11 @@ impl Inbox {
         let mut queue = self.queue.lock();
         queue.push_back((slot, completion));
         queue.len() == 1
+    }
+
+    /// Records that the stream has ended, so that its waiting writes are dropped.
+    pub(crate) fn close(&self) {
+        self.is_closed.store(true, Ordering::Relaxed);
     }
 
     /// Wakes the stream.
@@ -95,6 +116,8 @@ pub(crate) struct RequestToken {
     quota: Option<ResponseQuota>,
     permit: RequestPermit,
     pub(crate) timeline: Timeline,
+    /// Set while the request is a write that counts against the write queue's window.
+    pub(crate) ticket: Option<Ticket>,
 }
 
 impl RequestToken {
@@ -106,7 +129,7 @@ impl RequestToken {
         timeline: Timeline,
     ) -> Self {
         let target = Some(ReplyTarget::Stream(Arc::clone(inbox), slot));
-        Self { target, read: None, quota: None, permit, timeline }
+        Self { target, read: None, quota: None, permit, timeline, ticket: None }
     }
 
     /// Creates a token for a standalone request, and the receiver of its outcome.
@@ -122,6 +145,7 @@ impl RequestToken {
                 quota: None,
                 permit,
                 timeline,
+                ticket: None,
             },
             receiver,
         )
@@ -137,6 +161,15 @@ impl RequestToken {
     pub(crate) fn with_quota(mut self, quota: Option<&ResponseQuota>) -> Self {
         self.quota = quota.cloned();
         self
+    }
+
+    /// Returns true if the request's stream or call has ended.
+    pub(crate) fn is_abandoned(&self) -> bool {
+        match &self.target {
+            Some(ReplyTarget::Stream(inbox, _)) => inbox.is_closed.load(Ordering::Relaxed),
+            Some(ReplyTarget::Call(sender)) => sender.is_closed(),
+            None => true,
+        }
     }
 
     /// Converts a write's output to an outcome. A failed compare-and-swap returns a value of any
@@ -183,6 +216,12 @@ impl RequestToken {
 
     fn deliver(&mut self, outcome: WaitOutcome) -> Option<Arc<Inbox>> {
         let target = self.target.take()?;
+        if let Some(ticket) = self.ticket.take() {
+            let (disk_wait, now) = (self.timeline.spent(Stage::Fsync), self.timeline.since());
+            for copy in self.permit.budget().writes.finish(ticket, disk_wait, now) {
+                copy.complete(outcome.for_copy());
+            }
+        }
         let completion = (outcome, self.timeline);
         match target {
             ReplyTarget::Stream(inbox, slot) => inbox.push(slot, completion).then_some(inbox),

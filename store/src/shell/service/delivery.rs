@@ -18,17 +18,17 @@ use bytes::{BufMut, Bytes};
 use http_body::{Body as HttpBody, Frame};
 use parking_lot::Mutex;
 use prost::encoding::{WireType, encode_key, encode_varint};
-use quorate_proto::is_sdk_user_agent;
 use quorate_server::listen::Caller;
 use tokio::sync::mpsc;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::http::{Request, Response, header};
+use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{BoxFuture, Service};
 use tonic::server::NamedService;
 
 use super::streamed::start_encoding;
 use crate::core::request::ResponseSize;
+use crate::shell::in_flight::origin::CallOrigin;
 use crate::shell::in_flight::outbox::{CHUNK_BYTES, Outbox, StreamReservation, StreamedResponse};
 
 /// Maximum number of consecutive frames of small responses before a queued streamed response
@@ -72,11 +72,7 @@ where
         let Some(caller) = request.extensions().get::<Caller>().cloned() else {
             return Box::pin(self.0.call(request));
         };
-        // Do not stream large responses to our own SDK: every release has a receive limit, and
-        // retries with smaller pages if a response is rejected as too large.
-        let agent = request.headers().get(header::USER_AGENT);
-        let is_sdk = agent.is_some_and(|agent| is_sdk_user_agent(agent.as_bytes()));
-        let outbox = Outbox::new(caller, !is_sdk);
+        let outbox = Outbox::new(CallOrigin::new(caller, request.headers()));
         request.extensions_mut().insert(Arc::clone(&outbox));
         let response = self.0.call(request);
         Box::pin(async move {

@@ -91,7 +91,7 @@ impl RequestHandler {
     ) {
         enter_stage(&mut token.timeline, &op);
         match op {
-            PendingOp::Propose(command) => {
+            PendingOp::Propose(command, _) => {
                 self.raft.propose(region, command, token.with_quota(quota), false)
             }
             // Not a Raft tick: the command advances the region's clock past a key's TTL.
@@ -146,7 +146,7 @@ impl RequestHandler {
 fn enter_stage(timeline: &mut Timeline, op: &PendingOp) {
     let stage = match op {
         // These requests have only been parsed so far, which is not worth a clock reading.
-        PendingOp::Propose(_) | PendingOp::Transaction(_) | PendingOp::Watch(_) => {
+        PendingOp::Propose(..) | PendingOp::Transaction(_) | PendingOp::Watch(_) => {
             return timeline.relabel(Stage::Queue);
         }
         PendingOp::Tick(..) => Stage::Queue,

@@ -241,3 +241,30 @@ async fn call_beyond_the_budget_gets_server_is_busy() {
     let response = tokio::time::timeout(Duration::from_secs(10), waiting).await.unwrap().unwrap();
     assert_eq!(response, ResponseCmd::RawPut(RawPutResponse::default()));
 }
+
+#[tokio::test]
+async fn a_long_run_of_scans_yields_to_other_tasks() {
+    const SCANS: usize = 4_000;
+    let store = TestStore::new(StoreLimitsConfig::default());
+    for number in 0..100 {
+        store.handler.call(put(format!("a{number}"), "1")).await;
+    }
+    let (mut stream, mut completed) = (store.stream(vec![scan("", 100); SCANS]), 0);
+    let heartbeat = tokio::spawn(async {});
+    while !heartbeat.is_finished() {
+        completed += stream.next().await.unwrap().unwrap().responses.len();
+        assert!(completed < SCANS, "no other task has run");
+    }
+}
+
+#[tokio::test]
+async fn small_requests_pass_a_byte_limit_that_large_writes_have_reached() {
+    let store = TestStore::new(StoreLimitsConfig { write_bytes: 64 << 10, ..Default::default() });
+    let _large_writes = store.handler.budget().take(64 << 10);
+    assert_eq!(ask!(store, RawPut = put("a", "1")).region_error, None);
+    assert!(ask!(store, RawPut = put("a", vec![0; 8_192])).region_error.is_some());
+    store.raft.hold();
+    let mut client = Client::new(&store);
+    client.send((0..10).map(|id| (id, put("a", "1"))).collect()).await;
+    assert_eq!((client.poll(), store.raft.count()), (None, 10));
+}

@@ -3,7 +3,7 @@
 //! * [`tikv`]: the gRPC methods.
 //! * [`stream`]: `BatchCommands` streams, the hot path; [`throttle`]: pauses background clients.
 //! * [`dispatch`]: starts a request, hands it to whatever it waits for, and resumes it.
-//! * [`write_delay`]: delays writes while compaction is behind.
+//! * [`write_delay`]: delays writes while the disks or compaction are behind.
 //! * [`read`]: executes the steps of reads that [`core::request`](crate::core::request) chooses.
 //! * [`txn_runner`]: executes the steps of
 //!   [`execution::txn_scheduler`](crate::core::execution::txn_scheduler).
@@ -271,7 +271,10 @@ impl RequestHandler {
                 }
             };
             last_region = region;
-            if deadline.is_none() && !self.budget.has_capacity(usize::MAX) {
+            if deadline.is_none()
+                && !self.budget.has_capacity(usize::MAX)
+                && !self.budget.has_headroom(op.bytes())
+            {
                 let busy =
                     RegionError::Busy("too many in-flight requests on this store; retry later");
                 break (Err(busy.into()), None);

@@ -6,12 +6,15 @@
 //! wait in a slot table until their result arrives in the stream's [`Inbox`].
 //!
 //! An outgoing message carries all responses that are ready at the time of the poll, and never
-//! waits for more.
+//! waits for more. A message without responses tells the SDK that its writes are waiting for their
+//! turn, so that it does not resend them.
 //!
 //! Limits:
 //! * While too many requests are in flight ([`Budget`](crate::shell::in_flight::budget::Budget)),
 //!   the stream is not read, so HTTP/2 flow control applies backpressure. Decoded requests count
 //!   even before they start.
+//! * A stream that has run scans for [`SCAN_SLICE`] yields, because its thread also carries the
+//!   heartbeats between stores.
 //! * An outgoing message stays within the size that all clients can decode ([`MAX_ANSWER_BYTES`]).
 //!   A single response that is larger gets a message of its own.
 //! * Reads on blocking threads share their connection's response quota ([`ResponseQuota`]), so
@@ -20,7 +23,7 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures::Stream;
@@ -65,6 +68,14 @@ const OVERHEAD: usize = 32;
 /// During shutdown, a stream is closed after it has been idle for this long.
 const LINGER: Duration = Duration::from_millis(100);
 
+/// The longest interval between checks of the pending requests.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The time for which a stream may run scans on the network thread before it yields.
+const SCAN_SLICE: Duration = Duration::from_millis(2);
+/// A slice has at least this many scans, so that their responses can still share a message.
+const MIN_SLICE_SCANS: u32 = 4;
+
 /// The incoming messages.
 type Inbound = Pin<Box<dyn Stream<Item = Result<BatchCommandsRequest, Status>> + Send>>;
 
@@ -105,6 +116,13 @@ pub(crate) struct BatchStream {
     /// The timer of the next check for timed-out requests; `timer_armed` is true while it is set.
     deadline: Pin<Box<tokio::time::Sleep>>,
     timer_armed: bool,
+    /// Whether the client is to be told that its writes are waiting.
+    owes_notice: bool,
+    /// The number and the duration of the scans since the stream last yielded.
+    slice: (u32, Duration),
+    /// A task that ends once the runtime has polled its sockets and timers. Returning `Pending` once
+    /// is not enough: tonic then sends what it has buffered, and polls again.
+    yielding: Option<tokio::task::JoinHandle<()>>,
     /// The idle timer that closes the stream during shutdown.
     linger_timer: Option<Pin<Box<tokio::time::Sleep>>>,
 }
@@ -132,6 +150,9 @@ impl BatchStream {
             overflow: VecDeque::new(),
             deadline: Box::pin(tokio::time::sleep(Duration::ZERO)),
             timer_armed: false,
+            owes_notice: false,
+            slice: Default::default(),
+            yielding: None,
             linger_timer: None,
         }
     }
@@ -253,10 +274,12 @@ impl BatchStream {
     fn begin(&mut self, out: &mut OutgoingBatch) -> bool {
         let mut now = None;
         loop {
-            let in_flight = self.slots.len();
+            let (in_flight, budget) = (self.slots.len(), &self.handler.budget);
+            let next_bytes = || self.requests.as_slice().first().map_or(0, Request::encoded_len);
             if !out.has_capacity()
+                || self.yielding.is_some()
                 || in_flight >= self.handler.limits.per_stream()
-                || !self.handler.budget.has_capacity(in_flight)
+                || !(budget.has_capacity(in_flight) || budget.has_headroom(next_bytes()))
             {
                 self.charge_unstarted();
                 return false;
@@ -268,7 +291,23 @@ impl BatchStream {
             };
             // Read the clock once for all requests that arrived together.
             let now = *now.get_or_insert_with(clock::now);
+            let is_scan = matches!(
+                request.cmd,
+                Some(RequestCmd::RawScan(_) | RequestCmd::RawBatchScan(_) | RequestCmd::Scan(_))
+            );
+            let scan_start = is_scan.then(clock::now);
             self.start_request(request, request_id, now, out);
+            if let Some(start) = scan_start {
+                self.charge_scan(clock::now().since(start));
+            }
+        }
+    }
+
+    fn charge_scan(&mut self, took: Duration) {
+        self.slice = (self.slice.0 + 1, self.slice.1 + took);
+        if self.slice.0 >= MIN_SLICE_SCANS && self.slice.1 >= SCAN_SLICE {
+            self.slice = Default::default();
+            self.yielding = Some(self.handler.runtime.spawn(tokio::task::yield_now()));
         }
     }
 
@@ -364,14 +403,14 @@ impl BatchStream {
         linger.as_mut().poll(cx).is_ready()
     }
 
-    /// Fails the requests that have timed out. Checks eight times per timeout period.
+    /// Fails the requests that have timed out. Checks at least eight times per timeout period.
     fn expire(&mut self, cx: &mut Context<'_>, out: &mut OutgoingBatch) {
         let timeout = self.handler.limits.timeout();
         // The stream is not polled while a large response is sent. Requests whose results have
         // arrived meanwhile must not time out.
         while !self.slots.is_empty() && self.outcomes.is_empty() {
             if !self.timer_armed {
-                let next = tokio::time::Instant::now() + timeout / 8;
+                let next = tokio::time::Instant::now() + CHECK_INTERVAL.min(timeout / 8);
                 self.deadline.as_mut().reset(next);
                 self.timer_armed = true;
             }
@@ -380,6 +419,9 @@ impl BatchStream {
             }
             self.timer_armed = false;
             let (now, mut expired) = (clock::now(), Vec::new());
+            let sdk = self.quota.outbox().map(|it| &it.origin).filter(|origin| origin.is_sdk);
+            let writes = &self.handler.budget.writes;
+            self.owes_notice = sdk.is_some_and(|it| writes.lock().is_moving_for(it.name(), now));
             self.slots.retain(|_, waiting| {
                 let is_expired = now.since(waiting.summary.arrival) >= timeout;
                 expired.extend(is_expired.then_some(*waiting));
@@ -398,6 +440,13 @@ impl Stream for BatchStream {
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = self.get_mut();
+        if let Some(task) = &mut this.yielding {
+            _ = ready!(Pin::new(task).poll(cx));
+            this.yielding = None;
+        }
+        if std::mem::take(&mut this.owes_notice) {
+            return Poll::Ready(Some(Ok(BatchCommandsResponse::default())));
+        }
         let mut out = OutgoingBatch::default();
         while out.has_capacity() {
             let Some((request_id, response)) = this.overflow.pop_front() else { break };
@@ -426,6 +475,9 @@ impl Stream for BatchStream {
             }
             return Poll::Ready(Some(Ok(out.message)));
         }
+        if this.owes_notice || this.yielding.is_some() {
+            cx.waker().wake_by_ref();
+        }
         if !this.slots.is_empty() || this.requests.len() > 0 {
             return Poll::Pending;
         }
@@ -439,6 +491,7 @@ impl Stream for BatchStream {
 
 impl Drop for BatchStream {
     fn drop(&mut self) {
+        self.inbox.close();
         self.handler.metrics.streams.decrement();
     }
 }

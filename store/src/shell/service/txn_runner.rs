@@ -16,6 +16,7 @@ use crate::core::execution::result::{RequestFailure, RequestResult};
 use crate::core::execution::txn_scheduler::{TxnStep, TxnTask};
 use crate::core::mvcc::WaitFor;
 use crate::core::request::ReadRequest;
+use crate::core::request::write_queue::Ticket;
 use crate::core::{ReadMode, RegionError, request};
 use crate::shell::in_flight::budget::ResponseQuota;
 use crate::shell::in_flight::response_accounting;
@@ -41,7 +42,9 @@ impl RequestHandler {
                 .limit_lock_scan(response_accounting::MIN_CHARGED_BYTES)
                 .map(|(context, scan)| Box::new(ReadRequest::for_lock_scan(context, scan)));
             let deleted_from = transaction.is_range_deletion().then(|| transaction.region());
-            let mut result = handler.run_with_timeline(transaction, &mut token.timeline).await;
+            let mut result = handler
+                .run_with_timeline(transaction, &mut token.timeline, &mut token.ticket)
+                .await;
             if let Some(quota) = &quota
                 && response_accounting::is_mismatch(&result)
             {
@@ -68,7 +71,7 @@ impl RequestHandler {
 
     /// Executes all steps of a task that the store itself has started.
     pub(crate) async fn run_txn_task(self: &Arc<Self>, transaction: Box<TxnTask>) -> RequestResult {
-        self.run_with_timeline(transaction, &mut Timeline::new(clock::now())).await
+        self.run_with_timeline(transaction, &mut Timeline::new(clock::now()), &mut None).await
     }
 
     /// Executes all steps of a transactional request, and adds their times to `timeline`.
@@ -76,12 +79,17 @@ impl RequestHandler {
         self: &Arc<Self>,
         mut transaction: Box<TxnTask>,
         timeline: &mut Timeline,
+        ticket: &mut Option<Ticket>,
     ) -> RequestResult {
         let waker = TxnWaker::default();
         let mut step = TxnStep::Continue;
         loop {
             let now = clock::now();
             timeline.enter(stage_of(&step), now);
+            // Leave the window, because the lock's holder may need it for its own prewrite.
+            if let Some(ticket) = ticket.take_if(|_| stage_of(&step) == Stage::Lock) {
+                self.budget.writes.finish(ticket, None, now);
+            }
             let at = (now, self.time.at(now));
             let mut to_wake = Vec::new();
             step = match step {

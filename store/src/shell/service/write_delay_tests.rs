@@ -3,6 +3,9 @@
 use quorate_consensus::liveness::pressure::Pressure;
 use quorate_consensus::shell::clock;
 use quorate_proto::{NodeId, StoreId};
+use quorate_wire::raw::OperationId;
+use quorate_wire::tikvpb::OnceRequest;
+use quorate_wire::tikvpb::batch_commands_request::Request;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
@@ -62,4 +65,60 @@ async fn prewrites_are_throttled_but_commits_and_redirects_are_not() {
     store.lead(LEFT);
     assert_eq!(ask!(store, Prewrite(large(12, &["b".to_owned()]))).region_error, None);
     assert_eq!(store.metrics.writes_delayed.get(), 1);
+}
+
+/// Lets the write queue's task run until `writes` writes wait.
+async fn until_queued(store: &TestStore, writes: usize) {
+    while store.handler.budget().writes.lock().waiting().0 != writes {
+        tokio::task::yield_now().await;
+    }
+}
+
+#[tokio::test]
+async fn a_resent_write_is_proposed_once_but_another_part_of_its_batch_is_no_copy() {
+    let store = TestStore::new(StoreLimitsConfig::default());
+    store.raft.hold();
+    let once = |key| {
+        let id = Some(OperationId { client: "c".into(), sequence: 1, ..OperationId::default() });
+        let write = Some(Box::new(Request { cmd: Some(put(key, "1")) }));
+        RequestCmd::Once(Box::new(OnceRequest { id, write }))
+    };
+    let mut client = Client::new(&store);
+    client.send(vec![(1, once("a")), (2, once("a")), (3, once("b"))]).await;
+    assert_eq!(client.poll(), None);
+    while store.raft.count() < 2 {
+        tokio::task::yield_now().await;
+    }
+    let held = store.raft.take_held();
+    assert_eq!(held.len(), 2);
+    held.into_iter().for_each(|held| store.raft.finish(held));
+    let message = client.next().await;
+    assert_eq!(message.request_ids, [2, 1, 3]);
+    assert!((0..3).all(|at| *put_response(&message, at) == Default::default()), "{message:?}");
+}
+
+#[tokio::test]
+async fn queued_writes_end_with_their_client_or_leader_and_commits_pass_them() {
+    let store = TestStore::new(StoreLimitsConfig::default());
+    ask!(store, Prewrite(Box::new(prewrite(10, vec![mutation("k", "1")]))));
+    store.raft.hold();
+    let (mut stays, mut leaves) = (Client::new(&store), Client::new(&store));
+    let rival = prewrite(12, vec![mutation("k", &"v".repeat(8_192))]);
+    stays.send(vec![(1, put("a", vec![0; LARGE])), (2, put("b", vec![0; 8_192]))]).await;
+    leaves.send(vec![(1, RequestCmd::Prewrite(Box::new(rival)))]).await;
+    assert_eq!((stays.poll(), leaves.poll()), (None, None));
+    until_queued(&store, 2).await;
+    let _running = store.raft.take_held();
+
+    stays.send(vec![(3, RequestCmd::Commit(Box::new(commit(10, 11, &["k"]))))]).await;
+    while stays.poll().is_none_or(|message| message.request_ids != [3]) {
+        store.raft.take_held().into_iter().for_each(|held| store.raft.finish(held));
+        tokio::task::yield_now().await;
+    }
+    drop(leaves);
+    until_queued(&store, 1).await;
+    store.follow(LEFT, StoreId(2));
+    let redirect = stays.next().await;
+    assert!(put_response(&redirect, 0).region_error.as_ref().unwrap().not_leader.is_some());
+    assert_eq!(store.raft.count(), 0);
 }

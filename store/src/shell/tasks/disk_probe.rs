@@ -21,6 +21,7 @@ use tokio::time::MissedTickBehavior;
 
 use super::driver::AgentDriver;
 use crate::error::StoreError;
+use crate::shell::in_flight::budget::Budget;
 use crate::shell::process::metrics::StoreMetrics;
 
 /// The file in the data directory that the probe writes. It is never read.
@@ -46,10 +47,10 @@ struct Measurements {
 pub(crate) fn start(driver: &AgentDriver) -> Result<(), StoreError> {
     let measurements = Arc::new(Mutex::new(Measurements::default()));
     let (path, shared) = (driver.joiner.dir.join(PROBE_FILE), Arc::downgrade(&measurements));
-    let metrics = Arc::clone(&driver.metrics);
+    let (metrics, budget) = (Arc::clone(&driver.metrics), Arc::clone(driver.handler.budget()));
     std::thread::Builder::new()
         .name("disk-probe".to_owned())
-        .spawn(move || probe_loop(&path, &shared, &metrics))
+        .spawn(move || probe_loop(&path, &shared, &metrics, &budget))
         .map_err(|error| StoreError::System { what: "start the disk probe", error })?;
 
     let placement = Arc::clone(&driver.placement);
@@ -85,7 +86,12 @@ impl Measurements {
 }
 
 /// Probes the disk until `shared` is dropped.
-fn probe_loop(path: &Path, shared: &Weak<Mutex<Measurements>>, metrics: &StoreMetrics) {
+fn probe_loop(
+    path: &Path,
+    shared: &Weak<Mutex<Measurements>>,
+    metrics: &StoreMetrics,
+    budget: &Budget,
+) {
     let (mut file, mut was_failing) = (None, false);
     loop {
         // All stores probe at the same wall clock times, so that a brief stall of shared storage
@@ -102,6 +108,7 @@ fn probe_loop(path: &Path, shared: &Weak<Mutex<Measurements>>, metrics: &StoreMe
         let mut measurements = shared.lock();
         measurements.running_since = None;
         if let Ok(latency) = result {
+            budget.writes.lock().record_probe(latency);
             metrics.disk_probes.add(1);
             metrics.disk_probe.record(latency);
             metrics.disk_probe_nanoseconds.add(latency.as_nanos() as u64);

@@ -33,12 +33,12 @@ impl StoreRole {
     pub(super) fn admit_write(&mut self, write: PendingWrite, host: &mut Host<'_>) {
         let pressures = &host.monitor.pressures;
         if pressures.is_empty() || !write.op.is_throttled() {
-            return self.start_write(write, host);
+            return self.queue_write(write, host);
         }
         let bytes = write.op.bytes() * BYTE_WEIGHT;
         let demand = WriteDemand { region: write.region, bytes, max_delay: MAX_DELAY };
         match self.admission.admit(demand, &self.directory, pressures, host.now) {
-            Ok(Duration::ZERO) => self.start_write(write, host),
+            Ok(Duration::ZERO) => self.queue_write(write, host),
             Ok(delay) => {
                 host.cx.delayed_writes += 1;
                 let job = ServingJob::Admitted(Box::new(write));
@@ -48,16 +48,19 @@ impl StoreRole {
         }
     }
 
-    pub(super) fn start_write(&mut self, write: PendingWrite, host: &mut Host<'_>) {
+    /// Starts a write, and returns the number of its token or task.
+    pub(super) fn start_write(&mut self, write: PendingWrite, host: &mut Host<'_>) -> u64 {
         let PendingWrite { caller, region, op, expected, offered_commit_ts: offered } = write;
-        if let PendingOp::Propose(command) = op {
+        if let PendingOp::Propose(command, _) = op {
             let token = self.new_token(TokenWaiter::Write { caller, region });
             host.propose(region, command, token, false);
             // Does nothing unless the injected bug `Mutant::AcknowledgedBeforeApplied` is enabled.
             self.ack_before_apply(caller, host);
+            token.0
         } else if let PendingOp::Transaction(task) = op {
             let task = self.begin_task(TaskOrigin::Client(caller), expected, task, host);
             self.tasks.entry(task).and_modify(|task| task.offered_commit_ts = offered);
+            task
         } else {
             unreachable!("{op:?} is not a write");
         }

@@ -71,6 +71,7 @@ pub(super) enum ServingJob {
     BarrierTimeout(u64),
     /// Starts a write that admission control has delayed.
     Admitted(Box<PendingWrite>),
+    PollWriteQueue,
     /// The next step of a task (a transactional request in progress).
     Transaction(u64),
     /// Checks a region's pending long polls from watch clients for changes to return.
@@ -155,7 +156,7 @@ impl StoreRole {
             }
             Ok(FirstStep::Wait(
                 region,
-                op @ (PendingOp::Propose(_) | PendingOp::Transaction(_)),
+                op @ (PendingOp::Propose(..) | PendingOp::Transaction(_)),
             )) => {
                 if self.may_wait(caller, region, host) {
                     self.admit_write(
@@ -225,7 +226,8 @@ impl StoreRole {
             ServingJob::BarrierTimeout(token) => {
                 return self.on_barrier_response(token, None, host);
             }
-            ServingJob::Admitted(write) => return self.start_write(*write, host),
+            ServingJob::Admitted(write) => return self.queue_write(*write, host),
+            ServingJob::PollWriteQueue => return self.poll_write_queue(host),
             ServingJob::Transaction(task) => return self.run_task(task, host),
             ServingJob::WatchRound(region) => return self.serve_feed(region, host),
             ServingJob::FeedRead(read) => return self.execute_feed_read(read, host),
@@ -325,8 +327,9 @@ impl StoreRole {
                 self.fail(read.caller, failure, host);
             }
             (TokenWaiter::Write { caller, region }, Reply::Refused(refusal)) => {
-                let failure = request::proposal_refused(&self.directory, region, refusal);
-                self.fail(caller, failure, host);
+                let result = Err(request::proposal_refused(&self.directory, region, refusal));
+                self.finish_write(token.0, Some(&result), host);
+                self.respond(caller, result, host);
             }
             (TokenWaiter::Transaction(task, region), Reply::Refused(refusal)) => {
                 let failure = request::proposal_refused(&self.directory, region, refusal);

@@ -78,7 +78,13 @@ function health(status, outage) {
     { id: "health" },
     h("h2", outage ? badge("idle", `Last known: ${word.toLowerCase()}`) : badge(tone, word)),
     !outage && h("p.muted", `${meaning} The cluster survives ${reserve}.`),
-    h("div.reasons", list("Why", status.troubles), list(adviceTitle, advice(status))),
+    h(
+      "div.reasons",
+      list("Why", status.troubles),
+      list("Drained", status.drained),
+      list("Write load", status.saturated),
+      list(adviceTitle, advice(status)),
+    ),
     facts([
       ["Regions", exact(status.regions)],
       ["Under-replicated", unhealthy(status.under_replicated)],

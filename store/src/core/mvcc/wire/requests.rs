@@ -29,7 +29,15 @@ const MAX_WRITE_KEYS: usize = 400_000;
 pub fn region_context(context: &TxnContext) -> Context {
     let &TxnContext { region_id, region_epoch, peer, term, .. } = context;
     let &TxnContext { replica_read, stale_read, api_version, cluster_id, .. } = context;
-    let context = Context { region_id, region_epoch, peer, term, ..Context::default() };
+    let &TxnContext { max_execution_duration_ms, .. } = context;
+    let context = Context {
+        region_id,
+        region_epoch,
+        peer,
+        term,
+        max_execution_duration_ms,
+        ..Context::default()
+    };
     route_tag::resolve(
         Context { replica_read, stale_read, api_version, cluster_id, ..context },
         true,

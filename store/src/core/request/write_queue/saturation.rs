@@ -1,0 +1,58 @@
+//! Decides whether a store is *saturated*, and names the client that queues the most.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_consensus::time::Instant;
+use quorate_wire::placement::Saturation;
+
+use super::Waiter;
+
+/// A store is saturated once writes have kept waiting for this long.
+const ONSET: Duration = Duration::from_secs(1);
+/// The queue may be empty for this long during the onset.
+const MAX_GAP: Duration = Duration::from_millis(250);
+/// How long saturation is reported after its last sign, so that it does not flap.
+const HOLD: Duration = Duration::from_secs(3);
+
+#[derive(Debug, Default)]
+pub(super) struct SaturationMeter {
+    /// The first and the last sample of the current period with waiting writes.
+    period: Option<(Instant, Instant)>,
+    last: Option<(Instant, Saturation)>,
+}
+
+impl SaturationMeter {
+    /// Samples the waiting writes and their sizes, oldest first.
+    pub(super) fn sample<'a>(
+        &mut self,
+        waiting: impl Iterator<Item = (&'a Waiter, usize)>,
+        now: Instant,
+    ) {
+        let mut waiting = waiting.peekable();
+        let Some(wait) = waiting.peek().map(|(oldest, _)| now.since(oldest.arrival)) else {
+            return;
+        };
+        let period = self.period.filter(|(_, last)| now.since(*last) <= MAX_GAP);
+        let first = period.map_or(now, |(first, _)| first);
+        self.period = Some((first, now));
+        if now.since(first) < ONSET {
+            return;
+        }
+        let (mut by_client, mut waiting_writes) = (BTreeMap::<&str, usize>::new(), 0);
+        for (waiter, bytes) in waiting {
+            *by_client.entry(&waiter.client).or_default() += bytes;
+            waiting_writes += 1;
+        }
+        let total: usize = by_client.values().sum();
+        self.last = by_client.into_iter().max_by_key(|(_, bytes)| *bytes).map(|(client, bytes)| {
+            let client_percent = (bytes * 100).div_ceil(total.max(1)) as u32;
+            let (client, wait_ms) = (client.to_owned(), wait.as_millis() as u64);
+            (now, Saturation { client, client_percent, waiting_writes, wait_ms })
+        });
+    }
+
+    pub(super) fn get(&self, now: Instant) -> Option<Saturation> {
+        self.last.as_ref().filter(|(at, _)| now.since(*at) < HOLD).map(|(_, it)| it.clone())
+    }
+}

@@ -1,0 +1,212 @@
+//! Tests of the write queue, step by step and against a model of a disk with group commit.
+
+use std::collections::VecDeque;
+
+use quorate_wire::kvrpcpb::Context;
+
+use super::*;
+
+const KIB: usize = 1 << 10;
+const MS: Duration = Duration::from_millis(1);
+const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A write's client and arrival.
+type Write = (&'static str, Instant);
+
+struct Script {
+    queue: WriteQueue<Write>,
+    now: Instant,
+    writing_since: Option<Instant>,
+    /// The client that has left.
+    gone: &'static str,
+    started: Vec<(Write, Ticket)>,
+    refused: Vec<Write>,
+}
+
+fn write(region_id: u64, bytes: usize) -> WriteInfo {
+    WriteInfo { bytes, context: Context { region_id, ..Context::default() }, identity: None }
+}
+
+impl Script {
+    fn new() -> Self {
+        let queue = WriteQueue::new(QueueLimits { bytes: 64 << 20, writes: 3_000 });
+        let (writing_since, gone, started, refused) = Default::default();
+        Self { queue, now: Instant::from_millis(1), writing_since, gone, started, refused }
+    }
+
+    /// Returns a queue whose window one write to region 1 has filled, and that write's ticket.
+    fn full() -> (Self, Ticket) {
+        let mut script = Self::new();
+        let ticket = script.queue.try_start(&write(1, window::INITIAL_BYTES), script.now).unwrap();
+        (script, ticket)
+    }
+
+    fn send(&mut self, client: &'static str, info: WriteInfo) {
+        let waiter = Waiter { client: client.into(), arrival: self.now, timeout: TIMEOUT };
+        match self.queue.try_start(&info, self.now) {
+            Some(ticket) => self.started.push(((client, self.now), ticket)),
+            None => self.queue.enqueue(info, waiter, (client, self.now)),
+        }
+        self.wait(Duration::ZERO);
+    }
+
+    fn wait(&mut self, time: Duration) {
+        self.now = self.now + time;
+        let check = |_: &WriteInfo, write: &Write| match write.0 == self.gone {
+            true => Err(OVERLOADED.into()),
+            false => Ok(()),
+        };
+        for (write, decision) in self.queue.poll(self.now, self.writing_since, check) {
+            match decision {
+                Decision::Start(ticket) => self.started.push((write, ticket)),
+                Decision::Refuse(_) => self.refused.push(write),
+            }
+        }
+    }
+
+    fn finish(&mut self, ticket: Ticket) -> Vec<Write> {
+        let copies = self.queue.finish(ticket, None, self.now);
+        self.wait(Duration::ZERO);
+        copies
+    }
+
+    fn started(&self) -> Vec<&str> {
+        self.started.iter().map(|(write, _)| write.0).collect()
+    }
+
+    fn refused(&self) -> Vec<&str> {
+        self.refused.iter().map(|write| write.0).collect()
+    }
+}
+
+#[test]
+fn clients_get_equal_bytes_and_a_light_one_does_not_wait() {
+    let (mut script, first) = Script::full();
+    (0..9).for_each(|_| script.send("big", write(1, 64 * KIB)));
+    (0..9).for_each(|_| script.send("half", write(1, 32 * KIB)));
+    script.send("light", write(1, 100));
+    assert_eq!(script.started(), ["light"]);
+    script.finish(first);
+    assert_eq!(script.started()[1..], ["big", "half", "half", "big", "half", "half"]);
+}
+
+#[test]
+fn a_large_write_does_not_wait_for_as_many_bytes_of_others() {
+    let (mut script, first) = Script::full();
+    (0..99).for_each(|_| script.send("busy", write(1, 16 * KIB)));
+    script.send("large", write(1, 8 << 20));
+    script.finish(first);
+    assert_eq!(script.started(), ["busy", "busy", "large"]);
+}
+
+#[test]
+fn a_copy_replaces_a_waiting_write_and_joins_a_running_one() {
+    let (mut script, first) = Script::full();
+    let identity = Some(WriteIdentity { sequence: 1, digest: 7 });
+    let info = WriteInfo { identity, ..write(1, 8 * KIB) };
+    script.send("original", info);
+    script.send("later", write(1, 8 * KIB));
+    script.send("second", info);
+    script.finish(first);
+    script.send("third", info);
+    assert_eq!((script.refused(), script.started()), (vec!["original"], vec!["second", "later"]));
+    assert_eq!(script.finish(script.started[0].1), [("third", script.now)]);
+    assert!(!script.queue.needs_poll() && script.queue.places.is_empty());
+}
+
+#[test]
+fn abandoned_and_late_writes_never_start() {
+    let (mut script, first) = Script::full();
+    script.send("late", write(1, 8 * KIB));
+    script.wait(TIMEOUT / 2);
+    script.send("leaves", write(1, 8 * KIB));
+    script.send("stays", write(1, 8 * KIB));
+    script.wait(TIMEOUT * 2 / 5);
+    script.gone = "leaves";
+    script.finish(first);
+    assert_eq!((script.refused(), script.started()), (vec!["late", "leaves"], vec!["stays"]));
+}
+
+#[test]
+fn a_stuck_region_holds_up_only_itself_but_a_busy_disk_all() {
+    let (mut script, first) = Script::full();
+    script.send("client", write(1, 8 * KIB));
+    script.send("client", write(2, 16 * KIB));
+    script.writing_since = Some(script.now);
+    script.wait(MIN_OVERDUE * 10);
+    assert_eq!(script.queue.waiting(), (2, 24 * KIB));
+    script.writing_since = None;
+    script.wait(MIN_OVERDUE);
+    assert_eq!(script.queue.waiting(), (1, 8 * KIB));
+    script.finish(first);
+    assert_eq!(script.started().len(), 2);
+}
+
+#[test]
+fn the_heaviest_client_is_shed_and_named() {
+    let (mut script, first) = Script::full();
+    script.writing_since = Some(script.now);
+    (0..50).for_each(|_| script.send("heavy", write(1, 1 << 20)));
+    (0..16).for_each(|_| script.send("modest", write(1, 1 << 20)));
+    assert_eq!((script.refused.len(), script.queue.saturation(script.now)), (0, None));
+    (0..30).for_each(|_| script.wait(SWEEP_INTERVAL));
+    assert_eq!(script.refused(), ["heavy"; 2]);
+    let client = "heavy".to_owned();
+    let expected = Saturation { client, client_percent: 75, waiting_writes: 64, wait_ms: 1_500 };
+    assert_eq!(script.queue.saturation(script.now), Some(expected));
+    script.wait(TIMEOUT);
+    script.finish(first);
+    assert_eq!(script.queue.saturation(script.now), None);
+}
+
+/// Runs `writers` closed loops of 16 KiB for 20 s. Returns the MiB/s that they complete, and the
+/// longest time in Raft after the first 2 s. No write may complete after its deadline.
+fn run(writers: usize, disk_mib: u32, fsync: Duration, round_trip: Duration) -> (usize, Duration) {
+    let (mut script, info) = (Script::new(), write(1, 16 * KIB));
+    let (mut queued, mut logged, mut free_at) = (Vec::new(), VecDeque::new(), script.now);
+    let (mut idle, mut completed, mut longest) = (writers, 0, Duration::ZERO);
+    // The disk may have been faster before.
+    script.queue.record_probe(fsync.min(MS * 20));
+    (0..8).for_each(|_| script.queue.record_probe(fsync));
+    for millis in 0..20_000 {
+        (0..std::mem::take(&mut idle)).for_each(|_| script.send("heavy", info));
+        queued.extend(script.started.drain(..).map(|it| (it, script.now)));
+        if script.now >= free_at {
+            script.writing_since = (!queued.is_empty()).then_some(script.now);
+        }
+        if script.writing_since == Some(script.now) {
+            free_at = script.now + fsync + MS * 1_000 * queued.len() as u32 / 64 / disk_mib;
+            logged.extend(queued.drain(..).map(|it| (it, free_at)));
+        }
+        while let Some(&((((_, arrival), ticket), start), durable)) = logged.front()
+            && script.now >= durable + round_trip
+        {
+            logged.pop_front();
+            assert!(script.now.since(arrival) < TIMEOUT);
+            script.queue.finish(ticket, Some(durable.since(start)), script.now);
+            longest = if millis < 2_000 { Duration::ZERO } else { longest.max(script.now - start) };
+            (idle, completed) = (idle + 1, completed + 1);
+        }
+        script.wait(MS);
+        idle += script.refused.drain(..).count();
+    }
+    (completed / 64 / 20, longest)
+}
+
+#[test]
+fn an_overloaded_disk_stays_busy_with_a_short_queue() {
+    for (disk_mib, fsync) in [(4, MS), (40, MS), (40, MS * 20)] {
+        let (mib, longest) = run(2_900, disk_mib, fsync, Duration::ZERO);
+        assert!(mib * 4 >= disk_mib as usize * 3, "{mib} of {disk_mib} MiB/s");
+        assert!(longest <= MS * 40 + fsync * 16, "{longest:?} at {disk_mib} MiB/s");
+    }
+}
+
+#[test]
+fn long_links_and_slow_fsyncs_get_a_large_window() {
+    // Without a window, 512 writers would complete 8 MiB in about 160 ms.
+    for (fsync, round_trip) in [(MS, MS * 150), (MS * 75, Duration::ZERO)] {
+        let (mib, _) = run(512, 1_000, fsync, round_trip);
+        assert!(mib >= 47, "{mib} MiB/s with {fsync:?} and {round_trip:?}");
+    }
+}

@@ -1,0 +1,80 @@
+//! Who has made a call, and how long they wait for its writes.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use quorate_proto::access::Principal;
+use quorate_proto::is_sdk_user_agent;
+use quorate_server::listen::Caller;
+use tonic::codegen::http::{HeaderMap, header};
+
+use crate::core::request::write_queue::WriteInfo;
+
+/// The timeout of a write from an SDK up to 0.1.5, which states none. Such an SDK resends after two
+/// seconds for each started MiB, and gives up without notice, so it must have its response before.
+const OLDER_SDK_TIMEOUT: Duration = Duration::from_millis(1_950);
+
+/// The client of one call or batched stream.
+#[derive(Debug)]
+pub(crate) struct CallOrigin {
+    pub(crate) caller: Caller,
+    /// Whether the client is Quorate's own SDK.
+    pub(crate) is_sdk: bool,
+    grpc_timeout: Option<Duration>,
+    name: OnceLock<Arc<str>>,
+}
+
+impl CallOrigin {
+    pub(crate) fn new(caller: Caller, headers: &HeaderMap) -> Self {
+        let agent = headers.get(header::USER_AGENT);
+        let is_sdk = agent.is_some_and(|agent| is_sdk_user_agent(agent.as_bytes()));
+        let grpc_timeout =
+            headers.get("grpc-timeout").and_then(|it| parse_timeout(it.to_str().ok()?));
+        Self { caller, is_sdk, grpc_timeout, name: OnceLock::new() }
+    }
+
+    /// Returns the client's address, and the name in its certificate if it has one.
+    pub(crate) fn name(&self) -> &Arc<str> {
+        self.name.get_or_init(|| {
+            let (principal, address) = (self.caller.principal(), self.caller.client_address());
+            match matches!(principal, Principal::Client(_) | Principal::Node) {
+                true => format!("{principal} at {address}").into(),
+                false => address.to_string().into(),
+            }
+        })
+    }
+
+    /// Returns how long the client waits for a write.
+    pub(crate) fn timeout(&self, write: &WriteInfo) -> Option<Duration> {
+        let assumed = OLDER_SDK_TIMEOUT * (1 + (write.bytes >> 20) as u32);
+        let own = write.timeout().or(self.is_sdk.then_some(assumed));
+        own.into_iter().chain(self.grpc_timeout).min()
+    }
+}
+
+/// Parses the value of gRPC's `grpc-timeout` header.
+fn parse_timeout(text: &str) -> Option<Duration> {
+    let (count, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
+    let unit = match unit {
+        "H" => Duration::from_secs(3_600),
+        "M" => Duration::from_secs(60),
+        "S" => Duration::from_secs(1),
+        "m" => Duration::from_millis(1),
+        "u" => Duration::from_micros(1),
+        "n" => Duration::from_nanos(1),
+        _ => return None,
+    };
+    unit.checked_mul(count.parse().ok()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn grpc_timeouts_are_parsed_and_malformed_ones_ignored() {
+        let millis = |text| parse_timeout(text).map(|it| it.as_millis());
+        assert_eq!(["2000000u", "15m", "2M"].map(millis), [2_000, 15, 120_000].map(Some));
+        assert_eq!(["", "S", "5", "-1S", "5é"].map(millis), [None; 5]);
+    }
+}
