@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 use super::event_queue::MS;
 use super::link_fault::{LinkFault, MEMBERS};
 use super::mutant::{Mutant, Need};
+use super::overload::Overload;
+use super::random::{pick, stream};
 use super::settings::{FaultWeights, SimSettings, SnapshotSettings};
 use super::trace::TraceMode;
 
@@ -83,6 +85,13 @@ impl Case {
     #[must_use]
     pub fn with_write_pressure(mut self) -> Self {
         self.settings.write_pressure = true;
+        self
+    }
+
+    /// Makes the tiny simulated writes count as large ones, so that they wait in the write queue.
+    #[must_use]
+    pub fn with_write_queue(mut self) -> Self {
+        self.settings.queue_weight = 4_000;
         self
     }
 
@@ -295,6 +304,26 @@ impl Case {
         Self { settings, ..case }
     }
 
+    /// Creates a case in which heavy clients offer up to 20 times what the disks can write.
+    pub fn overload(seed: u64) -> Self {
+        let case = Self::failover(seed);
+        let settings = SimSettings {
+            failover: false,
+            overload: Some(Overload::draw(seed)),
+            queue_weight: 1,
+            stores: pick(&mut stream(seed, "overloaded stores"), &[3, 3, 4, 5]),
+            replicas: 3,
+            members: 1,
+            keys: 24,
+            busy_keys: Some((0, 23)),
+            split_keys: 100_000,
+            think_time: (100 * MS, 500 * MS),
+            snapshots: SnapshotSettings { chunk_bytes: 64 << 10, ..SnapshotSettings::default() },
+            ..case.settings
+        };
+        Self { settings, ..case }
+    }
+
     /// Creates a case like [`Case::failover`], in which processes return at other addresses.
     pub fn address_changes(seed: u64) -> Self {
         let case = Self::failover(seed);
@@ -369,6 +398,9 @@ impl Case {
         }
         if matches!(mutant.needs(), Some(Need::Serializable)) {
             self.settings = Self::serializable_races(self.seed).settings;
+        }
+        if matches!(mutant.needs(), Some(Need::Overload)) {
+            self.settings = Self::overload(self.seed).settings;
         }
         if matches!(mutant.needs(), Some(Need::Etcd)) {
             self.settings = Self::etcd(self.seed).settings;

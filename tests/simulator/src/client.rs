@@ -7,6 +7,7 @@
 pub(crate) mod api_v2;
 pub(crate) mod environment;
 pub(crate) mod host;
+pub(crate) mod load;
 pub(crate) mod validation;
 
 use std::collections::BTreeSet;

@@ -25,6 +25,7 @@ mod link_fault;
 mod messages;
 mod mutant;
 mod network;
+mod overload;
 mod paths;
 mod placement;
 mod process;

@@ -26,6 +26,8 @@ pub(crate) enum Need {
     HotKeys,
     /// Gateways for etcd's API, which enabling the mutant adds to any run.
     Etcd,
+    /// Overloaded disks, which enabling the mutant adds to any run.
+    Overload,
     Gc,
     SingleWriters,
     DiskFaults,
@@ -40,7 +42,7 @@ pub(crate) enum Need {
 impl Need {
     pub(crate) fn is_met_by(self, settings: &SimSettings) -> bool {
         match self {
-            Need::Serializable | Need::Etcd => true,
+            Need::Serializable | Need::Etcd | Need::Overload => true,
             Need::Transactions | Need::HotKeys => settings.txn_clients > 0,
             Need::Gc => settings.txn_clients > 0 && settings.retention_ms > 0,
             Need::SingleWriters => settings.single_writers > 0,
@@ -106,6 +108,12 @@ mutants! {
     TurnsWaitForDisk(DiskFaults) => "slow disks caused an election",
     /// A Raft worker keeps sending heartbeats although its disk hangs.
     HungLeaderKeepsLeading(DiskFaults) => "although its disk hangs",
+    /// Every write enters Raft at once, however long the disk's queue is.
+    WritesNotQueued(Overload) => "the light client",
+    /// The write queue serves all writes in the order of their arrival.
+    WriteQueueUnfair(Overload) => "the light client",
+    /// The log for an absent member is kept without regard to the free space.
+    LogsIgnoreFreeSpace(Overload) => "has filled its disk",
     /// A write is acknowledged when it is proposed.
     AcknowledgedBeforeApplied => "is not linearizable",
     /// A lease read does not recheck the lease and the region after reading.

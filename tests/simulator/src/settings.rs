@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::client::api_v2;
 use super::event_queue::MS;
 use super::link_fault::LinkFault;
+use super::overload::Overload;
 use super::random::{Span, pick, stream};
 
 /// The oldest released `cluster_version`.
@@ -157,6 +158,10 @@ pub(crate) struct SimSettings {
     pub(crate) address_changes: bool,
     /// A lasting fault that replaces the fault phase.
     pub(crate) link_fault: Option<LinkFault>,
+    /// Limited disks, and a burst of writes that replaces the fault phase.
+    pub(crate) overload: Option<Overload>,
+    /// How many times each byte counts in a store's write queue. If zero, writes bypass the queue.
+    pub(crate) queue_weight: usize,
 }
 
 /// Snapshot transfer settings and fault rates.
@@ -429,6 +434,8 @@ impl SimSettings {
             nodes: false,
             address_changes: false,
             link_fault: None,
+            overload: None,
+            queue_weight: 0,
             tail_key_interval: pick(&mut rng_for("beyond"), &[0, 0, 2, 5]),
             api_v2: rng_for("API V2").random_bool(0.15),
             txn_clients,

@@ -164,7 +164,9 @@ impl MemberRole {
                 }
             }
             // The clients are far fewer than those that the default is meant for.
-            if host.cx.settings.busy_keys.is_some() && self.state.settings().hot_split_load() != 20
+            if host.cx.settings.busy_keys.is_some()
+                && host.cx.settings.overload.is_none()
+                && self.state.settings().hot_split_load() != 20
             {
                 self.set(SPLIT_LOAD, 20, host);
             }

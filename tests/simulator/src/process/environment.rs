@@ -138,7 +138,14 @@ impl Environment<SimToken> for SimEnvironment<'_> {
             if self.cx.now() < self.process.throttled_until {
                 duration += self.process.throttle_delay;
             }
-            let at = self.cx.now().max(self.process.hangs_until) + duration;
+            let now = self.cx.now();
+            if let Some(overload) = self.cx.settings.overload {
+                let written = self.process.disk.stats().written_bytes;
+                duration +=
+                    self.process.running().device.transfer(written, overload.bandwidth, now);
+            }
+            let at = now.max(self.process.hangs_until) + duration;
+            self.process.running().device.record_log_write(self.worker, (now, at));
             self.process.running().threads[self.worker].synced_at = Some(at);
         }
         Ok(())
@@ -204,6 +211,8 @@ impl StateMachine for SimEnvironment<'_> {
         let (group, index, id) = (install.group, install.index, install.id.clone());
         let (node, disk) = (self.process.id, self.process.disk.clone());
         let unsynced = disk.unsynced();
+        let local = self.process.store().and_then(|store| store.directory.get(group));
+        let is_new = local.is_some_and(|local| local.region().is_none());
         if self.cx.net.faulty
             && self.cx.random_bool(StreamId::Disk(node), self.cx.settings.sync_failure * 20.0)
         {
@@ -219,6 +228,11 @@ impl StateMachine for SimEnvironment<'_> {
         ));
         let known = self.cx.checks.snapshot(&id);
         let range = known.map(|snapshot| snapshot.range.clone()).unwrap_or_default();
+        if self.cx.settings.overload.is_some() {
+            let bytes = disk.approximate_region_size(&range.start, &range.end)?;
+            self.process.running().device.ingested_bytes += bytes;
+            self.process.copied_bytes += if is_new { bytes } else { 0 };
+        }
         if let Some(hash) = checks::ignore_damage(data_hash(&disk, &range))? {
             let found = checks::SnapshotContent { group, index: index.0, range, hash };
             self.cx.checks.check_installed_snapshot(node, &id, &found);

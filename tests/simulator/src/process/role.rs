@@ -11,6 +11,7 @@ use quorate_consensus::view::GroupView;
 use quorate_engine::{EngineError, MemoryEngine};
 use quorate_proto::{NodeId, RegionId};
 
+use super::device::Device;
 use super::monitor::SimMonitor;
 use crate::cx::SimContext;
 use crate::messages::{SimEvent, SimToken};
@@ -26,6 +27,7 @@ pub(crate) struct Host<'a> {
     pub(crate) now: Instant,
     pub(crate) cx: &'a mut SimContext,
     pub(crate) disk: &'a MemoryEngine,
+    pub(crate) device: &'a Device,
     pub(crate) monitor: &'a SimMonitor,
     pub(crate) liveness: &'a StoreLiveness,
     /// Events to post to this process's Raft groups.

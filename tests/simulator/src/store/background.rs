@@ -107,6 +107,14 @@ impl StoreRole {
                     .retain(|_, (purpose, _)| *purpose != RequestPurpose::Report);
             }
             AgentEffect::Report(mut report) => {
+                report.late_heartbeats = host.liveness.late_heartbeats();
+                report.saturation = self.write_queue.saturation(host.now);
+                if let Some(space) = host.monitor.space {
+                    (report.capacity_bytes, report.available_bytes) =
+                        (space.capacity, space.available);
+                    report.used_bytes = space.capacity - space.available;
+                    report.reserved_bytes = host.monitor.detector.reserved_bytes();
+                }
                 mutants::mutate_report(&mut report, host.cx);
                 for refusal in &report.refusals {
                     host.cx.note(format_args!("{node} refuses: {}", refusal.reason));
@@ -247,6 +255,7 @@ impl StoreRole {
         }
         self.roll_back_merges_early(host);
         self.sweep_files(host);
+        self.poll_write_queue(host);
     }
 
     /// Begins a graceful shutdown.

@@ -19,6 +19,7 @@ mod streaming;
 mod transactions;
 mod versions;
 mod watch;
+mod write_queue;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::path::Path;
@@ -36,18 +37,21 @@ use quorate_store::core::execution::result::{RequestFailure, RequestOutput};
 use quorate_store::core::execution::txn_scheduler::TxnRuntime;
 use quorate_store::core::format::keys;
 use quorate_store::core::request::admission::WriteAdmission;
+use quorate_store::core::request::write_queue::WriteQueue;
 use quorate_store::core::state::cluster_cache::ClusterCache;
 use quorate_store::core::state::placement_time::PlacementTime;
 use quorate_store::core::{Applier, ApplyResponse, ReadPath, RegionDirectory};
 use quorate_store::identity::StoreIdentity;
 use quorate_wire::placement::StoreReport;
 
+use self::admission::PendingWrite;
 use self::background::RequestPurpose;
 pub(crate) use self::background::{store_address, store_join_request};
 use self::change_feed::{FeedWait, PendingFeedRead};
 pub(crate) use self::ingesting::SimIngestion;
 use self::serving::{ServingJob, SimCaller, TokenWaiter};
 use self::transactions::Task;
+use self::write_queue::StartedWrite;
 use crate::checks::{ignore_damage, region_hash};
 use crate::cx::SimContext;
 use crate::messages::SimToken;
@@ -62,6 +66,9 @@ pub(crate) struct StoreRole {
     pub(crate) directory: Arc<RegionDirectory>,
     reads: ReadPath,
     admission: WriteAdmission,
+    write_queue: WriteQueue<PendingWrite>,
+    /// By the number of their token or task.
+    started_writes: BTreeMap<u64, StartedWrite>,
     waiting: BTreeMap<u64, TokenWaiter>,
     jobs: BTreeMap<u64, ServingJob>,
     transactions: TxnRuntime<u64>,
@@ -140,6 +147,8 @@ impl StoreRole {
             id,
             reads,
             admission: WriteAdmission::default(),
+            write_queue: WriteQueue::new(write_queue::LIMITS),
+            started_writes: BTreeMap::new(),
             feeds: ChangeFeeds::new(
                 Arc::clone(&directory),
                 engine.clone(),
@@ -227,7 +236,11 @@ impl StoreRole {
                 TokenWaiter::Transaction(task, region) => {
                     self.on_proposal_result(task, result(region).map(drop), host)
                 }
-                TokenWaiter::Write { caller, region } => self.respond(caller, result(region), host),
+                TokenWaiter::Write { caller, region } => {
+                    let result = result(region);
+                    self.finish_write(applied.token.0, Some(&result), host);
+                    self.respond(caller, result, host);
+                }
                 TokenWaiter::Read(read) => match result(read.read.region()) {
                     // The read's no-op command advanced the region's clock, so retry the read.
                     Ok(_) => self.schedule(ServingJob::Next(read), host),

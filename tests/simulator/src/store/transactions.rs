@@ -232,6 +232,7 @@ impl StoreRole {
             }
             TxnStep::Wait => TaskWait::Wakeup,
             TxnStep::WaitUntil(at, wait) => {
+                self.finish_write(number, None, host);
                 if let Some(wait) = &wait {
                     let req = PdRequest::Deadlock(wait.clone().into());
                     self.ask_placement(req, RequestPurpose::Deadlock(number), host);
@@ -240,6 +241,7 @@ impl StoreRole {
                 TaskWait::Wakeup
             }
             TxnStep::ResolveTxn(locks) => {
+                self.finish_write(number, None, host);
                 host.cx.stale_locks.extend(locks);
                 until = Some(host.now + RESOLVE_WAIT);
                 TaskWait::Wakeup
@@ -268,6 +270,7 @@ impl StoreRole {
                 return host.cx.checks.fail(|| "ContinueBlocking in blocking mode".to_owned());
             }
             TxnStep::Respond(response) => {
+                self.finish_write(number, Some(&response), host);
                 if task.transaction.has_joined_batch() {
                     host.cx.count_client_event(if response.is_ok() {
                         "batched commits"

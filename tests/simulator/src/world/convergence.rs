@@ -120,6 +120,9 @@ impl World {
             if store.is_damaged(&process.disk) {
                 return Some(format!("{} has damaged data", process.id));
             }
+            if store.has_queued_writes() {
+                return Some(format!("the write queue of {} is not empty", process.id));
+            }
             if store.has_blocked_reads() {
                 return Some(format!("a read on {} still waits for a transaction", process.id));
             }

@@ -36,6 +36,9 @@ impl World {
         if self.cx.settings.nodes {
             return self.grow_and_shrink_nodes();
         }
+        if let Some(overload) = self.cx.settings.overload {
+            return self.check_overload(overload);
+        }
         if self.cx.settings.busy_keys.is_some() {
             return self.check_scale_out();
         }

@@ -1,0 +1,232 @@
+//! Overload: heavy clients offer more than the disks can write, while a store may be dead and space
+//! is short. Only they may suffer, and the cluster must be as before once they have stopped.
+//!
+//! The simulator does not run a store's disk probe, so this module probes in its place.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quorate_proto::NodeId;
+use quorate_wire::placement::DiskLatencyReport;
+
+use super::World;
+use crate::client::SimClient;
+use crate::client::load::{DEADLINE, EndedPut, Load};
+use crate::event_queue::MS;
+use crate::messages::PdRequest;
+use crate::overload::Overload;
+
+const SECOND: u64 = 1_000 * MS;
+const REGIONS: u64 = 12;
+const PROBE_INTERVAL: u64 = 250 * MS;
+/// The SDK's default timeout of one attempt.
+const ATTEMPT_TIMEOUT: u64 = 2 * SECOND;
+/// The time for which the normal latency is measured, before and after the burst.
+const CALM_TIME: u64 = 2 * SECOND;
+/// The time for which heavy clients start puts. The last ones end a [`DEADLINE`] later.
+const BURST_TIME: u64 = 15 * SECOND;
+/// The time from then until the latency must be normal.
+const RECOVERY_TIME: u64 = SECOND;
+/// The time that the stores' windows get to shrink to a slow disk.
+const ADAPTATION_TIME: u64 = 8 * SECOND;
+/// The limit on the light client's median latency in the rest of the burst. The window allows a
+/// second if followers are the bottleneck, and a heavy client's put waits for most of its deadline.
+const MAX_LATENCY: u64 = 1_500 * MS;
+/// The longest queue of a disk, and the longest time for which a write queue exceeds its limits.
+const MAX_BACKLOG: u64 = 3 * SECOND;
+/// The share of a disk's bandwidth that must go to puts that succeed.
+const MIN_GOODPUT_PERCENT: u64 = 80;
+
+/// What the probes of one store have found.
+#[derive(Default)]
+struct Probes {
+    unreported_us: Vec<u64>,
+    /// For how long its write queue has now exceeded its limits.
+    excess_time: u64,
+}
+
+/// What the probes of all stores have found.
+#[derive(Default)]
+struct Findings {
+    stores: BTreeMap<NodeId, Probes>,
+    /// The first problem of each kind.
+    problems: BTreeMap<&'static str, String>,
+}
+
+impl World {
+    pub(super) fn check_overload(&mut self, overload: Overload) {
+        let settings = self.cx.settings.clone();
+        for number in 1..REGIONS {
+            self.split_after(&settings.key(number * settings.keys / REGIONS - 1));
+        }
+        self.await_settled();
+        self.processes.values_mut().for_each(|process| process.copied_bytes = 0);
+        let regions = Vec::from_iter(self.cx.checks.regions().map(|region| region.id));
+
+        let start = self.cx.now() + CALM_TIME;
+        let (burst, recovered) =
+            (start..start + BURST_TIME, start + BURST_TIME + DEADLINE + RECOVERY_TIME);
+        let keys = |suffix: &[u8]| {
+            Vec::from_iter(
+                (0..settings.keys).map(|at| Bytes::from([&settings.key(at)[..], suffix].concat())),
+            )
+        };
+        let light = Load {
+            keys: keys(b" light"),
+            value: "small".into(),
+            interval: 100 * MS,
+            attempt_timeout: ATTEMPT_TIMEOUT,
+            until: recovered + CALM_TIME,
+            ended: Arc::default(),
+        };
+        let capacity = overload.puts_per_disk() * settings.stores / u64::from(settings.replicas);
+        let heavy = Load {
+            keys: keys(b" heavy"),
+            value: vec![b'x'; overload.value_bytes as usize].into(),
+            interval: SECOND * overload.heavy_clients / (capacity * overload.factor),
+            attempt_timeout: if overload.resends { ATTEMPT_TIMEOUT } else { DEADLINE },
+            until: burst.end,
+            ended: Arc::default(),
+        };
+
+        let mut findings = Findings::default();
+        self.add_load(&light);
+        self.probe_until(start, &mut findings);
+        (0..overload.heavy_clients).for_each(|_| self.add_load(&heavy));
+        let stores = self.store_nodes();
+        if let Some((dies, returns)) = overload.outage {
+            self.probe_until(start + dies, &mut findings);
+            let victim = self.one_of(&stores);
+            self.kill(victim, returns - dies);
+        }
+        self.probe_until(light.until + DEADLINE, &mut findings);
+
+        let mut problems = Vec::from_iter(findings.problems.into_values());
+        problems.extend(self.light_problem(&light.ended.lock(), &burst, recovered));
+        problems.extend(self.heavy_problem(&heavy.ended.lock(), &burst, overload));
+        for region in regions.into_iter().filter(|_| overload.outage.is_none()) {
+            if stores.iter().any(|node| self.cx.campaigns.last_two(region, *node).1 > start) {
+                problems.push(format!("overload caused an election in {region}"));
+            }
+        }
+        if !problems.is_empty() {
+            let (problems, count) = (problems.join("; "), stores.len());
+            return self
+                .cx
+                .checks
+                .fail(|| format!("{problems}; with {count} stores and {overload:?}"));
+        }
+        self.clients.iter_mut().for_each(|client| client.stopped = true);
+        self.check_end_state();
+        self.read_all_keys();
+        self.converge();
+    }
+
+    fn add_load(&mut self, load: &Load) {
+        let seed = self.draw((0, u64::MAX));
+        let mut client = SimClient::new(self.clients.len() as u64 + 1, seed, None);
+        client.offer(load.clone(), &mut self.cx);
+        self.clients.push(client);
+    }
+
+    fn probe_until(&mut self, end: u64, findings: &mut Findings) {
+        while self.cx.now() + PROBE_INTERVAL / 2 < end && self.cx.checks.violation.is_none() {
+            self.run_for(PROBE_INTERVAL);
+            self.store_nodes().into_iter().for_each(|node| self.probe(node, findings));
+        }
+    }
+
+    /// Returns the longest acceptable queue of a store's disk.
+    ///
+    /// Leaders do not wait for a follower that has been away, or that has more replicas than they
+    /// do. Each of its workers may then log and apply a second of entries and one more append.
+    fn max_disk_queue(&self, node: NodeId) -> u64 {
+        let settings = &self.cx.settings;
+        let may_lag =
+            self.processes[&node].run_number > 1 || settings.stores > u64::from(settings.replicas);
+        let lag = settings.overload.filter(|_| may_lag).map_or(0, |overload| {
+            SECOND + settings.raft.max_append_bytes * SECOND / overload.bandwidth
+        });
+        MAX_BACKLOG + 2 * settings.workers as u64 * lag
+    }
+
+    /// Measures and reports a store's disk latency, and checks its queues and its standing.
+    fn probe(&mut self, node: NodeId, findings: &mut Findings) {
+        let (now, fsync) = (self.cx.now(), self.draw(self.cx.settings.sync));
+        let Some((up, store)) = self.processes[&node].up.as_ref().zip(self.store(node)) else {
+            return;
+        };
+        let (latency, probes) =
+            (fsync + up.device.backlog(now), findings.stores.entry(node).or_default());
+        probes.excess_time =
+            if store.exceeds_queue_limits() { probes.excess_time + PROBE_INTERVAL } else { 0 };
+        let is_marked =
+            self.placement_state().is_some_and(|it| it.slow_stores().contains_key(&store.id));
+        for (holds, problem) in [
+            (latency > self.max_disk_queue(node), "has a long disk queue"),
+            (probes.excess_time > MAX_BACKLOG, "exceeds the limits of its write queue"),
+            (up.monitor.is_full(), "has filled its disk"),
+            (up.monitor.is_stalled(), "counts its disk as stalled"),
+            (is_marked, "is marked as slow or failing"),
+        ] {
+            if holds {
+                findings
+                    .problems
+                    .entry(problem)
+                    .or_insert(format!("{node} {problem} at {} ms", now / MS));
+            }
+        }
+        let space = up.monitor.space;
+        self.cx.note(format_args!("{node} probes its disk: {} ms, {space:?}", latency / MS));
+        if let Some(process) = self.processes.get_mut(&node) {
+            process.with_store(&mut self.cx, |store, _| store.record_probe(latency));
+        }
+        probes.unreported_us.push(latency / 1_000);
+        if probes.unreported_us.len() as u64 == SECOND / PROBE_INTERVAL {
+            let (store_id, fsync_us) = (node.0, std::mem::take(&mut probes.unreported_us));
+            let report = DiskLatencyReport { store_id, fsync_us, ..DiskLatencyReport::default() };
+            self.ask_placement(&PdRequest::DiskLatency(report));
+        }
+    }
+
+    fn light_problem(
+        &mut self,
+        puts: &[EndedPut],
+        burst: &Range<u64>,
+        recovered: u64,
+    ) -> Option<String> {
+        if let Some((at, error)) = puts.iter().find_map(|it| Some((it.end, it.error.as_ref()?))) {
+            return Some(format!("the light client failed at {} ms: {error}", at / MS));
+        }
+        let medians =
+            [0..burst.start, burst.start + ADAPTATION_TIME..burst.end, recovered..u64::MAX].map(
+                |period| {
+                    let started = puts.iter().filter(|put| period.contains(&put.start));
+                    let mut latencies = Vec::from_iter(started.map(|put| put.end - put.start));
+                    latencies.sort_unstable();
+                    latencies.get(latencies.len() / 2).copied().unwrap_or(DEADLINE)
+                },
+            );
+        let ([before, during, after], millis) = (medians, medians.map(|it| it / MS));
+        let summary =
+            format!("the light client waited {millis:?} ms before, in and after the burst");
+        self.cx.note(format_args!("{summary}"));
+        (during > MAX_LATENCY || after > 2 * before).then_some(summary)
+    }
+
+    fn heavy_problem(
+        &mut self,
+        puts: &[EndedPut],
+        burst: &Range<u64>,
+        overload: Overload,
+    ) -> Option<String> {
+        let completed = puts.iter().filter(|put| put.error.is_none() && burst.contains(&put.end));
+        let percent =
+            100 * completed.count() as u64 * SECOND / BURST_TIME / overload.puts_per_disk();
+        let summary = format!("the heavy clients completed {percent} % of what a disk takes");
+        self.cx.note(format_args!("{summary}"));
+        (percent < MIN_GOODPUT_PERCENT).then_some(summary)
+    }
+}
