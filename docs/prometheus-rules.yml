@@ -169,6 +169,13 @@ groups:
         annotations:
           summary: "{{ $labels.store }} has a much slower disk than the other stores"
 
+      - alert: QuorateStoreKeepsFailing
+        expr: max by (store) (quorate_placement_failing_store) == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.store }} keeps failing, and has lost its leaders"
+
       - alert: QuorateClockJumped
         expr: increase(quorate_clock_jumps_total[15m]) > 0
         labels: { severity: warning }

@@ -171,14 +171,26 @@ pub(super) fn write(context: &ServiceContext, engine: &dyn Engine, page: &mut Ex
         let help = "stores by state (leader only)";
         let names = [&StoreState::NAMES[..], &[SILENT]].concat();
         write_labeled_gauge(page, "stores_by_state", help, "state", &names, states);
-        let help = "1 for each store whose disk is much slower than its peers' (leader only)";
-        let mut family = page.labeled_gauge("quorate_placement_slow_store", help);
-        if let Some(leader) = leader {
-            for store in state.stores().keys() {
-                let is_slow = leader.slow_stores().contains_key(store);
-                family.sample(&[("store", &store.to_string())], u8::from(is_slow));
+        let mut write_flags = |name, help, is_set: &dyn Fn(&quorate_proto::StoreId) -> bool| {
+            let mut family = page.labeled_gauge(name, help);
+            for store in state.stores().values().filter(|_| leader.is_some()) {
+                let is_set = !store.persisted_state.is_gone() && is_set(&store.id);
+                family.sample(&[("store", &store.id.to_string())], u8::from(is_set));
             }
-        }
+        };
+        let marks = state.slow_stores();
+        let help = "1 for each store whose disk is much slower than its peers' (leader only)";
+        write_flags("quorate_placement_slow_store", help, &|id| {
+            marks.get(id).is_some_and(|it| !it.is_failing())
+        });
+        let help = "1 for each store that may not lead because it keeps failing (leader only)";
+        write_flags("quorate_placement_failing_store", help, &|id| {
+            marks.get(id).is_some_and(|it| it.is_failing())
+        });
+        let help = "1 for each drained store (leader only)";
+        write_flags("quorate_placement_drained_store", help, &|id| {
+            state.drained_stores().contains(id)
+        });
         let members = leader.into_iter().flat_map(|leader| leader.lifecycles().iter());
         let states = members.map(|(_, record)| (record.state.name(), 1));
         let help = "replicas in a membership change, by lifecycle state (leader only)";

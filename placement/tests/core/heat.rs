@@ -178,6 +178,7 @@ fn ten_thousand_regions_are_filtered_sorted_and_paged() {
     let machine = TestState::active(3);
     let state = &machine.state;
     let mut leader = Leader::new(Term(1), state, seconds(0));
+    leader.tick(state, seconds(0));
     let mut all = regions(&numbered_boundaries(10_000));
     all[1].region.peers.pop();
     for (number, store) in (1..).zip(state.stores().values()) {

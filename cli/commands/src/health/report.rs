@@ -2,8 +2,8 @@
 
 use quorate_client::{Error, PlacementClient};
 use quorate_placement::core::cluster::nodes::Seat;
+use quorate_placement::core::cluster::stores::SILENT_AFTER;
 use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
-use quorate_placement::core::health::responsiveness::SILENT_AFTER;
 use quorate_placement::core::leader::availability::{SILENT, STORE_SILENT};
 use quorate_proto::wire::placement::{MemberStatus, StatusResponse, StoreStatus};
 use quorate_proto::{StoreId, store_state};

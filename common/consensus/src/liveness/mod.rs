@@ -45,6 +45,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::NodeId;
 use quorate_wire::peer::{Beat, Vouch};
+use quorate_wire::placement::LateHeartbeats;
 
 use crate::options::RaftOptions;
 use crate::time::Instant;
@@ -119,6 +120,11 @@ impl StoreLiveness {
     /// Returns the monitor of this node's links.
     pub fn links(&mut self) -> &mut LinkMonitor {
         &mut self.links
+    }
+
+    /// Returns how often the network has lost or delayed each neighbour's heartbeats.
+    pub fn late_heartbeats(&self) -> Vec<LateHeartbeats> {
+        self.links.late_heartbeats()
     }
 
     /// Lets idle pairs rest while this node has more than `full_rate_neighbours` neighbours. The

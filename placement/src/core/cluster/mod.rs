@@ -3,6 +3,7 @@
 //! * Regions: the region [`tree`], their [`load`], and the [`heat`] map of keys.
 //! * Stores: their records and liveness ([`stores`]), [`labels`], heartbeats ([`report`]), the
 //!   history of their [`performance`], and the lists of [`slow_stores`] and of [`nodes`].
+//! * The state of the links between stores ([`store_links`]).
 //! * The scheduling [`policy`] and its placement [`rule`]s.
 //! * [`keyspaces`], GC [`safe_points`] and the log of [`events`].
 
@@ -18,6 +19,7 @@ pub mod report;
 pub mod rule;
 pub mod safe_points;
 pub mod slow_stores;
+pub mod store_links;
 pub mod stores;
 pub mod tree;
 mod tree_index;

@@ -1,18 +1,31 @@
 //! Store liveness, as the placement leader observes it from heartbeats.
 //!
+//! There is one record per store, one table of [links](super::store_links) and one clock. The
+//! evidence is the end of a report stream (a killed process), missing reports (a paused one), and
+//! what other stores hear. [`Liveness`] shows a failure within three seconds, but [`StoreState`],
+//! which scheduling follows, much later, so that a restart moves no data.
+//!
 //! This is soft state: a new leader starts every store's timeout afresh when it is elected. Time
 //! during which the leader itself was paused does not count against any store.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_consensus::host::conditions::PAUSE;
 use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
 use quorate_proto::store_state;
 
 use super::report::{ReceivedReport, StoreStats};
+use super::store_links::{BROKEN_AFTER, StoreLinks};
 
+/// Maximum running time that one tick adds. A longer gap means that the leader was paused.
+const MAX_TICK: Duration = Duration::from_millis(500);
+/// Time without a report after which the next one is overdue. Stores report once a second.
+const OVERDUE_AFTER: Duration = Duration::from_millis(1_200);
+/// The shorter limit that replaces [`SILENT_AFTER`] if another store cannot reach the store either.
+const CONFIRMED_SILENT_AFTER: Duration = Duration::from_millis(1_500);
+/// Time without a report after which a store is silent.
+pub const SILENT_AFTER: Duration = Duration::from_millis(2_500);
 /// A store is suspect after this long without a report: nothing is moved to it, and its leaders
 /// count as lost.
 pub const SUSPECT_AFTER: Duration = Duration::from_secs(20);
@@ -117,6 +130,23 @@ impl StoreState {
     ];
 }
 
+/// What the leader knows about a store's process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Liveness {
+    /// It has not reported to this leader yet, and nothing shows that it has failed.
+    Unreported,
+    /// Its reports arrive.
+    Reporting,
+    /// Its reports do not arrive, for however long, but another store still hears it.
+    CutOff,
+    /// Its report stream has ended, or its reports have stopped.
+    Silent,
+    /// It has not reported for the suspect timeout.
+    Suspect,
+    /// Its replicas must be replaced; see [`StoreContacts::is_lost`].
+    Lost,
+}
+
 /// How a store is known to have lost its replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DataLoss {
@@ -160,8 +190,10 @@ pub struct StoreContact {
     /// Reports up to this sequence number (or this time, for stores on an older release) are out of
     /// date.
     outdated_up_to: (u64, Instant),
-    /// How long the leader was paused since `at`.
-    paused_for: Duration,
+    /// The leader's running time at its last report.
+    reported: Duration,
+    /// The running time since which it has been reporting without interruption.
+    reporting_since: Duration,
 }
 
 impl StoreContact {
@@ -181,11 +213,10 @@ impl StoreContact {
 /// The liveness of all stores.
 #[derive(Debug)]
 pub struct StoreContacts {
-    /// When this leader started, plus the time for which it was paused. The timeouts of a store
-    /// that has not reported run from here.
-    since: Instant,
-    /// When the leader was last known to be running.
-    last_running: Instant,
+    started: Instant,
+    /// The time of the last tick, and the running time at that tick.
+    last_tick: Option<(Instant, Duration)>,
+    links: StoreLinks,
     last_seen: BTreeMap<StoreId, StoreContact>,
     /// The stores whose data directory was refused as out of date, each with the refused
     /// incarnation (run of its process).
@@ -198,8 +229,9 @@ impl StoreContacts {
     /// Creates the tracker for a leader that starts at `now`.
     pub fn new(now: Instant) -> Self {
         Self {
-            since: now,
-            last_running: now,
+            started: now,
+            last_tick: None,
+            links: StoreLinks::default(),
             last_seen: BTreeMap::new(),
             older_copies: BTreeMap::new(),
             suspect_after: SUSPECT_AFTER,
@@ -215,13 +247,15 @@ impl StoreContacts {
 
     /// Records that the leader is running; call it many times a second. Without it, a leader that
     /// resumes from a pause would declare all stores down at once.
-    pub fn record_running(&mut self, now: Instant) {
-        let pause = now.since(std::mem::replace(&mut self.last_running, now));
-        if pause >= PAUSE {
-            self.since = self.since + pause;
-            for last_seen in self.last_seen.values_mut() {
-                last_seen.paused_for += pause.min(now.since(last_seen.at));
-            }
+    pub fn tick(&mut self, now: Instant) {
+        self.last_tick = Some((now, self.running_time(now)));
+    }
+
+    /// Returns the time since this leader started, less its pauses since the first tick.
+    pub fn running_time(&self, now: Instant) -> Duration {
+        match self.last_tick {
+            Some((at, running_time)) => running_time + now.since(at).min(MAX_TICK),
+            None => now.since(self.started),
         }
     }
 
@@ -233,6 +267,12 @@ impl StoreContacts {
         if self.older_copies.get(&store).is_some_and(|refused| *refused != incarnation) {
             self.older_copies.remove(&store);
         }
+        let reported = self.running_time(now);
+        let on_stream = self.last_seen.get(&store).filter(|last| last.connected);
+        self.links.record(report, on_stream.is_some(), reported);
+        let reporting_since = on_stream
+            .filter(|last| reported < last.reported + SILENT_AFTER)
+            .map_or(reported, |last| last.reporting_since);
         let before =
             self.last_seen.get(&store).filter(|last_seen| last_seen.incarnation == incarnation);
         let complete = full || before.is_some_and(|last_seen| last_seen.has_full_report);
@@ -260,10 +300,12 @@ impl StoreContacts {
             sequence,
             acked,
             outdated_up_to: outdated,
-            paused_for: Duration::ZERO,
+            reported,
+            reporting_since,
         };
         self.last_seen.insert(store, last_seen);
     }
+
     /// Marks all of a store's reports so far as out of date, including those in flight.
     pub fn mark_outdated(&mut self, store: StoreId, now: Instant) {
         if let Some(last_seen) = self.last_seen.get_mut(&store) {
@@ -290,11 +332,26 @@ impl StoreContacts {
 
     /// Returns the time since a store's last report, or since this leader started if it has none.
     pub fn silence(&self, store: StoreId, now: Instant) -> Duration {
-        now.since(
-            self.last_seen
-                .get(&store)
-                .map_or(self.since, |last_seen| last_seen.at + last_seen.paused_for),
-        )
+        let reported = self.last(store).map_or(Duration::ZERO, |last| last.reported);
+        self.running_time(now).saturating_sub(reported)
+    }
+
+    /// Returns what is known about a store's process.
+    pub fn liveness(&self, store: &StoreInfo, now: Instant) -> Liveness {
+        let id = store.id;
+        if self.is_cut_off(id, now) {
+            Liveness::CutOff
+        } else if self.is_lost(store, now) {
+            Liveness::Lost
+        } else if self.is_overdue(id, now) {
+            Liveness::Suspect
+        } else if self.is_silent(id, now) {
+            Liveness::Silent
+        } else if self.last(id).is_some() {
+            Liveness::Reporting
+        } else {
+            Liveness::Unreported
+        }
     }
 
     /// Returns a store's state.
@@ -357,7 +414,89 @@ impl StoreContacts {
 
     /// Returns whether the store is connected and has reported within the suspect timeout.
     pub fn is_alive(&self, store: StoreId, now: Instant) -> bool {
-        self.last_seen.get(&store).is_some_and(|last_seen| last_seen.connected)
-            && self.silence(store, now) < self.suspect_after
+        self.has_reported_within(store, self.suspect_after, now)
+    }
+
+    /// Returns whether a store has stopped responding, for however long. A store that has not yet
+    /// reported to this leader is silent only if another store cannot reach it either.
+    pub fn is_silent(&self, store: StoreId, now: Instant) -> bool {
+        let is_confirmed =
+            || self.reporters(now).any(|(id, _)| self.links.unheard_since(id, store).is_some());
+        (self.last(store).is_some() && !self.has_reported_within(store, SILENT_AFTER, now))
+            || (self.silence(store, now) >= CONFIRMED_SILENT_AFTER && is_confirmed())
+    }
+
+    /// Returns whether a store's next report is overdue, or the store is not connected to this
+    /// leader. On its own, this does not show that the store has failed.
+    pub fn is_report_overdue(&self, store: StoreId, now: Instant) -> bool {
+        !self.has_reported_within(store, OVERDUE_AFTER, now)
+    }
+
+    /// Returns whether the last report of a responsive store says that it hears this one.
+    pub fn is_heard(&self, store: StoreId, now: Instant) -> bool {
+        self.reporters(now).any(|(id, _)| self.links.hears(id, store))
+    }
+
+    /// Returns the links between stores.
+    pub fn links(&self) -> &StoreLinks {
+        &self.links
+    }
+
+    /// Returns whether one of two stores keeps reporting that it cannot reach the other.
+    pub fn is_link_broken(&self, one: StoreId, other: StoreId) -> bool {
+        [(one, other), (other, one)].into_iter().any(|(receiver, sender)| {
+            let unheard = self.links.unheard_since(receiver, sender).zip(self.last(receiver));
+            unheard.is_some_and(|(since, last)| last.reported >= since + BROKEN_AFTER)
+        })
+    }
+
+    /// Iterates over the broken links between running stores, as (sender, receiver).
+    pub fn broken_links(&self) -> impl Iterator<Item = (StoreId, StoreId)> {
+        self.unheard_links()
+            .filter(|(_, [by_receiver, by_sender])| {
+                *by_receiver >= BROKEN_AFTER && !by_sender.is_zero()
+            })
+            .map(|((receiver, sender), _)| match self.links.is_unasked(receiver, sender) {
+                true => (receiver, sender),
+                false => (sender, receiver),
+            })
+    }
+
+    /// Iterates over the links without heartbeats, as (receiver, sender), with the time for which
+    /// each end has kept reporting since. That excludes a sender that has stopped or restarted.
+    pub fn unheard_links(&self) -> impl Iterator<Item = ((StoreId, StoreId), [Duration; 2])> {
+        self.links.unheard().filter_map(|(receiver, sender, since)| {
+            let ends = [self.last(receiver)?, self.last(sender)?];
+            let since = since.max(ends[1].reporting_since);
+            Some(((receiver, sender), ends.map(|end| end.reported.saturating_sub(since))))
+        })
+    }
+
+    /// Returns the addresses of the members that a store cannot call, or none if it is silent.
+    pub fn unreachable_members(&self, store: StoreId, now: Instant) -> Vec<String> {
+        match self.has_reported_within(store, SILENT_AFTER, now) {
+            true => self.links.unreachable_members(store),
+            false => Vec::new(),
+        }
+    }
+
+    fn is_cut_off(&self, store: StoreId, now: Instant) -> bool {
+        let reported = self.last(store).map_or(Duration::ZERO, |last| last.reported);
+        // A store that has just started hears all its peers until their heartbeats time out.
+        !self.has_reported_within(store, SILENT_AFTER, now)
+            && self.reporters(now).any(|(id, other)| {
+                other.reported >= reported.max(other.reporting_since) + SILENT_AFTER
+                    && self.links.hears(id, store)
+            })
+    }
+
+    /// Iterates over the stores whose last report is recent enough to be evidence about others.
+    fn reporters(&self, now: Instant) -> impl Iterator<Item = (StoreId, &StoreContact)> {
+        let all = self.last_seen.iter().map(|(id, last)| (*id, last));
+        all.filter(move |(id, _)| self.has_reported_within(*id, SILENT_AFTER, now))
+    }
+
+    fn has_reported_within(&self, store: StoreId, limit: Duration, now: Instant) -> bool {
+        self.last(store).is_some_and(|last| last.connected) && self.silence(store, now) < limit
     }
 }

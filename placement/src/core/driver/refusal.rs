@@ -7,6 +7,7 @@ use super::membership_check::KnownGroup;
 use crate::core::changes::lifecycle::{MemberChangeError, UnsafeChange};
 use crate::core::changes::operators::OperatorError;
 use crate::core::cluster::report::BadReport;
+use crate::core::leader::drains::DrainRefusal;
 use crate::core::leader::{RemoveRefusal, TransferRefusal};
 use crate::core::replicated::command::{CommandOutcome, JoinRefusal, MemberRefusal};
 use crate::core::replicated::settings::BadSetting;
@@ -240,6 +241,19 @@ impl From<RemoveRefusal> for PlacementRefusal {
     }
 }
 
+impl From<DrainRefusal> for PlacementRefusal {
+    fn from(refusal: DrainRefusal) -> Self {
+        let kind = match refusal {
+            DrainRefusal::Unknown(_) => RefusalKind::NotFound,
+            DrainRefusal::Unsupported
+            | DrainRefusal::SoleVoter(..)
+            | DrainRefusal::OthersDrained(..)
+            | DrainRefusal::Paused => RefusalKind::FailedPrecondition,
+        };
+        Self::new(kind, refusal.to_string())
+    }
+}
+
 impl From<TransferRefusal> for PlacementRefusal {
     fn from(refusal: TransferRefusal) -> Self {
         let kind = match refusal {
@@ -247,6 +261,8 @@ impl From<TransferRefusal> for PlacementRefusal {
             TransferRefusal::NoLeader(_) => RefusalKind::Unavailable,
             TransferRefusal::NoEligibleVoter { .. }
             | TransferRefusal::PoorlyConnected(_)
+            | TransferRefusal::FailingStore(_)
+            | TransferRefusal::Drained(_)
             | TransferRefusal::SlowStore(_) => RefusalKind::FailedPrecondition,
             TransferRefusal::Operator(error) => return error.into(),
         };

@@ -356,7 +356,6 @@ fn bootstrap_regions(ctx: &mut LeaderContext<'_>) -> Duration {
 
 /// Advances scheduling, and sends the resulting operator steps to the connected stores.
 fn plan(ctx: &mut LeaderContext<'_>) -> Duration {
-    ctx.leader.record_running(ctx.at.now);
     for store in ctx.leader.tick(ctx.state, ctx.at.now) {
         if ctx.streams.contains_key(&store) {
             let orders = ctx.take_due_orders(store);
@@ -412,7 +411,8 @@ fn change_group(ctx: &mut LeaderContext<'_>) -> Duration {
     if let Some(command) = ctx.leader.plan_seats(ctx.state, &raft_progress, now) {
         ctx.propose(LeaderProposal::Seat, &command);
     }
-    match ctx.leader.advance_placement_group(ctx.state, &raft_progress, now) {
+    let step = ctx.leader.advance_placement_group(ctx.state, &raft_progress, now);
+    match step.or_else(|| ctx.leader.evict_placement_leader(ctx.state, &raft_progress)) {
         None => {}
         Some(PlacementGroupStep::Transfer { to, why }) => {
             tracing::info!(to = to.0, %why, "transferring placement leadership");

@@ -139,6 +139,11 @@ impl ChangeDetector {
         }
     }
 
+    /// Returns the store that was last reported to lead a region.
+    pub fn last_leader(&self, region: RegionId) -> Option<StoreId> {
+        self.last_leaders.get(&region).map(|(store, _)| *store)
+    }
+
     /// Returns one event per store for the leaders elected since the last scan.
     pub fn take_election_events(&mut self, at_ms: u64) -> Vec<PendingEvent> {
         let elected = std::mem::take(&mut self.elected).into_iter();

@@ -1,7 +1,7 @@
 //! Broken links between running processes, and their effect on a quorum (ADR 80).
 //!
 //! Stores report their links to each other in their heartbeats
-//! ([`responsiveness`](super::responsiveness)). Every placement member tracks its own links
+//! ([`store_links`](crate::core::cluster::store_links)). Every member tracks its own links
 //! ([`MemberLinks`]), and the leader collects them for each status request. A link is listed only
 //! if both of its ends are known to run; otherwise the process is reported instead.
 

@@ -1,4 +1,4 @@
-//! Detects network partitions: stores that cannot reach each other although placement reaches both.
+//! Announces partitions: stores that cannot reach each other although placement reaches both.
 //!
 //! Each store reports the peers that it cannot reach. An unreachable peer may simply have died, so
 //! a partition is confirmed only if **both** stores are still reporting to placement some time
@@ -8,10 +8,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
 
 use crate::core::cluster::events::{PendingEvent, Severity};
+use crate::core::cluster::stores::StoreContacts;
 
 /// A partition is confirmed if both stores still report this long after the link was first reported
 /// as broken. That is longer than a restart takes, or than a dead store's reports take to stop.
@@ -19,68 +19,39 @@ const CONFIRM_AFTER: Duration = Duration::from_secs(3);
 /// If more stores than this are affected, a single event covers all of them.
 const MAX_EVENTS: usize = 8;
 
-/// A broken link in one direction.
-#[derive(Clone, Copy, Debug)]
-struct BrokenLink {
-    since: Instant,
-    announced: bool,
-}
-
-/// The broken links between stores. Its size is bounded by that of the reports.
+/// The broken links that were announced in an event, as (receiver, sender).
 #[derive(Debug, Default)]
-pub struct Partitions {
-    /// Keyed by the reporting store and the store that it cannot reach.
-    links: BTreeMap<(StoreId, StoreId), BrokenLink>,
-    /// Links that were reported as broken in an event and have healed since the last scan.
-    healed: BTreeSet<(StoreId, StoreId)>,
-}
+pub struct Partitions(BTreeSet<(StoreId, StoreId)>);
 
 impl Partitions {
     /// Returns the number of broken links that were announced in an event.
     pub fn announced_count(&self) -> usize {
-        self.links.values().filter(|link| link.announced).count()
+        self.0.len()
     }
 
-    /// Records the peers that a store reports as unreachable.
-    pub fn record_unreachable(&mut self, store: StoreId, unreachable: &[StoreId], now: Instant) {
-        let healed = &mut self.healed;
-        self.links.retain(|pair, link| {
-            let is_healed = pair.0 == store && !unreachable.contains(&pair.1);
-            if is_healed && link.announced {
-                healed.insert(*pair);
-            }
-            !is_healed
-        });
-        for other in unreachable.iter().filter(|other| **other != store) {
-            let announced = self.healed.remove(&(store, *other));
-            self.links.entry((store, *other)).or_insert(BrokenLink { since: now, announced });
-        }
-    }
-
-    /// Returns events for partitions that were confirmed or have healed. `last_seen` returns the
-    /// time of a live store's last report.
+    /// Returns events for partitions between the stores in `up` that were confirmed or have healed.
+    /// If either store is down, that is reported instead of a partition.
     pub fn scan(
         &mut self,
-        last_seen: impl Fn(StoreId) -> Option<Instant>,
+        contacts: &StoreContacts,
+        up: &BTreeSet<StoreId>,
         at_ms: u64,
     ) -> Vec<PendingEvent> {
-        let mut found: BTreeMap<StoreId, Vec<StoreId>> = BTreeMap::new();
-        self.links.retain(|(store, other), link| {
-            // If either store is down, that is reported instead of a partition.
-            let (Some(store_seen), Some(other_seen)) = (last_seen(*store), last_seen(*other))
-            else {
-                return false;
-            };
-            let is_confirmed = store_seen.min(other_seen) >= link.since + CONFIRM_AFTER;
-            if is_confirmed && !link.announced {
-                link.announced = true;
-                found.entry(*store).or_default().push(*other);
-            }
-            true
-        });
+        let are_up = |store, other| up.contains(&store) && up.contains(&other);
         let mut healed: BTreeMap<StoreId, Vec<StoreId>> = BTreeMap::new();
-        for (store, other) in std::mem::take(&mut self.healed) {
-            healed.entry(store).or_default().push(other);
+        self.0.retain(|&(store, other)| {
+            let is_broken = contacts.links().unheard_since(store, other).is_some();
+            if !is_broken {
+                healed.entry(store).or_default().push(other);
+            }
+            is_broken && are_up(store, other)
+        });
+        let mut found: BTreeMap<StoreId, Vec<StoreId>> = BTreeMap::new();
+        for ((store, other), reported_for) in contacts.unheard_links() {
+            let is_confirmed = reported_for.iter().all(|time| *time >= CONFIRM_AFTER);
+            if is_confirmed && are_up(store, other) && self.0.insert((store, other)) {
+                found.entry(store).or_default().push(other);
+            }
         }
         let mut events =
             to_events(found, Severity::Critical, "partition-found", at_ms, |store, others| {

@@ -1,4 +1,5 @@
-//! Detects stores whose fsyncs are much slower than their peers', and their recovery.
+//! Marks stores whose fsyncs are much slower than their peers', or that keep having
+//! [`faults`](super::faults), and ends each mark after a wait that doubles with every relapse.
 //!
 //! Every store reports the results of its disk probe (periodic test fsyncs) once a second; their
 //! mean latency is a *sample*. The *baseline* is the latency that a majority of the stores has
@@ -21,15 +22,20 @@ use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
 use quorate_wire::placement::DiskLatencyReport;
 
+use super::faults::Verdict;
 use crate::core::cluster::events::{PendingEvent, Severity};
 use crate::core::cluster::policy::SlowStoreSettings;
-use crate::core::cluster::slow_stores::{SlowStore, SlowStores};
+use crate::core::cluster::slow_stores::{SlowCause, SlowStore, SlowStores};
 
 /// The kind of the status condition that marks a slow store, and of the event that reports that it
 /// became slow.
 pub const STORE_SLOW: &str = "store-slow";
 /// The event that reports that a store no longer counts as slow.
 pub const STORE_SLOW_ENDED: &str = "store-slow-ended";
+/// Like [`STORE_SLOW`], for a store that keeps failing.
+pub const STORE_FAILING: &str = "store-failing";
+/// The event that reports that a store no longer counts as failing.
+pub const STORE_FAILING_ENDED: &str = "store-failing-ended";
 
 /// The interval at which stores report, and so the time that one sample stands for.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -57,6 +63,8 @@ const RECOVERY_PENALTY: Duration = Duration::from_secs(10);
 const RELAPSE_WINDOW: Duration = Duration::from_secs(15 * 60);
 /// Each relapse doubles the recovery time, up to this many times.
 const MAX_DOUBLINGS: u32 = 5;
+/// Writes are replicated, so an overload slows down at least this many disks.
+const OVERLOADED_DISKS: usize = 3;
 
 /// The detector's state. Its size is linear in the number of stores.
 #[derive(Debug)]
@@ -120,6 +128,7 @@ impl SlowStoreDetector {
     pub fn scan(
         &mut self,
         stores: &BTreeSet<StoreId>,
+        is_overloaded: bool,
         settings: SlowStoreSettings,
         now: Instant,
         now_ms: u64,
@@ -128,7 +137,11 @@ impl SlowStoreDetector {
             history.samples.retain(|sample| now.since(sample.at) <= BASELINE_WINDOW);
             history.outliers.retain(|(at, _)| now.since(*at) <= SCORE_WINDOW);
         }
-        let baseline = self.baseline(stores);
+        // If overload has also filled the other disks' queues, the longest queue is merely that of
+        // the store with the most writes.
+        let is_congested =
+            |it: &Duration| is_overloaded && *it >= settings.min_fsync * SEVERE_FACTOR;
+        let baseline = self.baseline(stores, is_overloaded).filter(|it| !is_congested(it));
         let is_outlier = |latency: Duration| {
             latency >= settings.min_fsync
                 && baseline.is_some_and(|baseline| latency >= baseline * settings.ratio)
@@ -142,22 +155,22 @@ impl SlowStoreDetector {
             for sample in due {
                 self.evaluated_until = self.evaluated_until.max(sample.at);
                 let Some(latency) = sample.mean else { continue };
-                if let Some(slow) = self.slow.get(id) {
+                if let Some(slow) = self.slow.get(id).copied() {
+                    let SlowCause::Disk { fsync_latency, .. } = slow.cause else { continue };
                     // The 50 % margin adds hysteresis. The store must also have become faster
                     // itself, so that it does not recover merely because the others stall too.
                     let is_good = !is_outlier(latency + latency / 2)
-                        && latency < settings.min_fsync.max(slow.fsync_latency / 2);
+                        && latency < settings.min_fsync.max(fsync_latency / 2);
                     if history.count_towards_recovery(is_good, slow.relapses, settings, now) {
                         self.slow.remove(id);
-                        events.push(slow_ended_event(*id, "its fsyncs are fast again", now_ms));
+                        events.push(ended_event(*id, &slow, "its fsyncs are fast again", now_ms));
                     }
                 } else if is_outlier(latency)
                     && let Some(peers_fsync) = baseline
                     && let Some(fsync) = history.count_outlier(latency, settings, now)
                 {
                     let slow = SlowStore {
-                        fsync_latency: fsync,
-                        peers_fsync,
+                        cause: SlowCause::Disk { fsync_latency: fsync, peers_fsync },
                         relapses: history.relapses(now),
                     };
                     self.slow.insert(*id, slow);
@@ -170,14 +183,73 @@ impl SlowStoreDetector {
         events
     }
 
+    /// Marks the stores that keep failing, and counts the others' time towards their recovery.
+    /// Returns an event for each change. Call it once a second.
+    pub fn apply_verdicts(
+        &mut self,
+        verdicts: BTreeMap<StoreId, Verdict>,
+        settings: SlowStoreSettings,
+        now: Instant,
+        now_ms: u64,
+    ) -> Vec<PendingEvent> {
+        let mut events = Vec::new();
+        let mut unmarked = verdicts.keys().filter(|id| !self.slow.contains_key(id)).count();
+        let majority = verdicts.len() / 2 + 1;
+        for (id, verdict) in verdicts {
+            let history = self.histories.entry(id).or_default();
+            match (self.slow.get(&id).copied(), verdict) {
+                (None, Verdict::Failing(fault)) if unmarked > majority => {
+                    let cause = SlowCause::Failing(fault);
+                    let slow = SlowStore { cause, relapses: history.relapses(now) };
+                    self.slow.insert(id, slow);
+                    unmarked -= 1;
+                    let text = format!("{id} {}", self.describe(id, &slow, settings));
+                    let event = PendingEvent::new(Severity::Warning, STORE_FAILING, text, now_ms);
+                    events.push(event.with_node(id));
+                }
+                (Some(slow), Verdict::Failing(_) | Verdict::Faulty) if slow.is_failing() => {
+                    history.healthy_time = Duration::ZERO;
+                }
+                (Some(slow), Verdict::Working) if slow.is_failing() => {
+                    if history.count_towards_recovery(true, slow.relapses, settings, now) {
+                        self.slow.remove(&id);
+                        events.push(ended_event(id, &slow, "its faults have stopped", now_ms));
+                    }
+                }
+                (_, Verdict::Failing(_) | Verdict::Faulty | Verdict::Absent | Verdict::Working) => {
+                }
+            }
+        }
+        events
+    }
+
+    /// Discards a store's outliers so far, because its own work explains them.
+    pub fn excuse(&mut self, store: StoreId) {
+        if let Some(history) = self.histories.get_mut(&store) {
+            history.outliers.clear();
+        }
+    }
+
+    /// Describes a marked store. The text follows the store's name.
+    pub fn describe(&self, id: StoreId, slow: &SlowStore, settings: SlowStoreSettings) -> String {
+        if !slow.is_failing() {
+            return slow.to_string();
+        }
+        let healthy_time = self.histories.get(&id).map_or(Duration::ZERO, |it| it.healthy_time);
+        let seconds = recovery_time(slow.relapses, settings).saturating_sub(healthy_time).as_secs();
+        format!("{slow}, and may lead again after {seconds} s without a fault")
+    }
+
     /// Forgets the stores for which `reason` returns `Some`. Returns an event for each slow one.
     pub fn forget(
         &mut self,
         reason: impl Fn(StoreId) -> Option<&'static str>,
         now_ms: u64,
     ) -> Vec<PendingEvent> {
-        let events =
-            self.slow.keys().filter_map(|id| Some(slow_ended_event(*id, reason(*id)?, now_ms)));
+        let events = self
+            .slow
+            .iter()
+            .filter_map(|(id, slow)| Some(ended_event(*id, slow, reason(*id)?, now_ms)));
         let events = events.collect();
         self.slow.retain(|id, _| reason(*id).is_none());
         self.histories.retain(|id, _| reason(*id).is_none());
@@ -185,8 +257,9 @@ impl SlowStoreDetector {
     }
 
     /// Returns the latency that a majority of `stores` has stayed within. Slow stores and those
-    /// without samples are not part of that majority, so only a minority can become slow.
-    fn baseline(&self, stores: &BTreeSet<StoreId>) -> Option<Duration> {
+    /// without samples are not part of that majority, so only a minority can become slow. During
+    /// an overload, a store must also be slower than the other stores that bear it.
+    fn baseline(&self, stores: &BTreeSet<StoreId>, is_overloaded: bool) -> Option<Duration> {
         let worst = |id: &StoreId| {
             let samples = self.histories.get(id)?.samples.iter();
             samples
@@ -196,7 +269,9 @@ impl SlowStoreDetector {
         let others = stores.iter().filter(|id| !self.slow.contains_key(id));
         let mut latencies: Vec<Duration> = others.filter_map(worst).collect();
         latencies.sort_unstable();
-        latencies.get(stores.len() / 2).copied()
+        let loaded =
+            if is_overloaded { latencies.len().saturating_sub(OVERLOADED_DISKS) } else { 0 };
+        latencies.get(loaded.max(stores.len() / 2)).copied()
     }
 }
 
@@ -228,8 +303,7 @@ impl History {
             true => self.healthy_time + REPORT_INTERVAL,
             false => self.healthy_time.saturating_sub(RECOVERY_PENALTY),
         };
-        let has_recovered =
-            self.healthy_time >= settings.recovery * (1 << relapses.min(MAX_DOUBLINGS));
+        let has_recovered = self.healthy_time >= recovery_time(relapses, settings);
         if has_recovered {
             (self.healthy_time, self.recovered) = (Duration::ZERO, Some((now, relapses)));
         }
@@ -243,9 +317,17 @@ impl History {
     }
 }
 
-fn slow_ended_event(store: StoreId, reason: &str, now_ms: u64) -> PendingEvent {
-    let text = format!("{store} no longer counts as slow: {reason}");
-    PendingEvent::new(Severity::Info, STORE_SLOW_ENDED, text, now_ms).with_node(store)
+fn recovery_time(relapses: u32, settings: SlowStoreSettings) -> Duration {
+    settings.recovery * (1 << relapses.min(MAX_DOUBLINGS))
+}
+
+fn ended_event(store: StoreId, slow: &SlowStore, reason: &str, now_ms: u64) -> PendingEvent {
+    let (kind, what) = match slow.cause {
+        SlowCause::Disk { .. } => (STORE_SLOW_ENDED, "slow"),
+        SlowCause::Failing(_) => (STORE_FAILING_ENDED, "failing"),
+    };
+    let text = format!("{store} no longer counts as {what}: {reason}");
+    PendingEvent::new(Severity::Info, kind, text, now_ms).with_node(store)
 }
 
 fn mean(latencies: impl ExactSizeIterator<Item = Duration>) -> Option<Duration> {

@@ -1,7 +1,7 @@
 //! Availability as clients experience it: which voters are live and caught up in each region.
 //!
 //! Everything here is derived from
-//! [`FailureDetector`](crate::core::health::responsiveness::FailureDetector) and the last report of
+//! [`StoreContacts`](crate::core::cluster::stores::StoreContacts) and the last report of
 //! each region. No scheduler or checker reads it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ use super::Leader;
 use crate::core::cluster::nodes::MIN_REDUNDANT_NODES;
 use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::rule::unmet::unmet_rules;
-use crate::core::cluster::stores::{PersistedStoreState, StoreInfo, StoreState};
+use crate::core::cluster::stores::{Liveness, PersistedStoreState, StoreInfo, StoreState};
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::health::conditions::RULE_UNSATISFIABLE;
 use crate::core::health::links;
@@ -147,9 +147,7 @@ impl Leader {
             })
         };
         let mut live = self.serving_stores(state, now);
-        live.retain(|store| {
-            !self.health.responsiveness.is_silent(*store, now) && !is_stalled(store)
-        });
+        live.retain(|store| !self.stores.is_silent(*store, now) && !is_stalled(store));
         let is_unreported = |store: &&StoreId| {
             self.stores.last(**store).is_none_or(|contact| !contact.has_full_report)
         };
@@ -160,16 +158,15 @@ impl Leader {
         let is_full =
             |store: &&StoreId| self.stores.last(**store).is_some_and(|it| it.stats.disk_full);
         let full = live.iter().filter(is_full).copied().collect();
-        let unreachable = self.health.responsiveness.unreachable_stores().collect();
+        let unreachable = self.stores.links().unheard().map(|(_, sender, _)| sender).collect();
         let broken_links = self
-            .health
-            .responsiveness
-            .confirmed_broken_links()
+            .stores
+            .broken_links()
             .filter(|(from, to)| live.contains(from) && live.contains(to))
             .collect();
         let is_cut = |store: &StoreId| {
             self.tree.hosted_by(*store).next().is_some()
-                && self.health.responsiveness.is_cut_from_placement(*store, now)
+                && self.stores.liveness(&state.stores()[store], now) == Liveness::CutOff
         };
         let cut_from_placement = state.stores().keys().copied().filter(is_cut).collect();
         LiveStores {
@@ -186,7 +183,7 @@ impl Leader {
 
     /// Returns the addresses of the placement members that a store cannot call directly.
     pub fn unreachable_members(&self, store: StoreId, now: Instant) -> Vec<String> {
-        self.health.responsiveness.unreachable_members(store, now)
+        self.stores.unreachable_members(store, now)
     }
 
     /// Returns the regions that may have an unhealthy replica or no live leader, in id order. All
@@ -226,7 +223,7 @@ impl Leader {
     /// Returns whether a store has stopped responding. This is detected long before its state
     /// becomes `Suspect`.
     pub(super) fn is_silent(&self, store: StoreId, now: Instant) -> bool {
-        self.health.responsiveness.is_silent(store, now)
+        self.stores.is_silent(store, now)
     }
 
     /// Returns the name of a store's state, with [`SILENT`] between `Up` and `Suspect`.
@@ -246,7 +243,7 @@ impl Leader {
         let is_cut_off = |leader: StoreId| {
             (stores.unreachable.contains(&leader) || stores.unreachable.contains(&peer.store))
                 && stores.live.contains(&leader)
-                && self.health.responsiveness.is_link_broken(leader, peer.store)
+                && self.stores.is_link_broken(leader, peer.store)
         };
         if !stores.live.contains(&peer.store)
             || is_unreachable(info, peer)
@@ -283,7 +280,10 @@ impl Leader {
     /// may lag while the region still commits.
     pub(super) fn cannot_commit(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
         info.leader_reported
-            && self.health.responsiveness.is_commit_stuck(info.region.id, stores.now)
+            && self
+                .health
+                .responsiveness
+                .is_commit_stuck(info.region.id, self.stores.running_time(stores.now))
             && !has_majority(info, |peer| {
                 self.replica_health(info, peer, stores) > ReplicaHealth::Lagging
             })
@@ -293,8 +293,8 @@ impl Leader {
     pub(super) fn has_live_leader(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
         let Some(leader) = info.leader.filter(|_| info.leader_reported) else { return false };
         stores.live.contains(&leader.store)
-            || (self.health.responsiveness.silence(leader.store, stores.now) < ELECTION_GRACE
-                && self.health.responsiveness.is_silent(leader.store, stores.now)
+            || (self.stores.silence(leader.store, stores.now) < ELECTION_GRACE
+                && self.stores.is_silent(leader.store, stores.now)
                 && self.has_quorum(info, stores, |peer| self.replica_health(info, peer, stores)))
     }
 

@@ -1,14 +1,11 @@
 //! The once-per-second scan that generates events: store states, regions without a leader or a
 //! quorum, network partitions between stores, and summaries of changes too frequent to list singly.
 
-use std::collections::BTreeMap;
-
 use quorate_consensus::time::Instant;
-use quorate_proto::{RegionId, StoreId};
+use quorate_proto::RegionId;
 
 use super::Leader;
 use super::summary::live_voters;
-use crate::core::cluster::stores::StoreState;
 use crate::core::replicated::state::ClusterState;
 
 /// Regions per scan. In a larger cluster, the next scan continues where this one stopped.
@@ -27,21 +24,9 @@ impl Leader {
         let unmet = self.rule_conditions(state, now).into_iter();
         let unmet = unmet.map(|rule| format!("{} {}", rule.process, rule.text)).collect();
         events.extend(self.health.changes.observe_unmet_rules(unmet, now_ms));
-        let mut last_seen = BTreeMap::new();
-        for store in state.stores().values() {
-            let up = match self.stores.state(store, now) {
-                StoreState::Up | StoreState::Leaving => self.stores.is_alive(store.id, now),
-                StoreState::Joining | StoreState::Suspect | StoreState::Down | StoreState::Left => {
-                    false
-                }
-            };
-            if let Some(contact) = self.stores.last(store.id).filter(|_| up) {
-                last_seen.insert(store.id, contact.at);
-            }
-        }
-        let last_seen = |store: StoreId| last_seen.get(&store).copied();
-        events.extend(self.health.partitions.scan(last_seen, now_ms));
         let serving = self.serving_stores(state, now);
+        let up = serving.iter().copied().filter(|id| self.stores.is_alive(*id, now)).collect();
+        events.extend(self.health.partitions.scan(&self.stores, &up, now_ms));
         let mut regions: Vec<_> =
             self.tree.iter_after(self.scan_cursor).take(REGIONS_PER_SCAN).collect();
         let last = regions.get(REGIONS_PER_SCAN - 1).map(|info| info.region.id);

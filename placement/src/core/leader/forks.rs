@@ -84,7 +84,7 @@ impl Leader {
 
     /// Returns whether the store of a region's last leader still runs, although it does not report.
     fn is_led_unseen(&self, info: &RegionStatus, now: Instant) -> bool {
-        info.reported_leader().is_some_and(|store| self.health.responsiveness.is_heard(store, now))
+        info.reported_leader().is_some_and(|store| self.stores.is_heard(store, now))
             && !self.stepped_down.contains(&info.region.id)
     }
 
@@ -94,7 +94,7 @@ impl Leader {
             |peer: &Peer| self.stores.last(peer.store).is_some_and(|it| it.has_full_report);
         let may_run = |peer: &Peer| {
             !self.is_silent(peer.store, now)
-                && self.health.responsiveness.silence(peer.store, now) < FIRST_REPORT_TIMEOUT
+                && self.stores.silence(peer.store, now) < FIRST_REPORT_TIMEOUT
         };
         has_majority(info, may_run)
             && info.region.peers.iter().any(|peer| may_run(peer) && !has_reported(peer))

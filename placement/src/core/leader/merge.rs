@@ -57,7 +57,7 @@ impl Leader {
 
     fn drive_merge(&mut self, state: &ClusterState, operator: &Operator, now: Instant) {
         let (region, now_ms) = (operator.region, self.time_ms(now));
-        let is_overdue = |store| self.health.responsiveness.is_report_overdue(store, now);
+        let is_overdue = |store| self.stores.is_report_overdue(store, now);
         match merge::next(&self.tree, operator, is_overdue, now_ms) {
             MergeStep::Finished(outcome) => return self.end_merge(operator, outcome, now_ms),
             MergeStep::Abort(outcome) => return self.abort_merge(region, outcome, now_ms),

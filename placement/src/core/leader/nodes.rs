@@ -11,7 +11,7 @@ use quorate_wire::placement_state::RegisterNode;
 use super::{Leader, MAX_VOTERS, RaftProgress, RemoveRefusal};
 use crate::core::cluster::events::{PendingEvent, Severity};
 use crate::core::cluster::nodes::{MIN_REDUNDANT_NODES, NodeInfo, Seat};
-use crate::core::cluster::stores::{PersistedStoreState, StoreInfo, StoreState};
+use crate::core::cluster::stores::{Liveness, PersistedStoreState, StoreInfo, StoreState};
 use crate::core::replicated::command::Command;
 use crate::core::replicated::state::ClusterState;
 
@@ -201,9 +201,10 @@ impl Leader {
     pub(super) fn may_shrink(&self, state: &ClusterState, store: StoreId, now: Instant) -> bool {
         let works = |id: &StoreId| {
             !self.is_removal_approved(*id, now)
-                && state.stores().get(id).is_some_and(|it| self.stores.is_serving(it, now))
-                && self.stores.is_alive(*id, now)
-                && !self.is_silent(*id, now)
+                && state
+                    .stores()
+                    .get(id)
+                    .is_some_and(|it| self.stores.liveness(it, now) == Liveness::Reporting)
                 && self.stores.last(*id).is_none_or(|it| !it.stats.disk_full)
         };
         state.nodes().contains_key(&store)

@@ -146,8 +146,7 @@ impl Leader {
             );
         }
         let settled = Duration::from_millis(request.settled_ms);
-        let is_outdated =
-            |other: &StoreId| self.health.responsiveness.silence(*other, now) >= settled;
+        let is_outdated = |other: &StoreId| self.stores.silence(*other, now) >= settled;
         if !stores.unreported.is_empty()
             || (stores.live.len() > 1 && stores.live.iter().any(is_outdated))
         {
@@ -191,7 +190,7 @@ impl Leader {
     fn check_links(&self, store: StoreId, stores: &LiveStores) -> Result<(), NotReady> {
         let broken = |one: StoreId| -> BTreeSet<StoreId> {
             let others = stores.live.iter().copied();
-            others.filter(|other| self.health.responsiveness.is_link_suspect(one, *other)).collect()
+            others.filter(|other| self.stores.links().is_suspect(one, *other)).collect()
         };
         let own = broken(store);
         match own.iter().find(|other| broken(**other).len() <= own.len()) {

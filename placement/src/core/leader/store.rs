@@ -16,7 +16,7 @@ use super::availability::{has_majority, quorum_advice};
 use crate::core::changes::lifecycle::MemberIntent;
 use crate::core::changes::operators::OperatorError;
 use crate::core::cluster::rule::RuleRole;
-use crate::core::cluster::stores::{PersistedStoreState, StoreInfo, StoreState};
+use crate::core::cluster::stores::{Liveness, PersistedStoreState, StoreInfo, StoreState};
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::replicated::command::{Command, JoinRefusal, StoreJoinRequest};
 use crate::core::replicated::state::ClusterState;
@@ -265,18 +265,19 @@ impl Leader {
     }
 
     /// Checks that nothing shows a store to be running.
-    fn check_dead(&self, id: StoreId, now: Instant) -> Result<(), RemoveRefusal> {
+    fn check_dead(&self, store: &StoreInfo, now: Instant) -> Result<(), RemoveRefusal> {
+        let id = store.id;
+        // A process whose stream is still open may only be paused.
         if self.stores.is_alive(id, now) {
-            Err(RemoveRefusal::Alive(id))
-        } else if self.health.responsiveness.is_cut_from_placement(id, now) {
-            Err(RemoveRefusal::CutOff(id))
-        } else if self.stores.last(id).is_none()
-            && !self.is_silent(id, now)
-            && self.stores.silence(id, now) < RECONNECT_GRACE
-        {
-            Err(RemoveRefusal::Unreported(id))
-        } else {
-            Ok(())
+            return Err(RemoveRefusal::Alive(id));
+        }
+        match self.stores.liveness(store, now) {
+            Liveness::Reporting => Err(RemoveRefusal::Alive(id)),
+            Liveness::CutOff => Err(RemoveRefusal::CutOff(id)),
+            Liveness::Unreported if self.stores.silence(id, now) < RECONNECT_GRACE => {
+                Err(RemoveRefusal::Unreported(id))
+            }
+            Liveness::Unreported | Liveness::Silent | Liveness::Suspect | Liveness::Lost => Ok(()),
         }
     }
 
@@ -290,7 +291,7 @@ impl Leader {
         now: Instant,
     ) -> Result<(), RemoveRefusal> {
         if dead {
-            self.check_dead(id, now)?;
+            self.check_dead(state.stores().get(&id).ok_or(RemoveRefusal::Unknown(id))?, now)?;
         }
         self.check_majorities(state, id, dead, now)?;
         if shrink && self.may_shrink(state, id, now) {

@@ -78,6 +78,7 @@ impl Leader {
             let store_silent_ms = millis(self.stores.silence(peer.store, now));
             let silent_ms =
                 progress.map_or(0, |progress| millis(progress.silent_for)).max(store_silent_ms);
+            let leader_count = self.leaders_of(state, info.region.id, peer.store);
             let state = store.map(|store| self.stores.state(store, now));
             let leaves = state == Some(StoreState::Leaving);
             let up = leaves || state == Some(StoreState::Up);
@@ -102,7 +103,7 @@ impl Leader {
                 can_lead: alive && up && !stopping && !info.pending.contains(&peer.id),
                 poorly_connected: info.is_poorly_connected(peer.store),
                 is_leaving: leaves,
-                leader_count: self.leaders_of(info.region.id, peer.store),
+                leader_count,
                 domain: self.policy.levels.names().iter().map(label).collect(),
             }
         });
@@ -122,12 +123,12 @@ impl Leader {
 
     /// Counts the regions that a store leads or is about to lead. Returns 0 for the target of a
     /// pending transfer of `region`, so that it remains the preferred target, and the maximum for a
-    /// slow store, so that it is the last choice.
-    fn leaders_of(&self, region: RegionId, store: StoreId) -> usize {
+    /// slow or drained store, so that it is the last choice.
+    fn leaders_of(&self, state: &ClusterState, region: RegionId, store: StoreId) -> usize {
         if self.operators.transfers_to(store).any(|other| other == region) {
             return 0;
         }
-        if self.slow_stores().contains_key(&store) {
+        if self.slow_stores().contains_key(&store) || state.drained_stores().contains(&store) {
             return usize::MAX;
         }
         let leader_count =

@@ -2,10 +2,10 @@
 //!
 //! Each item that changes independently has its own record, so that a command writes little. The
 //! keys are `cluster`, `counters`, `initial`, `settings`, `roles`, `safe_points`, `slow_stores`,
-//! `history`, `member/ID`, `candidate/ID`, `store/ID`, `region/ID`, `operator/ID`, `ended/NUMBER`,
-//! `lifecycle/REGION`, `keyspace/ID`, `node/STORE`, `receipt/NUMBER` and `event/NUMBER`, with
-//! big-endian ids. A Raft snapshot of the group carries the whole column family. Like a command,
-//! each record carries the cluster version that introduced its format.
+//! `leader_choices`, `history`, `member/ID`, `candidate/ID`, `store/ID`, `region/ID`,
+//! `operator/ID`, `ended/NUMBER`, `lifecycle/REGION`, `keyspace/ID`, `node/STORE`, `receipt/NUMBER`
+//! and `event/NUMBER`, with big-endian ids. A Raft snapshot of the group carries the whole column
+//! family. Like a command, each record carries the cluster version that introduced its format.
 
 use std::ops::ControlFlow;
 
@@ -60,6 +60,7 @@ pub(crate) enum StoredRecord {
     Keyspace(KeyspaceEntry),
     Settings(ClusterSettings),
     SlowStores(SlowStores),
+    LeaderChoices(wire::LeaderChoices),
     /// The transaction safe point and the service safe points.
     SafePoints(Tso, ServiceSafePoints),
 }
@@ -87,6 +88,7 @@ impl StoredRecord {
             StoredRecord::Keyspace(entry) => numbered(b"keyspace/", entry.id.into()),
             StoredRecord::Settings(_) => Bytes::from_static(b"settings"),
             StoredRecord::SlowStores(_) => Bytes::from_static(b"slow_stores"),
+            StoredRecord::LeaderChoices(_) => Bytes::from_static(b"leader_choices"),
             StoredRecord::SafePoints(..) => Bytes::from_static(b"safe_points"),
         }
     }
@@ -122,7 +124,8 @@ impl StoredRecord {
             StoredRecord::Operator(operator) => operator.min_cluster_version(),
             StoredRecord::Roles(_) => Feature::RolesAndRestore.since(),
             StoredRecord::Keyspace(_) => Feature::Keyspaces.since(),
-            StoredRecord::SlowStores(_) => Feature::SlowStores.since(),
+            StoredRecord::SlowStores(stores) => v5_encoding::slow_stores_min_version(stores),
+            StoredRecord::LeaderChoices(_) => Feature::LeaderEviction.since(),
             StoredRecord::EndedOperator(..) => Feature::OperatorOutcomes.since(),
             StoredRecord::Receipt(_) => Feature::Receipts.since(),
             StoredRecord::Lifecycle(_, records) => v5_encoding::lifecycle_min_version(records),
@@ -169,6 +172,7 @@ impl StoredRecord {
             StoredRecord::Receipt(receipt) => Kind::Receipt(receipt.clone()),
             StoredRecord::Roles(rules) => Kind::Roles(rules.into()),
             StoredRecord::Keyspace(entry) => Kind::Keyspace(entry.clone()),
+            StoredRecord::LeaderChoices(choices) => Kind::LeaderChoices(choices.clone()),
             StoredRecord::SlowStores(stores) => Kind::SlowStores(plan::slow_stores_to_wire(stores)),
             StoredRecord::Settings(settings) => {
                 let settings = settings.overrides().iter().map(plan::setting_to_wire).collect();
@@ -231,6 +235,7 @@ impl StoredRecord {
             Kind::Receipt(receipt) => StoredRecord::Receipt(receipt),
             Kind::Roles(wire) => StoredRecord::Roles(wire.try_into().map_err(BadCommand::Decode)?),
             Kind::Keyspace(entry) => StoredRecord::Keyspace(entry),
+            Kind::LeaderChoices(choices) => StoredRecord::LeaderChoices(choices),
             Kind::SlowStores(wire) => StoredRecord::SlowStores(plan::slow_stores_from_wire(wire)),
             Kind::Settings(wire) => {
                 let settings = wire.settings.into_iter().map(|set| (set.name, set.value));

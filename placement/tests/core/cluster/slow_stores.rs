@@ -218,6 +218,29 @@ fn at_most_a_minority_is_slow() {
 }
 
 #[test]
+fn an_overload_of_three_disks_marks_none_but_does_not_hide_a_slow_one() {
+    let mut probed = ProbedCluster::new(7);
+    probed.cluster.stores.get_mut(&1).unwrap().saturated = true;
+    probed.run(45, |store, _| if store <= 3 { 100 } else { 1 });
+    probed.run(30, |store, _| if store == 2 { 500 } else { 100 });
+    assert_eq!(probed.events(), [""; 0]);
+    probed.run(20, first_disk_latency(100));
+    assert_eq!(probed.slow(), [1]);
+}
+
+#[test]
+fn a_returning_store_has_as_long_as_its_outage_to_catch_up() {
+    let mut probed = ProbedCluster::new(3);
+    probed.cluster.stores.get_mut(&1).unwrap().dead = true;
+    probed.run(40, first_disk_latency(1));
+    probed.cluster.stores.get_mut(&1).unwrap().dead = false;
+    probed.run(35, first_disk_latency(500));
+    assert_eq!(probed.events(), [""; 0]);
+    probed.run(15, first_disk_latency(500));
+    assert_eq!(probed.slow(), [1]);
+}
+
+#[test]
 fn a_silent_store_does_not_count_as_fast() {
     let mut probed = ProbedCluster::new(3);
     probed.cluster.stores.get_mut(&3).unwrap().dead = true;

@@ -86,6 +86,7 @@ fn send_all_requests(node: &mut TestMember, numbers: &[u64]) {
         Once::from(message_with::<wire::MergeRegionRequest>(numbers)),
         Once::from(message_with::<wire::ChangeMemberRequest>(numbers)),
         Once::from(message_with::<wire::CancelOperatorRequest>(numbers)),
+        Once::from(message_with::<wire::DrainStoreRequest>(numbers)),
         Once::from(message_with::<wire::RemoveStoreRequest>(numbers)),
         message_with::<recovery::PrepareRequest>(numbers),
     );

@@ -94,6 +94,8 @@ impl MemberRole {
                 | Command::ChangeRoles(_)
                 | Command::ChangeKeyspace(_)
                 | Command::PauseScheduler(_)
+                | Command::DrainStore(_)
+                | Command::HoldLeader(_)
                 | Command::ApplyOnce(..)
                 | Command::JoinMember(_) => {}
             }

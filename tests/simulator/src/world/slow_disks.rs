@@ -1,5 +1,5 @@
 //! Slow disks: if only one store is slow, its region leaders must move to other stores, even across
-//! a failover of placement.
+//! a failover of placement. So must those of a store whose links flap.
 //!
 //! The store's disk probe is a thread that the simulator does not run, so this module sends the
 //! latency reports in its place.
@@ -21,6 +21,7 @@ impl World {
     pub(super) fn check_slow_disks(&mut self) {
         let stores = self.store_nodes();
         self.start_clients(0);
+        self.await_no_marks();
         (0..8).for_each(|_| self.run_a_second_with_slow(&stores));
         self.expect_slow(&[], "while all disks are slow");
 
@@ -44,8 +45,33 @@ impl World {
             self.run_with_slow_until(&[], 60, "the slow store to recover", |world| {
                 world.slow_stores().is_some_and(|slow| slow.is_empty())
             });
+            self.check_flapping_links();
             self.converge();
         }
+    }
+
+    /// Cuts a store off for a fifth of every second, which is too brief for an election.
+    fn check_flapping_links(&mut self) {
+        let Some(node) = self.leaders().first().copied() else { return };
+        for second in 0..45 {
+            self.isolate(node);
+            self.run_for(200 * MS);
+            self.cx.heal_all();
+            self.run_for(800 * MS);
+            if second >= 30 {
+                self.expect_slow(&[node], "while the links of one store flap");
+            }
+        }
+        if self.leaders().contains(&node) {
+            self.cx.checks.fail(|| format!("{node} leads although its links flap"));
+        }
+        self.await_no_marks();
+    }
+
+    fn await_no_marks(&mut self) {
+        self.run_with_slow_until(&[], 150, "the failing stores to recover", |world| {
+            world.slow_stores().is_some_and(|slow| slow.is_empty())
+        });
     }
 
     /// Runs for a second in which the fsyncs of `slow` are delayed, and reports every store's fsync

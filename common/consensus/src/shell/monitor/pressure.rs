@@ -11,6 +11,7 @@ use quorate_proto::NodeId;
 use quorate_server::metrics::{Exposition, Gauge, LatencyHistogram};
 
 use super::Monitor;
+use crate::host::conditions::FREEZE;
 use crate::liveness::pressure::{NodePressures, Pressure, SAMPLE_INTERVAL, WriteLoad};
 use crate::shell::clock;
 use crate::time::Instant;
@@ -54,7 +55,12 @@ impl Monitor {
                 monitor.write_stalls.record(is_stalled, &mut stalled_since);
                 monitor.pressures.lock().forget_silent(clock::now());
                 monitor.record_pressure(monitor.identity.node, debt.into());
+                // Unlike a task, a sleeping thread wakes on time however many requests are queued.
+                let asleep_at = clock::now();
                 std::thread::sleep(SAMPLE_INTERVAL);
+                if clock::now().since(asleep_at) >= FREEZE {
+                    monitor.detector.lock().freezes += 1;
+                }
             }
         };
         std::thread::Builder::new().name("pressure".to_owned()).spawn(sample).map(drop)

@@ -15,7 +15,7 @@ use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
 use crate::core::leader::health_scan::ClusterHealth;
-use crate::core::leader::{RemovalOptions, Replacement};
+use crate::core::leader::{RemovalOptions, Replacement, drains};
 use crate::core::replicated::command::{Command, PlacementMember};
 use crate::core::replicated::settings::{self, BadSetting, PAUSED};
 use quorate_proto::RegionId;
@@ -58,6 +58,7 @@ impl LeaderContext<'_> {
         conditions.extend(health.store_conditions.iter().cloned());
         conditions.extend(leader.rule_conditions(state, now));
         conditions.extend(clock_conditions);
+        conditions.extend(drains::conditions(state));
         wire::StatusResponse {
             cluster_id: self.cluster_id(),
             bootstrapped: state.initial_regions().is_some(),
@@ -184,6 +185,19 @@ impl AdminChange for wire::RemoveStoreRequest {
 
     fn complete(&mut self, response: Self::Memo, _: &mut LeaderContext<'_>) -> ChangeResult<Self> {
         Ok(RequestStep::Response(response))
+    }
+}
+
+impl AdminChange for wire::DrainStoreRequest {
+    type Response = wire::DrainStoreResponse;
+    type Memo = ();
+
+    fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
+        Ok((ctx.leader.drain_store(ctx.state, StoreId(self.store_id), self.drained)?.into(), ()))
+    }
+
+    fn complete(&mut self, (): (), _: &mut LeaderContext<'_>) -> ChangeResult<Self> {
+        Ok(RequestStep::Response(wire::DrainStoreResponse {}))
     }
 }
 

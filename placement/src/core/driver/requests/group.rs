@@ -144,7 +144,8 @@ impl TransferPlacementLeader {
             let progress = ctx.raft_progress().others;
             let is_silent = |id| progress.iter().any(|it| it.member == id && it.silent_ms > 0);
             let others: Vec<NodeId> = voters.filter(|id| *id != ctx.local.me.id).collect();
-            let up: Vec<NodeId> = others.iter().copied().filter(|id| !is_silent(*id)).collect();
+            let mut up: Vec<NodeId> = others.iter().copied().filter(|id| !is_silent(*id)).collect();
+            up.sort_by_key(|id| ctx.leader.member_eviction(ctx.state, *id).is_some());
             return match (others.is_empty(), up.is_empty()) {
                 (true, _) => refuse(
                     RefusalKind::FailedPrecondition,
@@ -157,6 +158,10 @@ impl TransferPlacementLeader {
                 (false, false) => Ok(up),
             };
         };
+        if let Some(why) = ctx.leader.member_eviction(ctx.state, to) {
+            let message = format!("placement-{} would hand leadership back: its store {why}", to.0);
+            return refuse(RefusalKind::FailedPrecondition, message);
+        }
         if voters.clone().any(|id| id == to) {
             return Ok(vec![to]);
         }

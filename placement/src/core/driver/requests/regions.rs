@@ -1,6 +1,8 @@
 //! Administrative requests about regions: splits, merges, transfers and replica changes.
 
 use quorate_proto::{NodeId, Region, RegionId, StoreId};
+use quorate_wire::placement_state::HoldLeader;
+use quorate_wire::version::Feature;
 use quorate_wire::{metapb, placement as wire};
 
 use super::RequestResult;
@@ -15,7 +17,8 @@ use crate::core::cluster::tree::RegionStatus;
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
-use crate::core::leader::{Handover, MemberAction, PLACEMENT_GROUP};
+use crate::core::leader::{Handover, MemberAction, PLACEMENT_GROUP, TransferRefusal};
+use crate::core::replicated::command::Command;
 use crate::core::scheduling::split;
 
 pub(super) fn region_of(id: u64) -> Result<RegionId, PlacementRefusal> {
@@ -189,10 +192,18 @@ impl AdminChange for TransferRegionLeader {
     const RECORDS_COMPLETION: bool = true;
 
     fn begin(&mut self, ctx: &mut LeaderContext<'_>) -> BeginResult<Self> {
+        if ctx.state.drained_stores().contains(&self.to) {
+            return Err(TransferRefusal::Drained(self.to).into());
+        }
         ctx.leader.plan_transfer(self.region, self.to)?;
         let term = reported(ctx, self.region)?.term.0;
         self.is_watching = true;
-        Ok((ChangeEffect::None, term))
+        if !ctx.state.allows(Feature::LeaderEviction) {
+            return Ok((ChangeEffect::None, term));
+        }
+        let since_ms = ctx.leader.time_ms(ctx.at.now);
+        let hold = HoldLeader { region_id: self.region.0, store_id: self.to.0, since_ms };
+        Ok((Command::HoldLeader(hold).into(), term))
     }
 
     fn replay(&mut self, _: u64, _: &mut LeaderContext<'_>) -> ChangeResult<Self> {

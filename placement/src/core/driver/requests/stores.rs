@@ -58,7 +58,11 @@ impl LeaderRequest for StoreJoinRequest {
             if let JoinRefusal::IdInUse { store, .. } | JoinRefusal::AddressInUse { store, .. } =
                 &conflict
                 && self.store.is_some()
-                && ctx.leader.stores().silence(*store, ctx.at.now) >= ctx.waited
+                && ctx
+                    .leader
+                    .stores()
+                    .last(*store)
+                    .is_some_and(|it| ctx.at.now.since(it.at) >= ctx.waited)
             {
                 return match ctx.waited < CONFLICT_WAIT {
                     true => Ok(RequestStep::Wait(CONFLICT_POLL_INTERVAL)),

@@ -38,6 +38,7 @@ impl Command {
             Command::BeginEra(_) => Feature::Eras.since(),
             Command::RegisterNode(_) | Command::OfferSeat(_) => Feature::Nodes.since(),
             Command::ChangeSettings(_) => Feature::Plans.since(),
+            Command::DrainStore(_) | Command::HoldLeader(_) => Feature::LeaderEviction.since(),
             Command::PauseScheduler(_) | Command::ApplyOnce(..) => Feature::Receipts.since(),
             Command::JoinMember(request) if request.initial_member().is_some() => {
                 Feature::AnyMove.since()
@@ -105,6 +106,8 @@ impl Command {
                     .collect();
                 Kind::ChangeSettings(wire::ChangeSettings { settings })
             }
+            Command::DrainStore(drain) => Kind::DrainStore(*drain),
+            Command::HoldLeader(hold) => Kind::HoldLeader(*hold),
             Command::PauseScheduler(pause) => Kind::PauseScheduler(pause.clone()),
             Command::ApplyOnce(receipt, command) => Kind::ApplyOnce(wire::ApplyOnce {
                 receipt: Some(receipt.clone()),
@@ -189,6 +192,8 @@ impl Command {
                 let settings = wire.settings.into_iter().map(|set| (set.name, set.value));
                 Command::ChangeSettings(settings.collect())
             }
+            Kind::DrainStore(drain) => Command::DrainStore(drain),
+            Kind::HoldLeader(hold) => Command::HoldLeader(hold),
             Kind::PauseScheduler(pause) => Command::PauseScheduler(pause),
             Kind::ApplyOnce(wire::ApplyOnce { receipt, mut command }) => {
                 let inner = (!command.is_empty()).then(|| Command::decode(&mut command));

@@ -9,7 +9,7 @@ use quorate_proto::{InvalidRegion, NodeId, RegionId, Role, StoreId};
 use quorate_wire::access::RoleChange;
 use quorate_wire::placement::KeyspaceChange;
 use quorate_wire::placement_state::{
-    BeginEra, ChangeReceipt, OfferSeat, PauseScheduler, RegisterNode,
+    BeginEra, ChangeReceipt, DrainStore, HoldLeader, OfferSeat, PauseScheduler, RegisterNode,
 };
 use quorate_wire::reason;
 use thiserror::Error;
@@ -123,6 +123,10 @@ pub enum Command {
     ChangeSettings(Vec<(String, String)>),
     /// Pauses or resumes one scheduler.
     PauseScheduler(PauseScheduler),
+    /// Keeps all leaders off a store, or lets it lead again.
+    DrainStore(DrainStore),
+    /// Records that a user has chosen a region's leader.
+    HoldLeader(HoldLeader),
     /// Records the receipt of an administrative change. Applies the inner command too, unless the
     /// change already has a receipt.
     ApplyOnce(ChangeReceipt, Option<Box<Command>>),

@@ -66,6 +66,8 @@ pub const CHECK_INTERVAL: &str = "consistency.interval_ms";
 pub const SPLIT_LOAD: &str = "hot.split_load";
 /// The setting for how long a store must be overloaded before its regions are moved or split.
 pub const SPLIT_AFTER: &str = "hot.split_after_ms";
+/// The name of the setting for how long a manual leader transfer holds.
+pub const MANUAL_HOLD: &str = "balance.manual_hold_ms";
 /// The setting for the names of paused schedulers and checkers.
 pub const PAUSED: &str = "schedule.paused";
 /// The setting for how long a learner must stay caught up before its promotion.

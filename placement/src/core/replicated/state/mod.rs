@@ -36,6 +36,7 @@ mod bootstrap;
 mod history;
 mod join;
 mod keyspaces;
+mod leader_choices;
 mod members;
 mod nodes;
 mod plans;
@@ -90,6 +91,7 @@ pub struct ClusterState {
     keyspaces: KeyspaceRegistry,
     settings: ClusterSettings,
     slow_stores: SlowStores,
+    leader_choices: leader_choices::LeaderChoices,
     txn_safe_point: Tso,
     service_safe_points: ServiceSafePoints,
     stores_generation: u64,
@@ -138,6 +140,7 @@ impl ClusterState {
             StoredRecord::Event(event) => state.events.load(event),
             StoredRecord::Receipt(receipt) => state.receipts.load(receipt),
             StoredRecord::Settings(settings) => state.settings = settings,
+            StoredRecord::LeaderChoices(choices) => state.leader_choices = choices.into(),
             StoredRecord::SlowStores(stores) => state.slow_stores = stores,
             StoredRecord::SafePoints(txn, services) => {
                 (state.txn_safe_point, state.service_safe_points) = (txn, services);
@@ -200,6 +203,8 @@ impl ClusterState {
                 Ok(()) => CommandOutcome::Done,
                 Err(error) => CommandOutcome::BadSetting(error),
             },
+            Command::DrainStore(drain) => self.drain_store(drain, &mut batch),
+            Command::HoldLeader(hold) => self.hold_leader(hold, &mut batch),
             Command::PauseScheduler(pause) => return self.apply(self.pause_as_setting(&pause)),
             Command::ApplyOnce(receipt, command) => {
                 self.apply_once(receipt, command.map(|command| *command), &mut batch)

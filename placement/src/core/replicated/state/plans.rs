@@ -106,6 +106,7 @@ impl ClusterState {
             let feature = match name.as_str() {
                 crate::core::replicated::settings::CHECK_INTERVAL => Feature::ConsistencyChecks,
                 SPLIT_LOAD | SPLIT_AFTER => Feature::LoadSplits,
+                crate::core::replicated::settings::MANUAL_HOLD => Feature::LeaderEviction,
                 name if name.starts_with("slow_store.") => Feature::SlowStores,
                 _ => continue,
             };

@@ -1,11 +1,10 @@
-//! The *evict-leader* scheduler: moves all leaders off stores that are leaving, stopping or slow.
+//! The *evict-leader* scheduler: moves all leaders off stores that should not lead.
 //!
 //! Every leader on such a store moves to another store that has an up-to-date voter of its region.
 //! The goal is to finish quickly and to spread the leaders evenly, so each goes to the eligible
-//! store with the fewest leaders, counting pending transfers. Every move lowers the number of
-//! leaders on leaving, stopping or slow stores, and no scheduler moves a leader onto one, so
-//! scheduling converges. The one exception is a leader that must leave a leaving or stopping store
-//! and has only slow stores to go to.
+//! store with the fewest leaders, counting pending transfers. If no voter's store may lead, the
+//! leader goes to one with a weaker `Objection`. No scheduler moves a leader the other way, so
+//! scheduling converges. Eviction overrides the hold of a manual transfer.
 
 use quorate_proto::StoreId;
 use quorate_proto::text::plural;
@@ -18,27 +17,30 @@ use crate::core::scheduling::view::{ClusterView, StoreView};
 /// The scheduler's name.
 pub const NAME: &str = BY_EVICTION;
 
-/// Returns why a store is going away, if it is.
-fn departure_reason(store: &StoreView) -> Option<&'static str> {
+/// Why a store should not lead, from the weakest reason to the strongest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Objection {
+    SlowOrFailing,
+    Drained,
+    Leaving,
+    Stopping,
+}
+
+fn objection(store: &StoreView) -> Option<Objection> {
     if store.stopping {
-        return Some("is stopping");
-    }
-    match store.state {
-        StoreState::Leaving => Some("is leaving"),
-        StoreState::Joining
-        | StoreState::Up
-        | StoreState::Suspect
-        | StoreState::Down
-        | StoreState::Left => None,
+        Some(Objection::Stopping)
+    } else if store.state == StoreState::Leaving {
+        Some(Objection::Leaving)
+    } else if store.drained {
+        Some(Objection::Drained)
+    } else {
+        store.slow.map(|_| Objection::SlowOrFailing)
     }
 }
 
 /// Iterates over the stores that must not lead any region.
 pub(super) fn stores_to_evict(view: &ClusterView) -> impl Iterator<Item = StoreId> + '_ {
-    let stores = view.stores.iter();
-    stores
-        .filter(|(_, store)| departure_reason(store).is_some() || store.slow.is_some())
-        .map(|(id, _)| *id)
+    view.stores.iter().filter(|(_, store)| objection(store).is_some()).map(|(id, _)| *id)
 }
 
 /// Proposes leader transfers. Returns a summary of what it did, or why it did nothing.
@@ -50,32 +52,30 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
     let (mut moved, mut stuck) = (0, 0);
     for from in round.no_leader_stores {
         let Some(store) = view.stores.get(from) else { continue };
-        let why = match (departure_reason(store), store.slow) {
-            (Some(why), _) => why.to_owned(),
-            (None, Some(slow)) => slow.to_string(),
-            (None, None) => continue,
+        let why = match (objection(store), store.slow) {
+            (Some(Objection::Stopping), _) => "is stopping".to_owned(),
+            (Some(Objection::Leaving), _) => "is leaving".to_owned(),
+            (Some(Objection::Drained), _) => "is drained".to_owned(),
+            (Some(Objection::SlowOrFailing), Some(slow)) => slow.to_string(),
+            (Some(Objection::SlowOrFailing) | None, _) => continue,
         };
-        // Skip the sentinel (the empty last region) unless the store is slow. A leaving store loses
-        // the sentinel's leadership when that replica is moved, and a stopping store transfers the
-        // leadership by itself, but only this scheduler moves it off a slow store.
-        let led = view.tree().led_by(*from);
-        for info in led.filter(|info| !info.is_sentinel() || store.slow.is_some()) {
+        // A leaving store loses the leadership of the sentinel (the empty last region) when that
+        // replica is moved, and a stopping store transfers it by itself.
+        let moves_sentinel = store.slow.is_some() || store.drained;
+        for info in view.tree().led_by(*from).filter(|info| moves_sentinel || !info.is_sentinel()) {
             if round.transfers_left(MAX_EVICTIONS) == 0 {
                 break;
             }
-            if !round.is_free(info) {
+            if !round.is_idle(info) {
                 continue;
             }
-            let stores = info.region.peers.iter().map(|peer| peer.store);
-            let eligible = stores.filter(|id| round.may_lead(*id) && info.can_lead_on(*id));
-            let best = eligible.min_by_key(|id| (round.expected_counts.of(*id).leaders, *id));
-            let slow_target = || {
-                let mut stores = info.region.peers.iter().map(|peer| peer.store);
-                let is_slow = |it: &StoreView| it.is_eligible() && it.slow.is_some();
-                stores.find(|id| info.can_lead_on(*id) && view.stores.get(id).is_some_and(is_slow))
+            let rank = |id: StoreId| {
+                let target = view.stores.get(&id).filter(|it| it.is_eligible() && !it.silent)?;
+                (info.can_lead_on(id) && objection(target) < objection(store))
+                    .then(|| (objection(target), round.expected_counts.of(id).leaders, id))
             };
-            let Some(to) = best.or_else(|| departure_reason(store).and_then(|_| slow_target()))
-            else {
+            let best = info.region.peers.iter().filter_map(|peer| rank(peer.store)).min();
+            let Some((.., to)) = best else {
                 stuck += 1;
                 continue;
             };
