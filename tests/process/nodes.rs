@@ -95,6 +95,42 @@ fn stop(node: &mut TestProcess) {
 }
 
 #[test]
+fn a_drained_node_leads_nothing_until_it_is_undrained() {
+    let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    let mut a = node(dir.path(), "a", "--init");
+    start(&mut a);
+    succeeds(&a, FAST_MOVES);
+    succeeds(&a, "kv put hello world");
+    let drain = format!("node drain {} --timeout 60", a.address);
+    through(&a, &drain).assert_fails(1, &["the only voter"]);
+    through(&a, "node drain nowhere").assert_fails(1, &["does not name"]);
+    through(&a, "store drain s999").assert_fails(1, &["not a store"]);
+    let (b, c) = (joined(dir.path(), "b", &a), joined(dir.path(), "c", &a));
+    await_voters(&[&a, &b, &c], "");
+
+    let json = |line: &str| serde_json::from_str::<Value>(&succeeds(&b, line)).unwrap();
+    let drained = through(&b, &format!("{drain} -o json")).with_code(0).stdout;
+    let drained: Value = serde_json::from_str(&drained).unwrap();
+    let (store, regions) = (drained["store"].as_str().unwrap(), json("region list -o json"));
+    assert!(regions.as_array().unwrap().iter().all(|it| it["leader"] != store), "{regions}");
+    through(&b, "placement transfer-leader 1").assert_fails(1, &["is drained"]);
+
+    stop(&mut a);
+    start(&mut a);
+    await_voters(&[&a, &b, &c], "");
+    assert_eq!(json("status -o json")["drained"], serde_json::json!([a.address]));
+    let transfer =
+        format!("region transfer-leader {} {store}", regions[0]["region"].as_str().unwrap());
+    through(&b, &transfer).assert_fails(1, &[&format!("quorate store undrain {store}")]);
+
+    succeeds(&b, &format!("store undrain {store}"));
+    assert_eq!(json("status -o json")["drained"], serde_json::json!([]));
+    succeeds(&b, &transfer);
+    let output = through(&b, &transfer);
+    assert!(output.stderr.contains("balancing leaves it there for"), "{output:?}");
+}
+
+#[test]
 fn seats_pass_from_lost_and_removed_nodes_and_any_node_serves_clients() {
     let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
     let home = dir.path();

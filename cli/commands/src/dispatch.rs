@@ -85,6 +85,10 @@ pub enum StoreCommand {
     List(admin::ListArgs),
     /// Add a store to the local cluster
     Add(cluster::AddArgs),
+    /// Move all leaders off a store and keep them off, also after restarts; its replicas stay
+    Drain(admin::DrainArgs),
+    /// Let a drained store lead again
+    Undrain(admin::DrainTarget),
     /// Decommission a store: its leaders are moved first, then its replicas
     Remove(admin::RemoveArgs),
     /// Replace a permanently lost store
@@ -135,6 +139,8 @@ impl StoreCommand {
         match self {
             Self::List(args) => block_on(admin::list(&args)),
             Self::Add(args) => block_on(cluster::add(&args)),
+            Self::Drain(args) => block_on(admin::drain(&args)),
+            Self::Undrain(target) => block_on(admin::undrain(&target)),
             Self::Remove(args) => block_on(admin::remove(&args)),
             Self::Replace(args) => block_on(admin::replace(&args)),
         }

@@ -1,8 +1,10 @@
-//! The calls by which nodes join, report and are removed. They are not a stable API.
+//! The calls by which nodes join, report, drain and are removed. They are not a stable API.
 
 use quorate_wire::placement::admin_client::AdminClient;
 use quorate_wire::placement::nodes_client::NodesClient;
-use quorate_wire::placement::{NodeOrders, NodeReport, ReachRequest, RemoveStoreRequest};
+use quorate_wire::placement::{
+    DrainStoreRequest, NodeOrders, NodeReport, ReachRequest, RemoveStoreRequest,
+};
 
 use super::PlacementClient;
 use super::history::empty_if_older;
@@ -37,6 +39,17 @@ impl PlacementClient {
         let (timeout, deadline) = (self.core.options().deadline, self.deadline());
         let error = self.core.call_with_timeout("reach_node", timeout, deadline, call).await?.error;
         Ok((!error.is_empty()).then_some(error))
+    }
+
+    /// Keeps all leaders off a store, or lets it lead again. Does not wait for the transfers.
+    ///
+    /// # Errors
+    /// As [`Self::remove_store`].
+    #[doc(hidden)]
+    pub async fn drain_store(&self, request: DrainStoreRequest) -> Result<()> {
+        let call =
+            |channel, request| async move { AdminClient::new(channel).drain_store(request).await };
+        self.change("drain_store", request, call).await.map(drop)
     }
 
     /// Like [`Self::remove_store`], with all fields of the request.

@@ -2,6 +2,7 @@
 
 mod common;
 mod config;
+mod drain;
 pub mod events;
 mod gc_hold;
 mod keyspace;
@@ -22,6 +23,7 @@ mod top;
 mod transport;
 
 pub use config::{ConfigCommand, config};
+pub use drain::{DrainArgs, DrainTarget, drain, undrain};
 pub use events::{EventsArgs, events};
 pub use gc_hold::{GcHoldCommand, gc_hold};
 pub use keyspace::{KeyspaceCommand, keyspace};

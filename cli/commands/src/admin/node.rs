@@ -1,10 +1,11 @@
-//! `quorate node list|remove`: manages the processes of `quorate start`.
+//! `quorate node list|drain|undrain|remove`: manages the processes of `quorate start`.
 
 use quorate_proto::StoreId;
 use quorate_wire::placement::RemoveStoreRequest;
 use serde_json::json;
 
 use super::common::AdminArgs;
+use super::drain::{DrainArgs, DrainTarget, drain, undrain};
 use super::{status, store};
 use crate::exit::{CliFailure, CliResult};
 use crate::health::report::ClusterReport;
@@ -14,6 +15,10 @@ use crate::output::{self, Format};
 pub enum NodeCommand {
     /// List the nodes with their stores and placement seats
     List(AdminArgs),
+    /// Move all leaders off a node and keep them off, also after restarts; its replicas stay
+    Drain(DrainArgs),
+    /// Let a drained node lead again
+    Undrain(DrainTarget),
     /// Move a node's leaders, replicas and placement seat to the others; its process then exits
     Remove(NodeRemoveArgs),
 }
@@ -52,6 +57,8 @@ pub async fn node(command: NodeCommand) -> CliResult {
                 Format::Json => format!("{}\n", status::nodes_json(&report)),
             })
         }
+        NodeCommand::Drain(args) => drain(&args).await,
+        NodeCommand::Undrain(target) => undrain(&target).await,
         NodeCommand::Remove(args) => remove(args).await,
     }
 }

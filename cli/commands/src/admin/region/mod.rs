@@ -11,8 +11,10 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use quorate_client::PlacementClient;
 use quorate_client::placement::RegionInfo;
+use quorate_placement::core::replicated::settings::{CLUSTER_VERSION_NAME, MANUAL_HOLD};
 use quorate_proto::wire::placement::{ChangeReplicaRequest, SplitRegionRequest};
 use quorate_proto::{RegionId, Role, StoreId};
+use quorate_wire::version::{Feature, allows};
 use serde_json::{Value, json};
 
 use super::common::AdminArgs;
@@ -58,7 +60,7 @@ pub enum RegionCommand {
     Merge(merge::MergeArgs),
     /// Compare the checksums of replicas; a divergent minority is rebuilt
     Check(check::RegionCheckArgs),
-    /// Transfer a region's leadership to another store
+    /// Transfer a region's leadership to another store, where it stays for balance.manual_hold_ms
     TransferLeader {
         /// Region id: 17 or r17
         #[arg(value_parser = region_id)]
@@ -166,6 +168,10 @@ pub async fn region(command: RegionCommand) -> CliResult {
             let placement = common.connection.placement_client().await?;
             placement.transfer_leader(region, store).await?;
             output::note(&format!("requested a leader transfer of {region} to {store}"));
+            if let Some(hold) = manual_hold(&placement).await {
+                let hold = output::format_duration(hold);
+                output::note(&format!("balancing leaves it there for {hold} ({MANUAL_HOLD})"));
+            }
             Ok(())
         }
         RegionCommand::Explain { region, common } => {
@@ -304,6 +310,15 @@ async fn show(placement: &PlacementClient, info: &RegionInfo, format: Format) ->
             format!("{document}\n")
         }
     })
+}
+
+/// Returns for how long a manual transfer holds, if it does and placement responds.
+async fn manual_hold(placement: &quorate_client::PlacementClient) -> Option<std::time::Duration> {
+    let settings = placement.settings().await.ok()?;
+    let number = |name: &str| settings.iter().find(|it| it.name == name)?.value.parse::<u32>().ok();
+    let (version, hold_ms) = (number(CLUSTER_VERSION_NAME)?, number(MANUAL_HOLD)?);
+    (allows(version, Feature::LeaderEviction) && hold_ms > 0)
+        .then(|| std::time::Duration::from_millis(hold_ms.into()))
 }
 
 #[cfg(test)]

@@ -1,0 +1,137 @@
+//! `quorate node drain|undrain` and `quorate store drain|undrain`: keeps leaders off a machine.
+
+use std::time::{Duration, Instant};
+
+use quorate_client::PlacementClient;
+use quorate_placement::core::health::slow_stores::{STORE_FAILING, STORE_SLOW};
+use quorate_placement::core::leader::drains::STORE_DRAINED;
+use quorate_proto::StoreId;
+use quorate_wire::placement::DrainStoreRequest;
+use quorate_wire::reason;
+use quorate_wire::version::{Feature, allows};
+use serde_json::json;
+
+use super::common::AdminArgs;
+use crate::exit::{CliFailure, CliResult};
+use crate::health::{self, report::ClusterReport};
+use crate::id::store_id;
+use crate::output::{self, Format};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The wait ends if no leader has moved for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Moves all leaders off a node or a store.
+#[derive(Clone, Debug, clap::Args)]
+pub struct DrainArgs {
+    /// Return at once; the leaders keep moving
+    #[arg(long)]
+    no_wait: bool,
+    #[command(flatten)]
+    target: DrainTarget,
+}
+
+/// The node or store to drain or undrain.
+#[derive(Clone, Debug, clap::Args)]
+pub struct DrainTarget {
+    /// A node (HOST or HOST:PORT) or a store (s2)
+    name: String,
+    #[command(flatten)]
+    common: AdminArgs,
+}
+
+/// Runs `drain`.
+///
+/// # Errors
+/// Placement does not respond or refuses, or some leaders do not move.
+pub async fn drain(args: &DrainArgs) -> CliResult {
+    let placement = args.target.common.connection.placement_client().await?;
+    let (store, name) = set_drained(&placement, &args.target, true).await?;
+    let done = format!("{name} is drained");
+    if !args.no_wait {
+        await_no_leaders(&placement, store).await.map_err(|failure| failure.after(&done))?;
+    }
+    let unit = if name == store.to_string() { "store" } else { "node" };
+    let leaders = if args.no_wait { "its leaders are moving" } else { "it leads no region" };
+    output::note(&format!(
+        "{done}: {leaders}; to reverse that, run `quorate {unit} undrain {name}`"
+    ));
+    Ok(())
+}
+
+/// Runs `undrain`.
+///
+/// # Errors
+/// Placement does not respond or refuses.
+pub async fn undrain(target: &DrainTarget) -> CliResult {
+    let placement = target.common.connection.placement_client().await?;
+    let (_, name) = set_drained(&placement, target, false).await?;
+    output::note(&format!("{name} is no longer drained"));
+    Ok(())
+}
+
+/// Makes the change. Returns the store, and its name for messages.
+async fn set_drained(
+    placement: &PlacementClient,
+    DrainTarget { name, common }: &DrainTarget,
+    drained: bool,
+) -> Result<(StoreId, String), CliFailure> {
+    let report = ClusterReport::fetch(placement).await?;
+    let (feature, version) = (Feature::LeaderEviction, report.status.cluster_version);
+    if !allows(version, feature) {
+        return Err(CliFailure::error(reason::command_needs_version(feature, version)));
+    }
+    let node = report.find_node(name).map(|node| StoreId(node.store_id));
+    let store = node.or_else(|| store_id(name).ok()).ok_or_else(|| {
+        CliFailure::error(format!("{name:?} does not name one node or store: see `quorate status`"))
+    })?;
+    let request = DrainStoreRequest { store_id: store.get(), drained };
+    placement.drain_store(request).await.map_err(|error| {
+        let mut failure = CliFailure::from(error);
+        failure.message = report.with_node_names(&failure.message);
+        failure
+    })?;
+    if common.output_args.format() == Format::Json {
+        let summary = json!({ "store": store.to_string(), "drained": drained });
+        output::emit_done(&format!("{summary}\n"))?;
+    }
+    Ok((store, report.name_of(&store.to_string())))
+}
+
+async fn await_no_leaders(placement: &PlacementClient, store: StoreId) -> CliResult {
+    let (mut fewest, mut progress_at) = (u32::MAX, Instant::now());
+    loop {
+        match leaderships(&ClusterReport::fetch(placement).await?, store) {
+            Some(0) => return Ok(()),
+            Some(count) if count < fewest => (fewest, progress_at) = (count, Instant::now()),
+            Some(_) | None if progress_at.elapsed() >= STALL_TIMEOUT => {
+                return Err(CliFailure::error(
+                    "some of its leaders have not moved; `quorate status` and `quorate scheduler \
+                     list` say why",
+                ));
+            }
+            Some(_) | None => {}
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Counts the Raft groups that a store or its node leads. Returns `None` if that is not known yet.
+fn leaderships(report: &ClusterReport, store: StoreId) -> Option<u32> {
+    let status = &report.status;
+    let entry = status.stores.iter().find(|it| health::store_id(it) == store)?;
+    let regions = match health::is_serving(entry) {
+        true => entry.last.as_ref()?.leader_count,
+        false => 0,
+    };
+    let member = report.node_of(&store.to_string()).and_then(|node| report.node_member(node));
+    let is_evicted = |member: &str| {
+        status.conditions.iter().any(|it| {
+            [STORE_DRAINED, STORE_FAILING, STORE_SLOW].contains(&it.kind.as_str())
+                && report.name_of(&it.process) == report.name_of(member)
+        })
+    };
+    let has_successor =
+        status.members.iter().any(|it| it.healthy && !it.learner && !is_evicted(&it.name));
+    Some(regions + u32::from(has_successor && member.is_some_and(|it| it.leader)))
+}
