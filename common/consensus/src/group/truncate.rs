@@ -11,7 +11,7 @@
 //! |---|---|
 //! | unreachable, or paused on a full disk | the size of the data, and the log's share of the disk |
 //! | lagging | the log's share of the disk |
-//! | receiving or installing a snapshot | none, or it could need another after every installation |
+//! | catching up through a snapshot | none, or it could need another after every installation |
 
 use quorate_engine::WriteBatch;
 use raft::ProgressState;
@@ -108,16 +108,21 @@ impl<T> RaftGroup<T> {
         log_end.filter(fits).or(snapshot)
     }
 
-    /// Forgets the snapshot transfers whose receivers have reached the snapshot's index or were
+    /// Forgets the snapshot transfers whose receivers have caught up, or nearly so, or were
     /// removed. Forgets all transfers if this peer is not the leader.
     fn forget_transfers(&mut self) {
         if self.snapshots.in_flight.is_empty() {
             return;
         }
-        let (leads, progress) = (self.is_leader(), self.raw_node.raft.prs());
-        self.snapshots.in_flight.retain(|peer, index| {
-            leads && progress.get(peer.0).is_some_and(|progress| progress.matched < *index)
+        let (log, progress) = (self.raw_node.store(), self.raw_node.raft.prs());
+        let mut in_flight = std::mem::take(&mut self.snapshots.in_flight);
+        in_flight.retain(|peer, index| {
+            let Some(matched) = progress.get(peer.0).map(|it| it.matched) else { return false };
+            let is_catching_up =
+                !self.is_paused(*peer) && log.applied_bytes_after(matched) > MIN_RETAINED_BYTES;
+            self.is_leader() && (matched < *index || is_catching_up)
         });
+        self.snapshots.in_flight = in_flight;
     }
 
     /// Evicts applied entries from memory, except those that a leader still has to replicate. An
