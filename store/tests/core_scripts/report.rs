@@ -327,7 +327,7 @@ fn snapshot_is_reported_with_its_bytes_and_queue_position() {
 
 #[test]
 fn a_queued_snapshot_is_not_reported_for_a_peer_that_has_caught_up() {
-    let mut world = World::new(vec![region(1, "", "")]);
+    let world = World::new(vec![region(1, "", "")]);
     world.lead(1);
     world.set_progress(1, (9, 9), vec![peer_progress(14, 9)]);
     let regions = Reporter::new().report(&world.directory(), NOW).reports;
