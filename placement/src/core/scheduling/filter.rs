@@ -170,14 +170,14 @@ fn filter_target(
         return Some(FilterReason::Stopping);
     }
     let (space, expected) = (Space::of(view, counts, store), counts.of(store.store.id));
-    if store.stats.disk_full || space.free < bytes as f64 {
+    if store.stats.disk_full || !space.fits(bytes as f64) {
         return Some(nearly_full(store));
     }
     if store.stats.snapshots_receiving >= view.rates.snapshots {
         return Some(FilterReason::Snapshots(store.stats.snapshots_receiving));
     }
     // Part of the bytes in flight may be on the disk already, so this is not final.
-    if expected.incoming >= view.rates.max_incoming || space.free < space.incoming + bytes as f64 {
+    if expected.incoming >= view.rates.max_incoming || !space.fits(space.incoming + bytes as f64) {
         return Some(FilterReason::TooManyIncoming(expected.incoming));
     }
     if expected.addition_tokens <= 0.0 {

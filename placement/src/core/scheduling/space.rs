@@ -35,7 +35,7 @@ pub(super) struct Space<'a> {
     store: &'a StoreView,
     usable: f64,
     /// The free space above the floor; negative below it.
-    pub(super) free: f64,
+    free: f64,
     /// The size of the replicas that running operators add.
     pub(super) incoming: f64,
     /// The size of the replicas that running operators remove.
@@ -53,8 +53,8 @@ impl<'a> Space<'a> {
         store: &'a StoreView,
     ) -> Self {
         let stats = &store.stats;
-        // The floor lies above the free space at which the store's disk-full condition ends.
-        let floor = (stats.reserved_bytes as f64 * 1.5)
+        // The floor is at least the free space at which the store's disk-full condition ends.
+        let floor = (stats.reserved_bytes as f64 * 1.25)
             .max(stats.capacity_bytes as f64 * view.policy.min_free);
         // A disk of unknown capacity is unlimited until its store says that it is full.
         let free = match (stats.capacity_bytes, stats.disk_full) {
@@ -81,6 +81,13 @@ impl<'a> Space<'a> {
             space.write_rate += expected.load.writes * BYTES_PER_WRITE;
         }
         space
+    }
+
+    /// Returns whether `bytes` more fit above the floor, and stay clear of the store's reserve.
+    pub(super) fn fits(&self, bytes: f64) -> bool {
+        let stats = &self.store.stats;
+        let spare = stats.available_bytes as f64 - stats.reserved_bytes as f64 * 1.5;
+        bytes <= self.free && (stats.capacity_bytes == 0 || bytes <= spare)
     }
 
     /// Returns the room once `bytes` more have arrived.
@@ -181,6 +188,8 @@ struct Reclaim {
     replicas: f64,
     /// The sum of its decreases.
     shed: f64,
+    /// While the disk is full: what [`Space::free`] would be without shedding and compactions.
+    free_when_full: Option<f64>,
     /// When a replica was last leaving.
     active_at: Instant,
 }
@@ -202,6 +211,7 @@ impl Reclaims {
                 overhead: used - hosted * space.compression(),
                 replicas: hosted,
                 shed: 0.0,
+                free_when_full: None,
                 active_at: now,
             });
             reclaim.shed += (reclaim.replicas - space.replicas).max(0.0);
@@ -211,7 +221,15 @@ impl Reclaims {
             reclaim.replicas = space.replicas;
             let garbage = used - reclaim.overhead - hosted * reclaim.compression;
             let removed = (reclaim.shed - space.outgoing) * reclaim.compression;
-            unreclaimed.push((*id, garbage.min(removed).max(0.0)));
+            let mut bytes = garbage.min(removed).max(0.0);
+            if store.stats.disk_full && removed > 0.0 {
+                // A full disk takes no new data, but its compactions take space before they free it.
+                let base = *reclaim.free_when_full.get_or_insert(space.free + bytes - removed);
+                bytes = bytes.max(base + removed - space.free);
+            } else {
+                reclaim.free_when_full = None;
+            }
+            unreclaimed.push((*id, bytes));
             self.0.insert(*id, reclaim);
         }
         for (id, bytes) in unreclaimed {

@@ -118,6 +118,19 @@ fn a_disk_sheds_only_its_excess_and_does_not_get_it_back() {
 }
 
 #[test]
+fn a_compaction_on_a_full_disk_sheds_nothing_more() {
+    let mut model = with_disks(&[1, 2, 3, 4].map(|id| (id, 4_000)), 40);
+    model.run(5, STEP);
+    model.disks.foreign.insert(4, 2_105);
+    (0..80).for_each(|_| model.step(STEP));
+    let kept = model.replicas()[3];
+    // An unfinished output file is not yet among the store's files.
+    model.disks.foreign.insert(4, 2_195);
+    (0..32).for_each(|_| model.step(STEP));
+    assert!(kept < 45 && model.replicas()[3] == kept, "{kept}, then {:?}", model.replicas());
+}
+
+#[test]
 fn disks_that_are_all_nearly_full_pass_nothing_around() {
     let mut model = with_disks(&[1, 2, 3, 4].map(|id| (id, 4_000)), 40);
     model.run(5, STEP);
