@@ -11,8 +11,8 @@
 //! **By count**: a replica moves from a store with a higher expected count (its replica count once
 //! all running operators finish) to one with a lower one, if they differ by more than the tolerance
 //! (at least one). Followers are preferred to leaders, and then the replica whose size best evens
-//! out the stores' bytes. While a store is overloaded, no large replica moves if that would make
-//! the bytes less even.
+//! out the stores' bytes. While a store is overloaded, a large replica moves only if that evens
+//! out the bytes too.
 //!
 //! **By size**, once no move by count is possible or running: a replica moves from a store with
 //! more bytes to one with fewer, if they differ by more than both the tolerance and a fixed minimum
@@ -94,10 +94,10 @@ impl Holding {
         self.bytes as f64 / self.weight
     }
 
-    /// Returns the size of the largest replica whose move to `target` does not raise *B*.
+    /// Returns the size of the largest replica whose move to `target` clearly lowers *B*.
     fn excess_bytes(&self, target: &Self) -> u64 {
         let difference = self.weighted_bytes() - target.weighted_bytes();
-        (2.0 * difference / (1.0 / self.weight + 1.0 / target.weight)) as u64
+        (2.0 * MAX_MOVE_FRACTION * difference / (1.0 / self.weight + 1.0 / target.weight)) as u64
     }
 
     /// Describes how the disk of `target` compares, if it differs.
