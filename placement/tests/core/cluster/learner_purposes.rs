@@ -93,6 +93,24 @@ fn every_part_of_a_split_completes_the_move_under_the_next_leader() {
 }
 
 #[test]
+fn every_part_of_a_split_keeps_a_hold_until_it_is_released() {
+    let act = |cluster: &mut Cluster, region, action| {
+        let (state, now) = (&cluster.machine.state, cluster.now);
+        cluster.leader.change_member(state, region, StoreId(4), action, false, now).unwrap();
+    };
+    let mut cluster = cluster(1, &[]);
+    stalled_move(&mut cluster, 2, 4);
+    act(&mut cluster, FIRST, MemberAction::Hold);
+    let children = split(&mut cluster);
+    let children = reveal(&mut cluster, children);
+    set_stuck(&mut cluster, 4, false);
+    act(&mut cluster, children[0], MemberAction::Release);
+    cluster.run_seconds(20);
+    assert_replicas(&cluster, &children[..1], &[1, 3, 4], &[]);
+    assert_replicas(&cluster, &children[1..], &[1, 2, 3], &[4]);
+}
+
+#[test]
 fn parts_that_report_after_the_move_has_ended_keep_only_the_requested_learner() {
     for is_cancelled in [false, true] {
         let mut cluster = cluster(1, &[]);

@@ -99,6 +99,7 @@ pub fn inherit(
             records.retain(|record| record.node != old);
             records.push(MemberRecord {
                 purpose: LearnerPurpose::Voter,
+                held: parent.iter().any(|record| record.node == old && record.held),
                 ..MemberRecord::for_existing(group, voter, leave, MemberState::Active, now_ms)
             });
         }
@@ -159,6 +160,7 @@ fn copy(
     MemberRecord {
         purpose: original.purpose,
         is_for_rule: original.is_for_rule,
+        held: original.held,
         former_intent,
         since_ms: if is_standby { original.since_ms } else { now_ms },
         ..MemberRecord::for_existing(group, member, intent, state, now_ms)
