@@ -109,7 +109,7 @@ impl RequestHandler {
         drop(permit);
         let (read, size) = match measured {
             Ok(measured) => measured,
-            Err(progress) => return Some(progress),
+            Err(progress) => return Some(*progress),
         };
         let bytes = reservation_bytes(size.largest_page);
         if !reservation.resize(bytes) {
@@ -132,7 +132,10 @@ impl RequestHandler {
 
     /// Takes an engine snapshot, confirms that this replica may still serve the read, and measures
     /// the response. If the read cannot be streamed now, returns its next step as `Err`.
-    fn measure(&self, read: ReadRequest) -> Result<(PagedRead, ResponseSize), RequestProgress> {
+    fn measure(
+        &self,
+        read: ReadRequest,
+    ) -> Result<(PagedRead, ResponseSize), Box<RequestProgress>> {
         let mut paged = None;
         let progress =
             self.read_with(read.clone(), clock::now(), ReadMode::Blocking, |read, admitted| {
@@ -140,18 +143,19 @@ impl RequestHandler {
                 Ok(RequestOutput::Done)
             });
         let (RequestProgress::Done(Ok(_), _), Some(paged)) = (&progress, paged) else {
-            return Err(progress);
+            return Err(Box::new(progress));
         };
         match paged.measure(&self.reads, MAX_STREAMED_BYTES) {
             Measurement::Size(size) => Ok((paged, size)),
             Measurement::Tick(region, command) => {
-                Err(RequestProgress::Pending(region, PendingOp::Tick(command, Box::new(read))))
+                let tick = PendingOp::Tick(command, Box::new(read));
+                Err(Box::new(RequestProgress::Pending(region, tick)))
             }
             Measurement::Failed(result) => {
                 if let Err(RequestFailure::Engine(error)) = &result {
                     self.fatal.report_engine_error(error);
                 }
-                Err(RequestProgress::Done(result, None))
+                Err(Box::new(RequestProgress::Done(result, None)))
             }
         }
     }
