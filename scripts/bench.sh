@@ -15,8 +15,14 @@
 #                 lease (puts with a lease), create (Kubernetes' create with a lease), watch (the latency
 #                 of events with 10,000 watchers), and page and count (the servers' CPU time for the
 #                 first 500 of all keys, and for their number, with one client)
-#   --against P   compare with the binary P, such as an older quorate, instead of etcd (raw only)
-#   --parts L     parts to run (default: all of the above),
+# Two further parts run only on request and without the others. They have emulated disks, one placement
+# member and keys of their own, and print medians:
+#   overload      completed puts of 16 KiB with 16 to 4,000 writers (--value-size, --clients), against etcd
+#   neighbour     the latency of small puts beside 12 and 192 such writers, against etcd
+#   --disk-mib N  for these two: the MiB/s of each disk (default 4)
+#   --against P   compare with the binary P, such as an older quorate, instead of etcd
+#                 (raw, overload and neighbour only)
+#   --parts L     parts to run (default: raw to gateway),
 #                 or only "tls": TLS and a prefix role against plaintext, with 64 clients
 #   --rounds N    rounds (default 3)
 #   --seconds N   length of each measured run (default 10)
@@ -33,7 +39,8 @@
 #   --sync-ms N   once the keys are loaded, delay every fsync of both systems by N ms
 #   --etcd P      compare with the etcd binary P
 #   --csv FILE    also write all runs to a CSV file
-#   --plot FILE   also draw throughput against latency of the part raw as SVG
+#   --plot FILE   also draw an SVG: throughput against latency for the part raw, or completed against
+#                 offered load for the part overload
 set -euo pipefail
 # shellcheck source=scripts/lib/common.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"

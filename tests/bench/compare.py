@@ -13,6 +13,7 @@ from pathlib import Path
 from signal import SIGSTOP
 from statistics import median
 
+import overload
 from cluster import Cluster, start_cluster
 from environment import ROOT, Environment, run, say, signal_all, wait_until
 from etcd import Etcd, split_etcd_keys, start_gateways
@@ -45,14 +46,15 @@ def parse(arguments: list[str]) -> argparse.Namespace:
         rounds=3,
         seconds=10.0,
         keys=100_000,
-        value_size=256,
+        value_size=None,
+        disk_mib=4.0,
         slice_ms=None,
         sync_ms=None,
         gateways=3,
         gateway_regions=10,
     )
-    for flag, default in (("--parts", None), ("--clients", "1 64 256"), ("--workloads", None)):
-        parser.add_argument(flag, type=str.split, default=default)
+    for flag in ("--parts", "--clients", "--workloads"):
+        parser.add_argument(flag, type=str.split)
     for flag in ("--against", "--etcd", "--plot"):
         parser.add_argument(flag, type=lambda path: Path(path).resolve())
     parser.add_argument("--regions", type=int, default=REGIONS)
@@ -60,6 +62,11 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     aliases = {"--quick": ["--rounds=1", "--seconds=3"]}
     options = parser.parse_args([word for argument in arguments for word in aliases.get(argument, [argument])])
     allowed = ["tls"] if options.parts == ["tls"] else ["raw"] if options.against else PARTS
+    options.overloads = bool(options.parts) and set(options.parts) <= set(overload.PARTS)
+    if options.overloads:
+        allowed = overload.PARTS
+    options.clients = options.clients or (overload.WRITERS if options.overloads else ["1", "64", "256"])
+    options.value_size = options.value_size or (overload.VALUE_SIZE if options.overloads else 256)
     options.other = "tls" if allowed == ["tls"] else "other" if options.against else "etcd"
     for part in set(options.parts or ()) - set(allowed):
         parser.error(f"part {part} is unknown, cannot run against {options.other}, or must run alone")
@@ -76,7 +83,12 @@ def parse(arguments: list[str]) -> argparse.Namespace:
         (options.sync_ms and options.sync_ms > 9999, "--sync-ms takes a number from 1 to 9999"),
         (options.slice_ms and options.sync_ms, "--sync-ms excludes --slice-ms: delays would pass during pauses"),
         (options.slice_ms and options.plot, "--plot excludes --slice-ms, which measures no latency"),
-        (options.plot and "raw" not in options.parts, "--plot needs the part raw"),
+        (options.plot and not {"raw", "overload"} & set(options.parts), "--plot needs the part raw or overload"),
+        (not all(it.isdecimal() and int(it) > 0 for it in options.clients), "--clients takes numbers from 1"),
+        (
+            options.overloads and (options.slice_ms or options.sync_ms or options.csv),
+            "the parts overload and neighbour exclude --slice-ms, --sync-ms and --csv",
+        ),
     ):
         if is_invalid:
             parser.error(message)
@@ -84,6 +96,9 @@ def parse(arguments: list[str]) -> argparse.Namespace:
 
 
 def measure(environment: Environment, options: argparse.Namespace) -> None:
+    if options.overloads:
+        overload.measure(environment, options)
+        return
     needs_etcd = options.other == "etcd" and {"raw", "transactions", "transfers", "gateway"} & set(options.parts)
     etcd = Etcd(options.etcd) if needs_etcd else None
     if options.against:

@@ -37,6 +37,23 @@ class Environment:
         return program
 
 
+class LimitedDisks:
+    """Emulated disks of one rate. Each server that runs under `launcher` has its own."""
+
+    def __init__(self, environment: Environment, mib_per_second: float) -> None:
+        self._rate, self._rate_file = mib_per_second, environment.work / "disk-mib"
+        self.launcher: list[object] = [environment.slow_sync, "--rate", self._rate_file]
+
+    @contextmanager
+    def limited(self) -> Iterator[None]:
+        """Applies the rate. Outside this context, the disks have no limit."""
+        self._rate_file.write_text(f"{self._rate}\n")
+        try:
+            yield
+        finally:
+            self._rate_file.unlink()
+
+
 @contextmanager
 def prepare_environment(name: str) -> Iterator[Environment]:
     """Builds Quorate and creates a temporary directory. Commands do not see the user's own cluster."""

@@ -3,7 +3,7 @@
 Reads the CSV file of scripts/bench.sh. Each workload gets a panel with logarithmic axes, and each system a
 line through its client counts. A point is the median of the rounds.
 
-`plot_over_time` draws the plot of scripts/scale-out.sh.
+`plot_over_time` draws the plot of scripts/scale-out.sh, and `plot_completed` that of the part overload.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Point:
 
 @dataclass(frozen=True)
 class Line:
-    """Values over time. A line of means is dashed, and has no marks."""
+    """A series of values. A line of means is dashed, and has no marks."""
 
     label: str
     points: list[tuple[float, float]]
@@ -151,6 +151,24 @@ def plot_over_time(title: str, x_label: str, y_label: str, lines: list[Line]) ->
     yield text(TIME_WIDTH / 2, 22, title, 'font-weight="bold" font-size="14"')
     yield from frame(x, x_label, y, y_label)
     yield f'<path d="M{x.position(0)} {y.start}V{y.end}" stroke="black"/>'
+    yield from draw_lines(x, y, lines)
+    yield "</svg>"
+
+
+def plot_completed(title: str, systems: dict[str, list[tuple[float, float]]]) -> Iterator[str]:
+    """Draws each system's completed puts per second against its number of writers."""
+    lines = [Line(label, sorted(points), is_mean=False) for label, points in systems.items()]
+    x = Axis.covering([writers for line in lines for writers, _ in line.points], LEFT, TIME_WIDTH - RIGHT)
+    y = LinearAxis.covering([rate for line in lines for _, rate in line.points], HEIGHT - BOTTOM, TOP)
+    yield from canvas(TIME_WIDTH)
+    yield text(TIME_WIDTH / 2, 22, title, 'font-weight="bold" font-size="14"')
+    yield from frame(x, "offered load (concurrent writers)", y, "completed puts per second")
+    yield from draw_lines(x, y, lines)
+    yield "</svg>"
+
+
+def draw_lines(x: Axis, y: Axis, lines: list[Line]) -> Iterator[str]:
+    """Draws the lines and their legend."""
     colors = iter(TIME_COLORS)
     for number, line in enumerate(lines):
         color, dashes = (MEAN_COLOR, "6 4") if line.is_mean else (next(colors), "none")
@@ -161,7 +179,6 @@ def plot_over_time(title: str, x_label: str, y_label: str, lines: list[Line]) ->
             yield from (f'<circle cx="{across}" cy="{down}" r="3" fill="{color}"/>' for across, down in places)
         left, top = 150 + 280 * (number % 2), 46 + 18 * (number // 2)
         yield text(left, top, f"{'╌' if line.is_mean else '●'} {line.label}", f'fill="{color}" text-anchor="start"')
-    yield "</svg>"
 
 
 def main() -> None:

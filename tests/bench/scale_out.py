@@ -7,14 +7,13 @@ import math
 import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 from statistics import mean, median
 
 from cluster import Cluster, start_cluster, written_bytes
-from environment import BenchmarkError, Environment, output_of, say, use_default_settings
+from environment import BenchmarkError, Environment, LimitedDisks, output_of, say, use_default_settings
 from etcd import Etcd
 from load import Run
 from options import ScriptParser
@@ -162,23 +161,22 @@ class ScaleOut:
     """Runs the cases, with the same load and the same disks for both systems."""
 
     def __init__(self, environment: Environment, options: argparse.Namespace) -> None:
-        self.environment, self.stores, self.disk_mib = environment, options.stores, options.disk_mib
+        self.environment, self.stores = environment, options.stores
         self.before, self.after = (math.ceil(it / INTERVAL_SECONDS) for it in (options.baseline, options.seconds))
         self.clients = CLIENTS_PER_STORE * options.stores
-        self.rate_file = environment.work / "disk-mib"
-        self.disk = [environment.slow_sync, "--rate", self.rate_file]
+        self.disks = LimitedDisks(environment, options.disk_mib)
 
     def grow(self, name: str) -> Growth:
         """Adds stores to a cluster under load."""
         case = CASES[name]
         say(f"{name}: loading {FIRST_STORES} stores")
-        with start_cluster(self.environment, "memory_mib = 0", disk=self.disk, placements=1) as cluster:
+        with start_cluster(self.environment, "memory_mib = 0", disk=self.disks.launcher, placements=1) as cluster:
             if case.idle_regions:
                 cluster.prepare(prefix="idle", keys=20_000, regions=case.idle_regions, load=True)
             cluster.prepare(regions=case.busy_regions, load=True, **DATA)
             if case.busy_regions >= FIRST_STORES:
                 cluster.prepare(balanced=True)
-            with self._limited_disks():
+            with self.disks.limited():
                 intervals, errors = self._follow(cluster)
         for number, interval in enumerate(intervals, 1 - self.before):
             say(f"{name}: until {number * INTERVAL_SECONDS:4} s {interval}")
@@ -191,11 +189,11 @@ class ScaleOut:
         """Measures a small and a large cluster of etcd. The figures of each stand for all its intervals."""
         figures, errors = [], 0
         for members in (FIRST_STORES, self.stores):
-            with etcd.start(self.environment, self.disk, members) as load:
+            with etcd.start(self.environment, self.disks.launcher, members) as load:
                 load.wait_for_writes("etcd")
                 load.prepare(load=True, **DATA)
                 load = load.with_flags(clients=self.clients, **PUTS)
-                with self._limited_disks():
+                with self.disks.limited():
                     load.measure(seconds=1)
                     start, written = time.monotonic(), sum(map(written_bytes, load.pids))
                     run = load.measure(seconds=self.before * INTERVAL_SECONDS, seed=2, may_fail=True)
@@ -206,14 +204,6 @@ class ScaleOut:
             errors += run.errors
             say(f"etcd: {members} members {figures[-1]}")
         return Growth(figures[:1] * self.before, figures[1:] * self.after, errors)
-
-    @contextmanager
-    def _limited_disks(self) -> Iterator[None]:
-        self.rate_file.write_text(f"{self.disk_mib}\n")
-        try:
-            yield
-        finally:
-            self.rate_file.unlink()
 
     def _follow(self, cluster: Cluster) -> tuple[list[Figures], int]:
         """Runs the load, and starts the join after the baseline. Returns each interval and the failed puts."""
@@ -241,7 +231,7 @@ class ScaleOut:
     def _add_stores(self, cluster: Cluster) -> None:
         start = time.monotonic()
         for _ in range(self.stores - FIRST_STORES):
-            cluster.add_store(self.disk)
+            cluster.add_store(self.disks.launcher)
         say(f"all {self.stores} stores have joined after {time.monotonic() - start:.1f} s")
 
 
