@@ -27,6 +27,7 @@
 
 use std::time::Duration;
 
+use quorate_proto::limits::INITIAL_INDEX;
 use quorate_proto::{Epoch, RegionId, StoreId};
 
 pub mod ages;
@@ -174,14 +175,19 @@ fn commit(
         TargetEpoch::Expected if !merging.replicated_to_all => {
             await_replicas(source, merging, is_overdue)
         }
-        TargetEpoch::Expected => MergeStep::Order {
-            at: target,
-            epoch: merging.target_epoch,
-            step: OperatorStep::CommitMerge {
-                source: source.region.clone(),
-                frozen: merging.frozen_index,
-            },
-        },
+        TargetEpoch::Expected => {
+            // A new leader of the target does not commit the merge until all replicas have responded.
+            let unreachable = tree
+                .get(target)
+                .and_then(|info| unreachable_without(info, INITIAL_INDEX, is_overdue));
+            if let Some(store) = unreachable {
+                let why = format!("the replica of {target} on {store} is unreachable");
+                return MergeStep::Abort(OperatorOutcome::Failed(why));
+            }
+            let (source, frozen) = (source.region.clone(), merging.frozen_index);
+            let step = OperatorStep::CommitMerge { source, frozen };
+            MergeStep::Order { at: target, epoch: merging.target_epoch, step }
+        }
     }
 }
 
@@ -191,13 +197,7 @@ fn await_replicas(
     merging: &ReportedMerge,
     is_overdue: impl Fn(StoreId) -> bool,
 ) -> MergeStep {
-    let mut behind = source.progress.iter().filter(|it| it.matched < merging.frozen_index);
-    let unreachable = behind.find_map(|progress| {
-        let store = source.region.peer(progress.peer)?.store;
-        let limit = if is_overdue(store) { FAILED_STORE_WAIT } else { BROKEN_LINK_WAIT };
-        (progress.silent_for >= limit).then_some(store)
-    });
-    match unreachable {
+    match unreachable_without(source, merging.frozen_index.0, is_overdue) {
         Some(store) => {
             let why = format!("its replica on {store} is unreachable");
             MergeStep::Abort(OperatorOutcome::Failed(why))
@@ -207,6 +207,19 @@ fn await_replicas(
             source.region.id, merging.frozen_index.0
         )),
     }
+}
+
+/// Returns the store of an unreachable replica that is not known to have the log entry `index`.
+fn unreachable_without(
+    info: &RegionStatus,
+    index: u64,
+    is_overdue: impl Fn(StoreId) -> bool,
+) -> Option<StoreId> {
+    info.progress.iter().filter(|it| it.matched.0 < index).find_map(|progress| {
+        let store = info.region.peer(progress.peer)?.store;
+        let limit = if is_overdue(store) { FAILED_STORE_WAIT } else { BROKEN_LINK_WAIT };
+        (progress.silent_for >= limit).then_some(store)
+    })
 }
 
 /// Returns the next action for a frozen source that is to resume.
