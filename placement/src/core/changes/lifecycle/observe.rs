@@ -17,8 +17,11 @@ impl LifecycleStep<'_> {
             let member = self.group.member_on(record.node).cloned();
             let keep = match member {
                 // The member was removed or its join was aborted, and a new peer is on its node.
+                // An older peer is the late result of an earlier attempt, and takes over the record.
                 Some(member)
-                    if record.peer != member.peer && record.state == MemberState::Removed =>
+                    if record.state == MemberState::Removed
+                        && record.peer != member.peer
+                        && (record.first_conf_ver != 0 || record.peer < member.peer) =>
                 {
                     false
                 }
