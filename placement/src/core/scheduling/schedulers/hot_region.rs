@@ -36,6 +36,8 @@ pub const NAME: &str = "hot-region";
 pub const COOLDOWN: [Duration; 2] = [Duration::from_secs(20), Duration::from_secs(180)];
 /// A full-size replica waits for this many times `hot.split_after_ms`.
 pub const FULL_SIZE_WAITS: f64 = 3.0;
+/// A move must be worthwhile for as long as its overload had no relief before, up to this time.
+const MAX_STUCK_WAIT: Duration = Duration::from_secs(30);
 /// Maximum number of replicas and targets that one round examines.
 const MAX_EXAMINED: usize = 20_000;
 /// After its search, a store is skipped for this long per examined replica or target, times the
@@ -176,7 +178,10 @@ impl HotRegion {
         match self.stuck.get(&(overload.store, overload.measure)) {
             // The part of a split is what the overload has been waiting for.
             Some((_, end)) if !relief.estimate.has_new_range() => {
-                overload.lasted.min(now.since(*end)) >= wait
+                // In a long overload, noise alone eventually makes a marginal move look worthwhile.
+                let worthwhile_for = overload.lasted.min(now.since(*end));
+                let stuck_for = overload.lasted - worthwhile_for;
+                worthwhile_for >= wait.max(stuck_for.min(MAX_STUCK_WAIT))
             }
             Some(_) | None => overload.has_new_stores || overload.lasted >= wait,
         }

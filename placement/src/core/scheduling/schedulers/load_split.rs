@@ -82,6 +82,8 @@ pub struct LoadSplit {
     counts: LoadSplitCounts,
     /// The store with which the next round starts, if the last one could not examine all.
     next_store: StoreId,
+    /// When each overload was last too small for a split, if that is within `hot.split_after_ms`.
+    marginal_at: BTreeMap<(StoreId, Measure), Instant>,
 }
 
 /// A running split.
@@ -184,9 +186,13 @@ impl LoadSplit {
             return reason::needs_version(Feature::LoadSplits);
         }
         let mut overloads = round.overloads.clone();
+        self.marginal_at.retain(|_, at| now.since(*at) < settings.split_after);
         overloads.retain(|it| {
-            it.lasted >= settings.split_after
-                && round.load_of(it.store).of(it.measure) > split_limit(round, it.measure)
+            let is_large = round.load_of(it.store).of(it.measure) > split_limit(round, it.measure);
+            if !is_large {
+                self.marginal_at.insert((it.store, it.measure), now);
+            }
+            is_large && it.lasted >= settings.split_after
         });
         let first = overloads.partition_point(|it| it.store < self.next_store);
         overloads.rotate_left(first);
@@ -221,7 +227,7 @@ impl LoadSplit {
     /// Checks whether the busiest region of an overloaded store should be split. Returns the number
     /// of parts from which one could move.
     fn check(
-        &self,
+        &mut self,
         round: &RoundState<'_>,
         &Overload { store, measure, lasted, is_pressing, .. }: &Overload,
         info: &RegionStatus,
@@ -254,10 +260,16 @@ impl LoadSplit {
         let least = targets.map(|to| round.load_of(*to).of(measure)).fold(own, f64::min);
         let max_move = limits.max_move(measure, [own, least], &estimate.sustained());
         if max_move == 0.0 {
+            if least < own {
+                self.marginal_at.insert((store, measure), now);
+            }
             return Err("no less loaded store could take a part of it");
         }
         if load <= max_move && load <= split_limit(round, measure) {
             return Err("moving whole regions can even out the load");
+        }
+        if self.marginal_at.contains_key(&(store, measure)) {
+            return Err("waiting to see whether the difference in load lasts");
         }
         let is_paused = |it: &Pause| now < it.until && it.range.overlaps(&info.region.range);
         if self.pauses.iter().any(is_paused) {
