@@ -18,13 +18,14 @@ const SMALL_BYTES: usize = 8 << 10;
 /// Grants reservations in the order of their arrival.
 pub(in crate::shell) struct Line {
     share: Budget,
+    pub(super) stall_timeout: Duration,
     /// When the line last moved. Its first call holds this lock, which is fair.
     moved: tokio::sync::Mutex<Instant>,
 }
 
 impl Line {
     pub(in crate::shell) fn new(budget: &Budget) -> Self {
-        Self { share: budget.share(), moved: Instant::now().into() }
+        Self { share: budget.share(), stall_timeout: STALL_TIMEOUT, moved: Instant::now().into() }
     }
 
     /// Waits for memory. Fails at once if the whole budget is too small.
@@ -42,7 +43,8 @@ impl Line {
         let mut moved = self.moved.lock().await;
         loop {
             match memory.grow(bytes) {
-                Err(Error::TooManyRequests) if arrived.max(*moved).elapsed() < STALL_TIMEOUT => {}
+                Err(Error::TooManyRequests)
+                    if arrived.max(*moved).elapsed() < self.stall_timeout => {}
                 result => return result.map(|()| *moved = Instant::now()),
             }
             sleep(RETRY_INTERVAL).await;

@@ -1,7 +1,6 @@
 //! Reads requests from bodies that arrive in pieces of any size.
 
 use std::io::Write as _;
-use std::pin::pin;
 
 use flate2::{Compression, write::GzEncoder};
 use futures::FutureExt as _;
@@ -86,14 +85,16 @@ async fn a_small_request_cannot_claim_much_memory() {
     }
 }
 
-#[tokio::test(start_paused = true)]
+#[tokio::test]
 async fn a_line_keeps_its_order_and_refuses_only_if_it_stalls() {
-    let line = Line::new(&Budget::new(1 << 20));
+    let mut line = Line::new(&Budget::new(1 << 20));
     let held = line.reserve(600 << 10).await.unwrap();
-    let (mut first, mut second) = (pin!(line.reserve(600 << 10)), pin!(line.reserve(20 << 10)));
+    let (mut first, mut second) =
+        (Box::pin(line.reserve(600 << 10)), Box::pin(line.reserve(20 << 10)));
     assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());
     assert!(line.reserve(CALL_BYTES).now_or_never().unwrap().is_ok());
     drop(held);
     let _held = (first.await.unwrap(), second.await.unwrap());
+    line.stall_timeout = std::time::Duration::from_millis(20);
     assert_eq!(line.reserve(600 << 10).await.unwrap_err(), Error::TooManyRequests);
 }
