@@ -29,7 +29,8 @@ pub(super) static SYSTEM_RESOLVER: NameResolver = NameResolver::new(|host| {
 /// Runs at most one blocking lookup per name at a time, and keeps the latest result.
 pub(super) struct NameResolver {
     lookup: fn(&str) -> io::Result<Vec<IpAddr>>,
-    names: Mutex<BTreeMap<String, watch::Sender<LookupState>>>,
+    /// By process id and name: a forked child lacks the threads of its parent's lookups.
+    names: Mutex<BTreeMap<(u32, String), watch::Sender<LookupState>>>,
 }
 
 #[derive(Default)]
@@ -70,7 +71,7 @@ impl NameResolver {
         if names.len() >= MAX_NAMES {
             names.retain(|_, state| state.borrow().is_running);
         }
-        let state = names.entry(host.to_owned()).or_default();
+        let state = names.entry((std::process::id(), host.to_owned())).or_default();
         let (receiver, mut was_running) = (state.subscribe(), false);
         state.send_if_modified(|state| {
             was_running = std::mem::replace(&mut state.is_running, true);
