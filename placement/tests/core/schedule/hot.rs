@@ -307,6 +307,24 @@ fn light_load_moves_at_once_to_a_new_store_but_not_to_one_that_returns() {
 }
 
 #[test]
+fn a_join_justifies_no_further_copy_once_the_load_has_spread_as_far_as_it_can() {
+    let mut model = two_sets_of_stores(4 * MIB);
+    (model.has_constant_load, model.is_saturated) = (false, false);
+    for scheduler in ["balance-region", "load-split"] {
+        model.schedulers.set_paused(scheduler, true).unwrap();
+    }
+    // One region overloads its stores, wherever it is.
+    set_writes(&mut model, 0..1, 2_000);
+    model.run(1, STEP);
+    model.add_store(&[]);
+    model.run(1, STEP);
+    let moved = model.bytes_moved();
+    set_writes(&mut model, 0..12, 200);
+    model.run(2, STEP);
+    assert_eq!(model.bytes_moved(), moved);
+}
+
+#[test]
 fn few_large_reads_are_spread() {
     let mut model = Model::without_labels(3);
     model.fill(&even(30, 24 * MIB));

@@ -34,6 +34,8 @@ const BUSY_AFTER: Duration = Duration::from_secs(4);
 const JOIN_WINDOW: Duration = Duration::from_secs(180);
 /// The window closes early after this long without an overload: the load has spread or ended.
 const CALM_AFTER: Duration = Duration::from_secs(20);
+/// It also closes after this long without an operator: the load has spread as far as it can.
+const STILL_AFTER: Duration = Duration::from_secs(30);
 
 /// The stores among which load is balanced, and their mean load.
 #[derive(Debug)]
@@ -145,6 +147,8 @@ pub(super) struct Overloads {
     growing_until: Instant,
     /// When a store was last overloaded.
     overloaded_at: Instant,
+    /// When an operator last ran or a store last joined.
+    changed_at: Instant,
     updated_at: Instant,
 }
 
@@ -165,6 +169,11 @@ impl Overloads {
             (self.stores, self.stores_since) = (limits.stores.clone(), now);
         }
         self.track_saturation(view, now);
+        if has_new_stores || !view.busy.is_empty() {
+            self.changed_at = now;
+        } else if now.since(self.changed_at) >= STILL_AFTER {
+            self.growing_until = now;
+        }
         let before = std::mem::take(&mut self.since);
         let mut overloads = Vec::new();
         for (store, measure) in limits.stores.iter().flat_map(|id| Measure::ALL.map(|it| (*id, it)))
