@@ -59,6 +59,8 @@ const SEVERE_FACTOR: u32 = 5;
 /// The time that one bad sample deducts from a slow store's progress towards recovery. A store that
 /// stalls every few seconds never recovers, but occasional noise only delays the recovery.
 const RECOVERY_PENALTY: Duration = Duration::from_secs(10);
+/// A marked store with this much progress towards its recovery is *recovering*.
+const RECOVERING_AFTER: Duration = Duration::from_secs(2);
 /// A store that becomes slow within this time after a recovery has relapsed.
 const RELAPSE_WINDOW: Duration = Duration::from_secs(15 * 60);
 /// Each relapse doubles the recovery time, up to this many times.
@@ -221,6 +223,11 @@ impl SlowStoreDetector {
             }
         }
         events
+    }
+
+    /// Returns whether a marked store's trouble has stopped for now.
+    pub fn is_recovering(&self, store: StoreId) -> bool {
+        self.histories.get(&store).is_some_and(|it| it.healthy_time >= RECOVERING_AFTER)
     }
 
     /// Discards a store's outliers so far, because its own work explains them.

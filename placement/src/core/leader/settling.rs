@@ -158,7 +158,9 @@ impl Leader {
         if contact.stats.stopping {
             return Some(format!("{id} is stopping"));
         }
-        if let Some(slow) = self.slow_stores().get(&id) {
+        if let Some(slow) = self.slow_stores().get(&id)
+            && self.health.slow_stores.is_recovering(id)
+        {
             return Some(format!("{id} {slow}, and gets leaders again once it has recovered"));
         }
         let rates = self.limits.rates();
@@ -184,11 +186,12 @@ impl Leader {
         if info.reported_leader().is_none() {
             return Some(format!("{region} has no leader"));
         }
+        // A replica on a full, slow or failing store may stay behind until someone repairs that.
         let is_catching_up = |peer: &&Peer| {
             (info.pending.contains(&peer.id) || info.down.contains(&peer.id))
                 && state.stores().get(&peer.store).is_some_and(|it| !self.stores.is_lost(it, now))
-// A replica on a full disk stays behind until someone makes room.
-&& self.stores.last(peer.store).is_none_or(|it| !it.stats.disk_full)
+                && self.stores.last(peer.store).is_none_or(|it| !it.stats.disk_full)
+                && !self.slow_stores().contains_key(&peer.store)
         };
         let peer = info.region.peers.iter().find(is_catching_up)?;
         Some(format!("the replica of {region} on {} is behind", peer.store))

@@ -226,3 +226,12 @@ fn the_faults_of_a_drained_store_do_not_count() {
     }
     assert_eq!(warnings(&cluster), [""; 0]);
 }
+
+#[test]
+fn a_cluster_settles_while_a_store_loses_packets_but_not_while_it_recovers() {
+    let mut cluster = balanced();
+    inject(&mut cluster, lose_packets, &[3], 4 * PERIOD);
+    assert_eq!(cluster.leader.settling(cluster.now).reasons, [""; 0]);
+    cluster.run_seconds(4);
+    assert!(cluster.leader.settling(cluster.now).reasons[0].starts_with("s3 keeps failing"));
+}

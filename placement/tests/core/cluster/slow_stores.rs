@@ -327,3 +327,14 @@ fn extreme_latencies_and_settings_do_not_overflow() {
     }
     assert_eq!(probed.slow(), [1]);
 }
+
+#[test]
+fn a_cluster_settles_while_a_store_stays_slow_but_not_while_it_recovers() {
+    let mut probed = ProbedCluster::with_slow_store();
+    for (seconds, millis, is_settled) in [(10, 100, true), (6, 1, false), (50, 1, true)] {
+        probed.run(seconds, first_disk_latency(millis));
+        let reasons = probed.cluster.leader.settling(probed.cluster.now).reasons;
+        assert_eq!(reasons.is_empty(), is_settled, "after {seconds} s: {reasons:?}");
+    }
+    assert_eq!(probed.leaders(), [10, 10, 10]);
+}
