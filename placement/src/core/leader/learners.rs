@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_consensus::time::Instant;
-use quorate_proto::{NodeId, RegionId, Role, StoreId};
+use quorate_proto::{KeyRange, NodeId, RegionId, Role, StoreId};
 use quorate_wire::version::Feature;
 
 use super::Leader;
@@ -129,7 +129,14 @@ impl Leader {
                 && records.iter().all(|record| record.node != member.node)
         };
         if group.leader.is_some() && group.members.iter().any(lacks_record) {
-            lifecycle::inherit(group, records, &self.lifecycles.of_parent(&info.region), now_ms);
+            let votes_in = |node: NodeId, range: &KeyRange| {
+                let regions = self.tree.overlapping(range);
+                regions
+                    .filter_map(|it| it.region.peer_on(node.into()))
+                    .any(|it| it.role != Role::Learner)
+            };
+            let parent = self.lifecycles.of_parent(&info.region);
+            lifecycle::inherit(group, records, &parent, votes_in, now_ms);
         }
     }
 

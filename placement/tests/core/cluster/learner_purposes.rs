@@ -6,7 +6,7 @@ use quorate_placement::core::changes::lifecycle::{
 use quorate_placement::core::leader::MemberAction;
 use quorate_placement::core::leader::lifecycle_records::Lifecycles;
 use quorate_placement::core::replicated::command::{Command, StoreJoinRequest};
-use quorate_proto::{KeyRange, NodeId, Region, RegionId, StoreId};
+use quorate_proto::{KeyRange, NodeId, Peer, PeerId, Region, RegionId, Role, StoreId};
 
 use super::moves::{move_replica, request};
 use super::{Cluster, FIRST, ModelRegion};
@@ -127,6 +127,20 @@ fn parts_that_report_after_the_move_has_ended_keep_only_the_requested_learner() 
         assert_replicas(&cluster, &children, &[1, 2, 3], &[5]);
         assert_eq!(unexplained(&cluster), []);
     }
+}
+
+#[test]
+fn a_learner_that_an_older_copy_of_placement_has_never_seen_stays() {
+    let mut cluster = cluster(1, &[]);
+    add_learner(&mut cluster, 5);
+    let mut children = split(&mut cluster);
+    let mut region = children[0].region.clone();
+    region.peers.push(Peer { id: PeerId(9_000), store: StoreId(4), role: Role::Learner });
+    children[0] = ModelRegion::new(region, children[0].leader);
+    let children = reveal(&mut cluster, children);
+    cluster.run_seconds(400);
+    assert_eq!(cluster.learners(children[0]).len(), 2);
+    assert_eq!(unexplained(&cluster), [(children[0], StoreId(4))]);
 }
 
 #[test]

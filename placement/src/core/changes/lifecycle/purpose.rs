@@ -4,7 +4,7 @@
 //! names the keys that its region had ([`KeySpan`]), by which a new region finds its parent's
 //! records, in whatever order and to whichever placement leader the two report.
 
-use quorate_proto::{KeyRange, Region, Role};
+use quorate_proto::{KeyRange, NodeId, Region, Role};
 
 use super::{Group, MemberIntent, MemberRecord, MemberState, MemberStatus};
 
@@ -65,11 +65,13 @@ pub fn record_spans(records: &mut [MemberRecord], region: &Region) {
 }
 
 /// Creates a record for each learner that has none, from the records of the region that `group` was
-/// split from. A move that was running there continues in `group`.
+/// split from. A move that was running there continues in `group`. `votes_in` tells whether a node
+/// now has a voter for some keys of a range.
 pub fn inherit(
     group: &Group,
     records: &mut Vec<MemberRecord>,
     parent: &[&MemberRecord],
+    votes_in: impl Fn(NodeId, &KeyRange) -> bool,
     now_ms: u64,
 ) {
     for member in &group.members {
@@ -80,10 +82,14 @@ pub fn inherit(
         let record = match (member.role, original) {
             (Role::Learner, Some(original)) => copy(group, member, original, now_ms),
             (Role::Learner, None) => {
-                // If the parent recorded purposes, its learner has been promoted since the split.
-                let is_known = parent.iter().any(|it| it.purpose != LearnerPurpose::Unknown);
+                // A promotion ends a record, but so does starting placement on an older copy.
+                let known = parent.iter().filter(|it| it.purpose != LearnerPurpose::Unknown);
+                let was_promoted =
+                    known.flat_map(|it| &it.span).any(|span| votes_in(member.node, &span.range));
+                let purpose =
+                    if was_promoted { LearnerPurpose::Voter } else { LearnerPurpose::Unknown };
                 MemberRecord {
-                    purpose: if is_known { LearnerPurpose::Voter } else { LearnerPurpose::Unknown },
+                    purpose,
                     ..MemberRecord::for_existing(group, member, SPARE, MemberState::Syncing, now_ms)
                 }
             }
