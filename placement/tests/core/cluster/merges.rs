@@ -184,6 +184,31 @@ fn a_frozen_source_does_not_wait_for_an_unreachable_replica() {
 }
 
 #[test]
+fn the_source_resumes_if_the_targets_leader_has_never_reached_a_replica() {
+    for was_reached in [false, true] {
+        let mut cluster = Cluster::new(3, 3);
+        let leader = cluster.stores.get_mut(&1).unwrap();
+        (leader.delays_all_orders, leader.held_merge_orders) = (true, Some(Vec::new()));
+        merge(&mut cluster);
+        cluster.run_until("r101 freezes for r100");
+        cluster.run_seconds(2);
+        let mut report = cluster.make_report(1, &[FIRST], false, Vec::new());
+        let target = &mut report.regions[0];
+        let peer = target.region.peer_on(StoreId(3)).unwrap().id;
+        let progress = target.progress.iter_mut().find(|it| it.peer == peer).unwrap();
+        progress.silent_for = Duration::from_secs(3);
+        if !was_reached {
+            progress.matched = LogIndex(0);
+        }
+        cluster.deliver_report(report);
+        cluster.tick();
+        let reason = &cluster.leader.operators().of(SECOND).unwrap().reason;
+        let is_aborted = reason.ends_with("the replica of r100 on s3 is unreachable");
+        assert_eq!(is_aborted, !was_reached, "{reason}");
+    }
+}
+
+#[test]
 fn the_source_resumes_if_the_target_changes() {
     let mut cluster = Cluster::new(3, 3);
     cluster.stores.get_mut(&3).unwrap().dead = true;

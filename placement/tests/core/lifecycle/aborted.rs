@@ -132,3 +132,22 @@ fn a_join_whose_id_is_reported_on_another_store_is_rolled_back() {
     world.run_seconds(world.limits.join_ms / 1_000);
     assert_eq!(world.record(4).state, MemberState::Removed);
 }
+
+#[test]
+fn the_late_learner_of_the_first_of_two_rolled_back_joins_is_removed() {
+    let mut world = World::new(3, 3);
+    world.executes_orders = false;
+    let [first, second] = [(); 2].map(|()| {
+        world.move_replica(2, 4);
+        world.run_seconds(2);
+        let ConfStep::Change(addition) = world.next.clone() else { panic!("{:?}", world.next) };
+        world.run_seconds(world.limits.join_ms / 1_000 + 1);
+        assert_eq!(world.record(4).state, MemberState::Removed);
+        addition
+    });
+    assert_ne!(first, second);
+    world.apply(first);
+    world.executes_orders = true;
+    world.run_seconds(10);
+    assert_eq!((world.voters(), world.role(4)), (vec![1, 2, 3], None));
+}
