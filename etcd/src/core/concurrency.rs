@@ -242,6 +242,7 @@ impl Concurrency {
                 key,
                 range_end,
                 start_revision: revision + 1,
+                fragment: true,
                 ..Default::default()
             };
             Ok(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) })

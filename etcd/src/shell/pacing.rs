@@ -54,25 +54,30 @@ pub(super) fn encode<R: Message + Serialize + 'static>(
     let messages = stream::try_unfold((responses, encoder), |(mut responses, encoder)| async {
         until(|| encoder.has_room(0)).await;
         let Some(response) = responses.try_next().await? else { return Ok(None) };
-        let bytes = response.encoded_len();
-        let message = if bytes < BROADCAST_BYTES && encoder.has_room(bytes) {
-            encoder.encode_now(&response)?
-        } else {
-            Box::pin(encoder.encode_in_turn(response, bytes)).await?
-        };
+        let message = encoder.encode(response).await?;
         Ok(Some((message, (responses, encoder))))
     });
     messages.boxed()
 }
 
-struct Encoder {
-    protocol: Protocol,
-    peer: Arc<Peer>,
-    memory: Budget,
+pub(super) struct Encoder {
+    pub(super) protocol: Protocol,
+    pub(super) peer: Arc<Peer>,
+    pub(super) memory: Budget,
 }
 
 impl Encoder {
-    fn has_room(&self, bytes: usize) -> bool {
+    /// Encodes a response once there is room for it.
+    pub(super) async fn encode<R: Message + Serialize>(&self, response: R) -> Result<Bytes> {
+        let bytes = response.encoded_len();
+        if bytes < BROADCAST_BYTES && self.has_room(bytes) {
+            self.encode_now(&response)
+        } else {
+            Box::pin(self.encode_in_turn(response, bytes)).await
+        }
+    }
+
+    pub(super) fn has_room(&self, bytes: usize) -> bool {
         self.peer.unsent.has_room(bytes, &self.memory)
     }
 

@@ -177,10 +177,19 @@ impl Session {
         let (key, range_end) = (key.into(), range_end.into());
         let create =
             pb::WatchCreateRequest { key, range_end, start_revision, ..Default::default() };
+        self.watch_with(create).await
+    }
+
+    /// Like [`Self::watch`], with any options.
+    pub(crate) async fn watch_with(
+        &self,
+        create: pb::WatchCreateRequest,
+    ) -> Streaming<pb::WatchResponse> {
         let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
         let opened = call(async || {
             let requests = stream::iter([request.clone()]).chain(stream::pending());
-            let mut responses = WatchClient::new(self.0.clone()).watch(requests).await?;
+            let mut client = WatchClient::new(self.0.clone()).max_decoding_message_size(usize::MAX);
+            let mut responses = client.watch(requests).await?;
             assert!(responses.get_mut().message().await?.unwrap().created);
             Ok(responses)
         });

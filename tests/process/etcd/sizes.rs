@@ -10,12 +10,13 @@ use quorate_etcd::pb::{self, request_op::Request, response_op::Response};
 use quorate_test_support::{Cluster, ClusterShape, TestProcess};
 use tonic::Code;
 
-use super::serving::await_use;
+use super::admission::handshake;
+use super::serving::{DATA, END_HEADERS, HEADERS, RST_STREAM, WINDOW_UPDATE, await_use};
 use super::session::{LONG_TTL, Session, TIMEOUT, call};
 
-const LEASE: i64 = 7;
+pub(super) const LEASE: i64 = 7;
 
-async fn start() -> (Cluster, TestProcess, Session) {
+pub(super) async fn start() -> (Cluster, TestProcess, Session) {
     let cluster = Cluster::start(ClusterShape::small()).await;
     let gateway = cluster.start_gateway(1, &["--memory-mib=256"]);
     let session = Session::new(&gateway);
@@ -23,7 +24,7 @@ async fn start() -> (Cluster, TestProcess, Session) {
     (cluster, gateway, session)
 }
 
-fn txn(operations: impl IntoIterator<Item = Request>) -> pb::TxnRequest {
+pub(super) fn txn(operations: impl IntoIterator<Item = Request>) -> pb::TxnRequest {
     let success = operations.into_iter().map(|it| pb::RequestOp { request: Some(it) }).collect();
     pb::TxnRequest { success, ..Default::default() }
 }
@@ -33,7 +34,12 @@ fn prefix() -> pb::RangeRequest {
 }
 
 /// Creates leased keys in transactions of `step` keys, and returns their pairs.
-async fn fill(session: &Session, keys: &[Bytes], value: Bytes, step: usize) -> Vec<pb::KeyValue> {
+pub(super) async fn fill(
+    session: &Session,
+    keys: &[Bytes],
+    value: Bytes,
+    step: usize,
+) -> Vec<pb::KeyValue> {
     let mut pairs = Vec::new();
     for keys in keys.chunks(step) {
         let put = |key: &Bytes| pb::PutRequest {
@@ -55,6 +61,22 @@ async fn fill(session: &Session, keys: &[Bytes], value: Bytes, step: usize) -> V
         }));
     }
     pairs
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_list_that_fails_midway_tells_its_client_to_repeat_it() {
+    let (mut cluster, gateway, session) = start().await;
+    let keys = Vec::from_iter((0..30).map(|number| Bytes::from(format!("k{number:02}"))));
+    fill(&session, &keys, vec![1; 500_000].into(), 1).await;
+    let mut http = handshake(&gateway);
+    let fields = b"\x83\x86\x04\x16/etcdserverpb.KV/Range\x0f\x10\x10application/grpc";
+    http.send_frames(HEADERS, END_HEADERS, [1], fields);
+    http.send_frames(DATA, 1, [1], b"\0\0\0\0\x06\x0a\x01k\x12\x01l");
+    // The client's window holds the list until the store is gone.
+    http.await_frame(DATA);
+    cluster.stores[0].kill();
+    http.send_frames(WINDOW_UPDATE, 0, [0, 1], &(1_u32 << 30).to_be_bytes());
+    assert_eq!(http.await_frame(RST_STREAM), [0, 0, 0, 7], "not REFUSED_STREAM");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -42,10 +42,11 @@ const WINDOWS_PER_TURN: usize = 16;
 const SWEEP_PAUSE: Duration = Duration::from_millis(200);
 /// Ticks without progress after which the gateway looks for unavailable regions.
 const PROBE_TICKS: u64 = 2;
-const FOREIGN_WRITE: &str = "the data was changed by something other than a gateway";
+pub(super) const FOREIGN_WRITE: &str = "the data was changed by something other than a gateway";
 
 /// The reason why a feed has ended.
-enum End {
+#[derive(Debug)]
+pub(super) enum End {
     /// GC's safe point has passed its position.
     TooOld(Timestamp),
     /// The data has changed in a way that events cannot describe.
@@ -281,15 +282,8 @@ impl Watches {
         revisions: Revisions,
     ) -> Result<(), End> {
         let (io, share) = (self.context.io(), self.context.limits.feed_bytes / SWEEPS);
-        let Sweep { mut range, mut first } = sweep;
-        // The order marker of a key follows that key and a zero byte.
-        if range.end.contains(&0) {
-            range.end = KeyRange::with_prefix(&range.end).end;
-        }
-        let mut range = layout::data_range(&range);
-        // Bounds that are too long are shortened, and may have become equal.
-        range.start.truncate(layout::MAX_KEY_BYTES);
-        let after = start_of_ms(revisions.timestamp(first - 1).physical_ms).max(revisions.origin);
+        let Sweep { range, mut first } = sweep;
+        let (range, after) = (with_markers(range), start_before(revisions, first));
         let mut feed = self.open_feed(range, skipped, after, share / 16).await?;
         for count in 1.. {
             let mut window = Log::starting_at(first);
@@ -315,7 +309,7 @@ impl Watches {
         Ok(())
     }
 
-    async fn open_feed(
+    pub(super) async fn open_feed(
         &self,
         range: KeyRange,
         skipped: &[KeyRange],
@@ -335,8 +329,6 @@ async fn read(
     max_bytes: usize,
     listeners: Option<Listeners<'_>>,
 ) -> Result<Batch, End> {
-    // The largest put always fits, with its previous value.
-    let max_bytes = max_bytes.max(2 * context.limits.request.message_bytes());
     let foreign = || End::Broken(FOREIGN_WRITE.to_owned());
     let mut batch = Batch::new(0);
     loop {
@@ -379,6 +371,23 @@ async fn read(
             return Ok(batch);
         }
     }
+}
+
+/// Returns the stored range that has these client keys and their order markers.
+pub(super) fn with_markers(mut range: KeyRange) -> KeyRange {
+    // The order marker of a key follows that key and a zero byte.
+    if range.end.contains(&0) {
+        range.end = KeyRange::with_prefix(&range.end).end;
+    }
+    let mut range = layout::data_range(&range);
+    // Bounds that are too long are shortened, and may have become equal.
+    range.start.truncate(layout::MAX_KEY_BYTES);
+    range
+}
+
+/// Returns the start of a feed that includes `revision`.
+pub(super) fn start_before(revisions: Revisions, revision: i64) -> Timestamp {
+    start_of_ms(revisions.timestamp(revision - 1).physical_ms).max(revisions.origin)
 }
 
 /// Returns a timestamp at which a feed can start although placement never issued it. Other logical

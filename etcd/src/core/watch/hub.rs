@@ -19,7 +19,7 @@ use super::{
     intervals::Intervals,
     log::{Batch, Log, key_of},
     quiet::{KeptEvents, QuietWatcher},
-    watcher::{Delivery, State, StreamId, Watcher, WatcherId, Watchers},
+    watcher::{Delivery, Reread, State, StreamId, Watcher, WatcherId, Watchers},
 };
 use crate::{
     core::{
@@ -63,6 +63,15 @@ pub(super) enum Command {
     Progress {
         now: i64,
     },
+}
+
+/// What a stream does next.
+#[derive(Debug, PartialEq)]
+pub(super) enum Next {
+    Send(pb::WatchResponse),
+    /// It must send these events before it is polled again. The hub repeats this until it gets
+    /// [`Hub::on_reread`].
+    Reread(Box<Reread>),
 }
 
 /// The state of a gateway's watches, for metrics.
@@ -435,8 +444,15 @@ impl Hub {
         }
     }
 
-    /// Returns the stream's next response.
-    pub(super) fn poll(&mut self, id: StreamId, waker: &Waker) -> Poll<Result<pb::WatchResponse>> {
+    /// Returns the error that has ended the stream, or else arranges a wake-up for it.
+    pub(super) fn check(&mut self, id: StreamId, waker: &Waker) -> Result<()> {
+        let stream = self.streams.get_mut(&id).ok_or(Error::Stopped)?;
+        stream.response_waker = Some(waker.clone());
+        stream.failure.clone().map_or(Ok(()), Err)
+    }
+
+    /// Returns the stream's next step.
+    pub(super) fn poll(&mut self, id: StreamId, waker: &Waker) -> Poll<Result<Next>> {
         loop {
             let stream = self.streams.get_mut(&id).ok_or(Error::Stopped)?;
             if let Some(error) = &stream.failure {
@@ -445,10 +461,12 @@ impl Hub {
             if let Some(response) = stream.delivery.next().or_else(|| stream.outbox.pop_front()) {
                 wake(&mut stream.request_waker);
                 self.events_sent += response.events.len() as u64;
-                return Poll::Ready(Ok(response));
+                return Poll::Ready(Ok(Next::Send(response)));
             }
             if let Some(watcher) = stream.ready.pop_front() {
-                self.serve((id, watcher));
+                if let Some(reread) = self.serve((id, watcher)) {
+                    return Poll::Ready(Ok(Next::Reread(Box::new(reread))));
+                }
                 continue;
             }
             // Unless a watcher is behind, the stream has received exactly the resolved revisions.
@@ -461,7 +479,8 @@ impl Hub {
                     match latest_start(&self.watchers, id) {
                         Some(start) if start <= resolved => {
                             stream.progress.pop_front();
-                            return Poll::Ready(Ok(response(self.header, NO_WATCHER, resolved)));
+                            let progress = response(self.header, NO_WATCHER, resolved);
+                            return Poll::Ready(Ok(Next::Send(progress)));
                         }
                         Some(start) if start <= self.now + 1 => {}
                         _ => stream.progress.clear(),
@@ -475,9 +494,9 @@ impl Hub {
     }
 
     /// Gives a ready watcher its turn, in which it sends at most one response.
-    fn serve(&mut self, (stream_id, id): WatcherId) {
-        let Some(stream) = self.streams.get_mut(&stream_id) else { return };
-        let Some(watcher) = self.watchers.get_mut(&(stream_id, id)) else { return };
+    fn serve(&mut self, (stream_id, id): WatcherId) -> Option<Reread> {
+        let stream = self.streams.get_mut(&stream_id)?;
+        let watcher = self.watchers.get_mut(&(stream_id, id))?;
         watcher.state = State::Idle;
         if watcher.has_backlog() {
             let is_whole =
@@ -485,7 +504,8 @@ impl Hub {
             let ring = is_whole.then_some(&self.ring);
             let Some(log) = ring.or_else(|| self.catch_up.window_for(watcher)) else {
                 watcher.state = State::Behind;
-                return self.catch_up.add((stream_id, id), watcher);
+                self.catch_up.add((stream_id, id), watcher);
+                return None;
             };
             match watcher.read(log) {
                 Ok((revision, events)) => {
@@ -495,9 +515,11 @@ impl Hub {
                         self.limits.request.message_bytes(),
                     );
                 }
-                Err(too_large) => {
-                    watcher.state = State::Compacted;
-                    return stream.outbox.push_back(compaction(self.header, id, too_large + 1));
+                Err(revision) => {
+                    stream.schedule(id, watcher);
+                    let (range, options) = (watcher.range.clone(), watcher.options);
+                    let response = response(self.header, id, revision);
+                    return Some(Reread { revision, range, options, response });
                 }
             }
         }
@@ -505,6 +527,18 @@ impl Hub {
             stream.schedule(id, watcher);
         } else if watcher.take_progress(self.ring.resolved) {
             stream.outbox.push_back(response(self.header, id, self.ring.resolved));
+        }
+        None
+    }
+
+    /// Advances a watcher past a revision, of which its stream is about to send this many events.
+    pub(super) fn on_reread(&mut self, id: WatcherId, revision: i64, events: usize) {
+        self.events_sent += events as u64;
+        if let Some(watcher) = self.watchers.get_mut(&id) {
+            watcher.next = revision + 1;
+            if events > 0 {
+                watcher.on_sent(revision);
+            }
         }
     }
 
@@ -586,19 +620,24 @@ impl Hub {
     /// again at `restart` or at the ring, whichever comes first.
     pub(super) fn compact(&mut self, slot: usize, lost: i64, restart: i64) {
         for id in self.catch_up.followers(slot).collect::<Vec<_>>() {
-            if let Some(watcher) = self.watchers.get_mut(&id).filter(|it| it.next <= lost)
-                && let Some(stream) = self.streams.get_mut(&id.0)
-            {
-                watcher.state = State::Compacted;
-                self.catch_up.remove(id);
-                stream.outbox.push_back(compaction(
-                    self.header,
-                    id.1,
-                    restart.min(self.ring.first),
-                ));
-                wake(&mut stream.response_waker);
+            if self.watchers.get(&id).is_some_and(|it| it.next <= lost) {
+                self.cancel_as_compacted(id, restart.min(self.ring.first));
             }
         }
+    }
+
+    /// Cancels a watcher whose next events GC has removed, and tells it to start again at `restart`.
+    pub(super) fn cancel_as_compacted(&mut self, id: WatcherId, restart: i64) {
+        let Some(stream) = self.streams.get_mut(&id.0) else { return };
+        let Some(watcher) = self.watchers.get_mut(&id) else { return };
+        if std::mem::replace(&mut watcher.state, State::Compacted) == State::Ready {
+            stream.ready.retain(|ready| *ready != id.1);
+        }
+        self.held.remove(&(watcher.created, id));
+        self.blocked.remove(&id);
+        self.catch_up.remove(id);
+        stream.outbox.push_back(compaction(self.header, id.1, restart));
+        wake(&mut stream.response_waker);
     }
 
     pub(super) fn stats(&self) -> WatchStats {

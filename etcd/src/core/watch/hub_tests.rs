@@ -16,7 +16,10 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 
 use super::{
     catch_up::{SWEEPS, Sweep},
-    hub::{CUT_OFF_TICKS, Command, FEED_STALL_TICKS, Hub, NO_WATCHER, PROGRESS_TICKS, STALL_TICKS},
+    hub::{
+        CUT_OFF_TICKS, Command, FEED_STALL_TICKS, Hub, NO_WATCHER, Next, PROGRESS_TICKS,
+        STALL_TICKS,
+    },
     log::{Batch, Log, key_of},
     quiet::QuietRecord,
     watcher::{StreamId, Watcher},
@@ -70,7 +73,14 @@ fn puts(revision: i64, keys: &str, size: usize, max_bytes: usize) -> Batch {
 fn drain(hub: &mut Hub, stream: StreamId) -> Vec<String> {
     let mut lines = Vec::new();
     while let Poll::Ready(response) = hub.poll(stream, Waker::noop()) {
-        let it = response.unwrap();
+        let it = match response.unwrap() {
+            Next::Send(it) => it,
+            Next::Reread(it) => {
+                hub.on_reread((stream, it.response.watch_id), it.revision, 1);
+                lines.push(format!("{}@{} reread", it.response.watch_id, it.revision));
+                continue;
+            }
+        };
         assert!(!it.fragment || it.encoded_len() < MAX_MESSAGE_BYTES);
         let contents = match (it.created, it.canceled) {
             (true, true) => it.cancel_reason,
@@ -156,7 +166,7 @@ fn a_revision_is_split_only_into_adjacent_fragments() {
 }
 
 #[test]
-fn a_huge_revision_cancels_only_the_watchers_that_need_its_dropped_part() {
+fn a_huge_revision_is_read_again_only_for_the_watchers_that_need_its_dropped_part() {
     let (mut hub, stream) = start(Limits::default());
     let with_previous = |key| Create { prev_kv: true, ..keys(key, "") };
     for request in [with_previous("a"), keys("a", "c"), keys("d", ""), with_previous("x")] {
@@ -167,7 +177,14 @@ fn a_huge_revision_cancels_only_the_watchers_that_need_its_dropped_part() {
     hub.publish(puts(12, "dx", 1, 25_000));
     let mut responses = drain(&mut hub, stream).split_off(4);
     responses.sort();
-    assert_eq!(responses, ["0@0 canceled 12", "1@11 ab", "2@0 canceled 12", "3@12 x"]);
+    assert_eq!(responses, ["0@11 reread", "1@11 ab", "2@11 reread", "2@12 d", "3@12 x"]);
+
+    // If GC has passed the revision, the watcher gets no later events.
+    hub.publish(puts(13, "d", 30_000, 25_000));
+    hub.publish(puts(14, "d", 1, 25_000));
+    assert!(matches!(hub.poll(stream, Waker::noop()), Poll::Ready(Ok(Next::Reread(_)))));
+    hub.cancel_as_compacted((stream, 2), 14);
+    assert_eq!(drain(&mut hub, stream), ["2@0 canceled 14"]);
 }
 
 #[test]
@@ -421,7 +438,7 @@ impl World {
         let is_read =
             |key| range.contains(key) && !self.hub.holes.open().iter().any(|it| it.contains(key));
         let events = self.history[revision as usize].iter().filter(|it| is_read(key_of(it)));
-        events.for_each(|event| batch.add(event.clone(), usize::MAX));
+        events.for_each(|event| batch.add(event.clone(), 3_000));
         batch
     }
 
@@ -487,7 +504,27 @@ impl World {
         let Some(response) = client.task.poll(|waker| self.hub.poll(client.stream, waker)) else {
             return false;
         };
-        let response = response.unwrap();
+        let response = match response.unwrap() {
+            Next::Send(response) => response,
+            // The read fails.
+            Next::Reread(_) if self.rng.random_bool(0.2) => return true,
+            Next::Reread(it) => {
+                let mut events = self.history[it.revision as usize].clone();
+                events.retain_mut(|event| {
+                    event.prev_kv.take_if(|_| !it.options.prev_kv);
+                    it.range.contains(key_of(event)) && it.options.admits(event)
+                });
+                self.hub.on_reread(
+                    (client.stream, it.response.watch_id),
+                    it.revision,
+                    events.len(),
+                );
+                if events.is_empty() {
+                    return true;
+                }
+                pb::WatchResponse { events, ..it.response }
+            }
+        };
         let (id, revision) = (response.watch_id, response.header.unwrap().revision);
         if response.created {
             let mut request = client.creating.pop_front().unwrap();

@@ -45,34 +45,17 @@ impl Batch {
     /// Adds the change of the user's key `key`. Changes must be added in key order.
     pub(super) fn add_change(
         &mut self,
-        key: &[u8],
+        key: &Bytes,
         change: &KeyChange,
         revisions: Revisions,
         max_bytes: usize,
     ) -> Result<()> {
-        // Copy keys and values, or they would keep a whole page of the feed in memory.
-        let key = Bytes::copy_from_slice(key);
-        let decode = |stored: &[u8], revision| {
-            let record = Record::decode(Bytes::copy_from_slice(stored));
-            record.map(|record| record.into_key_value(key.clone(), revision))
-        };
-        let previous = change.previous.as_ref().zip(change.previous_commit_ts);
-        let prev_kv = previous.map(|(it, at)| decode(it, revisions.revision(at))).transpose()?;
-        let (kind, kv) = match (&change.value, &change.previous) {
-            (Some(stored), _) => (EventType::Put, decode(stored, self.revision)?),
-            (None, Some(_)) => {
-                let mod_revision = self.revision;
-                (EventType::Delete, pb::KeyValue { key, mod_revision, ..Default::default() })
-            }
-            (None, None) => {
-                if let (Some((key, ordinal)), None) = (layout::parse_order(&key), &self.dropped) {
-                    self.bytes += key.len() + EVENT_OVERHEAD / 4;
-                    self.ordinals.insert(key, ordinal);
-                }
-                return Ok(());
-            }
-        };
-        self.add(pb::Event { r#type: kind.into(), kv: Some(kv), prev_kv }, max_bytes);
+        if let Some(event) = event_of(key, change, self.revision, revisions)? {
+            self.add(event, max_bytes);
+        } else if let (Some((key, ordinal)), None) = (layout::parse_order(key), &self.dropped) {
+            self.bytes += key.len() + EVENT_OVERHEAD / 4;
+            self.ordinals.insert(Bytes::copy_from_slice(&key), ordinal);
+        }
         Ok(())
     }
 
@@ -176,12 +159,37 @@ impl Log {
     }
 }
 
+/// Returns the event of a change at `revision`, unless it deletes an absent key.
+pub(super) fn event_of(
+    key: &[u8],
+    change: &KeyChange,
+    revision: i64,
+    revisions: Revisions,
+) -> Result<Option<pb::Event>> {
+    // Copy keys and values, or they would keep a whole page of the feed in memory.
+    let key = Bytes::copy_from_slice(key);
+    let decode = |stored: &[u8], revision| {
+        let record = Record::decode(Bytes::copy_from_slice(stored));
+        record.map(|record| record.into_key_value(key.clone(), revision))
+    };
+    let previous = change.previous.as_ref().zip(change.previous_commit_ts);
+    let prev_kv = previous.map(|(it, at)| decode(it, revisions.revision(at))).transpose()?;
+    let (kind, kv) = match (&change.value, &change.previous) {
+        (Some(stored), _) => (EventType::Put, decode(stored, revision)?),
+        (None, Some(_)) => {
+            (EventType::Delete, pb::KeyValue { key, mod_revision: revision, ..Default::default() })
+        }
+        (None, None) => return Ok(None),
+    };
+    Ok(Some(pb::Event { r#type: kind.into(), kv: Some(kv), prev_kv }))
+}
+
 pub(super) fn key_of(event: &pb::Event) -> &Bytes {
     static NONE: Bytes = Bytes::new();
     event.kv.as_ref().map_or(&NONE, |kv| &kv.key)
 }
 
-fn memory(event: &pb::Event) -> usize {
+pub(super) fn memory(event: &pb::Event) -> usize {
     let values = event.kv.iter().chain(&event.prev_kv).map(|kv| kv.value.len());
     EVENT_OVERHEAD + key_of(event).len() + values.sum::<usize>()
 }

@@ -9,19 +9,21 @@ use std::{
 };
 
 use futures::{
-    FutureExt, Stream, StreamExt,
-    future::{AbortHandle, abortable},
+    FutureExt, Stream, StreamExt, TryStreamExt,
+    future::{self, AbortHandle, abortable},
     stream::BoxStream,
 };
 use parking_lot::Mutex;
 use quorate_client::change_feed::FeedTrigger;
 
 use super::{
-    hub::{Command, Hub, WatchStats},
+    hub::{Command, Hub, Next, WatchStats},
+    reread::{EventPage, REREADS},
     upkeep::QuietRecords,
     watcher::StreamId,
 };
 use crate::{
+    Semaphore,
     core::{
         context::Context,
         error::{Error, Result},
@@ -41,6 +43,14 @@ const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: perm
 /// The responses of a streaming call, which end after an error. Dropping them ends the call.
 pub type Responses<T> = BoxStream<'static, Result<T>>;
 
+/// An item of a watch stream.
+pub enum WatchOutput {
+    /// A response.
+    Whole(pb::WatchResponse),
+    /// A page of a response that may be too large for memory.
+    Page(Box<EventPage>),
+}
+
 /// The Watch service.
 pub struct Watches {
     /// The gateway's limit on watchers, of which each client should get a share.
@@ -49,6 +59,7 @@ pub struct Watches {
     pub(super) hub: Mutex<Hub>,
     pub(super) source: Mutex<Option<Source>>,
     pub(super) quiet_records: futures::lock::Mutex<Option<QuietRecords>>,
+    pub(super) rereads: Semaphore,
 }
 
 /// The feed that fills the hub's ring.
@@ -66,25 +77,51 @@ impl Watches {
         let hub = Hub::new(context.header(0).unwrap_or_default(), context.limits);
         let (source, quiet_records) = Default::default();
         let budget = Budget::new(context.limits.watchers);
-        Arc::new(Self { budget, context, hub: Mutex::new(hub), source, quiet_records })
+        let rereads = Semaphore::new(REREADS);
+        Arc::new(Self { budget, context, hub: Mutex::new(hub), source, quiet_records, rereads })
     }
 
-    /// Opens a stream. Its responses continue after the end of `requests`. An
-    /// [`Error::PermissionDenied`] among the requests refuses one watcher, and any other error ends
-    /// the stream. With `require_leader`, it also ends if the feed [is stalled](Self::is_stalled).
-    /// Its watchers count toward `budget`, which is [`Self::budget`] or a share of it.
+    /// Like [`Self::open_paged`], but joins the pages of each response in memory.
     pub fn open(
         self: &Arc<Self>,
         requests: impl Stream<Item = Result<pb::WatchRequest>> + Send + 'static,
         require_leader: bool,
         budget: &Budget,
     ) -> Result<Responses<pb::WatchResponse>> {
+        let mut events = Vec::new();
+        let join = move |output| {
+            future::ok(match output {
+                WatchOutput::Whole(response) => Some(response),
+                WatchOutput::Page(page) => {
+                    let EventPage { mut response, is_last, .. } = *page;
+                    events.append(&mut response.events);
+                    is_last.then(|| pb::WatchResponse {
+                        events: std::mem::take(&mut events),
+                        ..response
+                    })
+                }
+            })
+        };
+        Ok(self.open_paged(requests, require_leader, budget)?.try_filter_map(join).boxed())
+    }
+
+    /// Opens a stream. Its responses continue after the end of `requests`. An
+    /// [`Error::PermissionDenied`] among the requests refuses one watcher, and any other error ends
+    /// the stream. With `require_leader`, it also ends if the feed [is stalled](Self::is_stalled).
+    /// Its watchers count toward `budget`, which is [`Self::budget`] or a share of it.
+    pub fn open_paged(
+        self: &Arc<Self>,
+        requests: impl Stream<Item = Result<pb::WatchRequest>> + Send + 'static,
+        require_leader: bool,
+        budget: &Budget,
+    ) -> Result<Responses<WatchOutput>> {
         self.context.revisions()?;
         let id = self.hub.lock().open(require_leader, budget.clone())?;
         // Requests have their own task, because a slow client must not suspend a call of the SDK.
         let (task, abort) = abortable(Arc::clone(self).receive(id, requests));
         self.context.io().spawn(task.map(drop));
-        Ok(Box::pin(OpenStream { watches: Arc::clone(self), id, abort, has_failed: false }))
+        let watches = Arc::clone(self);
+        Ok(Box::pin(OpenStream { watches, id, abort, pages: None, has_failed: false }))
     }
 
     /// Returns true if placement or all regions have been out of reach for several seconds.
@@ -155,17 +192,38 @@ struct OpenStream {
     watches: Arc<Watches>,
     id: StreamId,
     abort: AbortHandle,
+    /// The events that are being read again. They precede all else that the hub has for the stream.
+    pages: Option<Responses<EventPage>>,
     has_failed: bool,
 }
 
+impl OpenStream {
+    fn poll_output(&mut self, cx: &mut task::Context<'_>) -> Poll<Result<WatchOutput>> {
+        loop {
+            if let Some(pages) = &mut self.pages {
+                self.watches.hub.lock().check(self.id, cx.waker())?;
+                if let Some(page) = ready!(pages.poll_next_unpin(cx)) {
+                    return Poll::Ready(Ok(WatchOutput::Page(Box::new(page?))));
+                }
+                self.pages = None;
+            }
+            let next = ready!(self.watches.hub.lock().poll(self.id, cx.waker()))?;
+            match next {
+                Next::Send(response) => return Poll::Ready(Ok(WatchOutput::Whole(response))),
+                Next::Reread(wanted) => self.pages = Some(self.watches.reread(self.id, *wanted)?),
+            }
+        }
+    }
+}
+
 impl Stream for OpenStream {
-    type Item = Result<pb::WatchResponse>;
+    type Item = Result<WatchOutput>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut task::Context<'_>) -> Poll<Option<Self::Item>> {
         if self.has_failed {
             return Poll::Ready(None);
         }
-        let response = ready!(self.watches.hub.lock().poll(self.id, cx.waker()));
+        let response = ready!(self.poll_output(cx));
         self.has_failed = response.is_err();
         Poll::Ready(Some(response))
     }

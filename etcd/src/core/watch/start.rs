@@ -93,7 +93,7 @@ impl Watches {
     ) -> Result<()> {
         // A key that exists shows when it last changed. Only the history has its previous value.
         if let Some(pair) = self.only_key(watcher, revisions, at).await? {
-            let is_whole = pair.version == 1 || !watcher.prev_kv;
+            let is_whole = pair.version == 1 || !watcher.options.prev_kv;
             let is_collected = async || {
                 let before = start_of_ms(revisions.timestamp(pair.mod_revision - 1).physical_ms);
                 let read =

@@ -60,10 +60,35 @@ pub(super) struct Watcher {
     /// The periods since it was last notified of progress.
     silent_periods: u32,
     periodic: Periodic,
+    pub(super) options: Options,
+}
+
+/// Which events of its keys a watcher gets, and in which form.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Options {
     pub(super) prev_kv: bool,
-    fragment: bool,
+    pub(super) fragment: bool,
     no_put: bool,
     no_delete: bool,
+}
+
+impl Options {
+    pub(super) fn admits(self, event: &pb::Event) -> bool {
+        match event.r#type() {
+            EventType::Put => !self.no_put,
+            EventType::Delete => !self.no_delete,
+        }
+    }
+}
+
+/// A watcher's events of one revision, which only the stores have.
+#[derive(Debug, PartialEq)]
+pub(super) struct Reread {
+    pub(super) revision: i64,
+    pub(super) range: KeyRange,
+    pub(super) options: Options,
+    /// The response that they belong in.
+    pub(super) response: pb::WatchResponse,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,10 +144,12 @@ impl Watcher {
             found: Vec::new(),
             silent_periods: 0,
             periodic: if request.progress_notify { Periodic::Quiet } else { Periodic::Off },
-            prev_kv: request.prev_kv,
-            fragment: request.fragment,
-            no_put: request.filters.contains(&FilterType::Noput.into()),
-            no_delete: request.filters.contains(&FilterType::Nodelete.into()),
+            options: Options {
+                prev_kv: request.prev_kv,
+                fragment: request.fragment,
+                no_put: request.filters.contains(&FilterType::Noput.into()),
+                no_delete: request.filters.contains(&FilterType::Nodelete.into()),
+            },
         })
     }
 
@@ -135,7 +162,8 @@ impl Watcher {
     pub(super) fn identity(&self) -> Bytes {
         let KeyRange { start, end } = &self.range;
         let mut hasher = blake3::Hasher::new();
-        hasher.update(&[self.prev_kv, self.no_put, self.no_delete].map(u8::from));
+        let Options { prev_kv, no_put, no_delete, .. } = self.options;
+        hasher.update(&[prev_kv, no_put, no_delete].map(u8::from));
         hasher.update(&(start.len() as u64).to_be_bytes()).update(start).update(end);
         Bytes::copy_from_slice(&hasher.finalize().as_bytes()[..16])
     }
@@ -158,7 +186,7 @@ impl Watcher {
         let events = batch.map_or(Some(Vec::new()), |batch| self.select(batch));
         let events = events.filter(|_| self.quiet_from == self.created + 1);
         self.preceding = events.and_then(|events| {
-            let copies = events.iter().map(|event| event.copy(self.prev_kv));
+            let copies = events.iter().map(|event| event.copy(self.options.prev_kv));
             kept.keep((self.identity(), self.created), copies)
         });
     }
@@ -171,11 +199,7 @@ impl Watcher {
     }
 
     pub(super) fn wants(&self, event: &pb::Event) -> bool {
-        let is_filtered = match event.r#type() {
-            EventType::Put => self.no_put,
-            EventType::Delete => self.no_delete,
-        };
-        !is_filtered && self.range.contains(key_of(event))
+        self.options.admits(event) && self.range.contains(key_of(event))
     }
 
     pub(super) fn is_affected_by(&self, batch: &Batch) -> bool {
@@ -241,19 +265,25 @@ impl Watcher {
             }
             revision = batch.revision;
         }
-        (self.next, self.announced) = (next, self.announced.max(revision));
+        self.next = next;
         if !events.is_empty() {
-            (self.quiet_from, self.preceding, self.silent_periods) = (revision + 1, None, 0);
-            if self.periodic != Periodic::Off {
-                self.periodic = Periodic::Active;
-            }
+            self.on_sent(revision);
         }
         Ok((revision, events))
     }
 
+    /// Records that it has been sent events up to `revision`.
+    pub(super) fn on_sent(&mut self, revision: i64) {
+        self.announced = self.announced.max(revision);
+        (self.quiet_from, self.preceding, self.silent_periods) = (revision + 1, None, 0);
+        if self.periodic != Periodic::Off {
+            self.periodic = Periodic::Active;
+        }
+    }
+
     /// Returns its events of `batch` in the order of their writes, unless a part was dropped.
     fn select(&self, batch: &Arc<Batch>) -> Option<Vec<EventRef>> {
-        if batch.has_dropped(&self.range) || (self.prev_kv && batch.lacks_previous) {
+        if batch.has_dropped(&self.range) || (self.options.prev_kv && batch.lacks_previous) {
             return None;
         }
         let wanted = batch.within(&self.range).filter(|at| self.wants(&batch.events[*at]));
@@ -272,8 +302,8 @@ impl Watcher {
         Delivery {
             response,
             events: events.into(),
-            prev_kv: self.prev_kv,
-            fragment_bytes: self.fragment.then_some(fragment_bytes),
+            prev_kv: self.options.prev_kv,
+            fragment_bytes: self.options.fragment.then_some(fragment_bytes),
         }
     }
 }
