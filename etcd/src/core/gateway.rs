@@ -48,6 +48,7 @@ impl Gateway {
     pub async fn run(&self) {
         futures::join!(
             epoch::run(&self.context),
+            self.kv.run(),
             self.leases.run(),
             self.watches.run(&self.kv, &self.leases)
         );

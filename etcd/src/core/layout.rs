@@ -3,6 +3,7 @@
 //! | After [`PREFIX`] | Value |
 //! |---|---|
 //! | `c/` | the compacted revision |
+//! | `d/` id | an unfinished deletion |
 //! | `e/` | the epoch: the format and the numbering of revisions |
 //! | `e/seal` | the epoch's seal |
 //! | `g/` lease | the grant of a lease, which exists as long as the lease does |
@@ -30,6 +31,7 @@ pub const MAX_KEY_BYTES: usize = 8_000;
 pub const INDEX_VALUE: &[u8] = &[FORMAT];
 
 const COMPACTION: &[u8] = b"c/";
+const DELETION: &[u8] = b"d/";
 const EPOCH: &[u8] = b"e/";
 const GRANT: &[u8] = b"g/";
 const INDEX: &[u8] = b"i/";
@@ -77,6 +79,8 @@ pub enum StoredKey {
     Epoch,
     /// The compacted revision.
     Compaction,
+    /// An unfinished deletion.
+    Deletion,
 }
 
 /// Parses a stored key. Returns `None` if it is not part of the layout.
@@ -94,6 +98,7 @@ pub fn parse(stored: &Bytes) -> Option<StoredKey> {
         (QUIET, 8) => StoredKey::Quiet,
         (EPOCH, _) => StoredKey::Epoch,
         (COMPACTION, 0) => StoredKey::Compaction,
+        (DELETION, 8) => StoredKey::Deletion,
         _ => return None,
     })
 }
@@ -216,6 +221,16 @@ pub fn quiet_records() -> KeyRange {
     section(QUIET)
 }
 
+/// Returns the key of an unfinished deletion.
+pub fn deletion_key(id: u64) -> Bytes {
+    stored(DELETION, &id.to_be_bytes())
+}
+
+/// Returns the range of all unfinished deletions.
+pub fn deletions() -> KeyRange {
+    section(DELETION)
+}
+
 /// Returns the key of the epoch record.
 pub fn epoch_key() -> Bytes {
     stored(EPOCH, &[])
@@ -253,6 +268,7 @@ mod tests {
             (member_key(1), b"__etcd/m/\0\0\0\0\0\0\0\x01", StoredKey::Member(1)),
             (epoch_key(), b"__etcd/e/", StoredKey::Epoch),
             (compaction_key(), b"__etcd/c/", StoredKey::Compaction),
+            (deletion_key(1), b"__etcd/d/\0\0\0\0\0\0\0\x01", StoredKey::Deletion),
             (pulse_key(), b"__etcd/p/", StoredKey::Pulse),
             (quiet_key(1), b"__etcd/q/\0\0\0\0\0\0\0\x01", StoredKey::Quiet),
         ] {

@@ -1,14 +1,16 @@
 //! Commits a transaction whose range deletions may exceed its share of memory.
 //!
 //! Such a transaction runs again as the gateway's one large write, still at one revision. If it
-//! exceeds even that memory, a deletion on its own is committed in parts. Any other transaction is
-//! refused, because its comparisons and operations must hold at one revision.
+//! exceeds even that memory, a deletion on its own is committed in parts, which any gateway can
+//! [finish](super::unfinished). Any other transaction is refused, because its comparisons and
+//! operations must hold at one revision.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use futures::{FutureExt, channel::oneshot, future::BoxFuture};
-use quorate_client::{Client, KeyRange};
+use quorate_client::{Client, KeyRange, Timestamp};
+use tracing::{debug, info};
 
 use super::{
     allowance::Allowance,
@@ -16,6 +18,7 @@ use super::{
     list::{Paged, Tail},
     plan::Plan,
     stored::{Storage, Write},
+    unfinished::{Deletion, INTERVAL, Ownership},
 };
 use crate::{
     core::{
@@ -28,6 +31,9 @@ use crate::{
 
 /// A part is this much smaller than a large write, so that its locks delay others only briefly.
 const PARTS_PER_TURN: usize = 16;
+/// A deletion is abandoned once this many consecutive reads find its record unchanged. Reads fail
+/// during an outage, so an owner then keeps its deletion.
+const ABANDONED_READS: u32 = 5;
 
 /// The memory of an attempt, and what it does if its deletions need more.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -36,8 +42,8 @@ pub(super) enum Scope {
     Shared,
     /// It has the turn of a large write, and writes everything or nothing.
     Large,
-    /// It has that turn, and deletes the first keys.
-    Part,
+    /// It has that turn, and deletes the first keys that have not changed since this time.
+    Part(Timestamp),
 }
 
 /// The result of a transaction within its [`Scope`].
@@ -50,13 +56,18 @@ pub(super) enum Outcome {
 impl Scope {
     /// Returns true if the plan's writes may be committed.
     pub(super) fn admits(self, plan: &Plan) -> bool {
-        plan.rest.is_none() || self == Self::Part
+        plan.rest.is_none() || matches!(self, Self::Part(_))
+    }
+
+    /// Returns true if the attempt leaves a version with this commit timestamp alone.
+    pub(super) fn spares(self, commit_ts: Timestamp) -> bool {
+        matches!(self, Self::Part(began) if commit_ts > began)
     }
 
     pub(super) fn client(self, context: &Context, txn: &pb::TxnRequest) -> Client {
         match self {
             Self::Shared => context.client.clone(),
-            Self::Large | Self::Part => {
+            Self::Large | Self::Part(_) => {
                 context.large_writes.client(deleted_ranges(txn).iter().map(data_range).collect())
             }
         }
@@ -67,7 +78,7 @@ impl Scope {
         match self {
             Self::Shared => Allowance::new(budget),
             Self::Large => Allowance::large(budget, bytes),
-            Self::Part => Allowance::large(budget, bytes / PARTS_PER_TURN),
+            Self::Part(_) => Allowance::large(budget, bytes / PARTS_PER_TURN),
         }
     }
 }
@@ -85,7 +96,7 @@ impl Storage {
             if let Outcome::Done(response, _) = outcome.await? {
                 return Ok(response);
             }
-            self.check_regions(&write.request).await?;
+            self.check_regions(&deleted_ranges(&write.request)).await?;
             // As in etcd, a deletion that has begun outlasts its client's deadline.
             let (storage, (caller, result)) = (Arc::clone(self), oneshot::channel());
             let task = async move {
@@ -106,15 +117,43 @@ impl Storage {
         })
     }
 
-    /// Fails if a range that the transaction may delete is in an unavailable region.
-    async fn check_regions(&self, txn: &pb::TxnRequest) -> Result<()> {
+    /// Finishes the deletions that their gateways have abandoned. Never returns.
+    pub(super) async fn finish_deletions(self: &Arc<Self>) {
+        let (context, mut reads) = (&self.context, BTreeMap::new());
+        loop {
+            context.io().sleep(INTERVAL).await;
+            let records = async {
+                context.revisions()?;
+                Deletion::all(&context.snapshot().await?, context.identity.cluster_id).await
+            };
+            let earlier = std::mem::take(&mut reads);
+            for (key, written, record) in records.await.unwrap_or_default() {
+                let count = earlier.get(&written).map_or(1, |count: &u32| count + 1);
+                if count < ABANDONED_READS {
+                    reads.insert(written, count);
+                } else if let Err(error) = self.finish(key, record).boxed().await {
+                    debug!(?error, "cannot finish an abandoned deletion");
+                }
+            }
+        }
+    }
+
+    async fn finish(self: &Arc<Self>, key: Bytes, record: Deletion) -> Result<()> {
+        self.check_regions(record.range().as_slice()).await?;
+        if let Some(ownership) = Ownership::take_over(&self.context, key, record.clone()).await? {
+            ownership.keep_during(self.commit_parts(record, false)).await?;
+            info!("finished a deletion that a gateway had abandoned");
+        }
+        Ok(())
+    }
+
+    /// Fails if one of these client keys is in an unavailable region.
+    async fn check_regions(&self, ranges: &[KeyRange]) -> Result<()> {
         let unavailable = self.context.large_writes.unavailable_keys().await?;
-        let is_blocked =
-            deleted_ranges(txn).iter().any(|range| unavailable.iter().any(|it| it.overlaps(range)));
+        let is_blocked = ranges.iter().any(|range| unavailable.iter().any(|it| it.overlaps(range)));
         if is_blocked { Err(Error::NoLeader) } else { Ok(()) }
     }
 
-    /// Deletes in key order. The response has the last revision, and the keys of all parts.
     async fn delete_in_parts(
         self: &Arc<Self>,
         txn: &pb::TxnRequest,
@@ -126,15 +165,28 @@ impl Storage {
                         deletion as a request of its own";
             return Err(Error::Other(Code::ResourceExhausted, text.to_owned()));
         };
-        let (mut key, mut deleted, mut previous) = (delete.key.clone(), 0, Tail::default());
+        let ownership =
+            Ownership::begin(&self.context, delete.key.clone(), delete.range_end.clone()).await?;
+        let parts = self.commit_parts(ownership.record.clone(), delete.prev_kv);
+        // From now on, some gateway finishes the deletion.
+        ownership.keep_during(parts).await.map_err(Error::after_commit)
+    }
+
+    /// Deletes in key order. The response has the last revision, and the keys of all parts.
+    async fn commit_parts(
+        self: &Arc<Self>,
+        deletion: Deletion,
+        prev_kv: bool,
+    ) -> Result<Paged<pb::TxnResponse>> {
+        let (mut key, mut deleted, mut previous) = (deletion.key.clone(), 0, Tail::default());
         loop {
-            let part = pb::DeleteRangeRequest { key, ..delete.clone() };
+            let part =
+                pb::DeleteRangeRequest { key, range_end: deletion.range_end.clone(), prev_kv };
             let success = vec![pb::RequestOp { request: Some(Request::RequestDeleteRange(part)) }];
             let request = pb::TxnRequest { success, ..Default::default() };
             let write = Arc::new(Write { request, _memory: self.context.responses.reservation() });
             let _turn = self.context.large_writes.turn().await;
-            let outcome = self.commit(write, 0, Scope::Part).await;
-            let outcome = outcome.map_err(|it| if deleted > 0 { it.after_commit() } else { it })?;
+            let outcome = self.commit(write, 0, Scope::Part(deletion.began())).await?;
             let Outcome::Done(mut part, rest) = outcome else { unreachable!("a part always fits") };
             let Some(Response::ResponseDeleteRange(response)) =
                 &mut part.response.responses[0].response
@@ -148,7 +200,7 @@ impl Storage {
                 continue;
             }
             (response.deleted, part.has_written) = (deleted, deleted > 0);
-            part.tails.extend(delete.prev_kv.then_some((0, previous)));
+            part.tails.extend(prev_kv.then_some((0, previous)));
             return Ok(part);
         }
     }
