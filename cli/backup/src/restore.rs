@@ -417,11 +417,14 @@ impl RestoreJob {
         let mut timer = StallTimer::new(self.options.stall_limit);
         while let Some((sealed, segment)) = reads.next().await {
             let segment = segment.map_err(with_resume_hint)?.map_err(with_resume_hint)?;
-            let batch = ReplayBatch::new(segment, plan, &self.options.prefix);
+            let mut batch = ReplayBatch::new(segment, plan, &self.options.prefix);
             batch.check_key_lengths(&self.options.prefix)?;
             let (keys, bytes) = batch.size();
             let admitted = self.throttle.borrow_mut().admit(bytes);
             admitted.await;
+            let puts = batch.transactional.iter().filter_map(|(key, it)| Some((key, it.as_ref()?)));
+            let omitted = self.admit(puts).await.map_err(with_resume_hint)?;
+            batch.transactional.retain(|key, _| !omitted.contains(key));
             let written = timer.attempt(batch.write(&client)).await;
             written.and_then(|it| it.map_err(partly_done)).map_err(with_resume_hint)?;
             self.replayed.set(sealed.0);
@@ -522,8 +525,20 @@ impl RestoreJob {
                     record.key = self.prefixed(&record.key);
                 }
             }
+            if entry.kind == DataKind::Transactional {
+                let omitted = self.admit(records.iter().map(|it| (&it.key, &it.value))).await?;
+                records.retain(|record| !omitted.contains(&record.key));
+            }
             Ok(records)
         })
+    }
+
+    /// Returns the keys among these transactional pairs that etcd's gateways must not lose.
+    async fn admit(
+        &self,
+        pairs: impl Iterator<Item = (&Bytes, &Bytes)>,
+    ) -> BackupResult<Vec<Bytes>> {
+        epoch::admit_restored(&self.client, pairs, self.overwrites.get()).await.map_err(partly_done)
     }
 
     async fn checkpoint_loop(

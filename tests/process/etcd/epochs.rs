@@ -1,5 +1,6 @@
 //! After a restore, a recovery or a fork, no client keeps a stale view. An outage needs no reset.
 
+use quorate_etcd::pb;
 use quorate_test_support::{Cluster, ClusterShape, TestProcess};
 use serde_json::Value;
 
@@ -156,4 +157,37 @@ async fn an_intact_epoch_is_reset_only_by_force_or_to_pass_a_revision() {
         await_use(&gateway, "leases", |used| used == 0);
         assert_eq!(reset_with(&cluster, &above)["reset"], false);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn after_an_overwriting_restore_a_revision_is_unchanged_or_compacted() {
+    const HIGH: i64 = 80_000_000_000_000;
+    let (cluster, mut gateway, session) = start().await;
+    let saved = session.put("a", 0).await;
+    run_cli(&cluster, "backup create repo").with_code(0);
+    reset_with(&cluster, &format!("--above={HIGH}"));
+    session.assert_compacted(saved).await;
+    for lease in [2, 1] {
+        session.grant(lease, LONG_TTL).await;
+        session.put(&format!("lock/{lease}"), lease).await;
+    }
+    let (expected, undone) = (session.list().await, session.put("a", 0).await);
+    // Only the stored epoch now knows which revisions clients have seen.
+    gateway.kill();
+    for _ in 0..2 {
+        run_cli(&cluster, "backup restore repo latest --overwrite").with_code(0);
+    }
+    gateway.start();
+    session.wait_for_refusal(ADVICE).await;
+    reset(&cluster);
+    assert_eq!(session.list().await, expected);
+    session.assert_compacted(undone).await;
+    let read = async |revision| {
+        session
+            .kv()
+            .range(pb::RangeRequest { key: "a".into(), revision, ..Default::default() })
+            .await
+    };
+    assert_eq!(read(saved).await.unwrap().into_inner().kvs, expected[..1]);
+    assert!(read(undone).await.unwrap_err().message().contains("compacted"));
 }

@@ -9,6 +9,7 @@
 mod claim;
 mod history;
 mod reset;
+mod restore;
 mod stamp;
 mod state;
 mod upgrade;
@@ -23,6 +24,7 @@ pub(crate) use self::claim::{Claim, Writes, refusal};
 pub use self::history::is_lost;
 pub(crate) use self::history::{find_break, unavailable_ranges};
 pub use self::reset::{Reset, ResetOptions, reset};
+pub use self::restore::admit_restored;
 pub use self::stamp::Stamper;
 pub(crate) use self::state::Closure;
 use self::state::{DELETED, Epoch, RESTORED};

@@ -1,7 +1,7 @@
 //! Replaces a broken epoch. It can be interrupted and repeated at any point.
 //!
 //! A recovery can separate a lease from its keys, so the reset rebuilds the leases' records and their
-//! index from what is left.
+//! index from what is left. It also finishes deletions, which would spare the keys that it rewrites.
 
 use std::collections::BTreeMap;
 
@@ -13,6 +13,7 @@ use super::history;
 use super::stamp::stamped;
 use super::state::{Closure, Epoch};
 use crate::core::error::{Error, Result};
+use crate::core::kv::Deletion;
 use crate::core::layout::{self, StoredKey};
 use crate::core::lease;
 use crate::core::record::Record;
@@ -40,7 +41,8 @@ pub struct Reset {
     pub keys: u64,
     /// The number of leases that remain.
     pub leases: u64,
-    /// The number of keys that lost their lease, were unreadable, or came from an unfinished import.
+    /// The number of keys that lost their lease, were unreadable, or belonged to an unfinished import
+    /// or deletion.
     pub deleted_keys: u64,
     /// The number of leases that were revoked.
     pub revoked_leases: u64,
@@ -104,14 +106,17 @@ async fn replace(claim: &Claim, epoch: &Epoch, options: ResetOptions) -> Result<
     {
         claim.clear(range).await?;
     }
+    let cluster_id = claim.context().identity.cluster_id;
+    let deletions = Deletion::all(&claim.snapshot().await?, cluster_id).await?;
     let (mut rest, mut highest) = (Some(claim::all_keys()), options.above);
     while let Some(range) = rest {
         let (page, mut writes) = (claim.page(range).await?, Writes::new());
         for (stored_key, row) in page.rows {
             let is_live =
                 |it: &Record| it.lease == 0 || matches!(leases.get(&it.lease), Some(Some(_)));
+            let is_deleted = deletions.iter().any(|(.., it)| it.covers(&stored_key, row.commit_ts));
             let (Some((record, is_stamped)), Some(StoredKey::Data(key))) = (
-                with_revisions(epoch, row).filter(|it| is_live(&it.0)),
+                with_revisions(epoch, row).filter(|it| is_live(&it.0) && !is_deleted),
                 layout::parse(&stored_key),
             ) else {
                 done.deleted_keys += 1;
@@ -133,6 +138,7 @@ async fn replace(claim: &Claim, epoch: &Epoch, options: ResetOptions) -> Result<
         claim.write(&writes).await?;
         rest = page.rest;
     }
+    claim.clear(layout::deletions()).await?;
     let lowest = highest.saturating_add(2);
     done.revision = claim.open(0, &|epoch, now| epoch.unseen_revision(now).max(lowest)).await?;
     Ok(done)
@@ -142,7 +148,9 @@ async fn replace(claim: &Claim, epoch: &Epoch, options: ResetOptions) -> Result<
 /// timestamp, and whether that has changed it. Unknown ones become the first of the new epoch.
 fn with_revisions(epoch: &Epoch, row: Versioned) -> Option<(Record, bool)> {
     let record = Record::decode(row.value).ok()?;
-    let changed = epoch.numbering().and_then(|old| stamped(record.clone(), row.commit_ts, old));
+    let changed = epoch
+        .numbering_of(row.commit_ts)
+        .and_then(|old| stamped(record.clone(), row.commit_ts, old));
     Some(changed.map_or((record, false), |record| (record, true)))
 }
 

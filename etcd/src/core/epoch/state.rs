@@ -57,6 +57,9 @@ pub(crate) struct Epoch {
     /// The source's last revision if the epoch began with an import, and otherwise 0.
     #[prost(int64, tag = "12")]
     pub(super) imported: i64,
+    /// Unless 0, a later commit may be that of a restore whose backup lacks the key's revisions.
+    #[prost(uint64, tag = "13")]
+    numbered_until: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
@@ -142,6 +145,30 @@ impl Epoch {
             return self;
         }
         Self { offset: self.offset.max(served.offset), ..self.broken(reason) }
+    }
+
+    /// Returns this record of a restore's target, merged with the one that the backup has `saved`.
+    pub(super) fn restored(mut self, saved: Option<&Self>, overwrites: bool) -> Self {
+        if let Some(saved) = saved {
+            self.offset = self.offset.max(saved.offset);
+            // Discarding the backup's unfinished import would delete the target's own keys.
+            self.closure = saved.closure.clone().filter(|_| !overwrites);
+        }
+        let base = if overwrites { self.base } else { 0 };
+        Self { base, owner: 0, ..self.broken(RESTORED) }
+    }
+
+    /// Records that the timestamps of commits after `now` say nothing about revisions.
+    pub(super) fn end_numbering(&mut self, now: Timestamp) {
+        if self.numbered_until == 0 {
+            self.numbered_until = now.as_u64();
+        }
+    }
+
+    /// Returns the numbering that applies to one commit, if it is known.
+    pub(super) fn numbering_of(&self, commit_ts: Timestamp) -> Option<Revisions> {
+        self.numbering()
+            .filter(|_| self.numbered_until == 0 || commit_ts.as_u64() <= self.numbered_until)
     }
 
     /// Returns the numbering of the keys' commit timestamps, if it is known.

@@ -75,3 +75,38 @@ fn a_cluster_whose_clock_is_behind_gives_unseen_revisions() -> Result<()> {
     assert!(restored.unseen_revision(at(1)) > backup.service()?.revision(at(60_000)) + 1);
     Ok(())
 }
+
+#[test]
+fn a_restore_continues_above_the_revisions_of_its_target_and_its_backup() -> Result<()> {
+    let (low, high) =
+        (opened(&Epoch::new(CLUSTER), 1, 0)?, opened(&Epoch::new(CLUSTER), 1 << 45, 0)?);
+    for (target, saved) in [(&low, &high), (&high, &low)] {
+        for overwrites in [false, true] {
+            let merged = target.clone().restored(Some(saved), overwrites);
+            assert!(merged.service().is_err());
+            assert_eq!(merged.numbering(), target.numbering().filter(|_| overwrites));
+            assert!(merged.unseen_revision(at(9)) > high.service()?.revision(at(9)) + 1);
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn restored_keys_without_revisions_get_none_from_their_new_timestamps() -> Result<()> {
+    let target = opened(&Epoch::new(CLUSTER), 1, 0)?;
+    let mut merged = target.clone().restored(None, true);
+    merged.end_numbering(at(5));
+    merged.end_numbering(at(7));
+    assert_eq!([at(4), at(6)].map(|it| merged.numbering_of(it)), [target.numbering(), None]);
+    Ok(())
+}
+
+#[test]
+fn only_an_empty_target_inherits_an_unfinished_import() -> Result<()> {
+    let target = opened(&Epoch::new(CLUSTER), 1, 0)?;
+    let saved = Epoch { closure: Some(Closure::Importing("a:1".into())), ..target.clone() };
+    let inherits =
+        |overwrites| target.clone().restored(Some(&saved), overwrites).closure == saved.closure;
+    assert_eq!([false, true].map(inherits), [true, false]);
+    Ok(())
+}
