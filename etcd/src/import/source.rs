@@ -52,6 +52,19 @@ impl Source {
         Self { limits, ..self }
     }
 
+    /// Returns true if the source has users and roles in force. Fails if it rejects the password.
+    pub async fn has_authentication(&self) -> crate::core::error::Result<bool> {
+        // etcd 3.4 lacks `AuthStatus`, but the refusal of a login without a name tells the same.
+        let login = self.login.clone().unwrap_or_default();
+        match call(AuthClient::new(self.channel.clone()).authenticate(login)).await {
+            Ok(_) => Ok(true),
+            Err(Failure::Source(code, _)) if self.login.is_none() && code != Code::Unavailable => {
+                Ok(code == Code::InvalidArgument)
+            }
+            Err(failure) => Err(failure.into_error(&self.address)),
+        }
+    }
+
     /// Gets a new token, if there is a password.
     pub(super) async fn log_in(&mut self) -> Result<()> {
         if let Some(login) = self.login.clone() {

@@ -3,11 +3,15 @@
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::task::{Context, Poll};
 
 use quorate_etcd::pb;
 use quorate_test_support::{
     BackgroundCommand, TestProcess, isolated, members_flag, program, until,
 };
+use tonic::body::Body;
+use tonic::codegen::{Service, http};
+use tonic::transport::{Channel, Server, server::TcpIncoming};
 
 use super::session::{LONG_TTL, Session, TIMEOUT, next_keys, start};
 use crate::run_cli;
@@ -66,6 +70,7 @@ async fn an_import_resumes_follows_writes_and_serves_only_a_complete_copy() {
     fs::write(&go, "").unwrap();
     let status = until("the import ends", TIMEOUT, || import.exit_status());
     assert!(status.success(), "{:?}", fs::read_to_string(&log));
+    assert!(!fs::read_to_string(&log).unwrap().contains("password"));
 
     assert_eq!(target.list().await, source.list().await);
     target.assert_compacted(seen - 1).await;
@@ -79,4 +84,53 @@ async fn an_import_resumes_follows_writes_and_serves_only_a_complete_copy() {
     assert_eq!(next_keys(&mut of_key).await, ["plain/0/0"]);
     assert!(target.put("plain/0/0", -2).await > seen);
     assert_eq!([next_keys(&mut of_key).await, next_keys(&mut resumed).await], [["plain/0/0"]; 2]);
+}
+
+/// A proxy that makes a gateway accept logins, like an etcd with passwords.
+#[derive(Clone)]
+struct WithLogins(Channel);
+
+impl Service<http::Request<Body>> for WithLogins {
+    type Response = http::Response<Body>;
+    type Error = tonic::transport::Error;
+    type Future = <Channel as Service<http::Request<Body>>>::Future;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.0.poll_ready(cx)
+    }
+
+    fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
+        // The response of `AuthStatus` decodes as a login with an empty token.
+        let path = request.uri().path().replace("Authenticate", "AuthStatus");
+        *request.uri_mut() = path.parse().unwrap();
+        self.0.call(request)
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_says_before_it_copies_that_passwords_end() {
+    let (cluster, gateway, target) = start().await;
+    let [_placement, _store, source] = &start_source(cluster.home(), &[]);
+    Session::new(source).put("secret", 0).await;
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let line = format!("etcd import {} --idle 0s", listener.local_addr().unwrap());
+    let proxy = WithLogins(super::channel(source));
+    tokio::spawn(Server::builder().serve_with_incoming(proxy, TcpIncoming::from(listener)));
+    assert!(run_cli(&cluster, &line).with_code(1).stderr.contains("pass --source-user"));
+    assert_eq!(target.list().await, []);
+
+    let mut command = isolated(Command::new(program()), cluster.home());
+    command.args(line.split(' ')).arg("--source-user=root").env("ETCDCTL_PASSWORD", "sesame");
+    let output = command.args(["--placement", &cluster.placement_addresses()[0]]).output().unwrap();
+    let notes = String::from_utf8(output.stderr).unwrap();
+    assert!(output.status.success(), "{notes}");
+    let (before, _) = notes.split_once("copying:").unwrap();
+    for part in ["check no passwords", "quorate cert client", "quorate role grant"] {
+        assert!(before.contains(part), "{notes}");
+    }
+    assert_eq!(target.list().await.len(), 1);
+    let login = pb::AuthenticateRequest { name: "root".into(), password: "sesame".into() };
+    let refusal =
+        pb::auth_client::AuthClient::new(super::channel(&gateway)).authenticate(login).await;
+    assert_eq!(refusal.unwrap_err().message(), "etcdserver: authentication is not enabled");
 }

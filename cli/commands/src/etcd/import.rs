@@ -23,6 +23,15 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between two messages about the same stage.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
+const AUTHENTICATION_WARNING: &str = "\
+warning: the source has authentication enabled, but its users, passwords and roles are not imported. \
+Gateways check no passwords: unless this cluster has TLS and roles, anyone who reaches a gateway can \
+read and write every key. Before the cut-over:
+  1. Enable TLS on the cluster and its gateways (docs/security.md).
+  2. Make a certificate for each name in `etcdctl user list`: quorate cert client NAME
+  3. Grant each the prefixes in `etcdctl role get ROLE`: quorate role grant admin=admin NAME=write:etcd:PREFIX
+  4. Give each client its certificate in place of its password. Most clients fail if they try to log in.";
+
 /// Arguments of `etcd import`.
 #[derive(Debug, clap::Args)]
 pub struct EtcdImportArgs {
@@ -63,6 +72,15 @@ pub struct EtcdImportArgs {
 
 pub(super) async fn run(args: EtcdImportArgs) -> CliResult {
     let (source, client) = (args.source()?, connect(&args.connection).await?);
+    let has_authentication = source.has_authentication().await.map_err(failure)?;
+    if has_authentication {
+        output::note(AUTHENTICATION_WARNING);
+        if args.source_user.is_none() && args.source_cert.is_none() {
+            return Err(CliFailure::error(
+                "the source needs a login: pass --source-user, and set ETCDCTL_PASSWORD",
+            ));
+        }
+    }
     let may_cut_over =
         |idle| idle >= args.idle && args.cut_over_file.as_ref().is_none_or(|file| file.exists());
     let reported = Cell::new(None::<(_, Instant)>);
@@ -100,7 +118,7 @@ pub(super) async fn run(args: EtcdImportArgs) -> CliResult {
         }
     })?;
     wait_for_gateways().await;
-    let sentence = format!(
+    let mut sentence = format!(
         "imported and verified {} and {} as of revision {}; gateways continue at revision {}. Point \
          the clients at them now: later writes to the source are not copied",
         plural(done.keys, "key"),
@@ -108,6 +126,9 @@ pub(super) async fn run(args: EtcdImportArgs) -> CliResult {
         done.source_revision,
         done.revision
     );
+    if has_authentication {
+        sentence += ". Its passwords do not protect the copy; only certificates and roles do";
+    }
     let fields = vec![
         ("keys", json!(done.keys)),
         ("leases", json!(done.leases)),
