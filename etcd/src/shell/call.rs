@@ -93,7 +93,7 @@ impl<'a> Call<'a> {
     /// responses exceed its share of the memory.
     pub(super) async fn request<T: Request>(&mut self) -> Result<T> {
         let request: T = self.inbound.only(&self.peer.uploads, &self.peer.requests).await?;
-        self.peer.on_request(&request);
+        self.peer.flow.on_request();
         let (unsent, memory) = (&self.peer.unsent, &self.backend.gateway.context.responses);
         pacing::until(|| unsent.may_call(memory)).await;
         self.peer.authorize(&request).await?;
@@ -132,7 +132,12 @@ impl<'a> Call<'a> {
         let protocol = self.protocol;
         let memory = self.backend.gateway.context.responses.clone();
         let encoded = pacing::encode(responses, pace, protocol, Arc::clone(self.peer), memory);
-        let mut messages = self.supervise(encoded)?;
+        self.stream_encoded(encoded).await
+    }
+
+    /// Like [`Self::stream`], for responses that are encoded and charged already.
+    pub(super) async fn stream_encoded(self, encoded: Messages) -> Result<Response> {
+        let (protocol, mut messages) = (self.protocol, self.supervise(encoded)?);
         // In JSON, an error before the first message determines the HTTP status.
         let first = if protocol == Protocol::Json { messages.try_next().await? } else { None };
         let node = Arc::clone(&self.peer.node);

@@ -3,7 +3,7 @@
 //! gRPC libraries send calls only after the server's HTTP/2 settings have arrived, and use their
 //! other endpoints meanwhile. Other HTTP clients send their first request at once. So a gateway that
 //! cannot serve withholds its output until it can, or until a request arrives: gRPC clients avoid
-//! it, and its status pages still respond.
+//! it, and its status pages still respond. Other clients' calls wait while the gateway is starting.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -21,7 +21,6 @@ use quorate_server::listen::Connection;
 use tokio::time::{sleep, timeout};
 use tonic::transport::server::Connected as _;
 
-use super::authority::AnyAuthority;
 use super::cork::Corked;
 use super::flow::{OPEN_WINDOW, Throttled};
 use super::node::Node;
@@ -35,14 +34,14 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that a gRPC client has to close its side of a finished connection.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
-type Socket = Corked<AnyAuthority>;
+type Socket = Corked<Connection>;
 
 pub(super) async fn serve(node: Arc<Node>, connection: Connection) {
     let is_surplus = connection.is_over_limit();
     let peer = Arc::new(Peer::new(Arc::clone(&node), connection.connect_info(), is_surplus));
     node.counters.surplus.add(is_surplus.into());
     node.counters.connections.increment();
-    Corked::drive(AnyAuthority::new(connection), async |socket| {
+    Corked::drive(connection, async |socket| {
         tokio::select! {
             biased;
             () = serve_http(&peer, socket.clone()) => {}
@@ -83,8 +82,7 @@ async fn serve_http(peer: &Arc<Peer>, mut socket: Socket) {
         }
     };
     let limited = Arc::clone(peer);
-    let throttled =
-        Throttled::new(socket.clone(), Arc::clone(&peer.flow), move || limited.stream_limit());
+    let throttled = Throttled::new(socket.clone(), Arc::clone(&peer.flow), move || limited.load());
     let mut connection = pin!(http.serve_connection(TokioIo::new(throttled), service));
     tokio::select! {
         biased;
@@ -103,11 +101,12 @@ async fn serve_http(peer: &Arc<Peer>, mut socket: Socket) {
     }
 }
 
-/// Waits until the connection has stopped reading, and holds memory that others need.
+/// Runs the connection's timer until it has stopped reading, and holds memory that others need.
 async fn stalled(peer: &Peer, socket: &Socket) {
     let mut detector = StallDetector::default();
     loop {
         sleep(SEND_TIMEOUT / STALL_CHECKS).await;
+        peer.flow.on_tick();
         if let Some(backend) = peer.node.backend.get()
             && detector.check(socket.written(), &peer.unsent, &backend.gateway.context.responses)
         {

@@ -36,7 +36,8 @@ impl<'a> Call<'a> {
                 stream::try_unfold((parts, memory), move |(mut parts, memory)| async move {
                     Ok(parts.next().await?.map(|part| (part, (parts, memory))))
                 });
-            Ok(self.protocol.success_in_parts(self.paced(parts.boxed(), failed).map_err(failed)?))
+            let parts = self.paced(parts.boxed(), failed).map_err(failed)?;
+            Ok(self.protocol.success_in_parts(parts, has_written))
         })
     }
 

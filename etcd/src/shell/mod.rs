@@ -8,7 +8,7 @@
 //! | `connection` | one connection's handshake, shutdown and eviction |
 //! | `pages` | health checks and metrics |
 //! | `routes` | the table of methods |
-//! | `lists` | the calls whose responses are read while they are sent |
+//! | `lists`, `events` | the calls whose responses are read while they are sent |
 //! | `call` | one call: its admission, its authorization and its responses |
 //! | `pacing` | delays calls and messages until there is memory for them |
 //! | `peer` | one connection's permissions and shares |
@@ -17,14 +17,13 @@
 //! | `parts` | the encoding of a large response in parts |
 //! | `inbound`, `outbound` | requests and responses in either protocol |
 //! | `grpc`, `json` | the framing and the encoding of each protocol |
-//! | `authority` | makes h2 accept the invalid `:authority` that some clients send |
-//! | `flow` | limits how many calls a client starts, and how much it sends of each |
+//! | `flow` | edits HTTP/2 frames, to limit what a client sends and to accept any `:authority` |
 //! | `cork` | joins small writes |
 
-mod authority;
 mod call;
 mod connection;
 mod cork;
+mod events;
 mod flow;
 mod grpc;
 mod inbound;

@@ -1,6 +1,7 @@
 //! The state that all connections of a gateway share.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -8,8 +9,9 @@ use parking_lot::Mutex;
 use quorate_server::metrics::{Counter, Gauge, LatencyHistogram};
 use quorate_wire::placement::ListRegionsRequest;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use super::flow::{Pools, Pressure};
 use super::inbound::QUEUED_CALL_BYTES;
 use super::unsent::Broadcasts;
 use crate::core::error::{Error, Result};
@@ -23,6 +25,8 @@ use crate::pb;
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval at which a gateway checks whether gRPC clients should use it.
 pub(super) const ADMISSION_INTERVAL: Duration = Duration::from_millis(50);
+/// Time after which a gateway that has never served refuses calls instead of holding them.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time after which roles that placement has not confirmed are no longer current.
 const ROLES_LIFETIME: Duration = Duration::from_secs(4);
 /// Time after which `Status` reports the last known size.
@@ -37,8 +41,7 @@ pub(super) struct Node {
     pub(super) limits: Limits,
     /// The first bytes of requests, which clients send without asking.
     pub(super) queue: Budget,
-    /// The calls by which connections have raised their limits. They can fill half of the queue.
-    pub(super) extra_calls: Budget,
+    pub(super) credit: Pools,
     /// The large requests that are being received, or wait for `requests`.
     pub(super) uploads: Budget,
     /// The requests that are being served.
@@ -51,6 +54,8 @@ pub(super) struct Node {
     pub(super) broadcasts: Broadcasts,
     /// Whether gRPC clients should use this gateway.
     pub(super) is_open: watch::Sender<bool>,
+    has_opened: AtomicBool,
+    start_deadline: Instant,
     /// When placement last confirmed the roles in force. It is `None` in a gateway without roles.
     pub(super) roles_confirmed: Mutex<Option<Instant>>,
     pub(super) is_stopping: watch::Sender<bool>,
@@ -88,7 +93,7 @@ impl Node {
             backend: OnceLock::new(),
             limits,
             queue: Budget::new(2 * limits.request_bytes),
-            extra_calls: Budget::new(limits.request_bytes / QUEUED_CALL_BYTES),
+            credit: Pools::new(2 * limits.request_bytes, QUEUED_CALL_BYTES),
             uploads: Budget::new(limits.request_bytes / 8 * 5),
             requests: Budget::new(limits.request_bytes),
             backlog: Budget::new(limits.request_bytes / 2),
@@ -96,6 +101,8 @@ impl Node {
             paused: Budget::new(limits.ring_bytes),
             broadcasts: Broadcasts::default(),
             is_open: watch::Sender::new(false),
+            has_opened: AtomicBool::new(false),
+            start_deadline: Instant::now() + START_TIMEOUT,
             roles_confirmed: Mutex::default(),
             is_stopping: watch::Sender::new(false),
             counters: Counters::default(),
@@ -108,6 +115,31 @@ impl Node {
     pub(super) fn backend(&self) -> Result<&Arc<Backend>> {
         let starting = || Error::NotServing("the gateway has not reached its cluster yet".into());
         self.backend.get().ok_or_else(starting)
+    }
+
+    /// Returns true if the gateway has never been open, and calls should still wait for that.
+    pub(super) fn is_starting(&self) -> bool {
+        !self.has_opened.load(Relaxed) && Instant::now() < self.start_deadline
+    }
+
+    /// Waits while the gateway [is starting](Self::is_starting). Fails if it stops first.
+    pub(super) async fn started(&self) -> Result<()> {
+        tokio::select! {
+            () = self.await_open(true) => Ok(()),
+            () = sleep_until(self.start_deadline) => Ok(()),
+            () = self.stopping() => Err(Error::Stopped),
+        }
+    }
+
+    /// Returns the pressure on the memory for arriving requests. Uploads are reserved at their
+    /// first bytes, so they show a burst before it fills the queue.
+    pub(super) fn pressure(&self) -> Pressure {
+        let sixteenths = |budget: &Budget| budget.used() / (budget.capacity() / 16);
+        match (sixteenths(&self.queue), sixteenths(&self.uploads)) {
+            (2.., _) | (_, 10..) => Pressure::High,
+            (0, ..5) => Pressure::Low,
+            _ => Pressure::Medium,
+        }
     }
 
     /// Checks that the gateway serves.
@@ -143,6 +175,7 @@ impl Node {
             if was_open && !*is_open {
                 tracing::warn!("cut off from the cluster; sending gRPC clients to other gateways");
             }
+            self.has_opened.fetch_or(*is_open, Relaxed);
             was_open != *is_open
         });
     }
@@ -204,5 +237,21 @@ impl Backend {
                 return Ok(());
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn calls_wait_for_the_start_only_until_its_deadline() {
+        let mut node = Node::new(Limits::default(), 0);
+        assert!(node.is_starting() && node.started().now_or_never().is_none());
+        node.start_deadline = Instant::now();
+        assert_eq!((node.started().await, node.is_starting()), (Ok(()), false));
+        assert!(matches!(node.backend(), Err(Error::NotServing(_))));
     }
 }

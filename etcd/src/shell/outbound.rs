@@ -5,6 +5,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream::BoxStream};
+use h2::Reason;
 use hyper::StatusCode;
 use hyper::body::{Frame, SizeHint};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
@@ -34,8 +35,8 @@ pub(super) struct Body {
     first: Option<Bytes>,
     rest: Option<Messages>,
     needs_trailers: bool,
-    /// Whether the frames form one message, to which no error can be added.
-    is_in_parts: bool,
+    /// The code with which an error breaks the response off, instead of being sent.
+    reset: Option<Reason>,
 }
 
 /// Returns a response with a complete text.
@@ -66,12 +67,20 @@ impl Protocol {
     pub(super) fn success(self, first: Option<Bytes>, rest: Option<Messages>) -> Response {
         let is_grpc = self == Self::Grpc;
         let head = page(StatusCode::OK, if is_grpc { GRPC } else { JSON }, "");
-        head.map(|_| Body { first, rest, needs_trailers: is_grpc, is_in_parts: false })
+        head.map(|_| Body { first, rest, needs_trailers: is_grpc, reset: None })
     }
 
-    /// Returns a response with one message. After an error, HTTP breaks off and gRPC sends a status.
-    pub(super) fn success_in_parts(self, parts: Messages) -> Response {
-        self.success(None, Some(parts)).map(|body| Body { is_in_parts: true, ..body })
+    /// Returns a response with one message, within which an error may occur.
+    ///
+    /// Go's gRPC library ignores a status that follows half a message. `REFUSED_STREAM` is the only
+    /// reset that clients report as `UNAVAILABLE`. Some repeat the call unasked, so it is safe only
+    /// if nothing was written.
+    pub(super) fn success_in_parts(self, parts: Messages, has_written: bool) -> Response {
+        let reset = match self {
+            Self::Grpc => (!has_written).then_some(Reason::REFUSED_STREAM),
+            Self::Json => Some(Reason::INTERNAL_ERROR),
+        };
+        self.success(None, Some(parts)).map(|body| Body { reset, ..body })
     }
 
     pub(super) fn failure(self, error: &Error, is_streamed: bool) -> Response {
@@ -90,12 +99,12 @@ impl Protocol {
 
 impl hyper::body::Body for Body {
     type Data = Bytes;
-    type Error = Error;
+    type Error = h2::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, h2::Error>>> {
         let next = match (self.first.take(), &mut self.rest) {
             (None, Some(rest)) => ready!(rest.poll_next_unpin(cx)),
             (first, _) => first.map(Ok),
@@ -104,11 +113,11 @@ impl hyper::body::Body for Body {
             Some(Ok(message)) => return Poll::Ready(Some(Ok(Frame::data(message)))),
             end => end.and_then(Result::err),
         };
-        let Self { needs_trailers, is_in_parts, .. } = std::mem::take(&mut *self);
-        Poll::Ready(if needs_trailers {
+        let Self { needs_trailers, reset, .. } = std::mem::take(&mut *self);
+        Poll::Ready(if let (Some(reason), Some(_)) = (reset, &error) {
+            Some(Err(reason.into()))
+        } else if needs_trailers {
             Some(Ok(Frame::trailers(grpc::status(error.as_ref()))))
-        } else if is_in_parts {
-            error.map(Err)
         } else {
             error.map(|error| Ok(Frame::data(json::encode_error(&error, true).into())))
         })
@@ -137,11 +146,13 @@ mod tests {
 
     #[test]
     fn an_error_within_a_message_does_not_look_like_its_end() {
-        let receive = |protocol: Protocol| {
+        let receive = |protocol: Protocol, has_written| {
             let parts = stream::iter([Ok(Bytes::from("{")), Err(Error::Compacted)]).boxed();
-            block_on(protocol.success_in_parts(parts).into_body().collect())
+            let body = protocol.success_in_parts(parts, has_written).into_body();
+            block_on(body.collect()).map_err(|error| error.reason().unwrap())
         };
-        assert_eq!(receive(Protocol::Json).map(drop), Err(Error::Compacted));
-        assert_eq!(receive(Protocol::Grpc).unwrap().trailers().unwrap()["grpc-status"], "11");
+        assert_eq!(receive(Protocol::Json, true).map(drop), Err(Reason::INTERNAL_ERROR));
+        assert_eq!(receive(Protocol::Grpc, false).map(drop), Err(Reason::REFUSED_STREAM));
+        assert_eq!(receive(Protocol::Grpc, true).unwrap().trailers().unwrap()["grpc-status"], "11");
     }
 }

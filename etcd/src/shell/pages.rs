@@ -122,6 +122,11 @@ fn metrics(Peer { node, caller, .. }: &Peer) -> String {
             "Expired leases that this gateway has revoked.",
             gateway.leases.expired_total(),
         );
+        page.counter(
+            "quorate_etcd_chained_transactions_total",
+            "Transactions that committed together with others on a shared key.",
+            gateway.kv.chained_total(),
+        );
     }
     node.counters.write(&mut page);
     caller.security().write_metrics(&mut page);

@@ -1,14 +1,13 @@
 //! The state of one connection: its caller's permissions, and its shares of the gateway's budgets.
 
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use quorate_proto::access::{AccessDenial, AccessRole, Permissions};
 use quorate_server::listen::{Caller, LivePermissions};
 
-use super::flow::{CallLimit, Flow, INITIAL_WINDOW};
+use super::flow::{Flow, Load};
 use super::inbound::Line;
 use super::node::Node;
 use super::unsent::Unsent;
@@ -26,7 +25,6 @@ pub(super) struct Peer {
     /// Whether it exceeds the limit on connections, and therefore gets only the status pages.
     pub(super) is_surplus: bool,
     pub(super) flow: Arc<Flow>,
-    calls: Mutex<CallLimit>,
     pub(super) queue: Budget,
     /// The share of the queue for requests on streams, which a burst of calls must not fail.
     pub(super) stream_queue: Budget,
@@ -47,8 +45,7 @@ impl Peer {
             queue: node.queue.share(),
             uploads: Line::new(&node.uploads),
             requests: Line::new(&node.requests),
-            flow: Arc::default(),
-            calls: CallLimit::new(&node.extra_calls, Instant::now()).into(),
+            flow: Flow::new(&node.credit),
             stream_queue: node.queue.share(),
             backlog: node.backlog.share(),
             streams: node.streams.share(),
@@ -61,17 +58,12 @@ impl Peer {
         }
     }
 
-    /// Returns the number of HTTP/2 streams at which the client must wait. Watches and locks may
-    /// never end, so they raise it.
-    pub(super) fn stream_limit(&self) -> u32 {
-        u32::try_from(self.calls.lock().get() + self.streams.held()).unwrap_or(u32::MAX)
-    }
-
-    /// Lets small requests raise the limit on calls. Only they need many calls to fill a link.
-    pub(super) fn on_request(&self, request: &impl prost::Message) {
-        let is_small = request.encoded_len() < INITIAL_WINDOW as usize / 2;
-        if is_small && self.calls.lock().on_small_request(Instant::now()) {
-            self.flow.refresh();
+    pub(super) fn load(&self) -> Load {
+        Load {
+            is_starting: self.node.is_starting(),
+            pressure: self.node.pressure(),
+            queued_bytes: self.queue.held(),
+            streams: self.streams.held(),
         }
     }
 

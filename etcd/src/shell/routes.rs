@@ -10,7 +10,7 @@ use hyper::{Method, Request};
 use quorate_proto::access::Requirement;
 
 use super::call::{Call, Pace, Reply};
-use super::inbound::Inbound;
+use super::inbound::{CALL_BYTES, Inbound};
 use super::node::Node;
 use super::outbound::{Protocol, Response};
 use super::peer::Peer;
@@ -153,10 +153,18 @@ pub(super) async fn serve(
     let is_streamed = index.as_ref().is_ok_and(|index| ROUTES[*index].is_streamed);
     let mut inbound = Inbound::new(protocol, Some(body), window, &peer.queue, node.limits.request);
     let served = async {
-        let (index, revocations) = (index?, peer.revocations());
+        let index = index?;
         if peer.is_surplus {
             return Err(too_many_connections(node));
         }
+        // A client that got an error would not repeat its write on another gateway.
+        if node.is_starting() && !ROUTES[index].name().starts_with("Health/") {
+            let mut memory = peer.queue.reservation();
+            memory.grow(CALL_BYTES)?;
+            Box::pin(node.started()).await?;
+            peer.flow.refresh();
+        }
+        let revocations = peer.revocations();
         peer.check(|permissions| permissions.check(Requirement::AnyRole))?;
         let backend = node.backend()?;
         if !node.has_current_roles() || (requires_leader && node.is_cut_off()) {
@@ -217,8 +225,8 @@ async fn watch(mut call: Call<'_>, gateway: &Gateway) -> Result<Response> {
     let requires_leader = std::mem::take(&mut call.requires_leader);
     let share = call.peer.watchers.get_or_init(|| gateway.watches.budget.share());
     let requests = call.requests(1).flat_map(stream::iter);
-    let responses = gateway.watches.open(requests, requires_leader, share)?;
-    call.stream(responses, Pace::WithinBudget).await
+    let responses = gateway.watches.open_paged(requests, requires_leader, share)?;
+    call.events(responses).await
 }
 
 async fn observe(mut call: Call<'_>, gateway: &Gateway) -> Result<Response> {

@@ -78,7 +78,7 @@ impl Server {
         Self { request_limits, ..self }
     }
 
-    /// Serves until `shutdown` resolves. Calls are refused until `client` has resolved.
+    /// Serves until `shutdown` resolves. Calls wait for `client`, but only during the first 30 s.
     ///
     /// # Errors
     /// The socket cannot be used, or the background work has panicked.

@@ -6,11 +6,11 @@ use std::net::{Shutdown, TcpListener};
 use quorate_etcd::core::limits::{Limits, MIN_MEMORY_MIB};
 use quorate_test_support::{Cluster, ClusterShape, TestProcess, until};
 
-use super::serving::{GOAWAY, Http, SETTINGS};
-use super::session::{TIMEOUT, start};
+use super::serving::{GOAWAY, Http, SETTINGS, WINDOW_UPDATE};
+use super::session::{Session, TIMEOUT, put_request, start};
 
 /// Connects as a gRPC library does, which sends no call before it has the server's settings.
-fn handshake(gateway: &TestProcess) -> Http {
+pub(super) fn handshake(gateway: &TestProcess) -> Http {
     let mut http = Http::to(gateway);
     http.0.get_mut().write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").unwrap();
     http.send_frames(SETTINGS, 0, [0], b"");
@@ -34,6 +34,34 @@ fn a_gateway_without_a_cluster_completes_no_grpc_connection() {
     gateway.start();
     until("/livez", TIMEOUT, || gateway.page("/livez").map_err(|it| it.to_string()));
     assert_silent(&gateway);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_wait_for_the_start_and_then_for_no_window() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    cluster.placements[0].pause();
+    let flags = vec![format!("--placement={}", cluster.placements[0].address)];
+    let mut gateway = TestProcess::gateway(cluster.home(), 1, flags);
+    gateway.start();
+    until("/livez", TIMEOUT, || gateway.page("/livez").map_err(|it| it.to_string()));
+    // tonic does not wait for the server's settings.
+    let (mut kv, mut request) = (Session::new(&gateway).kv(), put_request("a", 0));
+    request.value = vec![1; 1 << 20].into();
+    let grpc = tokio::spawn(async move { kv.put(request).await });
+    let (mut json, body) = (Http::to(&gateway), r#"{"key":"YQ=="}"#);
+    json.send("/v3/kv/put", body.len(), body).unwrap();
+    assert_eq!(gateway.page("/health").unwrap().status, 503);
+    cluster.placements[0].resume();
+    assert_eq!(json.response().0, 200);
+    tokio::time::timeout(TIMEOUT, grpc).await.unwrap().unwrap().unwrap();
+
+    let mut http = handshake(&gateway);
+    let number = |bytes: &[u8]| u32::from_be_bytes(bytes.try_into().unwrap());
+    let settings = http.await_frame(SETTINGS);
+    let [calls, window] =
+        [3, 4].map(|id| number(&settings.chunks(6).find(|it| it[1] == id).unwrap()[2..]));
+    assert_eq!((calls, window), (1_024, 256 << 10));
+    assert_eq!(65_535 + number(&http.await_frame(WINDOW_UPDATE)), 4 << 20);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

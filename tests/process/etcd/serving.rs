@@ -20,11 +20,12 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 // HTTP/2's frame types, and a flag.
 pub(super) const GOAWAY: u8 = 7;
-const DATA: u8 = 0;
-const HEADERS: u8 = 1;
-const RST_STREAM: u8 = 3;
+pub(super) const DATA: u8 = 0;
+pub(super) const HEADERS: u8 = 1;
+pub(super) const RST_STREAM: u8 = 3;
 pub(super) const SETTINGS: u8 = 4;
-const END_HEADERS: u8 = 4;
+pub(super) const WINDOW_UPDATE: u8 = 8;
+pub(super) const END_HEADERS: u8 = 4;
 
 /// A connection that shows the chunks of HTTP/1.1, or the frames of HTTP/2.
 pub(super) struct Http(pub(super) BufReader<TcpStream>);
@@ -36,7 +37,7 @@ impl Http {
         Self(BufReader::new(socket))
     }
 
-    fn send(&mut self, path: &str, length: usize, body: &str) -> std::io::Result<()> {
+    pub(super) fn send(&mut self, path: &str, length: usize, body: &str) -> std::io::Result<()> {
         let text =
             format!("POST {path} HTTP/1.1\r\nHost: a\r\nContent-Length: {length}\r\n\r\n{body}");
         self.0.get_mut().write_all(text.as_bytes())
@@ -45,6 +46,10 @@ impl Http {
     /// Returns the status, and the body or its first chunk.
     pub(super) fn post(&mut self, path: &str, body: &str) -> (u16, Value) {
         self.send(path, body.len(), body).unwrap();
+        self.response()
+    }
+
+    pub(super) fn response(&mut self) -> (u16, Value) {
         let head: Vec<_> =
             (&mut self.0).lines().map(Result::unwrap).take_while(|it| !it.is_empty()).collect();
         let body = match head.iter().find_map(|line| line.strip_prefix("Content-Length: ")) {
@@ -104,7 +109,7 @@ pub(super) fn await_use(gateway: &TestProcess, resource: &str, is_wanted: impl F
 }
 
 #[test]
-fn a_gateway_without_a_cluster_is_live_and_refuses_calls() {
+fn a_gateway_without_a_cluster_is_live_and_holds_calls_until_it_stops() {
     let home = tempfile::tempdir().unwrap();
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let flags = vec![format!("--placement={}", silent.local_addr().unwrap())];
@@ -117,8 +122,9 @@ fn a_gateway_without_a_cluster_is_live_and_refuses_calls() {
     {
         assert_eq!(gateway.page(path).unwrap().status, status, "{path}");
     }
-    assert_eq!(Http::to(&gateway).post("/v3/kv/range", "{}").1["code"], 14);
-    assert_eq!(Http::to(&gateway).post("/v3/watch", "{}").1["error"]["code"], 14);
+    let (mut range, mut watch) = (Http::to(&gateway), Http::to(&gateway));
+    range.send("/v3/kv/range", 2, "{}").unwrap();
+    watch.send("/v3/watch", 2, "{}").unwrap();
 
     // These requests have the kind of authority that etcdctl 3.4 sends.
     let get = b"\x82\x86\x04\x06/livez\x01\x0ahttp://a:1";
@@ -132,6 +138,11 @@ fn a_gateway_without_a_cluster_is_live_and_refuses_calls() {
     http.send_frames(DATA, 0, streams(), b"late");
     http.send_frames(HEADERS, END_HEADERS, [3_001], get);
     assert_eq!(http.await_frame(DATA), b"ok\n");
+
+    drop(http);
+    gateway.terminate();
+    assert_eq!(range.response().1["code"], 14);
+    assert_eq!(watch.response().1["error"]["code"], 14);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -207,7 +218,7 @@ async fn calls_beyond_a_limit_are_refused_and_their_memory_returns() {
     kv.put(put(1)).await.unwrap();
     let mut same = kv.clone();
     let delayed = tokio::spawn(async move { same.put(put(1_500)).await });
-    await_use(&gateway, "queue_bytes", |used| used == 20 << 10);
+    await_use(&gateway, "queue_bytes", |used| (250 << 10..=260 << 10).contains(&used));
     kv.put(put(1)).await.unwrap();
     assert!(!delayed.is_finished());
     drop(uploads);
@@ -316,6 +327,15 @@ async fn bursts_beyond_the_memory_are_slowed_down() {
         });
         tokio::time::timeout(TIMEOUT, try_join_all(calls)).await.unwrap().unwrap();
     }
+    // Each of these connections begins with wide windows, which together exceed the queue.
+    let clients = [(); 6].map(|()| KvClient::new(channel(&gateway)));
+    let put = pb::PutRequest { value: vec![1; 100_000].into(), ..Default::default() };
+    let calls = (0..600).map(|at: usize| {
+        let request = pb::PutRequest { key: at.to_string().into(), ..put.clone() };
+        let mut kv = clients[at % clients.len()].clone();
+        async move { kv.put(request).await }
+    });
+    tokio::time::timeout(TIMEOUT, try_join_all(calls)).await.unwrap().unwrap();
     for resource in ["queue_bytes", "upload_bytes", "request_bytes"] {
         await_use(&gateway, resource, |used| used == 0);
     }

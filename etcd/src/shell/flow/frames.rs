@@ -1,29 +1,26 @@
-//! Edits the HTTP/2 frames between a client and h2. It has no IO, and validates nothing.
+//! Finds and writes HTTP/2 frames. It has no IO, and validates nothing.
 
-pub(in crate::shell) const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-pub(in crate::shell) const HEAD_BYTES: usize = 9;
-pub(in crate::shell) const HEADERS: u8 = 1;
-const SETTINGS: u8 = 4;
+const HEAD_BYTES: usize = 9;
+const DATA: u8 = 0;
+pub(super) const HEADERS: u8 = 1;
+pub(super) const SETTINGS: u8 = 4;
 const WINDOW_UPDATE: u8 = 8;
-pub(in crate::shell) const CONTINUATION: u8 = 9;
-const ACK: u8 = 0x01;
-const END_HEADERS: u8 = 0x04;
-pub(in crate::shell) const PADDED: u8 = 0x08;
-const MAX_CONCURRENT_STREAMS: u8 = 3;
-const INITIAL_WINDOW_SIZE: u8 = 4;
-/// The longest payload that every endpoint accepts.
-const MAX_PAYLOAD_BYTES: usize = 16 << 10;
-/// Starts an `etag` field of eight bytes that stays out of HPACK's dynamic table.
-const TAG_START: [u8; 3] = [0x0f, 34 - 0x0f, 8];
-const TAG_BYTES: usize = TAG_START.len() + 8;
+pub(super) const CONTINUATION: u8 = 9;
+pub(super) const END_HEADERS: u8 = 0x04;
+pub(super) const PADDED: u8 = 0x08;
+pub(super) const MAX_CONCURRENT_STREAMS: u8 = 3;
+pub(super) const INITIAL_WINDOW_SIZE: u8 = 4;
+/// The stream id that stands for the whole connection.
+pub(super) const CONNECTION: u32 = 0;
+pub(super) const WINDOW_UPDATE_BYTES: usize = HEAD_BYTES + 4;
 
 /// The header of a frame.
 #[derive(Clone, Copy, Default)]
-struct Head {
-    length: usize,
-    kind: u8,
-    flags: u8,
-    stream: u32,
+pub(super) struct Head {
+    pub(super) length: usize,
+    pub(super) kind: u8,
+    pub(super) flags: u8,
+    pub(super) stream: u32,
 }
 
 impl Head {
@@ -32,19 +29,19 @@ impl Head {
         Self { length, kind, flags, stream: u32::from_be_bytes(stream) & (u32::MAX >> 1) }
     }
 
-    fn write(self, output: &mut Vec<u8>) {
+    pub(super) fn write(self, output: &mut Vec<u8>) {
         output.extend(&(self.length as u32).to_be_bytes()[1..]);
         output.extend([self.kind, self.flags]);
         output.extend(self.stream.to_be_bytes());
     }
 
-    fn has_fields(self) -> bool {
+    pub(super) fn has_fields(self) -> bool {
         matches!(self.kind, HEADERS | CONTINUATION)
     }
 }
 
 /// A position in a sequence of frames.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Cursor {
     /// The last complete header.
     head: Head,
@@ -52,9 +49,11 @@ pub(super) struct Cursor {
     left: usize,
     next_head: [u8; HEAD_BYTES],
     next_head_bytes: usize,
+    /// The sum of the lengths of data frames.
+    pub(super) data_bytes: usize,
 }
 
-enum Piece<'a> {
+pub(super) enum Piece<'a> {
     PartOfHead,
     Head(Head),
     Payload(&'a [u8]),
@@ -68,13 +67,46 @@ impl Cursor {
         }
     }
 
+    /// Moves to the next frame whose header is wanted or incomplete, and returns the bytes from there.
+    pub(super) fn skip_until<'a>(
+        &mut self,
+        mut bytes: &'a [u8],
+        is_wanted: fn(Head) -> bool,
+    ) -> &'a [u8] {
+        while !bytes.is_empty() {
+            let is_at_frame = self.left == 0 && !self.is_in_head();
+            if is_at_frame && bytes.first_chunk().is_none_or(|it| is_wanted(Head::parse(*it))) {
+                break;
+            }
+            self.take(&mut bytes);
+        }
+        bytes
+    }
+
+    /// Returns the offset and the increment of the next update of the connection's window.
+    pub(super) fn find_connection_update(&self, bytes: &[u8]) -> Option<(usize, u32)> {
+        let is_update = |head: Head| (head.kind, head.stream) == (WINDOW_UPDATE, CONNECTION);
+        let frame = self.clone().skip_until(bytes, is_update);
+        let increment = frame.get(HEAD_BYTES..)?.first_chunk()?;
+        Some((bytes.len() - frame.len(), u32::from_be_bytes(*increment)))
+    }
+
+    pub(super) fn is_in_head(&self) -> bool {
+        self.next_head_bytes > 0
+    }
+
+    /// Returns true if the next byte belongs to the payload of a frame with header fields.
+    pub(super) fn is_in_fields(&self) -> bool {
+        self.left > 0 && self.head.has_fields()
+    }
+
     /// Returns true if another frame may be inserted here.
     pub(super) fn is_at_boundary(&self) -> bool {
         let is_within_fields = self.head.has_fields() && self.head.flags & END_HEADERS == 0;
         self.left == 0 && self.next_head_bytes == 0 && !is_within_fields
     }
 
-    fn take<'a>(&mut self, input: &mut &'a [u8]) -> Piece<'a> {
+    pub(super) fn take<'a>(&mut self, input: &mut &'a [u8]) -> Piece<'a> {
         let wanted = if self.left > 0 { self.left } else { HEAD_BYTES - self.next_head_bytes };
         let (taken, rest) = input.split_at(wanted.min(input.len()));
         *input = rest;
@@ -89,72 +121,8 @@ impl Cursor {
         }
         self.head = Head::parse(self.next_head);
         (self.left, self.next_head_bytes) = (self.head.length, 0);
+        self.data_bytes += if self.head.kind == DATA { self.left } else { 0 };
         Piece::Head(self.head)
-    }
-}
-
-/// Appends the stream's id to the fields of each request, as a hexadecimal `etag`. It also removes
-/// the acknowledgements of inserted settings, which h2 would treat as a protocol error.
-#[derive(Default)]
-pub(super) struct InputEditor {
-    preface_bytes: usize,
-    is_http1: bool,
-    cursor: Cursor,
-    has_acknowledged: bool,
-    /// What follows the current frame.
-    suffix: Vec<u8>,
-}
-
-impl InputEditor {
-    pub(super) fn is_http1(&self) -> bool {
-        self.is_http1
-    }
-
-    pub(super) fn is_http2(&self) -> bool {
-        self.preface_bytes == PREFACE.len()
-    }
-
-    /// Appends the edited form of the client's next bytes to `output`.
-    pub(super) fn edit(&mut self, input: &[u8], output: &mut Vec<u8>) {
-        let expected = &PREFACE[self.preface_bytes..];
-        let (preface, mut frames) = input.split_at(expected.len().min(input.len()));
-        self.is_http1 |= !expected.starts_with(preface);
-        if self.is_http1 {
-            return output.extend(input);
-        }
-        self.preface_bytes += preface.len();
-        output.extend(preface);
-        while !frames.is_empty() {
-            match self.cursor.take(&mut frames) {
-                Piece::PartOfHead => {}
-                Piece::Head(head) => self.edit_head(head, output),
-                Piece::Payload(bytes) => output.extend(bytes),
-            }
-            if self.cursor.left == 0 {
-                output.append(&mut self.suffix);
-            }
-        }
-    }
-
-    fn edit_head(&mut self, mut head: Head, output: &mut Vec<u8>) {
-        let is_ack = (head.kind, head.flags & ACK, head.length) == (SETTINGS, ACK, 0);
-        if is_ack && std::mem::replace(&mut self.has_acknowledged, true) {
-            return;
-        }
-        if head.has_fields() && head.flags & END_HEADERS != 0 {
-            // h2 ends the whole connection if a malformed request has a continuation, so avoid one.
-            if head.flags & PADDED == 0 && head.length + TAG_BYTES <= MAX_PAYLOAD_BYTES {
-                head.length += TAG_BYTES;
-            } else {
-                head.flags &= !END_HEADERS;
-                let next =
-                    Head { length: TAG_BYTES, kind: CONTINUATION, flags: END_HEADERS, ..head };
-                next.write(&mut self.suffix);
-            }
-            let digit = |at: u32| b"0123456789abcdef"[(head.stream >> (4 * at)) as usize % 16];
-            self.suffix.extend(TAG_START.into_iter().chain((0..8).rev().map(digit)));
-        }
-        head.write(output);
     }
 }
 
@@ -170,10 +138,10 @@ pub(super) fn replace_settings(output: &mut [u8], streams: u32, window: u32) {
     }
 }
 
-/// Appends a frame that changes the limit on concurrent streams.
-pub(super) fn write_stream_limit(streams: u32, output: &mut Vec<u8>) {
+/// Appends a frame that changes one setting.
+pub(super) fn write_setting(id: u8, value: u32, output: &mut Vec<u8>) {
     Head { length: 6, kind: SETTINGS, ..Head::default() }.write(output);
-    output.extend([0, MAX_CONCURRENT_STREAMS].into_iter().chain(streams.to_be_bytes()));
+    output.extend([0, id].into_iter().chain(value.to_be_bytes()));
 }
 
 /// Appends a frame that widens a stream's window.
@@ -183,37 +151,26 @@ pub(super) fn write_window_update(stream: u32, bytes: u32, output: &mut Vec<u8>)
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
-    fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
+    pub(in crate::shell::flow) fn frame(kind: u8, flags: u8, payload: &[u8]) -> Vec<u8> {
         let length = (payload.len() as u32).to_be_bytes();
         [&length[1..], &[kind, flags, 0, 0, 1, 0x2b], payload].concat()
     }
 
     #[test]
-    fn requests_are_tagged_however_the_input_is_cut() {
-        let (tag, full) = (b"\x0f\x13\x080000012b", [0; MAX_PAYLOAD_BYTES]);
-        let (ack, tail) = (frame(SETTINGS, ACK, b""), frame(CONTINUATION, END_HEADERS, tag));
-        let unchanged =
-            [PREFACE, &ack, &frame(0, END_HEADERS, &ack), &frame(HEADERS, 0, b"a")].concat();
-        let (input, expected): (Vec<_>, Vec<_>) = [
-            (unchanged.clone(), unchanged),
-            (frame(CONTINUATION, END_HEADERS, b""), tail.clone()),
-            (ack, Vec::new()),
-            (frame(HEADERS, 5, b"b"), frame(HEADERS, 5, &[&b"b"[..], tag].concat())),
-            (frame(HEADERS, 12, b"\0c"), [frame(HEADERS, PADDED, b"\0c"), tail.clone()].concat()),
-            (frame(HEADERS, END_HEADERS, &full), [frame(HEADERS, 0, &full), tail].concat()),
-        ]
-        .into_iter()
-        .unzip();
-        let http1 = [b"PUT /".to_vec(), input.concat()].concat();
-        for (input, expected) in [(input.concat(), expected.concat()), (http1.clone(), http1)] {
-            for piece in (1..40).chain([input.len()]) {
-                let (mut editor, mut output) = (InputEditor::default(), Vec::new());
-                input.chunks(piece).for_each(|piece| editor.edit(piece, &mut output));
-                assert!(output == expected, "pieces of {piece}");
-            }
+    fn an_update_of_the_connection_is_found_after_any_partial_write() {
+        let mut update = Vec::new();
+        write_window_update(CONNECTION, 77, &mut update);
+        let before = [frame(DATA, 0, &update), frame(WINDOW_UPDATE, 0, &[1; 4])].concat();
+        let bytes = [&before[..], &update].concat();
+        for written in 0..=before.len() {
+            let mut cursor = Cursor::default();
+            cursor.skip(&bytes[..written]);
+            assert_eq!(cursor.find_connection_update(&before[written..]), None);
+            let found = cursor.find_connection_update(&bytes[written..]);
+            assert_eq!(found, Some((before.len() - written, 77)));
         }
     }
 

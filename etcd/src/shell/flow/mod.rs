@@ -1,17 +1,20 @@
 //! HTTP/2 flow control that keeps a burst of requests in its client (ADR 101).
 //!
-//! A client may start a limited number of calls, and send [`INITIAL_WINDOW`] bytes of each until the
-//! gateway opens that call's [`Window`]. hyper can neither change the limit nor widen one window, so
-//! h2 is configured with the highest values, and [`Throttled`] tells the client lower ones. A client
-//! that ignores them breaks no rule of h2, and meets the memory budgets instead.
+//! A client gets the calls and windows of its [`Credit`]. It may send more of a call once the gateway
+//! opens that call's [`Window`]. hyper can change none of these, so h2 is configured with the highest
+//! values, and [`Throttled`] tells the client lower ones. A client that ignores them breaks no rule
+//! of h2, and meets the memory budgets instead.
 
-mod call_limit;
-pub(super) mod frames;
+mod authority;
+mod credit;
+mod frames;
+mod input;
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Instant;
 
 use bytes::{Buf as _, Bytes};
 use futures::task::AtomicWaker;
@@ -20,12 +23,12 @@ use hyper::{Version, header::ETAG};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-pub(super) use self::call_limit::CallLimit;
-use self::frames::{Cursor, InputEditor};
+use self::credit::{Credit, WIDE_WINDOW};
+pub(super) use self::credit::{NARROW_WINDOW, Pools, Pressure};
+use self::frames::{CONNECTION, Cursor, INITIAL_WINDOW_SIZE, MAX_CONCURRENT_STREAMS};
+use self::input::InputEditor;
 
-/// The bytes that a client may send on a new stream.
-pub(super) const INITIAL_WINDOW: u32 = 16 << 10;
-/// The same once its window is open.
+/// The most that a client may send on a stream whose window is open.
 pub(super) const OPEN_WINDOW: u32 = 1 << 20;
 /// The limit on streams rises by at least this much. It never falls, because that can make gRPC's
 /// C core spin for half a minute.
@@ -34,17 +37,51 @@ const LIMIT_STEP: u32 = 64;
 const MAX_UNANNOUNCED: usize = 32 << 10;
 
 /// The link from a connection's calls to its socket.
-#[derive(Default)]
 pub(super) struct Flow {
+    credit: Mutex<Credit>,
     /// The streams whose open windows are not yet announced.
     opened: Mutex<Vec<u32>>,
     socket: AtomicWaker,
+}
+
+/// The state of the gateway on which a connection's credit depends.
+pub(super) struct Load {
+    /// A starting gateway reads no requests, so it does not widen the connection's window.
+    pub(super) is_starting: bool,
+    pub(super) pressure: Pressure,
+    /// The memory of the connection's waiting calls.
+    pub(super) queued_bytes: usize,
+    /// Its watches and locks. They may never end, so they do not count as calls.
+    pub(super) streams: usize,
+}
+
+/// The settings that change during a connection.
+struct Settings {
+    streams: u32,
+    window: u32,
 }
 
 /// The window of a stream that is not yet open.
 pub(super) struct Window(Arc<Flow>, u32);
 
 impl Flow {
+    pub(super) fn new(pools: &Pools) -> Arc<Self> {
+        let credit = Credit::new(pools, Instant::now()).into();
+        Arc::new(Self { credit, opened: Mutex::default(), socket: AtomicWaker::new() })
+    }
+
+    /// Counts a complete request, which may raise the limit on calls.
+    pub(super) fn on_request(&self) {
+        if self.credit.lock().on_request(Instant::now()) {
+            self.refresh();
+        }
+    }
+
+    /// Ages the connection's demand. It must be called every few seconds.
+    pub(super) fn on_tick(&self) {
+        self.credit.lock().on_tick();
+    }
+
     /// Returns the window of a request, unless it uses HTTP/1.1.
     pub(super) fn window(self: &Arc<Self>, head: &Parts) -> Option<Window> {
         let tag = head.headers.get_all(ETAG).iter().next_back()?;
@@ -52,9 +89,38 @@ impl Flow {
         (head.version == Version::HTTP_2).then(|| Window(Arc::clone(self), stream))
     }
 
-    /// Makes the socket read the limit on streams again.
+    /// Makes the socket read the [`Load`] again.
     pub(super) fn refresh(&self) {
         self.socket.wake();
+    }
+
+    fn settings(&self, load: &Load) -> Settings {
+        let mut credit = self.credit.lock();
+        Settings {
+            streams: u32::try_from(credit.calls() + load.streams).unwrap_or(u32::MAX),
+            window: credit.stream_window(load.pressure, load.queued_bytes),
+        }
+    }
+
+    /// Appends the frames that are due. The settings come first, so that the client uses further
+    /// bytes only after it has narrowed its streams.
+    fn announce(&self, load: &Load, announced: &mut Settings, output: &mut Vec<u8>) {
+        let Settings { streams, window } = self.settings(load);
+        if std::mem::replace(&mut announced.window, window) != window {
+            frames::write_setting(INITIAL_WINDOW_SIZE, window, output);
+        }
+        if streams.saturating_sub(announced.streams) >= LIMIT_STEP {
+            announced.streams = streams;
+            frames::write_setting(MAX_CONCURRENT_STREAMS, streams, output);
+        }
+        for stream in std::mem::take(&mut *self.opened.lock()) {
+            frames::write_window_update(stream, OPEN_WINDOW - WIDE_WINDOW, output);
+        }
+        if !load.is_starting
+            && let Some(bytes) = self.credit.lock().grant()
+        {
+            frames::write_window_update(CONNECTION, bytes, output);
+        }
     }
 }
 
@@ -70,9 +136,9 @@ impl Window {
 pub(super) struct Throttled<S> {
     socket: S,
     flow: Arc<Flow>,
-    stream_limit: Box<dyn Fn() -> u32 + Send>,
-    /// The limit that the client was last told. It is `None` before h2 has sent its settings.
-    announced: Option<u32>,
+    load: Box<dyn Fn() -> Load + Send>,
+    /// What the client was last told. It is `None` before h2 has sent its settings.
+    announced: Option<Settings>,
     editor: InputEditor,
     /// Edited input that h2 has not read yet.
     input: Bytes,
@@ -86,19 +152,10 @@ impl<S: AsyncWrite + Unpin> Throttled<S> {
     pub(super) fn new(
         socket: S,
         flow: Arc<Flow>,
-        limit: impl Fn() -> u32 + Send + 'static,
+        load: impl Fn() -> Load + Send + 'static,
     ) -> Self {
         let (announced, editor, input, cursor, inserted) = Default::default();
-        Self {
-            socket,
-            flow,
-            stream_limit: Box::new(limit),
-            announced,
-            editor,
-            input,
-            cursor,
-            inserted,
-        }
+        Self { socket, flow, load: Box::new(load), announced, editor, input, cursor, inserted }
     }
 
     /// Writes the frames that are due, unless h2 is in the middle of one.
@@ -107,18 +164,7 @@ impl<S: AsyncWrite + Unpin> Throttled<S> {
         self.flow.socket.register(cx.waker());
         loop {
             if self.inserted.is_empty() && self.cursor.is_at_boundary() {
-                let limit = (self.stream_limit)();
-                if limit.saturating_sub(*announced) >= LIMIT_STEP {
-                    *announced = limit;
-                    frames::write_stream_limit(limit, &mut self.inserted);
-                }
-                for stream in std::mem::take(&mut *self.flow.opened.lock()) {
-                    frames::write_window_update(
-                        stream,
-                        OPEN_WINDOW - INITIAL_WINDOW,
-                        &mut self.inserted,
-                    );
-                }
+                self.flow.announce(&(self.load)(), announced, &mut self.inserted);
             }
             if self.inserted.is_empty() {
                 return Poll::Ready(Ok(()));
@@ -141,18 +187,19 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Throttled<S> {
         if this.poll_insert(cx)?.is_pending() && this.flow.opened.lock().len() > MAX_UNANNOUNCED {
             return Poll::Pending;
         }
-        while this.input.is_empty() {
+        while this.input.is_empty() && buffer.filled().len() == before {
             // Even an empty slice keeps its buffer alive.
             this.input = Bytes::new();
             ready!(Pin::new(&mut this.socket).poll_read(cx, buffer))?;
             let read = &buffer.filled()[before..];
-            if read.is_empty() || this.editor.is_http1() {
+            if read.is_empty() {
                 return Poll::Ready(Ok(()));
             }
-            let mut edited = Vec::with_capacity(read.len() + read.len() / 4);
-            this.editor.edit(read, &mut edited);
+            let mut edited = Vec::new();
+            let unchanged = this.editor.edit(read, &mut edited);
+            this.flow.credit.lock().on_data(this.editor.take_data_bytes());
             this.input = edited.into();
-            buffer.set_filled(before);
+            buffer.set_filled(before + unchanged);
         }
         let length = this.input.len().min(buffer.remaining());
         buffer.put_slice(&this.input[..length]);
@@ -180,15 +227,26 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Throttled<S> {
             return Pin::new(&mut this.socket).poll_write_vectored(cx, parts);
         }
         if this.announced.is_none() {
-            // h2's first write holds its whole settings.
+            // h2's first write holds its whole settings, and nothing else.
             parts.iter().for_each(|part| this.inserted.extend_from_slice(part));
-            let limit = *this.announced.insert((this.stream_limit)());
-            frames::replace_settings(&mut this.inserted, limit, INITIAL_WINDOW);
+            this.flow.credit.lock().on_handshake();
+            let settings = this.announced.insert(this.flow.settings(&(this.load)()));
+            frames::replace_settings(&mut this.inserted, settings.streams, settings.window);
             this.cursor.skip(&this.inserted);
             return Poll::Ready(Ok(this.inserted.len()));
         }
         ready!(this.poll_insert(cx))?;
-        let written = ready!(Pin::new(&mut this.socket).poll_write_vectored(cx, parts))?;
+        // h2 encodes whole frames into one buffer, which only the payload of a data frame follows.
+        let (first, socket) =
+            (parts.first().map_or(&[][..], |it| &it[..]), Pin::new(&mut this.socket));
+        let written = match this.cursor.find_connection_update(first) {
+            Some((0, bytes)) => {
+                this.flow.credit.lock().withhold(bytes);
+                frames::WINDOW_UPDATE_BYTES
+            }
+            Some((offset, _)) => ready!(socket.poll_write(cx, &first[..offset]))?,
+            None => ready!(socket.poll_write_vectored(cx, parts))?,
+        };
         let mut left = written;
         for part in parts {
             let length = left.min(part.len());

@@ -23,7 +23,7 @@ use tokio::time::timeout;
 
 pub(super) use self::backlog::Backlog;
 pub(super) use self::line::Line;
-use super::flow::{INITIAL_WINDOW, Window};
+use super::flow::{NARROW_WINDOW, Window};
 use super::outbound::Protocol;
 use super::{grpc, json};
 use crate::core::access::Guarded;
@@ -36,9 +36,9 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for skipping the rest of a body.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 /// The memory of a call's task and HTTP state.
-const CALL_BYTES: usize = 4 << 10;
-/// The most memory of a call that waits for an upload.
-pub(super) const QUEUED_CALL_BYTES: usize = CALL_BYTES + INITIAL_WINDOW as usize;
+pub(super) const CALL_BYTES: usize = 4 << 10;
+/// The most memory of a call that waits for an upload, once its window is narrow.
+pub(super) const QUEUED_CALL_BYTES: usize = CALL_BYTES + NARROW_WINDOW as usize;
 /// The memory of a transaction's comparison or operation, and of its result.
 const TXN_ITEM_BYTES: usize = 512;
 /// The JSON text around the keys and values of a comparison and two operations.
@@ -48,7 +48,9 @@ const COPIES: usize = 2;
 
 /// A request that is incomplete after this many bytes needs an upload. A client may not be able to
 /// use the rest of its window, for example because it pads its frames.
-const UPLOAD_FROM_BYTES: usize = INITIAL_WINDOW as usize / 2;
+const UPLOAD_FROM_BYTES: usize = NARROW_WINDOW as usize / 2;
+/// The same in HTTP/1.1, which has one call at a time.
+const HTTP1_UPLOAD_FROM_BYTES: usize = 8 << 10;
 
 /// A request of etcd's API.
 pub(super) trait Request: Message + DeserializeOwned + Guarded + Default + 'static {}
@@ -97,7 +99,9 @@ impl<B: Body<Data = Bytes, Error: ToString> + Unpin> Inbound<B> {
         self.memory.grow(CALL_BYTES)?;
         let length = self.body.as_ref().and_then(|body| body.size_hint().exact());
         let mut received = Received::default();
-        self.receive(&mut received, UPLOAD_FROM_BYTES).await?;
+        let enough =
+            if self.window.is_some() { UPLOAD_FROM_BYTES } else { HTTP1_UPLOAD_FROM_BYTES };
+        self.receive(&mut received, enough).await?;
         if received.frame.is_empty() && self.body.is_none() {
             return match self.protocol {
                 Protocol::Json => Ok(T::default()),
@@ -216,7 +220,7 @@ impl<B: Body<Data = Bytes, Error: ToString> + Unpin> Inbound<B> {
         let memory = tokio::select! {
             biased;
             memory = uploads.reserve(CALL_BYTES + size) => memory?,
-            result = meanwhile => return result,
+            result = meanwhile => return result.map(|()| received.frame.shrink_to_fit()),
         };
         self.memory = memory;
         self.open_window();
