@@ -42,7 +42,7 @@
 //! |---|---|
 //! | return your own error type from a transaction | [`Client::try_transaction`] |
 //! | limit the time or the attempts | [`Client::with_deadline`], [`Client::with_max_attempts`] |
-//! | find out whether an [undetermined](TxnError::is_undetermined) commit was applied | [`Client::settle`] |
+//! | find out whether an [undetermined](TxnError::is_undetermined) commit was applied | [`Client::settle`], or [`Client::track_commit`] if its future may be dropped |
 //! | update a hot key | [`Client::write_atomic`], or [`Transaction::get_for_update`] as the first read |
 //! | read as of a past [`Timestamp`] | [`Client::snapshot`] |
 //! | follow changes | [`Client::watch`] for raw keys, [`Client::change_feed`] for transactional ones |
@@ -112,10 +112,12 @@ pub use raw::single::{Swap, Ttl};
 pub use raw_kv::fake::{Fake, FakeWatch};
 pub use raw_kv::{RawKv, WatchStream};
 pub use txn::{
-    AtomicOutcome, AtomicWrite, CommitOutcome, KeyVersion, PageOptions, ResolvedTransaction,
-    SequenceOutcome, Snapshot, Transaction, TxnError, TxnLock, TxnResult, TxnScan, Versioned,
-    VersionedPage,
+    AtomicOutcome, AtomicWrite, CommitOutcome, CommitTracker, KeyVersion, PageOptions,
+    ResolvedTransaction, SequenceOutcome, Snapshot, Transaction, TxnError, TxnLock, TxnResult,
+    TxnScan, Versioned, VersionedPage,
 };
+#[doc(hidden)]
+pub use txn::{PreparedTxn, Secondary};
 pub use watch::{Revision, WatchEvent, Watcher};
 
 /// The former name of [`watch`].

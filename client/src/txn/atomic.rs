@@ -6,7 +6,7 @@
 //! If a range deletion may have removed the commit record, the outcome is undetermined.
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::{FutureExt as _, future::BoxFuture};
 use quorate_proto::Tso;
 use quorate_wire::kvrpcpb::{
     self, AtomicMismatch, KeyError, PrewriteRequest,
@@ -16,7 +16,7 @@ use quorate_wire::kvrpcpb::{
 use super::{
     DEADLINE_MARGIN,
     commit::with_alignment,
-    error::{TxnError, TxnResult, erased, from_key_error, unsupported},
+    error::{TxnError, TxnResult, blocked_by, erased, from_key_error, unsupported},
     lock::TxnOutcome,
     resolve::LockResolver,
 };
@@ -37,9 +37,10 @@ const OPERATION: &str = "atomic write";
 #[derive(Clone, Debug, PartialEq)]
 #[must_use]
 pub struct AtomicWrite {
-    key: Bytes,
+    pub(super) key: Bytes,
     update: Update,
     condition: Condition,
+    max_lock_waits: u32,
 }
 
 /// The result of [`Client::write_atomic`].
@@ -66,7 +67,7 @@ pub enum AtomicOutcome {
 #[derive(Clone, Copy)]
 pub(super) struct AtomicTimestamps {
     pub(super) start: Tso,
-    offer: Tso,
+    pub(super) offer: Tso,
 }
 
 impl AtomicWrite {
@@ -107,7 +108,11 @@ impl AtomicWrite {
     }
 
     pub(super) fn new(key: Bytes, update: Update) -> Self {
-        Self { key, update, condition: Condition::Always(true) }
+        Self { key, update, condition: Condition::Always(true), max_lock_waits: u32::MAX }
+    }
+
+    pub(super) fn with_max_lock_waits(self, max_lock_waits: u32) -> Self {
+        Self { max_lock_waits, ..self }
     }
 
     fn check(&self) -> Result<(), Error> {
@@ -178,8 +183,8 @@ impl Client {
         timestamps: AtomicTimestamps,
         write: AtomicWrite,
     ) -> BoxFuture<'_, TxnResult<AtomicOutcome>> {
-        Box::pin(async move {
-            let start = timestamps.start;
+        let start = timestamps.start;
+        let run = async move {
             let mut attempt = self.inner.txn_retry_state(OPERATION);
             let mut known_gap_ts = 0;
             let result =
@@ -200,7 +205,14 @@ impl Client {
                     Err(TxnError::Undetermined { start, cause })
                 }
             }
-        })
+        };
+        Box::pin(run.inspect(move |result| {
+            let commit_ts = result.as_ref().map(|outcome| match outcome {
+                AtomicOutcome::Committed { at, .. } => Some(Tso(at.as_u64())),
+                AtomicOutcome::Mismatch { .. } => None,
+            });
+            self.track_result(start, commit_ts);
+        }))
     }
 
     /// Sends the write until no lock blocks it.
@@ -209,7 +221,7 @@ impl Client {
         attempt: &mut RetryState,
         known_gap_ts: &mut u64,
         AtomicTimestamps { start, offer }: AtomicTimestamps,
-        AtomicWrite { key, update, condition }: &AtomicWrite,
+        AtomicWrite { key, update, condition, max_lock_waits }: &AtomicWrite,
     ) -> TxnResult<AtomicOutcome> {
         let (update, condition) = (Some(update.clone()), Some(condition.clone()));
         let request = PrewriteRequest {
@@ -221,7 +233,9 @@ impl Client {
             ..PrewriteRequest::default()
         };
         let mut request = with_alignment(request, self.inner.alignment);
+        let mut waits_left = *max_lock_waits;
         let response = loop {
+            self.track_prewrite(start, || UndeterminedCommit::new(key, &[], *known_gap_ts))?;
             let mut response = self.inner.call_one(attempt, key, request.clone()).await?;
             match response.errors.pop() {
                 None => break response,
@@ -231,6 +245,7 @@ impl Client {
                     *known_gap_ts = response.gap_ts;
                 }
                 Some(KeyError { locked: Some(lock), .. }) => {
+                    waits_left = waits_left.checked_sub(1).ok_or_else(|| blocked_by(&lock))?;
                     self.resolve_locks(attempt, vec![lock], LockResolver::Writer).await?;
                 }
                 Some(error) => return Err(from_key_error(OPERATION, error)),

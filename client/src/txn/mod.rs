@@ -42,13 +42,16 @@ mod call;
 mod cleanup;
 mod commit;
 mod commit_driver;
+mod emptied;
 mod error;
 mod expired_locks;
 mod inspect;
 mod lock;
+mod lock_set;
 mod maintenance;
 mod own_error;
 mod pessimistic;
+mod prepared;
 mod range;
 mod read;
 mod read_set;
@@ -58,6 +61,7 @@ mod sequence;
 mod settle;
 mod snapshot;
 mod starvation;
+mod tracker;
 mod validate;
 mod versioned;
 mod writes;
@@ -68,17 +72,20 @@ pub use self::{
     error::{TxnError, TxnResult},
     inspect::{KeyVersion, TxnLock},
     maintenance::ResolvedTransaction,
+    prepared::{PreparedTxn, Secondary},
     range::TxnScan,
     sequence::SequenceOutcome,
     settle::CommitOutcome,
     snapshot::Snapshot,
+    tracker::CommitTracker,
     versioned::{PageOptions, Versioned, VersionedPage},
 };
 
 use self::{
     cleanup::RollbackGuard,
     commit_driver::CommitDriver,
-    pessimistic::{PessimisticLocks, TxnStart},
+    lock_set::LockSet,
+    pessimistic::TxnStart,
     read::TxnSnapshot,
     read_set::{Fingerprint, ReadSet},
     resolve::ResolvedLocks,
@@ -159,7 +166,7 @@ struct PendingTxn {
     writes: WriteBuffer,
     /// Total bytes written, including overwritten values.
     bytes: usize,
-    locks: PessimisticLocks,
+    locks: LockSet,
     /// Empty under snapshot isolation.
     reads: ReadSet,
 }
@@ -438,7 +445,8 @@ impl Transaction {
     /// After that, the call conflicts if the key has changed since the start, so on a hot key it can
     /// lose every attempt. For several such keys, see [`Self::batch_get_for_update`].
     ///
-    /// If the future is dropped, the transaction may hold the lock until it ends.
+    /// To skip a busy key, continue after [`TxnError::Blocked`], or drop the future. The commit then
+    /// does not depend on the key, but a dropped call may still lock it until the transaction ends.
     ///
     /// # Errors
     /// As [`Self::get`]. Also [`TxnError::Conflict`] if `key` was changed after a start that can no
@@ -542,7 +550,8 @@ impl Transaction {
     /// outcome as unknown.
     ///
     /// If the future is dropped, the outcome is unknown too. The client then completes or rolls back
-    /// the transaction in the background, and releases its locks.
+    /// the transaction in the background, and releases its locks. [`Client::track_commit`] tells
+    /// which.
     ///
     /// # Errors
     /// After [`TxnError::Conflict`], [`TxnError::Blocked`], [`TxnError::RolledBack`],
@@ -562,21 +571,23 @@ impl Transaction {
         let pending = self.shared.open.lock().take().ok_or(TxnError::Ended)?;
         self.shared.retry_cause.lock().take();
         let mutations = pending.writes.into_mutations();
+        let (client, txn_start) = (self.shared.client.clone(), *self.shared.txn_start.lock());
+        let mut locks = pending.locks;
+        let is_unused = |key: &Bytes| mutations.binary_search_by(|it| it.key.cmp(key)).is_err();
+        self.shared.release_locks(txn_start.start, &locks.take_in_doubt(is_unused));
         let Some(first) = mutations.first().map(|mutation| mutation.key.clone()) else {
             return Ok(self.start());
         };
-        let (client, txn_start) = (self.shared.client.clone(), *self.shared.txn_start.lock());
-        let PessimisticLocks { primary, keys: held, is_in_doubt, .. } = pending.locks;
-        let primary = primary.unwrap_or(first);
+        let primary = locks.primary.clone().unwrap_or(first);
         let is_blind = self.shared.is_blind.load(Ordering::Relaxed);
         let unchecked_reads = pending.reads.into_unchecked(&mutations).inspect_err(|_| {
-            self.shared.release_locks(txn_start.start, held.iter().cloned(), is_in_doubt);
+            self.shared.release_locks(txn_start.start, &locks);
         })?;
         let at = CommitDriver {
             client,
             txn_start,
             primary,
-            locked_keys: held,
+            locks,
             mutations,
             unchecked_reads,
             proposed_commit_ts: offer,
@@ -594,7 +605,7 @@ impl Transaction {
     pub fn rollback(self) -> TxnResult<()> {
         let pending = self.shared.open.lock().take().ok_or(TxnError::Ended)?;
         let start = self.shared.txn_start.lock().start;
-        self.shared.release_locks(start, pending.locks.keys, pending.locks.is_in_doubt);
+        self.shared.release_locks(start, &pending.locks);
         Ok(())
     }
 

@@ -251,6 +251,7 @@ fn etcd_gateways_keep_their_guarantees() {
         event("gateway pauses", count / 2),
         event("reads", 20 * count),
         event("writes", 20 * count),
+        event("chained transactions", 2 * count),
         event("failed comparisons", count),
         event("applied writes with unknown outcomes", count / 4),
         event("watch events", 100 * count),
@@ -320,6 +321,12 @@ fn nodes_grow_and_shrink_under_faults() {
     for outcome in sweep_seeds(12, |seed| Some(Case::nodes(seed))) {
         assert_eq!((outcome.removals, outcome.lost_processes), (3, 2));
     }
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
+fn repairs_and_restored_copies_keep_the_chosen_history() {
+    sweep_seeds(8, |seed| Some(Case::restored_copies(seed)));
 }
 
 #[test]

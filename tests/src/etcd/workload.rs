@@ -233,9 +233,21 @@ impl Client<'_> {
                     let revision = load.recent_revision().min(load.positions[0].load(Relaxed));
                     let _ = self.call(Request::Compact { revision }).await;
                 }
+                7 => self.share_key(number).await,
                 _ => self.update(number).await,
             }
         }
+    }
+
+    /// Sends concurrent transactions that each write this key and another.
+    async fn share_key(&self, number: u64) {
+        let (load, gateway) = (self.load, self.gateway);
+        let write = |offset| async move {
+            let steps = vec![load.put((number + offset) % SHARED_KEYS, 0), load.put(number, 0)];
+            let guard = load.once_in(4).then(|| (key(load.random_below(KEYS)), 0));
+            let _ = Client { load, gateway }.call(Request::Kv(Txn { guard, steps })).await;
+        };
+        join_all((1..SHARED_KEYS).map(write)).await;
     }
 
     /// Writes a key, often together with another, or on the condition that one of them is unchanged.

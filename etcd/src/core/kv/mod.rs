@@ -5,14 +5,15 @@
 //!
 //! - If it cannot write, it reads a snapshot (`stored`).
 //! - If it uses one key, it joins that key's `queue`, and commits in a `sequence`.
-//! - Otherwise it is a serializable transaction (`stored`), in its turn in the queue of its first key.
+//! - Otherwise it is a serializable transaction (`stored`), in the queue of the key that is most in
+//!   `demand`. Those that wait there together commit as the `link`s of a `chain`.
 //!
 //! Size is no reason to refuse: a large `list` is read in pages while it is sent, and a large
 //! `deletion` gets memory of its own.
 //!
 //! Any call may be dropped. A write that has begun to commit then finishes in the background.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use futures::stream::BoxStream;
 use prost::Message;
@@ -21,30 +22,37 @@ use quorate_client::Timestamp;
 mod allowance;
 mod attachments;
 mod cache;
+mod chain;
 mod check;
 mod deletion;
+mod demand;
+mod link;
 mod list;
 mod plan;
 mod queue;
 mod range;
 mod sequence;
 mod stored;
+mod unfinished;
 mod view;
+mod waiter;
 
 #[cfg(test)]
 mod model;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use self::check::check_pair;
 use self::{
     allowance::Allowance,
     check::{Footprint, check_range, check_txn, visit_operations, written_keys},
+    demand::Demand,
     plan::Plan,
-    queue::{Queues, Use},
+    queue::Queues,
     stored::{OPTIMISTIC_ATTEMPTS, Storage, Write},
     view::{Keys, View},
+    waiter::Use,
 };
+pub(crate) use self::{check::check_pair, unfinished::Deletion};
 pub use self::{
     list::{Paged, Tail, Tails},
     range::PAGE_BYTES,
@@ -74,6 +82,7 @@ pub struct Kv {
     context: Arc<Context>,
     storage: Arc<Storage>,
     queues: Arc<Queues>,
+    demand: Demand,
     /// The memory of unfinished writes, including those whose callers have gone.
     writes: Budget,
 }
@@ -89,7 +98,18 @@ impl Kv {
             context,
             storage,
             queues,
+            demand: Demand::default(),
         })
+    }
+
+    /// Does the background work. Never returns.
+    pub async fn run(&self) {
+        self.storage.finish_deletions().await;
+    }
+
+    /// Returns the number of transactions that have committed in chains.
+    pub fn chained_total(&self) -> u64 {
+        self.storage.chained.load(Ordering::Relaxed)
     }
 
     /// Finishes the cleanup that writes have deferred, before the gateway stops.
@@ -185,10 +205,17 @@ impl Kv {
             Footprint::OneKey(key) => {
                 self.charge(self.queues.submit(key, self.admit(request)?, Use::OnlyKey).await?)?
             }
-            Footprint::ManyKeys => match written_keys(&request).into_iter().min().cloned() {
-                Some(key) => self.queues.submit(key, self.admit(request)?, Use::FirstKey).await?,
-                None => self.storage.transact(self.admit(request)?, OPTIMISTIC_ATTEMPTS).await?,
-            },
+            Footprint::ManyKeys => {
+                let claim = self.demand.claim(written_keys(&request));
+                match claim.busiest.clone() {
+                    Some(key) => {
+                        self.queues.submit(key, self.admit(request)?, Use::BusiestKey).await?
+                    }
+                    None => {
+                        self.storage.transact(self.admit(request)?, OPTIMISTIC_ATTEMPTS).await?
+                    }
+                }
+            }
         };
         let header = &mut paged.response.header;
         *header = header.and_then(|header| self.context.header(header.revision));

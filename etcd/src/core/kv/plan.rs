@@ -125,6 +125,21 @@ impl Plan {
         order
     }
 
+    /// Returns the pairs of single keys that the response may report as replaced or deleted.
+    pub(super) fn replaced_pairs(&mut self) -> Vec<&mut pb::KeyValue> {
+        let (mut stack, mut pairs) = (Vec::from_iter(&mut self.branch.steps), Vec::new());
+        while let Some(step) = stack.pop() {
+            match step {
+                Step::Put { previous: pair, .. } | Step::Delete { deleted: pair, .. } => {
+                    pairs.extend(pair)
+                }
+                Step::Txn(nested) => stack.extend(&mut nested.steps),
+                Step::Range(_) | Step::Historical(..) | Step::Clear { .. } => {}
+            }
+        }
+        pairs
+    }
+
     /// Returns the response. `keys` are those at `revision`, and any changes were committed at the
     /// next revision. The header has only the revision.
     pub(super) async fn respond(

@@ -7,20 +7,22 @@
 use std::{
     collections::{BTreeMap, VecDeque, btree_map::Entry},
     sync::Arc,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use bytes::Bytes;
-use futures::{FutureExt, channel::oneshot};
+use futures::{FutureExt, channel::oneshot, future::join_all};
 use parking_lot::Mutex;
-use quorate_client::{SequenceOutcome, Timestamp, TxnError, Versioned};
+use quorate_client::{MAX_SEQUENCE_VALUES, SequenceOutcome, Timestamp, TxnError, Versioned};
 
 use super::{
     attachments::{Attachments, Outdated},
     cache::Guesses,
+    chain::{Chain, MAX_LINKS, MIN_LINKS},
     list::Paged,
     sequence::{LeaseChanges, OneKey, Sequence},
     stored::{OPTIMISTIC_ATTEMPTS, Storage, Write},
+    waiter::{Use, Waiter},
 };
 use crate::{
     core::{
@@ -35,6 +37,10 @@ use crate::{
 const MAX_WAIT: Duration = Duration::from_secs(20);
 /// Consecutive races that a key's task may lose to other gateways before it locks the key.
 const MAX_LOSSES: u32 = 6;
+/// A chain that takes longer is followed by a shorter one, because its locks delay all watches.
+const SLOW_CHAIN: Duration = Duration::from_millis(500);
+/// The transactions that run alone after a chain has served too few.
+const TURNS_AFTER_FAILED_CHAIN: u32 = 8;
 
 /// The queues of all keys.
 pub(super) struct Queues {
@@ -47,33 +53,6 @@ struct State {
     /// For each stored key that has a task, the requests that it has not yet taken.
     arrivals: BTreeMap<Bytes, Vec<Waiter>>,
     guesses: Guesses,
-}
-
-/// How a request uses the key of its queue.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Use {
-    OnlyKey,
-    /// It needs a full transaction. Taking turns is much cheaper than conflicting in the stores.
-    FirstKey,
-}
-
-struct Waiter {
-    key_use: Use,
-    write: Write,
-    deadline: Instant,
-    caller: oneshot::Sender<Result<Paged<pb::TxnResponse>>>,
-}
-
-impl Waiter {
-    /// Returns the request if the key's state decides it.
-    fn one_key_request(&self) -> Option<&pb::TxnRequest> {
-        (self.key_use == Use::OnlyKey).then_some(&self.write.request)
-    }
-
-    fn respond(self, result: Result<Paged<pb::TxnResponse>>) {
-        // The caller may have gone.
-        let _ = self.caller.send(result);
-    }
 }
 
 impl Queues {
@@ -129,6 +108,9 @@ impl Queues {
                 losses,
                 announced,
                 unused,
+                max_leases: MAX_SEQUENCE_VALUES,
+                max_links: MAX_LINKS,
+                turns_alone: 0,
             };
             io.spawn(task.run().boxed());
         }
@@ -146,10 +128,15 @@ struct KeyTask {
     /// True if the guess is probably wrong, so that a read is cheaper than an attempt.
     is_stale: bool,
     losses: u32,
-    /// The lease to which the next commit may attach the key, and its fence.
-    announced: Option<(i64, Timestamp)>,
-    /// The lease of the last announcement, until a fenced commit attaches the key.
-    unused: Option<i64>,
+    /// The leases to which the next commit may attach the key, and their fences.
+    announced: BTreeMap<i64, Timestamp>,
+    /// The leases of the last announcement, until a fenced commit attaches the key.
+    unused: Vec<i64>,
+    /// The limits of the next announcement and the next chain, which shrink if work is wasted.
+    max_leases: usize,
+    max_links: usize,
+    /// The transactions that must run alone before the next chain.
+    turns_alone: u32,
 }
 
 impl KeyTask {
@@ -167,15 +154,15 @@ impl KeyTask {
                 self.respond_if(|_| Some(Err(error.clone())));
             }
         }
-        self.replace_unused(None);
+        self.replace_unused(Vec::new());
     }
 
     /// Gives up the entry of an unused announcement, which would tie its lease to the key's region.
-    fn replace_unused(&mut self, next: Option<i64>) {
-        if let Some(lease) = std::mem::replace(&mut self.unused, next)
-            && next != Some(lease)
-        {
-            self.queues.attachments.on_outdated(lease, &self.key, Outdated::Unused);
+    fn replace_unused(&mut self, next: Vec<i64>) {
+        for lease in std::mem::replace(&mut self.unused, next) {
+            if !self.unused.contains(&lease) {
+                self.queues.attachments.on_outdated(lease, &self.key, Outdated::Unused);
+            }
         }
     }
 
@@ -198,22 +185,27 @@ impl KeyTask {
     async fn advance(&mut self) -> Result<()> {
         let revisions = self.queues.storage.context.revisions()?;
         let state = self.guessed_state(revisions)?;
+        let announced = Vec::from_iter(self.announced.keys().copied());
         let lease_changes = match self.queues.storage.context.layout() {
             Layout::One => LeaseChanges::Forbidden,
-            Layout::Two { .. } => {
-                LeaseChanges::Allowed { announced: self.announced.map(|it| it.0) }
-            }
+            Layout::Two { .. } => LeaseChanges::Allowed { announced: &announced },
         };
-        let requests = self.waiting.iter().map_while(Waiter::one_key_request);
-        let sequence = state.clone().sequence(requests, lease_changes);
+        let evaluate = |changes| {
+            state.clone().sequence(self.waiting.iter().map_while(Waiter::one_key_request), changes)
+        };
+        let sequence = evaluate(lease_changes);
+        let may_announce = sequence.requests == 0
+            && lease_changes != LeaseChanges::Forbidden
+            && self.losses < MAX_LOSSES;
+        let wanted = if may_announce { evaluate(LeaseChanges::Any).attached } else { Vec::new() };
         let needs_state = self.waiting.front().is_some_and(|it| it.key_use == Use::OnlyKey);
         if (self.is_stale && needs_state) || (sequence.requests > 0 && sequence.values.is_empty()) {
             self.read(revisions).boxed().await
-        } else if let (0, Some(lease), ..MAX_LOSSES) =
-            (sequence.requests, sequence.wanted_lease, self.losses)
-        {
-            self.announce(lease).boxed().await;
+        } else if !wanted.is_empty() {
+            self.announce(wanted).boxed().await;
             Ok(())
+        } else if !needs_state && self.waiting.len() > 1 && self.turns_alone == 0 {
+            self.chain(revisions).boxed().await
         } else if sequence.requests == 0 || self.losses >= MAX_LOSSES {
             self.transact_first().await;
             Ok(())
@@ -239,19 +231,32 @@ impl KeyTask {
         Ok(())
     }
 
-    /// Prepares the first request, which would attach the key to `lease`.
-    async fn announce(&mut self, lease: i64) {
-        self.replace_unused(Some(lease));
+    /// Prepares the requests that would attach the key to `leases`. The first needs the first lease.
+    async fn announce(&mut self, mut leases: Vec<i64>) {
+        leases.truncate(self.max_leases);
+        self.replace_unused(leases.clone());
         let storage = &self.queues.storage;
         let announced = async {
             // The entry of a write that cannot succeed would keep the lease from ending.
             if storage.context.is_unavailable(&self.stored_key) {
                 storage.newest().await?.get(self.stored_key.clone()).await?;
             }
-            self.queues.attachments.announce(lease, &self.key).await
+            let announce = |lease: &i64| self.queues.attachments.announce(*lease, &self.key);
+            let announcements = Vec::from_iter(leases.iter().map(announce));
+            Ok(join_all(announcements).await)
         };
-        match announced.await {
-            Ok(Some(fence)) => self.announced = Some((lease, fence)),
+        let mut fences = announced.await.unwrap_or_else(|error: Error| vec![Err(error)]);
+        self.announced = leases
+            .iter()
+            .zip(&fences)
+            .map_while(|(lease, fence)| Some((*lease, fence.clone().ok()??)))
+            .collect();
+        self.max_leases = match self.announced.len() {
+            all if all == leases.len() => self.max_leases.max(2 * all),
+            some => some + 1,
+        };
+        match fences.swap_remove(0) {
+            Ok(Some(_)) => {}
             // Only the key's real state shows whether the request needs the lease.
             Ok(None) => self.transact_first().await,
             Err(error) => {
@@ -260,11 +265,41 @@ impl KeyTask {
         }
     }
 
+    async fn chain(&mut self, revisions: Revisions) -> Result<()> {
+        let (storage, count) = (&self.queues.storage, self.max_links.min(self.waiting.len()));
+        let waiters = self.waiting.drain(..count).map(Some).collect();
+        let mut chain = Chain { storage, key: &self.key, revisions, waiters };
+        let started = storage.context.io().now();
+        let result = chain.run().await;
+        let served = chain.waiters.iter().filter(|it| it.is_none()).count();
+        self.turns_alone = match served {
+            ..2 => TURNS_AFTER_FAILED_CHAIN,
+            // The others must not overtake the first request for ever.
+            2.. => chain.waiters[0].is_some().into(),
+        };
+        let is_slow = storage.context.io().now() - started > SLOW_CHAIN;
+        let links = match (is_slow, served == count) {
+            (true, _) => count / 2,
+            (false, true) => 2 * self.max_links,
+            (false, false) => 2 * served,
+        };
+        self.max_links = links.clamp(MIN_LINKS, MAX_LINKS);
+        chain.waiters.into_iter().flatten().rev().for_each(|it| self.waiting.push_front(it));
+        self.forget_state();
+        result
+    }
+
     async fn transact_first(&mut self) {
         let Some(Waiter { write, caller, .. }) = self.waiting.pop_front() else { return };
         let optimistic_attempts = if self.losses >= MAX_LOSSES { 0 } else { OPTIMISTIC_ATTEMPTS };
         let _ = caller.send(self.queues.storage.transact(write, optimistic_attempts).await);
-        (self.guess, self.is_stale, self.losses, self.announced) = (None, true, 0, None);
+        self.turns_alone = self.turns_alone.saturating_sub(1);
+        self.forget_state();
+    }
+
+    fn forget_state(&mut self) {
+        (self.guess, self.is_stale, self.losses) = (None, true, 0);
+        self.announced.clear();
     }
 
     async fn commit(
@@ -273,9 +308,10 @@ impl KeyTask {
         state: OneKey,
         revisions: Revisions,
     ) -> Result<()> {
-        let Sequence { requests, values, is_attaching, left_leases, .. } = sequence;
-        let (context, announced) = (&self.queues.storage.context, self.announced.take());
-        let fence = announced.filter(|_| is_attaching).map(|(_, fence)| fence);
+        let Sequence { requests, values, attached, left_leases } = sequence;
+        let (context, announced) =
+            (&self.queues.storage.context, std::mem::take(&mut self.announced));
+        let fence = attached.iter().map(|lease| announced[lease]).min();
         let expected = self.guess.take().map(|guess| guess.commit_ts);
         let last_value = values.last().cloned().flatten();
         let revision = |at: Timestamp| revisions.revision(at);
@@ -285,9 +321,7 @@ impl KeyTask {
                 for (lease, at) in left_leases.into_iter().zip(commits.last().into_iter().cycle()) {
                     self.queues.attachments.on_outdated(lease, &self.key, Outdated::Detached(*at));
                 }
-                if fence.is_some() {
-                    self.unused = None;
-                }
+                self.unused.retain(|lease| !attached.contains(lease));
                 let last = last_value.zip(commits.last().copied());
                 self.guess = last.map(|(value, commit_ts)| Versioned { value, commit_ts });
                 self.losses = 0;
@@ -300,8 +334,9 @@ impl KeyTask {
             Ok(SequenceOutcome::Mismatch { found, start }) => {
                 self.losses += 1;
                 // If only the guess was wrong, the fence may still hold.
-                let was_wrong = found.as_ref().map(|it| it.commit_ts) != expected;
-                self.announced = announced.filter(|_| was_wrong);
+                if found.as_ref().map(|it| it.commit_ts) != expected {
+                    self.announced = announced;
+                }
                 // An absence comes without a timestamp, so it is only the next guess.
                 if let Some(found) = found {
                     let at = context.revision_at(revisions, start).max(revision(found.commit_ts));

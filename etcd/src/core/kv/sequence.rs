@@ -35,12 +35,14 @@ pub(super) struct OneKey(pub(super) Option<pb::KeyValue>);
 
 /// The changes of a key's lease that a sequence may make.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LeaseChanges {
+pub(super) enum LeaseChanges<'a> {
     Forbidden,
-    /// It may detach the key, and attach it to the lease for which it has been announced.
+    /// It may detach the key, and attach it to the leases for which it has been announced.
     Allowed {
-        announced: Option<i64>,
+        announced: &'a [i64],
     },
+    /// It is evaluated only to find the leases to announce.
+    Any,
 }
 
 /// The leading requests of a queue that can be served together.
@@ -50,10 +52,8 @@ pub(super) struct Sequence {
     pub(super) requests: usize,
     /// The stored values of those that write. `None` deletes the key.
     pub(super) values: Vec<Option<Bytes>>,
-    /// The lease to which the next request would attach the key.
-    pub(super) wanted_lease: Option<i64>,
-    /// Whether it attaches the key to the announced lease.
-    pub(super) is_attaching: bool,
+    /// The leases to which it attaches the key, in order.
+    pub(super) attached: Vec<i64>,
     /// The leases that the key has before or within the sequence, but not after it.
     pub(super) left_leases: Vec<i64>,
 }
@@ -64,21 +64,14 @@ impl OneKey {
     pub(super) fn sequence<'a>(
         mut self,
         requests: impl IntoIterator<Item = &'a pb::TxnRequest>,
-        lease_changes: LeaseChanges,
+        lease_changes: LeaseChanges<'_>,
     ) -> Sequence {
         let stored_revision = self.0.as_ref().map_or(0, |pair| pair.mod_revision);
-        // A pending revision is only known to be above the stored one.
-        let is_decided = |compare: &pb::Compare| {
-            let Some(TargetUnion::ModRevision(operand) | TargetUnion::CreateRevision(operand)) =
-                compare.target_union
-            else {
-                return true;
-            };
-            operand <= stored_revision
-        };
         let (mut sequence, mut bytes) = (Sequence::default(), 0);
         for request in requests {
-            if !sequence.values.is_empty() && !all_comparisons(request, is_decided) {
+            if !sequence.values.is_empty()
+                && !all_comparisons(request, |it| is_decided(it, stored_revision))
+            {
                 break;
             }
             let change = match self.plan(request) {
@@ -98,12 +91,15 @@ impl OneKey {
                     break;
                 }
                 if let Some((old, new)) = change.lease_change() {
-                    let LeaseChanges::Allowed { announced } = lease_changes else { break };
-                    if new != 0 && announced != Some(new) {
-                        sequence.wanted_lease = Some(new);
-                        break;
+                    match lease_changes {
+                        LeaseChanges::Allowed { announced }
+                            if new == 0 || announced.contains(&new) => {}
+                        LeaseChanges::Any => {}
+                        LeaseChanges::Allowed { .. } | LeaseChanges::Forbidden => break,
                     }
-                    sequence.is_attaching |= new != 0;
+                    if new != 0 && !sequence.attached.contains(&new) {
+                        sequence.attached.push(new);
+                    }
                     sequence.left_leases.retain(|lease| *lease != new);
                     sequence.left_leases.extend((old != 0).then_some(old));
                 }
@@ -152,6 +148,16 @@ impl OneKey {
         // The plan only shares values that are already in memory.
         immediate(Plan::new(request, self, Allowance::new(&Budget::new(usize::MAX))))
     }
+}
+
+/// Returns true if a comparison has the same result for all revisions above the stored one.
+pub(super) fn is_decided(compare: &pb::Compare, stored_revision: i64) -> bool {
+    let Some(TargetUnion::ModRevision(operand) | TargetUnion::CreateRevision(operand)) =
+        compare.target_union
+    else {
+        return true;
+    };
+    operand <= stored_revision
 }
 
 fn names_lease(request: &pb::TxnRequest) -> bool {

@@ -2,7 +2,7 @@
 
 use std::sync::{
     Arc,
-    atomic::{AtomicU32, Ordering},
+    atomic::{AtomicU32, AtomicU64, Ordering},
 };
 
 use std::time::Duration;
@@ -51,6 +51,8 @@ pub(super) struct Write {
 /// The gateway's access to the stored keys.
 pub(super) struct Storage {
     pub(super) context: Arc<Context>,
+    /// The number of transactions that have committed in chains.
+    pub(super) chained: AtomicU64,
     counts: Mutex<Counts>,
     /// Limits the pages in flight, whose memory is reserved only when they have arrived.
     scans: Semaphore,
@@ -66,13 +68,15 @@ pub(super) struct StoredView {
     snapshot: Snapshot,
     /// The transaction whose commit validates the pages and leases that were read.
     transaction: Option<Transaction>,
+    /// Pages omit the keys that it spares.
+    scope: Scope,
 }
 
 impl Storage {
     pub(super) fn new(context: Arc<Context>) -> Self {
         let pages = context.limits.response_bytes / 4 / PageOptions::default().max_bytes;
         let [scans, stalled_scans] = [(); 2].map(|()| Semaphore::new(pages.max(1)));
-        Self { context, counts: Mutex::default(), scans, stalled_scans }
+        Self { context, chained: AtomicU64::new(0), counts: Mutex::default(), scans, stalled_scans }
     }
 
     /// Returns a view that contains all acknowledged writes.
@@ -87,9 +91,10 @@ impl Storage {
         StoredView { snapshot: self.context.client.snapshot(at), ..view }
     }
 
-    fn view(self: &Arc<Self>, revisions: Revisions, revision: i64) -> StoredView {
+    pub(super) fn view(self: &Arc<Self>, revisions: Revisions, revision: i64) -> StoredView {
         let snapshot = self.context.client.snapshot(revisions.timestamp(revision));
-        StoredView { storage: Arc::clone(self), revisions, revision, snapshot, transaction: None }
+        let (storage, scope) = (Arc::clone(self), Scope::Shared);
+        StoredView { storage, revisions, revision, snapshot, transaction: None, scope }
     }
 
     /// Decodes a pair. Stops the gateway if the pair shows that the data is being replaced.
@@ -147,7 +152,8 @@ impl Storage {
                 return Ok(Outcome::Done(response, rest));
             }
             let before = revisions.revision(commit) - 1;
-            let response = plan.respond(&self.view(revisions, before), before).await;
+            let view = StoredView { scope, ..self.view(revisions, before) };
+            let response = plan.respond(&view, before).await;
             Ok(Outcome::Done(response.map_err(Error::after_commit)?, rest))
         })
     }
@@ -161,8 +167,11 @@ impl Storage {
         scope: Scope,
     ) -> Result<(Plan, Timestamp)> {
         let start = transaction.start();
-        let view =
-            StoredView { transaction: Some(transaction.clone()), ..self.view_at(revisions, start) };
+        let view = StoredView {
+            transaction: Some(transaction.clone()),
+            scope,
+            ..self.view_at(revisions, start)
+        };
         let plan = Plan::new(request, &view, scope.allowance(&self.context)).await?;
         if scope.admits(&plan) {
             write(&plan, &transaction)?;
@@ -172,23 +181,31 @@ impl Storage {
 }
 
 fn write(plan: &Plan, transaction: &Transaction) -> Result<()> {
-    for (run, keys) in (0..=u16::MAX).zip(plan.write_order().chunk_by(|a, b| a <= b)).skip(1) {
-        keys.iter().try_for_each(|key| transaction.delete(layout::order_key(key, run)))?;
+    Ok(mutations(plan, 0).try_for_each(|(key, value)| match value {
+        Some(value) => transaction.put(key, value),
+        None => transaction.delete(key),
+    })?)
+}
+
+/// Returns the stored keys that a plan puts or deletes. Its order markers follow `first_run`.
+pub(super) fn mutations(
+    plan: &Plan,
+    first_run: u16,
+) -> impl Iterator<Item = (Bytes, Option<Bytes>)> {
+    let mut markers = Vec::new();
+    for (run, keys) in
+        (first_run..=u16::MAX).zip(plan.write_order().chunk_by(|a, b| a <= b)).skip(1)
+    {
+        markers.extend(keys.iter().map(|key| (layout::order_key(key, run), None)));
     }
-    for (key, change) in plan.writes() {
-        match &change.record {
-            Some(record) => transaction.put(layout::data_key(key), record.encode())?,
-            None => transaction.delete(layout::data_key(key))?,
-        }
-        let Some((old, new)) = change.lease_change() else { continue };
-        if old != 0 {
-            transaction.delete(layout::index_key(old, key))?;
-        }
-        if new != 0 {
-            transaction.put(layout::index_key(new, key), layout::INDEX_VALUE)?;
-        }
-    }
-    Ok(())
+    markers.into_iter().chain(plan.writes().flat_map(|(key, change)| {
+        let (old, new) = change.lease_change().unwrap_or_default();
+        let data = (layout::data_key(key), change.record.as_ref().map(Record::encode));
+        let left = (old != 0).then(|| (layout::index_key(old, key), None));
+        let joined =
+            (new != 0).then(|| (layout::index_key(new, key), Some(layout::INDEX_VALUE.into())));
+        [Some(data), left, joined].into_iter().flatten()
+    }))
 }
 
 impl StoredView {
@@ -201,6 +218,7 @@ impl StoredView {
 
     async fn point(&self, key: Bytes, scan: Scan) -> Result<Page> {
         let stored = self.get(layout::data_key(&key)).await?;
+        let stored = stored.filter(|it| !self.scope.spares(it.commit_ts));
         let pair = stored.map(|stored| self.pair(key, stored, scan)).transpose()?;
         Ok(Page { pairs: Vec::from_iter(pair), rest: None })
     }
@@ -224,7 +242,7 @@ impl StoredView {
             None => read.await?,
         };
         let mut pairs = Vec::with_capacity(page.rows.len());
-        for (key, stored) in page.rows {
+        for (key, stored) in page.rows.into_iter().filter(|it| !self.scope.spares(it.1.commit_ts)) {
             if let Some(StoredKey::Data(key)) = layout::parse(&key) {
                 pairs.push(self.pair(Bytes::copy_from_slice(&key), stored, scan)?);
             }
@@ -267,7 +285,11 @@ impl StoredView {
             let newest = self.share();
             let key = KeyRange::inclusive(request.key.clone(), &request.key);
             let pair = newest.page(key, Scan::all(false)).await?.pairs.pop();
-            if pair.is_some_and(|pair| pair.mod_revision <= request.revision) {
+            // Before a reset, the key may have had later versions that a restore has undone.
+            let is_unbroken = request.revision >= self.revisions.base
+                || self.storage.context.imported().is_some();
+            let oldest = if is_unbroken { 0 } else { request.revision };
+            if pair.is_some_and(|pair| (oldest..=request.revision).contains(&pair.mod_revision)) {
                 return Ok(newest);
             }
         }

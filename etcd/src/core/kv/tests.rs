@@ -12,6 +12,7 @@ use quorate_proto::KeyRange;
 use rand::{SeedableRng, rngs::SmallRng};
 
 use super::{
+    link::{Link, PREVIOUS, Reads},
     model::{Generator, LEASES, Model},
     sequence::{LeaseChanges, OneKey},
     view::{Page, Scan, SharedKeys},
@@ -155,7 +156,7 @@ fn a_sequence_equals_its_requests_one_at_a_time() {
             let requests = [(); 8].map(|()| valid_txn(&mut generator, &model));
             let (state, before) = (OneKey(model.pairs.values().next().cloned()), model.revision);
             let lease = |model: &Model| model.pairs.values().map(|it| it.lease).sum::<i64>();
-            let announced = [None, Some(1), Some(2)][seed as usize % 3];
+            let announced = [&[][..], &[1], &[1, 2]][seed as usize % 3];
             let changes =
                 [LeaseChanges::Forbidden, LeaseChanges::Allowed { announced }][seed as usize % 2];
             let (sequence, mut held) =
@@ -174,7 +175,8 @@ fn a_sequence_equals_its_requests_one_at_a_time() {
                 let new_lease = lease(&model);
                 if new_lease != old_lease {
                     assert_ne!(changes, LeaseChanges::Forbidden, "seed {seed}");
-                    let is_fenced = sequence.is_attaching && announced == Some(new_lease);
+                    let is_fenced =
+                        sequence.attached.contains(&new_lease) && announced.contains(&new_lease);
                     assert!(new_lease == 0 || is_fenced, "seed {seed}: the index would be wrong");
                     attached += usize::from(is_fenced);
                     held.push(new_lease);
@@ -195,6 +197,44 @@ fn a_sequence_equals_its_requests_one_at_a_time() {
     }
     assert!(longest >= 4, "writes are not batched");
     assert!(attached > 10, "only {attached} keys were attached");
+}
+
+#[test]
+fn links_with_distinct_secondaries_equal_their_requests_one_at_a_time() {
+    let (key, budget, mut followers) = (Bytes::from("a"), Budget::new(1 << 24), 0);
+    for seed in 0..20 {
+        let mut generator = Generator { rng: SmallRng::seed_from_u64(seed), keys: 5, revision: 0 };
+        let mut model = Model::default();
+        for _ in 0..30 {
+            model.txn(&txn([put("a")])).unwrap();
+            let (snapshot, mut used, mut last) = (model.clone(), BTreeSet::new(), None::<Link>);
+            let stored = &snapshot.pairs[&key];
+            for number in 0..60 {
+                let request = valid_txn(&mut generator, &model);
+                let reads = Reads::new(key.clone(), number, &budget);
+                let state = last.as_ref().map_or(Some(stored.clone()), |it| it.result(&key));
+                drop(block_on(reads.plan(&request, Some(stored), Some(&snapshot))));
+                let Some(mut link) = reads.link(&request, state.as_ref()) else { continue };
+                if last.as_ref().is_some_and(|it| it.condition_for(&request, stored).is_none())
+                    || link.secondaries.keys().any(|it| used.contains(it))
+                {
+                    continue;
+                }
+                followers += usize::from(last.is_some());
+                used.extend(link.secondaries.into_keys());
+                let pairs = link.plan.replaced_pairs().into_iter();
+                pairs
+                    .filter(|it| it.mod_revision == PREVIOUS)
+                    .for_each(|it| it.mod_revision = model.revision);
+                let response = whole(block_on(link.plan.respond(&model, model.revision)));
+                assert_eq!(response, model.txn(&request), "seed {seed}: {request:?}");
+                let written = link.record.map(|it| it.into_key_value(key.clone(), model.revision));
+                assert_eq!(written.as_ref(), model.pairs.get(&key), "seed {seed}");
+                last = reads.link(&request, state.as_ref());
+            }
+        }
+    }
+    assert!(followers > 200, "only {followers} links followed another");
 }
 
 #[test]

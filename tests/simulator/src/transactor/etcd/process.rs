@@ -78,8 +78,12 @@ impl GatewayProcess {
         self.spawn(|gateway| async move { gateway.run().await });
 
         let mut process = tasks.for_each_concurrent(None, |task| task);
+        let mut counted = 0;
         loop {
             select(&mut process, pin!(sim.sleep(sim.random_below(12_000)))).await;
+            let chained = self.running.lock().as_ref().map_or(0, |it| it.kv.chained_total());
+            (std::mem::replace(&mut counted, chained)..chained)
+                .for_each(|_| sim.count("chained transactions"));
             if sim.is_stopped() {
                 continue;
             }
