@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Tests Quorate without a checkout: installs the binary with `cargo install --git`, starts a cluster,
-# and runs a project that has the SDK as a git dependency. Both come from this checkout's last commit and
-# are built without optimisation. Prints PASS on success.
+# and runs a project that has the SDK as a git dependency, and the Python package. All come from this
+# checkout's last commit and are built without optimisation. Prints PASS on success.
 set -euo pipefail
 # shellcheck source=scripts/lib/common.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
@@ -39,4 +39,8 @@ placement="$(sed -n 's/^address = "\(.*\)"$/\1/p' "$QUORATE_CLUSTER/cluster.toml
 QUORATE_PLACEMENT="$placement" target/debug/application >&2
 visits="$("$QUORATE" kv get counter/visits)"
 [ "$visits" = 100 ] || fail "the application counted $visits visits, not 100"
-echo "PASS: installed from git, and used through the SDK from git"
+
+set_up_venv venv
+CARGO_PROFILE_RELEASE_OPT_LEVEL=0 venv/bin/pip install --quiet "git+$url@$commit#subdirectory=client/python"
+venv/bin/python -c "import quorate; assert quorate.connect('$placement').get('counter/visits') == b'100'"
+echo "PASS: installed from git, and used through the SDK and the Python package from git"

@@ -3,7 +3,7 @@
 #
 # By default: quick lints, a test of every guarantee and feature, and a few seeds of each sweep.
 #   --ci           all lints, tests and seeds, including those that need root or other programs,
-#                  a short check of each client, and a few faults
+#                  a short check of each client, the Python package, and a few faults
 #   --full         also the long compatibility suites, rolling upgrades, all faults, and Kubernetes
 #   --only GROUP   only this group of phases; may be repeated. The groups are lints, cores,
 #                  simulator, processes and, with --ci, compatibility and faults
@@ -207,6 +207,7 @@ cluster_lane() {
     else
         phase "compatibility suites" scripts/compat.sh --quick "${short_checks[@]}"
     fi
+    phase "Python package" scripts/python.sh test
 }
 
 loopback_lane() {

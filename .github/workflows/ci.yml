@@ -135,3 +135,4 @@ jobs:
       - run: cargo install --locked --version 0.22.1 cargo-audit
       # .cargo/audit.toml lists the exceptions.
       - run: cargo audit --deny warnings
+      - run: cargo audit --deny warnings --file client/python/Cargo.lock

@@ -10,15 +10,16 @@ permissions:
 
 jobs:
   package:
-    # The binary needs a glibc at least as new as that of this image.
+    # The binary and the wheel need a glibc at least as new as that of this image.
     runs-on: ubuntu-22.04
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
       - run: scripts/package.sh --tarball dist
+      - run: scripts/python.sh wheel dist
       - name: Check that the tag names this version
         if: github.ref_type == 'tag'
-        run: ls dist/quorate-"${GITHUB_REF_NAME#v}"-linux-*.tar.gz
+        run: ls dist/quorate-"${GITHUB_REF_NAME#v}"-{linux-*.tar.gz,*-abi3-*.whl}
       - name: Start a cluster from each artifact
         run: |
           sudo apt-get install -y ./dist/*.deb
@@ -28,6 +29,11 @@ jobs:
             "$program" kv put hello world
             "$program" down
           done
+      - name: Test the wheel
+        run: |
+          python3 -m venv "$RUNNER_TEMP/venv"
+          "$RUNNER_TEMP/venv/bin/pip" install dist/*.whl pytest pytest-timeout
+          "$RUNNER_TEMP/venv/bin/pytest" client/python
       - run: sha256sum quorate* >SHA256SUMS
         working-directory: dist
       - uses: actions/upload-artifact@v4

@@ -8,6 +8,7 @@ pub const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("common/server", &["proto", "wire"]),
     ("common/consensus", &["engine", "proto", "server", "wire"]),
     ("client", &["proto", "wire"]),
+    ("client/python", &["client"]),
     ("etcd", &["client", "proto", "server", "wire"]),
     ("placement", &["consensus", "engine", "proto", "server", "wire"]),
     ("store", &["client", "consensus", "engine", "proto", "server", "wire"]),

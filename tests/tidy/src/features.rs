@@ -4,8 +4,12 @@
 //! untested code, or lack released items.
 
 /// The crates that applications compile, each with its released features.
-const SDK_CRATES: [(&str, &[&str]); 3] =
-    [("client/", &["x509"]), ("common/wire/", &[]), ("proto/", &["default", "server", "x509"])];
+const SDK_CRATES: [(&str, &[&str]); 4] = [
+    ("client/python/", &[]),
+    ("client/", &["x509"]),
+    ("common/wire/", &[]),
+    ("proto/", &["default", "server", "x509"]),
+];
 
 /// Checks that a manifest of the SDK has exactly the released features, all empty, and that a
 /// source file of the SDK tests none.

@@ -1,0 +1,334 @@
+"""The asyncio client. It has the interface of the blocking client, and the same results and exceptions."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+
+from . import _native, _shared
+from ._await import item, result
+from ._native import AtomicWrite
+from ._shared import Pairs, key_list, pair_list, seconds
+from ._types import (
+    AtomicOutcome,
+    CommitOutcome,
+    Data,
+    Duration,
+    FeedEvent,
+    Isolation,
+    OperationStatus,
+    Swap,
+    Tls,
+    WatchEvent,
+)
+from .errors import ClosedError, UndeterminedError
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
+
+__all__ = ["ChangeFeed", "Client", "CommitTracker", "Stream", "Transaction", "Watch", "connect"]
+
+T = TypeVar("T")
+
+
+async def connect(placement: str | Iterable[str], *, timeout: Duration = 10, tls: Tls | None = None) -> Client:
+    """Connects to the cluster whose placement members listen at `placement`.
+
+    The addresses are HOST:PORT, in a list or separated by commas. One reachable member is enough; without one, this
+    raises `UnavailableError`. `timeout` is the seconds that each call may take, including its retries.
+    """
+    return Client(await result(_shared.connect(placement, timeout, tls)))
+
+
+class Client:
+    """A connection from `connect`, which tasks, event loops and threads can share. A forked process must connect again.
+
+    Keys (1 byte to 8 KiB) and values (up to 8 MiB) are bytes, or strings that are encoded as UTF-8. Raw keys are
+    separate from those of `transaction`, `write_atomic` and `change_feed`.
+
+    A write is applied once, however often the client sends it. If it has a `name`, any client can repeat it within
+    20 minutes, and gets the original result. A cancelled write may still be applied.
+    """
+
+    def __init__(self, native: _native.Client) -> None:
+        if not isinstance(native, _native.Client):
+            raise TypeError("create a client with quorate.aio.connect()")
+        self._native = native
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Closes the connection for all clients that share it. Writes in flight raise `UndeterminedError`."""
+        self._native.close()
+
+    def with_timeout(self, timeout: Duration) -> Client:
+        """Returns a client on the same connection whose calls may take `timeout` seconds."""
+        return Client(self._native.with_timeout(seconds(timeout)))
+
+    async def get(self, key: Data) -> bytes | None:
+        """Returns the value of `key`, or None if it is absent. The read is linearizable."""
+        return await result(self._native.get(key))
+
+    async def ttl(self, key: Data) -> float | None:
+        """Returns the seconds until `key` expires: `math.inf` if it never does, and None if it is absent."""
+        return await result(self._native.ttl(key))
+
+    async def put(self, key: Data, value: Data, *, ttl: Duration | None = None, name: str | None = None) -> None:
+        """Sets `key` to `value`, which expires after `ttl`, rounded up to whole seconds."""
+        await result(self._native.put(key, value, seconds(ttl), name))
+
+    async def delete(self, key: Data, *, name: str | None = None) -> None:
+        """Deletes `key`, which may be absent."""
+        await result(self._native.delete(key, name))
+
+    async def increment(self, key: Data, by: int = 1, *, name: str | None = None) -> int:
+        """Adds `by` to the decimal 64-bit integer at `key`, and returns the sum. An absent key counts as 0."""
+        return await result(self._native.increment(key, by, name))
+
+    async def compare_and_swap(
+        self, key: Data, expected: Data | None, value: Data, *, ttl: Duration | None = None, name: str | None = None
+    ) -> Swap:
+        """Sets `key` to `value` if it has the value `expected`. None expects an absent key."""
+        return Swap(*await result(self._native.compare_and_swap(key, expected, value, seconds(ttl), name)))
+
+    async def operation_status(self, name: str, key: Data | None = None) -> OperationStatus:
+        """Returns the progress of the write with this name. Without its `key`, every region is asked."""
+        return await result(self._native.operation_status(name, key))
+
+    async def batch_get(self, keys: Iterable[Data]) -> list[bytes | None]:
+        """Returns the values of `keys`, in the same order. They are not a snapshot."""
+        return [value for _, value in await result(self._native.batch_get(key_list(keys)))]
+
+    async def batch_put(self, pairs: Pairs, *, ttl: Duration | None = None) -> None:
+        """Writes a mapping, or (key, value) tuples. It is not atomic, and can raise `PartialError`."""
+        await result(self._native.batch_put(pair_list(pairs), seconds(ttl)))
+
+    async def batch_delete(self, keys: Iterable[Data]) -> None:
+        """Deletes `keys`. It is not atomic, and can raise `PartialError`."""
+        await result(self._native.batch_delete(key_list(keys)))
+
+    async def delete_range(
+        self, start: Data | None = None, end: Data | None = None, *, prefix: Data | None = None
+    ) -> None:
+        """Deletes the keys in [start, end) or with `prefix`. It is atomic only within a region."""
+        await result(self._native.delete_range((start, end, prefix)))
+
+    def range(
+        self,
+        start: Data | None = None,
+        end: Data | None = None,
+        *,
+        prefix: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> Stream[tuple[bytes, bytes]]:
+        """Iterates over the pairs in [start, end) or with `prefix`, a page at a time. They are not a snapshot."""
+        return Stream(self._native.range((start, end, prefix), limit, reverse, keys=False), tuple)
+
+    def keys(
+        self,
+        start: Data | None = None,
+        end: Data | None = None,
+        *,
+        prefix: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> Stream[bytes]:
+        """Iterates like `range`, without fetching the values."""
+        return Stream(self._native.range((start, end, prefix), limit, reverse, keys=True), bytes)
+
+    async def watch(
+        self, key: Data | None = None, *, start: Data | None = None, end: Data | None = None, prefix: Data | None = None
+    ) -> Watch:
+        """Watches the raw `key`, or those in [start, end) or with `prefix`, from the return of this call on."""
+        return Watch(await result(self._native.watch(key, (start, end, prefix))), _shared.watch_event)
+
+    async def resume_watch(self, revision: str) -> Watch:
+        """Continues a watch after its `Watch.revision`, which may come from another process."""
+        return Watch(await result(self._native.resume_watch(revision)), _shared.watch_event)
+
+    async def change_feed(
+        self,
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+        prefix: Data | None = None,
+        after: int | None = None,
+        previous_values: bool = False,
+    ) -> ChangeFeed:
+        """Follows the commits in [start, end) or with `prefix`, from now or from after the timestamp `after`.
+
+        `previous_values` fills in `Change.previous`.
+        """
+        opening = self._native.change_feed((start, end, prefix), after, previous_values)
+        return ChangeFeed(await result(opening), _shared.feed_event)
+
+    @overload
+    async def transaction(
+        self,
+        function: Callable[[Transaction], Awaitable[T]],
+        *,
+        isolation: Isolation = ...,
+        max_attempts: int | None = ...,
+    ) -> T: ...
+    @overload
+    async def transaction(
+        self, function: Callable[[Transaction], T], *, isolation: Isolation = ..., max_attempts: int | None = ...
+    ) -> T: ...
+    async def transaction(
+        self,
+        function: Callable[[Transaction], Awaitable[T] | T],
+        *,
+        isolation: Isolation = "snapshot",
+        max_attempts: int | None = None,
+    ) -> T:
+        """Runs `function` in a transaction, commits, and returns the function's result.
+
+        After a conflict or another retryable failure, the function runs again, for up to three times the timeout and
+        `max_attempts` times, so it should have no other effects. Any other exception rolls the transaction back and
+        propagates. After `UndeterminedError`, call `settle`.
+        """
+        retry_loop = self._native.transaction(isolation, max_attempts)
+        try:
+            attempt = await result(retry_loop)
+            while True:
+                try:
+                    returned = function(Transaction(attempt))
+                    value: T = await returned if isinstance(returned, Awaitable) else returned
+                    _shared.check_finished(value)
+                except Exception:
+                    step = await result(attempt.finish(has_succeeded=False))
+                    if isinstance(step, bool):
+                        raise
+                else:
+                    step = await result(attempt.finish(has_succeeded=True))
+                    if isinstance(step, bool):
+                        return value
+                attempt = step
+        finally:
+            retry_loop.close()
+
+    async def write_atomic(self, write: AtomicWrite) -> AtomicOutcome:
+        """Commits a change of one transactional key. Concurrent atomic writes do not conflict."""
+        return AtomicOutcome(*await result(self._native.write_atomic(write)))
+
+    async def settle(self, error: UndeterminedError) -> CommitOutcome:
+        """Finds out whether this connection's undetermined commit was applied, and if not, ensures that it never is.
+
+        While the cluster is unavailable, this raises `UndeterminedError` again, and can be repeated.
+        """
+        return CommitOutcome(*await result(self._native.settle(_shared.start_of(error))))
+
+    def track_commit(self) -> tuple[Client, CommitTracker]:
+        """Returns a client for one transaction or atomic write, and a tracker that can settle it if it is cancelled."""
+        client, tracker = self._native.track_commit()
+        return Client(client), CommitTracker(tracker)
+
+
+class Transaction(_shared.BufferedWrites):
+    """One attempt of `Client.transaction`. It sees what was committed before it began, and its own writes."""
+
+    async def get(self, key: Data) -> bytes | None:
+        """Returns the value of `key`, or None if it is absent."""
+        return await result(self._native.get(key))
+
+    async def batch_get(self, keys: Iterable[Data]) -> list[bytes | None]:
+        """Returns the values of `keys`, in the same order."""
+        return [value for _, value in await result(self._native.batch_get(key_list(keys)))]
+
+    async def get_for_update(self, key: Data) -> bytes | None:
+        """Locks `key` until the transaction ends, and returns its value. For a hot key, make this the first read."""
+        return (await self.batch_get_for_update([key]))[0]
+
+    async def batch_get_for_update(self, keys: Iterable[Data]) -> list[bytes | None]:
+        """Locks `keys` until the transaction ends, and returns their values in the same order."""
+        return list(await result(self._native.batch_get_for_update(key_list(keys))))
+
+    def range(
+        self,
+        start: Data | None = None,
+        end: Data | None = None,
+        *,
+        prefix: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> Stream[tuple[bytes, bytes]]:
+        """Iterates over the pairs in [start, end) or with `prefix`, including those written ahead of the iterator."""
+        return Stream(self._native.range((start, end, prefix), limit, reverse, keys=False), tuple)
+
+    def keys(
+        self,
+        start: Data | None = None,
+        end: Data | None = None,
+        *,
+        prefix: Data | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+    ) -> Stream[bytes]:
+        """Iterates like `range`, without fetching the values."""
+        return Stream(self._native.range((start, end, prefix), limit, reverse, keys=True), bytes)
+
+
+class CommitTracker:
+    """The commit of a client from `Client.track_commit`."""
+
+    def __init__(self, native: _native.CommitTracker) -> None:
+        self._native = native
+
+    async def settle(self) -> CommitOutcome:
+        """Settles the commit like `Client.settle`, however its call ended. The client then starts no other."""
+        return CommitOutcome(*await result(self._native.settle()))
+
+
+class Stream(Generic[T]):
+    """An asynchronous iterator over rows or events. A cancelled wait takes no item."""
+
+    def __init__(self, source: _native.Source[Any], convert: Callable[[Any], T]) -> None:
+        self._source = source
+        self._convert = convert
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> T:
+        if (fields := await item(self._source)) is None:
+            raise StopAsyncIteration
+        return self._convert(fields)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.close()
+
+    async def poll(self, timeout: Duration) -> T | None:
+        """Returns the next item, or None after `timeout` seconds. Raises `ClosedError` if the stream has ended."""
+        if (fields := await item(self._source, _shared.wait_seconds(timeout))) is None:
+            raise ClosedError("the stream has ended")
+        return None if fields is ... else self._convert(fields)
+
+    def close(self) -> None:
+        """Ends the iteration, also for a consumer that is waiting."""
+        self._source.close()
+
+
+class Watch(Stream[WatchEvent]):
+    """Yields every change once, in order for each key. After a `retryable` error, it can be iterated further."""
+
+    @property
+    def revision(self) -> str:
+        """The position after the last event, for `Client.resume_watch`."""
+        return self._source.position()
+
+
+class ChangeFeed(Stream[FeedEvent]):
+    """Yields every commit once, in timestamp order. After a `retryable` error, it can be iterated further."""
+
+    @property
+    def position(self) -> int:
+        """The timestamp up to which all commits were yielded. To resume the feed, pass it as `after`."""
+        return int(self._source.position())

@@ -1,0 +1,138 @@
+//! Maps the SDK's errors to the exceptions of `quorate.errors`.
+
+use bytes::Bytes;
+use pyo3::prelude::*;
+use pyo3::sync::PyOnceLock;
+use quorate_client::change_feed::FeedError;
+use quorate_client::{Error, ErrorCategory, Timestamp, TxnError};
+
+use crate::gc;
+
+/// An exception, which a task can build without the GIL.
+pub(crate) struct Failure {
+    class: &'static str,
+    message: String,
+    is_retryable: bool,
+    detail: Detail,
+}
+
+enum Detail {
+    None,
+    Key(Bytes),
+    Start(Timestamp),
+    Progress { done: usize, total: usize },
+}
+
+impl Failure {
+    fn new(class: &'static str, message: impl ToString) -> Self {
+        Self { class, message: message.to_string(), is_retryable: false, detail: Detail::None }
+    }
+
+    pub(crate) fn invalid(reason: impl ToString) -> Self {
+        Error::InvalidArgument(reason.to_string()).into()
+    }
+
+    pub(crate) fn closed() -> Self {
+        Self::new("ClosedError", "the client is closed; connect again")
+    }
+
+    pub(crate) fn forked() -> Self {
+        Self::new("ClosedError", "the client belongs to the parent process; connect after the fork")
+    }
+
+    pub(crate) fn panicked() -> Self {
+        Self::new("Error", "the call panicked; see stderr")
+    }
+
+    pub(crate) fn into_undetermined(self) -> Self {
+        let message = format!("outcome unknown, the write may have been applied: {}", self.message);
+        Self::new("UndeterminedError", message)
+    }
+
+    fn into_exception(self, py: Python<'_>) -> PyResult<PyErr> {
+        let error = exception_types(py)?.bind(py).getattr(self.class)?.call1((self.message,))?;
+        error.setattr("retryable", self.is_retryable)?;
+        match self.detail {
+            Detail::None => {}
+            Detail::Key(key) => error.setattr("key", &key[..])?,
+            Detail::Start(start) => error.setattr("start_ts", start.as_u64())?,
+            Detail::Progress { done, total } => {
+                error.setattr("done", done)?;
+                error.setattr("total", total)?;
+            }
+        }
+        Ok(PyErr::from_value(error))
+    }
+}
+
+/// Returns `quorate.errors`. It is kept, because imports fail while the interpreter exits.
+pub(crate) fn exception_types(py: Python<'_>) -> PyResult<&'static Py<PyModule>> {
+    static MODULE: PyOnceLock<Py<PyModule>> = PyOnceLock::new();
+    MODULE.get_or_try_init(py, || py.import("quorate.errors").map(Bound::unbind))
+}
+
+impl From<Failure> for PyErr {
+    fn from(failure: Failure) -> Self {
+        Python::attach(|py| {
+            gc::paused(py, || failure.into_exception(py)).unwrap_or_else(|error| error)
+        })
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        let class = match error.category() {
+            ErrorCategory::Undetermined => "UndeterminedError",
+            ErrorCategory::Partial => "PartialError",
+            ErrorCategory::Timeout => "TimeoutError",
+            ErrorCategory::Unavailable => "UnavailableError",
+            ErrorCategory::NoQuorum => "NoQuorumError",
+            ErrorCategory::DiskFull => "DiskFullError",
+            ErrorCategory::VersionTooLow => "VersionTooLowError",
+            ErrorCategory::Forked => "ForkedError",
+            ErrorCategory::TooOld => "TooOldError",
+            ErrorCategory::PermissionDenied => "PermissionDeniedError",
+            ErrorCategory::InvalidArgument => "InvalidArgumentError",
+            ErrorCategory::WrongCluster => "WrongClusterError",
+            ErrorCategory::Refused => "RefusedError",
+            _ => "Error",
+        };
+        let mut failure = Self { is_retryable: error.is_retryable(), ..Self::new(class, &error) };
+        if let Error::Partial { done, total, .. } = error {
+            failure.detail = Detail::Progress { done, total };
+        }
+        failure
+    }
+}
+
+impl From<TxnError> for Failure {
+    fn from(error: TxnError) -> Self {
+        let (message, is_retryable) = (error.to_string(), error.is_retryable());
+        let (class, detail) = match error {
+            TxnError::Failed(error) => return error.into(),
+            TxnError::Conflict { key } => ("ConflictError", Detail::Key(key)),
+            TxnError::Blocked { key, .. } => ("BlockedError", Detail::Key(key)),
+            TxnError::Deadlock { key } => ("DeadlockError", Detail::Key(key)),
+            TxnError::AlreadyExists { key } => ("AlreadyExistsError", Detail::Key(key)),
+            TxnError::RolledBack { .. } => ("RolledBackError", Detail::None),
+            TxnError::Undetermined { start, .. } => ("UndeterminedError", Detail::Start(start)),
+            TxnError::Ended => ("ClosedError", Detail::None),
+            _ => ("Error", Detail::None),
+        };
+        Self { class, message, is_retryable, detail }
+    }
+}
+
+impl From<FeedError> for Failure {
+    fn from(error: FeedError) -> Self {
+        let class = match error {
+            FeedError::Failed(error) => return error.into(),
+            FeedError::TooOld { .. } => "TooOldError",
+            FeedError::HistoryGap { .. } => "HistoryGapError",
+            FeedError::Forked => "ForkedError",
+            FeedError::Stalled { .. } => "UnavailableError",
+            _ => "Error",
+        };
+        Self { is_retryable: error.is_retryable(), ..Self::new(class, &error) }
+    }
+}

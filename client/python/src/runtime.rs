@@ -1,0 +1,80 @@
+//! The tokio runtime of a connection, and the objects that depend on it.
+//!
+//! A forked child has none of the runtime's threads, but shares its sockets with the parent and may
+//! have inherited its mutexes locked. The child must therefore neither use nor drop these objects.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::{io, mem, process};
+
+use tokio::runtime::{self, Handle};
+
+use crate::failure::Failure;
+
+/// Runs until it is closed or its last [`Owned`] is dropped.
+pub(crate) struct Runtime {
+    tokio: Mutex<Option<runtime::Runtime>>,
+    pub(crate) handle: Handle,
+}
+
+impl Runtime {
+    pub(crate) fn start() -> io::Result<Arc<Self>> {
+        // One worker handles more requests than an interpreter can make.
+        let mut builder = runtime::Builder::new_multi_thread();
+        let tokio = builder.worker_threads(1).thread_name("quorate").enable_all().build()?;
+        Ok(Arc::new(Self { handle: tokio.handle().clone(), tokio: Mutex::new(Some(tokio)) }))
+    }
+
+    pub(crate) fn check_open(&self) -> Result<(), Failure> {
+        lock(&self.tokio).as_ref().map(|_| ()).ok_or_else(Failure::closed)
+    }
+
+    /// Drops all tasks and connections, without waiting.
+    pub(crate) fn close(&self) {
+        if let Some(tokio) = lock(&self.tokio).take() {
+            tokio.shutdown_background();
+        }
+    }
+}
+
+impl Drop for Runtime {
+    fn drop(&mut self) {
+        self.close();
+    }
+}
+
+/// A value with its runtime, which only the process that created it can reach.
+pub(crate) struct Owned<T> {
+    parts: Option<(T, Arc<Runtime>)>,
+    pid: u32,
+}
+
+impl<T> Owned<T> {
+    pub(crate) fn new(value: T, runtime: &Arc<Runtime>) -> Self {
+        Self { parts: Some((value, Arc::clone(runtime))), pid: process::id() }
+    }
+
+    /// Fails in a forked child.
+    pub(crate) fn get(&self) -> Result<&(T, Arc<Runtime>), Failure> {
+        self.parts.as_ref().filter(|_| self.pid == process::id()).ok_or_else(Failure::forked)
+    }
+
+    /// Like [`Self::get`], but also fails if the runtime is closed.
+    pub(crate) fn open(&self) -> Result<&(T, Arc<Runtime>), Failure> {
+        let parts = self.get()?;
+        parts.1.check_open().map(|()| parts)
+    }
+}
+
+impl<T> Drop for Owned<T> {
+    fn drop(&mut self) {
+        if self.pid != process::id() {
+            mem::forget(self.parts.take());
+        }
+    }
+}
+
+/// Locks a mutex of the standard library. Unlike parking_lot's, it has no process-wide state that a
+/// fork could leave locked.
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
