@@ -129,7 +129,7 @@ fn invalid_addresses_are_rejected_with_a_hint() {
             }
         }
     }
-    for bad in ["localhost", "::1:2379", "host:port"] {
+    for bad in ["2379", "::1:2379", "host:port"] {
         let output = run(home.path(), &["status", "--placement", bad, "--timeout", "1"]);
         output.assert_fails(1, &[bad, "expected HOST:PORT"]);
     }

@@ -1,5 +1,7 @@
 //! `quorate start`, `quorate init` and `quorate node`. The demo `grow` covers growth under load.
 
+mod names;
+
 use std::fs;
 use std::path::Path;
 use std::time::Duration;
@@ -19,14 +21,14 @@ pub(crate) fn node(home: &Path, name: &str, flags: &str) -> TestProcess {
     node
 }
 
-fn set_flags(node: &mut TestProcess, flags: &str) {
+pub(crate) fn set_flags(node: &mut TestProcess, flags: &str) {
     let TestProcess { name, address, .. } = &*node;
     let line = format!("start --data={name} --advertise={address} --memory-mib=384 {flags}");
     node.set_arguments(line.split_whitespace().map(str::to_owned).collect());
 }
 
 /// Starts a node and waits until placement has accepted its report.
-fn start(node: &mut TestProcess) {
+pub(crate) fn start(node: &mut TestProcess) {
     let announcements = |node: &TestProcess| node.log_text().matches("serving as").count();
     let before = announcements(node);
     node.start();
@@ -46,13 +48,13 @@ fn quorate(home: &Path, line: &str) -> CommandOutput {
 }
 
 /// Runs a command that knows only the address of `process`.
-fn through(process: &TestProcess, line: &str) -> CommandOutput {
+pub(crate) fn through(process: &TestProcess, line: &str) -> CommandOutput {
     quorate(process.data.parent().unwrap(), &format!("{line} --placement={}", process.address))
 }
 
 /// Repeats an idempotent command until it succeeds, and returns its output.
 #[track_caller]
-fn succeeds(process: &TestProcess, line: &str) -> String {
+pub(crate) fn succeeds(process: &TestProcess, line: &str) -> String {
     until(line, TIMEOUT, || match through(process, line) {
         CommandOutput { code: 0, stdout, .. } => Ok(stdout),
         output => Err(format!("{output:?}")),
@@ -89,7 +91,7 @@ fn await_page(node: &TestProcess, offset: u16, path: &str, text: &str) {
     });
 }
 
-fn stop(node: &mut TestProcess) {
+pub(crate) fn stop(node: &mut TestProcess) {
     node.terminate();
     assert!(node.wait_for_exit(TIMEOUT).success(), "{}", node.log_text());
 }

@@ -14,7 +14,8 @@ pub fn store_id(text: &str) -> Result<StoreId, String> {
     number(text, 's').map(StoreId).ok_or_else(|| "a store is written as 2 or s2".to_owned())
 }
 
-fn number(text: &str, letter: char) -> Option<u64> {
+/// Parses a positive number that may follow `letter`.
+pub(crate) fn number(text: &str, letter: char) -> Option<u64> {
     text.strip_prefix(letter).unwrap_or(text).parse().ok().filter(|number| *number > 0)
 }
 
@@ -28,14 +29,7 @@ pub(crate) enum MemberId {
 }
 
 impl MemberId {
-    /// Returns the wire representation: the region id (0 for placement) and the node id.
-    pub(crate) fn to_wire(self) -> (u64, u64) {
-        match self {
-            Self::Replica(region, store) => (region.get(), store.get()),
-            Self::Placement(member) => (0, member),
-        }
-    }
-    /// Creates an id from its wire representation.
+    /// Creates an id from a region id (0 for placement) and a node id.
     pub(crate) fn from_wire(region: u64, node: u64) -> Self {
         match region {
             0 => Self::Placement(node),
@@ -53,21 +47,16 @@ impl fmt::Display for MemberId {
     }
 }
 
-/// Parses `r7/s4` or `placement/4`.
-pub(crate) fn parse_member(text: &str) -> Result<MemberId, String> {
-    let syntax_error = || {
+/// Splits `r7/s4`, `r7/db4` or `placement/4` into a group and the name of a process.
+pub(crate) fn parse_member(text: &str) -> Result<(GroupId, String), String> {
+    let parts = text.split_once('/').filter(|(_, name)| !name.is_empty());
+    let parts = parts.or_else(|| text.starts_with("placement-").then_some(("placement", text)));
+    let parts = parts.or_else(|| text.split_once(" on "));
+    parts.and_then(|(group, name)| Some((parse_group(group).ok()?, name.to_owned()))).ok_or_else(|| {
         "a member is written as r7/s4 (the replica of region r7 on store s4) or placement/4 (the \
-         placement member 4)"
+         placement member 4), or with a node's name after the slash"
             .to_owned()
-    };
-    let (group, node) = text.split_once('/').ok_or_else(syntax_error)?;
-    if group == "placement" {
-        return number(node, 'm').map(MemberId::Placement).ok_or_else(syntax_error);
-    }
-    match (region_id(group), store_id(node)) {
-        (Ok(region), Ok(store)) => Ok(MemberId::Replica(region, store)),
-        (Err(_), _) | (_, Err(_)) => Err(syntax_error()),
-    }
+    })
 }
 
 /// A Raft group: a region, or placement.
@@ -104,20 +93,19 @@ mod tests {
 
     #[test]
     fn a_target_names_a_replica_or_a_placement_member() {
-        let replica = MemberId::Replica(RegionId(7), StoreId(4));
-        assert_eq!(parse_member("r7/s4"), Ok(replica));
-        assert_eq!(parse_member("7/4"), Ok(replica));
-        assert_eq!(parse_member("placement/4"), Ok(MemberId::Placement(4)));
-        for wrong in ["r7", "s4/r7", "placement/", "placement/x", "r7/s4/1", ""] {
-            assert!(parse_member(wrong).is_err_and(|message| message.contains("r7/s4")), "{wrong}");
+        let (region, placement) = (GroupId::Region(RegionId(7)), GroupId::Placement);
+        for (text, group, name) in [
+            (MemberId::from_wire(7, 4).to_string().as_str(), region, "s4"),
+            (MemberId::from_wire(0, 4).to_string().as_str(), placement, "4"),
+            ("7/4", region, "4"),
+            ("r7/node/db1", region, "node/db1"),
+            ("placement-4", placement, "placement-4"),
+            ("placement on db1", placement, "db1"),
+        ] {
+            assert_eq!(parse_member(text), Ok((group, name.to_owned())));
         }
-        for shown in ["r7/s4", "placement/4"] {
-            let parsed = parse_member(shown).map(|target| (target.to_string(), target.to_wire()));
-            let (text, (region, node)) = parsed.unwrap_or_default();
-            assert_eq!(
-                (text.as_str(), MemberId::from_wire(region, node).to_string().as_str()),
-                (shown, shown)
-            );
+        for wrong in ["r7", "s4/r7", "placement/", ""] {
+            assert!(parse_member(wrong).is_err_and(|message| message.contains("r7/s4")), "{wrong}");
         }
         assert_eq!(parse_group("placement"), Ok(GroupId::Placement));
         assert_eq!(parse_group("r3"), Ok(GroupId::Region(RegionId(3))));

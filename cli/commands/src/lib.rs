@@ -9,6 +9,7 @@
 //! | [`admin`], [`etcd`], [`backup`], [`txn`], [`kv`], `stream_gaps`, [`init`] | the commands for a running cluster |
 //! | [`cluster`] | finding a cluster, and running a local one |
 //! | [`health`] | the health verdict, and whether a process may stop |
+//! | [`names`] | the names of nodes, stores and placement members |
 //! | [`cert`] | certificates |
 //! | [`settings`], [`logging`] | the configuration of a server process, which `quorate up` and `quorate config show` read too |
 //! | [`terminal`], [`screen`], `cutoff`, `duration`, [`id`], [`output`] | arguments, time limits and output |
@@ -35,6 +36,7 @@ pub mod id;
 pub mod init;
 pub mod kv;
 pub mod logging;
+pub mod names;
 pub mod output;
 pub mod screen;
 pub mod settings;

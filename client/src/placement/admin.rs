@@ -215,6 +215,18 @@ impl PlacementClient {
         self.core.call("events", self.deadline(), call).await
     }
 
+    /// Like [`Self::events`], with all fields of each event. This is not a stable API.
+    #[doc(hidden)]
+    pub async fn full_events(
+        &self,
+        request: wire::EventsRequest,
+    ) -> Result<Streaming<quorate_wire::placement::Event>> {
+        let call = |channel| async move {
+            quorate_wire::placement::admin_client::AdminClient::new(channel).events(request).await
+        };
+        self.core.call("events", self.deadline(), call).await
+    }
+
     /// Returns the cluster settings that can be changed at runtime.
     ///
     /// # Errors

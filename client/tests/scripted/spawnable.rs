@@ -75,6 +75,7 @@ futures! {
     Client {
         batch_delete(any, any), batch_get(any, any), batch_get_with(any, any, any),
         batch_put(any, any), batch_put_with_ttl(any, any, any), batch_scan(any, any, any),
+        begin_prepared(any, any, any), commit_prepared(any, any),
         begin(any), blocked_ranges(any, any, any), change_feed(any, range, any),
         change_feed_except(any, any, any, any), change_feed_within(any, any, any, any),
         checksum(any, range), compare_and_swap(any, text, any, text),
@@ -105,6 +106,9 @@ futures! {
     HistoryGuard {
         check(any, any), check_responses(any),
     }
+    CommitTracker {
+        settle(any),
+    }
     Ingestion {
         add(any, any), finish(any),
     }
@@ -121,7 +125,8 @@ futures! {
         config(any, any, any), connect(any, any), connect_to(any, any, any),
         connect_with(any, any, any, any), consecutive_timestamps(any, any),
         detect_deadlock(any, any), end_reservations(any, any, any, any), events(any, any),
-        explain_region(any, any), fence(any, any), fork_history(any), full_resilience(any),
+        explain_region(any, any), fence(any, any), fork_history(any), full_events(any, any),
+        full_resilience(any), record_check(any, any),
         gc_holds(any), get_all_stores(any), get_region(any, text), get_region_by_id(any, any),
         get_store(any, any), heartbeat(any, reports), history(any, any),
         hold_safe_point(any, any, any, any), is_leaderless(any, any), join(any, any),
@@ -137,6 +142,9 @@ futures! {
         settings(any), split_region(any, any), status(any), store_heartbeat(any, reports),
         timestamp(any), timestamp_block(any, any), traffic(any, any),
         transfer_leader(any, any, any), transfer_placement_leader(any, any),
+    }
+    PreparedTxn {
+        prewrite(any, any),
     }
     RecoveryLink {
         fence(any, any), member_of(any), placement_cluster_id(any), recover(any, any), survey(any),

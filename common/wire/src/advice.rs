@@ -6,7 +6,9 @@
 
 use std::fmt;
 
-use quorate_proto::StoreId;
+use quorate_proto::{NodeId, StoreId};
+
+use crate::phrase::Subject;
 
 /// A node's first port if none is given. It is PD's, which TiKV's clients expect.
 pub const DEFAULT_NODE_PORT: u16 = 2379;
@@ -20,21 +22,43 @@ pub struct Advice {
     pub action: String,
     /// The command. Words in capitals stand for values that only the operator knows.
     pub command: Option<String>,
+    /// The processes that the advice is about.
+    pub subjects: Vec<Subject>,
 }
 
 impl Advice {
     fn new(action: impl Into<String>) -> Self {
-        Self { condition: String::new(), action: action.into(), command: None }
+        Self {
+            condition: String::new(),
+            action: action.into(),
+            command: None,
+            subjects: Vec::new(),
+        }
     }
 
     fn with_command(action: impl Into<String>, arguments: impl fmt::Display) -> Self {
         Self { command: Some(format!("quorate {arguments}")), ..Self::new(action) }
     }
 
+    /// Sets the processes that the advice is about.
+    #[must_use]
+    pub fn about(self, subjects: impl IntoIterator<Item = Subject>) -> Self {
+        Self { subjects: subjects.into_iter().collect(), ..self }
+    }
+
     /// Restricts the advice to a condition, such as `if db1 is lost for good`.
     #[must_use]
     pub fn when(self, condition: impl Into<String>) -> Self {
         Self { condition: condition.into(), ..self }
+    }
+
+    /// Adds labels, each `KEY=VALUE`, to a command that starts a node or a store.
+    #[must_use]
+    pub fn with_labels(mut self, labels: &[String]) -> Self {
+        if let Some(command) = self.command.as_mut().filter(|_| !labels.is_empty()) {
+            *command += &format!(" --labels {}", labels.join(","));
+        }
+        self
     }
 }
 
@@ -95,6 +119,7 @@ pub fn replace_member(old: u64, new: u64) -> Advice {
         "run",
         format_args!("member replace placement/{old} --with placement/{new}"),
     )
+    .about([old, new].map(|id| Subject::Member(NodeId(id))))
 }
 
 /// Advises to remove the learners whose purpose is unknown.
@@ -104,10 +129,12 @@ pub fn prune_learners(count: u64) -> Advice {
         .when(format!("to remove {learners} of unknown purpose that no rule needs"))
 }
 
-/// Advises to remove one of three nodes.
-pub fn shrink(store: StoreId, is_dead: bool) -> Advice {
+/// Advises to remove one of three nodes. `is_id_a_host` says that some host is spelled like its id.
+pub fn shrink(store: StoreId, is_id_a_host: bool, is_dead: bool) -> Advice {
+    let id = if is_id_a_host { format!("store/{}", store.0) } else { store.to_string() };
     let dead = if is_dead { " --dead" } else { "" };
-    Advice::with_command("run", format_args!("node remove {store}{dead} --shrink"))
+    Advice::with_command("run", format_args!("node remove {id}{dead} --shrink"))
+        .about([store.into()])
 }
 
 /// Advises to add nodes. `what` says how many and which, such as `2 nodes`.
@@ -129,6 +156,36 @@ pub fn set_replicas(replicas: usize) -> Advice {
     Advice::with_command("run", format_args!("settings set replicas={replicas}"))
 }
 
+/// Advises to give a running node or store these labels.
+pub fn relabel(name: &str, labels: &[String]) -> Advice {
+    Advice::new(format!("restart {name} with `--labels {}`", labels.join(",")))
+}
+
+/// Advises to make zones a failure domain.
+pub fn spread_over_zones() -> Advice {
+    Advice::with_command(
+        "add `zone` to `placement.levels`, or run",
+        "settings reset placement.levels",
+    )
+}
+
+/// Advises to change the placement rules that keep a majority in one zone.
+pub fn widen_rules() -> Advice {
+    Advice::new("change `placement.rules` or add matching stores, so that voters span three zones")
+}
+
+/// Advises to move placement members that are processes of their own.
+pub fn spread_members() -> Advice {
+    Advice::new("add or replace placement members, so that no zone has a majority of them")
+}
+
+/// Advises to replace a loopback address in a cluster of several machines.
+pub fn leave_loopback(name: &str) -> Advice {
+    Advice::new(format!(
+        "correct `advertise` and `listen` of {name}: other machines cannot reach a loopback address"
+    ))
+}
+
 /// Advises to make room on a full disk.
 pub fn free_space(name: &str) -> Advice {
     Advice::new(format!("free space on {name}, or grow its disk"))
@@ -141,9 +198,10 @@ pub fn check_network(names: &[String]) -> Advice {
 
 /// Advises to plan an unsafe recovery. No majority of some region may be known to run.
 pub fn plan_recovery(lost: &[StoreId]) -> Advice {
-    let lost: Vec<String> = lost.iter().map(ToString::to_string).collect();
-    let arguments = format_args!("recover plan --lost {}", lost.join(","));
+    let ids: Vec<String> = lost.iter().map(ToString::to_string).collect();
+    let arguments = format_args!("recover plan --lost {}", ids.join(","));
     Advice::with_command("see what a recovery would lose with", arguments)
+        .about(lost.iter().copied().map(Subject::Store))
 }
 
 /// Advises to replace a node's data directory. Without `--init`, the node cannot found a cluster,

@@ -15,6 +15,7 @@ pub mod generation;
 pub mod identity;
 pub mod legacy;
 pub mod metadata;
+pub mod phrase;
 pub mod range_set;
 pub mod readiness;
 pub mod reason;

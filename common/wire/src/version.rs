@@ -50,8 +50,16 @@ features! {
     /// A lifecycle record has its learner's purpose and its region's keys. Older members would drop
     /// both.
     LearnerPurposes: 17, "the recorded [purpose of each learner](membership.md#learners)";
+    /// Placement records the keys whose replicas differ without a majority. An older store would
+    /// follow a later majority.
+    DisputedKeys: 17, "[holding and repairing](damage.md#replicas-differ-without-a-majority) \
+        replicas that differ";
+    /// Placement records that a member has accepted an older copy. Older members would drop that.
+    RecordedCopies: 17, "an accepted copy of placement is remembered after a failover";
     /// Stores compress log entries and snapshots. An older store would append empty entries.
     Compression: 17, "compressed replication and snapshots";
+    /// Events record their subjects. Older members would drop them.
+    EventSubjects: 17, "the subjects of events";
     /// A node's record names a member whose seat is to be handed over. Older members would drop
     /// that mark.
     SeatHandover: 16, "[handing a placement seat to a node](membership.md#move-to-nodes)";

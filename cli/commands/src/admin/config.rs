@@ -8,12 +8,13 @@ use quorate_proto::store_state;
 use quorate_proto::wire::placement::{
     ChangeConfigRequest, ConfigChange, ConfigEntry, GetConfigRequest, ProcessId,
 };
+use quorate_wire::phrase::Subject;
 use serde_json::json;
 
 use super::common::AdminArgs;
 use crate::exit::{CliFailure, CliResult, Code};
-use crate::id::{self, MemberId};
-use crate::output::{self, Table};
+use crate::health::report::ClusterReport;
+use crate::output::{self, Format, Table};
 use crate::settings::dynamic::cluster_setting_advice;
 
 /// Maximum number of processes contacted concurrently.
@@ -52,18 +53,18 @@ pub enum ConfigCommand {
 /// Selects the processes whose settings are read or changed.
 #[derive(Debug, clap::Args)]
 pub struct ConfigArgs {
-    /// A store (s2), a member (placement/1), or all of a kind: stores, placement
+    /// A node, a store (s2), a member (placement/HOST, placement/1), or all: stores, placement
     #[arg(value_name = "PROCESS", value_parser = selector)]
     processes: ProcessSelector,
     #[command(flatten)]
     common: AdminArgs,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct ProcessSelector {
     placement: bool,
     /// `None` selects all processes of the kind.
-    node: Option<u64>,
+    name: Option<String>,
 }
 
 struct SelectedProcess {
@@ -75,19 +76,18 @@ struct SelectedProcess {
 type ConfigResponse = (SelectedProcess, Result<Vec<ConfigEntry>, Error>);
 
 fn selector(text: &str) -> Result<ProcessSelector, String> {
-    let member = id::parse_member(&text.replacen("placement-", "placement/", 1));
-    let (placement, node) = match (text, id::store_id(text), member) {
-        ("stores" | "store", ..) => (false, None),
-        ("placement", ..) => (true, None),
-        (_, Ok(store), _) => (false, Some(store.0)),
-        (_, _, Ok(MemberId::Placement(member))) => (true, Some(member)),
-        _ => {
-            let key = text.split_once('=').map_or(text, |(key, _)| key);
-            let expected = "expected a process: s2, placement/1, stores or placement";
-            return Err(cluster_setting_advice(key).unwrap_or_else(|| expected.to_owned()));
+    if let Some(advice) = cluster_setting_advice(text.split_once('=').map_or(text, |it| it.0)) {
+        return Err(advice);
+    }
+    let (placement, name) = match text {
+        "stores" | "store" => (false, None),
+        "placement" => (true, None),
+        _ if text.contains('=') => {
+            return Err("expected a process: HOST, s2, placement/1, stores or placement".to_owned());
         }
+        _ => (false, Some(text.to_owned())),
     };
-    Ok(ProcessSelector { placement, node })
+    Ok(ProcessSelector { placement, name })
 }
 
 fn assignment(text: &str) -> Result<ConfigChange, &'static str> {
@@ -182,10 +182,21 @@ impl SelectedProcess {
 impl ConfigArgs {
     async fn select(&self) -> CliResult<(PlacementClient, Vec<SelectedProcess>)> {
         let client = self.common.connection.placement_client().await?;
-        let status = client.status().await?;
-        let (ProcessSelector { placement, node }, cluster_id) = (self.processes, status.cluster_id);
+        let ProcessSelector { placement, name } = &self.processes;
+        let is_for_people = self.common.output_args.format() == Format::Table;
+        let report = ClusterReport::fetch(&client).await?;
+        let (status, names) = (report.status.clone(), report.names());
+        let cluster_id = status.cluster_id;
+        let subject = name.as_ref().map(|name| names.server(name)).transpose()?;
+        let (is_member, node) = subject.map(Subject::to_wire).unzip();
+        let placement = is_member.unwrap_or(*placement);
         let process = |node_id, address| SelectedProcess {
-            name: format!("{}{node_id}", if placement { "placement/" } else { "s" }),
+            name: names
+                .as_node(Subject::new(placement, node_id))
+                .filter(|_| is_for_people)
+                .unwrap_or_else(|| {
+                    format!("{}{node_id}", if placement { "placement/" } else { "s" })
+                }),
             address,
             id: ProcessId { cluster_id, node_id, placement },
         };

@@ -14,7 +14,7 @@ use serde_json::json;
 use super::common::AdminArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::health::{self, report::ClusterReport};
-use crate::id::store_id;
+use crate::names::Intent;
 use crate::output::{self, Format};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -26,9 +26,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct DrainArgs {
     /// Return at once; the leaders keep moving
     #[arg(long)]
-    no_wait: bool,
+    pub(super) no_wait: bool,
     #[command(flatten)]
-    target: DrainTarget,
+    pub(super) target: DrainTarget,
 }
 
 /// The node or store to drain or undrain.
@@ -38,6 +38,15 @@ pub struct DrainTarget {
     name: String,
     #[command(flatten)]
     common: AdminArgs,
+    #[arg(skip)]
+    is_node: bool,
+}
+
+impl DrainTarget {
+    /// Marks the target as an argument of `quorate node`.
+    pub(super) fn into_node(self) -> Self {
+        Self { is_node: true, ..self }
+    }
 }
 
 /// Runs `drain`.
@@ -46,11 +55,12 @@ pub struct DrainTarget {
 /// Placement does not respond or refuses, or some leaders do not move.
 pub async fn drain(args: &DrainArgs) -> CliResult {
     let placement = args.target.common.connection.placement_client().await?;
-    let (store, name) = set_drained(&placement, &args.target, true).await?;
-    let done = format!("{name} is drained");
+    let (store, report) = set_drained(&placement, &args.target, true).await?;
+    let done = format!("{} is drained", report.names().name(store));
     if !args.no_wait {
         await_no_leaders(&placement, store).await.map_err(|failure| failure.after(&done))?;
     }
+    let name = report.names().argument(store);
     let unit = if name == store.to_string() { "store" } else { "node" };
     let leaders = if args.no_wait { "its leaders are moving" } else { "it leads no region" };
     output::note(&format!(
@@ -65,37 +75,33 @@ pub async fn drain(args: &DrainArgs) -> CliResult {
 /// Placement does not respond or refuses.
 pub async fn undrain(target: &DrainTarget) -> CliResult {
     let placement = target.common.connection.placement_client().await?;
-    let (_, name) = set_drained(&placement, target, false).await?;
-    output::note(&format!("{name} is no longer drained"));
+    let (store, report) = set_drained(&placement, target, false).await?;
+    output::note(&format!("{} is no longer drained", report.names().name(store)));
     Ok(())
 }
 
-/// Makes the change. Returns the store, and its name for messages.
+/// Makes the change. Returns the store, and the report from before the change.
 async fn set_drained(
     placement: &PlacementClient,
-    DrainTarget { name, common }: &DrainTarget,
+    DrainTarget { name, common, is_node }: &DrainTarget,
     drained: bool,
-) -> Result<(StoreId, String), CliFailure> {
+) -> CliResult<(StoreId, ClusterReport)> {
     let report = ClusterReport::fetch(placement).await?;
     let (feature, version) = (Feature::LeaderEviction, report.status.cluster_version);
     if !allows(version, feature) {
         return Err(CliFailure::error(reason::command_needs_version(feature, version)));
     }
-    let node = report.find_node(name).map(|node| StoreId(node.store_id));
-    let store = node.or_else(|| store_id(name).ok()).ok_or_else(|| {
-        CliFailure::error(format!("{name:?} does not name one node or store: see `quorate status`"))
-    })?;
+    let store = match is_node {
+        true => report.names().node(name, Intent::Operate)?,
+        false => report.names().store(name, Intent::Operate)?,
+    };
     let request = DrainStoreRequest { store_id: store.get(), drained };
-    placement.drain_store(request).await.map_err(|error| {
-        let mut failure = CliFailure::from(error);
-        failure.message = report.with_node_names(&failure.message);
-        failure
-    })?;
+    placement.drain_store(request).await.map_err(|it| report.names().failure(it))?;
     if common.output_args.format() == Format::Json {
         let summary = json!({ "store": store.to_string(), "drained": drained });
         output::emit_done(&format!("{summary}\n"))?;
     }
-    Ok((store, report.name_of(&store.to_string())))
+    Ok((store, report))
 }
 
 async fn await_no_leaders(placement: &PlacementClient, store: StoreId) -> CliResult {

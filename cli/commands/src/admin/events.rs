@@ -3,21 +3,25 @@
 //! Placement retains the most recent events. If the stream breaks, `--follow` resumes at the next
 //! leader after the last sequence number received, so no retained event is missed or duplicated.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use quorate_client::PlacementClient;
-use quorate_proto::wire::placement::{Event, EventsRequest};
+use quorate_wire::phrase::Subject;
+pub use quorate_wire::placement::Event;
+use quorate_wire::placement::EventsRequest;
 use serde_json::{Value, json};
 
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
-use crate::health::report::ClusterReport;
+use crate::names::Names;
 use crate::output::{self, Format, Table};
 
 /// Delay before reconnecting.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// Maximum number of consecutive reconnects without an event.
 const MAX_RECONNECTS: u32 = 20;
+/// The time for which a follower reuses the names, which can pass to other nodes.
+const NAMES_TTL: Duration = Duration::from_secs(1);
 
 /// Lists events.
 #[derive(Clone, Debug, clap::Args)]
@@ -42,28 +46,36 @@ pub async fn events(args: &EventsArgs) -> CliResult {
     let placement = args.connection.placement_client().await?;
     let format = args.output_args.format();
     let request = EventsRequest { follow: args.follow, after: 0, limit: args.limit.max(1) };
-    // Programs get the ids that they know.
-    let names = match format {
-        Format::Table => ClusterReport::fetch(&placement).await.unwrap_or_default(),
-        Format::Plain | Format::Json => ClusterReport::default(),
-    };
-    let named = |event: &Event| match event.kind.as_str() {
-        // This event says which id belongs to which node.
-        "node-joined" => event.clone(),
-        _ => Event { text: names.with_node_names(&event.text), ..event.clone() },
-    };
     if args.follow {
         // Print one line per event in every output format.
-        let show = |event: &Event| output::emit(&line(&named(event), format)).map(|()| true);
-        return follow(&placement.until(None), request, show).await;
+        let show = |event: &Event| output::emit(&line(event, format)).map(|()| true);
+        return follow(&placement.until(None), request, format, show).await;
     }
     let events = fetch_retained(&placement, request).await?;
+    let names = names_for(&placement, format).await;
     let mut table = Table::new(&["at", "severity", "event", "what"]).with_sentences(&["what"]);
-    events.iter().for_each(|event| table.push(row(&named(event))));
+    events.iter().for_each(|event| table.push(row(&named(event, &names))));
     output::emit(&match format {
         Format::Json => format!("{}\n", Value::Array(events.iter().map(to_json).collect())),
         Format::Table | Format::Plain => table.render(format),
     })
+}
+
+/// Fetches the names to show. Programs get the ids that they know, as do people if this fails.
+async fn names_for(placement: &PlacementClient, format: Format) -> Names {
+    match format {
+        Format::Table => Names::fetch(placement).await.unwrap_or_default(),
+        Format::Plain | Format::Json => Names::default(),
+    }
+}
+
+/// Returns an event whose text has nodes under their names.
+pub fn named(event: &Event, names: &Names) -> Event {
+    match event.kind.as_str() {
+        // This event says which id belongs to which node.
+        "node-joined" => event.clone(),
+        _ => Event { text: names.render(&event.text, &event.mentions), ..event.clone() },
+    }
 }
 
 /// Returns the events that placement has retained, oldest first.
@@ -72,7 +84,7 @@ pub async fn fetch_retained(
     request: EventsRequest,
 ) -> CliResult<Vec<Event>> {
     let mut events = Vec::new();
-    let mut stream = placement.events(request).await?;
+    let mut stream = placement.full_events(request).await?;
     loop {
         let next = tokio::time::timeout_at(placement.deadline().into(), stream.message()).await;
         match next.map_err(stream_error)?.map_err(stream_error)? {
@@ -86,18 +98,20 @@ fn stream_error(status: impl std::fmt::Display) -> CliFailure {
     CliFailure::unavailable(format!("placement's event stream failed: {status}; try again"))
 }
 
-/// Passes each event to `on_event` until it returns false.
+/// Passes each event, with its text for `format`, to `on_event` until it returns false.
 ///
 /// # Errors
 /// Placement stops responding, or `on_event` fails.
 pub async fn follow(
     placement: &PlacementClient,
     mut request: EventsRequest,
+    format: Format,
     mut on_event: impl FnMut(&Event) -> CliResult<bool>,
 ) -> CliResult {
     let mut attempts = 0;
+    let (mut names, mut names_expire) = (Names::default(), Instant::now());
     loop {
-        let mut stream = placement.events(request).await?;
+        let mut stream = placement.full_events(request).await?;
         let end_reason = loop {
             match stream.message().await {
                 Ok(Some(event)) => {
@@ -107,7 +121,11 @@ pub async fn follow(
                     }
                     attempts = 0;
                     request.after = event.sequence;
-                    if !on_event(&event)? {
+                    if Instant::now() >= names_expire {
+                        names = names_for(placement, format).await;
+                        names_expire = Instant::now() + NAMES_TTL;
+                    }
+                    if !on_event(&named(&event, &names))? {
                         return Ok(());
                     }
                 }
@@ -159,6 +177,7 @@ pub fn to_json(event: &Event) -> Value {
         "severity": event.severity,
         "event": event.kind,
         "what": event.text,
+        "subjects": event.mentions.iter().map(|it| Subject::from(it).to_string()).collect::<Value>(),
         "region": if event.region_id == 0 { Value::Null } else { json!(format!("r{}", event.region_id)) },
         "node": if event.node_id == 0 { Value::Null } else { json!(event.node_id) },
     })
@@ -178,6 +197,7 @@ mod tests {
             text: "r7 s4 ready, waiting for a partner".to_owned(),
             region_id: 7,
             node_id: 4,
+            ..Event::default()
         };
         assert_eq!(
             line(&event, Format::Plain),

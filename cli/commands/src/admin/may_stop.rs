@@ -14,7 +14,7 @@ use crate::output::{self, Format};
 /// Checks whether one process may be stopped now.
 #[derive(Clone, Debug, clap::Args)]
 pub struct MayStopArgs {
-    /// A node (node/HOST), a store (s2), a placement member (placement/2 or its name), or HOST:PORT
+    /// A node (HOST), a store (s2), a placement member (placement/2 or its name), or HOST:PORT
     process: String,
     /// Seconds to wait for stopping to become safe
     #[arg(long, value_name = "SECONDS", default_value_t = 0,

@@ -2,17 +2,20 @@
 
 use std::time::SystemTime;
 
+use quorate_proto::RegionId;
 use quorate_proto::wire::placement::change_member_request::Action;
 use quorate_proto::wire::placement::{
-    ChangeMemberRequest, Event, EventsRequest, MemberLifecycle, MembersRequest,
+    ChangeMemberRequest, EventsRequest, MemberLifecycle, MembersRequest,
 };
-use quorate_proto::{RegionId, StoreId};
+use quorate_wire::placement::Event;
 use serde_json::{Value, json};
 
+use super::common::emit_with_legend;
 use super::events;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
-use crate::id::{GroupId, MemberId, parse_group, parse_member, store_id};
+use crate::id::{GroupId, MemberId, parse_group, parse_member};
+use crate::names::{Intent, Names};
 use crate::output::{self, Format, Table};
 
 /// Manages membership changes. A member is written as r7/s4 (the replica of region r7 on store s4)
@@ -53,9 +56,8 @@ pub enum MemberCommand {
     Remove(MemberArgs),
     /// Remove the learners of unknown purpose that no rule needs; `hold` those to keep first
     Prune {
-        /// Remove only the learners on this store: s4
-        #[arg(value_parser = store_id)]
-        store: Option<StoreId>,
+        /// Remove only the learners on this node or store: HOST or s4
+        store: Option<String>,
         #[command(flatten)]
         output_args: output::OutputArgs,
         #[command(flatten)]
@@ -65,18 +67,18 @@ pub enum MemberCommand {
     Replace {
         #[command(flatten)]
         change: MemberArgs,
-        /// The replacement store or placement member: s5, placement/5 or 5
-        #[arg(long, value_name = "ID", value_parser = node)]
-        with: u64,
+        /// The replacement node, store or placement member: HOST, s5, placement/5 or 5
+        #[arg(long, value_name = "NAME")]
+        with: String,
     },
 }
 
 /// Arguments of a membership change.
 #[derive(Clone, Debug, clap::Args)]
 pub struct MemberArgs {
-    /// The member: r7/s4 or placement/4
+    /// The member: r7/HOST, r7/s4, placement/HOST or placement/4
     #[arg(value_parser = parse_member)]
-    member: MemberId,
+    member: (GroupId, String),
     /// Let remove or demote leave fewer voters than configured; quorum checks still apply
     #[arg(long)]
     force: bool,
@@ -84,12 +86,6 @@ pub struct MemberArgs {
     output_args: output::OutputArgs,
     #[command(flatten)]
     connection: ConnectArgs,
-}
-
-fn node(text: &str) -> Result<u64, String> {
-    let number = text.strip_prefix("placement/").or(text.strip_prefix('s')).unwrap_or(text);
-    let number = number.parse();
-    number.map_err(|_| "a store is written as s5, a placement member as placement/5".to_owned())
 }
 
 /// Runs the command.
@@ -101,14 +97,16 @@ pub async fn member(command: MemberCommand) -> CliResult {
         MemberCommand::List { group, output_args, connection } => {
             let placement = connection.placement_client().await?;
             let members = placement.lifecycles(members_request(group)).await?;
-            return output::emit(&table(&members, SystemTime::now()).render(output_args.format()));
+            let format = output_args.format();
+            let text = table(&members, SystemTime::now()).render(format);
+            return emit_with_legend(&placement, format, &text).await;
         }
         MemberCommand::Watch { group, output_args, connection } => {
             let placement = connection.job_placement_client().await?;
             let format = output_args.format();
             let request = EventsRequest { follow: true, after: 0, limit: 1 };
             let mut first = true;
-            return events::follow(&placement, request, |event| {
+            return events::follow(&placement, request, format, |event| {
                 // The stream starts with the last past event; skip it if it is over a minute old.
                 let old = std::mem::take(&mut first)
                     && output::elapsed_since(event.at_ms, SystemTime::now()).as_secs() > 60;
@@ -120,7 +118,10 @@ pub async fn member(command: MemberCommand) -> CliResult {
             .await;
         }
         MemberCommand::Prune { store, output_args, connection } => {
-            let learners = connection.placement_client().await?.prune_learners(store).await?;
+            let placement = connection.placement_client().await?;
+            let names = Names::fetch_for(&placement, store.as_slice()).await?;
+            let store = store.map(|name| names.store(&name, Intent::Destroy)).transpose()?;
+            let learners = placement.prune_learners(store).await?;
             return output::emit(&match (output_args.format(), learners) {
                 (Format::Json, _) => format!("{}\n", json!({ "learners": learners })),
                 (Format::Plain, _) => format!("{learners}\n"),
@@ -131,19 +132,31 @@ pub async fn member(command: MemberCommand) -> CliResult {
                 ),
             });
         }
-        MemberCommand::Promote(change) => (Action::Promote, change, 0),
-        MemberCommand::Demote(change) => (Action::Demote, change, 0),
-        MemberCommand::Hold(change) => (Action::Hold, change, 0),
-        MemberCommand::Release(change) => (Action::Release, change, 0),
-        MemberCommand::Cancel(change) => (Action::Cancel, change, 0),
-        MemberCommand::Remove(change) => (Action::Remove, change, 0),
-        MemberCommand::Replace { change, with } => (Action::Replace, change, with),
+        MemberCommand::Promote(change) => (Action::Promote, change, None),
+        MemberCommand::Demote(change) => (Action::Demote, change, None),
+        MemberCommand::Hold(change) => (Action::Hold, change, None),
+        MemberCommand::Release(change) => (Action::Release, change, None),
+        MemberCommand::Cancel(change) => (Action::Cancel, change, None),
+        MemberCommand::Remove(change) => (Action::Remove, change, None),
+        MemberCommand::Replace { change, with } => (Action::Replace, change, Some(with)),
     };
-    let (region_id, node_id) = change.member.to_wire();
+    let placement = change.connection.placement_client().await?;
+    let (group, name) = &change.member;
+    let names = Names::fetch_for(&placement, &[name, with.as_ref().unwrap_or(name)]).await?;
+    let resolve = |name: &str, intent| match group {
+        GroupId::Region(region) => names.store(name, intent).map(|store| (region.0, store.0)),
+        GroupId::Placement => names.member(name, intent).map(|member| (0, member.0)),
+    };
+    let intent = match action {
+        Action::Promote | Action::Hold | Action::Release => Intent::Operate,
+        Action::Demote | Action::Cancel | Action::Remove | Action::Replace => Intent::Destroy,
+    };
+    let (region_id, node_id) = resolve(name, intent)?;
+    let member = MemberId::from_wire(region_id, node_id);
+    let (_, with) = with.map_or(Ok((0, 0)), |name| resolve(&name, Intent::Operate))?;
     if action == Action::Replace && with == node_id {
         return Err(CliFailure::error(format!(
-            "{} cannot replace itself: name another member with --with",
-            change.member
+            "{member} cannot replace itself: name another member with --with"
         )));
     }
     let request = ChangeMemberRequest {
@@ -154,12 +167,12 @@ pub async fn member(command: MemberCommand) -> CliResult {
         force: change.force,
         preview: false,
     };
-    let placement = change.connection.placement_client().await?;
-    let partners = placement.preview_member_change(request).await?;
+    let partners =
+        placement.preview_member_change(request).await.map_err(|it| names.failure(it))?;
     if !partners.is_empty() {
-        output::note(&partner_notice(region_id, &change.member, &partners));
+        output::note(&names.annotate(&partner_notice(region_id, &member, &partners)));
     }
-    let operator = placement.change_member(request).await?;
+    let operator = placement.change_member(request).await.map_err(|it| names.failure(it))?;
     let message = match action {
         Action::Promote => "will be promoted once it is ready",
         Action::Demote => "will be demoted to learner",
@@ -169,17 +182,14 @@ pub async fn member(command: MemberCommand) -> CliResult {
         Action::Remove => "will be removed",
         Action::Replace => "will be replaced",
     };
+    let message = names.annotate(&format!("{member} {message}"));
     if region_id == 0 && !matches!(action, Action::Hold | Action::Release) {
         // Changes to placement's own Raft group run without an operator, so there is no operator id
         // to print.
-        output::note(&format!("{} {message}; see `quorate member watch placement`", change.member));
+        output::note(&format!("{message}; see `quorate member watch placement`"));
         return Ok(());
     }
-    super::operator::report_accepted(
-        operator,
-        &format!("{} {message}", change.member),
-        change.output_args.format(),
-    )
+    super::operator::report_accepted(operator, &message, change.output_args.format())
 }
 
 /// Formats the notice that lists the other members affected by a change.
@@ -286,7 +296,5 @@ mod tests {
         assert!(!is_member_event_of(&event("member-ready", 8), seven));
         assert!(!is_member_event_of(&event("leader-lost", 7), seven));
         assert!(is_member_event_of(&event("member-ready", 0), Some(GroupId::Placement)));
-        assert_eq!(node("s5"), Ok(5));
-        assert_eq!(node("placement/5"), Ok(5));
     }
 }

@@ -1,6 +1,5 @@
 //! `quorate node list|drain|undrain|remove`: manages the processes of `quorate start`.
 
-use quorate_proto::StoreId;
 use quorate_wire::placement::RemoveStoreRequest;
 use serde_json::json;
 
@@ -9,6 +8,8 @@ use super::drain::{DrainArgs, DrainTarget, drain, undrain};
 use super::{status, store};
 use crate::exit::{CliFailure, CliResult};
 use crate::health::report::ClusterReport;
+use crate::health::zones;
+use crate::names::Intent;
 use crate::output::{self, Format};
 
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -57,8 +58,10 @@ pub async fn node(command: NodeCommand) -> CliResult {
                 Format::Json => format!("{}\n", status::nodes_json(&report)),
             })
         }
-        NodeCommand::Drain(args) => drain(&args).await,
-        NodeCommand::Undrain(target) => undrain(&target).await,
+        NodeCommand::Drain(args) => {
+            drain(&DrainArgs { target: args.target.into_node(), ..args }).await
+        }
+        NodeCommand::Undrain(target) => undrain(&target.into_node()).await,
         NodeCommand::Remove(args) => remove(args).await,
     }
 }
@@ -67,22 +70,20 @@ async fn remove(args: NodeRemoveArgs) -> CliResult {
     let NodeRemoveArgs { node: name, dead, shrink, no_wait, cancel, common } = args;
     let placement = common.connection.placement_client().await?;
     let report = ClusterReport::fetch(&placement).await?;
-    let present = report.find_node(&name);
-    let node = present.or_else(|| report.find_former_node(&name)).ok_or_else(|| {
+    let intent = if cancel { Intent::Operate } else { Intent::Destroy };
+    let id = report.names().node(&name, intent)?;
+    let present = report.nodes().iter().find(|node| node.store_id == id.0);
+    let node = present.or_else(|| report.former_node(id)).ok_or_else(|| {
         CliFailure::error(format!("{name:?} does not name one node: see `quorate node list`"))
     })?;
-    let (address, id) = (&node.address, StoreId(node.store_id));
+    let address = &node.address;
     let name = report.node_name(node);
     if dead {
         store::check_stopped(&report, id, &common.connection).await?;
     }
     let dead = dead || (present.is_none() && !cancel);
     let request = RemoveStoreRequest { store_id: id.get(), cancel, dead, with_store_id: 0, shrink };
-    let replicas = placement.remove_node(request).await.map_err(|error| {
-        let mut failure = CliFailure::from(error);
-        failure.message = report.with_node_names(&failure.message);
-        failure
-    })?;
+    let replicas = placement.remove_node(request).await.map_err(|it| report.names().failure(it))?;
     output::note(&match (cancel, present) {
         (true, _) => format!("removal cancelled: {name} stays"),
         (false, None) => format!("{name} has been removed already"),
@@ -90,6 +91,9 @@ async fn remove(args: NodeRemoveArgs) -> CliResult {
             format!("{name} is leaving: {} to move", output::plural(replicas, "replica"))
         }
     });
+    if !cancel {
+        zones::warn_of_removal(&placement, &report, id).await;
+    }
     if common.output_args.format() == Format::Json {
         let summary = json!({ "node": address, "store": id.to_string(), "replicas": replicas });
         output::emit_done(&format!("{summary}\n"))?;
@@ -97,5 +101,5 @@ async fn remove(args: NodeRemoveArgs) -> CliResult {
     if cancel || no_wait || present.is_none() {
         return Ok(());
     }
-    store::watch(&placement, &report, id, replicas, &common.connection).await
+    store::watch(&placement, report.names(), id, replicas, &common.connection).await
 }

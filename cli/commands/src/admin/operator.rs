@@ -1,12 +1,12 @@
 //! `quorate operator list|show|cancel`: placement's scheduling operators, their steps and reasons.
 
+use super::common::{AdminArgs, emit_with_legend};
 use std::fmt::Write as _;
 use std::time::SystemTime;
 
 use quorate_proto::wire::placement::OperatorStatus;
 use serde_json::{Value, json};
 
-use super::common::AdminArgs;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Format, Table};
@@ -52,7 +52,8 @@ pub async fn operator(command: OperatorCommand) -> CliResult {
                 let all: Vec<Value> = operators.iter().map(to_json).collect();
                 return output::emit(&format!("{}\n", Value::Array(all)));
             }
-            output::emit(&table(&operators, SystemTime::now()).render(format))
+            let text = table(&operators, SystemTime::now()).render(format);
+            emit_with_legend(&placement, format, &text).await
         }
         OperatorCommand::Show { operator, common } => {
             let placement = common.connection.placement_client().await?;
@@ -63,11 +64,12 @@ pub async fn operator(command: OperatorCommand) -> CliResult {
                 )));
             };
             let now = SystemTime::now();
-            output::emit(&match common.output_args.format() {
+            let text = match common.output_args.format() {
                 Format::Table => format_steps(found, now),
                 Format::Plain => table(std::slice::from_ref(found), now).render(Format::Plain),
                 Format::Json => format!("{}\n", to_json(found)),
-            })
+            };
+            emit_with_legend(&placement, common.output_args.format(), &text).await
         }
         OperatorCommand::Cancel { operator, connection } => {
             connection.placement_client().await?.cancel_operator(operator).await?;

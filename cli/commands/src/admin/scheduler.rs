@@ -4,6 +4,7 @@
 use quorate_proto::wire::placement::SchedulerStatus;
 use serde_json::json;
 
+use crate::admin::common::emit_with_legend;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::CliResult;
 use crate::output::{self, Table};
@@ -41,8 +42,9 @@ pub enum SchedulerCommand {
 pub async fn scheduler(command: SchedulerCommand) -> CliResult {
     let (name, connection, paused) = match command {
         SchedulerCommand::List { output_args, connection } => {
-            let schedulers = connection.placement_client().await?.schedulers().await?;
-            return output::emit(&table(&schedulers).render(output_args.format()));
+            let (placement, format) = (connection.placement_client().await?, output_args.format());
+            let text = table(&placement.schedulers().await?).render(format);
+            return emit_with_legend(&placement, format, &text).await;
         }
         SchedulerCommand::Pause { name, connection } => (name, connection, true),
         SchedulerCommand::Resume { name, connection } => (name, connection, false),

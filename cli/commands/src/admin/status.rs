@@ -8,6 +8,7 @@ use quorate_proto::wire::placement::{CollectionStatus, MemberStatus, ProcessBuil
 use quorate_proto::{StoreId, store_state};
 use quorate_server::build_info;
 use quorate_wire::advice::Advice;
+use quorate_wire::phrase::Subject;
 use quorate_wire::placement::NodeStatus;
 use serde_json::{Value, json};
 
@@ -75,23 +76,25 @@ fn render(
     let (status, builds) = (&report.status, builds(report));
     let (members, stores) = (members(&status.members), stores(&status.stores));
     let gc_line = status.collection.as_ref().and_then(safe_point_line);
-    let tls = transport::lines(&status.transports, crate::cert::now_ms());
+    let mut transports = status.transports.clone();
+    for transport in transports.iter_mut().filter(|_| format == Format::Table) {
+        if let Some(subject) = report.names().subject(&transport.process) {
+            transport.process = report.names().name(subject);
+        }
+    }
+    let tls = transport::lines(&transports, crate::cert::now_ms());
     let program = format!("quorate {} ({})", build_info::VERSION, build_info::commit());
     match format {
         Format::Table => {
-            let advice: String = health
-                .advice
-                .iter()
-                .map(|it| output::fold_to_terminal(&it.to_string()) + "\n")
-                .collect();
+            let warnings = health.zone_warnings.iter().map(|it| format!("warning: {it}"));
+            let lines = warnings.chain(health.advice.iter().map(ToString::to_string));
+            let advice: String = lines.map(|line| output::fold_to_terminal(&line) + "\n").collect();
             let health = output::fold_to_terminal(&health.to_string());
             let gc_line = gc_line
                 .map(|message| output::fold_to_terminal(&message) + "\n")
                 .unwrap_or_default();
-            let tls: String = tls
-                .iter()
-                .map(|line| output::fold_to_terminal(&report.with_node_names(line)) + "\n")
-                .collect();
+            let tls: String =
+                tls.iter().map(|line| output::fold_to_terminal(line) + "\n").collect();
             let tables: Vec<String> = tables(report).iter().map(|it| it.render(format)).collect();
             let tables = tables.join("\n");
             let lead = lead.map(|it| output::fold_to_terminal(&it) + "\n").unwrap_or_default();
@@ -111,9 +114,14 @@ fn render(
             let lead = lead.map(|it| format!("clock\t{it}\n")).unwrap_or_default();
             let nodes = nodes(report).render_labelled("node");
             let advice: String = health.advice.iter().map(|it| format!("advice\t{it}\n")).collect();
+            let warnings: String = health
+                .zone_warnings
+                .iter()
+                .map(|it| format!("warning\t{}\n", output::cell_text(&json!(it))))
+                .collect();
             format!(
                 "health\t{health}\n{tls}{gc_line}program\t{program}\n{members}{stores}{builds}\
-                 {lead}{nodes}{advice}"
+                 {lead}{nodes}{advice}{warnings}"
             )
         }
         Format::Json => format!("{}\n", to_json(report, health, clock)),
@@ -124,7 +132,14 @@ fn render(
 pub fn to_json(report: &ClusterReport, health: &Health, clock: Option<ClockLead>) -> Value {
     let (status, builds) = (&report.status, builds(report));
     let links = report.broken_links().iter().map(|it| json!({ "from": it.from, "to": it.to }));
-    let step = |it: &Advice| json!({ "condition": it.condition, "action": it.action, "command": it.command });
+    let step = |it: &Advice| {
+        json!({
+            "condition": it.condition,
+            "action": it.action,
+            "command": it.command,
+            "subjects": it.subjects.iter().map(Subject::to_string).collect::<Value>(),
+        })
+    };
     let mut document = json!({
         "cluster_id": status.cluster_id.to_string(),
         "cluster_version": status.cluster_version,
@@ -132,7 +147,7 @@ pub fn to_json(report: &ClusterReport, health: &Health, clock: Option<ClockLead>
         "commit": build_info::commit(),
         "health": health.level.to_string(),
         "troubles": health.problems,
-        "drained": health.drained,
+        "drained": Vec::from_iter(health.drained.iter().map(|(name, _)| name)),
         "saturated": health.saturated,
         "survives_store_failures": health.tolerated_store_failures,
         "survives_placement_failures": health.tolerated_member_failures,
@@ -166,6 +181,8 @@ pub fn to_json(report: &ClusterReport, health: &Health, clock: Option<ClockLead>
     let reasons = report.settling().map(|it| &it.reasons);
     document["settled"] = json!(reasons.map(Vec::is_empty));
     document["unsettled_reasons"] = json!(reasons);
+    document["survives_zone_loss"] = json!(health.survives_zone_loss);
+    document["zone_warnings"] = json!(health.zone_warnings);
     document
 }
 
@@ -230,7 +247,7 @@ fn tables(report: &ClusterReport) -> Vec<Table> {
     separate_stores.retain(|entry| {
         let name = health::store_id(entry).to_string();
         report.node_of(&name).is_none()
-            && report.find_former_node(&name).is_none()
+            && report.former_node(health::store_id(entry)).is_none()
             && !(has_nodes && entry.state == store_state::LEFT)
     });
     separate_stores.sort_by(|one, other| zone(one).cmp(&zone(other)));

@@ -1,9 +1,10 @@
 //! Finds the cluster that a command connects to.
 //!
 //! In order of precedence: `--placement`, `QUORATE_PLACEMENT`, the data directory in
-//! `QUORATE_CLUSTER`, the nearest `data/dev/cluster.toml` in or above the current directory, and
-//! the cluster that `quorate up` started last.
+//! `QUORATE_CLUSTER`, the nearest `data/dev/cluster.toml` in or above the current directory, the
+//! cluster that `quorate up` started last, and this machine's packaged node.
 
+use std::convert::Infallible;
 use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,8 +15,10 @@ use quorate_engine::{create_dir_durably, write_durably};
 
 use super::description::{ClusterDescription, FILE};
 use super::members;
+use super::packaged::PackagedNode;
 use super::tls::TlsArgs;
 use crate::exit::{CliFailure, CliResult};
+use crate::names::node_address;
 
 /// The default data directory of `quorate up`.
 pub(crate) const DEFAULT_DATA: &str = "data/dev";
@@ -29,9 +32,10 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Flags for connecting to a cluster.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ConnectArgs {
-    /// Placement addresses; one reachable member is enough. Default: the cluster `quorate up`
-    /// started.
-    #[arg(long, env = "QUORATE_PLACEMENT", value_name = "HOST:PORT,…", value_delimiter = ',')]
+    /// Nodes or placement members; one that is reachable is enough. Default: the cluster `quorate up`
+    /// started, or else that of /etc/quorate/node.toml.
+    #[arg(long, env = "QUORATE_PLACEMENT", value_name = "HOST[:PORT],…", value_delimiter = ',',
+          value_parser = |name: &str| Ok::<_, Infallible>(node_address(name)))]
     pub placement: Vec<String>,
     /// Seconds that the command may take, or that a long job may go without progress. Default: 10
     /// for each request, and more in long jobs.
@@ -50,6 +54,8 @@ enum TargetCluster {
     Named(Vec<String>),
     /// The local cluster, with its data directory.
     Local(PathBuf, Box<ClusterDescription>),
+    /// The cluster of this machine's node.
+    Packaged(Box<PackagedNode>),
 }
 
 impl TargetCluster {
@@ -61,6 +67,9 @@ impl TargetCluster {
         match self {
             Self::Named(addresses) => {
                 Ok(PlacementClient::connect_with(dialer, 0, addresses, options).await?)
+            }
+            Self::Packaged(node) => {
+                Ok(PlacementClient::connect_with(dialer, 0, &node.addresses, options).await?)
             }
             Self::Local(dir, cluster) => {
                 let placement = cluster.connect_with(dialer, options).await?;
@@ -92,6 +101,11 @@ impl ConnectArgs {
         if !self.placement.is_empty() {
             return Ok(TargetCluster::Named(self.placement.clone()));
         }
+        if local_dir()?.is_none()
+            && let Some(node) = PackagedNode::find()?
+        {
+            return Ok(TargetCluster::Packaged(Box::new(node)));
+        }
         local().map(|(dir, cluster)| TargetCluster::Local(dir, Box::new(cluster)))
     }
 
@@ -102,6 +116,7 @@ impl ConnectArgs {
     pub fn dialer(&self) -> CliResult<Dialer> {
         let dialer = match self.target() {
             Ok(TargetCluster::Local(_, cluster)) => self.tls.dialer(cluster.certificate_dir())?,
+            Ok(TargetCluster::Packaged(node)) => node.dialer(&self.tls)?,
             Ok(TargetCluster::Named(_)) | Err(_) => self.tls.dialer(None)?,
         };
         let Some(name) = &self.tls_server_name else { return Ok(dialer) };
@@ -166,14 +181,13 @@ impl ConnectArgs {
         self.target()?.connect(self.dialer()?, options).await
     }
 
-    /// Returns true if a placement member responds and knows no leader.
-    pub(crate) async fn is_placement_leaderless(&self) -> bool {
-        let (Ok(target), Ok(dialer)) = (self.target(), self.dialer()) else { return false };
-        let addresses = match target {
+    /// Returns the addresses at which a command looks for placement.
+    pub(crate) fn addresses(&self) -> CliResult<Vec<String>> {
+        Ok(match self.target()? {
             TargetCluster::Named(addresses) => addresses,
             TargetCluster::Local(_, cluster) => cluster.placement_addresses(),
-        };
-        PlacementClient::is_leaderless(dialer, &addresses).await
+            TargetCluster::Packaged(node) => node.addresses,
+        })
     }
 }
 
@@ -182,12 +196,7 @@ impl ConnectArgs {
 /// # Errors
 /// No local cluster is found.
 pub fn local() -> CliResult<(PathBuf, ClusterDescription)> {
-    let here = env::current_dir().map_err(|error| {
-        CliFailure::error(format!("the current directory cannot be read: {error}"))
-    })?;
-    let explicit_dir =
-        env::var_os(DATA_VARIABLE).filter(|name| !name.is_empty()).map(PathBuf::from);
-    let dir = explicit_dir.or_else(|| nearest(&here)).or_else(recorded_dir).ok_or_else(|| {
+    let dir = local_dir()?.ok_or_else(|| {
         CliFailure::unavailable(
             "no cluster is known: start one with `quorate up`, or name one with \
              --placement HOST:PORT",
@@ -200,6 +209,15 @@ pub fn local() -> CliResult<(PathBuf, ClusterDescription)> {
             dir.display()
         ))),
     }
+}
+
+fn local_dir() -> CliResult<Option<PathBuf>> {
+    let here = env::current_dir().map_err(|error| {
+        CliFailure::error(format!("the current directory cannot be read: {error}"))
+    })?;
+    let explicit_dir =
+        env::var_os(DATA_VARIABLE).filter(|name| !name.is_empty()).map(PathBuf::from);
+    Ok(explicit_dir.or_else(|| nearest(&here)).or_else(recorded_dir))
 }
 
 /// Returns the given data directory, or else that of [`local`].

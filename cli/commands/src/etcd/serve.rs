@@ -24,6 +24,7 @@ const MAX_THREADS: usize = 8;
 /// # Errors
 /// The settings are invalid, or the gateway fails.
 pub fn serve(mut config: EtcdConfig, shutdown: BoxFuture<'static, ()>) -> CliResult {
+    config.placement = config.placement.iter().map(|it| crate::names::node_address(it)).collect();
     config.validate().map_err(CliFailure::error)?;
     if config.placement.is_empty() {
         let (_, cluster) = find::local()?;

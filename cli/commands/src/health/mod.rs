@@ -5,9 +5,11 @@
 pub(crate) mod names;
 mod remedies;
 pub mod report;
+pub(crate) mod roll_call;
 pub mod settling;
 pub(crate) mod stop;
 mod survival;
+pub(crate) mod zones;
 
 use std::fmt;
 
@@ -72,8 +74,8 @@ pub struct Health {
     pub(crate) level: Level,
     /// Descriptions of the problems, most severe first.
     pub(crate) problems: Vec<String>,
-    /// The names of the drained nodes and stores.
-    pub(crate) drained: Vec<String>,
+    /// The names of the drained nodes and stores, and how many regions each still leads.
+    pub(crate) drained: Vec<(String, u32)>,
     /// Descriptions of the saturated stores. They slow their heaviest clients, which is no fault.
     pub(crate) saturated: Vec<String>,
     /// Number of stores that can fail while every region keeps a majority of live, caught-up
@@ -83,6 +85,10 @@ pub struct Health {
     pub(crate) tolerated_member_failures: u64,
     /// Number of nodes that can fail, each with its store and its member. `None` without nodes.
     pub(crate) tolerated_node_failures: Option<u64>,
+    /// Whether any one zone can fail. `None` without zones.
+    pub(crate) survives_zone_loss: Option<bool>,
+    /// Why it cannot, or what else is wrong with the zones.
+    pub(crate) zone_warnings: Vec<String>,
     /// The steps that would end the problems, or else let a cluster of nodes survive more failures.
     pub(crate) advice: Vec<Advice>,
     /// Number of `problems` that may last indefinitely and put no data at risk: unsatisfiable
@@ -119,14 +125,21 @@ impl fmt::Display for Health {
         for problem in self.problems.iter().chain(&self.saturated) {
             write!(f, " · {problem}")?;
         }
-        for name in &self.drained {
+        for (name, leaders) in &self.drained {
             write!(f, " · {name} is drained")?;
+            if *leaders > 0 {
+                write!(f, " but still leads {}", output::plural(*leaders, "region"))?;
+            }
         }
         let unit = if self.tolerated_node_failures.is_some() { "node" } else { "store" };
         match self.tolerated_node_failures.unwrap_or(self.tolerated_store_failures) {
             0 => write!(f, " · survives no {unit} failure")?,
             1 => write!(f, " · survives 1 {unit} failure")?,
             n => write!(f, " · survives {n} {unit} failures")?,
+        }
+        if let Some(survives) = self.survives_zone_loss {
+            let verb = if survives { "survives" } else { "does not survive" };
+            write!(f, " · {verb} the loss of a zone")?;
         }
         write!(
             f,
@@ -196,7 +209,10 @@ pub fn evaluate(report: &ClusterReport) -> Health {
         let problems = match condition.kind.as_str() {
             KEYS_WITHOUT_REGION => &mut severe,
             STORE_DRAINED => {
-                drained.push(report.name_of(&condition.process));
+                let mut serving = status.stores.iter().filter(|it| is_serving(it));
+                let store = serving.find(|it| store_id(it).to_string() == condition.process);
+                let leaders = store.and_then(|it| it.last.as_ref()).map_or(0, |it| it.leader_count);
+                drained.push((report.name_of(&condition.process), leaders));
                 continue;
             }
             RULE_UNSATISFIABLE | STORE_SLOW | STORE_FAILING | CLOCK_WRONG | TIME_AHEAD => {
@@ -238,8 +254,9 @@ pub fn evaluate(report: &ClusterReport) -> Health {
     let members = connected.saturating_sub(voters.count() / 2 + 1) as u64;
     let nodes = survival::node_failures(report, stores, members);
     let mut advice = remedies::remedies(report);
-    if let Some(survived) = nodes.filter(|_| advice.is_empty()) {
-        advice = survival::growth(report, survived);
+    if advice.is_empty() {
+        advice = zones::remedies(report);
+        advice.extend(nodes.into_iter().flat_map(|survived| survival::growth(report, survived)));
     }
     if let Some(learners @ 1..) = report.resilience.as_ref().map(|it| it.unexplained_learners) {
         advice.push(quorate_wire::advice::prune_learners(learners));
@@ -253,6 +270,8 @@ pub fn evaluate(report: &ClusterReport) -> Health {
         tolerated_store_failures: stores,
         tolerated_member_failures: members,
         tolerated_node_failures: nodes,
+        survives_zone_loss: zones::survives(report),
+        zone_warnings: zones::warnings(report),
         advice,
         tolerable_problems,
         regions: status.regions,
@@ -292,7 +311,7 @@ fn describe(report: &ClusterReport, condition: &Condition) -> String {
             )
         }
         STORE_SILENT if name != condition.process => format!("{name} is {}", condition.text),
-        _ => format!("{name} {}", report.with_node_names(&condition.text)),
+        _ => format!("{name} {}", report.names().annotate(&condition.text)),
     }
 }
 
@@ -303,7 +322,7 @@ fn member_problem(report: &ClusterReport, member: &MemberStatus) -> Option<Strin
             return None;
         }
         Some(node) => (format!("placement on {}", report.node_name(node)), "silent"),
-        None => (member.name.clone(), "unreachable"),
+        None => (report.name_of(&member.name), "unreachable"),
     };
     match member.healthy {
         false => Some(format!("{name} is {failed}")),
@@ -327,15 +346,12 @@ fn store_problem(report: &ClusterReport, entry: &StoreStatus) -> Option<String> 
     if report.is_link_broken(&id.to_string(), "placement") {
         return None;
     }
+    let name = report.names().name(id);
     match (entry.state.as_str(), report.node_of(&id.to_string())) {
         (store_state::UP | store_state::LEAVING | store_state::LEFT, _) => None,
-        (_, Some(node)) => Some(format!(
-            "{} is {} ({silent} s)",
-            report.node_name(node),
-            report.node_condition(node)
-        )),
-        (SILENT, None) => Some(format!("{id} silent ({silent} s)")),
-        (state, None) => Some(format!("{id} {} (silent {silent} s)", state.to_lowercase())),
+        (_, Some(node)) => Some(format!("{name} is {} ({silent} s)", report.node_condition(node))),
+        (SILENT, None) => Some(format!("{name} silent ({silent} s)")),
+        (state, None) => Some(format!("{name} {} (silent {silent} s)", state.to_lowercase())),
     }
 }
 
@@ -460,6 +476,16 @@ mod tests {
         let health = super::evaluate(&ClusterReport::new(status, Some(measured)));
         assert_eq!((health.level, health.tolerated_store_failures), (Level::Degraded, 2));
         assert!(health.is_settled());
+    }
+
+    #[test]
+    fn the_leaders_that_remain_on_a_drained_store_are_shown() {
+        let mut status = status();
+        let (kind, process) = (STORE_DRAINED.to_owned(), "s2".to_owned());
+        status.conditions.push(Condition { kind, process, ..Condition::default() });
+        assert!(evaluate(&status).to_string().starts_with("HEALTHY · s2 is drained ·"));
+        status.stores[1].last.as_mut().unwrap().leader_count = 3;
+        assert!(evaluate(&status).to_string().contains("s2 is drained but still leads 3 regions"));
     }
 
     #[test]

@@ -1,28 +1,20 @@
-//! The names and states by which people know a cluster's processes.
-//!
-//! Placement names a process by the id of its store or its member. A node is both, so text for
-//! people uses the node's name instead.
+//! Finds the node, the state and the zone of a process in a report.
 
 use std::collections::BTreeMap;
 
+use quorate_placement::core::cluster::labels::ZONE_LABEL;
 use quorate_placement::core::leader::availability::{SILENT, STORE_SILENT};
 use quorate_proto::wire::placement::StoreStatus;
 use quorate_proto::{StoreId, store_state};
-use quorate_wire::advice::node_name;
 use quorate_wire::placement::NodeStatus;
 
 use super::report::ClusterReport;
 use super::store_id;
 
-/// The label that groups nodes.
-const ZONE_LABEL: &str = "zone";
-
 impl ClusterReport {
     /// Returns a node's name. A node whose address another has taken is the former one of that name.
     pub(crate) fn node_name(&self, node: &NodeStatus) -> String {
-        let is_newer = |it: &NodeStatus| it.address == node.address && it.store_id > node.store_id;
-        let former = if self.nodes().iter().any(is_newer) { "former " } else { "" };
-        format!("{former}{}", node_name(&node.address))
+        self.names().name(StoreId(node.store_id))
     }
 
     /// Returns the node of a store (`s2`) or of a placement member (by its name).
@@ -35,34 +27,7 @@ impl ClusterReport {
 
     /// Returns the name of a process's node, or else of the process.
     pub(crate) fn name_of(&self, process: &str) -> String {
-        self.node_of(process).map_or_else(|| process.to_owned(), |node| self.node_name(node))
-    }
-
-    /// Replaces the stores and members in placement's text by their nodes, except in commands.
-    pub fn with_node_names(&self, text: &str) -> String {
-        // A colon or a dot can also be part of an address.
-        let is_in_word = |c: char| c.is_alphanumeric() || matches!(c, '-' | '_' | '.' | '/' | ':');
-        let (mut named, mut is_command) = (String::new(), false);
-        for piece in text.split_inclusive(|c| !is_in_word(c)) {
-            let word = piece.trim_end_matches(|c| !is_in_word(c)).trim_end_matches(['.', ':']);
-            match self.node_of(word).filter(|_| !is_command) {
-                None => named += word,
-                Some(node) => {
-                    let name = self.node_name(node);
-                    // Placement writes `placement-1 on s1`, which needs the name only once.
-                    let repeated = format!("placement on {name} on ");
-                    if word != StoreId(node.store_id).to_string() {
-                        named += "placement on ";
-                    } else if named.ends_with(&repeated) {
-                        named.truncate(named.len() - format!("{name} on ").len());
-                    }
-                    named += &name;
-                }
-            }
-            named += &piece[word.len()..];
-            is_command ^= piece.ends_with('`');
-        }
-        named
+        self.names().process_name(process)
     }
 
     /// Returns whether a store that belongs to the cluster does not respond.

@@ -1,18 +1,22 @@
 //! Chooses the advice for a cluster's problems. Placement says which removals it would accept, so
 //! no command is advised that would be refused.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use quorate_consensus::host::conditions::ConditionKind;
 use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
 use quorate_proto::wire::placement::{MemberStatus, StoreStatus};
-use quorate_proto::{StoreId, store_state};
+use quorate_proto::{NodeId, StoreId, store_state};
 use quorate_wire::advice::{self, Advice};
+use quorate_wire::phrase::Subject;
 use quorate_wire::placement::store_outlook::Removal;
 
+use super::names::zone;
 use super::report::ClusterReport;
-use super::store_id;
+use super::{store_id, zones};
 use crate::output::{format_duration, plural};
+use crate::settings::node_addresses::is_on_loopback;
 
 /// Maximum number of addresses in a `--join` flag.
 const MAX_SEEDS: usize = 3;
@@ -22,8 +26,11 @@ pub(super) fn remedies(report: &ClusterReport) -> Vec<Advice> {
     let status = &report.status;
     let failed: Vec<&StoreStatus> =
         status.stores.iter().filter(|it| report.has_failed(it)).collect();
-    let mut steps: Vec<Advice> =
-        failed.iter().flat_map(|it| for_failed_store(report, it)).collect();
+    let mut steps = Vec::new();
+    for entry in &failed {
+        let subject = Subject::Store(store_id(entry));
+        steps.extend(for_failed_store(report, entry).into_iter().map(|it| it.about([subject])));
+    }
     if report.lost_majorities() > 0 && !failed.is_empty() {
         let lost: Vec<StoreId> = failed.iter().map(|entry| store_id(entry)).collect();
         let names: Vec<String> = lost.iter().map(|it| report.name_of(&it.to_string())).collect();
@@ -32,13 +39,17 @@ pub(super) fn remedies(report: &ClusterReport) -> Vec<Advice> {
     }
     steps.extend(status.members.iter().filter_map(|member| for_member(report, member)));
     let ends = report.broken_links().iter().flat_map(|link| [&link.from, &link.to]);
+    let linked: BTreeSet<Subject> =
+        ends.clone().filter_map(|it| report.names().subject(it)).collect();
     let mut ends: Vec<String> = ends.map(|process| report.name_of(process)).collect();
     ends.sort_unstable();
     ends.dedup();
-    steps.extend((!ends.is_empty()).then(|| advice::check_network(&ends)));
+    steps.extend(for_broken_links(report, &ends, linked));
     for full in status.conditions.iter().filter(|it| it.kind == ConditionKind::DiskFull.name()) {
         let step = advice::free_space(&report.name_of(&full.process));
-        steps.extend((!steps.contains(&step)).then_some(step));
+        if steps.iter().all(|it| it.action != step.action) {
+            steps.push(step.about(report.names().subject(&full.process)));
+        }
     }
     let present = status.stores.iter().filter(|it| it.state != store_state::LEFT).count();
     let missing = (status.replicas as usize).saturating_sub(present);
@@ -49,12 +60,23 @@ pub(super) fn remedies(report: &ClusterReport) -> Vec<Advice> {
     steps
 }
 
-fn unit(report: &ClusterReport) -> &'static str {
+pub(super) fn unit(report: &ClusterReport) -> &'static str {
     if report.nodes().is_empty() { "store" } else { "node" }
 }
 
 /// Advises to add `what`, which are nodes if the cluster has any.
 pub(super) fn add(report: &ClusterReport, what: &str) -> Advice {
+    start(report, what).with_labels(&zones::new_labels(report, None))
+}
+
+/// Advises to add a node or a store in place of `failed`. `demands` continues its description.
+fn replace(report: &ClusterReport, failed: &StoreStatus, demands: &str) -> Advice {
+    let place = zone(failed).map(|zone| format!(" in zone {zone}")).unwrap_or_default();
+    let what = format!("a {}{place}{demands}", unit(report));
+    start(report, &what).with_labels(&zones::new_labels(report, Some(failed)))
+}
+
+fn start(report: &ClusterReport, what: &str) -> Advice {
     let has_tls = report.status.transports.iter().any(|it| it.tls_mode != "off");
     let running = report.status.members.iter().filter(|member| member.healthy);
     let seeds: Vec<&str> = running.map(|member| member.address.as_str()).take(MAX_SEEDS).collect();
@@ -79,22 +101,20 @@ fn for_failed_store(report: &ClusterReport, entry: &StoreStatus) -> Vec<Advice> 
         steps.push(advice::wait_for(format_args!("the removal of {name}")));
     } else if !is_replaced && outlook.removal() != Removal::Running {
         let address = node.map_or(&store.address, |node| &node.address);
-        steps.push(match address.is_empty() {
+        steps.push(match store.address.is_empty() {
             true => advice::restart(&name, "a free address"),
             false => advice::restart(&name, address),
         });
     }
     let if_lost = match outlook.removal() {
         Removal::Accepted if is_replaced || is_leaving => None,
-        // A shell may expand the brackets of an IPv6 address.
-        Removal::Accepted if node.is_some() && name.contains(['[', ' ']) => {
-            Some(advice::remove_dead_node(&id.to_string()))
+        Removal::Accepted if node.is_some() => {
+            Some(advice::remove_dead_node(&report.names().argument(id)))
         }
-        Removal::Accepted if node.is_some() => Some(advice::remove_dead_node(&name)),
         Removal::Accepted => Some(advice::remove_dead_store(id)),
-        Removal::NeedsStore => Some(add(report, &format!("a {unit}"))),
+        Removal::NeedsStore => Some(replace(report, entry, "")),
         Removal::NeedsEligibleStore => {
-            Some(add(report, &format!("a {unit} that has space and matches the placement rules")))
+            Some(replace(report, entry, " that has space and matches the placement rules"))
         }
         Removal::Blocked | Removal::Running => None,
     };
@@ -118,6 +138,27 @@ fn for_failed_store(report: &ClusterReport, entry: &StoreStatus) -> Vec<Advice> 
     steps
 }
 
+/// Returns the advice for the processes at the `ends` of broken links.
+fn for_broken_links(
+    report: &ClusterReport,
+    ends: &[String],
+    linked: BTreeSet<Subject>,
+) -> Option<Advice> {
+    let stores = report.status.stores.iter().filter_map(|entry| entry.store.as_ref());
+    let stores = stores.map(|store| (StoreId(store.id).to_string(), &store.address));
+    let members = report.status.members.iter().map(|it| (it.name.clone(), &it.address));
+    let (local, other): (Vec<_>, Vec<_>) = stores
+        .chain(members)
+        .filter(|it| ends.contains(&report.name_of(&it.0)))
+        .partition(|it| is_on_loopback(it.1));
+    match local.first().filter(|_| !other.is_empty()) {
+        Some((process, _)) => Some(
+            advice::leave_loopback(&report.name_of(process)).about(report.names().subject(process)),
+        ),
+        None => (!ends.is_empty()).then(|| advice::check_network(ends).about(linked)),
+    }
+}
+
 /// Returns the advice for a placement member that is a process of its own and does not respond.
 fn for_member(report: &ClusterReport, member: &MemberStatus) -> Option<Advice> {
     let is_linked = |name| report.broken_links().iter().any(|it| it.from == name || it.to == name);
@@ -131,6 +172,9 @@ fn for_member(report: &ClusterReport, member: &MemberStatus) -> Option<Advice> {
         Some(new) if new.learner && !member.learner => {
             Some(advice::replace_member(member.id, new.id))
         }
-        Some(_) | None => Some(advice::restart(&member.name, &member.address)),
+        Some(_) | None => {
+            let subject = Subject::Member(NodeId(member.id));
+            Some(advice::restart(&report.names().name(subject), &member.address).about([subject]))
+        }
     }
 }

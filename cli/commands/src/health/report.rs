@@ -7,10 +7,9 @@ use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
 use quorate_placement::core::leader::availability::{SILENT, STORE_SILENT};
 use quorate_proto::wire::placement::{MemberStatus, StatusResponse, StoreStatus};
 use quorate_proto::{StoreId, store_state};
-use quorate_wire::advice::node_name;
 use quorate_wire::placement::{BrokenLink, NodeStatus, ResilienceResponse, StoreOutlook};
 
-use crate::id;
+use crate::names::Names;
 use crate::output;
 
 /// A snapshot of the cluster's status and fault tolerance.
@@ -21,6 +20,7 @@ pub struct ClusterReport {
     /// The fault tolerance, with its `status` field moved out. `None` if the leader runs an older
     /// release.
     pub(crate) resilience: Option<ResilienceResponse>,
+    names: Names,
 }
 
 impl ClusterReport {
@@ -59,7 +59,16 @@ impl ClusterReport {
                 SILENT.clone_into(&mut entry.state);
             }
         }
-        Self { status, resilience }
+        let names = match &resilience {
+            Some(it) => Names::new(&status, &it.nodes, &it.former_nodes),
+            None => Names::new(&status, &[], &[]),
+        };
+        Self { status, resilience, names }
+    }
+
+    /// Returns the names of the cluster's processes.
+    pub fn names(&self) -> &Names {
+        &self.names
     }
 
     /// Returns the nodes, oldest first.
@@ -67,15 +76,9 @@ impl ClusterReport {
         self.resilience.as_ref().map_or(&[], |it| &it.nodes)
     }
 
-    /// Finds a node by its store (`s2`), its address, or its host if that has only one node. The
-    /// name may start with `node/`. An address names the newest node that has it.
-    pub(crate) fn find_node(&self, name: &str) -> Option<&NodeStatus> {
-        find_named(self.nodes(), name)
-    }
-
-    /// Like [`Self::find_node`], among the nodes that were removed or replaced.
-    pub(crate) fn find_former_node(&self, name: &str) -> Option<&NodeStatus> {
-        find_named(&self.resilience.as_ref()?.former_nodes, name)
+    /// Returns the node of a store, if that was removed or replaced.
+    pub(crate) fn former_node(&self, store: StoreId) -> Option<&NodeStatus> {
+        self.resilience.as_ref()?.former_nodes.iter().find(|node| node.store_id == store.0)
     }
 
     /// Returns what can be done about a store that does not respond, if placement has said so.
@@ -121,17 +124,25 @@ impl ClusterReport {
     }
 }
 
-fn find_named<'a>(nodes: &'a [NodeStatus], name: &str) -> Option<&'a NodeStatus> {
-    let name = name.strip_prefix("node/").unwrap_or(name);
-    let by_name = |node: &&NodeStatus| node.address == name || node_name(&node.address) == name;
-    let mut named = nodes.iter().filter(|node| {
-        node.address.rsplit_once(':').is_some_and(|(host, _)| host == name)
-            || id::store_id(name) == Ok(StoreId(node.store_id))
-    });
-    nodes.iter().rfind(by_name).or_else(|| {
-        let newest = named.next_back()?;
-        named.all(|node| node.address == newest.address).then_some(newest)
-    })
+impl Names {
+    /// Fetches the names from the placement leader.
+    ///
+    /// # Errors
+    /// As [`ClusterReport::fetch`].
+    pub async fn fetch(placement: &PlacementClient) -> Result<Self, Error> {
+        Ok(ClusterReport::fetch(placement).await?.names)
+    }
+
+    /// Like [`Self::fetch`], but does not ask placement if all `arguments` are ids.
+    pub(crate) async fn fetch_for(
+        placement: &PlacementClient,
+        arguments: &[impl AsRef<str>],
+    ) -> Result<Self, Error> {
+        match arguments.iter().all(|it| crate::names::is_id(it.as_ref())) {
+            true => Ok(Self::default()),
+            false => Self::fetch(placement).await,
+        }
+    }
 }
 
 /// Prints a warning for each placement rule that the stores cannot satisfy. The caller's change is

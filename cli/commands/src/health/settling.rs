@@ -73,7 +73,7 @@ impl SettlementWatcher {
         };
         let is_current = asked_at - self.started_at >= Duration::from_millis(settling.age_ms);
         Ok(if !settling.reasons.is_empty() {
-            Settlement::Unsettled(report.with_node_names(&settling.reasons.join("; ")))
+            Settlement::Unsettled(report.names().annotate(&settling.reasons.join("; ")))
         } else if is_current || asked_at >= self.deadline {
             Settlement::Settled(Duration::from_millis(settling.quiet_ms))
         } else {

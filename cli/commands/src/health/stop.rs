@@ -13,12 +13,13 @@ use quorate_placement::core::health::holes::KEYS_WITHOUT_REGION;
 use quorate_placement::core::health::links;
 use quorate_proto::store_state;
 use quorate_proto::wire::placement::{MemberStatus, NeededStore, StoreStatus};
-use quorate_proto::{RegionId, StoreId};
+use quorate_proto::{NodeId, RegionId, StoreId};
+use quorate_wire::phrase::Subject;
 
 use super::report::ClusterReport;
-use crate::exit::{CliFailure, CliResult};
+use crate::exit::CliResult;
 use crate::health;
-use crate::id::{self, MemberId};
+use crate::names::Intent;
 
 /// Interval for polling placement.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -47,14 +48,6 @@ impl fmt::Display for StopSafety {
     }
 }
 
-impl StopSafety {
-    fn with_node_names(mut self, report: &ClusterReport) -> Self {
-        let (Self::Safe(reason) | Self::OnlyVoter(reason) | Self::Unsafe(reason)) = &mut self;
-        *reason = report.with_node_names(reason);
-        self
-    }
-}
-
 /// Decides whether the named process may stop. Stopping a store is reported as safe only after
 /// every other live store has sent a new heartbeat, so that a store that has just hung does not
 /// count as live.
@@ -68,23 +61,19 @@ pub(crate) async fn check_stop(placement: &PlacementClient, name: &str) -> CliRe
         let is_last_poll = Instant::now() >= deadline;
         let waited_ms = started_at.elapsed().as_millis() as u64;
         let report = ClusterReport::fetch(placement).await?;
-        let member = report.status.members.iter().find(|it| names_member(name, it));
-        let node = report.find_node(name).or_else(|| {
-            report.nodes().iter().find(|node| member.is_some_and(|it| it.id == node.member_id))
-        });
-        let store = match (node, member) {
-            (Some(node), _) => StoreId(node.store_id),
-            (None, Some(member)) => {
-                return Ok(member_safety(&report, member).with_node_names(&report));
+        let store = match report.names().process(name, Intent::Operate)? {
+            Subject::Store(store) => store,
+            Subject::Member(id) => {
+                let member = report.status.members.iter().find(|it| it.id == id.0);
+                return Ok(member_safety(&report, member.expect("names come from the report")));
             }
-            (None, None) => find_store(&report, name)?,
         };
         let lacks_new_heartbeat = |entry: &StoreStatus| {
             health::is_serving(entry)
                 && health::store_id(entry) != store
                 && (waited_ms..MAX_SILENCE_MS).contains(&entry.silent_ms)
         };
-        let safety = process_safety(&report, store).with_node_names(&report);
+        let safety = process_safety(&report, store);
         if matches!(safety, StopSafety::Unsafe(_)) {
             return Ok(safety);
         }
@@ -100,24 +89,6 @@ pub(crate) async fn check_stop(placement: &PlacementClient, name: &str) -> CliRe
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-fn names_member(name: &str, member: &MemberStatus) -> bool {
-    [&member.name, &member.address].iter().any(|known| *known == name)
-        || id::parse_member(name) == Ok(MemberId::Placement(member.id))
-}
-
-fn find_store(report: &ClusterReport, name: &str) -> CliResult<StoreId> {
-    let mut stores = report.status.stores.iter().filter_map(|entry| entry.store.as_ref());
-    let found = stores.find(|store| {
-        id::store_id(name) == Ok(StoreId(store.id)) || (store.address == name && !name.is_empty())
-    });
-    found.map(|store| StoreId(store.id)).ok_or_else(|| {
-        CliFailure::error(format!(
-            "there is no store or placement member {name:?}: write node/HOST, s2, placement/2 or \
-             HOST:PORT, as `quorate status` shows them"
-        ))
-    })
 }
 
 /// Decides for a store together with the placement member that runs in its process, if any.
@@ -138,7 +109,8 @@ pub(super) fn process_safety(report: &ClusterReport, store: StoreId) -> StopSafe
 }
 
 fn member_safety(report: &ClusterReport, member: &MemberStatus) -> StopSafety {
-    let name = &member.name;
+    let name_of = |it: &MemberStatus| report.names().name(Subject::Member(NodeId(it.id)));
+    let name = name_of(member);
     if member.learner {
         return StopSafety::Safe(format!("{name} does not vote"));
     }
@@ -153,18 +125,19 @@ fn member_safety(report: &ClusterReport, member: &MemberStatus) -> StopSafety {
         if !other.healthy {
             let state =
                 if report.node_of(&other.name).is_some() { "silent" } else { "unreachable" };
-            causes += &format!("; {} is {state}", other.name);
+            causes += &format!("; {} is {state}", name_of(other));
         } else if health::is_lagging(report, other) {
-            causes += &format!("; {} is catching up", other.name);
+            causes += &format!("; {} is catching up", name_of(other));
         }
     }
     if let Some(broken) = links::condition(report.broken_links()) {
-        causes += &format!("; {} {}", broken.process, broken.text);
+        causes += &format!("; {}", super::describe(report, &broken));
     }
     for store in report.status.stores.iter().map(|entry| health::store_id(entry).to_string()) {
         let members = report.status.members.iter().filter(|it| it.healthy);
         let reached = members.filter(|it| !report.is_link_broken(&store, &it.name));
         if remaining > count / 2 && reached.map(|it| it.id).eq([member.id]) {
+            let store = report.name_of(&store);
             return StopSafety::Unsafe(format!("{store} reaches only {name}{causes}"));
         }
     }
@@ -178,7 +151,7 @@ fn member_safety(report: &ClusterReport, member: &MemberStatus) -> StopSafety {
 }
 
 fn store_safety(report: &ClusterReport, store: StoreId) -> StopSafety {
-    let health = health::evaluate(report);
+    let (health, name) = (health::evaluate(report), report.names().name(store));
     let causes: String = health.problems.iter().map(|problem| format!("; {problem}")).collect();
     let is_known = match report.resilience {
         Some(_) => {
@@ -188,14 +161,14 @@ fn store_safety(report: &ClusterReport, store: StoreId) -> StopSafety {
         None => health.is_healthy(),
     };
     if !is_known {
-        return StopSafety::Unsafe(format!("some regions may need {store}{causes}"));
+        return StopSafety::Unsafe(format!("some regions may need {name}{causes}"));
     }
     let mut needed = report.resilience.iter().flat_map(|it| &it.needed_stores);
-    region_safety(store, needed.find(|it| it.store_id == store.0), &causes)
+    region_safety(&name, needed.find(|it| it.store_id == store.0), &causes)
 }
 
 /// Decides from `needed`, which names a region that has no majority without `store`, if any.
-fn region_safety(store: StoreId, needed: Option<&NeededStore>, causes: &str) -> StopSafety {
+fn region_safety(store: &str, needed: Option<&NeededStore>, causes: &str) -> StopSafety {
     match needed {
         None => StopSafety::Safe(format!(
             "without {store}, each of its regions keeps a majority of live, caught-up voters"
@@ -243,7 +216,7 @@ async fn check_with_older_leader(
             only_voter = Some(NeededStore { region_id: id.0, voters: 1, ..NeededStore::default() });
         }
     }
-    Ok(region_safety(store, only_voter.as_ref(), ""))
+    Ok(region_safety(&store.to_string(), only_voter.as_ref(), ""))
 }
 
 #[cfg(test)]

@@ -1,6 +1,5 @@
 //! What `status` and `may-stop` say about a cluster of nodes.
 
-use quorate_proto::StoreId;
 use quorate_proto::wire::metapb::{Store, StoreLabel};
 use quorate_proto::wire::placement::{MemberStatus, StatusResponse, StoreStatus};
 use quorate_wire::placement::store_outlook::Removal;
@@ -9,6 +8,7 @@ use quorate_wire::placement::{NodeStatus, ResilienceResponse, StoreOutlook};
 use crate::health::report::ClusterReport;
 use crate::health::stop::{StopSafety, process_safety};
 use crate::health::{Level, evaluate};
+use crate::names::Intent;
 
 /// Builds the report of nodes with these seats, whose regions survive `store_failures`.
 fn cluster(seats: &[&str], store_failures: u32) -> ClusterReport {
@@ -99,18 +99,29 @@ fn a_failed_node_has_one_name_and_only_advice_that_would_be_accepted() {
 }
 
 #[test]
-fn names_replace_whole_ids_outside_commands() {
-    let text = "s1: p2 and p3 on s3, not s12, r7/s1 or s1.example; run `quorate node remove s1`.";
+fn advice_for_an_abandoned_store_does_not_name_the_node_that_runs_in_its_place() {
+    let ClusterReport { mut status, mut resilience, .. } =
+        cluster(&["voter", "voter", "voter", "none"], 1);
+    status.stores[3].state = "Suspect".into();
+    status.stores[3].store.as_mut().unwrap().address.clear();
+    let measured = resilience.as_mut().unwrap();
+    measured.nodes[3].address = "h3:2379".into();
+    let removal = Removal::Accepted.into();
+    measured.outlooks.push(StoreOutlook { store_id: 4, removal, ..Default::default() });
+    let advice = evaluate(&ClusterReport::new(status, resilience)).advice;
     assert_eq!(
-        cluster(&["voter"; 3], 1).with_node_names(text),
-        "h1: placement on h2 and placement on h3, not s12, r7/s1 or s1.example; run `quorate node remove s1`."
+        advice.iter().map(|it| format!("{}: {it}", it.subjects[0])).collect::<Vec<_>>(),
+        [
+            "s4: start former h3 at a free address again",
+            "s4: if former h3 is lost for good, run `quorate node remove s4 --dead`"
+        ]
     );
 }
 
 #[test]
 fn a_node_may_stop_only_if_its_store_and_its_member_may() {
     let may_stop = |report: &ClusterReport, name| {
-        let store = StoreId(report.find_node(name).expect("a node").store_id);
+        let store = report.names().store(name, Intent::Operate).unwrap();
         matches!(process_safety(report, store), StopSafety::Safe(_))
     };
     let mut report = cluster(&["voter", "voter", "voter", "none"], 1);

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use quorate_client::{Error, RegionInfo};
 use quorate_commands::admin::{events, region};
 use quorate_commands::id;
+use quorate_commands::names::{Intent, Names};
 use quorate_commands::output;
 use quorate_placement::core::cluster::heat::{COLUMNS, HeatPeriod, TrafficMetric};
 use quorate_proto::access::AccessRole;
@@ -24,7 +25,7 @@ use serde_json::{Value, json};
 
 use super::locks::{SCAN_TIMEOUT, ScannedLocks};
 use super::slow_requests;
-use super::source::ConsoleSource;
+use super::source::{ConsoleSource, events_to_json};
 
 /// Time for which the overview is cached and shared by all browsers.
 const OVERVIEW_TTL: Duration = Duration::from_millis(250);
@@ -64,7 +65,7 @@ async fn events_after(State(source): Source, Query(query): Query<EventsQuery>) -
         events::fetch_retained(source.client().await.map_err(http_error)?, request).await;
     let retained_events =
         retained_events.map_err(|failure| (StatusCode::SERVICE_UNAVAILABLE, failure.message))?;
-    Ok(Json(retained_events.iter().map(events::to_json).collect()))
+    Ok(Json(events_to_json(&retained_events, &source.names(OVERVIEW_TTL).await)))
 }
 
 #[derive(Default, Deserialize)]
@@ -112,7 +113,7 @@ struct StoreQuery {
 }
 
 async fn charts(State(source): Source, Query(query): Query<StoreQuery>) -> ApiResult<Response> {
-    let store = query.store.as_deref().map(id::store_id).transpose().map_err(bad_request)?;
+    let store = find_store(&source, query.store.as_deref()).await?;
     json_off_thread(move || source.sampler.charts(store)).await
 }
 
@@ -121,7 +122,7 @@ async fn slow(
     ConnectInfo(caller): ConnectInfo<Caller>,
     Query(query): Query<StoreQuery>,
 ) -> ApiResult<Response> {
-    let store = query.store.as_deref().map(id::store_id).transpose().map_err(bad_request)?;
+    let store = find_store(&source, query.store.as_deref()).await?;
     json_off_thread(move || {
         slow_requests::to_json(&source.sampler.slow_requests.lock(), store, &caller.permissions())
     })
@@ -185,7 +186,7 @@ async fn regions(State(source): Source, Query(query): Query<RegionsQuery>) -> Ap
         .ok_or_else(|| {
             bad_request("unknown order: use key, size, read_keys, written_keys or written_bytes")
         })?;
-    let store = query.store.as_deref().map(id::store_id).transpose().map_err(bad_request)?;
+    let store = find_store(&source, query.store.as_deref()).await?;
     let range = match query.key.as_deref().map(parse_bound).transpose()? {
         Some(key) => KeyRange::inclusive(key.clone(), &key),
         None => KeyRange::new(parse_bound(&query.from)?, parse_bound(&query.to)?),
@@ -201,17 +202,21 @@ async fn regions(State(source): Source, Query(query): Query<RegionsQuery>) -> Ap
     };
     let client = source.client().await.map_err(http_error)?;
     let page = client.list_regions(request).await.map_err(http_error)?;
-    let rows: Value = page.regions.into_iter().filter_map(|it| row(it, page.window_ms)).collect();
+    let names = source.names(Duration::MAX).await;
+    let rows: Value =
+        page.regions.into_iter().filter_map(|it| row(it, page.window_ms, &names)).collect();
     Ok(Json(json!({ "total": page.total, "page": PAGE_SIZE, "regions": rows })))
 }
 
 /// Builds a row of `quorate region list`, extended with the region's state, size and traffic.
-fn row(listed: ListedRegion, window_ms: u64) -> Option<Value> {
+fn row(listed: ListedRegion, window_ms: u64, names: &Names) -> Option<Value> {
     let region = Region::try_from(listed.region?).ok()?;
     let leader = listed.leader.and_then(|leader| region.peer_on(StoreId(leader.store_id)).copied());
+    let replicas = region::replica_names(&region, names);
     let mut row = region::table(&[RegionInfo { region, leader }]).to_json()[0].take();
     let traffic = listed.traffic.unwrap_or_default();
     let rate = |count: u64| json!(count as f64 * 1e3 / window_ms.max(1) as f64);
+    row["replica_names"] = json!(replicas);
     row["state"] = json!(listed.state);
     row["size"] = json!(output::bytes(listed.approximate_bytes));
     row["read_keys"] = rate(traffic.read_keys);
@@ -225,6 +230,16 @@ async fn explanation(State(source): Source, Path(name): Path<String>) -> ApiResu
     let response =
         source.client().await.map_err(http_error)?.explain_region(id).await.map_err(http_error)?;
     Ok(Json(region::explain::to_json(&response, SystemTime::now())))
+}
+
+/// Resolves the parameter `store`. An id needs no placement leader.
+async fn find_store(source: &ConsoleSource, name: Option<&str>) -> ApiResult<Option<StoreId>> {
+    let Some(name) = name else { return Ok(None) };
+    let store = match id::store_id(name) {
+        Ok(store) => Ok(store),
+        Err(_) => source.names(OVERVIEW_TTL).await.store(name, Intent::Operate),
+    };
+    store.map(Some).map_err(|failure| bad_request(failure.message))
 }
 
 fn parse_bound(text: &str) -> ApiResult<Bytes> {

@@ -10,9 +10,11 @@ use quorate_commands::admin::{events, operator, scheduler, status};
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::health;
 use quorate_commands::health::report::ClusterReport;
+use quorate_commands::names::{Names, subjects_of};
 use quorate_placement::core::cluster::heat::{HeatHistory, WINDOW_MS};
 use quorate_placement::core::replicated::command::PlacementMember;
 use quorate_proto::wire::placement::{EventsRequest, StatusResponse};
+use quorate_wire::placement::Event;
 use serde_json::{Value, json};
 
 use super::backups::BackupStreams;
@@ -51,6 +53,8 @@ struct CachedOverview {
     error: Option<String>,
     /// The last successful fetch and its time.
     last_success: Option<(Instant, Value)>,
+    /// The names as of that fetch.
+    names: Names,
 }
 
 impl ConsoleSource {
@@ -87,6 +91,11 @@ impl ConsoleSource {
         })
     }
 
+    /// Returns the last known names of the cluster's processes.
+    pub(super) async fn names(&self, max_age: Duration) -> Names {
+        self.refresh_if_stale(max_age).await.names.clone()
+    }
+
     async fn refresh_if_stale(
         &self,
         max_age: Duration,
@@ -97,7 +106,8 @@ impl ConsoleSource {
             let result = tokio::time::timeout(2 * DEADLINE, self.cluster()).await;
             let timed_out = |_| Err(CliFailure::unavailable("placement's leader did not respond"));
             match result.unwrap_or_else(timed_out) {
-                Ok(cluster) => {
+                Ok((cluster, names)) => {
+                    cached.names = names;
                     (cached.last_success, cached.error) = (Some((Instant::now(), cluster)), None)
                 }
                 Err(failure) => cached.error = Some(failure.message),
@@ -107,7 +117,7 @@ impl ConsoleSource {
         cached
     }
 
-    async fn cluster(&self) -> CliResult<Value> {
+    async fn cluster(&self) -> CliResult<(Value, Names)> {
         let client = self.client().await?;
         let (report, clock, schedulers, operators, holds) = tokio::try_join!(
             ClusterReport::fetch(client),
@@ -122,14 +132,15 @@ impl ConsoleSource {
         let newest = events::fetch_retained(client, newest).await?;
         let backups = holds.zip(report.status.collection.as_ref());
         let backups = backups.map(|(holds, gc)| self.backups.lock().update(holds, gc.now_ms));
-        Ok(json!({
+        let cluster = json!({
             "status": status::to_json(&report, &health::evaluate(&report), clock),
             "store_details": store_details(&report.status),
             "backups": backups,
             "schedulers": scheduler::table(&schedulers).to_json(),
             "operators": operators.iter().map(operator::to_json).collect::<Value>(),
-            "events": newest.iter().map(events::to_json).collect::<Value>(),
-        }))
+            "events": events_to_json(&newest, report.names()),
+        });
+        Ok((cluster, report.names().clone()))
     }
 
     async fn sample(&self) -> quorate_client::Result<()> {
@@ -139,6 +150,18 @@ impl ConsoleSource {
         }
         Ok(())
     }
+}
+
+/// Converts events to JSON, and adds the text for people.
+pub(super) fn events_to_json(all: &[Event], names: &Names) -> Value {
+    let rows = all.iter().map(|event| {
+        let mut row = events::to_json(event);
+        row["text"] = json!(events::named(event, names).text);
+        let subjects = subjects_of(&event.text, &event.mentions);
+        row["subjects"] = subjects.iter().map(ToString::to_string).collect();
+        row
+    });
+    rows.collect()
 }
 
 /// Returns the labels and conditions (ongoing problems, such as a full disk) of each store, by

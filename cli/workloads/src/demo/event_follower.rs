@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use quorate_client::PlacementClient;
-use quorate_commands::admin::events;
+use quorate_commands::admin::events::{self, Event};
+use quorate_commands::output::Format;
 use quorate_placement::core::changes::lifecycle::Promotion;
 use quorate_proto::RegionId;
-use quorate_proto::wire::placement::{Event, EventsRequest};
+use quorate_proto::wire::placement::EventsRequest;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::task::JoinHandle;
 
@@ -29,9 +30,8 @@ impl EventFollower {
         let task = tokio::spawn(async move {
             let request = EventsRequest { follow: true, after: 0, limit: 1 };
             // If the event stream fails, the demo continues without events.
-            let _ =
-                events::follow(&placement, request, |event| Ok(sender.send(event.clone()).is_ok()))
-                    .await;
+            let forward = |event: &Event| Ok(sender.send(event.clone()).is_ok());
+            let _ = events::follow(&placement, request, Format::Plain, forward).await;
         });
         Self { events, task, printed_kinds: BTreeSet::new(), promotions: Vec::new() }
     }

@@ -10,6 +10,8 @@
 use std::collections::BTreeMap;
 
 use quorate_proto::{NodeId, RegionId, Term};
+use quorate_wire::phrase::Phrase;
+use quorate_wire::placement::{Mention, PromotedLearners};
 
 /// Number of informational events that are retained.
 pub const MAX_INFO_EVENTS: usize = 2_000;
@@ -51,6 +53,10 @@ pub struct PendingEvent {
     pub kind: String,
     /// The human-readable message.
     pub text: String,
+    /// The processes that the message names.
+    pub mentions: Vec<Mention>,
+    /// The promotion that the event reports, if any.
+    pub promoted: Option<PromotedLearners>,
     /// The affected region; 0 for none or for the placement group.
     pub region: RegionId,
     /// The affected store or member; 0 for none.
@@ -59,9 +65,10 @@ pub struct PendingEvent {
 
 impl PendingEvent {
     /// Creates an event that has no region and no node.
-    pub fn new(severity: Severity, kind: &str, text: String, at_ms: u64) -> Self {
-        let kind = kind.to_owned();
-        Self { at_ms, severity, kind, text, region: RegionId(0), node: NodeId(0) }
+    pub fn new(severity: Severity, kind: &str, text: impl Into<Phrase>, at_ms: u64) -> Self {
+        let Phrase { text, mentions } = text.into();
+        let (kind, region, node) = (kind.to_owned(), RegionId(0), NodeId(0));
+        Self { at_ms, severity, kind, text, mentions, promoted: None, region, node }
     }
 
     /// Sets the affected region.

@@ -10,6 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_proto::{NodeId, RegionId, StoreId, Term};
+use quorate_wire::phrase;
+use quorate_wire::phrase::{Phrase, Subject};
 
 use super::conditions::RULE_UNSATISFIABLE;
 use super::partition::format_list;
@@ -87,13 +89,13 @@ impl ChangeDetector {
             StoreState::Leaving => (Severity::Info, "store-leaving", "is leaving"),
             StoreState::Left => (Severity::Info, "store-left", "has left"),
         };
-        Some(PendingEvent::new(severity, kind, format!("{store} {what}"), at_ms).with_node(store))
+        Some(PendingEvent::new(severity, kind, phrase![store, " ", what], at_ms).with_node(store))
     }
 
-    /// Observes whether the placement member `name` responds. Returns an event if that changed.
+    /// Observes whether a placement member responds. Returns an event if that changed.
     pub fn observe_member(
         &mut self,
-        (member, name): (NodeId, &str),
+        member: NodeId,
         silent: bool,
         at_ms: u64,
     ) -> Option<PendingEvent> {
@@ -103,7 +105,8 @@ impl ChangeDetector {
             (true, false) => (Severity::Info, "placement-member-back", "is responding again"),
             (true, true) | (false, false) => return None,
         };
-        Some(PendingEvent::new(severity, kind, format!("{name} {what}"), at_ms).with_node(member))
+        let text = phrase![Subject::Member(member), " ", what];
+        Some(PendingEvent::new(severity, kind, text, at_ms).with_node(member))
     }
 
     /// Returns an event for each newly unsatisfiable rule, or one when all are satisfiable again. A
@@ -150,10 +153,11 @@ impl ChangeDetector {
         let to_event = |(store, regions): (StoreId, BTreeMap<RegionId, Term>)| {
             let (first, term) = regions.first_key_value()?;
             let (text, region) = match regions.len() {
-                1 => (format!("{first} is led by {store} in {term}"), *first),
+                1 => (phrase![*first, " is led by ", store, format!(" in {term}")], *first),
                 many => {
-                    let region_list = format_list(regions.keys());
-                    (format!("{many} regions are led by {store}: {region_list}"), RegionId(0))
+                    let region_list = format_list(regions.keys().copied());
+                    let start = format!("{many} regions are led by ");
+                    (phrase![start, store, ": ", region_list], RegionId(0))
                 }
             };
             let event = PendingEvent::new(Severity::Info, "leader-elected", text, at_ms);
@@ -172,7 +176,7 @@ impl ChangeDetector {
         at_ms: u64,
     ) -> Vec<PendingEvent> {
         let mut events = Vec::new();
-        let mut emit = |severity, kind, text| {
+        let mut emit = |severity, kind, text: Phrase| {
             events.push(PendingEvent::new(severity, kind, text, at_ms).with_region(region));
         };
         if !has_leader || alive * 2 <= voters {
@@ -185,7 +189,7 @@ impl ChangeDetector {
             emit(
                 Severity::Warning,
                 "leader-lost",
-                format!("{region} has no leader; {last} was the last one"),
+                phrase![region, " has no leader; ", last, " was the last one"],
             );
         }
         if alive * 2 <= voters {
@@ -193,14 +197,15 @@ impl ChangeDetector {
                 emit(
                     Severity::Critical,
                     "quorum-lost",
-                    format!("{region} lost its quorum: {alive} of {voters} voters are alive"),
+                    format!("{region} lost its quorum: {alive} of {voters} voters are alive")
+                        .into(),
                 );
             }
         } else if self.no_quorum.remove(&region) {
             emit(
                 Severity::Info,
                 "quorum-regained",
-                format!("{region} has a quorum again: {alive} of {voters} voters are alive"),
+                format!("{region} has a quorum again: {alive} of {voters} voters are alive").into(),
             );
         }
         events

@@ -11,6 +11,8 @@ use std::time::Duration;
 use quorate_consensus::host::conditions::MAX_INCIDENTS;
 use quorate_consensus::time::Instant;
 use quorate_proto::NodeId;
+use quorate_wire::phrase;
+use quorate_wire::phrase::{Phrase, Subject};
 use quorate_wire::placement::incident::Level;
 use quorate_wire::placement::{Condition, ConditionReport, Incident};
 
@@ -66,6 +68,8 @@ impl ClusterConditions {
         for incident in report.incidents.iter().take(MAX_INCIDENTS) {
             if incident.number > known.last_incident {
                 known.last_incident = incident.number;
+                let subject = Subject::new(report.placement, report.node_id);
+                let process = Phrase::naming(subject, process.to_owned());
                 events.push(event(process, incident, now_ms).with_node(NodeId(report.node_id)));
             }
         }
@@ -79,13 +83,13 @@ impl ClusterConditions {
     }
 }
 
-fn event(process: &str, incident: &Incident, now_ms: u64) -> PendingEvent {
+fn event(process: Phrase, incident: &Incident, now_ms: u64) -> PendingEvent {
     let severity = match incident.level() {
         Level::Info => Severity::Info,
         Level::Warning => Severity::Warning,
         Level::Critical => Severity::Critical,
     };
-    let text = format!("{process} {}", one_line(&incident.text, MAX_TEXT_CHARS));
+    let text = phrase![process, " ", one_line(&incident.text, MAX_TEXT_CHARS)];
     PendingEvent::new(severity, &one_line(&incident.kind, MAX_KIND_CHARS), text, now_ms)
 }
 

@@ -120,7 +120,7 @@ pub fn condition(links: &[BrokenLink]) -> Option<Condition> {
     let text = match names.collect::<Vec<_>>().as_slice() {
         [] => return None,
         [only] => format!("link {only} is broken"),
-        all => format!("links {} are broken", format_list(all.iter())),
+        all => format!("links {} are broken", format_list(all.iter().cloned()).text),
     };
     Some(Condition { kind: LINKS_BROKEN.to_owned(), text, process: "network".to_owned() })
 }

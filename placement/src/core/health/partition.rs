@@ -9,6 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_proto::StoreId;
+use quorate_wire::phrase;
+use quorate_wire::phrase::Phrase;
 
 use crate::core::cluster::events::{PendingEvent, Severity};
 use crate::core::cluster::stores::StoreContacts;
@@ -55,14 +57,14 @@ impl Partitions {
         }
         let mut events =
             to_events(found, Severity::Critical, "partition-found", at_ms, |store, others| {
-                format!("{store} cannot reach {others}, though placement reaches both")
+                phrase![store, " cannot reach ", others, ", though placement reaches both"]
             });
         events.extend(to_events(
             healed,
             Severity::Info,
             "partition-healed",
             at_ms,
-            |store, others| format!("{store} can reach {others} again"),
+            |store, others| phrase![store, " can reach ", others, " again"],
         ));
         events
     }
@@ -73,28 +75,25 @@ fn to_events(
     severity: Severity,
     kind: &str,
     at_ms: u64,
-    describe: impl Fn(&str, &str) -> String,
+    describe: impl Fn(Phrase, Phrase) -> Phrase,
 ) -> Vec<PendingEvent> {
-    let new_event = |text| PendingEvent::new(severity, kind, text, at_ms);
+    let new_event = |text: Phrase| PendingEvent::new(severity, kind, text, at_ms);
     if pairs.len() > MAX_EVENTS {
         let others: BTreeSet<StoreId> = pairs.values().flatten().copied().collect();
         let all = format_list(pairs.keys().copied());
-        return vec![new_event(describe(&all, &format_list(others.into_iter())))];
+        return vec![new_event(describe(all, format_list(others.into_iter())))];
     }
     let store_event = |(store, others): (StoreId, Vec<StoreId>)| {
-        new_event(describe(&store.to_string(), &format_list(others.into_iter()))).with_node(store)
+        new_event(describe(store.into(), format_list(others.into_iter()))).with_node(store)
     };
     pairs.into_iter().map(store_event).collect()
 }
 
 /// Lists the first few items, followed by a count of the rest.
-pub(super) fn format_list<T: ToString>(all: impl ExactSizeIterator<Item = T>) -> String {
+pub(super) fn format_list<T: Into<Phrase>>(all: impl ExactSizeIterator<Item = T>) -> Phrase {
     /// Maximum number of items listed.
     const MAX_LISTED: usize = 8;
     let more = all.len().saturating_sub(MAX_LISTED);
-    let mut text = all.take(MAX_LISTED).map(|item| item.to_string()).collect::<Vec<_>>().join(", ");
-    if more > 0 {
-        text.push_str(&format!(" and {more} more"));
-    }
-    text
+    let listed = Phrase::join(all.take(MAX_LISTED), ", ");
+    if more > 0 { listed.and(format!(" and {more} more")) } else { listed }
 }

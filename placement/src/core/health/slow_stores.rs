@@ -20,6 +20,7 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
+use quorate_wire::phrase;
 use quorate_wire::placement::DiskLatencyReport;
 
 use super::faults::Verdict;
@@ -176,7 +177,8 @@ impl SlowStoreDetector {
                         relapses: history.relapses(now),
                     };
                     self.slow.insert(*id, slow);
-                    let text = format!("{id} {slow}, so its leaders move away; check the disk");
+                    let text =
+                        phrase![*id, format!(" {slow}, so its leaders move away; check the disk")];
                     let event = PendingEvent::new(Severity::Warning, STORE_SLOW, text, now_ms);
                     events.push(event.with_node(*id));
                 }
@@ -205,7 +207,7 @@ impl SlowStoreDetector {
                     let slow = SlowStore { cause, relapses: history.relapses(now) };
                     self.slow.insert(id, slow);
                     unmarked -= 1;
-                    let text = format!("{id} {}", self.describe(id, &slow, settings));
+                    let text = phrase![id, " ", self.describe(id, &slow, settings)];
                     let event = PendingEvent::new(Severity::Warning, STORE_FAILING, text, now_ms);
                     events.push(event.with_node(id));
                 }
@@ -333,7 +335,7 @@ fn ended_event(store: StoreId, slow: &SlowStore, reason: &str, now_ms: u64) -> P
         SlowCause::Disk { .. } => (STORE_SLOW_ENDED, "slow"),
         SlowCause::Failing(_) => (STORE_FAILING_ENDED, "failing"),
     };
-    let text = format!("{store} no longer counts as {what}: {reason}");
+    let text = phrase![store, format!(" no longer counts as {what}: {reason}")];
     PendingEvent::new(Severity::Info, kind, text, now_ms).with_node(store)
 }
 

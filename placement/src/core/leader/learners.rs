@@ -216,7 +216,7 @@ impl Leader {
         let needs = self.learner_needs(state, info);
         for node in needs.follow_rules(records, voters >= group.target_voters, grace_ms, now_ms) {
             let name = group.qualified_name(node);
-            let text = format!("{name} is now a standby learner: no rule wants a learner there");
+            let text = name.and(" is now a standby learner: no rule wants a learner there");
             self.emit(Severity::Info, "member-standby", text, region, now_ms);
         }
     }

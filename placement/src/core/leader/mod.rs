@@ -20,6 +20,7 @@
 //! | Ticks, settings, and what to propose | `mod.rs` |
 //! | Store reports | `reports.rs` |
 //! | Regions whose replicas have lost part of their history | `forks.rs` |
+//! | Regions whose replicas differ without a majority | `disputed_keys.rs` |
 //! | Destroying removed replicas, and other orders without an operator | `stale_replicas.rs` |
 //! | Running the checkers and schedulers | `patrol.rs` |
 //! | Whether they have anything left to do | `settling.rs` |
@@ -34,6 +35,7 @@
 //! | Requests to add, remove and replace stores | `store.rs` |
 //! | Completing the removal of a store | `store_removal.rs` |
 //! | Live voters, quorums and tolerated failures | `availability.rs` |
+//! | Whether a zone may fail | `zones.rs` |
 //! | Whether a process is ready | `readiness.rs` |
 //! | Stores that are slow or keep failing | `slow_stores.rs` |
 //! | Drained stores | `drains.rs` |
@@ -56,6 +58,7 @@
 mod advance;
 pub mod availability;
 pub mod deadlocks;
+mod disputed_keys;
 pub mod drains;
 mod event_scan;
 mod forks;
@@ -83,6 +86,7 @@ mod stale_replicas;
 mod store;
 mod store_removal;
 mod summary;
+pub mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -91,9 +95,10 @@ use std::time::Duration;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::MAX_KEY_BYTES;
 use quorate_proto::{Epoch, PeerId, RegionId, StoreId, Term, Tso};
+use quorate_wire::phrase::Phrase;
 
 use self::deadlocks::DeadlockDetector;
-use self::forks::Dispute;
+use self::forks::Forks;
 use self::history::DecisionHistory;
 use self::lifecycle_records::Lifecycles;
 use self::nodes::NodeContact;
@@ -165,18 +170,9 @@ pub struct Leader {
     destroyed: BTreeMap<(RegionId, PeerId), Epoch>,
     /// Unsent orders that no operator repeats, by store.
     queued_orders: BTreeMap<StoreId, Vec<Order>>,
-    /// Regions whose leader's reports are rejected as stale.
-    disputes: BTreeMap<RegionId, Dispute>,
-    /// Regions whose last reported leader has since reported that it no longer leads.
-    stepped_down: BTreeSet<RegionId>,
+    pub(super) forks: Forks,
     /// The cluster version as of the last scheduling round.
     cluster_version: u32,
-    /// The highest region or peer id that a store has reported.
-    pub(super) highest_reported_id: u64,
-    /// Ids up to this one may be in use, even if the replicated state does not record them.
-    pub(super) id_floor: u64,
-    /// An epoch in the newest generation that a history unknown to placement may have reached.
-    lost_epoch: Option<quorate_proto::Epoch>,
     /// Stores whose removal was approved but is not yet applied, with the time of approval.
     approved_removals: BTreeMap<StoreId, Instant>,
     /// A description of what the placement group's own membership change is waiting for.
@@ -238,12 +234,8 @@ impl Leader {
             regions_to_advance: BTreeSet::new(),
             destroyed: BTreeMap::new(),
             queued_orders: BTreeMap::new(),
-            disputes: BTreeMap::new(),
-            stepped_down: BTreeSet::new(),
+            forks: Forks::default(),
             cluster_version: 0,
-            highest_reported_id: 0,
-            id_floor: 0,
-            lost_epoch: None,
             approved_removals: BTreeMap::new(),
             placement_wait_reason: String::new(),
             resolved_ts: Tso::ZERO,
@@ -332,6 +324,7 @@ impl Leader {
         let regions = self.operators.iter().map(|operator| operator.region);
         let gone: BTreeSet<RegionId> = regions.filter(|region| self.is_gone(*region)).collect();
         self.operators.expire(|region| gone.contains(&region), now_ms);
+        self.cancel_in_disputed_regions(state, now);
         let mut due = std::mem::take(&mut self.regions_to_advance);
         let is_round_due = now >= self.next_plan;
         if is_round_due {
@@ -359,7 +352,7 @@ impl Leader {
             self.scan_for_events(state, now);
             self.scan_for_slow_stores(state, now);
             self.expire_disputes(now);
-            self.outrank_unknown_history(now);
+            self.outrank_unknown_history(state, now);
         }
         let mut stores = self.operators.stores_with_due_orders(&self.tree, now_ms);
         stores.extend(self.queued_orders.keys());
@@ -405,7 +398,7 @@ impl Leader {
         &mut self,
         severity: Severity,
         kind: &str,
-        text: String,
+        text: impl Into<Phrase>,
         region: RegionId,
         at_ms: u64,
     ) {

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, StoreId};
-use quorate_wire::advice;
 use quorate_wire::placement::{NodeReport, NodeStatus};
 use quorate_wire::placement_state::RegisterNode;
+use quorate_wire::{advice, phrase};
 
 use super::{Leader, MAX_VOTERS, RaftProgress, RemoveRefusal};
 use crate::core::cluster::events::{PendingEvent, Severity};
@@ -89,7 +89,7 @@ impl Leader {
         let (store, address) = (StoreId(report.store_id), report.address.clone());
         let known = state.nodes().get(&store);
         if known.is_none() && !self.node_contacts.contains_key(&store) {
-            let text = format!("{store} is a node at {address}");
+            let text = phrase![store, format!(" is a node at {address}")];
             let event = PendingEvent::new(Severity::Info, "node-joined", text, self.time_ms(now));
             self.batcher.emit(event.with_node(store));
         }
@@ -236,7 +236,9 @@ impl Leader {
             0 => Err(RemoveRefusal::LastNode(store)),
             _ if remaining < needed => {
                 let advice = if self.may_shrink(state, store, now) {
-                    advice::shrink(store, dead).when("to accept that")
+                    let host = format!("{store}:");
+                    let is_host = state.nodes().values().any(|it| it.address.starts_with(&host));
+                    advice::shrink(store, is_host, dead).when("to accept that")
                 } else if min_voters(state) > MIN_REDUNDANT_NODES {
                     let replicas = ((remaining - 1) | 1).max(MIN_REDUNDANT_NODES);
                     advice::set_replicas(replicas).when("to accept that")

@@ -126,9 +126,7 @@ impl Leader {
     fn watch_members(&mut self, state: &ClusterState, raft_progress: &RaftProgress, now_ms: u64) {
         let group_view = self.placement_group(state, raft_progress);
         for member in &group_view.members {
-            let name = group_view.name(member.node);
-            let event =
-                self.health.changes.observe_member((member.node, &name), !member.alive, now_ms);
+            let event = self.health.changes.observe_member(member.node, !member.alive, now_ms);
             event.into_iter().for_each(|event| self.batcher.emit(event));
         }
         self.health.changes.retain_members(|member| group_view.member_on(member).is_some());
@@ -419,6 +417,8 @@ fn group(
             can_lead: alive && is_caught_up && member.votes(),
             poorly_connected: other.is_some_and(|other| other.poorly_connected),
             is_leaving: false,
+            disk_full: false,
+            is_avoided: false,
             leader_count: 0,
             domain: vec![format!("host={host}")],
         }

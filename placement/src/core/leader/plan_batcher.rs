@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 
 use quorate_proto::Term;
 use quorate_wire::placement_state::ChangeReceipt;
+use quorate_wire::version::Feature;
 
 use super::lifecycle_records::Lifecycles;
 use crate::core::changes::operators::{EndedOperator, Operator, OperatorController};
@@ -93,6 +94,10 @@ impl PlanBatcher {
         let has_ended = |known: &&Operator| {
             operators.of(known.region).is_none_or(|operator| operator.id != known.id)
         };
+        let replicable = |event: &PendingEvent| match state.allows(Feature::EventSubjects) {
+            true => event.clone(),
+            false => PendingEvent { mentions: Vec::new(), promoted: None, ..event.clone() },
+        };
         let plan = Plan {
             operators: operators.iter().filter(changed).cloned().collect(),
             ended: stored.values().filter(has_ended).map(|known| known.id).collect(),
@@ -100,7 +105,7 @@ impl PlanBatcher {
             events: EventBatch {
                 term: self.term,
                 first: self.first_event_number,
-                content: self.pending.iter().take(MAX_BATCH).cloned().collect(),
+                content: self.pending.iter().take(MAX_BATCH).map(replicable).collect(),
             },
             outcomes: new_outcomes(state, operators),
             slow_stores: (slow_stores != state.slow_stores()).then(|| slow_stores.clone()),

@@ -15,6 +15,7 @@ use std::collections::BTreeSet;
 use quorate_consensus::host::conditions::DATA_LOST;
 use quorate_consensus::time::Instant;
 use quorate_proto::{Region, RegionId, StoreId};
+use quorate_wire::phrase;
 use quorate_wire::placement::{ConditionReport, SaturatedStore};
 use quorate_wire::version::{Feature, allows};
 
@@ -99,9 +100,12 @@ impl Leader {
         for info in regions {
             let (id, epoch, term) = (info.region.id, info.region.epoch, info.term);
             self.record_ids(ids_of(&info.region));
-            let disputed = self.disputes.contains_key(&id).then(|| info.clone());
+            let disputed = self.forks.disputes.contains_key(&id).then(|| info.clone());
             // A region that this leader learns of from a full report need not be new.
             let known_version = self.tree.get(id).map(|known| known.region.epoch.version);
+            let was_leaderless = self.tree.get(id).is_some_and(|known| {
+                known.reported_leader().is_none_or(|leader| self.is_silent(leader, now))
+            });
             let has_new_range = !full && known_version != Some(epoch.version);
             let insertion = match self.is_former(&info.region) {
                 true => Err(Stale::Epoch(id)),
@@ -113,7 +117,7 @@ impl Leader {
             match insertion {
                 Ok(insertion) => {
                     for evicted in insertion.evicted {
-                        self.stepped_down.remove(&evicted);
+                        self.forks.stepped_down.remove(&evicted);
                         self.health.changes.forget(evicted);
                         self.history.forget(evicted);
                         self.ages.forget(evicted);
@@ -132,7 +136,7 @@ impl Leader {
                         self.ages.observe(info, now_ms);
                         self.health.responsiveness.region_reported(
                             info,
-                            full,
+                            full || was_leaderless || disputed.is_some(),
                             now,
                             self.stores.running_time(now),
                         );
@@ -165,7 +169,7 @@ impl Leader {
         effects.routes_changed |= self.learn_leaderless_regions(store.id, leaderless, now_ms);
         for replica in &hosted {
             self.record_ids([replica.region.0, replica.peer.0]);
-            self.record_not_leading(store.id, replica.region);
+            self.record_not_leading(store.id, replica.region, now);
             self.destroy_if_removed(store.id, replica);
         }
         for refusal in refusals {
@@ -176,7 +180,7 @@ impl Leader {
 
     fn record_ids(&mut self, ids: impl IntoIterator<Item = u64>) {
         let plausible = ids.into_iter().filter(|id| *id <= MAX_PLAUSIBLE_ID);
-        self.highest_reported_id = plausible.fold(self.highest_reported_id, u64::max);
+        self.forks.highest_reported_id = plausible.fold(self.forks.highest_reported_id, u64::max);
     }
 
     fn on_order_refused(&mut self, refusal: &OrderRefusal, store: StoreId, now_ms: u64) {
@@ -230,8 +234,9 @@ impl Leader {
             any_added = true;
             self.unsaved_routes.insert(id);
             self.regions_to_advance.insert(id);
-            let text = format!("{id} was unknown to placement: {store} has a leaderless replica");
-            self.history.record(id, "report", text.clone(), now_ms);
+            let text =
+                phrase![id, " was unknown to placement: ", store, " has a leaderless replica"];
+            self.history.record(id, "report", text.text.clone(), now_ms);
             self.emit(Severity::Warning, "region-found", text, id, now_ms);
         }
         any_added

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, StoreId};
+use quorate_wire::phrase;
+use quorate_wire::phrase::{Phrase, Subject};
 use quorate_wire::placement_state::OfferSeat;
 use quorate_wire::version::Feature;
 
@@ -80,7 +82,7 @@ impl Leader {
         self.batcher.emit(PendingEvent::new(
             Severity::Info,
             kind,
-            format!("{what}: {why}"),
+            what.and(format!(": {why}")),
             now_ms,
         ));
         command
@@ -280,26 +282,26 @@ fn stage(group: &Group, member: NodeId, record: Option<&MemberRecord>) -> Option
 }
 
 /// Returns the kind and the text of a change's event.
-fn describe(state: &ClusterState, change: SeatChange) -> (&'static str, String) {
-    let name = |member: NodeId| {
-        let node = state.node_of(member).map(|node| format!(" on {}", node.store));
-        lifecycle::name(PLACEMENT_GROUP, member) + node.as_deref().unwrap_or_default()
+fn describe(state: &ClusterState, change: SeatChange) -> (&'static str, Phrase) {
+    let name = |member: NodeId| match state.node_of(member) {
+        Some(node) => phrase![lifecycle::name(PLACEMENT_GROUP, member), " on ", node.store],
+        None => Subject::Member(member).into(),
     };
     match change {
         SeatChange::Offer(store) => {
-            ("seat-offered", format!("{store} is offered a placement seat"))
+            ("seat-offered", phrase![store, " is offered a placement seat"])
         }
         SeatChange::Withdraw(store) => {
-            ("seat-withdrawn", format!("{store} is no longer offered a placement seat"))
+            ("seat-withdrawn", phrase![store, " is no longer offered a placement seat"])
         }
         SeatChange::Move { from, to } => {
-            ("seat-moving", format!("{} takes over from {}", name(to), name(from)))
+            ("seat-moving", phrase![name(to), " takes over from ", name(from)])
         }
         SeatChange::Release(member) => {
-            ("seat-released", format!("{} gives up its seat", name(member)))
+            ("seat-released", phrase![name(member), " gives up its seat"])
         }
         SeatChange::Shrink([one, other]) => {
-            ("seat-released", format!("{} and {} give up their votes", name(one), name(other)))
+            ("seat-released", phrase![name(one), " and ", name(other), " give up their votes"])
         }
     }
 }

@@ -4,9 +4,11 @@ use quorate_placement::core::cluster::events::{
     EventBatch, MAX_BATCH, MAX_INFO_EVENTS, MAX_SEVERE_EVENTS, PendingEvent, Severity,
 };
 use quorate_placement::core::replicated::command::{Command, Plan};
-use quorate_proto::{NodeId, RegionId, StoreId, Term};
+use quorate_proto::{StoreId, Term};
+use quorate_wire::version::Feature;
 
 use super::Cluster;
+use crate::support::TestState;
 
 /// Returns the texts of the events of one kind.
 fn recorded(cluster: &Cluster, kind: &str) -> Vec<String> {
@@ -28,6 +30,22 @@ fn a_partition_and_its_end_raise_one_event_each() {
     cluster.run_seconds(5);
     assert_eq!(recorded(&cluster, "partition-found"), found);
     assert_eq!(recorded(&cluster, "partition-healed"), ["s1 can reach s3 again"]);
+}
+
+#[test]
+fn subjects_are_replicated_once_all_members_would_keep_them() {
+    let since = Feature::EventSubjects.since();
+    for (version, expected) in [(since - 1, &[][..]), (since, &[("s1", 1), ("s3", 3)])] {
+        let mut cluster = Cluster::from_state(TestState::at_version(version, 3), 3, 1);
+        cluster.stores.get_mut(&1).unwrap().unreachable_stores = vec![StoreId(3)];
+        cluster.run_seconds(20);
+        let events = cluster.machine.reloaded().events().after(0, 0);
+        let event = &events.iter().find(|it| it.content.kind == "partition-found").unwrap().content;
+        let mentions = event.mentions.iter();
+        let named =
+            mentions.map(|it| (&event.text[it.start as usize..it.end as usize], it.node_id));
+        assert_eq!(named.collect::<Vec<_>>(), expected);
+    }
 }
 
 #[test]
@@ -84,8 +102,7 @@ fn elections_are_summarized_per_store() {
 }
 
 fn event(severity: Severity, text: &str) -> PendingEvent {
-    let (kind, text) = ("something".to_owned(), text.to_owned());
-    PendingEvent { at_ms: 1, severity, kind, text, region: RegionId(0), node: NodeId(0) }
+    PendingEvent::new(severity, "something", text, 1)
 }
 
 /// Records `count` events, numbered after the first `recorded`.

@@ -4,6 +4,7 @@
 //! state of its replicas), prints the plan, and sends each store its part of the plan.
 
 mod file;
+mod owner;
 mod placement;
 mod show;
 mod stores;
@@ -22,7 +23,9 @@ pub(super) use self::stores::responds;
 use super::common::AdminArgs;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult, Code};
-use crate::id::{region_id, store_id};
+use crate::health::roll_call::roll_call;
+use crate::id::region_id;
+use crate::names::{Intent, Names};
 use crate::output::{self, plural};
 use crate::stream_gaps::warn_if_streaming;
 
@@ -36,9 +39,9 @@ pub enum RecoverCommand {
         /// File to write the plan to
         #[arg(default_value = "recovery.plan", value_hint = clap::ValueHint::FilePath)]
         file: PathBuf,
-        /// All permanently lost stores
-        #[arg(long, value_name = "STORE,…", value_delimiter = ',', value_parser = store_id)]
-        lost: Vec<StoreId>,
+        /// All permanently lost nodes or stores
+        #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+        lost: Vec<String>,
         #[command(flatten)]
         admin: AdminArgs,
     },
@@ -64,12 +67,23 @@ pub enum RecoverCommand {
 pub async fn recover(command: RecoverCommand) -> CliResult {
     match command {
         RecoverCommand::Plan { file, lost, admin } => {
-            let lost: Vec<u64> = lost.iter().map(|store| store.0).collect();
-            let plan = plan(&lost, &admin).await?;
+            let placement = connect(&admin.connection).await?.until(None);
+            let names = Names::fetch(&placement).await?;
+            let lost = resolve_lost(&placement, &names, &lost).await?;
+            let plan = plan(&placement, &lost, &admin).await.map_err(|it| names.failure(it))?;
             if !plan.orders.is_empty() {
                 file::write(&file, &plan)?;
             }
             show::print_ranges(&plan, admin.output_args.format())?;
+            let stores = plan
+                .lost
+                .iter()
+                .copied()
+                .map(StoreId)
+                .chain(plan.ranges.iter().map(|it| it.store()));
+            if let Some(legend) = names.explain(stores.map(Into::into).collect()) {
+                output::note(&legend);
+            }
             output::note(&show::advice(&plan, &file));
             Ok(())
         }
@@ -89,18 +103,17 @@ pub async fn recover(command: RecoverCommand) -> CliResult {
     }
 }
 
-/// Appends a recovery hint to an error if placement is unavailable because it has no leader.
+/// If placement is unavailable for lack of a leader, replaces the error by who answers and what to do.
 pub(super) async fn with_recovery_hint<T>(
     mut result: CliResult<T>,
     connection: &ConnectArgs,
 ) -> CliResult<T> {
     if let Err(failure) = &mut result
         && failure.code == Code::Unavailable
-        && connection.is_placement_leaderless().await
+        && let (Ok(dialer), Ok(addresses)) = (connection.dialer(), connection.addresses())
+        && let Some(answers) = roll_call(&dialer, &addresses).await
     {
-        failure.message += "; the other members may still be serving behind a \
-             broken link: check the network and start them. Do not use `quorate recover placement` \
-             unless their disks are lost";
+        failure.message = answers;
     }
     result
 }
@@ -116,8 +129,11 @@ impl From<RecoveryRefusal> for CliFailure {
     }
 }
 
-async fn plan(lost: &[u64], admin: &AdminArgs) -> CliResult<RecoveryPlan> {
-    let placement = connect(&admin.connection).await?.until(None);
+async fn plan(
+    placement: &PlacementClient,
+    lost: &[u64],
+    admin: &AdminArgs,
+) -> CliResult<RecoveryPlan> {
     let deadline = Instant::now() + admin.connection.timeout();
     loop {
         let mut placement_view = placement.prepare_recovery(lost, 0).await?;
@@ -131,12 +147,29 @@ async fn plan(lost: &[u64], admin: &AdminArgs) -> CliResult<RecoveryPlan> {
                 placement_view.first_id = placement.prepare_recovery(lost, ids).await?.first_id;
                 let plan = recovery::plan(&placement_view, &stores.surveys)?;
                 if !plan.ranges.is_empty() {
-                    warn_if_streaming(&placement, "applying this plan ends").await;
+                    warn_if_streaming(placement, "applying this plan ends").await;
                 }
                 return Ok(plan);
             }
         }
     }
+}
+
+/// Resolves `--lost`. A rebuilt placement knows the nodes that it has fenced only as stores.
+async fn resolve_lost(
+    placement: &PlacementClient,
+    names: &Names,
+    lost: &[String],
+) -> CliResult<Vec<u64>> {
+    let status = placement.status().await?;
+    let left = status.stores.iter().filter(|it| it.state == quorate_proto::store_state::LEFT);
+    let left = left.filter_map(|it| it.store.as_ref());
+    let fenced = Names::of_stores(left.map(|it| (StoreId(it.id), it.address.as_str())));
+    let resolve = |name: &String| {
+        let found = names.store(name, Intent::Destroy);
+        found.or_else(|failure| fenced.store(name, Intent::Destroy).map_err(|_| failure))
+    };
+    lost.iter().map(|name| resolve(name).map(StoreId::get)).collect()
 }
 
 /// Checks that `accepted` names exactly the regions that the plan recreates empty, because none of

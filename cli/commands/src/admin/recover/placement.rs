@@ -15,12 +15,12 @@ use quorate_wire::clock_offset::describe_offset;
 use quorate_wire::version::{Feature, allows};
 use serde_json::json;
 
-use super::stores::SurveyedStores;
+use super::owner::KeptOwner;
+use super::stores::{SurveyedStores, responds};
 use crate::admin::common::AdminArgs;
 use crate::exit::{CliFailure, CliResult};
-use crate::id::store_id;
+use crate::names::{Intent, Names, node_address, store_address};
 use crate::output::{self, Table};
-use crate::settings::node_addresses::STORE_OFFSET;
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct RebuildArgs {
@@ -29,18 +29,18 @@ pub struct RebuildArgs {
     data: PathBuf,
     /// Address of the new member; stores and clients find it automatically at a former member's
     /// address
-    #[arg(long, value_name = "HOST:PORT", value_parser = address)]
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = address)]
     advertise: String,
     /// Data directory of a stopped former member
     #[arg(long, value_name = "DIR", value_hint = clap::ValueHint::DirPath)]
     from: Option<PathBuf>,
-    /// Addresses of running stores; one is enough to discover the others
-    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = address,
+    /// Running nodes or stores; one is enough to discover the others
+    #[arg(long, value_name = "HOST[:PORT],…", value_delimiter = ',', value_parser = address,
         required_unless_present = "from")]
     stores: Vec<String>,
-    /// All permanently lost stores
-    #[arg(long, value_name = "STORE,…", value_delimiter = ',', value_parser = store_id)]
-    lost: Vec<StoreId>,
+    /// All permanently lost nodes or stores
+    #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
+    lost: Vec<String>,
     /// Perform the rebuild; without this flag, only report what would be kept and lost
     #[arg(long)]
     apply: bool,
@@ -49,7 +49,8 @@ pub struct RebuildArgs {
 }
 
 fn address(text: &str) -> Result<String, &'static str> {
-    listen::check_dialable(text).map(|()| text.to_owned())
+    let address = node_address(text);
+    listen::check_dialable(&address).map(|()| address)
 }
 
 fn to_failure(error: PlacementError) -> CliFailure {
@@ -57,6 +58,8 @@ fn to_failure(error: PlacementError) -> CliFailure {
 }
 
 pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
+    // Declared first, so that it is dropped after both engines are closed.
+    let mut owner = KeptOwner::of(args.from.as_deref());
     let former = args.from.as_ref().map(|path| {
         MemberDataDir::open_former(path).map_err(to_failure)?.ok_or_else(|| {
             let message = match path.join("placement").is_dir() {
@@ -71,13 +74,13 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
     });
     let (former, surviving) = former.transpose()?.unzip();
     let surviving = surviving.unwrap_or_default();
-    let stores = find_stores(args, &surviving).await?;
+    let (stores, lost) = find_stores(args, &surviving).await?;
     check_stopped(args, &surviving, &stores).await?;
 
     let (name, address) = ("placement-1".to_owned(), args.advertise.clone());
     let member = PlacementMember { id: NodeId(1), name, address, role: Role::Voter };
     let rebuilt = surviving.rebuild(&stores.surveys, member).map_err(CliFailure::error)?;
-    output::emit(&summary(args, &rebuilt, &stores).render(args.admin.output_args.format()))?;
+    output::emit(&summary(&lost, &rebuilt, &stores).render(args.admin.output_args.format()))?;
     output::note(match former {
         Some(_) => "Lost: running operators, and changes that this member had not received.",
         None => {
@@ -104,7 +107,8 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
         return Err(not_empty());
     }
     let dir = MemberDataDir::open_empty(&args.data).map_err(to_failure)?.ok_or_else(not_empty)?;
-    let lost = args.lost.iter().map(|store| store.0).collect();
+    owner.include(&args.data);
+    let lost = lost.iter().map(|store| store.0).collect();
     // Fence the former placement group too: the stores will reject any group whose last allocated
     // id is below this value.
     let id_floor = rebuilt.counters.last_id;
@@ -120,9 +124,10 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
     output::note(&match is_node_address(&args.advertise, &stores) {
         true => format!(
             "Rebuilt. Never start a former member again. Stop the node at {}, and start it again \
-             after this, where NODE_DIR is its data directory:\n  mv {} NODE_DIR/placement",
+             after this, where NODE_DIR is its data directory:\n  \
+             chown -R --reference=NODE_DIR {data}\n  mv {data} NODE_DIR/placement",
             args.advertise,
-            quoted(&data)
+            data = quoted(&data)
         ),
         false => format!(
             "Rebuilt. Never start a former member again. Start the new one, then add more members:\n  \
@@ -136,21 +141,38 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
 
 /// Returns whether `address` belongs to a running node, so that no other process can listen there.
 fn is_node_address(address: &str, stores: &SurveyedStores) -> bool {
-    let Some((host, port)) = address.rsplit_once(':') else { return false };
-    let port = port.parse().unwrap_or(0_u16).saturating_add(STORE_OFFSET);
-    stores.contacted.get(&format!("{host}:{port}")).is_some_and(Option::is_none)
+    store_address(address).and_then(|it| stores.contacted.get(&it)).is_some_and(Option::is_none)
 }
 
-/// Surveys the stores given on the command line and, transitively, all stores that they know.
-async fn find_stores(args: &RebuildArgs, surviving: &SurvivingState) -> CliResult<SurveyedStores> {
+/// Returns the address of the store if a node runs at `address`, or else `address`.
+async fn to_store(address: &str, args: &RebuildArgs) -> String {
+    let is_store = async |address: &str| match args.admin.connection.recovery_link(address) {
+        Ok(link) => link.survey().await.is_ok(),
+        Err(_) => false,
+    };
+    match store_address(address) {
+        Some(store)
+            if responds(address).await && !is_store(address).await && responds(&store).await =>
+        {
+            store
+        }
+        Some(_) | None => address.to_owned(),
+    }
+}
+
+/// Surveys the stores given on the command line and, transitively, all stores that they know. Also
+/// returns the ids of the lost stores.
+async fn find_stores(
+    args: &RebuildArgs,
+    surviving: &SurvivingState,
+) -> CliResult<(SurveyedStores, Vec<StoreId>)> {
     let mut stores = SurveyedStores::default();
     stores.cluster_id = surviving.state().cluster().map_or(0, |cluster| cluster.id);
-    stores.survey_addresses(args.stores.clone(), &args.admin.connection).await;
+    let given = join_all(args.stores.iter().map(|address| to_store(address, args))).await;
+    stores.survey_addresses(given, &args.admin.connection).await;
     if let Some((address, Some(why))) = stores.contacted.iter().find(|(_, why)| why.is_some()) {
-        let message = format!(
-            "{address}: {why}; --stores must list running stores of this cluster (a node's store \
-             uses the node's port plus {STORE_OFFSET})"
-        );
+        let message =
+            format!("{address}: {why}; --stores must list running stores or nodes of this cluster");
         return Err(CliFailure::unavailable(message));
     }
     let known = loop {
@@ -169,15 +191,18 @@ async fn find_stores(args: &RebuildArgs, surviving: &SurvivingState) -> CliResul
         }
         stores.survey_addresses(new.into_iter().collect(), &args.admin.connection).await;
     };
-    if let Some(store) = args.lost.iter().find(|store| !known.contains_key(store)) {
+    let names = Names::of_stores(known.values().map(|it| (it.id, it.address.as_str())));
+    let lost = args.lost.iter().map(|name| names.store(name, Intent::Destroy));
+    let lost: Vec<StoreId> = lost.collect::<CliResult<_>>()?;
+    if let Some(store) = lost.iter().find(|store| !known.contains_key(store)) {
         return Err(CliFailure::error(format!("unknown store {store}: check --lost")));
     }
-    let expected = known.values().filter(|it| {
-        it.persisted_state != PersistedStoreState::Left && !args.lost.contains(&it.id)
-    });
-    let lost: Vec<_> = args.lost.iter().map(|id| (*id, known[id].address.as_str())).collect();
-    stores.check(expected.map(|store| (store.id, store.address.as_str())), &lost)?;
-    Ok(stores)
+    let expected = known
+        .values()
+        .filter(|it| it.persisted_state != PersistedStoreState::Left && !lost.contains(&it.id));
+    let located: Vec<_> = lost.iter().map(|id| (*id, known[id].address.as_str())).collect();
+    stores.check(expected.map(|store| (store.id, store.address.as_str())), &located)?;
+    Ok((stores, lost))
 }
 
 /// Checks that the old placement group is stopped. Otherwise both would allocate timestamps.
@@ -236,7 +261,7 @@ fn warn_of_clocks(stores: &SurveyedStores) {
     }
 }
 
-fn summary(args: &RebuildArgs, rebuilt: &RebuiltPlacement, stores: &SurveyedStores) -> Table {
+fn summary(lost: &[StoreId], rebuilt: &RebuiltPlacement, stores: &SurveyedStores) -> Table {
     let RebuiltPlacement { cluster, counters, roles, .. } = rebuilt;
     let surveyed = stores.surveys.iter().map(|survey| StoreId(survey.store_id).to_string());
     let mut table = Table::new(&["name", "value"]);
@@ -249,7 +274,7 @@ fn summary(args: &RebuildArgs, rebuilt: &RebuiltPlacement, stores: &SurveyedStor
             json!(if roles.is_empty() { "none: every client may do everything" } else { "kept" }),
         ),
         ("stores", surveyed.collect()),
-        ("fenced for good", args.lost.iter().map(ToString::to_string).collect()),
+        ("fenced for good", lost.iter().map(ToString::to_string).collect()),
         ("ids above", json!(counters.last_id)),
         ("timestamps from", json!(output::utc_time(counters.time_ceiling_ms))),
         ("safe point", json!(output::utc_time(Tso(counters.safe_point).physical_ms()))),

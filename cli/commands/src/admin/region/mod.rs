@@ -2,7 +2,9 @@
 
 mod check;
 pub mod explain;
+mod export;
 mod merge;
+mod repair;
 mod replicas;
 
 use std::collections::BTreeMap;
@@ -13,14 +15,15 @@ use quorate_client::PlacementClient;
 use quorate_client::placement::RegionInfo;
 use quorate_placement::core::replicated::settings::{CLUSTER_VERSION_NAME, MANUAL_HOLD};
 use quorate_proto::wire::placement::{ChangeReplicaRequest, SplitRegionRequest};
-use quorate_proto::{RegionId, Role, StoreId};
+use quorate_proto::{Region, RegionId, Role, StoreId};
 use quorate_wire::version::{Feature, allows};
 use serde_json::{Value, json};
 
-use super::common::AdminArgs;
+use super::common::{AdminArgs, emit_with_legend};
 use crate::exit::{CliFailure, CliResult};
-use crate::id::{region_id, store_id};
+use crate::id::region_id;
 use crate::kv::parse_bytes;
+use crate::names::{Intent, Names};
 use crate::output::{self, Format, Table};
 
 /// Inspects and changes regions.
@@ -60,14 +63,20 @@ pub enum RegionCommand {
     Merge(merge::MergeArgs),
     /// Compare the checksums of replicas; a divergent minority is rebuilt
     Check(check::RegionCheckArgs),
+    /// Print the keys and values of one replica, in the TSV format of `kv export`
+    Export(export::ExportArgs),
+    /// Rebuild a region's other replicas from the right one, after saving them
+    ///
+    /// Use this if `region check` says `unresolved`. To find the right replica, read each one with
+    /// `quorate region export REGION --from NODE`, and compare it with a backup or other records.
+    Repair(repair::RepairArgs),
     /// Transfer a region's leadership to another store, where it stays for balance.manual_hold_ms
     TransferLeader {
         /// Region id: 17 or r17
         #[arg(value_parser = region_id)]
         region: RegionId,
-        /// Store of the new leader: 2 or s2
-        #[arg(value_parser = store_id)]
-        store: StoreId,
+        /// Store of the new leader: 2, s2 or its node
+        store: String,
         #[command(flatten)]
         common: AdminArgs,
     },
@@ -100,9 +109,8 @@ pub enum RegionCommand {
         /// The region: 17 or r17
         #[arg(value_parser = region_id)]
         region: RegionId,
-        /// The store: 4 or s4
-        #[arg(value_parser = store_id)]
-        store: StoreId,
+        /// The store: 4, s4 or its node
+        store: String,
         /// Keep the replica a learner, to serve reads without loading the voters
         #[arg(long)]
         learner: bool,
@@ -114,9 +122,8 @@ pub enum RegionCommand {
         /// The region: 17 or r17
         #[arg(value_parser = region_id)]
         region: RegionId,
-        /// The store: 1 or s1
-        #[arg(value_parser = store_id)]
-        store: StoreId,
+        /// The store: 1, s1 or its node
+        store: String,
         #[command(flatten)]
         common: AdminArgs,
     },
@@ -125,12 +132,10 @@ pub enum RegionCommand {
         /// The region: 17 or r17
         #[arg(value_parser = region_id)]
         region: RegionId,
-        /// The source store: 1 or s1
-        #[arg(value_parser = store_id)]
-        from: StoreId,
-        /// The target store: 4 or s4
-        #[arg(value_parser = store_id)]
-        to: StoreId,
+        /// The source store: 1, s1 or its node
+        from: String,
+        /// The target store: 4, s4 or its node
+        to: String,
         #[command(flatten)]
         common: AdminArgs,
     },
@@ -145,7 +150,8 @@ pub async fn region(command: RegionCommand) -> CliResult {
         RegionCommand::List { limit, common } => {
             let placement = common.connection.placement_client().await?;
             let regions = placement.scan_regions(Bytes::new(), Bytes::new(), limit.max(1)).await?;
-            output::emit(&table(&regions).render(common.output_args.format()))
+            let format = common.output_args.format();
+            emit_with_legend(&placement, format, &table(&regions).render(format)).await
         }
         RegionCommand::Show { region, key, common } => {
             let placement = common.connection.placement_client().await?;
@@ -164,9 +170,14 @@ pub async fn region(command: RegionCommand) -> CliResult {
         }
         RegionCommand::Merge(args) => merge::merge(args).await,
         RegionCommand::Check(args) => check::check(args).await,
+        RegionCommand::Export(args) => export::export(args).await,
+        RegionCommand::Repair(args) => repair::repair(args).await,
         RegionCommand::TransferLeader { region, store, common } => {
             let placement = common.connection.placement_client().await?;
-            placement.transfer_leader(region, store).await?;
+            let names = Names::fetch_for(&placement, &[&store]).await?;
+            let store = names.store(&store, Intent::Operate)?;
+            placement.transfer_leader(region, store).await.map_err(|it| names.failure(it))?;
+            let store = names.name(store);
             output::note(&format!("requested a leader transfer of {region} to {store}"));
             if let Some(hold) = manual_hold(&placement).await {
                 let hold = output::format_duration(hold);
@@ -177,16 +188,16 @@ pub async fn region(command: RegionCommand) -> CliResult {
         RegionCommand::Explain { region, common } => {
             let placement = common.connection.placement_client().await?;
             let response = placement.explain_region(region).await?;
-            output::emit(&explain::render(
-                &response,
-                common.output_args.format(),
-                SystemTime::now(),
-            ))
+            let format = common.output_args.format();
+            let text = explain::render(&response, format, SystemTime::now());
+            emit_with_legend(&placement, format, &text).await
         }
         RegionCommand::Peers { region, common } => {
             let placement = common.connection.placement_client().await?;
             let response = placement.explain_region(region).await?;
-            output::emit(&replicas::peer_table(&response).render(common.output_args.format()))
+            let format = common.output_args.format();
+            let text = replicas::peer_table(&response).render(format);
+            emit_with_legend(&placement, format, &text).await
         }
         RegionCommand::SnapshotInfo { region, common } => {
             let placement = common.connection.placement_client().await?;
@@ -195,19 +206,17 @@ pub async fn region(command: RegionCommand) -> CliResult {
             if snapshots.is_empty() {
                 output::note(&format!("no snapshot is being sent to a replica of {region}"));
             }
-            output::emit(&snapshots.render(common.output_args.format()))
+            let format = common.output_args.format();
+            emit_with_legend(&placement, format, &snapshots.render(format)).await
         }
         RegionCommand::AddReplica { region, store, learner, common } => {
-            let message = format!("adding a replica of {region} on {store}");
-            change(region, None, Some(store), learner, &common, message).await
+            change(region, None, Some(store), learner, &common).await
         }
         RegionCommand::RemoveReplica { region, store, common } => {
-            let message = format!("removing the replica of {region} on {store}");
-            change(region, Some(store), None, false, &common, message).await
+            change(region, Some(store), None, false, &common).await
         }
         RegionCommand::MoveReplica { region, from, to, common } => {
-            let message = format!("moving the replica of {region} from {from} to {to}");
-            change(region, Some(from), Some(to), false, &common, message).await
+            change(region, Some(from), Some(to), false, &common).await
         }
     }
 }
@@ -216,20 +225,28 @@ pub async fn region(command: RegionCommand) -> CliResult {
 /// learner.
 async fn change(
     region: RegionId,
-    remove: Option<StoreId>,
-    add: Option<StoreId>,
+    remove: Option<String>,
+    add: Option<String>,
     analytics: bool,
     common: &AdminArgs,
-    message: String,
 ) -> CliResult {
+    let placement = common.connection.placement_client().await?;
+    let arguments: Vec<&String> = remove.iter().chain(&add).collect();
+    let names = Names::fetch_for(&placement, &arguments).await?;
+    let remove = remove.map(|name| names.store(&name, Intent::Destroy)).transpose()?;
+    let add = add.map(|name| names.store(&name, Intent::Operate)).transpose()?;
+    let message = match [remove, add].map(|store| store.map(|it| names.name(it))) {
+        [Some(from), Some(to)] => format!("moving the replica of {region} from {from} to {to}"),
+        [Some(from), None] => format!("removing the replica of {region} on {from}"),
+        [None, to] => format!("adding a replica of {region} on {}", to.unwrap_or_default()),
+    };
     let request = ChangeReplicaRequest {
         region_id: region.get(),
         add_store_id: add.map_or(0, StoreId::get),
         remove_store_id: remove.map_or(0, StoreId::get),
         analytics,
     };
-    let placement = common.connection.placement_client().await?;
-    let operator = placement.change_replica(request).await?;
+    let operator = placement.change_replica(request).await.map_err(|it| names.failure(it))?;
     super::operator::report_accepted(operator, &message, common.output_args.format())
 }
 
@@ -254,17 +271,19 @@ pub fn table(regions: &[RegionInfo]) -> Table {
     table
 }
 
+/// Lists the stores of a region's replicas, each with its role unless it is a voter.
+pub fn replica_names(region: &Region, names: &Names) -> Vec<String> {
+    let replicas = region.peers.iter().map(|peer| match peer.role {
+        Role::Voter => names.name(peer.store),
+        role @ (Role::Learner | Role::IncomingVoter | Role::DemotingVoter) => {
+            format!("{} ({})", names.name(peer.store), role_name(role))
+        }
+    });
+    replicas.collect()
+}
+
 fn row(RegionInfo { region, leader }: &RegionInfo) -> Vec<Value> {
-    let stores: Vec<String> = region
-        .peers
-        .iter()
-        .map(|peer| match peer.role {
-            Role::Voter => peer.store.to_string(),
-            role @ (Role::Learner | Role::IncomingVoter | Role::DemotingVoter) => {
-                format!("{} ({})", peer.store, role_name(role))
-            }
-        })
-        .collect();
+    let stores = replica_names(region, &Names::default());
     vec![
         json!(region.id.to_string()),
         output::escaped(&region.range.start),
@@ -324,7 +343,7 @@ async fn manual_hold(placement: &quorate_client::PlacementClient) -> Option<std:
 #[cfg(test)]
 mod tests {
     use quorate_proto::limits::SENTINEL_START;
-    use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region};
+    use quorate_proto::{Epoch, KeyRange, Peer, PeerId};
 
     use super::*;
 

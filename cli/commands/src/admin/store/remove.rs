@@ -12,15 +12,14 @@ use crate::admin::recover;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::health::{self, report::ClusterReport};
-use crate::id::store_id;
+use crate::names::Intent;
 use crate::output::{self, Format};
 
 /// Decommissions a store.
 #[derive(Clone, Debug, clap::Args)]
 pub struct RemoveArgs {
-    /// The store: 2 or s2
-    #[arg(value_parser = store_id)]
-    store: StoreId,
+    /// The store: 2, s2 or its node
+    store: String,
     /// Show progress, including stalled regions and their reasons, until the store is removed
     #[arg(long, conflicts_with = "cancel")]
     watch: bool,
@@ -39,12 +38,11 @@ pub struct RemoveArgs {
 /// Replaces a permanently lost store.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ReplaceArgs {
-    /// The lost store: 3 or s3
-    #[arg(value_parser = store_id)]
-    store: StoreId,
-    /// The replacement, a store that is up and has space for the replicas: 5 or s5
-    #[arg(long, value_name = "STORE", value_parser = store_id)]
-    with: StoreId,
+    /// The lost store: 3, s3 or its node
+    store: String,
+    /// The replacement, a store that is up and has space for the replicas: 5, s5 or its node
+    #[arg(long, value_name = "STORE")]
+    with: String,
     /// Show progress until the old store is removed
     #[arg(long)]
     watch: bool,
@@ -61,23 +59,29 @@ pub struct ReplaceArgs {
 pub async fn remove(args: &RemoveArgs) -> CliResult {
     let RemoveArgs { store, cancel, dead, .. } = args;
     let placement = args.connection.placement_client().await?;
+    let report = ClusterReport::fetch(&placement).await?;
+    let names = report.names();
+    let store = names.store(store, if *cancel { Intent::Operate } else { Intent::Destroy })?;
     let (store_id, cancel, dead) = (store.get(), *cancel, *dead);
     if dead {
-        check_stopped(&ClusterReport::fetch(&placement).await?, *store, &args.connection).await?;
+        check_stopped(&report, store, &args.connection).await?;
     }
     let request = RemoveStoreRequest { store_id, cancel, dead, with_store_id: 0 };
-    let replicas = placement.remove_store(request).await?;
+    let replicas = placement.remove_store(request).await.map_err(|it| names.failure(it))?;
     let summary = if cancel {
         format!("removal cancelled: {store} stays and keeps the replicas that have not moved yet")
     } else {
         format!("{store} is leaving: {} to move", output::plural(replicas, "replica"))
     };
-    output::note(&summary);
+    output::note(&names.annotate(&summary));
+    if !cancel {
+        health::zones::warn_of_removal(&placement, &report, store).await;
+    }
     if args.output_args.format() == Format::Json {
         output::emit_done(&format!("{}\n", json!({ "replicas": replicas })))?;
     }
     if args.watch {
-        watch(&placement, &ClusterReport::default(), *store, replicas, &args.connection).await
+        watch(&placement, names, store, replicas, &args.connection).await
     } else {
         Ok(())
     }
@@ -90,23 +94,27 @@ pub async fn remove(args: &RemoveArgs) -> CliResult {
 pub async fn replace(args: &ReplaceArgs) -> CliResult {
     let placement = args.connection.placement_client().await?;
     let report = ClusterReport::fetch(&placement).await?;
-    let downtime = check(&report.status, args.store, args.with)?;
-    check_stopped(&report, args.store, &args.connection).await?;
+    let names = report.names();
+    let old = names.store(&args.store, Intent::Destroy)?;
+    let new = names.store(&args.with, Intent::Operate)?;
+    let downtime = check(&report.status, old, new).map_err(|it| names.failure(it))?;
+    check_stopped(&report, old, &args.connection).await?;
     let request = RemoveStoreRequest {
-        store_id: args.store.get(),
+        store_id: old.get(),
         cancel: false,
         dead: true,
-        with_store_id: args.with.get(),
+        with_store_id: new.get(),
     };
-    let response = placement.replace_store(request).await?;
-    output::note(&summary(args.store, &downtime, args.with, &response));
+    let response = placement.replace_store(request).await.map_err(|it| names.failure(it))?;
+    output::note(&names.annotate(&summary(old, &downtime, new, &response)));
+    health::zones::warn_of_removal(&placement, &report, old).await;
     let RemoveStoreResponse { replicas, not_to_it, why } = response;
     if args.output_args.format() == Format::Json {
         let report = json!({ "replicas": replicas, "not_to_it": not_to_it, "why": why });
         output::emit_done(&format!("{report}\n"))?;
     }
     if args.watch {
-        watch(&placement, &ClusterReport::default(), args.store, replicas, &args.connection).await
+        watch(&placement, names, old, replicas, &args.connection).await
     } else {
         Ok(())
     }

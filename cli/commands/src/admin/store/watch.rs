@@ -12,7 +12,7 @@ use quorate_proto::wire::placement::OperatorStatus;
 use super::progress::{RemovalProgress, RemovalSample, longest_wait};
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult, Code};
-use crate::health::report::ClusterReport;
+use crate::names::Names;
 use crate::screen::Screen;
 
 /// Interval for polling placement.
@@ -30,7 +30,7 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(5);
 /// Placement stops responding, or the removal is cancelled.
 pub(crate) async fn watch(
     placement: &PlacementClient,
-    names: &ClusterReport,
+    names: &Names,
     store: StoreId,
     total: u64,
     connection: &ConnectArgs,
@@ -47,13 +47,13 @@ pub(crate) async fn watch(
         match watcher.poll(placement).await {
             Ok(None) => {
                 screen.clear();
-                let name = names.name_of(&store.to_string());
+                let name = names.name(store);
                 screen.println(&format!("{name} has left: its process can be stopped permanently"));
                 return Ok(());
             }
             Ok(Some(rows)) => {
                 failures = 0;
-                screen.set_rows(rows.iter().map(|row| names.with_node_names(row)).collect());
+                screen.set_rows(rows.iter().map(|row| names.annotate(row)).collect());
             }
             Err(failure) if failures >= MAX_FAILED_POLLS || has_timed_out(&failure) => {
                 return Err(match failure.cause.is_some() {

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use crossterm::event::KeyCode;
 use crossterm::style::{Color, StyledContent, Stylize as _};
-use quorate_proto::store_state;
+use quorate_proto::{StoreId, store_state};
 use serde_json::{Value, json};
 use unicode_width::UnicodeWidthStr as _;
 
@@ -146,6 +146,13 @@ impl TopView {
         lines.iter().map(|line| line.style().apply(truncate(line.content(), width))).collect()
     }
 
+    fn name(&self, store: StoreId, format: Format) -> String {
+        match format {
+            Format::Table => self.sample.report.names().name(store),
+            Format::Plain | Format::Json => store.to_string(),
+        }
+    }
+
     fn stores(&self, format: Format) -> Table {
         let [reads, writes] = rate_headers(format);
         let mut table = Table::new(&[
@@ -162,7 +169,7 @@ impl TopView {
             let leads = |region: &&TopRegion| region.leader.is_some_and(|id| id.get() == store.id);
             let led = self.sample.regions.iter().filter(leads);
             table.push(vec![
-                json!(format!("s{}", store.id)),
+                json!(self.name(StoreId(store.id), format)),
                 json!(entry.state.to_lowercase()),
                 json!(led.clone().map(|region| region.reads).sum::<u64>()),
                 json!(led.clone().map(|region| region.writes).sum::<u64>()),
@@ -187,7 +194,7 @@ impl TopView {
         for region in regions {
             table.push(vec![
                 json!(region.id.to_string()),
-                json!(region.leader.map(|store| store.to_string())),
+                json!(region.leader.map(|store| self.name(store, format))),
                 json!(region.reads),
                 json!(region.writes),
                 share(region.load(), total, format),

@@ -57,19 +57,12 @@ export function decisionList(decisions) {
   return h("ul.log", decisions.map(item).reverse());
 }
 
-/** Replaces the stores and placement members in `text` by the names of their nodes. */
-const withNodeNames = (text, nodes) =>
-  text.replace(/`[^`]*`|(?<![\w./-])(?:(placement-\d+)(?: on (s\d+))?|(s\d+))(?![\w/-])/g, (all, member, on, store) => {
-    const node = nodes.find((one) => one.store === (on ?? store) || (member && one.placement === member));
-    return node ? `${member ? "placement on " : ""}${node.name}` : all;
-  });
-
 /** Lists the items newest first. */
-export function eventList(all, nodes = []) {
-  const item = ({ sequence, at, severity, event, what, region }) => {
+export function eventList(all) {
+  const item = ({ sequence, at, severity, event, text, region }) => {
     const grave = severity !== "info" && badge(severity === "warning" ? "warn" : "bad", severity);
     const title = [h("strong", event), region && regionLink(region), grave];
-    return entry(sequence, at, title, h("p", event === "node-joined" ? what : withNodeNames(what, nodes)));
+    return entry(sequence, at, title, h("p", text));
   };
   return all.length ? h("ul.log", all.map(item).reverse()) : empty("No events.");
 }
@@ -86,9 +79,11 @@ export const events = {
   title: "Events",
   requests({ responses, cluster }) {
     if (!cluster) return {};
-    // A new cluster at the same address restarts its sequence numbers at 1.
-    if (log.cluster !== cluster.status.cluster_id) {
-      Object.assign(log, { cluster: cluster.status.cluster_id, events: [] });
+    // A new cluster at the same address restarts its sequence numbers at 1, and the texts
+    // contain names, which can pass to other nodes.
+    const identity = [cluster.status.cluster_id, ...cluster.status.nodes.map((one) => one.store + one.name)].join();
+    if (log.cluster !== identity) {
+      Object.assign(log, { cluster: identity, events: [] });
       delete responses.events;
     }
     const fresh = responses.events?.data?.filter((one) => one.sequence > newest()) ?? [];
@@ -99,9 +94,9 @@ export const events = {
   render({ params, cluster, update }) {
     const all = knownEvents(cluster);
     const found = all.filter(
-      ({ severity, event, what, region }) =>
+      ({ severity, event, what, text, region }) =>
         (!params.severity || severity !== "info") &&
-        `${event} ${region ?? ""} ${what}`.toLowerCase().includes(log.filter.toLowerCase()),
+        `${event} ${region ?? ""} ${what} ${text}`.toLowerCase().includes(log.filter.toLowerCase()),
     );
     const change = (changes) => {
       Object.assign(log, changes);
@@ -128,7 +123,7 @@ export const events = {
       "event-log",
       "Events",
       h("div.tools", filter, severity),
-      eventList(found.slice(-log.shown), cluster.status.nodes),
+      eventList(found.slice(-log.shown)),
       found.length > log.shown && h("div.pager", older),
     );
   },

@@ -10,7 +10,7 @@ import { overview, verdict } from "./overview.js";
 import { regions } from "./regions.js";
 import { slow } from "./slow.js";
 import { stores } from "./store-pages.js";
-import { badge, clock, empty, route } from "./widgets.js";
+import { badge, clock, empty, route, setNodes } from "./widgets.js";
 
 const VIEWS = new Map(
   Object.entries({
@@ -95,6 +95,7 @@ function outage() {
 function draw() {
   const [view, now] = [currentView(), context()];
   const { cluster, outage } = now;
+  setNodes(cluster?.status.nodes ?? []);
   const { data, at } = responses.overview ?? {};
   const asOf = cluster && `${clock(at - data.age_ms)} UTC`;
   let [tone, word] = cluster ? verdict(cluster.status) : ["idle", "Connecting"];

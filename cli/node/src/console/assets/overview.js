@@ -36,7 +36,7 @@ export const overview = {
   requests: () => ({ charts: "charts" }),
   render({ cluster, outage, responses, params, update }) {
     const { status, events, backups } = cluster;
-    const newest = eventList(events.slice(-5), status.nodes);
+    const newest = eventList(events.slice(-5));
     const latest = card("latest", "Latest events", link("#events", "All events"), newest);
     const processes = status.nodes.length
       ? [card("node-list", "Nodes", null, nodeTable(cluster, responses.charts)), latest]
@@ -60,6 +60,7 @@ function health(status, outage) {
   const survives = status.survives_node_failures ?? status.survives_store_failures;
   const failure = status.survives_node_failures == null ? "store failure" : "node failure";
   const reserve = survives ? plural(survives, failure) : `no ${failure}`;
+  const zones = { true: ", or the loss of a zone", false: ". It does not survive the loss of a zone" };
   const list = (title, items) =>
     items.length > 0 &&
     h(
@@ -77,10 +78,11 @@ function health(status, outage) {
     "section.card",
     { id: "health" },
     h("h2", outage ? badge("idle", `Last known: ${word.toLowerCase()}`) : badge(tone, word)),
-    !outage && h("p.muted", `${meaning} The cluster survives ${reserve}.`),
+    !outage && h("p.muted", `${meaning} The cluster survives ${reserve}${zones[status.survives_zone_loss] ?? ""}.`),
     h(
       "div.reasons",
       list("Why", status.troubles),
+      list("Zones", status.zone_warnings.map((text) => h("span.warn", text))),
       list("Drained", status.drained),
       list("Write load", status.saturated),
       list(adviceTitle, advice(status)),

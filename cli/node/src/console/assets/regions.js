@@ -20,6 +20,7 @@ import {
   loaded,
   muted,
   storeLink,
+  storeName,
   table,
 } from "./widgets.js";
 
@@ -97,7 +98,7 @@ function scope({ from, to, store }) {
   if (!from && !to && !store) return null;
   return h(
     "p.scope",
-    store && h("span", `With a replica on ${store}`),
+    store && h("span", `With a replica on ${storeName(store)}`),
     (from || to) && h("span", keyRange(from, to)),
     link(changed({ from: null, to: null, store: null, offset: null }), "Show all"),
   );
@@ -112,8 +113,8 @@ export function regionTable(rows, addressOf) {
     ["Region", ({ region }) => link(addressOf(region), region)],
     ["Keys", (one) => [keyRange(one.start, one.end), one.note && muted(` (${one.note})`)], "wide"],
     ["State", (one) => regionState(one.state), "words"],
-    ["Leader", (one) => one.leader],
-    ["Replicas", (one) => one.replicas.join(" ")],
+    ["Leader", (one) => storeName(one.leader)],
+    ["Replicas", (one) => one.replica_names.join(" ")],
     ["Size", (one) => one.size, "number"],
     ["Reads/s", rate("read_keys", count), "number"],
     ["Writes/s", rate("written_keys", count), "number"],
@@ -142,7 +143,7 @@ function explanation(region) {
   return [
     facts([
       ["State", regionState(region.state)],
-      ["Leader", region.leader],
+      ["Leader", storeName(region.leader)],
       ["Voters", region.voters],
       ["Size", region.size],
       ["Epoch", region.epoch],

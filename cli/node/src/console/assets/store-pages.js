@@ -5,7 +5,7 @@ import { h } from "./dom.js";
 import { COMMON, chartHeading, charts } from "./metrics.js";
 import { build, heartbeat, processState } from "./processes.js";
 import { regionTable } from "./regions.js";
-import { address, card, choice, duration, empty, exact, facts, link, loaded } from "./widgets.js";
+import { address, card, choice, duration, empty, exact, facts, link, loaded, storeName } from "./widgets.js";
 
 /** Number of regions and of events shown. */
 const LISTED = 8;
@@ -17,7 +17,7 @@ const ORDERS = [
 
 const selected = ({ cluster, params }) =>
   cluster?.status.stores.find((one) =>
-    params.id ? one.store === params.id : one.state !== "left",
+    params.id ? [one.store, storeName(one.store)].includes(params.id) : one.state !== "left",
   );
 const filters = (store, params) => ({ store, order: params.order ?? ORDERS[0][0] });
 
@@ -35,7 +35,7 @@ export const stores = {
     const { cluster, params, responses } = context;
     const one = selected(context);
     const present = cluster.status.stores.filter(({ state }) => state !== "left");
-    const options = present.map(({ store }) => [store, store]);
+    const options = present.map(({ store }) => [store, storeName(store)]);
     const picker = options.length > 0 && choice("Store", "id", options);
     if (!one) {
       const reason = params.id ? `There is no store ${params.id}.` : "No store has joined yet.";
@@ -45,7 +45,7 @@ export const stores = {
     const named = new RegExp(`\\b${one.store}\\b`);
     const own = (response) => (named.test(response?.url) ? response : undefined);
     const history = own(responses.storeCharts);
-    const mentions = knownEvents(cluster).filter(({ what }) => named.test(what));
+    const mentions = knownEvents(cluster).filter(({ subjects }) => subjects.includes(one.store));
     const about = summary(one, cluster.store_details[one.store], history?.data?.uptime_ms);
     return [
       card("store", `Store ${one.store}`, picker, about),
@@ -56,7 +56,7 @@ export const stores = {
         "store-events",
         "Latest events",
         link("#events", "All events"),
-        eventList(mentions.slice(-LISTED), cluster.status.nodes),
+        eventList(mentions.slice(-LISTED)),
       ),
     ];
   },
@@ -74,7 +74,7 @@ function summary(one, { labels, conditions }, uptimeMs) {
     ["Disk used", one.disk],
     ["Labels", labels.join(", ")],
   ].filter(([, value]) => value);
-  return [conditions.map((text) => h("p.problem", `${one.store} ${text}`)), facts(known)];
+  return [conditions.map((text) => h("p.problem", `${storeName(one.store)} ${text}`)), facts(known)];
 }
 
 function topRegions(response, filters) {

@@ -21,7 +21,13 @@ export function changed(changes) {
 
 export const link = (href, text) => h("a", { href }, text);
 export const regionLink = (region) => link(address("#regions", { region }), region);
-export const storeLink = (id) => link(address("#stores", { id }), id);
+let knownNodes = [];
+/** Records the nodes, with the names that the server has given them. */
+export function setNodes(nodes) {
+  knownNodes = nodes;
+}
+export const storeName = (id) => knownNodes.find((one) => one.store === id)?.name ?? id;
+export const storeLink = (id) => link(address("#stores", { id }), storeName(id));
 export const muted = (...text) => h("span.muted", text);
 export const empty = (text) => h("p.empty", text);
 /** A state label. Its tone (good, warn, bad, idle) only adds colour to the text. */

@@ -2,6 +2,8 @@
 
 use quorate_consensus::view::unapplied;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role};
+use quorate_wire::phrase;
+use quorate_wire::phrase::{Phrase, Subject};
 
 use crate::core::cluster::labels::Isolation;
 
@@ -34,6 +36,10 @@ pub struct MemberStatus {
     pub poorly_connected: bool,
     /// Whether its process is leaving the cluster, which makes it a poor leader transfer target.
     pub is_leaving: bool,
+    /// Whether its store's disk is full.
+    pub disk_full: bool,
+    /// Whether its store is slow, failing or drained.
+    pub is_avoided: bool,
     /// Number of groups that its process leads or is about to lead. Transfers prefer a low count.
     pub leader_count: usize,
     /// Its store's label at each level of `placement.levels`, widest first; empty where it has none.
@@ -133,18 +139,13 @@ impl Group {
     }
 
     /// Returns a node's name qualified by this group: `r7 s4`, `placement-4`.
-    pub fn qualified_name(&self, node: NodeId) -> String {
-        self.qualified_names([node])
-    }
-
-    /// Returns several names qualified by this group: `r7 s4+s5`, `placement-4+placement-5`.
-    pub fn qualified_names(&self, nodes: impl IntoIterator<Item = NodeId>) -> String {
-        qualified_names(self.id, nodes)
+    pub fn qualified_name(&self, node: NodeId) -> Phrase {
+        qualified_names(self.id, [node])
     }
 
     /// Joins the names of nodes that change together: `s4+s5`.
     pub fn names(&self, nodes: impl IntoIterator<Item = NodeId>) -> String {
-        names(self.id, nodes)
+        names(self.id, nodes).text
     }
 
     /// Returns the group's display name.
@@ -155,21 +156,23 @@ impl Group {
 
 /// Returns a node's display name: `s4` in a region, `placement-4` in the placement group.
 pub fn name(group: RegionId, node: NodeId) -> String {
-    match group {
-        RegionId(0) => format!("placement-{}", node.0),
-        RegionId(_) => format!("s{}", node.0),
-    }
+    subject(group, node).to_string()
 }
 
-fn names(group: RegionId, nodes: impl IntoIterator<Item = NodeId>) -> String {
-    nodes.into_iter().map(|node| name(group, node)).collect::<Vec<_>>().join("+")
+/// Returns the store or the placement member that is a node of this group.
+pub(super) fn subject(group: RegionId, node: NodeId) -> Subject {
+    Subject::new(group == RegionId(0), node.0)
 }
 
-/// Returns the names of nodes, qualified by their group.
-pub(super) fn qualified_names(group: RegionId, nodes: impl IntoIterator<Item = NodeId>) -> String {
+fn names(group: RegionId, nodes: impl IntoIterator<Item = NodeId>) -> Phrase {
+    Phrase::join(nodes.into_iter().map(|node| subject(group, node)), "+")
+}
+
+/// Returns the names of nodes, qualified by their group: `r7 s4+s5`, `placement-4+placement-5`.
+pub(super) fn qualified_names(group: RegionId, nodes: impl IntoIterator<Item = NodeId>) -> Phrase {
     match group {
         RegionId(0) => names(group, nodes),
-        RegionId(_) => format!("{group} {}", names(group, nodes)),
+        RegionId(_) => phrase![group, " ", names(group, nodes)],
     }
 }
 

@@ -1,12 +1,11 @@
 //! The event that reports a promotion of learners to voters.
-//!
-//! Events are replicated and stored with their details only as text, so this module converts
-//! between the text and its fields in both directions.
 
 use quorate_proto::{NodeId, RegionId};
-use quorate_wire::placement::Event;
+use quorate_wire::phrase;
+use quorate_wire::placement::{Event, PromotedLearners};
 
-use super::group::{name, qualified_names};
+use super::group::{qualified_names, subject};
+use crate::core::cluster::events::{PendingEvent, Severity};
 
 /// A promotion of learners to voters, as reported once the configuration is applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,30 +21,29 @@ pub struct Promotion {
 }
 
 impl Promotion {
-    /// The kind of the event.
-    pub(super) const KIND: &str = "member-promoted";
-
-    /// Returns the text of the event, such as `r7 s4+s5 promoted, voters 5`.
-    pub(super) fn text(&self) -> String {
+    /// Returns the event, such as `r7 s4+s5 promoted, voters 5`.
+    pub(super) fn event(&self, at_ms: u64) -> PendingEvent {
         let names = qualified_names(self.region, self.learners.iter().copied());
-        let suffix = self.replaced.map(|old| format!(" in place of {}", name(self.region, old)));
-        format!("{names} promoted{}, voters {}", suffix.unwrap_or_default(), self.voters)
+        let suffix = self.replaced.map(|old| phrase![" in place of ", subject(self.region, old)]);
+        let voters = format!(", voters {}", self.voters);
+        let text = phrase![names, " promoted", suffix.unwrap_or_default(), voters];
+        let promoted = PromotedLearners {
+            node_ids: self.learners.iter().map(|node| node.0).collect(),
+            replaced: self.replaced.map_or(0, |node| node.0),
+            voters: self.voters as u32,
+        };
+        let event = PendingEvent::new(Severity::Info, "member-promoted", text, at_ms);
+        PendingEvent { promoted: Some(promoted), ..event.with_region(self.region) }
     }
 
     /// Returns the promotion that an event reports, or `None` for any other event.
     pub fn from_event(event: &Event) -> Option<Self> {
-        if event.kind != Self::KIND {
-            return None;
-        }
-        // A name ends with the node's id.
-        let node = |name: &str| name.rsplit(['s', '-']).next()?.parse().ok().map(NodeId);
-        let (names, rest) = event.text.split_once(" promoted")?;
-        let (suffix, voters) = rest.rsplit_once(", voters ")?;
+        let promoted = event.promoted.as_ref()?;
         Some(Self {
             region: RegionId(event.region_id),
-            learners: names.split('+').map(node).collect::<Option<_>>()?,
-            replaced: node(suffix),
-            voters: voters.parse().ok()?,
+            learners: promoted.node_ids.iter().copied().map(NodeId).collect(),
+            replaced: (promoted.replaced != 0).then_some(NodeId(promoted.replaced)),
+            voters: promoted.voters as usize,
         })
     }
 }
@@ -55,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_promotion_is_parsed_from_its_event() {
+    fn a_promotion_is_read_from_its_event() {
         for (text, region_id, learners, replaced, voters) in [
             ("r7 s4+s5 promoted, voters 5", 7, &[4, 5][..], None, 5),
             ("r7 s14 promoted in place of s2, voters 3", 7, &[14], Some(2), 3),
@@ -68,13 +66,13 @@ mod tests {
                 replaced: replaced.map(NodeId),
                 voters,
             };
-            assert_eq!(promotion.text(), text);
-            let parse = |kind: &str| {
-                let (kind, text) = (kind.to_owned(), text.to_owned());
-                Promotion::from_event(&Event { kind, text, region_id, ..Event::default() })
+            let event = promotion.event(0);
+            assert_eq!(event.text, text);
+            let read = |promoted| {
+                Promotion::from_event(&Event { promoted, region_id, ..Event::default() })
             };
-            assert_eq!(parse(Promotion::KIND), Some(promotion));
-            assert_eq!(parse("member-ready"), None);
+            assert_eq!(read(event.promoted), Some(promotion));
+            assert_eq!(read(None), None);
         }
     }
 }

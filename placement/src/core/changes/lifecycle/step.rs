@@ -2,6 +2,7 @@
 //! one Raft group.
 
 use quorate_proto::{NodeId, PeerId, RegionId, Role};
+use quorate_wire::phrase;
 
 use super::change::{ConfChange, ConfStep, StepResult};
 use super::group::{Group, MemberStatus};
@@ -112,15 +113,7 @@ pub(super) struct LifecycleStep<'a> {
 
 impl LifecycleStep<'_> {
     pub(super) fn emit(&mut self, node: NodeId, kind: &str, severity: Severity, what: &str) {
-        self.push_event(
-            node,
-            kind,
-            severity,
-            format!("{} {what}", self.group.qualified_name(node)),
-        );
-    }
-
-    fn push_event(&mut self, node: NodeId, kind: &str, severity: Severity, text: String) {
+        let text = phrase![self.group.qualified_name(node), " ", what];
         let event = PendingEvent::new(severity, kind, text, self.now_ms);
         self.events.push(event.with_region(self.group.id).with_node(node));
     }
@@ -289,7 +282,7 @@ impl LifecycleStep<'_> {
         let Some((first, replaced)) = promoted.first().copied() else { return };
         let learners = promoted.iter().map(|(node, _)| *node).collect();
         let (region, voters) = (self.group.id, self.group.voters().count());
-        let text = Promotion { region, learners, replaced, voters }.text();
-        self.push_event(first, Promotion::KIND, Severity::Info, text);
+        let event = Promotion { region, learners, replaced, voters }.event(self.now_ms);
+        self.events.push(event.with_node(first));
     }
 }

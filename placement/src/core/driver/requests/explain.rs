@@ -280,6 +280,8 @@ pub fn event(event: ClusterEvent) -> wire::Event {
         severity: event.content.severity.name().to_owned(),
         kind: event.content.kind,
         text: event.content.text,
+        mentions: event.content.mentions,
+        promoted: event.content.promoted,
         region_id: event.content.region.0,
         node_id: StoreId::from(event.content.node).0,
     }

@@ -2,6 +2,7 @@
 //! recording events.
 
 use quorate_proto::StoreId;
+use quorate_wire::phrase;
 use quorate_wire::reason;
 use quorate_wire::recovery as wire;
 use quorate_wire::version::{Feature, allows};
@@ -122,16 +123,16 @@ impl LeaderRequest for wire::AnnounceRequest {
                 let contents = range.survivor.as_ref().map_or("empty".to_owned(), |from| {
                     format!("with the data of {} up to entry {}", from.region_id(), from.last_index)
                 });
-                let text = format!("{id} {keys} was created on {store}, {contents}");
+                let text = phrase![format!("{id} {keys} was created on "), store, ", ", contents];
                 ctx.leader.emit(Severity::Warning, "region-recovered", text, id, at_ms);
             }
             let empty = self.ranges.iter().filter(|range| range.survivor.is_none()).count();
-            let text = format!(
-                "unsafe recovery finished on {}, and writes may be lost; {empty} of {} key ranges \
-                 had no surviving replica",
+            let text = phrase![
+                "unsafe recovery finished on ",
                 self.ranges[0].store(),
-                self.ranges.len()
-            );
+                ", and writes may be lost; ",
+                format!("{empty} of {} key ranges had no surviving replica", self.ranges.len())
+            ];
             ctx.leader.emit(Severity::Critical, RECOVERY_DONE_EVENT, text, first, at_ms);
         }
         Ok(ctx.when_durable(is_recorded).map(|()| wire::RecoveryDone {}))

@@ -385,6 +385,8 @@ impl From<&PendingEvent> for wire::News {
             severity: severity.into(),
             kind: content.kind.clone(),
             text: content.text.clone(),
+            mentions: content.mentions.clone(),
+            promoted: content.promoted.clone(),
             region_id: content.region.0,
             node_id: content.node.0,
         }
@@ -405,6 +407,8 @@ impl TryFrom<wire::News> for PendingEvent {
             },
             kind: wire.kind,
             text: wire.text,
+            mentions: wire.mentions,
+            promoted: wire.promoted,
             region: RegionId(wire.region_id),
             node: NodeId(wire.node_id),
         })

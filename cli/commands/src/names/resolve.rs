@@ -1,0 +1,226 @@
+//! Decides what a name means.
+//!
+//! An id means its process. An address means the process that runs there, or ran there last. A host
+//! means its node on the default port, or else its only process.
+
+use quorate_proto::{NodeId, StoreId};
+use quorate_wire::phrase::Subject;
+
+use super::{Names, Presence, Process, node_address, store_address};
+use crate::exit::{CliFailure, CliResult};
+use crate::id;
+
+/// What a command does to the process that it names.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Intent {
+    /// Nothing is lost. A name that several processes have had means the running one.
+    Operate,
+    /// Data or a membership is given up. Such a name is refused.
+    Destroy,
+}
+
+/// Returns whether `text` can be resolved without knowing the cluster.
+pub(crate) fn is_id(text: &str) -> bool {
+    store_id(text).is_some() || (member_id(text).is_some() && seat_holder(text).is_some())
+}
+
+/// Returns whether `text` is written as a placement member, and not as its node.
+pub(super) fn is_member_name(text: &str) -> bool {
+    seat_holder(text).is_some() || member_id(text).is_some()
+}
+
+/// Parses `2`, `s2` or `store/2`.
+pub(super) fn store_id(text: &str) -> Option<StoreId> {
+    id::store_id(text.strip_prefix("store/").unwrap_or(text)).ok()
+}
+
+/// Parses `placement/2` or `placement-2`.
+pub(super) fn member_id(text: &str) -> Option<NodeId> {
+    id::number(text.strip_prefix("placement")?.strip_prefix(['/', '-'])?, 'm').map(NodeId)
+}
+
+/// Returns the `db1` of `placement/db1` or `placement on db1`.
+fn seat_holder(text: &str) -> Option<&str> {
+    text.strip_prefix("placement/").or_else(|| text.strip_prefix("placement on "))
+}
+
+impl Names {
+    /// Resolves an argument that must be a store. An id is not checked, and wins over a host that
+    /// is spelled like it.
+    ///
+    /// # Errors
+    /// The name is unknown or ambiguous.
+    pub fn store(&self, text: &str, intent: Intent) -> CliResult<StoreId> {
+        if let Some(store) = store_id(text) {
+            return Ok(store);
+        }
+        match self.only(text, intent)?.map(|process| process.subject) {
+            Some(Subject::Store(store)) if !is_member_name(text) => Ok(store),
+            Some(Subject::Store(_) | Subject::Member(_)) | None => Err(CliFailure::error(format!(
+                "a store is written as 2, s2 or its node's name, and {text:?} does not name one: \
+                 see `quorate status`"
+            ))),
+        }
+    }
+
+    /// Like [`Self::store`], for an argument that is usually a host, so that no id wins over one.
+    pub(crate) fn node(&self, text: &str, intent: Intent) -> CliResult<StoreId> {
+        match self.process(text, intent)? {
+            Subject::Store(store) if !is_member_name(text) => Ok(store),
+            Subject::Store(_) | Subject::Member(_) => Err(CliFailure::error(format!(
+                "{text:?} names a placement member, not a node: see `quorate node list`"
+            ))),
+        }
+    }
+
+    /// Like [`Self::store`], for a placement member.
+    pub(crate) fn member(&self, text: &str, intent: Intent) -> CliResult<NodeId> {
+        if let Some(member) = self.numbered_member(text).or_else(|| text.parse().ok().map(NodeId)) {
+            return Ok(member);
+        }
+        // `m4` is short for `placement/4`, unless a host has that name.
+        if let Some(id) = id::number(text, 'm').filter(|_| self.candidates(text, intent).is_empty())
+        {
+            return Ok(NodeId(id));
+        }
+        let subject = self.process(text, intent)?;
+        self.get(subject).and_then(|it| it.member.as_ref()).map(|it| it.0).ok_or_else(|| {
+            let name = self.name(subject);
+            CliFailure::error(format!("{name} has no placement seat: see `quorate status`"))
+        })
+    }
+
+    /// Resolves an argument that may be a store or a member. A node's name means its store.
+    pub(crate) fn server(&self, text: &str) -> CliResult<Subject> {
+        match store_id(text) {
+            Some(store) => Ok(Subject::Store(store)),
+            None if is_member_name(text) => self.member(text, Intent::Operate).map(Subject::Member),
+            None => self.process(text, Intent::Operate),
+        }
+    }
+
+    /// Resolves the name of a whole process. Returns its store, unless it is a separate member.
+    ///
+    /// # Errors
+    /// The name is unknown or ambiguous, as is one that is both a node's host and another's id.
+    pub(crate) fn process(&self, text: &str, intent: Intent) -> CliResult<Subject> {
+        self.only(text, intent)?.map(|process| process.subject).ok_or_else(|| {
+            CliFailure::error(format!(
+                "{text:?} does not name a node, and there is no store or placement member of that \
+                 name: write HOST, HOST:PORT, s2 or placement/2, as `quorate status` and \
+                 `quorate node list` show them"
+            ))
+        })
+    }
+
+    /// Parses a member's id. `placement-2` is only a default name, which another member may have.
+    fn numbered_member(&self, text: &str) -> Option<NodeId> {
+        member_id(text).filter(|_| self.members_called(text).next().is_none())
+    }
+
+    fn only(&self, text: &str, intent: Intent) -> CliResult<Option<&Process>> {
+        let found = self.candidates(text, intent);
+        if found.len() <= 1 {
+            return Ok(found.first().copied());
+        }
+        let choices: Vec<String> = found.iter().map(|process| self.describe(process)).collect();
+        Err(CliFailure::error(format!(
+            "{text:?} is ambiguous; write one of these ids: {}",
+            choices.join(", ")
+        )))
+    }
+
+    /// Returns the processes that `text` may mean.
+    pub(super) fn candidates(&self, text: &str, intent: Intent) -> Vec<&Process> {
+        let text = seat_holder(text).filter(|_| member_id(text).is_none()).unwrap_or(text);
+        let (is_host, text) = text.strip_prefix("node/").map_or((false, text), |it| (true, it));
+        if let Some(name) = text.strip_prefix("former ") {
+            return self.predecessors(name);
+        }
+        let ids =
+            [store_id(text).map(Subject::Store), self.numbered_member(text).map(Subject::Member)];
+        let ids = ids.into_iter().flatten().chain(self.members_called(text));
+        let by_id: Vec<&Process> = ids.filter_map(|id| self.get(id)).collect();
+        let mut found = self.located(text, intent);
+        if !by_id.is_empty() && (!is_host || found.is_empty()) {
+            // Only nodes are shown under their hosts.
+            found.retain(|it| it.node.is_some());
+            found.extend(by_id);
+        }
+        found.sort_by_key(|it| it.subject);
+        found.dedup_by_key(|it| it.subject);
+        found
+    }
+
+    /// Returns the processes that a host or an address may mean.
+    fn located(&self, name: &str, intent: Intent) -> Vec<&Process> {
+        let (mut exact, removed) = present_and_removed(self.at(name));
+        let (mut on_host, removed_on_host) =
+            present_and_removed(self.processes.iter().filter(|it| it.is_on(name)));
+        let claim = |it: &Process| (it.presence, it.node.is_some());
+        match (exact.iter().map(|it| claim(it)).max(), intent) {
+            (Some(_), Intent::Destroy) => exact,
+            (Some(best), Intent::Operate) => {
+                exact.retain(|it| claim(it) == best);
+                if best.0 != Presence::Running {
+                    // The machine may have restarted on another port.
+                    exact.extend(on_host.iter().filter(|it| it.presence == Presence::Running));
+                }
+                exact
+            }
+            (None, _) if on_host.is_empty() => {
+                Vec::from_iter(removed.last().or(removed_on_host.last()).copied())
+            }
+            (None, _) => {
+                if on_host.iter().any(|it| it.node.is_some()) {
+                    on_host.retain(|it| it.node.is_some() || it.presence == Presence::Running);
+                }
+                match intent {
+                    // A repeated removal must not go on to the next node of that host.
+                    Intent::Destroy => on_host.extend(removed),
+                    Intent::Operate if on_host.iter().any(|it| it.presence >= Presence::Silent) => {
+                        on_host.retain(|it| it.presence >= Presence::Silent);
+                    }
+                    Intent::Operate => {}
+                }
+                on_host
+            }
+        }
+    }
+
+    /// Returns the nodes that have lost a name to another.
+    fn predecessors(&self, name: &str) -> Vec<&Process> {
+        let nodes = self.at(name).into_iter().filter(|it| it.node.is_some());
+        let (present, removed) =
+            present_and_removed(nodes.filter(|it| it.presence <= Presence::Displaced));
+        if present.is_empty() { removed } else { present }
+    }
+
+    /// Returns all processes that have or had the address `name`, or that of the node `name`.
+    fn at(&self, name: &str) -> Vec<&Process> {
+        let address = node_address(name);
+        let store = store_address(&address).unwrap_or_default();
+        // A node that moves registers its store's address before its own.
+        let is_node =
+            |it: &Process| it.node.iter().any(|at| same(at, &address) || same(&it.address, &store));
+        let own = if self.processes.iter().any(is_node) { address.as_str() } else { name };
+        self.processes.iter().filter(|it| is_node(it) || same(&it.address, own)).collect()
+    }
+}
+
+impl Process {
+    fn is_on(&self, host: &str) -> bool {
+        let mut addresses = self.node.iter().chain([&self.address]);
+        addresses.any(|address| address.rsplit_once(':').is_some_and(|it| same(it.0, host)))
+    }
+}
+
+fn present_and_removed<'a>(
+    all: impl IntoIterator<Item = &'a Process>,
+) -> (Vec<&'a Process>, Vec<&'a Process>) {
+    all.into_iter().partition(|it| it.presence != Presence::Removed)
+}
+
+fn same(one: &str, other: &str) -> bool {
+    !one.is_empty() && one.eq_ignore_ascii_case(other)
+}

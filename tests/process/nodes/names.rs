@@ -1,0 +1,62 @@
+//! Every command and the console take the names that `status` shows.
+
+use super::*;
+
+#[test]
+fn a_name_means_the_running_node_after_a_start_without_its_volume() {
+    let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    let mut a = node(dir.path(), "a", "--init");
+    start(&mut a);
+    succeeds(&a, FAST_MOVES);
+    let (mut b, mut c) = (joined(dir.path(), "b", &a), joined(dir.path(), "c", &a));
+    await_voters(&[&a, &b, &c], "");
+    let json = |line: &str| -> Value {
+        serde_json::from_str(&succeeds(&a, &format!("{line} -o json"))).unwrap()
+    };
+    let store = |at: usize| json("node list")[at]["store"].as_str().unwrap().to_owned();
+    let region = json("region list")[0]["region"].as_str().unwrap().to_owned();
+    let (name, running) = (c.address.clone(), store(2));
+
+    // This keeps the empty store from taking over.
+    succeeds(&a, "settings set lifecycle.stable_ms=120s");
+    let volume = dir.path().join("volume");
+    stop(&mut c);
+    fs::rename(&c.data, &volume).unwrap();
+    start(&mut c);
+    stop(&mut c);
+    fs::remove_dir_all(&c.data).unwrap();
+    fs::rename(&volume, &c.data).unwrap();
+    start(&mut c);
+
+    let (nodes, abandoned) = (json("node list"), store(3));
+    assert_eq!(nodes[2]["name"], name);
+    assert_eq!(nodes[3]["name"], format!("former {name}"));
+    for line in [
+        format!("node remove {name} --dead"),
+        format!("store remove {name}"),
+        format!("store replace {name} --with {}", a.address),
+        format!("member remove {region}/{name}"),
+        format!("member remove placement/{name}"),
+        format!("region remove-replica {region} {name}"),
+        format!("recover plan --lost {name}"),
+    ] {
+        let ids = [format!("{running} (running"), format!("{abandoned} (formerly")];
+        through(&a, &line).assert_fails(1, &["ambiguous", &ids[0], &ids[1]]);
+    }
+    assert_eq!(json(&format!("config set {name} log.level=info"))[0]["process"], running);
+    let member = json(&format!("config get placement/{} log.level", a.address));
+    assert_eq!(member[0]["process"], "placement/1");
+    succeeds(&a, &format!("region transfer-leader {region} {name}"));
+    succeeds(&a, &format!("placement transfer-leader {}", a.address));
+    let legend = through(&a, "region list -o table").stderr;
+    assert!(legend.contains(&format!("{running} is {name}")), "{legend}");
+    let event = format!("{region} {name} joined as learner");
+    assert!(succeeds(&a, "events --limit 1000 -o table").contains(&event));
+    await_page(&a, 1, "/console/api/events", &event);
+    await_page(&a, 1, &format!("/console/api/regions?store={name}"), &region);
+
+    succeeds(&a, &format!("may-stop {}", b.address));
+    stop(&mut b);
+    let refusal = through(&a, &format!("may-stop node/{name}")).with_code(2).stdout;
+    assert!(refusal.contains(&b.address), "{refusal}");
+}
