@@ -175,7 +175,8 @@ class Client:
 
         After a conflict or another retryable failure, the function runs again, for up to three times the timeout and
         `max_attempts` times, so it should have no other effects. Any other exception rolls the transaction back and
-        propagates. After `UndeterminedError`, call `settle`.
+        propagates, unless it follows a retryable failure that the function has caught. After `UndeterminedError`, call
+        `settle`.
         """
         retry_loop = self._native.transaction(isolation, max_attempts)
         try:

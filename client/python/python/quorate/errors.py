@@ -108,4 +108,4 @@ class DeadlockError(ContentionError):
 
 
 class RolledBackError(ContentionError):
-    """The transaction was rolled back, because it appeared to be abandoned."""
+    """The transaction was rolled back, because it appeared to be abandoned or its commit could not finish."""
