@@ -25,7 +25,7 @@ use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::health::roll_call::roll_call;
 use crate::id::region_id;
-use crate::names::{Intent, Names};
+use crate::names::Names;
 use crate::output::{self, plural};
 use crate::stream_gaps::warn_if_streaming;
 
@@ -165,11 +165,7 @@ async fn resolve_lost(
     let left = status.stores.iter().filter(|it| it.state == quorate_proto::store_state::LEFT);
     let left = left.filter_map(|it| it.store.as_ref());
     let fenced = Names::of_stores(left.map(|it| (StoreId(it.id), it.address.as_str())));
-    let resolve = |name: &String| {
-        let found = names.store(name, Intent::Destroy);
-        found.or_else(|failure| fenced.store(name, Intent::Destroy).map_err(|_| failure))
-    };
-    lost.iter().map(|name| resolve(name).map(StoreId::get)).collect()
+    lost.iter().map(|name| names.lost_store(name, &fenced).map(StoreId::get)).collect()
 }
 
 /// Checks that `accepted` names exactly the regions that the plan recreates empty, because none of
