@@ -65,6 +65,8 @@ const EXAMPLES: &[&str] = &[
     "region split user/m",
     "region merge r7 --into r8",
     "region check all",
+    "region export r7 --from db2",
+    "region repair r7 --from db1",
     "region transfer-leader r7 s2",
     "region peers r7",
     "region snapshot-info r7",

@@ -1,8 +1,11 @@
-//! The calls that read and fork the cluster's history of timestamps. They are not a stable API.
+//! The calls that read and fork the cluster's history of timestamps, and that record diverged
+//! replicas. They are not a stable API.
 
 use quorate_proto::Tso;
 use quorate_proto::wire::placement::history_client::HistoryClient;
 use quorate_proto::wire::placement::{ForkRequest, HistoryRequest, HistoryResponse};
+use quorate_wire::placement::CheckFinding;
+use quorate_wire::placement::conditions_client::ConditionsClient;
 use tonic::{Code, Response, Status};
 
 use super::PlacementClient;
@@ -34,6 +37,20 @@ impl PlacementClient {
             HistoryClient::new(channel).fork(request).await.or_else(empty_if_older)
         };
         self.core.call("fork_history", self.deadline(), call).await.map(drop)
+    }
+
+    /// Records the result of a consistency check, and returns whether its keys are disputed. Only a
+    /// cluster node may call this.
+    ///
+    /// # Errors
+    /// As [`Self::join`].
+    #[doc(hidden)]
+    pub async fn record_check(&self, finding: CheckFinding) -> Result<bool> {
+        let call = |channel| {
+            let request = CheckFinding { cluster_id: self.cluster_id(), ..finding.clone() };
+            async move { ConditionsClient::new(channel).record_check(request).await }
+        };
+        Ok(self.core.call("record_check", self.deadline(), call).await?.is_disputed)
     }
 }
 

@@ -48,6 +48,9 @@ mod tso;
 use leader::LeaderClient;
 pub use recovery::RecoveryLink;
 
+#[doc(hidden)]
+pub use crate::connection::link::Link;
+
 /// Minimum interval between refreshes of the member list.
 pub const MEMBER_REFRESH_INTERVAL: Duration = Duration::from_secs(3);
 

@@ -12,7 +12,8 @@ use quorate_wire::placement::conditions_client::ConditionsClient;
 use quorate_wire::placement::conditions_server::Conditions;
 use quorate_wire::placement::disk_latency_server::DiskLatency;
 use quorate_wire::placement::{
-    ConditionReport, ConditionReportResponse, DiskLatencyReport, DiskLatencyResponse,
+    CheckFinding, CheckFindingResponse, ConditionReport, ConditionReportResponse,
+    DiskLatencyReport, DiskLatencyResponse,
 };
 use tokio::time::timeout;
 use tonic::Request;
@@ -31,6 +32,13 @@ pub(crate) struct ConditionsService(pub(crate) Arc<ServiceContext>);
 
 #[tonic::async_trait]
 impl Conditions for ConditionsService {
+    async fn record_check(
+        &self,
+        request: Request<CheckFinding>,
+    ) -> GrpcResult<CheckFindingResponse> {
+        self.0.handle(request).await
+    }
+
     async fn report(
         &self,
         request: Request<ConditionReport>,
@@ -54,6 +62,11 @@ pub(super) async fn report_loop(context: Arc<ServiceContext>, monitor: Arc<Monit
 /// Reports a fatal engine error to the other members, since the local log is no longer writable.
 pub(super) async fn report_failure(context: &ServiceContext, monitor: &Monitor, why: &EngineError) {
     monitor.report_failure(why, |report| send(context, report, false)).await;
+}
+
+/// Reports the remaining incidents of a member that is about to give up its seat.
+pub(super) async fn report_last(context: &ServiceContext, monitor: &Monitor) {
+    monitor.report_before_exit(|report| send(context, report, true)).await;
 }
 
 /// Sends to all members concurrently: a member with a stalled disk may not know the current leader.

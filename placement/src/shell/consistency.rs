@@ -27,6 +27,7 @@ use crate::core::driver::RaftOutcome;
 use crate::core::driver::applied::GROUP;
 use crate::core::driver::consistency::{CheckSchedule, state_checksum};
 use crate::core::replicated::command::{Command, PlacementMember};
+use crate::error::PlacementError;
 
 /// Maximum number of concurrent scheduled checks in the cluster.
 const CONCURRENT: usize = 2;
@@ -63,7 +64,7 @@ impl MemberChecks {
 
     /// Runs the schedule until this member is found to have diverged. Returns the error to stop
     /// with.
-    pub(super) async fn run(mut self) -> EngineError {
+    pub(super) async fn run(mut self, monitor: &Monitor) -> PlacementError {
         let (mut schedule, mut running) = (CheckSchedule::default(), JoinSet::new());
         let reason = loop {
             tokio::select! {
@@ -97,27 +98,37 @@ impl MemberChecks {
                 "cannot record that this member diverged; do not restart it on this data directory"
             );
         }
-        diverged(reason)
+        let is_in_node = self.context.local.own_store.is_some();
+        if is_in_node {
+            super::conditions::report_last(&self.context, monitor).await;
+        }
+        diverged(reason, is_in_node)
     }
 }
 
 /// Refuses a data directory whose state was found to differ from the majority's.
-pub(super) fn refuse_diverged(engine: &dyn Engine) -> Result<(), EngineError> {
+pub(super) fn refuse_diverged(engine: &dyn Engine, is_in_node: bool) -> Result<(), PlacementError> {
     match engine.get(Cf::Meta, DIVERGED)? {
-        Some(reason) => Err(diverged(String::from_utf8_lossy(&reason).into_owned())),
+        Some(reason) => Err(diverged(String::from_utf8_lossy(&reason).into_owned(), is_in_node)),
         None => Ok(()),
     }
 }
 
-fn diverged(reason: String) -> EngineError {
-    EngineError::Corrupt { what: "placement's replicated state".to_owned(), reason }
+/// Returns the error that stops a diverged member. A node then sets the member's directory aside,
+/// and keeps running, so that placement can offer it a new seat.
+fn diverged(reason: String, is_in_node: bool) -> PlacementError {
+    if is_in_node {
+        tracing::error!(reason, "this node's placement member has diverged, and gives up its seat");
+        return PlacementError::Left(reason);
+    }
+    EngineError::Corrupt { what: "placement's replicated state".to_owned(), reason }.into()
 }
 
 /// Starts one scheduled check. The replicas themselves report what it finds.
 async fn check(context: Arc<ServiceContext>, local_service: ConsistencyService, group: RegionId) {
     for attempt in 1..=ATTEMPTS {
         let result = match group {
-            GROUP => local_service.run_check(group).await.map(drop),
+            GROUP => local_service.run_check(group, None).await.map(drop),
             region => check_region(&context, region, attempt).await,
         };
         match result {

@@ -145,7 +145,7 @@ async fn run_member(
     let (sockets, bound) = open_sockets(&config, extra)?;
     let rocks = RocksEngine::open(&config.data, &config.engine.options())?;
     let engine: Arc<dyn Engine> = Arc::new(rocks.clone());
-    consistency::refuse_diverged(engine.as_ref())?;
+    consistency::refuse_diverged(engine.as_ref(), own_store.is_some())?;
     quorate_consensus::shell::refuse_stale(engine.as_ref(), &config.data)?;
     // A node has no settings for its member, which may have been a process of its own.
     if own_store.is_some()
@@ -208,7 +208,8 @@ async fn run_member(
     let server = server::serve(&config, &context, routes, incoming);
     let result = tokio::select! {
         result = serve(&config, &context, &node, server, health, shutdown) => result,
-        error = checks.run() => Err(error.into()),
+        error = checks.run(node.monitor()) => Err(error),
+        Err(error) = history::report_copy(&context, &engine) => Err(error.into()),
         never = founding::call_silent_nodes(&context) => match never {},
         never = status::track_links(&context) => match never {},
         never = supervisor::report(move || readiness.ready()) => match never {},

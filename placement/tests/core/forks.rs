@@ -8,8 +8,10 @@ use quorate_placement::core::replicated::command::Command;
 use quorate_proto::limits::RAISED_EPOCHS_SINCE;
 use quorate_proto::{Epoch, Peer, PeerId, Region, Role, StoreId, Term};
 use quorate_wire::generation;
+use quorate_wire::placement_state::BeginEra;
+use quorate_wire::version::Feature;
 
-use crate::support::{TestState, region, report, seconds, status_led_by};
+use crate::support::{TestState, health, region, report, seconds, status_led_by};
 
 struct Placement {
     machine: TestState,
@@ -198,18 +200,20 @@ fn a_leader_that_is_only_cut_off_from_placement_is_not_outranked() {
 
 #[test]
 fn a_copy_of_placement_raises_all_regions_before_the_lost_history_returns() {
-    let mut intact = Placement::new(&[]);
-    intact.leader.on_copy_accepted();
-    assert_ne!(intact.insist(&whole(), 9), raise());
-
-    let mut copy = Placement::new(&[]);
-    copy.leader = Leader::new(Term(1_800_000_000_000), &copy.machine.state, seconds(0));
-    assert_ne!(copy.insist(&whole(), 9), raise());
-    copy.leader.on_copy_accepted();
-    assert_eq!(copy.insist(&whole(), 9), raise());
-    copy.deliver(report(2, false, vec![status_led_by(&raised(&whole()), 2, 9)]));
-    copy.deliver(report(1, false, vec![status_led_by(&halves()[0], 1, 7)]));
-    assert_eq!(copy.route("a"), Some(raised(&whole())));
+    for version in [RAISED_EPOCHS_SINCE, Feature::RecordedCopies.since()] {
+        let mut copy = Placement::at_version(version, &[]);
+        assert_ne!(copy.insist(&whole(), 9), raise());
+        let min_epoch_version = copy.leader.on_member_copy_accepted(&copy.machine.state);
+        copy.machine
+            .apply(Command::BeginEra(BeginEra { min_epoch_version, ..BeginEra::default() }));
+        if version > RAISED_EPOCHS_SINCE {
+            copy.fail_over();
+        }
+        assert_eq!(copy.insist(&whole(), 9), raise());
+        copy.deliver(report(2, false, vec![status_led_by(&raised(&whole()), 2, 9)]));
+        copy.deliver(report(1, false, vec![status_led_by(&halves()[0], 1, 7)]));
+        assert_eq!(copy.route("a"), Some(raised(&whole())));
+    }
 }
 
 #[test]
@@ -251,4 +255,20 @@ fn a_replica_from_a_split_that_placement_never_saw_is_outranked_and_then_destroy
     placement.hosts_leaderless(3, &child);
     assert_eq!(placement.orders(3), [OperatorStep::Destroy { peer: PeerId(203) }]);
     assert_eq!(placement.orders(1), []);
+}
+
+#[test]
+fn a_region_is_leaderless_if_nobody_succeeds_a_leader_that_stepped_down() {
+    let mut placement = Placement::new(&[whole()]);
+    let next_second = |placement: &mut Placement| {
+        placement.second += 1;
+        (1..=5).for_each(|store| placement.deliver(report(store, false, Vec::new())));
+        health(&placement.leader, &placement.machine.state, seconds(placement.second))
+            .counts
+            .leaderless
+    };
+    placement.hosts(1, &whole());
+    assert_eq!([(); 3].map(|()| next_second(&mut placement)), [0, 0, 1]);
+    placement.deliver(report(2, false, vec![status_led_by(&whole(), 2, 8)]));
+    assert_eq!(next_second(&mut placement), 0);
 }

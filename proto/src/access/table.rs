@@ -94,7 +94,7 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         // The handler requires a node's certificate. A node without a cluster has no roles yet, so
         // a denial at this point would tell clients to retry.
         ("quorate.placement.NodeInit", "Init") => Authenticated,
-        ("quorate.placement.Conditions", "Report") => Node,
+        ("quorate.placement.Conditions", "Report" | "RecordCheck") => Node,
         ("quorate.placement.Nodes", "Report" | "Reach") => Node,
         ("quorate.placement.DiskLatency", "Report") => Node,
         ("quorate.placement.Performance", "Sample" | "SlowRequests") => Node,
@@ -142,7 +142,8 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ("quorate.recovery.PlacementRecovery", "Prepare" | "Fence" | "Announce") => Admin,
         ("quorate.ingest.Ingest", "Load") => Admin,
         ("quorate.ingest.Ingest", "Stage") => Node,
-        ("quorate.consistency.Consistency", "Check") => Admin,
+        ("quorate.consistency.Consistency", "Check" | "Repair") => Admin,
+        ("quorate.consistency.Replicas", "Export") => Admin,
         ("quorate.consistency.Consistency", "CheckScheduled" | "Participate") => Node,
         _ => return None,
     })

@@ -23,7 +23,7 @@ use super::tsv_header::TsvColumns;
 
 /// The format of an import or export file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum FileFormat {
+pub(crate) enum FileFormat {
     /// KEY TAB VALUE, both UTF-8 with \xNN for other bytes
     #[default]
     Tsv,
@@ -36,7 +36,7 @@ pub(super) enum FileFormat {
 
 /// How an export treats text that a spreadsheet would evaluate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Formulas {
+pub(crate) enum Formulas {
     /// Writes it with the format's escapes.
     Escape,
     /// Writes it as it is.
@@ -79,7 +79,7 @@ impl FileFormat {
     }
 
     /// Encodes records. `first` means that they start the file, which may need a header.
-    pub(super) fn encode(
+    pub(crate) fn encode(
         self,
         pairs: &[KvPair],
         first: bool,

@@ -12,7 +12,7 @@ mod checksum;
 mod csv_rows;
 mod delete_range;
 mod export;
-mod formats;
+pub(crate) mod formats;
 mod gc_hold;
 pub mod import;
 mod kind;

@@ -75,7 +75,7 @@ fn check(
                 let near = nearest(&name, names)
                     .map_or_else(String::new, |near| format!(", did you mean `{near}`?"));
                 return Err(CliFailure::error(format!(
-                    "{} line {}: unknown key `{name}`{near} (`quorate config show store|placement` lists all keys)",
+                    "{} line {}: unknown key `{name}`{near} (`quorate config show node|store|placement` lists all keys)",
                     path.display(),
                     line(text, key.span().start),
                 )));

@@ -57,17 +57,22 @@ impl CheckHistory {
 
     /// Returns the condition that `quorate status` shows while any group is unresolved.
     pub fn condition(&self) -> Option<Condition> {
-        let names =
-            self.unresolved.iter().take(MAX_NAMED_REGIONS).map(|group| Self::group_name(*group));
-        let mut names = names.collect::<Vec<_>>().join(", ");
-        if self.unresolved.len() > MAX_NAMED_REGIONS {
-            names += &format!(" and {} more", self.unresolved.len() - MAX_NAMED_REGIONS);
-        }
+        let names = Self::group_names(&self.unresolved);
         (!self.unresolved.is_empty()).then(|| Condition {
             kind: UNRESOLVED.to_owned(),
             text: format!("has replicas that differ without a majority ({names})"),
             process: String::new(),
         })
+    }
+
+    /// Lists the first few groups, and counts the others.
+    pub fn group_names(groups: &BTreeSet<RegionId>) -> String {
+        let names = groups.iter().take(MAX_NAMED_REGIONS).map(|group| Self::group_name(*group));
+        let names = names.collect::<Vec<_>>().join(", ");
+        match groups.len().saturating_sub(MAX_NAMED_REGIONS) {
+            0 => names,
+            more => format!("{names} and {more} more"),
+        }
     }
 
     /// Returns the name of a group in events and output: `r7`, or `placement`.

@@ -8,8 +8,11 @@
 //!    same verdict from it ([`judge`]) and acts on its own replica only.
 //!
 //! A marker has no effect on a replica that was not notified of the check, so replaying a log
-//! starts no work, and nothing about a check is persisted. `shell::consistency` runs these steps in
-//! production.
+//! starts no work. `shell::consistency` runs these steps in production.
+//!
+//! If no checksum has a majority, placement records the region's keys as *disputed* until all
+//! replicas agree. No majority counts meanwhile, because any snapshot copies the leader, which may
+//! be wrong. A *repair* is a check in which an administrator has chosen the right replica.
 
 mod checksum;
 mod history;
@@ -21,4 +24,4 @@ mod verdict;
 pub use self::checksum::{ThrottleCallback, checksum, differing_parts};
 pub use self::history::{CheckHistory, UNRESOLVED};
 pub use self::marker::{CheckId, PendingCheck, apply_with_markers, mark};
-pub use self::verdict::{ConsistencyVerdict, checked_replica, judge};
+pub use self::verdict::{ConsistencyVerdict, checked_replica, judge, repair_source};

@@ -30,7 +30,11 @@ fn report(replicas: &str) -> CheckReport {
         let member = GroupMember { peer: PeerId(id), node: NodeId(id), role };
         checked_replica(&member, sum.map_err(|_| "no checksum".to_owned()))
     };
-    CheckReport { region_id: 7, replicas: (1..).zip(replicas.split(' ')).map(replica).collect() }
+    CheckReport {
+        region_id: 7,
+        replicas: (1..).zip(replicas.split(' ')).map(replica).collect(),
+        ..CheckReport::default()
+    }
 }
 
 #[test]
@@ -65,6 +69,29 @@ fn only_a_minority_is_ever_rebuilt() {
     let mut shifted = report("V2 V1 V1");
     shifted.replicas[0].checksum.as_mut().unwrap().index = 9;
     assert_eq!(judge(&shifted), ConsistencyVerdict::Incomplete);
+}
+
+#[test]
+fn disputed_keys_follow_no_majority_and_a_repair_overwrites_only_what_was_saved() {
+    let rebuilt = |replicas, saved: &[u64]| {
+        let mut report = CheckReport { is_disputed: true, ..report(replicas) };
+        let repair = quorate_wire::consistency::RepairRequest {
+            region_id: 7,
+            source_peer_id: 1,
+            saved_peer_ids: saved.to_vec(),
+        };
+        report.source_peer_id = repair_source(&report, &repair).map_or(0, |peer| peer.0);
+        let ConsistencyVerdict::Divergent { minority, .. } = judge(&report) else {
+            return Vec::new();
+        };
+        minority.iter().map(|peer| peer.0).collect()
+    };
+    assert_eq!(rebuilt("V1 V2 V2", &[2, 3]), [2, 3]);
+    assert_eq!(rebuilt("V1 V1 V3", &[1, 2, 3]), [3]);
+    assert!(rebuilt("V1 V2 V2", &[]).is_empty() && rebuilt("V1 V2 V3", &[2]).is_empty());
+    for replicas in ["V- V2 V2", "V1 V2 V-", "L1 V2 V2"] {
+        assert!(rebuilt(replicas, &[2, 3]).is_empty(), "{replicas}");
+    }
 }
 
 #[test]

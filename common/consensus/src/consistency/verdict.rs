@@ -1,7 +1,7 @@
 //! Derives the result of a consistency check from the replicas' checksums.
 
 use quorate_proto::PeerId;
-use quorate_wire::consistency::{CheckReport, CheckedReplica, StateChecksum};
+use quorate_wire::consistency::{CheckReport, CheckedReplica, RepairRequest, StateChecksum};
 
 use crate::members::GroupMember;
 
@@ -12,9 +12,9 @@ pub enum ConsistencyVerdict {
     Consistent,
     /// No difference was found, but some replicas have no checksum.
     Incomplete,
-    /// A majority agrees, and the other replicas must be rebuilt from a snapshot.
+    /// A majority agrees or a repair has a source, and the other replicas must be rebuilt.
     Divergent {
-        /// The checksum of the majority.
+        /// The checksum of the majority or the source.
         majority: StateChecksum,
         /// The replicas with another checksum.
         minority: Vec<PeerId>,
@@ -36,6 +36,25 @@ impl ConsistencyVerdict {
             Self::Unresolved => 3,
         }]
     }
+
+    /// Returns whether the checked keys are disputed from now on, or `None` if that does not change.
+    pub fn disputes_keys(&self) -> Option<bool> {
+        match self {
+            Self::Consistent => Some(false),
+            Self::Unresolved => Some(true),
+            Self::Incomplete | Self::Divergent { .. } => None,
+        }
+    }
+}
+
+/// Returns the source of a repair, if every replica either equals it, or differs and was saved.
+pub fn repair_source(report: &CheckReport, repair: &RepairRequest) -> Option<PeerId> {
+    let source = report.replicas.iter().find(|it| it.peer_id == repair.source_peer_id)?;
+    let right = source.checksum.filter(|_| source.incoming_voter && source.outgoing_voter)?;
+    let is_expendable = |it: &CheckedReplica| {
+        it.checksum.is_some_and(|sum| sum == right || repair.saved_peer_ids.contains(&it.peer_id))
+    };
+    report.replicas.iter().all(is_expendable).then_some(PeerId(source.peer_id))
 }
 
 /// Builds a member's row of a report from its checksum, or from the reason why it has none.
@@ -58,7 +77,7 @@ pub fn checked_replica(
 /// A checksum has the majority if a Raft quorum of all voters has it (of both configurations, if
 /// the group is in a joint one), and if more replicas have it than have all other checksums
 /// together. The second condition keeps a single voter from overruling its learners. A replica
-/// without a checksum agrees with no other.
+/// without a checksum agrees with no other. If the keys are disputed, only a repair's source counts.
 pub fn judge(report: &CheckReport) -> ConsistencyVerdict {
     let replicas = &report.replicas;
     let known = || replicas.iter().filter_map(|it| Some((PeerId(it.peer_id), it.checksum?)));
@@ -82,7 +101,11 @@ pub fn judge(report: &CheckReport) -> ConsistencyVerdict {
             && has_quorum(|it| it.outgoing_voter)
             && 2 * agreeing().count() > known().count()
     };
-    match known().map(|(_, sum)| sum).find(has_majority) {
+    let right = match report.is_disputed {
+        true => known().find(|(peer, _)| peer.0 == report.source_peer_id),
+        false => known().find(|(_, sum)| has_majority(sum)),
+    };
+    match right.map(|(_, sum)| sum) {
         Some(majority) => {
             let minority = known().filter(|(_, sum)| *sum != majority).map(|(peer, _)| peer);
             ConsistencyVerdict::Divergent { majority, minority: minority.collect() }

@@ -35,6 +35,9 @@ const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// A member on a live node is stalled if it lacks entries and has accepted none for this long.
 /// Measured in ticks, so that a pause of the leader does not count.
 const STALL_TIMEOUT_MS: u64 = 3_000;
+/// The most time that is added for slow disks: a millisecond for each uncommitted KiB, and the time
+/// for which the leader's own disk has had a backlog.
+const MAX_WRITE_TIME_MS: u64 = 8_000;
 
 /// What a peer has last published in its view, so that only changes are written.
 #[derive(Default)]
@@ -121,7 +124,11 @@ impl<T> RaftGroup<T> {
             let follower = leader.follower_mut(member.peer);
             follower.lag = behind.map(|matched| {
                 let before = follower.lag.filter(|lag| lag.matched == matched);
-                Lag { matched, ticks: before.map_or(0, |lag| lag.ticks + 1) }
+                before.map_or(Lag { matched, ticks: 0, busy_ticks: 0 }, |lag| Lag {
+                    matched,
+                    ticks: lag.ticks + 1,
+                    busy_ticks: lag.busy_ticks + u64::from(context.is_disk_busy),
+                })
             });
         }
     }
@@ -139,7 +146,11 @@ impl<T> RaftGroup<T> {
 
     pub(super) fn is_stalled(&self, peer: PeerId, context: &GroupContext<'_>) -> bool {
         let lag = self.follower(peer).and_then(|it| it.lag);
-        lag.is_some_and(|lag| lag.ticks * context.options.tick_ms >= STALL_TIMEOUT_MS)
+        let (tick_ms, bytes) = (context.options.tick_ms, self.raw_node.raft.uncommitted_size());
+        lag.is_some_and(|lag| {
+            let write_ms = (bytes as u64 >> 10) + lag.busy_ticks * tick_ms;
+            lag.ticks * tick_ms >= STALL_TIMEOUT_MS + write_ms.min(MAX_WRITE_TIME_MS)
+        })
     }
 
     /// Returns the minimum match index of all members; 0 if one has not responded in this term.
@@ -162,6 +173,8 @@ impl<T> RaftGroup<T> {
             || self.other_members().filter_map(|member| Some((member, all.get(member.peer.0)?)));
         let all_healthy = others().all(|(member, progress)| {
             member.role == Role::Voter
+                // Until a member accepts an append, its log may contradict this leader's.
+                && progress.matched > 0
                 && !lags(member, progress)
                 && !self.is_poorly_connected(member, context)
                 && self.silent_since(member, context).is_none()

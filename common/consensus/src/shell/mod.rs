@@ -45,7 +45,7 @@ pub use monitor::Monitor;
 pub use recent_syncs::RecentSyncs;
 pub use service::PeerService;
 pub use witness::{
-    ACCEPT_FILE, ACCEPTED_STALE_KEY, Witness, mark_stale, next_history, refuse_stale,
+    ACCEPT_FILE, ACCEPTED_STALE_KEY, Witness, accept_copy, mark_stale, next_history, refuse_stale,
 };
 
 // Keeps the published import paths of types used in server configurations and entry points.
@@ -61,6 +61,7 @@ use crate::liveness::QuiescenceProof;
 use crate::liveness::quiescence::QuiescentPeriod;
 use crate::members::GroupMember;
 use crate::options::RaftOptions;
+use crate::worker::DiskLoad;
 use heartbeats::Heartbeats;
 use links::{Links, NodeIdentity};
 use mailbox::Mailboxes;
@@ -106,6 +107,7 @@ pub struct Node<T> {
     witness: Arc<Witness>,
     identity: NodeIdentity,
     counters: Arc<NodeCounters>,
+    disk_load: Arc<DiskLoad>,
     worker_statuses: Vec<Arc<WorkerStatus>>,
     threads: Mutex<Vec<JoinHandle<()>>>,
     failure: watch::Receiver<Option<Arc<EngineError>>>,

@@ -34,8 +34,9 @@ const HISTORY: &[u8] = b"history";
 const STALE: &[u8] = b"stale";
 const PEER_PREFIX: &[u8] = b"witness/";
 const STORE_PREFIX: &[u8] = b"witness-store/";
-/// The key in [`Cf::Meta`] that marks a stale directory as accepted. A store deletes it once
-/// placement has recorded that the cluster's history has forked.
+/// The key in [`Cf::Meta`] that marks a stale directory as accepted. It holds the time, and is
+/// deleted once placement has recorded the acceptance. Releases before 0.1.6 left the value empty,
+/// and their placement members never deleted it.
 pub const ACCEPTED_STALE_KEY: &[u8] = b"stale-accepted";
 /// Creating this file in a stale data directory lets the process use the directory anyway.
 pub const ACCEPT_FILE: &str = "ACCEPT_STALE";
@@ -49,15 +50,7 @@ const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 pub fn refuse_stale(engine: &dyn Engine, directory: &Path) -> Result<(), EngineError> {
     let accept = directory.join(ACCEPT_FILE);
     if accept.exists() {
-        let (mut history, mut batch) = (load_history(engine)?, WriteBatch::new());
-        // Restart the run numbers (`generation`) at the current time in milliseconds, which is
-        // above any run number that a peer has seen.
-        history.forget_before(clock::wall_ms());
-        batch.put(Cf::Meta, HISTORY, history.encode());
-        skip_lost_terms(engine, clock::wall_ms(), &mut batch)?;
-        batch.delete(Cf::Meta, STALE);
-        batch.put(Cf::Meta, ACCEPTED_STALE_KEY, Bytes::new());
-        engine.write_synced(batch)?;
+        accept_copy(engine, clock::wall_ms())?;
         tracing::warn!("accepted a stale data directory; acknowledged writes may be lost");
         // If the file came back after a power cut, it would also accept the next older copy.
         remove_durably(&accept).map_err(|error| EngineError::Fatal {
@@ -68,6 +61,22 @@ pub fn refuse_stale(engine: &dyn Engine, directory: &Path) -> Result<(), EngineE
     let reason = engine.get(Cf::Meta, STALE)?;
     let reason = reason.map(|reason| String::from_utf8_lossy(&reason).into_owned());
     reason.map_or(Ok(()), |reason| Err(EngineError::OlderCopy { reason }))
+}
+
+/// Durably prepares an older copy for use, at the Unix time `wall_ms`. No group may be running.
+///
+/// # Errors
+/// The engine failed.
+pub fn accept_copy(engine: &dyn Engine, wall_ms: u64) -> Result<(), EngineError> {
+    let (mut history, mut batch) = (load_history(engine)?, WriteBatch::new());
+    // Restart the run numbers (`generation`) at the current time in milliseconds, which is
+    // above any run number that a peer has seen.
+    history.forget_before(wall_ms);
+    batch.put(Cf::Meta, HISTORY, history.encode());
+    skip_lost_terms(engine, wall_ms, &mut batch)?;
+    batch.delete(Cf::Meta, STALE);
+    batch.put(Cf::Meta, ACCEPTED_STALE_KEY, wall_ms.to_be_bytes().to_vec());
+    engine.write_synced(batch)
 }
 
 /// Returns the history that a node started with this `incarnation` (an id that is unique to each

@@ -149,7 +149,7 @@ impl PlacementDriver {
                 let Some(wall_ms) = self.clock.start_term(known, at) else { return };
                 let ceiling_ms = TimestampOracle::first_ceiling(known, wall_ms);
                 let command = match state.has_eras() {
-                    true => self.local.begin_era(known.max(wall_ms), ceiling_ms, false),
+                    true => Command::BeginEra(self.local.new_era(known.max(wall_ms), ceiling_ms)),
                     false => Command::ExtendTime { ceiling_ms },
                 };
                 (LeaderProposal::FirstCeiling, command)
@@ -311,11 +311,11 @@ impl LeaderContext<'_> {
 impl LocalMember {
     /// Returns the command that starts an era of timestamps at `start_ms`, and raises the ceiling
     /// to at least `ceiling_ms`.
-    pub(super) fn begin_era(&self, start_ms: u64, ceiling_ms: u64, is_fork: bool) -> Command {
+    pub(super) fn new_era(&self, start_ms: u64, ceiling_ms: u64) -> BeginEra {
         // The id for a new cluster is drawn at each start of the process, so two copies of a data
         // directory choose independent tags.
         let tag = crc64(&[&self.options.cluster_id.to_be_bytes(), &start_ms.to_be_bytes()]) as u32;
-        Command::BeginEra(BeginEra { tag, start_ms, ceiling_ms, is_fork })
+        BeginEra { tag, start_ms, ceiling_ms, ..BeginEra::default() }
     }
 }
 
@@ -324,7 +324,7 @@ fn raise_ceiling(ctx: &mut LeaderContext<'_>) -> Duration {
     ctx.leader.catch_up(now_ms, ctx.at.now);
     if ctx.state.has_eras() && ctx.state.era_tag().is_none() {
         // The cluster version was raised during this term.
-        let command = ctx.local.begin_era(now_ms, now_ms, false);
+        let command = Command::BeginEra(ctx.local.new_era(now_ms, now_ms));
         ctx.propose(LeaderProposal::Ceiling, &command);
     } else if let Some(ceiling_ms) = ctx.oracle.next_ceiling(ctx.at) {
         ctx.propose(LeaderProposal::Ceiling, &Command::ExtendTime { ceiling_ms });
@@ -335,11 +335,11 @@ fn raise_ceiling(ctx: &mut LeaderContext<'_>) -> Duration {
 /// Skips the ids that a lost history may have used. A store that reports an id which was never
 /// reserved proves that the replicated state comes from an older copy.
 fn skip_lost_ids(ctx: &mut LeaderContext<'_>) -> Duration {
-    let (last_id, reported) = (ctx.state.counters().last_id, ctx.leader.highest_reported_id);
+    let (last_id, reported) = (ctx.state.counters().last_id, ctx.leader.forks.highest_reported_id);
     if reported > last_id {
-        ctx.leader.id_floor = ctx.leader.id_floor.max(reported + LOST_IDS);
+        ctx.leader.forks.id_floor = ctx.leader.forks.id_floor.max(reported + LOST_IDS);
     }
-    if let Some(count @ 1..) = ctx.leader.id_floor.checked_sub(last_id) {
+    if let Some(count @ 1..) = ctx.leader.forks.id_floor.checked_sub(last_id) {
         *ctx.ids = IdRange::default();
         ctx.propose(LeaderProposal::SkipIds, &Command::AllocateIds { count: count.min(MAX_IDS) });
     }

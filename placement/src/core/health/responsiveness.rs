@@ -30,19 +30,24 @@ pub struct LagDetector {
 }
 
 impl LagDetector {
-    /// Records a region's report. In the first report of a stream (`full`), it is unknown how long
-    /// a replica has been behind, so it counts as lagging at once.
+    /// Records a region's report. In the first report of a stream or after an outage (`is_first`),
+    /// it is unknown how long a replica has been behind, so it counts as lagging at once.
     pub fn region_reported(
         &mut self,
         info: &RegionStatus,
-        full: bool,
+        is_first: bool,
         now: Instant,
         running_time: Duration,
     ) {
         let before = self.behind_since.remove(&info.region.id).unwrap_or_default();
-        let is_behind =
-            |peer: &&Peer| info.pending.contains(&peer.id) || is_unreachable(info, peer);
-        let since = |peer: &Peer| match full {
+        // Until a replica has accepted an entry of this leader, its log may have diverged.
+        let is_unmatched = |peer: &Peer| {
+            info.progress.iter().any(|it| it.peer == peer.id && it.matched == LogIndex(0))
+        };
+        let is_behind = |peer: &&Peer| {
+            info.pending.contains(&peer.id) || is_unreachable(info, peer) || is_unmatched(peer)
+        };
+        let since = |peer: &Peer| match is_first {
             true => Instant::default(),
             false => before.get(&peer.id).copied().unwrap_or(now),
         };

@@ -91,14 +91,16 @@ impl Leader {
         self.emit_lifecycle_events(step_result.events);
         self.lifecycles.put(region, step_result.records);
         self.destroy_removed(&info, &group);
-        self.resume_inherited_move(&info, now_ms);
+        if !state.is_disputed(&info.region.range) {
+            self.resume_inherited_move(&info, now_ms);
+        }
         match self.operators.of(region).cloned() {
             Some(operator) if operator.goal.changes_members() => {
                 self.drive_operator(state, &info, &group, &operator, step_result.next, now_ms);
             }
             // Wait for the running leader transfer or split, which ends soon.
             Some(_) => {}
-            None => self.start_lifecycle_operator(&info, &group, step_result.next, now_ms),
+            None => self.start_lifecycle_operator(state, &info, &group, step_result.next, now_ms),
         }
     }
 
@@ -309,6 +311,7 @@ impl Leader {
     /// long-unreachable (`Zombie`) learner, or cleaning up after a rollback.
     fn start_lifecycle_operator(
         &mut self,
+        state: &ClusterState,
         info: &RegionStatus,
         group: &Group,
         next: ConfStep,
@@ -355,7 +358,8 @@ impl Leader {
             }
         };
         let is_leave_joint = goal == OperatorGoal::LeaveJoint;
-        if !is_leave_joint && self.operators.in_backoff(region, now_ms) {
+        let backs_off = !is_leave_joint && self.operators.in_backoff(region, now_ms);
+        if backs_off || self.endangers_disputed(state, region, &goal) {
             return;
         }
         let by = if is_leave_joint { "joint-checker" } else { super::learners::PROPOSER };

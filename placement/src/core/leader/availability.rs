@@ -44,8 +44,8 @@ pub fn quorum_advice(has_running_majority: bool) -> &'static str {
     }
 }
 
-/// Time allowed for an election after the last report of the leader's store. Clients retry
-/// meanwhile, so the region does not count as leaderless.
+/// Time allowed for an election after the last report of the leader's store, or after the leader has
+/// stepped down. Clients retry meanwhile, so the region does not count as leaderless.
 const ELECTION_GRACE: Duration = Duration::from_secs(3);
 
 /// The stores that count as live at one moment.
@@ -211,7 +211,8 @@ impl Leader {
         };
         let unhealthy = self.tree.stores().filter(|(store, _)| !is_healthy(*store));
         let hosted = unhealthy.flat_map(|(_, regions)| regions.replicas.iter().copied());
-        let mut ids: Vec<RegionId> = self.tree.unsteady().chain(hosted).take(limit + 1).collect();
+        let unsteady = self.tree.unsteady().chain(self.forks.stepped_down.keys().copied());
+        let mut ids: Vec<RegionId> = unsteady.chain(hosted).take(limit + 1).collect();
         if ids.len() > limit {
             return None;
         }
@@ -292,6 +293,10 @@ impl Leader {
     /// Returns whether a live store leads the region, or its voters are electing a successor.
     pub(super) fn has_live_leader(&self, info: &RegionStatus, stores: &LiveStores) -> bool {
         let Some(leader) = info.leader.filter(|_| info.leader_reported) else { return false };
+        let stepped_down = self.forks.stepped_down.get(&info.region.id);
+        if stepped_down.is_some_and(|at| stores.now.since(*at) >= ELECTION_GRACE) {
+            return false;
+        }
         stores.live.contains(&leader.store)
             || (self.stores.silence(leader.store, stores.now) < ELECTION_GRACE
                 && self.stores.is_silent(leader.store, stores.now)

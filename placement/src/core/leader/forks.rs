@@ -22,6 +22,7 @@ use quorate_consensus::time::Instant;
 use quorate_proto::text::plural;
 use quorate_proto::{Epoch, Peer, Region, RegionId, StoreId, Term};
 use quorate_wire::generation;
+use quorate_wire::phrase;
 use quorate_wire::placement::Condition;
 use quorate_wire::reason;
 use quorate_wire::version::{Feature, allows};
@@ -32,6 +33,7 @@ use super::stale_replicas::NO_OPERATOR;
 use crate::core::changes::operators::{OperatorStep, Order};
 use crate::core::cluster::events::Severity;
 use crate::core::cluster::tree::RegionStatus;
+use crate::core::replicated::state::ClusterState;
 
 /// The event, and the condition of a store, for regions that have lost part of their history.
 pub const HISTORY_FORKED: &str = "history-forked";
@@ -44,10 +46,25 @@ const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const SHOWN_FOR: Duration = Duration::from_secs(3);
 /// Time after its last stale report at which a dispute is forgotten.
 const KEPT_FOR: Duration = Duration::from_secs(60);
-/// Only a group with an accepted copy has such a term: it continues at the Unix time in milliseconds.
-const TERM_OF_A_COPY: Term = Term(1_000_000_000_000);
 /// Maximum number of regions that one scan orders to outrank an unknown history.
 const RAISES_PER_SCAN: usize = 1_024;
+
+/// What a leader knows about lost histories, besides the replicated `min_epoch_version`.
+#[derive(Debug, Default)]
+pub(in crate::core) struct Forks {
+    /// Regions whose leader's reports are rejected as stale.
+    pub(super) disputes: BTreeMap<RegionId, Dispute>,
+    /// Regions whose last reported leader has since reported that it no longer leads, and when.
+    pub(super) stepped_down: BTreeMap<RegionId, Instant>,
+    /// The highest region or peer id that a store has reported.
+    pub(in crate::core) highest_reported_id: u64,
+    /// Ids up to this one may be in use, even if the replicated state does not record them.
+    pub(in crate::core) id_floor: u64,
+    /// Stands in for `min_epoch_version` while the cluster version is too low to replicate that.
+    unrecorded_version: u64,
+    /// An epoch version that all regions are known to have reached.
+    reached_version: u64,
+}
 
 /// A region whose leader's reports are rejected as stale.
 #[derive(Debug)]
@@ -79,13 +96,13 @@ impl Leader {
     /// Returns whether a region has a leader, as far as a responsive store has reported.
     pub(super) fn is_led(&self, info: &RegionStatus, now: Instant) -> bool {
         info.reported_leader().is_some_and(|store| !self.is_silent(store, now))
-            && !self.stepped_down.contains(&info.region.id)
+            && !self.forks.stepped_down.contains_key(&info.region.id)
     }
 
     /// Returns whether the store of a region's last leader still runs, although it does not report.
     fn is_led_unseen(&self, info: &RegionStatus, now: Instant) -> bool {
         info.reported_leader().is_some_and(|store| self.stores.is_heard(store, now))
-            && !self.stepped_down.contains(&info.region.id)
+            && !self.forks.stepped_down.contains_key(&info.region.id)
     }
 
     /// Returns whether a region may have a leader on a store that has yet to report.
@@ -101,9 +118,9 @@ impl Leader {
     }
 
     /// Records that `store` does not lead the region as the tree has it.
-    pub(super) fn record_not_leading(&mut self, store: StoreId, region: RegionId) {
+    pub(super) fn record_not_leading(&mut self, store: StoreId, region: RegionId, now: Instant) {
         if self.tree.get(region).is_some_and(|info| info.reported_leader() == Some(store)) {
-            self.stepped_down.insert(region);
+            self.forks.stepped_down.entry(region).or_insert(now);
         }
     }
 
@@ -116,9 +133,9 @@ impl Leader {
     }
 
     pub(super) fn on_report_accepted(&mut self, store: StoreId, region: RegionId) {
-        self.stepped_down.remove(&region);
-        if self.disputes.get(&region).is_some_and(|dispute| dispute.store == store) {
-            self.disputes.remove(&region);
+        self.forks.stepped_down.remove(&region);
+        if self.forks.disputes.get(&region).is_some_and(|dispute| dispute.store == store) {
+            self.forks.disputes.remove(&region);
         }
     }
 
@@ -131,8 +148,8 @@ impl Leader {
         repeated: Option<&RegionStatus>,
         now: Instant,
     ) {
-        self.record_not_leading(store, id);
-        let known = self.disputes.remove(&id).filter(|dispute| dispute.epoch == epoch);
+        self.record_not_leading(store, id, now);
+        let known = self.forks.disputes.remove(&id).filter(|dispute| dispute.epoch == epoch);
         let mut dispute = known.unwrap_or(Dispute {
             store,
             epoch,
@@ -146,7 +163,7 @@ impl Leader {
         if let Some(info) = repeated {
             self.advance_dispute(&mut dispute, info, now);
         }
-        self.disputes.insert(id, dispute);
+        self.forks.disputes.insert(id, dispute);
     }
 
     fn advance_dispute(&mut self, dispute: &mut Dispute, info: &RegionStatus, now: Instant) {
@@ -189,37 +206,45 @@ impl Leader {
         let Some(step) = step else { return };
         let reason = format!("{} lacks changes that placement knows of", region.id);
         if dispute.state.is_some() && !std::mem::replace(&mut dispute.is_announced, true) {
-            let text = format!(
-                "{reason}, and no replica that has them leads; placement follows {}, and \
-                 acknowledged writes may be lost",
-                dispute.store
-            );
+            let text = phrase![
+                format!("{reason}, and no replica that has them leads; placement follows "),
+                dispute.store,
+                ", and acknowledged writes may be lost"
+            ];
             let now_ms = self.time_ms(now);
-            self.history.record(region.id, "report", text.clone(), now_ms);
+            self.history.record(region.id, "report", text.text.clone(), now_ms);
             self.emit(Severity::Critical, HISTORY_FORKED, text, region.id, now_ms);
         }
         self.order_at_epoch(dispute.store, region, step, reason);
     }
 
-    /// Records that a store has started on an accepted copy. If placement runs on one too, it does
-    /// not know which regions have lost changes, so all of them must move to a new generation.
-    pub fn on_copy_accepted(&mut self) {
-        if self.term >= TERM_OF_A_COPY {
-            let epochs = self.tree.iter().map(|info| info.region.epoch);
-            let newest = epochs.max_by_key(|epoch| epoch.version);
-            self.lost_epoch = newest.or(Some(Epoch { conf_ver: 0, version: 0 }));
+    /// Handles a placement member's acceptance of an older copy. Placement may then not know which
+    /// regions have lost changes, so all must move to a new generation. Returns the
+    /// `min_epoch_version` to replicate, or 0 if the cluster version is too low for that.
+    pub fn on_member_copy_accepted(&mut self, state: &ClusterState) -> u64 {
+        let versions = self.tree.iter().map(|info| info.region.epoch.version);
+        let version = generation::after(versions.max().unwrap_or(0)).unwrap_or(0);
+        if state.allows(Feature::RecordedCopies) {
+            return version;
         }
+        self.forks.unrecorded_version = version;
+        0
     }
 
     /// Has the serving regions outrank a lost history before its stores can return and report it.
-    pub(super) fn outrank_unknown_history(&mut self, now: Instant) {
-        let Some(lost) = self.lost_epoch else { return };
-        let is_exposed = |info: &&Arc<RegionStatus>| {
-            generation::of(info.region.epoch.version) <= generation::of(lost.version)
-                && info.merging.is_none()
-                && self.is_led(info, now)
-        };
-        let exposed = self.tree.iter().filter(is_exposed).take(RAISES_PER_SCAN);
+    pub(super) fn outrank_unknown_history(&mut self, state: &ClusterState, now: Instant) {
+        let version = state.counters().min_epoch_version.max(self.forks.unrecorded_version);
+        if version <= self.forks.reached_version {
+            return;
+        }
+        let behind = || self.tree.iter().filter(|info| info.region.epoch.version < version);
+        if self.tree.is_complete() && behind().next().is_none() {
+            self.forks.reached_version = version;
+            return;
+        }
+        let lost = Epoch { conf_ver: version - 1, version: version - 1 };
+        let exposed = behind().filter(|info| info.merging.is_none() && self.is_led(info, now));
+        let exposed = exposed.take(RAISES_PER_SCAN);
         for info in exposed.cloned().collect::<Vec<_>>() {
             self.outrank(&info, lost, "placement has started on an older copy".to_owned());
         }
@@ -276,13 +301,15 @@ impl Leader {
     }
 
     pub(super) fn expire_disputes(&mut self, now: Instant) {
-        self.disputes.retain(|_, dispute| now.since(dispute.reported_at) < KEPT_FOR);
+        self.forks.disputes.retain(|_, dispute| now.since(dispute.reported_at) < KEPT_FOR);
     }
 
     /// Describes the stores that keep leading regions at an epoch older than placement's.
     pub(super) fn fork_conditions(&self, now: Instant) -> Vec<Condition> {
         let mut stores = BTreeMap::<StoreId, (u64, DisputeState)>::new();
-        for dispute in self.disputes.values().filter(|it| now.since(it.reported_at) < SHOWN_FOR) {
+        for dispute in
+            self.forks.disputes.values().filter(|it| now.since(it.reported_at) < SHOWN_FOR)
+        {
             let Some(state) = dispute.state else { continue };
             let (count, worst) = stores.entry(dispute.store).or_insert((0, state));
             (*count, *worst) = (*count + 1, state.max(*worst));

@@ -6,6 +6,7 @@ use quorate_consensus::time::Instant;
 use quorate_proto::{RegionId, Role, StoreId};
 
 use super::Leader;
+use super::disputed_keys::DISPUTED;
 use crate::core::changes::lifecycle::{MemberChange, MemberIntent};
 use crate::core::changes::operators::{OperatorCandidate, OperatorGoal, OperatorOutcome};
 use crate::core::cluster::stores::{PersistedStoreState, StoreInfo};
@@ -62,6 +63,7 @@ impl Leader {
             self.tree.get(*region).is_some_and(|info| info.reported_leader() == Some(*store))
         });
         view.held_leaders = holds.map(|(region, _)| region).collect();
+        view.disputed = self.disputed_regions(state);
         view.add_backoffs = self.operators.failed_additions(now_ms);
         view.pinned_learners = self.pinned_learners();
         view.may_move = Self::supports_plans(state);
@@ -174,6 +176,9 @@ impl Leader {
                 CheckResult::Blocked(why) => {
                     self.checkers.record_action(checker, format!("{region}: {why}"), false);
                     self.history.record(region, checker.name(), why, now_ms);
+                }
+                CheckResult::Repair(it) if self.endangers_disputed(state, it.region, &it.goal) => {
+                    self.history.record(region, checker.name(), DISPUTED.to_owned(), now_ms);
                 }
                 CheckResult::Repair(candidate) => {
                     if busy {

@@ -84,6 +84,13 @@ impl Leader {
         now: Instant,
     ) -> Option<String> {
         if let Some(info) = self.tree.hosted_by(store).next() {
+            if state.is_disputed(&info.region.range) {
+                return Some(format!(
+                    "it still has {}: {}",
+                    info.region.id,
+                    super::disputed_keys::DISPUTED
+                ));
+            }
             return Some(format!("it still has replicas of regions such as {}", info.region.id));
         }
         if let Some(operator) = self.operators.iter().find(|it| it.goal.involves(store)) {

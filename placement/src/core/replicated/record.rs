@@ -3,9 +3,10 @@
 //! Each item that changes independently has its own record, so that a command writes little. The
 //! keys are `cluster`, `counters`, `initial`, `settings`, `roles`, `safe_points`, `slow_stores`,
 //! `leader_choices`, `history`, `member/ID`, `candidate/ID`, `store/ID`, `region/ID`,
-//! `operator/ID`, `ended/NUMBER`, `lifecycle/REGION`, `keyspace/ID`, `node/STORE`, `receipt/NUMBER`
-//! and `event/NUMBER`, with big-endian ids. A Raft snapshot of the group carries the whole column
-//! family. Like a command, each record carries the cluster version that introduced its format.
+//! `operator/ID`, `ended/NUMBER`, `lifecycle/REGION`, `keyspace/ID`, `node/STORE`, `receipt/NUMBER`,
+//! `disputed_keys` and `event/NUMBER`, with big-endian ids. A Raft snapshot of the group carries
+//! the whole column family. Like a command, each record carries the cluster version that introduced
+//! its format.
 
 use std::ops::ControlFlow;
 
@@ -60,6 +61,7 @@ pub(crate) enum StoredRecord {
     Keyspace(KeyspaceEntry),
     Settings(ClusterSettings),
     SlowStores(SlowStores),
+    DisputedKeys(wire::DisputedKeys),
     LeaderChoices(wire::LeaderChoices),
     /// The transaction safe point and the service safe points.
     SafePoints(Tso, ServiceSafePoints),
@@ -87,6 +89,7 @@ impl StoredRecord {
             StoredRecord::Roles(_) => Bytes::from_static(b"roles"),
             StoredRecord::Keyspace(entry) => numbered(b"keyspace/", entry.id.into()),
             StoredRecord::Settings(_) => Bytes::from_static(b"settings"),
+            StoredRecord::DisputedKeys(_) => Bytes::from_static(b"disputed_keys"),
             StoredRecord::SlowStores(_) => Bytes::from_static(b"slow_stores"),
             StoredRecord::LeaderChoices(_) => Bytes::from_static(b"leader_choices"),
             StoredRecord::SafePoints(..) => Bytes::from_static(b"safe_points"),
@@ -105,6 +108,10 @@ impl StoredRecord {
             | StoredRecord::InitialRegions(_)
             | StoredRecord::Region(_)
             | StoredRecord::FormerRegion(_) => 1,
+            StoredRecord::DisputedKeys(_) => Feature::DisputedKeys.since(),
+            StoredRecord::Counters(counters) if counters.min_epoch_version > 0 => {
+                Feature::RecordedCopies.since()
+            }
             StoredRecord::Counters(counters) => match counters.members_version {
                 0 => 1,
                 _ => Feature::MemberChanges.since(),
@@ -148,6 +155,7 @@ impl StoredRecord {
                 time_ceiling_ms: counters.time_ceiling_ms,
                 safe_point: counters.safe_point,
                 members_version: counters.members_version,
+                min_epoch_version: counters.min_epoch_version,
             }),
             StoredRecord::InitialRegions(regions) => {
                 Kind::Initial(wire::Initial { regions: regions.iter().map(Into::into).collect() })
@@ -172,6 +180,7 @@ impl StoredRecord {
             StoredRecord::Receipt(receipt) => Kind::Receipt(receipt.clone()),
             StoredRecord::Roles(rules) => Kind::Roles(rules.into()),
             StoredRecord::Keyspace(entry) => Kind::Keyspace(entry.clone()),
+            StoredRecord::DisputedKeys(keys) => Kind::DisputedKeys(keys.clone()),
             StoredRecord::LeaderChoices(choices) => Kind::LeaderChoices(choices.clone()),
             StoredRecord::SlowStores(stores) => Kind::SlowStores(plan::slow_stores_to_wire(stores)),
             StoredRecord::Settings(settings) => {
@@ -204,6 +213,7 @@ impl StoredRecord {
                 time_ceiling_ms: wire.time_ceiling_ms,
                 safe_point: wire.safe_point,
                 members_version: wire.members_version,
+                min_epoch_version: wire.min_epoch_version,
             }),
             Kind::Initial(wire) => StoredRecord::InitialRegions(
                 wire.regions.into_iter().map(Region::try_from).collect::<Result<_, _>>()?,
@@ -235,6 +245,7 @@ impl StoredRecord {
             Kind::Receipt(receipt) => StoredRecord::Receipt(receipt),
             Kind::Roles(wire) => StoredRecord::Roles(wire.try_into().map_err(BadCommand::Decode)?),
             Kind::Keyspace(entry) => StoredRecord::Keyspace(entry),
+            Kind::DisputedKeys(keys) => StoredRecord::DisputedKeys(keys),
             Kind::LeaderChoices(choices) => StoredRecord::LeaderChoices(choices),
             Kind::SlowStores(wire) => StoredRecord::SlowStores(plan::slow_stores_from_wire(wire)),
             Kind::Settings(wire) => {

@@ -287,6 +287,8 @@ pub struct ClusterView {
     pub busy: BTreeSet<RegionId>,
     /// Regions whose leader a user has recently chosen. Balancing leaves them alone.
     pub held_leaders: BTreeSet<RegionId>,
+    /// The regions whose replicas differ without a majority. Only evictions move their leaders.
+    pub disputed: BTreeSet<RegionId>,
     /// The (region, store) pairs that are in backoff after a failure to add a replica, with the
     /// number of consecutive failures and the remaining milliseconds.
     pub add_backoffs: BTreeMap<(RegionId, StoreId), (u32, u64)>,
@@ -344,6 +346,7 @@ impl ClusterView {
             tree: sources.tree.clone(),
             busy,
             held_leaders: BTreeSet::new(),
+            disputed: BTreeSet::new(),
             add_backoffs: BTreeMap::new(),
             pinned_learners: BTreeSet::new(),
             transfers: 0,

@@ -292,7 +292,12 @@ fn a_store_that_returns_with_an_empty_disk_is_repaired_at_once() {
 }
 
 /// Reports that a process with this id was refused because its data directory is an older copy.
-fn report_older_copy(cluster: &mut Cluster, placement: bool, node_id: u64, incarnation: u64) {
+pub(super) fn report_older_copy(
+    cluster: &mut Cluster,
+    placement: bool,
+    node_id: u64,
+    incarnation: u64,
+) {
     let mut detector = FaultDetector::default();
     detector.refused_as_older_copy(false);
     let incidents = detector.incidents();

@@ -3,6 +3,7 @@
 mod admin;
 mod balance;
 mod chaos;
+mod disputed_keys;
 mod drains;
 mod events;
 mod failing_stores;

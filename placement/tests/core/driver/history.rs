@@ -77,6 +77,7 @@ fn a_reported_fork_excludes_only_earlier_timestamps() {
     node.request(ForkRequest::default()).unwrap();
     let (after, history) = (issue(&mut node, 1), history(&mut node));
     assert!(after > before && history.excludes(before) && !history.excludes(after));
+    assert_eq!(node.state.counters().min_epoch_version, 0, "placement itself is intact");
 }
 
 #[test]

@@ -30,7 +30,7 @@ impl Key {
     }
 
     /// Validates an encoded key read from the engine.
-    pub(super) fn parse(encoded: &[u8]) -> Result<Self, EngineError> {
+    pub(in crate::core) fn parse(encoded: &[u8]) -> Result<Self, EngineError> {
         match memcomparable::decode(encoded) {
             Ok(_) => Ok(Self(Bytes::copy_from_slice(encoded))),
             Err(error) => Err(corrupt("the key of a record", &error)),
@@ -58,7 +58,7 @@ impl Key {
     }
 
     /// Returns the engine key of a transaction's long value or rollback record.
-    pub(super) fn start_ts_key(&self, start_ts: Tso) -> Bytes {
+    pub(in crate::core) fn start_ts_key(&self, start_ts: Tso) -> Bytes {
         self.with_suffix(start_ts.0)
     }
 

@@ -172,7 +172,7 @@ impl<'a> WriteRecord<'a> {
         Bytes::from(out)
     }
 
-    pub(super) fn decode(stored: &'a [u8]) -> Result<Self, EngineError> {
+    pub(in crate::core) fn decode(stored: &'a [u8]) -> Result<Self, EngineError> {
         let bad = |reason: &str| corrupt("a write record", &reason);
         let (tag, rest) = stored.split_first().ok_or_else(|| bad("it is empty"))?;
         let (start_ts, value) = rest.split_first_chunk().ok_or_else(|| bad("it is truncated"))?;

@@ -7,9 +7,11 @@
 //! * [`snapshot`]: creates Raft snapshots and installs them crash-safely.
 //! * [`ingest`]: bulk loading of SST files, bypassing the log.
 //! * [`quarantine`]: replicas with damaged data, until a snapshot rebuilds them.
+//! * [`export`]: reads one replica's data, for a repair.
 //! * [`unsafe_recovery`]: recovers regions that have lost their quorum.
 
 pub mod apply;
+pub mod export;
 pub mod ingest;
 pub mod machine;
 pub mod merge_rules;

@@ -9,13 +9,15 @@ use quorate_consensus::shell::clock;
 use quorate_consensus::shell::consistency::{CheckHost, ConsistencyService, LocalChecks};
 use quorate_consensus::snapshot::SnapshotSource;
 use quorate_engine::EngineError;
-use quorate_proto::{NodeId, PeerId, RegionId};
+use quorate_proto::{KeyRange, NodeId, PeerId, RegionId};
 use quorate_wire::consistency::StateChecksum;
+use quorate_wire::placement::CheckFinding;
 
 use crate::core::execution::result::RequestFailure;
 use crate::core::format::command::{self, Stamp};
 use crate::core::state::directory::members;
 use crate::core::state::placement_time::PlacementTime;
+use crate::shell::cluster::PlacementHandle;
 use crate::shell::service::RequestHandler;
 use crate::shell::tasks::damage::DamageHandler;
 use crate::shell::tasks::driver::AgentDriver;
@@ -27,14 +29,19 @@ pub(crate) fn service(
     checks: Arc<LocalChecks>,
     damage: DamageHandler,
 ) -> ConsistencyService {
-    let host =
-        StoreCheckHost { handler: Arc::clone(&store.handler), time: Arc::clone(time), damage };
+    let host = StoreCheckHost {
+        handler: Arc::clone(&store.handler),
+        placement: Arc::clone(&store.placement),
+        time: Arc::clone(time),
+        damage,
+    };
     let (addresses, monitor) = (store.joiner.addresses.clone(), Arc::clone(store.node.monitor()));
     ConsistencyService::new(Arc::new(host), checks, addresses, monitor)
 }
 
 struct StoreCheckHost {
     handler: Arc<RequestHandler>,
+    placement: Arc<PlacementHandle>,
     time: Arc<PlacementTime>,
     damage: DamageHandler,
 }
@@ -56,6 +63,17 @@ impl CheckHost for StoreCheckHost {
     fn led_members(&self, region: RegionId) -> Option<Vec<GroupMember>> {
         let local = self.handler.directory().get(region).filter(|it| it.view().is_leader())?;
         local.region().map(|region| members(&region))
+    }
+
+    fn keys(&self, region: RegionId) -> Option<KeyRange> {
+        Some(self.handler.directory().get(region)?.replicated_region()?.range.clone())
+    }
+
+    fn record_check(&self, finding: CheckFinding) -> BoxFuture<'_, Result<bool, String>> {
+        Box::pin(async move {
+            let recorded = self.placement.client().await.record_check(finding).await;
+            recorded.map_err(|error| error.to_string())
+        })
     }
 
     fn propose_marker(&self, region: RegionId, id: CheckId) -> BoxFuture<'_, Result<(), String>> {

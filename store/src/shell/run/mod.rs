@@ -43,6 +43,7 @@ use crate::error::StoreError;
 use crate::shell::admin::performance::PerformanceService;
 use crate::shell::admin::readiness::{Newness, Readiness};
 use crate::shell::admin::recovery::StoreRecoveryService;
+use crate::shell::admin::replicas::ReplicaService;
 use crate::shell::admin::reservations::ReservationService;
 use crate::shell::admin::settings::DynamicSettings;
 use crate::shell::admin::status_pages::{RunningComponents, StorePages, StorePhase};
@@ -238,6 +239,7 @@ struct RunningStore {
     recovery: StoreRecoveryService,
     ingest: IngestServer<IngestService>,
     consistency: ConsistencyService,
+    replicas: ReplicaService,
     performance: PerformanceServer<PerformanceService>,
 }
 
@@ -447,6 +449,7 @@ impl Store {
             self.identity.clone(),
         ));
         let damage = DamageHandler::start(&driver, Arc::clone(&applier));
+        let replicas = ReplicaService::new(&applier, &time);
         let recovery = StoreRecoveryService::new(&driver, applier, &time);
         let ingest = IngestService::start(&driver, &time);
         let consistency = crate::shell::admin::consistency::service(&driver, &time, checks, damage);
@@ -477,6 +480,7 @@ impl Store {
             recovery,
             ingest,
             consistency,
+            replicas,
             performance,
         })
     }
@@ -512,7 +516,10 @@ impl Store {
                 running.dynamic_settings.clone(),
             ))
             .add_service(health.server())
-            .add_service(FeedSourceService::start(&running.handler))
+            .add_service(FeedSourceService::start(
+                &running.handler,
+                self.config.limits.streams_per_connection,
+            ))
             .add_service(FeedGateway::server(Arc::clone(&running.placement), &self.config.limits))
             .add_service(LocatorService::server(
                 running.handler.directory(),
@@ -523,6 +530,7 @@ impl Store {
             .add_service(running.recovery.server())
             .add_service(running.ingest.clone())
             .add_service(running.consistency.server())
+            .add_service(running.replicas.server())
             .add_service(running.node.peer_service());
         let server = server.serve_with_incoming_shutdown(incoming, async move {
             // An error means that the sender was dropped; stop in that case too.

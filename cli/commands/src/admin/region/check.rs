@@ -9,16 +9,17 @@ use quorate_backup::stall::MARGIN;
 use quorate_client::PlacementClient;
 use quorate_consensus::consistency::{CheckHistory, ConsistencyVerdict, differing_parts, judge};
 use quorate_placement::core::driver::applied::GROUP as PLACEMENT_GROUP;
-use quorate_proto::wire::consistency::consistency_client::ConsistencyClient;
-use quorate_proto::wire::consistency::{CheckReport, CheckRequest, CheckedReplica};
 use quorate_proto::{RegionId, StoreId};
+use quorate_wire::consistency::consistency_client::ConsistencyClient;
+use quorate_wire::consistency::{CheckReport, CheckRequest, CheckedReplica};
 use quorate_wire::identity::Recipient;
 use serde_json::{Value, json};
 
 use super::AdminArgs;
+use crate::admin::common::emit_with_legend;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult, Code};
-use crate::output::{self, Table};
+use crate::output::Table;
 
 /// Maximum number of concurrent checks. A store accepts up to eight.
 const MAX_CONCURRENT_CHECKS: usize = 4;
@@ -119,7 +120,8 @@ pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArg
             }
         });
     }
-    output::emit(&table.render(common.output_args.format()))?;
+    let format = common.output_args.format();
+    emit_with_legend(&placement, format, &table.render(format)).await?;
     let total = groups.len();
     match (unavailable, degraded) {
         (0, 0) => Ok(()),
@@ -240,7 +242,10 @@ fn row(report: &CheckReport) -> Vec<Value> {
             }
         }
         ConsistencyVerdict::Unresolved => {
-            notes.push("no checksum has a majority, so nothing is rebuilt".to_owned());
+            notes.push(match report.is_disputed {
+                true => "no replica is known to be right, so nothing is rebuilt".to_owned(),
+                false => "no checksum has a majority, so nothing is rebuilt".to_owned(),
+            });
             notes.extend(checksums().map(|(name, sum)| {
                 let all = sum.raw ^ sum.transactional ^ sum.journal ^ sum.metadata;
                 format!("{name} has checksum {all:016x} over {} entries", sum.entries)

@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::future::join_all;
-use quorate_proto::RegionId;
+use quorate_proto::{KeyRange, PeerId, RegionId};
 use quorate_wire::consistency::check_step::Step;
-use quorate_wire::consistency::{CheckBegin, CheckReport, CheckStep, StateChecksum};
+use quorate_wire::consistency::{CheckBegin, CheckReport, CheckStep, RepairRequest, StateChecksum};
+use quorate_wire::placement::CheckFinding;
 use quorate_wire::reason;
 use quorate_wire::version::{Feature, allows};
 use tokio::sync::mpsc;
@@ -21,7 +22,9 @@ use tonic::Status;
 use super::{
     CALL_TIMEOUT, CHECK_TIMEOUT, ChecksumStream, ConsistencyService, MARKER_TIMEOUT, connect,
 };
-use crate::consistency::{CheckHistory, CheckId, checked_replica, judge};
+use crate::consistency::{
+    CheckHistory, CheckId, ConsistencyVerdict, checked_replica, judge, repair_source,
+};
 use crate::members::GroupMember;
 
 /// The leader's end of the stream to one replica.
@@ -31,12 +34,17 @@ struct CheckSession {
 }
 
 impl ConsistencyService {
-    /// Checks a group that this process leads.
+    /// Checks a group that this process leads, or repairs it from the local replica.
     ///
     /// # Errors
     /// `FAILED_PRECONDITION` if the cluster version is too low. `UNAVAILABLE` if the group is not
-    /// led here, the marker does not commit, or the leader or members change before it is applied.
-    pub async fn run_check(&self, group: RegionId) -> Result<CheckReport, Status> {
+    /// led here, the marker does not commit, the leader, members or keys change before it is
+    /// applied, or placement cannot record the result.
+    pub async fn run_check(
+        &self,
+        group: RegionId,
+        repair: Option<&RepairRequest>,
+    ) -> Result<CheckReport, Status> {
         let name = CheckHistory::group_name(group);
         let Some(members) = self.host.led_members(group) else {
             return Err(Status::unavailable(format!(
@@ -50,7 +58,15 @@ impl ConsistencyService {
                     reason::version_too_low("consistency checks need", Feature::ConsistencyChecks);
                 return Err(Status::failed_precondition(why));
             }
+            version if repair.is_some() && !allows(version, Feature::DisputedKeys) => {
+                let why = reason::version_too_low("a repair needs", Feature::DisputedKeys);
+                return Err(Status::failed_precondition(why));
+            }
             _ => {}
+        }
+        let keys = self.host.keys(group);
+        if let Some(repair) = repair {
+            self.check_source(repair)?;
         }
         // Random, so that the marker of an earlier check or process is never mistaken for this one.
         let id = CheckId(NonZeroU64::MIN | RandomState::new().hash_one(group));
@@ -63,13 +79,30 @@ impl ConsistencyService {
             .unwrap_or_else(|_| Err("the check's log entry did not commit in time".to_owned()));
         proposed.map_err(|why| Status::unavailable(format!("cannot start the check: {why}")))?;
         // The verdict must use the membership at the checked index.
-        if self.host.led_members(group).as_ref() != Some(&members) {
-            return Err(Status::unavailable(format!("{name} changed leader or members; retry")));
+        if self.host.led_members(group).as_ref() != Some(&members) || self.host.keys(group) != keys
+        {
+            return Err(Status::unavailable(format!(
+                "{name} changed leader, members or keys; retry"
+            )));
         }
 
         let checksums = join_all(sessions.iter_mut().map(receive)).await;
         let replicas = members.iter().zip(checksums).map(|(it, sum)| checked_replica(it, sum));
-        let report = CheckReport { region_id: group.0, replicas: replicas.collect() };
+        let mut report = CheckReport {
+            region_id: group.0,
+            replicas: replicas.collect(),
+            is_disputed: repair.is_some(),
+            source_peer_id: 0,
+        };
+        let recorded = self.record(keys, &mut report).await;
+        // Without placement, the replicas may raise an alert, but must not rebuild anything.
+        if repair.is_some() || judge(&report) != ConsistencyVerdict::Unresolved {
+            recorded.clone()?;
+        }
+        if let Some(repair) = repair {
+            self.check_source(repair)?;
+            report.source_peer_id = repair_source(&report, repair).map_or(0, |peer| peer.0);
+        }
         self.checks.history.lock().count(&judge(&report));
 
         // Deliver to the local replica last, because a diverged placement member stops its process.
@@ -80,7 +113,39 @@ impl ConsistencyService {
         for sessions in [remote, local] {
             join_all(sessions.into_iter().map(|session| deliver(session, &report))).await;
         }
-        Ok(report)
+        recorded.map(|()| report)
+    }
+
+    /// Checks that the source of a repair is the local replica of a region, and leads it.
+    fn check_source(&self, repair: &RepairRequest) -> Result<(), Status> {
+        let (region, source) = (RegionId(repair.region_id), PeerId(repair.source_peer_id));
+        let leads = self.host.peer(region) == Some(source)
+            && self.host.keys(region).is_some()
+            && self.host.led_members(region).is_some();
+        leads
+            .then_some(())
+            .ok_or_else(|| Status::unavailable(format!("{source} does not lead {region}")))
+    }
+
+    /// Has placement record a region's verdict, and notes in the report if its keys are disputed.
+    async fn record(&self, keys: Option<KeyRange>, report: &mut CheckReport) -> Result<(), Status> {
+        let verdict = judge(report);
+        let is_recorded = allows(self.host.cluster_version(), Feature::DisputedKeys)
+            && verdict != ConsistencyVerdict::Incomplete;
+        let Some(KeyRange { start, end }) = keys.filter(|_| is_recorded) else { return Ok(()) };
+        let finding = CheckFinding {
+            cluster_id: 0,
+            start_key: start,
+            end_key: end,
+            is_disputed: verdict.disputes_keys(),
+        };
+        report.is_disputed |= self.host.record_check(finding).await.map_err(|why| {
+            Status::unavailable(format!(
+                "placement has not recorded the verdict `{}`: {why}",
+                verdict.name()
+            ))
+        })?;
+        Ok(())
     }
 
     async fn open_replica_stream(

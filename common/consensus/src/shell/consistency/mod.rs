@@ -18,10 +18,13 @@ use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use quorate_engine::EngineError;
 use quorate_proto::tls::Dialer;
-use quorate_proto::{NodeId, PeerId, RegionId};
+use quorate_proto::{KeyRange, NodeId, PeerId, RegionId};
 use quorate_wire::consistency::consistency_client::ConsistencyClient;
 use quorate_wire::consistency::consistency_server::{Consistency, ConsistencyServer};
-use quorate_wire::consistency::{CheckReport, CheckRequest, CheckStep, StateChecksum};
+use quorate_wire::consistency::{
+    CheckReport, CheckRequest, CheckStep, RepairRequest, StateChecksum,
+};
+use quorate_wire::placement::CheckFinding;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -53,6 +56,16 @@ pub trait CheckHost: Send + Sync + 'static {
 
     /// Returns the members in a group's applied configuration, if this process leads it.
     fn led_members(&self, group: RegionId) -> Option<Vec<GroupMember>>;
+
+    /// Returns a region's keys. Placement's own group has none.
+    fn keys(&self, _group: RegionId) -> Option<KeyRange> {
+        None
+    }
+
+    /// Has placement record a check of [`Self::keys`], and returns whether they are disputed.
+    fn record_check(&self, _finding: CheckFinding) -> BoxFuture<'_, Result<bool, String>> {
+        Box::pin(std::future::ready(Ok(false)))
+    }
 
     /// Replicates a no-op command that carries the check's marker, and waits until it is applied
     /// locally.
@@ -119,7 +132,15 @@ impl Consistency for ConsistencyService {
     type ParticipateStream = ChecksumStream;
 
     async fn check(&self, request: Request<CheckRequest>) -> Result<Response<CheckReport>, Status> {
-        self.run_check(RegionId(request.into_inner().region_id)).await.map(Response::new)
+        self.run_check(RegionId(request.into_inner().region_id), None).await.map(Response::new)
+    }
+
+    async fn repair(
+        &self,
+        request: Request<RepairRequest>,
+    ) -> Result<Response<CheckReport>, Status> {
+        let repair = request.into_inner();
+        self.run_check(RegionId(repair.region_id), Some(&repair)).await.map(Response::new)
     }
 
     async fn check_scheduled(

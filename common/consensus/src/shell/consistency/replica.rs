@@ -102,6 +102,9 @@ impl ConsistencyService {
             return;
         }
         let (outcome, name, index) = (judge(report), CheckHistory::group_name(group), own.index);
+        if report.source_peer_id != 0 && outcome != ConsistencyVerdict::Consistent {
+            return self.handle_repair(group, peer, &outcome);
+        }
         let has_changed = self.checks.history.lock().record(group, &outcome);
         if has_changed && outcome == ConsistencyVerdict::Unresolved {
             let text = format!(
@@ -121,6 +124,20 @@ impl ConsistencyService {
             let text = format!("has a replica of {name} that {reason}");
             self.monitor.record_event(Level::Critical, "replica-diverged", text);
             self.host.on_diverged(group, peer, format!("the replica {reason}"));
+        }
+    }
+
+    /// Rebuilds the local replica if it differs from the source of a repair.
+    fn handle_repair(&self, group: RegionId, peer: PeerId, verdict: &ConsistencyVerdict) {
+        // A replica that leads by now may be the source of another repair. If both took effect,
+        // no replica would be left.
+        if let ConsistencyVerdict::Divergent { minority, .. } = verdict
+            && minority.contains(&peer)
+            && self.host.led_members(group).is_none()
+        {
+            let text = format!("rebuilds its replica of {group} from the one chosen for a repair");
+            self.monitor.record_event(Level::Warning, "replica-overwritten", text);
+            self.host.on_diverged(group, peer, "a repair has chosen another replica".to_owned());
         }
     }
 }

@@ -47,18 +47,26 @@ impl Monitor {
         if matches!(error, EngineError::OlderCopy { .. }) {
             self.detector.lock().refused_as_older_copy(true);
         }
-        let reporting = async {
-            while !self.report(&send).await {
-                sleep(RETRY_DELAY).await;
-            }
-        };
-        if timeout(FAILURE_REPORT_TIMEOUT, reporting).await.is_err()
+        if !self.report_before_exit(send).await
             && let Some(file) = self.dir.get().map(|dir| dir.join(FAILURE_FILE))
         {
             // The write may fail or hang on this disk. The reason is also in the log.
             let write = move || fs::write(file, encode_failure(&reason));
             let _ = timeout(REPORT_INTERVAL, background::spawn("failure", write)).await;
         }
+    }
+
+    /// Reports the remaining incidents. Returns false if that takes more than a few seconds.
+    pub async fn report_before_exit<F: Future<Output = bool>>(
+        &self,
+        send: impl Fn(ConditionReport) -> F,
+    ) -> bool {
+        let reporting = async {
+            while !self.report(&send).await {
+                sleep(RETRY_DELAY).await;
+            }
+        };
+        timeout(FAILURE_REPORT_TIMEOUT, reporting).await.is_ok()
     }
 
     /// Queues the failure that the previous run saved, if any.

@@ -129,6 +129,7 @@ impl SurvivingState {
             time_ceiling_ms: time_ms + TIME_MARGIN_MS,
             safe_point: highest(|it| it.safe_point, before.safe_point),
             members_version: 0,
+            min_epoch_version: before.min_epoch_version,
         };
         let replicas = surveys.iter().flat_map(|survey| &survey.replicas);
         let regions = replicas.filter_map(|it| Region::try_from(it.region.clone()?).ok());

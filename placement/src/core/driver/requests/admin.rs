@@ -57,6 +57,7 @@ impl LeaderContext<'_> {
         let mut conditions = leader.conditions(now);
         conditions.extend(health.store_conditions.iter().cloned());
         conditions.extend(leader.rule_conditions(state, now));
+        leader.describe_disputed(state, &mut conditions);
         conditions.extend(clock_conditions);
         conditions.extend(drains::conditions(state));
         wire::StatusResponse {

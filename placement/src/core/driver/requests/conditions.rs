@@ -1,13 +1,18 @@
 //! Handles reports of host problems (such as a full disk) from stores and placement members, and of
-//! disk latency from stores.
+//! disk latency and consistency checks from stores.
 
-use quorate_proto::{NodeId, StoreId};
+use quorate_proto::limits::MAX_KEY_BYTES;
+use quorate_proto::{KeyRange, NodeId, StoreId};
 use quorate_wire::placement as wire;
+use quorate_wire::placement_state::DisputeKeys;
+use quorate_wire::reason;
+use quorate_wire::version::Feature;
 
 use super::RequestResult;
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
+use crate::core::replicated::command::Command;
 
 impl LeaderRequest for wire::ConditionReport {
     type Response = wire::ConditionReportResponse;
@@ -45,5 +50,36 @@ impl LeaderRequest for wire::DiskLatencyReport {
             ctx.leader.report_disk_latency(self, ctx.at.now);
         }
         Ok(RequestStep::Response(wire::DiskLatencyResponse {}))
+    }
+}
+
+impl LeaderRequest for wire::CheckFinding {
+    type Response = wire::CheckFindingResponse;
+
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        ctx.check_cluster(self.cluster_id)?;
+        if !ctx.state.allows(Feature::DisputedKeys) {
+            let message = reason::version_too_low("recording a check needs", Feature::DisputedKeys);
+            return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
+        }
+        let keys = KeyRange::new(self.start_key.clone(), self.end_key.clone());
+        // A boundary may be the memcomparable form of a key, which is longer.
+        if !keys.contains(&keys.start) || keys.start.len().max(keys.end.len()) > 2 * MAX_KEY_BYTES {
+            let message = "the checked keys are not those of a region".to_owned();
+            return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, message));
+        }
+        let was_disputed = ctx.state.is_disputed(&keys);
+        Ok(match self.is_disputed {
+            Some(is_disputed) if is_disputed || was_disputed => {
+                let change = DisputeKeys { start_key: keys.start, end_key: keys.end, is_disputed };
+                RequestStep::ProposeThenRespond(
+                    Command::DisputeKeys(change),
+                    wire::CheckFindingResponse { is_disputed },
+                )
+            }
+            Some(_) | None => {
+                RequestStep::Response(wire::CheckFindingResponse { is_disputed: was_disputed })
+            }
+        })
     }
 }

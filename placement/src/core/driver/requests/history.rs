@@ -1,5 +1,7 @@
 //! The requests by which consumers of changes detect a forked history (`docs/adr/0075`).
 
+use std::time::Duration;
+
 use quorate_proto::access::BACKUP_SERVICE;
 use quorate_wire::placement::{ForkRequest, ForkResponse, HistoryRequest, HistoryResponse};
 
@@ -7,6 +9,10 @@ use super::RequestResult;
 use super::recovery::RECOVERY_DONE_EVENT;
 use crate::core::driver::{LeaderContext, LeaderRequest, RequestStep};
 use crate::core::leader::ids::LOST_IDS;
+use crate::core::replicated::command::Command;
+
+/// Interval at which a fork checks whether the lost ids have been skipped.
+const SKIP_POLL: Duration = Duration::from_millis(20);
 
 impl LeaderRequest for HistoryRequest {
     type Response = HistoryResponse;
@@ -30,14 +36,21 @@ impl LeaderRequest for ForkRequest {
     fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         ctx.check_cluster(self.cluster_id)?;
         // Placement's own directories may be older copies too, as they are in a node.
-        ctx.leader.id_floor = ctx.state.counters().last_id.saturating_add(LOST_IDS);
-        ctx.leader.on_copy_accepted();
+        let last_id = ctx.state.counters().last_id;
+        let id_floor = *ctx.side_effect_id.get_or_insert(last_id.saturating_add(LOST_IDS));
+        ctx.leader.forks.id_floor = ctx.leader.forks.id_floor.max(id_floor);
+        // A member repeats its report only until it gets a response.
+        if self.is_member && last_id < id_floor {
+            return Ok(RequestStep::Wait(SKIP_POLL));
+        }
         let now_ms = ctx.clock_ms();
+        let mut era = ctx.local.new_era(now_ms, now_ms);
+        match self.is_member {
+            true => era.min_epoch_version = ctx.leader.on_member_copy_accepted(ctx.state),
+            false => era.is_fork = true,
+        }
         Ok(match ctx.state.has_eras() {
-            true => RequestStep::ProposeThenRespond(
-                ctx.local.begin_era(now_ms, now_ms, true),
-                ForkResponse {},
-            ),
+            true => RequestStep::ProposeThenRespond(Command::BeginEra(era), ForkResponse {}),
             false => RequestStep::Response(ForkResponse {}),
         })
     }

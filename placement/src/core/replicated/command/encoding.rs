@@ -35,6 +35,8 @@ impl Command {
             }
             Command::ChangeRoles(_) => Feature::RolesAndRestore.since(),
             Command::ChangeKeyspace(_) => Feature::Keyspaces.since(),
+            Command::DisputeKeys(_) => Feature::DisputedKeys.since(),
+            Command::BeginEra(era) if era.min_epoch_version > 0 => Feature::RecordedCopies.since(),
             Command::BeginEra(_) => Feature::Eras.since(),
             Command::RegisterNode(_) | Command::OfferSeat(_) => Feature::Nodes.since(),
             Command::ChangeSettings(_) => Feature::Plans.since(),
@@ -107,6 +109,7 @@ impl Command {
                 Kind::ChangeSettings(wire::ChangeSettings { settings })
             }
             Command::DrainStore(drain) => Kind::DrainStore(*drain),
+            Command::DisputeKeys(keys) => Kind::DisputeKeys(keys.clone()),
             Command::HoldLeader(hold) => Kind::HoldLeader(*hold),
             Command::PauseScheduler(pause) => Kind::PauseScheduler(pause.clone()),
             Command::ApplyOnce(receipt, command) => Kind::ApplyOnce(wire::ApplyOnce {
@@ -193,6 +196,7 @@ impl Command {
                 Command::ChangeSettings(settings.collect())
             }
             Kind::DrainStore(drain) => Command::DrainStore(drain),
+            Kind::DisputeKeys(keys) => Command::DisputeKeys(keys),
             Kind::HoldLeader(hold) => Command::HoldLeader(hold),
             Kind::PauseScheduler(pause) => Command::PauseScheduler(pause),
             Kind::ApplyOnce(wire::ApplyOnce { receipt, mut command }) => {

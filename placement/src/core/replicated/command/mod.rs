@@ -9,7 +9,8 @@ use quorate_proto::{InvalidRegion, NodeId, RegionId, Role, StoreId};
 use quorate_wire::access::RoleChange;
 use quorate_wire::placement::KeyspaceChange;
 use quorate_wire::placement_state::{
-    BeginEra, ChangeReceipt, DrainStore, HoldLeader, OfferSeat, PauseScheduler, RegisterNode,
+    BeginEra, ChangeReceipt, DisputeKeys, DrainStore, HoldLeader, OfferSeat, PauseScheduler,
+    RegisterNode,
 };
 use quorate_wire::reason;
 use thiserror::Error;
@@ -127,6 +128,8 @@ pub enum Command {
     DrainStore(DrainStore),
     /// Records that a user has chosen a region's leader.
     HoldLeader(HoldLeader),
+    /// Records whether the replicas of some keys differ without a majority.
+    DisputeKeys(DisputeKeys),
     /// Records the receipt of an administrative change. Applies the inner command too, unless the
     /// change already has a receipt.
     ApplyOnce(ChangeReceipt, Option<Box<Command>>),

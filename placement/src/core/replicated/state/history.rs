@@ -46,7 +46,8 @@ impl ClusterState {
     }
 
     pub(super) fn begin_era(&mut self, era: BeginEra, batch: &mut WriteBatch) -> CommandOutcome {
-        let BeginEra { tag, start_ms, ceiling_ms, is_fork } = era;
+        let BeginEra { tag, start_ms, ceiling_ms, is_fork, min_epoch_version } = era;
+        self.counters.min_epoch_version = self.counters.min_epoch_version.max(min_epoch_version);
         let mut tag = tag % TAGS;
         if self.era_tag() == Some(tag) {
             tag = (tag + 1) % TAGS;

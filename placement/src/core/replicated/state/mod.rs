@@ -15,7 +15,7 @@ use std::sync::Arc;
 use quorate_engine::{EngineError, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
 use quorate_proto::history::TimestampHistory;
-use quorate_proto::{NodeId, Region, RegionId, StoreId, Tso};
+use quorate_proto::{KeyRange, NodeId, Region, RegionId, StoreId, Tso};
 use quorate_wire::version::{Feature, allows};
 
 use super::command::{Command, CommandOutcome, MemberCandidate, PlacementMember};
@@ -33,6 +33,7 @@ use crate::core::cluster::stores::{PersistedStoreState, StoreInfo};
 use crate::core::cluster::tree::{RegionStatus, RegionTree, SavedRegion};
 
 mod bootstrap;
+mod disputed_keys;
 mod history;
 mod join;
 mod keyspaces;
@@ -68,6 +69,9 @@ pub struct ClusterCounters {
     pub safe_point: u64,
     /// Number of membership changes of the placement group so far.
     pub members_version: u64,
+    /// The epoch version that every region must reach to outrank the history that an accepted copy
+    /// of placement lacks; 0 if no member has accepted one.
+    pub min_epoch_version: u64,
 }
 
 /// Placement's replicated state, which is identical on every member.
@@ -92,6 +96,7 @@ pub struct ClusterState {
     settings: ClusterSettings,
     slow_stores: SlowStores,
     leader_choices: leader_choices::LeaderChoices,
+    disputed_keys: Vec<KeyRange>,
     txn_safe_point: Tso,
     service_safe_points: ServiceSafePoints,
     stores_generation: u64,
@@ -141,6 +146,7 @@ impl ClusterState {
             StoredRecord::Receipt(receipt) => state.receipts.load(receipt),
             StoredRecord::Settings(settings) => state.settings = settings,
             StoredRecord::LeaderChoices(choices) => state.leader_choices = choices.into(),
+            StoredRecord::DisputedKeys(keys) => state.load_disputed_keys(&keys),
             StoredRecord::SlowStores(stores) => state.slow_stores = stores,
             StoredRecord::SafePoints(txn, services) => {
                 (state.txn_safe_point, state.service_safe_points) = (txn, services);
@@ -204,6 +210,7 @@ impl ClusterState {
                 Err(error) => CommandOutcome::BadSetting(error),
             },
             Command::DrainStore(drain) => self.drain_store(drain, &mut batch),
+            Command::DisputeKeys(keys) => self.dispute_keys(keys, &mut batch),
             Command::HoldLeader(hold) => self.hold_leader(hold, &mut batch),
             Command::PauseScheduler(pause) => return self.apply(self.pause_as_setting(&pause)),
             Command::ApplyOnce(receipt, command) => {

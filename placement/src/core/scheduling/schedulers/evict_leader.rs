@@ -66,7 +66,7 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
             if round.transfers_left(MAX_EVICTIONS) == 0 {
                 break;
             }
-            if !round.is_idle(info) {
+            if !round.has_no_operator(info) {
                 continue;
             }
             let rank = |id: StoreId| {

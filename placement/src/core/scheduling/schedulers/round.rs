@@ -101,9 +101,14 @@ impl<'a> RoundState<'a> {
         self.is_idle(info) && !self.view.held_leaders.contains(&info.region.id)
     }
 
+    /// Returns whether a region is neither busy nor disputed.
+    pub(super) fn is_idle(&self, info: &RegionStatus) -> bool {
+        self.has_no_operator(info) && !self.view.disputed.contains(&info.region.id)
+    }
+
     /// Returns whether a region has no running or recently failed operator, and no proposal in this
     /// round yet.
-    pub(super) fn is_idle(&self, info: &RegionStatus) -> bool {
+    pub(super) fn has_no_operator(&self, info: &RegionStatus) -> bool {
         !self.view.busy.contains(&info.region.id)
             && !self.proposed_regions.contains(&info.region.id)
     }
@@ -165,11 +170,14 @@ impl<'a> RoundState<'a> {
         self.view.stores.keys().copied().filter(|id| self.may_lead(*id))
     }
 
-    /// Returns whether leaders may be moved to and from a store.
+    /// Returns whether leaders may be moved to and from a store. A full one hands its own over.
     pub(super) fn may_lead(&self, id: StoreId) -> bool {
         let store = self.view.stores.get(&id);
         store.is_some_and(|store| {
-            store.is_eligible() && !store.silent && !self.no_leader_stores.contains(&id)
+            store.is_eligible()
+                && !store.silent
+                && !store.stats.disk_full
+                && !self.no_leader_stores.contains(&id)
         })
     }
 

@@ -1,0 +1,140 @@
+//! `quorate region export`: reads one replica of a region, whether or not it leads.
+
+use std::io::{self, Write as _};
+use std::time::Duration;
+
+use quorate_client::PlacementClient;
+use quorate_proto::{Peer, Region, RegionId, StoreId};
+use quorate_wire::consistency::ReplicaExportRequest;
+use quorate_wire::consistency::replica_export_request::Part;
+use quorate_wire::consistency::replicas_client::ReplicasClient;
+use quorate_wire::identity::Recipient;
+use tonic::{Code, Status};
+
+use crate::cluster::find::ConnectArgs;
+use crate::cutoff::Cutoff;
+use crate::exit::{CliFailure, CliResult};
+use crate::id::region_id;
+use crate::kv::formats::{FileFormat, Formulas};
+use crate::names::{Intent, Names};
+use crate::output;
+
+/// Arguments of `quorate region export`.
+#[derive(Clone, Debug, clap::Args)]
+pub struct ExportArgs {
+    /// Region id: 17 or r17
+    #[arg(value_parser = region_id)]
+    region: RegionId,
+    /// The node or store whose replica is read: db2 or s2
+    #[arg(long, value_name = "NODE")]
+    from: String,
+    /// Print the newest committed values of transactional keys instead of raw keys
+    #[arg(long)]
+    txn: bool,
+    #[command(flatten)]
+    connection: ConnectArgs,
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// The store has no replica of the region, or cannot read it.
+pub(super) async fn export(args: ExportArgs) -> CliResult {
+    let stores = StoreCalls::connect(&args.connection).await?;
+    let store = stores.names.store(&args.from, Intent::Operate)?;
+    stores.replica_on(
+        &super::find(&stores.placement, Some(args.region), None).await?.region,
+        store,
+    )?;
+    let part = if args.txn { Part::Transactional } else { Part::Raw };
+    let write = |text: &[u8]| io::stdout().write_all(text).map_err(output::write_failure);
+    let skipped = stores.export(args.region, store, part, write).await?;
+    if skipped > 0 {
+        let records = output::plural(skipped, "record");
+        output::note(&format!(
+            "warning: left out {records}: locks, or data that cannot be decoded"
+        ));
+    }
+    Ok(())
+}
+
+/// Calls the stores of single replicas.
+pub(super) struct StoreCalls {
+    pub(super) placement: PlacementClient,
+    pub(super) names: Names,
+    /// The time limit of each call, and of each page of an export.
+    pub(super) timeout: Duration,
+}
+
+impl StoreCalls {
+    pub(super) async fn connect(connection: &ConnectArgs) -> CliResult<Self> {
+        let placement = connection.placement_client().await?;
+        let names = Names::fetch(&placement).await?;
+        Ok(Self { placement: placement.until(None), names, timeout: connection.timeout() })
+    }
+
+    /// Returns a store's replica of a region.
+    pub(super) fn replica_on(&self, region: &Region, store: StoreId) -> CliResult<Peer> {
+        region.peers.iter().find(|peer| peer.store == store).copied().ok_or_else(|| {
+            let hosts: Vec<_> =
+                region.peers.iter().map(|it| self.names.argument(it.store)).collect();
+            let (name, hosts) = (self.names.argument(store), hosts.join(", "));
+            CliFailure::error(format!(
+                "{name} has no replica of {}, which is on {hosts}",
+                region.id
+            ))
+        })
+    }
+
+    /// Passes a part of a replica to `write` as TSV. Returns the number of records left out.
+    pub(super) async fn export(
+        &self,
+        region: RegionId,
+        store: StoreId,
+        part: Part,
+        mut write: impl FnMut(&[u8]) -> CliResult,
+    ) -> CliResult<u64> {
+        let (failure, cutoff) =
+            (|status| self.failure(store, &status), || Cutoff::after(Some(self.timeout)));
+        let mut client =
+            ReplicasClient::new(self.link(store).await?).max_decoding_message_size(usize::MAX);
+        let call = client.export(ReplicaExportRequest { region_id: region.0, part: part.into() });
+        let mut pages = cutoff().run(async { call.await.map_err(failure) }).await?.into_inner();
+        let mut skipped = 0;
+        while let Some(page) =
+            cutoff().run(async { pages.message().await.map_err(failure) }).await?
+        {
+            skipped += page.skipped;
+            let pairs: Vec<_> = page.keys.into_iter().zip(page.values).collect();
+            write(
+                &FileFormat::Tsv
+                    .encode(&pairs, false, Formulas::Escape)
+                    .map_err(output::write_failure)?,
+            )?;
+        }
+        Ok(skipped)
+    }
+
+    /// Connects to a store. Any other process at its address refuses the calls.
+    pub(super) async fn link(&self, store: StoreId) -> CliResult<quorate_client::placement::Link> {
+        let address = self.placement.get_store(store).await?.address;
+        let recipient = Recipient::store(self.placement.cluster_id(), store);
+        let link = self.placement.link_to_recipient(&address, Some(recipient)).await;
+        link.map_err(|why| self.failure(store, &Status::unavailable(why)))
+    }
+
+    /// Converts the error of a call to a store.
+    pub(super) fn failure(&self, store: StoreId, status: &Status) -> CliFailure {
+        let name = self.names.argument(store);
+        match status.code() {
+            Code::Unimplemented => {
+                CliFailure::error(format!("{name} runs a release before 0.1.6; upgrade it first"))
+            }
+            Code::FailedPrecondition
+            | Code::PermissionDenied
+            | Code::Unauthenticated
+            | Code::DataLoss => CliFailure::error(format!("{name}: {}", status.message())),
+            _ => CliFailure::unavailable(format!("{name}: {}", status.message())),
+        }
+    }
+}
