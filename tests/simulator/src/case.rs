@@ -333,6 +333,23 @@ impl Case {
         Self { settings, ..case }
     }
 
+    /// Creates a case like [`Case::failover`], in which replicas differ without a majority, and
+    /// older copies of disks are accepted.
+    pub fn restored_copies(seed: u64) -> Self {
+        let case = Self::failover(seed);
+        let settings = SimSettings {
+            failover: false,
+            final_scenario: false,
+            restored_copies: true,
+            consistency: true,
+            stores: 3,
+            replicas: 3,
+            think_time: (20 * MS, 100 * MS),
+            ..case.settings
+        };
+        Self { settings, ..case }
+    }
+
     /// Returns the number of consecutive seeds in which [`Case::broken_link`] covers every fault.
     pub fn link_faults() -> u64 {
         LinkFault::all().len() as u64

@@ -35,6 +35,8 @@ type AppliedEntry = (Term, u64);
 pub(crate) struct Checks {
     /// The first invariant violation.
     pub(crate) violation: Option<String>,
+    /// Whether a store runs with a discarded history, which contradicts the invariants of the other.
+    pub(crate) has_two_histories: bool,
     leaders: BTreeMap<(RegionId, Term), PeerId>,
     entries: BTreeMap<(RegionId, u64), AppliedEntry>,
     /// The state hash at each applied index, and the first process that reached it.
@@ -132,9 +134,17 @@ pub struct Transfers {
 impl Checks {
     /// Records an invariant violation. Only the first is kept.
     pub(crate) fn fail(&mut self, message: impl FnOnce() -> String) {
-        if self.violation.is_none() {
+        if self.violation.is_none() && !self.has_two_histories {
             self.violation = Some(message());
         }
+    }
+
+    /// Forgets the logs, regions and acknowledgements so far, because some have been discarded.
+    pub(crate) fn forget_history(&mut self) {
+        (self.entries, self.states, self.applied_index) = Default::default();
+        (self.regions, self.newest_regions, self.removed, self.destroyed) = Default::default();
+        (self.merged_away, self.merge_freezes) = Default::default();
+        (self.proposals, self.acknowledged) = Default::default();
     }
 
     /// Checks that each group has at most one leader per term.

@@ -205,6 +205,10 @@ pub(crate) enum PdRequest {
     Fence(Vec<u64>),
     /// Fetches the input for an unsafe recovery plan into the given cell.
     PrepareRecovery(Arc<OnceLock<PrepareResponse>>),
+    /// Reports an accepted older copy, and sets the given cell once placement has recorded it.
+    Fork(wire::ForkRequest, Arc<OnceLock<()>>),
+    /// Records a consistency check, and fetches whether its keys are disputed into the given cell.
+    RecordCheck(wire::CheckFinding, Arc<OnceLock<bool>>),
     /// Allocates ids for a split.
     SplitIds(wire::AskSplitRequest),
     /// Allocates consecutive timestamps. The response holds the lowest.

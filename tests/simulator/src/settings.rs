@@ -156,11 +156,14 @@ pub(crate) struct SimSettings {
     pub(crate) nodes: bool,
     /// Whether processes change their addresses at the end.
     pub(crate) address_changes: bool,
+    /// Whether replicas are repaired at the end, and processes then start on older copies of their disks.
+    pub(crate) restored_copies: bool,
     /// A lasting fault that replaces the fault phase.
     pub(crate) link_fault: Option<LinkFault>,
     /// Limited disks, and a burst of writes that replaces the fault phase.
     pub(crate) overload: Option<Overload>,
-    /// How many times each byte counts in a store's write queue. If zero, writes bypass the queue.
+    /// How many times each byte counts in a store's write queue. Only pinned cases have zero, with
+    /// which writes bypass the queue.
     pub(crate) queue_weight: usize,
 }
 
@@ -433,9 +436,10 @@ impl SimSettings {
             failover: false,
             nodes: false,
             address_changes: false,
+            restored_copies: false,
             link_fault: None,
             overload: None,
-            queue_weight: 0,
+            queue_weight: 1,
             tail_key_interval: pick(&mut rng_for("beyond"), &[0, 0, 2, 5]),
             api_v2: rng_for("API V2").random_bool(0.15),
             txn_clients,

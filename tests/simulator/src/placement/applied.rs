@@ -95,6 +95,7 @@ impl MemberRole {
                 | Command::ChangeKeyspace(_)
                 | Command::PauseScheduler(_)
                 | Command::DrainStore(_)
+                | Command::DisputeKeys(_)
                 | Command::HoldLeader(_)
                 | Command::ApplyOnce(..)
                 | Command::JoinMember(_) => {}

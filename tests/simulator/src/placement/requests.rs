@@ -105,6 +105,14 @@ impl PendingCall {
                 mapped_call(heartbeat, now, |ReportOutcome { orders, .. }| PdReply::Orders(orders))
             }
             PdRequest::SplitIds(request) => mapped_call(request, now, |it| PdReply::Ids(it.ids)),
+            PdRequest::Fork(request, response) => mapped_call(request, now, move |_| {
+                response.get_or_init(|| ());
+                PdReply::Done
+            }),
+            PdRequest::RecordCheck(finding, response) => mapped_call(finding, now, move |it| {
+                response.get_or_init(|| it.is_disputed);
+                PdReply::Done
+            }),
             PdRequest::Fence(lost) => {
                 ack_only_call(recovery::FenceRequest { lost, ..Default::default() }, now)
             }

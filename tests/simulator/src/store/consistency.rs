@@ -56,8 +56,10 @@ impl StoreRole {
             },
             |applier, check, index| found = checksum_region(applier, check, Some(index)),
         )?;
-        // No simulated disk loses synced writes, so no replica may lack its group's history.
-        if let Some(region) = self.applier.take_forked().pop() {
+        // Only a restored copy loses synced writes, so otherwise no replica may lack history.
+        if let Some(region) = self.applier.take_forked().pop()
+            && !host.cx.settings.restored_copies
+        {
             let reason = "it is merged into its neighbour, or its epoch was raised".to_owned();
             return Err(EngineError::Corrupt { what: format!("the history of {region}"), reason });
         }

@@ -25,6 +25,11 @@ impl StoreRole {
     }
 
     pub(crate) fn repair(&mut self, host: &mut Host<'_>) -> Result<(), EngineError> {
+        if host.cx.settings.restored_copies {
+            self.applier.quarantine_diverged()?;
+            let rebuilding = rebuilding_regions(&self.directory).into_iter();
+            host.raft_events.extend(rebuilding.map(|group| RaftEvent::Wake { group }));
+        }
         // Includes damage found while installing a snapshot.
         let found = self.applier.take_findings().into_iter().flat_map(|finding| finding.regions);
         host.raft_events.extend(found.map(|group| RaftEvent::Wake { group }));

@@ -274,7 +274,7 @@ impl StoreRole {
     ) -> Result<(), EngineError> {
         let local = self.directory.get(group).filter(|local| !local.view().is_quarantined());
         if let Some(region) = local.and_then(|local| local.replicated_region())
-            && host.cx.consistency.injected != Some((host.node, group))
+            && !host.cx.consistency.injected.contains(&(host.node, group))
             && let Some(hash) = ignore_damage(region_hash(host.disk, &region))?
         {
             host.cx.checks.state(host.node, group, index, hash);

@@ -10,17 +10,19 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use quorate_consensus::consistency::{
-    CheckId, ConsistencyVerdict, PendingCheck, checked_replica, judge,
+    CheckId, ConsistencyVerdict, PendingCheck, checked_replica, judge, repair_source,
 };
 use quorate_consensus::members::GroupMember;
-use quorate_engine::{Cf, Engine as _, WriteBatch};
+use quorate_engine::{Cf, Engine as _, Reader as _, WriteBatch};
 use quorate_proto::{NodeId, Peer, Region, RegionId, Role};
 use quorate_store::core::format::keys::PLAIN;
 use quorate_store::core::replica::quarantine::rebuilding_regions;
-use quorate_wire::consistency::{CheckReport, StateChecksum};
+use quorate_wire::consistency::{CheckReport, RepairRequest, StateChecksum};
+use quorate_wire::placement::CheckFinding;
 
 use super::World;
 use crate::event_queue::MS;
+use crate::messages::PdRequest;
 
 /// How long a check waits for checksums.
 const TIMEOUT: u64 = 500 * MS;
@@ -36,8 +38,8 @@ const ATTEMPTS: usize = 20;
 pub(crate) struct SimConsistency {
     pub(crate) running: Option<PendingCheck>,
     pub(crate) checksums: BTreeMap<NodeId, StateChecksum>,
-    /// The replica that differs on purpose.
-    pub(crate) injected: Option<(NodeId, RegionId)>,
+    /// The replicas that differ on purpose.
+    pub(crate) injected: Vec<(NodeId, RegionId)>,
     /// Checks in which two or more checksums were compared.
     pub(crate) compared: u64,
     /// Injected divergences that were found.
@@ -46,6 +48,7 @@ pub(crate) struct SimConsistency {
     started: u64,
     count: u64,
     outcome: Option<ConsistencyVerdict>,
+    last_report: CheckReport,
 }
 
 impl World {
@@ -98,7 +101,7 @@ impl World {
             it.cx.consistency.running.is_none()
         });
         self.cx.note(format_args!("{} of {} diverges in {family:?}", victim.id, region.id));
-        self.cx.consistency.injected = Some((node, region.id));
+        self.cx.consistency.injected = vec![(node, region.id)];
         self.processes[&node].disk.write_synced(put).expect("a healed disk accepts writes");
         match self.check_until_complete(region.id) {
             Some(ConsistencyVerdict::Divergent { minority, .. }) if minority == [victim.id] => {
@@ -113,12 +116,78 @@ impl World {
         self.wait_or_fail(REBUILD_TIMEOUT, "the rebuild of a divergent replica", |world| {
             world.stores().all(|store| rebuilding_regions(&store.directory).is_empty())
         });
-        self.cx.consistency.injected = None;
+        self.cx.consistency.injected.clear();
         let outcome = self.check_until_complete(region.id);
         if outcome != Some(ConsistencyVerdict::Consistent) {
             self.cx.checks.fail(|| {
                 format!("{} failed its consistency check after the rebuild: {outcome:?}", region.id)
             });
+        }
+    }
+
+    /// Makes all replicas of a region differ, and then lets the wrong ones form a majority, as a
+    /// snapshot would. Only a repair may rebuild anything, and it must keep the chosen data.
+    pub(super) fn check_repair_without_majority(&mut self) {
+        let mut led = self.led_regions().into_iter();
+        let Some((right, region)) = led.find(|(_, region)| region.range.start.is_empty()) else {
+            return;
+        };
+        let (source, wrong): (Vec<Peer>, Vec<Peer>) =
+            region.peers.iter().partition(|peer| NodeId::from(peer.store) == right);
+        self.cx.consistency.injected =
+            wrong.iter().map(|it| (it.store.into(), region.id)).collect();
+        let (key, mut report) = (&b"\0disputed"[..], CheckReport::default());
+        for values in [[b'x', b'y'], [b'x', b'x']] {
+            for (peer, value) in wrong.iter().zip(values) {
+                let mut put = WriteBatch::new();
+                put.put(Cf::Data, key, vec![value, PLAIN]);
+                let disk = &self.processes[&NodeId::from(peer.store)].disk;
+                disk.write_synced(put).expect("a healed disk accepts writes");
+            }
+            report = self.check_and_record(&region);
+            if judge(&report) != ConsistencyVerdict::Unresolved {
+                return self.cx.checks.fail(|| format!("the wrong replicas won: {report:?}"));
+            }
+            self.kill_placement_leader();
+        }
+        let saved_peer_ids = wrong.iter().map(|peer| peer.id.0).collect();
+        let repair = RepairRequest {
+            region_id: region.id.0,
+            source_peer_id: source[0].id.0,
+            saved_peer_ids,
+        };
+        report.source_peer_id = repair_source(&report, &repair).map_or(0, |peer| peer.0);
+        let ConsistencyVerdict::Divergent { minority, .. } = judge(&report) else {
+            return self.cx.checks.fail(|| format!("the repair was refused: {report:?}"));
+        };
+        for peer in region.peers.iter().filter(|peer| minority.contains(&peer.id)) {
+            let process =
+                self.processes.get_mut(&NodeId::from(peer.store)).expect("its store exists");
+            process.with_store(&mut self.cx, |store, host| store.rebuild(region.id, host));
+        }
+        let (delay, victim) = (self.draw((0, 300 * MS)), self.one_of(&region.peers));
+        self.run_for(delay);
+        self.kill(victim.store.into(), 10 * delay);
+        self.wait_or_fail(REBUILD_TIMEOUT, "the end of the wrong data", |world| {
+            let mut all = world.processes.values();
+            all.all(|it| it.up.is_some() && matches!(it.disk.get(Cf::Data, key), Ok(None)))
+        });
+        self.cx.consistency.injected.clear();
+        let report = self.check_and_record(&region);
+        if report.is_disputed {
+            self.cx.checks.fail(|| format!("the keys are disputed after the repair: {report:?}"));
+        }
+    }
+
+    /// Checks a region, and has placement record the verdict.
+    fn check_and_record(&mut self, region: &Region) -> CheckReport {
+        let is_disputed = self.check_until_complete(region.id).and_then(|it| it.disputes_keys());
+        let (start_key, end_key) = (region.range.start.clone(), region.range.end.clone());
+        let finding = CheckFinding { cluster_id: 0, start_key, end_key, is_disputed };
+        let is_disputed = self.call_placement(|cell| PdRequest::RecordCheck(finding, cell));
+        CheckReport {
+            is_disputed: is_disputed == Some(true),
+            ..self.cx.consistency.last_report.clone()
         }
     }
 
@@ -168,7 +237,7 @@ impl World {
             )
         };
         let replicas = state.peers.iter().map(replica).collect();
-        let report = CheckReport { region_id: check.group.0, replicas };
+        let report = CheckReport { region_id: check.group.0, replicas, ..CheckReport::default() };
         let outcome = judge(&report);
         let is_divergence = match outcome {
             ConsistencyVerdict::Consistent | ConsistencyVerdict::Incomplete => false,
@@ -176,8 +245,9 @@ impl World {
         };
         state.compared += u64::from(state.checksums.len() > 1);
         (state.running, state.outcome) = (None, Some(outcome));
-        if is_divergence && state.injected.is_none() {
+        if is_divergence && state.injected.is_empty() {
             self.cx.checks.fail(|| format!("a consistency check raised a false alarm: {report:?}"));
         }
+        self.cx.consistency.last_report = report;
     }
 }

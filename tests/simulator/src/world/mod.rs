@@ -23,6 +23,7 @@ mod packets;
 mod phases;
 mod placement_membership;
 mod placement_rules;
+mod restored_copies;
 mod scale_out;
 mod scenarios;
 mod slow_disks;

@@ -82,6 +82,10 @@ impl World {
         if self.cx.settings.address_changes && self.cx.checks.violation.is_none() {
             self.check_address_changes();
         }
+        if self.cx.settings.restored_copies && self.cx.checks.violation.is_none() {
+            self.check_repair_without_majority();
+            self.check_restored_copies();
+        }
         if self.cx.settings.failover && self.cx.checks.violation.is_none() {
             self.check_failover();
         }

@@ -64,7 +64,11 @@ impl World {
     }
 
     /// Polls `is_done` until it returns true, or returns false after `within`.
-    fn repeat_until(&mut self, within: u64, mut is_done: impl FnMut(&mut World) -> bool) -> bool {
+    pub(super) fn repeat_until(
+        &mut self,
+        within: u64,
+        mut is_done: impl FnMut(&mut World) -> bool,
+    ) -> bool {
         let end = self.cx.now() + within;
         while self.cx.now() < end && self.cx.checks.violation.is_none() {
             if is_done(self) {
