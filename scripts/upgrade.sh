@@ -52,4 +52,4 @@ if [ -n "$build_only" ]; then
 fi
 set_up
 QUORATE_PROGRAM="$(realpath "$QUORATE")" QUORATE_OLDER_PROGRAM="$older" \
-    cargo_real_time test --test process upgrade:: -- --ignored --nocapture
+    cargo_real_time test --test process -- upgrade:: procedures::an_upgrade --include-ignored --nocapture

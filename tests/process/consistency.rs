@@ -18,16 +18,26 @@ const UNRESOLVED: &str = "quorate_consistency_unresolved";
 fn tamper(node: &mut TestProcess, cf: Cf, key: &[u8], value: Option<&[u8]>) {
     node.terminate();
     assert_eq!(node.wait_for_exit(TIMEOUT).code(), Some(0));
+    alter(&node.data, cf, key, value);
+    node.start();
+    node.wait_ready(TIMEOUT);
+}
+
+/// Puts or deletes one entry in the engine of a stopped process.
+pub(crate) fn alter(data: &std::path::Path, cf: Cf, key: &[u8], value: Option<&[u8]>) {
     let mut batch = WriteBatch::new();
     match value {
         Some(value) => batch.put(cf, key.to_vec(), value.to_vec()),
         None => batch.delete(cf, key.to_vec()),
     }
-    let engine = RocksEngine::open(&node.data, &RocksOptions::default()).unwrap();
+    let engine = RocksEngine::open(data, &RocksOptions::default()).unwrap();
     engine.write_synced(batch).unwrap();
-    drop(engine);
-    node.start();
-    node.wait_ready(TIMEOUT);
+}
+
+/// Returns a valid record for placement's key `settings`, which no test cluster has.
+pub(crate) fn other_settings() -> Vec<u8> {
+    let settings = vec![Setting { name: "merge.at_once".to_owned(), value: "1".to_owned() }];
+    Record { version: 2, kind: Some(Kind::Settings(ChangedSettings { settings })) }.encode_to_vec()
 }
 
 /// Repeats a check until `replicas` checksums were compared in every row. Returns exit code and
@@ -158,9 +168,7 @@ async fn periodic_check_alerts_if_no_checksum_has_a_majority() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_divergent_placement_member_stops_and_stays_stopped() {
     let mut cluster = cluster_with_data(3).await;
-    let settings = vec![Setting { name: "merge.at_once".to_owned(), value: "1".to_owned() }];
-    let record = Record { version: 2, kind: Some(Kind::Settings(ChangedSettings { settings })) };
-    tamper(&mut cluster.placements[1], Cf::Data, b"settings", Some(&record.encode_to_vec()));
+    tamper(&mut cluster.placements[1], Cf::Data, b"settings", Some(&other_settings()));
     let row = expect(&cluster, "placement", 2, "divergent");
     assert_eq!(row["divergent"], json!(["placement/2"]));
     let (member, advice) = (&mut cluster.placements[1], ["majority", "quorate member replace"]);

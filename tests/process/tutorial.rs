@@ -127,7 +127,7 @@ impl Shell {
 }
 
 /// Returns whether `printed` has the lines that the page shows.
-fn shows(shown: &[&str], printed: &str) -> bool {
+pub(crate) fn shows(shown: &[&str], printed: &str) -> bool {
     let mut unmatched: Vec<String> = printed.lines().map(normalize).collect();
     for pattern in shown.iter().filter(|line| **line != "…").map(|line| normalize(line)) {
         let Some(at) = unmatched.iter().position(|line| fits(&pattern, line)) else { return false };
