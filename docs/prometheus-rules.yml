@@ -100,6 +100,15 @@ groups:
           summary: "{{ $value }} placement rules have too few matching stores"
           description: "`quorate status` names them. Add stores, or change the rules."
 
+      - alert: QuorateDependsOnZone
+        # Other alerts cover voters that are down.
+        expr: sum(quorate_placement_zone_dependent_groups{cause!="unhealthy"}) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "The loss of one zone could stop {{ $value }} Raft groups"
+          description: "`quorate status` says why, and what to do."
+
       - alert: QuoratePartition
         # Placement counts more stores as unreachable than Prometheus does.
         expr: >

@@ -31,6 +31,7 @@ use crate::core::driver::{
 use crate::core::health::links::MemberLinks;
 use crate::core::leader::health_scan::{HealthScan, STEP_PAUSE};
 use crate::core::leader::oracle::ClockReading;
+use crate::core::leader::zones::ZoneRisks;
 use crate::core::leader::{Leader, StatusCounts};
 use crate::core::replicated::state::ClusterState;
 
@@ -170,22 +171,24 @@ impl ServiceContext {
         self.with_driver(|driver, state, _| driver.leader_state().map(|leader| read(leader, state)))
     }
 
-    /// Scans the health of all regions, and then calls `act` with the leader state and the status
-    /// counts, which are zero on a follower. Blocks the thread, but releases the driver lock
+    /// Scans the health of all regions, and then calls `act` with the leader state and the scan's
+    /// results, which are empty on a follower. Blocks the thread, but releases the driver lock
     /// between the scan's steps.
     pub(crate) fn with_counts<R>(
         &self,
-        mut act: impl FnMut(Option<&Leader>, &ClusterState, ClockReading, StatusCounts) -> R,
+        mut act: impl FnMut(Option<&Leader>, &ClusterState, ClockReading, StatusCounts, ZoneRisks) -> R,
     ) -> R {
         let mut scan = HealthScan::default();
         loop {
             let result = self.with_driver(|driver, state, at| {
                 let leader = driver.leader_state();
-                let counts = match leader {
-                    Some(leader) => leader.scan_health(&mut scan, state, at.now)?.counts,
-                    None => StatusCounts::default(),
+                let (counts, zone_risks) = match leader {
+                    Some(leader) => leader
+                        .scan_health(&mut scan, state, at.now)
+                        .map(|it| (it.counts, it.zone_risks))?,
+                    None => Default::default(),
                 };
-                Some(act(leader, state, at, counts))
+                Some(act(leader, state, at, counts, zone_risks))
             });
             match result {
                 Some(result) => return result,

@@ -6,6 +6,8 @@ use parking_lot::Mutex;
 use quorate_engine::Engine;
 use quorate_proto::Term;
 use quorate_server::metrics::{Counter, Exposition, Metric};
+use quorate_wire::placement::ZoneTolerance;
+use quorate_wire::placement::zone_risk::Cause;
 
 use super::context::ServiceContext;
 use crate::core::changes::lifecycle::MemberState;
@@ -81,6 +83,24 @@ impl EventCounts {
     }
 }
 
+fn write_zones(page: &mut Exposition, zones: Option<&ZoneTolerance>) {
+    let risks = zones.map_or(&[][..], |zones| &zones.risks);
+    page.gauge(
+        "quorate_placement_survives_zone_loss",
+        "1 if stores have zones, and every Raft group keeps its quorum without any one (leader only)",
+        u8::from(zones.is_some() && risks.is_empty()),
+    );
+    let mut family = page.labeled_gauge(
+        "quorate_placement_zone_dependent_groups",
+        "Raft groups that the loss of a zone could stop; 0 without zones (leader only)",
+    );
+    for cause in [Cause::Majority, Cause::Unlabelled, Cause::Unhealthy] {
+        let risks = risks.iter().filter(|risk| risk.cause() == cause);
+        let groups: u64 = risks.map(|risk| risk.regions + u64::from(risk.placement)).sum();
+        family.sample(&[("cause", &cause.as_str_name().to_lowercase())], groups);
+    }
+}
+
 /// Writes all metrics. Leader-only metrics are 0 or absent on followers.
 pub(super) fn write(context: &ServiceContext, engine: &dyn Engine, page: &mut Exposition) {
     if let Some(monitor) = context.monitor() {
@@ -96,7 +116,7 @@ pub(super) fn write(context: &ServiceContext, engine: &dyn Engine, page: &mut Ex
     let (metrics, engine) = (&context.metrics, engine.stats());
     let leads = context.leader_term() != Term(0);
     let streams = context.streams.count() as u64;
-    context.with_counts(|leader, state, at, counts| {
+    context.with_counts(|leader, state, at, counts, zone_risks| {
         let regions = leader.map_or(state.saved_regions().len() as u64, |_| counts.regions);
         let unsatisfiable = leader.map_or(0, |leader| leader.rule_conditions(state, at.now).len());
         let raft_progress = RaftProgress::of(context.local.me.id, view, |_| None, at.now);
@@ -164,6 +184,10 @@ pub(super) fn write(context: &ServiceContext, engine: &dyn Engine, page: &mut Ex
         let help = "GC safe point as a Unix time; older MVCC versions may be removed";
         let seconds = state.safe_points().gc.physical_ms() as f64 / 1e3;
         page.gauge("quorate_placement_gc_safe_point_timestamp_seconds", help, seconds);
+
+        let zones =
+            leader.and_then(|it| it.zone_tolerance(&zone_risks, state, &raft_progress, at.now));
+        write_zones(page, zones.as_ref());
 
         let states = leader.into_iter().flat_map(|leader| {
             leader.store_state_names(state, at.now).into_iter().map(|name| (name, 1))

@@ -63,7 +63,7 @@ impl StatusPages for MemberPages {
             "stores": stores,
             "regions": saved,
         });
-        let leader_info = context.with_counts(|leader, state, at, counts| {
+        let leader_info = context.with_counts(|leader, state, at, counts, _| {
             let leader = leader?;
             let states = state.stores().values().map(|store| {
                 let state_name = leader.state_name(store, at.now);

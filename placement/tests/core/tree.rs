@@ -214,6 +214,7 @@ proptest! {
             prop_assert!(tree.stores().eq(rebuilt.stores()));
             prop_assert!(tree.unsteady().eq(rebuilt.unsteady()));
             prop_assert_eq!(tree.steady_by_voters(), rebuilt.steady_by_voters());
+            prop_assert!(tree.voter_layouts().eq(rebuilt.voter_layouts()));
             let range = KeyRange::new("03", "09");
             let within: Vec<_> = tree.overlapping(&range).map(|info| info.region.id).collect();
             let naive_within: Vec<_> = naive.0.iter().map(|info| &info.region)

@@ -51,7 +51,7 @@ fn each_step_of_growth_has_its_advice() {
         &["voter"],
         0,
         fragile,
-        "add 2 nodes with `quorate start --advertise HOST --join h1:2379`",
+        "add 2 nodes with `quorate start --advertise HOST --join h1:2379 --labels zone=ZONE`",
     );
     check(&["voter", "learner"], 0, fragile, "to survive 1 node failure, add 1 node with");
     check(&["voter"; 3], 0, "DEGRADED · replicas are missing · survives no", "wait");
@@ -93,7 +93,8 @@ fn a_failed_node_has_one_name_and_only_advice_that_would_be_accepted() {
     );
     assert_eq!(
         advice(Removal::NeedsStore)[1],
-        "if h1 is lost for good, add a node with `quorate start --advertise HOST --join h2:2379,h3:2379`"
+        "if h1 is lost for good, add a node in zone z1 with \
+         `quorate start --advertise HOST --join h2:2379,h3:2379 --labels zone=z1`"
     );
     assert_eq!(advice(Removal::Blocked), ["start h1 again"]);
 }

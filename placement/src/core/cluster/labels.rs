@@ -19,6 +19,9 @@ use thiserror::Error;
 /// Maximum number of levels. Each takes one byte of [`Isolation`].
 pub const MAX_LEVELS: usize = 8;
 
+/// The label of the failure domains whose loss the status assesses.
+pub const ZONE_LABEL: &str = "zone";
+
 /// The names of the failure domains, from the widest to the narrowest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Levels(Vec<String>);

@@ -474,6 +474,12 @@ impl RegionTree {
         &self.index.steady_counts
     }
 
+    /// Iterates over the distinct sets of stores that hold the voters of a region. Omits joint
+    /// configurations.
+    pub fn voter_layouts(&self) -> impl ExactSizeIterator<Item = &[StoreId]> {
+        self.index.voter_layouts.keys().map(Vec::as_slice)
+    }
+
     /// Iterates over all regions in id order.
     pub fn iter(&self) -> impl Iterator<Item = &Arc<RegionStatus>> {
         self.by_id.values()

@@ -44,6 +44,8 @@ pub(super) struct TreeIndex {
     pub(super) unsteady: BTreeSet<RegionId>,
     /// The number of steady regions, by their number of voters.
     pub(super) steady_counts: BTreeMap<usize, usize>,
+    /// The number of regions outside a joint configuration, by the sorted stores of their voters.
+    pub(super) voter_layouts: BTreeMap<Vec<StoreId>, usize>,
     /// The number of regions, by the timestamp up to which they are garbage-collected.
     pub(super) counts_by_gc_timestamp: BTreeMap<Tso, usize>,
     /// The boundaries that have a region on one side and a hole (no known region) on the other.
@@ -68,6 +70,12 @@ impl TreeIndex {
             if store.replicas.is_empty() {
                 self.stores.remove(&peer.store);
             }
+        }
+        if !info.is_joint() {
+            let voters = info.region.peers.iter().filter(|peer| peer.role == Role::Voter);
+            let mut layout: Vec<StoreId> = voters.map(|peer| peer.store).collect();
+            layout.sort_unstable();
+            update.count(&mut self.voter_layouts, layout);
         }
         let range = &info.region.range;
         for boundary in [&range.start, &range.end].into_iter().filter(|key| !key.is_empty()) {
@@ -134,8 +142,8 @@ impl Update {
     }
 
     /// Applies the update to a map of counts, which holds no zeros.
-    fn count<K: Ord + Copy>(self, counts: &mut BTreeMap<K, usize>, key: K) {
-        let count = counts.entry(key).or_default();
+    fn count<K: Ord + Clone>(self, counts: &mut BTreeMap<K, usize>, key: K) {
+        let count = counts.entry(key.clone()).or_default();
         match self {
             Update::Add => *count += 1,
             Update::Remove => *count -= 1,

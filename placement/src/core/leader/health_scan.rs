@@ -1,9 +1,9 @@
 //! Measures the health of all regions, for the status, the metrics and `quorate may-stop`.
 //!
 //! Usually the region tree's indexes show that only a few regions can be unhealthy, and one step
-//! examines those. After a failover or the loss of a zone, every region must be examined. The scan
-//! then takes many steps of bounded size, between which the leader serves timestamps and other
-//! requests.
+//! examines those. After a failover, or if a zone is lost or holds a majority, every region must be
+//! examined. The scan then takes many steps of bounded size, between which the leader serves
+//! timestamps and other requests.
 //!
 //! Nothing is cached: each caller runs its own scan. A region that is unhealthy throughout the scan
 //! is always counted, and one that changes meanwhile counts as it was when the scan reached it.
@@ -16,6 +16,7 @@ use quorate_proto::{Peer, RegionId, Role, StoreId, Term};
 use quorate_wire::placement::{BrokenLink, Condition, NeededStore};
 
 use super::availability::{LiveStores, ReplicaHealth, majority, voter_sets};
+use super::zones::{StoreZones, ZoneRisks};
 use super::{Leader, StatusCounts};
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::health::links::largest_connected;
@@ -41,6 +42,8 @@ pub struct ClusterHealth {
     pub disconnected_regions: u64,
     /// The number of regions that refuse new data, because too few voters have disk space.
     pub full_regions: u64,
+    /// The regions that the loss of a zone could stop.
+    pub zone_risks: ZoneRisks,
 }
 
 /// A scan in progress; see [`Leader::scan_health`].
@@ -58,6 +61,7 @@ pub struct HealthScan {
     needed_stores: BTreeMap<StoreId, NeededStore>,
     disconnected_regions: u64,
     full_regions: u64,
+    zone_risks: ZoneRisks,
 }
 
 impl Leader {
@@ -73,21 +77,24 @@ impl Leader {
         let stores = self.live_stores(state, now);
         let cursor =
             scan.cursor.filter(|(term, _)| *term == self.term && scan.live.is_subset(&stores.live));
-        let mut candidates = None;
+        let zones = StoreZones::of(state);
+        let (zones, mut candidates) = (zones.as_ref(), None);
         if cursor.is_none() {
             *scan = HealthScan::default();
-            candidates = self.possibly_unhealthy_regions(&stores, REGIONS_PER_STEP);
+            candidates = self
+                .possibly_unhealthy_regions(&stores, REGIONS_PER_STEP)
+                .filter(|_| zones.is_none_or(|it| it.are_spread(&self.tree, REGIONS_PER_STEP)));
         }
         scan.live.clone_from(&stores.live);
         if let Some(candidates) = candidates {
-            candidates.into_iter().for_each(|info| scan.examine(self, info, &stores));
+            candidates.into_iter().for_each(|info| scan.examine(self, info, &stores, zones));
             for voters in self.tree.steady_by_voters().keys() {
                 scan.record_spare_voters(voters.saturating_sub(majority(*voters)));
             }
         } else {
             let mut rest = self.tree.iter_after(cursor.map_or(RegionId(0), |(_, region)| region));
             for info in rest.by_ref().take(REGIONS_PER_STEP) {
-                scan.examine(self, info, &stores);
+                scan.examine(self, info, &stores, zones);
                 scan.cursor = Some((self.term, info.region.id));
             }
             if rest.next().is_some() {
@@ -136,12 +143,19 @@ impl Leader {
             broken_links: stores.broken_links(),
             disconnected_regions: scan.disconnected_regions,
             full_regions: scan.full_regions,
+            zone_risks: scan.zone_risks,
         }
     }
 }
 
 impl HealthScan {
-    fn examine(&mut self, leader: &Leader, info: &RegionStatus, stores: &LiveStores) {
+    fn examine(
+        &mut self,
+        leader: &Leader,
+        info: &RegionStatus,
+        stores: &LiveStores,
+        zones: Option<&StoreZones<'_>>,
+    ) {
         let voters = info.region.peers.iter().filter(|peer| peer.role != Role::Learner);
         let voters: Vec<_> =
             voters.map(|peer| (peer, leader.replica_health(info, peer, stores))).collect();
@@ -171,7 +185,11 @@ impl HealthScan {
                 *self.unhealthy_voters.entry((peer.store, *health)).or_default() += 1;
             }
         }
-        self.record_tolerance(info, stores, |peer| health(peer) == ReplicaHealth::CaughtUp);
+        let is_caught_up = |peer: &Peer| health(peer) == ReplicaHealth::CaughtUp;
+        self.record_tolerance(info, stores, is_caught_up);
+        if let Some(zones) = zones {
+            zones.examine(info, stores, is_caught_up, &mut self.zone_risks);
+        }
     }
 
     /// Records how many voter failures a region tolerates, and the stores that its quorum needs.

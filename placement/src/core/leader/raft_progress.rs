@@ -1,5 +1,6 @@
 //! The Raft replication progress of the placement group, as its leader sees it.
 
+use quorate_consensus::members::MAX_BEHIND;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::{GroupView, PeerProgress};
 use quorate_proto::{LogIndex, NodeId, PeerId};
@@ -78,5 +79,15 @@ impl RaftProgress {
         let is_silent =
             |other: &&MemberProgress| u128::from(other.silent_ms) >= UNREACHABLE_AFTER.as_millis();
         self.others.iter().filter(is_silent).map(|other| other.member)
+    }
+
+    /// Returns the members that need a snapshot or are far behind in the log.
+    pub fn lagging_members(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let is_lagging = |other: &&MemberProgress| {
+            other.snapshot_progress.is_some()
+                || other.stalled
+                || other.matched.0 + MAX_BEHIND < self.last_index.0
+        };
+        self.others.iter().filter(is_lagging).map(|other| other.member)
     }
 }

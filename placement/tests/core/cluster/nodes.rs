@@ -1,6 +1,8 @@
 //! A cluster of nodes grows, shrinks and loses machines. The model adds the nodes' reports and a
 //! placement group that commits every entry at once.
 
+mod zones;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_consensus::time::Instant;

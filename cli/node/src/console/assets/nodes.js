@@ -68,18 +68,23 @@ export function nodeTable({ status, store_details }, charts) {
   const disk = ({ store, node }) =>
     store?.disk && node?.capacity_bytes ? `${store.disk} of ${bytes(node.capacity_bytes)}` : store?.disk;
   const hasZones = status.nodes.some((node) => node.zone);
+  const labels = ({ store, node }) => {
+    const all = store_details[store?.store]?.labels ?? [];
+    const shown = all.filter((label) => label !== `zone=${node?.zone}`);
+    return shown.length ? h("div.labels", shown.map((label) => h("span", label))) : null;
+  };
   return table(processes(status), idOf, [
     ...(hasZones ? [["Zone", zone]] : []),
-    ["Node", name],
+    ["Node", name, "name"],
     ["State", (one) => processState(stateOf(one))],
     ["Placement", seat],
-    ["Labels", ({ store }) => store_details[store?.store]?.labels.join(", ") || null],
-    ["Version", (one) => build(mainPart(one))],
+    ["Labels", labels, "name"],
+    ["Version", (one) => build(mainPart(one)), "phrase"],
     ["Regions", ({ store }) => exact(store?.regions), "number"],
     ["Leaders", ({ store }) => exact(store?.leaders), "number"],
     ["CPU", usage((point) => `${point.cpu_cores.toFixed(2)} cores`), "number"],
     ["Memory", usage((point) => bytes(point.resident_bytes)), "number"],
-    ["Disk", disk, "number"],
+    ["Disk", disk, "number phrase"],
   ]);
 }
 

@@ -189,6 +189,11 @@ impl RuleSet {
         self.segments.get(after.saturating_sub(1)).map_or(&[], |segment| &segment.rules)
     }
 
+    /// Iterates over the rules of each key range, as [`Self::at`] returns them.
+    pub fn by_range(&self) -> impl Iterator<Item = &[Rule]> {
+        self.segments.iter().map(|segment| &segment.rules[..])
+    }
+
     /// Returns the required number of voters for a region that starts at `key`.
     pub fn voters_at(&self, key: &[u8]) -> u32 {
         let voters = self.at(key).iter().filter(|rule| rule.role == RuleRole::Voters);

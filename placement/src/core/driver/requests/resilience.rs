@@ -1,6 +1,5 @@
 //! Reports the cluster status and the failures that it can tolerate, also for `quorate may-stop`.
 
-use quorate_consensus::members::MAX_BEHIND;
 use quorate_proto::StoreId;
 use quorate_wire::placement as wire;
 
@@ -21,11 +20,6 @@ impl LeaderRequest for MeasureResilience {
             return Ok(RequestStep::Wait(STEP_PAUSE));
         };
         let raft_progress = ctx.raft_progress();
-        let lagging = raft_progress.others.iter().filter(|other| {
-            other.snapshot_progress.is_some()
-                || other.stalled
-                || other.matched.0 + MAX_BEHIND < raft_progress.last_index.0
-        });
         let builds = ctx.state.stores().values().map(|store| {
             let (version, commit) = store.version.split_once('+').unwrap_or((&store.version, ""));
             let (version, commit) = (version.to_owned(), commit.to_owned());
@@ -39,6 +33,12 @@ impl LeaderRequest for MeasureResilience {
         }
         Ok(RequestStep::Response(wire::ResilienceResponse {
             builds,
+            zones: ctx.leader.zone_tolerance(
+                &health.zone_risks,
+                ctx.state,
+                &raft_progress,
+                ctx.at.now,
+            ),
             saturated: ctx.leader.saturated_stores(ctx.at.now),
             settling: Some(ctx.leader.settling(ctx.at.now)),
             nodes: ctx.leader.node_statuses(ctx.state),
@@ -51,7 +51,7 @@ impl LeaderRequest for MeasureResilience {
             disconnected_regions: health.disconnected_regions,
             tolerated_store_failures: health.counts.tolerated_failures,
             needed_stores: health.needed_stores,
-            lagging_member_ids: lagging.map(|other| other.member.0).collect(),
+            lagging_member_ids: raft_progress.lagging_members().map(|member| member.0).collect(),
         }))
     }
 }
