@@ -3,7 +3,8 @@
 //! A panic means that an internal invariant was violated. Continuing could damage data, so the
 //! process stops; on restart it recovers from its durable log.
 
-use std::io::Write as _;
+use quorate_commands::exit::CliFailure;
+use quorate_commands::{logging, output};
 
 /// Replaces the default hook, which would print a stack trace.
 pub(crate) fn install() {
@@ -18,13 +19,12 @@ pub(crate) fn install() {
         let location = info.location().map_or_else(String::new, |location| {
             format!(" at {}:{}", location.file(), location.line())
         });
-        let line = format!(
-            "quorate: aborting on a broken promise (internal invariant violated: {}{location}); no acknowledged \
-             data is lost: start it again, and report this line as a bug\n",
+        let failure = CliFailure::error(format!(
+            "aborting on a broken promise (internal invariant violated: {}{location}); no acknowledged \
+             data is lost: start it again, and report this line as a bug",
             message.replace('\n', " ")
-        );
-        // A single write, so that other threads' lines cannot interleave. Ignore a closed stderr.
-        quorate_commands::logging::finish(move || _ = std::io::stderr().write_all(line.as_bytes()));
+        ));
+        logging::finish(move || output::report_failure(&failure));
         std::process::abort();
     }));
 }

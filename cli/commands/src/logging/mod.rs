@@ -121,7 +121,7 @@ pub fn start(settings: &LogSettings) -> CliResult<LogFilter> {
     })?;
     reopen_on_hangup(file.clone())
         .map_err(|error| CliFailure::error(format!("cannot handle SIGHUP: {error}")))?;
-    let queue = QUEUE.get_or_init(|| LogQueue::new(QUEUE_BYTES));
+    let queue = QUEUE.get_or_init(|| LogQueue::new(QUEUE_BYTES, to_stderr));
     let writer = thread::Builder::new().name("log".to_owned()).spawn(move || match file {
         Some(file) => queue.run(&mut &*file),
         None => queue.run(&mut io::stderr()),

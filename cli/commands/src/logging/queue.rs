@@ -9,12 +9,15 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 use quorate_server::metrics::{DROPPED_AUDIT_LINES, DROPPED_LOG_LINES};
-use tracing::Metadata;
+use tracing::{Level, Metadata};
 use tracing_subscriber::fmt::MakeWriter;
+
+use crate::output::journal;
 
 /// The lines that are not yet written.
 pub(super) struct LogQueue {
     capacity_bytes: usize,
+    to_stderr: bool,
     state: Mutex<State>,
     filled: Condvar,
     drained: Condvar,
@@ -45,9 +48,9 @@ impl Kind {
 }
 
 impl LogQueue {
-    pub(super) fn new(capacity_bytes: usize) -> Self {
+    pub(super) fn new(capacity_bytes: usize, to_stderr: bool) -> Self {
         let (state, filled, drained) = Default::default();
-        Self { capacity_bytes, state, filled, drained }
+        Self { capacity_bytes, to_stderr, state, filled, drained }
     }
 
     /// Writes lines for the rest of the process's life.
@@ -64,7 +67,7 @@ impl LogQueue {
         self.drained.wait_while_for(&mut self.state.lock(), |state| state.bytes > 0, timeout);
     }
 
-    fn push(&self, kind: Kind, line: &[u8]) {
+    fn push(&self, kind: Kind, line: Vec<u8>) {
         let limit = match kind {
             Kind::Audit => self.capacity_bytes,
             Kind::Other => self.capacity_bytes / 2,
@@ -75,7 +78,7 @@ impl LogQueue {
             return kind.count_drop();
         }
         state.bytes += line.len();
-        state.lines.push_back((kind, line.to_vec()));
+        state.lines.push_back((kind, line));
         self.filled.notify_one();
     }
 
@@ -100,23 +103,27 @@ impl LogQueue {
 }
 
 /// Queues each write as one line.
-pub(super) struct LineWriter(&'static LogQueue, Kind);
+pub(super) struct LineWriter(&'static LogQueue, Kind, Level);
 
 impl MakeWriter<'_> for &'static LogQueue {
     type Writer = LineWriter;
 
     fn make_writer(&self) -> LineWriter {
-        LineWriter(self, Kind::Other)
+        LineWriter(self, Kind::Other, Level::INFO)
     }
 
     fn make_writer_for(&self, event: &Metadata<'_>) -> LineWriter {
-        LineWriter(self, if event.target() == "audit" { Kind::Audit } else { Kind::Other })
+        let kind = if event.target() == "audit" { Kind::Audit } else { Kind::Other };
+        LineWriter(self, kind, *event.level())
     }
 }
 
 impl Write for LineWriter {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        self.0.push(self.1, line);
+        let Self(queue, kind, level) = *self;
+        let text =
+            if queue.to_stderr { journal::with_priority(level, line) } else { line.to_vec() };
+        queue.push(kind, text);
         Ok(line.len())
     }
 
@@ -131,7 +138,7 @@ mod tests {
 
     #[test]
     fn a_full_queue_drops_audit_lines_last_and_reports_its_losses() {
-        let queue: &LogQueue = Box::leak(Box::new(LogQueue::new(12)));
+        let queue: &LogQueue = Box::leak(Box::new(LogQueue::new(12, false)));
         let logs = tracing_subscriber::fmt().with_writer(queue).with_ansi(false).without_time();
         tracing::subscriber::with_default(
             logs.with_level(false).with_target(false).finish(),
@@ -143,7 +150,7 @@ mod tests {
         assert_eq!((DROPPED_LOG_LINES.get(), DROPPED_AUDIT_LINES.get()), (3, 1));
         let mut output = Vec::new();
         assert_eq!([(); 4].map(|()| queue.write_next(&mut output)), [0, 0, 0, 4]);
-        queue.push(Kind::Other, b"later");
+        queue.push(Kind::Other, b"later".to_vec());
         assert_eq!(queue.write_next(&mut output), 0);
         assert_eq!(output, b"e0\ne1\na0\na1\nlater");
     }

@@ -7,6 +7,8 @@
 //! Labels, names and errors come from other processes, so all output escapes control characters.
 //! Only line breaks and tabs are kept, and only outside of cells and wrapped lines.
 
+pub(crate) mod journal;
+
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{Duration, SystemTime};
 
@@ -14,6 +16,7 @@ use quorate_proto::key;
 pub use quorate_proto::text::plural;
 use quorate_proto::text::printable;
 use serde_json::{Map, Value};
+use tracing::Level;
 use unicode_width::UnicodeWidthStr as _;
 
 use crate::exit::{CliFailure, CliResult, Code};
@@ -315,14 +318,25 @@ pub(crate) fn write_failure(error: io::Error) -> CliFailure {
 
 /// Prints a line on stderr. For progress and warnings, never for data.
 pub fn note(text: &str) {
+    let level = match text.split_once(": ") {
+        Some(("error", _)) => Level::ERROR,
+        Some(("warning" | "retrying", _)) => Level::WARN,
+        _ => Level::INFO,
+    };
+    note_at(level, text);
+}
+
+fn note_at(level: Level, text: &str) {
+    let text = format!("{}\n", printable(text, LAYOUT));
+    // A single write keeps the lines of other threads out.
     // If stderr is closed, there is nowhere to report that.
-    let _ = writeln!(io::stderr(), "{}", printable(text, LAYOUT));
+    let _ = io::stderr().write_all(&journal::with_priority(level, text.as_bytes()));
 }
 
 /// Writes the message of a failed command to stderr.
 pub fn report_failure(failure: &CliFailure) {
     if !failure.message.is_empty() {
-        note(&format!("quorate: {}", failure.message));
+        note_at(Level::ERROR, &format!("quorate: {}", failure.message));
     }
 }
 
