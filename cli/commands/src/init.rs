@@ -34,7 +34,7 @@ pub struct InitArgs {
 /// Runs the command. Succeeds once the node serves a cluster, even one that existed before.
 ///
 /// # Errors
-/// The node rejects the caller, or serves no cluster within the timeout.
+/// The node rejects the caller, is not listed in `--join`, or serves no cluster in time.
 pub async fn init(args: &InitArgs) -> CliResult {
     let given = args.connection.placement.first().map_or("", String::as_str);
     let address = dialable("--placement", given).map_err(CliFailure::error)?;
@@ -54,10 +54,12 @@ pub async fn init(args: &InitArgs) -> CliResult {
                         let is_lost = response.as_ref().is_err_and(|it| it.source().is_some());
                         is_unanswered = was_unanswered || is_lost;
                         match response {
-                            Ok(()) => outcome = Some(FOUNDED),
+                            Ok(_) => outcome = Some(FOUNDED),
                             Err(status) => match status.code() {
                                 Code::AlreadyExists => outcome = Some("already belongs to"),
-                                Code::PermissionDenied | Code::Unauthenticated => {
+                                Code::PermissionDenied
+                                | Code::Unauthenticated
+                                | Code::FailedPrecondition => {
                                     return Err(CliFailure::error(status.message()));
                                 }
                                 _ => status.message().clone_into(&mut last_error),
@@ -98,15 +100,15 @@ async fn serving_cluster(dialer: &Dialer, address: &str) -> quorate_client::Resu
 }
 
 /// Asks the node at `address` to found a cluster. If `check_for` is not 0, only asks whether it
-/// objects to the founding node with that id.
+/// objects to the founding node with that id. Returns the node's `join` addresses.
 ///
 /// # Errors
 /// The node has a cluster, handles another such request, rejects the caller or does not respond.
-pub async fn send(channel: Channel, address: &str, check_for: u64) -> Result<(), Status> {
+pub async fn send(channel: Channel, address: &str, check_for: u64) -> Result<Vec<String>, Status> {
     match NodeInitClient::new(channel).init(InitRequest { check_for }).await {
         Err(status) if status.code() == Code::Unimplemented => {
             Err(Status::already_exists(format!("{address} is a placement member")))
         }
-        result => result.map(drop),
+        result => result.map(|response| response.into_inner().join),
     }
 }

@@ -1,6 +1,7 @@
 //! `quorate cert`: manages a private certificate authority and its certificates. Needs no cluster.
 
 mod directory;
+mod node;
 mod retire;
 
 use std::path::PathBuf;
@@ -13,6 +14,7 @@ use serde_json::json;
 
 pub(crate) use self::directory::CertificateHolder;
 pub use self::directory::{AUTHORITY, CertificateDir};
+pub use self::node::node_tls;
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, OutputArgs, Table};
 

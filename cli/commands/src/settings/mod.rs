@@ -43,9 +43,10 @@ use crate::exit::{CliFailure, CliResult};
 use crate::logging::LogSettings;
 
 /// Environment variables that are not settings, but are read by the program, build or scripts.
-const OTHER_VARIABLES: [&str; 6] = [
+const OTHER_VARIABLES: [&str; 7] = [
     "QUORATE_CONFIG",
     "QUORATE_CLUSTER",
+    "QUORATE_NODE_CONFIG",
     "QUORATE_RECORDS",
     "QUORATE_COMMIT",
     "QUORATE_ROCKSDB",
@@ -77,9 +78,12 @@ pub trait Settings: Default + Serialize + DeserializeOwned + 'static {
     fn valid_numbers(key: &str) -> String {
         value::describe_range(Self::RANGES, key)
     }
-    /// Returns the file with the settings of the previous start, if they apply to this one.
-    fn saved_file(&self) -> Option<PathBuf> {
-        None
+    /// Returns the path and the text of those settings of the previous start that apply to this one.
+    ///
+    /// # Errors
+    /// The settings are needed, and cannot be read.
+    fn saved(&self) -> CliResult<Option<(PathBuf, String)>> {
+        Ok(None)
     }
     /// Returns the defaults of a process with that much memory.
     fn for_memory(_memory_mib: u64, _machine: &Machine) -> Self {
@@ -216,7 +220,7 @@ pub struct Layered<S> {
 /// The layers above the defaults.
 #[derive(Clone, Default)]
 pub struct Layers {
-    /// Path and text of the [settings of the previous start](Settings::saved_file).
+    /// Path and text of the [settings of the previous start](Settings::saved).
     pub(crate) saved: Option<(PathBuf, String)>,
     /// Path and text of the configuration file, if there is one.
     pub(crate) file: Option<(PathBuf, String)>,
@@ -248,10 +252,7 @@ impl Layers {
         let (environment, flags) = (environment.collect(), flags.collect());
         let given = Self { file, environment, flags, ..Self::default() };
         let config = given.clone().apply::<S>()?.node;
-        let saved = match config.saved_file().filter(|path| path.exists()) {
-            Some(path) => Some((path.clone(), file::read(&path)?)),
-            None => None,
-        };
+        let saved = config.saved()?;
         let overrides = config.dir().map(dynamic::load::<S>).transpose()?.unwrap_or_default();
         Ok(Self { saved, overrides, ..given })
     }

@@ -41,6 +41,14 @@ pub struct NodeConfig {
 }
 
 impl NodeConfig {
+    /// Returns the settings in a file, without the environment.
+    ///
+    /// # Errors
+    /// The file cannot be read, or is not valid.
+    pub fn of_file(path: &Path) -> CliResult<Self> {
+        Ok(Layers::of_file(path)?.apply()?.node)
+    }
+
     /// Returns the node's addresses.
     ///
     /// # Errors
@@ -112,6 +120,10 @@ impl Settings for NodeConfig {
             "HOST or HOST:PORT of the console; the store's status pages are two ports higher (empty: 127.0.0.1, or the listen host if that is loopback or TLS is on)",
         ),
         (
+            "labels",
+            "location labels, as KEY=VALUE; kept across restarts until others or an empty list are given",
+        ),
+        (
             "tls.dir",
             "directory with ca.crt and a node certificate for the advertised host; replaces tls.ca, tls.cert and tls.key",
         ),
@@ -149,8 +161,16 @@ impl Settings for NodeConfig {
     fn for_memory(memory_mib: u64, machine: &Machine) -> Self {
         Self::with_defaults(StoreConfig::for_memory(memory_mib.saturating_sub(MEMBER_MIB), machine))
     }
-    fn saved_file(&self) -> Option<PathBuf> {
-        self.base.advertise.is_empty().then(|| self.base.data.join(SAVED_FILE))
+    fn saved(&self) -> CliResult<Option<(PathBuf, String)>> {
+        let path = self.base.data.join(SAVED_FILE);
+        let text = super::file::read(&path);
+        if self.base.advertise.is_empty() && path.exists() {
+            return Ok(Some((path, text?)));
+        }
+        // This start names its own settings, so it must also work with a damaged file.
+        let table = text.ok().and_then(|text| toml::from_str::<Table>(&text).ok());
+        let labels = table.and_then(|mut table| table.remove("labels"));
+        Ok(labels.map(|labels| (path, format!("labels = {labels}\n"))))
     }
     fn reserve_memory(table: &mut Table, memory_mib: u64) -> Result<u64, String> {
         if get(table, "etcd.listen").and_then(Value::as_str).is_none_or(str::is_empty) {

@@ -27,6 +27,8 @@ pub struct NodeAddresses {
     pub console: String,
     /// The `join` setting, without this node.
     pub join: Vec<String>,
+    /// Whether the `join` setting has the advertised address.
+    pub is_listed: bool,
 }
 
 /// The addresses of one of a node's two servers.
@@ -66,19 +68,17 @@ impl NodeAddresses {
         let is_wildcard = ip(&status_host).is_some_and(|ip| ip.is_unspecified());
         let console = format_address(if is_wildcard { &host } else { &status_host }, status_port);
         let mut join = join.iter().map(|it| dialable("join", it)).collect::<Result<Vec<_>, _>>()?;
+        let is_listed = join.contains(&own);
         join.retain(|address| *address != own);
-        let is_local = |address: &&String| {
-            listen::host_and_port(address).is_ok_and(|(host, _)| is_loopback(host))
-        };
         if given.advertise.is_empty()
             && given.listen.is_empty()
-            && let Some(remote) = join.iter().find(|address| !is_local(address))
+            && let Some(remote) = join.iter().find(|address| !is_on_loopback(address))
         {
             return Err(format!(
                 "to join {remote}, add --advertise HOST, at which the other nodes reach this one"
             ));
         }
-        Ok(Self { node: server(0), store: server(STORE_OFFSET), console, join })
+        Ok(Self { node: server(0), store: server(STORE_OFFSET), console, join, is_listed })
     }
 
     /// Returns the listen address and the advertised address of etcd's API, if it is on.
@@ -105,6 +105,11 @@ pub(crate) fn dialable(setting: &str, text: &str) -> Result<String, String> {
     let address = with_port(text, DEFAULT_PORT);
     listen::check_dialable(&address).map_err(|reason| unusable(setting, text, reason))?;
     Ok(address)
+}
+
+/// Returns whether `HOST:PORT` is a loopback address on every machine, whatever its DNS says.
+pub fn is_on_loopback(address: &str) -> bool {
+    listen::host_and_port(address).is_ok_and(|(host, _)| is_loopback(host))
 }
 
 /// Parses `HOST` or `HOST:PORT`. Returns `None` if the text is empty.

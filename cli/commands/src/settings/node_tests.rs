@@ -72,7 +72,25 @@ fn saved_settings_are_the_lowest_layer_and_have_absolute_paths() {
     let restarted: NodeConfig = Layers { saved, ..layers("join=c") }.apply().unwrap().node;
     let tls_dir = std::path::absolute("certs").unwrap().display().to_string();
     assert_eq!(restarted, NodeConfig { tls_dir, ..config("advertise=a join=c labels=zone=x") });
-    assert_eq!(restarted.saved_file(), None, "a start with advertise names all its settings");
+}
+
+#[test]
+fn a_start_with_advertise_keeps_only_the_labels() {
+    let dir = tempfile::tempdir().unwrap();
+    let line = |flags: &str| format!("data={} advertise=a {flags}", dir.path().display());
+    std::fs::write(dir.path().join(SAVED_FILE), "damaged").unwrap();
+    for (flags, effective) in [
+        ("join=b labels=zone=x,host=a", "join=b labels=zone=x,host=a"),
+        ("", "labels=zone=x,host=a"),
+        ("", "labels=zone=x,host=a"),
+        ("labels=zone=y", "labels=zone=y"),
+        ("labels=", ""),
+        ("", ""),
+    ] {
+        let given = Layers { saved: config(&line(flags)).saved().unwrap(), ..layers(&line(flags)) };
+        assert_eq!(given.clone().apply::<NodeConfig>().unwrap().node, config(&line(effective)));
+        std::fs::write(dir.path().join(SAVED_FILE), saved_text(given).unwrap()).unwrap();
+    }
 }
 
 #[test]

@@ -1,12 +1,16 @@
 //! Checks `--advertise` and `--join` against the cluster.
 
+use std::net::{SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_client::placement::RecoveryLink;
 use quorate_client::{Error, PlacementClient, PlacementOptions};
 use quorate_commands::exit::{CliFailure, CliResult};
-use quorate_placement::core::driver::node_start::{JoinVerdict, judge_join};
+use quorate_commands::settings::node_addresses::{NodeAddresses, is_on_loopback};
+use quorate_placement::core::driver::node_start::{
+    JoinVerdict, Locality, judge_join, stranded_member,
+};
 use quorate_server::listen;
 use quorate_wire::placement::ReachRequest;
 use tokio::net::TcpStream;
@@ -14,6 +18,7 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::context::NodeContext;
+use super::directory::NodeDir;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Long enough for placement to connect to this node and to call it.
@@ -27,7 +32,52 @@ const NAME_GRACE: Duration = Duration::from_secs(60);
 const JOIN_PROBATION: Duration = Duration::from_secs(60);
 const JOIN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Runs the checks. The store of a new node joins only once `gate` is dropped.
+/// Checks that a node of a cluster on several machines does not restart on loopback. No call would
+/// show that, because the address leads each machine to itself.
+///
+/// # Errors
+/// A placement member could not reach the node.
+pub(super) fn check_loopback(addresses: &NodeAddresses, dir: &NodeDir) -> CliResult {
+    let (own, state) = (&addresses.node.advertise, dir.state());
+    if !is_on_loopback(own) || state.members().is_empty() {
+        return Ok(());
+    }
+    let (previous, mut others) = (dir.previous_address(), addresses.join.clone());
+    others.retain(|address| !(is_on_loopback(address) && is_alias(address, own)));
+    let Some(member) = stranded_member(previous.as_deref(), state.members(), &others, locate)
+    else {
+        return Ok(());
+    };
+    let previous = previous.map(|address| format!(", which was {address}")).unwrap_or_default();
+    Err(CliFailure::error(format!(
+        "this node advertises the loopback address {own}, which {member} cannot reach; correct \
+         --advertise or `advertise` in the configuration file{previous}. If all nodes have moved \
+         to this machine, list their loopback addresses in --join"
+    )))
+}
+
+/// Returns whether `address` stands for the node that advertises `own`. May block on DNS.
+pub(super) fn is_alias(address: &str, own: &str) -> bool {
+    // The package's `join` has this form, and a single machine may have changed only `advertise`.
+    if is_on_loopback(address) && !is_on_loopback(own) {
+        return address.rsplit(':').next() == own.rsplit(':').next();
+    }
+    let [sockets, own] = [address, own].map(|it| listen::resolve_all(it).unwrap_or_default());
+    sockets.iter().any(|socket| own.contains(socket))
+}
+
+fn locate(address: &str) -> Locality {
+    let is_local = |socket: &SocketAddr| UdpSocket::bind((socket.ip(), 0)).is_ok();
+    if is_on_loopback(address) {
+        Locality::Loopback
+    } else if listen::resolve_all(address).is_ok_and(|all| all.iter().any(is_local)) {
+        Locality::Local
+    } else {
+        Locality::Remote
+    }
+}
+
+/// Runs the checks that need the cluster. A new node joins only once `gate` is dropped.
 ///
 /// # Errors
 /// The others cannot use this node's address, or `--join` names another cluster.
@@ -100,7 +150,11 @@ async fn until_reached(node: &NodeContext) -> CliResult {
             Err(error @ (Error::Timeout { .. } | Error::Unavailable { .. })) => {
                 let error = error.to_string();
                 if error != last_error {
-                    tracing::warn!(error, "no cluster responds at --join; retrying");
+                    tracing::warn!(
+                        error,
+                        "no cluster responds at --join; retrying. If those nodes are gone, restart \
+                         with a running one in --join"
+                    );
                 }
                 last_error = error;
             }

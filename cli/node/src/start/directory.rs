@@ -13,6 +13,7 @@ use std::{fs, io};
 
 use parking_lot::Mutex;
 use quorate_commands::exit::{CliFailure, CliResult};
+use quorate_commands::settings::NodeConfig;
 use quorate_commands::settings::node::SAVED_FILE;
 use quorate_commands::settings::node_addresses::NodeAddresses;
 use quorate_consensus::shell::ACCEPT_FILE;
@@ -155,6 +156,12 @@ impl NodeDir {
             *self.state.lock() = state;
         }
         Ok(())
+    }
+
+    /// Returns the address that the node advertised at its last start, if that is recorded.
+    pub(super) fn previous_address(&self) -> Option<String> {
+        let saved = NodeConfig::of_file(&self.path.join(SAVED_FILE)).ok()?;
+        Some(saved.addresses().ok()?.node.advertise)
     }
 
     pub(super) fn save_settings(&self, text: &str) -> CliResult {

@@ -27,6 +27,7 @@ use quorate_server::metrics::Exposition;
 use quorate_server::security::{Authorized, authorize_page};
 use quorate_server::status::{ProcessHealth, StatusPages, serve_pages};
 use quorate_wire::identity::Recipient;
+use quorate_wire::metadata::KNOWN_MEMBERS;
 use quorate_wire::placement::node_init_server::NodeInitServer;
 use serde_json::{Value, json};
 use tonic::Status;
@@ -131,7 +132,11 @@ impl Gateway {
         let mut refusal =
             PlacementRefusal::new(RefusalKind::Unavailable, format!("not leader: {reason}"));
         refusal.leader = self.leader();
-        refusal.into()
+        let mut status = Status::from(refusal);
+        if let Ok(members) = self.node.dir.state().members().join(",").parse() {
+            status.metadata_mut().insert(KNOWN_MEMBERS, members);
+        }
+        status
     }
 }
 

@@ -2,11 +2,16 @@
 //!
 //! The node first checks its `join` addresses, and founds nothing if one of them has a cluster or
 //! is about to found one. Addresses that do not respond for a few seconds are ignored.
+//!
+//! The other nodes look for the cluster only at their `join` addresses. A node that its own list does
+//! not name therefore follows their lists, and founds nothing unless one leads back to it.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use futures::future::try_join_all;
+use futures::stream::{FuturesUnordered, StreamExt as _};
 use quorate_client::Dialer;
 use quorate_commands::init::{CHECK_TIMEOUT, RETRY_MS, send};
 use quorate_placement::core::driver::node_start::NodeState;
@@ -15,20 +20,25 @@ use quorate_server::listen::Caller;
 use quorate_wire::placement::node_init_server::NodeInit;
 use quorate_wire::placement::{InitRequest, InitResponse};
 use tokio::sync::{Mutex, Notify};
-use tokio::time::{sleep, timeout};
+use tokio::task::spawn_blocking;
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Request, Response, Status};
 
+use super::addresses::is_alias;
 use super::context::NodeContext;
 
-async fn call(dialer: &Dialer, address: &str, check_for: u64) -> Result<(), Status> {
+/// The number of addresses beyond which the lists of other nodes are not followed.
+const MAX_CHECKED: usize = 256;
+
+async fn call(dialer: &Dialer, address: &str, check_for: u64) -> Result<Vec<String>, Status> {
     send(dialer.dial(address).await.map_err(Status::unavailable)?, address, check_for).await
 }
 
 /// Repeats a check until the other node agrees or objects. One failure proves nothing: a node that
 /// has just decided to found a cluster closes its port until its placement member listens.
-async fn until_verdict<F>(mut check: impl FnMut() -> F) -> Result<(), Status>
+async fn until_verdict<T, F>(mut check: impl FnMut() -> F) -> Result<T, Status>
 where
-    F: Future<Output = Result<(), Status>>,
+    F: Future<Output = Result<T, Status>>,
 {
     loop {
         match check().await {
@@ -44,6 +54,8 @@ pub(super) struct InitService {
     node: Arc<NodeContext>,
     /// Held while the node decides.
     deciding: Mutex<()>,
+    /// Whether a `join` address is known to lead to this node.
+    is_listed: AtomicBool,
     /// Notified once the node is in the state [`NodeState::Founding`].
     pub(super) accepted: Notify,
 }
@@ -51,7 +63,8 @@ pub(super) struct InitService {
 impl InitService {
     pub(super) fn new(node: &Arc<NodeContext>) -> Self {
         let (deciding, accepted) = Default::default();
-        Self { node: Arc::clone(node), deciding, accepted }
+        let is_listed = AtomicBool::new(node.addresses.is_listed);
+        Self { node: Arc::clone(node), deciding, is_listed, accepted }
     }
 
     fn check_new(&self) -> Result<(), Status> {
@@ -61,15 +74,55 @@ impl InitService {
         }
     }
 
+    fn is_listed(&self) -> bool {
+        self.is_listed.load(Ordering::Relaxed)
+    }
+
+    /// Asks the other nodes for objections. Returns whether all have responded before `deadline`.
+    async fn check_others(&self, deadline: Instant) -> Result<bool, Status> {
+        let (dialer, id) = (&self.node.store.security.dialer(), self.node.id);
+        let check = move |address: String| async move {
+            until_verdict(|| call(dialer, &address, id)).await
+        };
+        let mut asked = BTreeSet::from_iter(self.node.addresses.join.clone());
+        let mut checks = FuturesUnordered::from_iter(asked.clone().into_iter().map(check));
+        while let Ok(Some(verdict)) = timeout_at(deadline, checks.next()).await {
+            for address in verdict? {
+                if !self.is_listed() && asked.len() < MAX_CHECKED && asked.insert(address.clone()) {
+                    checks.push(check(address));
+                }
+            }
+        }
+        Ok(checks.is_empty())
+    }
+
+    /// Checks that no other node objects, and that they would find a cluster on this one.
+    async fn check_founder(&self) -> Result<(), Status> {
+        let deadline = Instant::now() + CHECK_TIMEOUT;
+        let have_all_responded = self.check_others(deadline).await?;
+        // A name or a load balancer that stands for several nodes may have led to another one.
+        while !self.is_listed() && Instant::now() < deadline {
+            sleep(Duration::from_millis(RETRY_MS.start)).await;
+            self.check_others(deadline).await?;
+        }
+        let node = Arc::clone(&self.node);
+        let has_alias = move || node.addresses.join.iter().any(|it| is_alias(it, node.address()));
+        let (own, join) = (self.node.address(), &self.node.addresses.join);
+        if self.is_listed() || join.is_empty() || spawn_blocking(has_alias).await.unwrap_or(false) {
+            return Ok(());
+        }
+        let message = format!(
+            "--join does not list {own}, so the other nodes would not find a cluster there; add it \
+             to their --join, or run `quorate init --placement {}`",
+            join[0]
+        );
+        // An address that is still silent may yet lead here, so the command may try again.
+        let code = if have_all_responded { Code::FailedPrecondition } else { Code::Unavailable };
+        Err(Status::new(code, message))
+    }
+
     async fn found(&self) -> Result<(), Status> {
-        let dialer = &self.node.store.security.dialer();
-        let mut checks = Vec::new();
-        for address in &self.node.addresses.join {
-            checks.push(until_verdict(move || call(dialer, address, self.node.id)));
-        }
-        if let Ok(Err(objection)) = timeout(CHECK_TIMEOUT, try_join_all(checks)).await {
-            return Err(objection);
-        }
+        self.check_founder().await?;
         self.check_new()?;
         self.node.dir.set_state(NodeState::Founding).map_err(|it| Status::internal(it.message))?;
         self.accepted.notify_one();
@@ -83,7 +136,8 @@ impl NodeInit for InitService {
         // A `join` address may be another name for this node, and placement calls back with its id.
         let check_for = request.get_ref().check_for;
         if check_for == self.node.id {
-            return Ok(Response::new(InitResponse {}));
+            self.is_listed.store(true, Ordering::Relaxed);
+            return Ok(Response::new(InitResponse::default()));
         }
         self.check_new()?;
         if Caller::of(request.extensions())?.permissions().check(Requirement::Node).is_err() {
@@ -97,7 +151,7 @@ impl NodeInit for InitService {
         if check_for == 0 {
             self.found().await?;
         }
-        Ok(Response::new(InitResponse {}))
+        Ok(Response::new(InitResponse { join: self.node.addresses.join.clone() }))
     }
 }
 

@@ -8,7 +8,6 @@
 //! etcd gateway, if there is one, runs on a third thread and stops before both.
 
 mod addresses;
-mod certificate;
 mod context;
 pub(crate) mod directory;
 mod gateway;
@@ -20,6 +19,7 @@ use std::sync::{Arc, OnceLock};
 
 use clap::ArgMatches;
 use futures::future::{BoxFuture, FutureExt as _};
+use quorate_commands::cert::node_tls;
 use quorate_commands::etcd::run_gateway;
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::settings::dynamic::RunningSettings;
@@ -65,6 +65,7 @@ fn run_until(
     let addresses = config.resolved_addresses().map_err(CliFailure::error)?;
     let dir = NodeDir::open(&config.base.data)?;
     dir.check_start(init, !config.join.is_empty())?;
+    addresses::check_loopback(&addresses, &dir)?;
     let (store, member) = server_configs(config, &addresses, &dir).map_err(CliFailure::error)?;
     let etcd = config.etcd_gateway().map_err(CliFailure::error)?;
     check_resources(&store, &addresses, etcd.as_ref()).map_err(CliFailure::error)?;
@@ -151,10 +152,7 @@ fn server_configs(
     dir: &NodeDir,
 ) -> Result<(StoreConfig, PlacementConfig), String> {
     let NodeAddresses { node, store, mut join, .. } = addresses.clone();
-    let tls = match config.tls_dir.as_str() {
-        "" => config.base.tls.clone(),
-        certs => certificate::find(certs.as_ref(), &node.advertise, &config.base.tls)?,
-    };
+    let tls = node_tls(config)?;
     join.push(node.advertise.clone());
     let store = StoreConfig {
         listen: store.listen,

@@ -107,9 +107,61 @@ pub fn judge_join<'a>(
     }
 }
 
+/// Where an address leads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Locality {
+    /// To the machine that dials it.
+    Loopback,
+    /// To this machine.
+    Local,
+    /// To another machine, or nowhere.
+    Remote,
+}
+
+/// Returns one of the recorded `members` that could not reach a node which now advertises a loopback
+/// address. `previous` is the address of its last start, and `join` names only other nodes.
+pub fn stranded_member<'a>(
+    previous: Option<&str>,
+    members: &'a [String],
+    join: &[String],
+    locate: impl Fn(&str) -> Locality,
+) -> Option<&'a str> {
+    let is_loopback = |address: &str| locate(address) == Locality::Loopback;
+    let do_all_move = !join.is_empty() && join.iter().all(|address| is_loopback(address));
+    if do_all_move || previous.is_some_and(is_loopback) {
+        return None;
+    }
+    members
+        .iter()
+        .map(String::as_str)
+        .find(|it| Some(*it) != previous && locate(it) == Locality::Remote)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_cluster_on_one_machine_moves_to_loopback() {
+        let list = |text: &str| Vec::from_iter(text.split_whitespace().map(str::to_owned));
+        let locate = |address: &str| match address {
+            "loopback" => Locality::Loopback,
+            "here" => Locality::Local,
+            _ => Locality::Remote,
+        };
+        for (previous, members, join, expected) in [
+            (Some("a"), "a b", "", Some("b")),
+            (Some("a"), "here b", "loopback b", Some("b")),
+            (None, "here b", "b", Some("b")),
+            (Some("a"), "a", "", None),
+            (Some("a"), "a here loopback", "here", None),
+            (Some("a"), "a b", "loopback", None),
+            (Some("loopback"), "loopback b", "b", None),
+        ] {
+            let (members, join) = (list(members), list(join));
+            assert_eq!(stranded_member(previous, &members, &join, locate), expected, "{members:?}");
+        }
+    }
 
     #[test]
     fn a_node_stops_only_if_its_join_flag_leads_nowhere_but_to_another_cluster() {

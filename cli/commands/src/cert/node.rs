@@ -2,16 +2,25 @@
 
 use std::path::Path;
 
-use quorate_commands::cert::{AUTHORITY, CertificateDir};
 use quorate_proto::tls::{Certificates, TlsFiles};
 use quorate_server::security::TlsConfig;
 
-/// Returns `config` with the files of the node certificate that is valid for `address` and expires
-/// last.
+use super::{AUTHORITY, CertificateDir};
+use crate::settings::NodeConfig;
+
+/// Returns a node's TLS settings. With `tls.dir`, they name the node certificate that is valid for
+/// the advertised address and expires last.
 ///
 /// # Errors
 /// There is no such certificate. The message says why each one was rejected.
-pub(super) fn find(dir: &Path, address: &str, config: &TlsConfig) -> Result<TlsConfig, String> {
+pub fn node_tls(node: &NodeConfig) -> Result<TlsConfig, String> {
+    match node.tls_dir.as_str() {
+        "" => Ok(node.base.tls.clone()),
+        dir => find(dir.as_ref(), &node.addresses()?.node.advertise, &node.base.tls),
+    }
+}
+
+fn find(dir: &Path, address: &str, config: &TlsConfig) -> Result<TlsConfig, String> {
     let entries = std::fs::read_dir(dir)
         .map_err(|error| format!("cannot read tls.dir {}: {error}", dir.display()))?;
     let mut names: Vec<String> = entries
