@@ -25,6 +25,8 @@ pub fn isolated(mut command: Command, home: &Path) -> Command {
             command.env_remove(name);
         }
     }
+    // A test must never reach a node that the package runs on this machine.
+    command.env("QUORATE_NODE_CONFIG", "");
     command.env("XDG_STATE_HOME", home.join("state")).env_remove("RUST_LOG").current_dir(home);
     command
 }

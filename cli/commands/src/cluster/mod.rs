@@ -17,6 +17,7 @@ mod location;
 pub(crate) mod lock;
 mod members;
 mod memory;
+mod packaged;
 pub mod pid;
 mod ports;
 pub mod probe;

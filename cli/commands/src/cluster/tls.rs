@@ -45,9 +45,23 @@ impl TlsArgs {
     /// A file is missing, or cannot be used.
     pub(crate) fn dialer(&self, local: Option<&Path>) -> CliResult<Dialer> {
         let local = local.map(CertificateDir);
-        let ca = self.tls_ca.clone().or(local.map(|it| it.cert_path(cert::AUTHORITY)));
+        let identity = local.map(|it| (it.cert_path(ADMIN), it.key(ADMIN)));
+        self.dialer_with_defaults(local.map(|it| it.cert_path(cert::AUTHORITY)), identity)
+    }
+
+    /// Returns whether any flag is set.
+    pub(super) fn is_given(&self) -> bool {
+        self.tls_ca.is_some() || self.tls_cert.is_some()
+    }
+
+    /// Like [`Self::dialer`], with a default authority, and a default certificate and key.
+    pub(super) fn dialer_with_defaults(
+        &self,
+        ca: Option<PathBuf>,
+        identity: Option<(PathBuf, PathBuf)>,
+    ) -> CliResult<Dialer> {
         let given = self.tls_cert.clone().zip(self.tls_key.clone());
-        Ok(match (ca, given.or(local.map(|it| (it.cert_path(ADMIN), it.key(ADMIN))))) {
+        Ok(match (self.tls_ca.clone().or(ca), given.or(identity)) {
             (None, None) => Dialer::default(),
             (None, Some(_)) => {
                 return Err(CliFailure::error(
