@@ -50,6 +50,7 @@ chmod 755 usr/bin/quorate
 install -Dm644 -t usr/lib/systemd/system "$files"/*.service
 install -Dm644 "$files/sysusers.conf" usr/lib/sysusers.d/quorate.conf
 install -Dm644 -t etc/quorate "$files"/*.toml
+install -m600 -t etc/quorate "$files/backup.env"
 for shell in bash:bash-completion/completions/quorate zsh:zsh/vendor-completions/_quorate \
     fish:fish/vendor_completions.d/quorate.fish; do
     mkdir -p "$(dirname "usr/share/${shell#*:}")"
@@ -80,7 +81,7 @@ Section: database
 Priority: optional
 Description: sharded, replicated key-value database that speaks TiKV's protocol
  One binary for the servers and the command line, with systemd units for a
- node, a store and a placement member. Installing or upgrading the package
+ node, a store, a placement member and a backup. Installing or upgrading it
  starts nothing. Purging it deletes the data in /var/lib/quorate.
 END
 package="$out/quorate_${version}_$architecture.deb"

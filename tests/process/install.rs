@@ -51,6 +51,41 @@ fn assert_serves(home: &Path, placement: &str) {
     assert_eq!(read.with_code(0).stdout, "world\n");
 }
 
+/// Returns the text of an installed unit, which systemd must accept.
+fn verified_unit(root: &Path, name: &str) -> String {
+    let unit = fs::read_to_string(root.join("usr/lib/systemd/system").join(name)).unwrap();
+    let copy = root.join(name);
+    fs::write(&copy, unit.replace("/usr/bin/", &format!("{}/usr/bin/", root.display()))).unwrap();
+    // systemd-analyze only warns about unknown keys and values, so check its output.
+    let printed = succeeds(Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(copy));
+    assert!(!printed.stderr.contains(name), "{}", printed.stderr);
+    unit
+}
+
+/// Runs the backup unit's command until it has a base, and returns its repository.
+fn run_backup_unit(root: &Path) -> PathBuf {
+    let unit = verified_unit(root, "quorate-backup.service");
+    let value = |key| unit.lines().find_map(|line| line.strip_prefix(key)).unwrap();
+    let mut line = value("ExecStart=/usr/bin/quorate ").replace(['{', '}'], "");
+    let variables = fs::read_to_string(root.join(value("EnvironmentFile=/"))).unwrap();
+    for (name, text) in variables.lines().filter_map(|line| line.split_once('=')) {
+        line = line.replace(&format!("${name}"), text.trim_start_matches('/'));
+    }
+    let repository = root.join("var/lib").join(value("StateDirectory="));
+    fs::create_dir(&repository).unwrap();
+    let mut stream = TestProcess::new(root, "backup", 1, Vec::new());
+    stream.set_arguments(line.split(' ').map(str::to_owned).collect());
+    stream.set_variable("QUORATE_NODE_CONFIG", "etc/quorate/node.toml");
+    stream.start();
+    until("the stream has a base", TIMEOUT, || match stream.log_text() {
+        log if log.contains("builds on backup") => Ok(()),
+        log => Err(log),
+    });
+    stream.terminate();
+    assert!(stream.wait_for_exit(TIMEOUT).success(), "{}", stream.log_text());
+    repository
+}
+
 /// The process of an installed systemd unit, and the socket for its notifications.
 struct Unit {
     process: TestProcess,
@@ -61,14 +96,8 @@ impl Unit {
     fn new(root: &Path, role: &str) -> Self {
         let under_root = |path: &str| format!("{}{path}", root.display());
         let name = format!("quorate-{role}.service").replace("-node", "");
-        let unit = fs::read_to_string(root.join("usr/lib/systemd/system").join(&name)).unwrap();
+        let unit = verified_unit(root, &name);
         let value = |key| unit.lines().find_map(|line| line.strip_prefix(key)).unwrap();
-        let copy = root.join(&name);
-        fs::write(&copy, unit.replace("/usr/bin/", &under_root("/usr/bin/"))).unwrap();
-        // systemd-analyze only warns about unknown keys and values, so check its output.
-        let printed =
-            succeeds(Command::new("systemd-analyze").args(["verify", "--man=no"]).arg(copy));
-        assert!(!printed.stderr.contains(&name), "{}", printed.stderr);
 
         // The only directory that the unit may write to.
         let state = format!("/var/lib/{}", value("StateDirectory="));
@@ -190,6 +219,7 @@ fn the_package_is_installed_serves_and_is_purged() {
     run(root, &["init", "--placement", &address, "--timeout=60"]).with_code(0);
     node.await_notification("STATUS=serving");
     assert_serves(root, &address);
+    let backups = run_backup_unit(root);
     node.process.terminate();
     node.await_notification("STOPPING=1");
     assert!(node.process.wait_for_exit(TIMEOUT).success());
@@ -200,6 +230,7 @@ fn the_package_is_installed_serves_and_is_purged() {
     assert!(dpkg(root, &["--purge", "quorate"]).contains(&format!("deleting {}", data.display())));
     assert!(!data.exists() && !settings.exists());
     assert!(!root.join("var/lib/quorate").exists());
+    assert!(fs::read_dir(backups).unwrap().next().is_some(), "a purge must keep the backups");
 }
 
 #[test]
