@@ -22,6 +22,20 @@ struct MockBucket {
     faults: VecDeque<(u16, &'static str)>,
     /// Closes the connection instead of acknowledging a manifest's deletion.
     loses_deletions: bool,
+    /// The methods whose next large transfer stops, while its connection stays open.
+    hangs: Vec<&'static str>,
+    hung_connections: Vec<Box<dyn Send>>,
+    /// Closes each download after [`LARGE_BYTES`].
+    cuts_downloads: bool,
+    /// Throttles each request until it has a signature from a later second. Holds the date and the
+    /// signature of the first attempts.
+    first_signatures: Option<BTreeMap<String, (String, String)>>,
+}
+
+const LARGE_BYTES: usize = 70_000;
+
+fn header<'a>(head: &'a str, name: &str) -> Option<&'a str> {
+    head.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(": "))
 }
 
 impl MockBucket {
@@ -44,22 +58,46 @@ impl MockBucket {
         (bucket, endpoint)
     }
 
-    fn serve(bucket: &Mutex<Self>, stream: impl Read + Write) -> io::Result<()> {
+    fn serve(bucket: &Mutex<Self>, stream: impl Read + Write + Send + 'static) -> io::Result<()> {
         let (mut stream, mut head) = (BufReader::new(stream), String::new());
         while stream.read_line(&mut head)? > 2 {}
-        let length = head.lines().find_map(|line| line.strip_prefix("content-length: "));
+        let length = header(&head, "content-length");
         let mut body = vec![0; length.map_or(0, |length| length.parse().unwrap())];
         stream.read_exact(&mut body)?;
-        let Some((status, body)) = bucket.lock().respond(&head, body) else { return Ok(()) };
-        let stream = stream.get_mut();
+        let (mut bucket, mut stream) = (bucket.lock(), stream.into_inner());
+        if bucket.takes_hang(&head, &body) {
+            bucket.hung_connections.push(Box::new(stream));
+            return Ok(());
+        }
+        let Some((mut status, mut body)) = bucket.respond(&head, body) else { return Ok(()) };
+        let mut range = String::new();
+        if let (200, Some(wanted)) = (status, header(&head, "range")) {
+            let from: usize = wanted.split(['=', '-']).nth(1).unwrap().parse().unwrap();
+            range = format!("Content-Range: bytes {from}-{}/{}\r\n", body.len() - 1, body.len());
+            (status, body) = (206, body.split_off(from));
+        }
         write!(
             stream,
             "HTTP/1.1 {status} -\r\nConnection: close\r\nETag: \"1\"\r\nContent-Length: {}\r\n\
-             Last-Modified: Thu, 01 Jan 2026 00:00:00 GMT\r\n\r\n",
+             {range}Last-Modified: Thu, 01 Jan 2026 00:00:00 GMT\r\n\r\n",
             body.len()
         )?;
+        let hangs = bucket.takes_hang(&head, &body);
+        if hangs || bucket.cuts_downloads {
+            body.truncate(LARGE_BYTES);
+        }
         stream.write_all(if head.starts_with("HEAD") { &[] } else { &body })?;
-        stream.flush()
+        stream.flush()?;
+        if hangs {
+            bucket.hung_connections.push(Box::new(stream));
+        }
+        Ok(())
+    }
+
+    fn takes_hang(&mut self, head: &str, body: &[u8]) -> bool {
+        let before = self.hangs.len();
+        self.hangs.retain(|method| body.len() <= LARGE_BYTES || !head.starts_with(method));
+        self.hangs.len() < before
     }
 
     fn respond(&mut self, head: &str, body: Vec<u8>) -> Option<(u16, Vec<u8>)> {
@@ -72,6 +110,15 @@ impl MockBucket {
         }
         let mut request = head.split(' ');
         let (method, target) = (request.next()?, request.next()?);
+        if let Some(signatures) = &mut self.first_signatures {
+            let (date, signature) = (header(head, "x-amz-date")?, header(head, "authorization")?);
+            let first = signatures.entry(target.into()).or_insert((date.into(), signature.into()));
+            match (first.0 == date, first.1 == signature) {
+                (true, true) => return error(503, "SlowDown"),
+                (true, false) | (false, true) => return error(403, "SignatureDoesNotMatch"),
+                (false, false) => {}
+            }
+        }
         let key = target.trim_start_matches("/vault/");
         if let Some(prefix) = target.split(['?', '&']).find_map(|it| it.strip_prefix("prefix=")) {
             let prefix = prefix.replace("%2F", "/");
@@ -144,6 +191,35 @@ async fn a_backup_outlasts_outages_and_ignores_stray_keys() {
     let name = listed.stdout.split('\t').next().unwrap();
     backup(&format!("delete s3://vault/p {name} --yes --s3-retry 0"))
         .assert_fails(2, &["may have been removed"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn hung_transfers_are_retried_and_broken_downloads_are_resumed() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    let incompressible: Vec<u8> = (0..3 * LARGE_BYTES).map(|_| rand::random()).collect();
+    cluster.client().await.put("a", incompressible).await.unwrap();
+    let ((bucket, endpoint), placement) = (MockBucket::start(None), cluster.placement_addresses());
+    let (home, variables) = (cluster.home(), [("QUORATE_PLACEMENT", placement[0].as_str())]);
+    // A hang outlasts this retry period.
+    let backup = |line: &str| {
+        backup(home, &endpoint, &format!("{line} --s3-retry 5"), &variables).with_code(0);
+    };
+    backup("create s3://vault/old");
+    bucket.lock().hangs = vec!["GET", "PUT"];
+    std::thread::scope(|scope| {
+        scope.spawn(|| backup("create s3://vault/new"));
+        backup("verify s3://vault/old");
+    });
+    assert_eq!(bucket.lock().hung_connections.len(), 2);
+    bucket.lock().cuts_downloads = true;
+    backup("verify s3://vault/new");
+}
+
+#[test]
+fn a_retry_has_a_new_signature() {
+    let (home, (bucket, endpoint)) = (tempfile::tempdir().unwrap(), MockBucket::start(None));
+    bucket.lock().first_signatures = Some(BTreeMap::new());
+    backup(home.path(), &endpoint, "list s3://vault/p --s3-retry 10", &[]).with_code(0);
 }
 
 #[test]

@@ -6,19 +6,14 @@ use std::time::Duration;
 
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::{
-    BackoffConfig, Certificate, ClientOptions, ObjectStore, RetryConfig, path::Path,
-    prefix::PrefixStore,
+    Certificate, ClientOptions, ObjectStore, RetryConfig, path::Path, prefix::PrefixStore,
 };
 use quorate_proto::tls::read_certificates;
 use reqwest::Url;
 
 use crate::http::{self, BucketConnector};
 use crate::observer::Observer;
-
-/// Timeout for one request including its body. Several concurrent transfers may share a slow link.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
-/// Maximum delay between retries.
-const MAX_BACKOFF: Duration = Duration::from_secs(5);
+use crate::signer::Signer;
 
 /// How to reach a backup repository in an S3 bucket.
 #[derive(Clone, Debug, Default)]
@@ -27,7 +22,7 @@ pub struct BucketOptions {
     pub s3_endpoint: Option<Url>,
     /// Whether to fetch credentials from the cloud provider if there is no access key.
     pub s3_instance_credentials: bool,
-    /// Seconds to retry a request while the server throttles or is down.
+    /// Seconds to retry a request after its first failure.
     pub s3_retry: u64,
 }
 
@@ -50,15 +45,14 @@ impl BucketOptions {
         // Fails harmlessly if a TLS crypto provider is already installed.
         #[allow(deprecated, reason = "reqwest uses the process-wide crypto provider")]
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let retry = RetryConfig {
-            backoff: BackoffConfig { max_backoff: MAX_BACKOFF, ..BackoffConfig::default() },
-            // Limit retries by time only: the default of ten retries lasts only seconds.
-            max_retries: usize::MAX,
-            retry_timeout: Duration::from_secs(self.s3_retry),
-        };
-        let store =
-            builder.with_retry(retry).with_http_connector(BucketConnector(observer)).build();
-        Ok(Arc::new(PrefixStore::new(store.map_err(|error| http::describe(&error))?, prefix)))
+        let (signer, retry_for) = (Signer::default(), Duration::from_secs(self.s3_retry));
+        let store = builder
+            .with_retry(RetryConfig { max_retries: 0, ..RetryConfig::default() })
+            .with_http_connector(BucketConnector { observer, signer: signer.clone(), retry_for })
+            .build()
+            .map_err(|error| http::describe(&error))?;
+        signer.set_credentials(store.credentials());
+        Ok(Arc::new(PrefixStore::new(store, prefix)))
     }
 
     /// Applies the options and the environment `variables`. An empty variable counts as unset.
@@ -124,7 +118,7 @@ impl BucketOptions {
 
 /// Returns HTTP options that trust the CA certificates in the file `bundle` and the system's.
 fn client_options(bundle: Option<&String>) -> Result<ClientOptions, String> {
-    let mut options = ClientOptions::new().with_timeout(TRANSFER_TIMEOUT);
+    let mut options = ClientOptions::new().with_timeout_disabled();
     let Some(bundle) = bundle else { return Ok(options) };
     let unusable = |error: &dyn std::fmt::Display| format!("AWS_CA_BUNDLE: {error}");
     for (der, _) in read_certificates(bundle.as_ref()).map_err(|error| unusable(&error))? {

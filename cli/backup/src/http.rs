@@ -1,9 +1,10 @@
 //! The HTTP layer below object_store's S3 client, and the wording of its errors.
 //!
-//! object_store retries requests based on the status code and [`HttpErrorKind`]. This layer adjusts
-//! both, so that a long retry period covers outages but does not delay the report of a wrong
-//! endpoint or an untrusted certificate. It also removes keys that object_store cannot parse from
-//! listings, since one such key would fail the whole listing.
+//! This layer retries requests, all of which are safe to repeat. object_store's own retries are off,
+//! because they reuse a signature and count the time of a slow transfer against the retry period. A
+//! long period covers outages, but does not delay the report of a wrong endpoint or an untrusted
+//! certificate. The layer also removes keys that object_store cannot parse from listings, since one
+//! such key would fail the whole listing.
 
 use std::error::Error;
 use std::io;
@@ -17,28 +18,35 @@ use object_store::client::{
     ReqwestConnector,
 };
 use object_store::path::Path;
+use quorate_proto::backoff::Backoff;
 use quorate_proto::tls::{rejection, with_causes};
-use reqwest::StatusCode;
+use reqwest::{Method, StatusCode};
 
 use crate::observer::Observer;
+use crate::signer::Signer;
+use crate::transfer::Transfer;
 
 /// How long connection errors are retried if the server has never responded.
 const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for the response headers of a request whose body has at most [`SMALL_BODY`] bytes.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
-const SMALL_BODY: usize = 64 << 10;
+/// The delay between retries.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(5));
 /// Maximum length of an error text; a proxy may respond with a whole HTML page.
 const MAX_ERROR_CHARS: usize = 800;
 
 /// Creates the HTTP clients for one backup repository.
-#[derive(Debug)]
-pub(crate) struct BucketConnector(pub(crate) Arc<dyn Observer>);
+#[derive(Clone, Debug)]
+pub(crate) struct BucketConnector {
+    pub(crate) observer: Arc<dyn Observer>,
+    pub(crate) signer: Signer,
+    /// How long a request is retried after its first failure, or after it last made progress.
+    pub(crate) retry_for: Duration,
+}
 
 impl HttpConnector for BucketConnector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         Ok(HttpClient::new(BucketService {
             inner: ReqwestConnector::default().connect(options)?,
-            observer: Arc::clone(&self.0),
+            connector: self.clone(),
             first_request: OnceLock::new(),
             has_responded: AtomicBool::new(false),
             has_warned: AtomicBool::new(false),
@@ -49,7 +57,7 @@ impl HttpConnector for BucketConnector {
 #[derive(Debug)]
 struct BucketService {
     inner: HttpClient,
-    observer: Arc<dyn Observer>,
+    connector: BucketConnector,
     first_request: OnceLock<Instant>,
     has_responded: AtomicBool,
     has_warned: AtomicBool,
@@ -59,82 +67,90 @@ struct BucketService {
 impl HttpService for BucketService {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let first_request = *self.first_request.get_or_init(Instant::now);
-        let error = match self.exchange(request).await {
-            Ok(response) => {
-                self.has_responded.store(true, Ordering::Relaxed);
-                let status = response.status();
-                let is_unavailable =
-                    status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED;
-                if is_unavailable || status == StatusCode::TOO_MANY_REQUESTS {
-                    self.warn(&status.to_string());
-                }
-                return Ok(response);
+        let BucketConnector { signer, retry_for, .. } = &self.connector;
+        let (mut transfer, mut failed_at, mut retries) = (Transfer::default(), None, 0);
+        let mut attempt = request.clone();
+        loop {
+            let downloaded = transfer.most_downloaded();
+            let error = match self.exchange(&mut transfer, attempt).await {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            if transfer.most_downloaded() > downloaded {
+                (failed_at, retries) = (None, 0);
             }
-            Err(error) => error,
-        };
-        let has_responded = self.has_responded.load(Ordering::Relaxed);
-        let is_final = error.kind() == HttpErrorKind::Decode
-            || (!has_responded
-                && (tls_error(&error).is_some()
-                    || first_request.elapsed() > FIRST_CONTACT_TIMEOUT));
-        if has_responded && !is_final {
-            self.warn(&describe(&error));
+            // A first request that hangs outlasts the timeout, but still gets one retry.
+            let is_unreachable = retries > 0 && first_request.elapsed() > FIRST_CONTACT_TIMEOUT;
+            let has_responded = self.has_responded.load(Ordering::Relaxed);
+            if !has_responded && (is_unreachable || tls_error(&error).is_some()) {
+                return Err(error);
+            }
+            if failed_at.get_or_insert_with(Instant::now).elapsed() >= *retry_for {
+                let expired = RetriesExpired(retry_for.as_secs(), error);
+                return Err(HttpError::new(HttpErrorKind::Unknown, expired));
+            }
+            if has_responded {
+                self.warn(&describe(&error));
+            }
+            tokio::time::sleep(BACKOFF.jittered_delay(retries, rand::random())).await;
+            retries += 1;
+            attempt = request.clone();
+            transfer.resume(&mut attempt);
+            let signed = signer.sign_again(&mut attempt).await;
+            signed.map_err(|error| HttpError::new(HttpErrorKind::Unknown, error))?;
         }
-        // Every backup request is safe to retry. object_store always retries the error kind
-        // `Request`, and never the kind `Unknown`.
-        let kind = if is_final { HttpErrorKind::Unknown } else { HttpErrorKind::Request };
-        Err(HttpError::new(kind, TransportFailure(error)))
     }
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("request failed")]
-struct TransportFailure(#[source] HttpError);
+#[error("retried for {0} s (--s3-retry)")]
+struct RetriesExpired(u64, #[source] HttpError);
 
 impl BucketService {
-    async fn exchange(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+    /// Makes one attempt. Fails if another one may get a better response.
+    async fn exchange(
+        &self,
+        transfer: &mut Transfer,
+        request: HttpRequest,
+    ) -> Result<HttpResponse, HttpError> {
         let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type="));
-        let is_small = request.body().content_length() <= SMALL_BODY;
-        let response = self.inner.execute(request);
-        let response = if is_small {
-            tokio::time::timeout(RESPONSE_TIMEOUT, response).await.map_err(|_| {
-                let message = format!("no response within {} s", RESPONSE_TIMEOUT.as_secs());
-                HttpError::new(HttpErrorKind::Timeout, io::Error::other(message))
-            })??
-        } else {
-            response.await?
-        };
-        let status = response.status();
-        if status == StatusCode::NOT_IMPLEMENTED {
-            // Servers without conditional PUT return this; object_store would retry it like any
-            // 5xx. Report it as a `Decode` error, which `call` treats as final.
-            let error = io::Error::other(format!("the server responded with {status}"));
-            return Err(HttpError::new(HttpErrorKind::Decode, error));
+        let is_post = request.method() == Method::POST;
+        let response = transfer.send(&self.inner, request).await?;
+        self.has_responded.store(true, Ordering::Relaxed);
+        let (head, body) = transfer.receive(response).await?;
+        if head.status.is_success() && !is_listing && !is_post {
+            return Ok(HttpResponse::from_parts(head, body.into()));
         }
-        if !(is_listing && status.is_success()) && status != StatusCode::BAD_REQUEST {
-            return Ok(response);
+        let mut text = String::from_utf8_lossy(&body).into_owned();
+        if is_transient(head.status, &text) {
+            let error = io::Error::other(format!("{}: {text}", head.status));
+            return Err(HttpError::new(HttpErrorKind::Request, error));
         }
-        let (mut head, body) = response.into_parts();
-        let body = body.bytes().await;
-        let body = body.map_err(|error| HttpError::new(HttpErrorKind::Interrupted, error))?;
-        let mut body = String::from_utf8_lossy(&body).into_owned();
-        if status.is_success() {
-            body = without_invalid(&body, "Contents", "Key");
-            body = without_invalid(&body, "CommonPrefixes", "Prefix");
-        } else if element(&body, "Code") == Some("RequestTimeout") {
-            // S3 reports a stalled upload with status 400.
-            head.status = StatusCode::REQUEST_TIMEOUT;
+        if is_listing {
+            text = without_invalid(&text, "Contents", "Key");
+            text = without_invalid(&text, "CommonPrefixes", "Prefix");
         }
-        Ok(HttpResponse::from_parts(head, body.into()))
+        Ok(HttpResponse::from_parts(head, text.into()))
     }
 
     /// Reports the retries, once per client.
     fn warn(&self, cause: &str) {
         if !self.has_warned.swap(true, Ordering::Relaxed) {
-            self.observer
+            self.connector
+                .observer
                 .note(&format!("the S3 server is busy or unavailable ({cause}); retrying"));
         }
     }
+}
+
+/// Returns whether a response reports a failure that a retry may avoid.
+fn is_transient(status: StatusCode, body: &str) -> bool {
+    // S3 reports a stalled upload with status 400, and a failed deletion with 200.
+    let has_code = |code| body.contains(&format!("<Code>{code}</Code>"));
+    // Servers without conditional PUT return 501.
+    (status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED)
+        || [StatusCode::TOO_MANY_REQUESTS, StatusCode::REQUEST_TIMEOUT].contains(&status)
+        || ["RequestTimeout", "InternalError", "SlowDown"].into_iter().any(has_code)
 }
 
 /// Removes the `entry` elements of a listing whose `name` is not a valid path for object_store.
@@ -183,8 +199,7 @@ pub(crate) fn describe(error: &(dyn Error + 'static)) -> String {
         }
         Some(_) | None => {}
     }
-    let mut text = with_causes(error.to_string(), error)
-        .replace(&format!(", max_retries: {}, retry_timeout:", usize::MAX), ", --s3-retry");
+    let mut text = with_causes(error.to_string(), error);
     // The rest of an S3 error document may repeat the request, session token included.
     let start = text.find("<?xml").or(text.find("<Error"));
     if let (Some(start), Some(code)) = (start, element(&text, "Code")) {

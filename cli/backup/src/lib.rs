@@ -39,6 +39,7 @@ pub mod restore_point;
 pub mod retention;
 mod revisions;
 mod segment;
+mod signer;
 pub mod stall;
 pub mod stream;
 pub mod stream_metrics;
@@ -46,6 +47,7 @@ pub mod stream_metrics;
 mod tests;
 mod throttle;
 pub mod timeline;
+mod transfer;
 
 use std::time::Duration;
 
