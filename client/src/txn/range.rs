@@ -146,6 +146,10 @@ impl TxnScan {
             let (reverse, key_only) = (self.reverse, self.key_only);
             let page = match &mut self.paging {
                 Paging::Idle => {
+                    let Some(unread) = self.source.skip_emptied(rest.clone(), reverse)? else {
+                        break;
+                    };
+                    *rest = unread;
                     let limit = self.limit.saturating_add(self.deleted).min(self.page_limit);
                     let page = self.source.clone().fetch(rest.clone(), limit, reverse, key_only);
                     self.paging = Paging::Fetching(page.boxed());
@@ -167,7 +171,7 @@ impl TxnScan {
                 Source::Snapshot(_) => page.step(rest, reverse, key_only, None, None),
                 Source::Transaction(Transaction { shared }) => shared.with_pending(|pending| {
                     let reads = shared.is_serializable().then_some(&mut pending.reads);
-                    page.step(rest, reverse, key_only, Some(&pending.writes), reads)
+                    page.step(rest, reverse, key_only, Some(&mut pending.writes), reads)
                 })?,
             };
             let is_last_page = match reverse {
@@ -215,6 +219,15 @@ impl fmt::Debug for TxnScan {
 }
 
 impl Source {
+    fn skip_emptied(&self, range: KeyRange, reverse: bool) -> TxnResult<Option<KeyRange>> {
+        match self {
+            Self::Transaction(Transaction { shared }) => {
+                shared.with_pending(|pending| pending.writes.emptied.skip(range, reverse))
+            }
+            Self::Snapshot(_) => Ok(Some(range)),
+        }
+    }
+
     /// Reads the first page of `range`, or the last with `reverse`.
     async fn fetch(
         self,
@@ -243,13 +256,13 @@ impl Source {
 
 impl Page {
     /// Moves the near end of `rest` past the next stored or written key of this page, or else to
-    /// the page's far end. Records what it has passed in `reads`.
+    /// the page's far end. Records what it has passed in `reads`, and the empty part in `writes`.
     fn step(
         &mut self,
         rest: &mut KeyRange,
         reverse: bool,
         key_only: bool,
-        writes: Option<&WriteBuffer>,
+        writes: Option<&mut WriteBuffer>,
         reads: Option<&mut ReadSet>,
     ) -> Step {
         // The bound between a key and the keys that follow it in the stream.
@@ -260,7 +273,9 @@ impl Page {
         };
         let far_end = if reverse { &self.range.start } else { &self.range.end };
         let mut bound = self.pairs.front().map_or_else(|| far_end.clone(), |(key, _)| beyond(key));
-        let own = writes.and_then(|writes| writes.first_in(&until(rest, bound.clone()), reverse));
+        let own = writes
+            .as_ref()
+            .and_then(|writes| writes.first_in(&until(rest, bound.clone()), reverse));
         let is_stored = match &own {
             Some((key, _)) => {
                 bound = beyond(key);
@@ -277,11 +292,23 @@ impl Page {
                 reads.record_row(key, (!key_only).then_some(value));
             }
         }
-        *(if reverse { &mut rest.end } else { &mut rest.start }) = bound;
-        match (own, stored) {
+        let step = match (own, stored) {
             (Some((key, Some(value))), _) | (None, Some((key, value))) => Step::Pair((key, value)),
             (Some((_, None)), _) => Step::Deleted,
             (None, None) => Step::PageEnd,
+        };
+        if let Some(emptied) = writes.map(|writes| &mut writes.emptied) {
+            match &step {
+                Step::Deleted => emptied.insert(until(rest, bound.clone())),
+                Step::PageEnd => emptied.extend(until(rest, bound.clone())),
+                // As an end, the empty key would mean no bound.
+                Step::Pair((key, _)) if emptied.is_empty() || key.is_empty() => {}
+                Step::Pair((key, _)) => {
+                    emptied.extend(until(rest, if reverse { key_after(key) } else { key.clone() }));
+                }
+            }
         }
+        *(if reverse { &mut rest.end } else { &mut rest.start }) = bound;
+        step
     }
 }

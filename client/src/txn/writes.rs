@@ -6,6 +6,9 @@ use bytes::Bytes;
 use quorate_proto::KeyRange;
 use quorate_wire::kvrpcpb::{Assertion, Mutation, Op};
 
+use super::emptied::EmptiedRanges;
+use crate::base::range::only;
+
 /// The buffered operation on one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum BufferedWrite {
@@ -34,10 +37,12 @@ impl BufferedWrite {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct WriteBuffer {
     keys: BTreeMap<Bytes, BufferedWrite>,
+    pub(super) emptied: EmptiedRanges,
 }
 
 impl WriteBuffer {
     pub(super) fn put(&mut self, key: Bytes, value: Bytes) {
+        self.emptied.remove(&key);
         let write = match self.keys.get(&key) {
             Some(BufferedWrite::Insert(_) | BufferedWrite::Absent) => BufferedWrite::Insert(value),
             Some(BufferedWrite::Put(_) | BufferedWrite::Delete | BufferedWrite::Lock) | None => {
@@ -49,6 +54,7 @@ impl WriteBuffer {
 
     /// Buffers an insert. Returns false if the transaction has already set the key.
     pub(super) fn insert(&mut self, key: Bytes, value: Bytes) -> bool {
+        self.emptied.remove(&key);
         let write = match self.keys.get(&key) {
             Some(BufferedWrite::Put(_) | BufferedWrite::Insert(_)) => return false,
             // The transaction has deleted any previous value, so no existence check is needed.
@@ -62,6 +68,9 @@ impl WriteBuffer {
     }
 
     pub(super) fn delete(&mut self, key: Bytes) {
+        if !self.emptied.is_empty() {
+            self.emptied.extend(only(&key));
+        }
         let write = match self.keys.get(&key) {
             Some(BufferedWrite::Insert(_) | BufferedWrite::Absent) => BufferedWrite::Absent,
             Some(BufferedWrite::Put(_) | BufferedWrite::Delete | BufferedWrite::Lock) | None => {

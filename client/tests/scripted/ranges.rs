@@ -102,6 +102,26 @@ impl Model {
         }
     }
 
+    /// Deletes the first or the last keys of a range, each after a scan of its own.
+    async fn pop(&mut self) {
+        let (range, reverse) = (self.range(), self.random.random());
+        for _ in 0..self.random.random_range(1..5) {
+            let mut ahead: Vec<_> =
+                KEYS.map(Bytes::from).into_iter().rev().filter(|key| range.contains(key)).collect();
+            let mut scan = self.txn.range(range.clone()).limit(1);
+            if reverse {
+                scan = scan.rev();
+                ahead.reverse();
+            }
+            let expected = self.next(&mut ahead, &mut 1);
+            assert_eq!(scan.try_next().await.unwrap(), expected);
+            let Some((key, _)) = expected else { return };
+            self.txn.delete(&key).unwrap();
+            self.view.remove(&key);
+            self.written.insert(key);
+        }
+    }
+
     /// Passes the keys at the end of `ahead` until one has a value.
     fn next(&mut self, ahead: &mut Vec<Bytes>, limit: &mut usize) -> Option<KvPair> {
         *limit = limit.checked_sub(1)?;
@@ -133,10 +153,11 @@ async fn run_model(seed: u64, isolation: Isolation) -> bool {
     client.write_blind(&[(changed.clone(), new.clone())]).await.unwrap();
 
     let snapshot = client.snapshot(model.txn.start());
-    for _ in 0..model.random.random_range(1..5) {
-        match model.random.random_range(0..5) {
+    for _ in 0..model.random.random_range(1..10) {
+        match model.random.random_range(0..6) {
             0 | 1 => model.write(),
             2 | 3 => model.scan().await,
+            4 => model.pop().await,
             _ => {
                 let keys = model.batch_get().await;
                 let expected = keys.iter().map(|key| (key.clone(), stored.get(key).cloned()));
@@ -233,6 +254,28 @@ async fn many_keys_take_few_requests() {
     let first = txn.range(prefix("h")).limit(1).keys().try_next().await.unwrap();
     assert_eq!(first.unwrap(), "h199");
     assert_eq!(cluster.state().requests - before, 1 + 8, "pages double past deleted keys");
+}
+
+#[tokio::test(start_paused = true)]
+async fn taking_the_first_rows_does_not_fetch_the_deleted_ones_again() {
+    for (reverse, batch) in [(false, 1), (true, 1), (false, 5), (true, 5)] {
+        let (cluster, client) = start(ClientOptions::default());
+        let txn = client.begin().await.unwrap();
+        (0..400).for_each(|row| txn.put(format!("h{row:03}"), vec![0; 996]).unwrap());
+        txn.commit().await.unwrap();
+        let txn = client.with_isolation(Isolation::Serializable).begin().await.unwrap();
+        for _ in 0..200 / batch {
+            let scan = txn.range(..).limit(batch);
+            let scan = if reverse { scan.rev() } else { scan };
+            let rows: Vec<_> = scan.try_collect().await.unwrap();
+            assert_eq!(rows.len(), batch);
+            rows.iter().for_each(|(key, _)| txn.delete(key).unwrap());
+        }
+        // The commit repeats the reads.
+        txn.commit().await.unwrap();
+        let rows = cluster.state().mvcc.scanned_bytes / 1_000;
+        assert!(rows <= if batch == 1 { 410 } else { 1_000 }, "{reverse}, {batch}: {rows}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
