@@ -7,12 +7,13 @@
 use std::{
     collections::BTreeSet,
     pin::pin,
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use futures::{
-    StreamExt,
-    future::{BoxFuture, Either, select},
+    FutureExt as _, StreamExt,
+    future::{BoxFuture, Either, FusedFuture as _, select},
     stream::FuturesUnordered,
 };
 use quorate_proto::{Peer, Region, StoreId, backoff::Backoff};
@@ -21,7 +22,10 @@ use tracing::debug;
 
 use super::{client::Inner, execute::RegionLookup};
 use crate::{
-    base::error::Result, placement::RegionInfo, transport::addresses::PLACEMENT_HEAD_START,
+    base::error::Result,
+    placement::RegionInfo,
+    router::routers::KeyMode,
+    transport::{addresses::PLACEMENT_HEAD_START, io::Io},
 };
 
 /// After placement has missed its head start, it gets none for this long.
@@ -30,8 +34,43 @@ const OUTAGE_MEMORY: Duration = Duration::from_secs(5);
 const CONCURRENT_STORES: usize = 4;
 /// The delay after a search that found no leader.
 const SEARCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(1));
+/// Number of regions fetched on a cache miss.
+const PREFETCH: usize = 64;
+/// How long a lookup still waits for placement after the stores have found its region.
+const LATE_LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Inner {
+    /// Returns the region at `lookup`, and some of its neighbours if placement responds first. If it
+    /// responds after the stores, the neighbours are cached in the background.
+    pub(super) async fn find_regions(
+        &self,
+        lookup: &RegionLookup,
+        keys: KeyMode,
+        deadline: Instant,
+    ) -> Result<Vec<RegionInfo>> {
+        let mut call = prefetch(self.io.clone(), lookup.clone(), deadline).boxed().fuse();
+        let found = self.with_fallback(Box::pin(&mut call), lookup, &[], deadline).await;
+        if !call.is_terminated()
+            && let Ok(permit) = Arc::clone(&self.late_lookup_permits).try_acquire_owned()
+        {
+            let (io, routers) = (self.io.clone(), Arc::clone(&self.routers));
+            self.io.spawn(async move {
+                let _permit = permit;
+                let late = io.timeout_at(io.now() + LATE_LOOKUP_TIMEOUT, call).await;
+                let mut router = routers.for_mode(keys).write();
+                for info in late.and_then(Result::ok).unwrap_or_default() {
+                    // A cached route may name a newer leader.
+                    if router.by_id(info.region.id).is_none()
+                        && let Some(region) = keys.round_region(info.region)
+                    {
+                        router.insert(region, info.leader.map(|peer| peer.id));
+                    }
+                }
+            });
+        }
+        found
+    }
+
     /// Returns the result of `from_placement`, unless the stores find the region at `lookup` first.
     /// `replicas` are its last known peers.
     pub(super) async fn with_fallback(
@@ -97,5 +136,19 @@ impl Inner {
                 (_, _) => likely.extend(leader.map(|peer| peer.store)),
             }
         }
+    }
+}
+
+/// Asks placement for a region and some of its neighbours.
+async fn prefetch(io: Io, lookup: RegionLookup, deadline: Instant) -> Result<Vec<RegionInfo>> {
+    match lookup {
+        RegionLookup::At(key) => {
+            let prefetched = io.regions_from(key.clone(), PREFETCH, deadline).await?;
+            if prefetched.iter().any(|info| info.region.range.contains(&key)) {
+                return Ok(prefetched);
+            }
+            Ok(vec![io.region(key, deadline).await?])
+        }
+        RegionLookup::Below(end) => Ok(vec![io.region_below(end, deadline).await?]),
     }
 }

@@ -25,7 +25,6 @@ use crate::{
         error::{Error, Result},
         options::ReadFrom,
     },
-    placement::RegionInfo,
     router::{RetryAction, Route, routers::KeyMode},
     transport::{command::RequestMode, lane::Outcome, region_error::RegionError},
 };
@@ -36,8 +35,6 @@ const QUORUM_LOOKUP_TIMEOUT: Duration = Duration::from_millis(500);
 const QUORUM_RETRY_DELAY: Duration = Duration::from_millis(300);
 /// Number of attempts (about 0.2 s) after which a region that is not ready is looked up again.
 const NOT_READY_ATTEMPTS: u32 = 16;
-/// Number of regions fetched on a cache miss.
-const PREFETCH: usize = 64;
 
 impl RetryState {
     /// Drops the operation id, which stores use to deduplicate a write, before the next attempt.
@@ -338,22 +335,6 @@ impl Inner {
         }
     }
 
-    /// Asks placement for a region and some of its neighbours.
-    async fn prefetch(&self, lookup: &RegionLookup, deadline: Instant) -> Result<Vec<RegionInfo>> {
-        match lookup {
-            RegionLookup::At(key) => {
-                let prefetched = self.io.regions_from(key.clone(), PREFETCH, deadline).await?;
-                if prefetched.iter().any(|info| info.region.range.contains(key)) {
-                    return Ok(prefetched);
-                }
-                Ok(vec![self.io.region(key.clone(), deadline).await?])
-            }
-            RegionLookup::Below(end) => {
-                Ok(vec![self.io.region_below(end.clone(), deadline).await?])
-            }
-        }
-    }
-
     /// Fetches an uncached region, and caches its route.
     pub(crate) fn fetch_route<'a>(
         &'a self,
@@ -373,8 +354,7 @@ impl Inner {
                 if let Some(route) = self.cached_route(attempt.key_mode(), lookup) {
                     return Ok(route);
                 }
-                let call = Box::pin(self.prefetch(lookup, attempt.deadline));
-                let found = self.with_fallback(call, lookup, &[], attempt.deadline).await?;
+                let found = self.find_regions(lookup, attempt.key_mode(), attempt.deadline).await?;
                 {
                     let mut router = self.routers.for_mode(attempt.key_mode()).write();
                     for info in found {

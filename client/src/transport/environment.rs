@@ -42,6 +42,15 @@ pub trait Environment: Send + Sync {
     }
     /// Looks up the region that contains `key`.
     fn region(&self, key: Bytes, deadline: Instant) -> BoxFuture<'_, Result<RegionInfo>>;
+    /// Looks up at most `limit` regions, starting at `key`. By default it returns one.
+    fn regions_from(
+        &self,
+        key: Bytes,
+        _limit: usize,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Vec<RegionInfo>>> {
+        Box::pin(async move { Ok(vec![self.region(key, deadline).await?]) })
+    }
     /// Looks up the region that contains the keys just below `end`, which is unbounded if empty.
     fn region_below(&self, end: Bytes, deadline: Instant) -> BoxFuture<'_, Result<RegionInfo>>;
     /// Returns the stores that may be asked for a region. By default there are none.

@@ -26,7 +26,8 @@ const LEADER: u64 = 90;
 
 /// A hundred stores. s1 is silent, s2 has a removed replica that names s3, and s6 has a follower.
 struct Stores {
-    has_placement: bool,
+    /// The round trip to placement, unless it is down.
+    placement_ms: Option<u64>,
     has_leader: bool,
     asked: Mutex<Vec<u64>>,
 }
@@ -37,7 +38,8 @@ fn peer(store_id: u64) -> metapb::Peer {
 
 fn region_on(store: u64) -> metapb::Region {
     let region_epoch = Some(metapb::RegionEpoch { conf_ver: store, version: 1 });
-    metapb::Region { id: 1, region_epoch, peers: vec![peer(store)], ..Default::default() }
+    let end_key = "m".into();
+    metapb::Region { id: 1, end_key, region_epoch, peers: vec![peer(store)], ..Default::default() }
 }
 
 impl Environment for Stores {
@@ -57,8 +59,8 @@ impl Environment for Stores {
         sleep(duration).boxed()
     }
 
-    fn spawn(&self, _: BoxFuture<'static, ()>) {
-        panic!("a put has no background task");
+    fn spawn(&self, task: BoxFuture<'static, ()>) {
+        tokio::spawn(task);
     }
 
     fn send(
@@ -77,8 +79,8 @@ impl Environment for Stores {
 
     fn region(&self, _: Bytes, deadline: Instant) -> BoxFuture<'_, Result<RegionInfo>> {
         Box::pin(async move {
-            if self.has_placement {
-                sleep(Duration::from_millis(50)).await;
+            if let Some(ms) = self.placement_ms {
+                sleep(Duration::from_millis(ms)).await;
                 return Ok(RegionInfo {
                     region: region_on(LEADER).try_into().unwrap(),
                     leader: None,
@@ -87,6 +89,18 @@ impl Environment for Stores {
             sleep_until(deadline.into()).await;
             Err(Error::Unavailable { what: "placement".into(), last: "no response".into() })
         })
+    }
+
+    fn regions_from(
+        &self,
+        key: Bytes,
+        _: usize,
+        deadline: Instant,
+    ) -> BoxFuture<'_, Result<Vec<RegionInfo>>> {
+        let (start_key, end_key) = ("m".into(), Bytes::new());
+        let next = metapb::Region { id: 2, start_key, end_key, ..region_on(LEADER) };
+        let next = RegionInfo { region: next.try_into().unwrap(), leader: None };
+        self.region(key, deadline).map(|first| Ok(vec![first?, next])).boxed()
     }
 
     fn region_below(&self, end: Bytes, deadline: Instant) -> BoxFuture<'_, Result<RegionInfo>> {
@@ -118,7 +132,8 @@ impl Environment for Stores {
 
 /// Runs a put. Returns its result and the stores that were asked for the region.
 async fn put(has_placement: bool, has_leader: bool) -> (Result<()>, Vec<u64>) {
-    let stores = Arc::new(Stores { has_placement, has_leader, asked: Mutex::default() });
+    let placement_ms = has_placement.then_some(50);
+    let stores = Arc::new(Stores { placement_ms, has_leader, asked: Mutex::default() });
     let client = simulation::client(stores.clone(), ClientOptions::default(), TxnLimits::default());
     let result = client.with_deadline(Duration::from_secs(10)).put("key", "value").await;
     (result, stores.asked.lock().unwrap().clone())
@@ -141,4 +156,16 @@ async fn a_search_without_a_leader_repeats_and_ends_with_the_error_of_placement(
     let (result, asked) = put(false, false).await;
     assert!(matches!(result, Err(Error::Unavailable { .. })), "{result:?}");
     assert!((2..=8).contains(&asked.iter().filter(|store| **store == LEADER).count()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_routes_of_a_distant_placement_are_cached_although_the_stores_are_faster() {
+    let stores =
+        Arc::new(Stores { placement_ms: Some(400), has_leader: true, asked: Mutex::default() });
+    let client = simulation::client(stores.clone(), ClientOptions::default(), TxnLimits::default());
+    client.put("a", "value").await.unwrap();
+    assert!(std::mem::take(&mut *stores.asked.lock().unwrap()).contains(&LEADER));
+    sleep(Duration::from_millis(400)).await;
+    client.put("z", "value").await.unwrap();
+    assert!(stores.asked.lock().unwrap().is_empty());
 }
