@@ -14,7 +14,7 @@ use std::{
 use bytes::Bytes;
 use futures::{
     FutureExt as _, StreamExt as _, TryStreamExt as _,
-    future::{BoxFuture, join_all, select},
+    future::{BoxFuture, Either, join_all, select},
     stream,
 };
 use quorate_proto::{KeyRange, StoreId, Tso, history::tag_of, key};
@@ -25,7 +25,7 @@ use quorate_wire::{
 
 use super::{
     Demand, FeedError, FeedEvent, FeedMerger, FeedOptions, NextRound, PageBudget,
-    pacer::{Pacer, ROUND_INTERVAL},
+    pacer::{IDLE_INTERVAL, Pacer, ROUND_INTERVAL, idle_pause},
 };
 use crate::{
     base::{
@@ -37,18 +37,21 @@ use crate::{
     placement::Timestamp,
     raw::scan::lower_end,
     router::routers::KeyMode,
-    transport::{feed::mpsc, io::Io},
+    transport::{
+        feed::{OwnedSemaphorePermit, mpsc},
+        io::Io,
+    },
     txn::TxnOutcome,
 };
 
 const OPERATION: &str = "change_feed";
-/// Time between two rounds while nothing changes, or while the feed is blocked.
-const IDLE_INTERVAL: Duration = Duration::from_millis(200);
 /// How long locks may block the feed before their transactions are checked.
 const LOCK_CHECK_DELAY: Duration = Duration::from_millis(200);
 /// Time between two rounds while the consumer is behind. These rounds keep the stores' indexes from
 /// expiring.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a quiet round keeps its permit, so that a failed store does not block other feeds.
+const MAX_PERMIT_TIME: Duration = Duration::from_secs(1);
 /// Maximum number of regions whose leaders are looked up at the same time.
 const CONCURRENT_LOOKUPS: usize = 256;
 /// How long a feed waits for its [`PageBudget`] before it reports a stall.
@@ -71,6 +74,8 @@ pub(super) struct FeedDriver {
     /// Timeout of one read. It grows while reads are slow.
     read_timeout: Duration,
     pacer: Pacer,
+    /// True if the last wait for changes ended without any.
+    is_quiet: bool,
     /// The stores with a running long poll. When one returns, the others keep running: cancelling
     /// them would reset one HTTP/2 stream per store each time.
     polled_stores: BTreeSet<StoreId>,
@@ -155,6 +160,7 @@ impl FeedDriver {
             first_keys: BTreeMap::new(),
             read_timeout: client.inner.options.read_attempt.min(MAX_TIMEOUT),
             pacer: Pacer::default(),
+            is_quiet: false,
             polled_stores: BTreeSet::new(),
             poll_sender,
             ended_polls,
@@ -187,7 +193,9 @@ impl FeedDriver {
             else {
                 // This round keeps the stores' indexes from expiring. Ignore its error: a lasting
                 // one recurs in the first round after the consumer reads again.
-                let _ = self.round(false).await;
+                let permit =
+                    Arc::clone(&self.client.inner.quiet_round_permits).acquire_owned().await.ok();
+                let _ = self.round_with(permit, false).await;
                 continue;
             };
             let slot = slot.ok()?;
@@ -195,10 +203,11 @@ impl FeedDriver {
                 slot.send(Err(error));
                 continue;
             }
+            let permit = self.wait_for_permit(demand).await;
             // This round serves all requests so far.
             demand.round.notified().now_or_never();
             let started_at = io.now();
-            let outcome = match self.round(stalled >= LOCK_CHECK_DELAY).await {
+            let outcome = match self.round_with(permit, stalled >= LOCK_CHECK_DELAY).await {
                 Ok(outcome) => outcome,
                 Err(error) if error.is_retryable() => RoundOutcome::Blocked(error.to_string()),
                 Err(error) => {
@@ -247,6 +256,43 @@ impl FeedDriver {
                 (stalled, reported) = (Duration::ZERO, Duration::ZERO);
             }
         }
+    }
+
+    /// Makes a quiet feed wait for a permit, a change or a request for a round. However many quiet
+    /// feeds there are, the reads of an active one thus queue behind only a few of theirs.
+    async fn wait_for_permit(&mut self, demand: &Demand) -> Option<OwnedSemaphorePermit> {
+        if !std::mem::take(&mut self.is_quiet) {
+            return None;
+        }
+        let permit = pin!(Arc::clone(&self.client.inner.quiet_round_permits).acquire_owned());
+        let ended_poll = pin!(self.ended_polls.recv());
+        let request = pin!(demand.round.notified());
+        match select(permit, select(ended_poll, request)).await {
+            Either::Left((permit, _)) => permit.ok(),
+            Either::Right((Either::Left((store, _)), _)) => {
+                self.polled_stores.remove(&store?);
+                None
+            }
+            Either::Right((Either::Right(_), _)) => None,
+        }
+    }
+
+    /// Runs a round, and holds `permit` for at most [`MAX_PERMIT_TIME`].
+    async fn round_with(
+        &mut self,
+        permit: Option<OwnedSemaphorePermit>,
+        checks_locks: bool,
+    ) -> Result<RoundOutcome, FeedError> {
+        let client = self.client.clone();
+        let io = &client.inner.io;
+        let mut round = pin!(self.round(checks_locks));
+        if permit.is_some()
+            && let Some(outcome) = io.timeout_at(io.now() + MAX_PERMIT_TIME, round.as_mut()).await
+        {
+            return outcome;
+        }
+        drop(permit);
+        round.await
     }
 
     async fn wait_for_memory(&self) -> Result<(), FeedError> {
@@ -398,7 +444,7 @@ impl FeedDriver {
         outcome
     }
 
-    /// Waits until a store may have changes, for at most [`IDLE_INTERVAL`].
+    /// Waits until a store may have changes, for at most an [`idle_pause`].
     async fn wait_for_changes(&mut self) {
         let io = &self.client.inner.io;
         while let Ok(store) = self.ended_polls.try_recv() {
@@ -414,7 +460,9 @@ impl FeedDriver {
                 });
             }
         }
-        let ended = io.timeout_at(io.now() + IDLE_INTERVAL, self.ended_polls.recv()).await;
+        let pause = idle_pause(io.long_polls(), || io.random());
+        let ended = io.timeout_at(io.now() + pause, self.ended_polls.recv()).await;
+        self.is_quiet = ended.is_none();
         if let Some(store) = ended.flatten() {
             self.polled_stores.remove(&store);
         }

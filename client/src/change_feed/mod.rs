@@ -139,6 +139,7 @@ pub struct ChangeFeed {
     events: std::vec::IntoIter<FeedEvent>,
     position: Timestamp,
     trigger: FeedTrigger,
+    has_failed: bool,
 }
 
 /// Makes a [`ChangeFeed`] read the stores early. See [`ChangeFeed::trigger`].
@@ -218,7 +219,13 @@ impl Client {
         let (sender, batches) = mpsc::channel(1);
         let trigger = FeedTrigger(Arc::default());
         driver.spawn(sender, Arc::clone(&trigger.0));
-        Ok(ChangeFeed { batches, events: Vec::new().into_iter(), position, trigger })
+        Ok(ChangeFeed {
+            batches,
+            events: Vec::new().into_iter(),
+            position,
+            trigger,
+            has_failed: false,
+        })
     }
 }
 
@@ -247,10 +254,14 @@ impl Stream for ChangeFeed {
                 };
                 return Poll::Ready(Some(Ok(event)));
             }
-            match ready!(self.batches.poll_recv(cx)) {
-                Some(events) => self.events = events?.into_iter(),
-                None => return Poll::Ready(None),
+            if self.has_failed {
+                return Poll::Ready(None);
             }
+            // The task sends an error before it ends, unless its runtime drops it.
+            let batch = ready!(self.batches.poll_recv(cx));
+            let batch = batch.unwrap_or_else(|| Err(Error::runtime_ended().into()));
+            self.has_failed = batch.as_ref().is_err_and(|error| !error.is_retryable());
+            self.events = batch?.into_iter();
         }
     }
 }

@@ -7,6 +7,10 @@ use std::time::{Duration, Instant};
 
 /// Lower bound of the average time between two rounds.
 pub(super) const ROUND_INTERVAL: Duration = Duration::from_millis(10);
+/// Time between two rounds while nothing changes, or while the feed is blocked.
+pub(super) const IDLE_INTERVAL: Duration = Duration::from_millis(200);
+/// Upper bound of an [`idle_pause`].
+const MAX_IDLE_PAUSE: Duration = Duration::from_secs(6);
 /// Minimum time between any two rounds.
 const MIN_INTERVAL: Duration = Duration::from_millis(2);
 /// Slow rounds indicate busy stores. The interval then grows to this multiple of a round's average
@@ -58,6 +62,17 @@ impl Pacer {
             is_busy: self.credit < interval,
         }
     }
+}
+
+/// Returns how long a quiet feed waits for a change before it reads anyway. The pause grows with the
+/// `long_polls` of its client, whose quiet feeds thus make about 500 such reads a second. It is
+/// random then, so that feeds that were opened together do not read together.
+pub(super) fn idle_pause(long_polls: u64, random: impl FnOnce() -> u64) -> Duration {
+    let mean_ms = 2 * long_polls;
+    if Duration::from_millis(mean_ms) <= IDLE_INTERVAL {
+        return IDLE_INTERVAL;
+    }
+    Duration::from_millis(mean_ms / 2 + random() % mean_ms).min(MAX_IDLE_PAUSE)
 }
 
 #[cfg(test)]

@@ -23,3 +23,11 @@ fn rounds_are_early_only_after_idleness() {
     pacer.is_low_latency = true;
     assert_eq!(gaps(&mut pacer, &mut now)[2..], [15; 7]);
 }
+
+#[test]
+fn many_quiet_feeds_read_less_often() {
+    let pause_ms = |polls, random| idle_pause(polls, || random).as_millis();
+    assert_eq!([pause_ms(0, 7), pause_ms(100, 7)], [200, 200]);
+    assert_eq!([pause_ms(1_000, 0), pause_ms(1_000, 1_999)], [1_000, 2_999]);
+    assert_eq!(pause_ms(100_000, 0), 6_000);
+}

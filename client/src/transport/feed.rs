@@ -7,12 +7,18 @@ use quorate_wire::change_feed::{
     ReadRequest, Retry, WaitRequest, feed_source_client::FeedSourceClient,
     read_response::Result as ReadResult,
 };
+use quorate_wire::metadata::{self, MAX_STREAMS};
 // These need no runtime, so deterministic code may use them.
-pub(crate) use tokio::sync::{Notify, mpsc};
+pub(crate) use tokio::sync::{Notify, OwnedSemaphorePermit, mpsc};
 use tonic::{Code, Status};
 
 use super::io::Io;
 use crate::connection::{link::Link, path::PathHealth};
+
+/// The pause that replaces a long poll for which there is no connection.
+const UNPOLLED_INTERVAL: Duration = Duration::from_millis(200);
+/// The time after which a store ends a long poll without changes.
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Io {
     /// Sends a read. If the store does not respond, the result marks all of its routes as stale.
@@ -28,15 +34,18 @@ impl Io {
             // Refreshing a route needs the store's lane. Keep it open, so that both connections
             // detect a failure at the same time.
             self.connect(store);
-            let (link, mut source) = self.feed_source(store).await?;
+            let (link, mut source) = self.feed_source(store, 0).await?;
             let response = tokio::select! {
-                response = source.read(request) => response?.into_inner(),
+                response = source.read(request) => response?,
                 () = link.until(|state| state.health == PathHealth::Silent) => {
                     link.retire();
                     return Err(Status::unavailable("the store does not respond"));
                 }
             };
-            response.result.ok_or_else(|| Status::unknown("unrecognized change feed response"))
+            let max_streams = metadata::number(response.metadata(), MAX_STREAMS);
+            self.directory().long_polls.set_max_streams(store, max_streams);
+            let result = response.into_inner().result;
+            result.ok_or_else(|| Status::unknown("unrecognized change feed response"))
         };
         let status = match self.timeout_at(deadline, call).await {
             Some(Ok(result)) => return result,
@@ -56,17 +65,41 @@ impl Io {
         }
     }
 
-    /// Makes a long poll. Ignores any error: the next read gets it too, and handles it.
+    /// Polls until there may be changes. Ignores any error: the next read gets it too.
     pub(crate) async fn wait_for_feed(&self, store: StoreId, request: WaitRequest) {
         if let Self::Simulated(environment) = self {
-            environment.wait_for_feed(store, request).await;
-        } else if let Ok((_, mut source)) = self.feed_source(store).await {
-            let _ = source.wait(request).await;
+            return environment.wait_for_feed(store, request).await;
+        }
+        if let Some(slot) = self.directory().long_polls.acquire(store)
+            && let Ok((_, mut source)) = self.feed_source(store, slot.connection).await
+        {
+            // A late response probably reports no changes. Otherwise the next poll returns at once.
+            let mut sent_at = self.now();
+            while source.wait(request.clone()).await.is_ok()
+                && self.now() - sent_at >= LONG_POLL_TIMEOUT
+            {
+                sent_at = self.now();
+            }
+        } else {
+            self.sleep(UNPOLLED_INTERVAL).await;
         }
     }
 
-    async fn feed_source(&self, store: StoreId) -> Result<(Link, FeedSourceClient<Link>), Status> {
-        let link = self.directory().channel(store).await.map_err(Status::unavailable)?;
+    /// Returns the number of long polls on the connections of this client and its clones.
+    pub(crate) fn long_polls(&self) -> u64 {
+        match self {
+            Self::Network { .. } => self.directory().long_polls.count(),
+            Self::Simulated(_) => 0,
+        }
+    }
+
+    async fn feed_source(
+        &self,
+        store: StoreId,
+        connection: usize,
+    ) -> Result<(Link, FeedSourceClient<Link>), Status> {
+        let link =
+            self.directory().channel(store, connection).await.map_err(Status::unavailable)?;
         let source = FeedSourceClient::new(link.clone());
         Ok((link, source.max_decoding_message_size(MAX_FEED_RESPONSE_BYTES)))
     }

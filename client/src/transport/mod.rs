@@ -7,5 +7,6 @@ pub(crate) mod environment;
 pub(crate) mod feed;
 pub(crate) mod io;
 pub(crate) mod lane;
+mod long_polls;
 pub(crate) mod region_error;
 pub(crate) mod stores;

@@ -24,10 +24,13 @@ use tokio::{runtime::Handle, sync::OnceCell};
 use tonic::Code;
 use tracing::debug;
 
-use super::{addresses::StoreAddresses, lane::Lane};
+use super::{addresses::StoreAddresses, lane::Lane, long_polls::LongPolls};
 use crate::{
     base::options::ClientOptions,
-    connection::link::{Connector, Link},
+    connection::{
+        link::{Connector, Link},
+        runtime::RuntimeWatch,
+    },
     placement::PlacementClient,
     router::routers::Routers,
 };
@@ -47,15 +50,19 @@ pub(crate) struct StoreDirectory {
     placement: PlacementClient,
     routers: Arc<Routers>,
     runtime: Handle,
+    pub(super) runtime_watch: RuntimeWatch,
     /// See [`Client::in_background`](crate::Client::in_background).
     pub(crate) background_percent: Option<u8>,
     pub(super) addresses: Arc<StoreAddresses>,
     backoffs: Mutex<BTreeMap<StoreId, ReconnectBackoff>>,
-    /// The connections that change feeds share.
-    channels: Mutex<BTreeMap<StoreId, Arc<OnceCell<Link>>>>,
+    /// The numbered connections that change feeds share. Only long polls use those after the first.
+    channels: Mutex<BTreeMap<(StoreId, usize), ChannelSlot>>,
+    pub(super) long_polls: LongPolls,
     opened_lanes: AtomicUsize,
     last_store_start: Mutex<Option<Instant>>,
 }
+
+type ChannelSlot = Arc<OnceCell<Link>>;
 
 /// The reconnect backoff of an unreachable or unresponsive store.
 struct ReconnectBackoff {
@@ -76,11 +83,13 @@ impl StoreDirectory {
             options,
             placement,
             routers,
+            runtime_watch: RuntimeWatch::new(&runtime),
             runtime,
             background_percent: None,
             addresses,
             backoffs: Mutex::default(),
             channels: Mutex::default(),
+            long_polls: LongPolls::default(),
             opened_lanes: AtomicUsize::new(0),
             last_store_start: Mutex::default(),
         }
@@ -117,7 +126,7 @@ impl StoreDirectory {
         store: StoreId,
         request: LocateRequest,
     ) -> Option<LocateResponse> {
-        let response = LocatorClient::new(self.channel(store).await.ok()?).locate(request).await;
+        let response = LocatorClient::new(self.channel(store, 0).await.ok()?).locate(request).await;
         if response.as_ref().is_err_and(|status| status.code() != Code::Unimplemented) {
             self.forget_channel(store);
         }
@@ -150,11 +159,11 @@ impl StoreDirectory {
         connected.map_err(|why| format!("{store} at {address}: {why}"))
     }
 
-    /// Returns the shared connection to `store` for calls that use no lane, and opens it if needed.
-    pub(crate) async fn channel(&self, store: StoreId) -> Result<Link, String> {
+    /// Returns a shared connection to `store` for calls that use no lane, and opens it if needed.
+    pub(crate) async fn channel(&self, store: StoreId, number: usize) -> Result<Link, String> {
         let slot = {
             let mut channels = self.channels.lock();
-            let slot = channels.entry(store).or_default();
+            let slot = channels.entry((store, number)).or_default();
             if slot.get().is_some_and(|link| !link.is_usable()) {
                 *slot = Arc::default();
             }
@@ -170,9 +179,9 @@ impl StoreDirectory {
         slot.get_or_try_init(open).await.cloned()
     }
 
-    /// Makes the next call of [`Self::channel`] reconnect, because `store` may have a new address.
+    /// Makes the first [channel](Self::channel) reconnect, because `store` may have a new address.
     pub(crate) fn forget_channel(&self, store: StoreId) {
-        self.channels.lock().remove(&store);
+        self.channels.lock().remove(&(store, 0));
     }
 
     /// Returns the number of lanes that have connected. A lane counts before its first response.

@@ -407,3 +407,48 @@ async fn a_store_without_placement_tells_a_feed_to_look_for_other_leaders() {
     let result = response.into_inner().result;
     assert!(matches!(&result, Some(ReadResult::Retry(it)) if it.region_ids == [7]), "{result:?}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn quiet_feeds_leave_streams_for_an_active_one() {
+    follow_one_of_many_feeds(100, 8).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_client_can_open_all_feeds_that_a_store_allows() {
+    follow_one_of_many_feeds(4_096, 1_024).await;
+}
+
+/// Checks that one feed gets its commits until all others have advanced, and that none stalls.
+async fn follow_one_of_many_feeds(count: usize, streams: usize) {
+    let limit = format!("--limits-streams-per-connection={streams}");
+    let cluster = Cluster::start(ClusterShape::small().store_flag(&limit)).await;
+    let client = cluster.client().await;
+    let open =
+        |number: usize| client.change_feed(prefix(format!("{number}/")), FeedOptions::default());
+    let opening = futures::stream::iter(0..count).map(open).buffered(64);
+    let mut quiet: Vec<ChangeFeed> = opening.map(Result::unwrap).collect().await;
+    let (mut active, key) = (quiet.pop().unwrap(), format!("{}/key", count - 1));
+    let advance = |mut feed: ChangeFeed| async move {
+        for _ in 0..3 {
+            next_event(&mut feed).await.unwrap();
+        }
+        feed
+    };
+    let advanced = tokio::spawn(futures::future::join_all(quiet.into_iter().map(advance)));
+    let mut delays = Vec::new();
+    while delays.len() < 10 || !advanced.is_finished() {
+        let (at, committed_at) = (put(&client, &key, "1").await, std::time::Instant::now());
+        assert_eq!(next_commit(&mut active).await.unwrap().commit_ts, at);
+        delays.push(committed_at.elapsed());
+    }
+    let _quiet = advanced.await.unwrap();
+    eventually("long polls leave half of all streams free", RECOVERY_TIMEOUT, async || {
+        let page = cluster.stores[0].page("/metrics").unwrap().body;
+        let value = page.lines().find_map(|line| line.strip_prefix("quorate_store_connections "));
+        let open: usize = value.unwrap().parse().unwrap();
+        if open * streams >= 2 * count { Ok(()) } else { Err(format!("{open} connections")) }
+    })
+    .await;
+    delays.sort();
+    println!("median delay {:?}, longest {:?}", delays[delays.len() / 2], delays[delays.len() - 1]);
+}

@@ -13,6 +13,7 @@ use quorate_proto::{KeyRange, RegionId, Tso};
 use quorate_wire::change_feed::feed_source_server::{FeedSource, FeedSourceServer};
 use quorate_wire::change_feed::read_response::Result as ReadResult;
 use quorate_wire::change_feed::{ReadRequest, ReadResponse, WaitRequest, WaitResponse};
+use quorate_wire::metadata::MAX_STREAMS;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
@@ -50,10 +51,15 @@ const CLOSE_GAPS_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) struct FeedSourceService {
     handler: Arc<RequestHandler>,
     reader_permits: Arc<Semaphore>,
+    /// `limits.streams_per_connection`, by which clients spread their long polls.
+    max_streams: u32,
 }
 
 impl FeedSourceService {
-    pub(crate) fn start(handler: &Arc<RequestHandler>) -> Delivery<FeedSourceServer<Self>> {
+    pub(crate) fn start(
+        handler: &Arc<RequestHandler>,
+        max_streams: u32,
+    ) -> Delivery<FeedSourceServer<Self>> {
         let expiry_handler = Arc::clone(handler);
         handler.fatal.spawn(async move {
             loop {
@@ -66,6 +72,7 @@ impl FeedSourceService {
         Delivery(FeedSourceServer::new(Self {
             handler: Arc::clone(handler),
             reader_permits: readers,
+            max_streams,
         }))
     }
 
@@ -182,7 +189,9 @@ impl FeedSource for FeedSourceService {
         let result = timeout(self.handler.limits.timeout(), self.serve(request, quota)).await;
         let result =
             result.map_err(|_| Status::unavailable("the read of a change feed timed out"))?;
-        Ok(Response::new(ReadResponse { result: Some(result) }))
+        let mut response = Response::new(ReadResponse { result: Some(result) });
+        response.metadata_mut().insert(MAX_STREAMS, self.max_streams.into());
+        Ok(response)
     }
 
     async fn wait(&self, request: Request<WaitRequest>) -> Result<Response<WaitResponse>, Status> {
