@@ -8,6 +8,7 @@ mod checked;
 mod crashed_clients;
 mod edge_cases;
 mod erased_attempts;
+mod failed_calls;
 mod hot_keys;
 mod missing_primary;
 pub(crate) mod serializable;

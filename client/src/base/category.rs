@@ -72,7 +72,12 @@ impl Error {
                 Some(Cause::VersionTooLow) => ErrorCategory::VersionTooLow,
                 Some(Cause::TooOld { .. }) => ErrorCategory::TooOld,
                 Some(Cause::PermissionDenied) => ErrorCategory::PermissionDenied,
-                Some(Cause::Forked | Cause::PessimisticLockNotFound | Cause::StoreRemoved)
+                Some(
+                    Cause::Forked
+                    | Cause::PessimisticLockNotFound
+                    | Cause::RolledBack
+                    | Cause::StoreRemoved,
+                )
                 | None => ErrorCategory::Refused,
             },
         }

@@ -32,7 +32,8 @@ pub enum Error {
         /// Why the last attempt failed.
         last: String,
     },
-    /// An argument is invalid, such as an empty or oversized key.
+    /// An argument is invalid, such as an empty or oversized key, or the client has outlived its
+    /// runtime.
     #[error("invalid argument: {0}")]
     InvalidArgument(String),
     /// A server was unreachable. No key was written, and no administrative change was applied.
@@ -86,12 +87,20 @@ pub enum Error {
     },
 }
 
+/// The reason why a client no longer works.
+pub(crate) const RUNTIME_ENDED: &str = "the async runtime on which the client was connected has \
+    shut down; connect again on a runtime that outlives the client";
+
 /// The result of every operation.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
     /// The `operation` of an [`Error::Undetermined`] for a change of the cluster, such as a split.
     pub const ADMIN_CHANGE: &'static str = "administrative change";
+
+    pub(crate) fn runtime_ended() -> Self {
+        Self::InvalidArgument(RUNTIME_ENDED.to_owned())
+    }
 
     /// Returns true if the outcome of the write, or of a part of it, is unknown.
     pub fn is_undetermined(&self) -> bool {

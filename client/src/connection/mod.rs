@@ -4,3 +4,4 @@
 pub(crate) mod grpc;
 pub mod link;
 pub mod path;
+pub(crate) mod runtime;

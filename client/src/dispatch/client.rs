@@ -21,7 +21,7 @@ use tokio::runtime::Handle;
 
 use super::{
     execute::{Exchange, OperationKind, RegionLookup, RetryState},
-    undetermined::UndeterminedCommits,
+    undetermined::{TrackedCommit, UndeterminedCommits},
 };
 use crate::{
     base::{
@@ -45,13 +45,17 @@ pub type KvPair = (Bytes, Bytes);
 
 /// Maximum concurrent lookups of uncached regions.
 const MAX_LOOKUPS: usize = 4;
+/// Maximum lookups that still wait for placement after the stores have found their region.
+const MAX_LATE_LOOKUPS: usize = 16;
+/// Maximum concurrent rounds of change feeds that expect no changes.
+const MAX_QUIET_ROUNDS: usize = 32;
 /// Maximum concurrent watch polls: half of a store's request limit per stream.
 const MAX_POLLS: usize = 2_048;
 
 /// A key-value client of one cluster. Cheap to clone; all clones share connections and caches.
 ///
-/// Its connections run on the tokio runtime on which it was created, so it must not outlive that
-/// runtime.
+/// Its connections run on the tokio runtime on which it was created. Once that has shut down,
+/// calls fail with [`Error::InvalidArgument`].
 ///
 /// # Retries
 /// Calls are retried until their deadline. Each write carries an operation id, so it is applied
@@ -109,6 +113,8 @@ pub(crate) struct Inner {
     pub(crate) io: Io,
     pub(crate) routers: Arc<Routers>,
     pub(crate) lookup_permits: Arc<Semaphore>,
+    pub(super) late_lookup_permits: Arc<Semaphore>,
+    pub(crate) quiet_round_permits: Arc<Semaphore>,
     pub(crate) poll_permits: Arc<Semaphore>,
     pub(crate) pending_lookups: Arc<PendingLookups>,
     /// When placement last failed to serve a lookup in time, unless it has served one since.
@@ -116,6 +122,8 @@ pub(crate) struct Inner {
     pub(crate) replica_selector: Arc<ReplicaSelector>,
     pub(crate) operation_ids: Arc<OperationIdIssuer>,
     pub(crate) undetermined: Arc<UndeterminedCommits>,
+    /// See [`Client::track_commit`].
+    pub(crate) tracked_commit: Option<Arc<Mutex<TrackedCommit>>>,
     round_robin: Arc<AtomicUsize>,
 }
 
@@ -261,11 +269,14 @@ impl Client {
                 txn_limits,
                 routers,
                 lookup_permits: Semaphore::new(MAX_LOOKUPS).into(),
+                late_lookup_permits: Semaphore::new(MAX_LATE_LOOKUPS).into(),
+                quiet_round_permits: Semaphore::new(MAX_QUIET_ROUNDS).into(),
                 pending_lookups: Arc::default(),
                 placement_missed_at: Arc::default(),
                 replica_selector: Arc::default(),
                 operation_ids: OperationIdIssuer::new(&io).into(),
                 undetermined: Arc::default(),
+                tracked_commit: None,
                 round_robin: Arc::default(),
                 io,
             }),

@@ -23,7 +23,7 @@ use super::client::Inner;
 use crate::{
     base::{
         backoff::{BackoffKind, RetryDelays},
-        error::{Error, Result},
+        error::{Error, RUNTIME_ENDED, Result},
         options::{MAX_TIMEOUT, ReadFrom},
         trace::traced,
     },
@@ -59,6 +59,8 @@ pub(crate) enum RegionLookup {
 
 /// Time reserved before the deadline for a final check of a blocking lock (three round trips).
 const LAST_LOCK_CHECK: Duration = Duration::from_millis(200);
+/// The upper bound of that time if round trips are slow.
+const SLOW_LOCK_CHECK: Duration = Duration::from_secs(2);
 
 /// The deadline of an operation and its state across attempts.
 pub(crate) struct RetryState {
@@ -179,8 +181,10 @@ impl RetryState {
 
     /// Waits for another transaction's lock. Gives up if the next check might not finish in time,
     /// so that the caller can report the blocking lock instead of a generic timeout.
-    pub(crate) async fn pause_for_lock(&mut self, io: &Io) -> Result<()> {
-        self.pause_before(io, self.last_check(), BackoffKind::Ordinary, Duration::ZERO).await
+    /// `check_time` is the duration of the previous check.
+    pub(crate) async fn pause_for_lock(&mut self, io: &Io, check_time: Duration) -> Result<()> {
+        let end = self.last_check().min(self.deadline - (2 * check_time).min(SLOW_LOCK_CHECK));
+        self.pause_before(io, end, BackoffKind::Ordinary, Duration::ZERO).await
     }
 
     /// Waits for a reservation as for a lock. The delays are short, because a refusal is cheap and
@@ -189,7 +193,8 @@ impl RetryState {
         self.pause_before(io, self.last_check(), BackoffKind::Election, Duration::ZERO).await
     }
 
-    fn last_check(&self) -> Instant {
+    /// Returns the time after which the check of a lock may not finish.
+    pub(crate) fn last_check(&self) -> Instant {
         self.deadline - (self.time_limit / 2).min(LAST_LOCK_CHECK)
     }
 
@@ -282,6 +287,7 @@ impl Inner {
         make: &RequestBuilder<'_>,
     ) -> Result<Exchange> {
         loop {
+            self.io.check_runtime().inspect_err(|_| attempt.last_error = RUNTIME_ENDED.into())?;
             let route = match self.cached_route(attempt.key_mode(), lookup) {
                 Some(route) => route,
                 None => self.fetch_route(attempt, lookup).await?,

@@ -33,6 +33,26 @@ impl UndeterminedCommit {
     }
 }
 
+/// The state of a [`CommitTracker`](crate::CommitTracker).
+#[derive(Debug, Default)]
+pub(crate) struct TrackedCommit {
+    pub(crate) progress: CommitProgress,
+    /// True once no further commit may begin.
+    pub(crate) is_closed: bool,
+}
+
+/// How far a tracked commit has come.
+#[derive(Clone, Debug, Default)]
+pub(crate) enum CommitProgress {
+    /// No attempt so far can commit.
+    #[default]
+    NotApplied,
+    /// The attempt with this start timestamp may commit.
+    Sent(Tso, UndeterminedCommit),
+    /// Holds the commit timestamp.
+    Committed(Tso),
+}
+
 /// The undetermined commits of a client and its clones.
 #[derive(Default)]
 pub(crate) struct UndeterminedCommits(Mutex<Records>);

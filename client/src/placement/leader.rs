@@ -30,6 +30,7 @@ use crate::{
     connection::{
         grpc::{endpoint, strip_scheme},
         link::{Alarm, Link},
+        runtime::RuntimeWatch,
     },
 };
 
@@ -39,6 +40,8 @@ mod tests;
 
 /// Timeout of one attempt, because a member may be paused or partitioned.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The minimum time for asking who has rejected a call, even if its deadline passes meanwhile.
+const MIN_IDENTITY_TIMEOUT: Duration = Duration::from_millis(200);
 /// Maximum number of cached member addresses.
 const MAX_ENDPOINTS: usize = 64;
 
@@ -46,6 +49,7 @@ const MAX_ENDPOINTS: usize = 64;
 pub(super) struct LeaderClient {
     options: PlacementOptions,
     runtime: Handle,
+    pub(super) runtime_watch: RuntimeWatch,
     pub(super) dialer: Dialer,
     /// Direct connections to all members, for discovery.
     pub(super) channels: Mutex<BTreeMap<Arc<str>, Channel>>,
@@ -76,6 +80,7 @@ impl LeaderClient {
             endpoints.iter().map(|address| strip_scheme(address.trim()).to_owned()).collect();
         let core = Self {
             options,
+            runtime_watch: RuntimeWatch::new(&runtime),
             runtime,
             dialer,
             channels: Mutex::default(),
@@ -226,6 +231,7 @@ impl LeaderClient {
         F: FnOnce(Link) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
+        self.runtime_watch.check().map_err(PlacementFailure::Final)?;
         let lost = |why: &str| Err(PlacementFailure::Lost(why.to_owned()));
         let link = match tokio::time::timeout_at(until.into(), self.link()).await {
             Ok(Ok(link)) => link,
@@ -241,14 +247,20 @@ impl LeaderClient {
             Ok(Err(status)) => classify(operation, &leader, &status),
             Err(_) => return lost(&format!("{leader}: no response in time")),
         };
-        if let PlacementFailure::Final(_) | PlacementFailure::NotReady(_) = failure
-            && let Ok(members) =
-                get_members(link, until.min(Instant::now() + GET_MEMBERS_TIMEOUT)).await
-            && let Err(wrong_cluster) = self.check_cluster(&leader, &members)
-        {
-            return lost(&wrong_cluster.to_string());
+        if let PlacementFailure::Redirect(..) | PlacementFailure::Lost(_) = failure {
+            return Err(failure);
         }
-        Err(failure)
+        let now = Instant::now();
+        let until = until.clamp(now + MIN_IDENTITY_TIMEOUT, now + GET_MEMBERS_TIMEOUT);
+        match get_members(link, until).await.map_err(|it| classify(operation, &leader, &it)) {
+            Ok(members) => match self.check_cluster(&leader, &members) {
+                Ok(()) => Err(failure),
+                Err(wrong_cluster) => lost(&wrong_cluster.to_string()),
+            },
+            // The member refuses every call of this client.
+            Err(PlacementFailure::Final(_)) => Err(failure),
+            Err(unidentified) => Err(unidentified),
+        }
     }
 
     /// Returns the channel to a member, which connects on first use.

@@ -63,6 +63,7 @@ impl LeaderClient {
     pub(super) async fn link(&self) -> Result<Link, String> {
         let mut links = self.link.subscribe();
         loop {
+            self.runtime_watch.check().map_err(|error| error.to_string())?;
             let current = links.borrow_and_update().clone();
             if let Ok(link) = current
                 && link.is_usable()

@@ -73,7 +73,8 @@ impl TimestampQueue {
         };
         match tokio::time::timeout(timeout, request).await {
             Ok(Some(timestamp)) => Ok(timestamp),
-            Ok(None) | Err(_) => Err(Error::Timeout {
+            Ok(None) => Err(Error::runtime_ended()),
+            Err(_) => Err(Error::Timeout {
                 operation: "timestamp",
                 after: timeout,
                 last: "placement returned no timestamp".to_owned(),

@@ -88,6 +88,15 @@ impl Io {
         }
     }
 
+    /// Fails if the runtime of the connections to the stores has shut down.
+    #[inline]
+    pub(crate) fn check_runtime(&self) -> Result<()> {
+        match self {
+            Self::Network { stores, .. } => stores.directory().runtime_watch.check(),
+            Self::Simulated(_) => Ok(()),
+        }
+    }
+
     /// Runs `task` in the background.
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
         match self {
@@ -190,7 +199,7 @@ impl Io {
             Self::Network { placement, .. } => {
                 placement.regions_until(key, Bytes::new(), limit, deadline).await
             }
-            Self::Simulated(environment) => Ok(vec![environment.region(key, deadline).await?]),
+            Self::Simulated(environment) => environment.regions_from(key, limit, deadline).await,
         }
     }
 

@@ -74,6 +74,8 @@ pub(super) struct Committer {
     primary: Bytes,
     /// Keys that were locked pessimistically, at the start timestamp.
     pessimistic_keys: BTreeSet<Bytes>,
+    /// True if any key may have a pessimistic lock, even one that was never reported as granted.
+    is_pessimistic: bool,
     keys: usize,
     protocol: CommitProtocol,
     /// The earliest commit timestamp that the transaction's locks allow.
@@ -115,6 +117,7 @@ impl Committer {
             start,
             primary: mutations[0].key.clone(),
             pessimistic_keys: BTreeSet::new(),
+            is_pessimistic: false,
             keys: mutations.len(),
             protocol,
             min_commit_ts: start.next(),
@@ -132,13 +135,13 @@ impl Committer {
         }
     }
 
-    /// Records the pessimistic locks that the transaction holds, and the primary that they name.
+    /// Makes the commit pessimistic, with the granted locks and the primary that they name.
     pub(super) fn with_pessimistic_locks(
         self,
         primary: Bytes,
         pessimistic_keys: BTreeSet<Bytes>,
     ) -> Self {
-        Self { primary, may_hold_locks: !pessimistic_keys.is_empty(), pessimistic_keys, ..self }
+        Self { primary, may_hold_locks: true, is_pessimistic: true, pessimistic_keys, ..self }
     }
 
     /// Restricts the commit to timestamps that the client chooses, so that it can validate them.
@@ -157,7 +160,7 @@ impl Committer {
 
     /// Returns true if the store can use a commit timestamp that the client proposes.
     pub(super) fn can_propose_commit_ts(&self) -> bool {
-        self.protocol == CommitProtocol::OnePhase && self.pessimistic_keys.is_empty()
+        self.protocol == CommitProtocol::OnePhase && !self.is_pessimistic
     }
 
     /// Proposes a commit timestamp for 1PC. The store fetches its own only if the keys were read at
@@ -192,7 +195,6 @@ impl Committer {
             true => PessimisticAction::DoPessimisticCheck.into(),
             false => PessimisticAction::DoConstraintCheck.into(),
         };
-        let is_pessimistic_txn = !self.pessimistic_keys.is_empty();
         // The region may have split since the protocol was chosen.
         let try_one_pc = self.protocol == CommitProtocol::OnePhase && mutations.len() == all.len();
         let earliest = self.proposed_commit_ts.unwrap_or(self.start.next()).0;
@@ -205,10 +207,10 @@ impl Committer {
         PrewriteRequest {
             pessimistic_actions: mutations
                 .iter()
-                .filter(|_| is_pessimistic_txn)
+                .filter(|_| self.is_pessimistic)
                 .map(action)
                 .collect(),
-            for_update_ts: if is_pessimistic_txn { self.start.0 } else { 0 },
+            for_update_ts: if self.is_pessimistic { self.start.0 } else { 0 },
             primary_lock: primary.clone(),
             start_version: self.start.0,
             txn_size: all.len() as u64,

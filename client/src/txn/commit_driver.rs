@@ -2,7 +2,6 @@
 //! small.
 
 use std::{
-    collections::BTreeSet,
     pin::pin,
     sync::atomic::{AtomicBool, Ordering},
     time::Instant,
@@ -22,6 +21,7 @@ use super::{
     call::{RegionResponse, TxnCall},
     commit::{CommitStep, Committer, with_alignment},
     error::TxnResult,
+    lock_set::LockSet,
     pessimistic::TxnStart,
     read_set::ReadSet,
     resolve::LockResolver,
@@ -45,8 +45,8 @@ pub(super) struct CommitDriver {
     pub(super) txn_start: TxnStart,
     /// The primary key, which is one of the mutations.
     pub(super) primary: Bytes,
-    /// Keys that the transaction has locked pessimistically, or has tried to.
-    pub(super) locked_keys: BTreeSet<Bytes>,
+    /// The pessimistic locks, all of which are on keys of the mutations.
+    pub(super) locks: LockSet,
     /// The transaction's writes, sorted by key. Never empty.
     pub(super) mutations: Vec<Mutation>,
     /// The reads of a serializable transaction that prewrite does not check.
@@ -118,7 +118,7 @@ fn bytes(mutation: &Mutation) -> usize {
 impl CommitDriver {
     /// Commits the transaction and returns its commit timestamp.
     pub(super) fn run(self) -> BoxFuture<'static, TxnResult<Tso>> {
-        let needs_cleanup = AtomicBool::new(!self.locked_keys.is_empty());
+        let needs_cleanup = AtomicBool::new(!self.locks.is_empty());
         let (start_ts, keys) = (self.txn_start.start.0, self.mutations.len());
         let running = RunningCommit { driver: self, needs_cleanup };
         let commit = Box::pin(async move {
@@ -130,6 +130,8 @@ impl CommitDriver {
                 Either::Right(_) => unreachable!("the heartbeat loop never returns"),
             };
             needs_cleanup.store(false, Ordering::Relaxed);
+            let result = commit_result.result.as_ref().map(|at| Some(*at));
+            driver.client.track_result(driver.txn_start.start, result);
             if commit_result.may_hold_locks {
                 let inner = &driver.client.inner;
                 // The locks must be released even if the caller's time is up.
@@ -166,10 +168,7 @@ impl CommitDriver {
             Ok(commit) => commit,
             Err(error) => {
                 debug!(%error, "commit failed");
-                return CommitResult {
-                    result: Err(error),
-                    may_hold_locks: !self.locked_keys.is_empty(),
-                };
+                return CommitResult { result: Err(error), may_hold_locks: !self.locks.is_empty() };
             }
         };
         let mut step = commit.next();
@@ -192,7 +191,8 @@ impl CommitDriver {
                 CommitStep::Failed(error) => {
                     debug!(protocol = commit.protocol_name(), %error, "commit failed");
                     if error.is_undetermined() {
-                        self.remember_undetermined(&commit);
+                        let record = self.record(&commit);
+                        self.client.inner.undetermined.insert(self.txn_start.start, record);
                     }
                     // If the outcome is unknown, the transaction may have committed, so do not roll
                     // back its locks.
@@ -203,10 +203,10 @@ impl CommitDriver {
         }
     }
 
-    fn remember_undetermined(&self, commit: &Committer) {
+    /// Returns what is needed to settle the commit later.
+    fn record(&self, commit: &Committer) -> UndeterminedCommit {
         let secondaries = commit.deciding_secondaries(&self.mutations);
-        let record = UndeterminedCommit::new(&self.primary, &secondaries, commit.known_gap_ts());
-        self.client.inner.undetermined.insert(self.txn_start.start, record);
+        UndeterminedCommit::new(&self.primary, &secondaries, commit.known_gap_ts())
     }
 
     async fn fresh_commit_ts(&self) -> Result<Tso, Error> {
@@ -278,11 +278,14 @@ impl CommitDriver {
                 secondaries = partitions.concat();
             }
         }
-        let (start, held) = (self.txn_start.start, self.locked_keys.clone());
+        let start = self.txn_start.start;
         // The timestamp of an async commit is derived from its locks, and may not be unique.
         let async_keys = if is_aligned { 0 } else { inner.txn_limits.async_keys };
-        let mut commit = Committer::new(start, &self.mutations, parts, async_keys)
-            .with_pessimistic_locks(self.primary.clone(), held);
+        let mut commit = Committer::new(start, &self.mutations, parts, async_keys);
+        if !self.locks.is_empty() {
+            commit =
+                commit.with_pessimistic_locks(self.primary.clone(), self.locks.granted.clone());
+        }
         if self.unchecked_reads.is_some() {
             commit.require_validation();
         }
@@ -291,6 +294,10 @@ impl CommitDriver {
         }
         has_prewritten.store(true, Ordering::Relaxed);
         while !to_prewrite.is_empty() {
+            if let Err(error) = self.client.track_prewrite(start, || self.record(&commit)) {
+                commit.fail(error);
+                break;
+            }
             let parts = {
                 let make = |mutations: &[Mutation], context| {
                     let lock_ttl = lock_ttl_ms(&self.client, self.txn_start.instant);

@@ -50,8 +50,9 @@ pub enum TxnError {
         /// The key that already exists.
         key: Bytes,
     },
-    /// Another client rolled the transaction back, because it appeared to be abandoned.
-    #[error("rolled back by another client: {reason}; run it again")]
+    /// The transaction was rolled back: by another client, because it appeared to be abandoned, or
+    /// by this one, because its commit could not finish.
+    #[error("the transaction was rolled back: {reason}; run it again")]
     RolledBack {
         /// A description of the cause.
         reason: String,
@@ -164,7 +165,7 @@ pub(super) fn from_key_error(operation: &'static str, error: kvrpcpb::KeyError) 
     }
     let reason = [error.abort, error.retryable].into_iter().find(|message| !message.is_empty());
     let reason = reason.unwrap_or_else(|| "the store gave no reason".to_owned());
-    if reason::classify(&reason) == Some(Cause::PessimisticLockNotFound) {
+    if let Some(Cause::PessimisticLockNotFound | Cause::RolledBack) = reason::classify(&reason) {
         // The error's own text ends with the same advice.
         return TxnError::RolledBack { reason: reason.replace("; run it again", "") };
     }
@@ -190,6 +191,6 @@ pub(super) fn blocked_by(lock: &kvrpcpb::LockInfo) -> TxnError {
 }
 
 fn lock_expired(key: &Bytes) -> TxnError {
-    let reason = format!("its lock on {} had expired", display(key));
+    let reason = format!("another client has resolved its lock on {}", display(key));
     TxnError::RolledBack { reason }
 }

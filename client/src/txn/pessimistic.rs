@@ -10,7 +10,7 @@
 //! sending its own.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{Arc, Weak},
     time::Instant,
 };
@@ -23,14 +23,15 @@ use quorate_wire::kvrpcpb::{
 };
 
 use super::{
-    TxnError, TxnResult, TxnShared,
+    RESERVED_TIMESTAMPS, TxnError, TxnResult, TxnShared,
     call::RegionResponse,
     commit_driver::{heartbeat, heartbeat_interval, lock_ttl_ms},
     error::from_key_error,
     lock::TxnOutcome,
+    lock_set::LockSet,
     resolve::LockResolver,
 };
-use crate::base::error::Error;
+use crate::{base::error::Error, dispatch::execute::RetryState};
 
 const OPERATION: &str = "get_for_update";
 /// Maximum keys in one lock request.
@@ -38,18 +39,6 @@ const MAX_KEYS: usize = 64;
 /// Conflicts on its first lock after which a serializable transaction stops advancing its start.
 /// A key that is written in every round trip can be locked only with a reservation.
 const MAX_ADVANCES: u32 = 100;
-
-/// The keys that a transaction has locked or tried to lock.
-#[derive(Clone, Debug, Default)]
-pub(super) struct PessimisticLocks {
-    /// The first locked key, which is the transaction's primary.
-    pub(super) primary: Option<Bytes>,
-    pub(super) keys: BTreeSet<Bytes>,
-    /// True if a lock request has had no response, and so may still take its locks.
-    pub(super) is_in_doubt: bool,
-    /// True once the heartbeat task is running.
-    has_heartbeat_task: bool,
-}
 
 /// The start of a transaction.
 #[derive(Clone, Copy, Debug)]
@@ -102,37 +91,17 @@ impl TxnShared {
     ) -> TxnResult<(usize, PessimisticLockResponse)> {
         let client = &self.client;
         let mut attempt = client.inner.txn_retry_state(OPERATION);
-        let (requested, mut advances) = (keys, 0);
+        let mut advances = 0;
+        // An earlier request without a response may have named another primary. A store replaces
+        // the lock that it left only for a later `for_update_ts`, which takes a second request.
+        let mut must_replace = self
+            .with_pending(|pending| keys.iter().any(|key| pending.locks.in_doubt.contains(key)))?;
+        let mut replaces = false;
         loop {
-            let txn_start = *self.txn_start.lock();
-            // Record the keys before sending the request. Whatever the response, the commit then
-            // fails if one has changed, and ending the transaction releases the locks.
-            let (primary, is_first, was_in_doubt) = self.with_pending(|pending| {
-                keys.iter().for_each(|key| pending.writes.lock(key.clone()));
-                pending.locks.keys.extend(keys.iter().cloned());
-                let was_in_doubt = std::mem::replace(&mut pending.locks.is_in_doubt, true);
-                let primary = pending.locks.primary.get_or_insert_with(|| keys[0].clone());
-                (primary.clone(), pending.locks.keys.len() == requested.len(), was_in_doubt)
-            })?;
-            let request = |region_end: &Bytes| PessimisticLockRequest {
-                primary_lock: primary.clone(),
-                is_first_lock: is_first,
-                ..self.lock_request(txn_start, keys_before(keys, region_end))
-            };
-            let (mut response, sent) =
-                match client.inner.call(&mut attempt, &keys[0], request).await? {
-                    RegionResponse::Response(response, end) => (response, keys_before(keys, &end)),
-                    RegionResponse::TooLarge(reason) => {
-                        return Err(Error::Refused { operation: OPERATION, reason }.into());
-                    }
-                };
-            let is_in_doubt = was_in_doubt || attempt.maybe_applied;
-            self.with_pending(|pending| pending.locks.is_in_doubt = is_in_doubt)?;
+            let (mut response, sent) = self.request_locks(&mut attempt, keys, replaces).await?;
             match response.errors.pop() {
-                None => {
-                    self.on_locked(txn_start, primary)?;
-                    return Ok((sent.len(), response));
-                }
+                None if must_replace && !replaces => (keys, replaces) = (sent, true),
+                None => return Ok((sent.len(), response)),
                 Some(KeyError { locked: Some(lock), .. }) => {
                     client.resolve_locks(&mut attempt, vec![lock], LockResolver::Writer).await?;
                 }
@@ -144,43 +113,77 @@ impl TxnShared {
                     let error = from_key_error(OPERATION, error);
                     let is_conflict = matches!(error, TxnError::Conflict { .. });
                     advances += 1;
-                    let may_advance =
-                        is_first && !(self.is_serializable() && advances > MAX_ADVANCES);
+                    let may_advance = !(self.is_serializable() && advances > MAX_ADVANCES);
                     if !(is_conflict && may_advance && self.advance_start().await?) {
-                        return Err(into_rollback(error));
+                        return Err(error);
                     }
-                    if is_in_doubt {
-                        self.release_locks(txn_start.start, requested.iter().cloned(), is_in_doubt);
-                    }
+                    must_replace = false;
                 }
             }
         }
     }
 
-    fn lock_request(&self, txn_start: TxnStart, keys: &[Bytes]) -> PessimisticLockRequest {
-        let (start, op) = (txn_start.start, Op::PessimisticLock.into());
+    /// Requests those of `keys` that lie in the region of the first, and records the result. Returns
+    /// the response and those keys.
+    async fn request_locks<'k>(
+        self: &Arc<Self>,
+        attempt: &mut RetryState,
+        keys: &'k [Bytes],
+        replaces: bool,
+    ) -> TxnResult<(PessimisticLockResponse, &'k [Bytes])> {
+        let (inner, txn_start) = (&self.client.inner, *self.txn_start.lock());
+        let (primary, new_in_doubt) = self.with_pending(|pending| {
+            (pending.locks.primary.clone(), pending.locks.on_request(keys))
+        })?;
+        let (start, op, deadline) = (txn_start.start, Op::PessimisticLock.into(), attempt.deadline);
         let lock = |key: &Bytes| Mutation { op, key: key.clone(), ..Mutation::default() };
-        PessimisticLockRequest {
-            context: txn_start.context(),
-            mutations: keys.iter().map(lock).collect(),
-            start_version: start.0,
-            lock_ttl: lock_ttl_ms(&self.client, txn_start.instant),
-            for_update_ts: start.0,
-            return_values: true,
-            // With zero, readers cannot push the commit, which would void a validation.
-            min_commit_ts: if self.is_serializable() { 0 } else { start.next().0 },
-            ..PessimisticLockRequest::default()
+        let request = |region_end: &Bytes| {
+            // The store must report the holder before the request times out.
+            let time_left = deadline.saturating_duration_since(inner.io.now());
+            let max_wait = time_left.min(inner.options.read_attempt) / 2;
+            PessimisticLockRequest {
+                context: txn_start.context(),
+                mutations: keys_before(keys, region_end).iter().map(lock).collect(),
+                primary_lock: primary.as_ref().unwrap_or(&keys[0]).clone(),
+                is_first_lock: primary.is_none(),
+                start_version: start.0,
+                lock_ttl: lock_ttl_ms(&self.client, txn_start.instant),
+                // The transaction has reserved `start + 1`.
+                for_update_ts: if replaces { start.next().0 } else { start.0 },
+                // Zero would select the store's default.
+                wait_timeout: (max_wait.as_millis() as i64).max(1),
+                return_values: true,
+                // With zero, readers cannot push the commit, which would void a validation.
+                min_commit_ts: if self.is_serializable() { 0 } else { start.next().0 },
+                ..PessimisticLockRequest::default()
+            }
+        };
+        let result = inner.call(attempt, &keys[0], request).await.and_then(|result| match result {
+            RegionResponse::Response(response, end) => Ok((response, keys_before(keys, &end))),
+            RegionResponse::TooLarge(reason) => {
+                Err(Error::Refused { operation: OPERATION, reason })
+            }
+        });
+        if let Ok((response, sent)) = &result
+            && response.errors.is_empty()
+        {
+            self.on_granted(txn_start, sent)?;
         }
+        if !attempt.maybe_applied {
+            self.with_pending(|pending| pending.locks.on_response(&new_in_doubt))?;
+        }
+        Ok(result?)
     }
 
-    /// Fixes the start timestamp and keeps the new locks alive.
-    fn on_locked(self: &Arc<Self>, txn_start: TxnStart, primary: Bytes) -> TxnResult<()> {
+    /// Fixes the start timestamp, adds `keys` to the commit, and keeps their locks alive.
+    fn on_granted(self: &Arc<Self>, txn_start: TxnStart, keys: &[Bytes]) -> TxnResult<()> {
         self.txn_start.lock().is_fixed = true;
-        let had_heartbeat_task = self.with_pending(|pending| {
-            std::mem::replace(&mut pending.locks.has_heartbeat_task, true)
+        let is_first = self.with_pending(|pending| {
+            keys.iter().for_each(|key| pending.writes.lock(key.clone()));
+            pending.locks.on_granted(keys)
         })?;
-        if !had_heartbeat_task {
-            self.keep_alive(txn_start.start, txn_start.instant, primary);
+        if is_first {
+            self.keep_alive(txn_start.start, txn_start.instant, keys[0].clone());
         }
         Ok(())
     }
@@ -188,14 +191,23 @@ impl TxnShared {
     /// Replaces the start timestamp with a fresh one. Returns false if the transaction has already
     /// read something.
     async fn advance_start(&self) -> TxnResult<bool> {
-        let at = self.client.inner.io.now();
-        let start = self.client.inner.io.timestamp().await?;
-        let mut txn_start = self.txn_start.lock();
-        let can_advance = !txn_start.is_fixed;
-        if can_advance {
-            *txn_start = TxnStart { start, instant: at, ..*txn_start };
+        if self.txn_start.lock().is_fixed {
+            return Ok(false);
         }
-        Ok(can_advance)
+        let inner = &self.client.inner;
+        let instant = inner.io.now();
+        let start = inner.io.timestamps(1 + RESERVED_TIMESTAMPS, inner.options.deadline).await?;
+        let replaced = self.with_pending(|pending| {
+            let mut txn_start = self.txn_start.lock();
+            let old = *txn_start;
+            (!old.is_fixed).then(|| {
+                *txn_start = TxnStart { start, instant, ..old };
+                (old.start, pending.locks.take_in_doubt(|_| true))
+            })
+        })?;
+        let Some((old_start, locks)) = replaced else { return Ok(false) };
+        self.release_locks(old_start, &locks);
+        Ok(true)
     }
 
     /// Spawns a task that sends heartbeats to the primary lock until the transaction ends.
@@ -213,20 +225,15 @@ impl TxnShared {
         });
     }
 
-    /// Releases the pessimistic locks on the sorted `keys` in the background. If that fails, another
-    /// client resolves them after their TTL expires. Nothing may commit with this `start`.
-    pub(super) fn release_locks(
-        &self,
-        start: Tso,
-        keys: impl IntoIterator<Item = Bytes>,
-        is_in_doubt: bool,
-    ) {
-        let (io, keys) = (&self.client.inner.io, Vec::from_iter(keys));
-        if keys.is_empty() {
+    /// Releases `locks` in the background. If that fails, another client resolves them after their
+    /// TTL expires. The transaction `start` must not commit any of their keys.
+    pub(super) fn release_locks(&self, start: Tso, locks: &LockSet) {
+        if locks.is_empty() {
             return;
         }
-        let client = self.client.for_cleanup();
-        if is_in_doubt {
+        let (io, client) = (&self.client.inner.io, self.client.for_cleanup());
+        let keys: Vec<Bytes> = locks.granted.union(&locks.in_doubt).cloned().collect();
+        if !locks.in_doubt.is_empty() {
             // Only rollback records stop a request that is late, or waits at its store.
             return io.spawn(client.finish_keys(start, keys, None));
         }
@@ -251,38 +258,11 @@ fn keys_before<'a>(keys: &'a [Bytes], end: &Bytes) -> &'a [Bytes] {
     &keys[..keys.partition_point(|key| end.is_empty() || key < end)]
 }
 
-/// Converts a store's rejection to `RolledBack`, because the rejection affects the whole
-/// transaction. A missing role stays a refusal, because a retry would not help.
-fn into_rollback(error: TxnError) -> TxnError {
-    match error {
-        TxnError::Failed(error) if error.is_permission_denied() => TxnError::Failed(error),
-        TxnError::Failed(Error::Refused { reason, .. }) => TxnError::RolledBack { reason },
-        error => error,
-    }
-}
-
 impl Drop for TxnShared {
     fn drop(&mut self) {
         if let Some(pending) = self.open.get_mut().take() {
             let start = self.txn_start.get_mut().start;
-            self.release_locks(start, pending.locks.keys, pending.locks.is_in_doubt);
+            self.release_locks(start, &pending.locks);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_proto::access::AccessDenial;
-
-    use super::*;
-
-    #[test]
-    fn a_missing_role_is_not_reported_as_a_retryable_rollback() {
-        let refused = |reason| {
-            into_rollback(TxnError::Failed(Error::Refused { operation: "get_for_update", reason }))
-        };
-        let denial = AccessDenial::Forbidden("shop lacks the role write".to_owned());
-        assert!(matches!(refused(denial.to_string()), TxnError::Failed(Error::Refused { .. })));
-        assert!(matches!(refused("already rolled back".to_owned()), TxnError::RolledBack { .. }));
     }
 }

@@ -26,7 +26,7 @@ use super::{
     read::TxnSnapshot,
 };
 use crate::{
-    base::backoff::BackoffKind,
+    base::{backoff::BackoffKind, error::Error},
     dispatch::{
         client::Client,
         execute::{OperationKind, RetryState},
@@ -111,7 +111,8 @@ impl Client {
         caller: LockResolver<'a>,
     ) -> BoxFuture<'a, TxnResult<()>> {
         Box::pin(async move {
-            let now = self.inner.io.timestamp().await?;
+            let io = &self.inner.io;
+            let (started_at, now) = (io.now(), io.timestamp().await?);
             let mut waits_for = None;
             for locks in by_transaction(locks) {
                 let start = locks[0].lock_version;
@@ -119,7 +120,15 @@ impl Client {
                     LockResolver::Reader { at, .. } => at,
                     LockResolver::Writer => Tso::ZERO,
                 };
-                let outcome = self.resolve_txn_status(attempt, &locks[0], read_ts, now).await?;
+                let is_late = io.now() >= attempt.last_check();
+                let outcome = match self.resolve_txn_status(attempt, &locks[0], read_ts, now).await
+                {
+                    // The store had too little time to be at fault.
+                    Err(TxnError::Failed(Error::Timeout { .. })) if is_late => {
+                        return Err(blocked_by(&locks[0]));
+                    }
+                    outcome => outcome?,
+                };
                 debug!(key = %key::display(&locks[0].key), holder = start, ?outcome, "found a lock");
                 let can_bypass = match caller {
                     LockResolver::Reader { at, resolved_locks, needs_commit_ts } => {
@@ -151,7 +160,8 @@ impl Client {
             match waits_for {
                 None => Ok(()),
                 Some(lock) => {
-                    attempt.pause_for_lock(&self.inner.io).await.map_err(|_| blocked_by(&lock))
+                    let check_time = io.now() - started_at;
+                    attempt.pause_for_lock(io, check_time).await.map_err(|_| blocked_by(&lock))
                 }
             }
         })

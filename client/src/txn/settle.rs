@@ -61,20 +61,23 @@ impl Client {
             let reason = format!("only an undetermined commit can be settled, not this: {error}");
             return Err(Error::InvalidArgument(reason).into());
         };
-        let outcome = traced(debug_span!("settle", start_ts = %start), self.outcome_of(start));
-        outcome.await.map_err(|cause| TxnError::Undetermined { start, cause })
+        let start = Tso(start.as_u64());
+        let Some(commit) = self.inner.undetermined.get(start) else {
+            let reason = "this client does not remember the transaction".to_owned();
+            return Ok(CommitOutcome::Unknown { reason });
+        };
+        self.outcome_of(start, commit).await
     }
 
-    /// Fails with the cause if a later call may succeed.
-    fn outcome_of(&self, start: Timestamp) -> BoxFuture<'_, Result<CommitOutcome, String>> {
-        Box::pin(async move {
-            let start = Tso(start.as_u64());
-            let Some(UndeterminedCommit { primary, secondaries, known_gap_ts }) =
-                self.inner.undetermined.get(start)
-            else {
-                let reason = "this client does not remember the transaction".to_owned();
-                return Ok(CommitOutcome::Unknown { reason });
-            };
+    /// Settles a commit. Fails as undetermined if a later call may succeed.
+    pub(super) fn outcome_of(
+        &self,
+        start: Tso,
+        UndeterminedCommit { primary, secondaries, known_gap_ts }: UndeterminedCommit,
+    ) -> BoxFuture<'_, TxnResult<CommitOutcome>> {
+        let undetermined =
+            move |cause| TxnError::Undetermined { start: Timestamp::from_u64(start.0), cause };
+        let settle = Box::pin(async move {
             let outcome = self.determine_outcome(start, &primary, &secondaries, known_gap_ts).await;
             debug!(?outcome, "checked the outcome");
             match outcome {
@@ -83,13 +86,14 @@ impl Client {
                 }
                 Ok(TxnOutcome::RolledBack) => Ok(CommitOutcome::RolledBack),
                 Ok(TxnOutcome::Alive { .. }) => {
-                    Err("the transaction still holds its locks".to_owned())
+                    Err(undetermined("the transaction still holds its locks".to_owned()))
                 }
                 Err(error) if error.is_retryable() || error.is_undetermined() => {
-                    Err(error.to_string())
+                    Err(undetermined(error.to_string()))
                 }
                 Err(error) => Ok(CommitOutcome::Unknown { reason: error.to_string() }),
             }
-        })
+        });
+        traced(debug_span!("settle", start_ts = start.0), settle)
     }
 }

@@ -76,12 +76,13 @@ impl Contention {
     }
 
     /// Records the keys of an attempt whose body has ended.
-    pub(super) fn record_keys(&mut self, PendingTxn { reads, writes, .. }: &PendingTxn) {
+    pub(super) fn record_keys(&mut self, PendingTxn { reads, writes, locks, .. }: &PendingTxn) {
         if self.conflicts > 0 {
-            let points = reads.points.keys().chain(writes.keys()).map(only);
+            let written = || writes.keys().chain(&locks.last_requested);
+            let points = reads.points.keys().chain(written()).map(only);
             let scans = reads.ranges.iter().cloned().map(|(start, end)| KeyRange { start, end });
             self.add(points.chain(scans));
-            self.write_key = writes.keys().next().cloned().or(self.write_key.take());
+            self.write_key = written().min().cloned().or(self.write_key.take());
         }
     }
 

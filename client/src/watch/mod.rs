@@ -254,8 +254,11 @@ impl Stream for Watcher {
                     }
                     return Poll::Ready(Some(Err(error)));
                 }
-                // The client's runtime has shut down.
-                Some(Err(_)) | None => self.has_failed = true,
+                Some(Err(_)) => {
+                    self.has_failed = true;
+                    return Poll::Ready(Some(Err(Error::runtime_ended())));
+                }
+                None => self.has_failed = true,
             }
         }
         Poll::Ready(None)

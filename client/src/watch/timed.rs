@@ -213,8 +213,7 @@ impl TimedWatcher {
     pub async fn next_events(&mut self) -> Result<Vec<TimedEvent>> {
         self.cursors.due().into_iter().for_each(|cursor| self.spawn_poll(cursor));
         let Some(Ok((polled, page, _permit))) = self.polls.join_next().await else {
-            let reason = "the client's runtime has shut down".to_owned();
-            return Err(Error::Refused { operation: "watch", reason });
+            return Err(Error::runtime_ended());
         };
         if self.cursors.covering(&polled.start) != Some(&polled) {
             return Ok(Vec::new());

@@ -7,7 +7,7 @@ use std::{
 
 use futures::StreamExt as _;
 use quorate_client::{
-    Client, Isolation, KeyRange, Transaction, TxnError, TxnResult,
+    Client, CommitOutcome, Error, Isolation, KeyRange, Transaction, TxnError, TxnResult,
     bulk::{BulkRecord, Ingestion},
     change_feed::FeedOptions,
 };
@@ -22,7 +22,7 @@ const SHAPES: [&[&str]; 3] = [&["a", "b"], &["a", "z"], &["a", "b", "z"]];
 const CLEANUP: Duration = Duration::from_millis(500);
 
 /// Drops `future` when it suspends for the `limit`-th time. Returns its output if it ends earlier.
-async fn drop_at<F: Future>(limit: usize, future: F) -> Option<F::Output> {
+pub(crate) async fn drop_at<F: Future>(limit: usize, future: F) -> Option<F::Output> {
     let (mut future, mut suspensions) = (pin!(future), 0);
     poll_fn(|cx| match future.as_mut().poll(cx) {
         Poll::Ready(output) => Poll::Ready(Some(output)),
@@ -120,6 +120,56 @@ async fn a_dropped_commit_that_falls_back_to_two_phases_leaves_no_lock() {
 #[tokio::test(start_paused = true)]
 async fn a_dropped_aligned_commit_leaves_no_lock() {
     drop_transactions(|it| it.client().with_aligned_commits(4).unwrap()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_dropped_commit_can_be_settled() {
+    for (keys, locks) in SHAPES.into_iter().flat_map(|keys| [(keys, false), (keys, true)]) {
+        let mut outcomes = BTreeSet::new();
+        for seed in 0..SEEDS {
+            for limit in 1.. {
+                let run = format!("keys {keys:?}, locks {locks}, seed {seed}, suspension {limit}");
+                let (client, tracker) = VirtualCluster::new(seed).client().track_commit();
+                let result = drop_at(limit, client.transaction(|it| write(it, keys, locks))).await;
+                let may_have_committed = tracker.may_have_committed();
+                let outcome = tracker.settle().await.unwrap();
+                let has_committed = matches!(outcome, CommitOutcome::Committed(_));
+                assert!(has_committed || outcome == CommitOutcome::RolledBack, "{run}");
+                assert!(may_have_committed || !has_committed, "{run}");
+                sleep(CLEANUP).await;
+                let txn = client.begin().await.unwrap();
+                for key in keys {
+                    assert_eq!(txn.get(*key).await.unwrap().is_some(), has_committed, "{run}");
+                }
+                txn.put("another", "1").unwrap();
+                let reused = txn.commit().await;
+                assert!(
+                    matches!(reused, Err(TxnError::Failed(Error::InvalidArgument(_)))),
+                    "{run}"
+                );
+                assert_eq!(tracker.settle().await.unwrap(), outcome, "{run}");
+                if result.is_some() {
+                    break;
+                }
+                outcomes.extend(may_have_committed.then_some(has_committed));
+            }
+        }
+        assert_eq!(outcomes, [false, true].into(), "no run was dropped around its commit point");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_tracker_follows_a_retry() {
+    let rival = &VirtualCluster::new(0).client();
+    let (client, tracker) = rival.track_commit();
+    let body = |txn: Transaction| async move {
+        if txn.get("a").await?.is_none() {
+            rival.transaction(|txn| write(txn, &["a"], false)).await?;
+        }
+        txn.put("a", "2")
+    };
+    let ((), at) = client.transaction_with_commit_ts(body).await.unwrap();
+    assert_eq!(tracker.settle().await.unwrap(), CommitOutcome::Committed(at));
 }
 
 #[tokio::test(start_paused = true)]

@@ -78,8 +78,8 @@ pub(crate) struct State {
     pub(crate) leader_index: usize,
     /// Number of `GetMembers` calls that placement has held because its list was already known.
     pub(crate) held_member_calls: usize,
-    /// If set, placement responds to only this many more joins.
-    pub(crate) joins_left: Option<usize>,
+    /// While true, placement delays its responses to `GetMembers`.
+    pub(crate) hides_members: bool,
     /// The logical part of the last allocated timestamp.
     pub(crate) timestamp: u64,
     /// Milliseconds by which placement's clock has advanced.

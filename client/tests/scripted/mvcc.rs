@@ -98,7 +98,10 @@ impl Key {
         }
         match &self.lock {
             Some((lock, _))
-                if lock.lock_version == start && lock.lock_type() == Op::PessimisticLock => {}
+                if lock.lock_version == start && lock.lock_type() == Op::PessimisticLock =>
+            {
+                assert_ne!(request.for_update_ts, 0, "optimistic prewrite of a locked key");
+            }
             Some((lock, _)) if lock.lock_version == start => return Ok(Some(lock.min_commit_ts)),
             Some((lock, _)) => {
                 return Err(KeyError { locked: Some(lock.clone()), ..KeyError::default() });
@@ -218,6 +221,11 @@ impl Mvcc {
                 let mut response = kv::CheckSecondaryLocksResponse::default();
                 for key in &m.keys {
                     let key = self.key(key);
+                    // A key that is only locked pessimistically is rolled back.
+                    key.lock.take_if(|(lock, _)| {
+                        lock.lock_version == m.start_version
+                            && lock.lock_type() == Op::PessimisticLock
+                    });
                     match &key.lock {
                         Some((lock, _)) if lock.lock_version == m.start_version => {
                             response.locks.push(lock.clone());
@@ -295,7 +303,8 @@ impl Mvcc {
         let key = &m.mutations[0].key;
         let state = self.key(key);
         if state.rollbacks.contains(&m.start_version) {
-            let errors = vec![KeyError { abort: "rolled back".into(), ..KeyError::default() }];
+            let abort = format!("transaction {} was rolled back on key k", m.start_version);
+            let errors = vec![KeyError { abort, ..KeyError::default() }];
             return kv::PessimisticLockResponse { errors, ..Default::default() };
         }
         let other = state.lock.as_ref().filter(|(lock, _)| lock.lock_version != m.start_version);
@@ -313,9 +322,14 @@ impl Mvcc {
             key: key.clone(),
             lock_ttl: m.lock_ttl,
             lock_type: Op::PessimisticLock.into(),
+            lock_for_update_ts: m.for_update_ts,
             ..LockInfo::default()
         };
-        state.lock = Some((lock, Bytes::new()));
+        // A lock keeps its primary unless the request is newer.
+        state.lock.take_if(|(held, _)| {
+            held.lock_type() == Op::PessimisticLock && held.lock_for_update_ts < m.for_update_ts
+        });
+        state.lock.get_or_insert((lock, Bytes::new()));
         let value = state.read(u64::MAX).map(|(_, value)| value.clone());
         let (not_founds, values) = (vec![value.is_none()], vec![value.unwrap_or_default()]);
         kv::PessimisticLockResponse { values, not_founds, ..Default::default() }

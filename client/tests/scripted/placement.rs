@@ -81,6 +81,7 @@ impl Pd for Member {
         &self,
         request: Request<pdpb::GetMembersRequest>,
     ) -> RpcResult<pdpb::GetMembersResponse> {
+        crate::until(|| !self.state.lock().unwrap().hides_members).await;
         if let Some(known) = request.metadata().get(KNOWN_MEMBERS) {
             self.state.lock().unwrap().held_member_calls += 1;
             crate::until(|| known != self.state.lock().unwrap().members.join(",").as_str()).await;
@@ -270,11 +271,7 @@ impl Placement for Member {
     async fn join(&self, request: Request<wire::JoinRequest>) -> RpcResult<wire::JoinResponse> {
         self.check_leader()?;
         let request = request.into_inner();
-        if self.state.lock().unwrap().joins_left == Some(0) {
-            return std::future::pending().await;
-        }
-        let mut state = self.state.lock().unwrap();
-        state.joins_left = state.joins_left.map(|left| left - 1);
+        let state = self.state.lock().unwrap();
         if state.addresses.contains_key(&StoreId(request.store_id)) {
             return Err(Status::already_exists(format!("s{} is in use", request.store_id)));
         }

@@ -66,9 +66,6 @@ async fn member_of_another_cluster_at_an_old_address_is_ignored() {
     let mut cluster = MockCluster::with_members(&[], 2);
     let other = MockCluster::new(&[]);
     other.state().cluster_id = CLUSTER + 1;
-    // Like an older release, the mock ignores a call's recipient, so the client must ask who has
-    // rejected it. No time would be left for that if a rejection arrived just before the deadline.
-    other.state().joins_left = Some(1);
     let options = PlacementOptions { deadline: Duration::from_secs(2), ..Default::default() };
     let client = PlacementClient::connect(&cluster.endpoints(), options).await.unwrap();
     client.timestamp().await.unwrap();
@@ -82,9 +79,13 @@ async fn member_of_another_cluster_at_an_old_address_is_ignored() {
     // Only the other cluster's placement member is up. The client must report its own cluster as
     // unavailable instead of returning that member's rejection.
     let join = JoinRequest { store_id: 2, ..Default::default() };
+    let error = client.join(join.clone()).await.unwrap_err();
+    assert!(matches!(error, Error::Unavailable { .. }), "{error}");
+    // The same holds if the member does not say in time which cluster it belongs to.
+    other.state().hides_members = true;
     let error = client.join(join).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error}");
-    assert_eq!(other.state().joins_left, Some(0), "the other cluster was never asked");
+    other.state().hides_members = false;
     cluster.state().leader_index = 1;
     let _member = serve(1, &addresses[1], &cluster.state);
     let stores = client.get_all_stores().await;

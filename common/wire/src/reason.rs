@@ -24,6 +24,8 @@ pub enum Cause {
     Forked,
     /// See [`pessimistic_lock_not_found`].
     PessimisticLockNotFound,
+    /// See [`rolled_back`].
+    RolledBack,
     /// See [`too_old`].
     TooOld {
         /// The region's GC safe point.
@@ -42,6 +44,7 @@ pub const FORKED: &str = "the history has forked: the position belongs to anothe
     cluster has since been restored from a copy or had its placement rebuilt";
 /// TiKV's wording.
 const LOCK_NOT_FOUND: &str = "pessimistic lock not found";
+const ROLLED_BACK: &str = " was rolled back on key ";
 const TOO_OLD: &str = " is too old: versions up to ";
 const STORE_REMOVED: &str = " was removed from this cluster and its replicas were replaced";
 const DISK_FULL: &str = "disk full";
@@ -63,6 +66,8 @@ pub fn classify(reason: &str) -> Option<Cause> {
         Some(Cause::Forked)
     } else if reason.starts_with(LOCK_NOT_FOUND) {
         Some(Cause::PessimisticLockNotFound)
+    } else if reason.contains(ROLLED_BACK) {
+        Some(Cause::RolledBack)
     } else if let Some(safe_point) = safe_point() {
         Some(Cause::TooOld { safe_point })
     } else if reason.contains(STORE_REMOVED) {
@@ -78,6 +83,11 @@ pub fn classify(reason: &str) -> Option<Cause> {
 pub fn pessimistic_lock_not_found(start_ts: Tso, key: &[u8]) -> String {
     let key = key::display(key);
     format!("{LOCK_NOT_FOUND}: transaction {start_ts} lost its lock on {key}; run it again")
+}
+
+/// Returns the reason for a lock request that finds its transaction's rollback record on `key`.
+pub fn rolled_back(start_ts: Tso, key: &[u8]) -> String {
+    format!("transaction {start_ts}{ROLLED_BACK}{}", key::display(key))
 }
 
 /// Returns the reason for a timestamp behind a region's GC safe point.

@@ -22,6 +22,7 @@ fn written_reasons_keep_their_released_text_and_are_recognised() {
             "pessimistic lock not found: transaction 5 lost its lock on k; run it again",
             Cause::PessimisticLockNotFound,
         ),
+        (rolled_back(Tso(5), b"k"), "transaction 5 was rolled back on key k", Cause::RolledBack),
         (
             too_old(Tso(5), Tso(u64::MAX)),
             "timestamp 5 is too old: versions up to 18446744073709551615 are collected; begin a \

@@ -8,7 +8,7 @@ use quorate_client::{Client, Isolation, Transaction};
 use quorate_test_support::{Cluster, ClusterShape, eventually};
 
 /// Drops `future` when it suspends for the `limit`-th time. Returns false if it ends earlier.
-async fn drop_at(limit: usize, future: impl Future<Output = ()>) -> bool {
+pub(super) async fn drop_at(limit: usize, future: impl Future<Output = ()>) -> bool {
     let (mut future, mut suspensions) = (pin!(future), 0);
     poll_fn(|cx| {
         suspensions += 1;

@@ -123,6 +123,8 @@ async fn gc_removes_old_versions_and_locks() {
     let refused = old.get(account(1)).await.unwrap_err();
     assert!(refused.to_string().contains("is too old"), "{refused}");
     assert!(refused.safe_point() > Some(old.start()), "{refused}");
+    let refused = old.get_for_update(account(2)).await.unwrap_err();
+    assert!(refused.safe_point() > Some(old.start()), "{refused}");
     assert!(!old.commit().await.unwrap_err().is_undetermined());
     assert_eq!(client.begin().await.unwrap().get(account(1)).await.unwrap().unwrap(), "new");
 }

@@ -29,10 +29,11 @@ const SHELLS: [&str; 4] = [
 ];
 
 /// The parts of `client/src` that may do IO. The rest reaches the outside only through `io.rs`.
-const CLIENT_SHELLS: [&str; 14] = [
+const CLIENT_SHELLS: [&str; 15] = [
     "bulk/ingest.rs",
     "connection/grpc.rs",
     "connection/link/",
+    "connection/runtime.rs",
     "dispatch/client.rs",
     "history.rs",
     "placement/",

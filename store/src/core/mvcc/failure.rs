@@ -186,7 +186,7 @@ pub enum MvccError {
         key: Bytes,
     },
     /// The transaction was rolled back, by its own client or by a client that its lock blocked.
-    #[error("transaction {start_ts} was rolled back on key {}", key::display(key))]
+    #[error("{}", reason::rolled_back(*start_ts, key))]
     RolledBack {
         /// The transaction's start timestamp.
         start_ts: Tso,

@@ -1,12 +1,14 @@
 //! Runs the transactional workload through the SDK's public API. The client crashes after a random
-//! number of requests, and restarts with empty caches. It also drops some transactions midway.
+//! number of requests, and restarts with empty caches. It also drops some transactions midway and
+//! settles them, and abandons some lock requests.
 
 use std::cell::RefCell;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use futures::future::{Either, ready, select};
-use quorate_client::{Client, Transaction, TxnError, TxnResult};
+use quorate_client::{Client, CommitOutcome, Transaction, TxnError, TxnResult};
 use quorate_tests::snapshot_isolation::Outcome;
 use quorate_wire::kvrpcpb::{Mutation, Op};
 
@@ -52,23 +54,27 @@ pub(super) async fn run(number: u64, accounts: u64, sim: SimHandle) {
 impl SdkClient<'_> {
     async fn run_or_drop(&self, record: &mut OpenTxn) -> TxnResult<Outcome> {
         if !self.sim.once_in(8) {
-            return self.run_one(record).await;
+            return self.run_one(&self.sdk, record).await;
         }
         let timeout = self.sim.sleep(self.sim.random_below(TTL_MS));
-        match select(Box::pin(self.run_one(record)), Box::pin(timeout)).await {
-            Either::Left((result, _)) => result,
-            Either::Right(_) => {
-                self.sim.count("transactions dropped by a live client");
-                Ok(Outcome::Unknown)
-            }
+        let (sdk, tracker) = self.sdk.track_commit();
+        let run = Box::pin(self.run_one(&sdk, record));
+        if let Either::Left((result, _)) = select(run, Box::pin(timeout)).await {
+            return result;
         }
+        self.sim.count("transactions dropped by a live client");
+        Ok(match tracker.settle().await? {
+            CommitOutcome::Committed(at) => Outcome::Committed(at.as_u64()),
+            CommitOutcome::RolledBack => Outcome::Aborted,
+            CommitOutcome::Unknown { .. } => Outcome::Unknown,
+        })
     }
 
-    async fn run_one(&self, record: &mut OpenTxn) -> TxnResult<Outcome> {
+    async fn run_one(&self, sdk: &Client, record: &mut OpenTxn) -> TxnResult<Outcome> {
         if self.sim.once_in(8) {
-            return self.overwrite_list(record).await;
+            return self.overwrite_list(sdk, record).await;
         }
-        let txn = self.sdk.begin().await?;
+        let txn = sdk.begin().await?;
         record.start = txn.start().as_u64();
         let mutations = match self.sim.random_below(8) {
             0 | 1 => return self.check_total(&txn, record).await,
@@ -81,6 +87,10 @@ impl SdkClient<'_> {
             _ => {
                 let (keys, mut balances) = (draw_accounts(self.accounts, self.sim), Vec::new());
                 let is_pessimistic = self.sim.once_in(2);
+                if self.sim.once_in(6) {
+                    // The first poll sends the request, which takes its locks at any later time.
+                    txn.batch_get_for_update(draw_accounts(self.accounts, self.sim)).now_or_never();
+                }
                 for key in &keys {
                     let locks = is_pessimistic && !self.sim.once_in(6);
                     balances.push(balance(self.read(&txn, record, key, locks).await?.as_deref()));
@@ -137,7 +147,7 @@ impl SdkClient<'_> {
 
     /// Writes without reading, through [`Client::transaction`], which retries and proposes a commit
     /// timestamp that it reserved at the start.
-    async fn overwrite_list(&self, record: &mut OpenTxn) -> TxnResult<Outcome> {
+    async fn overwrite_list(&self, sdk: &Client, record: &mut OpenTxn) -> TxnResult<Outcome> {
         let key = list_key(self.sim.random_below(self.accounts));
         let record = RefCell::new(record);
         let body = |txn: Transaction| {
@@ -153,7 +163,7 @@ impl SdkClient<'_> {
             };
             ready(write(&txn, record, vec![put]).map(|()| record.start))
         };
-        let start = self.sdk.transaction(body).await?;
+        let start = sdk.transaction(body).await?;
         // The call does not return the commit timestamp. If no response showed it either, the
         // checker infers it.
         let commit = self.environment.observed.lock().one_phase_commit;
