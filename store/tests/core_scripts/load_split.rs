@@ -76,7 +76,7 @@ impl<'a> Client<'a> {
         else {
             panic!("not a write");
         };
-        write.prepare_command(&self.world.directory(), 0).unwrap();
+        write.prepare(&self.world.directory(), 0).unwrap();
     }
 }
 

@@ -46,7 +46,7 @@ fn propose(
     request: impl Fn(Option<Context>) -> RequestCmd,
 ) -> Bytes {
     let ClientRequest::Write(write) = parse(world, id, request) else { panic!("expected a write") };
-    write.prepare_command(&world.directory(), time_ms).unwrap().1
+    write.prepare(&world.directory(), time_ms).unwrap().0
 }
 
 fn write(
@@ -186,7 +186,7 @@ fn unknown_cluster_version_is_not_reported_as_too_old() {
     let world = world();
     let ClientRequest::Write(write) = parse(&world, 1, put("v".into(), 60)) else { panic!() };
     world.directory().set_cluster_version(0);
-    let refused = write.prepare_command(&world.directory(), NOW);
+    let refused = write.prepare(&world.directory(), NOW);
     assert!(matches!(refused, Err(RequestFailure::Region(RegionError::Busy(_)))), "{refused:?}");
 }
 
@@ -291,7 +291,7 @@ fn a_timed_watch_has_times_and_is_current_only_under_the_lease() {
         panic!("expected a write")
     };
     world.directory().set_cluster_version(TIMED_WATCH_SINCE - 1);
-    let refused = before_upgrade.prepare_command(&world.directory(), NOW).unwrap_err();
+    let refused = before_upgrade.prepare(&world.directory(), NOW).unwrap_err();
     assert!(matches!(refused, RequestFailure::Invalid(why) if why.contains("cluster_version=")));
 
     write(&mut world, 1, NOW, watch(&all));
@@ -348,7 +348,7 @@ fn a_compare_and_delete_needs_cluster_version_11_and_is_seen_by_watchers() {
         panic!("expected a write")
     };
     world.directory().set_cluster_version(10);
-    let refused = before_upgrade.prepare_command(&world.directory(), NOW).unwrap_err();
+    let refused = before_upgrade.prepare(&world.directory(), NOW).unwrap_err();
     assert!(matches!(refused, RequestFailure::Invalid(why) if why.contains("cluster_version=11")));
 
     write(&mut world, 1, NOW, watch(&Cursor::default()));

@@ -96,8 +96,8 @@ fn a_write_applied_after_a_split_changes_nothing() {
     else {
         panic!()
     };
-    let (group, command) = write.prepare_command(&world.directory(), 5).unwrap();
-    assert_eq!(group, RegionId(1));
+    let (command, info) = write.prepare(&world.directory(), 5).unwrap();
+    assert_eq!(info.region(), RegionId(1));
     world.split(1, vec![child(3, "c")]);
     let (_, result) = world.apply(1, command);
     assert!(
@@ -105,7 +105,7 @@ fn a_write_applied_after_a_split_changes_nothing() {
         "{result:?}"
     );
     assert_eq!(world.get("a").unwrap(), "old");
-    let refused = write.prepare_command(&world.directory(), 5);
+    let refused = write.prepare(&world.directory(), 5);
     assert!(matches!(refused, Err(RequestFailure::Region(RegionError::EpochNotMatch { .. }))));
 }
 

@@ -43,7 +43,7 @@ impl Script {
         let Some((_, Ok(ClientRequest::Write(write)))) = ClientRequest::parse(request) else {
             panic!("expected a write")
         };
-        write.prepare_command(&self.world.directory(), self.time_ms).unwrap().1
+        write.prepare(&self.world.directory(), self.time_ms).unwrap().0
     }
 
     fn write(&mut self, id: u64, request: RequestCmd) {

@@ -132,12 +132,10 @@ impl ModelCluster {
                     step => panic!("{step:?}"),
                 }
             }
-            ClientRequest::Write(write) => {
-                write.prepare_command(&directory, 0).map(|(region, command)| {
-                    self.apply(region, command);
-                    RequestOutput::Done
-                })
-            }
+            ClientRequest::Write(write) => write.prepare(&directory, 0).map(|(command, info)| {
+                self.apply(info.region(), command);
+                RequestOutput::Done
+            }),
             request => panic!("{request:?}"),
         };
         let mut response = to_wire(kind, result);

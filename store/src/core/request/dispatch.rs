@@ -51,14 +51,8 @@ pub enum PendingOp {
 }
 
 impl PendingOp {
-    /// Returns true if the operation is subject to [admission
-    /// control](crate::core::request::admission).
-    #[inline]
-    pub fn is_throttled(&self) -> bool {
-        self.write_info().is_some()
-    }
-
-    /// Describes the operation for the [write queue](super::write_queue), if it is throttled.
+    /// Describes the operation, if it is subject to [admission control](super::admission) and the
+    /// [write queue](super::write_queue).
     #[inline]
     pub fn write_info(&self) -> Option<WriteInfo> {
         match self {

@@ -3,7 +3,6 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use bytes::Bytes;
-use quorate_proto::RegionId;
 use quorate_proto::limits::{self, MAX_BATCH_ITEMS};
 use quorate_wire::command::{Command, Expected, Increment, Write, command::Raw};
 use quorate_wire::kvrpcpb::Context;
@@ -56,19 +55,11 @@ pub(super) struct RawPair {
 
 impl WriteRequest {
     /// Validates the write and encodes it as a command, which the caller proposes to the region.
+    /// Also describes the write for the queue.
     ///
     /// # Errors
     /// Returns the failure for the client. The write had no effect.
-    pub fn prepare_command(
-        &self,
-        directory: &RegionDirectory,
-        time_ms: u64,
-    ) -> Result<(RegionId, Bytes), RequestFailure> {
-        self.prepare(directory, time_ms).map(|(command, info)| (info.region(), command))
-    }
-
-    /// Like [`Self::prepare_command`], but also describes the write for the queue.
-    pub(super) fn prepare(
+    pub fn prepare(
         &self,
         directory: &RegionDirectory,
         time_ms: u64,

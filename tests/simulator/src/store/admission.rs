@@ -32,11 +32,11 @@ impl StoreRole {
     /// Starts, delays or rejects a write.
     pub(super) fn admit_write(&mut self, write: PendingWrite, host: &mut Host<'_>) {
         let pressures = &host.monitor.pressures;
-        if pressures.is_empty() || !write.op.is_throttled() {
+        let Some(info) = write.op.write_info().filter(|_| !pressures.is_empty()) else {
             return self.queue_write(write, host);
-        }
-        let bytes = write.op.bytes() * BYTE_WEIGHT;
-        let demand = WriteDemand { region: write.region, bytes, max_delay: MAX_DELAY };
+        };
+        let bytes = info.bytes * BYTE_WEIGHT;
+        let demand = WriteDemand { region: info.region(), bytes, max_delay: MAX_DELAY };
         match self.admission.admit(demand, &self.directory, pressures, host.now) {
             Ok(Duration::ZERO) => self.queue_write(write, host),
             Ok(delay) => {
