@@ -41,8 +41,11 @@ impl Replica {
     /// Sends a command in a `BatchCommands` stream, as the Go client does.
     pub(crate) async fn send(&mut self, command: RequestCmd) -> ResponseCmd {
         let requests = vec![Request { cmd: Some(command) }];
-        let batch =
-            futures::stream::iter([BatchCommandsRequest { requests, request_ids: vec![1] }]);
+        let batch = futures::stream::iter([BatchCommandsRequest {
+            requests,
+            request_ids: vec![1],
+            ..Default::default()
+        }]);
         let mut responses = self.store.batch_commands(batch).await.unwrap().into_inner();
         responses
             .next()

@@ -85,7 +85,11 @@ async fn a_wrong_guess_of_the_key_encoding_loses_no_keys() {
     let mut store = TikvClient::connect(format!("http://{address}")).await.unwrap();
     let unary = store.raw_get(get.clone()).await.unwrap().into_inner();
     let requests = vec![Request { cmd: Some(RequestCmd::RawGet(get)) }];
-    let batch = futures::stream::iter([BatchCommandsRequest { requests, request_ids: vec![1] }]);
+    let batch = futures::stream::iter([BatchCommandsRequest {
+        requests,
+        request_ids: vec![1],
+        ..Default::default()
+    }]);
     let mut stream = store.batch_commands(batch).await.unwrap().into_inner();
     let streamed = stream.message().await.unwrap().unwrap().responses.remove(0).cmd;
     assert_eq!(streamed, Some(ResponseCmd::RawGet(unary.clone())));

@@ -148,6 +148,7 @@ async fn a_store_joins_serves_splits_restarts_alone_and_is_refused_by_another_cl
     let message = BatchCommandsRequest {
         requests: vec![Request { cmd: Some(request::Cmd::RawGet(get_request)) }],
         request_ids: vec![42],
+        ..Default::default()
     };
     let outbound =
         futures::StreamExt::chain(futures::stream::iter([message]), futures::stream::pending());

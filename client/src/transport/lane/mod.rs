@@ -29,6 +29,7 @@ use quorate_proto::{StoreId, limits::BACKGROUND_PERCENT};
 use quorate_wire::tikvpb::{
     BatchCommandsResponse,
     batch_commands_request::{Request, request::Cmd as RequestCmd},
+    batch_commands_response::response::Cmd as ResponseCmd,
     tikv_client::TikvClient,
 };
 use tokio::{
@@ -40,7 +41,7 @@ use tracing::{debug, info};
 
 use super::{command::StoreResponse, region_error::RegionError, stores::StoreDirectory};
 use crate::{
-    base::options::ClientOptions,
+    base::{error::RUNTIME_ENDED, options::ClientOptions},
     connection::{grpc::status_message, link::Link, path::PathHealth},
 };
 
@@ -81,7 +82,7 @@ pub(crate) enum Outcome {
 impl Outcome {
     /// Returns the outcome for a dropped reply channel, which happens only at runtime shutdown.
     pub(crate) fn runtime_ended() -> Self {
-        Self::Lost(Arc::from("the client's runtime has shut down"))
+        Self::Lost(Arc::from(RUNTIME_ENDED))
     }
 }
 
@@ -150,7 +151,11 @@ impl Lane {
     ) -> Arc<Self> {
         let lane = Arc::new(Self::new(directory.options(), in_flight));
         let runtime = directory.runtime().clone();
-        runtime.spawn(drive(Arc::clone(&lane), store, directory));
+        let guard = ShutdownGuard { lane: Arc::clone(&lane), is_armed: true };
+        runtime.spawn(async move {
+            drive(Arc::clone(&guard.lane), store, directory).await;
+            guard.disarm();
+        });
         lane
     }
 
@@ -331,12 +336,11 @@ impl Lane {
         let can_send_more = {
             let mut queue = self.queue.lock();
             for (response, id) in message.responses.into_iter().zip(message.request_ids) {
-                if let Some(reply) = queue.complete(id) {
-                    ready.push((
-                        reply,
-                        response.cmd.map_or(StoreResponse::Unsupported, StoreResponse::from),
-                    ));
+                let response = response.cmd.map_or(StoreResponse::Unsupported, StoreResponse::from);
+                if has_read_data(&response) {
+                    queue.record_read(id);
                 }
+                ready.extend(queue.complete(id).map(|reply| (reply, response)));
             }
             queue.can_send()
         };
@@ -348,13 +352,20 @@ impl Lane {
         }
     }
 
-    /// Fails the requests whose deadline has passed.
+    /// Fails the requests whose deadline has passed, and tells the store of those and of cancelled
+    /// ones.
     fn expire_requests(&self, now: Instant) {
         let received = self.link.get().map_or(0, Link::received);
         let mut transfer = self.transfer.lock();
         transfer.observe(received, self.messages_received.load(Ordering::Relaxed), now);
-        let expired = self.queue.lock().expire(now, transfer.is_active(now));
-        drop(transfer);
+        let mut queue = self.queue.lock();
+        queue.cancel(ReplySender::is_closed);
+        let expired = queue.expire(now, transfer.is_active(now));
+        let can_send = queue.can_send();
+        drop((queue, transfer));
+        if can_send {
+            self.send_waker.wake();
+        }
         if !expired.is_empty() {
             self.queue_space.notify_waiters();
         }
@@ -383,6 +394,44 @@ impl Lane {
         }
         self.queue_space.notify_waiters();
         self.send_waker.wake();
+    }
+}
+
+/// Returns true for the result of a get, a batch get or a scan.
+fn has_read_data(response: &StoreResponse) -> bool {
+    match response {
+        StoreResponse::Value(_) | StoreResponse::Pairs(_) => true,
+        StoreResponse::Transactional(response) => {
+            matches!(
+                **response,
+                ResponseCmd::Get(_) | ResponseCmd::BatchGet(_) | ResponseCmd::Scan(_)
+            )
+        }
+        StoreResponse::Done
+        | StoreResponse::Other(_)
+        | StoreResponse::Unsupported
+        | StoreResponse::Refused(_)
+        | StoreResponse::Failed(_) => false,
+    }
+}
+
+/// Closes a lane if the runtime drops its task, without which no request would expire.
+struct ShutdownGuard {
+    lane: Arc<Lane>,
+    is_armed: bool,
+}
+
+impl ShutdownGuard {
+    fn disarm(mut self) {
+        self.is_armed = false;
+    }
+}
+
+impl Drop for ShutdownGuard {
+    fn drop(&mut self) {
+        if self.is_armed {
+            self.lane.close(RUNTIME_ENDED);
+        }
     }
 }
 

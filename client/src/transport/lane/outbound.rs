@@ -38,7 +38,7 @@ impl Stream for Outbound {
         if this.lane.is_closed() {
             return Poll::Ready(None);
         }
-        let (mut requests, mut request_ids);
+        let (mut requests, mut request_ids, cancelled_ids);
         {
             let mut queue = this.lane.queue.lock();
             if !queue.can_send() {
@@ -62,15 +62,16 @@ impl Stream for Outbound {
                 requests.push(request);
             };
             queue.drain(|reply| reply.is_closed(), take, &mut request_ids);
+            cancelled_ids = queue.take_cancelled();
         }
         this.yielded = false;
         this.last_batch_len = request_ids.len();
         this.lane.queue_space.notify_waiters();
-        if request_ids.is_empty() {
+        if request_ids.is_empty() && cancelled_ids.is_empty() {
             // All drained requests were cancelled, so poll again.
             context.waker().wake_by_ref();
             return Poll::Pending;
         }
-        Poll::Ready(Some(BatchCommandsRequest { requests, request_ids }))
+        Poll::Ready(Some(BatchCommandsRequest { requests, request_ids, cancelled_ids }))
     }
 }

@@ -4,9 +4,15 @@
 //! write retries, [`LaneQueue::close`] and [`LaneQueue::expire`] report whether each request was
 //! ever handed to the connection ([`SendState`]).
 
-use std::{collections::VecDeque, time::Instant};
+use std::{
+    collections::VecDeque,
+    time::{Duration, Instant},
+};
 
 use slotmap::{DefaultKey, Key as _, KeyData, SlotMap};
+
+/// How long a request keeps waiting after the store has served a read that was sent before it.
+const READ_GRACE: Duration = Duration::from_secs(1);
 
 /// A queued request.
 pub(crate) struct LaneRequest<C, R> {
@@ -16,6 +22,16 @@ pub(crate) struct LaneRequest<C, R> {
     pub(crate) deadline: AttemptDeadline,
     /// The destination of the response.
     pub(crate) reply: R,
+}
+
+/// A request that awaits its response.
+struct SentRequest<R> {
+    /// Its position among all requests that the connection has sent.
+    number: u64,
+    deadline: AttemptDeadline,
+    /// Until when it counts as queued in the store.
+    waits_until: Option<Instant>,
+    reply: R,
 }
 
 /// When a request expires.
@@ -75,13 +91,26 @@ pub(crate) struct LaneQueue<C, R> {
     queue: VecDeque<LaneRequest<C, R>>,
     /// The requests in flight. A key is the request's id on the wire. It includes the slot's
     /// generation, so a late or duplicate response cannot match a newer request.
-    sent: SlotMap<DefaultKey, (AttemptDeadline, R)>,
+    sent: SlotMap<DefaultKey, SentRequest<R>>,
+    sent_count: u64,
+    /// The lowest number among the reads that were served since the last check for expiry.
+    first_served_read: Option<u64>,
+    /// The ids of sent requests that are no longer awaited, until the store is told.
+    cancelled: Vec<u64>,
     closed: bool,
 }
 
 impl<C, R> LaneQueue<C, R> {
     pub(crate) fn new(limits: LaneLimits) -> Self {
-        Self { limits, queue: VecDeque::new(), sent: SlotMap::new(), closed: false }
+        Self {
+            limits,
+            queue: VecDeque::new(),
+            sent: SlotMap::new(),
+            sent_count: 0,
+            first_served_read: None,
+            cancelled: Vec::new(),
+            closed: false,
+        }
     }
 
     /// Queues a request. Returns true if the queue was empty, in which case the sender must be
@@ -120,9 +149,29 @@ impl<C, R> LaneQueue<C, R> {
                 continue;
             }
             bytes += request.bytes;
-            ids.push(self.sent.insert((request.deadline, request.reply)).data().as_ffi());
-            take(request.command, request.deadline);
+            self.sent_count += 1;
+            let LaneRequest { command, deadline, reply, .. } = request;
+            let sent = SentRequest { number: self.sent_count, deadline, waits_until: None, reply };
+            ids.push(self.sent.insert(sent).data().as_ffi());
+            take(command, deadline);
         }
+    }
+
+    /// Records that the response to `id` has the result of a read. Later requests are then probably
+    /// queued in the store, and another attempt would only move them to the end of that queue.
+    pub(crate) fn record_read(&mut self, id: u64) {
+        let number = self.sent.get(KeyData::from_ffi(id).into()).map(|sent| sent.number);
+        self.first_served_read = self.first_served_read.into_iter().chain(number).min();
+    }
+
+    /// Removes the in-flight requests whose caller has cancelled.
+    pub(crate) fn cancel(&mut self, abandoned: impl Fn(&R) -> bool) {
+        self.take_sent(|sent| abandoned(&sent.reply));
+    }
+
+    /// Takes the ids of the requests that were given up after they had been sent.
+    pub(crate) fn take_cancelled(&mut self) -> Vec<u64> {
+        std::mem::take(&mut self.cancelled)
     }
 
     /// Removes the in-flight request `id` and returns its reply handle, or `None` if it is unknown
@@ -133,11 +182,16 @@ impl<C, R> LaneQueue<C, R> {
         if key.as_ffi() != id {
             return None;
         }
-        self.sent.remove(key.into()).map(|(_, reply)| reply)
+        self.sent.remove(key.into()).map(|sent| sent.reply)
     }
 
     /// Removes and returns every request whose deadline has passed.
     pub(crate) fn expire(&mut self, now: Instant, is_transferring: bool) -> Vec<(R, SendState)> {
+        if let Some(served) = self.first_served_read.take() {
+            for sent in self.sent.values_mut().filter(|sent| sent.number > served) {
+                sent.waits_until = Some(now + READ_GRACE);
+            }
+        }
         let mut expired = Vec::new();
         if self.queue.iter().any(|request| request.deadline.has_passed(now, is_transferring)) {
             let (late, waiting): (VecDeque<_>, VecDeque<_>) = self
@@ -147,25 +201,28 @@ impl<C, R> LaneQueue<C, R> {
             self.queue = waiting;
             expired.extend(late.into_iter().map(|request| (request.reply, SendState::NotSent)));
         }
-        expired.extend(self.take_sent(|deadline| deadline.has_passed(now, is_transferring)));
+        expired.extend(self.take_sent(|sent| {
+            sent.deadline.has_passed(now, is_transferring || sent.waits_until > Some(now))
+        }));
         expired
     }
 
     /// Removes the in-flight requests whose operation allows another attempt.
     pub(crate) fn take_retryable(&mut self) -> Vec<(R, SendState)> {
-        self.take_sent(AttemptDeadline::allows_retry)
+        self.take_sent(|sent| sent.deadline.allows_retry())
     }
 
-    fn take_sent(&mut self, matches: impl Fn(AttemptDeadline) -> bool) -> Vec<(R, SendState)> {
-        let matching = self.sent.iter().filter(|(_, (deadline, _))| matches(*deadline));
+    fn take_sent(&mut self, matches: impl Fn(&SentRequest<R>) -> bool) -> Vec<(R, SendState)> {
+        let matching = self.sent.iter().filter(|(_, sent)| matches(sent));
         let keys: Vec<DefaultKey> = matching.map(|(key, _)| key).collect();
+        self.cancelled.extend(keys.iter().map(|key| key.data().as_ffi()));
         let removed = keys.into_iter().filter_map(|key| self.sent.remove(key));
-        removed.map(|(_, reply)| (reply, SendState::Sent)).collect()
+        removed.map(|sent| (sent.reply, SendState::Sent)).collect()
     }
 
     /// Removes all in-flight requests and returns their reply handles.
     pub(crate) fn take_in_flight(&mut self) -> Vec<R> {
-        self.sent.drain().map(|(_, (_, reply))| reply).collect()
+        self.sent.drain().map(|(_, sent)| sent.reply).collect()
     }
 
     /// Stops accepting requests and removes the unsent ones. In-flight requests may still get a
@@ -197,8 +254,9 @@ impl<C, R> LaneQueue<C, R> {
         self.queue.is_empty() && self.sent.is_empty()
     }
 
-    /// Returns true if a request is queued and the in-flight limit allows sending it.
+    /// Returns true if there is a cancellation, or a request that the in-flight limit allows.
     pub(crate) fn can_send(&self) -> bool {
-        !self.queue.is_empty() && self.sent.len() < self.limits.in_flight
+        (!self.queue.is_empty() && self.sent.len() < self.limits.in_flight)
+            || !self.cancelled.is_empty()
     }
 }

@@ -97,6 +97,37 @@ fn requests_wait_until_the_operation_deadline_while_a_large_message_is_in_transi
 }
 
 #[test]
+fn a_served_read_postpones_only_the_retries_of_later_requests() {
+    let mut script = Script::new();
+    for name in ["overtaken", "served", "later"] {
+        script.push(name, 1, 5).unwrap();
+    }
+    let served = script.drain().1[1];
+    script.drain();
+    script.lane.record_read(served);
+    script.lane.complete(served);
+    let mut expire = |millis| script.lane.expire(script.now + Duration::from_millis(millis), false);
+    assert_eq!(expire(5), [("overtaken", SendState::Sent)]);
+    assert!(expire(999).is_empty());
+    assert_eq!(expire(1_000), [("later", SendState::Sent)]);
+}
+
+#[test]
+fn the_store_is_told_once_of_cancelled_and_expired_requests() {
+    let mut script = Script::new();
+    for (name, deadline_ms) in [("cancelled", 50), ("expired", 5), ("awaited", 50)] {
+        script.push(name, 1, deadline_ms).unwrap();
+    }
+    let (_, ids) = script.drain();
+    script.drain();
+    script.lane.cancel(|reply| *reply == "cancelled");
+    script.lane.expire(script.now + Duration::from_millis(5), false);
+    assert!(script.lane.can_send());
+    assert_eq!(script.lane.take_cancelled(), ids);
+    assert!(!script.lane.can_send() && script.lane.in_flight() == 1);
+}
+
+#[test]
 fn expired_requests_report_whether_they_were_sent() {
     let mut script = Script::new();
     script.push("sent", 1, 5).unwrap();

@@ -6,7 +6,7 @@
 //! batched stream are queued in its [`Inbox`]. That queue needs no limit of its own: it has at most
 //! one entry per in-flight request, and those are limited.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Waker;
@@ -74,6 +74,8 @@ pub(crate) struct Inbox {
     queue: Mutex<VecDeque<(SlotId, Completion)>>,
     waker: AtomicWaker,
     is_closed: AtomicBool,
+    /// The requests that the client has cancelled. Some may have completed since.
+    pub(crate) cancelled: Mutex<BTreeSet<SlotId>>,
 }
 
 impl Inbox {
@@ -163,10 +165,12 @@ impl RequestToken {
         self
     }
 
-    /// Returns true if the request's stream or call has ended.
+    /// Returns true if the request was cancelled, or its stream or call has ended.
     pub(crate) fn is_abandoned(&self) -> bool {
         match &self.target {
-            Some(ReplyTarget::Stream(inbox, _)) => inbox.is_closed.load(Ordering::Relaxed),
+            Some(ReplyTarget::Stream(inbox, slot)) => {
+                inbox.is_closed.load(Ordering::Relaxed) || inbox.cancelled.lock().contains(slot)
+            }
             Some(ReplyTarget::Call(sender)) => sender.is_closed(),
             None => true,
         }

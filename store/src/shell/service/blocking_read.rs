@@ -61,10 +61,10 @@ impl RequestHandler {
             // Wait for half of the request timeout: a busy error is more informative than a
             // timeout.
             match tokio::time::timeout(handler.limits.timeout() / 2, reservation).await {
-                Ok(Some((reservation, reader))) => {
+                Ok(Some((reservation, reader))) if !token.is_abandoned() => {
                     handler.spawn_read(reservation, reader, quota, read, token)
                 }
-                Ok(None) | Err(_) => {
+                Ok(_) | Err(_) => {
                     token.complete(WaitOutcome::Refused(RaftRefusal::Busy {
                         reason: READ_BUSY_REASON,
                     }));

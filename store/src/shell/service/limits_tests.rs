@@ -206,8 +206,11 @@ async fn malformed_message_closes_the_stream_but_unknown_command_does_not() {
     let mut client = Client::new(&store);
     let empty = RequestCmd::Empty(BatchCommandsEmptyRequest { test_id: 5, delay_time: 0 });
     client.send(vec![(1, empty)]).await;
-    let unknown =
-        BatchCommandsRequest { requests: vec![Request { cmd: None }], request_ids: vec![2] };
+    let unknown = BatchCommandsRequest {
+        requests: vec![Request { cmd: None }],
+        request_ids: vec![2],
+        ..Default::default()
+    };
     client.requests.send(Ok(unknown)).await.unwrap();
     let message = client.next().await;
     assert_eq!(message.request_ids, [1, 2]);
@@ -216,7 +219,8 @@ async fn malformed_message_closes_the_stream_but_unknown_command_does_not() {
     );
     assert_eq!(message.responses[1].cmd, None);
 
-    let malformed = BatchCommandsRequest { requests: Vec::new(), request_ids: vec![3] };
+    let malformed =
+        BatchCommandsRequest { requests: Vec::new(), request_ids: vec![3], ..Default::default() };
     client.requests.send(Ok(malformed)).await.unwrap();
     let status = client.responses.next().await.unwrap().unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);

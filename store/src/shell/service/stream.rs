@@ -7,7 +7,8 @@
 //!
 //! An outgoing message carries all responses that are ready at the time of the poll, and never
 //! waits for more. A message without responses tells the SDK that its writes are waiting for their
-//! turn, so that it does not resend them.
+//! turn, so that it does not resend them. A request that the client cancels is refused if it still
+//! waits for its turn.
 //!
 //! Limits:
 //! * While too many requests are in flight ([`Budget`](crate::shell::in_flight::budget::Budget)),
@@ -383,12 +384,28 @@ impl BatchStream {
                         message.request_ids.len()
                     )));
                 }
-                self.throttle.iter_mut().for_each(StreamThrottle::on_request);
+                self.cancel(message.cancelled_ids);
+                if !message.requests.is_empty() {
+                    self.throttle.iter_mut().for_each(StreamThrottle::on_request);
+                }
                 self.requests = message.requests.into_iter();
                 self.request_ids = message.request_ids.into_iter();
                 Ok(true)
             }
         }
+    }
+
+    /// Marks the pending requests with these ids as abandoned.
+    fn cancel(&self, mut request_ids: Vec<u64>) {
+        if request_ids.is_empty() {
+            return;
+        }
+        request_ids.sort_unstable();
+        let named =
+            self.slots.iter().filter(|(_, it)| request_ids.binary_search(&it.request_id).is_ok());
+        let mut cancelled = self.inbox.cancelled.lock();
+        cancelled.retain(|slot| self.slots.contains_key(*slot));
+        cancelled.extend(named.map(|(slot, _)| slot));
     }
 
     /// Returns true if the store is stopping and the client has been idle for [`LINGER`].

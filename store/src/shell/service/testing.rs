@@ -271,7 +271,11 @@ impl TestStore {
     pub(crate) fn stream(&self, commands: Vec<RequestCmd>) -> BatchStream {
         let request_ids = (1..=commands.len() as u64).collect();
         let requests = commands.into_iter().map(|cmd| Request { cmd: Some(cmd) }).collect();
-        let inbound = stream::iter([Ok(BatchCommandsRequest { requests, request_ids })]);
+        let inbound = stream::iter([Ok(BatchCommandsRequest {
+            requests,
+            request_ids,
+            ..Default::default()
+        })]);
         let inbound = inbound.chain(stream::pending::<Result<_, Status>>());
         BatchStream::new(Arc::clone(&self.handler), inbound)
     }

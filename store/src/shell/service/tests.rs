@@ -32,7 +32,10 @@ impl Client {
     pub(super) async fn send(&mut self, requests: Vec<(u64, RequestCmd)>) {
         let (request_ids, requests) =
             requests.into_iter().map(|(id, cmd)| (id, Request { cmd: Some(cmd) })).unzip();
-        self.requests.send(Ok(BatchCommandsRequest { requests, request_ids })).await.unwrap();
+        self.requests
+            .send(Ok(BatchCommandsRequest { requests, request_ids, ..Default::default() }))
+            .await
+            .unwrap();
     }
 
     pub(super) async fn next(&mut self) -> BatchCommandsResponse {

@@ -4,10 +4,10 @@ use quorate_consensus::liveness::pressure::Pressure;
 use quorate_consensus::shell::clock;
 use quorate_proto::{NodeId, StoreId};
 use quorate_wire::raw::OperationId;
-use quorate_wire::tikvpb::OnceRequest;
 use quorate_wire::tikvpb::batch_commands_request::Request;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_wire::tikvpb::{BatchCommandsRequest, OnceRequest};
 
 use super::testing::{LEFT, TestStore, ask, get, put};
 use super::tests::{Client, put_response};
@@ -103,8 +103,8 @@ async fn queued_writes_end_with_their_client_or_leader_and_commits_pass_them() {
     ask!(store, Prewrite(Box::new(prewrite(10, vec![mutation("k", "1")]))));
     store.raft.hold();
     let (mut stays, mut leaves) = (Client::new(&store), Client::new(&store));
-    let rival = prewrite(12, vec![mutation("k", &"v".repeat(8_192))]);
-    stays.send(vec![(1, put("a", vec![0; LARGE])), (2, put("b", vec![0; 8_192]))]).await;
+    let rival = prewrite(12, vec![mutation("k", &"v".repeat(LARGE / 16))]);
+    stays.send(vec![(1, put("a", vec![0; LARGE])), (2, put("b", vec![0; LARGE / 16]))]).await;
     leaves.send(vec![(1, RequestCmd::Prewrite(Box::new(rival)))]).await;
     assert_eq!((stays.poll(), leaves.poll()), (None, None));
     until_queued(&store, 2).await;
@@ -121,4 +121,21 @@ async fn queued_writes_end_with_their_client_or_leader_and_commits_pass_them() {
     let redirect = stays.next().await;
     assert!(put_response(&redirect, 0).region_error.as_ref().unwrap().not_leader.is_some());
     assert_eq!(store.raft.count(), 0);
+}
+
+#[tokio::test]
+async fn a_cancelled_write_leaves_the_queue_unless_it_has_started() {
+    let store = TestStore::new(StoreLimitsConfig::default());
+    store.raft.hold();
+    let mut client = Client::new(&store);
+    client.send(Vec::from_iter((1..=3).map(|id| (id, put("a", vec![0; LARGE]))))).await;
+    assert_eq!(client.poll(), None);
+    until_queued(&store, 2).await;
+    let cancel = BatchCommandsRequest { cancelled_ids: vec![9, 2, 1], ..Default::default() };
+    client.requests.try_send(Ok(cancel)).unwrap();
+    let refusal = client.next().await;
+    assert_eq!(refusal.request_ids, [2]);
+    assert!(put_response(&refusal, 0).region_error.as_ref().unwrap().server_is_busy.is_some());
+    store.raft.take_held().into_iter().for_each(|held| store.raft.finish(held));
+    assert_eq!(*put_response(&client.next().await, 0), Default::default());
 }
