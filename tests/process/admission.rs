@@ -153,3 +153,67 @@ async fn a_write_that_takes_longer_than_the_hang_timeout_is_no_stall() {
     let events = cluster.quorate(&["events"]).stdout;
     assert!(!events.is_empty() && !events.contains("stalled"), "{events}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_write_that_is_cancelled_in_the_queue_is_not_logged() {
+    let mut cluster = Cluster::start(ClusterShape { stores: 3, ..ClusterShape::small() }).await;
+    let (home, mut disks) = (cluster.home().to_owned(), Vec::new());
+    for store in &mut cluster.stores {
+        match StuckDisk::install(store, &home) {
+            Ok(disk) => disks.push(disk),
+            Err(error) => return crate::skip(error),
+        }
+        store.kill();
+        store.start();
+    }
+    cluster.wait_healthy().await;
+    let client = cluster.client().await.with_deadline(TIMEOUT);
+    client.put("key", "first").await.unwrap();
+    let put = |key: &'static str| {
+        let client = client.clone();
+        tokio::spawn(async move { client.put(key, vec![7; 1 << 20]).await })
+    };
+    let until = async |name: &str, least: u64| {
+        eventually(name, TIMEOUT, || async {
+            let found = total(&cluster, name);
+            (found >= least).then_some(()).ok_or(found.to_string())
+        })
+        .await;
+    };
+    disks.iter().for_each(|disk| disk.set_stuck(true).unwrap());
+    let proposals = total(&cluster, "quorate_raft_proposals_total");
+    let running = put("key");
+    until("quorate_raft_proposals_total", proposals + 1).await;
+    let cancelled = put("key cancelled");
+    until("quorate_store_writes_queued", 1).await;
+    cancelled.abort();
+    until("quorate_store_writes_rejected_total", 1).await;
+    disks.iter().for_each(|disk| disk.set_stuck(false).unwrap());
+    running.await.unwrap().unwrap();
+    put("key").await.unwrap().unwrap();
+    assert_eq!(client.get("key cancelled").await.unwrap(), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn values_that_take_seconds_to_write_leave_the_cluster_available() {
+    let mut cluster = match throttled_cluster().await {
+        Ok(cluster) => cluster,
+        Err(error) => return crate::skip(error),
+    };
+    let prefixes = Vec::from_iter(cluster.split_and_spread_leaders().await.into_keys());
+    let (heavy, light) = (cluster.client().await.with_deadline(TIMEOUT), cluster.client().await);
+    let mut writes = tokio::task::JoinSet::new();
+    for &prefix in prefixes.iter().cycle().take(12) {
+        let heavy = heavy.clone();
+        writes.spawn(async move { heavy.put(vec![prefix], vec![7; 2_000_000]).await });
+    }
+    while writes.len() > 8 {
+        let puts = prefixes.iter().map(|prefix| light.put(vec![*prefix, 0], "light"));
+        futures::future::try_join_all(puts).await.unwrap();
+        let status = cluster.quorate(&["status"]).stdout;
+        assert!(!status.is_empty() && !status.contains("UNAVAILABLE"), "{status}");
+        while let Some(result) = writes.try_join_next() {
+            result.unwrap().unwrap();
+        }
+    }
+}

@@ -47,6 +47,8 @@ pub(super) struct Lag {
     pub(super) matched: u64,
     /// The number of ticks for which `matched` has not changed.
     pub(super) ticks: u64,
+    /// Those of them in which the leader's own disk had a backlog.
+    pub(super) busy_ticks: u64,
 }
 
 impl LeaderState {

@@ -151,6 +151,8 @@ pub(crate) struct GroupContext<'a> {
     pub(crate) no_votes_before: Instant,
     /// A lower bound on the placement service's clock in milliseconds, or 0 if unknown.
     pub(crate) time_ms: u64,
+    /// Whether the local disk has a backlog of writes.
+    pub(crate) is_disk_busy: bool,
     /// The quiescent groups of this process.
     pub(crate) quiescent: &'a Arc<QuiescentGroups>,
     /// The promises not to vote that this process and the others exchange in liveness heartbeats,

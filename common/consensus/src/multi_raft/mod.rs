@@ -87,6 +87,7 @@ pub struct MultiRaft<T> {
 struct SharedContext {
     no_votes_before: Instant,
     time_ms: u64,
+    is_disk_busy: bool,
     quiescent: Arc<QuiescentGroups>,
     support: Arc<StoreSupport>,
     /// The state of the links as of the last tick.
@@ -120,6 +121,7 @@ impl<T> MultiRaft<T> {
             shared: SharedContext {
                 no_votes_before,
                 time_ms: 0,
+                is_disk_busy: false,
                 quiescent: Arc::default(),
                 support,
                 links: Arc::default(),
@@ -171,6 +173,11 @@ impl<T> MultiRaft<T> {
     /// Unix epoch. Closed timestamps (which allow stale reads) do not advance without it.
     pub fn set_placement_time(&mut self, time_ms: u64) {
         self.shared.time_ms = time_ms;
+    }
+
+    /// Sets whether the local disk has a backlog of writes.
+    pub(crate) fn set_disk_busy(&mut self, is_busy: bool) {
+        self.shared.is_disk_busy = is_busy;
     }
 
     /// Handles one event.
@@ -475,7 +482,15 @@ fn context<'a>(
     shared: &'a SharedContext,
     now: Instant,
 ) -> GroupContext<'a> {
-    let SharedContext { no_votes_before, time_ms, quiescent, support, links, log_share } = shared;
+    let SharedContext {
+        no_votes_before,
+        time_ms,
+        is_disk_busy,
+        quiescent,
+        support,
+        links,
+        log_share,
+    } = shared;
     GroupContext {
         options,
         now,
@@ -483,6 +498,7 @@ fn context<'a>(
         links,
         no_votes_before: *no_votes_before,
         time_ms: *time_ms,
+        is_disk_busy: *is_disk_busy,
         quiescent,
         support,
         log_share: *log_share,

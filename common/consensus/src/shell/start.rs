@@ -24,7 +24,7 @@ use crate::liveness::quiescence::QuiescentGroups;
 use crate::liveness::support::StoreSupport;
 use crate::multi_raft::MultiRaft;
 use crate::time::Instant;
-use crate::worker::{DiskLimits, DiskLoad, StateMachine, Worker};
+use crate::worker::{DiskLimits, StateMachine, Worker};
 
 /// The inputs to a node's start that the running [`Node`] does not keep.
 struct Startup<T> {
@@ -33,7 +33,6 @@ struct Startup<T> {
     replies: Arc<dyn RaftCallbacks<T>>,
     quiescent: Arc<QuiescentGroups>,
     support: Arc<StoreSupport>,
-    disk_load: Arc<DiskLoad>,
     /// Reports the engine's failure. The workers' threads keep it alive.
     failure: Arc<watch::Sender<Option<Arc<EngineError>>>>,
 }
@@ -61,7 +60,6 @@ impl<T: Send + 'static> Node<T> {
             replies,
             quiescent: Arc::default(),
             support: Arc::new(support),
-            disk_load: Arc::default(),
             failure: Arc::new(watch::Sender::new(None)),
         };
         let mut node = Self::without_workers(&startup, addresses, &runtime)?;
@@ -95,7 +93,7 @@ impl<T: Send + 'static> Node<T> {
         addresses: Arc<dyn AddressResolver>,
         runtime: &Handle,
     ) -> std::io::Result<Self> {
-        let Startup { options, engine, replies, quiescent, support, failure, .. } = startup;
+        let Startup { options, engine, replies, quiescent, support, failure } = startup;
         let identity = NodeIdentity {
             lease_timing: options.raft.lease_timing(),
             node: options.node,
@@ -167,6 +165,7 @@ impl<T: Send + 'static> Node<T> {
             witness,
             identity,
             counters,
+            disk_load: Arc::default(),
             worker_statuses: Vec::new(),
             threads: Mutex::default(),
             failure: failure.subscribe(),
@@ -181,7 +180,7 @@ impl<T: Send + 'static> Node<T> {
         groups: Vec<NewGroup>,
         now: Instant,
     ) -> std::io::Result<()> {
-        let Startup { options, engine, replies, quiescent, support, disk_load, failure } = startup;
+        let Startup { options, engine, replies, quiescent, support, failure } = startup;
         let number = self.worker_statuses.len();
         let worker_status = Arc::new(WorkerStatus::default());
         worker_status.record_turn(now, None);
@@ -216,7 +215,7 @@ impl<T: Send + 'static> Node<T> {
             };
             let (failure, mailboxes, slot) =
                 (failure.clone(), self.mailboxes.clone(), slot.clone());
-            let (to_open, disk_load) = (to_open.take(), disk_load.clone());
+            let (to_open, disk_load) = (to_open.take(), self.disk_load.clone());
             let thread = std::thread::Builder::new().name(format!("raft-{number}"));
             self.threads.get_mut().push(thread.spawn(move || {
                 // A panic leaves groups in an unknown state, so it is as fatal as an engine

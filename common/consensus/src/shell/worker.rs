@@ -23,7 +23,9 @@ use super::{Node, NodeCounters, RaftCallbacks, RecentSyncs, clock};
 use crate::api::{LeaderChange, OutgoingMessage, RaftEvent, Reply, SnapshotRequest, UnknownPeer};
 use crate::snapshot::{SendTicket, SnapshotSource};
 use crate::time::Instant;
-use crate::worker::{DiskJob, Environment, JobOutcome, StateMachine, TurnStep, Worker, WorkerMsg};
+use crate::worker::{
+    DiskJob, DiskLoad, Environment, JobOutcome, StateMachine, TurnStep, Worker, WorkerMsg,
+};
 
 /// Number of threads per worker, so that a log write, a state machine call and a turn can run
 /// concurrently. Any thread can run any of them.
@@ -351,6 +353,11 @@ impl NodeCounters {
 }
 
 impl<T> Node<T> {
+    /// Returns the load on the node's disk.
+    pub fn disk_load(&self) -> &Arc<DiskLoad> {
+        &self.disk_load
+    }
+
     /// Returns the start of the oldest running log write.
     pub fn writing_since(&self) -> Option<Instant> {
         let starts = self.worker_statuses.iter().map(|it| it.writing_since.load(Ordering::Relaxed));

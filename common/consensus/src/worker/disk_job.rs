@@ -69,7 +69,7 @@ impl<T> DiskJob<T> {
     pub fn run(self, environment: &mut impl Environment<T>) -> Result<JobOutcome, EngineError> {
         Ok(match self {
             DiskJob::Write(persist, _) => {
-                if !persist.batch.is_empty() {
+                if persist.sync || !persist.batch.is_empty() {
                     environment.write(persist.batch, persist.sync)?;
                 }
                 JobOutcome::Written(persist.number)

@@ -1,5 +1,5 @@
-//! Estimates how long the disk needs for the bytes that it has been given, which tells a busy disk
-//! from a hung one.
+//! Estimates how long the disk needs for the bytes that it has been given, and records when it last
+//! completed an fsync, which tells a busy disk from a hung one.
 //!
 //! All workers of a node share one estimate, because they share one WAL: an fsync also writes the
 //! other workers' entries, and everything that was applied since the previous fsync.
@@ -8,6 +8,10 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use crate::time::Instant;
+
+/// The disk is *behind* if the bytes that are not durable yet would take this long.
+pub const BEHIND: Duration = Duration::from_secs(1);
 /// An fsync of fewer bytes says little about the disk's bandwidth.
 const MIN_SAMPLE_BYTES: u64 = 128 << 10;
 /// The highest estimate, which is about 256 KiB/s. A slower fsync is taken for a stall.
@@ -18,10 +22,17 @@ const MAX_UNMEASURED: Duration = Duration::from_secs(4);
 /// Counts the bytes that a node's workers write, and measures how fast they become durable.
 #[derive(Debug, Default)]
 pub struct DiskLoad {
+    /// The bytes of queued log writes and of running applies.
+    queued_bytes: AtomicU64,
     written_bytes: AtomicU64,
     synced_bytes: AtomicU64,
     /// Zero until it has been measured.
     nanos_per_kib: AtomicU64,
+    /// When the disk last completed an fsync of any file.
+    progress_at: AtomicU64,
+    /// Workers with deferred appends take tickets, and are served in their order.
+    issued_tickets: AtomicU64,
+    served_tickets: AtomicU64,
 }
 
 /// The counts of a [`DiskLoad`] at the start of a log write.
@@ -32,10 +43,54 @@ pub(super) struct LoadMark {
 }
 
 impl DiskLoad {
-    /// Counts bytes that the next fsync must write.
-    pub(super) fn add(&self, bytes: usize) -> LoadMark {
+    /// Records that the disk has completed an fsync.
+    pub fn record_progress(&self, now: Instant) {
+        self.progress_at.fetch_max(now.0, Relaxed);
+    }
+
+    pub(super) fn progress_at(&self) -> Instant {
+        Instant(self.progress_at.load(Relaxed))
+    }
+
+    /// Returns true if the disk is behind, or if appends still wait because it was.
+    pub fn has_backlog(&self) -> bool {
+        self.is_behind(0) || !self.is_next(self.issued_tickets.load(Relaxed))
+    }
+
+    /// Returns true if the disk is [behind](BEHIND), counting `more_bytes` too.
+    pub(super) fn is_behind(&self, more_bytes: usize) -> bool {
+        let bytes = self.unsynced_bytes() + self.queued_bytes.load(Relaxed) + more_bytes as u64;
+        self.time_for(bytes) >= BEHIND
+    }
+
+    /// Returns true if the disk stays behind until the next fsync.
+    pub(super) fn needs_sync(&self) -> bool {
+        self.time_for(self.unsynced_bytes()) >= BEHIND
+    }
+
+    pub(super) fn take_ticket(&self) -> u64 {
+        self.issued_tickets.fetch_add(1, Relaxed)
+    }
+
+    pub(super) fn is_next(&self, ticket: u64) -> bool {
+        self.served_tickets.load(Relaxed) >= ticket
+    }
+
+    /// Lets the holder of the ticket after this one proceed.
+    pub(super) fn pass_on(&self, ticket: u64) {
+        self.served_tickets.fetch_max(ticket + 1, Relaxed);
+    }
+
+    /// Counts bytes that are about to be written.
+    pub(super) fn record_queued(&self, bytes: usize) {
+        self.queued_bytes.fetch_add(bytes as u64, Relaxed);
+    }
+
+    /// Moves queued bytes to those that the next fsync must write.
+    pub(super) fn record_written(&self, bytes: usize) -> LoadMark {
         let synced_bytes = self.synced_bytes.load(Relaxed);
         let written_bytes = self.written_bytes.fetch_add(bytes as u64, Relaxed) + bytes as u64;
+        self.queued_bytes.fetch_sub(bytes as u64, Relaxed);
         LoadMark { written_bytes, synced_bytes }
     }
 
@@ -50,9 +105,13 @@ impl DiskLoad {
         }
     }
 
+    fn unsynced_bytes(&self) -> u64 {
+        self.written_bytes.load(Relaxed).saturating_sub(self.synced_bytes.load(Relaxed))
+    }
+
     /// Returns the time that `bytes` take. A disk that has not been measured is assumed to write
     /// 1 MB/s.
-    pub(super) fn time_for(&self, bytes: u64) -> Duration {
+    fn time_for(&self, bytes: u64) -> Duration {
         match self.nanos_per_kib.load(Relaxed) {
             0 => Duration::from_micros(bytes),
             nanos => Duration::from_nanos(nanos.saturating_mul(bytes >> 10)),

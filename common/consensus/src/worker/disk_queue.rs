@@ -10,6 +10,8 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_engine::WriteBatch;
+
 use super::disk_job::{DiskJob, Lane};
 use super::disk_load::{DiskLoad, LoadMark};
 use crate::api::{ApplyTask, PersistTask};
@@ -17,9 +19,6 @@ use crate::time::Instant;
 
 /// A write of this many bytes is not postponed, because its size dominates its cost.
 const LARGE_WRITE_BYTES: usize = 64 << 10;
-
-/// The disk is behind if the queued log write would take this long.
-const BEHIND: Duration = Duration::from_secs(1);
 
 /// A queued job of the state machine. These run one at a time, concurrently with log writes.
 struct MachineJob<T> {
@@ -34,8 +33,6 @@ pub(super) struct DiskQueue<T> {
     /// The merged log writes that have not started, and the number of entries that each of their
     /// truncations removes.
     next_write: Option<(PersistTask, Vec<u64>)>,
-    /// The bytes of the appends in the current turn, which are not yet part of `next_write`.
-    pub(super) arriving_bytes: usize,
     /// Whether `next_write` was postponed.
     is_postponed: bool,
     machine_jobs: VecDeque<MachineJob<T>>,
@@ -52,13 +49,14 @@ pub(super) struct DiskQueue<T> {
     running_write: (LoadMark, bool),
     /// The bytes of the entries that are being applied.
     applying_bytes: usize,
+    /// Whether this worker has written anything since its last fsync began.
+    has_unsynced: bool,
 }
 
 impl<T> DiskQueue<T> {
     pub(super) fn new() -> Self {
         Self {
             next_write: None,
-            arriving_bytes: 0,
             is_postponed: false,
             machine_jobs: VecDeque::new(),
             last_write: 0,
@@ -69,12 +67,14 @@ impl<T> DiskQueue<T> {
             load: Arc::default(),
             running_write: Default::default(),
             applying_bytes: 0,
+            has_unsynced: false,
         }
     }
 
     pub(super) fn push_write(&mut self, persist: PersistTask, truncated: Vec<u64>) {
         assert_eq!(persist.number, self.last_write + 1, "a write was queued out of order");
         self.last_write = persist.number;
+        self.load.record_queued(persist.batch.bytes());
         if self.machine_busy_since.is_some() {
             self.bytes_during_machine_job += persist.batch.bytes();
         }
@@ -149,12 +149,12 @@ impl<T> DiskQueue<T> {
     /// write, then any other.
     pub(super) fn take(&mut self, now: Instant) -> Option<DiskJob<T>> {
         if self.may_start_write()
-            && let Some((persist, truncated)) = self.next_write.take()
+            && let Some((persist, truncated)) = self.next_write.take().or_else(|| self.bare_sync())
         {
             self.log_busy_since = Some(now);
             self.is_postponed = false;
-            let is_synced = persist.sync && !persist.batch.is_empty();
-            self.running_write = (self.load.add(persist.batch.bytes()), is_synced);
+            self.has_unsynced = !persist.sync;
+            self.running_write = (self.load.record_written(persist.batch.bytes()), persist.sync);
             return Some(DiskJob::Write(persist, truncated));
         }
         self.startable_machine_job()?;
@@ -163,22 +163,33 @@ impl<T> DiskQueue<T> {
         if let DiskJob::Apply(tasks) = &job {
             let entries = tasks.iter().flat_map(|task| &task.entries);
             self.applying_bytes = entries.map(|entry| entry.data.len()).sum();
+            self.load.record_queued(self.applying_bytes);
         }
         Some(job)
     }
 
-    pub(super) fn finish_write(&mut self, number: u64, now: Instant) {
+    /// Returns an empty write if applied entries keep the disk behind. Otherwise it would be idle
+    /// until the next log write, which would then have to wait for them.
+    fn bare_sync(&self) -> Option<(PersistTask, Vec<u64>)> {
+        let sync = || PersistTask { number: self.written, batch: WriteBatch::new(), sync: true };
+        (self.has_unsynced && self.load.needs_sync()).then(|| (sync(), Vec::new()))
+    }
+
+    /// Ends the running log write. Returns false if it was only an fsync.
+    pub(super) fn finish_write(&mut self, number: u64, now: Instant) -> bool {
         let start = self.log_busy_since.take().expect("a write finished but never started");
         if let (mark, true) = self.running_write {
             self.load.record_sync(mark, now.since(start));
+            self.load.record_progress(now);
         }
-        self.written = number;
+        std::mem::replace(&mut self.written, number) < number
     }
 
     pub(super) fn finish_machine_job(&mut self) {
         assert!(self.machine_busy_since.take().is_some(), "a job finished but never started");
         self.bytes_during_machine_job = 0;
-        self.load.add(std::mem::take(&mut self.applying_bytes));
+        self.has_unsynced |= self.applying_bytes > 0;
+        self.load.record_written(std::mem::take(&mut self.applying_bytes));
     }
 
     /// Returns the start time of the running log write or state machine job, as selected by `lane`.
@@ -194,12 +205,6 @@ impl<T> DiskQueue<T> {
         self.load.expected_time(self.running_write.0)
     }
 
-    /// Returns true if the disk needs long for the log that waits behind the running write.
-    pub(super) fn is_behind(&self) -> bool {
-        let bytes = self.next_write.as_ref().map_or(0, |(persist, _)| persist.batch.bytes());
-        self.load.time_for((bytes + self.arriving_bytes) as u64) >= BEHIND
-    }
-
     /// Returns the bytes of log that have accumulated behind the running jobs.
     pub(super) fn backlog_bytes(&self) -> usize {
         let unwritten = self.next_write.as_ref().map_or(0, |(persist, _)| persist.batch.bytes());
@@ -209,6 +214,7 @@ impl<T> DiskQueue<T> {
     /// Returns true if no job is queued or running.
     pub(super) fn is_idle(&self) -> bool {
         self.written == self.last_write
+            && self.log_busy_since.is_none()
             && self.machine_jobs.is_empty()
             && self.machine_busy_since.is_none()
     }
@@ -216,7 +222,7 @@ impl<T> DiskQueue<T> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_engine::{Cf, WriteBatch};
+    use quorate_engine::Cf;
     use quorate_proto::{PeerId, RegionId};
 
     use super::*;
@@ -276,7 +282,7 @@ mod tests {
             take(&mut queue);
             queue.finish_write(1, NOW + Duration::from_millis(millis_per_mib));
             write_mib(&mut queue, 2, 8);
-            assert_eq!(queue.is_behind(), expected_seconds > 0);
+            assert_eq!(other.load.has_backlog(), expected_seconds > 0);
             take(&mut queue);
             write(&mut other, 1, true);
             take(&mut other);

@@ -11,6 +11,7 @@
 //! Production runs turns and jobs on a few threads. The simulator lets time pass between any two
 //! steps and during each job, in which the process may crash, pause or serve requests.
 
+mod deferred;
 mod disk_job;
 mod disk_load;
 mod disk_queue;
@@ -26,7 +27,7 @@ use quorate_proto::{NodeId, PeerId, RegionId};
 use quorate_wire::peer::Envelope;
 
 pub use disk_job::{DiskJob, JobOutcome, Lane};
-pub use disk_load::DiskLoad;
+pub use disk_load::{BEHIND, DiskLoad};
 pub use environment::{ApplyOutcome, ApplyProgress, Environment, InstallOutcome, StateMachine};
 pub use turn::TurnStep;
 
@@ -35,6 +36,7 @@ use crate::group::staged_file;
 use crate::multi_raft::MultiRaft;
 use crate::snapshot::SendTicket;
 use crate::time::Instant;
+use deferred::DeferredAppends;
 use disk_queue::DiskQueue;
 
 /// [`DiskLimits::hang_timeout`] of a store. A throttled volume may need a few seconds for a write,
@@ -51,9 +53,6 @@ const MACHINE_TIMEOUT_FACTOR: u32 = 6;
 
 /// A large log write may take this many times as long as its size suggests.
 const BUSY_FACTOR: u32 = 3;
-/// Appends of this many bytes are dropped while the disk is behind, so that a slower follower's own
-/// regions do not wait behind an ever larger fsync. Their leader resends them.
-const LARGE_APPEND_BYTES: usize = 4 << 10;
 
 const BACKLOGGED: RaftRefusal =
     RaftRefusal::Busy { reason: "too many Raft log writes are waiting for the disk" };
@@ -61,11 +60,11 @@ const BACKLOGGED: RaftRefusal =
 /// Limits on a worker's unfinished disk work.
 #[derive(Debug, Clone, Copy)]
 pub struct DiskLimits {
-    /// A log write that takes this long counts as hung, unless its size explains that; see
-    /// [`Worker::is_hung`].
+    /// A log write that takes this long counts as hung, unless the disk is merely busy; see
+    /// [`Worker::last_progress`].
     pub hang_timeout: Duration,
     /// Maximum bytes of log writes queued behind a running job. Beyond it, proposals are rejected
-    /// as busy and appends are dropped; their leader resends them.
+    /// as busy and appends are dropped; their leader resends them. Deferred appends have the same limit.
     pub backlog_bytes: usize,
 }
 
@@ -94,6 +93,7 @@ pub struct Worker<T> {
     /// The remaining steps of the current turn.
     steps: VecDeque<TurnStep<T>>,
     disk: DiskQueue<T>,
+    deferred: DeferredAppends,
     limits: DiskLimits,
     /// Received snapshots that wait until their groups have applied earlier entries.
     waiting_snapshots: Vec<(NodeId, Envelope)>,
@@ -109,6 +109,7 @@ impl<T> Worker<T> {
             multi_raft,
             steps: VecDeque::new(),
             disk: DiskQueue::new(),
+            deferred: DeferredAppends::default(),
             limits,
             waiting_snapshots: Vec::new(),
             tick,
@@ -122,6 +123,11 @@ impl<T> Worker<T> {
     pub fn with_disk_load(mut self, load: Arc<DiskLoad>) -> Self {
         self.disk.load = load;
         self
+    }
+
+    /// Returns the load on the node's disk.
+    pub fn disk_load(&self) -> &DiskLoad {
+        &self.disk.load
     }
 
     /// Returns the worker's groups.
@@ -151,12 +157,14 @@ impl<T> Worker<T> {
     }
 
     /// Returns the time from which the hang timeout of the running log write counts, or `now`. That
-    /// is its start, unless the write is too large to finish within the timeout.
+    /// is its start. If the write is too large to finish within the timeout, it is the last time that
+    /// the disk completed another fsync. The size still sets a limit, because one file can hang alone.
     pub fn last_progress(&self, now: Instant) -> Instant {
         let Some(start) = self.writing_since() else { return now };
         let timeout = self.limits.hang_timeout;
         let allowed = self.disk.expected_write_time().saturating_mul(BUSY_FACTOR);
-        now.min(start + allowed.min(timeout * MACHINE_TIMEOUT_FACTOR).saturating_sub(timeout))
+        let latest = start + allowed.min(timeout * MACHINE_TIMEOUT_FACTOR).saturating_sub(timeout);
+        self.disk.load.progress_at().clamp(start, latest)
     }
 
     /// Returns true while a job is overdue; see [`DiskLimits::hang_timeout`]. The caller must then
@@ -206,12 +214,18 @@ impl<T> Worker<T> {
                 WorkerMsg::Stop => self.stopping = true,
             }
         }
-        self.disk.arriving_bytes = 0;
+        for (from, append) in self.deferred.release(&self.disk.load, now) {
+            if !self.is_backlogged() {
+                self.multi_raft.message(from, append, now);
+            }
+        }
+        self.deferred.shrink_to(self.limits.backlog_bytes);
         let is_tick_due = now >= self.next_tick;
         if is_tick_due {
             // Missed ticks are skipped. Otherwise a paused process would count its own pause as
             // time without a leader.
             self.next_tick = now + self.tick;
+            self.multi_raft.set_disk_busy(self.disk.load.has_backlog());
             self.multi_raft.step(RaftEvent::Tick, now);
         }
         self.steps.push_back(TurnStep::Collect(now));
@@ -235,11 +249,9 @@ impl<T> Worker<T> {
         if !envelope.entries.is_empty() && self.is_backlogged() {
             return;
         }
-        let bytes = envelope.entries.iter().map(|entry| entry.data.len()).sum::<usize>();
-        if bytes >= LARGE_APPEND_BYTES && self.disk.is_behind() {
+        let Some(envelope) = self.deferred.admit(from, envelope, &self.disk.load, now) else {
             return;
-        }
-        self.disk.arriving_bytes += bytes;
+        };
         if envelope.snapshot.is_some() {
             let (group, staged) = (RegionId(envelope.group), staged_file(&envelope));
             // If this snapshot was rejected before, cancel the queued deletion of its file.
@@ -307,8 +319,10 @@ impl<T> Worker<T> {
         assert!(self.steps.is_empty(), "finish_job was called during a turn");
         match outcome {
             JobOutcome::Written(number) => {
-                self.disk.finish_write(number, environment.now());
-                return self.multi_raft.on_persisted(number);
+                if self.disk.finish_write(number, environment.now()) {
+                    self.multi_raft.on_persisted(number);
+                }
+                return;
             }
             JobOutcome::Applied(groups, outcome) => {
                 self.on_applied(outcome, environment);

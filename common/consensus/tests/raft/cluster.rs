@@ -58,7 +58,7 @@ pub(crate) struct Cluster {
     /// Placement's clock, or 0 if unknown.
     pub(crate) time_ms: u64,
     pub(crate) hosts: BTreeMap<u64, Host>,
-    workers: BTreeMap<u64, Worker<u64>>,
+    pub(crate) workers: BTreeMap<u64, Worker<u64>>,
     pub(crate) in_flight: Vec<(u64, u64, InFlight)>,
     /// The (from, to) links that drop all messages.
     pub(crate) cuts: BTreeSet<(u64, u64)>,

@@ -6,6 +6,7 @@
 
 mod allocations;
 mod broken_links;
+mod busy_disks;
 mod chaos;
 mod cluster;
 mod costs;

@@ -7,10 +7,10 @@ use quorate_consensus::liveness::pressure::NodePressures;
 use quorate_consensus::liveness::quiescence::QuiescentPeriod;
 use quorate_consensus::shell::Node;
 use quorate_consensus::snapshot::SnapshotProgress;
-use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, RegionId};
 use quorate_server::metrics::Exposition;
 
+use crate::core::request::write_queue::DiskState;
 use crate::shell::in_flight::token::RequestToken;
 
 /// The Raft groups of this store. No method blocks, and each token (a request's completion handle)
@@ -36,9 +36,9 @@ pub(crate) trait Raft: Send + Sync + 'static {
     fn is_stalled(&self) -> bool {
         false
     }
-    /// Returns the start of the oldest running write of the local log.
-    fn writing_since(&self) -> Option<Instant> {
-        None
+    /// Returns what the local disk is doing.
+    fn disk_state(&self) -> DiskState {
+        DiskState::default()
     }
     /// Returns the number of entries applied in all groups since the process started.
     fn applied_entries(&self) -> u64 {
@@ -68,8 +68,11 @@ impl Raft for Node<RequestToken> {
     fn is_stalled(&self) -> bool {
         self.monitor().is_stalled()
     }
-    fn writing_since(&self) -> Option<Instant> {
-        Node::writing_since(self)
+    fn disk_state(&self) -> DiskState {
+        DiskState {
+            writing_since: self.writing_since(),
+            has_backlog: self.disk_load().has_backlog(),
+        }
     }
     fn applied_entries(&self) -> u64 {
         self.counters().applied_entries.get()

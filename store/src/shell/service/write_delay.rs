@@ -87,15 +87,14 @@ impl RequestHandler {
 
     /// Starts or refuses the writes whose wait is over.
     fn poll_write_queue(self: &Arc<Self>) {
-        let (writing_since, is_stalled) = (self.raft.writing_since(), self.raft.is_stalled());
+        let (disk, is_stalled) = (self.raft.disk_state(), self.raft.is_stalled());
         let now = clock::now();
-        let decisions =
-            self.budget.writes.lock().poll(now, writing_since, |info, write| {
-                match write.token.is_abandoned() {
-                    true => Err(OVERLOADED.into()),
-                    false => info.check(&self.directory, is_stalled),
-                }
-            });
+        let decisions = self.budget.writes.lock().poll(now, disk, |info, write| {
+            match write.token.is_abandoned() {
+                true => Err(OVERLOADED.into()),
+                false => info.check(&self.directory, is_stalled),
+            }
+        });
         for (write, decision) in decisions {
             let QueuedWrite { region, op, mut token, quota } = *write;
             match decision {

@@ -4,7 +4,7 @@
 //! A thread overwrites and fsyncs one block of a file at a fixed rate. Unlike the latency of Raft
 //! log writes, the result does not depend on the size of a store's batches, and exists on an idle
 //! store too. A failed probe yields no measurement; only a failed write of the Raft log stops the
-//! store.
+//! store. A completed probe also shows that a disk with a long log write is busy, and not hung.
 
 use std::fs::{self, File};
 use std::io::{self, Seek as _, Write as _};
@@ -15,6 +15,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_consensus::shell::clock;
 use quorate_consensus::time::Instant;
+use quorate_consensus::worker::DiskLoad;
 use quorate_wire::placement::DiskLatencyReport;
 use quorate_wire::version::{Feature, allows};
 use tokio::time::MissedTickBehavior;
@@ -48,9 +49,10 @@ pub(crate) fn start(driver: &AgentDriver) -> Result<(), StoreError> {
     let measurements = Arc::new(Mutex::new(Measurements::default()));
     let (path, shared) = (driver.joiner.dir.join(PROBE_FILE), Arc::downgrade(&measurements));
     let (metrics, budget) = (Arc::clone(&driver.metrics), Arc::clone(driver.handler.budget()));
+    let load = Arc::clone(driver.node.disk_load());
     std::thread::Builder::new()
         .name("disk-probe".to_owned())
-        .spawn(move || probe_loop(&path, &shared, &metrics, &budget))
+        .spawn(move || probe_loop(&path, &shared, &metrics, &budget, &load))
         .map_err(|error| StoreError::System { what: "start the disk probe", error })?;
 
     let placement = Arc::clone(&driver.placement);
@@ -91,6 +93,7 @@ fn probe_loop(
     shared: &Weak<Mutex<Measurements>>,
     metrics: &StoreMetrics,
     budget: &Budget,
+    load: &DiskLoad,
 ) {
     let (mut file, mut was_failing) = (None, false);
     loop {
@@ -108,6 +111,7 @@ fn probe_loop(
         let mut measurements = shared.lock();
         measurements.running_since = None;
         if let Ok(latency) = result {
+            load.record_progress(clock::now());
             budget.writes.lock().record_probe(latency);
             metrics.disk_probes.add(1);
             metrics.disk_probe.record(latency);

@@ -4,8 +4,9 @@
 //! including applied entries and snapshots. Flushes and compactions are not modelled.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
-use quorate_consensus::worker::worker_index;
+use quorate_consensus::worker::{DiskLoad, worker_index};
 use quorate_proto::RegionId;
 
 use crate::event_queue::MS;
@@ -23,12 +24,14 @@ pub(crate) struct Device {
     /// The bytes of the snapshots that were installed since then.
     pub(super) ingested_bytes: u64,
     log_writes: Vec<VecDeque<Span>>,
+    /// What the process's Raft workers know about the disk.
+    pub(crate) load: Arc<DiskLoad>,
 }
 
 impl Device {
-    pub(super) fn new(workers: usize, written_bytes: u64) -> Self {
+    pub(super) fn new(workers: usize, written_bytes: u64, load: Arc<DiskLoad>) -> Self {
         let log_writes = vec![VecDeque::new(); workers];
-        Self { busy_until: 0, synced_bytes: written_bytes, ingested_bytes: 0, log_writes }
+        Self { busy_until: 0, synced_bytes: written_bytes, ingested_bytes: 0, log_writes, load }
     }
 
     /// Starts the transfer of an fsync, and returns the time until its end.

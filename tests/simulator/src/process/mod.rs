@@ -158,11 +158,8 @@ impl Process {
             if !cx.has_mutant(Mutant::BrokenLinksIgnored) {
                 multi_raft.share_connectivity(liveness.links().connectivity());
             }
-            let mut worker = Worker::new(multi_raft, tick, limits, self.local_time(cx));
-            // Only a limited bandwidth makes the workers' writes delay each other.
-            if cx.settings.overload.is_some() {
-                worker = worker.with_disk_load(Arc::clone(&disk_load));
-            }
+            let worker = Worker::new(multi_raft, tick, limits, self.local_time(cx))
+                .with_disk_load(Arc::clone(&disk_load));
             threads.push(Thread::new(worker, cx.now()));
         }
         let delay = cx.random_in(StreamId::Process(node), (0, HEARTBEAT_INTERVAL));
@@ -183,7 +180,7 @@ impl Process {
             liveness,
             quiescent,
             monitor,
-            device: Device::new(cx.settings.workers, self.disk.stats().written_bytes),
+            device: Device::new(cx.settings.workers, self.disk.stats().written_bytes, disk_load),
         });
         self.sample_disk(cx);
         for worker in 0..cx.settings.workers {

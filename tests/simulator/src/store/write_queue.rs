@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_consensus::time::Instant;
 use quorate_proto::RegionId;
 use quorate_store::core::execution::result::{RequestFailure, RequestResult};
-use quorate_store::core::request::write_queue::{Decision, QueueLimits, Ticket, Waiter};
+use quorate_store::core::request::write_queue::{Decision, DiskState, QueueLimits, Ticket, Waiter};
 
 use super::StoreRole;
 use super::admission::PendingWrite;
@@ -60,11 +60,12 @@ impl StoreRole {
             return;
         }
         let (now, is_stalled) = (host.cx.now(), host.monitor.is_stalled());
-        let since =
+        let writing_since =
             host.device.writing_since(now).map(|at| Instant(host.now.0.saturating_sub(now - at)));
+        let disk = DiskState { writing_since, has_backlog: host.device.load.has_backlog() };
         let decisions = self
             .write_queue
-            .poll(host.now, since, |info, _| info.check(&self.directory, is_stalled));
+            .poll(host.now, disk, |info, _| info.check(&self.directory, is_stalled));
         for (write, decision) in decisions {
             match decision {
                 Decision::Start(ticket) => self.start_with_ticket(write, ticket, host),

@@ -8,6 +8,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use quorate_consensus::worker::BEHIND;
 use quorate_proto::NodeId;
 use quorate_wire::placement::DiskLatencyReport;
 
@@ -31,9 +32,10 @@ const BURST_TIME: u64 = 15 * SECOND;
 const RECOVERY_TIME: u64 = SECOND;
 /// The time that the stores' windows get to shrink to a slow disk.
 const ADAPTATION_TIME: u64 = 8 * SECOND;
-/// The limit on the light client's median latency in the rest of the burst. The window allows a
-/// second if followers are the bottleneck, and a heavy client's put waits for most of its deadline.
-const MAX_LATENCY: u64 = 1_500 * MS;
+/// The delay that a write window aims at, which is mostly eight probes that wait behind the log.
+const WINDOW_TARGET: u64 = 100 * MS;
+/// The queue of a follower's disk at which it defers appends.
+const FOLLOWER_QUEUE: u64 = BEHIND.as_nanos() as u64;
 /// The longest queue of a disk, and the longest time for which a write queue exceeds its limits.
 const MAX_BACKLOG: u64 = 3 * SECOND;
 /// The share of a disk's bandwidth that must go to puts that succeed.
@@ -104,7 +106,7 @@ impl World {
         self.probe_until(light.until + DEADLINE, &mut findings);
 
         let mut problems = Vec::from_iter(findings.problems.into_values());
-        problems.extend(self.light_problem(&light.ended.lock(), &burst, recovered));
+        problems.extend(self.light_problem(&light.ended.lock(), &burst, recovered, overload));
         problems.extend(self.heavy_problem(&heavy.ended.lock(), &burst, overload));
         for region in regions.into_iter().filter(|_| overload.outage.is_none()) {
             if stores.iter().any(|node| self.cx.campaigns.last_two(region, *node).1 > start) {
@@ -138,18 +140,33 @@ impl World {
         }
     }
 
-    /// Returns the longest acceptable queue of a store's disk.
-    ///
-    /// Leaders do not wait for a follower that has been away, or that has more replicas than they
-    /// do. Each of its workers may then log and apply a second of entries and one more append.
+    /// Returns true if leaders may write faster than a store can follow, because it has been away or
+    /// has more replicas than they do.
+    fn may_lag(&self, node: NodeId) -> bool {
+        let settings = &self.cx.settings;
+        self.processes[&node].run_number > 1 || settings.stores > u64::from(settings.replicas)
+    }
+
+    /// Returns the longest acceptable queue of a store's disk. A store that lags logs a
+    /// [`FOLLOWER_QUEUE`] and one more append, and applies as much.
     fn max_disk_queue(&self, node: NodeId) -> u64 {
         let settings = &self.cx.settings;
-        let may_lag =
-            self.processes[&node].run_number > 1 || settings.stores > u64::from(settings.replicas);
-        let lag = settings.overload.filter(|_| may_lag).map_or(0, |overload| {
-            SECOND + settings.raft.max_append_bytes * SECOND / overload.bandwidth
+        let lag = settings.overload.filter(|_| self.may_lag(node)).map_or(0, |overload| {
+            FOLLOWER_QUEUE + settings.raft.max_append_bytes * SECOND / overload.bandwidth
         });
-        MAX_BACKLOG + 2 * settings.workers as u64 * lag
+        MAX_BACKLOG.max(2 * lag)
+    }
+
+    /// Returns the limit on the light client's median latency once the windows have shrunk.
+    ///
+    /// A put waits for the running fsync and then for its own. Each has the windows, which every
+    /// leader exceeds by a heavy put. On a store that lags, the first is a [`FOLLOWER_QUEUE`].
+    fn max_light_latency(&self, overload: Overload) -> u64 {
+        let fsync = self.cx.settings.stores * SECOND / overload.puts_per_disk();
+        match self.store_nodes().into_iter().any(|node| self.may_lag(node)) {
+            true => FOLLOWER_QUEUE + fsync,
+            false => 2 * (WINDOW_TARGET + fsync),
+        }
     }
 
     /// Measures and reports a store's disk latency, and checks its queues and its standing.
@@ -196,6 +213,7 @@ impl World {
         puts: &[EndedPut],
         burst: &Range<u64>,
         recovered: u64,
+        overload: Overload,
     ) -> Option<String> {
         if let Some((at, error)) = puts.iter().find_map(|it| Some((it.end, it.error.as_ref()?))) {
             return Some(format!("the light client failed at {} ms: {error}", at / MS));
@@ -213,7 +231,7 @@ impl World {
         let summary =
             format!("the light client waited {millis:?} ms before, in and after the burst");
         self.cx.note(format_args!("{summary}"));
-        (during > MAX_LATENCY || after > 2 * before).then_some(summary)
+        (during > self.max_light_latency(overload) || after > 2 * before).then_some(summary)
     }
 
     fn heavy_problem(

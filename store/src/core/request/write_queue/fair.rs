@@ -10,6 +10,8 @@ use std::sync::Arc;
 /// The most that a write's size adds to its tag. The rest delays the flow's next write, so that a
 /// large write does not wait until every other flow has written as much.
 const MAX_TAG_BYTES: usize = 32 << 10;
+/// Maximum number of flows whose places are kept.
+const MAX_KEPT_PLACES: usize = 1_024;
 
 /// The small or the large writes of one client. They are separate, because one connection may carry
 /// the writes of many users.
@@ -27,6 +29,8 @@ pub(super) struct FairOrder {
     /// The tag and the number of each flow's next write.
     heads: BTreeSet<(u64, u64)>,
     virtual_time: u64,
+    /// The `served_at` of flows whose only write was refused.
+    kept_places: BTreeMap<FlowId, u64>,
 }
 
 #[derive(Debug, Default)]
@@ -40,10 +44,23 @@ struct Flow {
 
 impl FairOrder {
     pub(super) fn insert(&mut self, id: &FlowId, number: u64, bytes: usize) {
+        let earliest = self.virtual_time.saturating_sub(MAX_TAG_BYTES as u64);
+        let place = self.kept_places.remove(id).filter(|_| !self.contains(id));
         self.update(id, |flow| {
+            flow.served_at = place.map_or(flow.served_at, |place| place.max(earliest));
             flow.writes.insert(number, bytes);
             flow.bytes += bytes;
         });
+    }
+
+    /// Lets a flow whose only write is about to be refused return to its place. Otherwise a client
+    /// whose attempts are shorter than a round of all flows would never have its turn.
+    pub(super) fn keep_place(&mut self, id: &FlowId) {
+        let Some(flow) = self.flows.get(id).filter(|flow| flow.writes.len() == 1) else { return };
+        if self.kept_places.len() >= MAX_KEPT_PLACES {
+            self.kept_places.clear();
+        }
+        self.kept_places.insert(id.clone(), flow.served_at.min(self.virtual_time));
     }
 
     /// Removes a write, if present, without charging its flow.

@@ -9,6 +9,8 @@
 //! * A client with few small writes does not wait: they use a reserve beyond the window.
 //! * A write that takes much longer than others is *overdue*, and from then on counts only against
 //!   its own region. A region without a quorum therefore does not hold up the others.
+//! * A write that exceeds the window on a slow disk keeps it closed until the disk has caught up.
+//!   Every leader may start one such write, and applying them takes as long again as logging them.
 //! * Beyond the [`QueueLimits`], the heaviest client's newest writes are refused.
 //!
 //! Reads, commits, rollbacks, pessimistic locks and internal commands never enter the queue.
@@ -25,6 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
+use quorate_consensus::worker::BEHIND;
 use quorate_proto::RegionId;
 pub use quorate_wire::placement::Saturation;
 use slotmap::SlotMap;
@@ -44,6 +47,11 @@ pub const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
 pub const OVERLOADED: RegionError = RegionError::Overloaded { backoff_ms: 1_000 };
 /// The bytes of small writes that may run beyond the window.
 const RESERVE_BYTES: usize = 4 << 10;
+/// The reserve is at least the bytes in the window divided by this, which hardly delays those.
+const RESERVE_DIVISOR: usize = 32;
+/// The window stays closed for at most this many times the latency of the write that exceeded it,
+/// because other leaders can keep the disk behind.
+const DRAIN_FACTOR: u32 = 2;
 /// A write is overdue after this many times the latency of the fastest recent write.
 const OVERDUE_FACTOR: u32 = 4;
 /// The least time after which a write is overdue.
@@ -70,7 +78,9 @@ pub struct WriteQueue<W> {
     running: SlotMap<Ticket, Running<W>>,
     /// The bytes of running writes that count against the window.
     counted_bytes: usize,
-    /// Those that are overdue.
+    /// Those of them that belong to finished writes, and the latest time at which they are released.
+    draining: Option<(usize, Instant)>,
+    /// The bytes of running writes that are overdue.
     overdue_bytes: BTreeMap<RegionId, usize>,
     /// Those that use the reserve, by client.
     reserve_bytes: BTreeMap<Arc<str>, usize>,
@@ -100,6 +110,15 @@ pub struct QueueLimits {
     pub bytes: usize,
     /// Their number.
     pub writes: usize,
+}
+
+/// What the local disk is doing.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct DiskState {
+    /// The start of the oldest running write of the Raft log.
+    pub writing_since: Option<Instant>,
+    /// See [`DiskLoad::has_backlog`](quorate_consensus::worker::DiskLoad::has_backlog).
+    pub has_backlog: bool,
 }
 
 /// The client that waits for a write.
@@ -170,6 +189,7 @@ impl<W> WriteQueue<W> {
             window: Window::new(),
             running: SlotMap::with_key(),
             counted_bytes: 0,
+            draining: None,
             overdue_bytes: BTreeMap::new(),
             reserve_bytes: BTreeMap::new(),
             copies: 0,
@@ -208,16 +228,19 @@ impl<W> WriteQueue<W> {
         !self.arrivals.is_empty() || !self.waiting.is_empty() || self.copies > 0
     }
 
-    /// Returns the writes that start or are refused now. `writing_since` is the start of the oldest
-    /// running write of the local Raft log. `check` fails for a write that must not wait any more.
+    /// Returns the writes that start or are refused now. `check` fails for a write that must not
+    /// wait any more.
     pub fn poll(
         &mut self,
         now: Instant,
-        writing_since: Option<Instant>,
+        disk: DiskState,
         check: impl Fn(&WriteInfo, &W) -> Result<(), RequestFailure>,
     ) -> Vec<(W, Decision)> {
         let mut cx = PollContext { now, check: &check, decisions: Vec::new() };
-        if writing_since.is_some_and(|since| now.since(since) >= self.overdue_after() / 3) {
+        if let Some((bytes, _)) = self.draining.take_if(|it| !disk.has_backlog || now >= it.1) {
+            self.counted_bytes -= bytes;
+        }
+        if disk.writing_since.is_some_and(|since| now.since(since) >= self.overdue_after() / 3) {
             self.disk_busy_at = now;
         }
         for arrival in std::mem::take(&mut self.arrivals) {
@@ -246,6 +269,12 @@ impl<W> WriteQueue<W> {
             self.places.remove(identity);
         }
         if let Some(disk_wait) = disk_wait {
+            let latency = now.since(write.start);
+            if latency >= BEHIND && write.bytes > self.window.bytes().max(window::INITIAL_BYTES) {
+                let bytes = self.draining.map_or(0, |it| it.0) + write.bytes;
+                self.draining = Some((bytes, now + latency * DRAIN_FACTOR));
+                self.counted_bytes += write.bytes;
+            }
             self.window.record_write(write.bytes, write.start, disk_wait, now);
             self.applied_at = Some(now);
         }
@@ -316,7 +345,8 @@ impl<W> WriteQueue<W> {
     fn fits_reserve(&self, new: &Waiting<W>) -> bool {
         let own = self.reserve_bytes.get(&new.waiter.client).unwrap_or(&0) + new.info.bytes;
         let total = self.reserve_bytes.values().sum::<usize>() + new.info.bytes;
-        total + own <= RESERVE_BYTES && !self.order.contains(&new.flow())
+        let reserve = RESERVE_BYTES.max(self.counted_bytes / RESERVE_DIVISOR);
+        total + own <= reserve && !self.order.contains(&new.flow())
     }
 
     /// Refuses the writes that must not wait any more, and finds the overdue ones.
@@ -419,6 +449,7 @@ impl<W> WriteQueue<W> {
     }
 
     fn refuse(&mut self, number: u64, failure: RequestFailure, cx: &mut PollContext<'_, W>) {
+        self.order.keep_place(&self.waiting[&number].flow());
         cx.decisions.push((self.remove(number).write, Decision::Refuse(failure)));
     }
 

@@ -16,7 +16,7 @@ type Write = (&'static str, Instant);
 struct Script {
     queue: WriteQueue<Write>,
     now: Instant,
-    writing_since: Option<Instant>,
+    disk: DiskState,
     /// The client that has left.
     gone: &'static str,
     started: Vec<(Write, Ticket)>,
@@ -30,8 +30,8 @@ fn write(region_id: u64, bytes: usize) -> WriteInfo {
 impl Script {
     fn new() -> Self {
         let queue = WriteQueue::new(QueueLimits { bytes: 64 << 20, writes: 3_000 });
-        let (writing_since, gone, started, refused) = Default::default();
-        Self { queue, now: Instant::from_millis(1), writing_since, gone, started, refused }
+        let (disk, gone, started, refused) = Default::default();
+        Self { queue, now: Instant::from_millis(1), disk, gone, started, refused }
     }
 
     /// Returns a queue whose window one write to region 1 has filled, and that write's ticket.
@@ -56,7 +56,7 @@ impl Script {
             true => Err(OVERLOADED.into()),
             false => Ok(()),
         };
-        for (write, decision) in self.queue.poll(self.now, self.writing_since, check) {
+        for (write, decision) in self.queue.poll(self.now, self.disk, check) {
             match decision {
                 Decision::Start(ticket) => self.started.push((write, ticket)),
                 Decision::Refuse(_) => self.refused.push(write),
@@ -100,6 +100,41 @@ fn a_large_write_does_not_wait_for_as_many_bytes_of_others() {
 }
 
 #[test]
+fn a_client_that_is_refused_before_its_turn_returns_to_its_place() {
+    let (mut script, first) = Script::full();
+    for client in ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"] {
+        (0..9).for_each(|_| script.send(client, write(1, 16 * KIB)));
+    }
+    script.send("hurried", write(1, 1 << 20));
+    script.finish(first);
+    script.gone = "hurried";
+    script.wait(SWEEP_INTERVAL);
+    assert_eq!(script.refused(), ["hurried"]);
+    script.gone = "";
+    script.send("hurried", write(1, 1 << 20));
+    for (_, ticket) in std::mem::take(&mut script.started) {
+        script.finish(ticket);
+    }
+    assert_eq!(script.started().last(), Some(&"hurried"));
+}
+
+#[test]
+fn after_a_huge_write_only_light_ones_start_until_the_disk_has_caught_up() {
+    for catches_up in [true, false] {
+        let mut script = Script::new();
+        script.disk = DiskState { writing_since: Some(script.now), has_backlog: true };
+        (0..2).for_each(|_| script.send("heavy", write(1, 8 << 20)));
+        script.wait(BEHIND);
+        script.queue.finish(script.started[0].1, Some(BEHIND), script.now);
+        script.send("light", write(1, 64 * KIB));
+        assert_eq!(script.started(), ["heavy", "light"]);
+        script.disk.has_backlog = !catches_up;
+        script.wait(if catches_up { MS } else { BEHIND * DRAIN_FACTOR });
+        assert_eq!(script.started(), ["heavy", "light", "heavy"]);
+    }
+}
+
+#[test]
 fn a_copy_replaces_a_waiting_write_and_joins_a_running_one() {
     let (mut script, first) = Script::full();
     let identity = Some(WriteIdentity { sequence: 1, digest: 7 });
@@ -132,10 +167,10 @@ fn a_stuck_region_holds_up_only_itself_but_a_busy_disk_all() {
     let (mut script, first) = Script::full();
     script.send("client", write(1, 8 * KIB));
     script.send("client", write(2, 16 * KIB));
-    script.writing_since = Some(script.now);
+    script.disk.writing_since = Some(script.now);
     script.wait(MIN_OVERDUE * 10);
     assert_eq!(script.queue.waiting(), (2, 24 * KIB));
-    script.writing_since = None;
+    script.disk.writing_since = None;
     script.wait(MIN_OVERDUE);
     assert_eq!(script.queue.waiting(), (1, 8 * KIB));
     script.finish(first);
@@ -145,7 +180,7 @@ fn a_stuck_region_holds_up_only_itself_but_a_busy_disk_all() {
 #[test]
 fn the_heaviest_client_is_shed_and_named() {
     let (mut script, first) = Script::full();
-    script.writing_since = Some(script.now);
+    script.disk.writing_since = Some(script.now);
     (0..50).for_each(|_| script.send("heavy", write(1, 1 << 20)));
     (0..16).for_each(|_| script.send("modest", write(1, 1 << 20)));
     assert_eq!((script.refused.len(), script.queue.saturation(script.now)), (0, None));
@@ -172,9 +207,9 @@ fn run(writers: usize, disk_mib: u32, fsync: Duration, round_trip: Duration) -> 
         (0..std::mem::take(&mut idle)).for_each(|_| script.send("heavy", info));
         queued.extend(script.started.drain(..).map(|it| (it, script.now)));
         if script.now >= free_at {
-            script.writing_since = (!queued.is_empty()).then_some(script.now);
+            script.disk.writing_since = (!queued.is_empty()).then_some(script.now);
         }
-        if script.writing_since == Some(script.now) {
+        if script.disk.writing_since == Some(script.now) {
             free_at = script.now + fsync + MS * 1_000 * queued.len() as u32 / 64 / disk_mib;
             logged.extend(queued.drain(..).map(|it| (it, free_at)));
         }

@@ -1,0 +1,88 @@
+//! Large writes on slow disks: when a disk counts as hung, and what its appends wait for.
+
+use quorate_consensus::options::RaftOptions;
+
+use crate::full_disks::{started, view};
+use crate::script::Runner;
+
+/// Returns a group that node 2 leads. The disk of `node` has shown a bandwidth of 256 KiB/s, and
+/// its writes end only on `persist`.
+fn with_slow_disk(node: u64) -> Runner {
+    let mut runner = started();
+    runner.play(&format!(
+        "stall {node}; propose 2 r1 @140000; tick 8; flow {node}; tick 2; stall {node}"
+    ));
+    runner
+}
+
+#[test]
+fn a_large_write_is_hung_five_seconds_after_the_last_fsync_or_once_its_size_is_no_excuse() {
+    for (probed_ticks, hung_at) in [(0, 50), (40, 90), (200, 122)] {
+        let mut runner = with_slow_disk(2);
+        runner.play("propose 2 r1 @900000");
+        let found = (1..200).find(|tick| {
+            runner.play("tick 1");
+            let (worker, now) = (&runner.cluster.workers[&2], runner.cluster.now);
+            if *tick <= probed_ticks {
+                worker.disk_load().record_progress(now);
+            }
+            worker.is_hung(now)
+        });
+        assert_eq!(found, Some(hung_at));
+    }
+}
+
+#[test]
+fn deferred_appends_are_logged_one_at_a_time_without_being_sent_again() {
+    let mut runner = with_slow_disk(3);
+    let last_index = |runner: &Runner| runner.cluster.hosts[&3].log_extent(1).1;
+    (0..3).for_each(|_| runner.play("propose 2 r1 @515000"));
+    let all = view(&runner, 2).committed().0;
+    runner.cluster.cuts.insert((2, 3));
+    for missing in [2, 1, 0] {
+        runner.play("persist 3");
+        assert_eq!(last_index(&runner), all - missing);
+    }
+}
+
+#[test]
+fn the_deferred_appends_of_a_dead_leader_do_not_delay_the_election() {
+    let ticks = [1, 3].map(|entries| {
+        let mut runner = with_slow_disk(3);
+        (0..entries).for_each(|_| runner.play("propose 2 r1 @300000"));
+        runner.play("stop 2; tick 5; flow 3");
+        (0..50).find(|_| {
+            runner.play("tick 1");
+            view(&runner, 1).is_leader() || view(&runner, 3).is_leader()
+        })
+    });
+    let stagger = RaftOptions::default().election_stagger_ticks;
+    assert!(ticks[1].unwrap() <= ticks[0].unwrap() + stagger, "{ticks:?}");
+}
+
+#[test]
+fn applied_entries_that_keep_the_disk_behind_are_synced_without_another_write() {
+    let mut runner = with_slow_disk(3);
+    let has_backlog = |runner: &Runner| runner.cluster.workers[&3].disk_load().has_backlog();
+    runner.play("propose 2 r1 @300000; tick 20; persist 3; tick 2");
+    assert_eq!(view(&runner, 3).applied(), view(&runner, 2).applied());
+    assert!(has_backlog(&runner));
+    runner.play("flow 3");
+    assert!(!has_backlog(&runner));
+}
+
+#[test]
+fn followers_get_more_time_for_a_large_entry_before_they_count_as_stalled() {
+    let mut runner = started();
+    runner.play("stall 1; stall 3; propose 2 r1 @900000; tick 35");
+    assert!(view(&runner, 2).replication().is_none());
+    runner.play("tick 10");
+    assert!(view(&runner, 2).replication().unwrap().peers.iter().all(|peer| peer.stalled));
+}
+
+#[test]
+fn followers_do_not_count_as_stalled_while_the_leaders_disk_has_a_backlog() {
+    let mut runner = with_slow_disk(2);
+    runner.play("propose 2 r1 @300000; tick 45");
+    assert!(view(&runner, 2).replication().is_none());
+}
