@@ -63,6 +63,14 @@ impl Names {
         }
     }
 
+    /// Resolves a lost store, among the `fenced` ones if no store here has that name.
+    pub(crate) fn lost_store(&self, text: &str, fenced: &Self) -> CliResult<StoreId> {
+        let found = self.candidates(text, Intent::Destroy);
+        let is_known = found.iter().any(|it| matches!(it.subject, Subject::Store(_)));
+        let names = if is_known { self } else { fenced };
+        names.store(text, Intent::Destroy)
+    }
+
     /// Like [`Self::store`], for an argument that is usually a host, so that no id wins over one.
     pub(crate) fn node(&self, text: &str, intent: Intent) -> CliResult<StoreId> {
         match self.process(text, intent)? {
@@ -90,8 +98,13 @@ impl Names {
         })
     }
 
-    /// Resolves an argument that may be a store or a member. A node's name means its store.
+    /// Resolves an argument that may be a store or a member. A node's name means its store. The id
+    /// of a member wins over another member's name.
     pub(crate) fn server(&self, text: &str) -> CliResult<Subject> {
+        let member = member_id(text).map(Subject::Member);
+        if let Some(member) = member.filter(|member| self.get(*member).is_some()) {
+            return Ok(member);
+        }
         match store_id(text) {
             Some(store) => Ok(Subject::Store(store)),
             None if is_member_name(text) => self.member(text, Intent::Operate).map(Subject::Member),
@@ -137,8 +150,12 @@ impl Names {
         if let Some(name) = text.strip_prefix("former ") {
             return self.predecessors(name);
         }
-        let ids =
-            [store_id(text).map(Subject::Store), self.numbered_member(text).map(Subject::Member)];
+        let member = match intent {
+            Intent::Operate => self.numbered_member(text),
+            // Placement's messages write the id as `placement-2`, whichever member has that name.
+            Intent::Destroy => member_id(text),
+        };
+        let ids = [store_id(text).map(Subject::Store), member.map(Subject::Member)];
         let ids = ids.into_iter().flatten().chain(self.members_called(text));
         let by_id: Vec<&Process> = ids.filter_map(|id| self.get(id)).collect();
         let mut found = self.located(text, intent);

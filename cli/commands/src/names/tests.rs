@@ -95,6 +95,7 @@ fn every_printed_name_is_accepted_with_the_same_meaning() {
                 {
                     assert_eq!(resolve(text, intent), Ok(subject), "{context}");
                     assert_eq!(names.process(text, intent), Ok(process.subject), "{context}");
+                    assert_eq!(names.server(text), Ok(subject), "{context}");
                 }
                 match resolve(&name, Destroy) {
                     Ok(found) => assert_eq!(found, subject, "{context}"),
@@ -145,10 +146,22 @@ fn a_host_with_two_nodes_is_not_guessed() {
 }
 
 #[test]
-fn a_members_own_name_wins_over_the_default_name_of_another() {
+fn a_name_that_is_another_members_id_is_neither_printed_nor_removed() {
     let names = cluster(&[("member placement-1", "a", "Up"), ("member placement-2", "b", "Up")]);
-    assert_eq!(names.member("placement-2", Destroy), Ok(NodeId(3)));
+    // `may-stop` takes it for the name, and `config` for the id.
+    assert_eq!(names.process("placement-2", Operate), Ok(Subject::Member(NodeId(3))));
+    assert_eq!(names.server("placement-2"), Ok(Subject::Member(NodeId(2))));
+    assert_eq!(names.name(Subject::Member(NodeId(3))), "placement/3");
+    assert!(names.member("placement-2", Destroy).is_err_and(|it| it.message.contains("ambiguous")));
     assert_eq!(names.member("placement/2", Destroy), Ok(NodeId(2)));
+}
+
+#[test]
+fn an_ambiguous_lost_node_is_not_taken_for_a_fenced_store() {
+    let names = cluster(&[("node", "db3", "Displaced"), ("node", "db3", "Down")]);
+    let fenced = Names::of_stores([(StoreId(8), "db3:3001"), (StoreId(9), "db4:3001")].into_iter());
+    assert!(names.lost_store("db3", &fenced).is_err_and(|it| it.message.contains("ambiguous")));
+    assert_eq!(names.lost_store("db4", &fenced), Ok(StoreId(9)));
 }
 
 #[test]
