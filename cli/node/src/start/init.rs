@@ -111,14 +111,19 @@ impl InitService {
         if self.is_listed() || join.is_empty() || spawn_blocking(has_alias).await.unwrap_or(false) {
             return Ok(());
         }
+        // An address that is still silent may yet lead here, so the command tries again.
+        if !have_all_responded {
+            return Err(Status::unavailable(format!(
+                "--join does not list {own}, and not all nodes that it lists have answered; start \
+                 them, or add this node to the --join of all nodes, including its own"
+            )));
+        }
         let message = format!(
             "--join does not list {own}, so the other nodes would not find a cluster there; add it \
              to their --join, or run `quorate init --placement {}`",
             join[0]
         );
-        // An address that is still silent may yet lead here, so the command may try again.
-        let code = if have_all_responded { Code::FailedPrecondition } else { Code::Unavailable };
-        Err(Status::new(code, message))
+        Err(Status::failed_precondition(message))
     }
 
     async fn found(&self) -> Result<(), Status> {
