@@ -1,4 +1,4 @@
-//! The machines of the operator test. Each has four ports and a small disk of its own.
+//! The machines of the operator test. Each has a zone, four ports and a small disk of its own.
 
 use std::fs;
 use std::io;
@@ -12,6 +12,7 @@ use tempfile::TempDir;
 use crate::disk::{Disk, RESERVE_MIB};
 
 pub(super) const TIMEOUT: Duration = Duration::from_secs(180);
+pub(super) const ZONES: [&str; 3] = ["a", "b", "c"];
 const SMALL_ENGINE: [&str; 2] = ["--engine-memtable-mib=4", "--engine-wal-mib=8"];
 
 pub(super) struct Machine {
@@ -22,7 +23,11 @@ pub(super) struct Machine {
     /// Whether it was lost or removed.
     pub(super) is_gone: bool,
     pub(super) disk: Disk,
+    /// Where it stands, whatever its labels say.
+    pub(super) zone: &'static str,
     port: u16,
+    /// The further flags of its node.
+    pub(super) flags: Vec<String>,
 }
 
 pub(super) struct Fleet {
@@ -36,10 +41,18 @@ pub(super) fn check_mounts() -> io::Result<()> {
 }
 
 impl Machine {
-    fn new(home: &Path, number: usize) -> Self {
+    fn new(home: &Path, number: usize, zone: &'static str) -> Self {
         let (port, disk) =
             (free_ports(0), Disk::mount(&home.join(format!("disk{number}"))).unwrap());
-        Self { address: local(port), processes: Vec::new(), is_gone: false, disk, port }
+        Self {
+            address: local(port),
+            processes: Vec::new(),
+            is_gone: false,
+            disk,
+            zone,
+            port,
+            flags: Vec::new(),
+        }
     }
 
     /// Prepares a process whose directory on this machine's disk is called `name`.
@@ -54,9 +67,38 @@ impl Machine {
 
     /// Makes this machine run a node with these further flags.
     pub(super) fn set_node_flags(&mut self, flags: &[String]) {
+        self.flags = flags.to_vec();
+        self.processes = vec![self.process("node", self.node_arguments(flags))];
+    }
+
+    fn node_arguments(&self, flags: &[String]) -> Vec<String> {
         let own = format!("start --advertise={} --memory-mib=384", self.address);
-        let arguments = own.split(' ').chain(SMALL_ENGINE).map(str::to_owned);
-        self.processes = vec![self.process("node", arguments.chain(flags.to_vec()).collect())];
+        own.split(' ').chain(SMALL_ENGINE).map(str::to_owned).chain(flags.to_vec()).collect()
+    }
+
+    pub(super) fn labels(&self) -> String {
+        format!("--labels=zone={}", self.zone)
+    }
+
+    /// Starts the node with other flags than its usual ones, this once, and waits until it serves.
+    pub(super) fn serve_with(&mut self, flags: &[String]) {
+        let data = vec![format!("--data={}", self.processes[0].data.display())];
+        let [once, usual] =
+            [flags, &self.flags[..]].map(|it| [self.node_arguments(it), data.clone()].concat());
+        let process = &mut self.processes[0];
+        process.set_arguments(once);
+        crate::nodes::start(process);
+        process.set_arguments(usual);
+    }
+
+    /// Lets the stopped node join on an empty directory, and then restarts it on its own.
+    pub(super) fn mount_late(&mut self, join: String) {
+        let (data, volume) = (self.processes[0].data.clone(), self.disk.path.join("volume"));
+        fs::rename(&data, &volume).unwrap();
+        self.serve_with(&[join, self.labels()]);
+        self.wipe();
+        fs::rename(&volume, &data).unwrap();
+        self.start();
     }
 
     fn set_separate_processes(&mut self, id: usize, members: &[String]) {
@@ -68,11 +110,12 @@ impl Machine {
             self.address
         );
         let store = format!(
-            "store --placement={} --listen={} --status-address={} --memory-mib=256 {}",
+            "store --placement={} --listen={} --status-address={} --memory-mib=256 {} {}",
             members.join(","),
             local(store_port),
             local(store_port + 1),
-            SMALL_ENGINE.join(" ")
+            SMALL_ENGINE.join(" "),
+            self.labels()
         );
         let words = |line: &str| line.split(' ').map(str::to_owned).collect::<Vec<_>>();
         self.processes =
@@ -121,13 +164,16 @@ impl Fleet {
     /// Starts three machines: with six separate processes, or with nodes of which one has `--init`.
     pub(super) fn found(is_separate: bool) -> Self {
         let home = tempfile::tempdir().unwrap();
-        let machines = (0..3).map(|number| Machine::new(home.path(), number)).collect();
+        let machines =
+            (0..3).map(|number| Machine::new(home.path(), number, ZONES[number])).collect();
         let mut fleet = Self { machines, home };
         let addresses = fleet.addresses();
         for (number, machine) in fleet.machines.iter_mut().enumerate() {
             match is_separate {
                 true => machine.set_separate_processes(number + 1, &addresses),
-                false => machine.set_node_flags(&[first_flag(number, &addresses)]),
+                false => {
+                    machine.set_node_flags(&[first_flag(number, &addresses), machine.labels()])
+                }
             }
             machine.start();
         }
@@ -142,6 +188,15 @@ impl Fleet {
     /// Returns the numbers of the machines that belong to the cluster.
     pub(super) fn running(&self) -> Vec<usize> {
         (0..self.machines.len()).filter(|it| !self.machines[*it].is_gone).collect()
+    }
+
+    /// Returns the numbers of the cluster's machines in a zone.
+    pub(super) fn in_zone(&self, zone: &str) -> Vec<usize> {
+        self.running().into_iter().filter(|it| self.machines[*it].zone == zone).collect()
+    }
+
+    pub(super) fn join_flag(&self) -> String {
+        format!("--join={}", self.addresses().join(","))
     }
 
     pub(super) fn addresses(&self) -> Vec<String> {
@@ -174,14 +229,10 @@ impl Fleet {
     }
 
     /// Starts a node on a new machine, and waits until it has joined.
-    pub(super) fn add_node(&mut self, flags: &[String]) {
-        let mut machine = Machine::new(self.home.path(), self.machines.len());
+    pub(super) fn add_node(&mut self, zone: &'static str, flags: &[String]) {
+        let mut machine = Machine::new(self.home.path(), self.machines.len(), zone);
         machine.set_node_flags(flags);
-        machine.start();
-        until("the new node serves", TIMEOUT, || match machine.processes[0].log_text() {
-            log if log.contains("serving as") => Ok(()),
-            log => Err(log),
-        });
+        machine.serve_with(flags);
         self.machines.push(machine);
     }
 
@@ -206,7 +257,7 @@ impl Fleet {
         for part in ["placement", "store"] {
             fs::rename(disk.join(part), disk.join("node").join(part)).unwrap();
         }
-        machine.set_node_flags(&[flag]);
+        machine.set_node_flags(&[flag, machine.labels()]);
         machine.start();
     }
 }

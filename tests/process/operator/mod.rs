@@ -16,7 +16,7 @@ use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 
-use self::fleet::{Fleet, Machine, TIMEOUT};
+use self::fleet::{Fleet, Machine, TIMEOUT, ZONES};
 use crate::load::{LoadOptions, TestLoad};
 
 #[derive(Clone, Copy, Debug)]
@@ -27,6 +27,8 @@ enum Step {
     Lose,
     Wipe,
     Restart,
+    ForgetFlags,
+    MountLate,
     Remove,
     FillDisk,
     ChangeReplicas,
@@ -44,9 +46,13 @@ impl Operator {
         let is_possible = |machine: &Machine| match step {
             Step::Convert => !machine.is_node(),
             Step::Kill | Step::Restart | Step::FillDisk => true,
-            Step::Join | Step::Lose | Step::Wipe | Step::Remove | Step::ChangeReplicas => {
-                self.fleet.machines.iter().all(Machine::is_node)
-            }
+            Step::ForgetFlags
+            | Step::MountLate
+            | Step::Join
+            | Step::Lose
+            | Step::Wipe
+            | Step::Remove
+            | Step::ChangeReplicas => self.fleet.machines.iter().all(Machine::is_node),
         };
         let possible: Vec<usize> = self
             .fleet
@@ -62,7 +68,12 @@ impl Operator {
                 fleet.stop_when_safe(number);
                 fleet.convert(number);
             }
-            Step::Join => fleet.add_node(&[format!("--join={}", fleet.machines[number].address)]),
+            Step::Join => {
+                // The operator forgets the labels.
+                let Machine { zone, ref address, .. } = fleet.machines[number];
+                let join = format!("--join={address}");
+                fleet.add_node(zone, &[join]);
+            }
             Step::Kill => fleet.machines[number].kill(),
             Step::Lose => fleet.machines[number].destroy(),
             Step::Wipe => {
@@ -72,6 +83,19 @@ impl Operator {
             Step::Restart => {
                 fleet.stop_when_safe(number);
                 fleet.machines[number].start();
+            }
+            Step::ForgetFlags => {
+                fleet.stop_when_safe(number);
+                fleet.machines[number].serve_with(&[]);
+                let nodes = fleet.quorate("node list -o json").with_code(0).stdout;
+                assert!(!nodes.contains(r#""zone":null"#), "{nodes}");
+            }
+            Step::MountLate => {
+                let join = fleet.join_flag();
+                fleet.stop_when_safe(number);
+                fleet.machines[number].mount_late(join);
+                fleet.follow_advice();
+                self.check_may_stop(number).await;
             }
             Step::Remove => fleet.remove(number),
             Step::FillDisk => fleet.machines[number].fill_disk(),
@@ -95,6 +119,31 @@ impl Operator {
 
     async fn await_writes(&self) {
         self.load.wait_for_progress(&Vec::from_iter(key_prefixes()), 3, TIMEOUT).await;
+    }
+
+    /// Checks that `may-stop` is right about a machine while another one is stopped.
+    async fn check_may_stop(&mut self, number: usize) {
+        let other = self.fleet.running().into_iter().find(|it| *it != number).unwrap();
+        self.fleet.stop_when_safe(other);
+        self.fleet.await_problem();
+        let line = format!("may-stop node/{}", self.fleet.machines[number].address);
+        match self.fleet.quorate(&line) {
+            answer if answer.code == 0 => self.fleet.machines[number].kill(),
+            answer => drop(answer.with_code(2)),
+        }
+        self.await_writes().await;
+        [other, number].into_iter().for_each(|it| self.fleet.machines[it].start());
+    }
+
+    /// Checks the claim of a repaired cluster that it survives the loss of a zone, on the largest.
+    async fn lose_zone(&mut self) {
+        let zones = ZONES.map(|zone| self.fleet.in_zone(zone));
+        for number in zones.into_iter().max_by_key(Vec::len).unwrap() {
+            self.fleet.machines[number].kill();
+        }
+        self.fleet.await_problem();
+        self.await_writes().await;
+        self.fleet.follow_advice();
     }
 
     /// Checks that there is one cluster, and that it survives as many failures as it claims.
@@ -138,6 +187,7 @@ async fn run(seed: u64) {
 
     use Step::{ChangeReplicas, Convert, FillDisk, Join, Kill, Lose, Remove, Restart, Wipe};
     let mut steps = vec![Join, Kill, Lose, Wipe, Restart, Remove, FillDisk, ChangeReplicas];
+    steps.extend([Step::ForgetFlags, Step::MountLate]);
     steps.extend([Convert; 3].into_iter().filter(|_| seed.is_multiple_of(2)));
     steps.shuffle(&mut operator.random);
     while let Some(step) = steps.pop() {
@@ -145,6 +195,7 @@ async fn run(seed: u64) {
             steps.insert(0, step);
         }
     }
+    operator.lose_zone().await;
     operator.check_claims().await;
     operator.load.stop().await.check(100);
 }

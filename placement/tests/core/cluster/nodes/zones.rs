@@ -66,7 +66,7 @@ fn settings_can_be_the_obstacle() {
         ("placement.rules", "2 voters where zone=a; 1 voter", Obstacle::Rules),
         ("placement.rules", "2 voters where zone=a|b; 1 voter where zone=a", Obstacle::Rules),
         ("placement.rules", "2 voters where zone=a|b; 1 voter", Obstacle::None),
-        ("placement.rules", r#"1 voter from "x""#, Obstacle::Rules),
+        ("placement.rules", "1 voter where zone=a", Obstacle::Rules),
         ("placement.levels", "host", Obstacle::Levels),
         ("replicas", "1", Obstacle::SingleVoter),
         ("replicas", "5", Obstacle::TooFewZones),
