@@ -202,3 +202,23 @@ async fn watches_and_leases_depend_only_on_the_regions_of_their_keys() {
     assert_eq!(keys, ["z/1", "z/lock", "z/lock", "m/new"]);
     assert!(!gateway.has_exited());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transactions_that_wait_for_the_region_do_not_stop_other_writers_of_their_shared_key() {
+    let (mut cluster, _gateway, session) = start().await;
+    cluster.stores[1].kill();
+    let write = async |number| {
+        let puts = [put_request(&format!("m/{number}"), 0), put_request("z", 0)];
+        let puts = puts.map(pb::request_op::Request::RequestPut);
+        let success = puts.map(|it| pb::RequestOp { request: Some(it) }).into();
+        session.kv().txn(pb::TxnRequest { success, ..Default::default() }).await
+    };
+    let mut stalled = FuturesUnordered::from_iter((0..8).map(write));
+    for _ in 0..10 {
+        tokio::select! {
+            biased;
+            result = stalled.next() => panic!("a put has waited for {result:?}"),
+            _ = session.put("z", 0) => {}
+        }
+    }
+}

@@ -8,6 +8,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::Ordering},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -39,6 +40,9 @@ const MAX_LOST_ROUNDS: u32 = 12;
 /// A larger value is not sent as a condition: the next link waits for its commit.
 const MAX_CONDITION_BYTES: usize = 16 << 10;
 
+/// A request whose reads or prewrites take longer leaves the chain. Its region may be unavailable.
+const STEP_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// One attempt to serve the first requests in the queue of `key`.
 pub(super) struct Chain<'a> {
     pub(super) storage: &'a Arc<Storage>,
@@ -62,10 +66,15 @@ impl Chain<'_> {
         if members.len() < 2 {
             return Ok(());
         }
-        let prewrites =
-            Vec::from_iter(members.iter_mut().map(|it| it.txn.prewrite(&it.secondaries)));
+        let io = self.storage.context.io();
+        let deadline = io.now() + STEP_TIMEOUT;
+        let prewrites = Vec::from_iter(
+            members
+                .iter_mut()
+                .map(|it| io.timeout_at(deadline, it.txn.prewrite(&it.secondaries).boxed())),
+        );
         let mut results = join_all(prewrites).await.into_iter();
-        members.retain(|_| matches!(results.next(), Some(Ok(()))));
+        members.retain(|_| matches!(results.next(), Some(Some(Ok(())))));
         let (mut window, mut lost_rounds) = (MAX_LINKS, 0);
         while !members.is_empty() && lost_rounds < MAX_LOST_ROUNDS {
             let before = members.len();
@@ -85,11 +94,17 @@ impl Chain<'_> {
         let view = Arc::new(self.storage.newest().await?);
         let stored = view.get(stored_key).await?;
         let mut state = self.decode(stored.clone())?;
+        let deadline = context.io().now() + STEP_TIMEOUT;
         let evaluations = Vec::from_iter((0..self.waiters.len()).map(|index| {
             let reads = Reads::new(self.key.clone(), index as u8, &context.responses);
             let (request, state, source) =
                 (self.request(index), state.as_ref(), &*view as &dyn View);
-            async move { (reads.plan(request, state, Some(source)).await, reads) }.boxed()
+            async move {
+                let plan = reads.plan(request, state, Some(source)).boxed();
+                let plan = context.io().timeout_at(deadline, plan).await;
+                (plan.unwrap_or(Err(RUNS_ALONE)), reads)
+            }
+            .boxed()
         }));
         let evaluations = join_all(evaluations).await;
         let (mut members, mut used) = (Vec::new(), BTreeSet::new());

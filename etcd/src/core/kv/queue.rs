@@ -11,7 +11,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::{FutureExt, channel::oneshot, future::join_all};
+use futures::{
+    FutureExt,
+    channel::oneshot,
+    future::{BoxFuture, join_all},
+};
 use parking_lot::Mutex;
 use quorate_client::{MAX_SEQUENCE_VALUES, SequenceOutcome, Timestamp, TxnError, Versioned};
 
@@ -22,7 +26,7 @@ use super::{
     list::Paged,
     sequence::{LeaseChanges, OneKey, Sequence},
     stored::{OPTIMISTIC_ATTEMPTS, Storage, Write},
-    waiter::{Use, Waiter},
+    waiter::{Use, Waiter, may_stall},
 };
 use crate::{
     core::{
@@ -37,6 +41,8 @@ use crate::{
 const MAX_WAIT: Duration = Duration::from_secs(20);
 /// Consecutive races that a key's task may lose to other gateways before it locks the key.
 const MAX_LOSSES: u32 = 6;
+/// Interval at which a queue checks whether its running transaction has met an unavailable region.
+const STALL_INTERVAL: Duration = Duration::from_millis(500);
 /// A chain that takes longer is followed by a shorter one, because its locks delay all watches.
 const SLOW_CHAIN: Duration = Duration::from_millis(500);
 /// The transactions that run alone after a chain has served too few.
@@ -147,6 +153,7 @@ impl KeyTask {
                 let is_over = waiter.caller.is_canceled() || waiter.deadline <= now;
                 is_over.then(|| Err(Error::Timeout("the key's queue did not advance".to_owned())))
             });
+            self.release_stalling();
             if !self.waiting.is_empty()
                 && let Err(error) = self.advance().await
             {
@@ -290,11 +297,41 @@ impl KeyTask {
     }
 
     async fn transact_first(&mut self) {
-        let Some(Waiter { write, caller, .. }) = self.waiting.pop_front() else { return };
+        let Some(waiter) = self.waiting.pop_front() else { return };
         let optimistic_attempts = if self.losses >= MAX_LOSSES { 0 } else { OPTIMISTIC_ATTEMPTS };
-        let _ = caller.send(self.queues.storage.transact(write, optimistic_attempts).await);
+        let (context, request) = (&self.queues.storage.context, waiter.write.request.clone());
+        let (io, mut running) = (context.io(), self.transact(waiter, optimistic_attempts));
+        while io.timeout_at(io.now() + STALL_INTERVAL, &mut running).await.is_none() {
+            if may_stall(&request, context) {
+                io.spawn(running);
+                break;
+            }
+        }
         self.turns_alone = self.turns_alone.saturating_sub(1);
         self.forget_state();
+    }
+
+    fn transact(&self, waiter: Waiter, optimistic_attempts: u32) -> BoxFuture<'static, ()> {
+        let (storage, Waiter { write, caller, .. }) = (Arc::clone(&self.queues.storage), waiter);
+        Box::pin(async move {
+            let _ = caller.send(storage.transact(write, optimistic_attempts).await);
+        })
+    }
+
+    /// Runs the transactions that need an unavailable region outside the queue, and optimistically,
+    /// so that they do not stop the key's other writers.
+    fn release_stalling(&mut self) {
+        let context = &self.queues.storage.context;
+        if context.unavailable().all.is_empty() {
+            return;
+        }
+        for waiter in std::mem::take(&mut self.waiting) {
+            if waiter.key_use == Use::BusiestKey && may_stall(&waiter.write.request, context) {
+                context.io().spawn(self.transact(waiter, u32::MAX));
+            } else {
+                self.waiting.push_back(waiter);
+            }
+        }
     }
 
     fn forget_state(&mut self) {

@@ -2,10 +2,18 @@
 
 use std::time::Instant;
 
+use bytes::Bytes;
 use futures::channel::oneshot;
 
-use super::{list::Paged, stored::Write};
-use crate::{core::error::Result, pb};
+use super::{
+    check::{all_comparisons, visit_operations},
+    list::Paged,
+    stored::Write,
+};
+use crate::{
+    core::{context::Context, error::Result, layout},
+    pb::{self, request_op::Request},
+};
 
 /// How a request uses the key of its queue.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -32,4 +40,30 @@ impl Waiter {
         // The caller may have gone.
         let _ = self.caller.send(result);
     }
+}
+
+/// Returns true if a transaction names a key or a lease in an unavailable region.
+pub(super) fn may_stall(txn: &pb::TxnRequest, context: &Context) -> bool {
+    let unavailable = context.unavailable();
+    if unavailable.all.is_empty() {
+        return false;
+    }
+    let is_blocked = |key: &Bytes, end: &Bytes| {
+        let range = layout::span(key, end).map(|it| layout::data_range(&it));
+        range.is_some_and(|range| unavailable.all.iter().any(|it| it.overlaps(&range)))
+    };
+    let mut stalls = !all_comparisons(txn, |it| !is_blocked(&it.key, &it.range_end));
+    visit_operations(txn, &mut |operation| {
+        stalls |= match operation {
+            Request::RequestRange(it) => is_blocked(&it.key, &it.range_end),
+            Request::RequestDeleteRange(it) => is_blocked(&it.key, &it.range_end),
+            Request::RequestPut(it) => {
+                let records = [layout::grant_key(it.lease), layout::index_key(it.lease, &it.key)];
+                is_blocked(&it.key, &Bytes::new())
+                    || (it.lease != 0 && records.iter().any(|key| context.is_unavailable(key)))
+            }
+            Request::RequestTxn(_) => false,
+        };
+    });
+    stalls
 }

@@ -36,7 +36,8 @@ pub(in crate::shell) enum Pressure {
     High,
 }
 
-/// What all connections together may have beyond their bases.
+/// What connections together may have beyond their bases. Only the bytes of busy ones are counted:
+/// an idle one keeps its window, and the queue refuses what it cannot hold.
 pub(in crate::shell) struct Pools {
     head_starts: Budget,
     calls: Budget,
