@@ -50,6 +50,7 @@ impl Fleet {
                 && status["moving"] == 0
                 && is_complete
                 && status["survives_zone_loss"] == !is_small
+                && (is_small || !status["zone_warnings"].to_string().contains("no zone label"))
                 && tolerance.or(status["survives_store_failures"].as_u64()) >= wanted;
             if is_settled { Ok(()) } else { Err(status.to_string()) }
         });
