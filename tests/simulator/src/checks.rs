@@ -139,9 +139,10 @@ impl Checks {
         }
     }
 
-    /// Forgets the logs, regions and acknowledgements so far, because some have been discarded.
-    pub(crate) fn forget_history(&mut self) {
-        (self.entries, self.states, self.applied_index) = Default::default();
+    /// Forgets the logs, regions and acknowledgements so far, because `nodes` have discarded some.
+    pub(crate) fn forget_history(&mut self, nodes: &[NodeId]) {
+        self.applied_index.retain(|(_, node), _| !nodes.contains(node));
+        (self.entries, self.states) = Default::default();
         (self.regions, self.newest_regions, self.removed, self.destroyed) = Default::default();
         (self.merged_away, self.merge_freezes) = Default::default();
         (self.proposals, self.acknowledged) = Default::default();

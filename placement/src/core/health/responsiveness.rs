@@ -30,12 +30,12 @@ pub struct LagDetector {
 }
 
 impl LagDetector {
-    /// Records a region's report. In the first report of a stream or after an outage (`is_first`),
-    /// it is unknown how long a replica has been behind, so it counts as lagging at once.
+    /// Records a region's report. A replica that is behind counts as lagging at once if it is
+    /// `unobserved`: its region or its store has not been reporting, so the lag may be of any age.
     pub fn region_reported(
         &mut self,
         info: &RegionStatus,
-        is_first: bool,
+        unobserved: impl Fn(&Peer) -> bool,
         now: Instant,
         running_time: Duration,
     ) {
@@ -47,7 +47,7 @@ impl LagDetector {
         let is_behind = |peer: &&Peer| {
             info.pending.contains(&peer.id) || is_unreachable(info, peer) || is_unmatched(peer)
         };
-        let since = |peer: &Peer| match is_first {
+        let since = |peer: &Peer| match unobserved(peer) {
             true => Instant::default(),
             false => before.get(&peer.id).copied().unwrap_or(now),
         };

@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 
 use quorate_consensus::host::conditions::DATA_LOST;
 use quorate_consensus::time::Instant;
-use quorate_proto::{Region, RegionId, StoreId};
+use quorate_proto::{Peer, Region, RegionId, StoreId};
 use quorate_wire::phrase;
 use quorate_wire::placement::{ConditionReport, SaturatedStore};
 use quorate_wire::version::{Feature, allows};
@@ -134,9 +134,15 @@ impl Leader {
                             self.loads.record_route(info, has_new_range);
                         }
                         self.ages.observe(info, now_ms);
+                        let is_first = full || was_leaderless || disputed.is_some();
+                        let unobserved = |peer: &Peer| {
+                            is_first
+                                || self.stores.last(peer.store).is_none()
+                                || self.stores.is_silent(peer.store, now)
+                        };
                         self.health.responsiveness.region_reported(
                             info,
-                            full || was_leaderless || disputed.is_some(),
+                            unobserved,
                             now,
                             self.stores.running_time(now),
                         );

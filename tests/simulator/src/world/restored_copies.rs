@@ -53,7 +53,7 @@ impl World {
         stores.iter().chain(&members).for_each(|node| self.kill(*node, UNTIL_STARTED));
         self.run_for(20_000 * MS);
         let has_merged = self.cx.checks.merges > merges;
-        self.cx.checks.forget_history();
+        self.cx.checks.forget_history(&[stores, members.clone()].concat());
         for (node, disk) in copies {
             self.cx.note(format_args!("{node} accepts an older copy"));
             accept_copy(&disk, WALL_MS + self.cx.now() / MS).expect("a new disk accepts writes");
@@ -134,22 +134,26 @@ impl World {
         self.cx.checks.has_two_histories = true;
         self.cx.schedule_after(0, SimEvent::Start(node));
         let looked_healthy = self.wait(TIMEOUT / 2, World::looks_healthy);
-        let has_lost_key =
-            matches!(self.processes[&node].disk.get(Cf::Data, LOST_KEY), Ok(Some(_)));
+        let replicas = self.store(node).map(|store| store.directory.all()).unwrap_or_default();
+        let is_diverged = replicas.iter().any(|local| local.view().is_diverged())
+            || matches!(self.processes[&node].disk.get(Cf::Data, LOST_KEY), Ok(Some(_)));
         self.cx.checks.has_two_histories = false;
-        let is_right = if has_merged { !looked_healthy } else { looked_healthy && !has_lost_key };
+        let is_right = if has_merged { !looked_healthy } else { looked_healthy && !is_diverged };
         if !is_right {
             return self.cx.checks.fail(|| {
-                format!("{node} is healthy: {looked_healthy}, has a lost write: {has_lost_key}, has a lost merge: {has_merged}")
+                format!(
+                    "{node} is healthy: {looked_healthy}, diverged: {is_diverged}, \
+                     has a lost merge: {has_merged}"
+                )
             });
         }
         if has_merged {
-            self.cx.checks.forget_history();
+            self.cx.checks.forget_history(&[node]);
             self.kill(node, UNTIL_STARTED);
             self.run_for(5_000 * MS);
             return self.read_all_keys();
         }
-        self.cx.checks.forget_history();
+        self.cx.checks.forget_history(&[]);
         for process in self.processes.values_mut() {
             process.with_store(&mut self.cx, |store, host| store.check_directory(host));
         }
