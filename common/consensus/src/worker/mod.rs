@@ -187,6 +187,7 @@ impl<T> Worker<T> {
         // Otherwise a read could be served under a lease that expired before the read arrived.
         let now = environment.now();
         self.multi_raft.set_placement_time(environment.placement_ms(now));
+        self.multi_raft.set_disk_busy(self.disk.load.has_backlog());
         for (from, envelope) in std::mem::take(&mut self.waiting_snapshots) {
             self.on_message(from, envelope, now, environment);
         }
@@ -225,7 +226,6 @@ impl<T> Worker<T> {
             // Missed ticks are skipped. Otherwise a paused process would count its own pause as
             // time without a leader.
             self.next_tick = now + self.tick;
-            self.multi_raft.set_disk_busy(self.disk.load.has_backlog());
             self.multi_raft.step(RaftEvent::Tick, now);
         }
         self.steps.push_back(TurnStep::Collect(now));
