@@ -417,7 +417,7 @@ fn group(
             can_lead: alive && is_caught_up && member.votes(),
             poorly_connected: other.is_some_and(|other| other.poorly_connected),
             is_leaving: false,
-            disk_full: false,
+            is_misplaced: false,
             is_avoided: false,
             leader_count: 0,
             domain: vec![format!("host={host}")],

@@ -66,6 +66,7 @@ impl Leader {
             let store = state.stores().get(&leader.store);
             info.leader_reported && store.is_some_and(|store| self.stores.is_serving(store, now))
         });
+        let start = &info.region.range.start;
         let members = info.region.peers.iter().map(|peer| {
             let store = state.stores().get(&peer.store);
             let progress = info.progress.iter().find(|progress| progress.peer == peer.id);
@@ -79,6 +80,7 @@ impl Leader {
             let silent_ms =
                 progress.map_or(0, |progress| millis(progress.silent_for)).max(store_silent_ms);
             let leader_count = self.leaders_of(state, info.region.id, peer.store);
+            let is_avoided = self.is_avoided(state, peer.store);
             let state = store.map(|store| self.stores.state(store, now));
             let leaves = state == Some(StoreState::Leaving);
             let up = leaves || state == Some(StoreState::Up);
@@ -103,6 +105,9 @@ impl Leader {
                 can_lead: alive && up && !stopping && !info.pending.contains(&peer.id),
                 poorly_connected: info.is_poorly_connected(peer.store),
                 is_leaving: leaves,
+                is_misplaced: self.stores.last(peer.store).is_some_and(|it| it.stats.disk_full)
+                    || store.is_some_and(|it| !self.policy.rules.allows_voter(start, &it.labels)),
+                is_avoided,
                 leader_count,
                 domain: self.policy.levels.names().iter().map(label).collect(),
             }
@@ -121,6 +126,10 @@ impl Leader {
         }
     }
 
+    fn is_avoided(&self, state: &ClusterState, store: StoreId) -> bool {
+        self.slow_stores().contains_key(&store) || state.drained_stores().contains(&store)
+    }
+
     /// Counts the regions that a store leads or is about to lead. Returns 0 for the target of a
     /// pending transfer of `region`, so that it remains the preferred target, and the maximum for a
     /// slow or drained store, so that it is the last choice.
@@ -128,7 +137,7 @@ impl Leader {
         if self.operators.transfers_to(store).any(|other| other == region) {
             return 0;
         }
-        if self.slow_stores().contains_key(&store) || state.drained_stores().contains(&store) {
+        if self.is_avoided(state, store) {
             return usize::MAX;
         }
         let leader_count =

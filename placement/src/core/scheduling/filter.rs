@@ -415,9 +415,9 @@ pub fn better_isolated(view: &ClusterView, info: &RegionStatus) -> Option<(Store
 }
 
 /// Selects the voter to remove if there are more than the rules require. Among the voters that no
-/// rule needs, prefers one on a store that is not up, then the least isolated, then a follower,
-/// then the one on the store with the most replicas for its disk. Returns `None` if there is no
-/// surplus.
+/// rule needs, prefers one on a store that is not up, then one on a full disk, then a leader
+/// that no rule allows, then the least isolated, then one on an avoided store, then a follower, then
+/// the one on the store with the most replicas for its disk. Returns `None` if there is no surplus.
 pub fn select_surplus(view: &ClusterView, info: &RegionStatus) -> Option<StoreId> {
     let rules = view.rules_of(info);
     if fit(rules, &info.region.peers, view).surplus_voters.is_empty() {
@@ -430,13 +430,21 @@ pub fn select_surplus(view: &ClusterView, info: &RegionStatus) -> Option<StoreId
         fit(rules, &remaining_peers, view).lacking_voters() == 0
     });
     let keep_priority = |peer: &&Peer| {
-        let up = view.stores.get(&peer.store).is_some_and(StoreView::is_eligible);
+        let store = view.stores.get(&peer.store);
+        let up = store.is_some_and(StoreView::is_eligible);
+        let is_full = store.is_some_and(|it| it.stats.disk_full);
+        let is_avoided = store.is_some_and(StoreView::is_avoided);
         let down = info.down.contains(&peer.id);
         let isolation = isolation_on(view, info, peer.store, RuleRole::Voters, None);
         let is_leader = info.leader.is_some_and(|leader| leader.id == peer.id);
-        let weight = view.stores.get(&peer.store).map_or(1.0, |store| store.disk.weight);
+        // The second voter of a removed pair is never the leader.
+        let start = &info.region.range.start;
+        let may_wait = !is_leader
+            || store.is_some_and(|it| view.policy.rules.allows_voter(start, &it.store.labels));
+        let weight = store.map_or(1.0, |store| store.disk.weight);
         let replicas = (view.expected_counts.of(peer.store).replicas as f64 / weight) as u64;
-        (up && !down, isolation, is_leader, Reverse(replicas), peer.store)
+        let can_stay = (up && !down, !is_full, may_wait);
+        (can_stay, isolation, !is_avoided, is_leader, Reverse(replicas), peer.store)
     };
     spare.min_by_key(keep_priority).map(|peer| peer.store)
 }

@@ -94,3 +94,17 @@ fn a_drain_overrides_a_hold() {
     cluster.run_seconds(3);
     assert_eq!(cluster.leader_counts()[0], 0);
 }
+
+#[test]
+fn a_store_gets_no_leaders_back_while_its_disk_is_full() {
+    let mut cluster = balancing();
+    cluster.drain(1, true).unwrap();
+    cluster.stores.get_mut(&1).unwrap().uses_reserve = true;
+    cluster.run_seconds(3);
+    cluster.drain(1, false).unwrap();
+    cluster.run_seconds(10);
+    assert_eq!(cluster.leader_counts()[0], 0);
+    cluster.stores.get_mut(&1).unwrap().uses_reserve = false;
+    cluster.run_seconds(10);
+    assert_eq!(cluster.leader_counts()[0], 10);
+}

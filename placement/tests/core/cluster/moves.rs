@@ -4,6 +4,7 @@ use quorate_placement::core::changes::lifecycle::{MemberChange, ReplicaRole};
 use quorate_placement::core::changes::operators::OperatorOutcome;
 use quorate_proto::NodeId;
 
+use super::stores::label;
 use super::{Cluster, FIRST};
 use crate::support::{moves, removes};
 
@@ -84,6 +85,45 @@ fn duplicate_orders_are_idempotent() {
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
     let adds = cluster.executed.iter().filter(|step| step.contains("add")).count();
     assert_eq!(adds, 1);
+}
+
+#[test]
+fn shrinking_to_three_voters_drops_those_on_full_or_drained_stores() {
+    for is_full in [true, false] {
+        let mut cluster = Cluster::new(5, 2);
+        cluster.set("replicas", "5");
+        cluster.run_seconds(40);
+        cluster.set("schedule.paused", "balance-region,balance-leader");
+        for store in [4, 5] {
+            cluster.stores.get_mut(&store).unwrap().uses_reserve = is_full;
+            cluster.drain(store, !is_full).unwrap();
+        }
+        cluster.run_seconds(3);
+        let steps = cluster.executed.len();
+        cluster.set("replicas", "3");
+        cluster.run_seconds(40);
+        cluster.assert_all_on([1, 2, 3]);
+        let executed = &cluster.executed[steps..];
+        assert!(!executed.iter().any(|step| step.contains("add")), "{executed:?}");
+    }
+}
+
+#[test]
+fn shrinking_to_a_rule_keeps_the_voters_that_it_allows() {
+    for kept in [[1, 2, 3], [2, 3, 4]] {
+        let mut cluster = Cluster::new(5, 2);
+        for store in kept {
+            label(&mut cluster, store, &[("disk", "ssd")]);
+        }
+        cluster.set("replicas", "5");
+        cluster.run_seconds(40);
+        let steps = cluster.executed.len();
+        cluster.set("placement.rules", "3 voters where disk=ssd");
+        cluster.run_seconds(40);
+        cluster.assert_all_on(kept);
+        let executed = &cluster.executed[steps..];
+        assert!(!executed.iter().any(|step| step.contains("add")), "{executed:?}");
+    }
 }
 
 #[test]

@@ -57,6 +57,8 @@ pub fn member(node: u64, role: Role) -> MemberStatus {
         can_lead: role == Role::Voter,
         poorly_connected: false,
         is_leaving: false,
+        is_misplaced: false,
+        is_avoided: false,
         leader_count: 0,
         domain: Vec::new(),
     }

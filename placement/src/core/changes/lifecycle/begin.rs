@@ -251,8 +251,8 @@ impl ChangeBuilder<'_> {
     }
 
     /// Chooses the voter to remove along with `departing`. Prefers a dead voter, then one that is
-    /// already leaving, then one that shares its failure domain with others. Never chooses the
-    /// leader.
+    /// already leaving, then a misplaced one or one on a leaving store, then one that shares its
+    /// failure domain with others, then one on an avoided store. Never chooses the leader.
     fn partner(&self, departing: &MemberStatus) -> Result<MemberStatus, MemberChangeError> {
         let group = self.group;
         let isolation = |member: &MemberStatus| {
@@ -268,8 +268,9 @@ impl ChangeBuilder<'_> {
                 && Some(member.peer) != group.leader
                 && self.can_demote(&[departing.peer, member.peer])
         });
-        let best = others.min_by_key(|member| {
-            (member.alive, !is_leaving(member), isolation(member), member.node)
+        let best = others.min_by_key(|it| {
+            let can_stay = !it.is_leaving && !it.is_misplaced;
+            (it.alive, !is_leaving(it), can_stay, isolation(it), !it.is_avoided, it.node)
         });
         best.cloned().ok_or_else(|| MemberChangeError::NoPartner(group.title()))
     }

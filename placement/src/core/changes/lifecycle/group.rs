@@ -36,8 +36,8 @@ pub struct MemberStatus {
     pub poorly_connected: bool,
     /// Whether its process is leaving the cluster, which makes it a poor leader transfer target.
     pub is_leaving: bool,
-    /// Whether its store's disk is full.
-    pub disk_full: bool,
+    /// Whether its store's disk is full, or the placement rules allow no voter there.
+    pub is_misplaced: bool,
     /// Whether its store is slow, failing or drained.
     pub is_avoided: bool,
     /// Number of groups that its process leads or is about to lead. Transfers prefer a low count.

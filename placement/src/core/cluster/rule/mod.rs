@@ -200,6 +200,11 @@ impl RuleSet {
         voters.map(|rule| rule.count).sum()
     }
 
+    /// Returns whether a store with these labels may hold a voter of a region that starts at `key`.
+    pub fn allows_voter(&self, key: &[u8], labels: &BTreeMap<String, String>) -> bool {
+        self.at(key).iter().any(|rule| rule.role == RuleRole::Voters && rule.allows(labels))
+    }
+
     /// Returns the required number of voters, if it is the same for all keys.
     pub fn uniform_voters(&self) -> Option<u32> {
         let voters = self.voters_at(b"");

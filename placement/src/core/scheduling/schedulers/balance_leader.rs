@@ -42,7 +42,7 @@ pub(super) fn plan(
     let mut counts: BTreeMap<StoreId, usize> =
         round.leading_stores().map(|id| (id, round.expected_counts.of(id).leaders)).collect();
     if counts.len() < 2 {
-        return "fewer than two stores are up and have reported the regions they lead".to_owned();
+        return "fewer than two stores may lead and have reported their regions".to_owned();
     }
     let mean = counts.values().sum::<usize>() as f64 / counts.len() as f64;
     let ratio = round.view.policy.balance.leaders;
