@@ -10,7 +10,7 @@ use crate::core::limits::{Budget, Reservation};
 
 /// The bytes that a client may send on a new stream.
 pub(super) const WIDE_WINDOW: u32 = 256 << 10;
-/// The same for a heavy client while memory is short.
+/// The same for a heavy client while memory is short, and for one whose window fits no pool.
 pub(in crate::shell) const NARROW_WINDOW: u32 = 1 << 10;
 /// A client is heavy if its recent and its waiting bytes exceed this.
 const HEAVY_BYTES: usize = 512 << 10;
@@ -36,12 +36,13 @@ pub(in crate::shell) enum Pressure {
     High,
 }
 
-/// What connections together may have beyond their bases. Only the bytes of busy ones are counted:
-/// an idle one keeps its window, and the queue refuses what it cannot hold.
+/// What connections together may have beyond their bases.
 pub(in crate::shell) struct Pools {
     head_starts: Budget,
     calls: Budget,
     bytes: Budget,
+    /// Windows that are no longer needed. In `bytes`, they would slow the busy connections.
+    idle_bytes: Budget,
 }
 
 impl Pools {
@@ -52,6 +53,7 @@ impl Pools {
             head_starts: Budget::new(queue_bytes / 4 / head_start_bytes),
             calls: Budget::new(queue_bytes / 8 / call_bytes),
             bytes: Budget::new(queue_bytes / 4),
+            idle_bytes: Budget::new(queue_bytes / 4),
         }
     }
 }
@@ -65,6 +67,8 @@ pub(super) struct Credit {
     counted_since: Instant,
     byte_pool: Budget,
     extra_bytes: Reservation,
+    idle_pool: Budget,
+    idle_bytes: Reservation,
     /// The bytes that have arrived since the last tick.
     recent_bytes: usize,
     /// What remains of the connection's window.
@@ -84,6 +88,8 @@ impl Credit {
             counted_since: now,
             byte_pool: pools.bytes.clone(),
             extra_bytes: pools.bytes.reservation(),
+            idle_pool: pools.idle_bytes.clone(),
+            idle_bytes: pools.idle_bytes.reservation(),
             recent_bytes: 0,
             unused_bytes: PROTOCOL_WINDOW,
             withheld_bytes: 0,
@@ -142,7 +148,16 @@ impl Credit {
             Pressure::Low => WIDE_WINDOW,
             Pressure::Medium | Pressure::High => self.stream_window,
         };
-        self.stream_window
+        if self.reserve_idle_bytes() { self.stream_window } else { NARROW_WINDOW }
+    }
+
+    /// Reserves the part of the window that exceeds the demand. Returns false if it does not fit.
+    fn reserve_idle_bytes(&mut self) -> bool {
+        let counted = self.base(BASE_BYTES) + self.extra_bytes.amount();
+        let (idle, own) = (self.unused_bytes.saturating_sub(counted), self.idle_bytes.amount());
+        let fits = idle <= own || idle <= fair_share(&self.idle_pool, own);
+        self.idle_bytes.set(if fits { idle } else { 0 });
+        fits
     }
 
     /// Returns the bytes to add to the connection's window, if an update is due. The window grows
@@ -152,8 +167,8 @@ impl Credit {
         if self.unused_bytes + BASE_BYTES / 8 > base + own {
             return None;
         }
-        let available = (self.byte_pool.capacity() + own).saturating_sub(self.byte_pool.used());
-        self.extra_bytes.set(own.max(2 * self.recent_bytes).min(available / 2));
+        let wanted = own.max(2 * self.recent_bytes).min(fair_share(&self.byte_pool, own));
+        self.extra_bytes.set(wanted.max(self.unused_bytes.saturating_sub(base)));
         let missing = (base + self.extra_bytes.amount()).saturating_sub(self.unused_bytes);
         let bytes = missing.min(self.withheld_bytes);
         self.withheld_bytes -= bytes;
@@ -164,6 +179,11 @@ impl Credit {
     fn base(&self, amount: usize) -> usize {
         if self.head_start.amount() > 0 { HEAD_START * amount } else { amount }
     }
+}
+
+/// Returns half of what the others leave of a pool, for a connection that holds `own`.
+fn fair_share(pool: &Budget, own: usize) -> usize {
+    (pool.capacity() + own).saturating_sub(pool.used()) / 2
 }
 
 #[cfg(test)]
@@ -209,6 +229,22 @@ mod tests {
         (0..2).for_each(|_| credits.iter_mut().for_each(Credit::on_tick));
         saturate(&mut credits[19]);
         assert_eq!(credits[19].unused_bytes, 17 << 20);
+    }
+
+    #[test]
+    fn an_idle_window_that_does_not_fit_is_narrowed_until_it_does() {
+        let pools = pools();
+        let mut credits = [(); 3].map(|()| Credit::new(&pools, Instant::now()));
+        let windows = credits.each_mut().map(|credit| {
+            saturate(credit);
+            assert_eq!(credit.stream_window(Pressure::Low, 0), WIDE_WINDOW);
+            (0..2).for_each(|_| credit.on_tick());
+            credit.stream_window(Pressure::Low, 0)
+        });
+        assert_eq!(windows, [WIDE_WINDOW, NARROW_WINDOW, NARROW_WINDOW]);
+        credits[1].on_data(8 << 20);
+        let windows = credits.each_mut().map(|it| it.stream_window(Pressure::Low, 0));
+        assert_eq!(windows, [WIDE_WINDOW, WIDE_WINDOW, NARROW_WINDOW]);
     }
 
     #[test]

@@ -80,6 +80,7 @@ impl Flow {
     /// Ages the connection's demand. It must be called every few seconds.
     pub(super) fn on_tick(&self) {
         self.credit.lock().on_tick();
+        self.refresh();
     }
 
     /// Returns the window of a request, unless it uses HTTP/1.1.
