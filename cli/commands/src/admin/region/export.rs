@@ -41,7 +41,7 @@ pub struct ExportArgs {
 /// The store has no replica of the region, or cannot read it.
 pub(super) async fn export(args: ExportArgs) -> CliResult {
     let stores = StoreCalls::connect(&args.connection).await?;
-    let store = stores.names.store(&args.from, Intent::Operate)?;
+    let store = stores.names.node(&args.from, Intent::Operate)?;
     stores.replica_on(
         &super::find(&stores.placement, Some(args.region), None).await?.region,
         store,

@@ -58,7 +58,7 @@ pub struct RepairArgs {
 /// saved, or the rebuilds take too long.
 pub(super) async fn repair(args: RepairArgs) -> CliResult {
     let stores = StoreCalls::connect(&args.common.connection).await?;
-    let store = stores.names.store(&args.from, Intent::Destroy)?;
+    let store = stores.names.node(&args.from, Intent::Destroy)?;
     let mut sources = Vec::new();
     for region in &args.regions {
         sources.push((*region, find_source(&stores, *region, store).await?));
