@@ -67,16 +67,20 @@ fn a_healthy_cluster_says_whether_a_zone_may_fail() {
 
     let mut spare = node(dir.path(), "d", &format!("{join} --labels=zone=a"));
     start(&mut spare);
-    let remove = format!("node remove {} --timeout 60", nodes[2].address);
-    let warning =
-        until("the removal is accepted", RECOVERY_TIMEOUT, || match through(&nodes[0], &remove) {
+    let remove = |node: &TestProcess, flags: &str| {
+        let line = format!("node remove {} --timeout 60{flags}", node.address);
+        until("the removal is accepted", RECOVERY_TIMEOUT, || match through(&nodes[0], &line) {
             output if output.code == 0 => Ok(output.stderr),
             output => Err(output.stderr),
-        });
+        })
+    };
+    let warning = remove(&nodes[2], "");
     assert!(warning.contains("loss of a zone; add a node outside zones a, b"), "{warning}");
     let status: Value = serde_json::from_str(&succeeds(&nodes[0], "status -o json")).unwrap();
     assert_eq!(status["survives_zone_loss"], false);
     assert!(status["zone_warnings"].to_string().contains("zone a would stop"), "{status}");
+    let warning = remove(&nodes[1], " --shrink");
+    assert!(warning.contains("will not survive the loss of a zone"), "{warning}");
 }
 
 #[tokio::test]

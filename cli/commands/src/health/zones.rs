@@ -149,7 +149,11 @@ fn removal_warning(
     let entry = before.status.stores.iter().find(|it| store_id(it) == store)?;
     let was_missed = entry.state == store_state::DOWN
         && zone(entry).is_some_and(|zone| new.full_zones.iter().all(|full| full != zone));
-    let is_ended = lacks_zones(new) && (!lacks_zones(old) || was_missed);
+    // Even if some groups lacked zones before, others may have depended on this one.
+    let mut present = before.status.stores.iter().filter(|it| it.state != store_state::LEFT);
+    let is_last_of_zone =
+        zone(entry).is_some() && present.all(|it| store_id(it) == store || zone(it) != zone(entry));
+    let is_ended = lacks_zones(new) && (!lacks_zones(old) || was_missed || is_last_of_zone);
     let (name, step) = (before.names().name(store), spread(after, new).filter(|_| is_ended)?);
     Some(format!("without {name}, the cluster will not survive the loss of a zone; {step}"))
 }
