@@ -149,7 +149,7 @@ fn ip(host: &str) -> Option<IpAddr> {
 }
 
 fn is_loopback(host: &str) -> bool {
-    ip(host).is_some_and(|ip| ip.is_loopback())
+    ip(host).is_some_and(|ip| ip.to_canonical().is_loopback())
 }
 
 fn unusable(setting: &str, text: &str, reason: &str) -> String {

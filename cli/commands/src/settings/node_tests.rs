@@ -137,3 +137,10 @@ fn a_name_that_may_have_only_ipv6_is_served_on_both_families() {
     assert_eq!(listen("advertise=node.invalid listen=0.0.0.0"), "0.0.0.0:2379");
     assert_eq!(listen("advertise=127.0.0.2"), "127.0.0.2:2379");
 }
+
+#[test]
+fn loopback_is_recognised_in_each_spelling() {
+    let hosts = ["127.0.0.2", "localhost", "[::1]", "[::ffff:127.0.0.1]", "[::ffff:10.0.0.1]"];
+    let found = hosts.map(|it| crate::settings::node_addresses::is_on_loopback(&format!("{it}:1")));
+    assert_eq!(found, [true, true, true, true, false]);
+}
