@@ -16,6 +16,9 @@ pub const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
 /// Time for which a replica must be *pending* (reported by its leader as behind) before it counts
 /// as lagging. A burst of writes or a new leader makes replicas pending for one report.
 const LAGGING_AFTER: Duration = Duration::from_millis(1_500);
+/// Time within which a new leader reports the replicas that are behind. It sends no second report if
+/// there are none.
+const PROGRESS_KNOWN_AFTER: Duration = Duration::from_secs(2);
 /// A region with uncommitted entries is stuck if its commit index does not advance for this long.
 const STUCK_AFTER: Duration = Duration::from_secs(3);
 
@@ -24,6 +27,8 @@ const STUCK_AFTER: Duration = Duration::from_secs(3);
 pub struct LagDetector {
     /// Since when each replica has been pending or unreachable without interruption.
     behind_since: BTreeMap<RegionId, BTreeMap<PeerId, Instant>>,
+    /// The regions whose entry in `behind_since` is from an earlier leader, and when that expires.
+    presumed_until: BTreeMap<RegionId, Instant>,
     /// The commit index of each region with uncommitted entries, and the running time at which that
     /// index was first reported.
     uncommitted: BTreeMap<RegionId, (LogIndex, Duration)>,
@@ -32,14 +37,18 @@ pub struct LagDetector {
 impl LagDetector {
     /// Records a region's report. A replica that is behind counts as lagging at once if it is
     /// `unobserved`: its region or its store has not been reporting, so the lag may be of any age.
+    /// The first report of a term may lack the replicas' progress, so it ends no lag at once.
     pub fn region_reported(
         &mut self,
         info: &RegionStatus,
+        has_new_term: bool,
         unobserved: impl Fn(&Peer) -> bool,
         now: Instant,
         running_time: Duration,
     ) {
-        let before = self.behind_since.remove(&info.region.id).unwrap_or_default();
+        let id = info.region.id;
+        let has_expired = self.presumed_until.remove(&id).is_some_and(|end| now >= end);
+        let before = self.behind_since.remove(&id).filter(|_| !has_expired).unwrap_or_default();
         // Until a replica has accepted an entry of this leader, its log may have diverged.
         let is_unmatched = |peer: &Peer| {
             info.progress.iter().any(|it| it.peer == peer.id && it.matched == LogIndex(0))
@@ -52,7 +61,16 @@ impl LagDetector {
             false => before.get(&peer.id).copied().unwrap_or(now),
         };
         let behind = info.region.peers.iter().filter(is_behind).map(|peer| (peer.id, since(peer)));
-        let behind: BTreeMap<_, _> = behind.collect();
+        let mut behind: BTreeMap<_, _> = behind.collect();
+        if has_new_term && behind.is_empty() && info.progress.is_empty() {
+            let leader = info.leader.map(|peer| peer.id);
+            behind = before;
+            behind
+                .retain(|peer, since| Some(*peer) != leader && now.since(*since) >= LAGGING_AFTER);
+            if !behind.is_empty() {
+                self.presumed_until.insert(id, now + PROGRESS_KNOWN_AFTER);
+            }
+        }
         if !behind.is_empty() {
             self.behind_since.insert(info.region.id, behind);
         }
@@ -67,13 +85,20 @@ impl LagDetector {
     /// Forgets a region that no longer exists.
     pub fn forget(&mut self, region: RegionId) {
         self.behind_since.remove(&region);
+        self.presumed_until.remove(&region);
         self.uncommitted.remove(&region);
+    }
+
+    /// Returns the regions in which a replica counts as lagging although the last report shows no lag.
+    pub fn presumed_lagging(&self, now: Instant) -> impl Iterator<Item = RegionId> {
+        self.presumed_until.iter().filter(move |(_, end)| now < **end).map(|(id, _)| *id)
     }
 
     /// Returns whether a replica needs a snapshot or has been behind for `LAGGING_AFTER`.
     pub fn is_lagging(&self, info: &RegionStatus, peer: PeerId, now: Instant) -> bool {
         let since = self.behind_since.get(&info.region.id).and_then(|peers| peers.get(&peer));
-        since.is_some_and(|since| now.since(*since) >= LAGGING_AFTER)
+        let is_current = self.presumed_until.get(&info.region.id).is_none_or(|end| now < *end);
+        since.is_some_and(|since| is_current && now.since(*since) >= LAGGING_AFTER)
             || info.progress.iter().any(|it| it.peer == peer && it.snapshot_progress.is_some())
     }
 

@@ -212,6 +212,7 @@ impl Leader {
         let unhealthy = self.tree.stores().filter(|(store, _)| !is_healthy(*store));
         let hosted = unhealthy.flat_map(|(_, regions)| regions.replicas.iter().copied());
         let unsteady = self.tree.unsteady().chain(self.forks.stepped_down.keys().copied());
+        let unsteady = unsteady.chain(self.health.responsiveness.presumed_lagging(stores.now));
         let mut ids: Vec<RegionId> = unsteady.chain(hosted).take(limit + 1).collect();
         if ids.len() > limit {
             return None;

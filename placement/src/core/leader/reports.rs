@@ -106,6 +106,7 @@ impl Leader {
             let was_leaderless = self.tree.get(id).is_some_and(|known| {
                 known.reported_leader().is_none_or(|leader| self.is_silent(leader, now))
             });
+            let has_new_term = self.tree.get(id).is_some_and(|known| known.term < term);
             let has_new_range = !full && known_version != Some(epoch.version);
             let insertion = match self.is_former(&info.region) {
                 true => Err(Stale::Epoch(id)),
@@ -142,6 +143,7 @@ impl Leader {
                         };
                         self.health.responsiveness.region_reported(
                             info,
+                            has_new_term,
                             unobserved,
                             now,
                             self.stores.running_time(now),

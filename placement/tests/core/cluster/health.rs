@@ -218,6 +218,27 @@ fn a_lagging_voter_lowers_fault_tolerance_before_its_region_is_under_replicated(
 }
 
 #[test]
+fn a_change_of_leader_does_not_hide_a_lagging_voter() {
+    for stays_behind in [true, false] {
+        let mut cluster = Cluster::settled(3, 1);
+        let region = cluster.regions[&FIRST].region.clone();
+        let peer = region.peer_on(StoreId(2)).unwrap().id;
+        cluster.report_pending(&[peer]);
+        (0..2).for_each(|_| cluster.idle_second(&[1, 2, 3]));
+        let mut info = status_led_by(&region, 3, 999);
+        cluster.deliver_report(report(3, false, vec![info.clone()]));
+        assert_eq!(cluster.conditions(), ["s2 voters-lagging"]);
+        if stays_behind {
+            info.pending = vec![peer];
+            cluster.deliver_report(report(3, false, vec![info]));
+            assert_eq!(cluster.conditions(), ["s2 voters-lagging"]);
+        }
+        (0..2).for_each(|_| cluster.idle_second(&[1, 2, 3]));
+        assert_eq!(cluster.conditions().is_empty(), !stays_behind);
+    }
+}
+
+#[test]
 fn a_region_is_unavailable_if_its_followers_lag_and_it_commits_nothing() {
     let mut cluster = Cluster::settled(3, 1);
     let region = cluster.regions[&FIRST].region.clone();
