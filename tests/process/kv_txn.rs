@@ -254,3 +254,26 @@ async fn a_running_scan_holds_back_gc_and_older_times_are_rejected() {
         &["behind the GC safe point", "start over"],
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_export_strips_a_prefix() {
+    let (cluster, _, records) = start().await;
+    kv(&cluster, "export --txn --prefix f/1 --strip-prefix f/ | $Q kv import - --txn", 0);
+    let stripped = records.replace("f/", "");
+    let copied = kv(&cluster, "export - '' f --txn", 0);
+    assert!(copied.lines().eq(stripped.lines().filter(|line| line.starts_with('1'))));
+
+    let arguments = "out.tsv --txn --prefix f/ --strip-prefix";
+    interrupt_export(&cluster, &format!("{arguments} f/"));
+    assert_kv_fails(&cluster, &format!("export {arguments} f --resume"), &["--strip-prefix f/"]);
+    kv(&cluster, &format!("export {arguments} f/ --resume"), 0);
+    assert!(fs::read_to_string(cluster.home().join("out.tsv")).unwrap() == stripped);
+
+    for key in ["a", "old/", "old/old/a", "old0"] {
+        kv(&cluster, &format!("put {key} v"), 0);
+    }
+    let output = sh(&cluster, "$Q kv export --strip-prefix old/");
+    assert_eq!(output.stdout, "old/a\tv\n");
+    assert!(output.stderr.contains("left out the key old/"), "{}", output.stderr);
+    assert_kv_fails(&cluster, "export --prefix a --strip-prefix old/", &["starts with old/"]);
+}

@@ -9,9 +9,10 @@ use std::os::fd::AsFd as _;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-use quorate_client::{Client, Timestamp};
+use bytes::Bytes;
+use quorate_client::{Client, IntoKeyRange as _, KvPair, Timestamp};
 use quorate_engine::rename_durably;
-use quorate_proto::KeyRange;
+use quorate_proto::{KeyRange, key};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -22,7 +23,7 @@ use super::kind::KeyKind;
 use super::progress::FileProgress;
 use super::range::{self, RangeArgs, RangeReader};
 use super::view::{ReadView, ViewArgs};
-use super::{LazyClient, with_snapshot};
+use super::{LazyClient, parse_bytes, with_snapshot};
 use crate::cluster::lock::lock;
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Format};
@@ -38,6 +39,10 @@ pub(crate) struct ExportArgs {
     file: PathBuf,
     #[command(flatten)]
     range: RangeArgs,
+    /// Export only keys with this prefix, and remove it from them. START, END and --prefix
+    /// include it
+    #[arg(long, value_name = "PREFIX", allow_negative_numbers = true)]
+    strip_prefix: Option<String>,
     #[command(flatten)]
     view: ViewArgs,
     /// File format [default: from the file extension, or else tsv]
@@ -74,7 +79,7 @@ struct ExportState {
 /// # Errors
 /// The input is invalid, the file cannot be written, or a scan fails.
 pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult {
-    let range = args.range.non_empty_range()?;
+    let range = args.selected_range()?;
     let stream = args.open_stream().map_err(|error| args.write_error(error))?;
     if stream.is_some() && args.resume {
         return Err(CliFailure::error("--resume needs a file, not stdout, a pipe or a device"));
@@ -124,6 +129,26 @@ pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult 
 }
 
 impl ExportArgs {
+    /// Returns the prefix to remove, which is empty without `--strip-prefix`.
+    fn stripped_prefix(&self) -> CliResult<Bytes> {
+        parse_bytes(self.strip_prefix.as_deref().unwrap_or(""), "prefix")
+    }
+
+    /// Returns the part of the range whose keys have the prefix to remove.
+    fn selected_range(&self) -> CliResult<KeyRange> {
+        let (range, prefix) = (self.range.non_empty_range()?, self.stripped_prefix()?);
+        let within = quorate_client::prefix(prefix.clone()).into_key_range();
+        let start = range.start.max(within.start);
+        let end = [range.end, within.end].into_iter().filter(|end| !end.is_empty()).min();
+        if end.as_ref().is_some_and(|end| *end <= start) {
+            return Err(CliFailure::error(format!(
+                "no key of the range starts with {}: include that in START, END or --prefix",
+                key::display(&prefix)
+            )));
+        }
+        Ok(KeyRange { start, end: end.unwrap_or_default() })
+    }
+
     fn file_format(&self) -> FileFormat {
         self.format.unwrap_or_else(|| FileFormat::from_extension(&self.file))
     }
@@ -175,8 +200,9 @@ impl ExportArgs {
             (KeyKind::Transactional, None) => " with --txn".to_owned(),
             (KeyKind::Transactional, Some(at)) => format!(" with --txn as of {at}"),
         };
-        let job =
-            format!("{keys} of cluster {cluster} as {}{formulas}{txn}", self.file_format().name());
+        let strip = self.strip_prefix.as_ref().map(|it| format!(" with --strip-prefix {it}"));
+        let (strip, format) = (strip.unwrap_or_default(), self.file_format().name());
+        let job = format!("{keys} of cluster {cluster} as {format}{formulas}{txn}{strip}");
         let mut checkpoint = FileCheckpoint::new("export", &metadata, job);
         let done = match checkpoint.begin::<ExportState>(self.resume)? {
             Some(done) if done.bytes <= metadata.len() => {
@@ -222,9 +248,10 @@ impl ExportArgs {
         let failed = |error| self.write_error(error);
         done.snapshot = view.timestamp().map(Timestamp::as_u64);
         let formulas = if self.allow_formulas { Formulas::Allow } else { Formulas::Escape };
+        let prefix = self.stripped_prefix()?;
         RangeReader::with(view, range, false, async |reader| {
             loop {
-                let part = reader.next(usize::MAX).await?;
+                let part = strip_prefix(reader.next(usize::MAX).await?, &prefix);
                 let text =
                     self.file_format().encode(&part, done.bytes == 0, formulas).map_err(failed)?;
                 file.write_all(&text).map_err(failed)?;
@@ -241,6 +268,17 @@ impl ExportArgs {
         })
         .await
     }
+}
+
+/// Removes `prefix` from keys that all start with it. Leaves out a key that would become empty,
+/// because it could not be imported.
+fn strip_prefix(mut pairs: Vec<KvPair>, prefix: &Bytes) -> Vec<KvPair> {
+    if !prefix.is_empty() && pairs.first().is_some_and(|(key, _)| key == prefix) {
+        let key = key::display(prefix);
+        output::note(&format!("warning: left out the key {key}, which would be empty"));
+        pairs.remove(0);
+    }
+    pairs.into_iter().map(|(key, value)| (key.slice(prefix.len()..), value)).collect()
 }
 
 /// Opens a file for appending. Fails if another export has locked it.
