@@ -85,7 +85,7 @@ pub enum StoreCommand {
     List(admin::ListArgs),
     /// Add a store to the local cluster
     Add(cluster::AddArgs),
-    /// Move all leaders off a store and keep them off, also after restarts; its replicas stay
+    /// Move all leaders off a store and keep them off, also after restarts; moves no replicas
     Drain(admin::DrainArgs),
     /// Let a drained store lead again
     Undrain(admin::DrainTarget),

@@ -16,7 +16,7 @@ use crate::output::{self, Format};
 pub enum NodeCommand {
     /// List the nodes with their stores and placement seats
     List(AdminArgs),
-    /// Move all leaders off a node and keep them off, also after restarts; its replicas stay
+    /// Move all leaders off a node and keep them off, also after restarts; moves no replicas
     Drain(DrainArgs),
     /// Let a drained node lead again
     Undrain(DrainTarget),
