@@ -47,17 +47,17 @@ fn families(page: &str) -> BTreeMap<String, Family> {
     families
 }
 
-/// Generates a process's table. Labels of metrics without samples come from the `old` table.
-fn generate_table(page: &str, old: &str) -> String {
-    let mut table = "| Name | Type | Labels | Meaning |\n|---|---|---|---|\n".to_owned();
+/// Generates a process's rows. Labels of metrics without samples come from the `old` table.
+fn generate_rows(page: &str, old: &str) -> Vec<String> {
+    let mut rows = Vec::new();
     for (name, family) in families(page) {
         let name = format!("`{name}`");
         let row = old.lines().find(|row| row.starts_with(&format!("| {name} |")));
         let documented = row.and_then(|row| row.split(" | ").nth(2)).unwrap_or(UNKNOWN);
         let labels = family.labels.as_deref().unwrap_or(documented);
-        table += &tables::row([name.as_str(), &family.kind, labels, &family.help]);
+        rows.push(tables::row([name.as_str(), &family.kind, labels, &family.help]));
     }
-    table
+    rows
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -72,10 +72,17 @@ async fn metrics_page_lists_every_metric() {
     let gateway = cluster.start_gateway(1, &[]);
     let nodes =
         [("store", &cluster.stores[0]), ("placement", &cluster.placements[0]), ("etcd", &gateway)];
-    let tables = nodes.map(|(name, node)| {
+    let shared = tables::table(manual, "shared").unwrap_or_default();
+    let [store, placement, etcd] = nodes.map(|(name, node)| {
         let old = tables::table(manual, name).unwrap_or_default();
-        (name, generate_table(&node.page("/metrics").unwrap().body, old))
+        generate_rows(&node.page("/metrics").unwrap().body, &format!("{old}\n{shared}"))
     });
+    let (shared, store): (Vec<_>, Vec<_>) =
+        store.into_iter().partition(|row| placement.contains(row));
+    let placement: Vec<_> = placement.into_iter().filter(|row| !shared.contains(row)).collect();
+    let header = "| Name | Type | Labels | Meaning |\n|---|---|---|---|\n";
+    let tables = [("shared", shared), ("store", store), ("placement", placement), ("etcd", etcd)]
+        .map(|(name, rows)| (name, format!("{header}{}", rows.concat())));
     let command = "cargo test --workspace --test process metrics_page_lists";
     let checked = tables::check_tables(&workspace, PATH, &tables, command);
     checked.unwrap_or_else(|error| panic!("{error}"));

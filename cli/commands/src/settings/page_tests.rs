@@ -46,19 +46,29 @@ fn process_table<S: Settings>(
     keys: impl Iterator<Item = &'static (&'static str, &'static str)>,
 ) -> String {
     let defaults = defaults::<S>().unwrap();
-    let mut table =
-        "| Key | Default | Flag | Variable | Meaning |\n|---|---|---|---|---|\n".to_owned();
+    let mut table = "| Key | Default | Meaning |\n|---|---|---|\n".to_owned();
     for (key, help) in keys {
         let default = match S::DERIVED.contains(key) {
             true => "[derived](#memory)".to_owned(),
             false => format_with_unit(key, &format_flag_value(get(&defaults, key).unwrap())),
         };
-        let names =
-            [format!("`{key}`"), format!("`--{}`", flag(key)), format!("`{}`", variable(key))];
-        let [name, flag, variable] = &names;
-        table += &tables::row([name.as_str(), &default, flag, variable, help]);
+        // The page states this rule instead of listing flags and variables.
+        assert_eq!(flag(key), key.replace(['.', '_'], "-"));
+        assert_eq!(variable(key), format!("QUORATE_{}", key.replace('.', "_").to_uppercase()));
+        let name = format!("`{key}`");
+        table += &tables::row([name.as_str(), &default, help]);
     }
     table
+}
+
+/// Renders a member's settings, without the `tls` and `log` rows that equal a store's.
+fn placement_table() -> String {
+    let store = process_table::<StoreConfig>(help::<StoreConfig>());
+    let table = process_table::<PlacementConfig>(help::<PlacementConfig>());
+    let is_shared = |row: &str| {
+        (row.starts_with("| `tls.") || row.starts_with("| `log.")) && store.contains(row)
+    };
+    table.split_inclusive('\n').filter(|row| !is_shared(row)).collect()
 }
 
 /// Renders the table of the numeric settings that have bounds.
@@ -93,7 +103,7 @@ fn settings_page_lists_every_setting() {
         ("node", process_table::<NodeConfig>(NodeConfig::HELP.iter())),
         ("etcd", process_table::<EtcdConfig>(EtcdConfig::HELP.iter())),
         ("store", process_table::<StoreConfig>(help::<StoreConfig>())),
-        ("placement", process_table::<PlacementConfig>(help::<PlacementConfig>())),
+        ("placement", placement_table()),
         ("store ranges", ranges_table::<StoreConfig>()),
         ("placement ranges", ranges_table::<PlacementConfig>()),
     ];
