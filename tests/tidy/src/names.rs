@@ -20,7 +20,7 @@ pub struct CliCommand {
 }
 
 /// Flags of Cargo, rustup, git and systemctl that the docs and scripts mention.
-const FOREIGN_FLAGS: [&str; 21] = [
+const FOREIGN_FLAGS: [&str; 22] = [
     "--cascade",
     "--bin",
     "--locked",
@@ -38,6 +38,7 @@ const FOREIGN_FLAGS: [&str; 21] = [
     "--git-path",
     "--error-unmatch",
     "--signal",
+    "--reference",
     "--no-fail-fast",
     "--all-targets",
     "--deny",
