@@ -46,6 +46,9 @@ pub(crate) fn key_range(bounds: Bounds) -> Result<KeyRange, Failure> {
     match bounds {
         (None, None, Some(prefix)) => Ok(quorate_client::prefix(prefix.0)),
         (_, _, Some(_)) => Err(Failure::invalid("pass either a prefix, or a start and an end")),
+        (Some(start), Some(end), None) if end.0.is_empty() && !start.0.is_empty() => {
+            Err(Failure::invalid("an empty end precedes all keys; pass end=None for no bound"))
+        }
         (start, end, None) => {
             let start = start.map_or(Unbounded, |key| Included(key.0));
             Ok((start, end.map_or(Unbounded, |key| Excluded(key.0))).into_key_range())

@@ -90,6 +90,7 @@ def test_a_watch_resumes_after_its_last_event(db: Client) -> None:
         (lambda db: db.range("a", prefix="b"), ValueError, "either"),
         (lambda db: db.range(limit=-1), ValueError, "limit must be"),
         (lambda db: list(db.range("b", "a")), ValueError, "swap them"),
+        (lambda db: db.range("b", ""), ValueError, "end=None"),
         (lambda db: db.resume_watch("nonsense"), ValueError, "revision"),
         (lambda db: db.transaction(print, isolation="strict"), ValueError, "serializable"),
         (lambda db: db.transaction(lambda txn: (yield)), TypeError, "generator"),
