@@ -10,7 +10,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use quorate_client::{Client, IntoKeyRange as _, KvPair, Timestamp};
+use quorate_client::{Client, KvPair, Timestamp};
 use quorate_engine::rename_durably;
 use quorate_proto::{KeyRange, key};
 use serde::{Deserialize, Serialize};
@@ -137,16 +137,12 @@ impl ExportArgs {
     /// Returns the part of the range whose keys have the prefix to remove.
     fn selected_range(&self) -> CliResult<KeyRange> {
         let (range, prefix) = (self.range.non_empty_range()?, self.stripped_prefix()?);
-        let within = quorate_client::prefix(prefix.clone()).into_key_range();
-        let start = range.start.max(within.start);
-        let end = [range.end, within.end].into_iter().filter(|end| !end.is_empty()).min();
-        if end.as_ref().is_some_and(|end| *end <= start) {
-            return Err(CliFailure::error(format!(
+        range.intersection(&quorate_client::prefix(prefix.clone())).ok_or_else(|| {
+            CliFailure::error(format!(
                 "no key of the range starts with {}: include that in START, END or --prefix",
                 key::display(&prefix)
-            )));
-        }
-        Ok(KeyRange { start, end: end.unwrap_or_default() })
+            ))
+        })
     }
 
     fn file_format(&self) -> FileFormat {

@@ -75,7 +75,7 @@ impl StoreCalls {
 
     /// Returns a store's replica of a region.
     pub(super) fn replica_on(&self, region: &Region, store: StoreId) -> CliResult<Peer> {
-        region.peers.iter().find(|peer| peer.store == store).copied().ok_or_else(|| {
+        region.peer_on(store).copied().ok_or_else(|| {
             let hosts: Vec<_> =
                 region.peers.iter().map(|it| self.names.argument(it.store)).collect();
             let (name, hosts) = (self.names.argument(store), hosts.join(", "));
