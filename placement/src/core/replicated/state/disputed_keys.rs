@@ -33,16 +33,7 @@ impl ClusterState {
     ) -> CommandOutcome {
         let (changed, mut ranges) = (KeyRange::new(change.start_key, change.end_key), Vec::new());
         for old in std::mem::take(&mut self.disputed_keys) {
-            if !old.overlaps(&changed) {
-                ranges.push(old);
-                continue;
-            }
-            if old.start < changed.start {
-                ranges.push(KeyRange::new(old.start.clone(), changed.start.clone()));
-            }
-            if !changed.end.is_empty() && old.contains(&changed.end) {
-                ranges.push(KeyRange::new(changed.end.clone(), old.end));
-            }
+            ranges.extend(old.holes([&changed]));
         }
         ranges.extend(change.is_disputed.then_some(changed));
         ranges.sort_by(|one, other| one.start.cmp(&other.start));
