@@ -101,12 +101,13 @@ impl Leader {
             let (id, epoch, term) = (info.region.id, info.region.epoch, info.term);
             self.record_ids(ids_of(&info.region));
             let disputed = self.forks.disputes.contains_key(&id).then(|| info.clone());
+            let known = self.tree.get(id);
             // A region that this leader learns of from a full report need not be new.
-            let known_version = self.tree.get(id).map(|known| known.region.epoch.version);
-            let was_leaderless = self.tree.get(id).is_some_and(|known| {
+            let known_version = known.map(|known| known.region.epoch.version);
+            let was_leaderless = known.is_some_and(|known| {
                 known.reported_leader().is_none_or(|leader| self.is_silent(leader, now))
             });
-            let has_new_term = self.tree.get(id).is_some_and(|known| known.term < term);
+            let has_new_term = known.is_some_and(|known| known.term < term);
             let has_new_range = !full && known_version != Some(epoch.version);
             let insertion = match self.is_former(&info.region) {
                 true => Err(Stale::Epoch(id)),
