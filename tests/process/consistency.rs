@@ -6,6 +6,8 @@ use quorate_engine::{Cf, Engine as _, RocksEngine, RocksOptions, WriteBatch};
 use quorate_proto::memcomparable;
 use quorate_proto::wire::placement_state::{ChangedSettings, Record, Setting, record::Kind};
 use quorate_test_support::{Cluster, ClusterShape, TestProcess, eventually, until};
+use quorate_wire::consistency::CheckRequest;
+use quorate_wire::consistency::consistency_client::ConsistencyClient;
 use serde_json::{Value, json};
 
 use crate::conditions::{TIMEOUT, await_event, metric};
@@ -63,7 +65,11 @@ fn expect(cluster: &Cluster, target: &str, code: i32, verdict: &str) -> Value {
 }
 
 async fn cluster_with_data(placements: usize) -> Cluster {
-    let cluster = Cluster::start(ClusterShape { placements, ..ClusterShape::default() }).await;
+    start_with_data(ClusterShape { placements, ..ClusterShape::default() }).await
+}
+
+async fn start_with_data(shape: ClusterShape) -> Cluster {
+    let cluster = Cluster::start(shape).await;
     pause_balance(&cluster.placement().await).await;
     run_cli(&cluster, "region split g p").with_code(0);
     let client = cluster.client().await;
@@ -176,4 +182,62 @@ async fn a_divergent_placement_member_stops_and_stays_stopped() {
     member.start();
     member.assert_exits_with_error(TIMEOUT, &advice);
     await_event(&cluster, "replica-diverged", &["placement-2 "]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dispute_that_placement_missed_is_recorded_from_the_alert() {
+    let mut cluster = cluster_with_data(1).await;
+    tamper(&mut cluster.stores[0], Cf::Data, b"b", Some(b"one\0"));
+    tamper(&mut cluster.stores[1], Cf::Data, b"b", Some(b"two\0"));
+    cluster.wait_healthy().await;
+    let region_id = cluster.placement().await.get_region("b").await.unwrap().region.id.0;
+    cluster.placements[0].kill();
+    eventually("the leader finds the difference", TIMEOUT, || async {
+        let mut errors = String::new();
+        for store in &cluster.stores {
+            let url = format!("http://{}", store.address);
+            let channel = tonic::transport::Endpoint::from_shared(url).unwrap().connect_lazy();
+            let result = ConsistencyClient::new(channel).check(CheckRequest { region_id }).await;
+            errors += &format!("{result:?}");
+        }
+        errors.contains("not recorded the verdict `unresolved`").then_some(()).ok_or(errors)
+    })
+    .await;
+    cluster.placements[0].start();
+    cluster.placements[0].wait_ready(TIMEOUT);
+    await_event(&cluster, "replicas-differ", &["without a majority"]).await;
+    tamper(&mut cluster.stores[1], Cf::Data, b"b", Some(b"one\0"));
+    expect(&cluster, "--key b", 2, "unresolved");
+    await_event(&cluster, "dispute-alert-closed", &["recorded as disputed"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_absent_disputed_replica_catches_up_without_a_snapshot() {
+    let flags = ["--raft-max-log-entries=32", "--raft-truncate-entries=4"].map(str::to_owned);
+    let shape = ClusterShape { placements: 1, store_flags: flags.into(), ..Default::default() };
+    let mut cluster = start_with_data(shape).await;
+    tamper(&mut cluster.stores[0], Cf::Data, b"b", Some(b"right\0"));
+    tamper(&mut cluster.stores[1], Cf::Data, b"b", Some(b"wrong\0"));
+    expect(&cluster, "--key b", 2, "unresolved");
+    let (right, client) = (cluster.store_ids()[0], cluster.client().await);
+    cluster.stores[0].kill();
+    // The parent and the child of a split both outgrow the limit. The restarts also ensure that no
+    // store acts on a response from before the check or the split.
+    for split in ["e", "d"] {
+        for store in &mut cluster.stores[1..] {
+            store.kill();
+            store.start();
+            store.wait_ready(TIMEOUT);
+        }
+        for _ in 0..50 {
+            crate::retried("a put", TIMEOUT, || client.put("c", "value")).await;
+        }
+        run_cli(&cluster, &format!("region split {split}")).with_code(0);
+    }
+    cluster.stores[0].start();
+    cluster.stores[0].wait_ready(TIMEOUT);
+    let row = expect(&cluster, "--key b", 2, "unresolved");
+    let repair = format!("region repair {} --from {right} --yes", row["region"].as_str().unwrap());
+    run_cli(&cluster, &format!("{repair} --save {}/saved", cluster.home().display())).with_code(0);
+    assert_eq!(run_cli(&cluster, "kv get b").stdout, "right\n");
 }

@@ -48,7 +48,9 @@ impl PlacementClient {
     pub async fn record_check(&self, finding: CheckFinding) -> Result<bool> {
         let call = |channel| {
             let request = CheckFinding { cluster_id: self.cluster_id(), ..finding.clone() };
-            async move { ConditionsClient::new(channel).record_check(request).await }
+            async move {
+                ConditionsClient::new(channel).record_check(request).await.or_else(empty_if_older)
+            }
         };
         Ok(self.core.call("record_check", self.deadline(), call).await?.is_disputed)
     }

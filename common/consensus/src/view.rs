@@ -39,6 +39,7 @@ pub struct GroupView {
     diverged: AtomicBool,
     growing: AtomicBool,
     long_log: AtomicBool,
+    irreplaceable: AtomicBool,
     /// `u64::MAX` if unknown.
     data_bytes: AtomicU64,
     /// Locked when the closed timestamp advances (about ten times a second) and for stale reads.
@@ -147,6 +148,7 @@ impl GroupView {
             diverged: AtomicBool::new(false),
             growing: AtomicBool::new(false),
             long_log: AtomicBool::new(false),
+            irreplaceable: AtomicBool::new(false),
             data_bytes: AtomicU64::new(u64::MAX),
             staleness: Mutex::default(),
             unresponsive_since: AtomicU64::new(0),
@@ -253,6 +255,14 @@ impl GroupView {
     /// Owner only: sets whether the log is long.
     pub fn set_long_log(&self, is_long: bool) {
         self.long_log.store(is_long, Ordering::Relaxed);
+    }
+    /// Returns true if a snapshot might overwrite the only right replica.
+    pub fn is_irreplaceable(&self) -> bool {
+        self.irreplaceable.load(Ordering::Relaxed)
+    }
+    /// Sets whether a replica may be irreplaceable. If so, a longer log is retained for it.
+    pub fn set_irreplaceable(&self, is_irreplaceable: bool) {
+        self.irreplaceable.store(is_irreplaceable, Ordering::Relaxed);
     }
     /// Returns the size of the group's data, if the state machine has reported it.
     pub fn data_bytes(&self) -> Option<u64> {

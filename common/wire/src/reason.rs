@@ -47,6 +47,8 @@ const LOCK_NOT_FOUND: &str = "pessimistic lock not found";
 const ROLLED_BACK: &str = " was rolled back on key ";
 const TOO_OLD: &str = " is too old: versions up to ";
 const STORE_REMOVED: &str = " was removed from this cluster and its replicas were replaced";
+const CHECK_COMMAND: &str = "`quorate region check ";
+const MAJORITY_OF: &str = "found that a majority of the replicas of ";
 const DISK_FULL: &str = "disk full";
 const NEWER_VERSION: &str = "a newer cluster version";
 const RAISE_VERSION: &str = "`quorate settings set cluster_version=";
@@ -152,4 +154,28 @@ pub fn needs_version(feature: Feature) -> String {
 /// recovery, although the store may just be isolated.
 pub fn without_recovery_advice(reason: &str) -> &str {
     reason.split_once(". If they are lost permanently").map_or(reason, |(before, _)| before)
+}
+
+/// Returns the event of a replica whose group has no majority. Unless placement has recorded that,
+/// it is an alert, in the words of releases up to 0.1.5.
+pub fn replicas_differ(group: &str, index: u64, is_recorded: bool) -> String {
+    let command = match is_recorded {
+        true => "`quorate region repair --help`".to_owned(),
+        false => format!("{CHECK_COMMAND}{group}`"),
+    };
+    format!(
+        "found that the replicas of {group} differ at index {index} without a majority; nothing is \
+         rebuilt: see {command}"
+    )
+}
+
+/// Returns the event that ends [`replicas_differ`].
+pub fn replicas_agree(group: &str) -> String {
+    format!("{MAJORITY_OF}{group} agrees again")
+}
+
+/// Returns the region whose alert [`replicas_differ`] raises or [`replicas_agree`] ends.
+pub fn alerted_region(event: &str) -> Option<RegionId> {
+    let (_, rest) = event.split_once(CHECK_COMMAND).or_else(|| event.split_once(MAJORITY_OF))?;
+    rest.strip_prefix('r')?.split(['`', ' ']).next()?.parse().ok().map(RegionId)
 }

@@ -395,3 +395,18 @@ pub(crate) fn ids(count: u64) -> Vec<quorate_wire::placement::SplitIds> {
     };
     (100..100 + count).map(ids).collect()
 }
+
+#[test]
+fn a_replica_is_irreplaceable_from_a_restart_until_placement_says_otherwise() {
+    let mut script = Script::connected();
+    script.world.restart();
+    script.agent = Agent::new(script.world.directory(), Arc::default(), AgentOptions::default());
+    // Orders without a time are pushed between reports, and lack the list.
+    for (time_ms, disputed_region_ids, expected) in
+        [(0, vec![], [true, true]), (5, vec![2, 9], [false, true]), (6, vec![1], [true, false])]
+    {
+        let orders = StoreOrders { time_ms, disputed_region_ids, ..Default::default() };
+        script.step(AgentEvent::Orders(orders));
+        assert_eq!([1, 2].map(|id| script.world.local(id).view().is_irreplaceable()), expected);
+    }
+}

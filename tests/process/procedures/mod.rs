@@ -148,10 +148,7 @@ fn recover(page: &str) {
 /// are tested.
 #[test]
 fn an_upgrade_restarts_each_node_and_raises_the_version() {
-    let has_nodes =
-        |it: &PathBuf| Command::new(it).args(["init", "--help"]).output().unwrap().status.success();
-    let older = std::env::var_os("QUORATE_OLDER_PROGRAM").map(PathBuf::from).filter(has_nodes);
-    let mut nodes = Machines::found(&older.unwrap_or_else(program)).with_data();
+    let mut nodes = Machines::found(&older_program()).with_data();
     for host in ["db1", "db2", "db3"] {
         nodes.follow(&UPGRADES.replace("db1", host), "Upgrade the nodes");
         nodes.assert_serves();
@@ -163,4 +160,37 @@ fn an_upgrade_restarts_each_node_and_raises_the_version() {
             .contains(&format!("cluster_version\t{KNOWN_VERSION}\t"))
     );
     nodes.await_consistency();
+}
+
+#[test]
+#[ignore = "run by scripts/upgrade.sh"]
+fn an_upgrade_keeps_the_right_one_of_differing_replicas() {
+    let mut nodes = Machines::found(&older_program()).with_data();
+    nodes.tamper(2, "store", b"k", b"wrong\0");
+    nodes.tamper(3, "store", b"k", b"also wrong\0");
+    let check = "quorate region check --key k";
+    nodes.await_output(check, |it| it.contains("unresolved"));
+    nodes.await_output("quorate events", |it| it.contains("replicas-differ"));
+    let region = nodes.stdout("quorate region show --key k | sed -n 1p | cut -f1");
+    let region = region.trim();
+    nodes.follow(UPGRADES, "If replicas differ");
+    for host in ["db1", "db2", "db3"] {
+        nodes.follow(&UPGRADES.replace("db1", host), "Upgrade the nodes");
+    }
+    nodes.await_status(&format!("regions whose replicas differ without a majority ({region})"));
+    nodes.tamper(3, "store", b"k", b"wrong\0");
+    nodes.await_output(check, |it| it.contains("unresolved") && !it.contains("has no checksum"));
+    nodes.follow(&UPGRADES.replace("HEALTHY", "DEGRADED"), "Raise the cluster version");
+    nodes.run("quorate region check all").with_code(2);
+    nodes.follow(&UPGRADES.replace("scheduler pause", "scheduler resume"), "If replicas differ");
+    nodes.follow(&DAMAGE.replace("r17", region), "Replicas differ without a majority");
+    nodes.assert_serves();
+}
+
+/// Returns the release to upgrade from, or this one if none with nodes is given.
+fn older_program() -> PathBuf {
+    let has_nodes =
+        |it: &PathBuf| Command::new(it).args(["init", "--help"]).output().unwrap().status.success();
+    let older = std::env::var_os("QUORATE_OLDER_PROGRAM").map(PathBuf::from).filter(has_nodes);
+    older.unwrap_or_else(program)
 }

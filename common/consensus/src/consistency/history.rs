@@ -10,6 +10,8 @@ use super::ConsistencyVerdict;
 /// The `kind` of the status condition and of the event for replicas that differ while no checksum
 /// has a majority.
 pub const UNRESOLVED: &str = "replicas-differ";
+/// The `kind` of the event that ends [`UNRESOLVED`].
+pub const RESOLVED: &str = "replicas-differ-ended";
 /// Maximum number of regions that the condition names.
 const MAX_NAMED_REGIONS: usize = 5;
 

@@ -22,6 +22,6 @@ mod tests;
 mod verdict;
 
 pub use self::checksum::{ThrottleCallback, checksum, differing_parts};
-pub use self::history::{CheckHistory, UNRESOLVED};
+pub use self::history::{CheckHistory, RESOLVED, UNRESOLVED};
 pub use self::marker::{CheckId, PendingCheck, apply_with_markers, mark};
 pub use self::verdict::{ConsistencyVerdict, checked_replica, judge, repair_source};

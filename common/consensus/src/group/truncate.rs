@@ -12,6 +12,9 @@
 //! | unreachable, or paused on a full disk | the size of the data, and the log's share of the disk |
 //! | lagging | the log's share of the disk |
 //! | catching up through a snapshot | none, or it could need another after every installation |
+//!
+//! If a replica may be irreplaceable (`docs/adr/0134`), only the share of the disk applies until
+//! the log exceeds [`IRREPLACEABLE_LOG_BYTES`].
 
 use quorate_engine::WriteBatch;
 use raft::ProgressState;
@@ -24,6 +27,8 @@ use crate::members::GroupMember;
 const SHORT_LOG_BYTES: u64 = 64 << 10;
 /// This much is retained however small the data is, so that a brief restart needs no snapshot.
 const MIN_RETAINED_BYTES: u64 = 8 << 20;
+/// This much is retained, if the disk has room, to spare an irreplaceable replica a snapshot.
+const IRREPLACEABLE_LOG_BYTES: u64 = 1 << 30;
 
 /// The limits of each log that follow from the worker's other groups and from the disk.
 #[derive(Debug, Clone, Copy)]
@@ -69,6 +74,10 @@ impl<T> RaftGroup<T> {
         self.is_log_damaged = true;
     }
 
+    fn avoids_snapshots(&self) -> bool {
+        self.view.is_irreplaceable() && self.log_bytes() <= IRREPLACEABLE_LOG_BYTES
+    }
+
     /// Returns the index after which a leader retains the log for some member.
     fn lowest_retained(&self, context: &GroupContext<'_>) -> u64 {
         self.members.iter().filter_map(|it| self.retained_for(it, context)).min().unwrap_or(0)
@@ -85,6 +94,7 @@ impl<T> RaftGroup<T> {
         let share = context.log_share.retained_bytes();
         let limit = match is_reachable && !is_paused {
             true => share.max(MIN_RETAINED_BYTES),
+            false if self.avoids_snapshots() => share,
             false => share.min(self.view.data_bytes().unwrap_or(u64::MAX).max(MIN_RETAINED_BYTES)),
         };
         let fits = |index: &u64| log.applied_bytes_after(*index) <= limit;
@@ -182,7 +192,8 @@ impl<T> RaftGroup<T> {
         let lacks_space = !self.is_leader()
             && log.applied_bytes_after(truncated) > context.log_share.retained_bytes();
         let mut to = unneeded.min(applied);
-        if span > options.max_log_entries || log.bytes() > options.max_log_bytes || lacks_space {
+        let is_too_long = span > options.max_log_entries || log.bytes() > options.max_log_bytes;
+        if (is_too_long && !self.avoids_snapshots()) || lacks_space {
             let half = truncated + span.div_ceil(2);
             // The log is over its limit, so truncate half of the applied entries, but not past a
             // snapshot in flight. Ignore a snapshot at or before the log's start: the entries after

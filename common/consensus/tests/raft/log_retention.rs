@@ -95,3 +95,26 @@ fn many_awake_groups_truncate_earlier_than_a_few() {
         assert_eq!(entries(&runner, 1), [expected; 2], "{groups} groups");
     }
 }
+
+#[test]
+fn the_log_for_an_irreplaceable_replica_gives_way_only_to_the_disk() {
+    for runs_out_of_space in [false, true] {
+        let mut runner = Runner::new();
+        runner.play("option max_log_entries=4; create r1 1,2,3; tick 60; stop 3; tick 10");
+        for node in 1..=2 {
+            view(&runner, node).set_data_bytes(Some(KIB));
+            view(&runner, node).set_irreplaceable(true);
+        }
+        write(&mut runner, 1, 6, 2 * MIB);
+        runner.play("tick 40");
+        assert_eq!(entries(&runner, 1), [6, 6]);
+        for node in 1..=2 {
+            match runs_out_of_space {
+                true => set_budget(&mut runner, node, MIB),
+                false => view(&runner, node).set_irreplaceable(false),
+            }
+        }
+        runner.play("tick 40");
+        assert_eq!(entries(&runner, 1), [0, 0]);
+    }
+}

@@ -91,7 +91,7 @@ impl Leader {
         self.emit_lifecycle_events(step_result.events);
         self.lifecycles.put(region, step_result.records);
         self.destroy_removed(&info, &group);
-        if !state.is_disputed(&info.region.range) {
+        if !self.is_disputed(state, &info.region.range) {
             self.resume_inherited_move(&info, now_ms);
         }
         match self.operators.of(region).cloned() {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use quorate_consensus::consistency::{CheckHistory, UNRESOLVED};
 use quorate_consensus::time::Instant;
-use quorate_proto::{NodeId, RegionId, StoreId};
+use quorate_proto::{KeyRange, NodeId, RegionId, StoreId};
 use quorate_wire::placement::Condition;
 
 use super::Leader;
@@ -20,10 +20,15 @@ pub(super) const DISPUTED: &str =
     "its replicas differ without a majority; see `quorate region repair --help`";
 
 impl Leader {
+    /// Returns whether any key of `range` is recorded as disputed, or has an open alert.
+    pub fn is_disputed(&self, state: &ClusterState, range: &KeyRange) -> bool {
+        state.is_disputed(range) || self.alerts.keys().any(|keys| keys.overlaps(range))
+    }
+
     /// Returns the regions that have disputed keys.
     pub fn disputed_regions(&self, state: &ClusterState) -> BTreeSet<RegionId> {
-        let regions = state.disputed_keys().iter().flat_map(|keys| self.tree.overlapping(keys));
-        regions.map(|info| info.region.id).collect()
+        let all = state.disputed_keys().iter().chain(self.alerts.keys());
+        all.flat_map(|keys| self.tree.overlapping(keys)).map(|info| info.region.id).collect()
     }
 
     /// Returns whether a goal could cost a disputed region a replica that still exists, or would
@@ -35,7 +40,7 @@ impl Leader {
         goal: &OperatorGoal,
     ) -> bool {
         let is_disputed =
-            |id| self.tree.get(id).is_some_and(|it| state.is_disputed(&it.region.range));
+            |id| self.tree.get(id).is_some_and(|it| self.is_disputed(state, &it.region.range));
         // A store that seems to have lost its data may only have started without its volume.
         let has_data = |node: &NodeId| {
             state
@@ -60,7 +65,7 @@ impl Leader {
 
     /// Cancels the operators that placement had started before their regions became disputed.
     pub(super) fn cancel_in_disputed_regions(&mut self, state: &ClusterState, now: Instant) {
-        if state.disputed_keys().is_empty() {
+        if state.disputed_keys().is_empty() && self.alerts.keys().next().is_none() {
             return;
         }
         let is_unsafe = |it: &&Operator| {

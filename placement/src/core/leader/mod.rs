@@ -20,7 +20,7 @@
 //! | Ticks, settings, and what to propose | `mod.rs` |
 //! | Store reports | `reports.rs` |
 //! | Regions whose replicas have lost part of their history | `forks.rs` |
-//! | Regions whose replicas differ without a majority | `disputed_keys.rs` |
+//! | Regions whose replicas differ without a majority | `disputed_keys.rs`, `dispute_alerts.rs` |
 //! | Destroying removed replicas, and other orders without an operator | `stale_replicas.rs` |
 //! | Running the checkers and schedulers | `patrol.rs` |
 //! | Whether they have anything left to do | `settling.rs` |
@@ -58,6 +58,7 @@
 mod advance;
 pub mod availability;
 pub mod deadlocks;
+mod dispute_alerts;
 mod disputed_keys;
 pub mod drains;
 mod event_scan;
@@ -98,6 +99,7 @@ use quorate_proto::{Epoch, PeerId, RegionId, StoreId, Term, Tso};
 use quorate_wire::phrase::Phrase;
 
 use self::deadlocks::DeadlockDetector;
+use self::dispute_alerts::DisputeAlerts;
 use self::forks::Forks;
 use self::history::DecisionHistory;
 use self::lifecycle_records::Lifecycles;
@@ -171,6 +173,7 @@ pub struct Leader {
     /// Unsent orders that no operator repeats, by store.
     queued_orders: BTreeMap<StoreId, Vec<Order>>,
     pub(super) forks: Forks,
+    alerts: DisputeAlerts,
     /// The cluster version as of the last scheduling round.
     cluster_version: u32,
     /// Stores whose removal was approved but is not yet applied, with the time of approval.
@@ -198,6 +201,7 @@ impl Leader {
     pub fn new(term: Term, state: &ClusterState, now: Instant) -> Self {
         let mut leader = Self::empty(term, state, now);
         leader.apply_settings(state);
+        leader.follow_alerts(state, now);
         leader
     }
 
@@ -235,6 +239,7 @@ impl Leader {
             destroyed: BTreeMap::new(),
             queued_orders: BTreeMap::new(),
             forks: Forks::default(),
+            alerts: DisputeAlerts::default(),
             cluster_version: 0,
             approved_removals: BTreeMap::new(),
             placement_wait_reason: String::new(),
@@ -324,6 +329,7 @@ impl Leader {
         let regions = self.operators.iter().map(|operator| operator.region);
         let gone: BTreeSet<RegionId> = regions.filter(|region| self.is_gone(*region)).collect();
         self.operators.expire(|region| gone.contains(&region), now_ms);
+        self.follow_alerts(state, now);
         self.cancel_in_disputed_regions(state, now);
         let mut due = std::mem::take(&mut self.regions_to_advance);
         let is_round_due = now >= self.next_plan;
@@ -414,8 +420,8 @@ impl Leader {
     }
 
     /// Returns the commands to propose now: changes to operators, lifecycles and events (a
-    /// [`Plan`]), and completed store removals. Call it regularly; a command that was lost is
-    /// returned again.
+    /// [`Plan`]), completed store removals and unrecorded disputes. Call it regularly; a command
+    /// that was lost is returned again.
     pub fn to_propose(&mut self, state: &ClusterState, now: Instant) -> Vec<Command> {
         if !Self::supports_plans(state) {
             return Vec::new();
@@ -430,6 +436,7 @@ impl Leader {
             commands.push(Command::SavePlan(plan));
         }
         commands.extend(self.complete_store_removals(state, now));
+        commands.extend(self.alerts.to_record(state));
         commands
     }
 

@@ -84,7 +84,7 @@ impl Leader {
         now: Instant,
     ) -> Option<String> {
         if let Some(info) = self.tree.hosted_by(store).next() {
-            if state.is_disputed(&info.region.range) {
+            if self.is_disputed(state, &info.region.range) {
                 return Some(format!(
                     "it still has {}: {}",
                     info.region.id,

@@ -3,13 +3,37 @@
 use quorate_placement::core::changes::lifecycle::MemberChange;
 use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::replicated::command::Command;
-use quorate_proto::{KeyRange, NodeId, StoreId};
+use quorate_proto::{KeyRange, NodeId, RegionId, StoreId};
+use quorate_wire::placement::incident::Level;
+use quorate_wire::placement::{ConditionReport, Incident};
 use quorate_wire::placement_state::DisputeKeys;
+use quorate_wire::reason;
 
 use super::health::report_older_copy;
 use super::{Cluster, FIRST};
+use crate::support::TestState;
+
+/// The events of 0.1.5.
+const ALERT: &str = "found that the replicas of r100 differ at index 9 without a majority; nothing \
+    is rebuilt: see `quorate region check r100`";
+const ENDED: &str = "found that a majority of the replicas of r100 agrees again";
 
 impl Cluster {
+    fn report_event(&mut self, node_id: u64, kind: &str, text: &str) {
+        let (kind, text) = (kind.to_owned(), text.to_owned());
+        let incidents = vec![Incident { number: 1, level: Level::Critical.into(), kind, text }];
+        let report = ConditionReport { node_id, incidents, ..Default::default() };
+        self.leader.report_conditions("a store", &report, self.now);
+        self.run_seconds(1);
+    }
+
+    fn held_after_failover(&mut self) -> Vec<u64> {
+        self.run_seconds(2);
+        self.failover();
+        self.tick();
+        self.leader.disputed_regions(&self.machine.state).iter().map(|id| id.0).collect()
+    }
+
     fn dispute(&mut self, start: &'static str, end: &'static str, is_disputed: bool) {
         let change = DisputeKeys { start_key: start.into(), end_key: end.into(), is_disputed };
         self.machine.apply(Command::DisputeKeys(change));
@@ -110,4 +134,42 @@ fn a_disputed_replica_is_given_up_only_if_its_store_is_declared_dead() {
     cluster.machine.apply(Command::ChangeStore { store, persisted_state });
     cluster.run_seconds(30);
     assert_eq!(cluster.voters(FIRST), [1, 2, 4]);
+}
+
+#[test]
+fn an_alert_holds_its_keys_through_splits_until_the_cluster_version_allows_a_record() {
+    let mut cluster = Cluster::from_state(TestState::at_version(16, 3), 3, 2);
+    cluster.report_event(1, "replicas-differ", ALERT);
+    assert_eq!(cluster.held_after_failover(), [100]);
+    let child = cluster.regions.get_mut(&FIRST).unwrap().split_off("f", 9);
+    cluster.run_seconds(2);
+    cluster.regions.insert(child.region.id, child);
+    assert_eq!(cluster.held_after_failover(), [100, 500]);
+    cluster.set("replicas", "1");
+    cluster.run_seconds(60);
+    assert_eq!([100, 500, 101].map(|id| cluster.voters(RegionId(id)).len()), [3, 3, 1]);
+    assert!(cluster.machine.state.disputed_keys().is_empty());
+
+    cluster.leader.close_alerts(&KeyRange::new("f", ""), cluster.now);
+    assert_eq!(cluster.held_after_failover(), [500]);
+    cluster.set("cluster_version", "17");
+    cluster.run_seconds(1);
+    assert_eq!(cluster.machine.state.disputed_keys(), [KeyRange::new("", "f")]);
+    cluster.dispute("", "", false);
+    assert!(cluster.held_after_failover().is_empty());
+}
+
+#[test]
+fn only_an_open_alert_of_a_region_holds_it() {
+    assert_eq!(reason::replicas_differ("r100", 9, false), ALERT);
+    assert_eq!(reason::replicas_agree("r100"), ENDED);
+    let mut cluster = Cluster::from_state(TestState::at_version(16, 3), 3, 2);
+    cluster.report_event(1, "replicas-differ", ALERT);
+    cluster.report_event(2, "replicas-differ-ended", ENDED);
+    for (node, group, is_recorded) in [(3, "r101", true), (4, "placement", false), (5, "r7", false)]
+    {
+        let text = reason::replicas_differ(group, 9, is_recorded);
+        cluster.report_event(node, "replicas-differ", &text);
+    }
+    assert!(cluster.held_after_failover().is_empty());
 }

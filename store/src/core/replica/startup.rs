@@ -56,6 +56,8 @@ impl Applier {
             groups.extend(applier.recover_region(id, state, applied.get(&id))?);
         }
         groups.sort_by_key(|new| new.group);
+        // Any region may be disputed, until placement has responded to the first report.
+        applier.directory.all().iter().for_each(|local| local.view().set_irreplaceable(true));
         let mut staged = applier.engine.staged_files()?;
         // Keep files staged for ingestion, because a log entry may still refer to them.
         staged.retain(|name| ingest::parse_staged_name(name).is_none());

@@ -94,6 +94,7 @@ impl ConsistencyService {
             is_disputed: repair.is_some(),
             source_peer_id: 0,
         };
+        let has_majority = matches!(judge(&report), ConsistencyVerdict::Divergent { .. });
         let recorded = self.record(keys, &mut report).await;
         // Without placement, the replicas may raise an alert, but must not rebuild anything.
         if repair.is_some() || judge(&report) != ConsistencyVerdict::Unresolved {
@@ -104,6 +105,11 @@ impl ConsistencyService {
             report.source_peer_id = repair_source(&report, repair).map_or(0, |peer| peer.0);
         }
         self.checks.history.lock().count(&judge(&report));
+        // A replica of an older release would ignore the dispute, and follow the majority.
+        let may_be_older = !allows(self.host.cluster_version(), Feature::DisputedKeys);
+        if may_be_older && has_majority && report.is_disputed {
+            return Ok(report);
+        }
 
         // Deliver to the local replica last, because a diverged placement member stops its process.
         let (mut local, mut remote) = (Vec::new(), Vec::new());
@@ -130,8 +136,7 @@ impl ConsistencyService {
     /// Has placement record a region's verdict, and notes in the report if its keys are disputed.
     async fn record(&self, keys: Option<KeyRange>, report: &mut CheckReport) -> Result<(), Status> {
         let verdict = judge(report);
-        let is_recorded = allows(self.host.cluster_version(), Feature::DisputedKeys)
-            && verdict != ConsistencyVerdict::Incomplete;
+        let is_recorded = verdict != ConsistencyVerdict::Incomplete;
         let Some(KeyRange { start, end }) = keys.filter(|_| is_recorded) else { return Ok(()) };
         let finding = CheckFinding {
             cluster_id: 0,

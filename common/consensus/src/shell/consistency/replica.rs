@@ -13,6 +13,8 @@ use quorate_server::background;
 use quorate_wire::consistency::check_step::Step;
 use quorate_wire::consistency::{CheckReport, CheckStep, StateChecksum};
 use quorate_wire::placement::incident::Level;
+use quorate_wire::reason;
+use quorate_wire::version::{Feature, allows};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -20,7 +22,8 @@ use tonic::Status;
 
 use super::{CALL_TIMEOUT, CHECK_TIMEOUT, ChecksumStream, ConsistencyService, MARKER_TIMEOUT};
 use crate::consistency::{
-    CheckHistory, CheckId, ConsistencyVerdict, PendingCheck, UNRESOLVED, differing_parts, judge,
+    CheckHistory, CheckId, ConsistencyVerdict, PendingCheck, RESOLVED, UNRESOLVED, differing_parts,
+    judge,
 };
 use crate::snapshot::SnapshotSource;
 
@@ -107,14 +110,12 @@ impl ConsistencyService {
         }
         let has_changed = self.checks.history.lock().record(group, &outcome);
         if has_changed && outcome == ConsistencyVerdict::Unresolved {
-            let text = format!(
-                "found that the replicas of {name} differ at index {index} without a majority; \
-                 nothing is rebuilt: see `quorate region check {name}`"
-            );
+            let is_recorded =
+                report.is_disputed && allows(self.host.cluster_version(), Feature::DisputedKeys);
+            let text = reason::replicas_differ(&name, index, is_recorded);
             self.monitor.record_event(Level::Critical, UNRESOLVED, text);
         } else if has_changed {
-            let text = format!("found that a majority of the replicas of {name} agrees again");
-            self.monitor.record_event(Level::Info, &format!("{UNRESOLVED}-ended"), text);
+            self.monitor.record_event(Level::Info, RESOLVED, reason::replicas_agree(&name));
         }
         if let ConsistencyVerdict::Divergent { majority, minority } = outcome
             && minority.contains(&peer)

@@ -5,7 +5,6 @@ use quorate_proto::limits::MAX_KEY_BYTES;
 use quorate_proto::{KeyRange, NodeId, StoreId};
 use quorate_wire::placement as wire;
 use quorate_wire::placement_state::DisputeKeys;
-use quorate_wire::reason;
 use quorate_wire::version::Feature;
 
 use super::RequestResult;
@@ -58,18 +57,25 @@ impl LeaderRequest for wire::CheckFinding {
 
     fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         ctx.check_cluster(self.cluster_id)?;
-        if !ctx.state.allows(Feature::DisputedKeys) {
-            let message = reason::version_too_low("recording a check needs", Feature::DisputedKeys);
-            return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
-        }
         let keys = KeyRange::new(self.start_key.clone(), self.end_key.clone());
         // A boundary may be the memcomparable form of a key, which is longer.
         if !keys.contains(&keys.start) || keys.start.len().max(keys.end.len()) > 2 * MAX_KEY_BYTES {
             let message = "the checked keys are not those of a region".to_owned();
             return Err(PlacementRefusal::new(RefusalKind::InvalidArgument, message));
         }
-        let was_disputed = ctx.state.is_disputed(&keys);
+        let now = ctx.at.now;
+        ctx.leader.follow_alerts(ctx.state, now);
+        let was_disputed = ctx.leader.is_disputed(ctx.state, &keys);
+        if self.is_disputed == Some(false) {
+            ctx.leader.close_alerts(&keys, now);
+        }
         Ok(match self.is_disputed {
+            Some(is_disputed) if !ctx.state.allows(Feature::DisputedKeys) => {
+                if is_disputed {
+                    ctx.leader.raise_alerts(&keys, now);
+                }
+                RequestStep::Response(wire::CheckFindingResponse { is_disputed })
+            }
             Some(is_disputed) if is_disputed || was_disputed => {
                 let change = DisputeKeys { start_key: keys.start, end_key: keys.end, is_disputed };
                 RequestStep::ProposeThenRespond(

@@ -209,6 +209,8 @@ impl LeaderRequest for Heartbeat {
         let mut orders =
             wire::StoreOrders { sequence, time_ms, safe_points, ..ctx.take_due_orders(store) };
         orders.stale_region_ids = reported.to_repeat.iter().map(|region| region.0).collect();
+        let disputed = ctx.leader.disputed_regions(ctx.state);
+        orders.disputed_region_ids = disputed.iter().map(|region| region.0).collect();
         let generation = ctx.state.stores_generation() + 1;
         if let Some(stream) =
             ctx.streams.get_mut(&store).filter(|it| it.store_list_generation != generation)

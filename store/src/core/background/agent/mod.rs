@@ -19,7 +19,7 @@ mod reports;
 mod splits;
 mod ttl;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -200,6 +200,8 @@ pub struct Agent {
     splits: Splits,
     load_splits: LoadSplits,
     replicas: Replicas,
+    /// The regions that may be disputed: all, until placement has responded.
+    disputed: BTreeSet<RegionId>,
     gc: GcState,
     ttl: TtlState,
     drain: Option<LeaderDrain>,
@@ -214,6 +216,7 @@ impl Agent {
         options: AgentOptions,
     ) -> Self {
         Self {
+            disputed: directory.hosted().iter().map(|local| local.id()).collect(),
             directory,
             time,
             options,

@@ -16,7 +16,7 @@
 //! therefore also reports all replicas to placement, a few at a time
 //! ([`Reporter`](crate::core::Reporter)).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_consensus::api::{OutgoingMessage, UnknownPeer};
@@ -57,6 +57,14 @@ impl Replicas {
 }
 
 impl Agent {
+    /// Has Raft retain a longer log in exactly the regions whose replicas differ without a majority.
+    pub(super) fn mark_disputed(&mut self, disputed: BTreeSet<RegionId>) {
+        for local in self.disputed.union(&disputed).filter_map(|id| self.directory.get(*id)) {
+            local.view().set_irreplaceable(disputed.contains(&local.id()));
+        }
+        self.disputed = disputed;
+    }
+
     /// Queues a lookup for an unknown peer. Dropping one is safe because the sender retries.
     pub(super) fn on_unknown_peer(&mut self, unknown_peer: &UnknownPeer) {
         let (region, peer) = (unknown_peer.group, unknown_peer.peer);

@@ -158,6 +158,7 @@ impl Agent {
         self.reports.acknowledged = self.reports.acknowledged.max(orders.sequence);
         if orders.time_ms > 0 {
             self.time.on_response(orders.sequence, orders.time_ms, now);
+            self.mark_disputed(orders.disputed_region_ids.into_iter().map(RegionId).collect());
         }
         if let Some(points) = orders.safe_points {
             self.on_safe_points(points);
