@@ -115,6 +115,13 @@ fn bytes(mutation: &Mutation) -> usize {
     mutation.key.len() + mutation.value.len() + 16
 }
 
+/// Describes how to divide a prewrite into requests.
+pub(super) fn prewrite_spec<M>(primary: &Bytes, make_request: M) -> BatchSpec<Mutation, M> {
+    // Each lock stores a copy of the primary key, so a long one allows fewer keys per request.
+    let max_items = WRITE_ITEMS.min(PART_BYTES / primary.len().max(1));
+    BatchSpec { key, bytes, max_items, make_request }
+}
+
 impl CommitDriver {
     /// Commits the transaction and returns its commit timestamp.
     pub(super) fn run(self) -> BoxFuture<'static, TxnResult<Tso>> {
@@ -260,10 +267,8 @@ impl CommitDriver {
     /// Prewrites all keys, resolving conflicting locks, and returns the committer with the results.
     async fn prewrite(&self, has_prewritten: &AtomicBool) -> TxnResult<Committer> {
         let inner = &self.client.inner;
-        // Each lock stores a copy of the primary key, so a long one allows fewer keys per request.
-        let max_items = WRITE_ITEMS.min(PART_BYTES / self.primary.len().max(1));
         let mut attempt = self.retry_state();
-        let spec = BatchSpec { key, bytes, max_items, make_request: () };
+        let spec = prewrite_spec(&self.primary, ());
         let is_aligned = inner.alignment.is_required();
         let (mut parts, mut to_prewrite, mut secondaries) = (1, self.mutations.clone(), Vec::new());
         if self.mutations.len() > 1 {
@@ -311,7 +316,7 @@ impl CommitDriver {
                     };
                     with_alignment(request, inner.alignment).command(context)
                 };
-                let spec = BatchSpec { key, bytes, max_items, make_request: make };
+                let spec = prewrite_spec(&self.primary, make);
                 inner.run_parts(&attempt, std::mem::take(&mut to_prewrite), &spec).await
             };
             let mut locks = Vec::new();

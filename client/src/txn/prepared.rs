@@ -16,14 +16,11 @@ use super::{
     AtomicOutcome, AtomicWrite, TxnResult,
     atomic::AtomicTimestamps,
     call::TxnCall,
-    commit_driver::lock_ttl_ms,
+    commit_driver::{lock_ttl_ms, prewrite_spec},
     error::{blocked_by, from_key_error},
     resolve::LockResolver,
 };
-use crate::dispatch::{
-    client::Client,
-    parts::{BatchSpec, PART_BYTES, WRITE_ITEMS},
-};
+use crate::dispatch::client::Client;
 
 /// The number of waits for other transactions' locks, which take about 100 ms together. Their
 /// holders may in turn be waiting for this transaction.
@@ -96,22 +93,17 @@ impl PreparedTxn {
     pub async fn prewrite(&mut self, secondaries: &BTreeMap<Bytes, Secondary>) -> TxnResult<()> {
         self.keys = secondaries.keys().cloned().collect();
         let Self { client, start, began, primary, .. } = &*self;
-        let spec = BatchSpec {
-            key: |it: &Mutation| &it.key,
-            bytes: |it| it.key.len() + it.value.len(),
-            max_items: WRITE_ITEMS.min(PART_BYTES / primary.len().max(1)),
-            make_request: |mutations: &[Mutation], context| {
-                let request = PrewriteRequest {
-                    mutations: mutations.to_vec(),
-                    primary_lock: primary.clone(),
-                    start_version: start.0,
-                    lock_ttl: lock_ttl_ms(client, *began),
-                    txn_size: secondaries.len() as u64 + 1,
-                    ..PrewriteRequest::default()
-                };
-                request.command(context)
-            },
-        };
+        let spec = prewrite_spec(primary, |mutations: &[Mutation], context| {
+            let request = PrewriteRequest {
+                mutations: mutations.to_vec(),
+                primary_lock: primary.clone(),
+                start_version: start.0,
+                lock_ttl: lock_ttl_ms(client, *began),
+                txn_size: secondaries.len() as u64 + 1,
+                ..PrewriteRequest::default()
+            };
+            request.command(context)
+        });
         let mut left = Vec::from_iter(secondaries.iter().map(mutation));
         let (mut attempt, mut waits) = (client.inner.txn_retry_state("commit"), 0);
         while !left.is_empty() {
