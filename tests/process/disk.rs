@@ -2,6 +2,7 @@
 
 #![cfg(target_os = "linux")]
 
+mod etcd_deletions;
 mod small;
 
 use std::ffi::CString;
@@ -34,6 +35,7 @@ const WRITES: usize = 160;
 const KEPT: usize = 8;
 /// Enough writes to truncate the Raft log so that a stopped store needs a snapshot.
 const MISSED_WRITES: usize = 48;
+const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
 
 /// A small tmpfs.
 pub(crate) struct Disk {
@@ -91,6 +93,18 @@ impl Drop for Disk {
             eprintln!("{} stays mounted: {error}", self.path.display());
         }
     }
+}
+
+/// Starts a cluster whose only store has its data on `disk`.
+async fn start_store_on(disk: &Disk) -> Cluster {
+    let shape = ClusterShape::small().store_flag("--engine-memtable-mib=4");
+    let mut cluster = Cluster::start(shape.store_flag("--engine-wal-mib=8")).await;
+    let store = &mut cluster.stores[0];
+    store.kill();
+    copy_dir(&store.data, &disk.path.join("store"));
+    store.replace_flag(&format!("--data={}", disk.path.join("store").display()));
+    store.start();
+    cluster
 }
 
 fn key(number: usize) -> Bytes {
@@ -305,7 +319,6 @@ async fn a_full_store_frees_a_small_share_of_deleted_blobs() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: scripts/test.sh --ci"]
 async fn an_etcd_lease_gets_its_whole_ttl_after_a_full_disk() {
-    const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
     const TTL: i64 = 2;
     const TTL_MS: u64 = TTL as u64 * 1_000;
     let dir = tempfile::tempdir().unwrap();
@@ -313,13 +326,7 @@ async fn an_etcd_lease_gets_its_whole_ttl_after_a_full_disk() {
         Ok(disk) => disk,
         Err(error) => return crate::skip(format!("cannot mount a tmpfs without root: {error}")),
     };
-    let shape = ClusterShape::small().store_flag("--engine-memtable-mib=4");
-    let mut cluster = Cluster::start(shape.store_flag("--engine-wal-mib=8")).await;
-    let store = &mut cluster.stores[0];
-    store.kill();
-    copy_dir(&store.data, &disk.path.join("store"));
-    store.replace_flag(&format!("--data={}", disk.path.join("store").display()));
-    store.start();
+    let cluster = start_store_on(&disk).await;
     let gateway = cluster.start_gateway(1, &[]);
     let session = Session::new(&gateway);
     let mut watch = session.watch(session.put("a", 0).await + 1).await;

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `c/` | the compacted revision |
 //! | `d/` id | an unfinished deletion |
+//! | `d/` id index piece | none: the key has a piece of that record, for a full disk |
 //! | `e/` | the epoch: the format and the numbering of revisions |
 //! | `e/seal` | the epoch's seal |
 //! | `g/` lease | the grant of a lease, which exists as long as the lease does |
@@ -80,7 +81,9 @@ pub enum StoredKey {
     /// The compacted revision.
     Compaction,
     /// An unfinished deletion.
-    Deletion,
+    Deletion(u64),
+    /// The arguments of [`deletion_marker`].
+    DeletionMarker(u64, u8, Bytes),
 }
 
 /// Parses a stored key. Returns `None` if it is not part of the layout.
@@ -98,7 +101,8 @@ pub fn parse(stored: &Bytes) -> Option<StoredKey> {
         (QUIET, 8) => StoredKey::Quiet,
         (EPOCH, _) => StoredKey::Epoch,
         (COMPACTION, 0) => StoredKey::Compaction,
-        (DELETION, 8) => StoredKey::Deletion,
+        (DELETION, 8) => StoredKey::Deletion(rest.get_u64()),
+        (DELETION, 10..) => StoredKey::DeletionMarker(rest.get_u64(), rest.get_u8(), rest),
         _ => return None,
     })
 }
@@ -226,6 +230,11 @@ pub fn deletion_key(id: u64) -> Bytes {
     stored(DELETION, &id.to_be_bytes())
 }
 
+/// Returns the key that carries a piece of the record of an unfinished deletion.
+pub fn deletion_marker(id: u64, index: u8, piece: &[u8]) -> Bytes {
+    [PREFIX, DELETION, &id.to_be_bytes(), &[index], piece].concat().into()
+}
+
 /// Returns the range of all unfinished deletions.
 pub fn deletions() -> KeyRange {
     section(DELETION)
@@ -268,7 +277,12 @@ mod tests {
             (member_key(1), b"__etcd/m/\0\0\0\0\0\0\0\x01", StoredKey::Member(1)),
             (epoch_key(), b"__etcd/e/", StoredKey::Epoch),
             (compaction_key(), b"__etcd/c/", StoredKey::Compaction),
-            (deletion_key(1), b"__etcd/d/\0\0\0\0\0\0\0\x01", StoredKey::Deletion),
+            (deletion_key(1), b"__etcd/d/\0\0\0\0\0\0\0\x01", StoredKey::Deletion(1)),
+            (
+                deletion_marker(1, 2, b"z"),
+                b"__etcd/d/\0\0\0\0\0\0\0\x01\x02z",
+                StoredKey::DeletionMarker(1, 2, "z".into()),
+            ),
             (pulse_key(), b"__etcd/p/", StoredKey::Pulse),
             (quiet_key(1), b"__etcd/q/\0\0\0\0\0\0\0\x01", StoredKey::Quiet),
         ] {

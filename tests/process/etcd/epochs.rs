@@ -190,4 +190,13 @@ async fn after_an_overwriting_restore_a_revision_is_unchanged_or_compacted() {
     };
     assert_eq!(read(saved).await.unwrap().into_inner().kvs, expected[..1]);
     assert!(read(undone).await.unwrap_err().message().contains("compacted"));
+    // A watcher of that key continues only if the version that it knows is the restored one.
+    for start in [undone, undone + 1] {
+        let response = next(&mut session.watch_keys("a", "", start).await).await.unwrap();
+        assert!(response.compact_revision > undone, "{response:?}");
+    }
+    let mut watch = session.watch_keys("a", "", saved + 1).await;
+    let written = session.put("a", 0).await;
+    let events = next(&mut watch).await.unwrap().events;
+    assert_eq!(events[0].kv.as_ref().map(|it| (it.mod_revision, it.version)), Some((written, 2)));
 }

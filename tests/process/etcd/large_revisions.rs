@@ -10,13 +10,14 @@ use quorate_etcd::core::{layout, limits::MAX_MESSAGE_BYTES};
 use quorate_etcd::pb::{self, event::EventType, request_op::Request};
 use quorate_test_support::{Cluster, TestProcess, eventually};
 use serde_json::{Value, json};
+use tokio::task::JoinHandle;
 
 use super::serving::await_use;
 use super::session::{Session, TIMEOUT, call, next, next_keys, put_request};
 use super::sizes::{LEASE, fill, start, txn};
 use crate::{retried, run_cli};
 
-fn deletion(key: &'static str, range_end: &'static str) -> pb::DeleteRangeRequest {
+pub(crate) fn deletion(key: &'static str, range_end: &'static str) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest { key: key.into(), range_end: range_end.into(), prev_kv: true }
 }
 
@@ -86,17 +87,16 @@ fn long_key(number: usize) -> String {
     format!("k{number:04}{:7000}", "")
 }
 
-async fn fill_long_keys(session: &Session) {
+pub(crate) async fn fill_long_keys(session: &Session) {
     let keys = Vec::from_iter((0..1_200).map(|number| Bytes::from(long_key(number))));
     fill(session, &keys, "v".into(), 50).await;
 }
 
-/// Starts to delete those keys, and kills the gateway while a lock holds up the second part.
-async fn interrupt_deletion(
+/// Starts to delete those keys. Returns the request, and a lock that holds up its second part.
+async fn hold_deletion(
     cluster: &Cluster,
-    gateway: &mut TestProcess,
     session: &Session,
-) -> Transaction {
+) -> (JoinHandle<tonic::Result<()>>, Transaction) {
     let client = cluster.client().await.with_deadline(TIMEOUT);
     let gate = client.begin().await.unwrap();
     gate.get_for_update(layout::index_key(LEASE, long_key(100).as_bytes())).await.unwrap();
@@ -108,6 +108,16 @@ async fn interrupt_deletion(
         found.kvs.is_empty().then_some(()).ok_or("the key exists".to_owned())
     })
     .await;
+    (request, gate)
+}
+
+/// Kills the gateway during such a deletion, and returns the lock.
+pub(crate) async fn interrupt_deletion(
+    cluster: &Cluster,
+    gateway: &mut TestProcess,
+    session: &Session,
+) -> Transaction {
+    let (request, gate) = hold_deletion(cluster, session).await;
     gateway.kill();
     request.await.unwrap().unwrap_err();
     gate
@@ -136,6 +146,20 @@ async fn another_gateway_finishes_a_deletion_and_spares_later_writes() {
     await_no_deletions(&cluster).await;
     assert!(session.list().await.iter().map(|pair| &pair.key).eq(&later));
     assert!(session.lease(LEASE).await.keys == later);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_gateway_that_has_lost_its_deletion_reports_no_count() {
+    let (cluster, gateway, session) = start().await;
+    let _other = cluster.start_gateway(2, &["--memory-mib=256"]);
+    fill_long_keys(&session).await;
+    let (request, gate) = hold_deletion(&cluster, &session).await;
+    gateway.pause();
+    gate.rollback().unwrap();
+    await_no_deletions(&cluster).await;
+    gateway.resume();
+    request.await.unwrap().unwrap_err();
+    assert!(session.list().await.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

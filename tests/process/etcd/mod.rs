@@ -8,7 +8,7 @@ mod faults;
 mod forks;
 mod import;
 mod kv;
-mod large_revisions;
+pub(crate) mod large_revisions;
 mod leases;
 mod regions;
 mod request_limits;
@@ -17,7 +17,7 @@ mod serving;
 pub(crate) mod session;
 mod shared_keys;
 mod shares;
-mod sizes;
+pub(crate) mod sizes;
 mod watches;
 
 use quorate_test_support::TestProcess;

@@ -14,7 +14,7 @@ use super::admission::handshake;
 use super::serving::{DATA, END_HEADERS, HEADERS, RST_STREAM, WINDOW_UPDATE, await_use};
 use super::session::{LONG_TTL, Session, TIMEOUT, call};
 
-pub(super) const LEASE: i64 = 7;
+pub(crate) const LEASE: i64 = 7;
 
 pub(super) async fn start() -> (Cluster, TestProcess, Session) {
     let cluster = Cluster::start(ClusterShape::small()).await;

@@ -6,14 +6,14 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_client::{Client, Versioned};
+use quorate_client::{Client, Timestamp, Versioned};
 
 use super::claim::{self, Claim, Writes};
 use super::history;
 use super::stamp::stamped;
 use super::state::{Closure, Epoch};
 use crate::core::error::{Error, Result};
-use crate::core::kv::Deletion;
+use crate::core::kv::Unfinished;
 use crate::core::layout::{self, StoredKey};
 use crate::core::lease;
 use crate::core::record::Record;
@@ -106,15 +106,16 @@ async fn replace(claim: &Claim, epoch: &Epoch, options: ResetOptions) -> Result<
     {
         claim.clear(range).await?;
     }
-    let cluster_id = claim.context().identity.cluster_id;
-    let deletions = Deletion::all(&claim.snapshot().await?, cluster_id).await?;
+    let mut deletions = Unfinished::after(Timestamp::from_u64(1));
+    deletions.refresh(claim.context()).await?;
     let (mut rest, mut highest) = (Some(claim::all_keys()), options.above);
     while let Some(range) = rest {
         let (page, mut writes) = (claim.page(range).await?, Writes::new());
         for (stored_key, row) in page.rows {
             let is_live =
                 |it: &Record| it.lease == 0 || matches!(leases.get(&it.lease), Some(Some(_)));
-            let is_deleted = deletions.iter().any(|(.., it)| it.covers(&stored_key, row.commit_ts));
+            let is_deleted =
+                deletions.records.values().any(|(_, it)| it.covers(&stored_key, row.commit_ts));
             let (Some((record, is_stamped)), Some(StoredKey::Data(key))) = (
                 with_revisions(epoch, row).filter(|it| is_live(&it.0) && !is_deleted),
                 layout::parse(&stored_key),

@@ -5,7 +5,13 @@
 //! [finish](super::unfinished). Any other transaction is refused, because its comparisons and
 //! operations must hold at one revision.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+};
 
 use bytes::Bytes;
 use futures::{FutureExt, channel::oneshot, future::BoxFuture};
@@ -16,15 +22,17 @@ use super::{
     allowance::Allowance,
     check::visit_operations,
     list::{Paged, Tail},
+    ownership::{INTERVAL, Ownership},
     plan::Plan,
     stored::{Storage, Write},
-    unfinished::{Deletion, INTERVAL, Ownership},
+    unfinished::{Deletion, Unfinished},
 };
 use crate::{
     core::{
         context::Context,
         error::{Code, Error, Result},
         layout::{data_range, span},
+        revision::Revisions,
     },
     pb::{self, request_op::Request, response_op::Response},
 };
@@ -87,11 +95,10 @@ impl Storage {
     /// Serves any checked request. See [`Self::commit`] for `optimistic_attempts`.
     pub(super) fn transact(
         self: &Arc<Self>,
-        write: Write,
+        write: Arc<Write>,
         optimistic_attempts: u32,
     ) -> BoxFuture<'_, Result<Paged<pb::TxnResponse>>> {
         Box::pin(async move {
-            let write = Arc::new(write);
             let outcome = self.commit(Arc::clone(&write), optimistic_attempts, Scope::Shared);
             if let Outcome::Done(response, _) = outcome.await? {
                 return Ok(response);
@@ -117,33 +124,43 @@ impl Storage {
         })
     }
 
-    /// Finishes the deletions that their gateways have abandoned. Never returns.
-    pub(super) async fn finish_deletions(self: &Arc<Self>) {
+    /// Finishes the deletions that their gateways have abandoned, until the epoch ends. While it
+    /// knows of no record, it reads only if `has_changed` is set.
+    pub(super) async fn finish_deletions(
+        self: &Arc<Self>,
+        revisions: Revisions,
+        has_changed: &AtomicBool,
+    ) {
         let (context, mut reads) = (&self.context, BTreeMap::new());
-        loop {
-            context.io().sleep(INTERVAL).await;
-            let records = async {
-                context.revisions()?;
-                Deletion::all(&context.snapshot().await?, context.identity.cluster_id).await
-            };
-            let earlier = std::mem::take(&mut reads);
-            for (key, written, record) in records.await.unwrap_or_default() {
-                let count = earlier.get(&written).map_or(1, |count: &u32| count + 1);
-                if count < ABANDONED_READS {
-                    reads.insert(written, count);
-                } else if let Err(error) = self.finish(key, record).boxed().await {
-                    debug!(?error, "cannot finish an abandoned deletion");
+        let (mut unfinished, mut is_idle) = (Unfinished::after(revisions.origin), false);
+        while context.revisions() == Ok(revisions) {
+            if has_changed.swap(false, Ordering::Relaxed) || !is_idle {
+                let earlier = std::mem::take(&mut reads);
+                let is_read = unfinished.refresh(context).boxed().await.is_ok();
+                is_idle = is_read && unfinished.records.is_empty();
+                let records = if is_read { unfinished.records.clone() } else { BTreeMap::new() };
+                for (id, (written, record)) in records {
+                    let count = earlier.get(&written).map_or(1, |count: &u32| count + 1);
+                    if count < ABANDONED_READS {
+                        reads.insert(written, count);
+                    } else if let Err(error) = self.finish(id, record).boxed().await {
+                        debug!(?error, "cannot finish an abandoned deletion");
+                    } else {
+                        // Another gateway may have taken over the other records meanwhile.
+                        break;
+                    }
                 }
             }
+            context.io().sleep(INTERVAL).await;
         }
     }
 
-    async fn finish(self: &Arc<Self>, key: Bytes, record: Deletion) -> Result<()> {
+    async fn finish(self: &Arc<Self>, id: u64, record: Deletion) -> Result<()> {
         self.check_regions(record.range().as_slice()).await?;
-        if let Some(ownership) = Ownership::take_over(&self.context, key, record.clone()).await? {
-            ownership.keep_during(self.commit_parts(record, false)).await?;
-            info!("finished a deletion that a gateway had abandoned");
-        }
+        self.context.revisions()?;
+        let ownership = Ownership::take(&self.context, id, record.clone()).await?;
+        ownership.keep_during(self.commit_parts(record, false)).await?;
+        info!("finished a deletion that a gateway had abandoned");
         Ok(())
     }
 
@@ -165,9 +182,10 @@ impl Storage {
                         deletion as a request of its own";
             return Err(Error::Other(Code::ResourceExhausted, text.to_owned()));
         };
-        let ownership =
-            Ownership::begin(&self.context, delete.key.clone(), delete.range_end.clone()).await?;
-        let parts = self.commit_parts(ownership.record.clone(), delete.prev_kv);
+        let context = &self.context;
+        let record = Deletion::new(context, &delete.key, &delete.range_end).await?;
+        let ownership = Ownership::take(context, context.io().random(), record.clone()).await?;
+        let parts = self.commit_parts(record, delete.prev_kv);
         // From now on, some gateway finishes the deletion.
         ownership.keep_during(parts).await.map_err(Error::after_commit)
     }

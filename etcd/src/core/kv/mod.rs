@@ -13,7 +13,10 @@
 //!
 //! Any call may be dropped. A write that has begun to commit then finishes in the background.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
 
 use futures::stream::BoxStream;
 use prost::Message;
@@ -28,6 +31,7 @@ mod deletion;
 mod demand;
 mod link;
 mod list;
+mod ownership;
 mod plan;
 mod queue;
 mod range;
@@ -52,7 +56,7 @@ use self::{
     view::{Keys, View},
     waiter::Use,
 };
-pub(crate) use self::{check::check_pair, unfinished::Deletion};
+pub(crate) use self::{check::check_pair, unfinished::Unfinished};
 pub use self::{
     list::{Paged, Tail, Tails},
     range::PAGE_BYTES,
@@ -85,6 +89,8 @@ pub struct Kv {
     demand: Demand,
     /// The memory of unfinished writes, including those whose callers have gone.
     writes: Budget,
+    /// True if the records of unfinished deletions may have changed since they were read.
+    has_deletion_changed: AtomicBool,
 }
 
 impl Kv {
@@ -99,12 +105,25 @@ impl Kv {
             storage,
             queues,
             demand: Demand::default(),
+            has_deletion_changed: AtomicBool::new(false),
         })
     }
 
     /// Does the background work. Never returns.
     pub async fn run(&self) {
-        self.storage.finish_deletions().await;
+        loop {
+            match self.context.revisions() {
+                Ok(revisions) => {
+                    self.storage.finish_deletions(revisions, &self.has_deletion_changed).await
+                }
+                Err(_) => self.context.io().sleep(ownership::INTERVAL).await,
+            }
+        }
+    }
+
+    /// Notes that the record of an unfinished deletion may have changed.
+    pub fn on_deletion_change(&self) {
+        self.has_deletion_changed.store(true, Ordering::Relaxed);
     }
 
     /// Returns the number of transactions that have committed in chains.
@@ -275,7 +294,7 @@ impl Kv {
         Ok(paged)
     }
 
-    fn admit(&self, request: pb::TxnRequest) -> Result<Write> {
+    fn admit(&self, request: pb::TxnRequest) -> Result<Arc<Write>> {
         let mut bytes = request.encoded_len();
         if bytes > self.context.limits.request.max_bytes {
             return Err(Error::RequestTooLarge);
@@ -290,6 +309,6 @@ impl Kv {
         visit_operations(&request, &mut |_| bytes += size_of::<pb::RequestOp>());
         let mut memory = self.writes.reservation();
         memory.grow(TASK_BYTES + bytes)?;
-        Ok(Write { request, _memory: memory })
+        Ok(Arc::new(Write { request, _memory: memory }))
     }
 }

@@ -84,7 +84,7 @@ impl Queues {
     pub(super) async fn submit(
         self: &Arc<Self>,
         key: Bytes,
-        write: Write,
+        write: Arc<Write>,
         key_use: Use,
     ) -> Result<Paged<pb::TxnResponse>> {
         let (io, stored_key) = (self.storage.context.io(), layout::data_key(&key));
@@ -299,10 +299,10 @@ impl KeyTask {
     async fn transact_first(&mut self) {
         let Some(waiter) = self.waiting.pop_front() else { return };
         let optimistic_attempts = if self.losses >= MAX_LOSSES { 0 } else { OPTIMISTIC_ATTEMPTS };
-        let (context, request) = (&self.queues.storage.context, waiter.write.request.clone());
+        let (context, write) = (&self.queues.storage.context, Arc::clone(&waiter.write));
         let (io, mut running) = (context.io(), self.transact(waiter, optimistic_attempts));
         while io.timeout_at(io.now() + STALL_INTERVAL, &mut running).await.is_none() {
-            if may_stall(&request, context) {
+            if may_stall(&write.request, context) {
                 io.spawn(running);
                 break;
             }

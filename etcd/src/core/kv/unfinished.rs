@@ -1,25 +1,28 @@
 //! The records of deletions that take several revisions, from which any gateway can finish them.
 //!
-//! The gateway that does the work *owns* the record, and rewrites it until it is done. Another takes
-//! over a record that has stopped changing. Both delete only versions from before the deletion began,
-//! so it is safe if they overlap. Records are committed at revisions, because gateways of release
-//! 0.1.5 then ignore them.
+//! A record is the value of a key. A full disk accepts no value, so the record is then spelled out
+//! in the keys of *markers*, which are deleted without having existed. Only a change feed shows
+//! those, and only until GC. Deleting the record's key ends it in both forms.
 
-use std::{pin::pin, sync::Arc, time::Duration};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use futures::future::{Either, select};
+use futures::TryStreamExt as _;
 use prost::Message;
-use quorate_client::{KeyRange, PageOptions, Snapshot, Timestamp};
+use quorate_client::change_feed::{FeedError, FeedEvent, FeedOptions};
+use quorate_client::{KeyRange, PageOptions, Timestamp};
 
 use crate::core::{
     context::Context,
     error::{Error, Result},
-    layout,
+    layout::{self, StoredKey},
 };
 
-/// Interval at which owners rewrite their records, and at which all gateways read them.
-pub(super) const INTERVAL: Duration = Duration::from_secs(1);
+/// The bytes of a record in one marker. A whole record may exceed the stores' limit for a key.
+const MARKER_BYTES: usize = 4 << 10;
+
+/// A stored key with its new value, or `None` if it is deleted.
+type Change = (Bytes, Option<Bytes>);
 
 /// The stored record.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -35,25 +38,17 @@ pub(crate) struct Deletion {
     #[prost(fixed64, tag = "4")]
     cluster_id: u64,
     #[prost(fixed64, tag = "5")]
-    owner: u64,
+    pub(super) owner: u64,
 }
 
 impl Deletion {
-    /// Returns the key, the commit timestamp and the content of each of this cluster's records.
-    pub(crate) async fn all(
-        snapshot: &Snapshot,
-        cluster_id: u64,
-    ) -> Result<Vec<(Bytes, Timestamp, Self)>> {
-        let (mut rest, mut found) = (Some(layout::deletions()), Vec::new());
-        while let Some(range) = rest {
-            let page = snapshot.scan_versioned(range, PageOptions::default()).await?;
-            for (key, row) in page.rows {
-                let record = Self::decode(row.value).ok().filter(|it| it.cluster_id == cluster_id);
-                found.extend(record.map(|record| (key, row.commit_ts, record)));
-            }
-            rest = page.rest;
-        }
-        Ok(found)
+    /// Returns the record of a deletion that begins now.
+    pub(super) async fn new(context: &Context, key: &Bytes, range_end: &Bytes) -> Result<Self> {
+        // Further bytes of a bound do not change which keys it selects.
+        let [key, range_end] =
+            [key, range_end].map(|it| it.slice(..it.len().min(layout::MAX_KEY_BYTES + 1)));
+        let began = context.io().timestamp().await?.as_u64();
+        Ok(Self { key, range_end, began, cluster_id: context.identity.cluster_id, owner: 0 })
     }
 
     /// Returns true if it deletes this version of a stored key.
@@ -69,92 +64,140 @@ impl Deletion {
     pub(super) fn range(&self) -> Option<KeyRange> {
         layout::span(&self.key, &self.range_end)
     }
-}
 
-/// A deletion that this gateway works on.
-pub(super) struct Ownership {
-    context: Arc<Context>,
-    key: Bytes,
-    pub(super) record: Deletion,
-    /// False while a full disk has kept the record from being stored.
-    is_stored: bool,
-}
-
-impl Ownership {
-    /// Records a new deletion. On a full disk it begins without a record, because it frees space.
-    pub(super) async fn begin(
-        context: &Arc<Context>,
-        key: Bytes,
-        range_end: Bytes,
-    ) -> Result<Self> {
-        let (began, owner) = (context.io().timestamp().await?.as_u64(), context.io().random());
-        let record =
-            Deletion { key, range_end, began, cluster_id: context.identity.cluster_id, owner };
-        let (context, key) = (Arc::clone(context), layout::deletion_key(owner));
-        let mut new = Self { context, key, record, is_stored: false };
-        match new.replace(owner, true).await {
-            Ok(_) | Err(Error::NoSpace) => Ok(new),
-            Err(error) => Err(error),
+    /// Writes the record under `id`, and returns the commit timestamp.
+    pub(super) async fn store(&self, context: &Context, id: u64) -> Result<Timestamp> {
+        let put = (layout::deletion_key(id), Some(self.encode_to_vec().into()));
+        match commit(context, vec![put]).await {
+            Err(Error::NoSpace) => commit(context, self.markers(id)).await,
+            result => result,
         }
     }
 
-    /// Takes over the record at `key`. Returns `None` if it is gone or has a new owner.
-    pub(super) async fn take_over(
-        context: &Arc<Context>,
-        key: Bytes,
-        mut record: Deletion,
-    ) -> Result<Option<Self>> {
-        let previous = std::mem::replace(&mut record.owner, context.io().random());
-        let mut new = Self { context: Arc::clone(context), key, record, is_stored: true };
-        Ok(new.replace(previous, true).await?.then_some(new))
+    pub(super) async fn remove(context: &Context, id: u64) -> Result<()> {
+        commit(context, vec![(layout::deletion_key(id), None)]).await.map(drop)
     }
 
-    /// Renews the record during `work`, and removes it if that succeeds. Fails if another gateway
-    /// has taken over, because the result would lack the keys which that one has deleted.
-    pub(super) async fn keep_during<T>(
-        mut self,
-        work: impl Future<Output = Result<T>>,
-    ) -> Result<T> {
-        let owner = self.record.owner;
-        let lost = || Error::Timeout("another gateway has taken over the deletion".to_owned());
-        let renewals = async {
-            loop {
-                self.context.io().sleep(INTERVAL).await;
-                if self.replace(owner, true).await == Ok(false) {
-                    return;
-                }
-            }
-        };
-        let done = match select(pin!(work), pin!(renewals)).await {
-            Either::Left((done, _)) => done?,
-            Either::Right(_) => return Err(lost()),
-        };
-        self.replace(owner, false).await?.then_some(done).ok_or_else(lost)
+    fn markers(&self, id: u64) -> Vec<Change> {
+        let encoded = self.encode_to_vec();
+        let pieces = encoded.chunks(MARKER_BYTES).zip(0..);
+        pieces.map(|(piece, index)| (layout::deletion_marker(id, index, piece), None)).collect()
+    }
+}
+
+/// This cluster's unfinished deletions. One whose end GC has hidden stays listed, but covers no key.
+pub(crate) struct Unfinished {
+    /// The history has been read up to this timestamp.
+    position: Timestamp,
+    /// Each record by its id, and when it was last written.
+    pub(crate) records: BTreeMap<u64, (Timestamp, Deletion)>,
+}
+
+impl Unfinished {
+    /// Creates an empty list, which ignores the markers up to `position`.
+    pub(crate) fn after(position: Timestamp) -> Self {
+        Self { position, records: BTreeMap::new() }
     }
 
-    /// Stores the record if it `remains`, and otherwise deletes it. Returns false, and does nothing,
-    /// if the stored one does not belong to `owner`.
-    async fn replace(&mut self, owner: u64, remains: bool) -> Result<bool> {
-        let (key, may_be_absent) = (self.key.clone(), !self.is_stored);
-        let value = remains.then(|| Bytes::from(self.record.encode_to_vec()));
-        let replaced = self.context.transact(move |txn| {
-            let (key, value) = (key.clone(), value.clone());
-            async move {
-                let stored = txn.get(key.clone()).await?.and_then(|it| Deletion::decode(it).ok());
-                if !stored.map_or(may_be_absent, |it| it.owner == owner) {
-                    return Ok(false);
+    /// Brings the list up to date.
+    pub(crate) async fn refresh(&mut self, context: &Context) -> Result<()> {
+        let Self { position, records } = self;
+        let apply = |id, written, record| {
+            match record {
+                Some(record) => records.insert(id, (written, record)),
+                None => records.remove(&id),
+            };
+        };
+        replay(context, position, apply).await?;
+        let (snapshot, mut rest) = (context.client.snapshot(*position), Some(layout::deletions()));
+        while let Some(range) = rest {
+            let page = snapshot.scan_versioned(range, PageOptions::default()).await?;
+            for (key, row) in page.rows {
+                if let Some(StoredKey::Deletion(id)) = layout::parse(&key)
+                    && let Ok(record) = Deletion::decode(row.value)
+                {
+                    records.entry(id).or_insert((row.commit_ts, record));
                 }
-                match value {
-                    Some(value) => txn.put(key, value)?,
-                    None => txn.delete(key)?,
-                }
-                Ok(true)
             }
+            rest = page.rest;
+        }
+        records.retain(|_, (_, record)| record.cluster_id == context.identity.cluster_id);
+        Ok(())
+    }
+}
+
+/// Advances `position` to the present, and calls `visit` with the id, the commit timestamp and the
+/// new record of each write. Returns false if GC or a gap has hidden a part of that history.
+pub(super) async fn replay(
+    context: &Context,
+    position: &mut Timestamp,
+    mut visit: impl FnMut(u64, Timestamp, Option<Deletion>) + Send,
+) -> Result<bool> {
+    let (now, mut after, mut is_whole) = (context.io().timestamp().await?, *position, true);
+    while after < now {
+        let read = async {
+            let options = FeedOptions::default().after(after).buffer_bytes(64 << 10);
+            let mut feed = context.client.change_feed(layout::deletions(), options).await?;
+            let mut changes = Vec::new();
+            while feed.position() < now {
+                let Some(FeedEvent::Commit(commit)) = feed.try_next().await? else { continue };
+                changes.extend(commit.changes.into_iter().map(|it| (it.key, it.value)));
+                if !commit.is_partial && commit.commit_ts <= now {
+                    for (id, record) in decode(std::mem::take(&mut changes)) {
+                        visit(id, commit.commit_ts, record);
+                    }
+                }
+            }
+            Ok::<_, FeedError>(())
+        };
+        let result = read.await;
+        match result {
+            Ok(()) => break,
+            // The start of a millisecond belongs to every history (ADR 75).
+            Err(FeedError::TooOld { safe_point: until } | FeedError::HistoryGap { until, .. }) => {
+                after = Timestamp { physical_ms: until.physical_ms + 1, logical: 0 };
+                is_whole = false;
+            }
+            Err(error) => return Err(error.into()),
+        }
+    }
+    *position = now;
+    Ok(is_whole)
+}
+
+/// Returns the records that the sorted changes of one commit write, or `None` for those they end.
+fn decode(changes: Vec<Change>) -> Vec<(u64, Option<Deletion>)> {
+    let mut encoded = BTreeMap::<u64, Option<Vec<u8>>>::new();
+    for (key, value) in changes {
+        match layout::parse(&key) {
+            Some(StoredKey::Deletion(id)) => {
+                encoded.insert(id, value.map(Vec::from));
+            }
+            Some(StoredKey::DeletionMarker(id, index, piece)) => {
+                // A restore may replay only some of a record's markers in one commit.
+                if let Some(bytes) = encoded.entry(id).or_insert(Some(Vec::new()))
+                    && bytes.len() == usize::from(index) * MARKER_BYTES
+                {
+                    bytes.extend(piece);
+                }
+            }
+            _ => {}
+        }
+    }
+    let parse = |bytes: Vec<u8>| Deletion::decode(&bytes[..]).ok().filter(|it| it.began != 0);
+    encoded.into_iter().map(|(id, bytes)| (id, bytes.and_then(parse))).collect()
+}
+
+/// Commits at a revision, because gateways of release 0.1.5 then ignore these keys.
+async fn commit(context: &Context, changes: Vec<Change>) -> Result<Timestamp> {
+    let committed = context.transact(move |txn| {
+        let buffered = changes.iter().cloned().try_for_each(|(key, value)| match value {
+            Some(value) => txn.put(key, value),
+            None => txn.delete(key),
         });
-        let (is_replaced, _) = replaced.await?;
-        self.is_stored = true;
-        Ok(is_replaced)
-    }
+        std::future::ready(buffered.map_err(Error::from))
+    });
+    Ok(committed.await?.1)
 }
 
 #[cfg(test)]
@@ -167,5 +210,20 @@ mod tests {
         let covered = [(b"a", 7), (b"b", 7), (b"b", 8), (b"d", 1)]
             .map(|(key, at)| record.covers(&layout::data_key(key), Timestamp::from_u64(at)));
         assert_eq!(covered, [false, true, false, false]);
+    }
+
+    #[test]
+    fn only_all_of_its_markers_yield_a_record() {
+        let [key, range_end] = [1, 2].map(|it| Bytes::from(vec![it; layout::MAX_KEY_BYTES + 1]));
+        let record = Deletion { key, range_end, began: 7, cluster_id: 8, owner: 9 };
+        let markers = record.markers(5);
+        assert!(markers.is_sorted());
+        assert_eq!(decode(markers.clone()), [(5, Some(record))]);
+        for missing in 0..markers.len() {
+            let mut others = markers.clone();
+            others.remove(missing);
+            assert_eq!(decode(others), [(5, None)]);
+        }
+        assert_eq!(decode(vec![(layout::deletion_key(5), None)]), [(5, None)]);
     }
 }

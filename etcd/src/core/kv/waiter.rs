@@ -1,6 +1,6 @@
 //! A request in the queue of a key.
 
-use std::time::Instant;
+use std::{sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use futures::channel::oneshot;
@@ -25,7 +25,7 @@ pub(super) enum Use {
 
 pub(super) struct Waiter {
     pub(super) key_use: Use,
-    pub(super) write: Write,
+    pub(super) write: Arc<Write>,
     pub(super) deadline: Instant,
     pub(super) caller: oneshot::Sender<Result<Paged<pb::TxnResponse>>>,
 }

@@ -196,6 +196,7 @@ impl Watches {
         }
         *self.source.lock() = Some(Source { revisions, opened, trigger });
         leases.on_feed_start();
+        kv.on_deletion_change();
         let listeners = Some((kv, leases, position.opened_at));
         loop {
             match read(context, &mut feed, revisions, limits.ring_bytes / 2, listeners).await {
@@ -360,6 +361,9 @@ async fn read(
                 }
                 (Some(StoredKey::Grant(id) | StoredKey::Renewal(id)), Some((_, leases, now))) => {
                     leases.on_renewal(id, value, at, now);
+                }
+                (Some(StoredKey::Deletion(_) | StoredKey::DeletionMarker(..)), Some((kv, ..))) => {
+                    kv.on_deletion_change();
                 }
                 (Some(StoredKey::Epoch), _) if !epoch::survives(revisions, value, at) => {
                     return Err(End::Broken("the epoch has ended".into()));
