@@ -109,7 +109,7 @@ pub fn remove_dead_node(name: &str) -> Advice {
 }
 
 /// Advises to remove a dead store that is a process of its own.
-pub fn remove_dead_store(store: StoreId) -> Advice {
+pub fn remove_dead_store(store: &str) -> Advice {
     Advice::with_command("run", format_args!("store remove {store} --dead"))
 }
 
@@ -197,11 +197,9 @@ pub fn check_network(names: &[String]) -> Advice {
 }
 
 /// Advises to plan an unsafe recovery. No majority of some region may be known to run.
-pub fn plan_recovery(lost: &[StoreId]) -> Advice {
-    let ids: Vec<String> = lost.iter().map(ToString::to_string).collect();
-    let arguments = format_args!("recover plan --lost {}", ids.join(","));
+pub fn plan_recovery(lost: &[String]) -> Advice {
+    let arguments = format_args!("recover plan --lost {}", lost.join(","));
     Advice::with_command("see what a recovery would lose with", arguments)
-        .about(lost.iter().copied().map(Subject::Store))
 }
 
 /// Advises to replace a node's data directory. Without `--init`, the node cannot found a cluster,

@@ -1,5 +1,7 @@
 //! Every command and the console take the names that `status` shows.
 
+use quorate_test_support::FakeDns;
+
 use super::*;
 
 #[test]
@@ -59,4 +61,36 @@ fn a_name_means_the_running_node_after_a_start_without_its_volume() {
     stop(&mut b);
     let refusal = through(&a, &format!("may-stop node/{name}")).with_code(2).stdout;
     assert!(refusal.contains(&b.address), "{refusal}");
+}
+
+#[test]
+fn an_id_that_is_another_nodes_host_removes_nothing() {
+    let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    let dns = match FakeDns::new(dir.path()) {
+        Ok(dns) => dns,
+        Err(error) => return crate::skip(format!("cannot fake DNS: {error}")),
+    };
+    dns.point("s1", "127.0.0.1");
+    let (mut a, mut b) = (node(dir.path(), "a", "--init"), node(dir.path(), "b", ""));
+    b.address = b.address.replace("127.0.0.1", "s1");
+    set_flags(&mut b, &format!("--listen=127.0.0.1 --join={}", a.address));
+    for node in [&mut a, &mut b] {
+        dns.install(node);
+        start(node);
+    }
+    let choices = [format!("store/1 (running at {})", a.address), format!("at {})", b.address)];
+    for line in [
+        "store remove s1",
+        "store replace s1 --with 99",
+        "node remove s1",
+        "member remove r2/s1",
+        "member demote r2/s1",
+        "region remove-replica r2 s1",
+        "region move-replica r2 s1 99",
+        "recover plan --lost s1",
+    ] {
+        through(&a, line).assert_fails(1, &["ambiguous", &choices[0], &choices[1]]);
+    }
+    let removal = through(&a, "store remove store/1").with_code(0);
+    assert!(removal.stderr.contains("s1 is leaving"), "{removal:?}");
 }

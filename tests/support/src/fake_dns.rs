@@ -24,10 +24,11 @@ int getaddrinfo(const char *name, const char *port, const struct addrinfo *hints
     int (*system_lookup)(const char *, const char *, const struct addrinfo *, struct addrinfo **);
     *(void **)&system_lookup = dlsym(RTLD_NEXT, "getaddrinfo");
     char path[4096], address[64] = {0};
-    if (name && strstr(name, ".quorate.test")) {
+    snprintf(path, sizeof path, "%s/%s", RECORDS, name ? name : "");
+    int has_record = readlink(path, address, sizeof address - 1) > 0;
+    if (name && (has_record || strstr(name, ".quorate.test"))) {
         if (getenv("FAKE_DNS_OUTSIDE")) return EAI_NONAME;
-        snprintf(path, sizeof path, "%s/%s", RECORDS, name);
-        name = readlink(path, address, sizeof address - 1) > 0 ? address : "127.0.0.1";
+        name = has_record ? address : "127.0.0.1";
     }
     return system_lookup(name, port, hints, found);
 }
@@ -59,7 +60,7 @@ impl FakeDns {
         Ok(dns)
     }
 
-    /// Makes `name` resolve to `ip` from now on.
+    /// Makes `name`, in any domain, resolve to `ip` from now on.
     ///
     /// # Panics
     /// If the record cannot be written.

@@ -119,7 +119,7 @@ pub async fn member(command: MemberCommand) -> CliResult {
         }
         MemberCommand::Prune { store, output_args, connection } => {
             let placement = connection.placement_client().await?;
-            let names = Names::fetch_for(&placement, store.as_slice()).await?;
+            let names = Names::fetch_for(&placement, store.as_slice(), Intent::Destroy).await?;
             let store = store.map(|name| names.store(&name, Intent::Destroy)).transpose()?;
             let learners = placement.prune_learners(store).await?;
             return output::emit(&match (output_args.format(), learners) {
@@ -142,14 +142,15 @@ pub async fn member(command: MemberCommand) -> CliResult {
     };
     let placement = change.connection.placement_client().await?;
     let (group, name) = &change.member;
-    let names = Names::fetch_for(&placement, &[name, with.as_ref().unwrap_or(name)]).await?;
-    let resolve = |name: &str, intent| match group {
-        GroupId::Region(region) => names.store(name, intent).map(|store| (region.0, store.0)),
-        GroupId::Placement => names.member(name, intent).map(|member| (0, member.0)),
-    };
     let intent = match action {
         Action::Promote | Action::Hold | Action::Release => Intent::Operate,
         Action::Demote | Action::Cancel | Action::Remove | Action::Replace => Intent::Destroy,
+    };
+    let names =
+        Names::fetch_for(&placement, &[name, with.as_ref().unwrap_or(name)], intent).await?;
+    let resolve = |name: &str, intent| match group {
+        GroupId::Region(region) => names.store(name, intent).map(|store| (region.0, store.0)),
+        GroupId::Placement => names.member(name, intent).map(|member| (0, member.0)),
     };
     let (region_id, node_id) = resolve(name, intent)?;
     let member = MemberId::from_wire(region_id, node_id);

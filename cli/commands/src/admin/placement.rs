@@ -20,7 +20,7 @@ pub struct TransferArgs {
 /// Placement does not respond, or the member cannot become leader.
 pub async fn transfer_leader(args: &TransferArgs) -> CliResult {
     let placement = args.connection.placement_client().await?;
-    let names = Names::fetch_for(&placement, args.member.as_slice()).await?;
+    let names = Names::fetch_for(&placement, args.member.as_slice(), Intent::Operate).await?;
     let wanted = args.member.as_ref().map(|name| names.member(name, Intent::Operate));
     let wanted = wanted.transpose()?.map_or(0, |member| member.0);
     let leader =

@@ -18,7 +18,7 @@ use super::members;
 use super::packaged::PackagedNode;
 use super::tls::TlsArgs;
 use crate::exit::{CliFailure, CliResult};
-use crate::names::node_address;
+use crate::names::{node_address, without_scheme};
 
 /// The default data directory of `quorate up`.
 pub(crate) const DEFAULT_DATA: &str = "data/dev";
@@ -123,10 +123,10 @@ impl ConnectArgs {
         if dialer.certificates().is_none() || self.placement.is_empty() {
             return Err(CliFailure::error("--tls-server-name needs --placement and --tls-ca"));
         }
-        let named = self.placement.iter().try_fold(dialer, |dialer, url| {
-            let address = url.split_once("://").map_or(url.as_str(), |(_, rest)| rest);
-            dialer.with_server_name(address.trim().trim_end_matches('/'), name)
-        });
+        let named = self
+            .placement
+            .iter()
+            .try_fold(dialer, |dialer, url| dialer.with_server_name(&without_scheme(url), name));
         named.map_err(|error| CliFailure::error(format!("--tls-server-name: {error}")))
     }
 

@@ -35,7 +35,9 @@ pub(super) fn remedies(report: &ClusterReport) -> Vec<Advice> {
         let lost: Vec<StoreId> = failed.iter().map(|entry| store_id(entry)).collect();
         let names: Vec<String> = lost.iter().map(|it| report.name_of(&it.to_string())).collect();
         let condition = format!("only if none of {} can return", names.join(", "));
-        steps.push(advice::plan_recovery(&lost).when(condition));
+        let lost = lost.into_iter().map(Subject::Store);
+        let ids: Vec<String> = lost.clone().map(|it| report.names().id(it)).collect();
+        steps.push(advice::plan_recovery(&ids).about(lost).when(condition));
     }
     steps.extend(status.members.iter().filter_map(|member| for_member(report, member)));
     let ends = report.broken_links().iter().flat_map(|link| [&link.from, &link.to]);
@@ -79,7 +81,12 @@ fn replace(report: &ClusterReport, failed: &StoreStatus, demands: &str) -> Advic
 fn start(report: &ClusterReport, what: &str) -> Advice {
     let has_tls = report.status.transports.iter().any(|it| it.tls_mode != "off");
     let running = report.status.members.iter().filter(|member| member.healthy);
-    let seeds: Vec<&str> = running.map(|member| member.address.as_str()).take(MAX_SEEDS).collect();
+    let (leaving, staying): (Vec<&MemberStatus>, Vec<_>) = running.partition(|member| {
+        report.node_of(&member.name).is_some_and(|it| report.node_state(it) == store_state::LEAVING)
+    });
+    let members = if staying.is_empty() { leaving } else { staying };
+    let seeds: Vec<&str> =
+        members.iter().map(|member| member.address.as_str()).take(MAX_SEEDS).collect();
     match report.nodes() {
         [] => advice::add_stores(what, &seeds, has_tls),
         _ => advice::add_nodes(what, &seeds, has_tls),
@@ -111,7 +118,7 @@ fn for_failed_store(report: &ClusterReport, entry: &StoreStatus) -> Vec<Advice> 
         Removal::Accepted if node.is_some() => {
             Some(advice::remove_dead_node(&report.names().argument(id)))
         }
-        Removal::Accepted => Some(advice::remove_dead_store(id)),
+        Removal::Accepted => Some(advice::remove_dead_store(&report.names().argument(id))),
         Removal::NeedsStore => Some(replace(report, entry, "")),
         Removal::NeedsEligibleStore => {
             Some(replace(report, entry, " that has space and matches the placement rules"))

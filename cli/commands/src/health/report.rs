@@ -9,7 +9,7 @@ use quorate_proto::wire::placement::{MemberStatus, StatusResponse, StoreStatus};
 use quorate_proto::{StoreId, store_state};
 use quorate_wire::placement::{BrokenLink, NodeStatus, ResilienceResponse, StoreOutlook};
 
-use crate::names::Names;
+use crate::names::{Intent, Names};
 use crate::output;
 
 /// A snapshot of the cluster's status and fault tolerance.
@@ -133,12 +133,13 @@ impl Names {
         Ok(ClusterReport::fetch(placement).await?.names)
     }
 
-    /// Like [`Self::fetch`], but does not ask placement if all `arguments` are ids.
+    /// Like [`Self::fetch`], but does not ask placement if all `arguments` can only be ids.
     pub(crate) async fn fetch_for(
         placement: &PlacementClient,
         arguments: &[impl AsRef<str>],
+        intent: Intent,
     ) -> Result<Self, Error> {
-        match arguments.iter().all(|it| crate::names::is_id(it.as_ref())) {
+        match arguments.iter().all(|it| crate::names::is_id(it.as_ref(), intent)) {
             true => Ok(Self::default()),
             false => Self::fetch(placement).await,
         }

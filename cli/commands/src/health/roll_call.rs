@@ -13,6 +13,8 @@ use quorate_wire::placement::ResilienceRequest;
 use quorate_wire::placement::resilience_client::ResilienceClient;
 use tokio::time::{Instant, timeout_at};
 
+use crate::names::without_scheme;
+
 /// The time for all calls together. It comes on top of a command's timeout.
 const TIMEOUT: Duration = Duration::from_millis(800);
 
@@ -112,8 +114,4 @@ fn describe(answers: &BTreeMap<String, Option<Answer>>) -> Option<String> {
     let summary =
         format!("placement has no reachable leader: {answered} of {total} members answered");
     (total > 0).then(|| format!("{summary}\n{rows}{advice}{caution}"))
-}
-
-fn without_scheme(url: &str) -> String {
-    url.split_once("://").map_or(url, |(_, rest)| rest).trim().trim_end_matches('/').to_owned()
 }

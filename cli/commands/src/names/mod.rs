@@ -131,6 +131,11 @@ pub(crate) fn node_address(name: &str) -> String {
     if is_host { address } else { name.to_owned() }
 }
 
+/// Returns the `HOST:PORT` of an address that may be written as a URL.
+pub(crate) fn without_scheme(url: &str) -> String {
+    url.split_once("://").map_or(url, |(_, rest)| rest).trim().trim_end_matches('/').to_owned()
+}
+
 /// Returns the address of the store of the node at `address`.
 pub(crate) fn store_address(address: &str) -> Option<String> {
     with_port(address, |port| port.checked_add(STORE_OFFSET))

@@ -126,13 +126,13 @@ impl Names {
     }
 
     /// Returns a subject's id, in its long form if the usual one also names something else.
-    fn id(&self, subject: Subject) -> String {
+    pub(crate) fn id(&self, subject: Subject) -> String {
         let Some(process) = self.get(subject) else { return subject.to_string() };
         let (usual, long) = match subject {
             Subject::Store(store) => (None, format!("store/{}", store.0)),
             Subject::Member(NodeId(member)) => {
                 let name = process.member.as_ref().map(|it| it.1.clone());
-                (name.filter(|name| !is_id(name)), format!("placement/{member}"))
+                (name.filter(|name| !is_id(name, Intent::Operate)), format!("placement/{member}"))
             }
         };
         let usual = usual.unwrap_or_else(|| subject.to_string());

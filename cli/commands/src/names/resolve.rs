@@ -20,8 +20,10 @@ pub enum Intent {
 }
 
 /// Returns whether `text` can be resolved without knowing the cluster.
-pub(crate) fn is_id(text: &str) -> bool {
-    store_id(text).is_some() || (member_id(text).is_some() && seat_holder(text).is_some())
+pub(crate) fn is_id(text: &str, intent: Intent) -> bool {
+    let may_be_host = text.starts_with('s') && !text.contains('/');
+    (store_id(text).is_some() && !(may_be_host && intent == Intent::Destroy))
+        || (member_id(text).is_some() && seat_holder(text).is_some())
 }
 
 /// Returns whether `text` is written as a placement member, and not as its node.
@@ -45,14 +47,14 @@ fn seat_holder(text: &str) -> Option<&str> {
 }
 
 impl Names {
-    /// Resolves an argument that must be a store. An id is not checked, and wins over a host that
-    /// is spelled like it.
+    /// Resolves an argument that must be a store. An id need not exist. It wins over a host that
+    /// is spelled like it, unless the intent is to destroy.
     ///
     /// # Errors
     /// The name is unknown or ambiguous.
     pub fn store(&self, text: &str, intent: Intent) -> CliResult<StoreId> {
         if let Some(store) = store_id(text) {
-            return Ok(store);
+            return self.check_id(text, store.into(), intent).map(|()| store);
         }
         match self.only(text, intent)?.map(|process| process.subject) {
             Some(Subject::Store(store)) if !is_member_name(text) => Ok(store),
@@ -84,12 +86,14 @@ impl Names {
     /// Like [`Self::store`], for a placement member.
     pub(crate) fn member(&self, text: &str, intent: Intent) -> CliResult<NodeId> {
         if let Some(member) = self.numbered_member(text).or_else(|| text.parse().ok().map(NodeId)) {
-            return Ok(member);
+            return self.check_id(text, Subject::Member(member), intent).map(|()| member);
         }
         // `m4` is short for `placement/4`, unless a host has that name.
-        if let Some(id) = id::number(text, 'm').filter(|_| self.candidates(text, intent).is_empty())
-        {
-            return Ok(NodeId(id));
+        if let Some(member) = id::number(text, 'm').map(NodeId) {
+            self.check_id(text, Subject::Member(member), intent)?;
+            if self.candidates(text, intent).is_empty() {
+                return Ok(member);
+            }
         }
         let subject = self.process(text, intent)?;
         self.get(subject).and_then(|it| it.member.as_ref()).map(|it| it.0).ok_or_else(|| {
@@ -131,8 +135,20 @@ impl Names {
         member_id(text).filter(|_| self.members_called(text).next().is_none())
     }
 
+    /// Refuses to destroy `id` if `text`, which spells it, is also the host of another node.
+    fn check_id(&self, text: &str, id: Subject, intent: Intent) -> CliResult {
+        let (Some(process), Intent::Destroy) = (self.get(id), intent) else { return Ok(()) };
+        let mut found = self.located(text, intent);
+        found.retain(|it| it.node.is_some() && it.subject != process.subject);
+        found.insert(0, process);
+        self.only_of(text, &found).map(drop)
+    }
+
     fn only(&self, text: &str, intent: Intent) -> CliResult<Option<&Process>> {
-        let found = self.candidates(text, intent);
+        self.only_of(text, &self.candidates(text, intent))
+    }
+
+    fn only_of<'a>(&self, text: &str, found: &[&'a Process]) -> CliResult<Option<&'a Process>> {
         if found.len() <= 1 {
             return Ok(found.first().copied());
         }

@@ -127,13 +127,32 @@ fn a_name_means_the_running_node_whichever_is_newer() {
 fn a_host_that_is_spelled_like_another_nodes_id_is_not_mistaken_for_it() {
     let names = cluster(&["s2", "s1", "s3"].map(|host| ("voter", host, "Up")));
     assert_eq!([1, 2, 3].map(|id| names.name(StoreId(id))), ["s2:2379", "s1:2379", "s3"]);
-    assert_eq!(names.store("s2", Destroy), Ok(StoreId(2)));
+    assert_eq!(names.store("s2", Operate), Ok(StoreId(2)));
+    assert!(names.store("s2", Destroy).is_err_and(|it| it.message.contains("ambiguous")));
+    for (text, id) in [("2", 2), ("store/2", 2), ("node/s2", 1), ("s2:2379", 1), ("s3", 3)] {
+        assert_eq!(names.store(text, Destroy), Ok(StoreId(id)));
+    }
     assert_eq!(meaning(&names, "node/s2", Destroy), "s1");
     assert_eq!(
         meaning(&names, "s2", Operate),
         "\"s2\" is ambiguous; write one of these ids: store/1 (running at s2:2379), store/2 \
          (running at s1:2379)"
     );
+}
+
+#[test]
+fn a_member_is_not_removed_by_an_id_that_is_another_nodes_host() {
+    for host in ["m2", "placement-2"] {
+        let names = cluster(&[("member first", "db1", "Up"), ("voter", host, "Up")]);
+        assert!(names.member(host, Destroy).is_err_and(|it| it.message.contains("ambiguous")));
+        assert_eq!(names.member("2", Destroy), Ok(NodeId(2)));
+    }
+}
+
+#[test]
+fn separate_processes_do_not_make_a_stores_id_ambiguous() {
+    let names = cluster(&[("store", "s2", "Up"), ("store", "s1", "Up"), ("member s1", "a", "Up")]);
+    assert_eq!(names.store("s1", Destroy), Ok(StoreId(1)));
 }
 
 #[test]

@@ -14,6 +14,7 @@ use tokio::net::TcpStream;
 use super::show::join_ids;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
+use crate::names::Names;
 
 /// The time that a process gets to send anything at all.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -115,8 +116,9 @@ impl SurveyedStores {
                 format!("{store} is alive: --lost must list only permanently lost stores");
             return Err(CliFailure::error(message));
         }
-        let silent: Vec<_> =
-            expected.filter(|(store, _)| !self.links.contains_key(store)).collect();
+        let mut silent: Vec<_> = expected.collect();
+        let names = Names::of_stores(silent.iter().chain(lost).copied());
+        silent.retain(|(store, _)| !self.links.contains_key(store));
         let mut unsurveyed = lost.iter().chain(&silent);
         if let Some((store, address)) = unsurveyed.find(|(_, it)| self.refusing.contains(*it)) {
             let why = self.contacted.get(*address).cloned().flatten().unwrap_or_default();
@@ -128,13 +130,12 @@ impl SurveyedStores {
         }
         let Some((first, address)) = silent.first() else { return Ok(()) };
         let why = self.contacted.get(*address).and_then(Option::as_deref);
-        let silent = silent.iter().map(|(store, _)| store);
         Err(CliFailure::unavailable(format!(
             "no response from {} ({first} at {address}: {}); restart them if possible, which loses \
              no data; if they are permanently lost, plan a recovery with --lost {}",
-            join_ids(silent.clone()),
+            join_ids(silent.iter().map(|(store, _)| store)),
             why.unwrap_or("another store has this address"),
-            join_ids(lost.iter().map(|(store, _)| store).chain(silent))
+            join_ids(lost.iter().chain(&silent).map(|it| names.id(it.0.into())))
         )))
     }
 

@@ -174,7 +174,7 @@ pub async fn region(command: RegionCommand) -> CliResult {
         RegionCommand::Repair(args) => repair::repair(args).await,
         RegionCommand::TransferLeader { region, store, common } => {
             let placement = common.connection.placement_client().await?;
-            let names = Names::fetch_for(&placement, &[&store]).await?;
+            let names = Names::fetch_for(&placement, &[&store], Intent::Operate).await?;
             let store = names.store(&store, Intent::Operate)?;
             placement.transfer_leader(region, store).await.map_err(|it| names.failure(it))?;
             let store = names.name(store);
@@ -232,7 +232,8 @@ async fn change(
 ) -> CliResult {
     let placement = common.connection.placement_client().await?;
     let arguments: Vec<&String> = remove.iter().chain(&add).collect();
-    let names = Names::fetch_for(&placement, &arguments).await?;
+    let intent = if remove.is_some() { Intent::Destroy } else { Intent::Operate };
+    let names = Names::fetch_for(&placement, &arguments, intent).await?;
     let remove = remove.map(|name| names.store(&name, Intent::Destroy)).transpose()?;
     let add = add.map(|name| names.store(&name, Intent::Operate)).transpose()?;
     let message = match [remove, add].map(|store| store.map(|it| names.name(it))) {

@@ -12,7 +12,7 @@ use crate::admin::recover;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::health::{self, report::ClusterReport};
-use crate::names::Intent;
+use crate::names::{Intent, Names};
 use crate::output::{self, Format};
 
 /// Decommissions a store.
@@ -97,7 +97,7 @@ pub async fn replace(args: &ReplaceArgs) -> CliResult {
     let names = report.names();
     let old = names.store(&args.store, Intent::Destroy)?;
     let new = names.store(&args.with, Intent::Operate)?;
-    let downtime = check(&report.status, old, new).map_err(|it| names.failure(it))?;
+    let downtime = check(&report.status, names, old, new).map_err(|it| names.failure(it))?;
     check_stopped(&report, old, &args.connection).await?;
     let request = RemoveStoreRequest {
         store_id: old.get(),
@@ -165,7 +165,7 @@ fn summary(old: StoreId, downtime: &str, new: StoreId, response: &RemoveStoreRes
 }
 
 /// Checks that the old store is not up and the new one is. Returns the old store's downtime.
-fn check(status: &StatusResponse, old: StoreId, new: StoreId) -> CliResult<String> {
+fn check(status: &StatusResponse, names: &Names, old: StoreId, new: StoreId) -> CliResult<String> {
     let find = |id: StoreId| {
         let is_target =
             |entry: &&StoreStatus| entry.store.as_ref().is_some_and(|s| s.id == id.get());
@@ -187,8 +187,9 @@ fn check(status: &StatusResponse, old: StoreId, new: StoreId) -> CliResult<Strin
     }
     if old_store.state == store_state::UP {
         return Err(CliFailure::error(format!(
-            "{old} is up: remove it with `quorate store remove {old}`, which moves its replicas \
-             while it still serves"
+            "{old} is up: remove it with `quorate store remove {}`, which moves its replicas \
+             while it still serves",
+            names.id(old.into())
         )));
     }
     Ok(output::format_duration(std::time::Duration::from_millis(old_store.silent_ms)))
@@ -210,7 +211,7 @@ mod tests {
         };
         let stores = vec![store(1, "Up"), store(3, "Down"), store(5, "Up"), store(6, "Suspect")];
         let status = StatusResponse { stores, ..StatusResponse::default() };
-        let try_replace = |old, new| check(&status, StoreId(old), StoreId(new));
+        let try_replace = |old, new| check(&status, &Names::default(), StoreId(old), StoreId(new));
         assert_eq!(try_replace(3, 5).as_deref(), Ok("12 min 0 s"));
         let refused =
             |old, new| try_replace(old, new).err().map_or(String::new(), |error| error.message);
