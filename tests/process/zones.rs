@@ -76,6 +76,8 @@ fn a_healthy_cluster_says_whether_a_zone_may_fail() {
     };
     let warning = remove(&nodes[2], "");
     assert!(warning.contains("loss of a zone; add a node outside zones a, b"), "{warning}");
+    let seeds = warning.split_once("--join ").unwrap().1.split(' ').next().unwrap();
+    assert!(!seeds.contains(&nodes[2].address), "{warning}");
     let status: Value = serde_json::from_str(&succeeds(&nodes[0], "status -o json")).unwrap();
     assert_eq!(status["survives_zone_loss"], false);
     assert!(status["zone_warnings"].to_string().contains("zone a would stop"), "{status}");

@@ -51,7 +51,12 @@ pub(super) fn warnings(report: &ClusterReport) -> Vec<String> {
 
 /// Returns the steps after which a cluster whose stores all work survives the loss of a zone.
 pub(super) fn remedies(report: &ClusterReport) -> Vec<Advice> {
-    let Some(zones) = tolerance(report) else { return Vec::new() };
+    let steps = tolerance(report).map(|zones| steps(report, zones)).unwrap_or_default();
+    steps.into_iter().map(|step| step.when("to survive the loss of a zone")).collect()
+}
+
+/// Advises to label the stores that lack a zone, which may be enough, or else to [`spread`].
+fn steps(report: &ClusterReport, zones: &ZoneTolerance) -> Vec<Advice> {
     let stores = report.status.stores.iter();
     let unlabelled = stores.filter(|it| zones.unlabelled_store_ids.contains(&store_id(it).0));
     let relabel = |entry: &StoreStatus| {
@@ -64,7 +69,7 @@ pub(super) fn remedies(report: &ClusterReport) -> Vec<Advice> {
     if steps.is_empty() {
         steps.extend(spread(report, zones));
     }
-    steps.into_iter().map(|step| step.when("to survive the loss of a zone")).collect()
+    steps
 }
 
 /// Returns the step that lets placement spread the voters, if they are not spread or will not stay so.
@@ -154,7 +159,8 @@ fn removal_warning(
     let is_last_of_zone =
         zone(entry).is_some() && present.all(|it| store_id(it) == store || zone(it) != zone(entry));
     let is_ended = lacks_zones(new) && (!lacks_zones(old) || was_missed || is_last_of_zone);
-    let (name, step) = (before.names().name(store), spread(after, new).filter(|_| is_ended)?);
+    let step = steps(after, new).into_iter().next().filter(|_| is_ended)?;
+    let name = before.names().name(store);
     Some(format!("without {name}, the cluster will not survive the loss of a zone; {step}"))
 }
 

@@ -97,6 +97,20 @@ impl Location {
         let pairs = self.0.iter().zip(&other.0);
         pairs.enumerate().find(|(_, (a, b))| **a != 0 && **b != 0 && a != b).map(|(at, _)| at)
     }
+
+    /// Returns the level at which this location has no label, if moving its voter to `to` would give
+    /// one failure domain of that level a majority. `others` are the group's other voters.
+    ///
+    /// Such a move raises the [`Isolation`], but gains nothing wherever this location really is.
+    pub fn cedes_majority(
+        &self,
+        to: &Location,
+        others: impl Iterator<Item = Location> + Clone,
+    ) -> Option<usize> {
+        let level = others.clone().filter_map(|other| to.separated_at(&other)).min()?;
+        let beside = others.clone().filter(|other| other.0[level] == to.0[level]);
+        (self.0[level] == 0 && beside.count() * 2 == others.count()).then_some(level)
+    }
 }
 
 /// Interns store labels as [`Location`]s. Locations from different instances are not comparable.

@@ -264,7 +264,8 @@ pub fn isolation_on(
     Isolation::of(&view.location(store), locations)
 }
 
-/// Returns a reason if moving the replica from `from` to `to` would reduce the region's isolation.
+/// Returns a reason if moving the replica from `from` to `to` would reduce the region's isolation,
+/// or [might do so](Location::cedes_majority) because `from` lacks a label.
 pub fn filter_isolation(
     view: &ClusterView,
     info: &RegionStatus,
@@ -274,7 +275,13 @@ pub fn filter_isolation(
 ) -> Option<FilterReason> {
     let current = isolation_on(view, info, from, role, None);
     let after = isolation_on(view, info, to, role, Some(from));
-    isolation_loss(view, &after, &current)
+    if after <= current || role != RuleRole::Voters {
+        return isolation_loss(view, &after, &current);
+    }
+    let others = info.region.peers.iter().filter(|it| role_of(it) == role && it.store != from);
+    let others = others.map(|peer| view.location(peer.store));
+    let level = view.location(from).cedes_majority(&view.location(to), others)?;
+    Some(loss_at(view, level))
 }
 
 /// Returns a reason if the isolation `after` is worse than `current`.
@@ -283,9 +290,12 @@ pub(crate) fn isolation_loss(
     after: &Isolation,
     current: &Isolation,
 ) -> Option<FilterReason> {
-    let level = after.worse_at(current)?;
+    after.worse_at(current).map(|level| loss_at(view, level))
+}
+
+fn loss_at(view: &ClusterView, level: usize) -> FilterReason {
     let level = view.policy.levels.names().get(level).cloned().unwrap_or_default();
-    Some(FilterReason::Isolation { level })
+    FilterReason::Isolation { level }
 }
 
 /// Returns why a store cannot take a replica in `role` now. Region filters are checked first, so
@@ -407,7 +417,8 @@ pub fn better_isolated(view: &ClusterView, info: &RegionStatus) -> Option<(Store
         let after = isolation_at(to);
         // A disk that has shed replicas to other failure domains must not be filled again.
         let has_room = room_with(view, info, to) >= room_with(view, info, from).min(AMPLE_ROOM);
-        if has_room && after > current && best.is_none_or(|(max, ..)| after > max) {
+        let is_better = after > current && filter_isolation(view, info, from, to, role).is_none();
+        if has_room && is_better && best.is_none_or(|(max, ..)| after > max) {
             best = Some((after, from, to));
         }
     }

@@ -130,7 +130,7 @@ impl SeatView {
         })
     }
 
-    fn at(&self, stage: SeatStage) -> impl Iterator<Item = &SeatHolder> {
+    fn at(&self, stage: SeatStage) -> impl Iterator<Item = &SeatHolder> + Clone {
         self.holders.iter().filter(move |holder| holder.stage == stage)
     }
 
@@ -160,8 +160,11 @@ impl SeatView {
 
     /// Returns how well `location` is separated from the voters other than `without`.
     fn isolation(&self, location: &Location, without: NodeId) -> Isolation {
-        let others = self.at(SeatStage::Voter).filter(|voter| voter.member != without);
-        Isolation::of(location, others.map(|voter| voter.location))
+        Isolation::of(location, self.other_voters(without))
+    }
+
+    fn other_voters(&self, without: NodeId) -> impl Iterator<Item = Location> + Clone {
+        self.at(SeatStage::Voter).filter(move |it| it.member != without).map(|it| it.location)
     }
 
     fn take_back_unusable(&self) -> Option<SeatDecision> {
@@ -237,7 +240,10 @@ impl SeatView {
     fn improved_by(&self, location: &Location) -> Option<NodeId> {
         let current = |voter: &&SeatHolder| self.isolation(&voter.location, voter.member);
         let on_nodes = self.at(SeatStage::Voter).filter(|voter| voter.is_on_node);
-        let worse = on_nodes.filter(|it| self.isolation(location, it.member) > current(it));
+        let worse = on_nodes.filter(|it| {
+            self.isolation(location, it.member) > current(it)
+                && it.location.cedes_majority(location, self.other_voters(it.member)).is_none()
+        });
         worse.min_by_key(|it| (current(it), Reverse(it.member))).map(|voter| voter.member)
     }
 

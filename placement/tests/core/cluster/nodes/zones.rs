@@ -47,6 +47,45 @@ fn a_voter_without_a_zone_or_a_failed_one_ends_the_tolerance() {
 }
 
 #[test]
+fn a_node_without_a_zone_is_not_emptied_into_a_majority() {
+    for (zones, replicas) in [(&["b", ""][..], "3"), (&["a", "b", "b", ""], "5")] {
+        let (mut nodes, _) = Nodes::zoned(zones);
+        nodes.cluster.set("replicas", replicas);
+        nodes.run_seconds(120);
+        nodes.add(7, "a");
+        nodes.run_seconds(120);
+        nodes.assert_risk(Cause::Unlabelled, "");
+        nodes.add(8, "c");
+        nodes.run_seconds(120);
+        assert_eq!(nodes.zones().risks, []);
+    }
+}
+
+#[test]
+fn the_voters_of_a_removed_node_without_a_zone_go_to_a_third_zone_once_there_is_one() {
+    for is_late in [false, true] {
+        let (mut nodes, stores) = Nodes::zoned(&["b", ""]);
+        nodes.add(7, "a");
+        nodes.run_seconds(120);
+        nodes.remove(stores[1]).unwrap();
+        if is_late {
+            nodes.run_seconds(120);
+            nodes.assert_risk(Cause::Majority, "a");
+        }
+        nodes.add(8, "c");
+        for _ in 0..120 {
+            nodes.run_seconds(1);
+            let risks = nodes.zones().risks;
+            let has_majority =
+                risks.iter().any(|it| it.cause() == Cause::Majority && it.regions > 0);
+            assert!(is_late || !has_majority, "{risks:?}");
+        }
+        assert!(nodes.has_left(stores[1]));
+        assert_eq!(nodes.zones(), ZoneTolerance::default());
+    }
+}
+
+#[test]
 fn the_removal_of_a_zones_last_node_is_an_obstacle_before_anything_moves() {
     let (mut nodes, stores) = Nodes::zoned(&["b", "c", "c", "c"]);
     nodes.remove(stores[3]).unwrap();
