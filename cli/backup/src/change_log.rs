@@ -23,6 +23,8 @@ use crate::timeline::{BaseBackup, LogTrim, ReplayPlan, Timeline, Window};
 pub(crate) struct ChangeLogs {
     /// By cluster id.
     pub(crate) timelines: BTreeMap<u64, Timeline>,
+    /// The time, cluster id and name of the newest complete backup, even of a cluster without a log.
+    newest_backup: Option<(Tso, u64, String)>,
     has_unreadable_manifest: bool,
 }
 
@@ -91,8 +93,10 @@ impl ChangeLogs {
     fn add(&mut self, backup: &StoredBackup) {
         self.has_unreadable_manifest |= backup.summary.is_err();
         let Ok(summary) = &backup.summary else { return };
-        let Some(timeline) = self.timelines.get_mut(&summary.cluster_id) else { return };
         let at = Tso(summary.snapshot_ts.as_u64());
+        let complete = backup.is_published().then(|| (at, summary.cluster_id, backup.name.clone()));
+        self.newest_backup = self.newest_backup.take().max(complete);
+        let Some(timeline) = self.timelines.get_mut(&summary.cluster_id) else { return };
         if !backup.is_published() {
             timeline.unfinished_backups.push(at);
         } else if let Some(finished) = summary.finished_ts.map(Tso) {
@@ -132,6 +136,13 @@ impl ChangeLogs {
                  log's, so `restore --at` does not use it"
             ));
         }
+    }
+
+    /// Returns the name of the newest backup, if it is of another cluster than `base`.
+    pub(crate) fn newest_of_other_cluster(&self, base: &BaseBackup) -> Option<&str> {
+        let (_, cluster_id, name) = self.newest_backup.as_ref()?;
+        let mut bases = self.timelines.get(cluster_id).into_iter().flat_map(|it| &it.bases);
+        bases.all(|it| it.name != base.name).then_some(name.as_str())
     }
 
     /// Returns the last time that can be restored, optionally from the backup called `base`.

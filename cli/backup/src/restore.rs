@@ -167,6 +167,15 @@ async fn plan_replay<'a>(
         (at, base) = (earlier.at, base.or(Some(backup.as_str())));
     }
     let plan = logs.plan(repository, Tso(at), base);
+    if let (Ok(plan), None) = (&plan, base)
+        && let Some(newest) = logs.newest_of_other_cluster(&plan.base)
+    {
+        repository.note(&format!(
+            "warning: this restores the cluster of backup {}, but the newest backup, {newest}, is \
+             of another cluster: see `quorate backup list`",
+            plan.base.name
+        ));
+    }
     if let RestorePoint::Time { is_by_clock: true, .. } = time {
         restore_point::warn_of_clocks(client, repository, &logs, plan.as_ref().ok()).await;
     }

@@ -463,3 +463,22 @@ async fn a_logged_key_that_is_too_long_for_the_prefix_is_explained() {
         .assert_fails(1, &["leaves 2 bytes", "shorter --into-prefix"]);
     backup(&cluster, &format!("restore repo --at {at} --into-prefix p/")).with_code(0);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restore_warns_if_the_newest_backup_is_of_another_cluster() {
+    let repository = tempfile::tempdir().unwrap();
+    let (old, client) = start(1, &repository).await;
+    let stream = Stream::start(&old, STREAM);
+    caught_up(&old, &client).await;
+    stream.stop();
+    drop(old);
+
+    let (new, _) = start(1, &repository).await;
+    let warns = |prefix: &str| {
+        let line = format!("restore repo --at latest --into-prefix {prefix}");
+        backup(&new, &line).with_code(0).stderr.contains("is of another cluster")
+    };
+    assert!(!warns("first/"));
+    backup(&new, "create repo").with_code(0);
+    assert!(warns("second/"));
+}

@@ -49,6 +49,7 @@ pub(super) struct BackupSourceArgs {
 impl BackupSourceArgs {
     /// Opens or creates the repository, and connects to the cluster.
     pub(super) async fn open(&self, repair: bool) -> CliResult<BackupJob> {
+        self.to.warn_of_other_owner();
         let Self { mib_per_sec, chunk_kib, .. } = *self;
         let deadline = self.connection.given_timeout().unwrap_or(STEP_TIMEOUT);
         let percent = self.cpu_percent.unwrap_or(if mib_per_sec == 0 { 100 } else { CPU_PERCENT });

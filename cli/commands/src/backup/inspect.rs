@@ -37,6 +37,9 @@ pub(super) async fn list(args: &BackupListArgs) -> CliResult {
     let Listing { backups, windows, is_damaged } = inspect::list(&repository).await?;
     let outcome = if is_damaged { Err(CliFailure::quiet(Code::Degraded)) } else { Ok(()) };
     if args.windows {
+        if windows.is_empty() {
+            output::note("no change log continues a full backup: see `quorate backup stream`");
+        }
         return outcome.and(output::emit(&window_table(windows).render(format)));
     }
     let size =

@@ -76,11 +76,13 @@ struct RetentionArgs {
 }
 
 pub(super) async fn delete(args: &BackupDeleteArgs) -> CliResult {
+    args.from.warn_of_other_owner();
     let repository = args.from.open().await?;
     args.deletion.run(&Deletion::of_names(&repository, &args.names).await?).await
 }
 
 pub(super) async fn prune(args: &BackupPruneArgs) -> CliResult {
+    args.from.warn_of_other_owner();
     let repository = args.from.open().await?;
     let RetentionArgs { last, within, daily, weekly, monthly } = args.retention;
     let retention = Retention { last, within, daily, weekly, monthly };

@@ -1,6 +1,7 @@
 //! The flags that name a backup repository, and the display of the work on it.
 
-use std::path::PathBuf;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate_backup::bucket::BucketOptions;
@@ -49,6 +50,20 @@ impl RepositoryArgs {
         let BucketArgs { s3_endpoint, s3_instance_credentials, s3_retry } = bucket;
         let bucket = BucketOptions { s3_endpoint, s3_instance_credentials, s3_retry };
         RepositoryOptions { repository, key_file, bucket, observer: Arc::new(Stderr) }
+    }
+
+    /// Warns if root is about to write beside the stream of another user, such as the package's.
+    pub(super) fn warn_of_other_owner(&self) {
+        let dir = &self.repository;
+        if let Ok(log) = Path::new(dir).join("log").metadata()
+            && let owner @ 1.. = log.uid()
+            && rustix::process::geteuid().is_root()
+        {
+            output::note(&format!(
+                "warning: the backup stream of user {owner} cannot use files that root writes: run \
+                 `chown -R {owner} {dir}` afterwards, and this command as that user in future"
+            ));
+        }
     }
 
     /// Opens an existing repository, and checks the key.
