@@ -83,6 +83,11 @@ fn run_backup_unit(root: &Path) -> PathBuf {
     });
     stream.terminate();
     assert!(stream.wait_for_exit(TIMEOUT).success(), "{}", stream.log_text());
+    // Only root can give the log to another user.
+    let is_foreign = std::os::unix::fs::chown(repository.join("log"), Some(54_321), None).is_ok();
+    let pruned =
+        run(root, &["backup", "prune", repository.to_str().unwrap(), "--yes"]).with_code(0);
+    assert_eq!(pruned.stderr.contains("`chown -R 54321 "), is_foreign, "{pruned:?}");
     repository
 }
 
@@ -216,6 +221,9 @@ fn the_package_is_installed_serves_and_is_purged() {
     let (mut node, address) = (Unit::new(root, "node"), format!("127.0.0.1:{}", free_ports(0)));
     edit(&root.join("etc/quorate/node.toml"), &[("127.0.0.1", &address)]);
     node.process.start();
+    node.await_notification(
+        "STATUS=waiting for `quorate init`, or for an existing cluster at --join",
+    );
     run(root, &["init", "--placement", &address, "--timeout=60"]).with_code(0);
     node.await_notification("STATUS=serving");
     assert_serves(root, &address);

@@ -213,13 +213,16 @@ fn nodes_with_one_command_line_found_one_cluster_under_tls() {
         node.start();
     }
     let [a, b, c] = &mut nodes;
-    through(a, "init --timeout 60").assert_fails(1, &["requires TLS"]);
+    through(a, "init --timeout 60").assert_fails(1, &["requires TLS", "node's certificate"]);
     through(a, &format!("init --timeout 60 {admin}")).assert_fails(1, &["node's certificate"]);
     let founded = through(a, &init).with_code(0).stdout;
     let existing = format!("already belongs to cluster {}", founded.rsplit(' ').next().unwrap());
     succeeds(a, &format!("{FAST_MOVES} {admin}"));
     succeeds(a, &format!("kv put hello world {admin}"));
     await_voters(&[a, b, c], &admin);
+    let mut plain = node(home, "plain", &format!("--join={all}"));
+    plain.start();
+    plain.assert_exits_with_error(TIMEOUT, &["require TLS", "--tls-dir"]);
     let listed = succeeds(a, &format!("node list -o plain {admin}"));
     assert!(listed.contains(&format!("{}\ts1\t", a.address)), "the founder is not first: {listed}");
     assert!(through(b, &init).with_code(0).stdout.ends_with(&existing));

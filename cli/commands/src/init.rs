@@ -57,9 +57,13 @@ pub async fn init(args: &InitArgs) -> CliResult {
                             Ok(_) => outcome = Some(FOUNDED),
                             Err(status) => match status.code() {
                                 Code::AlreadyExists => outcome = Some("already belongs to"),
-                                Code::PermissionDenied
-                                | Code::Unauthenticated
-                                | Code::FailedPrecondition => {
+                                Code::Unauthenticated => {
+                                    return Err(CliFailure::error(format!(
+                                        "{}; `init` needs a node's certificate",
+                                        status.message()
+                                    )));
+                                }
+                                Code::PermissionDenied | Code::FailedPrecondition => {
                                     return Err(CliFailure::error(status.message()));
                                 }
                                 _ => status.message().clone_into(&mut last_error),
@@ -68,6 +72,8 @@ pub async fn init(args: &InitArgs) -> CliResult {
                     }
                 },
                 Some(outcome) => match serving_cluster(&dialer, &address).await {
+                    // A member that is taking its seat knows the leader before it knows the id.
+                    Ok(0) => "its placement member is catching up".clone_into(&mut last_error),
                     Ok(id) => {
                         return output::emit_done(&format!("{address} {outcome} cluster {id}\n"));
                     }

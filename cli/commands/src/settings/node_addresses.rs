@@ -3,7 +3,7 @@
 //! A node uses four consecutive ports: its own address, which is also its placement member's, then
 //! the console, the store, and the store's status pages.
 
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddrV6};
 
 use quorate_server::listen;
 use quorate_store::StoreConfig;
@@ -153,5 +153,17 @@ fn is_loopback(host: &str) -> bool {
 }
 
 fn unusable(setting: &str, text: &str, reason: &str) -> String {
-    format!("{setting} {text:?} cannot be used: {reason}")
+    let advice = with_brackets(text).map(|it| format!(", here {it}")).unwrap_or_default();
+    format!("{setting} {text:?} cannot be used: {reason}{advice}")
+}
+
+/// Returns the spellings of a bare IPv6 address. There are two if its last group may be a port.
+fn with_brackets(text: &str) -> Option<String> {
+    let (host, port) = text.rsplit_once(':')?;
+    let with_port = format!("[{host}]:{port}");
+    let spellings = [
+        with_port.parse::<SocketAddrV6>().is_ok().then_some(with_port),
+        text.parse::<Ipv6Addr>().is_ok().then(|| format!("[{text}] for the default port")),
+    ];
+    spellings.into_iter().flatten().reduce(|one, other| format!("{one}, or {other}"))
 }

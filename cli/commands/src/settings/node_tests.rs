@@ -49,6 +49,8 @@ fn unusable_addresses_are_rejected() {
         ("status_address=a:65535", "four consecutive ports"),
         ("advertise=2379", "host is missing"),
         ("advertise=::1", "brackets"),
+        ("advertise=fd09::5", "[ADDRESS]:PORT, here [fd09::5] for the default port"),
+        ("join=fd09::5:3000", "here [fd09::5]:3000, or [fd09::5:3000] for"),
         ("join=http://a", "scheme"),
         ("join=localhost:10,a", "to join a:2379, add --advertise"),
     ] {

@@ -158,6 +158,13 @@ async fn until_reached(node: &NodeContext) -> CliResult {
                 }
                 last_error = error;
             }
+            // The store would retry for ever, because this node's own address does not refuse it.
+            Err(Error::Refused { operation: "connect", .. }) if node.member.tls.ca.is_empty() => {
+                return Err(CliFailure::error(
+                    "the nodes in --join require TLS: issue this node's certificate with \
+                     `quorate cert node NAME HOST`, and add --tls-dir DIR",
+                ));
+            }
             // The store meets the same refusal, and reports it.
             Err(_) => return Ok(()),
         }

@@ -125,6 +125,11 @@ fn run_until(
             tracing::info!(reason, "this node was removed");
         }
         // Do not wait for the member, whose disk may hang too.
+        Err(StoreError::Refused(reason))
+            if reason::classify(&reason) == Some(Cause::StoreRemoved) =>
+        {
+            return Err(CliFailure::error(format!("{}; {rejoin}", StoreError::Refused(reason))));
+        }
         Err(error @ StoreError::Refused(_)) => {
             let rejoin = rejoin.when("only if that calls for an empty data directory");
             return Err(CliFailure::error(format!("{error}; {rejoin}")));

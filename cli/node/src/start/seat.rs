@@ -7,6 +7,7 @@
 
 use std::convert::Infallible;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::LocalBoxFuture;
@@ -42,7 +43,9 @@ pub(super) fn serve(
     }
     while !*stopping.borrow() {
         if !node.dir.has_member() && !node.is_founding() {
+            node.store.awaits_cluster.store(node.is_new(), Ordering::Relaxed);
             on_new_runtime(node, Box::pin(wait_for_seat(node, stopping.clone())))??;
+            node.store.awaits_cluster.store(false, Ordering::Relaxed);
         }
         if !*stopping.borrow() {
             run_member(node, stopping.clone())?;

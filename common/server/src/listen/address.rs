@@ -177,7 +177,7 @@ pub fn host_and_port(address: &str) -> Result<(&str, u16), &'static str> {
     let (host, port) = address.rsplit_once(':').ok_or("the port is missing; write HOST:PORT")?;
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     if bare.is_none() && host.contains(':') {
-        return Err("an IPv6 address needs brackets; write [::1]:2379");
+        return Err("an IPv6 address needs brackets; write [ADDRESS]:PORT");
     }
     if bare.is_some_and(|host| host.parse::<std::net::Ipv6Addr>().is_err()) {
         return Err("only an IPv6 address may be in brackets; write HOST:PORT");

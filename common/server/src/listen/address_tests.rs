@@ -17,7 +17,7 @@ fn an_advertised_address_must_be_dialable() {
         ("http://store-1:20160", "scheme"),
         ("0.0.0.0:20160", "every address"),
         ("[::]:20160", "every address"),
-        ("::1:20160", "write [::1]:2379"),
+        ("::1:20160", "write [ADDRESS]:PORT"),
         ("[store-1]:20160", "only an IPv6 address"),
         ("store-1:20160/", "scheme or a path"),
         ("store 1:20160", "a space"),

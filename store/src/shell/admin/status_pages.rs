@@ -1,7 +1,7 @@
 //! The contents of the store's `/health`, `/ready` and `/metrics` pages.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
 
 use futures::future::BoxFuture;
@@ -63,6 +63,8 @@ pub(crate) struct StorePages {
     pub(crate) started: Instant,
     pub(crate) engine: Arc<dyn Engine>,
     pub(crate) metrics: Arc<StoreMetrics>,
+    /// Whether the store belongs to a node that has no cluster yet.
+    pub(crate) awaits_cluster: Arc<AtomicBool>,
     state: RwLock<StatusState>,
 }
 
@@ -82,7 +84,8 @@ impl StorePages {
     ) -> Arc<Self> {
         let (phase, running) = (StorePhase::Starting, None);
         let state = RwLock::new(StatusState { phase, cluster_id: 0, store_id: 0, running });
-        Arc::new(Self { address, started: Instant::now(), engine, metrics, state })
+        let (started, awaits_cluster) = (Instant::now(), Arc::default());
+        Arc::new(Self { address, started, engine, metrics, awaits_cluster, state })
     }
 
     /// Records the store's new phase.
@@ -137,6 +140,9 @@ impl StatusPages for StorePages {
         let state = self.state.read();
         match state.phase {
             StorePhase::Serving => Ok(()),
+            StorePhase::Starting if self.awaits_cluster.load(Ordering::Relaxed) => {
+                Err("waiting for `quorate init`, or for an existing cluster at --join".to_owned())
+            }
             StorePhase::Starting => {
                 Err("starting: waiting for a response from placement".to_owned())
             }

@@ -1,5 +1,6 @@
 //! The parts of a store that the rest of its process can use, if that process is a node.
 
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 
 use quorate_client::PlacementClient;
@@ -24,6 +25,8 @@ pub struct StoreLink {
     pub cluster_id: u64,
     /// The store does not contact placement while this is locked. Lock it in `on_open`.
     pub start_gate: Arc<tokio::sync::Mutex<()>>,
+    /// While this is set, a starting store reports that it waits for `quorate init`.
+    pub awaits_cluster: Arc<AtomicBool>,
     /// The store's id and placement client. Set once the store serves and has found placement.
     pub joined: Arc<OnceLock<(StoreId, PlacementClient)>>,
 }

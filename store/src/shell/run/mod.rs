@@ -254,6 +254,7 @@ impl Store {
             is_new: self.identity.store.0 == 0,
             cluster_id: self.identity.cluster_id,
             start_gate: Arc::default(),
+            awaits_cluster: Arc::clone(&self.pages.awaits_cluster),
             joined: Arc::default(),
         }
     }
