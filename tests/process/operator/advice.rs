@@ -13,6 +13,12 @@ fn command_in(text: &str) -> Option<&str> {
     text.rsplit_once("`quorate ")?.1.split('`').next()
 }
 
+/// Returns the value of the last `--join` in a message.
+fn join_in(text: &str) -> &str {
+    let (_, rest) = text.rsplit_once("--join ").unwrap_or_else(|| panic!("no --join: {text}"));
+    rest.split([' ', '`']).next().unwrap()
+}
+
 fn advice_in(status: &Value) -> impl Iterator<Item = &str> {
     status["advice"].as_array().into_iter().flatten().filter_map(Value::as_str)
 }
@@ -106,6 +112,9 @@ impl Fleet {
             (_, Some(command)) => match command.strip_prefix("start --advertise HOST ") {
                 Some(flags) => {
                     assert!(flags.contains("--labels zone="), "{advice}");
+                    let present = self.addresses();
+                    let is_present = |seed: &str| present.iter().any(|it| it == seed);
+                    assert!(join_in(flags).split(',').all(is_present), "{advice}: {present:?}");
                     let advised =
                         ZONES.into_iter().find(|it| flags.contains(&format!("zone={it}")));
                     let smallest = ZONES.into_iter().min_by_key(|it| self.in_zone(it).len());
@@ -140,7 +149,8 @@ impl Fleet {
 
     /// Follows the message of each node that has exited by itself.
     fn follow_last_words(&mut self) {
-        let join = self.join_flag();
+        let (any_host, present) = (self.join_flag(), self.addresses());
+        let known = Vec::from_iter(self.machines.iter().map(|it| it.address.clone()));
         for machine in self.machines.iter_mut().filter(|machine| !machine.is_gone) {
             let Some(process) =
                 machine.processes.iter_mut().find_map(|it| it.has_exited().then_some(it))
@@ -154,7 +164,23 @@ impl Fleet {
             } else {
                 assert!(last_words.contains("start with --join HOST instead of --init"), "{log}");
             }
-            machine.set_node_flags(std::slice::from_ref(&join));
+            let join = match join_in(last_words) {
+                // Only a node that was told to found a cluster knows no other.
+                "HOST" if machine.flags.iter().any(|it| it == "--init") => any_host.clone(),
+                list => {
+                    // The node cannot know which machines are gone, but one that runs is enough.
+                    let seeds = Vec::from_iter(list.split(',').map(str::to_owned));
+                    let is_other = |it: &String| known.contains(it) && *it != machine.address;
+                    assert!(seeds.iter().all(is_other), "{last_words}: {known:?}");
+                    assert!(
+                        seeds.iter().any(|it| present.contains(it)),
+                        "{last_words}: {present:?}"
+                    );
+                    format!("--join={list}")
+                }
+            };
+            eprintln!("followed: {last_words}");
+            machine.set_node_flags(&[join]);
             machine.start();
         }
     }
