@@ -18,6 +18,10 @@ const MIN_SAMPLE_BYTES: u64 = 128 << 10;
 const MAX_NANOS_PER_KIB: u64 = 4_000_000;
 /// The longest time that is expected of a disk without a measurement, which may well be fast.
 const MAX_UNMEASURED: Duration = Duration::from_secs(4);
+/// A write that shares the disk with other files may take this many times as long as expected.
+const BUSY_FACTOR: u32 = 3;
+/// A probe that takes this long has waited behind other writes.
+const SLOW_PROBE: Duration = Duration::from_millis(100);
 
 /// Counts the bytes that a node's workers write, and measures how fast they become durable.
 #[derive(Debug, Default)]
@@ -28,8 +32,12 @@ pub struct DiskLoad {
     synced_bytes: AtomicU64,
     /// Zero until it has been measured.
     nanos_per_kib: AtomicU64,
+    /// The slowest recent sample. The average can be too low for a tight limit, because an fsync
+    /// may find its bytes already written by the previous one.
+    peak_nanos_per_kib: AtomicU64,
     /// When the disk last completed an fsync of any file.
     progress_at: AtomicU64,
+    slow_probe_at: AtomicU64,
     /// Workers with deferred appends take tickets, and are served in their order.
     issued_tickets: AtomicU64,
     served_tickets: AtomicU64,
@@ -43,8 +51,16 @@ pub(super) struct LoadMark {
 }
 
 impl DiskLoad {
+    /// Records that the disk has completed a tiny fsync of a file other than the log.
+    pub fn record_probe(&self, latency: Duration, now: Instant) {
+        if latency >= SLOW_PROBE {
+            self.slow_probe_at.store(now.0, Relaxed);
+        }
+        self.record_progress(now);
+    }
+
     /// Records that the disk has completed an fsync.
-    pub fn record_progress(&self, now: Instant) {
+    pub(super) fn record_progress(&self, now: Instant) {
         self.progress_at.fetch_max(now.0, Relaxed);
     }
 
@@ -96,12 +112,17 @@ impl DiskLoad {
 
     /// Records the end of the fsync that began at `mark`.
     pub(super) fn record_sync(&self, mark: LoadMark, took: Duration) {
-        self.synced_bytes.fetch_max(mark.written_bytes, Relaxed);
+        let synced_before = self.synced_bytes.fetch_max(mark.written_bytes, Relaxed);
         let bytes = mark.written_bytes.saturating_sub(mark.synced_bytes);
         if bytes >= MIN_SAMPLE_BYTES {
             let sample = (took.as_nanos() as u64 / (bytes >> 10)).clamp(1, MAX_NANOS_PER_KIB);
             let before = Some(self.nanos_per_kib.load(Relaxed)).filter(|it| *it > 0);
             self.nanos_per_kib.store(sample.midpoint(before.unwrap_or(sample)), Relaxed);
+            // A small write that waited for the end of another worker's fsync only seems fast.
+            let has_own_bytes = mark.written_bytes >= synced_before + MIN_SAMPLE_BYTES;
+            let peak = self.peak_nanos_per_kib.load(Relaxed);
+            let decay = if has_own_bytes { peak / 8 } else { 0 };
+            self.peak_nanos_per_kib.store(sample.max(peak - decay), Relaxed);
         }
     }
 
@@ -109,19 +130,26 @@ impl DiskLoad {
         self.written_bytes.load(Relaxed).saturating_sub(self.synced_bytes.load(Relaxed))
     }
 
-    /// Returns the time that `bytes` take. A disk that has not been measured is assumed to write
-    /// 1 MB/s.
     fn time_for(&self, bytes: u64) -> Duration {
-        match self.nanos_per_kib.load(Relaxed) {
-            0 => Duration::from_micros(bytes),
-            nanos => Duration::from_nanos(nanos.saturating_mul(bytes >> 10)),
-        }
+        transfer_time(bytes, self.nanos_per_kib.load(Relaxed))
     }
 
-    /// Returns how long the write that began at `mark` should take.
-    pub(super) fn expected_time(&self, mark: LoadMark) -> Duration {
-        let time =
-            self.time_for(self.written_bytes.load(Relaxed).saturating_sub(mark.synced_bytes));
-        if self.nanos_per_kib.load(Relaxed) == 0 { time.min(MAX_UNMEASURED) } else { time }
+    /// Returns the longest time that the size of the write that began at `mark` and `start` can
+    /// explain. If the probes find no queue, nothing competes with the write, so its margin is small.
+    pub(super) fn allowed_time(&self, mark: LoadMark, start: Instant) -> Duration {
+        let bytes = self.written_bytes.load(Relaxed).saturating_sub(mark.synced_bytes);
+        let peak = self.peak_nanos_per_kib.load(Relaxed);
+        let limit = if peak == 0 { MAX_UNMEASURED } else { Duration::MAX };
+        let if_busy = self.time_for(bytes).min(limit) * BUSY_FACTOR;
+        let is_busy = self.slow_probe_at.load(Relaxed) > start.0;
+        if is_busy { if_busy } else { if_busy.min(transfer_time(bytes, peak) * 3 / 2) }
+    }
+}
+
+/// Returns the time that `bytes` take. A disk that has not been measured is assumed to write 1 MB/s.
+fn transfer_time(bytes: u64, nanos_per_kib: u64) -> Duration {
+    match nanos_per_kib {
+        0 => Duration::from_micros(bytes),
+        nanos => Duration::from_nanos(nanos.saturating_mul(bytes >> 10)),
     }
 }

@@ -200,9 +200,10 @@ impl<T> DiskQueue<T> {
         }
     }
 
-    /// Returns how long the running log write should take.
-    pub(super) fn expected_write_time(&self) -> Duration {
-        self.load.expected_time(self.running_write.0)
+    /// Returns the longest time that the size of the running log write can explain.
+    pub(super) fn allowed_write_time(&self) -> Duration {
+        let allowed = |start| self.load.allowed_time(self.running_write.0, start);
+        self.log_busy_since.map_or(Duration::ZERO, allowed)
     }
 
     /// Returns the bytes of log that have accumulated behind the running jobs.
@@ -275,18 +276,25 @@ mod tests {
             batch.put(Cf::Raft, vec![1], vec![0; mib << 20]);
             queue.push_write(PersistTask { number, batch, sync: true }, Vec::new());
         };
-        for (millis_per_mib, expected_seconds) in [(2, 0), (900, 7)] {
+        for (millis_per_mib, allowed_seconds) in [(2, 0), (900, 10)] {
             let (mut queue, mut other) = (DiskQueue::new(), DiskQueue::new());
             other.load = Arc::clone(&queue.load);
             write_mib(&mut queue, 1, 1);
             take(&mut queue);
             queue.finish_write(1, NOW + Duration::from_millis(millis_per_mib));
             write_mib(&mut queue, 2, 8);
-            assert_eq!(other.load.has_backlog(), expected_seconds > 0);
+            assert_eq!(other.load.has_backlog(), allowed_seconds > 0);
             take(&mut queue);
             write(&mut other, 1, true);
             take(&mut other);
-            assert_eq!(other.expected_write_time().as_secs(), expected_seconds);
+            assert_eq!(other.allowed_write_time().as_secs(), allowed_seconds);
+
+            // The small write ends with the large one, which does not make the disk faster.
+            queue.finish_write(2, NOW + Duration::from_millis(8 * millis_per_mib));
+            other.finish_write(1, NOW);
+            write_mib(&mut queue, 3, 8);
+            take(&mut queue);
+            assert_eq!(queue.allowed_write_time().as_secs(), allowed_seconds);
         }
     }
 

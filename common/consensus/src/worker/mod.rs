@@ -51,9 +51,6 @@ pub const PLACEMENT_HANG_TIMEOUT: Duration = Duration::from_secs(2);
 /// fsyncs, and the job may also wait for another worker's job.
 const MACHINE_TIMEOUT_FACTOR: u32 = 6;
 
-/// A large log write may take this many times as long as its size suggests.
-const BUSY_FACTOR: u32 = 3;
-
 const BACKLOGGED: RaftRefusal =
     RaftRefusal::Busy { reason: "too many Raft log writes are waiting for the disk" };
 
@@ -162,7 +159,7 @@ impl<T> Worker<T> {
     pub fn last_progress(&self, now: Instant) -> Instant {
         let Some(start) = self.writing_since() else { return now };
         let timeout = self.limits.hang_timeout;
-        let allowed = self.disk.expected_write_time().saturating_mul(BUSY_FACTOR);
+        let allowed = self.disk.allowed_write_time();
         let latest = start + allowed.min(timeout * MACHINE_TIMEOUT_FACTOR).saturating_sub(timeout);
         self.disk.load.progress_at().clamp(start, latest)
     }

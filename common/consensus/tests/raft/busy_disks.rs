@@ -1,5 +1,7 @@
 //! Large writes on slow disks: when a disk counts as hung, and what its appends wait for.
 
+use std::time::Duration;
+
 use quorate_consensus::options::RaftOptions;
 
 use crate::full_disks::{started, view};
@@ -17,14 +19,17 @@ fn with_slow_disk(node: u64) -> Runner {
 
 #[test]
 fn a_large_write_is_hung_five_seconds_after_the_last_fsync_or_once_its_size_is_no_excuse() {
-    for (probed_ticks, hung_at) in [(0, 50), (40, 90), (200, 122)] {
+    // The write needs 41 ticks. With quick probes, only the log's file hangs.
+    for (probed_ticks, probe_ms, hung_at) in
+        [(0, 0, 50), (40, 100, 90), (200, 100, 122), (200, 5, 61)]
+    {
         let mut runner = with_slow_disk(2);
         runner.play("propose 2 r1 @900000");
         let found = (1..200).find(|tick| {
             runner.play("tick 1");
             let (worker, now) = (&runner.cluster.workers[&2], runner.cluster.now);
             if *tick <= probed_ticks {
-                worker.disk_load().record_progress(now);
+                worker.disk_load().record_probe(Duration::from_millis(probe_ms), now);
             }
             worker.is_hung(now)
         });

@@ -111,7 +111,7 @@ fn probe_loop(
         let mut measurements = shared.lock();
         measurements.running_since = None;
         if let Ok(latency) = result {
-            load.record_progress(clock::now());
+            load.record_probe(latency, clock::now());
             budget.writes.lock().record_probe(latency);
             metrics.disk_probes.add(1);
             metrics.disk_probe.record(latency);
