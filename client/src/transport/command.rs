@@ -48,17 +48,18 @@ pub(crate) fn context(route: &Route, peer: Peer, mode: RequestMode) -> kvrpcpb::
     }
 }
 
-/// Tells the store how long the caller still waits for a write, which is not logged after that.
+/// Tells the store how long the caller still waits for a request, which does not start after that.
 pub(crate) fn set_timeout(command: &mut RequestCmd, timeout: Duration) {
     macro_rules! set {
         ($($kind:ident),*) => {
-            $(if let RequestCmd::$kind(write) = command
-                && let Some(context) = &mut write.context
+            $(if let RequestCmd::$kind(request) = command
+                && let Some(context) = &mut request.context
             {
                 context.max_execution_duration_ms = (timeout.as_millis() as u64).max(1);
             })*
         };
     }
+    set!(RawGet, RawBatchGet, RawScan, Get, BatchGet, Scan);
     set!(
         RawPut,
         RawBatchPut,

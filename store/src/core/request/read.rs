@@ -156,6 +156,12 @@ impl ReadRequest {
         }
     }
 
+    /// Returns how long the client waits for the response, if the request states it.
+    pub fn timeout(&self) -> Option<Duration> {
+        let millis = self.context.max_execution_duration_ms;
+        (millis > 0).then(|| Duration::from_millis(millis))
+    }
+
     /// Returns the requested region.
     pub fn region(&self) -> RegionId {
         RegionId(self.context.region_id)

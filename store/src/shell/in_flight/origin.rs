@@ -20,7 +20,7 @@ pub(crate) struct CallOrigin {
     pub(crate) caller: Caller,
     /// Whether the client is Quorate's own SDK.
     pub(crate) is_sdk: bool,
-    grpc_timeout: Option<Duration>,
+    pub(crate) grpc_timeout: Option<Duration>,
     name: OnceLock<Arc<str>>,
 }
 

@@ -2,6 +2,7 @@
 //! (from the semaphore that limits concurrent reads) is available.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt;
 use quorate_consensus::api::RaftRefusal;
@@ -58,9 +59,7 @@ impl RequestHandler {
         let handler = Arc::clone(self);
         self.runtime.spawn(async move {
             let reservation = handler.budget.reserve(bytes, &quota, &readers);
-            // Wait for half of the request timeout: a busy error is more informative than a
-            // timeout.
-            match tokio::time::timeout(handler.limits.timeout() / 2, reservation).await {
+            match tokio::time::timeout(handler.max_read_wait(&read, &quota), reservation).await {
                 Ok(Some((reservation, reader))) if !token.is_abandoned() => {
                     handler.spawn_read(reservation, reader, quota, read, token)
                 }
@@ -71,6 +70,16 @@ impl RequestHandler {
                 }
             }
         });
+    }
+
+    /// Returns how long a read may wait for its turn. Under overload, every read that starts has
+    /// waited almost this long, so the rest of its time must suffice for the read and its response.
+    fn max_read_wait(&self, read: &ReadRequest, quota: &ResponseQuota) -> Duration {
+        let grpc_timeout = quota.outbox().and_then(|it| it.origin.grpc_timeout);
+        match read.timeout().into_iter().chain(grpc_timeout).min() {
+            Some(stated) => stated.min(self.limits.timeout()) * 4 / 5,
+            None => self.limits.timeout() / 2,
+        }
     }
 
     fn spawn_read(

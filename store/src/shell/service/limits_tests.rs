@@ -262,6 +262,35 @@ async fn a_long_run_of_scans_yields_to_other_tasks() {
 }
 
 #[tokio::test]
+async fn requests_are_read_while_large_responses_fill_every_message() {
+    let store = TestStore::new(StoreLimitsConfig::default());
+    store.handler.call(put("a", vec![7; 300_000])).await;
+    store.raft.hold();
+    store.revoke_lease(LEFT);
+    let mut client = Client::new(&store);
+    client.send((0..10).map(|id| (id, get("a"))).collect()).await;
+    assert!(client.poll().is_none());
+    store.lead(LEFT);
+    store.raft.take_held().into_iter().for_each(|held| store.raft.finish(held));
+    client.send(vec![(10, get("b"))]).await;
+    assert_eq!(client.next().await.request_ids, [0]);
+    assert_eq!(client.next().await.request_ids, [10, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_waiting_scan_is_refused_before_its_deadline() {
+    let store = TestStore::new(StoreLimitsConfig { concurrent_scans: 1, ..Default::default() });
+    let _running = store.handler.scan_permits.acquire().await.unwrap();
+    let RequestCmd::RawScan(mut hurried) = scan("", 1_000) else { panic!() };
+    hurried.context.as_mut().unwrap().max_execution_duration_ms = 1_000;
+    let mut client = Client::new(&store);
+    client.send(vec![(1, scan("", 1_000)), (2, RequestCmd::RawScan(hurried))]).await;
+    let refusal = tokio::time::timeout(Duration::from_secs(1), client.next()).await.unwrap();
+    assert_eq!(refusal.request_ids, [2]);
+    assert!(format!("{refusal:?}").contains("read threads are busy"), "{refusal:?}");
+}
+
+#[tokio::test]
 async fn small_requests_pass_a_byte_limit_that_large_writes_have_reached() {
     let store = TestStore::new(StoreLimitsConfig { write_bytes: 64 << 10, ..Default::default() });
     let _large_writes = store.handler.budget().take(64 << 10);

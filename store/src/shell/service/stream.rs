@@ -119,6 +119,10 @@ pub(crate) struct BatchStream {
     timer_armed: bool,
     /// Whether the client is to be told that its writes are waiting.
     owes_notice: bool,
+    /// Whether results have filled the last message, so that the next poll reads requests first.
+    /// Otherwise requests and cancellations would grow stale in the transport while results keep
+    /// arriving.
+    is_input_due: bool,
     /// The number and the duration of the scans since the stream last yielded.
     slice: (u32, Duration),
     /// A task that ends once the runtime has polled its sockets and timers. Returning `Pending` once
@@ -152,6 +156,7 @@ impl BatchStream {
             deadline: Box::pin(tokio::time::sleep(Duration::ZERO)),
             timer_armed: false,
             owes_notice: false,
+            is_input_due: false,
             slice: Default::default(),
             yielding: None,
             linger_timer: None,
@@ -469,17 +474,15 @@ impl Stream for BatchStream {
             let Some((request_id, response)) = this.overflow.pop_front() else { break };
             this.put(&mut out, request_id, response);
         }
+        while this.is_input_due && this.begin(&mut out) && this.receive(cx)? {}
+        let had_capacity = out.has_capacity();
         this.resume_completed(cx, &mut out);
+        this.is_input_due = had_capacity && !out.has_capacity();
         this.expire(cx, &mut out);
         loop {
             this.resume_completed(cx, &mut out);
-            if !this.begin(&mut out) {
+            if !this.begin(&mut out) || !this.receive(cx)? {
                 break;
-            }
-            match this.receive(cx) {
-                Ok(true) => {}
-                Ok(false) => break,
-                Err(status) => return Poll::Ready(Some(Err(status))),
             }
         }
         // Arm the timer for the requests that have just started.
