@@ -79,8 +79,9 @@ impl Leader {
             let store_silent_ms = millis(self.stores.silence(peer.store, now));
             let silent_ms =
                 progress.map_or(0, |progress| millis(progress.silent_for)).max(store_silent_ms);
-            let leader_count = self.leaders_of(state, info.region.id, peer.store);
-            let is_avoided = self.is_avoided(state, peer.store);
+            let leader_count = self.leaders_of(info.region.id, peer.store);
+            let is_avoided = self.slow_stores().contains_key(&peer.store)
+                || state.drained_stores().contains(&peer.store);
             let state = store.map(|store| self.stores.state(store, now));
             let leaves = state == Some(StoreState::Leaving);
             let up = leaves || state == Some(StoreState::Up);
@@ -126,19 +127,11 @@ impl Leader {
         }
     }
 
-    fn is_avoided(&self, state: &ClusterState, store: StoreId) -> bool {
-        self.slow_stores().contains_key(&store) || state.drained_stores().contains(&store)
-    }
-
     /// Counts the regions that a store leads or is about to lead. Returns 0 for the target of a
-    /// pending transfer of `region`, so that it remains the preferred target, and the maximum for a
-    /// slow or drained store, so that it is the last choice.
-    fn leaders_of(&self, state: &ClusterState, region: RegionId, store: StoreId) -> usize {
+    /// pending transfer of `region`, so that it remains the preferred target.
+    fn leaders_of(&self, region: RegionId, store: StoreId) -> usize {
         if self.operators.transfers_to(store).any(|other| other == region) {
             return 0;
-        }
-        if self.is_avoided(state, store) {
-            return usize::MAX;
         }
         let leader_count =
             self.stores.last(store).map_or(0, |contact| contact.stats.leaders as usize);

@@ -5,6 +5,7 @@ use quorate_placement::core::replicated::command::{Command, CommandOutcome};
 use quorate_proto::{RegionId, StoreId};
 use quorate_wire::placement_state::HoldLeader;
 
+use super::moves::move_replica;
 use super::{Cluster, FIRST};
 
 impl Cluster {
@@ -107,4 +108,34 @@ fn a_store_gets_no_leaders_back_while_its_disk_is_full() {
     cluster.stores.get_mut(&1).unwrap().uses_reserve = false;
     cluster.run_seconds(10);
     assert_eq!(cluster.leader_counts()[0], 10);
+}
+
+#[test]
+fn a_drain_moves_leaders_to_a_full_store_only_from_another() {
+    let cases: [(&[u64], _); 3] =
+        [(&[2], [0, 10, 21]), (&[2, 3], [11, 10, 10]), (&[1, 2, 3], [0, 16, 15])];
+    for (full, expected) in cases {
+        let mut cluster = balancing();
+        cluster.run_seconds(10);
+        for store in full {
+            cluster.stores.get_mut(store).unwrap().uses_reserve = true;
+        }
+        cluster.run_seconds(3);
+        cluster.drain(1, true).unwrap();
+        cluster.run_seconds(10);
+        assert_eq!(cluster.leader_counts(), expected, "{full:?} are full");
+    }
+}
+
+#[test]
+fn a_moved_replica_hands_its_leadership_to_a_store_that_can_keep_it() {
+    for is_full in [true, false] {
+        let mut cluster = Cluster::settled(4, 3);
+        move_replica(&mut cluster, 1, 4);
+        cluster.stores.get_mut(&2).unwrap().uses_reserve = is_full;
+        cluster.drain(2, !is_full).unwrap();
+        cluster.run_until("r100 remove");
+        let transfer = cluster.executed.iter().find(|step| step.starts_with("r100 leader"));
+        assert_eq!(transfer.unwrap(), "r100 leader s3");
+    }
 }

@@ -69,10 +69,11 @@ fn transfer_leadership(ctx: &LifecycleStep<'_>, leaving: &[PeerId], why: &str) -
     }
     // Prefer members that reach the whole group, because others hand leadership back. Next, prefer
     // those that stay in the cluster; a leaving one leads only until it is removed too.
-    // Then prefer existing voters to incoming ones, which have only just caught up.
-    eligible.sort_by_key(|member| {
-        let is_incoming = member.role != Role::Voter;
-        (member.poorly_connected, member.is_leaving, is_incoming, member.leader_count, member.node)
+    // A misplaced or avoided one would not keep it either. Then prefer existing voters to incoming
+    // ones, which have only just caught up.
+    eligible.sort_by_key(|it| {
+        let objections = (it.poorly_connected, it.is_leaving, it.is_misplaced, it.is_avoided);
+        (objections, it.role != Role::Voter, it.leader_count, it.node)
     });
     match eligible.first() {
         Some(member) => ConfStep::TransferLeader { to: member.node, why: why.to_owned() },

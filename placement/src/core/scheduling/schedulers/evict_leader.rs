@@ -62,6 +62,8 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
         // A leaving store loses the leadership of the sentinel (the empty last region) when that
         // replica is moved, and a stopping store transfers it by itself.
         let moves_sentinel = store.slow.is_some() || store.drained;
+        // A full store hands its leaders to one that has space.
+        let gets_it_back = !store.stats.disk_full && objection(store) < Some(Objection::Leaving);
         for info in view.tree().led_by(*from).filter(|info| moves_sentinel || !info.is_sentinel()) {
             if round.transfers_left(MAX_EVICTIONS) == 0 {
                 break;
@@ -71,8 +73,10 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
             }
             let rank = |id: StoreId| {
                 let target = view.stores.get(&id).filter(|it| it.is_eligible() && !it.silent)?;
-                (info.can_lead_on(id) && objection(target) < objection(store))
-                    .then(|| (objection(target), round.expected_counts.of(id).leaders, id))
+                let is_full = target.stats.disk_full;
+                let is_better = objection(target) < objection(store) && !(is_full && gets_it_back);
+                (info.can_lead_on(id) && is_better)
+                    .then(|| (is_full, objection(target), round.expected_counts.of(id).leaders, id))
             };
             let best = info.region.peers.iter().filter_map(|peer| rank(peer.store)).min();
             let Some((.., to)) = best else {
