@@ -64,6 +64,7 @@ impl Leader {
         });
         view.held_leaders = holds.map(|(region, _)| region).collect();
         view.disputed = self.disputed_regions(state);
+        view.being_split = self.ages.being_split(now_ms).collect();
         view.add_backoffs = self.operators.failed_additions(now_ms);
         view.pinned_learners = self.pinned_learners();
         view.may_move = Self::supports_plans(state);

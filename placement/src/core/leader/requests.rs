@@ -119,6 +119,7 @@ impl Leader {
         let now_ms = self.time_ms(now);
         let (region, goal) = (candidate.region, candidate.goal.clone());
         self.preempt_load_split(region, now_ms);
+        self.ages.record_split_request(region, now_ms);
         let id = self.operators.start(candidate, now_ms)?;
         if let (Some(info), OperatorGoal::Split { keys }) = (self.tree.get(region), goal) {
             self.ages.record_manual_split(info.region.range.clone(), &keys, now_ms);

@@ -287,6 +287,8 @@ pub struct ClusterView {
     pub busy: BTreeSet<RegionId>,
     /// Regions whose leader a user has recently chosen. Balancing leaves them alone.
     pub held_leaders: BTreeSet<RegionId>,
+    /// Regions that a user is splitting, which balancing would delay.
+    pub being_split: BTreeSet<RegionId>,
     /// The regions whose replicas differ without a majority. Only evictions move their leaders.
     pub disputed: BTreeSet<RegionId>,
     /// The (region, store) pairs that are in backoff after a failure to add a replica, with the
@@ -346,6 +348,7 @@ impl ClusterView {
             tree: sources.tree.clone(),
             busy,
             held_leaders: BTreeSet::new(),
+            being_split: BTreeSet::new(),
             disputed: BTreeSet::new(),
             add_backoffs: BTreeMap::new(),
             pinned_learners: BTreeSet::new(),

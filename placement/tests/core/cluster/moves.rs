@@ -2,6 +2,7 @@
 
 use quorate_placement::core::changes::lifecycle::{MemberChange, ReplicaRole};
 use quorate_placement::core::changes::operators::OperatorOutcome;
+use quorate_placement::core::scheduling::split;
 use quorate_proto::NodeId;
 
 use super::stores::label;
@@ -233,4 +234,21 @@ fn no_step_is_sent_before_the_operator_is_replicated() {
     cluster.replicates = true;
     cluster.run_seconds(20);
     assert_eq!(cluster.voters(FIRST), [1, 3, 4]);
+}
+
+#[test]
+fn balancing_lets_a_series_of_requested_splits_go_first() {
+    let mut cluster = Cluster::settled(9, 1);
+    let split_at = |cluster: &mut Cluster, key: &'static str| {
+        let mut planned = split::plan(cluster.leader.tree(), &[key.into()].into()).unwrap();
+        cluster.leader.split(planned.remove(0), cluster.now)
+    };
+    split_at(&mut cluster, "f").unwrap();
+    let left = cluster.regions.get_mut(&FIRST).unwrap().split_off("f", 1_000);
+    cluster.regions.insert(left.region.id, left);
+    cluster.set("schedule.paused", "");
+    cluster.report_all(true);
+    cluster.run_seconds(1);
+    assert!(cluster.executed.iter().any(|it| it.starts_with("r500 add")), "{:?}", cluster.executed);
+    split_at(&mut cluster, "g").unwrap();
 }

@@ -16,6 +16,8 @@ use crate::core::cluster::tree::RegionStatus;
 pub const MANUAL_SPLIT_PROTECTION: Duration = Duration::from_secs(3_600);
 /// Maximum number of remembered manual splits, at keys and in half each. The oldest is evicted.
 pub const MAX_MANUAL_SPLITS: usize = 4_096;
+/// How long a region is kept free for a further manual split.
+const SPLIT_SERIES_MS: u64 = 1_500;
 
 /// The ages of regions, and the recent manual splits.
 #[derive(Debug, Default)]
@@ -29,6 +31,8 @@ pub struct RegionAges {
     split_keys: BTreeMap<Bytes, u64>,
     /// The ranges that were manually split in half, and when, oldest first.
     halved_ranges: VecDeque<(KeyRange, u64)>,
+    /// When a manual split of each region was last requested or awaited.
+    split_requests: BTreeMap<RegionId, u64>,
 }
 
 impl RegionAges {
@@ -64,6 +68,19 @@ impl RegionAges {
     /// Returns the milliseconds since the region last changed; 0 if it has not been reported.
     pub fn age_ms(&self, region: RegionId, now_ms: u64) -> u64 {
         self.since.get(&region).map_or(0, |(.., since_ms)| now_ms.saturating_sub(*since_ms))
+    }
+
+    /// Records that a user waits for a split of `region`.
+    pub fn record_split_request(&mut self, region: RegionId, now_ms: u64) {
+        if self.split_requests.insert(region, now_ms).is_none() {
+            self.split_requests.retain(|_, at_ms| now_ms < *at_ms + SPLIT_SERIES_MS);
+        }
+    }
+
+    /// Returns the regions that a user is splitting. The last part of a split keeps the region's id,
+    /// so each split of an ascending series would otherwise wait for a move of that part.
+    pub fn being_split(&self, now_ms: u64) -> impl Iterator<Item = RegionId> {
+        self.split_requests.iter().filter(move |it| now_ms < it.1 + SPLIT_SERIES_MS).map(|it| *it.0)
     }
 
     /// Records a manual split of `range` at `keys`, or in half if there are none.

@@ -171,7 +171,8 @@ impl CandidateSearch {
         if let Err(obstacle) = &found {
             let replicas = view.tree().store(from).map_or(&[][..], |source| &source.replicas);
             self.scanned += replicas.len();
-            let has_busy_region = view.busy.iter().any(|id| replicas.binary_search(id).is_ok());
+            let has_busy_region =
+                view.busy.union(&view.being_split).any(|id| replicas.binary_search(id).is_ok());
             let expiry = if has_busy_region { self.now } else { self.now + CACHE_TTL };
             self.failed.insert(search_key, (expiry, obstacle.clone()));
         }
@@ -211,6 +212,7 @@ fn scan<'a>(
             || view.pinned_learners.contains(&(info.region.id, from))
             || !sizes.contains(&info.stats.bytes)
             || !round.is_idle(info)
+            || view.being_split.contains(&info.region.id)
             || !round.may_leave(info, from)
             || (heeds_load
                 && !round.keeps_load_balanced(info, (from, to), RegionEstimate::replica_cost))
