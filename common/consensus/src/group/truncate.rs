@@ -74,6 +74,12 @@ impl<T> RaftGroup<T> {
         self.is_log_damaged = true;
     }
 
+    fn is_too_long(&self, context: &GroupContext<'_>) -> bool {
+        let (options, log) = (context.options, self.raw_node.store());
+        let span = log.applied_index().saturating_sub(log.truncated_index());
+        span > options.max_log_entries || log.bytes() > options.max_log_bytes
+    }
+
     fn avoids_snapshots(&self) -> bool {
         self.view.is_irreplaceable() && self.log_bytes() <= IRREPLACEABLE_LOG_BYTES
     }
@@ -140,7 +146,10 @@ impl<T> RaftGroup<T> {
     /// the CPU's cache.
     pub(super) fn evict_entries(&mut self, context: &GroupContext<'_>) {
         if self.raw_node.store().holds_applied_entries() {
-            let index = if self.is_leader() { self.lowest_retained(context) } else { u64::MAX };
+            // A log that has outgrown its limits is retained only on disk.
+            let keeps =
+                self.is_leader() && !(self.view.is_irreplaceable() && self.is_too_long(context));
+            let index = if keeps { self.lowest_retained(context) } else { u64::MAX };
             self.raw_node.mut_store().shrink_tail(index);
         }
     }
@@ -185,15 +194,14 @@ impl<T> RaftGroup<T> {
 
     /// Returns the index to truncate to, if no member needs the entries up to `unneeded`.
     fn truncation_index(&self, unneeded: u64, context: &GroupContext<'_>) -> Option<u64> {
-        let (options, log) = (context.options, self.raw_node.store());
+        let log = self.raw_node.store();
         let (applied, truncated) = (log.applied_index(), log.truncated_index());
         let span = applied.saturating_sub(truncated);
         // A follower may have less space than its leader.
         let lacks_space = !self.is_leader()
             && log.applied_bytes_after(truncated) > context.log_share.retained_bytes();
         let mut to = unneeded.min(applied);
-        let is_too_long = span > options.max_log_entries || log.bytes() > options.max_log_bytes;
-        if (is_too_long && !self.avoids_snapshots()) || lacks_space {
+        if (self.is_too_long(context) && !self.avoids_snapshots()) || lacks_space {
             let half = truncated + span.div_ceil(2);
             // The log is over its limit, so truncate half of the applied entries, but not past a
             // snapshot in flight. Ignore a snapshot at or before the log's start: the entries after
