@@ -364,6 +364,14 @@ impl RegionTree {
     pub fn former(&self, id: RegionId) -> Option<&Arc<RegionStatus>> {
         self.former.get(&id)
     }
+    /// Iterates over the former regions that had keys in `range` which no known region has now.
+    pub fn former_in_holes<'a>(
+        &'a self,
+        range: &'a KeyRange,
+    ) -> impl Iterator<Item = &'a Arc<RegionStatus>> {
+        let all = (!self.covers(range)).then(|| self.former.values()).into_iter().flatten();
+        all.filter(move |it| it.region.range.overlaps(range) && !self.covers(&it.region.range))
+    }
     /// Evicts the former region with the lowest id if there are too many, and returns its id.
     pub fn evict_oldest_former(&mut self) -> Option<RegionId> {
         let surplus = self.former.len() > MAX_FORMER;

@@ -25,10 +25,12 @@ impl Leader {
         state.is_disputed(range) || self.alerts.keys().any(|keys| keys.overlaps(range))
     }
 
-    /// Returns the regions that have disputed keys.
+    /// Returns the regions that have disputed keys, including the parent of a partly reported split.
     pub fn disputed_regions(&self, state: &ClusterState) -> BTreeSet<RegionId> {
         let all = state.disputed_keys().iter().chain(self.alerts.keys());
-        all.flat_map(|keys| self.tree.overlapping(keys)).map(|info| info.region.id).collect()
+        all.flat_map(|keys| self.tree.overlapping(keys).chain(self.tree.former_in_holes(keys)))
+            .map(|info| info.region.id)
+            .collect()
     }
 
     /// Returns whether a goal could cost a disputed region a replica that still exists, or would

@@ -173,3 +173,15 @@ fn only_an_open_alert_of_a_region_holds_it() {
     }
     assert!(cluster.held_after_failover().is_empty());
 }
+
+#[test]
+fn a_region_stays_disputed_while_only_its_child_is_reported() {
+    let mut cluster = Cluster::settled(3, 1);
+    cluster.dispute("", "z", true);
+    let child = cluster.regions.get_mut(&FIRST).unwrap().split_off("f", 9);
+    cluster.regions.insert(child.region.id, child);
+    cluster.report(1, &[RegionId(500)], false, Vec::new());
+    assert!(cluster.leader.tree().get(FIRST).is_none());
+    let disputed = cluster.leader.disputed_regions(&cluster.machine.state);
+    assert_eq!(Vec::from_iter(disputed), [FIRST, RegionId(500)]);
+}
