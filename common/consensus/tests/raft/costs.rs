@@ -5,6 +5,7 @@ use quorate_consensus::api::RaftEvent;
 use quorate_proto::RegionId;
 
 use crate::cluster::Work;
+use crate::full_disks::view;
 use crate::host::framed;
 use crate::script::Runner;
 
@@ -159,5 +160,21 @@ fn an_applied_and_replicated_entry_leaves_memory() {
     assert_eq!(applied_commands(&runner, 1), 1);
     assert!(!command.is_unique(), "the leader still has to send it to node 3");
     runner.play("heal; tick 2");
+    assert!(command.is_unique());
+}
+
+#[test]
+fn a_log_that_is_retained_beyond_its_limits_leaves_memory() {
+    let mut runner = Runner::new();
+    runner.play("option max_log_entries=4; create r1 1,2,3; tick 60; stop 3; tick 10");
+    (1..=2).for_each(|node| view(&runner, node).set_irreplaceable(true));
+    let (leader, command) = (view(&runner, 1).leader().unwrap().0, framed("a"));
+    for token in 1..=6 {
+        let (group, command) = (RegionId(1), command.clone());
+        let event = RaftEvent::Propose { group, command, token, suspends_lease: false };
+        runner.cluster.step(leader, event);
+        runner.play("tick 2");
+    }
+    assert_eq!(runner.cluster.hosts[&leader].log_extent(1).2, 7, "including the leader's no-op");
     assert!(command.is_unique());
 }

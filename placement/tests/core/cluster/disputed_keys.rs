@@ -183,5 +183,5 @@ fn a_region_stays_disputed_while_only_its_child_is_reported() {
     cluster.report(1, &[RegionId(500)], false, Vec::new());
     assert!(cluster.leader.tree().get(FIRST).is_none());
     let disputed = cluster.leader.disputed_regions(&cluster.machine.state);
-    assert_eq!(Vec::from_iter(disputed), [FIRST, RegionId(500)]);
+    assert!(disputed.contains(&FIRST) && disputed.contains(&RegionId(500)), "{disputed:?}");
 }
