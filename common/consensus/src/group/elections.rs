@@ -168,17 +168,22 @@ impl<T> RaftGroup<T> {
 
     /// Restarts the transfer to `transferee` if it has just timed out on slow disks. Its target must
     /// fsync the log and then its vote, and would lose if this peer accepted proposals meanwhile. So
-    /// each tick that this peer's own fsyncs take extends the transfer by two. A target that has
-    /// failed to catch up in that time holds up proposals for so long only once.
+    /// each tick that this peer's own fsyncs take extends the transfer by two. Once the target has
+    /// caught up, so does each other tick that this took, because its disk may be the slower one. A
+    /// target that has failed to catch up holds up proposals for so long only once.
     fn extend_transfer(&mut self, transferee: Option<u64>, context: &GroupContext<'_>) {
         let (timeout, is_writing) = (self.election_timeout.base, self.is_writing());
         let is_reachable = |to: u64| self.node_of(to).is_some_and(|it| !context.nodes.is_down(it));
         let (is_leader, is_reachable) = (self.is_leader(), transferee.is_some_and(is_reachable));
         let Some(leader) = self.leader_state.as_mut().filter(|_| is_leader) else { return };
-        let extra = &mut leader.extra_transfer_ticks;
-        let Some(to) = transferee else { return *extra = 0 };
-        *extra = (*extra + 2 * usize::from(is_writing)).min(MAX_TRANSFER_EXTENSIONS * timeout);
+        let (extra, catch_up) = (&mut leader.extra_transfer_ticks, &mut leader.catch_up_ticks);
+        let Some(to) = transferee else { return (*extra, *catch_up) = (0, 0) };
         let raft = &self.raw_node.raft;
+        let has_log = raft.prs().get(to).is_some_and(|it| it.matched == raft.raft_log.last_index());
+        *catch_up += usize::from(!has_log && !is_writing);
+        let slow_ticks =
+            usize::from(is_writing) + if has_log { std::mem::take(catch_up) } else { 0 };
+        *extra = (*extra + 2 * slow_ticks).min(MAX_TRANSFER_EXTENSIONS * timeout);
         if raft.lead_transferee.is_some() {
             return;
         }

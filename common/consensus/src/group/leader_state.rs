@@ -23,6 +23,8 @@ pub(super) struct LeaderState {
     pub(super) next_handover: (u64, Instant),
     /// Ticks by which the running transfer may outlast an election timeout, because disks are slow.
     pub(super) extra_transfer_ticks: usize,
+    /// Ticks for which the running transfer has waited only for its target to catch up.
+    pub(super) catch_up_ticks: usize,
 }
 
 /// What a leader knows of another member, beyond raft-rs's `Progress`.
