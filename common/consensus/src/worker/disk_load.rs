@@ -70,18 +70,28 @@ impl DiskLoad {
 
     /// Returns true if the disk is behind, or if appends still wait because it was.
     pub fn has_backlog(&self) -> bool {
-        self.is_behind(0) || !self.is_next(self.issued_tickets.load(Relaxed))
+        self.is_behind(0) || self.has_waiting_appends()
+    }
+
+    fn has_waiting_appends(&self) -> bool {
+        !self.is_next(self.issued_tickets.load(Relaxed))
+    }
+
+    /// Returns the backlog at which the disk is behind. Waiting appends get half of [`BEHIND`],
+    /// because applying them takes as long again.
+    fn max_backlog(&self) -> Duration {
+        if self.has_waiting_appends() { BEHIND / 2 } else { BEHIND }
     }
 
     /// Returns true if the disk is [behind](BEHIND), counting `more_bytes` too.
     pub(super) fn is_behind(&self, more_bytes: usize) -> bool {
         let bytes = self.unsynced_bytes() + self.queued_bytes.load(Relaxed) + more_bytes as u64;
-        self.time_for(bytes) >= BEHIND
+        self.time_for(bytes) >= self.max_backlog()
     }
 
     /// Returns true if the disk stays behind until the next fsync.
     pub(super) fn needs_sync(&self) -> bool {
-        self.time_for(self.unsynced_bytes()) >= BEHIND
+        self.time_for(self.unsynced_bytes()) >= self.max_backlog()
     }
 
     pub(super) fn take_ticket(&self) -> u64 {
@@ -130,7 +140,8 @@ impl DiskLoad {
         self.written_bytes.load(Relaxed).saturating_sub(self.synced_bytes.load(Relaxed))
     }
 
-    fn time_for(&self, bytes: u64) -> Duration {
+    /// Returns the time that `bytes` take at the average bandwidth.
+    pub(super) fn time_for(&self, bytes: u64) -> Duration {
         transfer_time(bytes, self.nanos_per_kib.load(Relaxed))
     }
 

@@ -13,12 +13,14 @@ use std::time::Duration;
 use quorate_engine::WriteBatch;
 
 use super::disk_job::{DiskJob, Lane};
-use super::disk_load::{DiskLoad, LoadMark};
+use super::disk_load::{BEHIND, DiskLoad, LoadMark};
 use crate::api::{ApplyTask, PersistTask};
 use crate::time::Instant;
 
 /// A write of this many bytes is not postponed, because its size dominates its cost.
 const LARGE_WRITE_BYTES: usize = 64 << 10;
+/// An entry that yields to log writes does so for at most this many times its own write time.
+const YIELD_FACTOR: u32 = 2;
 
 /// A queued job of the state machine. These run one at a time, concurrently with log writes.
 struct MachineJob<T> {
@@ -36,6 +38,8 @@ pub(super) struct DiskQueue<T> {
     /// Whether `next_write` was postponed.
     is_postponed: bool,
     machine_jobs: VecDeque<MachineJob<T>>,
+    /// The applies that yield to log writes, and until when.
+    yielding: VecDeque<(ApplyTask<T>, Instant)>,
     /// The numbers of the last queued and the last durable write.
     last_write: u64,
     written: u64,
@@ -59,6 +63,7 @@ impl<T> DiskQueue<T> {
             next_write: None,
             is_postponed: false,
             machine_jobs: VecDeque::new(),
+            yielding: VecDeque::new(),
             last_write: 0,
             written: 0,
             log_busy_since: None,
@@ -107,15 +112,45 @@ impl<T> DiskQueue<T> {
         self.machine_jobs.push_back(MachineJob { job, after_write: 0, has_waiting_clients });
     }
 
+    /// Queues entries that no client waits for. One that alone puts the disk behind yields to the
+    /// disk's backlog, because the next fsync would have to write it before the appends that
+    /// leaders are waiting for.
+    pub(super) fn push_unawaited_apply(&mut self, mut tasks: Vec<ApplyTask<T>>, now: Instant) {
+        let write_time = |task: &ApplyTask<T>| {
+            let largest = task.entries.iter().map(|entry| entry.data.len()).max();
+            self.load.time_for(largest.unwrap_or(0) as u64)
+        };
+        for task in tasks.extract_if(.., |task| write_time(task) >= BEHIND) {
+            let until = now + write_time(&task) * YIELD_FACTOR;
+            self.yielding.push_back((task, until));
+        }
+        self.push_apply(tasks, false);
+    }
+
+    /// Queues the oldest yielding apply once the disk has time for it, or it has waited long enough.
+    fn end_yield(&mut self, now: Instant) {
+        let Some((_, until)) = self.yielding.front() else { return };
+        let is_lane_idle = self.machine_busy_since.is_none() && self.machine_jobs.is_empty();
+        if now >= *until || (is_lane_idle && !self.load.has_backlog()) {
+            let tasks = Vec::from_iter(self.yielding.pop_front().map(|(task, _)| task));
+            self.push_apply(tasks, false);
+        }
+    }
+
     /// Queues a job of the state machine that does not depend on the log.
     pub(super) fn push(&mut self, job: DiskJob<T>) {
-        self.machine_jobs.push_back(MachineJob { job, after_write: 0, has_waiting_clients: false });
+        self.push_after_applies(job, 0);
     }
 
     /// Queues a job of the state machine that rewrites Raft records. It starts after all earlier
     /// log writes are durable, so that none of them can overwrite its result.
     pub(super) fn push_after_writes(&mut self, job: DiskJob<T>) {
-        let after_write = self.last_write;
+        self.push_after_applies(job, self.last_write);
+    }
+
+    fn push_after_applies(&mut self, job: DiskJob<T>, after_write: u64) {
+        let yielding = self.yielding.drain(..).map(|(task, _)| task).collect();
+        self.push_apply(yielding, false);
         self.machine_jobs.push_back(MachineJob { job, after_write, has_waiting_clients: false });
     }
 
@@ -148,6 +183,7 @@ impl<T> DiskQueue<T> {
     /// Starts the most urgent job that may run now: one that clients are waiting for, then the log
     /// write, then any other.
     pub(super) fn take(&mut self, now: Instant) -> Option<DiskJob<T>> {
+        self.end_yield(now);
         if self.may_start_write()
             && let Some((persist, truncated)) = self.next_write.take().or_else(|| self.bare_sync())
         {
@@ -217,6 +253,7 @@ impl<T> DiskQueue<T> {
         self.written == self.last_write
             && self.log_busy_since.is_none()
             && self.machine_jobs.is_empty()
+            && self.yielding.is_empty()
             && self.machine_busy_since.is_none()
     }
 }

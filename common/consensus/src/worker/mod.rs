@@ -276,7 +276,7 @@ impl<T> Worker<T> {
                 if let Some(error) = self.multi_raft.take_failure() {
                     return Err(error);
                 }
-                turn::queue_effects(effects, &mut self.steps, &mut self.disk);
+                turn::queue_effects(effects, &mut self.steps, &mut self.disk, now);
             }
             TurnStep::Send(messages) => environment.send(messages),
             TurnStep::Reply(replies) => {

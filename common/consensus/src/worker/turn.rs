@@ -42,6 +42,7 @@ pub(super) fn queue_effects<T>(
     effects: Effects<T>,
     steps: &mut VecDeque<TurnStep<T>>,
     disk: &mut DiskQueue<T>,
+    now: Instant,
 ) {
     // Destructure exhaustively, so that a new effect must be given a position.
     let Effects {
@@ -68,7 +69,7 @@ pub(super) fn queue_effects<T>(
         |task: &ApplyTask<T>| task.entries.iter().any(|it| !it.tokens.is_empty());
     let (awaited, rest): (Vec<_>, Vec<_>) = apply.into_iter().partition(has_waiting_clients);
     disk.push_apply(awaited, true);
-    disk.push_apply(rest, false);
+    disk.push_unawaited_apply(rest, now);
     if let Some(persist) = persist {
         disk.push_write(persist, truncated);
     }

@@ -51,6 +51,20 @@ fn deferred_appends_are_logged_one_at_a_time_without_being_sent_again() {
 }
 
 #[test]
+fn a_follower_applies_a_large_entry_after_the_waiting_appends_but_not_much_later() {
+    // Each entry needs 20 ticks.
+    for end in ["flow 3", "tick 41"] {
+        let mut runner = with_slow_disk(3);
+        let before = view(&runner, 3).applied();
+        runner.play("propose 2 r1 @515000; propose 2 r1 @515000; persist 3; tick 2");
+        assert!(view(&runner, 3).committed() > before);
+        assert_eq!(view(&runner, 3).applied(), before, "the second entry is not durable yet");
+        runner.play(end);
+        assert!(view(&runner, 3).applied() > before, "{end}");
+    }
+}
+
+#[test]
 fn the_deferred_appends_of_a_dead_leader_do_not_delay_the_election() {
     let ticks = [1, 3].map(|entries| {
         let mut runner = with_slow_disk(3);
@@ -90,4 +104,13 @@ fn followers_do_not_count_as_stalled_while_the_leaders_disk_has_a_backlog() {
     let mut runner = with_slow_disk(2);
     runner.play("propose 2 r1 @300000; tick 45");
     assert!(view(&runner, 2).replication().is_none());
+}
+
+#[test]
+fn a_transfer_waits_for_the_vote_of_a_target_that_was_slow_to_catch_up() {
+    let mut runner = started();
+    runner.play("stall 3; propose 2 r1 a; transfer 2 r1 to 3; tick 4; persist 3");
+    // The target now fsyncs its vote. It would lose if this proposal were logged meanwhile.
+    runner.play("tick 4; propose 2 r1 b; flow 3");
+    assert!(view(&runner, 3).is_leader());
 }
