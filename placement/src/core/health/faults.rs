@@ -75,6 +75,8 @@ pub struct FaultHistory {
     disturbed: BTreeSet<(StoreId, StoreId)>,
     /// When each store last reported that it is saturated, if that was within [`AFTERMATH`].
     saturated: BTreeMap<StoreId, Instant>,
+    /// The last scan during an overload.
+    overloaded_at: Instant,
     /// Operators that ended up to this placement time have been examined.
     pub(crate) examined_until_ms: Option<u64>,
 }
@@ -149,18 +151,22 @@ impl FaultHistory {
     }
 
     /// Returns the stores that may be catching up, which loads their disks: for as long as their
-    /// outage has lasted, and then while they stay far behind. Call it after each scan.
+    /// outage has lasted, and then while they stay far behind. An overload leaves a disk no time to
+    /// catch up, so that period restarts at its end. Call it after each scan.
     pub fn track_catching_up(
         &mut self,
         is_behind: impl Fn(StoreId) -> bool,
         now: Instant,
     ) -> Vec<StoreId> {
+        if self.is_overloaded() {
+            self.overloaded_at = now;
+        }
         let mut catching_up = Vec::new();
         for (id, faults) in &mut self.stores {
             let Some((began, ended)) = faults.outage_began.zip(faults.absent_at) else { continue };
             if now.since(ended) < WINDOW
                 && is_within(faults.behind_at, SAME_INCIDENT, now)
-                && (now.since(ended) < ended.since(began) || is_behind(*id))
+                && (now.since(ended.max(self.overloaded_at)) < ended.since(began) || is_behind(*id))
             {
                 faults.behind_at = Some(now);
                 catching_up.push(*id);

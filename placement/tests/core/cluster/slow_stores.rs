@@ -241,6 +241,21 @@ fn a_returning_store_has_as_long_as_its_outage_to_catch_up() {
 }
 
 #[test]
+fn a_store_that_returns_during_an_overload_catches_up_after_it() {
+    let mut probed = ProbedCluster::new(3);
+    probed.cluster.stores.get_mut(&1).unwrap().dead = true;
+    probed.run(20, first_disk_latency(1));
+    probed.cluster.stores.get_mut(&1).unwrap().dead = false;
+    probed.cluster.stores.get_mut(&2).unwrap().saturated = true;
+    probed.run(30, |store, _| if store == 1 { 800 } else { 200 });
+    probed.cluster.stores.get_mut(&2).unwrap().saturated = false;
+    probed.run(20, first_disk_latency(800));
+    assert_eq!(probed.events(), [""; 0]);
+    probed.run(25, first_disk_latency(800));
+    assert_eq!(probed.slow(), [1]);
+}
+
+#[test]
 fn a_silent_store_does_not_count_as_fast() {
     let mut probed = ProbedCluster::new(3);
     probed.cluster.stores.get_mut(&3).unwrap().dead = true;
