@@ -85,3 +85,25 @@ proptest! {
         prop_assert_eq!(with_last == without_last, contribution == Isolation::default());
     }
 }
+
+#[test]
+fn a_voter_without_a_zone_cedes_a_majority_that_it_could_prevent() {
+    // One character per store: the target, then the other voters. `?` has no labels.
+    for (zones, cedes) in [
+        ("aab", true),
+        ("aa?", true),
+        ("baa", true),
+        ("cab", false),
+        ("aaa", false),
+        ("a??", false),
+    ] {
+        let store = |(host, zone): (usize, char)| match zone {
+            '?' => labels(&[]),
+            _ => labels(&[("zone", &zone.to_string()), ("host", &host.to_string())]),
+        };
+        let stores = Vec::from_iter(zones.chars().enumerate().map(store));
+        let places = locations(&Levels::default(), &stores);
+        let level = Location::default().cedes_majority(&places[0], places[1..].iter().copied());
+        assert_eq!(level, cedes.then_some(0), "{zones}");
+    }
+}

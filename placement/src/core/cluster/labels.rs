@@ -98,18 +98,27 @@ impl Location {
         pairs.enumerate().find(|(_, (a, b))| **a != 0 && **b != 0 && a != b).map(|(at, _)| at)
     }
 
-    /// Returns the level at which this location has no label, if moving its voter to `to` would give
-    /// one failure domain of that level a majority. `others` are the group's other voters.
+    /// Returns the level at which this location has no label, if a voter on `to` instead of here
+    /// would give one failure domain of that level a majority, or leave one with another domain.
+    /// `others` are the group's other voters.
     ///
-    /// Such a move raises the [`Isolation`], but gains nothing wherever this location really is.
+    /// Such a move may raise the [`Isolation`], but this location may really be a domain of its own,
+    /// and is then needed to end that majority.
     pub fn cedes_majority(
         &self,
         to: &Location,
         others: impl Iterator<Item = Location> + Clone,
     ) -> Option<usize> {
-        let level = others.clone().filter_map(|other| to.separated_at(&other)).min()?;
-        let beside = others.clone().filter(|other| other.0[level] == to.0[level]);
-        (self.0[level] == 0 && beside.count() * 2 == others.count()).then_some(level)
+        let level =
+            (0..MAX_LEVELS).find(|&at| self.0[at] != to.0[at]).filter(|&at| self.0[at] == 0)?;
+        let is_beside = |one: &Location, other: &Location| one.0[..=level] == other.0[..=level];
+        let half = others.clone().count().div_ceil(2);
+        let cedes = |domain: Location| {
+            let voters = others.clone().filter(|other| is_beside(other, &domain)).count();
+            domain.0[level] != 0
+                && if is_beside(to, &domain) { voters == half } else { voters > half }
+        };
+        others.clone().any(cedes).then_some(level)
     }
 }
 

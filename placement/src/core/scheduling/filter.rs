@@ -275,12 +275,25 @@ pub fn filter_isolation(
 ) -> Option<FilterReason> {
     let current = isolation_on(view, info, from, role, None);
     let after = isolation_on(view, info, to, role, Some(from));
-    if after <= current || role != RuleRole::Voters {
+    if after < current || role != RuleRole::Voters {
         return isolation_loss(view, &after, &current);
     }
-    let others = info.region.peers.iter().filter(|it| role_of(it) == role && it.store != from);
+    majority_loss(view, info, from, from, to)
+}
+
+/// Returns a reason if the voter on `from` would [cede a majority](Location::cedes_majority) by
+/// being on `to` instead of `unlabelled`.
+pub(crate) fn majority_loss(
+    view: &ClusterView,
+    info: &RegionStatus,
+    from: StoreId,
+    unlabelled: StoreId,
+    to: StoreId,
+) -> Option<FilterReason> {
+    let peers = info.region.peers.iter();
+    let others = peers.filter(|it| role_of(it) == RuleRole::Voters && it.store != from);
     let others = others.map(|peer| view.location(peer.store));
-    let level = view.location(from).cedes_majority(&view.location(to), others)?;
+    let level = view.location(unlabelled).cedes_majority(&view.location(to), others)?;
     Some(loss_at(view, level))
 }
 

@@ -3,11 +3,13 @@
 //! The voters go to the named store, and wait if it is only busy. They fall back to the best other
 //! store if the named one cannot take them: it already has a replica, the rules exclude it, its
 //! disk is full, it is not up, or the replicas would be spread over failure domains less well than
-//! they could be.
+//! they could be. A named store without a label is used if the other would give a domain a majority.
 
 use quorate_proto::StoreId;
 
-use super::filter::{FilterReason, filter_store, isolation_loss, isolation_on, select_target};
+use super::filter::{
+    FilterReason, filter_store, isolation_loss, isolation_on, majority_loss, select_target,
+};
 use super::view::ClusterView;
 use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::stores::PersistedStoreState;
@@ -64,6 +66,7 @@ fn check_requested_target(
         return Err(obstacle);
     }
     let isolation_at = |store| isolation_on(view, info, store, ROLE, Some(from));
+    let best = best.filter(|best| majority_loss(view, info, from, requested, **best).is_none());
     match best.and_then(|best| isolation_loss(view, &isolation_at(requested), &isolation_at(*best)))
     {
         Some(worse) => Err(worse),

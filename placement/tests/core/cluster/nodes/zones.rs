@@ -1,6 +1,6 @@
 //! Whether a cluster of nodes survives the loss of a zone.
 
-use quorate_proto::Role;
+use quorate_proto::{Role, StoreId};
 use quorate_wire::placement::ZoneTolerance;
 use quorate_wire::placement::zone_risk::Cause;
 use quorate_wire::placement::zone_tolerance::Obstacle;
@@ -59,6 +59,30 @@ fn a_node_without_a_zone_is_not_emptied_into_a_majority() {
         nodes.run_seconds(120);
         assert_eq!(nodes.zones().risks, []);
     }
+}
+
+#[test]
+fn a_new_zone_relieves_the_majority_before_a_node_without_a_zone() {
+    let (mut nodes, _) = Nodes::zoned(&["a", ""]);
+    nodes.add(7, "b");
+    nodes.run_seconds(120);
+    nodes.assert_risk(Cause::Unlabelled, "");
+}
+
+#[test]
+fn a_named_replacement_without_a_zone_is_preferred_to_a_majority() {
+    let (mut nodes, stores) = Nodes::zoned(&["a", "b", "c", ""]);
+    nodes.lose(stores[2]);
+    nodes.run_seconds(30);
+    let Cluster { leader, machine, now, .. } = &mut nodes.cluster;
+    let [old, new] = [stores[2], stores[3]].map(StoreId);
+    let replacement = leader.replace_store(&machine.state, old, new, *now).unwrap();
+    assert_eq!(replacement.ineligible_regions, []);
+    machine.apply(replacement.command);
+    nodes.run_seconds(240);
+    assert!(nodes.has_left(stores[2]));
+    let risks = nodes.zones().risks;
+    assert!(risks.iter().all(|it| it.cause() != Cause::Majority || it.regions == 0), "{risks:?}");
 }
 
 #[test]
