@@ -15,7 +15,7 @@ use quorate_store::core::state::placement_time::PlacementTime;
 use quorate_store::core::{ApplyResponse, SplitOptions};
 use quorate_wire::placement::{StoreOrders, StoreReport};
 
-use super::world::{World, peer, peer_progress, region};
+use super::world::{World, child, peer, peer_progress, region};
 
 /// A store and its agent, under a clock that the test controls.
 pub(crate) struct Script {
@@ -409,4 +409,21 @@ fn a_replica_is_irreplaceable_from_a_restart_until_placement_says_otherwise() {
         script.step(AgentEvent::Orders(orders));
         assert_eq!([1, 2].map(|id| script.world.local(id).view().is_irreplaceable()), expected);
     }
+}
+
+#[test]
+fn the_parts_of_a_disputed_region_are_irreplaceable_before_placement_knows_them() {
+    let mut script = Script::connected();
+    let orders = |time_ms, disputed_region_ids| {
+        AgentEvent::Orders(StoreOrders { time_ms, disputed_region_ids, ..Default::default() })
+    };
+    let marks =
+        |script: &Script| [1, 3, 4].map(|id| script.world.local(id).view().is_irreplaceable());
+    script.step(orders(5, vec![1]));
+    script.world.split(1, vec![child(3, "g")]);
+    script.world.split(2, vec![child(4, "t")]);
+    script.step(orders(6, vec![1]));
+    assert_eq!(marks(&script), [true, true, false]);
+    script.step(orders(7, vec![]));
+    assert_eq!(marks(&script), [false; 3]);
 }

@@ -57,8 +57,14 @@ impl Replicas {
 }
 
 impl Agent {
-    /// Has Raft retain a longer log in exactly the regions whose replicas differ without a majority.
+    /// Has Raft retain a longer log in the regions whose replicas differ without a majority.
+    ///
+    /// A split passes that on to regions that placement may not know yet. If it never names them,
+    /// they keep it until all disputes have ended.
     pub(super) fn mark_disputed(&mut self, disputed: BTreeSet<RegionId>) {
+        if disputed.is_empty() && !self.disputed.is_empty() {
+            self.directory.hosted().iter().for_each(|local| local.view().set_irreplaceable(false));
+        }
         for local in self.disputed.union(&disputed).filter_map(|id| self.directory.get(*id)) {
             local.view().set_irreplaceable(disputed.contains(&local.id()));
         }

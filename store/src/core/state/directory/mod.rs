@@ -279,6 +279,7 @@ impl RegionDirectory {
                     local
                 }
             };
+            local.view().set_irreplaceable(parent.view().is_irreplaceable());
             local.stats().set_estimate(share);
             index.insert(&local, &region);
             created.push(local);
