@@ -465,6 +465,21 @@ async fn a_logged_key_that_is_too_long_for_the_prefix_is_explained() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_time_that_a_restore_prints_is_accepted() {
+    let repository = tempfile::tempdir().unwrap();
+    let (cluster, client) = start(1, &repository).await;
+    let stream = Stream::start(&cluster, STREAM);
+    caught_up(&cluster, &client).await;
+    client.put("key", "value").await.unwrap();
+    caught_up(&cluster, &client).await;
+    stream.stop();
+
+    let latest = json(backup(&cluster, "restore repo --at latest --into-prefix first/"));
+    let at = latest["at"].as_str().unwrap();
+    backup(&cluster, &format!("restore repo --at {at} --into-prefix second/")).with_code(0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restore_warns_if_the_newest_backup_is_of_another_cluster() {
     let repository = tempfile::tempdir().unwrap();
     let (old, client) = start(1, &repository).await;

@@ -3,7 +3,7 @@
 use std::str::FromStr;
 use std::time::Instant;
 
-use quorate_backup::change_log::show_time;
+use quorate_backup::change_log::{show_end, show_time};
 use quorate_backup::require_version;
 use quorate_backup::restore::{ReplayedLog, RestoreJob, RestoreOptions, RestoredBackup};
 use quorate_backup::restore_point::RestorePoint;
@@ -97,6 +97,7 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
     let client = args.connection.client_with(options).await?;
     require_version(&client, Feature::RolesAndRestore).await?;
     let client = client.with_deadline(args.connection.given_timeout().unwrap_or(STEP_TIMEOUT));
+    let show_at = if matches!(args.at, Some(RestoreTime::Latest)) { show_end } else { show_time };
     let at = match args.at {
         Some(time) => Some(time.resolve(&client).await?),
         None => None,
@@ -136,11 +137,11 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
         sentence += &format!(
             ", and replayed {} up to {} from {}",
             output::plural(changes, "change"),
-            show_time(at),
+            show_at(at),
             output::plural(segments, "log segment")
         );
         fields.extend([
-            ("at", json!(show_time(at))),
+            ("at", json!(show_at(at))),
             ("timestamp", json!(at.to_string())),
             ("replayed_segments", json!(segments)),
             ("replayed_changes", json!(changes)),
