@@ -86,8 +86,8 @@ pub async fn init(args: &InitArgs) -> CliResult {
     let result = timeout(args.connection.timeout(), attempts).await;
     result.unwrap_or_else(|_| {
         let message = format!(
-            "{address} serves no cluster yet: {last_error}; see the node's log. It is safe to \
-             repeat this command"
+            "{address} serves no cluster yet: {last_error}; check that this is the node's \
+             advertised address, and see its log. It is safe to repeat this command"
         );
         Err(match is_unanswered || outcome == Some(FOUNDED) {
             true => CliFailure::undetermined(message),

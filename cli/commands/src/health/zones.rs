@@ -52,7 +52,9 @@ pub(super) fn warnings(report: &ClusterReport) -> Vec<String> {
 /// Returns the steps after which a cluster whose stores all work survives the loss of a zone.
 pub(super) fn remedies(report: &ClusterReport) -> Vec<Advice> {
     let steps = tolerance(report).map(|zones| steps(report, zones)).unwrap_or_default();
-    steps.into_iter().map(|step| step.when("to survive the loss of a zone")).collect()
+    let later = if survives(report) == Some(true) { " after future moves too" } else { "" };
+    let condition = format!("to survive the loss of a zone{later}");
+    steps.into_iter().map(|step| step.when(&condition)).collect()
 }
 
 /// Advises to label the stores that lack a zone, which may be enough, or else to [`spread`].
