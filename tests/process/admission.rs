@@ -201,6 +201,8 @@ async fn values_that_take_seconds_to_write_leave_the_cluster_available() {
         Err(error) => return crate::skip(error),
     };
     let prefixes = Vec::from_iter(cluster.split_and_spread_leaders().await.into_keys());
+    // An election needs several fsyncs, so the burst must not begin in the middle of one.
+    cluster.quorate(&["status", "--wait-settled"]).with_code(0);
     let (heavy, light) = (cluster.client().await.with_deadline(TIMEOUT), cluster.client().await);
     let mut writes = tokio::task::JoinSet::new();
     for &prefix in prefixes.iter().cycle().take(12) {

@@ -49,7 +49,8 @@ struct GroupAppends {
 }
 
 impl DeferredAppends {
-    /// Returns the message unless it has to wait.
+    /// Returns the message, unless it has to wait or is a leadership transfer that the disk is too
+    /// far behind for.
     pub(super) fn admit(
         &mut self,
         from: NodeId,
@@ -65,16 +66,19 @@ impl DeferredAppends {
         if let Some(group) = self.groups.get_mut(&id).filter(|group| group.from == from) {
             group.heard_at = now;
         }
+        let is_behind = || self.ticket.is_some() || load.is_behind(self.passed_bytes);
+        // The vote would be durable only after the leader has resumed its proposals. This peer would
+        // then depose the leader, and lose the election.
+        if message.kind == MessageType::MsgTimeoutNow as u32 && is_behind() {
+            return None;
+        }
         if message.kind != MessageType::MsgAppend as u32 {
             return Some(message);
         }
         let bytes = entry_bytes(&message);
         let must_wait = match self.groups.get(&id) {
             Some(group) => (group.from, group.term) == (from, term),
-            None => {
-                bytes >= LARGE_APPEND_BYTES
-                    && (self.ticket.is_some() || load.is_behind(self.passed_bytes))
-            }
+            None => bytes >= LARGE_APPEND_BYTES && is_behind(),
         };
         if !must_wait {
             self.passed_bytes += bytes;

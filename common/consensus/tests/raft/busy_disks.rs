@@ -107,6 +107,18 @@ fn followers_do_not_count_as_stalled_while_the_leaders_disk_has_a_backlog() {
 }
 
 #[test]
+fn a_transfer_to_a_disk_that_is_behind_does_not_depose_the_leader() {
+    let mut runner = with_slow_disk(3);
+    runner.play("create r2 1,2,3; flow 3; tick 60; transfer 1 r2 to 2; transfer 3 r2 to 2; tick 5");
+    let leads = |runner: &Runner| runner.cluster.hosts[&2].groups[&2].view.is_leader();
+    assert!(leads(&runner));
+    // The vote would wait for the other group's entry, and the log would be stale by then.
+    runner.play("stall 3; propose 2 r1 @900000; transfer 2 r2 to 3; tick 20; propose 2 r2 a");
+    runner.play("flow 3");
+    assert!(leads(&runner));
+}
+
+#[test]
 fn a_transfer_waits_for_the_vote_of_a_target_that_was_slow_to_catch_up() {
     let mut runner = started();
     runner.play("stall 3; propose 2 r1 a; transfer 2 r1 to 3; tick 4; persist 3");
