@@ -1,7 +1,7 @@
 //! `quorate up`, `down` and `status` with moved and copied directories, ports in use, dead
 //! processes, and members that joined from elsewhere.
 
-use std::net::TcpListener;
+use std::net::{TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -134,7 +134,13 @@ fn port_conflicts_name_their_owner_and_concurrent_commands_are_serialized() {
         1,
         &["store-1 cannot start", &port, port_holder(&pid), "left running", "quorate down"],
     );
+    let address = taken.local_addr().unwrap();
     drop(taken);
+    // A child that another test has forked keeps the listener open until its `exec`.
+    until("the port is free", RECOVERY_TIMEOUT, || match TcpStream::connect(address) {
+        Ok(_) => Err("it accepts connections".to_owned()),
+        Err(_) => Ok(()),
+    });
     let both: Vec<CommandOutput> = std::thread::scope(|scope| {
         let started = [(); 2].map(|()| scope.spawn(|| up.up(&[])));
         started.map(|thread| thread.join().unwrap()).into()
