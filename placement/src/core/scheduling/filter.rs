@@ -257,11 +257,20 @@ pub fn isolation_on(
     role: RuleRole,
     replacing: Option<StoreId>,
 ) -> Isolation {
-    let others = info.region.peers.iter().filter(|peer| {
-        role_of(peer) == role && peer.store != store && Some(peer.store) != replacing
-    });
-    let locations = others.map(|peer| view.location(peer.store));
-    Isolation::of(&view.location(store), locations)
+    let others = locations_except(view, info, role, [store, replacing.unwrap_or(store)]);
+    Isolation::of(&view.location(store), others)
+}
+
+/// Returns the locations of the replicas in `role`, without those on the stores in `except`.
+fn locations_except<const N: usize>(
+    view: &ClusterView,
+    info: &RegionStatus,
+    role: RuleRole,
+    except: [StoreId; N],
+) -> impl Iterator<Item = Location> + Clone {
+    let peers = info.region.peers.iter();
+    let others = peers.filter(move |peer| role_of(peer) == role && !except.contains(&peer.store));
+    others.map(|peer| view.location(peer.store))
 }
 
 /// Returns a reason if moving the replica from `from` to `to` would reduce the region's isolation,
@@ -290,9 +299,7 @@ pub(crate) fn majority_loss(
     unlabelled: StoreId,
     to: StoreId,
 ) -> Option<FilterReason> {
-    let peers = info.region.peers.iter();
-    let others = peers.filter(|it| role_of(it) == RuleRole::Voters && it.store != from);
-    let others = others.map(|peer| view.location(peer.store));
+    let others = locations_except(view, info, RuleRole::Voters, [from]);
     let level = view.location(unlabelled).cedes_majority(&view.location(to), others)?;
     Some(loss_at(view, level))
 }
@@ -415,8 +422,7 @@ pub fn better_isolated(view: &ClusterView, info: &RegionStatus) -> Option<(Store
         let from = peer.store;
         let current = isolation_on(view, info, from, role, None);
         let isolation_at = |to: StoreId| isolation_on(view, info, to, role, Some(from));
-        let others = info.region.peers.iter().filter(|it| role_of(it) == role && it.store != from);
-        let others: Vec<Location> = others.map(|it| view.location(it.store)).collect();
+        let others = Vec::from_iter(locations_except(view, info, role, [from]));
         let could_improve = |(to, store): (&StoreId, &StoreView)| {
             Isolation::of(&store.location, others.iter().copied()) > current
                 && info.region.peer_on(*to).is_none()
