@@ -15,8 +15,8 @@ use crate::core::changes::operators::{
 use crate::core::cluster::events::Severity;
 use crate::core::cluster::stores::{PersistedStoreState, StoreState};
 use crate::core::replicated::state::ClusterState;
-use crate::core::scheduling::checker::replica;
-use crate::core::scheduling::schedulers::scatter;
+use crate::core::scheduling::checker::{merge, replica};
+use crate::core::scheduling::schedulers::{balance_region, hot_region, scatter};
 
 /// The reason why a leader transfer is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -104,13 +104,34 @@ impl Leader {
                         )
                 )
         });
-        if gives_way { Ok(()) } else { self.operators.check_start(candidate.region) }
+        let cancels_move = matches!(candidate.goal, OperatorGoal::Split { .. })
+            && self.optional_move(candidate.region).is_some();
+        if gives_way || cancels_move {
+            Ok(())
+        } else {
+            self.operators.check_start(candidate.region)
+        }
     }
 
-    /// Starts a split on request.
+    /// Returns a region's operator if it is a move that only improves the layout, and has not
+    /// promoted its new replica yet.
+    fn optional_move(&self, region: RegionId) -> Option<&Operator> {
+        let operator = self.operators.of(region)?;
+        let OperatorGoal::Members(MemberChange::Move { to, .. }) = operator.goal else {
+            return None;
+        };
+        let peer = self.tree.get(region)?.region.peer_on(to.into());
+        let proposers = [balance_region::NAME, hot_region::NAME, merge::NAME];
+        (proposers.contains(&operator.proposer.as_str())
+            && peer.is_none_or(|it| it.role == Role::Learner))
+        .then_some(operator)
+    }
+
+    /// Starts a split on request. Cancels an optional move of the region, whose copy may take longer
+    /// than the user waits. The split can start once that has been rolled back.
     ///
     /// # Errors
-    /// If the region already has an operator, or too many operators are running.
+    /// If the region had an operator, or too many operators are running.
     pub fn split(
         &mut self,
         candidate: OperatorCandidate,
@@ -120,6 +141,13 @@ impl Leader {
         let (region, goal) = (candidate.region, candidate.goal.clone());
         self.preempt_load_split(region, now_ms);
         self.ages.record_split_request(region, now_ms);
+        if let Some(operator) = self.optional_move(region) {
+            let (id, busy) = (operator.id, OperatorError::busy(region, operator));
+            self.cancel(id, now)?;
+            let text = format!("operator {id} gave way to a requested split");
+            self.history.record(region, BY_REQUEST, text, now_ms);
+            return Err(busy);
+        }
         let id = self.operators.start(candidate, now_ms)?;
         if let (Some(info), OperatorGoal::Split { keys }) = (self.tree.get(region), goal) {
             self.ages.record_manual_split(info.region.range.clone(), &keys, now_ms);

@@ -252,3 +252,32 @@ fn balancing_lets_a_series_of_requested_splits_go_first() {
     assert!(cluster.executed.iter().any(|it| it.starts_with("r500 add")), "{:?}", cluster.executed);
     split_at(&mut cluster, "g").unwrap();
 }
+
+#[test]
+fn a_requested_split_cancels_a_balancing_move_but_not_a_requested_one() {
+    for is_requested in [false, true] {
+        let mut cluster = Cluster::settled(9, 8);
+        if is_requested {
+            move_replica(&mut cluster, 2, 4);
+        } else {
+            cluster.set("schedule.paused", "");
+        }
+        let moving = (0..100).find_map(|_| {
+            cluster.tick();
+            cluster.regions.keys().copied().find(|id| !cluster.learners(*id).is_empty())
+        });
+        let region = moving.unwrap();
+        let voters = cluster.voters(region);
+        let halve = |cluster: &Cluster| split::halve(cluster.leader.tree(), region).unwrap();
+        assert_eq!(cluster.leader.check_request(&halve(&cluster)).is_err(), is_requested);
+        let has_started = (0..200).any(|_| {
+            let has_started = cluster.leader.split(halve(&cluster), cluster.now).is_ok();
+            if !has_started {
+                cluster.tick();
+            }
+            has_started
+        });
+        assert!(has_started && cluster.learners(region).is_empty(), "{:?}", cluster.executed);
+        assert_eq!(cluster.voters(region) != voters, is_requested, "{:?}", cluster.executed);
+    }
+}

@@ -56,7 +56,7 @@ pub enum OperatorError {
 }
 
 impl OperatorError {
-    pub(super) fn busy(region: RegionId, running: &Operator) -> Self {
+    pub(crate) fn busy(region: RegionId, running: &Operator) -> Self {
         OperatorError::Busy { region, operator: running.id, reason: running.reason.clone() }
     }
 }
