@@ -145,6 +145,11 @@ impl DiskLoad {
         transfer_time(bytes, self.nanos_per_kib.load(Relaxed))
     }
 
+    /// Returns the time that `bytes` take, if the bandwidth has been measured.
+    pub fn measured_time_for(&self, bytes: u64) -> Option<Duration> {
+        (self.nanos_per_kib.load(Relaxed) > 0).then(|| self.time_for(bytes))
+    }
+
     /// Returns the longest time that the size of the write that began at `mark` and `start` can
     /// explain. If the probes find no queue, nothing competes with the write, so its margin is small.
     pub(super) fn allowed_time(&self, mark: LoadMark, start: Instant) -> Duration {

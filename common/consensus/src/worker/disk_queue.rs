@@ -6,11 +6,12 @@
 //! the entry durable when the first write finishes. If the other two writes were separate, a crash
 //! between them would lose the entry.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_engine::WriteBatch;
+use quorate_proto::RegionId;
 
 use super::disk_job::{DiskJob, Lane};
 use super::disk_load::{BEHIND, DiskLoad, LoadMark};
@@ -40,6 +41,8 @@ pub(super) struct DiskQueue<T> {
     machine_jobs: VecDeque<MachineJob<T>>,
     /// The applies that yield to log writes, and until when.
     yielding: VecDeque<(ApplyTask<T>, Instant)>,
+    /// The groups that this node leads. Their applies never yield, because all requests follow them.
+    led_groups: BTreeSet<RegionId>,
     /// The numbers of the last queued and the last durable write.
     last_write: u64,
     written: u64,
@@ -64,6 +67,7 @@ impl<T> DiskQueue<T> {
             is_postponed: false,
             machine_jobs: VecDeque::new(),
             yielding: VecDeque::new(),
+            led_groups: BTreeSet::new(),
             last_write: 0,
             written: 0,
             log_busy_since: None,
@@ -120,20 +124,37 @@ impl<T> DiskQueue<T> {
             let largest = task.entries.iter().map(|entry| entry.data.len()).max();
             self.load.time_for(largest.unwrap_or(0) as u64)
         };
-        for task in tasks.extract_if(.., |task| write_time(task) >= BEHIND) {
+        let yields = |task: &mut ApplyTask<T>| {
+            write_time(task) >= BEHIND && !self.led_groups.contains(&task.group)
+        };
+        for task in tasks.extract_if(.., yields) {
             let until = now + write_time(&task) * YIELD_FACTOR;
             self.yielding.push_back((task, until));
         }
         self.push_apply(tasks, false);
     }
 
-    /// Queues the oldest yielding apply once the disk has time for it, or it has waited long enough.
+    /// Records whether this node leads a group.
+    pub(super) fn set_leading(&mut self, group: RegionId, is_leading: bool) {
+        match is_leading {
+            true => self.led_groups.insert(group),
+            false => self.led_groups.remove(&group),
+        };
+    }
+
+    /// Queues a yielding apply that must not wait any longer, or the oldest if the disk has time.
     fn end_yield(&mut self, now: Instant) {
-        let Some((_, until)) = self.yielding.front() else { return };
+        if self.yielding.is_empty() {
+            return;
+        }
         let is_lane_idle = self.machine_busy_since.is_none() && self.machine_jobs.is_empty();
-        if now >= *until || (is_lane_idle && !self.load.has_backlog()) {
-            let tasks = Vec::from_iter(self.yielding.pop_front().map(|(task, _)| task));
-            self.push_apply(tasks, false);
+        let is_due = |(task, until): &(ApplyTask<T>, Instant)| {
+            now >= *until || self.led_groups.contains(&task.group)
+        };
+        let due = self.yielding.iter().position(is_due);
+        let next = due.or((is_lane_idle && !self.load.has_backlog()).then_some(0));
+        if let Some((task, _)) = next.and_then(|at| self.yielding.remove(at)) {
+            self.push_apply(vec![task], false);
         }
     }
 
@@ -261,9 +282,10 @@ impl<T> DiskQueue<T> {
 #[cfg(test)]
 mod tests {
     use quorate_engine::Cf;
-    use quorate_proto::{PeerId, RegionId};
+    use quorate_proto::{LogIndex, PeerId, Term};
 
     use super::*;
+    use crate::api::CommittedEntry;
 
     const NOW: Instant = Instant(1);
 
@@ -333,6 +355,30 @@ mod tests {
             take(&mut queue);
             assert_eq!(queue.allowed_write_time().as_secs(), allowed_seconds);
         }
+    }
+
+    #[test]
+    fn a_large_apply_yields_until_its_own_deadline_or_an_election() {
+        let mut queue = DiskQueue::new();
+        queue.load.record_queued(8 << 20);
+        let push = |queue: &mut DiskQueue<()>, group, megabytes: usize| {
+            let (index, term, data) = (LogIndex(9), Term(9), vec![0; megabytes * 1_000_000].into());
+            let entry =
+                CommittedEntry { index, term, data, changes_members: false, tokens: Vec::new() };
+            queue.push_unawaited_apply(
+                vec![ApplyTask { group: RegionId(group), entries: vec![entry] }],
+                NOW,
+            );
+        };
+        [(1, 8), (2, 1), (3, 8)]
+            .into_iter()
+            .for_each(|(group, size)| push(&mut queue, group, size));
+        assert_eq!(take(&mut queue), "nothing");
+        queue.end_yield(NOW + BEHIND * YIELD_FACTOR);
+        queue.set_leading(RegionId(3), true);
+        queue.set_leading(RegionId(4), true);
+        push(&mut queue, 4, 8);
+        assert_eq!(take(&mut queue), "apply [2, 4, 3]");
     }
 
     #[test]

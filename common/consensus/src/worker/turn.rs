@@ -61,6 +61,7 @@ pub(super) fn queue_effects<T>(
     } = effects;
     steps.extend((!send.is_empty()).then_some(TurnStep::Send(send)));
     steps.extend((!replies.is_empty()).then_some(TurnStep::Reply(replies)));
+    leaders.iter().for_each(|change| disk.set_leading(change.group, change.is_local));
     steps.extend((!leaders.is_empty()).then_some(TurnStep::Leaders(leaders)));
     steps.extend((!unknown_peers.is_empty()).then_some(TurnStep::UnknownPeers(unknown_peers)));
     steps.extend(snapshots.into_iter().map(TurnStep::EnqueueSnapshot));
@@ -76,6 +77,7 @@ pub(super) fn queue_effects<T>(
     installs.into_iter().for_each(|install| disk.push_after_writes(DiskJob::Install(install)));
     merged.into_iter().for_each(|notice| disk.push(DiskJob::Merged(notice)));
     for (group, peer) in destroyed {
+        disk.set_leading(group, false);
         disk.push_after_writes(DiskJob::Destroy(group, peer));
     }
     discards.into_iter().for_each(|id| disk.push(DiskJob::Discard(id)));
