@@ -77,7 +77,8 @@ pub struct PeerProgress {
     /// True while the member is being sent a snapshot, or needs one to replace damaged or lost
     /// data.
     pub needs_snapshot: bool,
-    /// True if its node is alive, but it lacks entries and has accepted none for three seconds.
+    /// True if its node is alive, but it lacks entries and has accepted none for three seconds, or
+    /// follows the majority by ten seconds.
     pub stalled: bool,
     /// True if broken links or a full disk make it a worse leader than this one, so that it would
     /// hand back.

@@ -37,6 +37,8 @@ pub(super) struct Follower {
     pub(super) applied: Option<u64>,
     /// Set if the member lacked entries at the last tick, and its node was alive.
     pub(super) lag: Option<Lag>,
+    /// Set if it even lacked committed entries.
+    pub(super) backlog: Option<Backlog>,
     /// Whether the member lacked committed entries when the last transfer to it timed out.
     pub(super) has_missed_transfer: bool,
     /// Since when raft-rs has counted the member as inactive.
@@ -51,6 +53,38 @@ pub(super) struct Lag {
     pub(super) ticks: u64,
     /// Those of them in which the leader's own disk had a backlog.
     pub(super) busy_ticks: u64,
+}
+
+/// Measures how long a member needs for the entries that the others have committed.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Backlog {
+    /// The commit index `age_ms` ago, which the member has not reached yet.
+    target: u64,
+    age_ms: u64,
+    /// How long it needed for the previous target.
+    previous_ms: u64,
+}
+
+impl Backlog {
+    /// Returns the backlog a tick after `before`, unless the member has all committed entries.
+    pub(super) fn after_tick(
+        before: Option<Self>,
+        matched: u64,
+        committed: u64,
+        tick_ms: u64,
+    ) -> Option<Self> {
+        (matched < committed).then(|| match before {
+            Some(it) if matched < it.target => Self { age_ms: it.age_ms + tick_ms, ..it },
+            _ => {
+                Self { target: committed, age_ms: 0, previous_ms: before.map_or(0, |it| it.age_ms) }
+            }
+        })
+    }
+
+    /// Returns by how long the member follows the others.
+    pub(super) fn delay_ms(self) -> u64 {
+        self.age_ms.max(self.previous_ms)
+    }
 }
 
 impl LeaderState {

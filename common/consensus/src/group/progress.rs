@@ -18,7 +18,7 @@ use std::time::Duration;
 use quorate_proto::{LogIndex, NodeId, PeerId, Role};
 use raft::{Progress, ProgressState};
 
-use super::leader_state::Lag;
+use super::leader_state::{Backlog, Lag};
 use super::{GroupContext, RaftGroup};
 use crate::members::{GroupMember, MAX_BEHIND};
 use crate::time::Instant;
@@ -38,6 +38,9 @@ const STALL_TIMEOUT_MS: u64 = 3_000;
 /// The most time that is added for slow disks: a millisecond for each uncommitted KiB, and the time
 /// for which the leader's own disk has had a backlog.
 const MAX_WRITE_TIME_MS: u64 = 8_000;
+/// A member that follows the majority by this long is late, however few entries it lacks. If it were
+/// needed for a majority, writes would miss the SDK's default deadline.
+const MAX_DELAY_MS: u64 = 10_000;
 
 /// What a peer has last published in its view, so that only changes are written.
 #[derive(Default)]
@@ -122,6 +125,14 @@ impl<T> RaftGroup<T> {
             let matched = raft.prs().get(member.peer.0).map(|it| it.matched);
             let behind = matched.filter(|it| *it < last && !context.nodes.is_down(member.node));
             let follower = leader.follower_mut(member.peer);
+            follower.backlog = behind.and_then(|matched| {
+                Backlog::after_tick(
+                    follower.backlog,
+                    matched,
+                    raft.raft_log.committed,
+                    context.options.tick_ms,
+                )
+            });
             follower.lag = behind.map(|matched| {
                 let before = follower.lag.filter(|lag| lag.matched == matched);
                 before.map_or(Lag { matched, ticks: 0, busy_ticks: 0 }, |lag| Lag {
@@ -153,6 +164,12 @@ impl<T> RaftGroup<T> {
         })
     }
 
+    fn is_late(&self, peer: PeerId) -> bool {
+        self.follower(peer)
+            .and_then(|it| it.backlog)
+            .is_some_and(|it| it.delay_ms() >= MAX_DELAY_MS)
+    }
+
     /// Returns the minimum match index of all members; 0 if one has not responded in this term.
     fn matched_by_all(&self) -> u64 {
         let progress = self.raw_node.raft.prs();
@@ -165,6 +182,7 @@ impl<T> RaftGroup<T> {
         let lags = |member: &GroupMember, progress: &Progress| {
             self.needs_snapshot(member.peer, progress)
                 || self.is_stalled(member.peer, context)
+                || self.is_late(member.peer)
                 || progress.matched + MAX_BEHIND < last
                 || self.unapplied(member.peer) > MAX_BEHIND
         };
@@ -187,7 +205,7 @@ impl<T> RaftGroup<T> {
             matched: LogIndex(progress.matched),
             applied: self.follower(member.peer).and_then(|it| it.applied).map(LogIndex),
             needs_snapshot: self.needs_snapshot(member.peer, progress),
-            stalled: self.is_stalled(member.peer, context),
+            stalled: self.is_stalled(member.peer, context) || self.is_late(member.peer),
             poorly_connected: self.is_poorly_connected(member, context),
             unresponsive_since: self.silent_since(member, context),
         };

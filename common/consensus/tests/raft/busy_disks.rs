@@ -100,6 +100,20 @@ fn followers_get_more_time_for_a_large_entry_before_they_count_as_stalled() {
 }
 
 #[test]
+fn a_follower_that_advances_is_reported_once_it_follows_by_ten_seconds() {
+    let mut runner = with_slow_disk(3);
+    (0..16).for_each(|_| runner.play("propose 2 r1 @515000"));
+    let is_reported = |runner: &Runner| view(runner, 2).replication().is_some();
+    let rounds = (1..15).find(|_| {
+        runner.play("persist 3; tick 10");
+        is_reported(&runner)
+    });
+    assert_eq!(rounds, Some(11));
+    runner.play("flow 3; tick 5");
+    assert!(!is_reported(&runner));
+}
+
+#[test]
 fn followers_do_not_count_as_stalled_while_the_leaders_disk_has_a_backlog() {
     let mut runner = with_slow_disk(2);
     runner.play("propose 2 r1 @300000; tick 45");
