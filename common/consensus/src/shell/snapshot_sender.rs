@@ -52,10 +52,13 @@ struct SenderState {
     queue: SendQueue,
     /// Cancellation handles of the running RPCs. Dropping a handle cancels its RPC.
     calls: HashMap<SendTicket, oneshot::Sender<()>>,
-    /// When a refusal by each receiver was last logged as a warning.
-    warned_at: HashMap<NodeId, Instant>,
+    warnings: RefusalWarnings,
     closed: bool,
 }
+
+/// When a refusal by each receiver was last logged as a warning.
+#[derive(Default)]
+struct RefusalWarnings(HashMap<NodeId, Instant>);
 
 impl SnapshotSender {
     pub(super) fn new(
@@ -79,7 +82,7 @@ impl SnapshotSender {
             state: Mutex::new(SenderState {
                 queue,
                 calls: HashMap::new(),
-                warned_at: HashMap::new(),
+                warnings: RefusalWarnings::default(),
                 closed: false,
             }),
             changed: Arc::new(Notify::new()),
@@ -189,7 +192,9 @@ impl SnapshotSender {
                 self.counters.snapshots_broken.add(1);
                 tracing::info!(%group, %to, %reason, "snapshot transfer interrupted; will resume");
             }
-            DeliveryOutcome::Refused(reason) if !self.state.lock().take_warning(to) => {
+            DeliveryOutcome::Refused(reason)
+                if !self.state.lock().warnings.take(to, clock::now()) =>
+            {
                 self.counters.snapshots_failed.add(1);
                 tracing::debug!(%group, %to, %reason, "snapshot not delivered");
             }
@@ -201,13 +206,12 @@ impl SnapshotSender {
     }
 }
 
-impl SenderState {
+impl RefusalWarnings {
     /// Returns true at most once per [`WARNING_INTERVAL`] for each receiver.
-    fn take_warning(&mut self, receiver: NodeId) -> bool {
-        let now = clock::now();
-        self.warned_at.retain(|_, at| now.since(*at) < WARNING_INTERVAL);
-        let is_first = !self.warned_at.contains_key(&receiver);
-        self.warned_at.entry(receiver).or_insert(now);
+    fn take(&mut self, receiver: NodeId, now: Instant) -> bool {
+        self.0.retain(|_, at| now.since(*at) < WARNING_INTERVAL);
+        let is_first = !self.0.contains_key(&receiver);
+        self.0.entry(receiver).or_insert(now);
         is_first
     }
 }
@@ -236,5 +240,19 @@ async fn run_tasks(sender: Weak<SnapshotSender>) {
         let changed = Arc::clone(&this.changed);
         drop(this);
         let _ = tokio::time::timeout(wait, changed.notified()).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_receiver_that_keeps_refusing_causes_one_warning_per_interval() {
+        let mut warnings = RefusalWarnings::default();
+        let refusals = (0..300)
+            .map(|step| (NodeId(u64::from(step % 2)), Instant(1) + WARNING_INTERVAL / 100 * step));
+        let warned = refusals.filter(|(receiver, at)| warnings.take(*receiver, *at));
+        assert_eq!(Vec::from_iter(warned.map(|(receiver, _)| receiver.0)), [0, 1, 0, 1, 0, 1]);
     }
 }
