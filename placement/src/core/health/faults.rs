@@ -94,6 +94,8 @@ struct StoreFaults {
     absent_at: Option<Instant>,
     /// When it was last out of contact, or had not caught up since.
     behind_at: Option<Instant>,
+    /// When it was last behind in some region, without a break since an overload.
+    backlog_at: Option<Instant>,
     /// When it was last drained or in a graceful restart.
     excused_at: Option<Instant>,
 }
@@ -152,17 +154,22 @@ impl FaultHistory {
 
     /// Returns the stores that may be catching up, which loads their disks: for as long as their
     /// outage has lasted, and then while they stay far behind. An overload leaves a disk no time to
-    /// catch up, so that period restarts at its end. Call it after each scan.
+    /// catch up, so that period restarts at its end. Also notes the stores that an overload has left
+    /// behind. Call it after each scan.
     pub fn track_catching_up(
         &mut self,
         is_behind: impl Fn(StoreId) -> bool,
         now: Instant,
     ) -> Vec<StoreId> {
-        if self.is_overloaded() {
+        let is_overloaded = self.is_overloaded();
+        if is_overloaded {
             self.overloaded_at = now;
         }
         let mut catching_up = Vec::new();
         for (id, faults) in &mut self.stores {
+            if (is_overloaded || is_within(faults.backlog_at, AFTERMATH, now)) && is_behind(*id) {
+                faults.backlog_at = Some(now);
+            }
             let Some((began, ended)) = faults.outage_began.zip(faults.absent_at) else { continue };
             if now.since(ended) < WINDOW
                 && is_within(faults.behind_at, SAME_INCIDENT, now)
@@ -285,6 +292,7 @@ impl StoreFaults {
                 Fault::LostLeadership | Fault::FailedTransfer => {
                     is_excused
                         || is_overloaded
+                        || is_within(self.backlog_at, AFTERMATH, now)
                         || is_within(self.absent_at, AFTERMATH, now)
                         || is_within(times.back().copied(), SAME_INCIDENT, now)
                 }

@@ -1,6 +1,8 @@
 //! Feeds the detectors of [slow](crate::core::health::slow_stores) and
 //! [failing](crate::core::health::faults) stores, and reports their findings.
 
+use std::collections::BTreeSet;
+
 use quorate_consensus::time::Instant;
 use quorate_proto::{RegionId, StoreId};
 use quorate_wire::placement::{Condition, DiskLatencyReport};
@@ -110,11 +112,12 @@ impl Leader {
         if state.allows(Feature::LeaderEviction) {
             events.extend(marks.apply_verdicts(verdicts, settings, now, now_ms));
         }
-        let is_behind = |id: StoreId| {
-            self.tree.hosted_by(id).any(|info| {
-                info.region.peer_on(id).is_some_and(|peer| info.pending.contains(&peer.id))
-            })
-        };
+        let unsteady = self.tree.unsteady().filter_map(|id| self.tree.get(id));
+        let pending = unsteady.flat_map(|info| {
+            info.region.peers.iter().filter(|peer| info.pending.contains(&peer.id))
+        });
+        let behind = BTreeSet::from_iter(pending.map(|peer| peer.store));
+        let is_behind = |id: StoreId| behind.contains(&id);
         faults.track_catching_up(is_behind, now).into_iter().for_each(|id| marks.excuse(id));
         compared.retain(may_vote);
         events.extend(marks.scan(&compared, faults.is_overloaded(), settings, now, now_ms));

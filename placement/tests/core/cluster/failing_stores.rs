@@ -128,16 +128,38 @@ fn a_store_gets_no_leader_while_its_faults_last_even_across_failovers() {
     }
 }
 
-#[test]
-fn a_store_to_which_transfers_time_out_is_failing() {
-    let mut cluster = balanced();
+/// Gives s3's leaderships to the others, whose transfers then time out.
+fn fail_transfers_to_s3(cluster: &mut Cluster) {
     for id in [1, 2] {
-        let source = store(&mut cluster, id);
+        let source = store(cluster, id);
         (source.delays_all_orders, source.held_merge_orders) = (true, Some(Vec::new()));
     }
     for (id, region) in cluster.regions.iter_mut().filter(|(_, it)| it.leader.0 == 3) {
         (region.leader, region.term) = (StoreId(1 + id.0 % 2), region.term + 1);
     }
+}
+
+#[test]
+fn failed_transfers_do_not_count_while_a_store_writes_the_backlog_of_an_overload() {
+    for was_overloaded in [true, false] {
+        let mut cluster = balanced();
+        fail_transfers_to_s3(&mut cluster);
+        let region = cluster.regions.values_mut().next().unwrap();
+        region.pending = vec![region.region.peer_on(StoreId(3)).unwrap().id];
+        store(&mut cluster, 1).saturated = was_overloaded;
+        cluster.report_all(true);
+        cluster.run_seconds(3);
+        store(&mut cluster, 1).saturated = false;
+        cluster.run_seconds(55);
+        let is_blamed = warnings(&cluster).iter().any(|it| it.starts_with("s3 keeps failing"));
+        assert_eq!(is_blamed, !was_overloaded);
+    }
+}
+
+#[test]
+fn a_store_to_which_transfers_time_out_is_failing() {
+    let mut cluster = balanced();
+    fail_transfers_to_s3(&mut cluster);
     cluster.run_seconds(40);
     let warnings = warnings(&cluster);
     assert!(warnings[0].starts_with("s3 keeps failing (failed leader transfers)"), "{warnings:?}");

@@ -59,6 +59,8 @@ pub struct ModelRegion {
     pub bytes: u64,
     /// Keys written per second.
     pub write_rate: u64,
+    /// The replicas that its leader reports as lagging.
+    pub pending: Vec<PeerId>,
 }
 
 impl ModelRegion {
@@ -74,6 +76,7 @@ impl ModelRegion {
             merging: None,
             bytes: 0,
             write_rate: 0,
+            pending: Vec::new(),
         }
     }
 

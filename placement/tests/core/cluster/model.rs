@@ -255,6 +255,7 @@ pub fn region_status(hosted: &ModelRegion, dead: &BTreeSet<u64>) -> RegionStatus
     let down = hosted.region.peers.iter().filter(|peer| dead.contains(&peer.store.0));
     RegionStatus {
         down: down.map(|peer| peer.id).collect(),
+        pending: hosted.pending.clone(),
         progress: progress.collect(),
         last_index: LogIndex(hosted.last_index),
         merging: hosted.merging.map(|merging| ReportedMerge {
