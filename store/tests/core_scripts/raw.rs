@@ -108,6 +108,24 @@ fn delayed_put_does_not_overwrite_an_acknowledged_cas() {
 }
 
 #[test]
+fn a_large_write_whose_id_would_expire_in_the_queue_is_not_proposed() {
+    let (world, mut session) = (world(), WriteSession::new(1));
+    let (oldest, newest) = (NOW - operations::MAX_AGE_MS, NOW + operations::MAX_CLOCK_SKEW_MS);
+    let refusals = [oldest + 5_000, oldest + 60_000, newest, newest + 1].map(|issued_ms| {
+        let id = session.begin(issued_ms);
+        let request = |context| wrap(&id, put(vec![0; 8 << 10].into(), 0)(context));
+        let ClientRequest::Write(write) = parse(&world, 1, request) else {
+            panic!("expected a write")
+        };
+        matches!(
+            write.prepare(&world.directory(), NOW),
+            Err(RequestFailure::Region(RegionError::OperationIdOutOfWindow { time_ms: NOW }))
+        )
+    });
+    assert_eq!(refusals, [true, false, false, true]);
+}
+
+#[test]
 fn reused_operation_id_reveals_nothing_about_another_key() {
     let mut world = world();
     let id = |name| OperationId { issued_ms: NOW, ..named(name, 7) };

@@ -10,6 +10,7 @@ use quorate_wire::raw::{Cursor, OperationId};
 use quorate_wire::reason;
 use quorate_wire::version::{Feature, allows};
 
+use super::admission::SMALL_WRITE_BYTES;
 use super::keyspace;
 use super::write_queue::{WriteIdentity, WriteInfo};
 use crate::core::execution::result::RequestFailure;
@@ -17,8 +18,11 @@ use crate::core::format::command::{self, CommandError, Stamp};
 use crate::core::format::region_error::RegionError;
 use crate::core::format::value::{self, NEVER};
 use crate::core::state::directory::{AdmittedRegion, RegionDirectory};
-use crate::core::state::journal::operations::MAX_CLOCK_SKEW_MS;
+use crate::core::state::journal::operations::{self, MAX_CLOCK_SKEW_MS};
 use crate::core::state::key_sampler::KeySampler;
+
+/// The time for which a large write's operation id must stay valid, to outlast the write queue.
+const QUEUE_TIME_MS: u64 = 15_000;
 
 /// A raw write request.
 #[derive(Debug)]
@@ -73,15 +77,28 @@ impl WriteRequest {
         // Use at least the region's replicated time: a previous leader's clock may have been ahead,
         // and a TTL counted from an earlier time would expire too soon. An unknown time stays 0,
         // because the region's time may be stale and a timed watch would report it as the write's.
-        let stamp =
-            region.stamp(if time_ms == 0 { 0 } else { time_ms.max(region.local.raw().time_ms()) });
-        let command = change.encode(stamp, self.operation.as_ref(), directory.version())?;
+        let time_ms = if time_ms == 0 { 0 } else { time_ms.max(region.local.raw().time_ms()) };
+        let command =
+            change.encode(region.stamp(time_ms), self.operation.as_ref(), directory.version())?;
         change.check_inside(&region)?;
         let size_check = command::check_bounds(&command, directory.size_limits());
         size_check.map_err(|error| match directory.version() {
             0 => RegionError::Busy("size limits unknown: waiting for the cluster version").into(),
             _ => RequestFailure::from(error),
         })?;
+        // A client with a wrong clock must not fill the log with values that applying would refuse.
+        let is_doomed = |id: &OperationId| {
+            id.sequence > 0
+                && ![time_ms, time_ms + QUEUE_TIME_MS]
+                    .iter()
+                    .all(|at| operations::is_current(id, *at))
+        };
+        if command.len() > SMALL_WRITE_BYTES
+            && time_ms > 0
+            && self.operation.as_ref().is_some_and(is_doomed)
+        {
+            return Err(RegionError::OperationIdOutOfWindow { time_ms }.into());
+        }
         change.sample(region.local.sampler());
         let identity = self.identity(&region);
         let info = WriteInfo { bytes: command.len(), context: self.context, identity };

@@ -157,11 +157,7 @@ impl Operations {
     /// applied now.
     pub(in crate::core) fn admit(&self, id: &OperationId, time_ms: u64) -> Result<(), RegionError> {
         let session = self.sessions.get(&*id.client);
-        let accepted_window =
-            time_ms.saturating_sub(MAX_AGE_MS)..=time_ms.saturating_add(MAX_CLOCK_SKEW_MS);
-        if !accepted_window.contains(&id.issued_ms)
-            || session.is_some_and(|it| id.sequence < it.acked_below)
-        {
+        if !is_current(id, time_ms) || session.is_some_and(|it| id.sequence < it.acked_below) {
             return Err(RegionError::OperationIdOutOfWindow { time_ms });
         }
         // Sequence 0 marks a user-chosen id.
@@ -326,4 +322,10 @@ impl Operations {
         parts.iter_mut().for_each(|part| part.rewrite(batch));
         Ok(parts)
     }
+}
+
+/// Returns true if an id was issued close enough to `time_ms` to be applied then.
+pub(in crate::core) fn is_current(id: &OperationId, time_ms: u64) -> bool {
+    (time_ms.saturating_sub(MAX_AGE_MS)..=time_ms.saturating_add(MAX_CLOCK_SKEW_MS))
+        .contains(&id.issued_ms)
 }
