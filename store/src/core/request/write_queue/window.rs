@@ -11,8 +11,9 @@ use std::time::Duration;
 use quorate_consensus::time::Instant;
 
 /// The window does not shrink below what this many bytes per second need, within [`MIN_BYTES`]. Small
-/// writes then still share an fsync, even if it is slow for a reason that the probe does not see.
-const MIN_RATE: f64 = 128.0 * 1_024.0;
+/// writes then still share an fsync, even if it is slow for a reason that the probe does not see. A disk
+/// writes six times as much for three leaders, and one that cannot would keep a long queue.
+const MIN_RATE: f64 = 48.0 * 1_024.0;
 /// The bounds of the smallest window.
 const MIN_BYTES: (usize, usize) = (6 << 10, 64 << 10);
 /// The window of a store that has no recent measurements.
@@ -31,8 +32,9 @@ const PROBES: usize = 8;
 /// How far the recent probes count in full above the fastest one ever. On a disk that serves requests in
 /// order, all probes wait behind the log, so the target would grow with the queue that it limits.
 const MAX_PROBE_RISE: Duration = Duration::from_millis(10);
-/// A further rise up to this counts only for a write's two fsyncs. That lets no queue grow, and keeps
-/// the window open on a disk whose fsyncs have all become slow.
+/// A further rise up to this counts one and a half times: for the running fsync's rest, and for the
+/// write's own. That keeps the window open on a disk whose fsyncs have all become slow. Counting it
+/// twice would sustain a queue that the probes wait in.
 const MAX_SLOWDOWN: Duration = Duration::from_millis(200);
 /// The target for the whole latency, which bounds the queues of slow followers and narrow links.
 const MAX_LATENCY: Duration = Duration::from_secs(1);
@@ -142,7 +144,7 @@ impl Window {
     fn fixed_delay(&self) -> Duration {
         let Some(&probe) = self.probes.iter().min() else { return Duration::ZERO };
         let trusted = probe.min(self.fastest_probe + MAX_PROBE_RISE);
-        trusted * PROBE_FACTOR + (probe - trusted).min(MAX_SLOWDOWN) * 2
+        trusted * PROBE_FACTOR + (probe - trusted).min(MAX_SLOWDOWN) * 3 / 2
     }
 
     fn end_round(&mut self, now: Instant) {
