@@ -69,10 +69,7 @@ impl Raft for Node<RequestToken> {
         self.monitor().is_stalled()
     }
     fn disk_state(&self) -> DiskState {
-        DiskState {
-            writing_since: self.writing_since(),
-            has_backlog: self.disk_load().has_backlog(),
-        }
+        DiskState::new(self.disk_load(), self.writing_since())
     }
     fn applied_entries(&self) -> u64 {
         self.counters().applied_entries.get()

@@ -24,7 +24,7 @@ use super::outbox::StreamedResponse;
 use super::timeline::{Stage, Timeline};
 use crate::core::execution::result::RequestResult;
 use crate::core::request::ReadRequest;
-use crate::core::request::write_queue::Ticket;
+use crate::core::request::write_queue::{Ending, Ticket};
 use crate::core::{AppliedRequest, ApplyListener, ApplyResponse, RegionError, WriteOutput};
 
 /// The outcome of a request's wait.
@@ -221,8 +221,9 @@ impl RequestToken {
     fn deliver(&mut self, outcome: WaitOutcome) -> Option<Arc<Inbox>> {
         let target = self.target.take()?;
         if let Some(ticket) = self.ticket.take() {
-            let (disk_wait, now) = (self.timeline.spent(Stage::Fsync), self.timeline.since());
-            for copy in self.permit.budget().writes.finish(ticket, disk_wait, now) {
+            let disk_wait = self.timeline.spent(Stage::Fsync);
+            let ending = Ending { disk_wait, is_done: matches!(outcome, WaitOutcome::Done) };
+            for copy in self.permit.budget().writes.finish(ticket, ending, self.timeline.since()) {
                 copy.complete(outcome.for_copy());
             }
         }

@@ -4,7 +4,6 @@
 //! task, and never starts the next write itself.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use parking_lot::{Mutex, MutexGuard};
 use quorate_consensus::shell::clock;
@@ -17,7 +16,7 @@ use super::budget::ResponseQuota;
 use super::token::RequestToken;
 use crate::core::request::PendingOp;
 use crate::core::request::write_queue::{
-    QueueLimits, SWEEP_INTERVAL, Ticket, Waiter, WriteInfo, WriteQueue,
+    Ending, QueueLimits, SWEEP_INTERVAL, Ticket, Waiter, WriteInfo, WriteQueue,
 };
 
 /// A write that has not started yet.
@@ -59,13 +58,8 @@ impl WriteGate {
     }
 
     /// Ends a write, and returns the tokens of its copies; see [`WriteQueue::finish`].
-    pub(crate) fn finish(
-        &self,
-        ticket: Ticket,
-        disk_wait: Option<Duration>,
-        now: Instant,
-    ) -> Vec<RequestToken> {
-        let copies = self.lock().finish(ticket, disk_wait, now);
+    pub(crate) fn finish(&self, ticket: Ticket, ending: Ending, now: Instant) -> Vec<RequestToken> {
+        let copies = self.lock().finish(ticket, ending, now);
         if self.has_poller.load(Ordering::Relaxed) {
             self.changed.notify_one();
         }

@@ -16,7 +16,7 @@ use crate::core::execution::result::{RequestFailure, RequestResult};
 use crate::core::execution::txn_scheduler::{TxnStep, TxnTask};
 use crate::core::mvcc::WaitFor;
 use crate::core::request::ReadRequest;
-use crate::core::request::write_queue::Ticket;
+use crate::core::request::write_queue::{Ending, Ticket};
 use crate::core::{ReadMode, RegionError, request};
 use crate::shell::in_flight::budget::ResponseQuota;
 use crate::shell::in_flight::response_accounting;
@@ -88,7 +88,7 @@ impl RequestHandler {
             timeline.enter(stage_of(&step), now);
             // Leave the window, because the lock's holder may need it for its own prewrite.
             if let Some(ticket) = ticket.take_if(|_| stage_of(&step) == Stage::Lock) {
-                self.budget.writes.finish(ticket, None, now);
+                self.budget.writes.finish(ticket, Ending::default(), now);
             }
             let at = (now, self.time.at(now));
             let mut to_wake = Vec::new();

@@ -107,6 +107,7 @@ impl RequestHandler {
                     self.metrics.admission_wait.record(delay);
                     self.start_op(region, op, token, quota.as_ref());
                 }
+                Decision::Done => token.complete(WaitOutcome::Done),
                 Decision::Refuse(failure) => {
                     let is_shed =
                         matches!(failure, RequestFailure::Region(RegionError::Overloaded { .. }));

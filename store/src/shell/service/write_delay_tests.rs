@@ -13,6 +13,7 @@ use super::testing::{LEFT, TestStore, ask, get, put};
 use super::tests::{Client, put_response};
 use super::transactions_tests::{commit, prewrite, put as mutation};
 use crate::config::StoreLimitsConfig;
+use crate::core::request::write_queue::RESEND_AGE;
 
 /// A write size that uses up 16 s of the rate limit at the highest write pressure.
 const LARGE: usize = 4 << 20;
@@ -74,15 +75,43 @@ async fn until_queued(store: &TestStore, writes: usize) {
     }
 }
 
+/// Returns a put of `key` that always has the same operation id.
+fn once(key: &'static str) -> RequestCmd {
+    let id = Some(OperationId { client: "c".into(), sequence: 1, ..OperationId::default() });
+    let write = Some(Box::new(Request { cmd: Some(put(key, "1")) }));
+    RequestCmd::Once(Box::new(OnceRequest { id, write }))
+}
+
+#[tokio::test]
+async fn a_copy_that_arrives_after_its_slow_write_was_applied_is_not_proposed() {
+    let store = TestStore::new(StoreLimitsConfig::default());
+    store.raft.hold();
+    let mut client = Client::new(&store);
+    client.send(vec![(1, once("a"))]).await;
+    assert_eq!(client.poll(), None);
+    // The write takes this long.
+    std::thread::sleep(RESEND_AGE);
+    store.raft.take_held().into_iter().for_each(|held| store.raft.finish(held));
+    assert_eq!(client.next().await.request_ids, [1]);
+
+    client.send(vec![(2, once("a"))]).await;
+    let message = loop {
+        assert_eq!(store.raft.count(), 0);
+        match client.poll() {
+            Some(message) => break message,
+            None => tokio::task::yield_now().await,
+        }
+    };
+    assert_eq!(
+        (&message.request_ids[..], put_response(&message, 0)),
+        (&[2][..], &Default::default())
+    );
+}
+
 #[tokio::test]
 async fn a_resent_write_is_proposed_once_but_another_part_of_its_batch_is_no_copy() {
     let store = TestStore::new(StoreLimitsConfig::default());
     store.raft.hold();
-    let once = |key| {
-        let id = Some(OperationId { client: "c".into(), sequence: 1, ..OperationId::default() });
-        let write = Some(Box::new(Request { cmd: Some(put(key, "1")) }));
-        RequestCmd::Once(Box::new(OnceRequest { id, write }))
-    };
     let mut client = Client::new(&store);
     client.send(vec![(1, once("a")), (2, once("a")), (3, once("b"))]).await;
     assert_eq!(client.poll(), None);

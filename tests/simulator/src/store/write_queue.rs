@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::RegionId;
-use quorate_store::core::execution::result::{RequestFailure, RequestResult};
-use quorate_store::core::request::write_queue::{Decision, DiskState, QueueLimits, Ticket, Waiter};
+use quorate_store::core::execution::result::{RequestFailure, RequestOutput, RequestResult};
+use quorate_store::core::request::write_queue::{
+    Decision, DiskState, Ending, QueueLimits, Ticket, Waiter,
+};
 
 use super::StoreRole;
 use super::admission::PendingWrite;
@@ -62,13 +64,17 @@ impl StoreRole {
         let (now, is_stalled) = (host.cx.now(), host.monitor.is_stalled());
         let writing_since =
             host.device.writing_since(now).map(|at| Instant(host.now.0.saturating_sub(now - at)));
-        let disk = DiskState { writing_since, has_backlog: host.device.load.has_backlog() };
+        let disk = DiskState::new(&host.device.load, writing_since);
         let decisions = self
             .write_queue
             .poll(host.now, disk, |info, _| info.check(&self.directory, is_stalled));
         for (write, decision) in decisions {
             match decision {
                 Decision::Start(ticket) => self.start_with_ticket(write, ticket, host),
+                Decision::Done => {
+                    host.cx.count_client_event("copies of applied writes");
+                    self.respond(write.caller, Ok(RequestOutput::Done), host);
+                }
                 Decision::Refuse(failure) => {
                     host.cx.count_client_event("writes that the queue refused");
                     self.fail(write.caller, failure, host);
@@ -92,7 +98,8 @@ impl StoreRole {
         let disk_wait = durable_at
             .filter(|_| matches!(result, Some(Ok(_))))
             .map(|end| Duration::from_nanos(end - at));
-        for copy in self.write_queue.finish(ticket, disk_wait, host.now) {
+        let is_done = matches!(result, Some(Ok(RequestOutput::Done)));
+        for copy in self.write_queue.finish(ticket, Ending { disk_wait, is_done }, host.now) {
             host.cx.count_client_event("copies that shared a result");
             let result = result.cloned().unwrap_or(Err(RequestFailure::Undetermined(region)));
             self.respond(copy.caller, result, host);

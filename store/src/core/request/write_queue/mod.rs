@@ -5,7 +5,8 @@
 //!
 //! * A waiting write is refused if it would miss its deadline, if its client has left, or if its
 //!   region has changed. It then had no effect.
-//! * A resent copy takes the place of a waiting write, and shares the result of a running one.
+//! * A resent copy takes the place of a waiting write, and shares the result of a running one. If a
+//!   slow write has just been applied, its copy succeeds at once.
 //! * A client with few small writes does not wait: they use a reserve beyond the window.
 //! * A write that takes much longer than others is *overdue*, and from then on counts only against
 //!   its own region. A region without a quorum therefore does not hold up the others.
@@ -22,12 +23,12 @@ mod saturation;
 mod tests;
 mod window;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
-use quorate_consensus::worker::BEHIND;
+use quorate_consensus::worker::{BEHIND, DiskLoad};
 use quorate_proto::RegionId;
 pub use quorate_wire::placement::Saturation;
 use slotmap::SlotMap;
@@ -56,6 +57,8 @@ const DRAIN_FACTOR: u32 = 2;
 const OVERDUE_FACTOR: u32 = 4;
 /// The least time after which a write is overdue.
 const MIN_OVERDUE: Duration = Duration::from_millis(150);
+/// A large write gets further time in which its followers can write it, but at most this.
+const MAX_FOLLOWER_TIME: Duration = Duration::from_secs(2);
 /// The queue may exceed its limits until a write has waited this long. Up to then, the caller's
 /// backpressure costs less than sending writes again.
 const SHORT_WAIT: Duration = Duration::from_secs(1);
@@ -63,6 +66,10 @@ const SHORT_WAIT: Duration = Duration::from_secs(1);
 const SHED_CANDIDATES: usize = 256;
 /// The queue counts as moving for this long after a write was applied.
 const MOVING_TIME: Duration = Duration::from_secs(1);
+/// A client may be resending a write that is applied this long after its arrival.
+pub(crate) const RESEND_AGE: Duration = Duration::from_secs(1);
+/// Number of such writes that are remembered. A later copy is logged, and ignored when applied.
+const REMEMBERED_WRITES: usize = 4_096;
 
 slotmap::new_key_type! {
     /// Identifies a write that has started, until [`WriteQueue::finish`].
@@ -96,6 +103,8 @@ pub struct WriteQueue<W> {
     /// The writes whose turn came while their region had a window of overdue writes.
     parked: BTreeMap<RegionId, Vec<u64>>,
     places: BTreeMap<WriteIdentity, Place>,
+    /// The writes whose place is [`Place::Done`], oldest first.
+    done: VecDeque<WriteIdentity>,
     next_sweep: Instant,
     /// When a long write of the local log was last seen. It delays all regions alike.
     disk_busy_at: Instant,
@@ -117,8 +126,31 @@ pub struct QueueLimits {
 pub struct DiskState {
     /// The start of the oldest running write of the Raft log.
     pub writing_since: Option<Instant>,
-    /// See [`DiskLoad::has_backlog`](quorate_consensus::worker::DiskLoad::has_backlog).
+    /// See [`DiskLoad::has_backlog`].
     pub has_backlog: bool,
+    /// The time that it takes to write a MiB, or zero if that has not been measured.
+    pub time_per_mib: Duration,
+}
+
+impl DiskState {
+    /// Describes a disk with this load, whose oldest running log write began at `writing_since`.
+    pub fn new(load: &DiskLoad, writing_since: Option<Instant>) -> Self {
+        let time_per_mib = load.measured_time_for(1 << 20).unwrap_or_default();
+        Self { writing_since, has_backlog: load.has_backlog(), time_per_mib }
+    }
+
+    fn time_for(&self, bytes: usize) -> Duration {
+        self.time_per_mib.mul_f64(bytes as f64 / f64::from(1 << 20))
+    }
+}
+
+/// How a write that was started has ended.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Ending {
+    /// If it was applied, the time from its proposal until the local log was durable.
+    pub disk_wait: Option<Duration>,
+    /// True if it succeeded, and its response has no data.
+    pub is_done: bool,
 }
 
 /// The client that waits for a write.
@@ -139,6 +171,8 @@ pub enum Decision {
     Start(Ticket),
     /// Respond with this failure.
     Refuse(RequestFailure),
+    /// Respond with success, because an earlier copy has been applied.
+    Done,
 }
 
 #[derive(Debug)]
@@ -153,6 +187,7 @@ struct Running<W> {
     region: RegionId,
     bytes: usize,
     identity: Option<WriteIdentity>,
+    arrival: Instant,
     start: Instant,
     account: Account,
     copies: Vec<Waiting<W>>,
@@ -170,11 +205,13 @@ enum Account {
 enum Place {
     Waiting(u64),
     Running(Ticket),
+    Done,
 }
 
 /// The arguments and the results of one [`WriteQueue::poll`].
 struct PollContext<'a, W> {
     now: Instant,
+    disk: DiskState,
     check: &'a Check<'a, W>,
     decisions: Vec<(W, Decision)>,
 }
@@ -200,6 +237,7 @@ impl<W> WriteQueue<W> {
             order: FairOrder::default(),
             parked: BTreeMap::new(),
             places: BTreeMap::new(),
+            done: VecDeque::new(),
             next_sweep: Instant::default(),
             disk_busy_at: Instant::default(),
             applied_at: None,
@@ -214,7 +252,7 @@ impl<W> WriteQueue<W> {
             && self.order.first().is_none()
             && !self.is_blocked(info.region())
             && self.place_of(info).is_none();
-        may_start.then(|| self.start(info, Account::Window, now))
+        may_start.then(|| self.start(info, Account::Window, now, now))
     }
 
     /// Adds a write. [`Self::poll`] or [`Self::finish`] returns it exactly once.
@@ -236,7 +274,7 @@ impl<W> WriteQueue<W> {
         disk: DiskState,
         check: impl Fn(&WriteInfo, &W) -> Result<(), RequestFailure>,
     ) -> Vec<(W, Decision)> {
-        let mut cx = PollContext { now, check: &check, decisions: Vec::new() };
+        let mut cx = PollContext { now, disk, check: &check, decisions: Vec::new() };
         if let Some((bytes, _)) = self.draining.take_if(|it| !disk.has_backlog || now >= it.1) {
             self.counted_bytes -= bytes;
         }
@@ -256,19 +294,22 @@ impl<W> WriteQueue<W> {
         cx.decisions
     }
 
-    /// Ends a write, because it has a result or begins to wait for another transaction. If it was
-    /// applied, `disk_wait` is the time from its proposal until the local log was durable. Returns
+    /// Ends a write, because it has a result or begins to wait for another transaction. Returns
     /// its resent copies, which get the same result.
     ///
     /// # Panics
     /// Panics if the ticket has already been returned.
-    pub fn finish(&mut self, ticket: Ticket, disk_wait: Option<Duration>, now: Instant) -> Vec<W> {
+    pub fn finish(&mut self, ticket: Ticket, ending: Ending, now: Instant) -> Vec<W> {
         let write = self.running.remove(ticket).expect("a write finishes only once");
         self.release(&write.account, write.region, write.bytes);
-        if let Some(identity) = &write.identity {
-            self.places.remove(identity);
+        if let Some(identity) = write.identity {
+            self.places.remove(&identity);
+            // A user may repeat a named operation, whose id expires.
+            if ending.is_done && identity.sequence > 0 && now.since(write.arrival) >= RESEND_AGE {
+                self.remember(identity);
+            }
         }
-        if let Some(disk_wait) = disk_wait {
+        if let Some(disk_wait) = ending.disk_wait {
             let latency = now.since(write.start);
             if latency >= BEHIND && write.bytes > self.window.bytes().max(window::INITIAL_BYTES) {
                 let bytes = self.draining.map_or(0, |it| it.0) + write.bytes;
@@ -316,6 +357,7 @@ impl<W> WriteQueue<W> {
             return cx.decisions.push((new.write, Decision::Refuse(failure)));
         }
         let number = match self.place_of(&new.info) {
+            Some(Place::Done) => return cx.decisions.push((new.write, Decision::Done)),
             Some(Place::Running(ticket)) => {
                 self.copies += 1;
                 return self.running[ticket].copies.push(new);
@@ -326,7 +368,8 @@ impl<W> WriteQueue<W> {
                 number
             }
             None if self.fits_reserve(&new) && self.check(&new, cx).is_ok() => {
-                let ticket = self.start(&new.info, Account::Reserve(new.waiter.client), cx.now);
+                let account = Account::Reserve(new.waiter.client);
+                let ticket = self.start(&new.info, account, new.waiter.arrival, cx.now);
                 return cx.decisions.push((new.write, Decision::Start(ticket)));
             }
             None => {
@@ -344,9 +387,10 @@ impl<W> WriteQueue<W> {
     /// there is always room for a lighter client.
     fn fits_reserve(&self, new: &Waiting<W>) -> bool {
         let own = self.reserve_bytes.get(&new.waiter.client).unwrap_or(&0) + new.info.bytes;
-        let total = self.reserve_bytes.values().sum::<usize>() + new.info.bytes;
         let reserve = RESERVE_BYTES.max(self.counted_bytes / RESERVE_DIVISOR);
-        total + own <= reserve && !self.order.contains(&new.flow())
+        // Clients that took their share of a larger reserve must not shut the others out of this one.
+        let shares = self.reserve_bytes.values().filter(|bytes| **bytes <= reserve / 2);
+        shares.sum::<usize>() + new.info.bytes + own <= reserve && !self.order.contains(&new.flow())
     }
 
     /// Refuses the writes that must not wait any more, and finds the overdue ones.
@@ -372,7 +416,8 @@ impl<W> WriteQueue<W> {
                 cx.decisions.push((copy.write, Decision::Refuse(failure)));
             }
             let age = cx.now.since(write.start.max(self.disk_busy_at));
-            if age >= overdue_after && write.account != Account::Overdue {
+            let limit = overdue_after + cx.disk.time_for(write.bytes).min(MAX_FOLLOWER_TIME);
+            if age >= limit && write.account != Account::Overdue {
                 let account = std::mem::replace(&mut write.account, Account::Overdue);
                 overdue.push((account, write.region, write.bytes));
             }
@@ -423,8 +468,8 @@ impl<W> WriteQueue<W> {
                 self.parked.entry(region).or_default().push(number);
             } else {
                 self.order.charge(&flow);
-                let Waiting { info, write, .. } = self.remove(number);
-                let ticket = self.start(&info, Account::Window, cx.now);
+                let Waiting { info, waiter, write } = self.remove(number);
+                let ticket = self.start(&info, Account::Window, waiter.arrival, cx.now);
                 cx.decisions.push((write, Decision::Start(ticket)));
             }
         }
@@ -463,11 +508,28 @@ impl<W> WriteQueue<W> {
         write
     }
 
-    fn start(&mut self, info: &WriteInfo, account: Account, now: Instant) -> Ticket {
+    fn remember(&mut self, identity: WriteIdentity) {
+        self.places.insert(identity, Place::Done);
+        self.done.push_back(identity);
+        if self.done.len() > REMEMBERED_WRITES
+            && let Some(oldest) = self.done.pop_front()
+        {
+            self.places.remove(&oldest);
+        }
+    }
+
+    fn start(
+        &mut self,
+        info: &WriteInfo,
+        account: Account,
+        arrival: Instant,
+        now: Instant,
+    ) -> Ticket {
         let (region, bytes, identity) = (info.region(), info.bytes, info.identity);
         self.charge(&account, region, bytes);
         self.window.record_start(self.counted_bytes, now);
-        let write = Running { region, bytes, identity, start: now, account, copies: Vec::new() };
+        let write =
+            Running { region, bytes, identity, arrival, start: now, account, copies: Vec::new() };
         let ticket = self.running.insert(write);
         self.places.extend(identity.map(|identity| (identity, Place::Running(ticket))));
         ticket

@@ -21,17 +21,22 @@ struct Script {
     gone: &'static str,
     started: Vec<(Write, Ticket)>,
     refused: Vec<Write>,
+    done: Vec<Write>,
 }
 
 fn write(region_id: u64, bytes: usize) -> WriteInfo {
     WriteInfo { bytes, context: Context { region_id, ..Context::default() }, identity: None }
 }
 
+fn applied(disk_wait: Duration) -> Ending {
+    Ending { disk_wait: Some(disk_wait), is_done: true }
+}
+
 impl Script {
     fn new() -> Self {
         let queue = WriteQueue::new(QueueLimits { bytes: 64 << 20, writes: 3_000 });
-        let (disk, gone, started, refused) = Default::default();
-        Self { queue, now: Instant::from_millis(1), disk, gone, started, refused }
+        let (disk, gone, started, refused, done) = Default::default();
+        Self { queue, now: Instant::from_millis(1), disk, gone, started, refused, done }
     }
 
     /// Returns a queue whose window one write to region 1 has filled, and that write's ticket.
@@ -60,12 +65,13 @@ impl Script {
             match decision {
                 Decision::Start(ticket) => self.started.push((write, ticket)),
                 Decision::Refuse(_) => self.refused.push(write),
+                Decision::Done => self.done.push(write),
             }
         }
     }
 
     fn finish(&mut self, ticket: Ticket) -> Vec<Write> {
-        let copies = self.queue.finish(ticket, None, self.now);
+        let copies = self.queue.finish(ticket, Ending::default(), self.now);
         self.wait(Duration::ZERO);
         copies
     }
@@ -88,6 +94,18 @@ fn clients_get_equal_bytes_and_a_light_one_does_not_wait() {
     assert_eq!(script.started(), ["light"]);
     script.finish(first);
     assert_eq!(script.started()[1..], ["big", "half", "half", "big", "half", "half"]);
+}
+
+#[test]
+fn a_light_client_does_not_wait_after_the_reserve_has_shrunk() {
+    let mut script = Script::new();
+    script.send("heavy", write(1, 4 << 20));
+    (0..2).for_each(|_| script.send("heavy", write(1, window::INITIAL_BYTES)));
+    script.send("heavy", write(1, 4 * KIB));
+    script.send("heavy", write(1, 4 * KIB));
+    script.finish(script.started[0].1);
+    script.send("light", write(1, 100));
+    assert_eq!(script.started(), ["heavy", "heavy", "heavy", "heavy", "light"]);
 }
 
 #[test]
@@ -122,10 +140,11 @@ fn a_client_that_is_refused_before_its_turn_returns_to_its_place() {
 fn after_a_huge_write_only_light_ones_start_until_the_disk_has_caught_up() {
     for catches_up in [true, false] {
         let mut script = Script::new();
-        script.disk = DiskState { writing_since: Some(script.now), has_backlog: true };
+        script.disk =
+            DiskState { writing_since: Some(script.now), has_backlog: true, ..script.disk };
         (0..2).for_each(|_| script.send("heavy", write(1, 8 << 20)));
         script.wait(BEHIND);
-        script.queue.finish(script.started[0].1, Some(BEHIND), script.now);
+        script.queue.finish(script.started[0].1, applied(BEHIND), script.now);
         script.send("light", write(1, 64 * KIB));
         assert_eq!(script.started(), ["heavy", "light"]);
         script.disk.has_backlog = !catches_up;
@@ -147,6 +166,60 @@ fn a_copy_replaces_a_waiting_write_and_joins_a_running_one() {
     assert_eq!((script.refused(), script.started()), (vec!["original"], vec!["second", "later"]));
     assert_eq!(script.finish(script.started[0].1), [("third", script.now)]);
     assert!(!script.queue.needs_poll() && script.queue.places.is_empty());
+}
+
+#[test]
+fn a_copy_of_a_slow_write_that_has_succeeded_does_not_start() {
+    let failed = Ending::default();
+    let cases = [
+        (1, applied(MS), RESEND_AGE),
+        (0, applied(MS), RESEND_AGE),
+        (1, failed, RESEND_AGE),
+        (1, applied(MS), MS),
+    ];
+    let outcomes = cases.map(|(sequence, ending, wait)| {
+        let (mut script, first) = Script::full();
+        let identity = Some(WriteIdentity { sequence, digest: 7 });
+        let info = WriteInfo { identity, ..write(1, 8 * KIB) };
+        script.send("original", info);
+        script.wait(wait);
+        script.finish(first);
+        script.queue.finish(script.started[0].1, ending, script.now);
+        script.send("copy", info);
+        (script.started.len(), script.done.len())
+    });
+    assert_eq!(outcomes, [(1, 1), (2, 0), (2, 0), (2, 0)]);
+}
+
+#[test]
+fn only_the_latest_slow_writes_are_remembered() {
+    let mut script = Script::new();
+    let info = |sequence| WriteInfo {
+        identity: Some(WriteIdentity { sequence, digest: 7 }),
+        ..write(1, 100)
+    };
+    for sequence in 1..=REMEMBERED_WRITES as u64 + 1 {
+        let ticket = script.queue.try_start(&info(sequence), script.now).unwrap();
+        script.now = script.now + RESEND_AGE;
+        script.queue.finish(ticket, applied(MS), script.now);
+    }
+    script.send("forgotten", info(1));
+    script.send("remembered", info(2));
+    assert_eq!((script.started(), script.done.len()), (vec!["forgotten"], 1));
+}
+
+#[test]
+fn a_large_write_is_not_overdue_while_its_followers_may_be_writing_it() {
+    for (mib, follower_time) in [(1, MS * 1_000), (8, MAX_FOLLOWER_TIME)] {
+        let mut script = Script::new();
+        script.disk.time_per_mib = MS * 1_000;
+        script.send("first", write(1, mib << 20));
+        script.send("second", write(2, 1 << 20));
+        script.wait(follower_time);
+        assert_eq!(script.started(), ["first"]);
+        script.wait(MIN_OVERDUE);
+        assert_eq!(script.started(), ["first", "second"]);
+    }
 }
 
 #[test]
@@ -218,7 +291,7 @@ fn run(writers: usize, disk_mib: u32, fsync: Duration, round_trip: Duration) -> 
         {
             logged.pop_front();
             assert!(script.now.since(arrival) < TIMEOUT);
-            script.queue.finish(ticket, Some(durable.since(start)), script.now);
+            script.queue.finish(ticket, applied(durable.since(start)), script.now);
             longest = if millis < 2_000 { Duration::ZERO } else { longest.max(script.now - start) };
             (idle, completed) = (idle + 1, completed + 1);
         }
