@@ -74,7 +74,7 @@ async fn a_follower_with_compaction_debt_throttles_its_leader() {
 }
 
 /// Starts three stores whose disks write 1 MB/s.
-async fn throttled_cluster() -> std::io::Result<Cluster> {
+pub(crate) async fn throttled_cluster() -> std::io::Result<Cluster> {
     let mut cluster = Cluster::start(ClusterShape { stores: 3, ..ClusterShape::small() }).await;
     let home = cluster.home().to_owned();
     for store in &mut cluster.stores {
@@ -218,4 +218,18 @@ async fn values_that_take_seconds_to_write_leave_the_cluster_available() {
             result.unwrap().unwrap();
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_continues_for_as_long_as_any_batch_is_written() {
+    let cluster = match throttled_cluster().await {
+        Ok(cluster) => cluster,
+        Err(error) => return crate::skip(error),
+    };
+    // All batches start at once, and the disks need more than 25 s for them.
+    let (file, value) = (cluster.home().join("large.tsv"), "v".repeat(800_000));
+    std::fs::write(&file, String::from_iter((0..16).map(|at| format!("{at}\t{value}\n")))).unwrap();
+    cluster
+        .quorate(&["kv", "import", file.to_str().unwrap(), "--retry=20", "--verify"])
+        .with_code(0);
 }

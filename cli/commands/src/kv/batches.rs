@@ -199,7 +199,8 @@ impl ImportBatch {
             match line.pair {
                 Ok((key, value)) => {
                     let full = self.pairs.len() >= BATCH_PAIRS || self.bytes >= BATCH_BYTES;
-                    if full || self.keys.contains(&key) {
+                    // A retry of the other records would write a large value again.
+                    if full || value.len() >= BATCH_BYTES || self.keys.contains(&key) {
                         self.flush(send)?;
                     }
                     self.bytes += key.len() + value.len();
@@ -250,6 +251,12 @@ mod tests {
     #[test]
     fn no_batch_holds_a_key_twice() {
         assert_eq!(events("a\t1\nb\t2\na\t3\n"), ["a b to 8", "a to 12"]);
+    }
+
+    #[test]
+    fn a_large_value_has_a_batch_of_its_own() {
+        let seen = events(&format!("a\t1\nb\t{}\nc\t3\n", "v".repeat(BATCH_BYTES)));
+        assert_eq!(Vec::from_iter(seen.iter().map(|it| &it[..4])), ["a to", "b to", "c to"]);
     }
 
     #[test]

@@ -5,6 +5,9 @@
 //! So a batch whose outcome is unknown can simply be retried, because this import has not written
 //! its keys in between. Transactional keys are committed batch by batch, not as one transaction.
 //!
+//! A batch that has failed is retried alone. On slow disks, it would otherwise keep missing its
+//! deadline behind the other batches.
+//!
 //! The checkpoint is the file offset of the oldest batch in flight. A resumed import parses the
 //! file from the start, to get the header and line numbers, and writes only the records after that
 //! offset.
@@ -18,11 +21,12 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use parking_lot::Mutex;
 use quorate_backup::stall::{MARGIN, StallTimer};
 use quorate_client::bulk::BulkRecord;
 use quorate_client::{Client, KvPair, TxnError, TxnResult};
 use serde_json::json;
-use tokio::sync::mpsc;
+use tokio::sync::{RwLock, mpsc};
 
 use super::batches::{Dialect, ImportEvent, open, read_batches};
 use super::checkpoint::FileCheckpoint;
@@ -32,7 +36,7 @@ use super::{LazyClient, verify};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
 
-/// How long a batch is retried if neither `--retry` nor `--timeout` is given.
+/// How long an import may go without progress if neither `--retry` nor `--timeout` is given.
 const DEFAULT_RETRY: Duration = Duration::from_secs(60);
 /// Delay before a batch is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -62,7 +66,7 @@ pub(crate) struct ImportArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 16,
           value_parser = clap::value_parser!(u16).range(1..=256))]
     concurrency: u16,
-    /// Seconds to keep retrying a batch that the cluster does not accept [default: a given
+    /// Seconds to keep retrying while the cluster accepts no batch [default: a given
     /// --timeout, or 60]
     #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(0..=86_400))]
     retry: Option<u64>,
@@ -225,6 +229,11 @@ async fn load(
     progress: &mut FileProgress,
 ) -> CliResult<u64> {
     let retry_timeout = options.retry_timeout;
+    let retries = Retries {
+        timeout: retry_timeout,
+        turn: RwLock::new(()),
+        progress_at: Instant::now().into(),
+    };
     let mut writing = FuturesUnordered::new();
     let mut bad_lines = 0;
     loop {
@@ -250,15 +259,7 @@ async fn load(
                 }
                 let id = in_flight.add(&pairs, position);
                 let timer = StallTimer::new(timeout.map(|timeout| timeout.max(retry_timeout)));
-                writing.push(write(
-                    client.clone(),
-                    kind,
-                    pairs,
-                    position,
-                    id,
-                    retry_timeout,
-                    timer,
-                ));
+                writing.push(write(client.clone(), kind, pairs, id, &retries, timer));
             }
             ImportEvent::Bad(number, why) => {
                 bad_lines += 1;
@@ -306,7 +307,6 @@ async fn load(
 struct WrittenBatch {
     id: u64,
     records: u64,
-    position: u64,
 }
 
 /// Records a written batch, or ends the import with the failure of `done`.
@@ -336,32 +336,46 @@ async fn finish_batch(
         }
     };
     in_flight.remove(done.id);
-    progress.advance(done.records, done.position);
+    progress.advance(done.records, in_flight.written_offset());
     Ok(())
 }
 
-/// Writes one batch, retrying until it succeeds or the timeout passes.
+/// What the batches of one import share to pace their retries.
+struct Retries {
+    timeout: Duration,
+    /// Shared by first attempts, and held alone by a batch that is being retried.
+    turn: RwLock<()>,
+    /// When a batch was last written.
+    progress_at: Mutex<Instant>,
+}
+
+/// Writes one batch, retrying until it succeeds or no batch has succeeded for the timeout.
 async fn write(
     client: Client,
     kind: KeyKind,
     pairs: Vec<KvPair>,
-    position: u64,
     id: u64,
-    retry_timeout: Duration,
+    retries: &Retries,
     mut timer: StallTimer,
 ) -> CliResult<WrittenBatch> {
-    let records = pairs.len() as u64;
-    let deadline = Instant::now() + retry_timeout;
+    let (records, started) = (pairs.len() as u64, Instant::now());
+    let has_time = || started.max(*retries.progress_at.lock()).elapsed() + MARGIN < retries.timeout;
+    let mut shared_turn = Some(retries.turn.read().await);
+    let mut _own_turn = None;
     let mut may_have_written = false;
     loop {
         let attempt = write_once(&client, kind, pairs.clone(), &mut may_have_written);
         let Err(error) = timer.attempt(attempt).await? else {
-            return Ok(WrittenBatch { id, records, position });
+            *retries.progress_at.lock() = Instant::now();
+            return Ok(WrittenBatch { id, records });
         };
-        let is_retried = should_retry(&error) && Instant::now() + MARGIN < deadline;
+        let is_retried = should_retry(&error) && has_time();
         let failure = CliFailure::from(error);
         may_have_written |= failure.code == Code::Degraded;
-        if !is_retried {
+        if is_retried && shared_turn.take().is_some() {
+            _own_turn = Some(retries.turn.write().await);
+        }
+        if !is_retried || !has_time() {
             let code = if may_have_written { Code::Degraded } else { failure.code };
             return Err(CliFailure { code, ..failure });
         }
