@@ -78,6 +78,29 @@ async fn an_operator_finds_a_hot_spot_and_sees_the_cluster_fail() {
     assert_eq!(browser.errors().await, Vec::<Value>::new());
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a browser: scripts/test.sh --ci"]
+async fn the_overview_names_the_client_that_saturates_a_store() {
+    let cluster = match crate::admission::throttled_cluster().await {
+        Ok(cluster) => cluster,
+        Err(error) => return crate::skip(error),
+    };
+    let browser = Browser::start().await;
+    browser.open(&format!("http://{}", cluster.placements[0].status_address)).await;
+    browser.wait_for_text("#health", "Healthy").await;
+    let (client, mut writers) = (cluster.client().await, tokio::task::JoinSet::new());
+    for _ in 0..100 {
+        let client = client.clone();
+        writers.spawn(async move {
+            loop {
+                _ = client.put("key", vec![7; 16 << 10]).await;
+            }
+        });
+    }
+    browser.wait_for_text("#health", "100 % from 127.").await;
+}
+
 async fn region_of(cluster: &Cluster, key: impl Into<Bytes>) -> String {
     cluster.placement().await.get_region(key.into()).await.unwrap().region.id.to_string()
 }
