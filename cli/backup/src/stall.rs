@@ -42,6 +42,11 @@ impl StallTimer {
         Ok(result)
     }
 
+    /// Records that another step of the job succeeded this long ago.
+    pub fn record_progress(&mut self, age: Duration) {
+        self.stalled = self.stalled.min(age);
+    }
+
     /// Returns true if half of the limit would remain after `pause`.
     pub fn can_spare(&self, pause: Duration) -> bool {
         self.stalled + pause <= self.limit / 2
@@ -59,6 +64,15 @@ mod tests {
     use std::future::{pending, ready};
 
     use super::*;
+
+    #[test]
+    fn the_progress_of_another_step_shortens_the_stall_but_never_extends_it() {
+        let limit = Duration::from_secs(60);
+        let mut timer = StallTimer { limit, stalled: limit };
+        timer.record_progress(limit / 2);
+        timer.record_progress(limit);
+        assert!(timer.can_spare(Duration::ZERO) && !timer.can_spare(MARGIN));
+    }
 
     #[tokio::test]
     async fn only_a_success_restarts_the_timer() {

@@ -83,7 +83,7 @@ pub struct ImportOptions {
     pub strict: bool,
     /// Number of batches written concurrently.
     pub concurrency: u16,
-    /// How long to keep retrying a batch that the cluster does not accept.
+    /// How long to keep retrying while the cluster accepts no batch.
     pub retry_timeout: Duration,
 }
 
@@ -379,6 +379,7 @@ async fn write(
             let code = if may_have_written { Code::Degraded } else { failure.code };
             return Err(CliFailure { code, ..failure });
         }
+        timer.record_progress(retries.progress_at.lock().elapsed());
         timer.pause(RETRY_DELAY).await;
     }
 }
