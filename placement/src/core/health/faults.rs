@@ -94,7 +94,7 @@ struct StoreFaults {
     absent_at: Option<Instant>,
     /// When it was last out of contact, or had not caught up since.
     behind_at: Option<Instant>,
-    /// When it was last behind in some region, without a break since an overload.
+    /// When it was last behind in some region, without a break since an overload within [`WINDOW`].
     backlog_at: Option<Instant>,
     /// When it was last drained or in a graceful restart.
     excused_at: Option<Instant>,
@@ -167,7 +167,9 @@ impl FaultHistory {
         }
         let mut catching_up = Vec::new();
         for (id, faults) in &mut self.stores {
-            if (is_overloaded || is_within(faults.backlog_at, AFTERMATH, now)) && is_behind(*id) {
+            let continues = is_within(faults.backlog_at, AFTERMATH, now)
+                && now.since(self.overloaded_at) < WINDOW;
+            if (is_overloaded || continues) && is_behind(*id) {
                 faults.backlog_at = Some(now);
             }
             let Some((began, ended)) = faults.outage_began.zip(faults.absent_at) else { continue };

@@ -150,9 +150,11 @@ fn failed_transfers_do_not_count_while_a_store_writes_the_backlog_of_an_overload
         cluster.report_all(true);
         cluster.run_seconds(3);
         store(&mut cluster, 1).saturated = false;
-        cluster.run_seconds(55);
-        let is_blamed = warnings(&cluster).iter().any(|it| it.starts_with("s3 keeps failing"));
-        assert_eq!(is_blamed, !was_overloaded);
+        let blamed_after = (0..400).find(|_| {
+            cluster.run_seconds(1);
+            warnings(&cluster).iter().any(|it| it.starts_with("s3 keeps failing"))
+        });
+        assert_eq!(blamed_after.unwrap() > 300, was_overloaded);
     }
 }
 
