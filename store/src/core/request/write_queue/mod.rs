@@ -390,7 +390,9 @@ impl<W> WriteQueue<W> {
         let reserve = RESERVE_BYTES.max(self.counted_bytes / RESERVE_DIVISOR);
         // Clients that took their share of a larger reserve must not shut the others out of this one.
         let shares = self.reserve_bytes.values().filter(|bytes| **bytes <= reserve / 2);
-        shares.sum::<usize>() + new.info.bytes + own <= reserve && !self.order.contains(&new.flow())
+        own <= reserve / 2
+            && shares.sum::<usize>() + new.info.bytes + own <= reserve
+            && !self.order.contains(&new.flow())
     }
 
     /// Refuses the writes that must not wait any more, and finds the overdue ones.

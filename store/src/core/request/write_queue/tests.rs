@@ -102,8 +102,9 @@ fn a_light_client_does_not_wait_after_the_reserve_has_shrunk() {
     script.send("heavy", write(1, 4 << 20));
     (0..2).for_each(|_| script.send("heavy", write(1, window::INITIAL_BYTES)));
     script.send("heavy", write(1, 4 * KIB));
-    script.send("heavy", write(1, 4 * KIB));
+    script.send("heavy", write(1, 4 * KIB - 200));
     script.finish(script.started[0].1);
+    script.send("heavy", write(1, 100));
     script.send("light", write(1, 100));
     assert_eq!(script.started(), ["heavy", "heavy", "heavy", "heavy", "light"]);
 }
