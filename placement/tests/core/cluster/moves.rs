@@ -281,3 +281,14 @@ fn a_requested_split_cancels_a_balancing_move_but_not_a_requested_one() {
         assert_eq!(cluster.voters(region) != voters, is_requested, "{:?}", cluster.executed);
     }
 }
+
+#[test]
+fn a_split_that_a_membership_change_overtakes_ends_at_once() {
+    let mut cluster = Cluster::settled(4, 3);
+    let candidate = split::halve(cluster.leader.tree(), FIRST).unwrap();
+    cluster.leader.split(candidate, cluster.now).unwrap();
+    cluster.regions.get_mut(&FIRST).unwrap().region.epoch.conf_ver += 1;
+    cluster.report_all(true);
+    let ended = cluster.leader.operators().ended().next_back().unwrap();
+    assert_eq!((ended.operator.region, &ended.outcome), (FIRST, &OperatorOutcome::Superseded));
+}

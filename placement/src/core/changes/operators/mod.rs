@@ -262,7 +262,9 @@ impl OperatorController {
                 OperatorOutcome::Superseded
             }
             OperatorGoal::TransferLeader { .. } => return,
-            OperatorGoal::Split { .. } if same_version => return,
+            OperatorGoal::Split { .. } if info.region.epoch == operator.epoch => return,
+            // A membership change came first, so the store ignores the step.
+            OperatorGoal::Split { .. } if same_version => OperatorOutcome::Superseded,
             OperatorGoal::SplitByLoad { .. } if !same_version => OperatorOutcome::Done,
             // The store ignores a step issued for an older epoch.
             OperatorGoal::SplitByLoad { .. } if info.region.epoch != operator.epoch => {

@@ -97,6 +97,9 @@ impl SplitRegions {
             let message = format!("{region} was not split in half ({})", ended.outcome);
             return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
         }
+        if ended.is_some_and(|it| it.outcome == OperatorOutcome::Superseded) {
+            self.operator = None;
+        }
         Ok(None)
     }
 }
