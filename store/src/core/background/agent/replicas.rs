@@ -63,7 +63,7 @@ impl Agent {
     /// they keep it until all disputes have ended.
     pub(super) fn mark_disputed(&mut self, disputed: BTreeSet<RegionId>) {
         if disputed.is_empty() && !self.disputed.is_empty() {
-            self.directory.hosted().iter().for_each(|local| local.view().set_irreplaceable(false));
+            self.directory.clear_irreplaceable();
         }
         for local in self.disputed.union(&disputed).filter_map(|id| self.directory.get(*id)) {
             local.view().set_irreplaceable(disputed.contains(&local.id()));

@@ -191,6 +191,13 @@ impl RegionDirectory {
         let index = self.index.read();
         index.ranges.values().chain(index.uninitialized.values()).cloned().collect()
     }
+    /// Marks all local replicas as replaceable. The lock keeps a split from passing on an old mark.
+    pub(crate) fn clear_irreplaceable(&self) {
+        let index = self.index.read();
+        for local in index.ranges.values().chain(index.uninitialized.values()) {
+            local.view().set_irreplaceable(false);
+        }
+    }
     /// Returns the number of initialized regions.
     pub fn len(&self) -> usize {
         self.index.read().ranges.len()
