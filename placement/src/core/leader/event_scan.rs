@@ -6,6 +6,7 @@ use quorate_proto::RegionId;
 
 use super::Leader;
 use super::summary::live_voters;
+use crate::core::cluster::stores::StoreState;
 use crate::core::replicated::state::ClusterState;
 
 /// Regions per scan. In a larger cluster, the next scan continues where this one stopped.
@@ -24,9 +25,13 @@ impl Leader {
         let unmet = self.rule_conditions(state, now).into_iter();
         let unmet = unmet.map(|rule| format!("{} {}", rule.process, rule.text)).collect();
         events.extend(self.health.changes.observe_unmet_rules(unmet, now_ms));
-        let serving = self.serving_stores(state, now);
+        let mut serving = self.serving_stores(state, now);
         let up = serving.iter().copied().filter(|id| self.stores.is_alive(*id, now)).collect();
         events.extend(self.health.partitions.scan(&self.stores, &up, now_ms));
+        // The first regions are placed on stores that have not been activated yet.
+        let stores = state.stores().values();
+        let joining = stores.filter(|store| self.stores.state(store, now) == StoreState::Joining);
+        serving.extend(joining.map(|store| store.id));
         let mut regions: Vec<_> =
             self.tree.iter_after(self.scan_cursor).take(REGIONS_PER_SCAN).collect();
         let last = regions.get(REGIONS_PER_SCAN - 1).map(|info| info.region.id);

@@ -33,6 +33,18 @@ fn a_partition_and_its_end_raise_one_event_each() {
 }
 
 #[test]
+fn stores_that_are_still_joining_count_for_a_quorum_until_they_are_silent() {
+    let mut cluster = Cluster::from_state(TestState::cluster(3, 3), 3, 1);
+    cluster.run_seconds(3);
+    assert_eq!(recorded(&cluster, "store-joined"), [""; 0]);
+    assert_eq!(recorded(&cluster, "quorum-lost"), [""; 0]);
+    assert_eq!(recorded(&cluster, "leader-lost"), [""; 0]);
+    cluster.stores.values_mut().skip(1).for_each(|store| store.dead = true);
+    cluster.run_seconds(30);
+    assert_eq!(recorded(&cluster, "quorum-lost").len(), 2);
+}
+
+#[test]
 fn subjects_are_replicated_once_all_members_would_keep_them() {
     let since = Feature::EventSubjects.since();
     for (version, expected) in [(since - 1, &[][..]), (since, &[("s1", 1), ("s3", 3)])] {
