@@ -262,15 +262,14 @@ impl OperatorController {
                 OperatorOutcome::Superseded
             }
             OperatorGoal::TransferLeader { .. } => return,
-            OperatorGoal::Split { .. } if info.region.epoch == operator.epoch => return,
-            // A membership change came first, so the store ignores the step.
-            OperatorGoal::Split { .. } if same_version => OperatorOutcome::Superseded,
-            OperatorGoal::SplitByLoad { .. } if !same_version => OperatorOutcome::Done,
-            // The store ignores a step issued for an older epoch.
-            OperatorGoal::SplitByLoad { .. } if info.region.epoch != operator.epoch => {
+            OperatorGoal::Split { .. } | OperatorGoal::SplitByLoad { .. } if same_version => {
+                if info.region.epoch == operator.epoch {
+                    return;
+                }
+                // A membership change came first, so the store ignores the step.
                 OperatorOutcome::Superseded
             }
-            OperatorGoal::SplitByLoad { .. } => return,
+            OperatorGoal::SplitByLoad { .. } => OperatorOutcome::Done,
             OperatorGoal::Split { keys } if keys.is_empty() => OperatorOutcome::Done,
             // Either half may keep the region's id.
             OperatorGoal::Split { keys }
