@@ -13,6 +13,7 @@ use quorate_proto::{Peer, RegionId};
 use quorate_wire::placement as wire;
 
 use super::{Leader, PLACEMENT_GROUP, REGIONS_PER_ROUND};
+use crate::core::changes::lifecycle::{MemberRecord, MemberState};
 use crate::core::changes::limit::LimitKind;
 use crate::core::cluster::stores::{StoreInfo, StoreState};
 use crate::core::cluster::tree::RegionStatus;
@@ -131,6 +132,12 @@ impl Leader {
         if let Some(group) = self.lifecycles.groups(|record| record.has_pending_change()).next() {
             let name =
                 if group == PLACEMENT_GROUP { "placement".into() } else { group.to_string() };
+            let is_pairing = |it: &MemberRecord| matches!(it.state, MemberState::Pairing { .. });
+            if self.lifecycles.of(group).iter().any(is_pairing) {
+                return Some(format!(
+                    "a learner of {name} awaits a partner for lifecycle.pairing_ms"
+                ));
+            }
             return Some(format!("a member of {name} is joining or leaving"));
         }
         if let Some(region) = self.lifecycles.groups(|record| record.has_lost_its_rule()).next() {

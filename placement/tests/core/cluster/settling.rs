@@ -56,6 +56,13 @@ fn nothing_moves_once_a_cluster_has_settled() {
 }
 
 #[test]
+fn a_wait_for_a_second_learner_names_its_setting() {
+    let mut cluster = scheduled(4, 1);
+    cluster.set("replicas", "5");
+    assert!(settle(&mut cluster).contains("awaits a partner for lifecycle.pairing_ms"));
+}
+
+#[test]
 fn a_wait_for_a_store_limit_is_work() {
     let mut cluster = scheduled(4, 8);
     cluster.set("store_limit.additions", "1");
