@@ -8,7 +8,7 @@
 //!
 //! A store's faults are ignored during a graceful restart and while it is drained. Overload stalls
 //! Raft workers and causes elections, so those symptoms are ignored while the store or a neighbour
-//! is saturated.
+//! is saturated. If a transfer to the store fails meanwhile, balancing only backs off.
 //!
 //! [`slow_stores`](super::slow_stores) turns the verdicts into marks and recoveries. A new placement
 //! leader starts all counts from zero. `docs/adr/0125-failing-stores.md` gives the reasons.
@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::StoreId;
+use quorate_proto::backoff::Backoff;
 
 use crate::core::cluster::report::ReceivedReport;
 use crate::core::cluster::slow_stores::{Fault, SlowStores};
@@ -32,6 +33,9 @@ const WINDOW: Duration = Duration::from_secs(5 * 60);
 const AFTERMATH: Duration = Duration::from_secs(8);
 /// Symptoms that are less far apart belong to one outage, or to one round of elections or transfers.
 const SAME_INCIDENT: Duration = Duration::from_millis(2_900);
+/// The pause in transfers to a store that was too busy for one. Each attempt interrupts the region's
+/// writes, and costs its leader the lease.
+const TRANSFER_BACKOFF: Backoff = Backoff::new(Duration::from_secs(15), Duration::from_secs(120));
 
 /// Returns the count at which a store is failing if the others have no faults.
 const fn limit(fault: Fault) -> usize {
@@ -96,6 +100,8 @@ struct StoreFaults {
     behind_at: Option<Instant>,
     /// When it was last behind in some region, without a break since an overload within [`WINDOW`].
     backlog_at: Option<Instant>,
+    /// The pauses in transfers to it since the overload began, and the end of the last.
+    transfer_pauses: Option<(u32, Instant)>,
     /// When it was last drained or in a graceful restart.
     excused_at: Option<Instant>,
 }
@@ -187,6 +193,15 @@ impl FaultHistory {
     /// Returns whether any store has recently been saturated.
     pub fn is_overloaded(&self) -> bool {
         !self.saturated.is_empty()
+    }
+
+    /// Returns whether a store was recently too busy to take a leadership, and may still be.
+    pub fn is_too_busy_to_lead(&self, store: StoreId, now: Instant) -> bool {
+        self.stores.get(&store).is_some_and(|it| {
+            // Several scheduling rounds can precede the scan that starts the pause.
+            (it.new.contains(&Fault::FailedTransfer) && it.is_busy(self.is_overloaded(), now))
+                || it.transfer_pauses.is_some_and(|(_, end)| now < end)
+        })
     }
 
     /// Counts the faults since the last scan, and judges the `compared` stores. Call it once a
@@ -283,9 +298,20 @@ impl FaultHistory {
 }
 
 impl StoreFaults {
+    fn is_busy(&self, is_overloaded: bool, now: Instant) -> bool {
+        is_overloaded || is_within(self.backlog_at, AFTERMATH, now)
+    }
+
     /// Counts the new faults that nothing else explains, and forgets old ones.
     fn count_new(&mut self, is_overloaded: bool, now: Instant) {
         let is_excused = is_within(self.excused_at, AFTERMATH, now);
+        let is_busy = self.is_busy(is_overloaded, now);
+        let (pauses, pause_end) = self.transfer_pauses.unwrap_or((0, now));
+        if !is_busy {
+            self.transfer_pauses = None;
+        } else if self.new.contains(&Fault::FailedTransfer) && now >= pause_end {
+            self.transfer_pauses = Some((pauses + 1, now + TRANSFER_BACKOFF.delay(pauses)));
+        }
         for fault in std::mem::take(&mut self.new) {
             let times = self.counted.entry(fault).or_default();
             let is_explained = match fault {
@@ -293,8 +319,7 @@ impl StoreFaults {
                 Fault::Freeze | Fault::Network | Fault::Outage => is_excused,
                 Fault::LostLeadership | Fault::FailedTransfer => {
                     is_excused
-                        || is_overloaded
-                        || is_within(self.backlog_at, AFTERMATH, now)
+                        || is_busy
                         || is_within(self.absent_at, AFTERMATH, now)
                         || is_within(times.back().copied(), SAME_INCIDENT, now)
                 }

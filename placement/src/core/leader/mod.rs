@@ -349,6 +349,7 @@ impl Leader {
             self.apply_settings(state);
             self.loads.forget_silent_stores(&self.tree, now);
             self.observe_load_splits(now);
+            self.observe_failed_transfers(state, now);
             let cursor = self.patrol_cursor;
             self.plan(state, now);
             self.observe_round(state, cursor, now);

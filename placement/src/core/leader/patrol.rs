@@ -56,6 +56,7 @@ impl Leader {
         let mut view = ClusterView::of(sources, running, self.operators.busy_regions(now_ms), now);
         for (id, store) in &mut view.stores {
             store.slow = self.slow_stores().get(id).copied();
+            store.too_busy_to_lead = self.health.faults.is_too_busy_to_lead(*id, now);
             store.drained =
                 state.drained_stores().contains(id) && !store.store.persisted_state.is_gone();
         }

@@ -53,7 +53,10 @@ impl Leader {
 
     /// Records a fault of the target of each transfer that has timed out since the last call, unless
     /// the source or the link may be the cause.
-    fn observe_failed_transfers(&mut self, now: Instant) {
+    pub(super) fn observe_failed_transfers(&mut self, state: &ClusterState, now: Instant) {
+        if !state.allows(Feature::SlowStores) {
+            return;
+        }
         let now_ms = self.time_ms(now);
         let Some(since_ms) = self.health.faults.examined_until_ms.replace(now_ms) else { return };
         for ended in self.operators.ended().filter(|it| it.at_ms > since_ms && it.at_ms <= now_ms) {
@@ -77,7 +80,6 @@ impl Leader {
         if !state.allows(Feature::SlowStores) {
             return;
         }
-        self.observe_failed_transfers(now);
         let (settings, now_ms) = (state.settings().slow_stores(), self.time_ms(now));
         let mut compared = self.serving_stores(state, now);
         let exemption = |id: StoreId| {

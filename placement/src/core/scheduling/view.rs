@@ -55,6 +55,8 @@ pub struct StoreView {
     pub slow: Option<SlowStore>,
     /// Whether a user has drained it. It then keeps its replicas but no leaders.
     pub drained: bool,
+    /// Whether overload has made a recent transfer to it fail. Balancing then gives it no leaders.
+    pub too_busy_to_lead: bool,
     /// Whether it has stopped responding, which shows long before its state changes.
     pub silent: bool,
     /// Its latest statistics; zeros if it has sent none.
@@ -402,6 +404,7 @@ impl ClusterView {
                     stopping: stats.stopping,
                     slow: None,
                     drained: false,
+                    too_busy_to_lead: false,
                     silent: sources.contacts.is_silent(store.id, now),
                     stats,
                     disk: Disk::default(),

@@ -159,6 +159,30 @@ fn failed_transfers_do_not_count_while_a_store_writes_the_backlog_of_an_overload
 }
 
 #[test]
+fn transfers_to_an_overloaded_store_back_off_until_the_overload_ends() {
+    let mut cluster = balanced();
+    fail_transfers_to_s3(&mut cluster);
+    store(&mut cluster, 1).saturated = true;
+    cluster.report_all(true);
+    let attempts = (0..200).filter(|_| {
+        cluster.run_seconds(1);
+        cluster.leader.operators().transfers_to(StoreId(3)).next().is_some()
+    });
+    let seconds = attempts.count();
+    assert!((10..=28).contains(&seconds), "transfers ran for {seconds} s");
+    let reasons = cluster.leader.settling(cluster.now).reasons;
+    assert!(reasons[0].ends_with("s3 was too busy to take a leader"), "{reasons:?}");
+
+    for id in [1, 2] {
+        let source = store(&mut cluster, id);
+        (source.saturated, source.delays_all_orders) = (false, false);
+    }
+    cluster.run_seconds(15);
+    assert!(cluster.leader_counts()[2] >= 9, "{:?}", cluster.leader_counts());
+    assert_eq!(warnings(&cluster), [""; 0]);
+}
+
+#[test]
 fn a_store_to_which_transfers_time_out_is_failing() {
     let mut cluster = balanced();
     fail_transfers_to_s3(&mut cluster);

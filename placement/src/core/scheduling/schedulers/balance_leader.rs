@@ -86,6 +86,9 @@ pub(super) fn plan(
         format!("{spread}; waiting for running transfers")
     } else if search.is_budget_exhausted() {
         format!("{spread}; is still searching for a leader that may move")
+    } else if let Some(store) = counts.keys().find(|id| round.view.stores[id].too_busy_to_lead) {
+        round.defer();
+        format!("{spread}; backing off, because {store} was too busy to take a leader")
     } else if let Some(region) = held_surplus(round, &counts, tolerance) {
         round.defer();
         format!("{spread}; {region} is held for balance.manual_hold_ms")

@@ -124,7 +124,7 @@ impl CandidateSearch {
         let shared = shared.filter(|id| hosted.binary_search(id).is_ok());
         let movable = shared.filter_map(|id| tree.get(id)).filter(|info| {
             round.is_free(info)
-                && info.can_lead_on(to)
+                && round.may_transfer(info, to)
                 && round.keeps_load_balanced(info, (from, to), |it| it.leader_cost(to))
         });
         let rank = |info: &RegionStatus| {

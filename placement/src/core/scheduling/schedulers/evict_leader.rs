@@ -75,8 +75,8 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
                 let target = view.stores.get(&id).filter(|it| it.is_eligible() && !it.silent)?;
                 let is_full = target.stats.disk_full;
                 let is_better = objection(target) < objection(store) && !(is_full && gets_it_back);
-                (info.can_lead_on(id) && is_better)
-                    .then(|| (is_full, objection(target), round.expected_counts.of(id).leaders, id))
+                let load = (target.too_busy_to_lead, round.expected_counts.of(id).leaders);
+                (info.can_lead_on(id) && is_better).then(|| (is_full, objection(target), load, id))
             };
             let best = info.region.peers.iter().filter_map(|peer| rank(peer.store)).min();
             let Some((.., to)) = best else {

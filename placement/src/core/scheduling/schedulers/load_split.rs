@@ -247,7 +247,7 @@ impl LoadSplit {
             return Err("its load is below hot.split_load");
         }
         let could_take_part = |to: &&StoreId| match measure {
-            Measure::Served => round.may_lead(**to) && info.can_lead_on(**to),
+            Measure::Served => round.may_transfer(info, **to),
             Measure::Writes | Measure::Work => {
                 let writes = estimate.sustained().writes() / MAX_PARTS;
                 round.may_lead(**to)

@@ -161,7 +161,7 @@ impl<'a> ReliefSearch<'a> {
         let min_load = estimate.cost_on(self.overload.store).served / 2.0;
         let stores = info.region.peers.iter().map(|peer| peer.store);
         stores
-            .filter(|to| round.may_lead(*to) && info.can_lead_on(*to))
+            .filter(|to| round.may_transfer(info, *to))
             .map(|to| Relief { info, estimate, to, cost: estimate.leader_cost(to), size: 0.0 })
             .filter(|relief| relief.cost.served >= min_load && self.is_worthwhile(round, relief))
             .min_by(|a, b| round.load_of(a.to).served.total_cmp(&round.load_of(b.to).served))

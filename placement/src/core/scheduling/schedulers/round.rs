@@ -181,6 +181,11 @@ impl<'a> RoundState<'a> {
         })
     }
 
+    /// Returns whether balancing may transfer a region's leadership to a store.
+    pub(super) fn may_transfer(&self, info: &RegionStatus, to: StoreId) -> bool {
+        info.can_lead_on(to) && self.may_lead(to) && !self.view.stores[&to].too_busy_to_lead
+    }
+
     /// Returns whether a replica may be moved off `from`: that store is up and within its removal
     /// limit ([`filter_source`]), the region's other voters are healthy, and the leader's
     /// store can send another snapshot. The replica itself may lag, as on an overloaded store.

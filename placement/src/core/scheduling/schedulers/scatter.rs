@@ -284,9 +284,11 @@ fn move_leader(
 ) -> NextAction {
     let candidates = round.leading_stores().filter(|to| info.can_lead_on(*to));
     let better = candidates.filter(|to| counts.improves(from, *to));
-    match better.min_by_key(|to| (counts.of(*to), round.expected_counts.of(*to).leaders)) {
+    let is_busy = |to| !round.may_transfer(info, to);
+    let rank = |to: &StoreId| (is_busy(*to), counts.of(*to), round.expected_counts.of(*to).leaders);
+    match better.min_by_key(rank) {
         None => NextAction::Done,
-        Some(_) if round.transfers_left(MAX_TRANSFERS) == 0 => NextAction::Wait,
+        Some(to) if is_busy(to) || round.transfers_left(MAX_TRANSFERS) == 0 => NextAction::Wait,
         Some(to) => {
             let (source_count, target_count) = (counts.of(from), counts.of(to));
             let reason = format!("{from} leads {source_count} regions, {to} leads {target_count}");
