@@ -13,6 +13,7 @@ use super::node::Node;
 use super::unsent::Unsent;
 use crate::core::access::{Guarded, authorize, authorize_key, granted_until};
 use crate::core::error::{Code, Error, Result};
+use crate::core::kv::WriteWindows;
 use crate::core::limits::Budget;
 
 /// The leases of one call whose keys are checked at the same time.
@@ -30,6 +31,7 @@ pub(super) struct Peer {
     pub(super) stream_queue: Budget,
     pub(super) uploads: Line,
     pub(super) requests: Line,
+    pub(super) writes: WriteWindows,
     pub(super) backlog: Budget,
     pub(super) streams: Budget,
     /// Created on first use, because a connection may precede the gateway's services.
@@ -45,6 +47,7 @@ impl Peer {
             queue: node.queue.share(),
             uploads: Line::new(&node.uploads),
             requests: Line::new(&node.requests),
+            writes: WriteWindows::default(),
             flow: Flow::new(&node.credit),
             stream_queue: node.queue.share(),
             backlog: node.backlog.share(),

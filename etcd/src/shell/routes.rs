@@ -57,10 +57,17 @@ pub(super) static ROUTES: &[Route] = &[
     unary("/etcdserverpb.KV/Range", &["kv/range"], |call, to| {
         call.listing(|it| to.kv.paged_range(it))
     }),
-    unary("/etcdserverpb.KV/Txn", &["kv/txn"], |call, to| call.listing(|it| to.kv.paged_txn(it))),
-    unary("/etcdserverpb.KV/Put", &["kv/put"], |call, to| call.unary(|it| to.kv.put(it))),
+    unary("/etcdserverpb.KV/Txn", &["kv/txn"], |call, to| {
+        let windows = &call.peer.writes;
+        call.listing(|it| to.kv.paged_txn(it, windows))
+    }),
+    unary("/etcdserverpb.KV/Put", &["kv/put"], |call, to| {
+        let windows = &call.peer.writes;
+        call.unary(|it| to.kv.put(it, windows))
+    }),
     unary("/etcdserverpb.KV/DeleteRange", &["kv/deleterange"], |call, to| {
-        call.listing(|it| to.kv.paged_delete_range(it))
+        let windows = &call.peer.writes;
+        call.listing(|it| to.kv.paged_delete_range(it, windows))
     }),
     streamed("/etcdserverpb.KV/RangeStream", &[], |call, to| Box::pin(call.range_stream(&to.kv))),
     unary("/etcdserverpb.KV/Compact", &["kv/compaction"], |call, to| {

@@ -1,6 +1,7 @@
 //! etcd's API, on gateway processes.
 
 mod admission;
+mod bursts;
 mod concurrency;
 mod deployment;
 mod epochs;

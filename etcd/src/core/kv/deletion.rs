@@ -202,7 +202,8 @@ impl Storage {
                 pb::DeleteRangeRequest { key, range_end: deletion.range_end.clone(), prev_kv };
             let success = vec![pb::RequestOp { request: Some(Request::RequestDeleteRange(part)) }];
             let request = pb::TxnRequest { success, ..Default::default() };
-            let write = Arc::new(Write { request, _memory: self.context.responses.reservation() });
+            let memory = self.context.responses.reservation();
+            let write = Arc::new(Write { request, _memory: memory, _admitted: None });
             let _turn = self.context.large_writes.turn().await;
             let outcome = self.commit(write, 0, Scope::Part(deletion.began())).await?;
             let Outcome::Done(mut part, rest) = outcome else { unreachable!("a part always fits") };

@@ -9,7 +9,7 @@
 //!   `demand`. Those that wait there together commit as the `link`s of a `chain`.
 //!
 //! Size is no reason to refuse: a large `list` is read in pages while it is sent, and a large
-//! `deletion` gets memory of its own.
+//! `deletion` gets memory of its own. A burst of writes waits for `admission`.
 //!
 //! Any call may be dropped. A write that has begun to commit then finishes in the background.
 
@@ -18,10 +18,12 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
+use bytes::Bytes;
 use futures::stream::BoxStream;
 use prost::Message;
 use quorate_client::Timestamp;
 
+mod admission;
 mod allowance;
 mod attachments;
 mod cache;
@@ -47,6 +49,7 @@ mod model;
 mod tests;
 
 use self::{
+    admission::Admission,
     allowance::Allowance,
     check::{Footprint, check_range, check_txn, visit_operations, written_keys},
     demand::Demand,
@@ -54,13 +57,14 @@ use self::{
     queue::Queues,
     stored::{OPTIMISTIC_ATTEMPTS, Storage, Write},
     view::{Keys, View},
-    waiter::Use,
+    waiter::{Use, may_stall},
 };
-pub(crate) use self::{check::check_pair, unfinished::Unfinished};
 pub use self::{
+    admission::WriteWindows,
     list::{Paged, Tail, Tails},
     range::PAGE_BYTES,
 };
+pub(crate) use self::{check::check_pair, unfinished::Unfinished};
 use super::{
     context::{Context, NEVER_COMPACTED},
     error::{Code, Error, Result},
@@ -87,6 +91,7 @@ pub struct Kv {
     storage: Arc<Storage>,
     queues: Arc<Queues>,
     demand: Demand,
+    admission: Admission,
     /// The memory of unfinished writes, including those whose callers have gone.
     writes: Budget,
     /// True if the records of unfinished deletions may have changed since they were read.
@@ -101,6 +106,7 @@ impl Kv {
         Arc::new(Self {
             // A small write counts for slightly more than its request.
             writes: Budget::new(context.limits.request_bytes / 8 * 9),
+            admission: Admission::new(Arc::clone(&context)),
             context,
             storage,
             queues,
@@ -146,12 +152,13 @@ impl Kv {
         &self,
         request: pb::DeleteRangeRequest,
     ) -> Result<pb::DeleteRangeResponse> {
-        self.paged_delete_range(request).await?.whole(|it| vec![&mut it.prev_kvs]).await
+        let paged = self.paged_delete_range(request, &WriteWindows::default()).await?;
+        paged.whole(|it| vec![&mut it.prev_kvs]).await
     }
 
     /// Like [`Self::paged_txn`], but fails if the response does not fit in memory.
     pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse> {
-        self.paged_txn(request).await?.whole(list::lists).await
+        self.paged_txn(request, &WriteWindows::default()).await?.whole(list::lists).await
     }
 
     /// Reads a range. The read is linearizable, even if the request allows a stale one.
@@ -196,8 +203,12 @@ impl Kv {
     }
 
     /// Sets a key.
-    pub async fn put(&self, request: pb::PutRequest) -> Result<pb::PutResponse> {
-        let (header, response) = self.single(Request::RequestPut(request)).await?.response;
+    pub async fn put(
+        &self,
+        request: pb::PutRequest,
+        windows: &WriteWindows,
+    ) -> Result<pb::PutResponse> {
+        let (header, response) = self.single(Request::RequestPut(request), windows).await?.response;
         let Response::ResponsePut(response) = response else {
             unreachable!("a put has the response of a put")
         };
@@ -208,8 +219,10 @@ impl Kv {
     pub async fn paged_delete_range(
         &self,
         request: pb::DeleteRangeRequest,
+        windows: &WriteWindows,
     ) -> Result<Paged<pb::DeleteRangeResponse>> {
-        Ok(self.single(Request::RequestDeleteRange(request)).await?.map(|(header, response)| {
+        let paged = self.single(Request::RequestDeleteRange(request), windows).await?;
+        Ok(paged.map(|(header, response)| {
             let Response::ResponseDeleteRange(response) = response else {
                 unreachable!("a deletion has the response of a deletion")
             };
@@ -218,21 +231,23 @@ impl Kv {
     }
 
     /// Runs a transaction. All its writes have one revision, unless it is only a deletion.
-    pub async fn paged_txn(&self, request: pb::TxnRequest) -> Result<Paged<pb::TxnResponse>> {
+    pub async fn paged_txn(
+        &self,
+        request: pb::TxnRequest,
+        windows: &WriteWindows,
+    ) -> Result<Paged<pb::TxnResponse>> {
         let mut paged = match check_txn(&request, self.context.limits.request.max_txn_ops)? {
             Footprint::ReadOnly => Box::pin(self.read_only(&request)).await?,
             Footprint::OneKey(key) => {
-                self.charge(self.queues.submit(key, self.admit(request)?, Use::OnlyKey).await?)?
+                let write = self.admit(request, Some(&key), windows).await?;
+                self.charge(self.queues.submit(key, write, Use::OnlyKey).await?)?
             }
             Footprint::ManyKeys => {
                 let claim = self.demand.claim(written_keys(&request));
+                let write = self.admit(request, claim.busiest.as_ref(), windows).await?;
                 match claim.busiest.clone() {
-                    Some(key) => {
-                        self.queues.submit(key, self.admit(request)?, Use::BusiestKey).await?
-                    }
-                    None => {
-                        self.storage.transact(self.admit(request)?, OPTIMISTIC_ATTEMPTS).await?
-                    }
+                    Some(key) => self.queues.submit(key, write, Use::BusiestKey).await?,
+                    None => self.storage.transact(write, OPTIMISTIC_ATTEMPTS).await?,
                 }
             }
         };
@@ -267,9 +282,10 @@ impl Kv {
     async fn single(
         &self,
         operation: Request,
+        windows: &WriteWindows,
     ) -> Result<Paged<(Option<pb::ResponseHeader>, Response)>> {
         let success = vec![pb::RequestOp { request: Some(operation) }];
-        let txn = self.paged_txn(pb::TxnRequest { success, ..Default::default() }).await?;
+        let txn = self.paged_txn(pb::TxnRequest { success, ..Default::default() }, windows).await?;
         Ok(txn.map(|mut txn| {
             let response = txn.responses.pop().and_then(|operation| operation.response);
             (txn.header, response.expect("every operation has a response"))
@@ -294,7 +310,13 @@ impl Kv {
         Ok(paged)
     }
 
-    fn admit(&self, request: pb::TxnRequest) -> Result<Arc<Write>> {
+    /// Waits until a write may join the queue of `key`, if it has one.
+    async fn admit(
+        &self,
+        request: pb::TxnRequest,
+        key: Option<&Bytes>,
+        windows: &WriteWindows,
+    ) -> Result<Arc<Write>> {
         let mut bytes = request.encoded_len();
         if bytes > self.context.limits.request.max_bytes {
             return Err(Error::RequestTooLarge);
@@ -307,8 +329,12 @@ impl Kv {
             return Err(Error::NotServing(text.to_owned()));
         }
         visit_operations(&request, &mut |_| bytes += size_of::<pb::RequestOp>());
+        // Writes that wait for a key or a region must not fill the window.
+        let is_exempt =
+            || key.is_some_and(|it| self.queues.is_busy(it)) || may_stall(&request, &self.context);
+        let admitted = self.admission.admit(windows, bytes, is_exempt).await?;
         let mut memory = self.writes.reservation();
         memory.grow(TASK_BYTES + bytes)?;
-        Ok(Arc::new(Write { request, _memory: memory }))
+        Ok(Arc::new(Write { request, _memory: memory, _admitted: admitted }))
     }
 }

@@ -80,6 +80,12 @@ impl Queues {
         }
     }
 
+    /// Returns true if a write of `key` would wait for earlier ones.
+    pub(super) fn is_busy(&self, key: &Bytes) -> bool {
+        let stored_key = layout::data_key(key);
+        self.state.lock().arrivals.contains_key(&stored_key)
+    }
+
     /// Serves a checked request that may write `key`.
     pub(super) async fn submit(
         self: &Arc<Self>,

@@ -14,6 +14,7 @@ use quorate_client::{PageOptions, Snapshot, Timestamp, Transaction, Versioned};
 use quorate_proto::KeyRange;
 
 use super::{
+    admission::Admitted,
     cache::Counts,
     check::written_keys,
     deletion::{Outcome, Scope},
@@ -46,6 +47,7 @@ const SLOW_SCAN: Duration = Duration::from_millis(500);
 pub(super) struct Write {
     pub(super) request: pb::TxnRequest,
     pub(super) _memory: Reservation,
+    pub(super) _admitted: Option<Admitted>,
 }
 
 /// The gateway's access to the stored keys.

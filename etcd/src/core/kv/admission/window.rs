@@ -1,0 +1,159 @@
+//! Limits the running writes to the bytes that the stores have completed within a target latency.
+//!
+//! By Little's law, a write then takes about that long if the stores are saturated. If they are
+//! not, each completed write makes room for two, so the window doubles with each round trip.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::{Duration, Instant},
+};
+
+/// The bounds of the latency at which the window stops growing. Between them, it is twice that of
+/// the fastest write, so that long links stay full.
+const MIN_TARGET: Duration = Duration::from_secs(1);
+const MAX_TARGET: Duration = Duration::from_secs(3);
+/// After this many targets, a write no longer counts: it probably waits for a lock or a leader.
+const OVERDUE_FACTOR: u32 = 3;
+/// Just under the SDK's deadline. A write that takes longer is no sign of progress.
+const STALL_TIMEOUT: Duration = Duration::from_secs(9);
+/// Writes that end within this time share an entry, which bounds the memory of a connection.
+const RESOLUTION: Duration = Duration::from_millis(50);
+
+#[derive(Debug, Default)]
+pub(super) struct Window {
+    /// The writes that count, by their numbers.
+    running: BTreeMap<u64, Ticket>,
+    running_bytes: usize,
+    last_number: u64,
+    /// The ends and sizes of the writes that ended within the target.
+    completed: VecDeque<(Instant, usize)>,
+    completed_bytes: usize,
+    progress_at: Option<Instant>,
+    /// The lowest latency since the window was last idle.
+    fastest: Option<Duration>,
+}
+
+/// Identifies a write that has started.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Ticket {
+    number: u64,
+    start: Instant,
+    bytes: usize,
+}
+
+impl Window {
+    /// Starts a write of any size, unless the window is full. It holds at least `min_bytes`.
+    pub(super) fn try_start(
+        &mut self,
+        bytes: usize,
+        min_bytes: usize,
+        now: Instant,
+    ) -> Option<Ticket> {
+        self.expire(now);
+        if self.running_bytes >= self.completed_bytes.max(min_bytes) {
+            return None;
+        }
+        self.last_number += 1;
+        let ticket = Ticket { number: self.last_number, start: now, bytes };
+        self.running.insert(ticket.number, ticket);
+        self.running_bytes += bytes;
+        Some(ticket)
+    }
+
+    /// Ends a write, whatever its result.
+    pub(super) fn finish(&mut self, ticket: Ticket, now: Instant) {
+        if self.running.remove(&ticket.number).is_some() {
+            self.running_bytes -= ticket.bytes;
+        }
+        let latency = now - ticket.start;
+        if latency < STALL_TIMEOUT {
+            match self.completed.back_mut().filter(|(end, _)| now - *end < RESOLUTION) {
+                Some((_, bytes)) => *bytes += ticket.bytes,
+                None => self.completed.push_back((now, ticket.bytes)),
+            }
+            self.completed_bytes += ticket.bytes;
+            self.progress_at = Some(now);
+            self.fastest = Some(self.fastest.map_or(latency, |it| it.min(latency)));
+        }
+    }
+
+    /// Returns true if a write that has waited since `arrival` should fail.
+    pub(super) fn has_stalled(&self, arrival: Instant, now: Instant) -> bool {
+        now - self.progress_at.map_or(arrival, |at| at.max(arrival)) >= STALL_TIMEOUT
+    }
+
+    fn expire(&mut self, now: Instant) {
+        let target = (2 * self.fastest.unwrap_or_default()).clamp(MIN_TARGET, MAX_TARGET);
+        while let Some(oldest) = self.running.first_entry()
+            && now - oldest.get().start >= OVERDUE_FACTOR * target
+        {
+            self.running_bytes -= oldest.remove().bytes;
+        }
+        while let Some(&(end, bytes)) = self.completed.front()
+            && now - end >= target
+        {
+            self.completed.pop_front();
+            self.completed_bytes -= bytes;
+        }
+        if self.running.is_empty() && self.completed.is_empty() {
+            self.fastest = None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::time_origin;
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    fn fill(window: &mut Window, bytes: usize, now: Instant) -> Vec<Ticket> {
+        std::iter::from_fn(|| window.try_start(bytes, 512 << 10, now)).collect()
+    }
+
+    #[test]
+    fn an_endless_burst_keeps_a_disk_busy_and_its_queue_short() {
+        for (bandwidth, bytes, round_trip_ms, max_seconds) in [
+            (500_000, 100_000, 1, 2),
+            (2_000_000, 1_500_000, 1, 3),
+            (400_000, 1_500_000, 1, 5),
+            (2_000_000, 500, 1, 2),
+            (200_000_000, 100_000, 1, 2),
+            (50_000_000, 100_000, 300, 2),
+            (10_000_000, 100_000, 1_200, 3),
+        ] {
+            let (origin, mut window) = (time_origin(), Window::default());
+            let (mut idle_at, mut written) = (origin, 0);
+            let mut disk = VecDeque::<(Ticket, Instant)>::new();
+            for now in (0..100_000).step_by(5).map(|ms| origin + Duration::from_millis(ms)) {
+                for (ticket, end) in disk.drain(..disk.partition_point(|it| it.1 <= now)) {
+                    assert!(end - ticket.start < max_seconds * SECOND, "{bandwidth}, {bytes}");
+                    window.finish(ticket, now);
+                    written += bytes;
+                }
+                for ticket in fill(&mut window, bytes, now) {
+                    idle_at = idle_at.max(now) + SECOND * bytes as u32 / bandwidth;
+                    disk.push_back((ticket, idle_at + Duration::from_millis(round_trip_ms)));
+                }
+                assert!(!window.has_stalled(origin, now));
+            }
+            assert!(written > 90 * bandwidth as usize, "{bandwidth}, {bytes}: {written}");
+        }
+    }
+
+    #[test]
+    fn stuck_writes_leave_the_window_and_their_timeouts_are_no_progress() {
+        let (origin, mut window) = (time_origin(), Window::default());
+        let stuck = fill(&mut window, 128 << 10, origin);
+        assert_eq!(stuck.len(), 4);
+        assert!(fill(&mut window, 1, origin + 2 * SECOND).is_empty());
+        assert_eq!(fill(&mut window, 128 << 10, origin + 3 * SECOND).len(), 4);
+        assert!(!window.has_stalled(origin, origin + 6 * SECOND));
+
+        let now = origin + 10 * SECOND;
+        stuck.into_iter().for_each(|ticket| window.finish(ticket, now));
+        assert!(window.has_stalled(origin, now));
+        assert!(!window.has_stalled(now - SECOND, now));
+    }
+}
