@@ -17,6 +17,7 @@
 //! Reads, commits, rollbacks, pessimistic locks and internal commands never enter the queue.
 
 mod fair;
+mod fsync_cost;
 mod info;
 mod saturation;
 #[cfg(test)]
@@ -325,7 +326,8 @@ impl<W> WriteQueue<W> {
 
     /// Records how long the local disk took for a tiny fsync.
     pub fn record_probe(&mut self, latency: Duration) {
-        self.window.record_probe(latency);
+        let running_bytes = self.counted_bytes + self.overdue_bytes.values().sum::<usize>();
+        self.window.record_probe(latency, running_bytes);
     }
 
     /// Returns true if `client` has writes that wait only for their turn, so that it would gain

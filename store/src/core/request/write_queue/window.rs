@@ -5,10 +5,11 @@
 //! leaders that share disks need no agreement. The target grows with the delays that a smaller
 //! window would not shorten: the fixed cost of an fsync, and the round trip to the followers.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
+
+use super::fsync_cost::FsyncCost;
 
 /// The window does not shrink below what this many bytes per second need, within [`MIN_BYTES`]. Small
 /// writes then still share an fsync, even if it is slow for a reason that the probe does not see. A disk
@@ -24,18 +25,6 @@ const STEP_BYTES: usize = 1 << 10;
 const MAX_FACTOR: f64 = 8.0;
 /// The target on a disk without fixed costs and a link without delay.
 const MIN_TARGET: Duration = Duration::from_millis(15);
-/// The target includes this many probe latencies. A write waits for two fsyncs, so their fixed cost
-/// then takes less than a quarter of the disk's time.
-const PROBE_FACTOR: u32 = 8;
-/// Number of disk probes of which the fastest counts. Others may have queued behind log writes.
-const PROBES: usize = 8;
-/// How far the recent probes count in full above the fastest one ever. On a disk that serves requests in
-/// order, all probes wait behind the log, so the target would grow with the queue that it limits.
-const MAX_PROBE_RISE: Duration = Duration::from_millis(10);
-/// A further rise up to this counts one and a half times: for the running fsync's rest, and for the
-/// write's own. That keeps the window open on a disk whose fsyncs have all become slow. Counting it
-/// twice would sustain a queue that the probes wait in.
-const MAX_SLOWDOWN: Duration = Duration::from_millis(200);
 /// The target for the whole latency, which bounds the queues of slow followers and narrow links.
 const MAX_LATENCY: Duration = Duration::from_secs(1);
 /// The shortest round that may shrink the window, so that one slow fsync does not.
@@ -50,8 +39,7 @@ pub(super) struct Window {
     bytes: usize,
     /// When a quarter of the window was last in use.
     used_at: Instant,
-    probes: VecDeque<Duration>,
-    fastest_probe: Duration,
+    fsync_cost: FsyncCost,
     round: Round,
     last: Round,
 }
@@ -65,6 +53,7 @@ struct Round {
     bytes: usize,
     /// The most bytes that were in Raft at once.
     peak_bytes: usize,
+    largest_write: usize,
     writes: u32,
     total_latency: Duration,
     total_disk_wait: Duration,
@@ -75,8 +64,8 @@ struct Round {
 
 impl Window {
     pub(super) fn new() -> Self {
-        let (used_at, probes, round, last) = Default::default();
-        Self { bytes: INITIAL_BYTES, used_at, probes, fastest_probe: Duration::MAX, round, last }
+        let (used_at, round, last) = Default::default();
+        Self { bytes: INITIAL_BYTES, used_at, fsync_cost: FsyncCost::new(), round, last }
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -93,15 +82,16 @@ impl Window {
         self.last.min_latency
     }
 
-    pub(super) fn record_probe(&mut self, latency: Duration) {
-        self.probes.truncate(PROBES - 1);
-        self.fastest_probe = self.fastest_probe.min(latency);
-        self.probes.push_front(latency);
+    pub(super) fn record_probe(&mut self, latency: Duration, running_bytes: usize) {
+        let min_bytes = self.last.min_window().max(self.last.largest_write);
+        self.fsync_cost.record_probe(latency, self.bytes.min(running_bytes) <= min_bytes);
     }
 
     /// Records that a write has started, after which `running_bytes` are in Raft.
     pub(super) fn record_start(&mut self, running_bytes: usize, now: Instant) {
-        if now.since(self.used_at) > UNUSED_TIME + self.last.round_trip * UNUSED_ROUND_TRIPS {
+        // No write starts while a full window waits for a slow disk.
+        let unused_for = now.since(self.used_at).saturating_sub(self.last.min_latency);
+        if unused_for > UNUSED_TIME + self.last.round_trip * UNUSED_ROUND_TRIPS {
             self.bytes = self.bytes.min(INITIAL_BYTES.max(running_bytes));
         }
         if running_bytes >= self.bytes / 4 {
@@ -129,6 +119,7 @@ impl Window {
         }
         round.writes += 1;
         round.bytes += bytes;
+        round.largest_write = round.largest_write.max(bytes);
         round.total_latency += latency;
         round.total_disk_wait += disk_wait;
         round.min_latency = round.min_latency.min(latency);
@@ -140,16 +131,9 @@ impl Window {
         }
     }
 
-    /// Returns the part of the targets that allows for the fixed cost of fsyncs.
-    fn fixed_delay(&self) -> Duration {
-        let Some(&probe) = self.probes.iter().min() else { return Duration::ZERO };
-        let trusted = probe.min(self.fastest_probe + MAX_PROBE_RISE);
-        trusted * PROBE_FACTOR + (probe - trusted).min(MAX_SLOWDOWN) * 3 / 2
-    }
-
     fn end_round(&mut self, now: Instant) {
         let round = self.round;
-        let fixed = self.fixed_delay();
+        let fixed = self.fsync_cost.delay();
         let target = MIN_TARGET + fixed + round.round_trip * 2;
         // The fastest write counts, because one region's slow followers must not limit the others.
         let factor = target
@@ -161,11 +145,87 @@ impl Window {
             // Only the part of the window that was used is known to be safe.
             self.bytes.max(scaled(round.peak_bytes))
         } else if now.since(round.first_start) >= MIN_SHRINK_ROUND {
-            let min = (round.min_latency.as_secs_f64() * MIN_RATE) as usize;
-            scaled(self.bytes).max(min.clamp(MIN_BYTES.0, MIN_BYTES.1))
+            scaled(self.bytes).max(round.min_window())
         } else {
             return;
         };
         (self.last, self.round) = (round, Round { start: now, ..Round::default() });
+    }
+}
+
+impl Round {
+    fn min_window(&self) -> usize {
+        ((self.min_latency.as_secs_f64() * MIN_RATE) as usize).clamp(MIN_BYTES.0, MIN_BYTES.1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Three leaders keep their windows full on one disk, whose fsyncs have slowed from 1 ms to
+    /// `fsync_ms`. Returns the kB/s and the mean latency in the second of two minutes.
+    fn run(bytes: usize, disk_kb: usize, fsync_ms: u64, probes_queue: bool) -> (usize, u64) {
+        let mut leaders = [(); 3].map(|()| (Window::new(), 0));
+        leaders.iter_mut().for_each(|it| it.0.record_probe(Duration::from_millis(1), 0));
+        let (mut queued, mut syncing) = (Vec::<(usize, u64)>::new(), Vec::<(usize, u64)>::new());
+        let (mut synced_at, mut probe, mut latencies) = (0, None::<(u64, u64)>, Vec::new());
+        for ms in 0..120_000 {
+            let now = Instant::from_millis(ms);
+            if ms >= synced_at {
+                for (leader, start) in syncing {
+                    latencies.extend((ms >= 60_000).then_some(ms - start));
+                    let ((window, running), start) =
+                        (&mut leaders[leader], Instant::from_millis(start));
+                    window.record_write(bytes, start, now.since(start), now);
+                    *running -= bytes;
+                }
+                syncing = std::mem::take(&mut queued);
+                synced_at = ms + fsync_ms + (syncing.len() * bytes / disk_kb) as u64;
+            }
+            let probed = probe.take_if(|(_, end)| ms >= *end);
+            for (leader, (window, running)) in leaders.iter_mut().enumerate() {
+                if let Some((start, end)) = probed {
+                    window.record_probe(Duration::from_millis(end - start), *running);
+                }
+                while *running < window.bytes() {
+                    *running += bytes;
+                    window.record_start(*running, now);
+                    queued.push((leader, ms));
+                }
+            }
+            if ms % 250 == 0 {
+                let backlog = synced_at - ms + (queued.len() * bytes / disk_kb) as u64;
+                probe.get_or_insert((ms, ms + fsync_ms + if probes_queue { backlog } else { 0 }));
+            }
+        }
+        (latencies.len() * bytes / 60_000, latencies.iter().sum::<u64>() / latencies.len() as u64)
+    }
+
+    #[test]
+    fn fsyncs_that_have_become_slow_still_carry_large_batches() {
+        for bytes in [2_000, 100_000] {
+            for (fsync_ms, probes_queue) in [(140, false), (300, false), (300, true), (800, false)]
+            {
+                let (kb, latency) = run(bytes, 20_000, fsync_ms, probes_queue);
+                assert!(
+                    kb > 4_000 && latency < 5 * fsync_ms,
+                    "{fsync_ms}: {kb} kB/s, {latency} ms"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn probes_that_wait_behind_the_log_do_not_sustain_its_queue() {
+        for (bytes, disk_kb) in [(2_000, 500), (100_000, 500), (100_000, 2_000), (1_000_000, 8_000)]
+        {
+            let (kb, latency) = run(bytes, disk_kb, 1, true);
+            let least = (3 * bytes / disk_kb) as u64;
+            assert!(
+                kb > disk_kb * 9 / 10 && latency < 100 + least * 3 / 2,
+                "{kb} kB/s, {latency} ms"
+            );
+        }
     }
 }
