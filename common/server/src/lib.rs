@@ -11,6 +11,7 @@ pub mod build_info;
 pub mod config;
 mod events;
 pub mod forward;
+mod grpc_timeout;
 pub mod identity;
 pub mod inbound;
 pub mod listen;
@@ -21,5 +22,6 @@ pub mod status;
 mod usage;
 
 pub use events::EventSink;
+pub use grpc_timeout::grpc_timeout;
 pub use quorate_wire::settings::ranges;
 pub use usage::{processor_time, resident_bytes};

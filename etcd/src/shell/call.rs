@@ -21,6 +21,7 @@ pub(super) use super::pacing::Pace;
 use super::peer::Peer;
 use crate::core::access::authorize;
 use crate::core::error::{Error, Result};
+use crate::core::kv::{Deadline, Writer};
 use crate::core::limits::Reservation;
 
 /// Interval at which a waiting call checks that its caller still has the role.
@@ -39,9 +40,16 @@ pub(super) struct Call<'a> {
     pub(super) requires_leader: bool,
     /// The caller's count of revocations before any request was authorized.
     pub(super) revocations: u64,
+    /// When the client will cancel the call.
+    pub(super) deadline: Option<Deadline>,
 }
 
 impl<'a> Call<'a> {
+    /// Describes the client for the admission of its write.
+    pub(super) fn writer(&self) -> Writer<'a> {
+        Writer { windows: &self.peer.writes, deadline: self.deadline }
+    }
+
     /// Serves a call with one request and one response.
     pub(super) fn unary<T: Request, R: Message + Serialize, F>(
         mut self,

@@ -8,6 +8,7 @@ use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use hyper::{Method, Request};
 use quorate_proto::access::Requirement;
+use quorate_server::grpc_timeout;
 
 use super::call::{Call, Pace, Reply};
 use super::inbound::{CALL_BYTES, Inbound};
@@ -16,6 +17,7 @@ use super::outbound::{Protocol, Response};
 use super::peer::Peer;
 use crate::core::error::{Code, Error, Result};
 use crate::core::gateway::Gateway;
+use crate::core::kv::Deadline;
 use crate::core::lease::MAX_RENEWALS;
 use crate::pb::{self, alarm_request::AlarmAction, health_check_response::ServingStatus};
 
@@ -58,16 +60,16 @@ pub(super) static ROUTES: &[Route] = &[
         call.listing(|it| to.kv.paged_range(it))
     }),
     unary("/etcdserverpb.KV/Txn", &["kv/txn"], |call, to| {
-        let windows = &call.peer.writes;
-        call.listing(|it| to.kv.paged_txn(it, windows))
+        let writer = Some(call.writer());
+        call.listing(move |it| to.kv.paged_txn(it, writer))
     }),
     unary("/etcdserverpb.KV/Put", &["kv/put"], |call, to| {
-        let windows = &call.peer.writes;
-        call.unary(|it| to.kv.put(it, windows))
+        let writer = Some(call.writer());
+        call.unary(move |it| to.kv.put(it, writer))
     }),
     unary("/etcdserverpb.KV/DeleteRange", &["kv/deleterange"], |call, to| {
-        let windows = &call.peer.writes;
-        call.listing(|it| to.kv.paged_delete_range(it, windows))
+        let writer = Some(call.writer());
+        call.listing(move |it| to.kv.paged_delete_range(it, writer))
     }),
     streamed("/etcdserverpb.KV/RangeStream", &[], |call, to| Box::pin(call.range_stream(&to.kv))),
     unary("/etcdserverpb.KV/Compact", &["kv/compaction"], |call, to| {
@@ -156,6 +158,8 @@ pub(super) async fn serve(
     let (head, body) = request.into_parts();
     let (index, requires_leader) = (find(protocol, &head), requires_leader(protocol, &head));
     let window = peer.flow.window(&head);
+    let deadline =
+        grpc_timeout(&head.headers).map(|timeout| Deadline { arrival: started, timeout });
     drop(head);
     let is_streamed = index.as_ref().is_ok_and(|index| ROUTES[*index].is_streamed);
     let mut inbound = Inbound::new(protocol, Some(body), window, &peer.queue, node.limits.request);
@@ -178,7 +182,8 @@ pub(super) async fn serve(
             return Err(Error::NoLeader);
         }
         let (peer, inbound) = (&peer, &mut inbound);
-        let call = Call { peer, backend, protocol, inbound, requires_leader, revocations };
+        let call =
+            Call { peer, backend, protocol, inbound, requires_leader, revocations, deadline };
         let response = (ROUTES[index].handler)(call, &backend.gateway).await;
         node.durations[index].record(started.elapsed());
         response

@@ -2,6 +2,8 @@
 
 #![cfg(target_os = "linux")]
 
+use std::time::Duration;
+
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use quorate_etcd::pb;
 
@@ -34,4 +36,32 @@ async fn a_burst_on_slow_disks_completes_and_another_client_overtakes_it() {
         overtaken += usize::from(header.unwrap().revision > revision);
     }
     assert!(overtaken > WRITES / 4, "{overtaken} writes were overtaken");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_that_would_miss_their_deadlines_are_refused_and_not_written() {
+    let cluster = match throttled_cluster().await {
+        Ok(cluster) => cluster,
+        Err(error) => return crate::skip(error),
+    };
+    let gateway = cluster.start_gateway(1, &[]);
+    let session = Session::new(&gateway);
+    session.put("first", 0).await;
+    let puts = (0..600).map(|at| {
+        let put =
+            pb::PutRequest { value: vec![7; 20_000].into(), ..put_request(&at.to_string(), 0) };
+        let (mut kv, mut request) = (session.kv(), tonic::Request::new(put));
+        request.set_timeout(Duration::from_secs(7));
+        tokio::spawn(async move { kv.put(request).await })
+    });
+    let results = futures::future::try_join_all(puts).await.unwrap();
+    let mut refused = 0;
+    for (at, result) in results.iter().enumerate() {
+        if result.as_ref().is_err_and(|it| it.message() == "etcdserver: request timed out") {
+            let range = pb::RangeRequest { key: at.to_string().into(), ..Default::default() };
+            assert_eq!(session.kv().range(range).await.unwrap().into_inner().count, 0);
+            refused += 1;
+        }
+    }
+    assert!(refused > 100 && results.iter().any(Result::is_ok), "{refused} writes were refused");
 }

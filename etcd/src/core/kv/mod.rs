@@ -9,7 +9,7 @@
 //!   `demand`. Those that wait there together commit as the `link`s of a `chain`.
 //!
 //! Size is no reason to refuse: a large `list` is read in pages while it is sent, and a large
-//! `deletion` gets memory of its own. A burst of writes waits for `admission`.
+//! `deletion` gets memory of its own. A [`Writer`]'s burst waits for `admission`.
 //!
 //! Any call may be dropped. A write that has begun to commit then finishes in the background.
 
@@ -60,7 +60,7 @@ use self::{
     waiter::{Use, may_stall},
 };
 pub use self::{
-    admission::WriteWindows,
+    admission::{Deadline, WriteWindows, Writer},
     list::{Paged, Tail, Tails},
     range::PAGE_BYTES,
 };
@@ -152,13 +152,13 @@ impl Kv {
         &self,
         request: pb::DeleteRangeRequest,
     ) -> Result<pb::DeleteRangeResponse> {
-        let paged = self.paged_delete_range(request, &WriteWindows::default()).await?;
+        let paged = self.paged_delete_range(request, None).await?;
         paged.whole(|it| vec![&mut it.prev_kvs]).await
     }
 
     /// Like [`Self::paged_txn`], but fails if the response does not fit in memory.
     pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse> {
-        self.paged_txn(request, &WriteWindows::default()).await?.whole(list::lists).await
+        self.paged_txn(request, None).await?.whole(list::lists).await
     }
 
     /// Reads a range. The read is linearizable, even if the request allows a stale one.
@@ -206,9 +206,9 @@ impl Kv {
     pub async fn put(
         &self,
         request: pb::PutRequest,
-        windows: &WriteWindows,
+        writer: Option<Writer<'_>>,
     ) -> Result<pb::PutResponse> {
-        let (header, response) = self.single(Request::RequestPut(request), windows).await?.response;
+        let (header, response) = self.single(Request::RequestPut(request), writer).await?.response;
         let Response::ResponsePut(response) = response else {
             unreachable!("a put has the response of a put")
         };
@@ -219,9 +219,9 @@ impl Kv {
     pub async fn paged_delete_range(
         &self,
         request: pb::DeleteRangeRequest,
-        windows: &WriteWindows,
+        writer: Option<Writer<'_>>,
     ) -> Result<Paged<pb::DeleteRangeResponse>> {
-        let paged = self.single(Request::RequestDeleteRange(request), windows).await?;
+        let paged = self.single(Request::RequestDeleteRange(request), writer).await?;
         Ok(paged.map(|(header, response)| {
             let Response::ResponseDeleteRange(response) = response else {
                 unreachable!("a deletion has the response of a deletion")
@@ -234,17 +234,17 @@ impl Kv {
     pub async fn paged_txn(
         &self,
         request: pb::TxnRequest,
-        windows: &WriteWindows,
+        writer: Option<Writer<'_>>,
     ) -> Result<Paged<pb::TxnResponse>> {
         let mut paged = match check_txn(&request, self.context.limits.request.max_txn_ops)? {
             Footprint::ReadOnly => Box::pin(self.read_only(&request)).await?,
             Footprint::OneKey(key) => {
-                let write = self.admit(request, Some(&key), windows).await?;
+                let write = self.admit(request, Some(&key), writer).await?;
                 self.charge(self.queues.submit(key, write, Use::OnlyKey).await?)?
             }
             Footprint::ManyKeys => {
                 let claim = self.demand.claim(written_keys(&request));
-                let write = self.admit(request, claim.busiest.as_ref(), windows).await?;
+                let write = self.admit(request, claim.busiest.as_ref(), writer).await?;
                 match claim.busiest.clone() {
                     Some(key) => self.queues.submit(key, write, Use::BusiestKey).await?,
                     None => self.storage.transact(write, OPTIMISTIC_ATTEMPTS).await?,
@@ -282,10 +282,10 @@ impl Kv {
     async fn single(
         &self,
         operation: Request,
-        windows: &WriteWindows,
+        writer: Option<Writer<'_>>,
     ) -> Result<Paged<(Option<pb::ResponseHeader>, Response)>> {
         let success = vec![pb::RequestOp { request: Some(operation) }];
-        let txn = self.paged_txn(pb::TxnRequest { success, ..Default::default() }, windows).await?;
+        let txn = self.paged_txn(pb::TxnRequest { success, ..Default::default() }, writer).await?;
         Ok(txn.map(|mut txn| {
             let response = txn.responses.pop().and_then(|operation| operation.response);
             (txn.header, response.expect("every operation has a response"))
@@ -315,7 +315,7 @@ impl Kv {
         &self,
         request: pb::TxnRequest,
         key: Option<&Bytes>,
-        windows: &WriteWindows,
+        writer: Option<Writer<'_>>,
     ) -> Result<Arc<Write>> {
         let mut bytes = request.encoded_len();
         if bytes > self.context.limits.request.max_bytes {
@@ -332,7 +332,10 @@ impl Kv {
         // Writes that wait for a key or a region must not fill the window.
         let is_exempt =
             || key.is_some_and(|it| self.queues.is_busy(it)) || may_stall(&request, &self.context);
-        let admitted = self.admission.admit(windows, bytes, is_exempt).await?;
+        let admitted = match writer {
+            Some(writer) => self.admission.admit(writer, bytes, is_exempt).await?,
+            None => None,
+        };
         let mut memory = self.writes.reservation();
         memory.grow(TASK_BYTES + bytes)?;
         Ok(Arc::new(Write { request, _memory: memory, _admitted: admitted }))

@@ -28,8 +28,7 @@ impl CallOrigin {
     pub(crate) fn new(caller: Caller, headers: &HeaderMap) -> Self {
         let agent = headers.get(header::USER_AGENT);
         let is_sdk = agent.is_some_and(|agent| is_sdk_user_agent(agent.as_bytes()));
-        let grpc_timeout =
-            headers.get("grpc-timeout").and_then(|it| parse_timeout(it.to_str().ok()?));
+        let grpc_timeout = quorate_server::grpc_timeout(headers);
         Self { caller, is_sdk, grpc_timeout, name: OnceLock::new() }
     }
 
@@ -49,32 +48,5 @@ impl CallOrigin {
         let assumed = OLDER_SDK_TIMEOUT * (1 + (write.bytes >> 20) as u32);
         let own = write.timeout().or(self.is_sdk.then_some(assumed));
         own.into_iter().chain(self.grpc_timeout).min()
-    }
-}
-
-/// Parses the value of gRPC's `grpc-timeout` header.
-fn parse_timeout(text: &str) -> Option<Duration> {
-    let (count, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let unit = match unit {
-        "H" => Duration::from_secs(3_600),
-        "M" => Duration::from_secs(60),
-        "S" => Duration::from_secs(1),
-        "m" => Duration::from_millis(1),
-        "u" => Duration::from_micros(1),
-        "n" => Duration::from_nanos(1),
-        _ => return None,
-    };
-    unit.checked_mul(count.parse().ok()?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn grpc_timeouts_are_parsed_and_malformed_ones_ignored() {
-        let millis = |text| parse_timeout(text).map(|it| it.as_millis());
-        assert_eq!(["2000000u", "15m", "2M"].map(millis), [2_000, 15, 120_000].map(Some));
-        assert_eq!(["", "S", "5", "-1S", "5é"].map(millis), [None; 5]);
     }
 }

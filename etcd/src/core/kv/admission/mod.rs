@@ -2,7 +2,8 @@
 //!
 //! A store sees a gateway as one client, and a write's deadline runs while it is in a store's queue.
 //! So each connection runs only a `window` of writes. The others wait here, in order, for as long as
-//! those make progress. No write waits here for another connection, and no small one for large ones.
+//! those make progress and their own deadlines allow. No write waits here for another connection,
+//! and no small one for large ones.
 
 mod window;
 
@@ -13,6 +14,7 @@ use std::{
 
 use parking_lot::Mutex;
 
+pub use self::window::Deadline;
 use self::window::{Ticket, Window};
 use crate::{
     Semaphore,
@@ -41,6 +43,15 @@ pub(super) struct Admission {
 #[derive(Default)]
 pub struct WriteWindows([Arc<Lane>; 2]);
 
+/// The client that waits for a write.
+#[derive(Clone, Copy)]
+pub struct Writer<'a> {
+    /// The windows of its connection.
+    pub windows: &'a WriteWindows,
+    /// When it gives up, if it has said so.
+    pub deadline: Option<Deadline>,
+}
+
 /// A write's part of a window. Dropping it ends the write.
 pub(super) struct Admitted {
     context: Arc<Context>,
@@ -66,27 +77,37 @@ impl Admission {
     /// where it delays no other write.
     ///
     /// # Errors
-    /// [`Error::Timeout`] if the connection's running writes make no progress.
+    /// [`Error::Timeout`] if the connection's running writes make no progress, or if the write
+    /// has had to wait and would miss its deadline.
     pub(super) async fn admit(
         &self,
-        windows: &WriteWindows,
+        Writer { windows, deadline }: Writer<'_>,
         bytes: usize,
         is_exempt: impl Fn() -> bool,
     ) -> Result<Option<Admitted>> {
         let lane = &windows.0[usize::from(bytes > SMALL_WRITE_BYTES)];
-        if lane.turn.available_permits() > 0
-            && !is_exempt()
-            && let Some(admitted) = self.try_start(lane, bytes)
-        {
-            return Ok(Some(admitted));
+        if lane.turn.available_permits() > 0 {
+            if is_exempt() {
+                return Ok(None);
+            }
+            if let Some(admitted) = self.try_start(lane, bytes, deadline) {
+                return Ok(Some(admitted));
+            }
         }
         // Boxed, so that a write that need not wait takes little memory.
-        Box::pin(self.start_in_turn(lane, bytes, is_exempt)).await
+        Box::pin(self.start_in_turn(lane, bytes, deadline, is_exempt)).await
     }
 
-    fn try_start(&self, lane: &Arc<Lane>, bytes: usize) -> Option<Admitted> {
+    fn try_start(
+        &self,
+        lane: &Arc<Lane>,
+        bytes: usize,
+        deadline: Option<Deadline>,
+    ) -> Option<Admitted> {
         let min_bytes = MIN_WINDOW_BYTES.div_ceil(self.used_windows.used().max(1));
-        let ticket = lane.window.lock().try_start(bytes, min_bytes, self.context.io().now())?;
+        let timeout = deadline.map_or(Duration::MAX, |it| it.timeout);
+        let ticket =
+            lane.window.lock().try_start(bytes, min_bytes, timeout, self.context.io().now())?;
         let mut shared = lane.in_use.lock();
         let in_use = shared.upgrade().unwrap_or_else(|| {
             let mut in_use = self.used_windows.reservation();
@@ -102,13 +123,19 @@ impl Admission {
         &self,
         lane: &Arc<Lane>,
         bytes: usize,
+        deadline: Option<Deadline>,
         is_exempt: impl Fn() -> bool,
     ) -> Result<Option<Admitted>> {
         let io = self.context.io();
         let arrival = io.now();
         let _turn = lane.turn.acquire().await;
         while !is_exempt() {
-            if let Some(admitted) = self.try_start(lane, bytes) {
+            if deadline.is_some_and(|it| lane.window.lock().would_miss(it, io.now())) {
+                return Err(Error::Timeout(
+                    "the write would miss its client's deadline".to_owned(),
+                ));
+            }
+            if let Some(admitted) = self.try_start(lane, bytes, deadline) {
                 return Ok(Some(admitted));
             }
             if lane.window.lock().has_stalled(arrival, io.now()) {

@@ -2,6 +2,8 @@
 //!
 //! By Little's law, a write then takes about that long if the stores are saturated. If they are
 //! not, each completed write makes room for two, so the window doubles with each round trip.
+//!
+//! A write with a short timeout needs a lower latency, and so starts only in a smaller window.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -12,6 +14,10 @@ use std::{
 /// the fastest write, so that long links stay full.
 const MIN_TARGET: Duration = Duration::from_secs(1);
 const MAX_TARGET: Duration = Duration::from_secs(3);
+/// A write's timeout should cover this many latencies.
+const LATENCIES_PER_TIMEOUT: u32 = 3;
+/// A timeout does not reduce the window below this many writes, one of which may be stuck.
+const MIN_REDUCED_WRITES: usize = 3;
 /// After this many targets, a write no longer counts: it probably waits for a lock or a leader.
 const OVERDUE_FACTOR: u32 = 3;
 /// Just under the SDK's deadline. A write that takes longer is no sign of progress.
@@ -31,6 +37,19 @@ pub(super) struct Window {
     progress_at: Option<Instant>,
     /// The lowest latency since the window was last idle.
     fastest: Option<Duration>,
+    /// A moving average of the latency since then.
+    latency: Option<Duration>,
+    /// When a write last found the window full after a timeout had reduced it.
+    reduced_at: Option<Instant>,
+}
+
+/// How long a client waits for a call.
+#[derive(Clone, Copy, Debug)]
+pub struct Deadline {
+    /// When the call arrived.
+    pub arrival: Instant,
+    /// The time after `arrival` at which the client gives up.
+    pub timeout: Duration,
 }
 
 /// Identifies a write that has started.
@@ -39,22 +58,30 @@ pub(super) struct Ticket {
     number: u64,
     start: Instant,
     bytes: usize,
+    timeout: Duration,
 }
 
 impl Window {
-    /// Starts a write of any size, unless the window is full. It holds at least `min_bytes`.
+    /// Starts a write of any size, unless the window is full. It holds at least `min_bytes`,
+    /// unless writes take too long for `timeout`.
     pub(super) fn try_start(
         &mut self,
         bytes: usize,
         min_bytes: usize,
+        timeout: Duration,
         now: Instant,
     ) -> Option<Ticket> {
         self.expire(now);
-        if self.running_bytes >= self.completed_bytes.max(min_bytes) {
+        let reduced = self.reduced_bytes(timeout, now);
+        if self.running_bytes >= self.completed_bytes.max(min_bytes)
+            || (self.running.len() >= MIN_REDUCED_WRITES
+                && reduced.is_some_and(|it| self.running_bytes > it))
+        {
+            self.reduced_at = reduced.and(Some(now));
             return None;
         }
         self.last_number += 1;
-        let ticket = Ticket { number: self.last_number, start: now, bytes };
+        let ticket = Ticket { number: self.last_number, start: now, bytes, timeout };
         self.running.insert(ticket.number, ticket);
         self.running_bytes += bytes;
         Some(ticket)
@@ -74,7 +101,20 @@ impl Window {
             self.completed_bytes += ticket.bytes;
             self.progress_at = Some(now);
             self.fastest = Some(self.fastest.map_or(latency, |it| it.min(latency)));
+            self.latency = Some(self.latency.map_or(latency, |it| (it * 7 + latency) / 8));
         }
+    }
+
+    /// Returns true if a write has waited so long that it is no longer worth starting.
+    pub(super) fn would_miss(
+        &mut self,
+        Deadline { arrival, timeout }: Deadline,
+        now: Instant,
+    ) -> bool {
+        self.expire(now);
+        // The cap lets a new write start however slow others were.
+        let needed = (2 * self.latency.unwrap_or_default() + timeout / 20).min(timeout / 8 * 7);
+        now - arrival + needed > timeout
     }
 
     /// Returns true if a write that has waited since `arrival` should fail.
@@ -82,8 +122,25 @@ impl Window {
         now - self.progress_at.map_or(arrival, |at| at.max(arrival)) >= STALL_TIMEOUT
     }
 
+    /// Returns the smaller window that a write needs, if recent ones were too slow for its timeout.
+    fn reduced_bytes(&self, timeout: Duration, now: Instant) -> Option<usize> {
+        // Beside more patient writes, it would only wait here for what it would otherwise follow.
+        let timeout = timeout.max(self.running.values().next()?.timeout);
+        let wanted = (timeout / LATENCIES_PER_TIMEOUT).max(2 * self.fastest?);
+        let continues = self.reduced_at.is_some_and(|at| now - at < self.target());
+        let share = wanted.div_duration_f64(self.target()).min(1.0);
+        (wanted <= MAX_TARGET
+            && !self.completed.is_empty()
+            && (continues || self.latency? > wanted))
+            .then_some((self.completed_bytes as f64 * share) as usize)
+    }
+
+    fn target(&self) -> Duration {
+        (2 * self.fastest.unwrap_or_default()).clamp(MIN_TARGET, MAX_TARGET)
+    }
+
     fn expire(&mut self, now: Instant) {
-        let target = (2 * self.fastest.unwrap_or_default()).clamp(MIN_TARGET, MAX_TARGET);
+        let target = self.target();
         while let Some(oldest) = self.running.first_entry()
             && now - oldest.get().start >= OVERDUE_FACTOR * target
         {
@@ -96,7 +153,7 @@ impl Window {
             self.completed_bytes -= bytes;
         }
         if self.running.is_empty() && self.completed.is_empty() {
-            self.fastest = None;
+            (self.fastest, self.latency) = (None, None);
         }
     }
 }
@@ -109,7 +166,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn fill(window: &mut Window, bytes: usize, now: Instant) -> Vec<Ticket> {
-        std::iter::from_fn(|| window.try_start(bytes, 512 << 10, now)).collect()
+        std::iter::from_fn(|| window.try_start(bytes, 512 << 10, Duration::MAX, now)).collect()
     }
 
     #[test]
@@ -139,6 +196,52 @@ mod tests {
                 assert!(!window.has_stalled(origin, now));
             }
             assert!(written > 90 * bandwidth as usize, "{bandwidth}, {bytes}: {written}");
+        }
+    }
+
+    #[test]
+    fn under_overload_the_writes_that_start_meet_their_deadlines() {
+        for (per_second, bytes) in [(20, 100_000), (100, 2_000), (200, 100_000)] {
+            for timeout in [SECOND / 2, SECOND, 3 * SECOND, 7 * SECOND] {
+                let (origin, mut window) = (time_origin(), Window::default());
+                let (mut idle_at, mut in_time, mut waiting) = (origin, 0, VecDeque::new());
+                let mut disk = VecDeque::<(Ticket, Instant, Instant)>::new();
+                for now in (0..60_000).map(|ms| origin + Duration::from_millis(ms)) {
+                    for (ticket, arrival, _) in disk.drain(..disk.partition_point(|it| it.2 <= now))
+                    {
+                        window.finish(ticket, now);
+                        in_time += u32::from(now - arrival <= timeout);
+                    }
+                    waiting.push_back(now);
+                    while let Some(&arrival) = waiting.front() {
+                        if !window.would_miss(Deadline { arrival, timeout }, now) {
+                            let Some(ticket) = window.try_start(bytes, 1 << 20, timeout, now)
+                            else {
+                                break;
+                            };
+                            idle_at = idle_at.max(now) + SECOND / per_second;
+                            disk.push_back((ticket, arrival, idle_at));
+                        }
+                        waiting.pop_front();
+                    }
+                }
+                assert!(in_time >= 48 * per_second, "{per_second}/s, {timeout:?}: {in_time}");
+            }
+        }
+    }
+
+    #[test]
+    fn neither_a_past_delay_nor_patient_writes_keep_a_hurried_one_out() {
+        for (others, pause) in [(Duration::MAX, Duration::ZERO), (SECOND, SECOND)] {
+            let (origin, mut window) = (time_origin(), Window::default());
+            let mut start = || window.try_start(100, 1 << 20, others, origin).unwrap();
+            let tickets = [(); 40].map(|()| start());
+            window.finish(tickets[0], origin);
+            tickets[1..20].iter().for_each(|it| window.finish(*it, origin + SECOND));
+            assert!(window.try_start(100, 1 << 20, SECOND, origin + SECOND + pause).is_some());
+
+            let deadline = Deadline { arrival: origin + 60 * SECOND, timeout: 2 * SECOND };
+            assert!(!window.would_miss(deadline, deadline.arrival + SECOND));
         }
     }
 

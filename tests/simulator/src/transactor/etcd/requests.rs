@@ -1,6 +1,9 @@
 //! Passes the workload's requests to a gateway's core, as its shell does.
 
-use quorate_etcd::core::{gateway::Gateway, kv::WriteWindows};
+use quorate_etcd::core::{
+    gateway::Gateway,
+    kv::{WriteWindows, Writer},
+};
 use quorate_etcd::pb::{
     self, request_op::Request as KvRequest, response_op::Response as KvResponse,
 };
@@ -12,7 +15,8 @@ pub(super) async fn call(gateway: &Gateway, request: Request) -> Result<Reply, F
         Request::Kv(txn) => Reply::from_kv(match txn.encode() {
             KvRequest::RequestRange(it) => KvResponse::ResponseRange(kv.range(it).await?),
             KvRequest::RequestPut(it) => {
-                KvResponse::ResponsePut(kv.put(it, &WriteWindows::default()).await?)
+                let writer = Writer { windows: &WriteWindows::default(), deadline: None };
+                KvResponse::ResponsePut(kv.put(it, Some(writer)).await?)
             }
             KvRequest::RequestDeleteRange(it) => {
                 KvResponse::ResponseDeleteRange(kv.delete_range(it).await?)
