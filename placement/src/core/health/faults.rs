@@ -79,8 +79,6 @@ pub struct FaultHistory {
     disturbed: BTreeSet<(StoreId, StoreId)>,
     /// When each store last reported that it is saturated, if that was within [`AFTERMATH`].
     saturated: BTreeMap<StoreId, Instant>,
-    /// The last scan during an overload.
-    overloaded_at: Instant,
     /// Operators that ended up to this placement time have been examined.
     pub(crate) examined_until_ms: Option<u64>,
 }
@@ -98,6 +96,8 @@ struct StoreFaults {
     absent_at: Option<Instant>,
     /// When it was last out of contact, or had not caught up since.
     behind_at: Option<Instant>,
+    /// The last scan at which it or a neighbour was saturated.
+    overloaded_at: Instant,
     /// When it was last behind in some region, without a break since an overload within [`WINDOW`].
     backlog_at: Option<Instant>,
     /// The pauses in transfers to it since the overload began, and the end of the last.
@@ -161,27 +161,24 @@ impl FaultHistory {
     /// Returns the stores that may be catching up, which loads their disks: for as long as their
     /// outage has lasted, and then while they stay far behind. An overload leaves a disk no time to
     /// catch up, so that period restarts at its end. Also notes the stores that an overload has left
-    /// behind. Call it after each scan.
+    /// behind. Call it after each scan, with the same time.
     pub fn track_catching_up(
         &mut self,
         is_behind: impl Fn(StoreId) -> bool,
         now: Instant,
     ) -> Vec<StoreId> {
-        let is_overloaded = self.is_overloaded();
-        if is_overloaded {
-            self.overloaded_at = now;
-        }
         let mut catching_up = Vec::new();
         for (id, faults) in &mut self.stores {
             let continues = is_within(faults.backlog_at, AFTERMATH, now)
-                && now.since(self.overloaded_at) < WINDOW;
-            if (is_overloaded || continues) && is_behind(*id) {
+                && now.since(faults.overloaded_at) < WINDOW;
+            if (faults.overloaded_at == now || continues) && is_behind(*id) {
                 faults.backlog_at = Some(now);
             }
             let Some((began, ended)) = faults.outage_began.zip(faults.absent_at) else { continue };
             if now.since(ended) < WINDOW
                 && is_within(faults.behind_at, SAME_INCIDENT, now)
-                && (now.since(ended.max(self.overloaded_at)) < ended.since(began) || is_behind(*id))
+                && (now.since(ended.max(faults.overloaded_at)) < ended.since(began)
+                    || is_behind(*id))
             {
                 faults.behind_at = Some(now);
                 catching_up.push(*id);
@@ -222,6 +219,9 @@ impl FaultHistory {
         for (&id, faults) in &mut self.stores {
             let others: BTreeSet<StoreId> = neighbours(id);
             let is_overloaded = self.saturated.keys().any(|it| *it == id || others.contains(it));
+            if is_overloaded {
+                faults.overloaded_at = now;
+            }
             let suspect = others.into_iter().map(|it| contacts.links().is_suspect(id, it));
             let is_isolated = !is_overloaded && most_links_reach(suspect.map(usize::from)) > 0;
             let last = contacts.last(id);

@@ -256,6 +256,17 @@ fn a_store_that_returns_during_an_overload_catches_up_after_it() {
 }
 
 #[test]
+fn the_overload_of_an_unrelated_store_does_not_excuse_one_that_returns() {
+    let mut probed = ProbedCluster::new(4);
+    probed.cluster.stores.get_mut(&1).unwrap().dead = true;
+    probed.run(20, first_disk_latency(1));
+    probed.cluster.stores.get_mut(&1).unwrap().dead = false;
+    probed.cluster.stores.get_mut(&4).unwrap().saturated = true;
+    probed.run(45, first_disk_latency(800));
+    assert_eq!(probed.slow(), [1]);
+}
+
+#[test]
 fn a_silent_store_does_not_count_as_fast() {
     let mut probed = ProbedCluster::new(3);
     probed.cluster.stores.get_mut(&3).unwrap().dead = true;
