@@ -60,10 +60,11 @@ impl Leader {
             store.drained =
                 state.drained_stores().contains(id) && !store.store.persisted_state.is_gone();
         }
-        let holds = state.held_leaders(now_ms).filter(|(region, store)| {
-            self.tree.get(*region).is_some_and(|info| info.reported_leader() == Some(*store))
-        });
-        view.held_leaders = holds.map(|(region, _)| region).collect();
+        for (range, store) in state.held_leaders(now_ms) {
+            let held =
+                self.tree.overlapping(&range).filter(|it| it.reported_leader() == Some(store));
+            view.held_leaders.extend(held.map(|info| info.region.id));
+        }
         view.disputed = self.disputed_regions(state);
         view.being_split = self.ages.being_split(now_ms).collect();
         view.add_backoffs = self.operators.failed_additions(now_ms);

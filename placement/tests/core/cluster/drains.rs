@@ -27,7 +27,9 @@ fn held_on_first_store() -> Cluster {
     let mut cluster = balancing();
     let since_ms = cluster.leader.time_ms(cluster.now);
     for region_id in FIRST.0..FIRST.0 + 30 {
-        cluster.machine.apply(Command::HoldLeader(HoldLeader { region_id, store_id: 1, since_ms }));
+        let range = cluster.regions[&RegionId(region_id)].region.range.clone();
+        let hold = HoldLeader { store_id: 1, since_ms, start_key: range.start, end_key: range.end };
+        cluster.machine.apply(Command::HoldLeader(hold));
         cluster.leader.transfer(RegionId(region_id), StoreId(1), cluster.now).unwrap();
     }
     cluster.run_seconds(5);
@@ -86,6 +88,17 @@ fn a_manual_transfer_holds_for_a_minute_even_across_a_failover() {
     assert!(cluster.leader.settling(cluster.now).reasons.concat().contains("manual_hold_ms"));
     cluster.run_seconds(15);
     assert_eq!(cluster.leader_counts(), [11, 10, 10]);
+}
+
+#[test]
+fn both_halves_of_a_split_keep_a_hold() {
+    let mut cluster = held_on_first_store();
+    let parent = cluster.regions.get_mut(&FIRST).unwrap();
+    let child = parent.split_off("h", parent.last_index);
+    cluster.regions.insert(child.region.id, child);
+    cluster.report_all(false);
+    cluster.run_seconds(50);
+    assert_eq!(cluster.leader_counts(), [32, 0, 0]);
 }
 
 #[test]

@@ -205,7 +205,13 @@ impl AdminChange for TransferRegionLeader {
             return Ok((ChangeEffect::None, term));
         }
         let since_ms = ctx.leader.time_ms(ctx.at.now);
-        let hold = HoldLeader { region_id: self.region.0, store_id: self.to.0, since_ms };
+        let range = reported(ctx, self.region)?.region.range.clone();
+        let hold = HoldLeader {
+            store_id: self.to.0,
+            since_ms,
+            start_key: range.start,
+            end_key: range.end,
+        };
         Ok((Command::HoldLeader(hold).into(), term))
     }
 

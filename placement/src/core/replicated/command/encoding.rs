@@ -110,7 +110,7 @@ impl Command {
             }
             Command::DrainStore(drain) => Kind::DrainStore(*drain),
             Command::DisputeKeys(keys) => Kind::DisputeKeys(keys.clone()),
-            Command::HoldLeader(hold) => Kind::HoldLeader(*hold),
+            Command::HoldLeader(hold) => Kind::HoldLeader(hold.clone()),
             Command::PauseScheduler(pause) => Kind::PauseScheduler(pause.clone()),
             Command::ApplyOnce(receipt, command) => Kind::ApplyOnce(wire::ApplyOnce {
                 receipt: Some(receipt.clone()),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use quorate_engine::WriteBatch;
-use quorate_proto::{RegionId, StoreId};
+use quorate_proto::{KeyRange, StoreId};
 use quorate_wire::placement_state::{self as wire, DrainStore, HoldLeader};
 
 use super::ClusterState;
@@ -16,7 +16,7 @@ const MAX_HOLDS: usize = 4_096;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct LeaderChoices {
     drained: BTreeSet<StoreId>,
-    /// Oldest first, and at most one per region.
+    /// Oldest first, and at most one per key range.
     holds: Vec<HoldLeader>,
 }
 
@@ -27,12 +27,12 @@ impl ClusterState {
     }
 
     /// Iterates over the manual transfers that still hold at the placement time `now_ms`.
-    pub fn held_leaders(&self, now_ms: u64) -> impl Iterator<Item = (RegionId, StoreId)> {
+    pub fn held_leaders(&self, now_ms: u64) -> impl Iterator<Item = (KeyRange, StoreId)> {
         let hold_ms = self.settings.balance_manual_hold_ms();
         let holds = self.leader_choices.holds.iter();
-        holds
-            .filter(move |hold| now_ms.saturating_sub(hold.since_ms) < hold_ms)
-            .map(|hold| (RegionId(hold.region_id), StoreId(hold.store_id)))
+        holds.filter(move |hold| now_ms.saturating_sub(hold.since_ms) < hold_ms).map(|hold| {
+            (KeyRange::new(hold.start_key.clone(), hold.end_key.clone()), StoreId(hold.store_id))
+        })
     }
 
     pub(super) fn drain_store(
@@ -56,7 +56,8 @@ impl ClusterState {
         let hold_ms = self.settings.balance_manual_hold_ms();
         let holds = &mut self.leader_choices.holds;
         holds.retain(|old| {
-            old.region_id != new.region_id && new.since_ms.saturating_sub(old.since_ms) < hold_ms
+            (&old.start_key, &old.end_key) != (&new.start_key, &new.end_key)
+                && new.since_ms.saturating_sub(old.since_ms) < hold_ms
         });
         if holds.len() >= MAX_HOLDS {
             holds.remove(0);
