@@ -130,6 +130,12 @@ fn a_drained_node_leads_nothing_until_it_is_undrained() {
     succeeds(&b, &transfer);
     let output = through(&b, &transfer);
     assert!(output.stderr.contains("balancing leaves it there for"), "{output:?}");
+
+    for node in [&a, &b] {
+        succeeds(&b, &format!("node drain {} --timeout 60", node.address));
+    }
+    let output = through(&b, &format!("node remove {} --shrink --no-wait", c.address)).with_code(0);
+    assert!(output.stderr.contains("all remaining stores are drained"), "{output:?}");
 }
 
 #[test]

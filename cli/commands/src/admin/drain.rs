@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use quorate_client::PlacementClient;
 use quorate_placement::core::health::slow_stores::{STORE_FAILING, STORE_SLOW};
 use quorate_placement::core::leader::drains::STORE_DRAINED;
-use quorate_proto::StoreId;
+use quorate_proto::{StoreId, store_state};
 use quorate_wire::placement::DrainStoreRequest;
 use quorate_wire::reason;
 use quorate_wire::version::{Feature, allows};
@@ -119,6 +119,22 @@ async fn await_no_leaders(placement: &PlacementClient, store: StoreId) -> CliRes
             Some(_) | None => {}
         }
         tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Warns if all the stores that remain after the removal of `store` are drained.
+pub(super) fn warn_of_removal(report: &ClusterReport, store: StoreId) {
+    let status = &report.status;
+    let is_drained = |id: StoreId| {
+        status.conditions.iter().any(|it| it.kind == STORE_DRAINED && it.process == id.to_string())
+    };
+    let staying = status
+        .stores
+        .iter()
+        .filter(|it| health::is_serving(it) && it.state != store_state::LEAVING);
+    let mut others = staying.map(health::store_id).filter(|id| *id != store).peekable();
+    if others.peek().is_some() && others.all(is_drained) {
+        output::note("warning: all remaining stores are drained, and will have to lead regions");
     }
 }
 

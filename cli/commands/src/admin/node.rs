@@ -93,6 +93,7 @@ async fn remove(args: NodeRemoveArgs) -> CliResult {
     });
     if !cancel {
         zones::warn_of_removal(&placement, &report, id).await;
+        super::drain::warn_of_removal(&report, id);
     }
     if common.output_args.format() == Format::Json {
         let summary = json!({ "node": address, "store": id.to_string(), "replicas": replicas });

@@ -76,6 +76,7 @@ pub async fn remove(args: &RemoveArgs) -> CliResult {
     output::note(&names.annotate(&summary));
     if !cancel {
         health::zones::warn_of_removal(&placement, &report, store).await;
+        crate::admin::drain::warn_of_removal(&report, store);
     }
     if args.output_args.format() == Format::Json {
         output::emit_done(&format!("{}\n", json!({ "replicas": replicas })))?;
