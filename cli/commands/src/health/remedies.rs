@@ -1,5 +1,5 @@
 //! Chooses the advice for a cluster's problems. Placement says which removals it would accept, so
-//! no command is advised that would be refused.
+//! no command is advised that would be refused when its turn comes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -113,12 +113,13 @@ fn for_failed_store(report: &ClusterReport, entry: &StoreStatus) -> Vec<Advice> 
             false => advice::restart(&name, address),
         });
     }
+    let remove = || match node {
+        Some(_) => advice::remove_dead_node(&report.names().argument(id)),
+        None => advice::remove_dead_store(&report.names().argument(id)),
+    };
     let if_lost = match outlook.removal() {
         Removal::Accepted if is_replaced || is_leaving => None,
-        Removal::Accepted if node.is_some() => {
-            Some(advice::remove_dead_node(&report.names().argument(id)))
-        }
-        Removal::Accepted => Some(advice::remove_dead_store(&report.names().argument(id))),
+        Removal::Accepted => Some(remove()),
         Removal::NeedsStore => Some(replace(report, entry, "")),
         Removal::NeedsEligibleStore => {
             Some(replace(report, entry, " that has space and matches the placement rules"))
@@ -127,20 +128,23 @@ fn for_failed_store(report: &ClusterReport, entry: &StoreStatus) -> Vec<Advice> 
     };
     let Some(if_lost) = if_lost else { return steps };
     steps.push(if_lost.when(advice::if_lost(&name)));
-    if outlook.replicas > 0 && !is_replaced && !is_leaving {
+    if is_replaced || is_leaving {
+        return steps;
+    }
+    if outlook.removal() != Removal::Accepted {
+        steps.push(
+            remove().when(format!("{} and the new {unit} has joined", advice::if_lost(&name))),
+        );
+    } else if outlook.replicas > 0 {
         let start = match outlook.repair_in_ms {
             0 => "now".to_owned(),
             millis => {
                 format!("in {}", format_duration(Duration::from_secs(millis.div_ceil(1_000))))
             }
         };
-        let (condition, start) = match outlook.removal() == Removal::Accepted {
-            true => ("otherwise", start),
-            false => ("after that", format!("{start} at the earliest")),
-        };
         let repair =
             format_args!("the automatic repair of {name}'s replicas, which begins {start}");
-        steps.push(advice::wait_for(repair).when(condition));
+        steps.push(advice::wait_for(repair).when("otherwise"));
     }
     steps
 }

@@ -96,6 +96,11 @@ fn a_failed_node_has_one_name_and_only_advice_that_would_be_accepted() {
         "if h1 is lost for good, add a node in zone z1 with \
          `quorate start --advertise HOST --join h2:2379,h3:2379 --labels zone=z1`"
     );
+    assert_eq!(
+        advice(Removal::NeedsStore)[2..],
+        ["if h1 is lost for good and the new node has joined, run \
+          `quorate node remove h1 --dead`"]
+    );
     assert_eq!(advice(Removal::Blocked), ["start h1 again"]);
 }
 
