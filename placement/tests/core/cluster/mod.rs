@@ -61,6 +61,8 @@ pub struct ModelRegion {
     pub write_rate: u64,
     /// The replicas that its leader reports as lagging.
     pub pending: Vec<PeerId>,
+    /// Its leader sends no heartbeats, and so notices no dead follower.
+    pub is_quiescent: bool,
 }
 
 impl ModelRegion {
@@ -77,6 +79,7 @@ impl ModelRegion {
             bytes: 0,
             write_rate: 0,
             pending: Vec::new(),
+            is_quiescent: false,
         }
     }
 

@@ -242,6 +242,8 @@ fn apply(hosted: &mut ModelRegion, change: ConfChange) {
 
 /// Returns the status that the region's leader reports while the stores in `dead` are down.
 pub fn region_status(hosted: &ModelRegion, dead: &BTreeSet<u64>) -> RegionStatus {
+    let none = BTreeSet::new();
+    let dead = if hosted.is_quiescent { &none } else { dead };
     let progress = hosted.region.peers.iter().filter(|peer| peer.store != hosted.leader);
     let progress = progress.map(|peer| ReplicaProgress {
         peer: peer.id,

@@ -3,7 +3,7 @@
 use quorate_placement::core::changes::lifecycle::{MemberChange, ReplicaRole};
 use quorate_placement::core::changes::operators::OperatorOutcome;
 use quorate_placement::core::scheduling::split;
-use quorate_proto::NodeId;
+use quorate_proto::{NodeId, StoreId};
 
 use super::stores::label;
 use super::{Cluster, FIRST};
@@ -291,4 +291,21 @@ fn a_split_that_a_membership_change_overtakes_ends_at_once() {
     cluster.report_all(true);
     let ended = cluster.leader.operators().ended().next_back().unwrap();
     assert_eq!((ended.operator.region, &ended.outcome), (FIRST, &OperatorOutcome::Superseded));
+}
+
+#[test]
+fn balancing_moves_no_replica_of_a_quiescent_region_while_a_voter_is_dead() {
+    let mut cluster = Cluster::settled(4, 12);
+    cluster.regions.values_mut().for_each(|region| region.is_quiescent = true);
+    cluster.stores.get_mut(&3).unwrap().dead = true;
+    cluster.run_seconds(10);
+    cluster.set("schedule.paused", "");
+    let has_moved = |cluster: &Cluster| {
+        cluster.regions.values().any(|it| it.region.peer_on(StoreId(4)).is_some())
+    };
+    cluster.run_seconds(60);
+    assert!(!has_moved(&cluster), "{:?}", cluster.executed);
+    cluster.stores.get_mut(&3).unwrap().dead = false;
+    cluster.run_seconds(60);
+    assert!(has_moved(&cluster));
 }

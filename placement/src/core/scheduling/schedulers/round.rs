@@ -14,6 +14,7 @@ use super::overload::{LoadLimits, Overload};
 use crate::core::changes::operators::{OperatorCandidate, OperatorGoal};
 use crate::core::cluster::load::{RegionEstimate, StoreLoad};
 use crate::core::cluster::rule::RuleRole;
+use crate::core::cluster::stores::StoreState;
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::scheduling::filter::{filter_isolation, filter_placement, filter_source};
 use crate::core::scheduling::space::Space;
@@ -195,7 +196,7 @@ impl<'a> RoundState<'a> {
             filter_source(view, store, &self.expected_counts.of(from)).is_none()
         });
         let is_healthy = info.leader_reported
-            && voters_among(info, &info.down).next().is_none()
+            && !self.has_absent_voter(info)
             && voters_among(info, &info.pending).all(|peer| peer.store == from)
             && !info.is_joint();
         let is_held =
@@ -204,6 +205,18 @@ impl<'a> RoundState<'a> {
             let sender = info.leader.and_then(|leader| view.stores.get(&leader.store));
             sender.is_some_and(|store| store.stats.snapshots_sending < view.rates.snapshots)
         }
+    }
+
+    /// Returns whether one of a region's voters does not respond. A quiescent leader does not report
+    /// that, so the voter's store counts too.
+    pub(super) fn has_absent_voter(&self, info: &RegionStatus) -> bool {
+        let mut voters = info.region.peers.iter().filter(|peer| peer.role != Role::Learner);
+        voters.any(|peer| {
+            info.down.contains(&peer.id)
+                || self.view.stores.get(&peer.store).is_some_and(|store| {
+                    store.silent || matches!(store.state, StoreState::Suspect | StoreState::Down)
+                })
+        })
     }
 
     /// Adds a proposed operator.
