@@ -47,14 +47,16 @@ async fn writes_that_would_miss_their_deadlines_are_refused_and_not_written() {
     let gateway = cluster.start_gateway(1, &[]);
     let session = Session::new(&gateway);
     session.put("first", 0).await;
-    let puts = (0..600).map(|at| {
+    let puts = (0..800).map(|at| {
         let put =
             pb::PutRequest { value: vec![7; 20_000].into(), ..put_request(&at.to_string(), 0) };
         let (mut kv, mut request) = (session.kv(), tonic::Request::new(put));
         request.set_timeout(Duration::from_secs(7));
         tokio::spawn(async move { kv.put(request).await })
     });
-    let results = futures::future::try_join_all(puts).await.unwrap();
+    // Each response makes room for a write with a later deadline.
+    let results: Vec<_> =
+        futures::stream::iter(puts).buffered(400).map(Result::unwrap).collect().await;
     let mut refused = 0;
     for (at, result) in results.iter().enumerate() {
         if result.as_ref().is_err_and(|it| it.message() == "etcdserver: request timed out") {

@@ -128,6 +128,7 @@ impl Admission {
     ) -> Result<Option<Admitted>> {
         let io = self.context.io();
         let arrival = io.now();
+        lane.window.lock().record_queued(arrival);
         let _turn = lane.turn.acquire().await;
         while !is_exempt() {
             if deadline.is_some_and(|it| lane.window.lock().would_miss(it, io.now())) {

@@ -16,8 +16,6 @@ const MIN_TARGET: Duration = Duration::from_secs(1);
 const MAX_TARGET: Duration = Duration::from_secs(3);
 /// A write's timeout should cover this many latencies.
 const LATENCIES_PER_TIMEOUT: u32 = 3;
-/// A timeout does not reduce the window below this many writes, one of which may be stuck.
-const MIN_REDUCED_WRITES: usize = 3;
 /// After this many targets, a write no longer counts: it probably waits for a lock or a leader.
 const OVERDUE_FACTOR: u32 = 3;
 /// Just under the SDK's deadline. A write that takes longer is no sign of progress.
@@ -41,6 +39,8 @@ pub(super) struct Window {
     latency: Option<Duration>,
     /// When a write last found the window full after a timeout had reduced it.
     reduced_at: Option<Instant>,
+    /// When a write last began to wait.
+    queued_at: Option<Instant>,
 }
 
 /// How long a client waits for a call.
@@ -73,9 +73,10 @@ impl Window {
     ) -> Option<Ticket> {
         self.expire(now);
         let reduced = self.reduced_bytes(timeout, now);
+        // A single stuck write must not close a reduced window, unless many connections share the disks.
+        let floor = (2 * bytes).min(min_bytes / 4);
         if self.running_bytes >= self.completed_bytes.max(min_bytes)
-            || (self.running.len() >= MIN_REDUCED_WRITES
-                && reduced.is_some_and(|it| self.running_bytes > it))
+            || reduced.is_some_and(|it| self.running_bytes > it.max(floor))
         {
             self.reduced_at = reduced.and(Some(now));
             return None;
@@ -105,6 +106,11 @@ impl Window {
         }
     }
 
+    /// Records that another write has begun to wait.
+    pub(super) fn record_queued(&mut self, now: Instant) {
+        self.queued_at = Some(now);
+    }
+
     /// Returns true if a write has waited so long that it is no longer worth starting.
     pub(super) fn would_miss(
         &mut self,
@@ -112,9 +118,12 @@ impl Window {
         now: Instant,
     ) -> bool {
         self.expire(now);
+        let (waited, latency) = (now - arrival, self.latency.unwrap_or_default());
+        // At the end of a burst, no write has a better chance than this one.
+        let has_rivals = self.queued_at.is_some_and(|at| now - at < waited / 2);
+        let needed = if has_rivals { 2 * latency + timeout / 20 } else { latency / 2 };
         // The cap lets a new write start however slow others were.
-        let needed = (2 * self.latency.unwrap_or_default() + timeout / 20).min(timeout / 8 * 7);
-        now - arrival + needed > timeout
+        waited + needed.min(timeout / 8 * 7) > timeout
     }
 
     /// Returns true if a write that has waited since `arrival` should fail.
@@ -199,34 +208,66 @@ mod tests {
         }
     }
 
+    /// Offers writes to a disk that completes `per_second`, one every `interval_ms` and on each
+    /// connection in turn. Returns how many meet their deadlines.
+    fn offer(
+        (writes, interval_ms, connections): (usize, usize, usize),
+        (per_second, bytes): (u32, usize),
+        timeout: Duration,
+    ) -> u32 {
+        let origin = time_origin();
+        let mut lanes =
+            Vec::from_iter((0..connections).map(|_| (Window::default(), VecDeque::new())));
+        let (mut idle_at, mut in_time, min_bytes) = (origin, 0, (1 << 20) / connections);
+        let mut disk = VecDeque::<(usize, Ticket, Instant)>::new();
+        for ms in 0..writes * interval_ms + timeout.as_millis() as usize {
+            let now = origin + Duration::from_millis(ms as u64);
+            for (lane, ticket, _) in disk.drain(..disk.partition_point(|it| it.2 <= now)) {
+                lanes[lane].0.finish(ticket, now);
+            }
+            if ms % interval_ms == 0 && ms / interval_ms < writes {
+                let (window, waiting) = &mut lanes[ms / interval_ms % connections];
+                window.record_queued(now);
+                waiting.push_back(now);
+            }
+            for (lane, (window, waiting)) in lanes.iter_mut().enumerate() {
+                while let Some(&arrival) = waiting.front() {
+                    if !window.would_miss(Deadline { arrival, timeout }, now) {
+                        let Some(ticket) = window.try_start(bytes, min_bytes, timeout, now) else {
+                            break;
+                        };
+                        idle_at = idle_at.max(now) + SECOND / per_second;
+                        in_time += u32::from(idle_at - arrival <= timeout);
+                        disk.push_back((lane, ticket, idle_at));
+                    }
+                    waiting.pop_front();
+                }
+            }
+        }
+        in_time
+    }
+
     #[test]
     fn under_overload_the_writes_that_start_meet_their_deadlines() {
-        for (per_second, bytes) in [(20, 100_000), (100, 2_000), (200, 100_000)] {
-            for timeout in [SECOND / 2, SECOND, 3 * SECOND, 7 * SECOND] {
-                let (origin, mut window) = (time_origin(), Window::default());
-                let (mut idle_at, mut in_time, mut waiting) = (origin, 0, VecDeque::new());
-                let mut disk = VecDeque::<(Ticket, Instant, Instant)>::new();
-                for now in (0..60_000).map(|ms| origin + Duration::from_millis(ms)) {
-                    for (ticket, arrival, _) in disk.drain(..disk.partition_point(|it| it.2 <= now))
-                    {
-                        window.finish(ticket, now);
-                        in_time += u32::from(now - arrival <= timeout);
-                    }
-                    waiting.push_back(now);
-                    while let Some(&arrival) = waiting.front() {
-                        if !window.would_miss(Deadline { arrival, timeout }, now) {
-                            let Some(ticket) = window.try_start(bytes, 1 << 20, timeout, now)
-                            else {
-                                break;
-                            };
-                            idle_at = idle_at.max(now) + SECOND / per_second;
-                            disk.push_back((ticket, arrival, idle_at));
-                        }
-                        waiting.pop_front();
-                    }
-                }
-                assert!(in_time >= 48 * per_second, "{per_second}/s, {timeout:?}: {in_time}");
+        for disk @ (per_second, _) in [(20, 100_000), (100, 2_000), (200, 100_000)] {
+            for (timeout_ms, connections) in
+                [(500, 1), (1_000, 1), (7_000, 1), (1_000, 8), (3_000, 20)]
+            {
+                let interval_ms = 333 / per_second as usize;
+                let load = (60_000 / interval_ms, interval_ms, connections);
+                let in_time = offer(load, disk, Duration::from_millis(timeout_ms));
+                assert!(
+                    in_time >= 48 * per_second,
+                    "{load:?}, {disk:?}, {timeout_ms} ms: {in_time}"
+                );
             }
+        }
+    }
+
+    #[test]
+    fn a_burst_that_just_fits_its_deadline_completes() {
+        for connections in [1, 4] {
+            assert_eq!(offer((95, 5, connections), (20, 100_000), 5 * SECOND), 95);
         }
     }
 
