@@ -16,8 +16,11 @@ const MAX_PROBE_RISE: Duration = Duration::from_millis(10);
 /// write's own. That keeps the window open on a disk whose fsyncs have all become slow. Counting it
 /// twice would sustain a queue that the probes wait in.
 const MAX_SLOWDOWN: Duration = Duration::from_millis(200);
-/// If this many probes in a row are slow although the window is minimal, it is not their cause.
+/// If this many probes in a row are evenly slow although the window is minimal, it is not their cause.
 const CONFIRMING_PROBES: usize = 4;
+/// Uneven probes may have waited for a draining queue, so more of them must take at least this long.
+const MIN_UNEVEN_LATENCY: Duration = Duration::from_millis(250);
+const UNEVEN_PROBES: usize = 32;
 /// The latencies that can be confirmed. Above them, a trial of a larger window could cause timeouts.
 const CONFIRMED_LATENCIES: Range<Duration> = Duration::from_millis(100)..Duration::from_secs(1);
 /// A confirmed latency counts this many times, until a larger window raises it by a quarter.
@@ -53,9 +56,13 @@ impl FsyncCost {
         self.minimal_probes = if is_minimal { self.minimal_probes + 1 } else { 0 };
         self.refuted = self.refuted.and_then(|(it, probes)| Some((it, probes.checked_sub(1)?)));
         self.confirmed = self.confirmed.min(latency);
-        let (steady, limit) = (self.fastest_of(CONFIRMING_PROBES), self.confirmed * 7 / 4);
-        if self.minimal_probes >= CONFIRMING_PROBES && self.refuted.is_none_or(|it| steady > it.0) {
-            self.confirmed = steady;
+        let (least, limit) = (self.fastest_of(PROBES), self.confirmed * 7 / 4);
+        // A wait behind the log varies with each probe's phase.
+        let is_steady = self.probes.iter().all(|it| *it <= least * 5 / 4);
+        let is_fixed = (is_steady && self.minimal_probes >= CONFIRMING_PROBES)
+            || (least >= MIN_UNEVEN_LATENCY && self.minimal_probes >= UNEVEN_PROBES);
+        if is_fixed && self.refuted.is_none_or(|it| least > it.0) {
+            self.confirmed = least;
         } else if !is_minimal
             && CONFIRMED_LATENCIES.contains(&self.confirmed)
             && self.current() > limit
