@@ -23,6 +23,7 @@ use quorate_proto::backoff::Backoff;
 use crate::core::cluster::report::ReceivedReport;
 use crate::core::cluster::slow_stores::{Fault, SlowStores};
 use crate::core::cluster::stores::StoreContacts;
+use crate::core::cluster::tree::RegionTree;
 
 /// The periods over which a link's faults, crashes and all other faults are counted.
 const LINK_WINDOW: Duration = Duration::from_secs(60);
@@ -96,7 +97,7 @@ struct StoreFaults {
     absent_at: Option<Instant>,
     /// When it was last out of contact, or had not caught up since.
     behind_at: Option<Instant>,
-    /// The last scan at which it or a neighbour was saturated.
+    /// The last scan at which it was behind, and shared a region with a saturated store.
     overloaded_at: Instant,
     /// When it was last behind in some region, without a break since an overload within [`WINDOW`].
     backlog_at: Option<Instant>,
@@ -161,14 +162,22 @@ impl FaultHistory {
     /// Returns the stores that may be catching up, which loads their disks: for as long as their
     /// outage has lasted, and then while they stay far behind. An overload leaves a disk no time to
     /// catch up, so that period restarts at its end. Also notes the stores that an overload has left
-    /// behind. Call it after each scan, with the same time.
+    /// behind. Call it after each scan.
     pub fn track_catching_up(
         &mut self,
+        tree: &RegionTree,
         is_behind: impl Fn(StoreId) -> bool,
         now: Instant,
     ) -> Vec<StoreId> {
         let mut catching_up = Vec::new();
         for (id, faults) in &mut self.stores {
+            let mut peers = tree.hosted_by(*id).flat_map(|info| &info.region.peers);
+            if !self.saturated.is_empty()
+                && (is_behind(*id) || is_within(faults.behind_at, SAME_INCIDENT, now))
+                && peers.any(|peer| self.saturated.contains_key(&peer.store))
+            {
+                faults.overloaded_at = now;
+            }
             let continues = is_within(faults.backlog_at, AFTERMATH, now)
                 && now.since(faults.overloaded_at) < WINDOW;
             if (faults.overloaded_at == now || continues) && is_behind(*id) {
@@ -219,9 +228,6 @@ impl FaultHistory {
         for (&id, faults) in &mut self.stores {
             let others: BTreeSet<StoreId> = neighbours(id);
             let is_overloaded = self.saturated.keys().any(|it| *it == id || others.contains(it));
-            if is_overloaded {
-                faults.overloaded_at = now;
-            }
             let suspect = others.into_iter().map(|it| contacts.links().is_suspect(id, it));
             let is_isolated = !is_overloaded && most_links_reach(suspect.map(usize::from)) > 0;
             let last = contacts.last(id);

@@ -120,7 +120,10 @@ impl Leader {
         });
         let behind = BTreeSet::from_iter(pending.map(|peer| peer.store));
         let is_behind = |id: StoreId| behind.contains(&id);
-        faults.track_catching_up(is_behind, now).into_iter().for_each(|id| marks.excuse(id));
+        faults
+            .track_catching_up(&self.tree, is_behind, now)
+            .into_iter()
+            .for_each(|id| marks.excuse(id));
         compared.retain(may_vote);
         events.extend(marks.scan(&compared, faults.is_overloaded(), settings, now, now_ms));
         events.into_iter().for_each(|event| self.batcher.emit(event));

@@ -243,7 +243,6 @@ fn a_returning_store_has_as_long_as_its_outage_to_catch_up() {
 #[test]
 fn a_store_that_returns_during_an_overload_catches_up_after_it() {
     let mut probed = ProbedCluster::new(3);
-    probed.cluster.stores.get_mut(&1).unwrap().heard_stores = [2, 3].map(StoreId).into();
     probed.cluster.stores.get_mut(&1).unwrap().dead = true;
     probed.run(20, first_disk_latency(1));
     probed.cluster.stores.get_mut(&1).unwrap().dead = false;
@@ -259,7 +258,6 @@ fn a_store_that_returns_during_an_overload_catches_up_after_it() {
 #[test]
 fn the_overload_of_an_unrelated_store_does_not_excuse_one_that_returns() {
     let mut probed = ProbedCluster::new(4);
-    probed.cluster.stores.get_mut(&1).unwrap().heard_stores = [2, 3].map(StoreId).into();
     probed.cluster.stores.get_mut(&1).unwrap().dead = true;
     probed.run(20, first_disk_latency(1));
     probed.cluster.stores.get_mut(&1).unwrap().dead = false;
