@@ -159,6 +159,8 @@ impl LeaderClient {
     {
         let mut backoff = RetryDelays::new(rand::random());
         let mut redirects = 0;
+        // The deadline can cut the last attempt short, which must not hide why the others failed.
+        let mut response = String::new();
         loop {
             let attempt = (Instant::now() + timeout).min(deadline);
             let failure = match self.attempt(operation, attempt, &call).await {
@@ -177,10 +179,13 @@ impl LeaderClient {
                     }
                     last_error
                 }
-                PlacementFailure::NotReady(last_error) => last_error,
+                PlacementFailure::NotReady(last_error) => {
+                    response = format!("{last_error}; then ");
+                    last_error
+                }
                 PlacementFailure::Lost(last_error) => match self.discover(deadline).await {
-                    Ok(()) => last_error,
-                    Err(error) => format!("{last_error}; {error}"),
+                    Ok(()) => format!("{response}{last_error}"),
+                    Err(error) => format!("{response}{last_error}; {error}"),
                 },
             };
             let wait = backoff.next(BackoffKind::Ordinary, Duration::ZERO);

@@ -212,3 +212,17 @@ async fn a_cluster_that_is_starting_is_waited_for() {
     let _server = Server::start_on(&address, |l| placement::serve(0, Arc::clone(&state), l));
     assert_eq!(connecting.await.unwrap().unwrap().cluster_id(), CLUSTER);
 }
+
+#[tokio::test]
+async fn an_attempt_that_ends_at_the_deadline_does_not_hide_placements_response() {
+    let cluster = MockCluster::with_members(&[], 1);
+    cluster.state().stale_regions = Some(Vec::new());
+    let placement =
+        PlacementClient::connect(&cluster.endpoints(), short_deadline(5_000)).await.unwrap();
+    let (result, ()) = tokio::join!(placement.get_region("key"), async {
+        crate::until(|| cluster.state().region_lookups >= 2).await;
+        cluster.state().delays_lookups = true;
+    });
+    let error = result.unwrap_err().to_string();
+    assert!(error.contains("placement has no region for the key"), "{error}");
+}
