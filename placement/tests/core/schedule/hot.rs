@@ -290,6 +290,28 @@ fn stores_that_are_not_busy_copy_a_replica_only_once_that_has_paid() {
 }
 
 #[test]
+fn light_reads_copy_a_replica_only_if_their_leaders_cannot_be_balanced() {
+    let bytes_moved = |last: [u64; 3]| {
+        let mut model = Model::without_labels(4);
+        let stores = [[1, 2, 3], [2, 3, 1], [3, 1, 2], last].repeat(3);
+        model.fill(&Vec::from_iter(stores.iter().map(|stores| (stores.to_vec(), 4 * MIB))));
+        (model.has_constant_load, model.is_saturated) = (false, false);
+        for scheduler in ["balance-region", "load-split"] {
+            model.schedulers.set_paused(scheduler, true).unwrap();
+        }
+        for number in 0..12 {
+            model.actual_regions.get_mut(&hot(number)).unwrap().reads = 2_000;
+        }
+        model.run(60, STEP);
+        assert_eq!(Vec::from_iter(leader_loads(&model).into_values()), [6_000; 4]);
+        model.bytes_moved()
+    };
+    assert!(bytes_moved([1, 2, 3]) > 0);
+    // The fourth store has few replicas, but serves its share of the reads.
+    assert_eq!(bytes_moved([4, 1, 2]), 0);
+}
+
+#[test]
 fn light_load_moves_at_once_to_a_new_store_but_not_to_one_that_returns() {
     let mut model = two_sets_of_stores(4 * MIB);
     (model.has_constant_load, model.is_saturated) = (false, false);

@@ -10,6 +10,9 @@
 //!
 //! An overload is relative, so even a nearly idle store can have one. A store is *busy* if it keeps
 //! reporting that it is saturated, or has the load [`HotSettings::busy_load`].
+//!
+//! [`Measure::Work`] includes reads that a store may never serve. Unless it is pressing, an overload
+//! in it therefore counts only while some store has one in another measure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -175,6 +178,7 @@ impl Overloads {
             self.growing_until = now;
         }
         let before = std::mem::take(&mut self.since);
+        let has_actual_overload = before.keys().any(|(_, measure)| *measure != Measure::Work);
         let mut overloads = Vec::new();
         for (store, measure) in limits.stores.iter().flat_map(|id| Measure::ALL.map(|it| (*id, it)))
         {
@@ -191,6 +195,9 @@ impl Overloads {
             let is_pressing = is_growing
                 || self.saturated_for[&store] >= BUSY_AFTER
                 || load >= view.policy.hot.busy_load();
+            if measure == Measure::Work && !is_pressing && !has_actual_overload {
+                continue;
+            }
             let has_new_stores = has_new_stores || (had_new_stores && is_growing);
             self.since.insert((store, measure), (since, has_new_stores));
             let lasted = now.since(since);
