@@ -62,7 +62,8 @@ async fn a_full_store_takes_the_snapshots_that_a_majority_needs() {
             let status = cluster.quorate(&["status", "-o", "plain"]).stdout;
             let awake: u64 =
                 cluster.stores.iter().map(|it| metric(it, "quorate_raft_groups_awake")).sum();
-            let is_behind = status.contains("has fallen behind") && !status.contains("cut off");
+            let is_behind =
+                status.contains("has fallen behind") && !status.contains("does not respond");
             (is_behind && awake == 0).then_some(()).ok_or(format!("{awake} awake; {status}"))
         })
         .await;

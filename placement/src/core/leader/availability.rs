@@ -348,13 +348,10 @@ impl Leader {
                 add(STORE_SILENT, format!("silent ({} s)", self.stores.silence(id, now).as_secs()));
             }
             if let Some(count) = voters.get(&(id, ReplicaHealth::Unreachable)) {
-                // A voter that waits for its disk is silent too.
-                let is_cut_off = state
-                    .stores()
-                    .keys()
-                    .any(|it| !self.is_silent(*it, now) && self.stores.is_link_broken(*it, id));
-                let what = if is_cut_off { "is cut off from" } else { "does not respond to" };
-                add(VOTERS_UNREACHABLE, format!("{what} the leader in {}", regions(*count)));
+                add(
+                    VOTERS_UNREACHABLE,
+                    format!("does not respond to the leader in {}", regions(*count)),
+                );
             }
             if let Some(count) = voters.get(&(id, ReplicaHealth::Lagging)) {
                 let is_full = self.stores.last(id).is_some_and(|it| it.stats.disk_full);

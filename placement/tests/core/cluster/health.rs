@@ -185,6 +185,13 @@ fn a_restart_is_not_a_broken_link() {
         assert_eq!(cluster.network().0, "");
     }
     assert_eq!(cluster.conditions(), ["s3 voters-unreachable"]);
+    let text = |it: &Cluster| {
+        health(&it.leader, &it.machine.state, it.now).store_conditions.remove(0).text
+    };
+    assert!(text(&cluster).starts_with("does not respond to the leader"), "{}", text(&cluster));
+    (0..3).for_each(|_| cluster.idle_second(&[1, 2, 3]));
+    assert_eq!(cluster.network().0, "link s3 → s1 is broken");
+    assert_eq!(cluster.conditions(), [""; 0]);
 }
 
 #[test]
