@@ -9,6 +9,7 @@ use quorate_proto::limits::{KNOWN_VERSION, ROLES_AND_RESTORE_SINCE};
 use quorate_test_support::{
     Cluster, ClusterShape, TestProcess, eventually, isolated, program, run_to_exit, until,
 };
+use quorate_tests::etcd::{Activity, GrpcLoad, split_or_merge};
 use quorate_wire::version::Feature;
 
 use crate::etcd::session::{LONG_TTL, Session, next_keys};
@@ -24,6 +25,26 @@ fn restart(process: &mut TestProcess, program: &Path) {
     process.start();
 }
 
+fn older_program() -> PathBuf {
+    std::env::var_os("QUORATE_OLDER_PROGRAM").expect("run scripts/upgrade.sh").into()
+}
+
+fn start_older_gateway(cluster: &Cluster, number: usize) -> TestProcess {
+    let placement = format!("--placement={}", cluster.placement_addresses().join(","));
+    let mut gateway = TestProcess::gateway(cluster.home(), number, vec![placement]);
+    gateway.program = older_program();
+    gateway.start();
+    gateway
+}
+
+fn raise_version(cluster: &Cluster) {
+    until("all processes have responded, and the version is raised", TIMEOUT, || {
+        let output =
+            crate::run_cli(cluster, &format!("settings set cluster_version={KNOWN_VERSION}"));
+        if output.code == 0 { Ok(()) } else { Err(output.stderr) }
+    });
+}
+
 fn assert_start_refused(process: &mut TestProcess, fragments: &[&str]) {
     process.assert_exits_with_error(TIMEOUT, fragments);
     println!("{}: {}", process.name, process.log_text().lines().last().unwrap());
@@ -32,8 +53,7 @@ fn assert_start_refused(process: &mut TestProcess, fragments: &[&str]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an older program: scripts/upgrade.sh"]
 async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
-    let older = std::env::var_os("QUORATE_OLDER_PROGRAM").expect("run scripts/upgrade.sh");
-    let older = PathBuf::from(older);
+    let older = older_program();
     let mut cluster = Cluster::start_program(ClusterShape::default(), &older).await;
     cluster.split_and_spread_leaders().await;
     let version = cluster.wait_healthy().await.cluster_version;
@@ -91,10 +111,7 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
         }
     }
     assert_eq!(cluster.wait_healthy().await.cluster_version, version);
-    until("all processes have responded, and the version is raised", TIMEOUT, || {
-        let output = cluster.quorate(&raise);
-        if output.code == 0 { Ok(()) } else { Err(output.stderr) }
-    });
+    raise_version(&cluster);
     until("the new features work", TIMEOUT, || {
         let output =
             cluster.quorate(&["kv", "incr", "visits", "--operation", "first", "-o", "plain"]);
@@ -128,17 +145,48 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an older program: scripts/upgrade.sh"]
+async fn etcd_clients_see_a_correct_history_through_a_rolling_upgrade() {
+    let mut cluster = Cluster::start_program(ClusterShape::default(), &older_program()).await;
+    if cluster.wait_healthy().await.cluster_version <= Feature::AlignedCommits.since() {
+        return crate::skip("the older binary does not use layout 2");
+    }
+    let placement = cluster.placement().await;
+    let mut gateways = [1, 2, 3].map(|number| start_older_gateway(&cluster, number));
+    gateways.iter_mut().for_each(|gateway| gateway.wait_ready(TIMEOUT));
+    let load = GrpcLoad::start(gateways.iter().map(|gateway| &gateway.address));
+    load.wait_for(&Activity::ALL).await;
+
+    // A new gateway meets only old servers, and the last old gateway only new ones.
+    restart(&mut gateways[0], &program());
+    for machine in 0..3 {
+        load.wait_for_each_gateway().await;
+        eventually("a split", TIMEOUT, || split_or_merge(&placement, machine)).await;
+        load.wait_for(&Activity::ALL).await;
+        restart(&mut cluster.stores[machine], &program());
+        restart(&mut cluster.placements[machine], &program());
+        cluster.wait_healthy().await;
+    }
+    restart(&mut gateways[1], &program());
+    raise_version(&cluster);
+    load.wait_for_each_gateway().await;
+    load.wait_for(&Activity::ALL).await;
+    restart(&mut gateways[2], &program());
+    load.wait_for_each_gateway().await;
+    load.wait_for(&Activity::ALL).await;
+    let coverage = load.finish().await;
+    assert!(coverage["resumed watches"] > 0, "{coverage:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an older program: scripts/upgrade.sh"]
 async fn etcds_keys_and_leases_move_to_layout_2_while_gateways_serve() {
-    let older = std::env::var_os("QUORATE_OLDER_PROGRAM").expect("run scripts/upgrade.sh");
-    let older = PathBuf::from(older);
+    let older = older_program();
     let mut cluster = Cluster::start_program(ClusterShape::small(), &older).await;
     if cluster.wait_healthy().await.cluster_version != Feature::AlignedCommits.since() {
         return crate::skip("the older binary does not use layout 1");
     }
     let placement = format!("--placement={}", cluster.placement_addresses()[0]);
-    let mut old = TestProcess::gateway(cluster.home(), 1, vec![placement.clone()]);
-    old.program.clone_from(&older);
-    old.start();
+    let mut old = start_older_gateway(&cluster, 1);
     let first = Session::new(&old);
     first.grant(1, LONG_TTL).await;
     first.put("plain", 0).await;
@@ -155,11 +203,7 @@ async fn etcds_keys_and_leases_move_to_layout_2_while_gateways_serve() {
     let mut watch = second.watch(second.put("new", 2).await + 1).await;
     restart(&mut cluster.stores[0], &program());
     restart(&mut cluster.placements[0], &program());
-    until("the version is raised", TIMEOUT, || {
-        let output =
-            crate::run_cli(&cluster, &format!("settings set cluster_version={KNOWN_VERSION}"));
-        if output.code == 0 { Ok(()) } else { Err(output.stderr) }
-    });
+    raise_version(&cluster);
     // The older gateway keeps serving for as long as it runs.
     second.grant(4, 5).await;
     first.await_end(4).await;
