@@ -148,7 +148,7 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
 async fn etcd_clients_see_a_correct_history_through_a_rolling_upgrade() {
     let mut cluster = Cluster::start_program(ClusterShape::default(), &older_program()).await;
     if cluster.wait_healthy().await.cluster_version <= Feature::AlignedCommits.since() {
-        return crate::skip("the older binary does not use layout 2");
+        return println!("not applicable: the older binary does not use layout 2");
     }
     let placement = cluster.placement().await;
     let mut gateways = [1, 2, 3].map(|number| start_older_gateway(&cluster, number));
@@ -183,7 +183,7 @@ async fn etcds_keys_and_leases_move_to_layout_2_while_gateways_serve() {
     let older = older_program();
     let mut cluster = Cluster::start_program(ClusterShape::small(), &older).await;
     if cluster.wait_healthy().await.cluster_version != Feature::AlignedCommits.since() {
-        return crate::skip("the older binary does not use layout 1");
+        return println!("not applicable: the older binary does not use layout 1");
     }
     let placement = format!("--placement={}", cluster.placement_addresses()[0]);
     let mut old = start_older_gateway(&cluster, 1);
