@@ -146,10 +146,7 @@ fn version_11_cluster_upgrades_and_then_has_a_change_feed() {
     let run = |line: &str| up.run(&Vec::from_iter(line.split(' ')));
     run("kv watch --txn --limit 0").assert_fails(1, &["cluster_version=12"]);
     run("settings set cluster_version=12").with_code(0);
-    let watch_stderr = until("the stores have the new version", RECOVERY_TIMEOUT, || {
-        let output = run("kv watch --txn --limit 0");
-        if output.code == 0 { Ok(output.stderr) } else { Err(output.stderr) }
-    });
+    let watch_stderr = run("kv watch --txn --limit 0").with_code(0).stderr;
     run("kv put --txn account after").with_code(0);
     let after = watch_stderr.split_whitespace().last().unwrap();
     let commit = run(&format!("kv watch --txn --previous --limit 1 --after {after}")).stdout;
@@ -219,12 +216,7 @@ fn version_7_cluster_gets_cas_ttls_and_watches_after_the_upgrade() {
     let increment = ["kv", "incr", "visits", "--operation", "first", "-o", "plain"];
     up.run(&increment).assert_fails(1, &["cluster_version=8"]);
     up.run(&["settings", "set", "cluster_version=8"]).with_code(0);
-    let assert_incremented_once = || {
-        until("the increment", RECOVERY_TIMEOUT, || {
-            let output = up.run(&increment);
-            if output.stdout == "42\n" { Ok(()) } else { Err(output.stdout + &output.stderr) }
-        })
-    };
+    let assert_incremented_once = || assert_eq!(up.run(&increment).with_code(0).stdout, "42\n");
     assert_incremented_once();
     up.run(&["kv", "put", "session", "ada", "--ttl", "1day"]).with_code(0);
     up.run(&["settings", "set", "cluster_version=9"]).with_code(0);
@@ -246,11 +238,8 @@ fn version_6_cluster_gets_transactions_after_the_upgrade() {
         refused.stderr
     );
     up.run(&["settings", "set", "cluster_version=7"]).with_code(0);
-    until("transactions", RECOVERY_TIMEOUT, || {
-        let output =
-            up.run(&["bench", "--target", "transactions", "--keys", "50", "--load", "--prepare"]);
-        if output.code == 0 { Ok(()) } else { Err(output.stderr) }
-    });
+    up.run(&["bench", "--target", "transactions", "--keys", "50", "--load", "--prepare"])
+        .with_code(0);
     up.down().with_code(0);
     up.up(&[]).with_code(0);
     assert_eq!(up.run(&["kv", "get", "large", "--raw"]).with_code(0).stdout.len(), 2 << 20);
@@ -265,10 +254,7 @@ fn version_5_cluster_upgrades() {
     let put = ["kv", "put", "large", "--file", "large"];
     up.run(&put).assert_fails(1, &["1048576"]);
     up.run(&["settings", "set", "cluster_version=7"]).with_code(0);
-    until("the stores know the cluster version", RECOVERY_TIMEOUT, || {
-        let output = up.run(&put);
-        if output.code == 0 { Ok(()) } else { Err(output.stderr) }
-    });
+    up.run(&put).with_code(0);
     up.down().with_code(0);
     up.up(&[]).with_code(0);
     assert_eq!(up.run(&["kv", "get", "large", "--raw"]).with_code(0).stdout.len(), 2 << 20);

@@ -112,11 +112,8 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
     }
     assert_eq!(cluster.wait_healthy().await.cluster_version, version);
     raise_version(&cluster);
-    until("the new features work", TIMEOUT, || {
-        let output =
-            cluster.quorate(&["kv", "incr", "visits", "--operation", "first", "-o", "plain"]);
-        if output.stdout == "1\n" { Ok(()) } else { Err(output.stderr) }
-    });
+    let increment = crate::run_cli(&cluster, "kv incr visits --operation first -o plain");
+    assert_eq!(increment.with_code(0).stdout, "1\n");
     let lower = ["settings", "set", &format!("cluster_version={version}")];
     cluster.quorate(&lower).assert_fails(1, &["cannot be lowered"]);
 

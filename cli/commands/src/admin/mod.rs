@@ -21,6 +21,7 @@ pub mod status;
 mod store;
 mod top;
 mod transport;
+mod version;
 
 pub use config::{ConfigCommand, config};
 pub use drain::{DrainArgs, DrainTarget, drain, undrain};

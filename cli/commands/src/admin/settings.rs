@@ -82,6 +82,9 @@ pub async fn settings(command: SettingsCommand) -> CliResult {
             let placement = common.connection.placement_client().await?;
             let all = placement.change_settings(settings.clone()).await?;
             crate::health::report::warn_of_unsatisfiable_rules(&placement).await;
+            if settings.iter().any(|(name, _)| name == CLUSTER_VERSION_NAME) {
+                super::version::wait_for_stores(&placement, common.connection.timeout()).await;
+            }
             (all, Some(settings), common)
         }
         SettingsCommand::Reset { names, common } => {

@@ -185,8 +185,8 @@ pub struct StoreContact {
     /// False if its stream has ended and no new one has started.
     pub connected: bool,
     /// The last report's sequence number and acknowledgement; see [`ReceivedReport`].
-    sequence: u64,
-    acked: Option<u64>,
+    pub(crate) sequence: u64,
+    pub(crate) acked: Option<u64>,
     /// Reports up to this sequence number (or this time, for stores on an older release) are out of
     /// date.
     outdated_up_to: (u64, Instant),

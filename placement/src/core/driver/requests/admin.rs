@@ -96,6 +96,8 @@ fn last_report(store: StoreId, contact: &StoreContact, leader_count: u32) -> wir
         leader_count,
         operations: contact.stats.operations,
         stopping: contact.stats.stopping,
+        sequence: contact.sequence,
+        answered: contact.acked.map_or(0, |acked| acked + 1),
         ..wire::StoreReport::default()
     }
 }
