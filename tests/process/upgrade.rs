@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_proto::limits::{KNOWN_VERSION, ROLES_AND_RESTORE_SINCE};
 use quorate_test_support::{
     Cluster, ClusterShape, TestProcess, eventually, isolated, program, run_to_exit, until,
@@ -55,6 +56,9 @@ fn assert_start_refused(process: &mut TestProcess, fragments: &[&str]) {
 async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
     let older = older_program();
     let mut cluster = Cluster::start_program(ClusterShape::default(), &older).await;
+    // The oldest release is healthy before placement knows the first region.
+    let placement = cluster.placement().await;
+    crate::retried("a region is known", TIMEOUT, || placement.get_region(Bytes::new())).await;
     cluster.split_and_spread_leaders().await;
     let version = cluster.wait_healthy().await.cluster_version;
     assert!(version < KNOWN_VERSION, "the older binary already supports cluster version {version}");
