@@ -3,21 +3,23 @@
 //! A store receives the version with the response to its next report, and persists it before it
 //! acknowledges that response.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use quorate_client::PlacementClient;
-use quorate_proto::store_state;
-use quorate_proto::wire::placement::{StoreReport, StoreStatus};
+use quorate_proto::wire::placement::StoreStatus;
 
 use crate::output;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// A store that has been silent for this long is not awaited. It gets the version when it returns.
+const MAX_SILENCE_MS: u64 = 5_000;
 
 /// Waits for the running stores. The version is already raised, so a failure is only a warning.
 pub(super) async fn wait_for_stores(placement: &PlacementClient, timeout: Duration) {
     let wait = async {
-        let before = placement.status().await.ok()?.stores;
-        while placement.status().await.ok()?.stores.iter().any(|now| is_behind(now, &before)) {
+        let mut reports = FirstReports::default();
+        while reports.count_unconfirmed(&placement.status().await.ok()?.stores) > 0 {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
         Some(())
@@ -29,36 +31,47 @@ pub(super) async fn wait_for_stores(placement: &PlacementClient, timeout: Durati
     }
 }
 
-/// Returns whether a running store has acknowledged no response that is newer than `before`.
-fn is_behind(store: &StoreStatus, before: &[StoreStatus]) -> bool {
-    // The placement of an older release shows no acknowledgements.
-    let Some(now) = store.last.as_ref().filter(|it| it.answered > 0) else { return false };
-    let is_same_run =
-        |it: &&StoreReport| (it.store_id, it.incarnation) == (now.store_id, now.incarnation);
-    let earlier = before.iter().filter_map(|it| it.last.as_ref()).find(is_same_run);
-    let acknowledged = now.answered - 1;
-    [store_state::UP, store_state::LEAVING].contains(&store.state.as_str())
-        && acknowledged <= earlier.map_or(0, |it| it.sequence)
+/// The sequence number of the first report seen, by store and incarnation.
+#[derive(Default)]
+struct FirstReports(BTreeMap<(u64, u64), u64>);
+
+impl FirstReports {
+    /// Counts the running stores that have not acknowledged the response to a later report.
+    fn count_unconfirmed(&mut self, stores: &[StoreStatus]) -> usize {
+        let is_unconfirmed = |store: &&StoreStatus| {
+            // A new placement leader has no report yet.
+            let Some(last) = &store.last else { return true };
+            let first = *self.0.entry((last.store_id, last.incarnation)).or_insert(last.sequence);
+            // The placement of an older release shows no acknowledgements.
+            last.answered.checked_sub(1).is_some_and(|acknowledged| acknowledged <= first)
+        };
+        stores.iter().filter(|it| it.silent_ms < MAX_SILENCE_MS).filter(is_unconfirmed).count()
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use quorate_proto::wire::placement::StoreReport;
+
     use super::*;
 
-    fn store(state: &str, incarnation: u64, sequence: u64, answered: u64) -> StoreStatus {
+    fn store(incarnation: u64, sequence: u64, answered: u64) -> StoreStatus {
         let last = Some(StoreReport { incarnation, sequence, answered, ..StoreReport::default() });
-        StoreStatus { state: state.to_owned(), last, ..StoreStatus::default() }
+        StoreStatus { last, ..StoreStatus::default() }
     }
 
     #[test]
-    fn a_running_store_must_acknowledge_the_response_to_a_later_report() {
-        let before = [store("Up", 1, 7, 7)];
-        for behind in [store("Up", 1, 8, 8), store("Leaving", 1, 9, 8), store("Up", 2, 1, 1)] {
-            assert!(is_behind(&behind, &before), "{behind:?}");
-        }
-        let (restarted, older) = (store("Up", 2, 2, 2), store("Up", 1, 0, 0));
-        for done in [store("Up", 1, 9, 9), store("Down", 1, 7, 7), restarted, older] {
-            assert!(!is_behind(&done, &before), "{done:?}");
-        }
+    fn a_store_must_acknowledge_a_later_response_also_after_a_failover_or_restart() {
+        let mut reports = FirstReports::default();
+        let mut count = |store| reports.count_unconfirmed(&[store]);
+        let failover = [StoreStatus::default(), store(1, 7, 7), store(1, 9, 8), store(1, 10, 9)];
+        assert_eq!(failover.map(&mut count), [1, 1, 1, 0]);
+        assert_eq!([store(2, 1, 1), store(2, 3, 3)].map(count), [1, 0]);
+    }
+
+    #[test]
+    fn dead_stores_and_older_releases_are_not_awaited() {
+        let dead = StoreStatus { silent_ms: MAX_SILENCE_MS, ..store(1, 7, 7) };
+        assert_eq!(FirstReports::default().count_unconfirmed(&[dead, store(2, 0, 0)]), 0);
     }
 }
