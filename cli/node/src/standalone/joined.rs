@@ -71,6 +71,8 @@ fn announcement(status: &StatusResponse, addresses: &[String]) -> Option<String>
     let id = entry.store.as_ref()?.id;
     let hosted = entry.last.as_ref().map_or(0, |report| report.region_count);
     match (entry.state.as_str(), status.bootstrapped, hosted) {
+        // A new placement leader does not know yet what the store hosts.
+        (_, true, _) if entry.last.is_none() => None,
         (store_state::UP, true, 0) => {
             Some(format!("joined as s{id}; {}", cluster::describe_rebalance(status)))
         }
@@ -123,6 +125,8 @@ mod tests {
                 .is_some_and(|message| message.starts_with("joined as s4; about"))
         );
         assert_eq!((announced(&status, "h:5"), announced(&status, "h:9")), (None, None));
+        status.stores[0].last = None;
+        assert_eq!(announced(&status, "h:1"), None, "a restarted store has not joined");
         (status.bootstrapped, status.missing_stores) = (false, 2);
         let message = announced(&status, "h:4");
         assert_eq!(message.as_deref(), Some("joined as s4; the cluster waits for 2 more stores"));
