@@ -8,7 +8,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::limits::{KNOWN_VERSION, ROLES_AND_RESTORE_SINCE};
 use quorate_test_support::{
-    Cluster, ClusterShape, TestProcess, eventually, isolated, program, run_to_exit, until,
+    Cluster, ClusterShape, TestProcess, eventually, isolated, program, run_to_exit, split_keys,
+    until,
 };
 use quorate_tests::etcd::{Activity, GrpcLoad, split_or_merge};
 use quorate_wire::version::Feature;
@@ -38,6 +39,16 @@ fn start_older_gateway(cluster: &Cluster, number: usize) -> TestProcess {
     gateway
 }
 
+/// The oldest placement expects its client to repeat a split until the parts have leaders. This
+/// release repeats a change only where placement deduplicates it.
+fn split_with_older_cli(cluster: &Cluster, keys: &[Bytes]) {
+    let placement = format!("--placement={}", cluster.placement_addresses().join(","));
+    let mut split = vec!["region", "split", &placement];
+    split.extend(keys.iter().map(|key| str::from_utf8(key).unwrap()));
+    let mut older = isolated(Command::new(older_program()), cluster.home());
+    run_to_exit(older.args(&split), &split).with_code(0);
+}
+
 fn raise_version(cluster: &Cluster) {
     until("all processes have responded, and the version is raised", TIMEOUT, || {
         let output =
@@ -56,9 +67,7 @@ fn assert_start_refused(process: &mut TestProcess, fragments: &[&str]) {
 async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
     let older = older_program();
     let mut cluster = Cluster::start_program(ClusterShape::default(), &older).await;
-    // The oldest release is healthy before placement knows the first region.
-    let placement = cluster.placement().await;
-    crate::retried("a region is known", TIMEOUT, || placement.get_region(Bytes::new())).await;
+    split_with_older_cli(&cluster, &split_keys());
     cluster.split_and_spread_leaders().await;
     let version = cluster.wait_healthy().await.cluster_version;
     assert!(version < KNOWN_VERSION, "the older binary already supports cluster version {version}");
@@ -102,7 +111,7 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
         }
         // A store of one release proposes a split, and stores of the other release apply it.
         let key = vec![prefixes[machine], b'~'];
-        cluster.split(&cluster.placement().await, vec![key.into()]).await;
+        split_with_older_cli(&cluster, &[key.into()]);
     }
     // Binaries that know cluster version 8 have the current on-disk format, so a downgrade works
     // until the cluster version is raised.
