@@ -117,7 +117,9 @@ impl Workload {
     }
 
     async fn versions(&self, key: &str) -> Vec<Version> {
-        let found = self.sdk.key_versions(key.to_owned(), usize::MAX).await.unwrap();
+        // Each of the key's hundreds of versions takes a round trip.
+        let sdk = self.sdk.with_deadline(SETTLE_TIMEOUT);
+        let found = sdk.key_versions(key.to_owned(), usize::MAX).await.unwrap();
         let versions = found.into_iter().map(|it| Version {
             key: key.into(),
             commit_ts: it.committed.as_u64(),
