@@ -73,7 +73,7 @@ async fn import_succeeds_while_regions_split() {
     }
     // The import may end before the last splits.
     eventually("at least 8 regions", crate::RECOVERY_TIMEOUT, || async {
-        let regions = cluster.covering_regions().await.len();
+        let regions = cluster.try_covering_regions().await?.len();
         (regions >= 8).then_some(()).ok_or(format!("{regions} regions"))
     })
     .await;

@@ -30,7 +30,7 @@ async fn an_import_during_a_move_leaves_no_learner_behind() {
     let cluster = &cluster;
     let await_regions = |what: &'static str, min_count: usize| {
         eventually(what, CHANGE_TIMEOUT, move || async move {
-            let mut regions = cluster.covering_regions().await;
+            let mut regions = cluster.try_covering_regions().await?;
             regions.retain(|it| !it.region.is_sentinel());
             let all_match = regions
                 .iter()
@@ -47,7 +47,7 @@ async fn an_import_during_a_move_leaves_no_learner_behind() {
     await_regions("the region has split", 5).await;
     change_settings(&placement, &[ALLOW_PROMOTIONS]).await;
     eventually("every region has three replicas", CHANGE_TIMEOUT, || async {
-        let regions = cluster.covering_regions().await;
+        let regions = cluster.try_covering_regions().await?;
         let surplus = regions.iter().find(|it| it.region.peers.len() != 3);
         surplus.map_or(Ok(()), |it| Err(format!("{it:?}")))
     })

@@ -274,22 +274,34 @@ impl Cluster {
     /// # Panics
     /// If they do not.
     pub async fn covering_regions(&self) -> Vec<RegionInfo> {
+        self.try_covering_regions().await.unwrap_or_else(|gap| panic!("{gap}"))
+    }
+
+    /// Like [`Self::covering_regions`], for polling while regions split by themselves.
+    ///
+    /// # Errors
+    /// If there is a gap. A split leaves one until all its parts have reported to placement.
+    ///
+    /// # Panics
+    /// If regions overlap.
+    pub async fn try_covering_regions(&self) -> Result<Vec<RegionInfo>, String> {
         let placement = self.placement().await;
         let regions = placement.scan_regions(Bytes::new(), Bytes::new(), 100_000).await;
         let regions = regions.unwrap_or_else(|error| panic!("cannot scan the regions: {error}"));
         let mut end = Bytes::new();
         for (number, info) in regions.iter().enumerate() {
-            let range = &info.region.range;
-            assert_eq!(
-                range.start, end,
-                "{} does not start where the one before ends",
-                info.region.id
-            );
+            let (id, range) = (info.region.id, &info.region.range);
             assert!(number == 0 || !end.is_empty(), "a region follows the unbounded last region");
+            assert!(range.start >= end, "{id} starts at {:?}, before {end:?}", range.start);
+            if range.start > end {
+                return Err(format!("no region holds the keys from {end:?} to {:?}", range.start));
+            }
             end = range.end.clone();
         }
-        assert!(!regions.is_empty() && end.is_empty(), "the last region does not reach the end");
-        regions
+        if regions.is_empty() || !end.is_empty() {
+            return Err(format!("no region holds the keys from {end:?} on"));
+        }
+        Ok(regions)
     }
 }
 
