@@ -40,8 +40,12 @@ fn start_older_gateway(cluster: &Cluster, number: usize) -> TestProcess {
 }
 
 /// The oldest placement expects its client to repeat a split until the parts have leaders. This
-/// release repeats a change only where placement deduplicates it.
-fn split_with_older_cli(cluster: &Cluster, keys: &[Bytes]) {
+/// release repeats a change only where placement deduplicates it, so the older CLI splits elsewhere.
+async fn split(cluster: &Cluster, version: u32, keys: Vec<Bytes>) {
+    if version >= Feature::Receipts.since() {
+        cluster.split(&cluster.placement().await, keys).await;
+        return;
+    }
     let placement = format!("--placement={}", cluster.placement_addresses().join(","));
     let mut split = vec!["region", "split", &placement];
     split.extend(keys.iter().map(|key| str::from_utf8(key).unwrap()));
@@ -67,9 +71,9 @@ fn assert_start_refused(process: &mut TestProcess, fragments: &[&str]) {
 async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
     let older = older_program();
     let mut cluster = Cluster::start_program(ClusterShape::default(), &older).await;
-    split_with_older_cli(&cluster, &split_keys());
-    cluster.split_and_spread_leaders().await;
     let version = cluster.wait_healthy().await.cluster_version;
+    split(&cluster, version, split_keys()).await;
+    cluster.split_and_spread_leaders().await;
     assert!(version < KNOWN_VERSION, "the older binary already supports cluster version {version}");
     let options = LoadOptions { pause: Duration::from_millis(20), ..LoadOptions::default() };
     let (load, prefixes) = (TestLoad::start(&clients(&cluster).await, options), all_prefixes());
@@ -111,7 +115,7 @@ async fn rolling_upgrade_works_under_load_and_downgrade_is_refused() {
         }
         // A store of one release proposes a split, and stores of the other release apply it.
         let key = vec![prefixes[machine], b'~'];
-        split_with_older_cli(&cluster, &[key.into()]);
+        split(&cluster, version, vec![key.into()]).await;
     }
     // Binaries that know cluster version 8 have the current on-disk format, so a downgrade works
     // until the cluster version is raised.
