@@ -266,8 +266,7 @@ groups:
           description: Requests that clients retry on another region or leader are excluded.
 
       - alert: QuorateMemoryIsHigh
-        # A store with default settings stays below 200 MB without load; set the threshold to the
-        # memory that is available to it.
+        # Set the threshold to the memory that is available to a store.
         expr: process_resident_memory_bytes{job=~"quorate-.*"} > 4e9
         for: 5m
         labels: { severity: warning }
