@@ -25,6 +25,7 @@ mod list;
 mod log_file;
 mod lost;
 mod manifest;
+mod memtable_overlap;
 pub(crate) mod message;
 mod open;
 mod options;
@@ -53,7 +54,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use quorate_proto::KeyRange;
-use rocksdb::{Cache, ColumnFamily, DB, ReadOptions, ReadTier, WriteOptions, properties};
+use rocksdb::{Cache, ColumnFamily, DB, ReadOptions, WriteOptions, properties};
 
 pub use self::expendable::ExpendableKeys;
 pub use self::options::RocksOptions;
@@ -67,6 +68,7 @@ use self::debt::StallThresholds;
 use self::directory_lock::DirectoryLock;
 use self::idle::IdleReclaimer;
 use self::manifest::ManifestPrefix;
+use self::memtable_overlap::RangeTombstones;
 use self::options::{DEFAULT_FAMILY, StagedOptions};
 use self::read::RocksSnapshot;
 use self::reclaim::ReclaimState;
@@ -107,6 +109,7 @@ struct RocksShared {
     sizing: Sizing,
     stepwise: Stepwise,
     reclaim: ReclaimState,
+    range_tombstones: RangeTombstones,
     /// See [`RocksOptions::memtable_bytes`].
     memtable_bytes: u64,
     read_options: ReadOptions,
@@ -190,6 +193,7 @@ impl RocksEngine {
             sizing: Sizing::new(options),
             stepwise: Stepwise::default(),
             reclaim: ReclaimState::default(),
+            range_tombstones: RangeTombstones::default(),
             memtable_bytes: options.memtable_bytes as u64,
             read_options: ReadOptions::default(),
             nonblocking_reads: read::cache_only_options(),
@@ -289,6 +293,7 @@ impl RocksShared {
                 Op::Delete { cf, key } => converted.delete_cf(&self.family(*cf), key),
                 Op::DeleteRange { cf, start, end } => {
                     converted.delete_range_cf(&self.family(*cf), start, end);
+                    self.range_tombstones.record(*cf, start, end);
                 }
             }
         }
@@ -430,19 +435,7 @@ impl Engine for RocksEngine {
     }
 
     fn prepare_ingest(&self, name: &str) -> Result<(), EngineError> {
-        check_staged_name(name);
-        self.shared.check_writable()?;
-        let (shared, tier) = (&self.shared, ReadTier::Memtable);
-        for part in stage::load_finished(&self.shared, name)?.parts {
-            let mut end = part.last;
-            end.push(0);
-            if read::last_key(shared, part.cf, &part.first, &end, tier)?.is_some() {
-                let during = "flushing memtables before an ingest";
-                let flushed = shared.database.flush_cf(shared.family(part.cf));
-                flushed.map_err(|error| shared.poison(EngineError::from_rocks(during, &error)))?;
-            }
-        }
-        Ok(())
+        memtable_overlap::flush_overlapping(&self.shared, name)
     }
 
     fn purge_deletions(&self, cf: Cf) {

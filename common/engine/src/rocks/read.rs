@@ -252,7 +252,7 @@ impl Reader for RocksEngine {
 }
 
 /// Reads a thread-local counter that RocksDB maintains at its default `PerfLevel`.
-fn skipped_tombstones() -> u64 {
+pub(super) fn skipped_tombstones() -> u64 {
     thread_local!(static COUNTERS: PerfContext = PerfContext::default());
     COUNTERS.with(|counters| counters.metric(PerfMetric::InternalDeleteSkippedCount))
 }

@@ -11,6 +11,7 @@ mod disk;
 mod expendable;
 mod formats;
 mod full_disk;
+mod ingest;
 mod lost_files;
 mod memory;
 mod properties;
