@@ -10,7 +10,7 @@ use quorate_proto::KeyRange;
 use rocksdb::ReadTier;
 
 use super::{RocksShared, read, stage};
-use crate::{Cf, EngineError, check_staged_name};
+use crate::{Cf, EngineError, Op, check_staged_name};
 
 /// Range tombstones remembered for each family. The ingest itself flushes one that was forgotten.
 const MAX_RANGES: usize = 256;
@@ -31,16 +31,21 @@ struct FamilyTombstones {
 }
 
 impl RangeTombstones {
-    pub(super) fn record(&self, cf: Cf, start: &[u8], end: &[u8]) {
-        if !Cf::REGIONAL.contains(&cf) {
-            return;
+    /// Records the range deletions among `ops`. They must already be in the memtables, because the
+    /// next flush forgets them.
+    pub(super) fn record(&self, ops: &[Op]) {
+        for op in ops {
+            if let Op::DeleteRange { cf, start, end } = op
+                && Cf::REGIONAL.contains(cf)
+            {
+                let FamilyTombstones { ranges, count } = &mut *self.families[cf.index()].lock();
+                if ranges.len() == MAX_RANGES {
+                    ranges.pop_front();
+                }
+                ranges.push_back((*count, KeyRange::new(start.to_vec(), end.to_vec())));
+                *count += 1;
+            }
         }
-        let FamilyTombstones { ranges, count } = &mut *self.families[cf.index()].lock();
-        if ranges.len() == MAX_RANGES {
-            ranges.pop_front();
-        }
-        ranges.push_back((*count, KeyRange::new(start.to_vec(), end.to_vec())));
-        *count += 1;
     }
 }
 

@@ -293,7 +293,6 @@ impl RocksShared {
                 Op::Delete { cf, key } => converted.delete_cf(&self.family(*cf), key),
                 Op::DeleteRange { cf, start, end } => {
                     converted.delete_range_cf(&self.family(*cf), start, end);
-                    self.range_tombstones.record(*cf, start, end);
                 }
             }
         }
@@ -307,6 +306,7 @@ impl RocksShared {
         self.batches.fetch_add(1, Ordering::Relaxed);
         let written = self.written_bytes.fetch_add(batch.bytes() as u64, Ordering::Relaxed);
         self.idle_reclaimer.record_deletions(batch.ops(), written);
+        self.range_tombstones.record(batch.ops());
         Ok(())
     }
 
