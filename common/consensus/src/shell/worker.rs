@@ -156,7 +156,10 @@ pub(super) fn run<M: StateMachine>(
                 DiskJob::Write(..) => JobKind::UnsyncedWrite,
                 _ => JobKind::StateMachineCall,
             };
-            let is_slow = running.speed(kind).is_some_and(|speed| speed.is_slow());
+            // These sync files, so the speed of recent applies says nothing about them.
+            let is_slow =
+                matches!(job, DiskJob::Install(_) | DiskJob::Destroy(..) | DiskJob::Discard(_))
+                    || running.speed(kind).is_some_and(|speed| speed.is_slow());
             slot.put(running, is_slow);
             node.counters.count_job(&job);
             let outcome = job.run(&mut node)?;
