@@ -277,3 +277,21 @@ async fn an_export_strips_a_prefix() {
     assert!(output.stderr.contains("left out the key old/"), "{}", output.stderr);
     assert_kv_fails(&cluster, "export --prefix a --strip-prefix old/", &["starts with old/"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn direct_writes_to_etcds_keys_warn_once() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    let records: String = (0..RECORDS).map(|n| format!("__etcd/k/{n}\tv\n")).collect();
+    fs::write(cluster.home().join("in.tsv"), format!("a\tv\n{records}")).unwrap();
+    for (line, warnings) in [
+        ("put --txn __etcd/k/a 1", 1),
+        ("incr --txn __etcd/k/b", 1),
+        ("delete --txn __etcd/k/a", 1),
+        ("import --txn in.tsv", 1),
+        ("import in.tsv", 0),
+        ("put --txn old/__etcd/k/a 1", 0),
+    ] {
+        let output = sh(&cluster, &format!("$Q kv {line}")).with_code(0);
+        assert_eq!(output.stderr.matches("quorate etcd reset").count(), warnings, "{line}");
+    }
+}

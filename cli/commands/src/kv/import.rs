@@ -235,7 +235,7 @@ async fn load(
         progress_at: Instant::now().into(),
     };
     let mut writing = FuturesUnordered::new();
-    let mut bad_lines = 0;
+    let (mut bad_lines, mut has_warned) = (0, false);
     loop {
         // Keep writing while the input stalls: a commit that is not polled would hold its locks.
         let event = tokio::select! {
@@ -251,6 +251,12 @@ async fn load(
             // Already written by an earlier run.
             ImportEvent::Batch(_, position) if position <= in_flight.position => {}
             ImportEvent::Batch(pairs, position) => {
+                if !has_warned
+                    && let Some(warning) = pairs.iter().find_map(|(key, _)| kind.write_warning(key))
+                {
+                    progress.warn(warning);
+                    has_warned = true;
+                }
                 while writing.len() >= usize::from(options.concurrency)
                     || in_flight.shares_key_with(&pairs)
                 {

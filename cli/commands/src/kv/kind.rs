@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_client::Client;
+use quorate_etcd::core::layout;
 use quorate_proto::{limits::MAX_KEY_BYTES, memcomparable};
 
 /// Timeout for checking whether a missing raw key exists as a transactional key, or vice versa.
@@ -42,6 +43,14 @@ impl KeyKind {
                 memcomparable::encode(key).into_iter().chain([0]).take(MAX_KEY_BYTES).collect()
             }
         }
+    }
+
+    /// Returns a warning if only etcd's gateways may write `key`.
+    pub(super) fn write_warning(self, key: &[u8]) -> Option<&'static str> {
+        (self == Self::Transactional && key.starts_with(layout::PREFIX)).then_some(
+            "warning: a direct write under __etcd/ stops etcd's API until `quorate etcd reset`, \
+             which deletes values that are not in the gateways' format",
+        )
     }
 
     /// Returns advice if `key` exists as the other kind. Ignores errors, which must not change the

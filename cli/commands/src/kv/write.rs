@@ -70,6 +70,9 @@ pub(super) async fn commit(
     args: &WriteArgs,
 ) -> CliResult {
     let (client, key, timer) = args.common.begin(cluster, key, KeyKind::Transactional).await?;
+    if let Some(warning) = KeyKind::Transactional.write_warning(&key) {
+        output::note(warning);
+    }
     cluster.commit_blind(client, &[(key, value)]).await?;
     timer.report();
     Ok(())
@@ -83,6 +86,9 @@ async fn write_atomic(
     make: impl FnOnce(Bytes) -> AtomicWrite,
 ) -> CliResult<AtomicOutcome> {
     let (client, key, timer) = args.common.begin(cluster, key, KeyKind::Transactional).await?;
+    if let Some(warning) = KeyKind::Transactional.write_warning(&key) {
+        output::note(warning);
+    }
     let outcome = client.write_atomic_within_deadline(make(key)).await?;
     timer.report();
     Ok(outcome)
