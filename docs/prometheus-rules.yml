@@ -5,6 +5,8 @@
 #       static_configs: [{ targets: ["10.0.0.1:2380", "10.0.0.2:2380", "10.0.0.3:2380"] }]
 #     - job_name: quorate-store
 #       static_configs: [{ targets: ["10.0.0.4:20180", "10.0.0.5:20180", "10.0.0.6:20180"] }]
+#     - job_name: quorate-etcd     # only with etcd's API: its port, and with TLS a client certificate
+#       static_configs: [{ targets: ["10.0.0.8:22379"] }]
 #     - job_name: quorate-backup   # only with a continuous backup
 #       static_configs: [{ targets: ["10.0.0.7:20190"] }]
 #
@@ -272,6 +274,14 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} uses {{ $value | humanize1024 }}B of memory"
+
+      - alert: QuorateGatewayIsNotServing
+        expr: up{job="quorate-etcd"} == 0 or quorate_etcd_serving == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} does not serve etcd's API"
+          description: Its page /health gives the reason.
 
       - alert: QuorateBackupStreamIsDown
         expr: up{job="quorate-backup"} == 0

@@ -47,7 +47,6 @@ async fn every_process_serves_health_readiness_and_metrics() {
         }
         assert!(count > 10, "{} shows {count} samples", node.name);
     }
-    alerts_are_about_metrics_that_exist(&cluster);
     // Counters are exported at zero before their first event, so that alerts see the increase.
     let page = cluster.stores[0].page("/metrics").unwrap().body;
     let zero_counter = r#"quorate_store_requests_total{kind="raw_delete",outcome="ok"} 0"#;
@@ -65,11 +64,13 @@ async fn every_process_serves_health_readiness_and_metrics() {
     let metrics = cluster.stores[0].page("/metrics").unwrap().body;
     let leaders = metrics.lines().find(|line| line.starts_with("quorate_store_leaders"));
     assert_eq!(leaders, Some("quorate_store_leaders 2"));
+    alerts_are_about_metrics_that_exist(&cluster);
 }
 
 /// Checks that every metric in the shipped alert rules is exported by some process.
 fn alerts_are_about_metrics_that_exist(cluster: &Cluster) {
-    let nodes = cluster.placements.iter().chain(&cluster.stores);
+    let gateway = cluster.start_gateway(1, &[]);
+    let nodes = cluster.placements.iter().chain(&cluster.stores).chain([&gateway]);
     let pages: String = nodes.map(|node| node.page("/metrics").unwrap().body).collect();
     let names: BTreeSet<&str> =
         pages.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
