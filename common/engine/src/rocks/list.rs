@@ -9,6 +9,7 @@ use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
+use quorate_proto::KeyRange;
 
 use crate::Cf;
 use crate::durable::{sync_dir, write_durably};
@@ -43,6 +44,13 @@ pub(super) struct StagedFamily {
     pub(super) first: Vec<u8>,
     pub(super) last: Vec<u8>,
     pub(super) segments: Vec<StagedSegment>,
+}
+
+impl StagedFamily {
+    /// Returns the smallest range that contains all its keys.
+    pub(super) fn range(&self) -> KeyRange {
+        KeyRange::new(self.first.clone(), [&self.last[..], &[0]].concat())
+    }
 }
 
 /// One SST file of a staged file.

@@ -54,7 +54,7 @@ pub(super) fn flush_overlapping(shared: &RocksShared, name: &str) -> Result<(), 
     check_staged_name(name);
     shared.check_writable()?;
     for part in stage::load_finished(shared, name)?.parts {
-        let range = KeyRange::new(part.first, [&part.last[..], &[0]].concat());
+        let range = part.range();
         let tombstones = &shared.range_tombstones.families[part.cf.index()];
         let is_deleted = tombstones.lock().ranges.iter().any(|(_, it)| it.overlaps(&range));
         if is_deleted || has_point_entry(shared, part.cf, &range)? {

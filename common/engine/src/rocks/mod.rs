@@ -430,8 +430,7 @@ impl Engine for RocksEngine {
         check_staged_name(name);
         let list = stage::load_finished(&self.shared, name)?;
         let part = list.parts.into_iter().find(|part| part.cf == Cf::Write);
-        let range = part.map(|part| KeyRange::new(part.first, [&part.last[..], &[0]].concat()));
-        Ok(range.zip(Some(list.max_commit_ts)))
+        Ok(part.map(|part| (part.range(), list.max_commit_ts)))
     }
 
     fn prepare_ingest(&self, name: &str) -> Result<(), EngineError> {
