@@ -243,10 +243,10 @@ pub trait Engine: Reader + Send + Sync + 'static {
     fn discard_staged(&self, name: &str) -> Result<(), EngineError>;
 
     /// Replaces the data of the region `[start, end)` ([`Cf::region`]) with the named staged file,
-    /// whose keys must lie inside it. On return, this and all earlier writes are durable. The call
-    /// is idempotent and can be repeated after a crash, which may leave each family unchanged,
-    /// empty or complete. The staged file stays until [`Engine::discard_staged`]. There must be no
-    /// concurrent writes to the range.
+    /// whose keys must lie inside it. All earlier writes become durable first, and the new data is
+    /// durable on return. The call is idempotent and can be repeated after a crash, which may leave
+    /// each family unchanged, empty or complete. The staged file stays until
+    /// [`Engine::discard_staged`]. There must be no concurrent writes to the range.
     ///
     /// # Errors
     /// [`EngineError::NotStaged`], [`EngineError::BadStaged`]; otherwise as

@@ -167,13 +167,12 @@ fn a_crash_at_any_step_leaves_the_old_region_or_leads_to_the_new_one() {
                 }
             }
             if result.is_ok() {
-                assert!(steps >= 6, "expected write, sync, ingest, write, sync, discard: {steps}");
+                assert_eq!(steps, 5, "expected write, ingest, write, sync, discard");
                 break;
             }
         }
     }
-    // A crash at step 0 or 1 can lose the first write. After the first sync, recovery rolls
-    // forward.
+    // A crash at step 0 or 1 can lose the first write. After the ingest, recovery rolls forward.
     assert!(old >= 3 && new >= 9, "{old} crashes kept the old region, {new} led to the new one");
 }
 
@@ -184,9 +183,9 @@ fn recovery_resumes_after_a_second_crash() {
     for steps in 0..4 {
         let mut world = receiver();
         let install = receive(&sender, 1, &world.engine);
-        world.engine.fail_after(2);
+        world.engine.fail_after(1);
         world.applier.install(install).unwrap_err();
-        let engine = world.engine.crash(|_| 0);
+        let engine = world.engine.crash(|unsynced| unsynced);
         engine.fail_after(steps);
         let recovery = Applier::recover(Arc::new(engine.clone()), STORE).map(|_| ());
         assert!(matches!(recovery, Err(EngineError::Fatal { .. })), "step {steps} must fail");
@@ -200,9 +199,9 @@ fn missing_staged_file_is_an_error() {
     let sender = sender();
     let mut world = receiver();
     let install = receive(&sender, 1, &world.engine);
-    world.engine.fail_after(2);
+    world.engine.fail_after(1);
     world.applier.install(install).unwrap_err();
-    let engine = world.engine.crash(|_| 0);
+    let engine = world.engine.crash(|unsynced| unsynced);
     engine.discard_staged(NAME).unwrap();
     let error = Applier::recover(Arc::new(engine), STORE).err().unwrap();
     assert!(matches!(error, EngineError::Corrupt { .. }));

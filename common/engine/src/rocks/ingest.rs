@@ -40,9 +40,8 @@ pub(super) fn ingest(
         list.parts.iter().try_for_each(|part| add_part(shared, name, part))
     })?;
     // An ingest is recorded only in the MANIFEST. Save the MANIFEST's checksum, so that losing that
-    // record is detected.
-    manifest::record_checksum(shared)?;
-    engine.sync()
+    // record is detected. It is durable by the time the caller's own record of the ingest is.
+    manifest::record_checksum(shared)
 }
 
 /// Removes the keys from `start` up to `end` from a family.

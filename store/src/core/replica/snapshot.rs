@@ -2,7 +2,7 @@
 //!
 //! Installation has these steps, each durable before the next:
 //!
-//! 1. One fsynced batch writes the snapshot's log start and hard state, sets the region's state to
+//! 1. One batch writes the snapshot's log start and hard state, sets the region's state to
 //!    `Installing` with its new metadata, and deletes data outside the new range. Replicas of
 //!    regions that were merged into it become tombstones, and their data outside the range is
 //!    deleted too.
@@ -214,7 +214,8 @@ impl Applier {
             delete_outside(&mut batch, &old.range, &region.range);
             merged.push((other.id(), other.peer()));
         }
-        self.engine.write_synced(batch)?;
+        // The ingest begins with an fsync.
+        self.engine.write(batch)?;
         let applied = ApplyState { index: at, term, time_ms, safe_point, raw, history_gaps };
         self.finish_install(&local, &region, (merging, merged_regions), &id, &applied)?;
         self.engine.discard_staged(&id)?;
