@@ -128,10 +128,10 @@ impl Loads {
             *traffic.entry(*id).or_default() += *counts;
         }
         let is_metered = |(id, counts): &(RegionId, KeyTraffic)| match tree.get(*id) {
-            Some(info) if !info.is_sentinel() => {
-                self.change(info, |estimate| estimate.count(store, *counts, &step));
-                self.regions.get(*id).is_some_and(|estimate| estimate.is_metered_by(store))
-            }
+            Some(info) if !info.is_sentinel() => self.change(info, |estimate| {
+                estimate.count(store, *counts, &step);
+                estimate.is_metered_by(store)
+            }),
             Some(_) | None => {
                 self.remove(*id);
                 false
@@ -156,15 +156,20 @@ impl Loads {
     }
 
     /// Changes a region's estimate, and the stores' loads with it.
-    fn change(&mut self, info: &RegionStatus, change: impl FnOnce(&mut RegionEstimate)) {
+    fn change<R>(
+        &mut self,
+        info: &RegionStatus,
+        change: impl FnOnce(&mut RegionEstimate) -> R,
+    ) -> R {
         let (id, regions) = (info.region.id, Arc::make_mut(&mut self.regions.0));
         let estimate = regions.entry(id).or_insert_with(|| RegionEstimate::new(info));
         add_costs(&mut self.stores, estimate, -1.0);
-        change(estimate);
+        let result = change(estimate);
         add_costs(&mut self.stores, estimate, 1.0);
         if estimate.is_empty() {
             regions.remove(&id);
         }
+        result
     }
 
     fn remove(&mut self, region: RegionId) {
@@ -190,7 +195,8 @@ impl Loads {
 }
 
 fn add_costs(stores: &mut BTreeMap<StoreId, StoreLoad>, estimate: &RegionEstimate, sign: f64) {
-    for (store, cost) in estimate.costs() {
+    // An estimate outlasts its region's sustained load by about a minute.
+    for (store, cost) in estimate.costs().filter(|(_, cost)| *cost != StoreLoad::default()) {
         stores.entry(store).or_default().add(&cost, sign);
     }
 }

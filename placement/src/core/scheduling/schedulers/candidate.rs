@@ -1,6 +1,6 @@
 //! Searches for a replica or a leader that may move from one store to another.
 //!
-//! A search scans every replica of a store, so failures are cached for [`CACHE_TTL`]. Otherwise, if
+//! A search may scan all replicas of a store, so failures are cached for [`CACHE_TTL`]. Otherwise, if
 //! the rules or failure domains allow no move between two unbalanced stores, every round would
 //! repeat the scan. Store states and limits change quickly, so failures from those are not cached,
 //! and a search that skipped a region with an operator is cached for one round.
@@ -28,8 +28,11 @@ use crate::core::scheduling::filter::{
 
 /// Maximum number of eligible replicas that are compared to find the best fit.
 const MAX_COMPARED: usize = 64;
-/// Maximum number of replicas that unsuccessful searches scan per round. Further searches wait for
-/// the next round.
+/// A search ends once failure domains have barred this many replicas from its target. They are an
+/// even sample, so few others can move, and the next search takes another sample.
+const MAX_BARRED: usize = 256;
+/// Maximum number of replicas on the sources of a round's unsuccessful searches. Further searches
+/// wait for the next round.
 const MAX_SCANNED: usize = 20_000;
 /// How long a failed search is cached.
 pub(super) const CACHE_TTL: Duration = Duration::from_secs(3);
@@ -52,8 +55,10 @@ enum SearchKind {
 #[derive(Debug, Default)]
 pub(super) struct CandidateSearch {
     now: Instant,
-    /// Number of replicas that failed searches have scanned in this round.
+    /// Number of replicas on the sources of this round's failed searches.
     scanned: usize,
+    /// Number of failed searches for replicas so far, by which each sample is shifted.
+    failures: usize,
     /// The failed searches, and when each expires.
     failed: BTreeMap<(StoreId, StoreId, SearchKind), (Instant, Blocker)>,
 }
@@ -167,10 +172,11 @@ impl CandidateSearch {
         if let Some(why) = filter_balancing_target(view, stores, &round.expected_counts, 0) {
             return Err(Some((to, why)));
         }
-        let found = scan(round, role, from, to, wanted, &sizes);
+        let found = scan(round, role, from, to, wanted, &sizes, self.failures);
         if let Err(obstacle) = &found {
             let replicas = view.tree().store(from).map_or(&[][..], |source| &source.replicas);
             self.scanned += replicas.len();
+            self.failures += 1;
             let has_busy_region =
                 view.busy.union(&view.being_split).any(|id| replicas.binary_search(id).is_ok());
             let expiry = if has_busy_region { self.now } else { self.now + CACHE_TTL };
@@ -199,14 +205,17 @@ fn scan<'a>(
     to: StoreId,
     wanted: u64,
     sizes: &RangeInclusive<u64>,
+    shift: usize,
 ) -> Result<&'a RegionStatus, Blocker> {
     let view = round.view;
     let stores = [&view.stores[&from], &view.stores[&to]];
     let heeds_load = !round.space_of(from).is_outgrown(&round.space_of(to));
     let replicas = view.tree().store(from).map_or(&[][..], |source| &source.replicas);
     let mut obstacle = None;
-    let mut found = Vec::new();
-    for info in strided_indexes(replicas.len()).filter_map(|at| view.tree().get(replicas[at])) {
+    let (mut found, mut barred) = (Vec::new(), 0);
+    let shift = if replicas.len() > MAX_BARRED { shift } else { 0 };
+    let indexes = strided_indexes(replicas.len()).map(|at| (at + shift) % replicas.len());
+    for info in indexes.filter_map(|at| view.tree().get(replicas[at])) {
         let info = info.as_ref();
         if info.region.peer_on(from).map(role_of) != Some(role)
             || view.pinned_learners.contains(&(info.region.id, from))
@@ -220,7 +229,7 @@ fn scan<'a>(
             continue;
         }
         let why = filter_placement(view, info, to, role, Some(from))
-            .or_else(|| filter_isolation(view, info, from, to, role))
+            .or_else(|| filter_isolation(view, info, from, to, role).inspect(|_| barred += 1))
             .or_else(|| {
                 filter_balancing_target(view, stores, &round.expected_counts, info.stats.bytes)
             });
@@ -230,7 +239,7 @@ fn scan<'a>(
             Some(FilterReason::HasReplica) => {}
             Some(why) => obstacle = Some((to, why)),
         }
-        if found.len() == MAX_COMPARED {
+        if found.len() == MAX_COMPARED || barred == MAX_BARRED {
             break;
         }
     }
