@@ -85,6 +85,9 @@ pub(super) async fn delete_range(args: DeleteRangeArgs, cluster: &LazyClient) ->
         )));
     }
     let (client, kind) = (cluster.client().await?, args.keys.kind());
+    if let Some(warning) = kind.range_write_warning(&range) {
+        output::note(warning);
+    }
     if !args.yes {
         confirm(client, kind, range.clone(), &what).await?;
     }

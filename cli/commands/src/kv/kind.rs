@@ -6,10 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_client::Client;
 use quorate_etcd::core::layout;
-use quorate_proto::{limits::MAX_KEY_BYTES, memcomparable};
+use quorate_proto::{KeyRange, limits::MAX_KEY_BYTES, memcomparable};
 
 /// Timeout for checking whether a missing raw key exists as a transactional key, or vice versa.
 const HINT_TIMEOUT: Duration = Duration::from_secs(1);
+
+const ETCD_WARNING: &str = "warning: a direct write under __etcd/ stops etcd's API until \
+    `quorate etcd reset`, which deletes values that are not in the gateways' format";
 
 /// Raw and transactional keys are separate data: a key can exist as both, with different values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,10 +50,12 @@ impl KeyKind {
 
     /// Returns a warning if only etcd's gateways may write `key`.
     pub(super) fn write_warning(self, key: &[u8]) -> Option<&'static str> {
-        (self == Self::Transactional && key.starts_with(layout::PREFIX)).then_some(
-            "warning: a direct write under __etcd/ stops etcd's API until `quorate etcd reset`, \
-             which deletes values that are not in the gateways' format",
-        )
+        (self == Self::Transactional && key.starts_with(layout::PREFIX)).then_some(ETCD_WARNING)
+    }
+
+    /// Returns a warning if `range` includes keys that only etcd's gateways may write.
+    pub(super) fn range_write_warning(self, range: &KeyRange) -> Option<&'static str> {
+        (self == Self::Transactional && range.overlaps(&layout::all())).then_some(ETCD_WARNING)
     }
 
     /// Returns advice if `key` exists as the other kind. Ignores errors, which must not change the

@@ -70,9 +70,7 @@ pub(super) async fn commit(
     args: &WriteArgs,
 ) -> CliResult {
     let (client, key, timer) = args.common.begin(cluster, key, KeyKind::Transactional).await?;
-    if let Some(warning) = KeyKind::Transactional.write_warning(&key) {
-        output::note(warning);
-    }
+    warn_if_reserved(&key);
     cluster.commit_blind(client, &[(key, value)]).await?;
     timer.report();
     Ok(())
@@ -86,12 +84,17 @@ async fn write_atomic(
     make: impl FnOnce(Bytes) -> AtomicWrite,
 ) -> CliResult<AtomicOutcome> {
     let (client, key, timer) = args.common.begin(cluster, key, KeyKind::Transactional).await?;
-    if let Some(warning) = KeyKind::Transactional.write_warning(&key) {
-        output::note(warning);
-    }
+    warn_if_reserved(&key);
     let outcome = client.write_atomic_within_deadline(make(key)).await?;
     timer.report();
     Ok(outcome)
+}
+
+/// Prints a warning if only etcd's gateways may write the transactional `key`.
+fn warn_if_reserved(key: &[u8]) {
+    if let Some(warning) = KeyKind::Transactional.write_warning(key) {
+        output::note(warning);
+    }
 }
 
 pub(super) async fn incr(
