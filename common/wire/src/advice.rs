@@ -103,6 +103,14 @@ pub fn resolve_problems() -> Advice {
     Advice::with_command("follow the advice of", "status")
 }
 
+/// Advises to reset etcd's API, which gateways have stopped for `reason`.
+pub fn reset_etcd(reason: &str) -> Advice {
+    let action = format!(
+        "etcd's API is stopped ({reason}): once no restore or recovery is in progress, run"
+    );
+    Advice::with_command(action, "etcd reset")
+}
+
 /// Advises to remove a dead node. `name` is its name, or its store's id.
 pub fn remove_dead_node(name: &str) -> Advice {
     Advice::with_command("run", format_args!("node remove {name} --dead"))

@@ -1,7 +1,7 @@
 //! After a restore, a recovery or a fork, no client keeps a stale view. An outage needs no reset.
 
 use quorate_etcd::pb;
-use quorate_test_support::{Cluster, ClusterShape, TestProcess};
+use quorate_test_support::{Cluster, ClusterShape, TestProcess, until};
 use serde_json::Value;
 
 use super::serving::await_use;
@@ -199,4 +199,24 @@ async fn after_an_overwriting_restore_a_revision_is_unchanged_or_compacted() {
     let written = session.put("a", 0).await;
     let events = next(&mut watch).await.unwrap().events;
     assert_eq!(events[0].kv.as_ref().map(|it| (it.mod_revision, it.version)), Some((written, 2)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_direct_deletion_warns_and_the_status_advises_a_reset() {
+    let (cluster, _gateway, session) = start().await;
+    session.put("a", 0).await;
+    let delete = |flags: &str| {
+        run_cli(&cluster, &format!("kv delete-range --yes {flags}")).with_code(0).stderr
+    };
+    for harmless in ["--all", "--txn --prefix a"] {
+        assert!(!delete(harmless).contains("etcd reset"), "{harmless}");
+    }
+    assert!(delete("--txn --prefix __etcd/k/").contains("etcd reset"));
+    session.wait_for_refusal(ADVICE).await;
+    until("the status advises a reset", TIMEOUT, || {
+        let status = run_cli(&cluster, "status").stdout;
+        status.contains(ADVICE).then_some(()).ok_or(status)
+    });
+    reset(&cluster);
+    assert!(!run_cli(&cluster, "status").stdout.contains(ADVICE));
 }

@@ -3,11 +3,13 @@
 use std::time::{Duration, Instant};
 
 use quorate_backup::clock::ClockLead;
+use quorate_client::{Client, ClientOptions, PlacementClient};
+use quorate_etcd::core::epoch;
 use quorate_placement::core::health::clocks::TOLERANCE_MS;
 use quorate_proto::wire::placement::{CollectionStatus, MemberStatus, ProcessBuild};
 use quorate_proto::{StoreId, store_state};
 use quorate_server::build_info;
-use quorate_wire::advice::Advice;
+use quorate_wire::advice::{Advice, reset_etcd};
 use quorate_wire::phrase::Subject;
 use quorate_wire::placement::NodeStatus;
 use serde_json::{Value, json};
@@ -22,6 +24,9 @@ use crate::health::report::ClusterReport;
 use crate::health::settling::{Settlement, SettlementWatcher};
 use crate::health::{self, Health, Level};
 use crate::output::{self, Format, Table};
+
+/// Timeout for checking whether etcd's API awaits a reset.
+const ETCD_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Shows the cluster's health. Exit code: 0 healthy, 2 degraded or unknown, 3 unavailable.
 #[derive(Clone, Debug, clap::Args)]
@@ -55,7 +60,14 @@ pub async fn status(args: &StatusArgs) -> CliResult {
     let (report, clock) =
         tokio::join!(ClusterReport::fetch(&placement), ClockLead::measure(&placement));
     let report = with_recovery_hint(report.map_err(Into::into), &args.connection).await?;
-    let health = health::evaluate(&report);
+    let mut health = health::evaluate(&report);
+    // A cluster without a safe point has only raw keys, and a read would wake a region needlessly.
+    let has_txns = report.status.collection.as_ref().is_some_and(|it| it.txn_safe_point_ms != 0);
+    // The role `monitor` may not read data, and each status would be audited as a denial.
+    let has_roles = report.status.transports.iter().any(|it| it.rules_revision > Some(0));
+    if has_txns && !has_roles && matches!(health.level, Level::Healthy | Level::Degraded) {
+        health.advice.extend(etcd_advice(placement).await);
+    }
     output::emit(&render(&report, &health, clock, args.output_args.format()))?;
     match health.level {
         Level::Healthy => unsettled.map_or(Ok(()), |why| Err(CliFailure::new(Code::Degraded, why))),
@@ -63,6 +75,14 @@ pub async fn status(args: &StatusArgs) -> CliResult {
             Err(CliFailure::new(health.level.code(), unsettled.unwrap_or_default()))
         }
     }
+}
+
+/// Returns advice if etcd's API awaits a reset. Ignores errors, because the status must not depend
+/// on a store's response.
+async fn etcd_advice(placement: PlacementClient) -> Option<Advice> {
+    let client = Client::with_placement(placement, ClientOptions::default()).await.ok()?;
+    let reason = tokio::time::timeout(ETCD_TIMEOUT, epoch::reset_reason(&client)).await.ok()?;
+    reason.ok()?.as_deref().map(reset_etcd)
 }
 
 fn render(

@@ -17,7 +17,7 @@ mod upgrade;
 use std::time::Duration;
 
 use prost::Message as _;
-use quorate_client::Timestamp;
+use quorate_client::{Client, Timestamp};
 use tracing::{debug, info, warn};
 
 pub(crate) use self::claim::{Claim, Writes, refusal};
@@ -47,6 +47,19 @@ pub(crate) fn survives(revisions: Revisions, value: Option<&[u8]>, commit_ts: Ti
     value.is_some_and(|value| {
         Epoch::numbering_from(value, commit_ts) == Some(revisions)
             && Epoch::decode(value).is_ok_and(|epoch| epoch.closure.is_none())
+    })
+}
+
+/// Returns why gateways await a [`reset`], if the record says that they do.
+pub async fn reset_reason(client: &Client) -> Result<Option<String>> {
+    // Without a record, this one read replaces a timestamp and several scans.
+    if client.cluster_id() == 0 || client.key_versions(layout::epoch_key(), 1).await?.is_empty() {
+        return Ok(None);
+    }
+    let epoch = claim::read(&client.begin().await?, client.cluster_id()).await?;
+    Ok(match epoch.and_then(|epoch| epoch.closure) {
+        Some(Closure::Broken(reason)) => Some(reason),
+        Some(Closure::Importing(_)) | None => None,
     })
 }
 
