@@ -13,7 +13,7 @@ use tokio::{sync::mpsc, task::JoinHandle};
 
 use crate::chunk::{self, Chunker};
 use crate::encryption::RepositoryKey;
-use crate::error::{BackupError, BackupResult, with_resume_hint};
+use crate::error::{BackupError, BackupResult, with_required_role, with_resume_hint};
 use crate::manifest::{BackupFormat, BackupManifest, ChunkEntry, DataKind};
 use crate::marker::EncryptionGuard;
 use crate::protocol::{self, ChunkPaths, Publication, SharedFiles as _};
@@ -138,7 +138,7 @@ impl BackupJob {
 
     /// Takes a backup. Resumes an unfinished one only if its timestamp is at least `not_before`.
     pub(crate) async fn run(&self, not_before: Tso) -> BackupResult<CreatedBackup> {
-        if self.client.get(CHECKPOINT_KEY).await?.is_some() {
+        if self.client.get(CHECKPOINT_KEY).await.map_err(with_required_role)?.is_some() {
             return Err(BackupError::new(format!(
                 "a restore into this cluster is unfinished: resume it, or delete the key `{}`",
                 quorate_proto::key::display(CHECKPOINT_KEY)

@@ -54,3 +54,13 @@ pub(crate) fn with_resume_hint(error: BackupError) -> BackupError {
     let message = format!("{}; fix that, then rerun the command to resume", error.message);
     BackupError { message, ..error }
 }
+
+/// Converts the error of a backup's read. A denial names the required role instead of the key.
+pub(crate) fn with_required_role(error: Error) -> BackupError {
+    if !error.is_permission_denied() {
+        return error.into();
+    }
+    let message = "permission denied: this certificate lacks the role read on all keys, which a \
+                   backup needs; an admin can add it with `quorate role grant NAME=read`";
+    BackupError { message: message.to_owned(), ..BackupError::from(error) }
+}

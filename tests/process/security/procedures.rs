@@ -61,7 +61,8 @@ fn a_reader_takes_a_backup_that_only_its_owner_can_read() {
         run(line).with_code(0);
     }
     run("role grant admin=admin all=read some=read:a").with_code(0);
-    as_holder("some", "backup create repo").assert_fails(1, &["lacks the role read"]);
+    as_holder("some", "backup create repo")
+        .assert_fails(1, &["lacks the role read on all keys, which a backup needs"]);
     let created = as_holder("all", "backup create repo -o json").with_code(0);
     assert!(
         created.stdout.contains("\"keys\":1,") && !created.stderr.contains("cleanup"),
