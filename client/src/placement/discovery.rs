@@ -12,6 +12,7 @@ use futures::{
 };
 use quorate_proto::tls::{Dialer, is_handshake_failure};
 use quorate_proto::wire::pdpb::{self, pd_client::PdClient};
+use quorate_wire::advice::DEFAULT_NODE_PORT;
 use quorate_wire::metadata::KNOWN_MEMBERS;
 use tonic::{
     Code, Status,
@@ -166,14 +167,16 @@ impl LeaderClient {
                 match get_members(channel, deadline).await {
                     Ok(response) => Ok((address, response)),
                     Err(status) => {
+                        let mut failure = format!("{address}: {}", status_message(&status));
                         if status.code() == Code::Unimplemented {
-                            // A store is there. Resolve the name again next time.
+                            // Another service is there. Resolve the name again next time.
                             self.close_channel(&address);
+                            failure += &format!(
+                                "; this is not a placement port: use the node's first port \
+                                 ({DEFAULT_NODE_PORT} by default)"
+                            );
                         }
-                        Err((
-                            format!("{address}: {}", status_message(&status)),
-                            is_rejection(&status),
-                        ))
+                        Err((failure, is_rejection(&status)))
                     }
                 }
             })
@@ -255,7 +258,7 @@ impl LeaderClient {
                 Some(error) if !confirmation_wait.is_zero() && failures.is_empty() => Err(error),
                 wrong_cluster => {
                     failures.extend(wrong_cluster.map(|error| error.to_string()));
-                    Err(self.unavailable_error(failures.join("; ")))
+                    Err(self.unavailable_error(join_failures(&failures)))
                 }
             },
         }
@@ -320,6 +323,20 @@ impl LeaderClient {
     }
 }
 
+/// Joins failures. Those of the form `ADDRESS: REASON` are merged if they have the same reason.
+fn join_failures(failures: &[String]) -> String {
+    let mut groups: Vec<(Vec<&str>, &str)> = Vec::new();
+    for failure in failures {
+        let (address, reason) = failure.split_at(failure.find(": ").unwrap_or(0));
+        match groups.iter_mut().find(|(_, known)| *known == reason) {
+            Some((addresses, _)) => addresses.push(address),
+            None => groups.push((vec![address], reason)),
+        }
+    }
+    let texts = groups.into_iter().map(|(addresses, reason)| addresses.join(", ") + reason);
+    texts.collect::<Vec<_>>().join("; ")
+}
+
 /// Returns true if either side rejected the other's identity.
 fn is_rejection(status: &Status) -> bool {
     status.code() == Code::Unauthenticated || is_handshake_failure(status)
@@ -344,4 +361,18 @@ where
             Err(_) => Err(Status::deadline_exceeded("no response in time")),
         }
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::join_failures;
+
+    #[test]
+    fn a_shared_reason_is_stated_once() {
+        let failures = ["a:1: not leader: new", "b:1 knows no leader", "c:1: not leader: new"];
+        assert_eq!(
+            join_failures(&failures.map(str::to_owned)),
+            "a:1, c:1: not leader: new; b:1 knows no leader"
+        );
+    }
 }
