@@ -4,6 +4,10 @@ use std::collections::BTreeSet;
 
 use quorate_test_support::{Cluster, ClusterShape, eventually, until};
 use serde_json::{Value, json};
+use tonic::body::Body;
+use tonic::codegen::http::Request;
+use tonic::codegen::{Body as _, Service as _};
+use tonic::transport::Endpoint;
 
 use crate::RECOVERY_TIMEOUT;
 
@@ -111,4 +115,39 @@ async fn a_killed_store_is_disconnected_and_leads_nothing() {
     await_store(&cluster, "Up", 2);
     cluster.stores[0].kill();
     await_store(&cluster, "Disconnected", 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_to_the_wrong_port_fails() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    for node in cluster.placements.iter().chain(&cluster.stores) {
+        let endpoint = Endpoint::from_shared(format!("http://{}", node.address)).unwrap();
+        let mut channel = endpoint.connect().await.unwrap();
+        let call = Request::post("/no.Such/Method").header("content-type", "application/grpc");
+        for (request, expected) in
+            [(Request::get("/health"), (404, None)), (call, (200, Some("12")))]
+        {
+            std::future::poll_fn(|context| channel.poll_ready(context)).await.unwrap();
+            let response = channel.call(request.body(Body::empty()).unwrap()).await.unwrap();
+            let code = response.headers().get("grpc-status").map(|it| it.to_str().unwrap());
+            assert_eq!((response.status().as_u16(), code), expected, "{}", node.name);
+        }
+    }
+    let gateway = cluster.start_gateway(1, &[]);
+    for (address, expected) in [(&gateway.address, 200), (&cluster.stores[0].address, 404)] {
+        let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
+        let mut channel = endpoint.connect().await.unwrap();
+        std::future::poll_fn(|context| channel.poll_ready(context)).await.unwrap();
+        let request = Request::head("/livez").body(Body::empty()).unwrap();
+        let response = channel.call(request).await.unwrap();
+        assert_eq!(response.status().as_u16(), expected);
+        let mut body = std::pin::pin!(response.into_body());
+        let frame = std::future::poll_fn(|context| body.as_mut().poll_frame(context)).await;
+        let data = frame.map(|frame| frame.unwrap().into_data().unwrap());
+        assert_eq!(data.unwrap_or_default(), "", "{address}");
+    }
+    for address in [&gateway.address, &cluster.placements[0].status_address] {
+        crate::run_cli(&cluster, &format!("status --timeout 2 --placement {address}"))
+            .assert_fails(3, &["use the node's first port"]);
+    }
 }

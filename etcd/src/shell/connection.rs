@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures::{FutureExt as _, future::BoxFuture};
-use hyper::{Request, body::Incoming, header::CONTENT_TYPE, service::service_fn};
+use hyper::{Method, Request, Version, body::Incoming, header::CONTENT_TYPE, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use quorate_proto::limits::SLOWEST_TRANSFER;
@@ -24,7 +24,7 @@ use tonic::transport::server::Connected as _;
 use super::cork::Corked;
 use super::flow::{OPEN_WINDOW, Throttled};
 use super::node::Node;
-use super::outbound::{GRPC, Protocol, Response};
+use super::outbound::{Body, GRPC, Protocol, Response};
 use super::peer::Peer;
 use super::unsent::{STALL_CHECKS, StallDetector};
 use super::{pages, routes};
@@ -121,7 +121,12 @@ fn respond(peer: &Arc<Peer>, request: Request<Incoming>) -> BoxFuture<'static, R
     } else if routes::json_path(request.uri().path()).is_some() {
         Protocol::Json
     } else {
-        return std::future::ready(pages::serve(peer, request.method(), request.uri())).boxed();
+        let mut page = pages::serve(peer, request.method(), request.uri());
+        // hyper omits the body only in HTTP/1.
+        if request.method() == Method::HEAD && request.version() == Version::HTTP_2 {
+            *page.body_mut() = Body::default();
+        }
+        return std::future::ready(page).boxed();
     };
     routes::serve(Arc::clone(peer), protocol, request).boxed()
 }

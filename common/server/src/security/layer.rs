@@ -12,7 +12,7 @@ use quorate_proto::access::{
 use quorate_wire::footprint::request_type;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::http::{Request, Response, StatusCode};
+use tonic::codegen::http::{Method, Request, Response, StatusCode, header};
 use tower::layer::layer_fn;
 use tower::{Layer, Service};
 
@@ -77,6 +77,9 @@ where
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let inspector = match self.admit(&mut request) {
             Ok(inspector) => inspector,
+            Err(_) if !is_grpc(&request) => {
+                return Box::pin(ready(Ok(not_a_page(request.method()))));
+            }
             Err(status) => return Box::pin(ready(Ok(status.into_http()))),
         };
         let (mut head, body) = request.into_parts();
@@ -94,6 +97,20 @@ where
             })
         })
     }
+}
+
+fn is_grpc(request: &Request<Body>) -> bool {
+    let content_type = request.headers().get(header::CONTENT_TYPE);
+    content_type.is_some_and(|it| it.as_bytes().starts_with(b"application/grpc"))
+}
+
+/// Rejects a plain HTTP request. A gRPC error has the status 200, which would pass a health check.
+fn not_a_page(method: &Method) -> Response<Body> {
+    let message = "this is a Quorate gRPC port; the HTTP pages are at the status address\n";
+    let body = if method == Method::HEAD { Body::empty() } else { Body::new(message.to_owned()) };
+    let mut response = Response::new(body);
+    *response.status_mut() = StatusCode::NOT_FOUND;
+    response
 }
 
 /// Returns true for tonic's response to an RPC that this process lacks: `UNIMPLEMENTED` (12) without
