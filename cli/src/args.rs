@@ -11,7 +11,7 @@ use quorate_placement::PlacementConfig;
 use quorate_store::StoreConfig;
 use quorate_workloads::WorkloadCommand;
 
-use crate::{help, manual};
+use crate::{etcdctl, help, manual};
 
 // All commands except `start`, `placement`, `store`, `etcd` and `config`. Those have flags generated
 // from the settings, so `command` adds them. (A doc comment would become the program's help text.)
@@ -154,8 +154,11 @@ fn parsed<T>(result: Result<T, clap::Error>) -> CliResult<T> {
 /// Fails after printing help, the version or a usage error. The process should then exit with the
 /// returned code.
 pub(crate) fn parse() -> CliResult<ArgMatches> {
-    help::arrange(command()).try_get_matches().map_err(|error| {
+    let mut root = help::arrange(command());
+    root.try_get_matches_from_mut(std::env::args_os()).map_err(|error| {
         if error.use_stderr() {
+            let words = std::env::args_os().skip(1).map(|it| it.to_string_lossy().into_owned());
+            let error = etcdctl::with_tip(error, &root, &Vec::from_iter(words));
             output::note(error.to_string().trim_end());
             CliFailure::quiet(Code::Error)
         } else {

@@ -136,3 +136,32 @@ fn store_command_starts_a_store_or_runs_a_subcommand() {
     assert!(matches("quorate kv put a").is_err());
     assert!(matches("quorate region split").is_err());
 }
+
+#[test]
+fn etcdctl_habits_get_a_tip() {
+    let message = |line: &str| {
+        let words: Vec<String> = format!("quorate {line}").split(' ').map(str::to_owned).collect();
+        let mut root = command();
+        let error = root.try_get_matches_from_mut(&words).unwrap_err();
+        etcdctl::with_tip(error, &root, &words[1..]).to_string()
+    };
+    for (line, tip) in [
+        ("status --cacert ca.crt", "--tls-ca FILE"),
+        ("--endpoints=db1 get a", "--placement HOST:PORT"),
+        ("kv get a --endpoints db1", "--placement HOST:PORT"),
+        ("get a", "kv get KEY"),
+        ("kv get --prefix a", "kv scan --prefix"),
+        ("kv get --txn --prefix a", "kv scan --txn --prefix"),
+        ("kv delete --prefix a", "kv delete-range --prefix"),
+        ("status --tls-cert a --key b", "--tls-key FILE"),
+        ("snapshot save file", "backup create"),
+        ("member add db4", "--join"),
+        ("defrag", "no defragmentation"),
+    ] {
+        let message = message(line);
+        assert!(message.contains(tip) && message.matches("tip:").count() == 1, "{message}");
+    }
+    assert!(!message("cert --cacert a list").contains("--tls-ca"));
+    assert!(!message("region get").contains("kv get"));
+    assert!(!message("completions --endpoints db1").contains("--placement"));
+}

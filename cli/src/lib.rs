@@ -5,6 +5,7 @@
 //! [`quorate_workloads`].
 
 mod args;
+mod etcdctl;
 mod help;
 mod manual;
 mod panics;
