@@ -112,6 +112,14 @@ impl Leader {
         if member.is_none() && known.is_some_and(|node| node.address == address) {
             return None;
         }
+        // A converted machine is registered together with its member. Otherwise it would count as
+        // both a node and a separate member until that member responds.
+        let mut separate = state.members().values().filter(|it| state.node_of(it.id).is_none());
+        let is_converted =
+            known.is_none() && lacks_member && separate.any(|it| it.address == address);
+        if is_converted && member.is_none() {
+            return None;
+        }
         let member_id = member.map_or(0, |member| member.0);
         Some(Command::RegisterNode(RegisterNode { store_id: store.0, address, member_id }))
     }

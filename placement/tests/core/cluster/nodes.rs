@@ -187,7 +187,8 @@ impl Nodes {
         if let Some(command) = leader.handle_node_report(&machine.state, &progress, &report, *now) {
             machine.apply(command);
         }
-        if machine.state.nodes()[&store].is_offered_seat && !has_member && !node.ignores_offers {
+        let is_offered = machine.state.nodes().get(&store).is_some_and(|it| it.is_offered_seat);
+        if is_offered && !has_member && !node.ignores_offers {
             let member = self.join_member(host);
             self.running.get_mut(&store_id).unwrap().member = Some(member);
         }
@@ -452,6 +453,26 @@ fn separate_members_count_as_seats_and_keep_them() {
     nodes.join_member(10);
     nodes.run_seconds(30);
     nodes.assert_seats(&[0, 0, 0, 1, b], &[]);
+}
+
+#[test]
+fn a_converted_machine_is_not_counted_as_both_a_node_and_a_separate_member() {
+    let (mut nodes, [_, b]) = Nodes::grown();
+    let member = nodes.join_member(3);
+    let stores = [3, 4].map(|machine| nodes.add(machine, "a"));
+    nodes.running.retain(|store, _| !stores.contains(store));
+    nodes.run_seconds(30);
+    nodes.assert_seats(&[0, 1, b], &[]);
+    // The node reports before its member has responded to the leader.
+    nodes.dead_members.insert(member, nodes.cluster.now);
+    let node = ModelNode { machine: 3, member: Some(member), ..ModelNode::default() };
+    nodes.running.insert(stores[0], node);
+    nodes.run_seconds(2);
+    let refusal = nodes.remove(b).unwrap_err();
+    assert!(refusal.contains("only 2 of the 3 nodes"), "{refusal}");
+    nodes.dead_members.clear();
+    nodes.run_seconds(2);
+    nodes.assert_seats(&[1, b, stores[0]], &[]);
 }
 
 #[test]
