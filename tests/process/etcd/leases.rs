@@ -14,13 +14,11 @@ use super::session::{
 use crate::conditions::metric;
 use crate::retried;
 
-/// Returns the output of `work`, and the number of Raft commands during it, less the periodic ones:
-/// the gateway deletes outdated index entries every second, and renews its record every five.
+/// Returns the output of `work`, and the number of Raft commands during it.
 async fn with_commands<T>(cluster: &Cluster, work: impl Future<Output = T>) -> (T, u64) {
     let count = || metric(&cluster.stores[0], "quorate_raft_proposals_total ");
-    let (before, start, output) = (count(), Instant::now(), work.await);
-    let seconds = start.elapsed().as_secs();
-    (output, (count() - before).saturating_sub(seconds + seconds / 5))
+    let (before, output) = (count(), work.await);
+    (output, count() - before)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

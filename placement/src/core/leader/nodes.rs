@@ -12,7 +12,7 @@ use super::{Leader, MAX_VOTERS, RaftProgress, RemoveRefusal};
 use crate::core::cluster::events::{PendingEvent, Severity};
 use crate::core::cluster::nodes::{MIN_REDUNDANT_NODES, NodeInfo, Seat};
 use crate::core::cluster::stores::{Liveness, PersistedStoreState, StoreInfo, StoreState};
-use crate::core::replicated::command::Command;
+use crate::core::replicated::command::{Command, PlacementMember};
 use crate::core::replicated::state::ClusterState;
 
 /// What this leader has observed of a node.
@@ -31,6 +31,11 @@ pub(super) struct NodeContact {
 /// Returns the number of voters with which placement survives as many failures as the regions.
 pub(super) fn min_voters(state: &ClusterState) -> usize {
     state.cluster().map_or(1, |cluster| cluster.replicas as usize).min(MAX_VOTERS)
+}
+
+/// Returns the members that belong to no node.
+fn separate_members(state: &ClusterState) -> impl Iterator<Item = &PlacementMember> {
+    state.members().values().filter(|member| state.node_of(member.id).is_none())
 }
 
 /// Returns the two nodes that remain, if a removal with `--shrink` leaves no other store.
@@ -53,7 +58,7 @@ fn last_two_nodes(state: &ClusterState, without: Option<StoreId>) -> Option<[Sto
     });
     let pair: [StoreId; 2] = staying.map(|store| store.id).collect::<Vec<_>>().try_into().ok()?;
     let are_nodes = pair.iter().all(|store| state.nodes().contains_key(store))
-        && state.members().keys().all(|member| state.node_of(*member).is_some());
+        && separate_members(state).next().is_none();
     (are_nodes && min_voters(state) == MIN_REDUNDANT_NODES).then_some(pair)
 }
 
@@ -103,21 +108,17 @@ impl Leader {
             && state.seat_of(store).is_none()
             && known.is_none_or(|node| !state.has_pending_member(node));
         let member = match lacks_member {
-            true => self.unclaimed_member(state, raft_progress, &address, now),
+            // A converted machine's member may not have responded yet, but already stops with it.
+            true => self.unclaimed_member(state, raft_progress, &address, now).or_else(|| {
+                let converted = separate_members(state).filter(|it| it.address == address).last();
+                converted.filter(|_| known.is_none()).map(|it| it.id)
+            }),
             false => None,
         };
         // A node that answers an offer has a new member, not that of its predecessor.
         let is_offered = known.is_some_and(|node| node.is_offered_seat);
         let member = member.filter(|id| !is_offered || state.node_of(*id).is_none());
         if member.is_none() && known.is_some_and(|node| node.address == address) {
-            return None;
-        }
-        // A converted machine is registered together with its member. Otherwise it would count as
-        // both a node and a separate member until that member responds.
-        let mut separate = state.members().values().filter(|it| state.node_of(it.id).is_none());
-        let is_converted =
-            known.is_none() && lacks_member && separate.any(|it| it.address == address);
-        if is_converted && member.is_none() {
             return None;
         }
         let member_id = member.map_or(0, |member| member.0);
@@ -235,9 +236,11 @@ impl Leader {
         if !could_vote && state.seat_of(store).is_none_or(|member| !member.votes()) {
             return Ok(());
         }
-        let separate = state.members().keys().filter(|id| state.node_of(**id).is_none());
-        let nodes = state.nodes().keys().filter(|id| **id != store && stays(id));
-        let remaining = separate.count() + nodes.count();
+        let nodes = || state.nodes().values().filter(|it| it.store == store || stays(&it.store));
+        // A separate member cannot return to an address that a node has taken.
+        let separate =
+            separate_members(state).filter(|member| nodes().all(|it| it.address != member.address));
+        let remaining = separate.count() + nodes().filter(|it| it.store != store).count();
         let voters = state.members().values().filter(|it| it.to_raft_member().is_incoming());
         let needed = voters.count().min(min_voters(state));
         match remaining {

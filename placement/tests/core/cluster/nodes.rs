@@ -187,8 +187,7 @@ impl Nodes {
         if let Some(command) = leader.handle_node_report(&machine.state, &progress, &report, *now) {
             machine.apply(command);
         }
-        let is_offered = machine.state.nodes().get(&store).is_some_and(|it| it.is_offered_seat);
-        if is_offered && !has_member && !node.ignores_offers {
+        if machine.state.nodes()[&store].is_offered_seat && !has_member && !node.ignores_offers {
             let member = self.join_member(host);
             self.running.get_mut(&store_id).unwrap().member = Some(member);
         }
@@ -455,24 +454,37 @@ fn separate_members_count_as_seats_and_keep_them() {
     nodes.assert_seats(&[0, 0, 0, 1, b], &[]);
 }
 
-#[test]
-fn a_converted_machine_is_not_counted_as_both_a_node_and_a_separate_member() {
+/// Returns two nodes, a separate store, and a machine that has just restarted as a node. Its member
+/// has not responded to the leader since. Also returns the second node and the converted one.
+fn just_converted(keeps_member_data: bool) -> (Nodes, [u64; 2]) {
     let (mut nodes, [_, b]) = Nodes::grown();
     let member = nodes.join_member(3);
     let stores = [3, 4].map(|machine| nodes.add(machine, "a"));
     nodes.running.retain(|store, _| !stores.contains(store));
     nodes.run_seconds(30);
     nodes.assert_seats(&[0, 1, b], &[]);
-    // The node reports before its member has responded to the leader.
     nodes.dead_members.insert(member, nodes.cluster.now);
-    let node = ModelNode { machine: 3, member: Some(member), ..ModelNode::default() };
-    nodes.running.insert(stores[0], node);
+    let member = keeps_member_data.then_some(member);
+    nodes.running.insert(stores[0], ModelNode { machine: 3, member, ..ModelNode::default() });
     nodes.run_seconds(2);
+    (nodes, [b, stores[0]])
+}
+
+#[test]
+fn a_converted_node_has_its_seat_before_its_member_responds() {
+    let (mut nodes, [b, converted]) = just_converted(true);
+    nodes.assert_seats(&[1, b, converted], &[]);
     let refusal = nodes.remove(b).unwrap_err();
     assert!(refusal.contains("only 2 of the 3 nodes"), "{refusal}");
-    nodes.dead_members.clear();
-    nodes.run_seconds(2);
-    nodes.assert_seats(&[1, b, stores[0]], &[]);
+}
+
+#[test]
+fn a_node_converted_without_its_members_data_counts_as_one_possible_voter() {
+    let (mut nodes, stores) = just_converted(false);
+    for store in stores {
+        let refusal = nodes.remove(store).unwrap_err();
+        assert!(refusal.contains("only 2 of the 3 nodes"), "{refusal}");
+    }
 }
 
 #[test]
