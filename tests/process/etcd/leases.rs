@@ -39,8 +39,11 @@ async fn a_write_with_a_lease_needs_no_two_phase_commit_across_regions() {
                 session.put(key, lease).await;
             }
         };
+        let start = Instant::now();
         let commands = with_commands(&cluster, puts).await.1;
-        assert!(commands < 200 * 5 / 2, "{commands} commands for 200 puts");
+        // Once a second, the gateway deletes the entries of the keys that have left lease 1.
+        let deletions = if lease == 2 { start.elapsed().as_secs() } else { 0 };
+        assert!(commands < 200 * 5 / 2 + deletions, "{commands} commands for 200 puts");
     }
     let together = join_all(keys.iter().map(|key| session.put(key, 3)));
     let commands = with_commands(&cluster, together).await.1;
