@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_test_support::{Cluster, ClusterShape, eventually, until};
+use quorate_test_support::{Cluster, ClusterShape, eventually, run, until};
 use serde_json::{Value, json};
 use tonic::body::Body;
 use tonic::codegen::http::Request;
@@ -150,4 +150,19 @@ async fn a_request_to_the_wrong_port_fails() {
         crate::run_cli(&cluster, &format!("status --timeout 2 --placement {address}"))
             .assert_fails(3, &["use the node's first port"]);
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_attempt_that_the_deadline_ends_does_not_hide_the_earlier_error() {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    // The first connection is closed, and the later ones get no response.
+    tokio::spawn(async move {
+        drop(listener.accept().await.unwrap());
+        std::future::pending::<()>().await;
+    });
+    let home = tempfile::tempdir().unwrap();
+    let output = run(home.path(), &["status", "--timeout", "1", "--placement", &address]);
+    assert!(!output.stderr.contains("no response in time"), "{}", output.stderr);
+    output.assert_fails(3, &[&format!("unreachable: {address}: ")]);
 }

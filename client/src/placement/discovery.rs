@@ -102,6 +102,7 @@ impl LeaderClient {
         Box::pin(async move {
             let mut backoff = RetryDelays::new(rand::random());
             let mut may_choose = self.cluster_id() == 0;
+            let mut earlier_error = None;
             loop {
                 let last_error = match self.query_members(deadline, CONFIRMATION_WAIT).await {
                     Ok(()) => return Ok(()),
@@ -113,12 +114,17 @@ impl LeaderClient {
                     Err(error @ (Error::WrongCluster { .. } | Error::Refused { .. })) => {
                         return Err(error);
                     }
+                    // An attempt that the deadline cuts short must not hide why the others failed.
+                    Err(error) if Instant::now() >= deadline => {
+                        return Err(earlier_error.unwrap_or(error));
+                    }
                     Err(error) => error,
                 };
                 let wait = backoff.next(BackoffKind::Ordinary, Duration::ZERO);
                 if Instant::now() + wait >= deadline {
                     return Err(last_error);
                 }
+                earlier_error = Some(last_error);
                 tokio::time::sleep(wait).await;
             }
         })
