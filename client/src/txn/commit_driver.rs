@@ -36,6 +36,8 @@ use crate::dispatch::{
 
 /// Number of transaction heartbeats within the TTL of a lock.
 const HEARTBEATS_PER_TTL: u32 = 3;
+/// The size from which a commit's locks get no further time. They then last 20 s by default.
+const MAX_TTL_MIB: usize = 17;
 /// Maximum keys in the request that commits the primary of a validated or aligned transaction.
 const PRIMARY_BATCH_KEYS: usize = 64;
 
@@ -93,11 +95,11 @@ pub(super) async fn heartbeat_interval(client: &Client) {
 }
 
 /// Extends the TTL of the transaction's primary lock.
-pub(super) async fn heartbeat(client: &Client, start: Tso, at: Instant, primary: &Bytes) {
+pub(super) async fn heartbeat(client: &Client, start: Tso, ttl_ms: u64, primary: &Bytes) {
     let request = TxnHeartBeatRequest {
         primary_lock: primary.clone(),
         start_version: start.0,
-        advise_lock_ttl: lock_ttl_ms(client, at),
+        advise_lock_ttl: ttl_ms,
         context: None,
     };
     let mut attempt = client.inner.txn_retry_state("heartbeat");
@@ -163,6 +165,14 @@ impl CommitDriver {
 
     fn keys(&self) -> Vec<Bytes> {
         self.mutations.iter().map(key).cloned().collect()
+    }
+
+    /// Returns the milliseconds by which this commit's locks outlast others: one heartbeat interval
+    /// per MiB, because its heartbeats wait behind its own prewrites.
+    fn extra_ttl_ms(&self) -> u64 {
+        let mib = self.mutations.iter().map(bytes).sum::<usize>() >> 20;
+        let interval = self.client.inner.txn_limits.lock_ttl / HEARTBEATS_PER_TTL;
+        interval.as_millis() as u64 * mib.min(MAX_TTL_MIB) as u64
     }
 
     fn retry_state(&self) -> RetryState {
@@ -298,6 +308,7 @@ impl CommitDriver {
             self.propose_commit_ts(&mut commit, &attempt).await?;
         }
         has_prewritten.store(true, Ordering::Relaxed);
+        let extra_ttl_ms = self.extra_ttl_ms();
         while !to_prewrite.is_empty() {
             if let Err(error) = self.client.track_prewrite(start, || self.record(&commit)) {
                 commit.fail(error);
@@ -305,7 +316,7 @@ impl CommitDriver {
             }
             let parts = {
                 let make = |mutations: &[Mutation], context| {
-                    let lock_ttl = lock_ttl_ms(&self.client, self.txn_start.instant);
+                    let lock_ttl = lock_ttl_ms(&self.client, self.txn_start.instant) + extra_ttl_ms;
                     let request = commit.prewrite(mutations, &self.mutations);
                     let blind = self.is_blind && request.try_one_pc;
                     let request = PrewriteRequest {
@@ -388,7 +399,8 @@ impl CommitDriver {
         let TxnStart { start, instant: at, .. } = self.txn_start;
         loop {
             heartbeat_interval(&self.client).await;
-            Box::pin(heartbeat(&self.client, start, at, &self.primary)).await;
+            let ttl_ms = lock_ttl_ms(&self.client, at) + self.extra_ttl_ms();
+            Box::pin(heartbeat(&self.client, start, ttl_ms, &self.primary)).await;
         }
     }
 }

@@ -220,7 +220,7 @@ impl TxnShared {
                 if transaction.upgrade().is_none_or(|shared| shared.open.lock().is_none()) {
                     return;
                 }
-                heartbeat(&client, start, at, &primary).await;
+                heartbeat(&client, start, lock_ttl_ms(&client, at), &primary).await;
             }
         });
     }

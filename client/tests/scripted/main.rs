@@ -10,6 +10,7 @@ mod durations;
 mod ended_runtime;
 mod failures;
 mod fallback;
+mod lock_expiry;
 mod mvcc;
 mod operations;
 mod placement;

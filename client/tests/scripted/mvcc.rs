@@ -211,7 +211,9 @@ impl Mvcc {
                 ResponseCmd::PessimisticRollback(Box::default())
             }
             RequestCmd::TxnHeartBeat(m) => {
-                if let Some((lock, _)) = &mut self.key(&m.primary_lock).lock {
+                if let Some((lock, _)) = &mut self.key(&m.primary_lock).lock
+                    && lock.lock_version == m.start_version
+                {
                     lock.lock_ttl = lock.lock_ttl.max(m.advise_lock_ttl);
                 }
                 ResponseCmd::TxnHeartBeat(Box::default())
