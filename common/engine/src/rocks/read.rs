@@ -12,9 +12,6 @@ use super::{RocksEngine, RocksShared};
 use super::{blob, ffi, row_cache};
 use crate::{Cf, Damage, Direction, EngineError, MAX_NONBLOCKING_BYTES, Reader, Visit};
 
-/// Readahead of [`Reader::scan_uncached`] in bytes.
-const SWEEP_READAHEAD: usize = 1 << 20;
-
 /// Maximum number of tombstones or overwritten entries that a non-blocking scan skips to reach the
 /// next live one. Each costs a fraction of a microsecond.
 const MAX_NONBLOCKING_SKIPS: u64 = 256;
@@ -257,10 +254,11 @@ pub(super) fn skipped_tombstones() -> u64 {
     COUNTERS.with(|counters| counters.metric(PerfMetric::InternalDeleteSkippedCount))
 }
 
+/// Keeps RocksDB's own readahead, which grows with the scan. With a fixed size, every seek would
+/// walk the index of that many compressed bytes, which for long keys can be a whole file.
 fn uncached_options() -> ReadOptions {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
-    options.set_readahead_size(SWEEP_READAHEAD);
     options
 }
 

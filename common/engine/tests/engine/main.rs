@@ -15,6 +15,7 @@ mod ingest;
 mod lost_files;
 mod memory;
 mod properties;
+mod readahead;
 mod reclaim;
 mod scripts;
 mod subject;
