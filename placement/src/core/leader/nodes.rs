@@ -236,11 +236,12 @@ impl Leader {
         if !could_vote && state.seat_of(store).is_none_or(|member| !member.votes()) {
             return Ok(());
         }
-        let nodes = || state.nodes().values().filter(|it| it.store == store || stays(&it.store));
         // A separate member cannot return to an address that a node has taken.
-        let separate =
-            separate_members(state).filter(|member| nodes().all(|it| it.address != member.address));
-        let remaining = separate.count() + nodes().filter(|it| it.store != store).count();
+        let nodes = self.node_statuses(state);
+        let separate = separate_members(state)
+            .filter(|member| nodes.iter().all(|it| it.address != member.address));
+        let others = state.nodes().keys().filter(|id| **id != store && stays(id));
+        let remaining = separate.count() + others.count();
         let voters = state.members().values().filter(|it| it.to_raft_member().is_incoming());
         let needed = voters.count().min(min_voters(state));
         match remaining {

@@ -488,6 +488,17 @@ fn a_node_converted_without_its_members_data_counts_as_one_possible_voter() {
 }
 
 #[test]
+fn a_converted_nodes_former_member_is_no_possible_voter_once_that_node_leaves() {
+    let (mut nodes, [b, converted]) = just_converted(false);
+    nodes.add(5, "a");
+    nodes.run_seconds(2);
+    nodes.assert_seats(&[0, 1, b], &[]);
+    nodes.remove(converted).unwrap();
+    let refusal = nodes.remove(b).unwrap_err();
+    assert!(refusal.contains("only 2 of the 3 nodes"), "{refusal}");
+}
+
+#[test]
 fn an_older_cluster_version_records_no_nodes() {
     let Cluster { mut leader, machine, now, .. } =
         Cluster::from_state(TestState::at_version(13, 3), 3, 1);
