@@ -54,6 +54,7 @@ pub(crate) const ASYNC_KEYS: usize = 256;
 #[derive(Clone, Copy, Debug)]
 pub struct TxnLimits {
     /// How long locks outlive their client's last heartbeat. Default: 3 s, as in TiKV's clients.
+    /// It also scales the longer TTLs of large commits and of reservations.
     pub lock_ttl: Duration,
     /// Maximum keys in an async commit. The primary lock lists them all. Default: 256.
     pub async_keys: usize,

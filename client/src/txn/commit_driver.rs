@@ -4,7 +4,7 @@
 use std::{
     pin::pin,
     sync::atomic::{AtomicBool, Ordering},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
@@ -36,8 +36,9 @@ use crate::dispatch::{
 
 /// Number of transaction heartbeats within the TTL of a lock.
 const HEARTBEATS_PER_TTL: u32 = 3;
-/// The size from which a commit's locks get no further time. They then last 20 s by default.
-const MAX_TTL_MIB: usize = 17;
+/// Maximum renewal intervals by which a lock or a reservation outlasts the usual TTL. It then lasts
+/// 20 s by default.
+pub(super) const MAX_EXTRA_INTERVALS: u32 = 17;
 /// Maximum keys in the request that commits the primary of a validated or aligned transaction.
 const PRIMARY_BATCH_KEYS: usize = 64;
 
@@ -89,9 +90,16 @@ pub(super) fn lock_ttl_ms(client: &Client, at: Instant) -> u64 {
     (client.inner.io.now() - at + client.inner.txn_limits.lock_ttl).as_millis() as u64
 }
 
-/// Waits until the next transaction heartbeat is due.
-pub(super) async fn heartbeat_interval(client: &Client) {
-    client.inner.io.sleep(client.inner.txn_limits.lock_ttl / HEARTBEATS_PER_TTL).await;
+/// Returns the milliseconds by which the locks of `mutations` outlast others: one renewal interval
+/// per MiB, because a heartbeat or a commit waits behind the prewrites in the Raft log.
+pub(super) fn extra_ttl_ms(client: &Client, mutations: &[Mutation]) -> u64 {
+    let mib = mutations.iter().map(bytes).sum::<usize>() >> 20;
+    renewal_interval(client).as_millis() as u64 * (mib as u64).min(MAX_EXTRA_INTERVALS.into())
+}
+
+/// Returns the time between a transaction's heartbeats, and between a reservation's renewals.
+pub(super) fn renewal_interval(client: &Client) -> Duration {
+    client.inner.txn_limits.lock_ttl / HEARTBEATS_PER_TTL
 }
 
 /// Extends the TTL of the transaction's primary lock.
@@ -165,14 +173,6 @@ impl CommitDriver {
 
     fn keys(&self) -> Vec<Bytes> {
         self.mutations.iter().map(key).cloned().collect()
-    }
-
-    /// Returns the milliseconds by which this commit's locks outlast others: one heartbeat interval
-    /// per MiB, because its heartbeats wait behind its own prewrites.
-    fn extra_ttl_ms(&self) -> u64 {
-        let mib = self.mutations.iter().map(bytes).sum::<usize>() >> 20;
-        let interval = self.client.inner.txn_limits.lock_ttl / HEARTBEATS_PER_TTL;
-        interval.as_millis() as u64 * mib.min(MAX_TTL_MIB) as u64
     }
 
     fn retry_state(&self) -> RetryState {
@@ -308,7 +308,7 @@ impl CommitDriver {
             self.propose_commit_ts(&mut commit, &attempt).await?;
         }
         has_prewritten.store(true, Ordering::Relaxed);
-        let extra_ttl_ms = self.extra_ttl_ms();
+        let extra_ttl_ms = extra_ttl_ms(&self.client, &self.mutations);
         while !to_prewrite.is_empty() {
             if let Err(error) = self.client.track_prewrite(start, || self.record(&commit)) {
                 commit.fail(error);
@@ -398,8 +398,9 @@ impl CommitDriver {
     async fn keep_alive(&self) {
         let TxnStart { start, instant: at, .. } = self.txn_start;
         loop {
-            heartbeat_interval(&self.client).await;
-            let ttl_ms = lock_ttl_ms(&self.client, at) + self.extra_ttl_ms();
+            self.client.inner.io.sleep(renewal_interval(&self.client)).await;
+            let ttl_ms =
+                lock_ttl_ms(&self.client, at) + extra_ttl_ms(&self.client, &self.mutations);
             Box::pin(heartbeat(&self.client, start, ttl_ms, &self.primary)).await;
         }
     }

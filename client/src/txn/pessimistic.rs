@@ -25,7 +25,7 @@ use quorate_wire::kvrpcpb::{
 use super::{
     RESERVED_TIMESTAMPS, TxnError, TxnResult, TxnShared,
     call::RegionResponse,
-    commit_driver::{heartbeat, heartbeat_interval, lock_ttl_ms},
+    commit_driver::{heartbeat, lock_ttl_ms, renewal_interval},
     error::from_key_error,
     lock::TxnOutcome,
     lock_set::LockSet,
@@ -216,7 +216,7 @@ impl TxnShared {
         let client = self.client.clone();
         self.client.inner.io.spawn(async move {
             loop {
-                heartbeat_interval(&client).await;
+                client.inner.io.sleep(renewal_interval(&client)).await;
                 if transaction.upgrade().is_none_or(|shared| shared.open.lock().is_none()) {
                     return;
                 }

@@ -16,7 +16,7 @@ use super::{
     AtomicOutcome, AtomicWrite, TxnResult,
     atomic::AtomicTimestamps,
     call::TxnCall,
-    commit_driver::{lock_ttl_ms, prewrite_spec},
+    commit_driver::{extra_ttl_ms, lock_ttl_ms, prewrite_spec},
     error::{blocked_by, from_key_error},
     resolve::LockResolver,
 };
@@ -93,18 +93,19 @@ impl PreparedTxn {
     pub async fn prewrite(&mut self, secondaries: &BTreeMap<Bytes, Secondary>) -> TxnResult<()> {
         self.keys = secondaries.keys().cloned().collect();
         let Self { client, start, began, primary, .. } = &*self;
+        let mut left = Vec::from_iter(secondaries.iter().map(mutation));
+        let extra_ttl_ms = extra_ttl_ms(client, &left);
         let spec = prewrite_spec(primary, |mutations: &[Mutation], context| {
             let request = PrewriteRequest {
                 mutations: mutations.to_vec(),
                 primary_lock: primary.clone(),
                 start_version: start.0,
-                lock_ttl: lock_ttl_ms(client, *began),
+                lock_ttl: lock_ttl_ms(client, *began) + extra_ttl_ms,
                 txn_size: secondaries.len() as u64 + 1,
                 ..PrewriteRequest::default()
             };
             request.command(context)
         });
-        let mut left = Vec::from_iter(secondaries.iter().map(mutation));
         let (mut attempt, mut waits) = (client.inner.txn_retry_state("commit"), 0);
         while !left.is_empty() {
             let mut locks = Vec::new();

@@ -2,12 +2,13 @@
 //!
 //! A reservation is advisory. If it is lost, or an older store ignores it, the attempt may conflict.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures::{
+    FutureExt,
     channel::oneshot,
-    future::{BoxFuture, Either, select},
+    future::{BoxFuture, Either, Shared, join_all, select},
 };
 use quorate_proto::{KeyRange, Tso};
 use quorate_wire::{
@@ -18,6 +19,7 @@ use tracing::debug;
 
 use super::{
     call::RegionResponse,
+    commit_driver::{MAX_EXTRA_INTERVALS, renewal_interval},
     error::{TxnError, TxnResult, from_key_error},
     resolve::LockResolver,
 };
@@ -47,8 +49,13 @@ struct Reservation {
     client: Client,
     plan: ReservationPlan,
     id: u64,
+    created_at: Instant,
     /// Transactions that started up to this timestamp can still write.
     exempt_up_to: Tso,
+    /// Ranges that together contain all reserved keys. At the last listing, each lay in one region.
+    parts: Vec<KeyRange>,
+    /// When the last listing began.
+    listed_at: Instant,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -66,14 +73,24 @@ impl Client {
     ) -> BoxFuture<'_, TxnResult<ReservationGuard>> {
         Box::pin(async move {
             let (client, io) = (self.clone(), &self.inner.io);
-            let mut reservation =
-                Reservation { client, plan, id: io.random(), exempt_up_to: Tso::ZERO };
+            let mut reservation = Reservation {
+                client,
+                plan,
+                id: io.random(),
+                created_at: io.now(),
+                exempt_up_to: Tso::ZERO,
+                parts: vec![KeyRange::default()],
+                listed_at: io.now(),
+            };
             let ((stop, stopped), (done, released)) = (oneshot::channel(), oneshot::channel());
             let (mut caller, drained) = oneshot::channel();
             // A task of its own renews the reservation even while the transaction's body computes,
             // and releases it even if this future is dropped.
             io.spawn(async move {
                 let result = reservation.drain(&mut caller).await;
+                if result.is_err() {
+                    reservation.plan.max_duration = Duration::ZERO;
+                }
                 let _ = caller.send(result);
                 reservation.hold(stopped).await;
                 drop(done);
@@ -104,7 +121,8 @@ impl Reservation {
     ///
     /// If `caller` stops waiting, this ends between rounds, so that no round follows the release.
     async fn drain(&mut self, caller: &mut oneshot::Sender<TxnResult<()>>) -> TxnResult<()> {
-        let inner = &self.client.inner;
+        let client = self.client.clone();
+        let inner = &client.inner;
         let mut attempt = inner.txn_retry_state("reserve");
         let (mut next_exemption, mut interval) = (inner.io.now(), inner.txn_limits.lock_ttl / 30);
         let (mut exempted, mut quiet_rounds) = (Tso::ZERO, 0);
@@ -112,9 +130,12 @@ impl Reservation {
             && inner.io.now() < attempt.deadline
             && !caller.is_canceled()
         {
-            let locks = self.send(Round::ListLocks).await?;
+            let expiry = inner.io.now() + self.ttl();
+            let locks = self.list_locks().await?;
             if locks.is_empty() {
-                quiet_rounds += u32::from(self.exempt_up_to.is_zero());
+                // While a slow region lists its locks, the reservation can expire in the others.
+                let is_quiet = self.exempt_up_to.is_zero() && inner.io.now() < expiry;
+                quiet_rounds = if is_quiet { quiet_rounds + 1 } else { 0 };
                 self.exempt_up_to = Tso::ZERO;
                 continue;
             }
@@ -124,7 +145,7 @@ impl Reservation {
                 interval *= 2;
             }
             (self.exempt_up_to, quiet_rounds) = (exempted, 0);
-            let resolved = self.client.resolve_locks(&mut attempt, locks, LockResolver::Writer);
+            let resolved = client.resolve_locks(&mut attempt, locks, LockResolver::Writer);
             match select(resolved, caller.cancellation()).await {
                 // The holder may never change the key, so the attempt can still succeed.
                 Either::Left((Err(TxnError::Blocked { .. }), _)) | Either::Right(_) => break,
@@ -134,27 +155,65 @@ impl Reservation {
         Ok(())
     }
 
+    /// Places the reservation in all its regions, and returns the locks on its keys.
+    async fn list_locks(&mut self) -> TxnResult<Vec<LockInfo>> {
+        self.listed_at = self.client.inner.io.now();
+        let listings = join_all(self.parts.iter().map(|part| self.send(Round::ListLocks, part)));
+        let (mut parts, mut locks) = (Vec::new(), Vec::new());
+        for listing in listings.await {
+            for (part, listed) in listing? {
+                parts.push(part);
+                locks.extend(listed);
+            }
+        }
+        self.parts = parts;
+        Ok(locks)
+    }
+
     /// Renews the reservation until it is stopped or has lasted too long, and then releases it.
-    async fn hold(mut self, mut stopped: oneshot::Receiver<()>) {
+    /// Each part has its own schedule, so that a slow region does not let the others expire.
+    async fn hold(mut self, stopped: oneshot::Receiver<()>) {
         self.client = self.client.for_cleanup();
-        let (io, interval) = (&self.client.inner.io, self.client.inner.txn_limits.lock_ttl / 3);
-        let (mut round, end) = (Round::Renew, io.now() + self.plan.max_duration);
+        let (stopped, end) =
+            (stopped.shared(), self.client.inner.io.now() + self.plan.max_duration);
+        join_all(self.parts.iter().map(|part| self.hold_part(part, stopped.clone(), end))).await;
+    }
+
+    /// Ends with a release of its own, because its last renewal may follow another part's release.
+    /// A former leader gets none, and keeps the reservation until it expires.
+    async fn hold_part(
+        &self,
+        part: &KeyRange,
+        mut stopped: Shared<oneshot::Receiver<()>>,
+        end: Instant,
+    ) {
+        let (io, interval) = (&self.client.inner.io, renewal_interval(&self.client));
+        let (mut round, mut sent_at) = (Round::Renew, self.listed_at);
         while round == Round::Renew {
-            if io.timeout_at(io.now() + interval, &mut stopped).await.is_some() || io.now() >= end {
+            // The TTL runs from a request's arrival, however late its response is.
+            if io.timeout_at(sent_at + interval, &mut stopped).await.is_some() || io.now() >= end {
                 round = Round::Release;
             }
-            if let Err(error) = self.send(round).await {
+            sent_at = io.now();
+            if let Err(error) = self.send(round, part).await {
                 debug!(%error, "failed to renew or release a reservation");
             }
         }
     }
 
-    /// Sends a request to each region with reserved keys, and returns the locks that they list.
-    async fn send(&self, round: Round) -> TxnResult<Vec<LockInfo>> {
+    /// Sends a request to each region with reserved keys in `part`, one after another. Returns each
+    /// region's share of `part`, with the locks that it lists.
+    async fn send(
+        &self,
+        round: Round,
+        part: &KeyRange,
+    ) -> TxnResult<Vec<(KeyRange, Vec<LockInfo>)>> {
         let inner = &self.client.inner;
-        let (mut cursor, mut locks) = (Bytes::new(), Vec::new());
-        while let rest @ [first, ..] = self.plan.keys.ranges_from(&cursor) {
-            let key = cursor.max(first.start.clone());
+        let (mut cursor, mut regions) = (part.start.clone(), Vec::new());
+        while let rest @ [first, ..] = self.plan.keys.ranges_from(&cursor)
+            && let key = cursor.max(first.start.clone())
+            && part.contains(&key)
+        {
             let make = |end: &Bytes| {
                 let inside = rest.partition_point(|range| end.is_empty() || range.start < *end);
                 self.request(round, &rest[..inside])
@@ -169,13 +228,22 @@ impl Reservation {
             if let Some(error) = response.error {
                 return Err(from_key_error("reserve", error));
             }
-            locks.extend(response.locks);
-            if region_end.is_empty() {
+            if region_end.is_empty() || !part.contains(&region_end) {
+                regions.push((KeyRange::new(key, part.end.clone()), response.locks));
                 break;
             }
+            regions.push((KeyRange::new(key, region_end.clone()), response.locks));
             cursor = region_end;
         }
-        Ok(locks)
+        Ok(regions)
+    }
+
+    /// Returns how long the reservation must last without a renewal. That grows with its age: on an
+    /// overloaded machine, the pauses between renewals are longer, and so is the attempt.
+    fn ttl(&self) -> Duration {
+        let (inner, limit) =
+            (&self.client.inner, renewal_interval(&self.client) * MAX_EXTRA_INTERVALS);
+        inner.txn_limits.lock_ttl + (inner.io.now() - self.created_at).min(limit)
     }
 
     fn request(&self, round: Round, ranges: &[KeyRange]) -> ScanLockRequest {
@@ -183,13 +251,12 @@ impl Reservation {
             start_key: range.start.clone(),
             end_key: range.end.clone(),
         };
-        let ttl = self.client.inner.txn_limits.lock_ttl;
         let reservation = kvrpcpb::Reservation {
             id: self.id,
             ranges: ranges.iter().map(to_wire).collect(),
             first_start_ts: self.plan.first_start.0,
             exempt_up_to: self.exempt_up_to.0,
-            ttl_ms: if round == Round::Release { 0 } else { ttl.as_millis() as u64 },
+            ttl_ms: if round == Round::Release { 0 } else { self.ttl().as_millis() as u64 },
             list_locks: round == Round::ListLocks,
         };
         // To a store before 0.1.3, this is a permitted scan of an empty range.

@@ -199,7 +199,7 @@ async fn a_dropped_transaction_leaves_no_reservation() {
     drop_everywhere("reservation", keys, async |cluster| {
         let body = |txn: Transaction| async move {
             keys.iter().try_for_each(|key| txn.put(*key, "1"))?;
-            if cluster.state().reserve_requests > 0 {
+            if !cluster.state().reserve_requests.is_empty() {
                 return Ok(());
             }
             sleep(Duration::from_secs(1)).await;

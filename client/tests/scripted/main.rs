@@ -18,6 +18,7 @@ mod placement_calls;
 mod quiet;
 mod quorum;
 mod ranges;
+mod reservations;
 mod retries;
 mod skipped_locks;
 mod slow_links;

@@ -4,7 +4,7 @@
 //! cleanup can therefore overtake the request that it cleans up after.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard},
     time::{Duration, Instant},
 };
@@ -38,9 +38,12 @@ pub(crate) struct VirtualCluster {
 
 pub(crate) struct VirtualState {
     pub(crate) mvcc: Mvcc,
-    /// The stores and ids of the unreleased reservations, and the number of requests that made one.
+    /// The stores and ids of the unreleased reservations.
     pub(crate) reservations: BTreeSet<(StoreId, u64)>,
-    pub(crate) reserve_requests: usize,
+    /// Where and when each request arrived that made or renewed one, and its TTL.
+    pub(crate) reserve_requests: Vec<(StoreId, Instant, Duration)>,
+    /// The further time that a store takes to respond to a request that it has executed.
+    pub(crate) response_delays: BTreeMap<StoreId, Duration>,
     /// The stores on which a change feed is open.
     pub(crate) feeds: BTreeSet<u64>,
     random: SmallRng,
@@ -52,7 +55,8 @@ impl VirtualCluster {
         let state = VirtualState {
             mvcc: Mvcc::default(),
             reservations: BTreeSet::new(),
-            reserve_requests: 0,
+            reserve_requests: Vec::new(),
+            response_delays: BTreeMap::new(),
             feeds: BTreeSet::new(),
             random: SmallRng::seed_from_u64(seed),
             last_timestamp: 1 << 18,
@@ -93,7 +97,8 @@ impl VirtualCluster {
                 state.reservations.remove(&(store, reservation.id));
             } else {
                 state.reservations.insert((store, reservation.id));
-                state.reserve_requests += 1;
+                let ttl = Duration::from_millis(reservation.ttl_ms);
+                state.reserve_requests.push((store, self.now(), ttl));
             }
             return ResponseCmd::ScanLock(Box::default());
         }
@@ -140,6 +145,10 @@ impl Environment for VirtualCluster {
         let exchange = tokio::spawn(async move {
             cluster.transfer().await;
             let response = cluster.serve(store, request);
+            let delay = cluster.state().response_delays.get(&store).copied();
+            if let Some(delay) = delay {
+                sleep(delay).await;
+            }
             cluster.transfer().await;
             response
         });

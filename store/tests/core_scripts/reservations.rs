@@ -21,7 +21,7 @@ use super::world::child;
 /// Returns a reservation of the transaction that began at 10.
 fn of(start: &str, end: &str) -> Reservation {
     let range = KeyRange { start_key: start.to_owned().into(), end_key: end.to_owned().into() };
-    Reservation { ranges: vec![range], first_start_ts: 10, ttl_ms: u64::MAX, ..Default::default() }
+    Reservation { ranges: vec![range], first_start_ts: 10, ttl_ms: 3_000, ..Default::default() }
 }
 
 fn request(store: &Store, reservation: Reservation) -> RequestCmd {
@@ -100,6 +100,29 @@ fn a_reservation_survives_a_split_and_ends_at_its_release_or_expiry() {
     assert_eq!(reserved(&mut store, "abcdefz"), "bcz");
     reserve(&mut store, Reservation { ttl_ms: 0, ..of("g", "") });
     assert_eq!(reserved(&mut store, "abcdefz"), "");
+}
+
+#[test]
+fn a_reservation_lasts_at_most_20_seconds_or_3_if_its_holders_role_can_be_revoked() {
+    let mut store = Store::new();
+    let with_ttl = |id, start, end, ttl_ms| Reservation { id, ttl_ms, ..of(start, end) };
+    reserve(&mut store, with_ttl(1, "a", "b", 8_000));
+    reserve(&mut store, with_ttl(2, "b", "c", u64::MAX));
+    reserve_as(&mut store, "app", "app=admin", with_ttl(3, "c", "d", u64::MAX));
+    for (id, start, end, principal) in
+        [(4, "d", "e", Principal::Node), (5, "e", "f", Principal::Plain)]
+    {
+        let request = request(&store, with_ttl(id, start, end, u64::MAX));
+        let parsed = ClientRequest::parse_for(request, &Permissions::new(principal, None), drop);
+        let Ok(ClientRequest::Transaction(mut task)) = parsed.unwrap().1 else { panic!("{id}") };
+        result(store.advance(&mut task, "reserve"));
+    }
+    for (second, keys) in
+        [(2, "abcde"), (3, "abde"), (7, "abde"), (8, "bde"), (19, "bde"), (20, "")]
+    {
+        store.now = NOW + Duration::from_secs(second);
+        assert_eq!(reserved(&mut store, "abcde"), keys, "after {second} s");
+    }
 }
 
 #[test]

@@ -5,7 +5,7 @@
 //! They belong to the store and not to a region, so splits and merges do not affect them.
 //!
 //! Each request authorizes the whole reservation again, including the ranges of earlier requests. A
-//! reservation therefore outlives a grant by at most [`MAX_TTL`].
+//! reservation therefore outlives a grant by at most [`MAX_GRANTED_TTL`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,7 +25,9 @@ use crate::core::format::region_error::RegionError;
 use crate::core::mvcc::{self, LockInfo, MvccError, MvccReader, encoded_range};
 
 /// Maximum time for which a reservation lasts without a renewal.
-const MAX_TTL: Duration = Duration::from_secs(3);
+const MAX_TTL: Duration = Duration::from_secs(20);
+/// The same for a caller whose roles can be revoked.
+const MAX_GRANTED_TTL: Duration = Duration::from_secs(3);
 /// Maximum reservations of a store. Each written key is checked against all of them.
 const MAX_RESERVATIONS: usize = 256;
 /// Maximum size of a reservation.
@@ -112,6 +114,9 @@ impl Reserve {
     /// Records the caller, and restricts the request to what its roles allow.
     pub(super) fn set_caller(&mut self, permissions: &Permissions) {
         self.keys.restrict_to(permissions);
+        if matches!(permissions.principal(), Principal::Client(_)) {
+            self.ttl = self.ttl.min(MAX_GRANTED_TTL);
+        }
         self.caller = Some(Arc::new(permissions.clone()));
     }
 
