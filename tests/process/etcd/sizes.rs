@@ -17,8 +17,12 @@ use super::session::{LONG_TTL, Session, TIMEOUT, call};
 pub(crate) const LEASE: i64 = 7;
 
 pub(super) async fn start() -> (Cluster, TestProcess, Session) {
+    start_with(&[]).await
+}
+
+async fn start_with(flags: &[&str]) -> (Cluster, TestProcess, Session) {
     let cluster = Cluster::start(ClusterShape::small()).await;
-    let gateway = cluster.start_gateway(1, &["--memory-mib=256"]);
+    let gateway = cluster.start_gateway(1, &[&["--memory-mib=256"], flags].concat());
     let session = Session::new(&gateway);
     session.grant(LEASE, LONG_TTL).await;
     (cluster, gateway, session)
@@ -164,17 +168,11 @@ async fn a_large_deletion_has_one_revision_and_a_larger_one_several() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_large_deletion_locks_its_keys_only_once_despite_concurrent_puts() {
-    let (cluster, _gateway, session) = start().await;
+    let (_cluster, gateway, session) =
+        start_with(&["--log-level=info,quorate_client::txn=debug"]).await;
     let keys = (0..1_000).map(|number| Bytes::from(format!("k{number:04}{:7000}", "")));
     fill(&session, &Vec::from_iter(keys), "v".into(), 50).await;
-    let rollbacks = || {
-        let name = r#"quorate_store_requests_total{kind="kv_batch_rollback","#;
-        let page = cluster.stores[0].page("/metrics").unwrap().body;
-        let samples = page.lines().filter(|line| line.starts_with(name));
-        let counts = samples.map(|line| line.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap());
-        counts.reduce(|sum, count| sum + count).expect("the metric is missing")
-    };
-    let (before, is_deleted) = (rollbacks(), Cell::new(false));
+    let is_deleted = Cell::new(false);
     let puts = async {
         while !is_deleted.get() {
             session.put("k1", 0).await;
@@ -187,8 +185,11 @@ async fn a_large_deletion_locks_its_keys_only_once_despite_concurrent_puts() {
         deleted
     };
     assert!(tokio::join!(puts, deletion).1 >= 1_000);
-    // One put overlaps the commit. If it is sent twice, it rolls back its own first attempt in one
-    // request. An attempt of the deletion has 14 MB of keys, which take at least 27 requests.
-    let requests = rollbacks() - before;
-    assert!(requests <= 1, "{requests} rollback requests");
+    // The first attempt reserves the keys, and so would any further one.
+    let log = gateway.log_text();
+    let reservations = Vec::from_iter(log.lines().filter(|line| line.contains("reserving")));
+    assert!(
+        matches!(reservations[..], [only] if only.contains("attempt{number=1}")),
+        "{reservations:#?}"
+    );
 }
