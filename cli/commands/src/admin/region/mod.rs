@@ -50,7 +50,7 @@ pub enum RegionCommand {
     },
     /// Split regions at the given keys, or split one region in half
     Split {
-        /// Start keys of the new regions
+        /// Start keys of the new regions, as raw keys. For transactional or etcd keys, use --region
         #[arg(required_unless_present = "region")]
         keys: Vec<String>,
         /// Split this region in half by size, instead of at given keys
