@@ -70,7 +70,8 @@ async fn slow_client_is_limited_to_its_quota_and_blocks_no_others() {
     assert_eq!(budget.response_bytes(), 0, "delivered responses release their memory");
 }
 
-#[tokio::test]
+// The paused clock stands still while a scan runs, so only the waits for memory time out.
+#[tokio::test(start_paused = true)]
 async fn unread_unary_responses_cause_busy_errors_instead_of_memory_growth() {
     let limits = StoreLimitsConfig {
         answer_bytes: MIN_RESPONSE_BYTES,
