@@ -5,6 +5,7 @@ use quorate_etcd::core::limits::{Limits, MIN_MEMORY_MIB};
 use quorate_etcd::pb::{self, lease_client::LeaseClient};
 use quorate_etcd::pb::{watch_client::WatchClient, watch_request::RequestUnion};
 use quorate_test_support::{Cluster, ClusterShape, TestProcess};
+use tonic::transport::Endpoint;
 
 use super::channel;
 use super::serving::Http;
@@ -33,7 +34,11 @@ async fn a_connection_that_leaks_watchers_leaves_room_for_others() {
     let (_cluster, gateway, other) = start_smallest().await;
     let create = pb::WatchCreateRequest { key: "leaked".into(), ..Default::default() };
     let request = pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    let (watches, attempts) = (WatchClient::new(channel(&gateway)), 200);
+    // h2 closes a connection with more than one unread small frame per 512 bytes of its window.
+    // All 22,000 responses may arrive before this test reads one.
+    let endpoint = Endpoint::from_shared(format!("http://{}", gateway.address)).unwrap();
+    let channel = endpoint.initial_connection_window_size(16 << 20).connect_lazy();
+    let (watches, attempts) = (WatchClient::new(channel), 200);
     let leak = |_| async {
         let requests = stream::iter(vec![request.clone(); attempts]);
         let mut responses = watches.clone().watch(requests).await.unwrap().into_inner();
