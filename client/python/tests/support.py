@@ -48,7 +48,7 @@ def run_python(code: str, status: int = 0) -> str:
     """Runs a program that must end with `status` and without any message, and returns its output."""
     command = [sys.executable, "-X", "faulthandler", "-W", "ignore::DeprecationWarning", "-c", code]
     done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT, check=False)
-    assert (done.returncode, done.stderr) == (status, "")
+    assert (done.returncode, done.stderr) == (status, ""), f"status {done.returncode}:\n{done.stderr}"
     return done.stdout
 
 

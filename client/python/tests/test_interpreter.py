@@ -78,6 +78,24 @@ def test_a_forked_child_connects_again(quorate_cluster: Cluster) -> None:
     assert run_connected(quorate_cluster, code) == "21 b'1'\n"
 
 
+def test_a_child_that_is_forked_while_threads_connect_inherits_no_lock(quorate_cluster: Cluster) -> None:
+    code = """
+        name = ADDRESS.replace("127.0.0.1", "localhost")
+        def work():
+            while True:
+                quorate.connect(name)
+        for _ in range(4):
+            threading.Thread(target=work, daemon=True).start()
+        for _ in range(150):
+            if os.fork() == 0:
+                signal.alarm(30)
+                quorate.connect(name)
+                os._exit(0)
+            assert (status := os.wait()[1]) == 0, status
+    """
+    run_connected(quorate_cluster, code)
+
+
 @pytest.mark.parametrize("wait", ["ctrl_c.start(); next(watch)", "asyncio.run(wait())"])
 def test_ctrl_c_interrupts_a_watch(quorate_cluster: Cluster, wait: str) -> None:
     code = f"""

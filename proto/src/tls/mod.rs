@@ -11,6 +11,7 @@ mod connect_tests;
 mod diagnose;
 mod dial;
 mod faults;
+mod fork;
 mod inspect;
 mod keepalive;
 mod load;

@@ -8,6 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use super::fork;
+
 /// The longest extra time for a handshake.
 pub(super) const MAX_EXTRA: Duration = Duration::from_secs(15);
 /// The table is cleared if it has more addresses.
@@ -21,6 +23,7 @@ static SLOW: Mutex<BTreeMap<String, Duration>> = Mutex::new(BTreeMap::new());
 /// Returns the time for a connection to `address`: the connect timeout, or twice what the last one
 /// took.
 pub(super) fn time_limit(address: &str, timeout: Duration) -> Duration {
+    let _no_fork = fork::delay();
     let all = SLOW.lock().unwrap_or_else(PoisonError::into_inner);
     let last = all.get(address).copied().unwrap_or_default();
     (last * 2).clamp(timeout, timeout.saturating_add(MAX_EXTRA))
@@ -28,6 +31,7 @@ pub(super) fn time_limit(address: &str, timeout: Duration) -> Duration {
 
 /// Records that a handshake was complete, or abandoned, after `elapsed`.
 pub(super) fn record(address: &str, elapsed: Duration) {
+    let _no_fork = fork::delay();
     let mut all = SLOW.lock().unwrap_or_else(PoisonError::into_inner);
     if all.len() >= MAX_ADDRESSES {
         all.clear();

@@ -14,6 +14,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::fork;
+
 /// Maximum wait for a lookup if there is no previous result.
 pub(super) const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum wait for a lookup if there is a previous result.
@@ -67,6 +69,7 @@ impl NameResolver {
 
     /// Starts a lookup unless one is running. The receiver is notified when the lookup ends.
     fn start_lookup(&self, host: &str) -> io::Result<watch::Receiver<LookupState>> {
+        let mut lookups = fork::delay();
         let mut names = self.names.lock();
         if names.len() >= MAX_NAMES {
             names.retain(|_, state| state.borrow().is_running);
@@ -80,8 +83,7 @@ impl NameResolver {
         });
         if !was_running {
             let (lookup, host, shared) = (self.lookup, host.to_owned(), state.clone());
-            // Not `spawn_blocking`: a runtime waits for those threads when it shuts down.
-            let spawned = std::thread::Builder::new().name("resolve".to_owned()).spawn(move || {
+            let spawned = lookups.spawn(move || {
                 let result = lookup(&host);
                 shared.send_modify(|state| {
                     state.is_running = false;
