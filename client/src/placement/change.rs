@@ -13,7 +13,10 @@ use tonic::{Code, ConnectError, Request, Response, Status};
 
 use super::PlacementClient;
 use crate::{
-    base::error::{Error, Result},
+    base::{
+        entropy,
+        error::{Error, Result},
+    },
     connection::{grpc::status_message, link::Link},
 };
 
@@ -65,7 +68,7 @@ impl PlacementClient {
             Err(Error::Refused { .. }) => None,
             Err(error) => return Err(error),
         };
-        let id = after.map(|after| ChangeId { after, nonce: rand::random() });
+        let id = after.map(|after| ChangeId { after, nonce: entropy::random() });
         let timeout = if id.is_some() { timeout } else { self.core.options().deadline };
         let open = &Mutex::new(OpenAttempts::default());
         let attempt = |channel| {

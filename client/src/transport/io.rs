@@ -27,7 +27,7 @@ use super::{
     stores::{StoreDirectory, StoreLanes},
 };
 use crate::{
-    base::error::Result,
+    base::{entropy, error::Result},
     placement::{PlacementClient, RegionInfo},
 };
 
@@ -63,7 +63,7 @@ impl Io {
 
     pub(crate) fn random(&self) -> u64 {
         match self {
-            Self::Network { .. } => rand::random(),
+            Self::Network { .. } => entropy::random(),
             Self::Simulated(environment) => environment.random(),
         }
     }
