@@ -24,12 +24,17 @@ thread_local! {
 
 /// Delays forks until the guard is dropped. Hold it while a process-wide table is locked.
 pub(super) fn delay() -> MutexGuard<'static, Lookups> {
-    // A `Once` could itself be inherited in its running state.
+    // A `Once` could be inherited in its running state. Threads that race here register twice.
     static IS_REGISTERED: AtomicBool = AtomicBool::new(false);
-    if !IS_REGISTERED.swap(true, Ordering::Relaxed) {
+    if !IS_REGISTERED.load(Ordering::Acquire) {
         // SAFETY: the handlers are safe functions, which the thread that forks may call.
         unsafe { libc::pthread_atfork(Some(before_fork), Some(in_parent), Some(in_child)) };
+        IS_REGISTERED.store(true, Ordering::Release);
     }
+    lock()
+}
+
+fn lock() -> MutexGuard<'static, Lookups> {
     LOOKUPS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -63,9 +68,11 @@ impl Lookups {
 extern "C" fn before_fork() {
     // Fails only in a thread that is exiting.
     let _ = HELD_BY_FORK.try_with(|held| {
-        let mut lookups = delay();
-        lookups.wait(LOOKUP_WAIT);
-        held.set(Some(lookups));
+        held.set(held.take().or_else(|| {
+            let mut lookups = lock();
+            lookups.wait(LOOKUP_WAIT);
+            Some(lookups)
+        }));
     });
 }
 
