@@ -4,11 +4,15 @@
 //! have inherited its mutexes locked. The child must therefore neither use nor drop these objects.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 use std::{io, mem, process};
 
 use tokio::runtime::{self, Handle};
 
 use crate::failure::Failure;
+
+/// The longest wait for the threads of a closed runtime.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs until it is closed or its last [`Owned`] is dropped.
 pub(crate) struct Runtime {
@@ -28,11 +32,13 @@ impl Runtime {
         lock(&self.tokio).as_ref().map(|_| ()).ok_or_else(Failure::closed)
     }
 
-    /// Drops all tasks and connections, without waiting.
+    /// Drops all tasks and connections. It waits for that, because the program may go on to close
+    /// and reuse their descriptors.
     pub(crate) fn close(&self) {
-        if let Some(tokio) = lock(&self.tokio).take() {
-            tokio.shutdown_background();
-        }
+        let Some(tokio) = lock(&self.tokio).take() else { return };
+        // Tokio forbids waiting inside a runtime.
+        let may_wait = Handle::try_current().is_err();
+        tokio.shutdown_timeout(if may_wait { CLOSE_TIMEOUT } else { Duration::ZERO });
     }
 }
 

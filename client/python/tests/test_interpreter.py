@@ -1,5 +1,6 @@
 """Threads, fork, Ctrl-C and the interpreter's exit."""
 
+import textwrap
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -9,7 +10,7 @@ import pytest
 import quorate
 from quorate import Client
 from quorate.testing import Cluster
-from support import TIMEOUT, frozen, leader_pid, run_connected, wait_until
+from support import TIMEOUT, frozen, leader_pid, run_connected, run_python, wait_until
 
 pytestmark = pytest.mark.usefixtures("quorate_client")
 
@@ -94,6 +95,48 @@ def test_a_child_that_is_forked_while_threads_connect_inherits_no_lock(quorate_c
             assert (status := os.wait()[1]) == 0, status
     """
     run_connected(quorate_cluster, code)
+
+
+def test_a_daemon_that_closes_its_descriptors_connects_again(quorate_cluster: Cluster) -> None:
+    code = """
+        import socket
+        if os.fork() == 0:
+            signal.alarm(30)
+            os.closerange(3, 1024)
+            sockets = [end for _ in range(20) for end in socket.socketpair()]
+            for end in sockets:
+                end.send(b"unread")
+            quorate.connect(ADDRESS).put("k", "v")
+            assert {end.recv(9, socket.MSG_DONTWAIT) for end in sockets} == {b"unread"}
+            sys.exit()
+        print(os.wait()[1], db.get("k"))
+    """
+    assert run_connected(quorate_cluster, code) == "0 b'v'\n"
+
+
+def test_a_closed_client_closes_no_descriptor_later(quorate_cluster: Cluster) -> None:
+    code = """
+        db.close()
+        before = os.listdir("/dev/fd")
+        for _ in range(50):
+            with quorate.connect(ADDRESS) as other:
+                other.get("k")
+            del other
+            assert os.listdir("/dev/fd") == before
+    """
+    run_connected(quorate_cluster, code)
+
+
+def test_an_ephemeral_cluster_outlives_a_forked_child() -> None:
+    code = """
+        import os, sys, quorate.testing
+        with quorate.testing.ephemeral_cluster() as cluster:
+            if os.fork() == 0:
+                sys.exit()
+            print(os.wait()[1], cluster.directory.exists(), cluster.connect().increment("k"))
+        print(cluster.directory.parent.exists())
+    """
+    assert run_python(textwrap.dedent(code)) == "0 True 1\nFalse\n"
 
 
 @pytest.mark.parametrize("wait", ["ctrl_c.start(); next(watch)", "asyncio.run(wait())"])

@@ -51,8 +51,9 @@ def ephemeral_cluster(*, stores: int = 1, tls: bool = False) -> Iterator[Cluster
     if (found := shutil.which(name)) is None:
         raise FileNotFoundError(f"cannot find the program {name}: put it on the PATH, or name it in QUORATE_PROGRAM")
     program = os.path.abspath(found)
-    with tempfile.TemporaryDirectory(prefix="quorate-") as parent, _free_ports(1 + stores) as port:
-        directory = Path(parent, "cluster")
+    owner = os.getpid()
+    with _free_ports(1 + stores) as port:
+        directory = Path(tempfile.mkdtemp(prefix="quorate-"), "cluster")
         options = ["--placements=1", f"--stores={stores}", *(["--tls"] if tls else [])]
         options += [f"--placement-port={port}", f"--store-port={port + _PORT_STEP}"]
         try:
@@ -60,8 +61,17 @@ def ephemeral_cluster(*, stores: int = 1, tls: bool = False) -> Iterator[Cluster
             files = Tls(*(directory / "certs" / file for file in ("ca.crt", "admin.crt", "admin.key")))
             yield Cluster(f"127.0.0.1:{port}", files if tls else None, directory, program)
         finally:
-            if (directory / "cluster.toml").exists():
-                _run(program, directory, "down", "--force", f"--data={directory}")
+            # A forked child leaves this block too when it exits.
+            if os.getpid() == owner:
+                _discard(program, directory)
+
+
+def _discard(program: str, directory: Path) -> None:
+    try:
+        if (directory / "cluster.toml").exists():
+            _run(program, directory, "down", "--force", f"--data={directory}")
+    finally:
+        shutil.rmtree(directory.parent)
 
 
 @contextmanager
