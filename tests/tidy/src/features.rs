@@ -1,18 +1,22 @@
-//! Checks that the Cargo features of the crates that applications compile have no effect.
+//! Checks that the Cargo features of the crates that applications compile do not change their code.
 //!
 //! The workspace builds one combination of features. With any other, applications would run
-//! untested code, or lack released items.
+//! untested code, or lack released items. Only `tokio-signal` changes a dependency, and the Python
+//! package is tested without it.
 
-/// The crates that applications compile, each with its released features.
+/// The crates that applications compile, each with the manifest lines of its released features.
 const SDK_CRATES: [(&str, &[&str]); 4] = [
     ("client/python/", &[]),
-    ("client/", &["x509"]),
+    (
+        "client/",
+        &["x509 = []", r#"default = ["tokio-signal"]"#, r#"tokio-signal = ["tokio/signal"]"#],
+    ),
     ("common/wire/", &[]),
-    ("proto/", &["default", "server", "x509"]),
+    ("proto/", &["default = []", "server = []", "x509 = []"]),
 ];
 
-/// Checks that a manifest of the SDK has exactly the released features, all empty, and that a
-/// source file of the SDK tests none.
+/// Checks that a manifest of the SDK has exactly the released features, and that a source file of
+/// the SDK tests none.
 pub fn check_no_effect(path: &str, text: &str) -> Result<(), String> {
     let Some((_, released)) = SDK_CRATES.iter().find(|(dir, _)| path.starts_with(dir)) else {
         return Ok(());
@@ -23,9 +27,8 @@ pub fn check_no_effect(path: &str, text: &str) -> Result<(), String> {
             .take_while(|line| !line.starts_with('['))
             .filter(|line| !line.is_empty() && !line.starts_with('#'))
             .collect();
-        let expected: Vec<String> = released.iter().map(|name| format!("{name} = []")).collect();
-        if declared != expected {
-            return Err(format!("has the features {declared:?} instead of {expected:?}"));
+        if declared != *released {
+            return Err(format!("has the features {declared:?} instead of {released:?}"));
         }
     } else if let Some(index) = text.lines().position(|line| line.contains("feature = \"")) {
         return Err(format!("line {} depends on a Cargo feature: compile it always", index + 1));
@@ -48,8 +51,9 @@ mod tests {
     #[test]
     fn a_released_feature_must_exist_and_be_empty() {
         let check = |features: &str| {
-            let manifest = format!("[features]\n{features}\n\n[dependencies]\nbytes = \"1\"\n");
-            check_no_effect("client/Cargo.toml", &manifest)
+            let manifest =
+                format!("[features]\ndefault = []\nserver = []\n{features}\n\n[dependencies]\n");
+            check_no_effect("proto/Cargo.toml", &manifest)
         };
         assert!(check("# A comment.\nx509 = []").is_ok());
         assert!(check("x509 = [\"tonic/router\"]").is_err());

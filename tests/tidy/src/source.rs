@@ -2,7 +2,7 @@
 //! of a *core* (deterministic logic), does no IO. The backup engine does not use the terminal.
 
 /// Names banned in cores, each with the reason.
-const BANNED_IN_CORES: [(&str, &str); 15] = [
+const BANNED_IN_CORES: [(&str, &str); 16] = [
     ("tokio", "deterministic code must not use an async runtime"),
     ("tonic::", "deterministic code must not make RPCs"),
     ("quorate_server", "deterministic code must not use threads or sockets"),
@@ -15,6 +15,7 @@ const BANNED_IN_CORES: [(&str, &str); 15] = [
     (".elapsed()", "pass the time as an argument"),
     ("moka", "its caches read the clock and hash randomly"),
     ("rand::random", "pass the random generator as an argument"),
+    ("entropy::random", "pass the random generator as an argument"),
     ("thread_rng", "pass the random generator as an argument"),
     ("rand::rng", "pass the random generator as an argument"),
     ("from_os_rng", "pass the random generator as an argument"),
@@ -29,7 +30,8 @@ const SHELLS: [&str; 4] = [
 ];
 
 /// The parts of `client/src` that may do IO. The rest reaches the outside only through `io.rs`.
-const CLIENT_SHELLS: [&str; 15] = [
+const CLIENT_SHELLS: [&str; 16] = [
+    "base/entropy.rs",
     "bulk/ingest.rs",
     "connection/grpc.rs",
     "connection/link/",
