@@ -1,7 +1,7 @@
 //! Tests of the requests that TiKV's clients make, in their usual order.
 
 use quorate_proto::limits::SENTINEL_START;
-use quorate_proto::memcomparable;
+use quorate_proto::{Tso, memcomparable};
 use quorate_wire::etcdserverpb::{RangeRequest, kv_client::KvClient};
 use quorate_wire::health::health_client::HealthClient;
 use quorate_wire::health::{HealthCheckRequest, health_check_response::ServingStatus};
@@ -73,14 +73,17 @@ async fn a_client_starts_finds_its_regions_and_gets_timestamps() {
     let all = pdpb::GetAllStoresRequest { header: header(id), exclude_tombstone_stores: true };
     assert_eq!(pd.get_all_stores(all).await.unwrap().into_inner().stores.len(), 1);
 
-    let raise = |safe_point| pdpb::UpdateGcSafePointRequest { header: header(id), safe_point };
+    // Placement itself would soon raise a safe point that is older than the retention.
+    let now = pd.get_min_ts(pdpb::GetMinTsRequest { header: header(id) }).await.unwrap();
+    let recent = Tso::of_ms(now.into_inner().timestamp.unwrap().physical as u64 - 1_000).0;
+    let raise = |by| pdpb::UpdateGcSafePointRequest { header: header(id), safe_point: recent + by };
     for (requested, expected) in [(100, 100), (50, 100), (200, 200)] {
         let response = pd.update_gc_safe_point(raise(requested)).await.unwrap().into_inner();
-        assert_eq!(response.new_safe_point, expected);
+        assert_eq!(response.new_safe_point, recent + expected);
     }
     let state = pdpb::GetGcStateRequest { header: header(id), keyspace_scope: None };
     let state = pd.get_gc_state(state).await.unwrap().into_inner().gc_state.unwrap();
-    assert_eq!(state.gc_safe_point, 200);
+    assert_eq!(state.gc_safe_point, recent + 200);
 
     let wrong = pdpb::GetRegionRequest { header: header(id + 1), region_key: "k".into() };
     let refused = pd.get_region(wrong).await.unwrap().into_inner();
