@@ -32,8 +32,8 @@ impl Runtime {
         lock(&self.tokio).as_ref().map(|_| ()).ok_or_else(Failure::closed)
     }
 
-    /// Drops all tasks and connections. It waits for that, because the program may go on to close
-    /// and reuse their descriptors.
+    /// Shuts the runtime down, and blocks until its threads exit or [`CLOSE_TIMEOUT`] expires.
+    /// Otherwise a worker could close a file descriptor that the application has since reused.
     pub(crate) fn close(&self) {
         let Some(tokio) = lock(&self.tokio).take() else { return };
         // Tokio forbids waiting inside a runtime.
