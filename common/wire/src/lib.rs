@@ -13,6 +13,7 @@ pub mod clock_offset;
 pub mod footprint;
 pub mod generation;
 pub mod identity;
+pub mod keys;
 pub mod legacy;
 pub mod metadata;
 pub mod phrase;

@@ -268,6 +268,7 @@ impl Leader {
             leader: info.leader.map(Into::into),
             state: self.health(state, info, now),
             approximate_bytes: info.stats.bytes,
+            approximate_keys: Some(info.stats.keys),
             traffic: Some(self.traffic.of(info.region.id).into()),
         });
         let total = found.len() as u64;
