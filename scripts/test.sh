@@ -21,7 +21,7 @@ set -euo pipefail
 . "$QUORATE_ROOT/scripts/lib/test-builds.sh"
 
 previous_release=f6be2c8c
-mutant_tests=(mutants_are_noticed pinned_cases_show_their_bugs)
+mutant_test=mutants_are_noticed
 # The parts of scripts/compat.sh that --ci runs. The process tests check TiKV's Rust client.
 short_checks=(go go-tls java python raw quickstart feed tls etcd-import)
 main_sweep=seeds_violate_no_invariant
@@ -189,12 +189,11 @@ doc_tests() {
 }
 
 seed_sweeps() {
-    local skip_mutants=("${mutant_tests[@]/#/--skip=}")
     if runs_many_seeds; then
-        simulator -- "${skip_mutants[@]}"
+        simulator -- --skip "$mutant_test"
     else
         QUORATE_SEEDS=30 simulator -- "$main_sweep"
-        QUORATE_SEEDS=3 simulator -- "${skip_mutants[@]}" --skip "$main_sweep"
+        QUORATE_SEEDS=3 simulator -- --skip "$mutant_test" --skip "$main_sweep"
     fi
 }
 
@@ -231,7 +230,7 @@ compute_lane() {
     ! runs cores || phase "doc tests" doc_tests
     ! runs compatibility || phase "build etcd" build_etcd
     ! runs lints || phase "rustdoc" env RUSTDOCFLAGS="-D warnings" cargo doc --locked --release --workspace --no-deps
-    ! runs simulator || phase "mutants" simulator -- "${mutant_tests[@]}"
+    ! runs simulator || phase "mutants" simulator -- "$mutant_test"
     "$full" || return 0
     ! runs compatibility || phase "build the previous release" scripts/upgrade.sh --build-only "$previous_release"
 }

@@ -1,11 +1,5 @@
 //! A simulation case: a seed, the settings drawn from it, and an optional mutant (a deliberately
 //! injected bug).
-//!
-//! A case that found a bug is saved in `tests/simulator/pinned/` with a description. The file stores the
-//! settings, so changing how they are drawn does not change the case. Settings newer than the file
-//! default to off.
-
-use serde::{Deserialize, Serialize};
 
 use super::event_queue::MS;
 use super::link_fault::{LinkFault, MEMBERS};
@@ -16,20 +10,13 @@ use super::settings::{FaultWeights, SimSettings, SnapshotSettings};
 use super::trace::TraceMode;
 
 /// The complete input of one simulation run.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone)]
 pub struct Case {
-    /// A description of the bug that the case found.
-    pub story: String,
-    /// The mutant that reintroduces the bug, if there is one.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub bug_mutant: Option<Mutant>,
     /// The seed of all randomness.
     pub seed: u64,
     pub(crate) settings: SimSettings,
     /// The enabled mutant.
-    #[serde(skip)]
     pub(crate) mutant: Option<Mutant>,
-    #[serde(skip)]
     pub(crate) trace: TraceMode,
 }
 
@@ -48,14 +35,7 @@ impl Case {
     /// Creates the case for a seed.
     pub fn from_seed(seed: u64) -> Self {
         let settings = SimSettings::draw(seed);
-        Self {
-            story: String::new(),
-            bug_mutant: None,
-            seed,
-            settings,
-            mutant: None,
-            trace: TraceMode::Hashed,
-        }
+        Self { seed, settings, mutant: None, trace: TraceMode::Hashed }
     }
 
     /// Adds the loss of a majority of stores, followed by unsafe recovery. Returns `None` unless
@@ -256,6 +236,7 @@ impl Case {
             sync: (MS / 2, 3 * MS),
             apply: (0, MS),
             rates: (1_000_000, 1_000_000),
+            queue_weight: 1,
             ..SimSettings::default()
         };
         Self { settings, ..case }
@@ -310,7 +291,6 @@ impl Case {
         let settings = SimSettings {
             failover: false,
             overload: Some(Overload::draw(seed)),
-            queue_weight: 1,
             stores: pick(&mut stream(seed, "overloaded stores"), &[3, 3, 4, 5]),
             replicas: 3,
             members: 1,
@@ -375,33 +355,6 @@ impl Case {
             ..case.settings
         };
         Self { settings, ..case }
-    }
-
-    /// Parses the output of [`Case::to_text`].
-    ///
-    /// # Errors
-    /// If the text is not a valid case.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        serde_json::from_str(text).map_err(|error| error.to_string())
-    }
-
-    /// Serializes the case as JSON, to be saved as a regression case.
-    pub fn to_text(&self) -> String {
-        serde_json::to_string_pretty(self).expect("a case must serialize to JSON") + "\n"
-    }
-
-    /// Sets the description and records the enabled mutant, if any, in `bug_mutant`.
-    #[must_use]
-    pub fn with_story(mut self, story: &str) -> Self {
-        self.bug_mutant = self.mutant.or(self.bug_mutant);
-        story.clone_into(&mut self.story);
-        self
-    }
-
-    /// Returns a case with the same settings and another seed.
-    #[must_use]
-    pub fn with_seed(&self, seed: u64) -> Self {
-        Self { seed, ..self.clone() }
     }
 
     /// Enables a mutant and the settings that it needs.

@@ -10,7 +10,7 @@
 //! Each run starts a cluster, applies load and faults, and heals. The cluster must then make
 //! progress, replicas must be equal, groups must become quiescent, and the history must be
 //! linearizable. Some runs end with a scripted scenario and repeat these checks. Safety invariants
-//! (`checks`) are checked throughout.
+//! (`checks`) are checked throughout. A [`Script`] replaces the random faults with one race.
 //!
 //! [`MemoryEngine`]: quorate_engine::MemoryEngine
 
@@ -41,7 +41,7 @@ mod world;
 pub use case::Case;
 pub use checks::Transfers;
 pub use mutant::Mutant;
-pub use world::{DisasterOutcome, SeedOutcome};
+pub use world::{DisasterOutcome, Script, SeedOutcome};
 
 /// Runs one simulation.
 pub fn run(case: Case) -> SeedOutcome {

@@ -1,14 +1,12 @@
 //! The cases of the link sweep: every link, broken in every way, during every kind of change.
 
-use serde::{Deserialize, Serialize};
-
 /// Number of placement's voters.
 pub(crate) const MEMBERS: u64 = 3;
 /// Number of cases in which a store loses all its links during a merge.
 const LOST_STORE_CASES: usize = 9;
 
 /// A lasting network fault, and what the cluster is doing when it begins.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct LinkFault {
     pub(crate) change: Change,
     /// The fault affects the links between `near` and each of `far`.
@@ -18,7 +16,7 @@ pub(crate) struct LinkFault {
 }
 
 /// An administrative change. Reads, writes, transactions and a feed run beside each.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Change {
     Split,
     Merge,
@@ -31,7 +29,7 @@ pub(crate) enum Change {
 }
 
 /// One end of a link. Stores and members are numbered from 0.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Endpoint {
     Store(usize),
     Member(usize),
@@ -39,7 +37,7 @@ pub(crate) enum Endpoint {
 }
 
 /// The packets that are lost, as seen from the near end.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Loss {
     Outbound,
     Inbound,

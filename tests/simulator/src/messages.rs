@@ -233,6 +233,8 @@ pub(crate) enum PdRequest {
     ChangeSetting(&'static str, String),
     /// Adds, removes or moves a replica.
     Replica(wire::ChangeReplicaRequest),
+    /// Cancels the operator with this id.
+    CancelOperator(u64),
     /// Removes a store, or cancels its removal.
     RemoveStore(wire::RemoveStoreRequest),
     /// Joins placement, or checks that the process is still a member.

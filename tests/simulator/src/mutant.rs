@@ -174,6 +174,8 @@ mutants! {
     FollowerReplicasNotReported(ManualMoves) => "but is hosted on",
     /// Regions that placement does not know are not reported to it.
     UnknownRegionNotReported(Moves) => "but is hosted on" | "waiting for progress of each client",
+    /// Placement does not know the last configuration of a merged region.
+    MergedRegionForgotten => "but is hosted on",
     /// Snapshot chunks are checkpointed before they are durable.
     CheckpointBeforeChunkSync => "which was generated as" | "differs on",
     /// An interrupted snapshot transfer resumes from a newer engine snapshot.
@@ -194,8 +196,13 @@ mutants! {
     StaleEmptyReportTrusted => "was removed as empty",
     /// A store that is being removed never receives a leader transfer.
     LeavingStoreNeverLeads => "is incomplete",
+    /// A learner that goes stale is persisted as still replacing its voter, so it is neither
+    /// promoted nor removed.
+    StaleLearnerKeepsIntent => "is incomplete",
+    /// A voter whose replacement went on standby counts as replaced: no later order demotes it.
+    VoterReplacedOnlyOnce => "is incomplete",
     /// A leader that was demoted to learner does not transfer leadership.
-    DemotedLeaderKeepsLeading => "waiting for progress of each client",
+    DemotedLeaderKeepsLeading => "keeps leading as a learner" | "waiting for progress of each client",
     /// A starting placement member counts learners as voters.
     LearnersCountedAsVoters(PlacementGrowth) => "even placement voter count",
     /// Rollback records are not written (tikv #1649, #7364).
@@ -320,6 +327,8 @@ mutants! {
     RangeReadsAtFeedPosition(Etcd) => "its revision was outdated",
     /// An etcd transaction commits although a key has changed since its comparison.
     ComparisonsNotValidated(Etcd) => "an etcd call is not linearizable",
+    /// An etcd read that names no revision fails as compacted if GC passes its timestamp.
+    OvertakenReadCompacted => "reported as compacted",
     /// A resumed etcd watch starts at the current revision.
     WatchSkipsCatchUp(Etcd) => "a watch missed",
     /// A progress notification carries the current revision, although events are still on their way.

@@ -1,12 +1,10 @@
 //! The settings of a run that offers its stores more writes than their disks can take.
 
-use serde::{Deserialize, Serialize};
-
 use crate::event_queue::MS;
 use crate::random::{Span, pick, stream};
 
 /// The disks of all stores, and a burst of writes.
-#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct Overload {
     /// The bytes that a disk writes per second.
     pub(crate) bandwidth: u64,

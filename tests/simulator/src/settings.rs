@@ -1,9 +1,7 @@
 //! The settings of a run, randomized from its seed: cluster size, latencies and fault rates.
 //!
 //! Each setting is drawn from its own named random number stream, so adding one does not change the
-//! others. Each default reproduces the behaviour from before the setting existed, so that saved
-//! regression cases (`tests/simulator/pinned/`) still replay. Those files store the field names, so a renamed
-//! field must be renamed in them too.
+//! others.
 
 use bytes::Bytes;
 use quorate_consensus::options::RaftOptions;
@@ -12,20 +10,19 @@ use quorate_proto::{KeyRange, memcomparable};
 use quorate_store::core::SplitOptions;
 use rand::Rng;
 use rand::rngs::SmallRng;
-use serde::{Deserialize, Serialize};
 
 use super::client::api_v2;
 use super::event_queue::MS;
 use super::link_fault::LinkFault;
 use super::overload::Overload;
 use super::random::{Span, pick, stream};
+use super::world::Script;
 
 /// The oldest released `cluster_version`.
 const OLDEST_RELEASED_VERSION: u32 = 5;
 
 /// The settings of one run. Times are in nanoseconds.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct SimSettings {
     pub(crate) stores: u64,
     /// The initial number of placement members.
@@ -112,7 +109,6 @@ pub(crate) struct SimSettings {
     pub(crate) accounts: u64,
     /// The number of raw clients that are each the only writer of their keys. Only in runs without
     /// transactions.
-    #[serde(default)]
     pub(crate) single_writers: u64,
     /// The MVCC retention. If zero, it outlasts the run.
     pub(crate) retention_ms: u64,
@@ -162,14 +158,15 @@ pub(crate) struct SimSettings {
     pub(crate) link_fault: Option<LinkFault>,
     /// Limited disks, and a burst of writes that replaces the fault phase.
     pub(crate) overload: Option<Overload>,
-    /// How many times each byte counts in a store's write queue. Only pinned cases have zero, with
-    /// which writes bypass the queue.
+    /// How many times each byte counts in a store's write queue.
     pub(crate) queue_weight: usize,
+    /// A script that replaces all phases. Its processes have the shipped options, where other runs
+    /// shorten intervals and lower limits.
+    pub(crate) script: Option<&'static Script>,
 }
 
 /// Snapshot transfer settings and fault rates.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct SnapshotSettings {
     /// The target chunk size. A chunk ends with the first record that reaches it.
     pub(crate) chunk_bytes: usize,
@@ -210,8 +207,7 @@ impl Default for SnapshotSettings {
 }
 
 /// The relative weights of the nemesis's faults.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct FaultWeights {
     pub(crate) kill: u64,
     pub(crate) pause: u64,
@@ -440,6 +436,7 @@ impl SimSettings {
             link_fault: None,
             overload: None,
             queue_weight: 1,
+            script: None,
             tail_key_interval: pick(&mut rng_for("beyond"), &[0, 0, 2, 5]),
             api_v2: rng_for("API V2").random_bool(0.15),
             txn_clients,

@@ -2,8 +2,7 @@
 //!
 //! `QUORATE_SEEDS=1000` sets the number of seeds (default 150 for the main sweep, 30 for most
 //! others) and `QUORATE_FIRST=5000` the first one. A failing seed prints the command that replays
-//! it. To pin a seed (save it as a regression test), replay it with `QUORATE_PIN=name
-//! QUORATE_STORY='What the bug was.'`.
+//! it. Regression tests are scripts (`sim/scripts.rs`).
 //!
 //! An unoptimised build ignores the long tests. `docs/simulator.md` describes the simulator.
 //!
@@ -14,15 +13,17 @@
 
 #[path = "sim/founding.rs"]
 mod founding;
+#[path = "sim/scripts.rs"]
+mod scripts;
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Once;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use quorate_simulator::{Case, Mutant, SeedOutcome, run};
+use quorate_simulator::{Case, Mutant, Script, SeedOutcome, run};
 
 /// The same allocator as the server's. A run spends much of its time on small allocations.
 #[global_allocator]
@@ -446,36 +447,6 @@ fn seeds_violate_no_invariant() {
     assert!(rare.is_empty(), "{rare:?} occurred too rarely for meaningful coverage");
 }
 
-/// Loads the pinned cases, each of which once found a bug.
-fn pinned() -> Vec<(PathBuf, Case)> {
-    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("pinned");
-    let mut paths: Vec<PathBuf> =
-        std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
-    paths.sort();
-    paths.into_iter().map(|path| (path.clone(), read(&path))).collect()
-}
-
-fn read(path: &Path) -> Case {
-    let text = std::fs::read_to_string(path).unwrap();
-    Case::parse(&text)
-        .unwrap_or_else(|error| panic!("{} is not a valid case: {error}", path.display()))
-}
-
-#[test]
-#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
-fn pinned_cases_pass() {
-    let failures = parallel_map(&pinned(), |(path, case)| {
-        run_case(case.clone()).err().map(|message| {
-            let (name, story) = (path.display(), &case.story);
-            format!(
-                "{story}\nRegression: {message}\nreplay it with:\n  QUORATE_CASE={name} {REPLAY}\n"
-            )
-        })
-    });
-    let failures: Vec<String> = failures.into_iter().flatten().collect();
-    assert!(failures.is_empty(), "\n{}", failures.join("\n"));
-}
-
 /// Returns whether `violation` is one of those that must catch `mutant`.
 fn is_caught_by(mutant: Mutant, violation: &str) -> bool {
     mutant.violations().iter().any(|expected| violation.contains(expected))
@@ -515,31 +486,6 @@ fn find_detecting_seed(
     Err(format!("{mutant:?} causes none of {expected:?} in {limit} seeds{}", others.concat()))
 }
 
-/// Number of following seeds to try with a pinned case's settings. Code changes shift a seed's
-/// events, so its bug may now show in another seed.
-const NEARBY_SEEDS: u64 = 400;
-
-/// Checks that each pinned case still detects its mutant. `QUORATE_REWRITE=1` saves the detecting
-/// seed in the case file.
-#[test]
-#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
-fn pinned_cases_show_their_bugs() {
-    let not_reproduced = parallel_map(&pinned(), |(path, case)| {
-        let mutant = case.bug_mutant.filter(|mutant| is_selected(*mutant))?;
-        let nearby = (case.seed..).map(|seed| case.with_seed(seed));
-        let found = find_detecting_seed(mutant, nearby, NEARBY_SEEDS);
-        if let Ok(seed) = found
-            && rewrites()
-            && seed != case.seed
-        {
-            std::fs::write(path, case.with_seed(seed).to_text()).unwrap();
-        }
-        found.err().map(|why| format!("{}: {why}", path.display()))
-    });
-    let not_reproduced: Vec<String> = not_reproduced.into_iter().flatten().collect();
-    assert!(not_reproduced.is_empty(), "\n{}", not_reproduced.join("\n"));
-}
-
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn a_seed_replays_exactly() {
@@ -547,21 +493,15 @@ fn a_seed_replays_exactly() {
         let (first, second) = (run(Case::from_seed(seed)), run(Case::from_seed(seed)));
         assert!(first.lines > 1_000, "seed {seed} did nothing");
         assert_eq!(first.hash, second.hash, "seed {seed} is not deterministic");
-        let written = Case::parse(&Case::from_seed(seed).to_text()).unwrap();
-        assert_eq!(first.hash, run(written).hash, "seed {seed} differs after serialization");
     }
     assert_ne!(run(Case::from_seed(3)).hash, run(Case::from_seed(5)).hash);
 }
 
-/// Prints every event of the seed in `QUORATE_SEED` or the case file in `QUORATE_CASE`, with the
-/// mutant in `QUORATE_MUTANT` if it is set.
+/// Prints every event of the seed in `QUORATE_SEED`, with the mutant in `QUORATE_MUTANT` if it is
+/// set.
 #[test]
 fn replay() {
-    let case = match (from_environment("QUORATE_SEED"), std::env::var("QUORATE_CASE")) {
-        (Some(seed), _) => Case::from_seed(seed),
-        (None, Ok(path)) => read(Path::new(&path)),
-        (None, Err(_)) => return,
-    };
+    let Some(case) = from_environment("QUORATE_SEED").map(Case::from_seed) else { return };
     let case = match std::env::var("QUORATE_MUTANT") {
         Ok(name) => {
             let mutant = Mutant::ALL.into_iter().find(|mutant| format!("{mutant:?}") == name);
@@ -571,17 +511,13 @@ fn replay() {
         }
         Err(_) => case,
     };
-    if let (Ok(name), Ok(story)) = (std::env::var("QUORATE_PIN"), std::env::var("QUORATE_STORY")) {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("pinned/{name}.json"));
-        std::fs::write(path, case.clone().with_story(&story).to_text()).unwrap();
-    }
     let outcome = run_case(case.printed());
     println!("{outcome:#?}");
     outcome.unwrap();
 }
 
-/// Mutants that may need more seeds than a test can run. Each has a pinned case.
-const RARELY_DETECTED: [Mutant; 8] = [
+/// Mutants that may need more seeds than a test can run. Each has a script.
+const RARELY_DETECTED: [Mutant; 12] = [
     // These need runs in which many stores are removed or many leaders crash.
     Mutant::RemovalIgnoresUnknownRegions,
     Mutant::ReplicaRemovalNotAwaited,
@@ -594,6 +530,12 @@ const RARELY_DETECTED: [Mutant; 8] = [
     Mutant::LaggingMemberTrusted,
     // Masked by any later write to the region, which wakes the reads that the bug left waiting.
     Mutant::ReadersNotWoken,
+    // These need a learner that stalls or never gets its data, and a later fault.
+    Mutant::StaleLearnerKeepsIntent,
+    Mutant::VoterReplacedOnlyOnce,
+    Mutant::MergedRegionForgotten,
+    // Needs a read that is delayed for longer than the retention.
+    Mutant::OvertakenReadCompacted,
 ];
 
 /// Checks that each mutant causes the violation that it names. The seed saved in
@@ -602,11 +544,9 @@ const RARELY_DETECTED: [Mutant; 8] = [
 #[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn mutants_are_noticed() {
     const MAX_SEEDS: u64 = 250;
-    let pinned_mutants: Vec<_> =
-        pinned().into_iter().filter_map(|(_, case)| case.bug_mutant).collect();
-    let unpinned: Vec<_> =
-        RARELY_DETECTED.iter().filter(|rare| !pinned_mutants.contains(rare)).collect();
-    assert!(unpinned.is_empty(), "no pinned case shows {unpinned:?}");
+    for rare in RARELY_DETECTED {
+        assert!(Script::ALL.iter().any(|script| script.mutant == rare), "{rare:?} has no script");
+    }
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("mutant_seeds.json");
     let mut seeds: BTreeMap<Mutant, u64> =
         serde_json::from_str(&std::fs::read_to_string(&path).unwrap()).unwrap();
@@ -635,14 +575,13 @@ fn mutants_are_noticed() {
 #[ignore = "the mutation score takes many minutes"]
 fn mutation_score() {
     let count = from_environment("QUORATE_SEEDS").unwrap_or(100);
-    let template = std::env::var("QUORATE_CASE").ok().map(|path| read(Path::new(&path)));
     println!("| Bug | noticed | of seeds | first | violation |\n|---|---|---|---|---|");
     for mutant in Mutant::ALL.into_iter().filter(|mutant| is_selected(*mutant)) {
         let seeds: Vec<u64> = (0..count).collect();
         let violations = parallel_map(&seeds, |seed| {
-            let case =
-                template.as_ref().map_or_else(|| Case::from_seed(*seed), |it| it.with_seed(*seed));
-            run_case(case.with_mutant(mutant)).err().filter(|found| is_caught_by(mutant, found))
+            run_case(Case::from_seed(*seed).with_mutant(mutant))
+                .err()
+                .filter(|found| is_caught_by(mutant, found))
         });
         let noticed = violations.iter().flatten().count();
         let first = violations.iter().position(Option::is_some);

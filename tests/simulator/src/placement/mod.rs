@@ -29,7 +29,7 @@ use quorate_placement::core::replicated::settings::{
 };
 use quorate_placement::core::replicated::state::ClusterState;
 use quorate_placement::core::scheduling::checker::Checker;
-use quorate_proto::{LogIndex, NodeId, Role, StoreId};
+use quorate_proto::{LogIndex, NodeId, PeerId, Role, StoreId};
 use quorate_wire::placement as wire;
 
 use self::requests::PendingCall;
@@ -65,6 +65,8 @@ pub(crate) struct MemberRole {
     deferred_group: Option<Box<NewGroup>>,
     /// Stores that have ever reported being empty. Used by a mutant that removes stores too early.
     ever_reported_empty: BTreeSet<StoreId>,
+    /// The voters that a mutant does not replace again.
+    replaced_voters: BTreeSet<PeerId>,
 }
 
 enum PlacementWaiter {
@@ -186,7 +188,7 @@ impl MemberRole {
         for effect in effects {
             match effect {
                 DriverEffect::Propose(number, command) => {
-                    let command = mutants::mutate_proposal(command, host.cx);
+                    let command = self.mutate_proposal(command, host.cx);
                     self.observe_proposal(command.clone(), host);
                     self.propose(command, PlacementWaiter::Own(number), host);
                 }
@@ -275,9 +277,10 @@ impl MemberRole {
         host.schedule_job(after, number);
     }
 
-    fn respond(&self, to: NodeId, call: u64, pd_reply: PdReply, host: &mut Host<'_>) {
-        if let PdReply::Orders(wire::StoreOrders { orders, .. }) = &pd_reply {
-            for wire::Order { reason, step, .. } in orders {
+    fn respond(&self, to: NodeId, call: u64, mut pd_reply: PdReply, host: &mut Host<'_>) {
+        if let PdReply::Orders(orders) = &mut pd_reply {
+            self.mutate_orders(orders);
+            for wire::Order { reason, step, .. } in &orders.orders {
                 host.cx.note(format_args!("placement orders {to}: {step:?}: {reason}"));
             }
         }

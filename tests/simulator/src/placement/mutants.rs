@@ -5,8 +5,11 @@ use bytes::Bytes;
 use quorate_placement::core::changes::lifecycle::{MemberIntent, MemberState};
 use quorate_placement::core::cluster::stores::{PersistedStoreState, StoreInfo};
 use quorate_placement::core::driver::PlacementRefusal;
-use quorate_placement::core::replicated::command::Command;
-use quorate_proto::StoreId;
+use quorate_placement::core::replicated::command::{Command, Plan};
+use quorate_proto::{PeerId, RegionId, StoreId};
+use quorate_wire::placement::StoreOrders;
+use quorate_wire::placement::change_peers_step::Change;
+use quorate_wire::placement::order::Step;
 
 use super::{MemberRole, PlacementWaiter};
 use crate::cx::SimContext;
@@ -14,21 +17,59 @@ use crate::messages::PdRequest;
 use crate::mutant::Mutant;
 use crate::process::role::Host;
 
-/// Empties the leader's `SaveRegions` proposals for the mutants that do not persist routes.
-pub(super) fn mutate_proposal(command: Bytes, cx: &SimContext) -> Bytes {
-    let is_mutated = cx.has_mutant(Mutant::RemovalIgnoresUnknownRegions)
-        || cx.has_mutant(Mutant::ReplicaRemovalNotAwaited);
-    if is_mutated && let Ok(Command::SaveRegions(_)) = Command::decode(&mut command.clone()) {
-        return Command::SaveRegions(Vec::new()).encode();
-    }
-    command
-}
-
 fn is_leaving(store: &StoreInfo) -> bool {
     matches!(store.persisted_state, PersistedStoreState::Leaving { .. })
 }
 
 impl MemberRole {
+    /// Mutates a proposal of the leader.
+    pub(super) fn mutate_proposal(&mut self, command: Bytes, cx: &SimContext) -> Bytes {
+        let drops_routes = cx.has_mutant(Mutant::RemovalIgnoresUnknownRegions)
+            || cx.has_mutant(Mutant::ReplicaRemovalNotAwaited);
+        let alters_plans = cx.has_mutant(Mutant::StaleLearnerKeepsIntent)
+            || cx.has_mutant(Mutant::VoterReplacedOnlyOnce);
+        if !drops_routes && !alters_plans {
+            return command;
+        }
+        match Command::decode(&mut command.clone()) {
+            Ok(Command::SaveRegions(_)) if drops_routes => {
+                Command::SaveRegions(Vec::new()).encode()
+            }
+            Ok(Command::SavePlan(plan)) if alters_plans => {
+                Command::SavePlan(self.mutate_plan(plan, cx)).encode()
+            }
+            Ok(_) | Err(_) => command,
+        }
+    }
+
+    /// Applies the mutants of a learner that goes stale while it is to replace a voter.
+    fn mutate_plan(&mut self, mut plan: Plan, cx: &SimContext) -> Plan {
+        for (region, records) in &mut plan.lifecycles {
+            for record in records.iter_mut().filter(|record| record.stale) {
+                let mut saved = self.state.lifecycles().get(region).into_iter().flatten();
+                let intent = saved.find(|saved| saved.node == record.node).map(|it| it.intent);
+                let Some(intent @ MemberIntent::Vote { replacing: Some(voter) }) = intent else {
+                    continue;
+                };
+                if cx.has_mutant(Mutant::StaleLearnerKeepsIntent) {
+                    record.intent = intent;
+                } else if let Some(info) = self.state.saved_regions().get(*region) {
+                    self.replaced_voters.extend(info.region.peer_on(voter.into()).map(|it| it.id));
+                }
+            }
+        }
+        plan
+    }
+
+    /// Drops orders to demote a voter that [`Mutant::VoterReplacedOnlyOnce`] counts as replaced.
+    pub(super) fn mutate_orders(&self, orders: &mut StoreOrders) {
+        orders.orders.retain(|order| {
+            let Some(Step::ChangePeers(step)) = &order.step else { return true };
+            let Some(Change::EnterJoint(joint)) = &step.change else { return true };
+            !joint.demote.iter().any(|peer| self.replaced_voters.contains(&PeerId(*peer)))
+        });
+    }
+
     /// Mutates an incoming store report.
     pub(super) fn mutate_report(&mut self, request: &mut PdRequest, cx: &SimContext) {
         let PdRequest::Report(report, _) = request else { return };
@@ -36,6 +77,13 @@ impl MemberRole {
         if cx.has_mutant(Mutant::LeavingStoreNeverLeads) {
             report.stopping |=
                 self.state.stores().get(&store).is_some_and(|store| is_leaving(store));
+        }
+        if cx.has_mutant(Mutant::MergedRegionForgotten)
+            && let Some(leader) = self.driver.leader_state()
+        {
+            report
+                .hosted
+                .retain(|replica| leader.tree().get(RegionId(replica.region_id)).is_some());
         }
         if cx.has_mutant(Mutant::StaleEmptyReportTrusted) && report.region_count == 0 {
             self.ever_reported_empty.insert(store);

@@ -174,6 +174,9 @@ impl PendingCall {
                 })
             }
             PdRequest::Replica(request) => change_call(request, now),
+            PdRequest::CancelOperator(operator_id) => {
+                change_call(wire::CancelOperatorRequest { operator_id }, now)
+            }
             PdRequest::RemoveStore(request) => change_call(request, now),
             PdRequest::JoinMember(request) => {
                 let data_id = request.data_id;

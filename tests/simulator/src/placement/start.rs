@@ -61,7 +61,8 @@ impl MemberRole {
             initial_stores: cx.settings.stores as u32,
             replicas: cx.settings.replicas,
             version: cx.settings.first_version(),
-            save_interval: Duration::from_secs(1),
+            // Scripts have the default of `save_interval_ms`.
+            save_interval: Duration::from_secs(if cx.settings.script.is_some() { 2 } else { 1 }),
         };
         let local = LocalMember {
             own_store: None,
@@ -113,6 +114,7 @@ impl MemberRole {
             wall_offset: WALL_MS + cx.random_in(StreamId::Services(id), (0, 10_000)),
             deferred_group: deferred,
             ever_reported_empty: BTreeSet::new(),
+            replaced_voters: BTreeSet::new(),
         };
         Ok((role, groups))
     }

@@ -146,7 +146,8 @@ impl Process {
             SimRole::Store(_) => STORE_HANG_TIMEOUT,
             SimRole::Member(_) => PLACEMENT_HANG_TIMEOUT,
         };
-        let backlog_bytes = cx.settings.overload.map_or(BACKLOG_BYTES, |_| MAILBOX_BYTES);
+        let has_shipped_limit = cx.settings.overload.is_some() || cx.settings.script.is_some();
+        let backlog_bytes = if has_shipped_limit { MAILBOX_BYTES } else { BACKLOG_BYTES };
         let limits = DiskLimits { hang_timeout, backlog_bytes };
         let (mut threads, disk_load) = (Vec::new(), Arc::default());
         for _ in 0..cx.settings.workers {

@@ -51,9 +51,19 @@ pub(super) enum RequestPurpose {
     Deadlock(u64),
 }
 
-/// Returns agent options with shorter intervals than in production.
+/// Returns the agent's options. Unless a script runs, intervals are shorter than in production.
 pub(super) fn options(cx: &SimContext) -> AgentOptions {
-    let never_checks = cx.has_mutant(Mutant::LeaderlessReplicaNeverChecked);
+    let mut options = match cx.settings.script {
+        Some(_) => AgentOptions::default(),
+        None => shortened_options(cx),
+    };
+    if cx.has_mutant(Mutant::LeaderlessReplicaNeverChecked) {
+        options.leader_silence = Duration::MAX;
+    }
+    options
+}
+
+fn shortened_options(cx: &SimContext) -> AgentOptions {
     AgentOptions {
         report_interval: Duration::from_millis(200),
         reconnect_backoff: Backoff::new(Duration::from_millis(50), Duration::from_millis(200)),
@@ -61,7 +71,7 @@ pub(super) fn options(cx: &SimContext) -> AgentOptions {
         split_interval: Duration::from_millis(150),
         split_pause: Duration::from_millis(500),
         collect_interval: Duration::from_millis(200),
-        leader_silence: if never_checks { Duration::MAX } else { Duration::from_secs(2) },
+        leader_silence: Duration::from_secs(2),
         ..AgentOptions::default()
     }
 }

@@ -198,6 +198,16 @@ impl StoreRole {
             || self.may_wait(read.caller, read.read.region(), host)
     }
 
+    /// Returns whether a scheduled step reads the engine for a read that was admitted.
+    pub(crate) fn is_engine_read(&self, job: u64) -> bool {
+        matches!(self.jobs.get(&job), Some(ServingJob::Execute(..)))
+    }
+
+    /// Returns whether a read waits for Raft or for placement.
+    pub(crate) fn has_waiting_read(&self) -> bool {
+        self.waiting.values().any(|waiter| matches!(waiter, TokenWaiter::Read(_)))
+    }
+
     /// Runs a scheduled step.
     pub(crate) fn run_job(&mut self, job: u64, host: &mut Host<'_>) {
         let Some(job) = self.jobs.remove(&job) else { return };

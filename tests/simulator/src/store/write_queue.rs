@@ -31,13 +31,12 @@ pub(super) struct StartedWrite {
 impl StoreRole {
     /// Starts a write, or makes it wait for its turn.
     pub(super) fn queue_write(&mut self, write: PendingWrite, host: &mut Host<'_>) {
-        let weight = host.cx.settings.queue_weight;
-        let has_queue = weight > 0 && !host.cx.has_mutant(Mutant::WritesNotQueued);
+        let has_queue = !host.cx.has_mutant(Mutant::WritesNotQueued);
         let Some(mut info) = write.op.write_info().filter(|_| has_queue) else {
             self.start_write(write, host);
             return;
         };
-        info.bytes *= weight;
+        info.bytes *= host.cx.settings.queue_weight;
         if let Some(ticket) = self.write_queue.try_start(&info, host.now) {
             return self.start_with_ticket(write, ticket, host);
         }

@@ -33,6 +33,11 @@ impl World {
             (true, false) => 60_000 * MS,
             (false, false) => 20_000 * MS,
         };
+        self.converge_within(timeout);
+    }
+
+    /// Like [`World::converge`], with a given timeout for the replicas to become equal.
+    pub(super) fn converge_within(&mut self, timeout: u64) {
         // The check is too expensive to run after every event.
         let last_check = Cell::new(0);
         let has_converged = |world: &World| {

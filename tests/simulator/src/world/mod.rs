@@ -11,6 +11,7 @@ mod elections;
 mod end_state;
 mod failover;
 mod faults;
+mod gates;
 mod ingestion;
 mod leases;
 mod merger;
@@ -26,6 +27,7 @@ mod placement_rules;
 mod restored_copies;
 mod scale_out;
 mod scenarios;
+mod scripts;
 mod slow_disks;
 mod store_removal;
 mod targeted_faults;
@@ -39,8 +41,10 @@ use quorate_proto::{KeyRange, NodeId, StoreId};
 pub(crate) use self::consistency::SimConsistency;
 pub use self::disaster::DisasterOutcome;
 pub(crate) use self::faults::Fault;
+use self::gates::Gates;
 use self::merger::PlannedMerge;
 pub use self::outcome::SeedOutcome;
+pub use self::scripts::Script;
 use super::case::Case;
 use super::client::{ClientHistory, SimClient};
 use super::clock::SimClock;
@@ -91,6 +95,7 @@ pub(crate) struct World {
     lossy_ranges: Vec<(KeyRange, u64)>,
     /// The longest time for which a killed store or a broken link delayed an operation.
     longest_failover: u64,
+    gates: Gates,
 }
 
 impl World {
@@ -134,6 +139,7 @@ impl World {
             recovered: DisasterOutcome::default(),
             lossy_ranges: Vec::new(),
             longest_failover: 0,
+            gates: Gates::default(),
         };
         for node in nodes {
             world.add(node, 500 * MS);
@@ -166,6 +172,7 @@ impl World {
 
     fn step(&mut self) {
         let Some(event) = self.cx.events.pop() else { return };
+        let Some(event) = self.pass_gates(event) else { return };
         self.events += 1;
         if self.events > MAX_EVENTS {
             self.cx.checks.fail(|| "livelock: too many events".to_owned());

@@ -26,6 +26,9 @@ impl World {
                 Body::PdResponse { reply: PdReply::MemberJoined { member, data_id }, .. } => {
                     self.member_has_joined(member, data_id);
                 }
+                Body::PdResponse { reply: PdReply::Refused(refusal), .. } => {
+                    self.cx.note(format_args!("{from} refuses a request: {refusal}"));
+                }
                 Body::PdResponse { .. }
                 | Body::Frame(_)
                 | Body::Beat(_)

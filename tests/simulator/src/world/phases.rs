@@ -13,6 +13,9 @@ const MIN_OPERATIONS: u64 = 10;
 
 impl World {
     pub(super) fn run_phases(&mut self) {
+        if let Some(script) = self.cx.settings.script {
+            return self.run_script(script);
+        }
         self.start_clients(1_000 * MS);
         for ts_client in &mut self.timestamp_clients {
             ts_client.send_request(&mut self.cx);

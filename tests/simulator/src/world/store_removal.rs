@@ -176,7 +176,7 @@ impl World {
     }
 
     /// Describes the replicas that block a store's removal, as the store and placement see them.
-    fn removal_blockers(&self, store: StoreId) -> String {
+    pub(super) fn removal_blockers(&self, store: StoreId) -> String {
         let hosted = self.store(store.into()).into_iter().flat_map(|role| role.directory.hosted());
         let hosted: Vec<RegionId> = hosted.map(|local| local.id()).collect();
         let listed =

@@ -3,6 +3,7 @@
 mod mutants;
 mod process;
 mod requests;
+mod scripted;
 
 use std::collections::BTreeSet;
 use std::pin::pin;

@@ -37,6 +37,12 @@ pub(super) async fn call(
                 return Ok(reply);
             }
         }
+        (Some(Mutant::OvertakenReadCompacted), _) => {
+            return requests::call(gateway, request).await.map_err(|failure| match failure {
+                Failure::Refused(why) if why.contains("GC has passed") => Failure::Compacted,
+                failure => failure,
+            });
+        }
         _ => {}
     }
     requests::call(gateway, request).await
