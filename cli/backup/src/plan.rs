@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use quorate_proto::limits::{MAX_KEY_BYTES, SENTINEL_START};
-use quorate_proto::memcomparable;
+use quorate_wire::keys::KeyKind;
 
 use crate::manifest::{ChunkEntry, DataKind};
 
@@ -33,11 +33,11 @@ pub(crate) fn split_keys(spans: &[&[ChunkEntry]], prefix: &[u8]) -> Vec<Bytes> {
         let chunk = &pair[1][0];
         let key = [prefix, &chunk.first_key].concat();
         let split_key = match chunk.kind {
-            DataKind::Transactional => memcomparable::encode(&key),
-            DataKind::Raw => key,
+            DataKind::Transactional => KeyKind::Transactional.bound(&key),
+            DataKind::Raw => KeyKind::Raw.bound(&key),
         };
-        if (1..=MAX_KEY_BYTES).contains(&split_key.len()) && split_key.as_slice() < SENTINEL_START {
-            boundaries.push(Bytes::from(split_key));
+        if (1..=MAX_KEY_BYTES).contains(&split_key.len()) && split_key[..] < *SENTINEL_START {
+            boundaries.push(split_key);
         }
     }
     boundaries.sort();

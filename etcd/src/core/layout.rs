@@ -21,9 +21,10 @@
 use bytes::{Buf, Bytes};
 use quorate_client::Timestamp;
 use quorate_proto::KeyRange;
+use quorate_wire::keys::{ETCD_PREFIX, KeyKind};
 
 /// The prefix of all stored keys.
-pub const PREFIX: &[u8] = b"__etcd/";
+pub const PREFIX: &[u8] = ETCD_PREFIX;
 /// The version of the values.
 pub const FORMAT: u8 = 1;
 /// Maximum length of a client's key. It leaves room for the prefixes within the stores' limit.
@@ -124,7 +125,7 @@ pub fn all() -> KeyRange {
 /// Returns the stored form of a client's key. A key that is too long to exist is shortened to one
 /// that is still too long, which keeps its order among the existing keys.
 pub fn data_key(key: &[u8]) -> Bytes {
-    stored(DATA, &key[..key.len().min(MAX_KEY_BYTES + 1)])
+    KeyKind::Etcd.stored(&key[..key.len().min(MAX_KEY_BYTES + 1)])
 }
 
 /// Returns the stored form of a range of client keys.

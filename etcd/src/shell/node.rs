@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_server::metrics::{Counter, Gauge, LatencyHistogram};
+use quorate_wire::keys::KeyKind;
 use quorate_wire::placement::ListRegionsRequest;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -224,7 +225,8 @@ impl Backend {
 
     /// Adds up the approximate sizes of the regions that hold the data.
     async fn measure(&self) -> Result<()> {
-        let (placement, range) = (self.gateway.context.client.placement(), layout::all());
+        let placement = self.gateway.context.client.placement();
+        let range = KeyKind::Transactional.range(&layout::all());
         let (start_key, end_key, mut size) = (range.start, range.end, 0);
         let mut request =
             ListRegionsRequest { start_key, end_key, limit: u32::MAX, ..Default::default() };

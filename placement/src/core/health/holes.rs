@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::KeyRange;
+use quorate_wire::keys::show_range;
 use quorate_wire::placement::Condition;
 
 use crate::core::cluster::stores::SUSPECT_AFTER;
@@ -54,7 +55,7 @@ impl Holes {
     pub fn condition(&self) -> Option<Condition> {
         let mut reportable = self.open.iter().filter(|(_, age)| *age >= REPORT_HOLE_AFTER);
         let listed_ranges: Vec<String> =
-            reportable.by_ref().take(MAX_LISTED).map(|(keys, _)| keys.to_string()).collect();
+            reportable.by_ref().take(MAX_LISTED).map(|(keys, _)| show_range(keys)).collect();
         if listed_ranges.is_empty() {
             return None;
         }

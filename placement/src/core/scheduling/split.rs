@@ -3,9 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
+use quorate_proto::RegionId;
 use quorate_proto::limits::{OutOfBounds, check_key};
 use quorate_proto::text::plural;
-use quorate_proto::{RegionId, key};
+use quorate_wire::keys::show;
 use thiserror::Error;
 
 use crate::core::changes::operators::{BY_REQUEST, OperatorCandidate, OperatorGoal};
@@ -65,8 +66,7 @@ pub fn plan(
 ) -> Result<Vec<OperatorCandidate>, SplitRefusal> {
     let mut splits: BTreeMap<RegionId, (&RegionStatus, Vec<Bytes>)> = BTreeMap::new();
     for split_key in keys {
-        let info =
-            tree.find(split_key).ok_or_else(|| SplitRefusal::NoRegion(key::display(split_key)))?;
+        let info = tree.find(split_key).ok_or_else(|| SplitRefusal::NoRegion(show(split_key)))?;
         if info.region.range.start == *split_key {
             continue;
         }

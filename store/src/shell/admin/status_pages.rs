@@ -12,6 +12,7 @@ use quorate_proto::text::plural;
 use quorate_server::build_info;
 use quorate_server::metrics::Exposition;
 use quorate_server::status::StatusPages;
+use quorate_wire::keys::TypedKey;
 use serde_json::{Value, json};
 
 use super::readiness::Readiness;
@@ -191,6 +192,8 @@ fn region(local: &LocalRegion) -> Value {
     if let Some(region) = state.region() {
         description["start"] = json!(key::display(&region.range.start));
         description["end"] = json!(key::display(&region.range.end));
+        description["decoded_start"] = decoded(&region.range.start);
+        description["decoded_end"] = decoded(&region.range.end);
         description["conf_ver"] = json!(region.epoch.conf_ver);
         description["version"] = json!(region.epoch.version);
         let peers = region.peers.iter().map(|peer| {
@@ -202,6 +205,14 @@ fn region(local: &LocalRegion) -> Value {
         description["merging_into"] = json!(merging.target.0);
     }
     description
+}
+
+/// Describes a region's bound as `quorate region list` does, with a keyspace by its id.
+fn decoded(bound: &[u8]) -> Value {
+    let TypedKey { kind, key } = TypedKey::from_bound(bound);
+    let keyspace = kind.keyspace().map(|id| id.to_string());
+    let typed = json!({ "kind": kind.keyword(), "keyspace": keyspace, "key": key::display(&key) });
+    if bound.is_empty() { Value::Null } else { typed }
 }
 
 fn write_running(page: &mut Exposition, running: &RunningComponents) {

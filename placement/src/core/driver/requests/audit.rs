@@ -1,8 +1,8 @@
 //! Audit events, which record who requested which administrative action.
 
 use quorate_proto::access::RoleGrant;
-use quorate_proto::key;
 use quorate_wire::access::{RoleBinding, RoleChange};
+use quorate_wire::keys;
 use quorate_wire::placement as wire;
 
 use super::RequestResult;
@@ -88,8 +88,8 @@ admin_actions! {
     };
     wire::SplitRegionRequest, req => match req.keys.as_slice() {
         [] => format!("split r{}", req.region_id),
-        [only_key] => format!("split at {}", key::display(only_key)),
-        [first, ..] => format!("split at {} keys from {}", req.keys.len(), key::display(first)),
+        [only_key] => format!("split at {}", keys::show(only_key)),
+        [first, ..] => format!("split at {} keys from {}", req.keys.len(), keys::show(first)),
     };
     wire::TransferLeaderRequest, req => {
         format!("transfer the leader of r{}{}", req.region_id, label_with_id(" to s", req.to_store))

@@ -2,6 +2,7 @@
 //! recording events.
 
 use quorate_proto::StoreId;
+use quorate_wire::keys::show_range;
 use quorate_wire::phrase;
 use quorate_wire::reason;
 use quorate_wire::recovery as wire;
@@ -119,7 +120,8 @@ impl LeaderRequest for wire::AnnounceRequest {
         if !is_recorded && ctx.side_effect_id.replace(0).is_none() {
             let at_ms = ctx.leader.time_ms(ctx.at.now);
             for range in self.ranges.iter().take(MAX_RANGE_EVENTS) {
-                let (id, keys, store) = (range.region_id(), range.keys(), range.store());
+                let (id, keys, store) =
+                    (range.region_id(), show_range(&range.keys()), range.store());
                 let contents = range.survivor.as_ref().map_or("empty".to_owned(), |from| {
                     format!("with the data of {} up to entry {}", from.region_id(), from.last_index)
                 });

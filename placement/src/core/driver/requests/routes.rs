@@ -294,7 +294,7 @@ impl LeaderRequest for Lookup<pdpb::BatchScanRegionsRequest> {
         }
         let mut error_header = ctx.check_region_request(request.header.as_ref());
         if let (true, Some(key)) = (request.contain_all_key_range && error_header.is_none(), hole) {
-            let key = quorate_proto::key::display(&key);
+            let key = quorate_wire::keys::show(&key);
             let message = format!("no known region holds the key {key}; try again");
             error_header = Some(error(ctx.state, pdpb::ErrorType::RegionNotFound, message));
         }

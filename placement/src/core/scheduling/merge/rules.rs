@@ -6,7 +6,8 @@
 
 use std::collections::BTreeSet;
 
-use quorate_proto::{KeyRange, Role, StoreId, key};
+use quorate_proto::{KeyRange, Role, StoreId};
+use quorate_wire::keys;
 
 use crate::core::changes::operators::MergeError;
 use crate::core::cluster::stores::StoreState;
@@ -56,7 +57,7 @@ pub fn check(
     check_pair(source, target)?;
     let both = union(source, target);
     if let Some(at) = view.policy.rules.split_keys(&both).first() {
-        let at = key::display(at);
+        let at = keys::show(at);
         let (source_region, target) = (source.region.id, target.region.id);
         return Err(MergeError::OtherRules { source_region, target, at });
     }
