@@ -63,6 +63,7 @@ const EXAMPLES: &[&str] = &[
     "region explain r7",
     "region show --key hello",
     "region split user/m",
+    "region split --txn customer/2 customer/4",
     "region merge r7 --into r8",
     "region check all",
     "region export r7 --from db2",

@@ -7,9 +7,9 @@ use std::time::Duration;
 use crate::browser::Browser;
 use bytes::Bytes;
 use quorate_client::Transaction;
-use quorate_proto::key;
 use quorate_proto::limits::MAX_KEY_BYTES;
 use quorate_proto::wire::placement::SplitRegionRequest;
+use quorate_proto::{key, memcomparable};
 use quorate_test_support::{
     BackgroundCommand, Cluster, ClusterShape, TestProcess, eventually, isolated, program, until,
 };
@@ -122,6 +122,8 @@ async fn is_read_only_and_rejects_invalid_input(browser: &Browser) {
         ("'api/heat?period=ever'", "`24h`"),
         ("'api/regions?order=luck'", "400 unknown order: use key"),
         ("'api/regions?key=' + 'k'.repeat(9000)", "400 a key of 9000 bytes"),
+        ("'api/regions?key=k&kind=sql'", "400 unknown kind"),
+        ("'api/regions?key=k&keyspace=shp'", "400 there is no keyspace"),
         ("'api/charts?store=r1'", "400 a store is written as"),
         ("'api/locks?prefix=' + 'k'.repeat(9000)", "400 a key of 9000 bytes"),
         ("'api/regions/s1'", "400 a region is written as"),
@@ -160,6 +162,28 @@ async fn keys_are_searchable_and_never_parsed_as_markup(browser: &Browser, clust
     await_refresh(browser).await;
     let selection_and_input = browser.evaluate("[String(getSelection()), $('#key').value]").await;
     assert_eq!(selection_and_input, json!([MARKUP, r"a\q"]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs a browser: scripts/test.sh --ci"]
+async fn transactional_keys_are_found_and_decoded() {
+    let (cluster, browser) =
+        (&Cluster::start(ClusterShape::small()).await, &Browser::start().await);
+    browser.open(&format!("http://{}", cluster.placements[0].status_address)).await;
+    browser.wait_for_text("#health", "Healthy").await;
+    cluster.quorate(&["region", "split", "--txn", "customer/2"]).with_code(0);
+    let holder = region_of(cluster, memcomparable::encode(b"customer/3")).await;
+    go_to(browser, "regions").await;
+    browser.wait_for_text("#region-list", "txn customer/2").await;
+    browser
+        .evaluate("$('#kind').value = 'txn', $('#key').value = 'customer/3', $('#key').focus()")
+        .await;
+    browser.press(ENTER).await;
+    browser.wait_for_text("#region h2", &holder).await;
+    browser.wait_for_text("#region", "txn customer/2").await;
+    go_to(browser, "heat").await;
+    browser.wait_for_text("#heat-map .keys", "txn customer/2").await;
+    assert_eq!(browser.errors().await, Vec::<Value>::new());
 }
 
 async fn scheduling_is_explained(browser: &Browser, cluster: &Cluster) {

@@ -93,7 +93,17 @@ fn split_generates_its_records_and_runs_no_script_from_a_parent_directory() {
     for settings in ["cluster settings: all defaults", "split.region_keys=5000"] {
         assert!(output.stderr.contains(settings), "{}", output.stderr);
     }
-    assert_passed(output, "split", &["→", "regions", "40000 records equal"]);
+    assert!(output.stderr.contains("to 2.00 s (merge.min_age_ms)"), "{}", output.stderr);
+    assert_passed(output, "split", &["40000 records equal", "→1 regions"]);
+}
+
+#[test]
+fn split_with_transactional_keys() {
+    let output = demo_with("split", 30_000, &["--txn"]);
+    for fragment in [r#"keys below txn "debian/pkg-"#, "to 2.00 s (gc.retention_ms)"] {
+        assert!(output.stderr.contains(fragment), "{}", output.stderr);
+    }
+    assert_passed(output, "split", &["30000 records equal", "→1 regions"]);
 }
 
 #[test]
@@ -105,7 +115,15 @@ fn failover() {
 
 #[test]
 fn rebalance() {
-    let output = demo("rebalance", 10_000);
+    assert_rebalanced(demo("rebalance", 10_000));
+}
+
+#[test]
+fn rebalance_with_transactional_keys() {
+    assert_rebalanced(demo_with("rebalance", 10_000, &["--txn"]));
+}
+
+fn assert_rebalanced(output: CommandOutput) {
     // The verdict has the shares of the writes and of the reads, before and then after the join.
     let lists = output.stdout.split_whitespace().filter(|word| word.contains('/'));
     let shares: Vec<Vec<u64>> =

@@ -78,6 +78,7 @@ impl TestLoad {
             readers: 0,
             pace: WritePace::After(options.pause),
             keys: Keys::New,
+            kind: load::KvKind::Raw,
         };
         let placement = clients[0].placement().endpoints();
         let dialer = clients[0].placement().dialer().clone();

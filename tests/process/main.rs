@@ -49,6 +49,7 @@ mod import;
 mod install;
 mod interactive;
 mod key_encodings;
+mod key_kinds;
 mod kills;
 mod kv;
 mod kv_txn;

@@ -12,7 +12,7 @@
 //! | [`names`] | the names of nodes, stores and placement members |
 //! | [`cert`] | certificates |
 //! | [`settings`], [`logging`] | the configuration of a server process, which `quorate up` and `quorate config show` read too |
-//! | [`terminal`], [`screen`], `cutoff`, `duration`, [`id`], [`output`] | arguments, time limits and output |
+//! | [`terminal`], [`screen`], `cutoff`, `duration`, [`id`], [`bounds`], [`output`] | arguments, time limits and output |
 //! | [`exit`] | the exit codes |
 //!
 //! The backup engine is in [`quorate_backup`], and the server processes are in `quorate-node`. Items
@@ -21,6 +21,7 @@
 #[allow(missing_docs, reason = "clap would show doc comments of its types as help")]
 pub mod admin;
 pub mod backup;
+pub mod bounds;
 #[allow(missing_docs, reason = "clap would show doc comments of its types as help")]
 pub mod cert;
 pub mod cluster;

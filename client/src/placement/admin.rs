@@ -38,6 +38,20 @@ impl PlacementClient {
         self.core.call("list_regions", self.deadline(), call).await
     }
 
+    /// Like [`Self::list_regions`], with all fields of each region. This is not a stable API.
+    #[doc(hidden)]
+    pub async fn full_list_regions(
+        &self,
+        request: wire::ListRegionsRequest,
+    ) -> Result<quorate_wire::placement::ListRegionsResponse> {
+        let call = |channel| {
+            let request = request.clone();
+            let admin = quorate_wire::placement::admin_client::AdminClient::new(channel);
+            async move { admin.max_decoding_message_size(DECODE_BYTES).list_regions(request).await }
+        };
+        self.core.call("list_regions", self.deadline(), call).await
+    }
+
     /// Returns the read and write traffic by key for the last complete window of a few seconds, if
     /// that window began after `after_ms`.
     ///

@@ -6,7 +6,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_proto::Tso;
 use quorate_wire::kvrpcpb::{
-    CheckTxnStatusRequest, GetRequest, IsolationLevel, LockInfo, Op, ScanLockRequest, TxnContext,
+    CheckTxnStatusRequest, GetRequest, IsolationLevel, LockInfo, Op, ScanLockRequest, ScanRequest,
+    TxnContext,
 };
 
 use super::{TxnError, TxnResult, call::RegionResponse, error::from_key_error, lock::is_expired};
@@ -95,6 +96,42 @@ impl Client {
             at = committed.prev();
         }
         Ok(found)
+    }
+
+    /// Returns the first committed transactional key in `[start, end)`. Unlike a snapshot's scan,
+    /// this waits for no lock and requests no timestamp. This is not a stable API.
+    #[doc(hidden)]
+    pub async fn first_txn_key(&self, mut start: Bytes, end: Bytes) -> TxnResult<Option<Bytes>> {
+        check_range(&start, &end)?;
+        let mut attempt = self.inner.txn_retry_state("scan");
+        let isolation_level = IsolationLevel::Rc.into();
+        loop {
+            let make = |region_end: &Bytes| ScanRequest {
+                context: Some(TxnContext { isolation_level, ..TxnContext::default() }),
+                start_key: start.clone(),
+                end_key: lower_end(&end, region_end),
+                key_only: true,
+                limit: 1,
+                version: Tso::MAX.0,
+                ..ScanRequest::default()
+            };
+            let (response, region_end) = match self.inner.call(&mut attempt, &start, make).await? {
+                RegionResponse::Response(response, region_end) => (response, region_end),
+                RegionResponse::TooLarge(reason) => {
+                    return Err(Error::Refused { operation: "scan", reason }.into());
+                }
+            };
+            if let Some(error) = response.error {
+                return Err(from_key_error("scan", error));
+            }
+            if let Some(pair) = response.pairs.into_iter().next() {
+                return Ok(Some(pair.key));
+            }
+            start = lower_end(&end, &region_end);
+            if start == end {
+                return Ok(None);
+            }
+        }
     }
 
     /// Returns the first `limit` locks in `[start, end)` in key order, without resolving them. An

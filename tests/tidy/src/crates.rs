@@ -43,7 +43,7 @@ pub const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "wire",
         ],
     ),
-    ("cli/workloads", &["client", "commands", "etcd", "placement", "proto"]),
+    ("cli/workloads", &["client", "commands", "etcd", "placement", "proto", "wire"]),
     ("cli", &["commands", "node", "placement", "server", "store", "workloads"]),
     ("tests", &["client", "consensus", "engine", "etcd", "placement", "proto", "store", "wire"]),
     ("tests/process", &["client", "engine", "etcd", "proto", "tests", "wire", "workloads"]),

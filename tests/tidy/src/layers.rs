@@ -7,6 +7,7 @@ pub const STACKS: [(&str, &[&str]); 10] = [
         &[
             "exit",
             "output",
+            "bounds",
             "id",
             "duration",
             "cutoff",

@@ -14,6 +14,7 @@ use quorate_proto::keyspace::{self, MAX_ID};
 use quorate_proto::wire::access::RoleBinding;
 use quorate_proto::wire::placement::keyspace_entry::State;
 use quorate_proto::wire::placement::{KeyspaceChange, KeyspaceEntry};
+use quorate_wire::keys::TypedKey;
 use serde_json::json;
 
 use super::common::AdminArgs;
@@ -261,8 +262,12 @@ async fn first_key(
         let KeyRange { start, end } = transactional.clone();
         pairs = client.begin().await?.scan(start, end, 1).await?;
     }
-    let format_key =
-        |key: &Bytes| format!("`{}`", key::display(&key[..key.len().min(SHOWN_BYTES)]));
+    let format_key = |key: &Bytes| {
+        // API V2 stores its raw keys in encoded form.
+        let typed = TypedKey::from_bound(key);
+        let key = typed.kind.stored(&typed.key);
+        format!("`{}`", key::display(&key[..key.len().min(SHOWN_BYTES)]))
+    };
     Ok(pairs.first().map(|(key, _)| format_key(key)))
 }
 

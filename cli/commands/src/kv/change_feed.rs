@@ -8,6 +8,8 @@ use quorate_proto::key;
 use serde_json::json;
 
 use super::as_of::AsOf;
+use super::kind::KvKind;
+use super::other_kinds::note_while_watching;
 use super::watch::{BURST_BYTES, text_line};
 use crate::cutoff::Cutoff;
 use crate::exit::{CliFailure, CliResult, Code};
@@ -54,7 +56,7 @@ pub(super) async fn follow(
     if let Some(after) = args.after {
         options = options.after(after.resolve(cutoff.run(client.placement().timestamp()).await?)?);
     }
-    let feed = cutoff.run(client.change_feed(range, options)).await?;
+    let feed = cutoff.run(client.change_feed(range.clone(), options)).await?;
     let exit_signal = terminal::exit_signal()?;
     let mut printer = FeedPrinter { printed: feed.position(), feed, args, format };
     output::note(&format!("watching commits after {}", AsOf::Timestamp(printer.printed)));
@@ -70,6 +72,7 @@ pub(super) async fn follow(
                 return Err(failure);
             }
         },
+        never = note_while_watching(client, KvKind::Transactional, Some(&range)) => match never {},
     }
     output::note(&format!("to resume, pass --after {}", printer.printed.as_u64()));
     Ok(())

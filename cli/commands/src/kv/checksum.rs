@@ -7,7 +7,7 @@ use serde_json::json;
 use super::progress::FileProgress;
 use super::range::{RangeArgs, RangeReader};
 use super::view::ViewArgs;
-use super::{LazyClient, emit_result, with_snapshot};
+use super::{LazyClient, emit_result, other_kinds, with_snapshot};
 use crate::exit::CliResult;
 use crate::output::{self, Table};
 
@@ -27,14 +27,16 @@ pub(super) async fn checksum(args: ChecksumArgs, cluster: &LazyClient) -> CliRes
     let (range, format) = (args.range.non_empty_range()?, args.output_args.format());
     let view = args.view.open(cluster.client().await?, ReadOptions::default()).await?;
     let sum = match view.timestamp() {
-        None => view.client.checksum(range).await?,
+        None => view.client.checksum(range.clone()).await?,
         // Stores compute checksums only for raw keys.
-        Some(_) => RangeReader::with(&view, range, false, sum_pages).await?,
+        Some(_) => RangeReader::with(&view, range.clone(), false, sum_pages).await?,
     };
     let mut table = Table::new(&["crc64", "keys", "bytes"]);
     table.push(vec![json!(format!("{:016x}", sum.crc64)), json!(sum.keys), json!(sum.bytes)]);
     let document = with_snapshot(table.to_json()[0].take(), view.timestamp());
-    emit_result(format, table.render(format).trim_end(), &document)
+    emit_result(format, table.render(format).trim_end(), &document)?;
+    other_kinds::note_in_range(&view.client, args.view.kind(), &range).await;
+    Ok(())
 }
 
 async fn sum_pages(reader: &mut RangeReader<'_>) -> CliResult<Checksum> {

@@ -8,11 +8,11 @@ use quorate_client::{Client, Timestamp};
 use quorate_proto::{KeyRange, key};
 use serde_json::json;
 
-use super::kind::{KeyKind, KindArgs};
+use super::kind::{KindArgs, KvKind};
 use super::progress::FileProgress;
 use super::range::{self, PAGE_BYTES, RangeArgs, RangeReader};
 use super::view::ReadView;
-use super::{LazyClient, result_line, with_snapshot};
+use super::{LazyClient, other_kinds, result_line, with_snapshot};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::{output, terminal};
 
@@ -88,6 +88,7 @@ pub(super) async fn delete_range(args: DeleteRangeArgs, cluster: &LazyClient) ->
     if let Some(warning) = kind.range_write_warning(&range) {
         output::note(warning);
     }
+    other_kinds::note_in_range(client, kind, &range).await;
     if !args.yes {
         confirm(client, kind, range.clone(), &what).await?;
     }
@@ -110,7 +111,7 @@ pub(super) async fn delete_range(args: DeleteRangeArgs, cluster: &LazyClient) ->
 }
 
 /// Shows how many keys the range has, and fails unless the user agrees to delete them.
-async fn confirm(client: &Client, kind: KeyKind, range: KeyRange, what: &str) -> CliResult {
+async fn confirm(client: &Client, kind: KvKind, range: KeyRange, what: &str) -> CliResult {
     let view = ReadView::newest(client, kind).await?;
     let count = RangeReader::with(&view, range, false, async |reader| {
         let (mut keys, mut bytes) = (0, 0);
@@ -124,8 +125,8 @@ async fn confirm(client: &Client, kind: KeyKind, range: KeyRange, what: &str) ->
     })
     .await?;
     let warning = match kind {
-        KeyKind::Raw => " This cannot be undone.",
-        KeyKind::Transactional => "",
+        KvKind::Raw => " This cannot be undone.",
+        KvKind::Transactional => "",
     };
     let agreed = terminal::confirm(&format!("Delete {what} ({count})?{warning}")).await?;
     if agreed { Ok(()) } else { Err(CliFailure::error("nothing was deleted")) }

@@ -19,11 +19,11 @@ use serde_json::json;
 use super::as_of::AsOf;
 use super::checkpoint::FileCheckpoint;
 use super::formats::{FileFormat, Formulas};
-use super::kind::KeyKind;
+use super::kind::KvKind;
 use super::progress::FileProgress;
 use super::range::{self, RangeArgs, RangeReader};
 use super::view::{ReadView, ViewArgs};
-use super::{LazyClient, parse_bytes, with_snapshot};
+use super::{LazyClient, other_kinds, parse_bytes, with_snapshot};
 use crate::cluster::lock::lock;
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Format};
@@ -99,13 +99,21 @@ pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult 
         Some(file) => {
             let no_checkpoint = &mut FileCheckpoint::default();
             let view = args.view.open(client, args.from.options()).await?;
-            args.copy(&view, range, file, ExportState::default(), no_checkpoint, &mut progress)
-                .await?
+            args.copy(
+                &view,
+                range.clone(),
+                file,
+                ExportState::default(),
+                no_checkpoint,
+                &mut progress,
+            )
+            .await?
         }
-        None => args.save(client, range, &mut progress).await?,
+        None => args.save(client, range.clone(), &mut progress).await?,
     };
     let (seconds, rate) = (progress.seconds(), progress.rate());
     drop(progress);
+    other_kinds::note_in_range(client, args.view.kind(), &range).await;
     let snapshot = snapshot.map(Timestamp::from_u64);
     let text = match args.output_args.format() {
         Format::Json => {
@@ -192,9 +200,9 @@ impl ExportArgs {
         let (keys, cluster) = (range::describe(&range), client.cluster_id());
         let formulas = if self.allow_formulas { " with --allow-formulas" } else { "" };
         let txn = match (self.view.kind(), self.view.at) {
-            (KeyKind::Raw, _) => String::new(),
-            (KeyKind::Transactional, None) => " with --txn".to_owned(),
-            (KeyKind::Transactional, Some(at)) => format!(" with --txn as of {at}"),
+            (KvKind::Raw, _) => String::new(),
+            (KvKind::Transactional, None) => " with --txn".to_owned(),
+            (KvKind::Transactional, Some(at)) => format!(" with --txn as of {at}"),
         };
         let strip = self.strip_prefix.as_ref().map(|it| format!(" with --strip-prefix {it}"));
         let (strip, format) = (strip.unwrap_or_default(), self.file_format().name());

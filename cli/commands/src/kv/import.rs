@@ -30,7 +30,7 @@ use tokio::sync::{RwLock, mpsc};
 
 use super::batches::{Dialect, ImportEvent, open, read_batches};
 use super::checkpoint::FileCheckpoint;
-use super::kind::{KeyKind, KindArgs};
+use super::kind::{KindArgs, KvKind};
 use super::progress::FileProgress;
 use super::{LazyClient, verify};
 use crate::exit::{CliFailure, CliResult, Code};
@@ -108,13 +108,13 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
         )));
     }
     let (client, kind) = (cluster.client().await?, args.keys.kind());
-    if kind == KeyKind::Raw {
+    if kind == KvKind::Raw {
         // A pipe can deliver any amount.
         crate::stream_gaps::warn_of_bulk_write(client, size.unwrap_or(u64::MAX)).await;
     }
     let checkpoint = match args.file.metadata().ok().zip(size) {
         Some((metadata, size)) => {
-            let txn = if kind == KeyKind::Transactional { " with --txn" } else { "" };
+            let txn = if kind == KvKind::Transactional { " with --txn" } else { "" };
             let job = format!(
                 "a file of {size} bytes changed at {}.{:09}, {}{txn}, for cluster {}",
                 metadata.mtime(),
@@ -181,6 +181,7 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
 /// The same as for the command.
 pub async fn load_counted(
     client: &Client,
+    kind: KvKind,
     options: &ImportOptions,
     counter: Arc<AtomicU64>,
 ) -> CliResult {
@@ -188,7 +189,7 @@ pub async fn load_counted(
     let events = read_batches(source, &options.file, Dialect::default());
     load(
         client,
-        KeyKind::Raw,
+        kind,
         events,
         options,
         None,
@@ -205,12 +206,13 @@ pub async fn load_counted(
 /// Records are missing or differ, or cannot be read.
 pub async fn verify_counted(
     client: &Client,
+    kind: KvKind,
     file: &Path,
     counter: Arc<AtomicU64>,
 ) -> CliResult<u64> {
     let (source, _) = open(file)?;
     let events = read_batches(source, file, Dialect::default());
-    verify::verify(client, KeyKind::Raw, events, FileProgress::with_counter(counter)).await
+    verify::verify(client, kind, events, FileProgress::with_counter(counter)).await
 }
 
 /// Returns the file's name for messages.
@@ -221,7 +223,7 @@ fn display_name(path: &Path) -> std::borrow::Cow<'_, str> {
 /// Writes all batches and returns the number of bad lines.
 async fn load(
     client: &Client,
-    kind: KeyKind,
+    kind: KvKind,
     mut events: mpsc::Receiver<ImportEvent>,
     options: &ImportOptions,
     timeout: Option<Duration>,
@@ -358,7 +360,7 @@ struct Retries {
 /// Writes one batch, retrying until it succeeds or no batch has succeeded for the timeout.
 async fn write(
     client: Client,
-    kind: KeyKind,
+    kind: KvKind,
     pairs: Vec<KvPair>,
     id: u64,
     retries: &Retries,
@@ -393,13 +395,13 @@ async fn write(
 /// Makes one attempt. Sets `has_committed` once a part of a transactional batch has committed.
 async fn write_once(
     client: &Client,
-    kind: KeyKind,
+    kind: KvKind,
     mut pairs: Vec<KvPair>,
     has_committed: &mut bool,
 ) -> TxnResult<()> {
     match kind {
-        KeyKind::Raw => Ok(client.batch_put(pairs).await?),
-        KeyKind::Transactional => {
+        KvKind::Raw => Ok(client.batch_put(pairs).await?),
+        KvKind::Transactional => {
             pairs.sort_unstable();
             let record = |(key, value)| BulkRecord { key, value, expires_ms: None };
             let records: Vec<_> = pairs.into_iter().map(record).collect();

@@ -1,50 +1,48 @@
-//! The two kinds of keys, and the `--txn` flag that selects one.
+//! The two kinds of keys that `kv` reads and writes, and the `--txn` flag that selects one.
 
 use std::fmt;
-use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_client::Client;
 use quorate_etcd::core::layout;
-use quorate_proto::{KeyRange, limits::MAX_KEY_BYTES, memcomparable};
+use quorate_proto::KeyRange;
+use quorate_wire::keys::KeyKind;
 
-/// Timeout for checking whether a missing raw key exists as a transactional key, or vice versa.
-const HINT_TIMEOUT: Duration = Duration::from_secs(1);
+use super::other_kinds::HINT_TIMEOUT;
 
 const ETCD_WARNING: &str = "warning: a direct write under __etcd/ stops etcd's API until \
     `quorate etcd reset`, which deletes values that are not in the gateways' format";
 
 /// Raw and transactional keys are separate data: a key can exist as both, with different values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum KeyKind {
+pub enum KvKind {
+    /// Keys of the raw API.
     Raw,
+    /// Keys of the transactional API.
     Transactional,
 }
 
 /// The `--txn` flag.
 #[derive(Clone, Copy, Debug, clap::Args)]
-pub(super) struct KindArgs {
+pub struct KindArgs {
     /// Use transactional keys instead of raw keys
     #[arg(long)]
     txn: bool,
 }
 
 impl KindArgs {
-    pub(super) fn kind(self) -> KeyKind {
-        if self.txn { KeyKind::Transactional } else { KeyKind::Raw }
+    /// Returns the selected kind.
+    pub fn kind(self) -> KvKind {
+        if self.txn { KvKind::Transactional } else { KvKind::Raw }
     }
 }
 
-impl KeyKind {
-    /// Returns a raw key with which to locate the region of `key`.
-    pub(super) fn routing_key(self, key: &Bytes) -> Bytes {
+impl KvKind {
+    /// Returns the kind that is not this one.
+    pub(crate) fn other(self) -> Self {
         match self {
-            Self::Raw => key.clone(),
-            // With the extra byte, the key is not a valid memcomparable encoding, so placement
-            // assumes a raw KV client and returns the region boundaries unchanged.
-            Self::Transactional => {
-                memcomparable::encode(key).into_iter().chain([0]).take(MAX_KEY_BYTES).collect()
-            }
+            Self::Raw => Self::Transactional,
+            Self::Transactional => Self::Raw,
         }
     }
 
@@ -77,7 +75,16 @@ impl KeyKind {
     }
 }
 
-impl fmt::Display for KeyKind {
+impl From<KvKind> for KeyKind {
+    fn from(kind: KvKind) -> Self {
+        match kind {
+            KvKind::Raw => Self::Raw,
+            KvKind::Transactional => Self::Transactional,
+        }
+    }
+}
+
+impl fmt::Display for KvKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Raw => "raw",

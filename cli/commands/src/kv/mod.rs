@@ -17,6 +17,7 @@ mod gc_hold;
 pub mod import;
 mod kind;
 pub mod lines;
+pub(crate) mod other_kinds;
 pub(crate) mod progress;
 mod range;
 mod read_from;
@@ -35,11 +36,12 @@ use bytes::Bytes;
 use quorate_client::{Client, Timestamp, Ttl};
 use quorate_proto::key;
 use quorate_proto::limits::MAX_VALUE_BYTES;
+use quorate_wire::keys::KeyKind;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
 pub(crate) use self::batches::{decoded, open};
-use self::kind::{KeyKind, KindArgs};
+pub use self::kind::{KindArgs, KvKind};
 pub(crate) use self::shell::syntax::words;
 use self::view::ViewArgs;
 use self::write::WriteArgs;
@@ -273,11 +275,13 @@ impl KvArgs {
         &self,
         lazy_client: &'a LazyClient,
         key: &str,
-        kind: KeyKind,
+        kind: KvKind,
     ) -> CliResult<(&'a Client, Bytes, TimedOperation)> {
         let key = parse_bytes(key, "key")?;
         let client = lazy_client.client().await?;
-        let timer = TimedOperation::begin(client, &kind.routing_key(&key), self.verbose).await?;
+        let timer =
+            TimedOperation::begin(client, &KeyKind::from(kind).lookup_key(&key), self.verbose)
+                .await?;
         Ok((client, key, timer))
     }
 }
@@ -328,10 +332,8 @@ pub async fn run(KvCommand { mode, connection }: KvCommand) -> CliResult {
 async fn execute(command: Kv, lazy_client: &LazyClient) -> CliResult {
     match command {
         Kv::Put { key, value, keys, options } => match keys.kind() {
-            KeyKind::Raw => {
-                write::put(lazy_client, &key, value.bytes()?, value.ttl, &options).await
-            }
-            KeyKind::Transactional => {
+            KvKind::Raw => write::put(lazy_client, &key, value.bytes()?, value.ttl, &options).await,
+            KvKind::Transactional => {
                 write::commit(lazy_client, &key, Some(value.bytes()?), &options).await
             }
         },
@@ -339,8 +341,8 @@ async fn execute(command: Kv, lazy_client: &LazyClient) -> CliResult {
             get(lazy_client, &key, raw, view, from, &options).await
         }
         Kv::Delete { key, keys, options } => match keys.kind() {
-            KeyKind::Raw => write::delete(lazy_client, &key, &options).await,
-            KeyKind::Transactional => write::commit(lazy_client, &key, None, &options).await,
+            KvKind::Raw => write::delete(lazy_client, &key, &options).await,
+            KvKind::Transactional => write::commit(lazy_client, &key, None, &options).await,
         },
         Kv::DeleteRange(args) => delete_range::delete_range(args, lazy_client).await,
         Kv::Cas { key, expect, absent: _, value, keys, options } => {
@@ -429,7 +431,7 @@ async fn get(
 }
 
 async fn ttl(lazy_client: &LazyClient, text: &str, options: &KvArgs) -> CliResult {
-    let (client, key, timer) = options.begin(lazy_client, text, KeyKind::Raw).await?;
+    let (client, key, timer) = options.begin(lazy_client, text, KvKind::Raw).await?;
     let ttl = client.ttl(key.clone()).await?;
     timer.report();
     let seconds = match ttl.ok_or_else(|| CliFailure::error(format!("no value under {text}")))? {

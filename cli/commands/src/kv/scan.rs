@@ -4,8 +4,8 @@ use quorate_client::KvPair;
 use quorate_proto::key;
 use serde_json::{Value, json};
 
-use super::LazyClient;
 use super::range::{PAGE, PAGE_BYTES, RangeArgs, RangeReader, bytes};
+use super::{LazyClient, other_kinds};
 use crate::exit::CliResult;
 use crate::output::{self, Format, Table};
 
@@ -43,15 +43,21 @@ pub(super) async fn scan(args: ScanArgs, lazy_client: &LazyClient) -> CliResult 
     let view = args.view.open(lazy_client.client().await?, args.from.options()).await?;
     let mut pages = ScanOutput::new(args.output_args.format());
     let mut left = if args.all { usize::MAX } else { args.limit };
-    RangeReader::with(&view, range, args.reverse, async |reader| {
+    let is_complete = RangeReader::with(&view, range.clone(), args.reverse, async |reader| {
         while left > 0 && reader.rest.is_some() {
             let part = reader.next(left).await?;
             left -= part.len();
             output::emit(&pages.push_pairs(part, reader.rest.is_none() || left == 0))?;
         }
-        output::emit(&pages.end())
+        output::emit(&pages.end())?;
+        Ok(reader.rest.is_none())
     })
-    .await
+    .await?;
+    // A scan that ends at its limit does not claim to show the whole range.
+    if is_complete {
+        other_kinds::note_in_range(&view.client, args.view.kind(), &range).await;
+    }
+    Ok(())
 }
 
 /// Formats pages as they arrive, so that memory stays bounded however long the scan is.

@@ -9,7 +9,7 @@ use quorate_proto::key;
 use tokio::sync::mpsc;
 
 use super::batches::ImportEvent;
-use super::kind::KeyKind;
+use super::kind::KvKind;
 use super::progress::FileProgress;
 use super::view::ReadView;
 use crate::exit::{CliFailure, CliResult};
@@ -25,7 +25,7 @@ const MAX_MISMATCHES: usize = 100_000;
 /// Records are missing or differ, or cannot be read.
 pub(super) async fn verify(
     client: &Client,
-    kind: KeyKind,
+    kind: KvKind,
     mut events: mpsc::Receiver<ImportEvent>,
     mut progress: FileProgress,
 ) -> CliResult<u64> {
@@ -71,7 +71,7 @@ type ReadBack = (Vec<KvPair>, Vec<(Bytes, Option<Bytes>)>, u64);
 
 async fn read(
     client: Client,
-    kind: KeyKind,
+    kind: KvKind,
     pairs: Vec<KvPair>,
     position: u64,
 ) -> CliResult<ReadBack> {

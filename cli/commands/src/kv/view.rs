@@ -8,7 +8,7 @@ use quorate_client::{
 use quorate_proto::KeyRange;
 
 use super::as_of::{AsOf, check_retained};
-use super::kind::{KeyKind, KindArgs};
+use super::kind::{KindArgs, KvKind};
 use crate::exit::CliResult;
 
 /// Number of transactional keys of one batch that are read concurrently.
@@ -25,7 +25,7 @@ pub(super) struct ViewArgs {
 }
 
 impl ViewArgs {
-    pub(super) fn kind(self) -> KeyKind {
+    pub(super) fn kind(self) -> KvKind {
         self.keys.kind()
     }
 
@@ -49,10 +49,10 @@ pub(super) struct ReadView {
 
 impl ReadView {
     /// Opens a view that includes every write that was acknowledged before the call.
-    pub(super) async fn newest(client: &Client, kind: KeyKind) -> CliResult<Self> {
+    pub(super) async fn newest(client: &Client, kind: KvKind) -> CliResult<Self> {
         let snapshot = match kind {
-            KeyKind::Raw => None,
-            KeyKind::Transactional => Some(client.snapshot(client.placement().timestamp().await?)),
+            KvKind::Raw => None,
+            KvKind::Transactional => Some(client.snapshot(client.placement().timestamp().await?)),
         };
         Ok(Self { client: client.clone(), snapshot })
     }

@@ -9,7 +9,8 @@ use quorate_proto::key;
 use serde_json::json;
 
 use super::change_feed::{self, FeedArgs};
-use super::kind::{KeyKind, KindArgs};
+use super::kind::{KindArgs, KvKind};
+use super::other_kinds::note_while_watching;
 use super::range::{self, RangeArgs};
 use super::{LazyClient, parse_bytes};
 use crate::cutoff::Cutoff;
@@ -65,21 +66,24 @@ pub(super) async fn watch(args: WatchArgs, cluster: &LazyClient) -> CliResult {
     let cutoff = Cutoff::after(cluster.connection.given_timeout());
     let client = cutoff.run(cluster.client()).await?;
     let (limit, format) = (args.limit.unwrap_or(u64::MAX), args.output_args.format());
-    if args.kind.kind() == KeyKind::Transactional {
+    if args.kind.kind() == KvKind::Transactional {
         return change_feed::follow(client, range, args.feed, limit, format, cutoff).await;
     }
     let watch = match &args.revision {
         Some(revision) => client.resume_watch(revision),
-        None => cutoff.run(client.watch(range)).await?,
+        None => cutoff.run(client.watch(range.clone())).await?,
     };
     let exit_signal = terminal::exit_signal()?;
     let mut printer =
         WatchPrinter { printed: watch.revision(), writing: false, missed: false, watch };
     output::note(&format!("watching from revision {}", printer.printed));
+    // A resumed watch has its keys in the revision.
+    let range = args.revision.is_none().then_some(&range);
     let outcome = tokio::select! {
         biased;
         () = exit_signal => Ok(()),
         outcome = printer.print(limit, format) => outcome,
+        never = note_while_watching(client, KvKind::Raw, range) => match never {},
     };
     // After a closed pipe it is unknown how many events were consumed, so print no revision.
     if outcome != Err(CliFailure::quiet(Code::Done)) {

@@ -7,7 +7,7 @@ use quorate_client::{AtomicOutcome, AtomicWrite, OperationStatus, Swap};
 use quorate_proto::key;
 use serde_json::json;
 
-use super::kind::KeyKind;
+use super::kind::KvKind;
 use super::{KvArgs, LazyClient, emit_result, parse_bytes, result_line};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
@@ -26,7 +26,7 @@ pub(crate) struct WriteArgs {
 /// Calls a write method with the operation id if one is given, and otherwise on the client itself.
 macro_rules! send {
     ($cluster:ident, $args:ident, $method:ident($key:ident $(, $more:expr)*)) => {{
-        let (client, key, timer) = $args.common.begin($cluster, $key, KeyKind::Raw).await?;
+        let (client, key, timer) = $args.common.begin($cluster, $key, KvKind::Raw).await?;
         let response = match &$args.operation {
             Some(id) => client.operation(id).$method(key $(, $more)*).await?,
             None => client.$method(key $(, $more)*).await?,
@@ -69,7 +69,7 @@ pub(super) async fn commit(
     value: Option<Bytes>,
     args: &WriteArgs,
 ) -> CliResult {
-    let (client, key, timer) = args.common.begin(cluster, key, KeyKind::Transactional).await?;
+    let (client, key, timer) = args.common.begin(cluster, key, KvKind::Transactional).await?;
     warn_if_reserved(&key);
     cluster.commit_blind(client, &[(key, value)]).await?;
     timer.report();
@@ -83,7 +83,7 @@ async fn write_atomic(
     args: &WriteArgs,
     make: impl FnOnce(Bytes) -> AtomicWrite,
 ) -> CliResult<AtomicOutcome> {
-    let (client, key, timer) = args.common.begin(cluster, key, KeyKind::Transactional).await?;
+    let (client, key, timer) = args.common.begin(cluster, key, KvKind::Transactional).await?;
     warn_if_reserved(&key);
     let outcome = client.write_atomic_within_deadline(make(key)).await?;
     timer.report();
@@ -92,7 +92,7 @@ async fn write_atomic(
 
 /// Prints a warning if only etcd's gateways may write the transactional `key`.
 fn warn_if_reserved(key: &[u8]) {
-    if let Some(warning) = KeyKind::Transactional.write_warning(key) {
+    if let Some(warning) = KvKind::Transactional.write_warning(key) {
         output::note(warning);
     }
 }
@@ -100,13 +100,13 @@ fn warn_if_reserved(key: &[u8]) {
 pub(super) async fn incr(
     cluster: &LazyClient,
     key: &str,
-    kind: KeyKind,
+    kind: KvKind,
     by: i64,
     args: &WriteArgs,
 ) -> CliResult {
     let sum = match kind {
-        KeyKind::Raw => send!(cluster, args, increment(key, by)),
-        KeyKind::Transactional => {
+        KvKind::Raw => send!(cluster, args, increment(key, by)),
+        KvKind::Transactional => {
             let add = |key| AtomicWrite::increment(key, by);
             let AtomicOutcome::Committed { sum: Some(sum), .. } =
                 write_atomic(cluster, key, args, add).await?
@@ -126,7 +126,7 @@ pub(super) async fn incr(
 pub(super) async fn cas(
     cluster: &LazyClient,
     key: &str,
-    kind: KeyKind,
+    kind: KvKind,
     expected: Option<Bytes>,
     value: Bytes,
     ttl: Option<Duration>,
@@ -135,11 +135,11 @@ pub(super) async fn cas(
     let mismatch_reason =
         if expected.is_some() { "has another value" } else { "has a value already" };
     let swap = match (kind, ttl) {
-        (KeyKind::Raw, Some(ttl)) => {
+        (KvKind::Raw, Some(ttl)) => {
             send!(cluster, args, compare_and_swap_with_ttl(key, expected, value, ttl))
         }
-        (KeyKind::Raw, None) => send!(cluster, args, compare_and_swap(key, expected, value)),
-        (KeyKind::Transactional, _) => {
+        (KvKind::Raw, None) => send!(cluster, args, compare_and_swap(key, expected, value)),
+        (KvKind::Transactional, _) => {
             let put = |key| match expected {
                 Some(expected) => AtomicWrite::put(key, value).if_value(expected),
                 None => AtomicWrite::put(key, value).if_absent(),

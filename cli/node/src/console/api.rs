@@ -9,17 +9,21 @@ use axum::response::{IntoResponse as _, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use bytes::Bytes;
-use quorate_client::{Error, RegionInfo};
+use quorate_client::{Error, PlacementClient, RegionInfo};
+use quorate_commands::admin::region::list::{RegionListing, RegionSize, replica_names};
 use quorate_commands::admin::{events, region};
+use quorate_commands::bounds::{self, BoundFormat};
 use quorate_commands::id;
-use quorate_commands::names::{Intent, Names};
-use quorate_commands::output;
-use quorate_placement::core::cluster::heat::{COLUMNS, HeatPeriod, TrafficMetric};
+use quorate_commands::names::Intent;
+use quorate_commands::output::{self, Format};
+use quorate_placement::core::cluster::heat::{COLUMNS, HeatPeriod, KEY_BYTES, TrafficMetric};
 use quorate_proto::access::AccessRole;
 use quorate_proto::wire::placement::list_regions_request::Order;
-use quorate_proto::wire::placement::{EventsRequest, ListRegionsRequest, ListedRegion};
+use quorate_proto::wire::placement::{EventsRequest, ListRegionsRequest};
 use quorate_proto::{KeyRange, Region, RegionId, StoreId, key, limits};
 use quorate_server::listen::Caller;
+use quorate_wire::keys::{KeyKind, TypedKey};
+use quorate_wire::placement::ListedRegion;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -92,10 +96,20 @@ async fn heat(State(source): Source, Query(query): Query<HeatQuery>) -> ApiResul
             "max_columns": COLUMNS,
             "usual_peak": map.usual_peak(),
             "rows": map.rows.iter().map(|row| key::display(row)).collect::<Value>(),
+            "decoded_rows": map.rows.iter().map(|row| decoded_row(row)).collect::<Value>(),
             "columns": columns.collect::<Value>(),
         })
     })
     .await
+}
+
+/// Decodes the start of a row of the heat map, which keeps only the beginning of a long bound.
+fn decoded_row(bound: &[u8]) -> Value {
+    match bound.len() {
+        0 => Value::Null,
+        KEY_BYTES => BoundFormat::default().to_json(&TypedKey::from_truncated(bound)),
+        _ => BoundFormat::default().to_json(&TypedKey::from_bound(bound)),
+    }
 }
 
 /// Builds a large response. That can take milliseconds, so it must not run on the thread that
@@ -175,6 +189,10 @@ struct RegionsQuery {
     key: Option<String>,
     from: String,
     to: String,
+    /// The kind of `key`, `from` and `to`: `raw`, `txn` or `etcd`.
+    kind: Option<String>,
+    /// Their keyspace, by name or id.
+    keyspace: Option<String>,
     store: Option<String>,
     unhealthy: bool,
     order: Option<String>,
@@ -187,10 +205,17 @@ async fn regions(State(source): Source, Query(query): Query<RegionsQuery>) -> Ap
             bad_request("unknown order: use key, size, read_keys, written_keys or written_bytes")
         })?;
     let store = find_store(&source, query.store.as_deref()).await?;
-    let range = match query.key.as_deref().map(parse_bound).transpose()? {
+    let keys = match query.key.as_deref().map(parse_bound).transpose()? {
         Some(key) => KeyRange::inclusive(key.clone(), &key),
         None => KeyRange::new(parse_bound(&query.from)?, parse_bound(&query.to)?),
     };
+    let client = source.client().await.map_err(http_error)?;
+    let kind = find_kind(client, &query).await?;
+    let range = match query.key {
+        Some(_) => KeyRange::inclusive(kind.bound(&keys.start), &kind.bound(&keys.start)),
+        None => kind.range(&keys),
+    };
+    let (from, to) = (decoded_row(&range.start), decoded_row(&range.end));
     let request = ListRegionsRequest {
         start_key: range.start,
         end_key: range.end,
@@ -200,29 +225,53 @@ async fn regions(State(source): Source, Query(query): Query<RegionsQuery>) -> Ap
         offset: query.offset,
         limit: PAGE_SIZE,
     };
-    let client = source.client().await.map_err(http_error)?;
-    let page = client.list_regions(request).await.map_err(http_error)?;
+    let page = client.full_list_regions(request).await.map_err(http_error)?;
     let names = source.names(Duration::MAX).await;
-    let rows: Value =
-        page.regions.into_iter().filter_map(|it| row(it, page.window_ms, &names)).collect();
-    Ok(Json(json!({ "total": page.total, "page": PAGE_SIZE, "regions": rows })))
+    let found: Vec<(RegionInfo, ListedRegion)> =
+        page.regions.into_iter().filter_map(|it| Some((parse(&it)?, it))).collect();
+    let regions: Vec<RegionInfo> = found.iter().map(|(info, _)| info.clone()).collect();
+    let mut listing = RegionListing::unmeasured(client, regions, None).await;
+    listing.sizes.extend(found.iter().map(|(info, it)| (info.region.id, RegionSize::from(it))));
+    // The rows of `quorate region list`, extended with each region's state and traffic.
+    let mut rows = listing.table(Format::Json).to_json();
+    let rate = |count: u64| json!(count as f64 * 1e3 / page.window_ms.max(1) as f64);
+    for (row, (info, listed)) in rows.as_array_mut().into_iter().flatten().zip(&found) {
+        let traffic = listed.traffic.unwrap_or_default();
+        row["replica_names"] = json!(replica_names(&info.region, &names));
+        row["state"] = json!(listed.state);
+        row["size"] = json!(output::bytes(listed.approximate_bytes));
+        row["read_keys"] = rate(traffic.read_keys);
+        row["written_keys"] = rate(traffic.written_keys);
+        row["written_bytes"] = rate(traffic.written_bytes);
+    }
+    Ok(Json(json!({
+        "total": page.total,
+        "page": PAGE_SIZE,
+        "regions": rows,
+        "decoded_from": from,
+        "decoded_to": to,
+    })))
 }
 
-/// Builds a row of `quorate region list`, extended with the region's state, size and traffic.
-fn row(listed: ListedRegion, window_ms: u64, names: &Names) -> Option<Value> {
-    let region = Region::try_from(listed.region?).ok()?;
+fn parse(listed: &ListedRegion) -> Option<RegionInfo> {
+    let region = Region::try_from(listed.region.clone()?).ok()?;
     let leader = listed.leader.and_then(|leader| region.peer_on(StoreId(leader.store_id)).copied());
-    let replicas = region::replica_names(&region, names);
-    let mut row = region::table(&[RegionInfo { region, leader }]).to_json()[0].take();
-    let traffic = listed.traffic.unwrap_or_default();
-    let rate = |count: u64| json!(count as f64 * 1e3 / window_ms.max(1) as f64);
-    row["replica_names"] = json!(replicas);
-    row["state"] = json!(listed.state);
-    row["size"] = json!(output::bytes(listed.approximate_bytes));
-    row["read_keys"] = rate(traffic.read_keys);
-    row["written_keys"] = rate(traffic.written_keys);
-    row["written_bytes"] = rate(traffic.written_bytes);
-    Some(row)
+    Some(RegionInfo { region, leader })
+}
+
+/// Resolves the parameters `kind` and `keyspace`.
+async fn find_kind(placement: &PlacementClient, query: &RegionsQuery) -> ApiResult<KeyKind> {
+    match (query.kind.as_deref().unwrap_or("raw"), &query.keyspace) {
+        ("raw", None) => Ok(KeyKind::Raw),
+        ("txn", None) => Ok(KeyKind::Transactional),
+        ("etcd", None) => Ok(KeyKind::Etcd),
+        ("etcd", Some(_)) => Err(bad_request("etcd's keys have no keyspace")),
+        (kind @ ("raw" | "txn"), Some(name)) => {
+            let found = bounds::keyspace_kind(placement, name, kind == "txn").await;
+            found.map_err(|failure| bad_request(failure.message))
+        }
+        _ => Err(bad_request("unknown kind: use raw, txn or etcd")),
+    }
 }
 
 async fn explanation(State(source): Source, Path(name): Path<String>) -> ApiResult {

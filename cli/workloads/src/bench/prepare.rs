@@ -9,8 +9,8 @@ use quorate_client::PlacementClient;
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::health::settling::{Settlement, SettlementWatcher};
 use quorate_commands::output;
-use quorate_proto::memcomparable;
 use quorate_proto::wire::placement::SplitRegionRequest;
+use quorate_wire::keys::KeyKind;
 
 use super::keys::{BenchKeys, KeyGenerator};
 use super::target::{BenchTarget, System};
@@ -39,12 +39,12 @@ pub(super) async fn split(
         existing.into_iter().map(|info| info.region.range.start).collect();
     let wanted: Vec<Bytes> = (1..regions)
         .map(|number| {
-            let key = keys.boundary(number, regions);
-            match system {
-                // Transactional keys are stored in memcomparable encoding.
-                System::Transactions | System::Snapshots => memcomparable::encode(&key).into(),
-                System::Quorate | System::Etcd | System::EtcdTransactions => key,
-            }
+            let kind = match system {
+                System::Quorate => KeyKind::Raw,
+                System::Transactions | System::Snapshots => KeyKind::Transactional,
+                System::Etcd | System::EtcdTransactions => KeyKind::Etcd,
+            };
+            kind.bound(&keys.boundary(number, regions))
         })
         .filter(|key| !starts.contains(key))
         .collect();

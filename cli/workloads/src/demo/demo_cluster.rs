@@ -17,11 +17,13 @@ use quorate_commands::cluster::spawn::Attachment;
 use quorate_commands::cluster::{TemporaryNode, plan_temporary};
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::health::settling::{Settlement, SettlementWatcher};
+use quorate_commands::kv::KvKind;
 use quorate_commands::kv::import::{self, ImportOptions};
 use quorate_commands::output;
 use quorate_commands::screen::{self, Screen};
 use quorate_proto::wire::placement::{SplitRegionRequest, StatusResponse};
 use quorate_proto::{StoreId, store_state};
+use quorate_wire::keys::KeyKind;
 
 use super::records::Records;
 use super::spread::{Spread, data_regions};
@@ -61,6 +63,8 @@ pub(super) struct DemoCluster<P = Processes> {
     pub(super) deadline: Instant,
     /// A key-value client.
     pub(super) client: Client,
+    /// The kind of the records' and the load's keys.
+    pub(super) kind: KvKind,
     dir: DemoDir,
 }
 
@@ -160,7 +164,8 @@ impl DemoCluster {
         let placement = local.cluster().connect(placement_options()).await?;
         let client = connect_client(&placement).await?;
         screen.println("healthy");
-        let cluster = Self { screen, local, placement, records, deadline, client, dir };
+        let kind = KvKind::Raw;
+        let cluster = Self { screen, local, placement, records, deadline, client, kind, dir };
         cluster.print_settings().await?;
         Ok(cluster)
     }
@@ -217,7 +222,8 @@ impl DemoCluster<Vec<TemporaryNode>> {
                 .await?;
         let client = connect_client(&placement).await?;
         screen.println(&format!("node-1 at {} founded the cluster", node.address));
-        let cluster = Self { screen, local: vec![node], placement, records, deadline, client, dir };
+        let (local, kind) = (vec![node], KvKind::Raw);
+        let cluster = Self { screen, local, placement, records, deadline, client, kind, dir };
         cluster.print_settings().await?;
         Ok(cluster)
     }
@@ -227,6 +233,12 @@ impl<P> DemoCluster<P> {
     /// Returns the demo's directory.
     pub(super) fn dir(&self) -> &Path {
         &self.dir.path
+    }
+
+    /// Selects the kind of keys, before anything is written.
+    pub(super) fn use_keys(&mut self, kind: KvKind) {
+        self.kind = kind;
+        self.screen.println(&format!("the records and the load use {kind} keys"));
     }
 
     /// Fetches the cluster status.
@@ -259,7 +271,7 @@ impl<P> DemoCluster<P> {
     /// The load cannot be started.
     pub(super) fn paced_load(&self, ranges: usize, pace: WritePace) -> CliResult<CheckedLoad> {
         let placement = self.placement.endpoints();
-        let options = LoadOptions { readers: READERS, pace, keys: Keys::Same };
+        let options = LoadOptions { readers: READERS, pace, keys: Keys::Same, kind: self.kind };
         let load =
             CheckedLoad::start(placement, &self.records.evenly_spaced_keys(ranges), options)?;
         self.screen.println(&format!(
@@ -278,9 +290,9 @@ impl<P> DemoCluster<P> {
             retry_timeout: Duration::from_secs(60),
         };
         let record_count = Arc::new(AtomicU64::new(0));
-        let (client, count) = (self.client.clone(), Arc::clone(&record_count));
+        let (client, kind, count) = (self.client.clone(), self.kind, Arc::clone(&record_count));
         let task =
-            tokio::spawn(async move { import::load_counted(&client, &options, count).await });
+            tokio::spawn(async move { import::load_counted(&client, kind, &options, count).await });
         (record_count, task)
     }
 
@@ -317,7 +329,8 @@ impl<P> DemoCluster<P> {
     /// Records are missing or differ, or cannot be read in time.
     pub(super) async fn verify(&self) -> CliResult<u64> {
         let record_count = Arc::new(AtomicU64::new(0));
-        let verification = import::verify_counted(&self.client, &self.records.file, record_count);
+        let verification =
+            import::verify_counted(&self.client, self.kind, &self.records.file, record_count);
         match tokio::time::timeout_at(self.deadline.into(), verification).await {
             Ok(result) => result,
             Err(_) => Err(CliFailure::error("timed out verifying the records")),
@@ -344,9 +357,9 @@ impl<P> DemoCluster<P> {
     /// # Errors
     /// Placement rejects a split, or does not settle in time.
     pub(super) async fn split_into(&mut self, regions: usize) -> CliResult {
-        let step = self.records.keys.len() / regions;
+        let (step, kind) = (self.records.keys.len() / regions, KeyKind::from(self.kind));
         let keys: Vec<Bytes> =
-            (1..regions).map(|number| self.records.keys[number * step].clone()).collect();
+            (1..regions).map(|number| kind.lookup_key(&self.records.keys[number * step])).collect();
         for keys in keys.chunks(16) {
             let request = SplitRegionRequest { keys: keys.to_vec(), region_id: 0 };
             self.placement.split_region(request).await?;

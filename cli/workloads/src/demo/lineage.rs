@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_proto::{RegionId, key};
+use quorate_proto::RegionId;
+use quorate_wire::keys;
 
 /// An observed split.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,7 +85,7 @@ impl Lineage {
     ) {
         let from = match starts.get(&id) {
             Some(start) if start.is_empty() => "from the first key".to_owned(),
-            Some(start) => format!("from {}", key::display(start)),
+            Some(start) => format!("from {}", keys::show(start)),
             None => String::new(),
         };
         lines.push(format!("{prefix}{id} {from}"));

@@ -17,6 +17,7 @@ use crate::metrics::counter;
 
 const WRITES: &str = "quorate_raft_applied_entries_total";
 const READS: &str = r#"quorate_store_requests_total{kind="raw_get",outcome="ok"}"#;
+const TXN_READS: &str = r#"quorate_store_requests_total{kind="kv_get",outcome="ok"}"#;
 
 /// The work of each store during some period.
 #[derive(Clone, Debug, PartialEq)]
@@ -119,7 +120,8 @@ impl LoadShares {
 
 impl Work {
     fn parse(page: &str) -> Option<Self> {
-        Some(Self { writes: counter(page, WRITES)?, reads: counter(page, READS)? })
+        let reads = [READS, TXN_READS].into_iter().filter_map(|name| counter(page, name));
+        Some(Self { writes: counter(page, WRITES)?, reads: reads.reduce(|a, b| a + b)? })
     }
 }
 

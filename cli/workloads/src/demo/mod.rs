@@ -18,6 +18,7 @@ mod impact;
 mod join;
 mod lineage;
 mod load_shares;
+mod merging;
 mod rebalance;
 mod records;
 mod settings;
@@ -37,8 +38,8 @@ use crate::load::{LoadError, LoadTally};
 pub enum Demo {
     /// Grow from 1 node to 3 and 5, then remove the two oldest
     Grow(DemoArgs),
-    /// Load records and watch regions split
-    Split(DemoArgs),
+    /// Load records and watch regions split; delete the records and watch the regions merge
+    Split(split::SplitArgs),
     /// Kill every store in turn; measure how long writes stall and check that no write is lost
     Failover(failover::FailoverArgs),
     /// Add a fourth store; check that replicas and leaders rebalance and then stay put
@@ -154,6 +155,7 @@ impl From<LoadError> for CliFailure {
     fn from(error: LoadError) -> Self {
         match error {
             LoadError::Client(error) => error.into(),
+            LoadError::ReadBack(error) => error.into(),
             LoadError::TimedOut => {
                 Self::error(format!("{error} (allow more with --limit SECONDS)"))
             }
@@ -184,7 +186,7 @@ pub async fn demo(demo: Demo) -> CliResult {
     let started_at = Instant::now();
     let (name, common) = match &demo {
         Demo::Grow(common) => ("grow", common),
-        Demo::Split(common) => ("split", common),
+        Demo::Split(args) => ("split", &args.common),
         Demo::Failover(args) => ("failover", &args.common),
         Demo::Rebalance(args) => ("rebalance", &args.common),
         Demo::Join(common) => ("join", common),
@@ -199,7 +201,7 @@ pub async fn demo(demo: Demo) -> CliResult {
     let scenario = async {
         match demo {
             Demo::Grow(common) => grow::run(&common).await,
-            Demo::Split(common) => split::run(&common).await,
+            Demo::Split(args) => split::run(&args).await,
             Demo::Failover(args) => failover::run(&args).await,
             Demo::Rebalance(args) => rebalance::run(&args).await,
             Demo::Join(common) => join::run(&common).await,

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_commands::exit::CliResult;
+use quorate_commands::kv::KindArgs;
 use quorate_commands::output;
 
 use super::demo_cluster::{ClusterShape, DemoCluster};
@@ -31,6 +32,8 @@ const SHARES_TIME: Duration = Duration::from_secs(5);
 pub struct RebalanceArgs {
     #[command(flatten)]
     pub(super) common: DemoArgs,
+    #[command(flatten)]
+    keys: KindArgs,
     /// Number of regions before the store joins
     #[arg(long, value_name = "COUNT", default_value_t = 60,
           value_parser = clap::value_parser!(u16).range(3..=1_000))]
@@ -51,6 +54,7 @@ pub struct RebalanceArgs {
 pub(super) async fn run(args: &RebalanceArgs) -> CliResult<DemoOutcome> {
     let shape = ClusterShape { placements: 3, stores: 3, store_settings: "" };
     let mut cluster = DemoCluster::start("rebalance", &args.common, &shape).await?;
+    cluster.use_keys(args.keys.kind());
     if !args.defaults {
         cluster.relax_move_limits().await?;
     }

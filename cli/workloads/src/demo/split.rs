@@ -1,17 +1,18 @@
-//! Split demo: records are imported, and regions split while clients write and read.
+//! Split demo: records are imported, and regions split while clients write and read. Then the
+//! records are deleted, and the regions merge again.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_client::placement::RegionInfo;
 use quorate_commands::exit::{CliFailure, CliResult};
+use quorate_commands::kv::KindArgs;
 use quorate_commands::output;
-use quorate_proto::key;
+use quorate_wire::keys;
 
 use super::demo_cluster::{ClusterShape, DemoCluster};
 use super::lineage::Lineage;
-use super::spread::data_regions;
-use super::{DemoArgs, DemoOutcome, Faults};
+use super::spread::{covers, data_regions};
+use super::{DemoArgs, DemoOutcome, Faults, merging};
 
 /// Small regions, so that the records make about two dozen of them.
 const SETTINGS: &str =
@@ -23,13 +24,23 @@ const MAX_TREE_LINES: usize = 40;
 /// Splitting counts as finished after the import if no split occurs for this long.
 const QUIET_TIME: Duration = Duration::from_secs(3);
 
+/// Arguments of the split demo.
+#[derive(Clone, Debug, clap::Args)]
+pub struct SplitArgs {
+    #[command(flatten)]
+    pub(super) common: DemoArgs,
+    #[command(flatten)]
+    keys: KindArgs,
+}
+
 /// Runs the demo.
 ///
 /// # Errors
 /// The demo cannot run to completion.
-pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
+pub(super) async fn run(args: &SplitArgs) -> CliResult<DemoOutcome> {
     let shape = ClusterShape { placements: 3, stores: 3, store_settings: SETTINGS };
-    let mut cluster = DemoCluster::start("split", common, &shape).await?;
+    let mut cluster = DemoCluster::start("split", &args.common, &shape).await?;
+    cluster.use_keys(args.keys.kind());
     let mut lineage = Lineage::default();
     poll_splits(&mut lineage, &cluster).await?;
     let before = data_regions(&cluster.regions().await?).count();
@@ -43,7 +54,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
             cluster.screen.println(&format!(
                 "{} split: keys below {} moved to {}",
                 split.parent,
-                key::display(&split.at),
+                keys::show(&split.at),
                 split.child
             ));
         }
@@ -89,6 +100,15 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
         output::format_duration(stats.p99),
         output::format_duration(gap)
     ));
+
+    merging::delete_records(&mut cluster).await?;
+    let took = merging::wait_for_merges(&mut cluster, before).await?;
+    outcome.add_measurement(format!(
+        "{after}→{before} regions {} after the records were deleted",
+        output::format_duration(took)
+    ));
+    let left = merging::remaining_records(&cluster).await?;
+    outcome.check(left == 0, format!("{left} deleted records are back after the merges"));
     Ok(outcome)
 }
 
@@ -101,17 +121,4 @@ async fn poll_splits(
         .map(|info| (info.region.id, info.region.range.start.clone()))
         .collect();
     Ok(lineage.observe(&seen))
-}
-
-/// Returns whether the regions cover the whole key space without gaps or overlaps.
-fn covers(regions: &[RegionInfo]) -> bool {
-    let mut end = bytes::Bytes::new();
-    for (number, info) in regions.iter().enumerate() {
-        let range = &info.region.range;
-        if range.start != end || (number > 0 && end.is_empty()) {
-            return false;
-        }
-        end = range.end.clone();
-    }
-    !regions.is_empty() && end.is_empty()
 }

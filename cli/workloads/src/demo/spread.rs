@@ -126,6 +126,19 @@ pub(super) fn data_regions(regions: &[RegionInfo]) -> impl Iterator<Item = &Regi
     regions.iter().filter(|info| !info.region.is_sentinel())
 }
 
+/// Returns whether the regions cover the whole key space without gaps or overlaps.
+pub(super) fn covers(regions: &[RegionInfo]) -> bool {
+    let mut end = Bytes::new();
+    for (number, info) in regions.iter().enumerate() {
+        let range = &info.region.range;
+        if range.start != end || (number > 0 && end.is_empty()) {
+            return false;
+        }
+        end = range.end.clone();
+    }
+    !regions.is_empty() && end.is_empty()
+}
+
 /// Returns the indexes of the keys in `ranges` whose region `store` leads. `regions` must be in
 /// key order.
 pub(super) fn led_by(store: StoreId, regions: &[RegionInfo], ranges: &[Bytes]) -> BTreeSet<usize> {

@@ -8,6 +8,7 @@
 //!
 //! The load has its own thread and connections, so that the caller's waits do not slow it down.
 
+mod access;
 mod key_history;
 mod tasks;
 mod timeline;
@@ -20,7 +21,8 @@ use std::time::{Duration, Instant};
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use parking_lot::Mutex;
-use quorate_client::{Dialer, Error};
+use quorate_client::{Dialer, Error, TxnError};
+pub use quorate_commands::kv::KvKind;
 use quorate_commands::output;
 
 use self::key_history::{KeyHistory, ReadViolation};
@@ -41,9 +43,12 @@ pub enum LoadError {
     /// The load's thread or runtime could not be started.
     #[error("cannot start the load generator: {0}")]
     Start(#[from] std::io::Error),
-    /// A client call failed while connecting or reading the keys back.
+    /// The client cannot connect.
     #[error(transparent)]
     Client(#[from] Error),
+    /// The keys cannot be read back.
+    #[error(transparent)]
+    ReadBack(#[from] TxnError),
     /// The load did not finish by the deadline.
     #[error("timed out stopping the load and reading its keys back")]
     TimedOut,
@@ -70,6 +75,8 @@ pub struct LoadOptions {
     pub pace: WritePace,
     /// The keys that the writers write.
     pub keys: Keys,
+    /// The kind of those keys.
+    pub kind: KvKind,
 }
 
 /// The schedule of a writer.
@@ -291,8 +298,8 @@ impl LoadShared {
     fn stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
-    fn record_failure(&self, error: &Error) {
-        *self.failures.lock().entry(error.kind()).or_default() += 1;
+    fn record_failure(&self, error: &TxnError) {
+        *self.failures.lock().entry(access::failure_kind(error)).or_default() += 1;
     }
     fn record_violation(&self, violation: ReadViolation) {
         self.violation_count.fetch_add(1, Ordering::Relaxed);

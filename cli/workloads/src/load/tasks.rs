@@ -11,7 +11,7 @@ use rand::{Rng as _, SeedableRng as _};
 use tokio::task::JoinSet;
 
 use super::key_history::KeyHistory;
-use super::{KEYS, LoadError, LoadShared, LoadTally, PAUSE, WritePace, key};
+use super::{KEYS, LoadError, LoadShared, LoadTally, PAUSE, WritePace, access, key};
 
 /// Deadline for one operation, including its retries.
 const DEADLINE: Duration = Duration::from_secs(20);
@@ -61,7 +61,7 @@ async fn write(shared: Arc<LoadShared>, client: Client, range: u16, prefix: Byte
             let mut histories = histories.lock();
             (histories[index].key().clone(), histories[index].begin_write())
         };
-        let result = client.put(key, value).await;
+        let result = access::put(&client, shared.options.kind, key, value).await;
         let (acknowledged_at, took) = (shared.origin.elapsed(), due.elapsed());
         match result {
             Ok(()) => {
@@ -70,7 +70,7 @@ async fn write(shared: Arc<LoadShared>, client: Client, range: u16, prefix: Byte
             }
             Err(error) => {
                 shared.record_failure(&error);
-                if !error.is_undetermined() {
+                if !access::is_undetermined(&error) {
                     histories.lock()[index].refuse(number);
                 } else {
                     shared.undetermined.fetch_add(1, Ordering::Relaxed);
@@ -106,7 +106,7 @@ async fn read(shared: Arc<LoadShared>, client: Client, seed: u64) {
         // Leader and follower reads are both linearizable.
         let read_options =
             if turn % 3 == 0 { ReadOptions::follower() } else { ReadOptions::default() };
-        match client.get_with(key, read_options).await {
+        match access::get(&client, shared.options.kind, key, read_options).await {
             Ok(found) => {
                 shared.reads.fetch_add(1, Ordering::Relaxed);
                 if let Err(violation) = range.lock()[at].check_read(floor, found.as_deref()) {
@@ -124,9 +124,9 @@ async fn verify(shared: &LoadShared, client: &Client) -> Result<LoadTally, LoadE
     for range in &shared.histories {
         let keys: Vec<Bytes> = range.lock().iter().map(|history| history.key().clone()).collect();
         for (page, keys) in keys.chunks(PAGE).enumerate() {
-            let found = client.batch_get(keys.to_vec()).await?;
+            let found = access::batch_get(client, shared.options.kind, keys.to_vec()).await?;
             let mut histories = range.lock();
-            for (offset, (_, value)) in found.into_iter().enumerate() {
+            for (offset, value) in found.into_iter().enumerate() {
                 let history = &mut histories[page * PAGE + offset];
                 tally.acknowledged += history.writes();
                 tally.lost += history.lost(value.as_deref());

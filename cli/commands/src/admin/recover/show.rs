@@ -6,6 +6,7 @@ use quorate_proto::wire::recovery::{RecoveredRange, RecoveryPlan};
 use quorate_proto::{RegionId, StoreId};
 use serde_json::json;
 
+use crate::bounds::{BoundFormat, DECODED_COLUMNS};
 use crate::exit::CliResult;
 use crate::output::{self, Format, Table, plural};
 
@@ -21,6 +22,8 @@ pub(super) fn print_ranges(plan: &RecoveryPlan, format: Format) -> CliResult {
         "leader index",
         "becomes",
         "at risk",
+        DECODED_COLUMNS[0],
+        DECODED_COLUMNS[1],
     ])
     .with_sentences(&["at risk"]);
     for range in &plan.ranges {
@@ -33,22 +36,30 @@ pub(super) fn print_ranges(plan: &RecoveryPlan, format: Format) -> CliResult {
         let known =
             range.known.as_ref().filter(|known| placement_region == region && known.last_index > 0);
         let leader_index = known.map(|known| known.last_index);
+        let [start, end] = match format {
+            Format::Table => BoundFormat::default().texts(&keys),
+            Format::Plain | Format::Json => [&keys.start, &keys.end].map(|it| output::escaped(it)),
+        };
+        let [decoded_start, decoded_end] = BoundFormat::default().cells(&keys, format);
         table.push(vec![
             json!(region.map(|region| region.to_string())),
-            output::escaped(&keys.start),
-            output::escaped(&keys.end),
+            start,
+            end,
             json!(survivor.map(|_| range.store().to_string())),
             json!(survivor.map(|survivor| survivor.last_term)),
             json!(survivor.map(|survivor| survivor.last_index)),
             json!(leader_index),
             json!(range.region_id().to_string()),
             json!(risk(range, leader_index.unwrap_or(0))),
+            decoded_start,
+            decoded_end,
         ]);
     }
-    if table.is_empty() && format == Format::Table {
-        return Ok(());
+    match format {
+        Format::Table if table.is_empty() => Ok(()),
+        Format::Table => output::emit(&table.without(&DECODED_COLUMNS).render(format)),
+        Format::Plain | Format::Json => output::emit(&table.render(format)),
     }
-    output::emit(&table.render(format))
 }
 
 /// Describes the writes that may be lost, and how many log entries the surviving replica lacks.

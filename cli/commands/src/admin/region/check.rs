@@ -13,9 +13,11 @@ use quorate_proto::{RegionId, StoreId};
 use quorate_wire::consistency::consistency_client::ConsistencyClient;
 use quorate_wire::consistency::{CheckReport, CheckRequest, CheckedReplica};
 use quorate_wire::identity::Recipient;
+use quorate_wire::keys::KeyKind;
 use serde_json::{Value, json};
 
 use super::AdminArgs;
+use super::keys::{KindFlags, note_other_kinds};
 use crate::admin::common::emit_with_legend;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult, Code};
@@ -37,6 +39,8 @@ pub struct RegionCheckArgs {
     /// Check the region that holds this key
     #[arg(long, conflicts_with = "scope")]
     key: Option<String>,
+    #[command(flatten)]
+    kind: KindFlags,
     #[command(flatten)]
     common: AdminArgs,
 }
@@ -72,7 +76,9 @@ enum CheckOutcome {
 /// # Errors
 /// Exit code 2 if replicas differ or some have no checksum, 3 if a group could not be checked at
 /// all.
-pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArgs) -> CliResult {
+pub(super) async fn check(
+    RegionCheckArgs { scope, key, kind, common }: RegionCheckArgs,
+) -> CliResult {
     let placement = common.connection.placement_client().await?;
     let groups = match scope {
         Some(CheckScope::All) => {
@@ -81,9 +87,14 @@ pub(super) async fn check(RegionCheckArgs { scope, key, common }: RegionCheckArg
         }
         Some(CheckScope::Placement) => vec![PLACEMENT_GROUP],
         Some(CheckScope::Region(id)) => {
-            vec![super::find(&placement, Some(id), None).await?.region.id]
+            vec![super::find(&placement, id).await?.region.id]
         }
-        None => vec![super::find(&placement, None, key.as_deref()).await?.region.id],
+        None => {
+            let kind = kind.resolve(&placement).await?;
+            let (info, key) = super::locate(&placement, kind, &key.unwrap_or_default()).await?;
+            note_other_kinds(&placement, kind.unwrap_or(KeyKind::Raw), &[key]).await;
+            vec![info.region.id]
+        }
     };
     let outcomes = check_groups(&placement, &groups, &common.connection).await?;
 

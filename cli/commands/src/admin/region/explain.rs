@@ -3,12 +3,13 @@
 use std::fmt::Write as _;
 use std::time::SystemTime;
 
-use quorate_proto::key;
 use quorate_proto::wire::placement::{Decision, ExplainRegionResponse};
+use quorate_proto::{KeyRange, key};
 use serde_json::{Value, json};
 
 use super::super::{member, operator};
 use super::replicas;
+use crate::bounds::{BoundFormat, DECODED_COLUMNS};
 use crate::output::{self, Format, Table};
 
 /// Formats the response in the given output format.
@@ -54,9 +55,20 @@ fn properties(response: &ExplainRegionResponse) -> Vec<(&'static str, String)> {
     ]
 }
 
+fn range(response: &ExplainRegionResponse) -> KeyRange {
+    let region = response.region.clone().unwrap_or_default();
+    KeyRange::new(region.start_key, region.end_key)
+}
+
 fn page(response: &ExplainRegionResponse, now: SystemTime) -> String {
     let mut text = String::new();
+    let [start, end] = BoundFormat::default().texts(&range(response));
     for (name, value) in properties(response) {
+        let value = match name {
+            "start" => output::cell_text(&start),
+            "end" => output::cell_text(&end),
+            _ => value,
+        };
         let value = if value.is_empty() { "-" } else { value.as_str() };
         let label = format!("{name:<11}");
         let is_key = matches!(name, "start" | "end");
@@ -85,6 +97,10 @@ fn lines(response: &ExplainRegionResponse, now: SystemTime) -> String {
     for (name, value) in properties(response) {
         let _ = writeln!(text, "{name}\t{}", if value.is_empty() { "-" } else { &value });
     }
+    let decoded = BoundFormat::default().cells(&range(response), Format::Plain);
+    for (name, cell) in DECODED_COLUMNS.into_iter().zip(decoded) {
+        let _ = writeln!(text, "{name}\t{}", output::cell_text(&cell));
+    }
     let mut add = |kind: &str, table: &Table| {
         for line in table.render(Format::Plain).lines() {
             let _ = writeln!(text, "{kind}\t{line}");
@@ -102,6 +118,8 @@ pub fn to_json(response: &ExplainRegionResponse, now: SystemTime) -> Value {
     let property_rows = properties(response).into_iter();
     let mut document: serde_json::Map<String, Value> =
         property_rows.map(|(name, value)| (name.replace(' ', "_"), json!(value))).collect();
+    let decoded = BoundFormat::default().cells(&range(response), Format::Json);
+    document.extend(DECODED_COLUMNS.map(|name| name.replace(' ', "_")).into_iter().zip(decoded));
     document.insert("replicas".to_owned(), replicas::peer_table(response).to_json());
     document.insert("snapshots".to_owned(), replicas::snapshot_table(response).to_json());
     let operator = response.operator.as_ref().map(operator::to_json);

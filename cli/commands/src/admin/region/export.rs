@@ -15,6 +15,7 @@ use crate::cluster::find::ConnectArgs;
 use crate::cutoff::Cutoff;
 use crate::exit::{CliFailure, CliResult};
 use crate::id::region_id;
+use crate::kv::KvKind;
 use crate::kv::formats::{FileFormat, Formulas};
 use crate::names::{Intent, Names};
 use crate::output;
@@ -42,11 +43,12 @@ pub struct ExportArgs {
 pub(super) async fn export(args: ExportArgs) -> CliResult {
     let stores = StoreCalls::connect(&args.connection).await?;
     let store = stores.names.node(&args.from, Intent::Operate)?;
-    stores.replica_on(
-        &super::find(&stores.placement, Some(args.region), None).await?.region,
-        store,
-    )?;
-    let part = if args.txn { Part::Transactional } else { Part::Raw };
+    let region = super::find(&stores.placement, args.region).await?.region;
+    stores.replica_on(&region, store)?;
+    let (part, kind) = match args.txn {
+        true => (Part::Transactional, KvKind::Transactional),
+        false => (Part::Raw, KvKind::Raw),
+    };
     let write = |text: &[u8]| io::stdout().write_all(text).map_err(output::write_failure);
     let skipped = stores.export(args.region, store, part, write).await?;
     if skipped > 0 {
@@ -55,6 +57,7 @@ pub(super) async fn export(args: ExportArgs) -> CliResult {
             "warning: left out {records}: locks, or data that cannot be decoded"
         ));
     }
+    super::keys::note_in_region(&stores.placement, kind.other(), &region).await;
     Ok(())
 }
 

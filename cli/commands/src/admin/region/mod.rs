@@ -3,6 +3,8 @@
 mod check;
 pub mod explain;
 mod export;
+mod keys;
+pub mod list;
 mod merge;
 mod repair;
 mod replicas;
@@ -15,10 +17,13 @@ use quorate_client::PlacementClient;
 use quorate_client::placement::RegionInfo;
 use quorate_placement::core::replicated::settings::{CLUSTER_VERSION_NAME, MANUAL_HOLD};
 use quorate_proto::wire::placement::{ChangeReplicaRequest, SplitRegionRequest};
-use quorate_proto::{Region, RegionId, Role, StoreId};
+use quorate_proto::{RegionId, StoreId};
+use quorate_wire::keys::KeyKind;
 use quorate_wire::version::{Feature, allows};
 use serde_json::{Value, json};
 
+use self::keys::KindFlags;
+use self::list::{RegionListing, role_name};
 use super::common::{AdminArgs, emit_with_legend};
 use crate::exit::{CliFailure, CliResult};
 use crate::id::region_id;
@@ -29,14 +34,8 @@ use crate::output::{self, Format, Table};
 /// Inspects and changes regions.
 #[derive(Clone, Debug, clap::Subcommand)]
 pub enum RegionCommand {
-    /// List regions in key order
-    List {
-        /// Maximum number of regions
-        #[arg(long, value_name = "COUNT", default_value_t = 100_000)]
-        limit: usize,
-        #[command(flatten)]
-        common: AdminArgs,
-    },
+    /// List regions in key order, with their sizes
+    List(list::ListArgs),
     /// Show one region and its replicas
     Show {
         /// Region id: 17 or r17
@@ -46,16 +45,20 @@ pub enum RegionCommand {
         #[arg(long, conflicts_with = "region")]
         key: Option<String>,
         #[command(flatten)]
+        kind: KindFlags,
+        #[command(flatten)]
         common: AdminArgs,
     },
     /// Split regions at the given keys, or split one region in half
     Split {
-        /// Start keys of the new regions, as raw keys. For transactional or etcd keys, use --region
+        /// Start keys of the new regions. They need not exist
         #[arg(required_unless_present = "region")]
         keys: Vec<String>,
         /// Split this region in half by size, instead of at given keys
         #[arg(long, value_parser = region_id, conflicts_with = "keys")]
         region: Option<RegionId>,
+        #[command(flatten)]
+        kind: KindFlags,
         #[command(flatten)]
         common: AdminArgs,
     },
@@ -147,26 +150,20 @@ pub enum RegionCommand {
 /// Placement does not respond or rejects the request, or the region does not exist.
 pub async fn region(command: RegionCommand) -> CliResult {
     match command {
-        RegionCommand::List { limit, common } => {
+        RegionCommand::List(args) => list::list(args).await,
+        RegionCommand::Show { region, key, kind, common } => {
             let placement = common.connection.placement_client().await?;
-            let regions = placement.scan_regions(Bytes::new(), Bytes::new(), limit.max(1)).await?;
-            let format = common.output_args.format();
-            emit_with_legend(&placement, format, &table(&regions).render(format)).await
+            let (kind, format) = (kind.resolve(&placement).await?, common.output_args.format());
+            if let Some(id) = region {
+                return show(&placement, find(&placement, id).await?, kind, format).await;
+            }
+            let (info, key) = locate(&placement, kind, &key.unwrap_or_default()).await?;
+            show(&placement, info, kind, format).await?;
+            keys::note_other_kinds(&placement, kind.unwrap_or(KeyKind::Raw), &[key]).await;
+            Ok(())
         }
-        RegionCommand::Show { region, key, common } => {
-            let placement = common.connection.placement_client().await?;
-            let info = find(&placement, region, key.as_deref()).await?;
-            show(&placement, &info, common.output_args.format()).await
-        }
-        RegionCommand::Split { keys, region, common } => {
-            let keys: Vec<Bytes> =
-                keys.iter().map(|key| parse_bytes(key, "key")).collect::<CliResult<_>>()?;
-            let request = SplitRegionRequest { keys, region_id: region.map_or(0, RegionId::get) };
-            let placement = common.connection.placement_client().await?;
-            let regions = placement.split_region(request).await?;
-            let regions: Vec<RegionInfo> =
-                regions.into_iter().map(|region| RegionInfo { region, leader: None }).collect();
-            output::emit_done(&table(&regions).render(common.output_args.format()))
+        RegionCommand::Split { keys, region, kind, common } => {
+            split(&keys, region, &kind, &common).await
         }
         RegionCommand::Merge(args) => merge::merge(args).await,
         RegionCommand::Check(args) => check::check(args).await,
@@ -221,6 +218,30 @@ pub async fn region(command: RegionCommand) -> CliResult {
     }
 }
 
+/// Splits regions at the keys `texts`, or else `region` in half.
+async fn split(
+    texts: &[String],
+    region: Option<RegionId>,
+    flags: &KindFlags,
+    common: &AdminArgs,
+) -> CliResult {
+    let typed: Vec<Bytes> =
+        texts.iter().map(|text| parse_bytes(text, "key")).collect::<CliResult<_>>()?;
+    let placement = common.connection.placement_client().await?;
+    let kind = flags.resolve(&placement).await?;
+    let used = kind.unwrap_or(KeyKind::Raw);
+    let bounds = typed.iter().map(|key| keys::split_bound(used, key)).collect::<CliResult<_>>()?;
+    let request = SplitRegionRequest { keys: bounds, region_id: region.map_or(0, RegionId::get) };
+    let regions = placement.split_region(request).await?;
+    let regions = regions.into_iter().map(|region| RegionInfo { region, leader: None }).collect();
+    // The new regions have not been measured yet.
+    let listing = RegionListing::unmeasured(&placement, regions, kind).await;
+    let format = common.output_args.format();
+    output::emit_done(&listing.table(format).render(format))?;
+    keys::note_other_kinds(&placement, used, &typed).await;
+    Ok(())
+}
+
 /// Requests that a replica be added, removed or moved. With `analytics`, an added replica stays a
 /// learner.
 async fn change(
@@ -251,61 +272,28 @@ async fn change(
     super::operator::report_accepted(operator, &message, common.output_args.format())
 }
 
-async fn find(
+async fn find(placement: &PlacementClient, id: RegionId) -> CliResult<RegionInfo> {
+    placement.get_region_by_id(id).await?.ok_or_else(|| {
+        CliFailure::error(format!("there is no region {id}: see `quorate region list`"))
+    })
+}
+
+/// Returns the region that holds the key `text`, which is a raw key unless `kind` is given.
+async fn locate(
     placement: &PlacementClient,
-    id: Option<RegionId>,
-    key: Option<&str>,
-) -> CliResult<RegionInfo> {
-    match id {
-        Some(id) => placement.get_region_by_id(id).await?.ok_or_else(|| {
-            CliFailure::error(format!("there is no region {id}: see `quorate region list`"))
-        }),
-        None => Ok(placement.get_region(parse_bytes(key.unwrap_or(""), "key")?).await?),
-    }
+    kind: Option<KeyKind>,
+    text: &str,
+) -> CliResult<(RegionInfo, Bytes)> {
+    let key = parse_bytes(text, "key")?;
+    Ok((placement.get_region(kind.unwrap_or(KeyKind::Raw).lookup_key(&key)).await?, key))
 }
 
-pub fn table(regions: &[RegionInfo]) -> Table {
-    let mut table = Table::new(&["region", "start", "end", "epoch", "leader", "replicas", "note"]);
-    for info in regions {
-        table.push(row(info));
-    }
-    table
-}
-
-/// Lists the stores of a region's replicas, each with its role unless it is a voter.
-pub fn replica_names(region: &Region, names: &Names) -> Vec<String> {
-    let replicas = region.peers.iter().map(|peer| match peer.role {
-        Role::Voter => names.name(peer.store),
-        role @ (Role::Learner | Role::IncomingVoter | Role::DemotingVoter) => {
-            format!("{} ({})", names.name(peer.store), role_name(role))
-        }
-    });
-    replicas.collect()
-}
-
-fn row(RegionInfo { region, leader }: &RegionInfo) -> Vec<Value> {
-    let stores = replica_names(region, &Names::default());
-    vec![
-        json!(region.id.to_string()),
-        output::escaped(&region.range.start),
-        output::escaped(&region.range.end),
-        json!(format!("{}.{}", region.epoch.conf_ver, region.epoch.version)),
-        leader.map_or(Value::Null, |leader| json!(leader.store.to_string())),
-        json!(stores),
-        if region.is_sentinel() { json!("sentinel") } else { Value::Null },
-    ]
-}
-
-fn role_name(role: Role) -> &'static str {
-    match role {
-        Role::Voter => "voter",
-        Role::Learner => "learner",
-        Role::IncomingVoter => "incoming voter",
-        Role::DemotingVoter => "demoting voter",
-    }
-}
-
-async fn show(placement: &PlacementClient, info: &RegionInfo, format: Format) -> CliResult {
+async fn show(
+    placement: &PlacementClient,
+    info: RegionInfo,
+    kind: Option<KeyKind>,
+    format: Format,
+) -> CliResult {
     let stores = placement.get_all_stores().await?;
     let addresses: BTreeMap<u64, String> =
         stores.into_iter().map(|store| (store.id, store.address)).collect();
@@ -320,7 +308,7 @@ async fn show(placement: &PlacementClient, info: &RegionInfo, format: Format) ->
             json!(if leads { "leader" } else { "" }),
         ]);
     }
-    let region = table(std::slice::from_ref(info));
+    let region = RegionListing::measured(placement, vec![info], kind).await.table(format);
     output::emit(&match format {
         Format::Table => format!("{}\n{}", region.render(format), replicas.render(format)),
         Format::Plain => format!("{}{}", region.render(format), replicas.render(format)),
@@ -339,28 +327,4 @@ async fn manual_hold(placement: &quorate_client::PlacementClient) -> Option<std:
     let (version, hold_ms) = (number(CLUSTER_VERSION_NAME)?, number(MANUAL_HOLD)?);
     (allows(version, Feature::LeaderEviction) && hold_ms > 0)
         .then(|| std::time::Duration::from_millis(hold_ms.into()))
-}
-
-#[cfg(test)]
-mod tests {
-    use quorate_proto::limits::SENTINEL_START;
-    use quorate_proto::{Epoch, KeyRange, Peer, PeerId};
-
-    use super::*;
-
-    #[test]
-    fn a_region_is_one_row_and_the_sentinel_is_marked() {
-        let peer = |id, store, role| Peer { id: PeerId(id), store: StoreId(store), role };
-        let region = Region {
-            id: RegionId(2),
-            range: KeyRange::new(SENTINEL_START, Bytes::new()),
-            epoch: Epoch { conf_ver: 1, version: 3 },
-            peers: vec![peer(7, 1, Role::Voter), peer(8, 2, Role::Learner)],
-        };
-        let info = RegionInfo { leader: Some(region.peers[0]), region };
-        assert_eq!(
-            table(&[info]).render(Format::Plain),
-            "r2\t\\xff\\x00\\x00\\x00\\x00\\x00\\x00\\x00\\xf8\t-\t1.3\ts1\ts1,s2 (learner)\tsentinel\n"
-        );
-    }
 }

@@ -90,7 +90,7 @@ pub(super) async fn repair(args: RepairArgs) -> CliResult {
 }
 
 async fn find_source(stores: &StoreCalls, id: RegionId, store: StoreId) -> CliResult<Peer> {
-    let region = super::find(&stores.placement, Some(id), None).await?.region;
+    let region = super::find(&stores.placement, id).await?.region;
     let (source, name) = (stores.replica_on(&region, store)?, stores.names.argument(store));
     if source.role != Role::Learner {
         return Ok(source);
@@ -153,7 +153,7 @@ impl Repair<'_> {
     /// Has the source lead, compare the replicas, and rebuild the saved ones that differ.
     async fn compare(&self) -> CliResult<CheckReport> {
         let (stores, region, store) = (self.stores, self.region, self.source.store);
-        let leader = super::find(&stores.placement, Some(region), None).await?.leader;
+        let leader = super::find(&stores.placement, region).await?.leader;
         if leader.is_none_or(|leader| leader.store != store) {
             // A refusal may end soon: the replica catches up, or another operator finishes.
             let transfer = stores.placement.transfer_leader(region, store).await;

@@ -10,6 +10,7 @@ use unicode_width::UnicodeWidthStr as _;
 
 use super::sample::{TopOrder, TopRegion, TopSample};
 use crate::admin::operator;
+use crate::bounds::{BoundFormat, DECODED_COLUMNS};
 use crate::health::{self, Level};
 use crate::output::{self, Format, Table};
 
@@ -186,13 +187,15 @@ impl TopView {
 
     fn regions(&self, regions: &[TopRegion], format: Format, key_width: usize) -> Table {
         let [reads, writes] = rate_headers(format);
-        let mut table = Table::new(&[
-            "region", "leader", reads, writes, "load", "size", "keys", "start", "end",
-        ]);
-        let key = |key| json!(output::escaped(key).as_str().map(|text| truncate(text, key_width)));
+        let mut columns =
+            vec!["region", "leader", reads, writes, "load", "size", "keys", "start", "end"];
+        if format != Format::Table {
+            columns.extend(DECODED_COLUMNS);
+        }
+        let (mut table, bounds) = (Table::new(&columns), BoundFormat::default());
         let total = self.total();
         for region in regions {
-            table.push(vec![
+            let mut row = vec![
                 json!(region.id.to_string()),
                 json!(region.leader.map(|store| self.name(store, format))),
                 json!(region.reads),
@@ -200,9 +203,16 @@ impl TopView {
                 share(region.load(), total, format),
                 size(region.bytes, format),
                 json!(region.keys),
-                key(&region.range.start),
-                key(&region.range.end),
-            ]);
+            ];
+            let range = &region.range;
+            if format == Format::Table {
+                let fit = |text: Value| json!(text.as_str().map(|text| truncate(text, key_width)));
+                row.extend(bounds.texts(range).map(fit));
+            } else {
+                row.extend([output::escaped(&range.start), output::escaped(&range.end)]);
+                row.extend(bounds.cells(range, format));
+            }
+            table.push(row);
         }
         table
     }

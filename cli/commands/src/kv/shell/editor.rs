@@ -22,7 +22,7 @@ use tokio::runtime::Handle;
 use super::syntax;
 use crate::cluster::find;
 use crate::exit::CliResult;
-use crate::kv::{kind::KeyKind, view::ReadView};
+use crate::kv::{kind::KvKind, view::ReadView};
 use crate::{output, terminal};
 
 /// Maximum number of history lines.
@@ -159,7 +159,7 @@ impl ShellCompleter {
             match arguments.first().filter(|_| !partial.starts_with('-')) {
                 Some(arg) if ["key", "start", "end", "prefix"].contains(&arg.get_id().as_str()) => {
                     let is_txn = words.iter().any(|word| word == "--txn");
-                    let kind = if is_txn { KeyKind::Transactional } else { KeyKind::Raw };
+                    let kind = if is_txn { KvKind::Transactional } else { KvKind::Raw };
                     let keys = self.keys(kind, key::parse(partial).ok()?.into());
                     let keys = async { tokio::time::timeout(COMPLETION_TIMEOUT, keys).await };
                     return self.runtime.block_on(keys).ok()?.ok();
@@ -178,7 +178,7 @@ impl ShellCompleter {
     }
 
     /// Returns the keys with this prefix, each cut after its next separator, like path completion.
-    async fn keys(&self, kind: KeyKind, partial: Bytes) -> CliResult<Vec<String>> {
+    async fn keys(&self, kind: KvKind, partial: Bytes) -> CliResult<Vec<String>> {
         let view = ReadView::newest(&self.client, kind).await?;
         let KeyRange { mut start, end } = prefix(partial.clone()).into_key_range();
         let dir = |key: &Bytes| {

@@ -4,6 +4,7 @@ import { h } from "./dom.js";
 import { regionTable } from "./regions.js";
 import {
   address,
+  boundText,
   bytes,
   card,
   choice,
@@ -14,7 +15,6 @@ import {
   exact,
   facts,
   keyRange,
-  keyText,
   link,
   loaded,
   muted,
@@ -46,13 +46,14 @@ class Grid {
     return response?.data?.columns.length ? (response.grid ??= new Grid(response)) : null;
   }
 
-  constructor({ url, data: { rows, columns, column_ms, max_columns, usual_peak } }) {
+  constructor({ url, data: { rows, decoded_rows, columns, column_ms, max_columns, usual_peak } }) {
     const newest = columns.at(-1).start_ms;
     const known = (newest - columns[0].start_ms) / column_ms + 1;
     const length = Math.min(max_columns, Math.max(MIN_COLUMNS, known));
     const byTime = new Map(columns.map((column) => [column.start_ms, column]));
     this.metric = new URLSearchParams(url.split("?")[1]).get("metric") ?? METRICS[0][0];
     this.rows = rows;
+    this.bounds = decoded_rows;
     this.step = column_ms;
     this.first = newest - (length - 1) * column_ms;
     this.columns = Array.from({ length }, (_, x) => byTime.get(this.time(x)));
@@ -135,9 +136,9 @@ export const heat = {
 
 function figure(grid, update) {
   const [width, height] = [grid.columns.length, grid.rows.length];
-  const label = (key, y) =>
+  const label = (bound, y) =>
     y % Math.ceil(height / KEY_LABELS) === 0 &&
-    h("div", { style: { top: percent(y / height) } }, keyText(key, "first key", 24));
+    h("div", { style: { top: percent(y / height) } }, boundText(bound, "first key", 24));
   const time = (share) =>
     h("span", clock(grid.time(share * width)).slice(0, grid.step < 60e3 ? 8 : 5));
   const scale = h(
@@ -147,7 +148,7 @@ function figure(grid, update) {
   );
   return h(
     "figure",
-    h("div.keys", { "aria-hidden": true }, grid.rows.map(label)),
+    h("div.keys", { "aria-hidden": true }, grid.bounds.map(label)),
     plot(grid, update),
     h("div.times", { "aria-hidden": true }, [0, 0.25, 0.5, 0.75, 1].map(time)),
     h(
@@ -216,7 +217,7 @@ function cell(grid, response) {
     ["Rate", grid.formatRate(grid.rate(x, y))],
     ["Time", `${clock(grid.time(x))}, for ${duration(grid.step)}`],
     ["Mostly in", region ? regionLink(`r${region}`) : muted("–")],
-    ["Keys", keyRange(filters.from, filters.to)],
+    ["Keys", keyRange(grid.bounds[y], grid.bounds[y + 1])],
   ]);
   const list = ({ regions, total }) => [
     regionTable(regions.slice(0, LISTED), (region) => address("#regions", { ...filters, region })),

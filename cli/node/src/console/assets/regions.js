@@ -6,6 +6,7 @@ import { processState } from "./processes.js";
 import {
   address,
   badge,
+  boundText,
   bytes,
   card,
   changed,
@@ -15,7 +16,6 @@ import {
   exact,
   facts,
   keyRange,
-  keyText,
   link,
   loaded,
   muted,
@@ -29,6 +29,12 @@ const ORDERS = [
   ["written_keys", "Writes"],
   ["read_keys", "Reads"],
   ["size", "Size"],
+];
+
+const KINDS = [
+  ["raw", "Raw"],
+  ["txn", "Transactional"],
+  ["etcd", "etcd"],
 ];
 
 /** The error of the last search, if any. */
@@ -59,22 +65,24 @@ export const regions = {
     return [
       search(context),
       params.region && card("region", title, close, loaded(responses.region, explanation)),
-      card("region-list", "Regions", tools, scope(params), loaded(responses.regions, page)),
+      card("region-list", "Regions", tools, scope(context), loaded(responses.regions, page)),
     ];
   },
 };
 
 function search({ get, update }) {
-  const holder = async (key) => {
-    const { regions } = await get(address("regions", { key }));
+  const holder = async ({ key, kind, keyspace }) => {
+    const query = { key: key.value, kind: kind.value, keyspace: keyspace.value };
+    const { regions } = await get(address("regions", query));
     if (!regions.length) throw new Error("Placement knows no region for this key yet.");
     return regions[0].region;
   };
   const onsubmit = async (event) => {
     event.preventDefault();
-    const text = event.target.elements.key.value;
+    const fields = event.target.elements;
+    const text = fields.key.value;
     try {
-      location.hash = changed({ region: /^r\d+$/.test(text) ? text : await holder(text) });
+      location.hash = changed({ region: /^r\d+$/.test(text) ? text : await holder(fields) });
       searchError = null;
     } catch (error) {
       searchError = error.message;
@@ -90,16 +98,28 @@ function search({ get, update }) {
     placeholder: "A key (\\xNN for a byte), or r17",
     "aria-label": "A key, or the id of a region",
   });
+  const kinds = KINDS.map(([value, name]) => h("option", { value }, name));
+  const kind = h("select", { id: "kind", "aria-label": "The kind of the key" }, kinds);
+  const keyspace = h("input", {
+    id: "keyspace",
+    autocomplete: "off",
+    autocapitalize: "off",
+    spellcheck: "false",
+    placeholder: "Keyspace",
+    "aria-label": "The keyspace of the key, if it has one",
+  });
   const problem = searchError && h("p.problem", { role: "alert" }, searchError);
-  return h("form", { role: "search", onsubmit }, input, h("button", "Find region"), problem);
+  const controls = [input, kind, keyspace, h("button", "Find region")];
+  return h("form", { role: "search", onsubmit }, controls, problem);
 }
 
-function scope({ from, to, store }) {
+function scope({ params: { from, to, store }, responses }) {
   if (!from && !to && !store) return null;
+  const list = responses.regions?.data;
   return h(
     "p.scope",
     store && h("span", `With a replica on ${storeName(store)}`),
-    (from || to) && h("span", keyRange(from, to)),
+    (from || to) && list && h("span", keyRange(list.decoded_from, list.decoded_to)),
     link(changed({ from: null, to: null, store: null, offset: null }), "Show all"),
   );
 }
@@ -109,13 +129,15 @@ const regionState = (state) => badge(state === "healthy" ? "good" : "warn", stat
 export function regionTable(rows, addressOf) {
   if (!rows.length) return empty("No region matches.");
   const rate = (field, show) => (one) => (one[field] ? show(one[field]) : null);
+  const keys = (one) => keyRange(one.decoded_start, one.decoded_end);
   return table(rows, (one) => one.region, [
     ["Region", ({ region }) => link(addressOf(region), region)],
-    ["Keys", (one) => [keyRange(one.start, one.end), one.note && muted(` (${one.note})`)], "wide"],
+    ["Keys", (one) => [keys(one), one.note && muted(` (${one.note})`)], "wide"],
     ["State", (one) => regionState(one.state), "words"],
     ["Leader", (one) => storeName(one.leader)],
     ["Replicas", (one) => one.replica_names.join(" ")],
     ["Size", (one) => one.size, "number"],
+    ["Key count", (one) => exact(one.approximate_keys), "number"],
     ["Reads/s", rate("read_keys", count), "number"],
     ["Writes/s", rate("written_keys", count), "number"],
     ["Written/s", rate("written_bytes", bytes), "number"],
@@ -147,8 +169,8 @@ function explanation(region) {
       ["Voters", region.voters],
       ["Size", region.size],
       ["Epoch", region.epoch],
-      ["Start key", keyText(region.start, "the first key", Infinity), "wide"],
-      ["End key (exclusive)", keyText(region.end, "no end", Infinity), "wide"],
+      ["Start key", boundText(region.decoded_start, "the first key", Infinity), "wide"],
+      ["End key (exclusive)", boundText(region.decoded_end, "no end", Infinity), "wide"],
     ]),
     table(region.replicas, (one) => one.replica, [
       ["Replica", (one) => one.replica],

@@ -84,8 +84,17 @@ export function keyText(key, open, most = 36) {
   return h("code.key", first.join(""), muted("…"), last.join(""));
 }
 
+/** Renders a decoded region bound, after its kind unless it is a raw key, or an open-end label. */
+export function boundText(bound, open, most = 36) {
+  if (!bound) return muted(open);
+  const { kind, keyspace, key } = bound;
+  const label = keyspace ? `keyspace ${keyspace} ${kind} ` : kind !== "raw" && `${kind} `;
+  if (!label) return keyText(key, open, most);
+  return h("span", muted(label), keyText(key, "first key", Math.max(12, most - label.length)));
+}
+
 export function keyRange(start, end) {
-  return [keyText(start, "first key"), muted(" → "), keyText(end, "end")];
+  return [boundText(start, "first key"), muted(" → "), boundText(end, "end")];
 }
 
 const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use quorate_commands::cluster::shutdown;
 use quorate_commands::exit::CliResult;
 use quorate_commands::output;
-use quorate_proto::memcomparable;
 use quorate_proto::wire::placement::SplitRegionRequest;
+use quorate_wire::keys::KeyKind;
 
 use self::workload::{BankWorkload, Report};
 use super::demo_cluster::{ClusterShape, DemoCluster};
@@ -79,8 +79,7 @@ pub(super) async fn run(common: &DemoArgs) -> CliResult<DemoOutcome> {
     Ok(outcome)
 }
 
-/// Splits regions at account keys, using different accounts in each round. For transactional data,
-/// a split key must be in memcomparable encoding.
+/// Splits regions at account keys, using different accounts in each round.
 async fn split(
     cluster: &DemoCluster,
     accounts: &[Bytes],
@@ -91,7 +90,7 @@ async fn split(
     let at = |number: usize| &accounts[(number * rounds + round) * step];
     // Splitting at the very first account would create an empty region.
     let numbers = usize::from(round == 0)..REGIONS;
-    let keys: Vec<Bytes> = numbers.map(|number| memcomparable::encode(at(number)).into()).collect();
+    let keys: Vec<Bytes> = numbers.map(|number| KeyKind::Transactional.bound(at(number))).collect();
     let count = keys.len();
     cluster.placement.split_region(SplitRegionRequest { keys, region_id: 0 }).await?;
     cluster.screen.println(&format!("{count} regions split at account keys"));

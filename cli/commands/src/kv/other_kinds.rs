@@ -1,0 +1,120 @@
+//! Notes on stderr for a command that looks at one kind of keys, where the keys are of another.
+//!
+//! A note is only advice. Its reads wait for no lock and share one short timeout, and the first
+//! error ends them silently, so that a caller without the role `read` is denied only once.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_client::{Client, TxnResult};
+use quorate_proto::{KeyRange, key};
+use quorate_wire::keys::{ETCD_DATA_PREFIX, ETCD_PREFIX, KeyKind};
+
+use super::kind::KvKind;
+use crate::output;
+
+/// Timeout for all reads that look for keys of other kinds.
+pub(crate) const HINT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Keys are near each other if they share this many bytes, or the first half of a shorter key. A
+/// raw bound misplaces only transactional keys that share as many with it.
+const NEAR_BYTES: usize = 8;
+
+/// Says if `range` has keys that a command on the keys of kind `used` does not see.
+pub(super) async fn note_in_range(client: &Client, used: KvKind, range: &KeyRange) {
+    // Neither an error nor a timeout may change the command's result.
+    let _ = tokio::time::timeout(HINT_TIMEOUT, look_in_range(client, used, range)).await;
+}
+
+/// Like [`note_in_range`], beside a command that runs until it is stopped. Never returns.
+pub(super) async fn note_while_watching(
+    client: &Client,
+    used: KvKind,
+    range: Option<&KeyRange>,
+) -> Infallible {
+    if let Some(range) = range {
+        // This delays nothing, so it needs no timeout of its own. An error only loses the note.
+        let _ = look_in_range(client, used, range).await;
+    }
+    std::future::pending().await
+}
+
+async fn look_in_range(client: &Client, used: KvKind, range: &KeyRange) -> TxnResult<()> {
+    if has_keys(client, used.other().into(), range).await? {
+        output::note(&ignored("the range", used.other()));
+    }
+    // etcd's keys are a namespace of their own, so they matter only if nothing else is there.
+    if !has_keys(client, used.into(), range).await?
+        && !(used == KvKind::Transactional && range.covers(&KeyKind::Etcd.stored_range(range)))
+        && has_keys(client, KeyKind::Etcd, range).await?
+    {
+        output::note(&format!(
+            "note: the range has etcd keys, which this command ignores: use an etcd client \
+             (they are stored as transactional keys under {})",
+            key::display(ETCD_DATA_PREFIX)
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the note that `place` has keys of a kind that the command has not selected.
+pub(crate) fn ignored(place: &str, kind: KvKind) -> String {
+    let advice = match kind {
+        KvKind::Raw => "omit --txn",
+        KvKind::Transactional => "add --txn",
+    };
+    format!("note: {place} has {kind} keys, which this command ignores: {advice} to select them")
+}
+
+/// Returns true if keys of kind `other` are near `key`, and no key of kind `used` is nearer. The
+/// nearer key is the one with the longer common prefix.
+///
+/// # Errors
+/// A read fails.
+pub(crate) async fn is_nearer(
+    client: &Client,
+    other: KeyKind,
+    used: KeyKind,
+    key: &Bytes,
+) -> TxnResult<bool> {
+    // The keys that share `length` bytes with `key`. One more than it has selects the key itself.
+    let sharing = |length: usize| match key.get(..length) {
+        Some(prefix) => KeyRange::with_prefix(prefix),
+        None => KeyRange::inclusive(key.clone(), key),
+    };
+    let (mut shared, mut too_many) = (key.len().div_ceil(2).min(NEAR_BYTES), key.len() + 2);
+    if !has_keys(client, other, &sharing(shared)).await? {
+        return Ok(false);
+    }
+    while shared + 1 < too_many {
+        let middle = shared.midpoint(too_many);
+        match has_keys(client, other, &sharing(middle)).await? {
+            true => shared = middle,
+            false => too_many = middle,
+        }
+    }
+    Ok(shared > key.len() || !has_keys(client, used, &sharing(shared + 1)).await?)
+}
+
+/// Returns true if `keys` has a key of this kind. The records of etcd's gateways count as
+/// transactional keys only if the range lies within their prefix.
+///
+/// # Errors
+/// A read fails.
+pub(crate) async fn has_keys(client: &Client, kind: KeyKind, keys: &KeyRange) -> TxnResult<bool> {
+    if !kind.is_transactional() {
+        let KeyRange { start, end } = kind.range(keys);
+        return Ok(!client.scan_keys(start, end, 1).await?.is_empty());
+    }
+    let (stored, gateways) = (kind.stored_range(keys), KeyRange::with_prefix(ETCD_PREFIX));
+    let parts = match gateways.covers(&stored) {
+        true => vec![stored],
+        false => stored.holes([&gateways]).collect(),
+    };
+    for KeyRange { start, end } in parts {
+        if client.first_txn_key(start, end).await?.is_some() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
