@@ -15,6 +15,24 @@ fn tree_of(infos: impl IntoIterator<Item = RegionStatus>) -> RegionTree {
 }
 
 #[test]
+fn an_unmeasured_region_keeps_its_known_size_unless_its_range_is_new() {
+    let report = |region: &Region, term, bytes, is_unmeasured| {
+        let mut info = status_led_by(region, 1, term);
+        (info.stats.bytes, info.stats.keys) = (bytes, bytes / 10);
+        (info.stats.is_unmeasured, info.stats.cannot_split) = (is_unmeasured, bytes > 500);
+        info
+    };
+    let (first, second) = (region(1, "", "m", 1), region(2, "m", "", 1));
+    let mut tree = tree_of([report(&first, 6, 900, false), report(&second, 6, 100, false)]);
+    tree.insert(report(&first, 7, 0, true)).unwrap();
+    assert_eq!((tree.total_size(), tree.unsplittable().count()), ((1_000, 100), 1));
+    tree.insert(report(&first, 7, 300, false)).unwrap();
+    assert_eq!((tree.total_size(), tree.unsplittable().count()), ((400, 40), 0));
+    tree.insert(report(&region(1, "", "", 3), 7, 410, true)).unwrap();
+    assert_eq!(tree.total_size(), (410, 41));
+}
+
+#[test]
 fn a_split_replaces_the_parent_in_either_order() {
     let parent = status_led_by(&region(1, "", "", 1), 1, 6);
     let left = status_led_by(&region(1, "", "m", 2), 1, 6);

@@ -267,6 +267,8 @@ fn region_from_wire(wire: wire::RegionReport) -> Result<RegionStatus, BadReport>
         stats: RegionStats {
             bytes: wire.approximate_bytes,
             keys: wire.approximate_keys,
+            is_unmeasured: wire.is_unmeasured,
+            cannot_split: wire.cannot_split,
             written_bytes: wire.written_bytes,
             written_keys: wire.written_keys,
             read_keys: wire.read_keys,

@@ -56,6 +56,11 @@ pub struct RegionStats {
     pub bytes: u64,
     /// Approximate number of keys.
     pub keys: u64,
+    /// Whether the leader has yet to measure the region. The size is then an earlier leader's, or
+    /// a guess if the range is new.
+    pub is_unmeasured: bool,
+    /// Whether the region is too large, but nearly all of it belongs to its first key.
+    pub cannot_split: bool,
     /// Bytes written since the last report.
     pub written_bytes: u64,
     /// Keys written since the last report.
@@ -284,6 +289,10 @@ impl RegionTree {
             } else if info.leader.is_none() && info.term == known.term {
                 info.leader = known.leader.and_then(|leader| info.region.peer(leader.id).copied());
             }
+            if info.stats.is_unmeasured && info.region.range == known.region.range {
+                let RegionStats { bytes, keys, cannot_split, .. } = known.stats;
+                info.stats = RegionStats { bytes, keys, cannot_split, ..info.stats };
+            }
             routes = !same_epoch || info.leader != known.leader || info.term != known.term;
             if same_epoch && info.region == known.region {
                 self.replace(info);
@@ -413,6 +422,16 @@ impl RegionTree {
     /// Returns whether known regions cover every key in `range`.
     pub fn covers(&self, range: &KeyRange) -> bool {
         first_hole(range, self.overlapping(range)).is_none()
+    }
+
+    /// Returns the bytes and the keys of all regions. Scans no regions.
+    pub fn total_size(&self) -> (u64, u64) {
+        (self.index.bytes, self.index.keys)
+    }
+
+    /// Iterates over the regions that are too large and cannot split.
+    pub fn unsplittable(&self) -> impl Iterator<Item = &Arc<RegionStatus>> {
+        self.index.unsplittable.keys().filter_map(|id| self.by_id.get(id))
     }
 
     /// Returns the key ranges that no region covers, in key order. Scans no regions.

@@ -50,6 +50,12 @@ pub(super) struct TreeIndex {
     pub(super) counts_by_gc_timestamp: BTreeMap<Tso, usize>,
     /// The boundaries that have a region on one side and a hole (no known region) on the other.
     pub(super) hole_boundaries: BTreeSet<Bytes>,
+    /// The total size of the regions.
+    pub(super) bytes: u64,
+    /// Their total number of keys.
+    pub(super) keys: u64,
+    /// The regions that are too large and cannot split, each with a count of 1.
+    pub(super) unsplittable: BTreeMap<RegionId, usize>,
 }
 
 /// Whether a region enters or leaves the indexes.
@@ -97,6 +103,11 @@ impl TreeIndex {
 
     fn update_status(&mut self, info: &RegionStatus, update: Update) {
         update.count(&mut self.counts_by_gc_timestamp, info.stats.collected_ts);
+        update.apply_to_sum(&mut self.bytes, info.stats.bytes);
+        update.apply_to_sum(&mut self.keys, info.stats.keys);
+        if info.stats.cannot_split {
+            update.count(&mut self.unsplittable, info.region.id);
+        }
         match (info.is_steady(), update) {
             (true, _) => update.count(&mut self.steady_counts, info.voter_count()),
             (false, Update::Add) => _ = self.unsteady.insert(info.region.id),

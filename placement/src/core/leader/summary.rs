@@ -52,6 +52,8 @@ pub struct StatusCounts {
 
 /// Maximum number of regions per response; 3 MiB with the longest keys.
 const MAX_LISTED: u32 = 200;
+/// Maximum number of regions that the status names because they cannot split.
+const MAX_UNSPLITTABLE: usize = 5;
 
 impl Leader {
     /// Returns the number of voters that the placement rules require for a region.
@@ -223,6 +225,21 @@ impl Leader {
         let conditions =
             self.health.holes.condition().into_iter().chain(self.health.conditions.active(now));
         conditions.chain(self.fork_conditions(now)).chain(self.slow_store_conditions()).collect()
+    }
+
+    /// Returns the total size of the regions, and the largest of those that cannot split.
+    pub fn data_size(&self) -> wire::DataSize {
+        let mut all: Vec<_> = self.tree.unsplittable().collect();
+        all.sort_by_key(|info| Reverse(info.stats.bytes));
+        let largest = all.iter().take(MAX_UNSPLITTABLE).map(|info| wire::UnsplittableRegion {
+            region_id: info.region.id.0,
+            start_key: info.region.range.start.clone(),
+            bytes: info.stats.bytes,
+            keys: info.stats.keys,
+        });
+        let (bytes, keys) = self.tree.total_size();
+        let unsplittable_count = all.len() as u64;
+        wire::DataSize { bytes, keys, unsplittable_count, unsplittable: largest.collect() }
     }
 
     /// Returns the traffic sample of the last complete window.

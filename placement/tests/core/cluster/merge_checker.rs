@@ -58,6 +58,22 @@ fn many_small_regions_become_few_and_then_nothing_moves() {
 }
 
 #[test]
+fn a_region_is_not_merged_on_a_guess_of_its_size() {
+    let mut cluster = cluster(3, &[MIB, 2 * MIB]);
+    for id in [FIRST, RegionId(FIRST.0 + 1)] {
+        let mut info = cluster.leader.tree().get(id).unwrap().as_ref().clone();
+        info.stats.is_unmeasured = true;
+        let store = info.leader.unwrap().store;
+        cluster.deliver_report(crate::support::report(store.0, false, vec![info]));
+        let finding = merge_finding(&cluster, FIRST).unwrap();
+        assert!(finding.contains(&format!("{id} has not been measured")), "{finding}");
+        cluster.report_all(true);
+    }
+    cluster.run_seconds(10 * MINUTE);
+    assert_eq!(cluster.leader.tree().len() - 1, 1);
+}
+
+#[test]
 fn a_low_split_threshold_limits_merges() {
     let mut cluster = cluster(3, &[MIB; 40]);
     cluster.stores.values_mut().for_each(|store| store.split_bytes = 8 * MIB);

@@ -39,6 +39,7 @@ impl LeaderRequest for MeasureResilience {
                 &raft_progress,
                 ctx.at.now,
             ),
+            data: Some(ctx.leader.data_size()),
             saturated: ctx.leader.saturated_stores(ctx.at.now),
             settling: Some(ctx.leader.settling(ctx.at.now)),
             nodes: ctx.leader.node_statuses(ctx.state),

@@ -120,6 +120,9 @@ fn check_pair(
 ) -> Result<OperatorCandidate, String> {
     let MergeContext { view, ages, has_pending_change, now_ms, .. } = ctx;
     let (id, target_id) = (source.region.id, target.region.id);
+    if let Some(info) = [source, target].into_iter().find(|info| info.stats.is_unmeasured) {
+        return Err(format!("the size of {} has not been measured yet", info.region.id));
+    }
     let bytes = source.stats.bytes.saturating_add(target.stats.bytes);
     let keys = source.stats.keys.saturating_add(target.stats.keys);
     if bytes > settings.max_bytes.saturating_mul(MERGED_SIZE_FACTOR)
