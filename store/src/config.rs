@@ -85,7 +85,7 @@ settings! {
         region_bytes: u64 = 96 << 20, in (4 << 10)..=UNLIMITED;
         /// number of keys above which a region is split
         region_keys: u64 = 960_000, in 10..=UNLIMITED;
-        /// milliseconds between checks for regions to split
+        /// milliseconds between checks for regions to measure or split
         check_interval_ms: u64 = 2_000, in 10..=DAY_MS;
         /// maximum number of concurrent splits
         concurrent: usize = 4, in 1..=UNLIMITED;

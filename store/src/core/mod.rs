@@ -31,7 +31,7 @@ pub mod state;
 
 pub use background::follower_report::{leaderless_region, leaderless_replica};
 pub use background::report::{RegionReports, Reporter, add_snapshots};
-pub use background::split::{SplitOptions, SplitPlan};
+pub use background::split::SplitOptions;
 pub use execution::read::{
     AdmittedRead, ConfirmError, RawScan, ReadAdmission, ReadError, ReadMode, ReadPath, StaleClock,
 };

@@ -22,6 +22,8 @@ pub(crate) struct Script {
     pub(crate) world: World,
     pub(crate) agent: Agent,
     pub(crate) now: Instant,
+    /// The cost of the scans that measured regions.
+    pub(crate) scanned_bytes: u64,
 }
 
 impl Script {
@@ -33,7 +35,7 @@ impl Script {
         let split = SplitOptions { max_bytes: 1 << 20, max_keys: 10 };
         let options = AgentOptions { split, ..AgentOptions::default() };
         let agent = Agent::new(world.directory(), Arc::new(PlacementTime::default()), options);
-        Self { world, agent, now: Instant::from_millis(60_000) }
+        Self { world, agent, now: Instant::from_millis(60_000), scanned_bytes: 0 }
     }
 
     /// Creates a store with two regions that has connected to placement and sent a full report.
@@ -53,6 +55,9 @@ impl Script {
             match effect {
                 AgentEffect::Measure(measurement) => {
                     let measured = measurement.run(&self.world.engine);
+                    if let AgentEvent::Measured(Ok(cost)) = &measured {
+                        self.scanned_bytes += cost;
+                    }
                     effects.extend(self.step(measured));
                 }
                 effect => effects.push(effect),

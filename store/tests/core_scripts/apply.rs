@@ -208,7 +208,7 @@ fn large_batches_split_between_entries_and_failed_writes_get_no_result() {
 }
 
 #[test]
-fn sizes_and_counters_follow_what_is_written() {
+fn counters_follow_what_is_written() {
     let mut world = two_regions();
     world.put(1, "a", "12345");
     world.put(1, "b", "1");
@@ -216,9 +216,5 @@ fn sizes_and_counters_follow_what_is_written() {
     world.apply(1, delete(stamp, b"a").unwrap());
     let local = world.local(1);
     let stats = local.stats();
-    assert_eq!((stats.bytes(), stats.keys()), (7 + 3, 2), "the estimate counts the puts");
     assert_eq!((stats.written_bytes(), stats.written_keys()), (10, 3));
-    assert_eq!(stats.unchecked_bytes(), 10);
-    stats.set_measured(3, 1);
-    assert_eq!((stats.bytes(), stats.keys(), stats.unchecked_bytes()), (3, 1, 0));
 }

@@ -35,6 +35,7 @@ mod recovery;
 mod report;
 mod request;
 mod reservations;
+mod sizes;
 mod spans;
 mod split;
 mod split_plan;

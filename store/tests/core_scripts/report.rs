@@ -7,6 +7,8 @@ use quorate_consensus::snapshot::SnapshotProgress;
 use quorate_consensus::time::Instant;
 use quorate_consensus::view::PeerProgress;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
+use quorate_store::core::SplitOptions;
+use quorate_store::core::background::measure;
 use quorate_store::core::{Reporter, add_snapshots, leaderless_region};
 use quorate_wire::placement::{HostedReplica, RegionReport, StoreReport};
 
@@ -123,9 +125,10 @@ fn load_is_reported_once_it_reaches_the_threshold() {
     assert!(reporter.report(&directory, NOW).reports.is_empty());
     world.local(1).stats().record_read(1, 0);
     assert_eq!(reporter.report(&directory, NOW).reports[0].read_keys, 65_536);
-    world.local(1).stats().set_measured(1_000, 10);
+    world.put(1, "large0", "v");
+    measure::scan(&world.engine, &world.local(1), &SplitOptions::default()).unwrap();
     let shrunk = reporter.report(&directory, NOW).reports.remove(0);
-    assert_eq!((shrunk.approximate_bytes, shrunk.read_keys), (1_000, 0));
+    assert_eq!((shrunk.approximate_bytes, shrunk.read_keys), (1_800_104, 0));
 }
 
 #[test]

@@ -1,18 +1,22 @@
 //! Tests of split planning: the choice of split keys, and the checks on a split command.
 
+use std::sync::Arc;
+
 use bytes::Bytes;
+use quorate_engine::Cf;
+use quorate_proto::KeyRange;
 use quorate_proto::limits::SENTINEL_START;
-use quorate_proto::{KeyRange, Region};
+use quorate_store::core::background::measure::{self, ScanNeed};
 use quorate_store::core::background::split::{
-    self, MAX_PARTS, SplitError, SplitOptions, check, needs_check, plan_half, plan_split,
-    validate_keys,
+    self, MAX_PARTS, SplitError, SplitOptions, plan_half, planned, validate_keys,
 };
-use quorate_store::core::format::command::{Commands, delete_all, put_all};
+use quorate_store::core::format::command::{Commands, put_all};
+use quorate_store::core::state::size::Scan;
 use quorate_store::core::{ApplyResponse, RegionError};
 use quorate_wire::command::SplitTo;
 use quorate_wire::placement::SplitIds;
 
-use super::world::{World, child, region, stamp};
+use super::world::{World, child, dump, region, stamp};
 
 const SMALL: SplitOptions = SplitOptions { max_bytes: 3_000, max_keys: 1_000_000 };
 
@@ -34,25 +38,36 @@ fn ids(count: u64) -> Vec<SplitIds> {
         .collect()
 }
 
+/// Scans a region, and returns the result.
+pub(crate) fn scan(world: &World, id: u64, options: &SplitOptions) -> Arc<Scan> {
+    measure::scan(&world.engine, &world.local(id), options).unwrap();
+    world.local(id).size().read().scan.unwrap()
+}
+
+/// Scans a region that this store leads, and returns the keys at which it is to split.
+fn check(world: &World, id: u64, options: &SplitOptions) -> Option<Vec<Bytes>> {
+    scan(world, id, options);
+    planned(&world.local(id), options)
+}
+
+fn needs_scan(world: &World, id: u64, options: &SplitOptions) -> bool {
+    measure::need(&world.local(id), options).is_some()
+}
+
 /// Returns the size in bytes of each part, if the region is split at `keys`.
 fn parts(world: &World, keys: &[Bytes]) -> Vec<u64> {
-    let region = world.region(1);
-    let mut starts = vec![region.range.start.clone()];
-    starts.extend(keys.iter().cloned());
-    let mut ends = keys.to_vec();
-    ends.push(region.range.end.clone());
-    let measure = |(start, end): (Bytes, Bytes)| {
-        let part = Region { range: KeyRange { start, end }, ..(*region).clone() };
-        plan_split(&world.engine, &part, &SplitOptions::default()).unwrap().bytes
-    };
-    starts.into_iter().zip(ends).map(measure).collect()
+    let mut parts = vec![0; keys.len() + 1];
+    for (key, value) in dump(&world.engine, Cf::Data) {
+        parts[keys.partition_point(|start| *start <= key)] += (key.len() + value.len()) as u64;
+    }
+    parts
 }
 
 #[test]
 fn a_region_below_the_thresholds_is_not_split() {
     let world = filled(100);
-    let plan = plan_split(&world.engine, &world.region(1), &SMALL).unwrap();
-    assert_eq!((plan.bytes, plan.keys, plan.complete), (3_000, 100, true));
+    let plan = scan(&world, 1, &SMALL);
+    assert_eq!((plan.size.bytes, plan.size.keys), (3_000, 100));
     assert!(plan.split_keys.is_empty());
 }
 
@@ -60,7 +75,7 @@ fn a_region_below_the_thresholds_is_not_split() {
 fn an_oversized_region_is_split_into_equal_parts_well_below_the_limit() {
     for keys in [101, 150, 300, 1_000] {
         let world = filled(keys);
-        let plan = plan_split(&world.engine, &world.region(1), &SMALL).unwrap();
+        let plan = scan(&world, 1, &SMALL);
         let parts = parts(&world, &plan.split_keys);
         assert!(parts.len() >= 2, "{keys}");
         assert!(parts.iter().all(|bytes| (900..=2_030).contains(bytes)), "{keys}: {parts:?}");
@@ -72,22 +87,20 @@ fn an_oversized_region_is_split_into_equal_parts_well_below_the_limit() {
 fn a_region_over_the_key_limit_is_split() {
     let world = filled(100);
     let options = SplitOptions { max_keys: 60, ..SplitOptions::default() };
-    let plan = plan_split(&world.engine, &world.region(1), &options).unwrap();
+    let plan = scan(&world, 1, &options);
     assert_eq!(parts(&world, &plan.split_keys), [990, 990, 1_020]);
 }
 
 #[test]
-fn a_plan_limits_its_scan_and_its_number_of_parts() {
+fn a_plan_limits_its_number_of_parts() {
     let world = filled(20_000);
     let options = SplitOptions { max_bytes: 300, ..SMALL };
-    let plan = plan_split(&world.engine, &world.region(1), &options).unwrap();
-    assert!(!plan.complete);
-    assert!(plan.bytes <= 16 * 300 + 30);
+    let plan = scan(&world, 1, &options);
+    assert_eq!(plan.size.bytes, 600_000);
     assert!((plan.split_keys.len() as u64) < MAX_PARTS);
     // Far above the limit, with many keys: the parts stay equal although keys are only sampled.
     let options = SplitOptions { max_bytes: 100_000, ..SMALL };
-    let plan = plan_split(&world.engine, &world.region(1), &options).unwrap();
-    assert!(plan.complete);
+    let plan = scan(&world, 1, &options);
     let parts = parts(&world, &plan.split_keys);
     assert_eq!(parts.len(), 10);
     assert!(parts.iter().all(|bytes| (57_000..63_000).contains(bytes)), "{parts:?}");
@@ -96,13 +109,12 @@ fn a_plan_limits_its_scan_and_its_number_of_parts() {
 #[test]
 fn split_in_half_is_balanced_and_needs_two_keys() {
     let world = filled(5_000);
-    let plan = plan_half(&world.engine, &world.region(1)).unwrap();
-    let halves = parts(&world, &plan.split_keys);
+    let halves = parts(&world, &plan_half(&world.engine, &world.region(1)).unwrap());
     assert_eq!(halves.len(), 2);
     assert!(halves[0].abs_diff(halves[1]) < 1_500, "{halves:?}");
 
     let mut world = World::new(vec![region(1, "a", "")]);
-    let half = |world: &World| plan_half(&world.engine, &world.region(1)).unwrap().split_keys;
+    let half = |world: &World| plan_half(&world.engine, &world.region(1)).unwrap();
     assert!(half(&world).is_empty());
     world.put(1, "a", "at the very start");
     assert!(half(&world).is_empty(), "the region's start key is never a split key");
@@ -113,84 +125,40 @@ fn split_in_half_is_balanced_and_needs_two_keys() {
 }
 
 #[test]
-fn a_grown_region_is_size_checked_by_its_leader() {
+fn a_grown_region_is_scanned_by_its_leader() {
     let mut world = filled(200);
     let local = world.local(1);
-    assert!(!needs_check(&local, &SMALL), "only the leader checks the size");
+    assert!(!needs_scan(&world, 1, &SMALL), "only the leader checks the size");
     world.lead(1);
-    assert!(needs_check(&local, &SMALL), "an unmeasured region needs a check");
-    let plan = check(&world.engine, &local, &SMALL).unwrap().unwrap();
-    assert!(needs_check(&local, &SMALL), "the check stays due until the region is split");
-    let mut first = child(2, "");
-    first.key = plan.split_keys[0].clone();
-    world.split(1, vec![first]);
-    world.lead(2);
-    for id in [1, 2] {
-        let local = world.local(id);
-        while let Some(plan) = check(&world.engine, &local, &SMALL).unwrap() {
-            let mut next = child(id + 10, "");
-            next.key = plan.split_keys[0].clone();
-            world.split(id, vec![next]);
-        }
-        assert!(!needs_check(&local, &SMALL), "a region within the limits needs no check");
-        assert!(local.stats().is_measured());
-    }
-    // A small write does not trigger a check. A check is due once the writes add up to an eighth of
-    // the size limit and the estimated size exceeds that limit.
-    let local = world.local(1);
-    local.stats().set_measured(2_900, 90);
+    assert_eq!(measure::need(&local, &SMALL), Some(ScanNeed::Size), "it is not measured");
+    split_as_planned(&mut world, 10, &SMALL);
+    assert!(needs_scan(&world, 1, &SMALL) && planned(&local, &SMALL).is_none());
+    assert_eq!(check(&world, 1, &SMALL), None);
+    assert!(!needs_scan(&world, 1, &SMALL), "a region within the limits needs no scan");
+
+    // A scan is due once the writes add up to an eighth of the limit and the size exceeds it.
+    let mut world = filled(97);
+    world.lead(1);
+    assert_eq!(check(&world, 1, &SMALL), None);
     world.put(1, "zz", &"v".repeat(150));
-    assert!(!needs_check(&local, &SMALL));
+    assert!(!needs_scan(&world, 1, &SMALL));
     world.put(1, "zz", &"v".repeat(300));
-    assert!(needs_check(&local, &SMALL));
+    assert_eq!(measure::need(&world.local(1), &SMALL), Some(ScanNeed::Split));
 }
 
 #[test]
-fn a_region_is_measured_again_once_much_of_it_was_removed() {
-    let mut world = filled(10);
-    let local = world.local(1);
+fn a_plan_holds_only_for_the_thresholds_for_which_it_was_made() {
+    let (world, defaults) = (filled(200), SplitOptions::default());
     world.lead(1);
-    local.stats().set_measured(8 << 20, 4_096);
-    let defaults = SplitOptions::default();
-    let stamp = stamp(&world.region(1), 0);
-    let deleted_keys: Vec<String> = (0..1_023).map(|number| format!("gone-{number}")).collect();
-    assert_eq!(world.apply(1, delete_all(stamp, &deleted_keys).unwrap()).1, ApplyResponse::Done);
-    assert!(!needs_check(&local, &defaults), "less than a quarter was deleted");
-    assert_eq!(world.apply(1, delete_all(stamp, &["gone"]).unwrap()).1, ApplyResponse::Done);
-    assert!(needs_check(&local, &defaults));
-    assert!(check(&world.engine, &local, &defaults).unwrap().is_none());
-    assert_eq!(local.stats().keys(), 10, "the check replaces the estimate with the actual count");
-    assert!(!needs_check(&local, &defaults));
-}
-
-#[test]
-fn small_keys_that_come_and_go_do_not_cause_rereads_of_large_values() {
-    let mut world = filled(10);
-    let (local, stamp) = (world.local(1), stamp(&world.region(1), 0));
-    world.lead(1);
-    local.stats().set_measured(60 << 20, 60);
-    for _ in 0..100 {
-        world.put(1, "lock", "x");
-        world.apply(1, delete_all(stamp, &["lock"]).unwrap());
-        assert!(!needs_check(&local, &SplitOptions::default()));
-    }
-    let large: Vec<_> = (0..15).map(|number| format!("large-{number}")).collect();
-    world.apply(1, delete_all(stamp, &large).unwrap());
-    assert!(needs_check(&local, &SplitOptions::default()));
-}
-
-#[test]
-fn a_small_region_is_measured_without_reading_it() {
-    let world = filled(10);
-    let local = world.local(1);
-    assert!(check(&world.engine, &local, &SplitOptions::default()).unwrap().is_none());
-    assert!(local.stats().is_measured());
+    assert_eq!(check(&world, 1, &defaults), None);
+    assert!(needs_scan(&world, 1, &SMALL), "an idle region may exceed a lowered threshold");
+    assert!(check(&world, 1, &SMALL).is_some());
+    assert_eq!(planned(&world.local(1), &defaults), None);
 }
 
 /// Splits `r1` as its store would; the ids of the new regions start at `id`.
 fn split_as_planned(world: &mut World, id: u64, options: &SplitOptions) -> Vec<Bytes> {
-    let plan = check(&world.engine, &world.local(1), options).unwrap().unwrap();
-    let keys = validate_keys(&world.region(1), plan.split_keys).unwrap();
+    let keys = validate_keys(&world.region(1), check(world, 1, options).unwrap()).unwrap();
     let part = |(id, key): (u64, &Bytes)| SplitTo { key: key.clone(), ..child(id, "") };
     let (_, result) = world.split(1, (id..).zip(&keys).map(part).collect());
     assert_eq!(result, ApplyResponse::Done);
@@ -205,8 +173,8 @@ fn the_last_region_is_split_after_its_keys_as_soon_as_it_has_any() {
     world.lead(1);
     let options = SplitOptions::default();
     let assert_empty_sentinel = |world: &World| {
-        assert!(check(&world.engine, &world.local(1), &options).unwrap().is_none());
-        assert!(!needs_check(&world.local(1), &options), "an empty last region needs no check");
+        assert!(check(world, 1, &options).is_none());
+        assert!(!needs_scan(world, 1, &options), "an empty last region needs no check");
         assert!(world.region(1).is_sentinel());
     };
     assert_empty_sentinel(&world);
@@ -216,7 +184,7 @@ fn the_last_region_is_split_after_its_keys_as_soon_as_it_has_any() {
         world.apply(1, command).1
     };
     assert_eq!(put(&mut world, b"\xff\x01"), ApplyResponse::Done);
-    assert!(needs_check(&world.local(1), &options), "any key in the last region triggers a check");
+    assert!(needs_scan(&world, 1, &options), "any key in the last region triggers a check");
     let second = split_as_planned(&mut world, 10, &options);
     assert_eq!(second, [&b"\xff\xff\x00\x00\x00\x00\x00\x00\xf9"[..]]);
     assert_empty_sentinel(&world);
@@ -250,23 +218,23 @@ fn last_region_of_an_older_version_is_split_into_a_sentinel() {
     world.restart();
     world.lead(1);
     let small = SplitOptions { max_keys: 300, ..SplitOptions::default() };
-    assert!(needs_check(&world.local(1), &small));
+    assert!(needs_scan(&world, 1, &small));
     let keys = split_as_planned(&mut world, 10, &small);
     assert_eq!(keys.len(), 10);
-    assert!(check(&world.engine, &world.local(1), &small).unwrap().is_none());
-    assert!(world.region(1).is_sentinel() && !needs_check(&world.local(1), &small));
+    assert!(check(&world, 1, &small).is_none());
+    assert!(world.region(1).is_sentinel() && !needs_scan(&world, 1, &small));
 }
 
 #[test]
 fn a_region_is_measured_again_after_a_snapshot() {
     let mut world = World::new(vec![region(1, "", "")]);
     world.lead(1);
-    assert!(check(&world.engine, &world.local(1), &SMALL).unwrap().is_none());
-    assert!(!needs_check(&world.local(1), &SMALL));
+    assert!(check(&world, 1, &SMALL).is_none());
+    assert!(!needs_scan(&world, 1, &SMALL));
     let snapshot = super::install::receive(&filled(1_000), 1, &world.engine);
     world.applier.install(snapshot).unwrap();
-    assert!(needs_check(&world.local(1), &SMALL));
-    assert!(check(&world.engine, &world.local(1), &SMALL).unwrap().is_some());
+    assert!(needs_scan(&world, 1, &SMALL));
+    assert!(check(&world, 1, &SMALL).is_some());
 }
 
 #[test]

@@ -5,7 +5,7 @@ use quorate_consensus::api::SnapshotInstall;
 use quorate_engine::{Cf, Engine, WriteBatch};
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::{KeyRange, Region, RegionId, Term, Tso, memcomparable};
-use quorate_store::core::background::split::{SplitOptions, plan_half, plan_split};
+use quorate_store::core::background::split::{SplitOptions, plan_half};
 use quorate_store::core::format::command::{
     CommandError, delete_range, delete_versions, txn_writes,
 };
@@ -18,6 +18,7 @@ use quorate_store::core::{ApplyResponse, RegionError};
 use quorate_wire::command::Command;
 
 use super::merge;
+use super::split_plan::scan;
 use super::world::{World, child, dump, region, stamp};
 
 const NOW: Tso = Tso(20);
@@ -214,21 +215,50 @@ fn transactional_region_is_split_at_memcomparable_keys() {
         world.put(1, name, &long_value());
     }
     let small = SplitOptions { max_bytes: 130 * long_value().len() as u64, max_keys: 1_000 };
-    let raw = plan_split(&world.engine, &world.region(1), &small).unwrap();
-    assert!(raw.split_keys.is_empty(), "{} bytes", raw.bytes);
+    let raw = scan(&world, 1, &small);
+    assert!(raw.split_keys.is_empty(), "{} bytes", raw.size.bytes);
     let value = long_value();
     let pairs: Vec<_> = names.iter().map(|name| (name.as_str(), value.as_str())).collect();
     assert_eq!(write(&mut world, 1, &pairs), ApplyResponse::Done);
-    let both = plan_split(&world.engine, &world.region(1), &small).unwrap();
-    assert!(both.bytes > 2 * raw.bytes && both.complete);
+    let both = scan(&world, 1, &small);
+    assert!(both.size.bytes > 2 * raw.size.bytes);
     assert_eq!(both.split_keys.len(), 2, "{both:?}");
-    let half = plan_half(&world.engine, &world.region(1)).unwrap().split_keys;
+    let half = plan_half(&world.engine, &world.region(1)).unwrap();
     for key in both.split_keys.iter().chain(&half) {
         assert!(memcomparable::decode(key).is_ok(), "{key:?}");
     }
     let middle = memcomparable::decode(&half[0]).unwrap();
     let middle = String::from_utf8(middle).unwrap();
     assert!(("key45".."key55").contains(&middle.as_str()), "{middle}");
+}
+
+#[test]
+fn raw_keys_with_a_long_prefix_are_split_evenly_beside_a_transactional_key() {
+    let mut world = World::new(vec![region(1, "", "")]);
+    for number in 0..100 {
+        world.put(1, &format!("patients/{number:02}"), &long_value());
+    }
+    assert_eq!(write(&mut world, 1, &[("orders/1", "x")]), ApplyResponse::Done);
+    let small = SplitOptions { max_bytes: 90 * long_value().len() as u64, max_keys: 1_000 };
+    assert_eq!(scan(&world, 1, &small).split_keys, ["patients/51"]);
+}
+
+#[test]
+fn a_key_with_many_versions_is_separated_from_the_keys_after_it() {
+    let mut first = region(1, "", "");
+    first.range.start = memcomparable::encode(b"hot").into();
+    let mut world = World::new(vec![first]);
+    let value = long_value();
+    for start in 0..10 {
+        let start = 100 * (start + 1);
+        assert_eq!(write_from(&mut world, 1, start, &[("hot", &value)]), ApplyResponse::Done);
+    }
+    let small = SplitOptions { max_bytes: 9 * value.len() as u64, max_keys: 1_000 };
+    assert!(scan(&world, 1, &small).split_keys.is_empty());
+    assert!(world.local(1).size().read().cannot_split());
+    assert_eq!(write(&mut world, 1, &[("other", "x")]), ApplyResponse::Done);
+    assert_eq!(scan(&world, 1, &small).split_keys, [memcomparable::encode(b"other")]);
+    assert!(!world.local(1).size().read().cannot_split());
 }
 
 /// An older release would have treated the write as raw data. The current release rejects unknown

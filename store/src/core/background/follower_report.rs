@@ -91,11 +91,12 @@ pub fn leaderless_replica(local: &LocalRegion) -> Option<HostedReplica> {
 pub fn leaderless_region(local: &LocalRegion) -> Option<RegionReport> {
     local.view().unresponsive_since()?;
     let region = local.region()?;
-    let stats = local.stats();
+    let size = local.size().read().size;
     Some(RegionReport {
         region: Some(region.as_ref().into()),
-        approximate_bytes: stats.bytes(),
-        approximate_keys: stats.keys(),
+        approximate_bytes: size.bytes,
+        approximate_keys: size.keys,
+        is_unmeasured: true,
         ..RegionReport::default()
     })
 }

@@ -4,7 +4,7 @@
 //!
 //! - its metadata, term or GC progress has changed;
 //! - placement has rejected its last report as stale;
-//! - its size has changed by an eighth;
+//! - it was measured, or its size has changed by a sixteenth since a report some seconds ago;
 //! - it has served many writes or reads, by which placement of earlier releases balances load;
 //! - a replica that is not in a steady state (a learner, an incoming or outgoing voter, a lagging
 //!   or unreachable peer) has made progress.
@@ -32,9 +32,10 @@ use quorate_wire::placement::{self as wire, HostedReplica, RegionReport, StoreRe
 use super::follower_report::{self, ReplicaCycle};
 use super::traffic::TrafficMeter;
 use crate::core::state::directory::{LocalRegion, RegionDirectory};
+use crate::core::state::size::SizeReading;
 
-/// Minimum size change that triggers a report.
-const SIZE_STEP: u64 = 64 * 1024;
+/// Minimum time between a report and one that only updates the size.
+const SIZE_INTERVAL: Duration = Duration::from_secs(5);
 /// Bytes written that trigger a report.
 const WRITTEN_BYTES: u64 = 1024 * 1024;
 /// Keys written that trigger a report.
@@ -60,7 +61,8 @@ pub struct Reporter {
 struct ReportedRegion {
     region: Arc<Region>,
     term: Term,
-    bytes: u64,
+    at: Instant,
+    size: SizeReading,
     counters: RegionCounters,
     /// The replicas' progress, if the group was not in a steady state.
     replication: Option<ReplicationStatus>,
@@ -204,11 +206,12 @@ fn build_report(
     };
     let replication = view.replication();
     let frozen = merging.is_some();
-    let (bytes, resolved) = (stats.bytes(), local.resolved_ts(region.epoch.version));
+    let (size, resolved) = (local.size().read(), local.resolved_ts(region.epoch.version));
     let current = ReportedRegion {
         region,
         term,
-        bytes,
+        at,
+        size,
         counters,
         replication,
         frozen,
@@ -233,8 +236,10 @@ fn build_report(
         region: Some(current.region.as_ref().into()),
         leader: Some(leader.into()),
         term: term.0,
-        approximate_bytes: current.bytes,
-        approximate_keys: stats.keys(),
+        approximate_bytes: current.size.size.bytes,
+        approximate_keys: current.size.size.keys,
+        is_unmeasured: current.size.scan.is_none(),
+        cannot_split: current.size.cannot_split(),
         written_bytes: delta.written_bytes,
         written_keys: delta.written_keys,
         read_keys: delta.read_keys,
@@ -288,10 +293,20 @@ fn differs(before: &ReportedRegion, current: &ReportedRegion, delta: RegionCount
         || before.frozen
         || current.frozen
         || (before.resolved_ts, before.collected_ts) != (current.resolved_ts, current.collected_ts)
-        || before.bytes.abs_diff(current.bytes) >= SIZE_STEP.max(before.bytes / 8)
+        || size_changed(before, current)
         || delta.written_bytes >= WRITTEN_BYTES
         || delta.written_keys >= WRITTEN_KEYS
         || delta.read_keys >= READ_KEYS
+}
+
+fn size_changed(before: &ReportedRegion, current: &ReportedRegion) -> bool {
+    let (old, new) = (&before.size, &current.size);
+    let has_drifted = |old: u64, new: u64| old.abs_diff(new) > old / 16;
+    old.scans != new.scans
+        || old.cannot_split() != new.cannot_split()
+        || (current.at.since(before.at) >= SIZE_INTERVAL
+            && (has_drifted(old.size.bytes, new.size.bytes)
+                || has_drifted(old.size.keys, new.size.keys)))
 }
 
 /// Returns true if replication progress has changed, or a peer is unreachable or gets a snapshot.

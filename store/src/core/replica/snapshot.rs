@@ -256,9 +256,6 @@ impl Applier {
         // Publish a new `Arc`, so that reads that started earlier detect the change when they
         // recheck the region before responding.
         self.directory.set_merging(local, Arc::clone(region), merging);
-        // The size estimates describe the data that the snapshot has replaced.
-        local.stats().set_estimate((0, 0));
-        local.stats().invalidate_measurement();
         Ok(())
     }
 }

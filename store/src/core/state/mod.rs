@@ -7,6 +7,7 @@
 //!   cannot report.
 //! * `commit_log`: the keys of recent commits, by timestamp.
 //! * `shares`: divides the limits of watches and change feeds among callers.
+//! * [`size`]: each replica's size.
 //! * `key_sampler`: the keys of recent requests, for splits by load.
 //! * [`cluster_cache`], [`placement_time`]: store addresses, the cluster version and placement's
 //!   clock.
@@ -20,3 +21,4 @@ pub mod journal;
 pub(crate) mod key_sampler;
 pub mod placement_time;
 pub(crate) mod shares;
+pub mod size;

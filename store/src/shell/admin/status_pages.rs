@@ -176,7 +176,7 @@ impl StatusPages for StorePages {
 
 fn region(local: &LocalRegion) -> Value {
     let view = local.view();
-    let state = local.state();
+    let (state, reading) = (local.state(), local.size().read());
     let mut description = json!({
         "id": local.id().0,
         "peer": local.peer().0,
@@ -186,8 +186,9 @@ fn region(local: &LocalRegion) -> Value {
         "commit_index": view.committed().0,
         "applied_index": view.applied().0,
         "asleep": view.is_quiescent(),
-        "approximate_bytes": local.stats().bytes(),
-        "approximate_keys": local.stats().keys(),
+        "approximate_bytes": reading.size.bytes,
+        "approximate_keys": reading.size.keys,
+        "is_measured": reading.scan.is_some(),
     });
     if let Some(region) = state.region() {
         description["start"] = json!(key::display(&region.range.start));

@@ -1,5 +1,5 @@
 //! The store's background state machine. It reports to placement and executes its *orders*
-//! (scheduling commands), splits oversized regions, creates missing replicas and removes stale
+//! (scheduling commands), measures and splits regions, creates missing replicas and removes stale
 //! ones, schedules MVCC GC and TTL expiry, and drains leaders (transfers them to other stores) at
 //! shutdown.
 //!
@@ -16,6 +16,7 @@ mod load_splits;
 mod orders;
 mod replicas;
 mod reports;
+mod sizes;
 mod splits;
 mod ttl;
 
@@ -40,6 +41,8 @@ use self::orders::AgentProposal;
 use self::replicas::Replicas;
 pub use self::replicas::{admit_snapshot, merged_response, replaced_by_snapshot};
 use self::reports::Reports;
+use self::sizes::ScanBudget;
+pub use self::sizes::SizeScans;
 use self::splits::Splits;
 pub use self::splits::{Measurement, SplitCounts, SplitKeys};
 pub use self::ttl::ExpirySweep;
@@ -69,8 +72,8 @@ pub enum AgentEvent {
     Region(RegionId, Result<Option<Region>, String>),
     /// The result of [`AgentEffect::AskSplit`].
     SplitIds(RegionId, Result<Vec<SplitIds>, String>),
-    /// The result of a size check: the regions to split, with their split keys.
-    Measured(Result<Vec<(RegionId, SplitKeys)>, EngineError>),
+    /// The cost of [`SizeScans`], which have stored their results in the regions.
+    Measured(Result<u64, EngineError>),
     /// The split key of a region that is to be halved.
     HalfSplitKey(RegionId, Result<SplitKeys, EngineError>),
     /// The expired keys that one step of a TTL sweep found.
@@ -197,6 +200,7 @@ pub struct Agent {
     proposals: BTreeMap<u64, AgentProposal>,
     /// The most recently assigned call id.
     last_call_id: u64,
+    scan_budget: ScanBudget,
     splits: Splits,
     load_splits: LoadSplits,
     replicas: Replicas,
@@ -223,6 +227,7 @@ impl Agent {
             reports: Reports::default(),
             proposals: BTreeMap::new(),
             last_call_id: 0,
+            scan_budget: ScanBudget::default(),
             splits: Splits::default(),
             load_splits: LoadSplits::default(),
             replicas: Replicas::default(),
@@ -242,7 +247,7 @@ impl Agent {
             AgentEvent::Orders(orders) => self.on_orders(orders, now),
             AgentEvent::Region(region, response) => self.on_region_lookup(region, response),
             AgentEvent::SplitIds(region, response) => self.on_split_ids(region, response, now),
-            AgentEvent::Measured(plans) => self.on_size_check(plans, now),
+            AgentEvent::Measured(cost) => self.on_scans_done(cost, now),
             AgentEvent::HalfSplitKey(region, keys) => self.on_split_keys(region, keys, now),
             AgentEvent::ExpiredKeys(sweep, keys) => self.on_sweep_step(sweep, keys, now),
             AgentEvent::ProposalDone(call, result) => self.on_proposal_done(call, result, now),

@@ -2,8 +2,7 @@
 //!
 //! For each split, the `Agent` (which drives the store's background work) finds the split keys,
 //! gets ids from placement and proposes the command. Each region runs one split at a time, and the
-//! store at most `AgentOptions::concurrent_splits`. Split keys are not cached: a failed split is
-//! planned again.
+//! store at most `AgentOptions::concurrent_splits`. A failed split is tried again after a pause.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,6 +15,7 @@ use quorate_proto::{Region, RegionId};
 use quorate_wire::placement::SplitIds;
 
 use super::orders::ProposalPurpose;
+use super::sizes::SizeScans;
 use super::{Agent, AgentEffect, AgentEvent, ExpirySweep};
 use crate::core::background::split::{self, SplitOptions};
 use crate::core::format::command;
@@ -39,15 +39,8 @@ pub struct SplitCounts {
 /// A background scan of region data.
 #[derive(Debug)]
 pub enum Measurement {
-    /// A size check of regions that may have grown.
-    SizeCheck {
-        /// The regions to measure.
-        regions: Vec<Arc<LocalRegion>>,
-        /// The split thresholds.
-        options: SplitOptions,
-        /// Stop after finding this many regions to split.
-        max_splits: usize,
-    },
+    /// Scans that measure regions and plan their splits.
+    Sizes(SizeScans),
     /// A search for the key that halves this region by size.
     Half(Arc<Region>),
     /// One step of a sweep for expired keys.
@@ -58,22 +51,14 @@ impl Measurement {
     /// Runs the scan and returns its result as an event for the agent.
     pub fn run(self, engine: &dyn Engine) -> AgentEvent {
         match self {
-            Measurement::SizeCheck { regions, options, max_splits } => {
-                let plan = |local: Arc<LocalRegion>| {
-                    let plan = split::check(engine, &local, &options).transpose()?;
-                    Some(plan.map(|plan| (local.id(), plan.split_keys)))
-                };
-                AgentEvent::Measured(
-                    regions.into_iter().filter_map(plan).take(max_splits).collect(),
-                )
-            }
+            Measurement::Sizes(scans) => AgentEvent::Measured(scans.run(engine)),
             Measurement::Expired(mut sweep) => {
                 let keys = sweep.step(engine);
                 AgentEvent::ExpiredKeys(sweep, keys)
             }
             Measurement::Half(region) => {
                 let half = split::plan_half(engine.snapshot().as_ref(), &region);
-                AgentEvent::HalfSplitKey(region.id, half.map(|plan| plan.split_keys))
+                AgentEvent::HalfSplitKey(region.id, half)
             }
         }
     }
@@ -95,7 +80,6 @@ struct PendingSplit {
 pub(super) struct Splits {
     pub(super) counts: SplitCounts,
     next_check: Instant,
-    measuring: bool,
     queued: BTreeMap<RegionId, PendingSplit>,
     running: BTreeMap<RegionId, PendingSplit>,
     paused_until: BTreeMap<RegionId, Instant>,
@@ -132,11 +116,7 @@ impl Agent {
         interval: Duration,
         concurrent: usize,
     ) {
-        let before = std::mem::replace(&mut self.options.split, bounds);
-        if bounds.max_bytes < before.max_bytes || bounds.max_keys < before.max_keys {
-            // An idle region may exceed the new thresholds.
-            self.directory.all().iter().for_each(|local| local.stats().invalidate_measurement());
-        }
+        self.options.split = bounds;
         (self.options.split_interval, self.options.concurrent_splits) = (interval, concurrent);
         self.splits.next_check = Instant::default();
     }
@@ -176,54 +156,29 @@ impl Agent {
                 false => self.on_split_keys(id, Ok(keys), now),
             }
         }
-        let Splits { next_check, measuring, running, paused_until, .. } = &mut self.splits;
-        if now < *next_check {
+        if now < self.splits.next_check {
             return;
         }
-        *next_check = now + self.options.split_interval;
-        paused_until.retain(|_, until| *until > now);
-        let options = self.options.split;
-        let max_splits = self.options.concurrent_splits.saturating_sub(running.len());
-        let is_running_or_paused = |id| running.contains_key(&id) || paused_until.contains_key(&id);
-        let mut regions = self.directory.all();
-        regions.iter().for_each(|local| split::publish_size(local));
-        if *measuring || max_splits == 0 {
-            return;
-        }
-        regions.retain(|local| {
-            !is_running_or_paused(local.id()) && split::needs_check(local, &options)
-        });
-        if !regions.is_empty() {
-            *measuring = true;
-            self.effects.push(AgentEffect::Measure(Measurement::SizeCheck {
-                regions,
-                options,
-                max_splits,
-            }));
-        }
+        self.splits.next_check = now + self.options.split_interval;
+        self.splits.paused_until.retain(|_, until| *until > now);
+        let regions = self.directory.all();
+        self.start_planned_splits(&regions, now);
+        self.schedule_scans(regions, now);
     }
 
-    /// Starts the splits that a size check found necessary.
-    pub(super) fn on_size_check(
-        &mut self,
-        plans: Result<Vec<(RegionId, SplitKeys)>, EngineError>,
-        now: Instant,
-    ) {
-        self.splits.measuring = false;
-        let plans = plans.unwrap_or_else(|error| {
-            tracing::warn!(%error, "region size check failed");
-            Vec::new()
-        });
-        for (id, keys) in plans {
-            let running = &mut self.splits.running;
-            let has_capacity =
-                running.len() < self.options.concurrent_splits && !running.contains_key(&id);
-            let local = self.directory.get(id).filter(|_| has_capacity);
-            if let Some(local) = local
+    /// Starts the splits that scans have planned for `regions`, up to the concurrency limit.
+    pub(super) fn start_planned_splits(&mut self, regions: &[Arc<LocalRegion>], now: Instant) {
+        for local in regions {
+            let (id, splits) = (local.id(), &mut self.splits);
+            if splits.running.len() < self.options.concurrent_splits
+                && !splits.running.contains_key(&id)
+                && !splits.paused_until.contains_key(&id)
                 && let Some(region) = local.region()
+                && let Some(keys) = split::planned(local, &self.options.split)
             {
-                let admitted = AdmittedRegion { local, region };
-                running.insert(id, PendingSplit { admitted, keys: Vec::new(), operator: None });
+                let admitted = AdmittedRegion { local: Arc::clone(local), region };
+                let split = PendingSplit { admitted, keys: Vec::new(), operator: None };
+                splits.running.insert(id, split);
                 self.on_split_keys(id, Ok(keys), now);
             }
         }
@@ -301,7 +256,7 @@ impl Agent {
             Ok(()) => {
                 tracing::info!(%region, parts, "split");
                 self.splits.running.remove(&region);
-                // A very large region may need more splits, so check again soon.
+                // The parts are not measured yet, and may need more splits.
                 self.splits.next_check = now + self.options.split_interval / 10;
             }
             Err(why) => self.on_split_failed(region, &why, now),

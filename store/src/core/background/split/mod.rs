@@ -1,9 +1,8 @@
-//! Decides when and where to split a region, and builds the split command.
+//! Decides where to split a region, and builds the split command.
 //!
-//! The leader's store checks its regions periodically. [`needs_check`] uses only counters to find
-//! regions that may exceed a threshold; [`check`] scans such a region and picks split keys.
-//! Placement allocates the new ids ([`ids_request`]), and [`command`] builds the proposal. Nothing
-//! is cached: a failed split is planned again.
+//! The scan that [measures](super::measure) a region also picks its split keys, which [`planned`]
+//! returns until the region has split. Placement allocates the new ids ([`ids_request`]), and
+//! [`command`] builds the proposal.
 //!
 //! The last region of the key space is kept empty, so it is split as soon as it has any keys: see
 //! `sentinel`. Placement decides on splits by load, for which `key_sampler` collects the keys of
@@ -13,20 +12,19 @@ mod load;
 mod plan;
 mod sentinel;
 
-use std::sync::Arc;
-
 use bytes::Bytes;
-use quorate_engine::{Engine, EngineError};
+use quorate_engine::{EngineError, Reader};
 use quorate_proto::{Region, RegionId, key};
 use quorate_wire::command::SplitTo;
 use quorate_wire::placement::{AskSplitRequest, SplitIds};
 use thiserror::Error;
 
 pub(in crate::core) use self::load::{MIN_SAMPLES, plan_by_load};
-pub use self::plan::{MAX_PARTS, SplitPlan, plan_half, plan_split};
+pub use self::plan::{MAX_PARTS, plan_half};
 use crate::core::format::command::{CommandError, split as split_command};
 use crate::core::format::region_error::RegionError;
 use crate::core::state::directory::{AdmittedRegion, LocalRegion};
+use crate::core::state::size::{RegionSize, Scan, SizedRecord};
 
 /// Split thresholds. The defaults are TiKV's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,6 +38,13 @@ pub struct SplitOptions {
 impl Default for SplitOptions {
     fn default() -> Self {
         Self { max_bytes: 96 * 1024 * 1024, max_keys: 960_000 }
+    }
+}
+
+impl SplitOptions {
+    /// Returns the largest size at which a region is not split.
+    pub fn limit(&self) -> RegionSize {
+        RegionSize { bytes: self.max_bytes, keys: self.max_keys }
     }
 }
 
@@ -73,117 +78,28 @@ pub enum SplitError {
     Command(#[from] CommandError),
 }
 
-/// Minimum number of deletes that triggers a new measurement of a small region.
-const MIN_REMOVED_KEYS: u64 = 1_024;
-/// Deletes that may only undo small puts trigger a measurement once there is one for each this many
-/// bytes that it reads.
-const BYTES_PER_REMOVED_KEY: u64 = 4 << 10;
-
-/// Returns true if this store leads the region and [`check`] is worth its cost, because:
-///
-/// - the region was not measured since the process started or installed a snapshot of it;
-/// - its estimated size exceeds a threshold, and an eighth of a threshold was written since the
-///   last check;
-/// - a quarter of its keys may have been deleted, which the estimate does not reflect;
-/// - its size may limit its Raft log, and half of the estimate may be overwritten data; or
-/// - it is the cluster's last region (the sentinel) and was written to.
-pub fn needs_check(local: &LocalRegion, options: &SplitOptions) -> bool {
-    let stats = local.stats();
-    let exceeds_threshold = stats.bytes() > options.max_bytes || stats.keys() > options.max_keys;
-    let grown = stats.unchecked_bytes() >= options.max_bytes / 8
-        || stats.unchecked_keys() >= options.max_keys / 8;
-    let Some(region) = local.region().filter(|_| local.view().is_leader()) else { return false };
-    let is_sentinel_written = region.is_sentinel() && stats.unchecked_keys() > 0;
-    let may_limit_log = local.view().has_long_log() && stats.unchecked_bytes() > stats.bytes() / 2;
-    !stats.is_measured()
-        || may_limit_log
-        || (exceeds_threshold && grown)
-        || may_have_shrunk(local, options)
-        || is_sentinel_written
-}
-
-/// Tells Raft the region's size, which limits the log that it retains for an absent member.
-pub(in crate::core) fn publish_size(local: &LocalRegion) {
-    let stats = local.stats();
-    local.view().set_data_bytes(stats.is_measured().then(|| stats.bytes()));
-}
-
-/// Returns true if enough was deleted to justify reading the whole region.
-fn may_have_shrunk(local: &LocalRegion, options: &SplitOptions) -> bool {
-    let stats = local.stats();
-    let min_removed = if stats.bytes() > options.max_bytes / 8 { 1 } else { MIN_REMOVED_KEYS };
-    let (removed, keys) = (stats.removed_keys(), stats.keys());
-    let added = stats.unchecked_keys().saturating_sub(removed);
-    // Small keys that come and go, such as locks, must not cause rereads of large values.
-    let is_churn = removed < keys
-        && removed.saturating_sub(added) < keys.saturating_sub(added).div_ceil(4)
-        && stats.unchecked_bytes() < stats.bytes() / 8
-        && removed < stats.bytes() / BYTES_PER_REMOVED_KEY;
-    removed >= min_removed.max(keys / 4) && !is_churn
-}
-
-/// Assumed minimum size of a pair, for estimating a key count from a size.
-const MIN_PAIR_BYTES: u64 = 16;
-
-/// Measures a region and plans its split. Returns `None` if it is within the thresholds or cannot
-/// be split. An unmeasured region is scanned only if the engine's estimate suggests that it is
-/// large. If a plan is returned, [`needs_check`] stays true until the region has split.
-///
-/// # Errors
-/// The engine failed.
-pub fn check(
-    engine: &dyn Engine,
-    local: &LocalRegion,
+/// Passes each record of a region to `visit`. Returns the region's size, and its split keys if it
+/// exceeds a threshold or is a sentinel with keys.
+pub(super) fn scan_and_plan(
+    reader: &dyn Reader,
+    region: &Region,
     options: &SplitOptions,
-) -> Result<Option<SplitPlan>, EngineError> {
-    match measure(engine, local, options) {
-        // A region with one voter keeps its damage. It must not be read again at every check, or
-        // hold up the splits of other regions. It counts as large, so that it is not merged.
-        Err(EngineError::Damaged { .. }) => {
-            local
-                .stats()
-                .set_measured(local.stats().bytes().max(options.max_bytes), local.stats().keys());
-            Ok(None)
-        }
-        result => result.inspect(|_| publish_size(local)),
+    visit: &mut dyn FnMut(SizedRecord),
+) -> Result<Scan, EngineError> {
+    let mut scan = plan::plan_split(reader, region, options.limit(), visit)?;
+    if region.is_sentinel() {
+        scan.split_keys.extend(sentinel::next_sentinel_start(reader, &region.range)?);
     }
+    Ok(scan)
 }
 
-fn measure(
-    engine: &dyn Engine,
-    local: &LocalRegion,
-    options: &SplitOptions,
-) -> Result<Option<SplitPlan>, EngineError> {
-    let Some(region) = local.region() else { return Ok(None) };
-    let stats = local.stats();
-    let is_sentinel = region.is_sentinel();
-    if !stats.is_measured() && !is_sentinel {
-        let range = &region.range;
-        let bytes = engine.approximate_region_size(&range.start, &range.end)?;
-        // Allow for a compression ratio of up to 4.
-        let (bytes, small) = (bytes.max(stats.bytes()), options.max_bytes / 4);
-        if bytes < small && bytes / MIN_PAIR_BYTES < options.max_keys {
-            stats.set_measured(bytes, stats.keys());
-            return Ok(None);
-        }
-    }
-    let written_before = stats.written_keys();
-    let snapshot = engine.snapshot();
-    let mut plan = plan_split(snapshot.as_ref(), &region, options)?;
-    if is_sentinel {
-        plan.split_keys.extend(sentinel::next_sentinel_start(snapshot.as_ref(), &region.range)?);
-    }
-    if plan.split_keys.is_empty() {
-        stats.set_measured(plan.bytes, plan.keys);
-        // Measure again if the region changed during the scan. Writes that the scan missed matter
-        // only for the last region (the sentinel), which must be split even for a single key.
-        let is_replaced = local.region().is_none_or(|current| !Arc::ptr_eq(&current, &region));
-        if is_replaced || (is_sentinel && stats.written_keys() != written_before) {
-            stats.invalidate_measurement();
-        }
-        return Ok(None);
-    }
-    Ok(Some(plan))
+/// Returns the keys at which a region should split now, if this store leads it.
+pub fn planned(local: &LocalRegion, options: &SplitOptions) -> Option<Vec<Bytes>> {
+    let region = local.region().filter(|_| local.view().is_leader())?;
+    let (reading, limit) = (local.size().read(), options.limit());
+    let scan = reading.scan.filter(|scan| !scan.split_keys.is_empty())?;
+    let is_needed = region.is_sentinel() || (scan.limit == limit && reading.size.exceeds(limit));
+    is_needed.then(|| scan.split_keys.clone())
 }
 
 /// Sorts, deduplicates and validates split keys.

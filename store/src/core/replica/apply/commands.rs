@@ -16,8 +16,9 @@ use crate::core::format::keys::corrupt;
 use crate::core::format::region_error::RegionError;
 use crate::core::mvcc::key_of;
 use crate::core::replica::ingest;
-use crate::core::state::directory::{RegionWrites, check_range, key_not_in_region};
+use crate::core::state::directory::{check_range, key_not_in_region};
 use crate::core::state::history_gaps;
+use crate::core::state::size::RegionSize;
 
 impl<T> ApplyBatch<T> {
     /// Adds an entry's writes to the batch and queues its responses until the batch is written.
@@ -26,7 +27,6 @@ impl<T> ApplyBatch<T> {
         slot: &mut AppliedRegion,
         applier: &mut Applier,
         entry: CommittedEntry<T>,
-        written: &mut RegionWrites,
         outcome: &mut ApplyOutcome,
     ) -> Result<(), EngineError> {
         let (region, applied) = (slot.region.id, slot.index);
@@ -51,7 +51,7 @@ impl<T> ApplyBatch<T> {
                 slot.time_ms = slot.time_ms.max(command.time_ms);
             }
             let response = match check_kind(&slot.region, &command, entry.changes_members) {
-                Ok(()) => self.apply_command(slot, applier, command, written, outcome)?,
+                Ok(()) => self.apply_command(slot, applier, command, outcome)?,
                 Err(error) => ApplyResponse::Refused(error),
             };
             if let Some(token) = tokens.next() {
@@ -68,7 +68,6 @@ impl<T> ApplyBatch<T> {
         slot: &mut AppliedRegion,
         applier: &mut Applier,
         command: Command,
-        written: &mut RegionWrites,
         outcome: &mut ApplyOutcome,
     ) -> Result<ApplyResponse, EngineError> {
         let conf_ver = command.conf_ver;
@@ -104,7 +103,7 @@ impl<T> ApplyBatch<T> {
                     raised.map_or_else(ApplyResponse::Refused, |()| ApplyResponse::Undetermined)
                 );
             }
-            let ingested = self.ingest(slot, conf_ver, &files, written);
+            let ingested = self.ingest(slot, conf_ver, &files);
             if ingested.is_ok() && command.opens_gap {
                 slot.journal.feed.keeps_history |= command.keeps_history;
                 let keys = KeyRange::new(files.start, files.end).intersection(&slot.region.range);
@@ -127,7 +126,9 @@ impl<T> ApplyBatch<T> {
                 slot.journal.trim(slot.time_ms, applier.engine.as_ref(), &mut pending.batch)?;
                 slot.journal.feed.begin_command(command.time_ms);
                 let records_times = command.records_times;
-                let response = DataWriter { pending, slot, applier, written }.apply(command)?;
+                let earlier_ops = pending.batch.len();
+                let response = DataWriter { pending, slot, applier }.apply(command)?;
+                slot.uncounted.add_ops(&pending.batch.ops()[earlier_ops..]);
                 if records_times {
                     slot.journal.feed.record_times();
                 }
@@ -143,7 +144,6 @@ impl<T> ApplyBatch<T> {
         slot: &mut AppliedRegion,
         conf_ver: u64,
         files: &IngestFiles,
-        written: &mut RegionWrites,
     ) -> Result<(), RegionError> {
         // Raise the epoch's version even if the SST files are rejected: `remove_stale_files` only
         // deletes files that were staged for an earlier epoch.
@@ -155,8 +155,7 @@ impl<T> ApplyBatch<T> {
         self.has_files = true;
         ingest::mark(&mut self.batch, files);
         slot.journal.record_expiry(files.expires_ms);
-        written.puts += files.entries;
-        written.bytes += files.bytes;
+        slot.uncounted.add_files(RegionSize { bytes: files.bytes, keys: files.entries });
         Ok(())
     }
 }

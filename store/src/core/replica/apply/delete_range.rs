@@ -10,7 +10,6 @@ use quorate_proto::KeyRange;
 
 use super::ApplyBatch;
 use crate::core::format::keys;
-use crate::core::state::directory::RegionWrites;
 
 /// Up to this many keys are deleted one by one.
 const MAX_POINT_DELETES: usize = 1024;
@@ -24,11 +23,10 @@ impl<T> ApplyBatch<T> {
         engine: &dyn Engine,
         range: &KeyRange,
         transactional: bool,
-        written: &mut RegionWrites,
     ) -> Result<(), EngineError> {
         for (cf, part) in Cf::user_data_ranges(&range.start, &range.end) {
             if (cf == Cf::Data) != transactional {
-                self.delete_part(engine, cf, part, written)?;
+                self.delete_part(engine, cf, part)?;
             }
         }
         Ok(())
@@ -39,18 +37,14 @@ impl<T> ApplyBatch<T> {
         engine: &dyn Engine,
         cf: Cf,
         range: KeyRange,
-        written: &mut RegionWrites,
     ) -> Result<(), EngineError> {
         match self.keys_if_few(engine, cf, &range)? {
             Some(point_keys) => {
-                written.deletes += point_keys.len() as u64;
                 for key in point_keys {
                     self.batch.delete(cf, key);
                 }
             }
             None => {
-                written.deletes += MAX_POINT_DELETES as u64;
-                written.range_deleted = true;
                 keys::delete_range(&mut self.batch, cf, range);
             }
         }

@@ -281,8 +281,6 @@ impl Applier {
                 format!("it is {:?} at entry {}, {:?}", slot.region, slot.index, slot.merging);
             return Err(lost_source_error(id, store, &mismatch));
         }
-        // The target inherits the source's size estimate.
-        slot.local.stats().record_write(std::mem::take(&mut slot.uncounted));
         Ok((*slot, pending.batch))
     }
 }

@@ -241,7 +241,6 @@ impl Applier {
         responses: &mut Vec<AppliedRequest<T>>,
         outcome: &mut ApplyOutcome,
     ) -> Result<bool, EngineError> {
-        let mut written = std::mem::take(&mut slot.uncounted);
         let mut is_member = true;
         let mut entries = entries.into_iter();
         while is_member && let Some(entry) = entries.next() {
@@ -250,7 +249,7 @@ impl Applier {
                 pending.responses.extend(entry.tokens.into_iter().map(undetermined));
                 continue;
             }
-            pending.apply_entry(slot, self, entry, &mut written, outcome)?;
+            pending.apply_entry(slot, self, entry, outcome)?;
             if pending.changes.is_empty() && pending.batch.bytes() < BATCH_BYTES {
                 continue;
             }
@@ -272,7 +271,6 @@ impl Applier {
             }
         }
         pending.responses.extend(entries.flat_map(|entry| entry.tokens).map(undetermined));
-        slot.uncounted = written;
         Ok(is_member)
     }
 

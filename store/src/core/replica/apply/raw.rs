@@ -15,7 +15,6 @@ use quorate_wire::raw::{Cursor, change::Kind};
 use super::{AppliedRegion, Applier, ApplyBatch, ApplyResponse};
 use crate::core::format::keys::corrupt;
 use crate::core::format::value::{self, NEVER};
-use crate::core::state::directory::RegionWrites;
 use crate::core::state::journal::operations::covered_range;
 
 /// Maximum length of the mismatching value that is recorded for a failed compare-and-swap.
@@ -51,7 +50,6 @@ pub(super) struct DataWriter<'a, T> {
     pub(super) pending: &'a mut ApplyBatch<T>,
     pub(super) slot: &'a mut AppliedRegion,
     pub(super) applier: &'a Applier,
-    pub(super) written: &'a mut RegionWrites,
 }
 
 impl<T> DataWriter<'_, T> {
@@ -134,7 +132,7 @@ impl<T> DataWriter<'_, T> {
             if command.opens_gap {
                 self.slot.open_gap(&range);
             }
-            self.pending.delete_range(engine, &range, transactional, self.written)?;
+            self.pending.delete_range(engine, &range, transactional)?;
             if !transactional {
                 self.notify_watchers(|| (Kind::DeleteRange, range.start, range.end, NEVER));
             }
@@ -221,7 +219,6 @@ impl<T> DataWriter<'_, T> {
                 .stored_value(key)?
                 .is_some_and(|(_, expires_ms)| expires_ms <= self.slot.time_ms)
             {
-                self.written.deletes += 1;
                 self.applier.directory.expired_keys.fetch_add(1, Ordering::Relaxed);
                 self.pending.batch.delete(Cf::Data, key.clone());
                 self.notify_watchers(|| (Kind::Expire, key.clone(), Bytes::new(), NEVER));
@@ -241,7 +238,6 @@ impl<T> DataWriter<'_, T> {
             if cf == Cf::Data {
                 self.notify_watchers(|| (Kind::Delete, key.clone(), Bytes::new(), NEVER));
             }
-            self.written.deletes += 1;
             self.pending.batch.delete(cf, key);
             return Ok(());
         }
@@ -252,8 +248,6 @@ impl<T> DataWriter<'_, T> {
                 (Kind::Put, key.clone(), value.slice(..plain.len()), expires_ms)
             });
         }
-        self.written.puts += 1;
-        self.written.bytes += (key.len() + value.len()) as u64;
         self.pending.batch.put(cf, key, value);
         Ok(())
     }

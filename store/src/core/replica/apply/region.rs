@@ -11,10 +11,11 @@ use quorate_wire::command::{ApplyState, RegionState};
 
 use crate::core::format::keys;
 use crate::core::replica::snapshot::replicated_state;
-use crate::core::state::directory::{LocalRegion, PendingMerge, RegionWrites};
+use crate::core::state::directory::{LocalRegion, PendingMerge};
 use crate::core::state::feed_cache::subscribers::AppliedWrite;
 use crate::core::state::history_gaps;
 use crate::core::state::journal::RegionJournal;
+use crate::core::state::size::RegionWrites;
 
 /// The apply state of an initialized region.
 pub(in crate::core) struct AppliedRegion {
@@ -37,9 +38,8 @@ pub(in crate::core) struct AppliedRegion {
     /// The lock and commit records in the pending batch, for change feeds and the span cache. They
     /// are collected even without a feed, because one may subscribe before the batch is written.
     pub(super) unpublished: Vec<AppliedWrite>,
-    /// The write counters of the pending batch. They are added to the region's statistics only
-    /// after the batch is written, or a concurrent size measurement could miss the data and reset
-    /// the count.
+    /// The writes in the pending batch. They are recorded only after the batch is written, or a
+    /// scan of the region's size could begin in between and miss them.
     pub(super) uncounted: RegionWrites,
     /// The engine key of its [`ApplyState`].
     key: Bytes,
@@ -128,7 +128,7 @@ impl AppliedRegion {
     /// records for change feeds, once the batch is in the engine.
     pub(super) fn on_written(&mut self) {
         self.local.spans().end_write();
-        self.local.stats().record_write(std::mem::take(&mut self.uncounted));
+        self.local.record_writes(&std::mem::take(&mut self.uncounted));
         self.local.raw().publish(self.time_ms, &mut self.journal);
         self.local.feeds().publish(&self.region, std::mem::take(&mut self.unpublished));
     }

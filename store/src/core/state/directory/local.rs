@@ -14,6 +14,7 @@ use crate::core::mvcc::SpanCache;
 use crate::core::state::feed_cache::subscribers::FeedSubscribers;
 use crate::core::state::journal::RawRegionState;
 use crate::core::state::key_sampler::KeySampler;
+use crate::core::state::size::{RegionWrites, SizeMeter};
 
 /// The lifecycle state of a local replica. Only the applier replaces it, and always as a whole.
 #[derive(Debug, Clone)]
@@ -56,6 +57,7 @@ pub struct LocalRegion {
     view: Arc<GroupView>,
     state: ArcSwap<ReplicaState>,
     stats: LocalRegionStats,
+    size: SizeMeter,
     sampler: KeySampler,
     raw: RawRegionState,
     feeds: FeedSubscribers,
@@ -84,6 +86,7 @@ impl LocalRegion {
             view,
             state,
             stats: LocalRegionStats::default(),
+            size: SizeMeter::default(),
             sampler: KeySampler::default(),
             raw: RawRegionState::default(),
             feeds: FeedSubscribers::default(),
@@ -201,9 +204,19 @@ impl LocalRegion {
     pub(in crate::core) fn set_history_gaps(&self, gaps: Vec<HistoryGap>) {
         *self.history_gaps.lock() = gaps.into();
     }
-    /// Returns the region's size estimates and counters.
+    /// Returns the region's counters of reads and writes.
     pub fn stats(&self) -> &LocalRegionStats {
         &self.stats
+    }
+    /// Returns the replica's size.
+    pub fn size(&self) -> &SizeMeter {
+        &self.size
+    }
+    /// Counts writes that are in the engine.
+    pub(in crate::core) fn record_writes(&self, writes: &RegionWrites) {
+        self.size.record(writes, self.view.is_leader());
+        self.stats.written_bytes.fetch_add(writes.bytes, Ordering::Relaxed);
+        self.stats.written_keys.fetch_add(writes.records, Ordering::Relaxed);
     }
     /// Returns the sampler of request keys, for a split by load.
     pub(in crate::core) fn sampler(&self) -> &KeySampler {
@@ -236,35 +249,25 @@ impl LocalRegion {
             | ReplicaState::Installing(_) => true,
         };
         assert!(is_allowed, "{} of {} was removed and cannot become {state:?}", self.peer, self.id);
+        let before = self.replicated_region();
         self.state.store(Arc::new(state));
+        if before.zip(self.replicated_region()).is_none_or(|(old, new)| old.range != new.range) {
+            self.size.discard(None);
+        }
     }
 }
 
-/// Size estimates and counters of a local region. Counters are monotonic from process start. All
-/// accesses are relaxed, because nothing relies on their order.
+/// The counters of a local region, which are monotonic from process start. All accesses are
+/// relaxed, because nothing relies on their order.
 #[derive(Debug, Default)]
 pub struct LocalRegionStats {
-    bytes: AtomicU64,
-    keys: AtomicU64,
     written_bytes: AtomicU64,
     written_keys: AtomicU64,
     read_keys: AtomicU64,
     read_bytes: AtomicU64,
-    written_bytes_at_measurement: AtomicU64,
-    written_keys_at_measurement: AtomicU64,
-    removed: AtomicU64,
-    measured: AtomicU64,
 }
 
 impl LocalRegionStats {
-    /// Returns the estimated size of the keys and values, in bytes.
-    pub fn bytes(&self) -> u64 {
-        self.bytes.load(Ordering::Relaxed)
-    }
-    /// Returns the estimated number of keys.
-    pub fn keys(&self) -> u64 {
-        self.keys.load(Ordering::Relaxed)
-    }
     /// Returns the total bytes of keys and values written.
     pub fn written_bytes(&self) -> u64 {
         self.written_bytes.load(Ordering::Relaxed)
@@ -281,70 +284,9 @@ impl LocalRegionStats {
     pub fn read_bytes(&self) -> u64 {
         self.read_bytes.load(Ordering::Relaxed)
     }
-    /// Returns true if this process has measured the region's size.
-    pub fn is_measured(&self) -> bool {
-        self.measured.load(Ordering::Relaxed) != 0
-    }
-    /// Returns the bytes written since the size was last measured.
-    pub fn unchecked_bytes(&self) -> u64 {
-        self.written_bytes()
-            .saturating_sub(self.written_bytes_at_measurement.load(Ordering::Relaxed))
-    }
-    /// Returns the number of keys written since the size was last measured.
-    pub fn unchecked_keys(&self) -> u64 {
-        self.written_keys().saturating_sub(self.written_keys_at_measurement.load(Ordering::Relaxed))
-    }
-    /// Returns the number of deletes since the last measurement, including those of missing keys. A
-    /// range deletion counts as all keys.
-    pub fn removed_keys(&self) -> u64 {
-        self.removed.load(Ordering::Relaxed)
-    }
-    /// Replaces the estimates with a fresh measurement.
-    pub fn set_measured(&self, bytes: u64, keys: u64) {
-        self.written_bytes_at_measurement.store(self.written_bytes(), Ordering::Relaxed);
-        self.written_keys_at_measurement.store(self.written_keys(), Ordering::Relaxed);
-        self.bytes.store(bytes, Ordering::Relaxed);
-        self.keys.store(keys, Ordering::Relaxed);
-        self.removed.store(0, Ordering::Relaxed);
-        self.measured.store(1, Ordering::Relaxed);
-    }
-    /// Marks the sizes as unmeasured.
-    pub(in crate::core) fn invalidate_measurement(&self) {
-        self.measured.store(0, Ordering::Relaxed);
-    }
     /// Counts keys that were read, and their size.
     pub fn record_read(&self, keys: u64, bytes: u64) {
         self.read_bytes.fetch_add(bytes, Ordering::Relaxed);
         self.read_keys.fetch_add(keys, Ordering::Relaxed);
     }
-    /// Records applied writes. Until the next measurement, every put counts as a new key.
-    pub(in crate::core) fn record_write(&self, written: RegionWrites) {
-        self.bytes.fetch_add(written.bytes, Ordering::Relaxed);
-        self.keys.fetch_add(written.puts, Ordering::Relaxed);
-        self.written_bytes.fetch_add(written.bytes, Ordering::Relaxed);
-        self.written_keys.fetch_add(written.puts + written.deletes, Ordering::Relaxed);
-        if written.range_deleted {
-            self.removed.fetch_max(self.keys(), Ordering::Relaxed);
-        } else if written.deletes > 0 {
-            self.removed.fetch_add(written.deletes, Ordering::Relaxed);
-        }
-    }
-    /// Returns the estimated bytes and keys of each part after a split into `parts` equal parts.
-    pub(super) fn size_per_part(&self, parts: u64) -> (u64, u64) {
-        (self.bytes() / parts, self.keys() / parts)
-    }
-    pub(in crate::core) fn set_estimate(&self, (bytes, keys): (u64, u64)) {
-        self.bytes.store(bytes, Ordering::Relaxed);
-        self.keys.store(keys, Ordering::Relaxed);
-    }
-}
-
-/// Totals of the writes that a region's entries applied.
-#[derive(Debug, Clone, Copy, Default)]
-pub(in crate::core) struct RegionWrites {
-    pub(in crate::core) bytes: u64,
-    pub(in crate::core) puts: u64,
-    pub(in crate::core) deletes: u64,
-    /// A range tombstone deleted an unknown number of keys.
-    pub(in crate::core) range_deleted: bool,
 }

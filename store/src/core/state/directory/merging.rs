@@ -98,12 +98,10 @@ impl RegionDirectory {
         let region = source.state().region().cloned();
         let merged = region.map(|region| MergedRegion { into: after.id, region });
         self.add_tombstone(&mut index, source, merged);
-        let (target_stats, source_stats) = (target.stats(), source.stats());
-        target_stats.set_estimate((
-            target_stats.bytes() + source_stats.bytes(),
-            target_stats.keys() + source_stats.keys(),
-        ));
+        let mut sum = target.size().read().size;
+        sum += source.size().read().size;
         target.set(ReplicaState::Serving(Arc::clone(&after)));
+        target.size().discard(Some(sum));
         index.insert(target, &after);
     }
 

@@ -31,10 +31,10 @@ use thiserror::Error;
 pub use self::checks::{AdmittedRegion, PeerAdmission};
 pub(in crate::core) use self::checks::{check_range, key_not_in_region};
 use self::index::{RegionIndex, bounds_through};
-pub(in crate::core) use self::local::RegionWrites;
 pub use self::local::{LocalRegion, LocalRegionStats, ReplicaState};
 use self::merging::merged_by_snapshot;
 pub use self::merging::{MergedRegion, PendingMerge};
+use super::size::RegionSize;
 
 /// Number of shards of the id map, enough to make contention between network threads rare.
 const SHARDS: usize = 64;
@@ -262,11 +262,12 @@ impl RegionDirectory {
     ) -> Vec<Arc<LocalRegion>> {
         let mut index = self.index.write();
         let old = parent.region().expect("a region that splits has data");
-        let share = parent.stats().size_per_part(children.len() as u64 + 1);
+        let (whole, parts) = (parent.size().read().size, children.len() as u64 + 1);
+        let share = Some(RegionSize { bytes: whole.bytes / parts, keys: whole.keys / parts });
         index.ranges.remove(&old.range.start);
         // Shrink the parent first, so that lookups by id never find two overlapping regions.
         parent.set(ReplicaState::Serving(Arc::clone(&parent_region)));
-        parent.stats().set_estimate(share);
+        parent.size().discard(share);
         index.insert(parent, &parent_region);
         let mut created = Vec::with_capacity(children.len());
         let quarantined = parent.view().is_quarantined();
@@ -287,7 +288,7 @@ impl RegionDirectory {
                 }
             };
             local.view().set_irreplaceable(parent.view().is_irreplaceable());
-            local.stats().set_estimate(share);
+            local.size().discard(share);
             index.insert(&local, &region);
             created.push(local);
         }

@@ -1,0 +1,100 @@
+//! Schedules the scans that [measure] regions, at a bounded rate.
+//!
+//! Each check has a budget, which comes from the time and the writes since the previous one. A
+//! region is scanned whole, so the last scan may overdraw the budget, and later checks repay that.
+//! An unused budget is not saved.
+
+use std::sync::Arc;
+
+use quorate_consensus::time::Instant;
+use quorate_engine::{Engine, EngineError};
+
+use super::{Agent, AgentEffect, Measurement};
+use crate::core::background::measure;
+use crate::core::background::split::SplitOptions;
+use crate::core::state::directory::LocalRegion;
+
+/// Rate of scans without writes, in bytes per second.
+const SCAN_RATE: u128 = 64 << 20;
+/// Further bytes scanned for each byte written, so that splits keep up with any load: a growing
+/// region is scanned at twice the size with which it began.
+const SCANNED_PER_WRITTEN: u64 = 2;
+
+/// The budget of scans.
+#[derive(Debug, Default)]
+pub(super) struct ScanBudget {
+    /// The time of the previous check, and the bytes that the regions had written until then.
+    previous: Option<(Instant, u64)>,
+    /// The bytes by which scans have overdrawn their budgets.
+    debt: u64,
+    /// The budget of the running scans.
+    running: Option<u64>,
+}
+
+/// Regions to scan, most urgent first, until a budget is used up.
+#[derive(Debug)]
+pub struct SizeScans {
+    regions: Vec<Arc<LocalRegion>>,
+    options: SplitOptions,
+    budget: u64,
+}
+
+impl SizeScans {
+    /// Runs the scans, and returns their cost in bytes.
+    pub(super) fn run(&self, engine: &dyn Engine) -> Result<u64, EngineError> {
+        let mut cost = 0;
+        for local in &self.regions {
+            if cost >= self.budget {
+                break;
+            }
+            cost += measure::scan(engine, local, &self.options)?;
+        }
+        Ok(cost)
+    }
+}
+
+impl Agent {
+    /// Starts the scans that are due among `regions`, which are all regions of the store.
+    pub(super) fn schedule_scans(&mut self, regions: Vec<Arc<LocalRegion>>, now: Instant) {
+        regions.iter().for_each(|local| measure::publish_size(local));
+        let state = &mut self.scan_budget;
+        if state.running.is_some() {
+            return;
+        }
+        let total: u64 = regions.iter().map(|local| local.stats().written_bytes()).sum();
+        let (elapsed, written) = match state.previous.replace((now, total)) {
+            Some((then, before)) => (now.since(then), total.saturating_sub(before)),
+            None => (self.options.split_interval, 0),
+        };
+        let earned = (elapsed.as_millis() * SCAN_RATE / 1_000) as u64;
+        let earned = earned + written * SCANNED_PER_WRITTEN;
+        let budget = earned.saturating_sub(state.debt);
+        state.debt = state.debt.saturating_sub(earned);
+
+        let options = self.options.split;
+        let with_rank = |local: Arc<LocalRegion>| {
+            let need = measure::need(&local, &options)?;
+            // A region that keeps becoming stale must not starve the others.
+            Some(((need, local.size().read().scans), local))
+        };
+        let regions = regions.into_iter().filter(|local| !self.splits.is_running(local.id()));
+        let mut due: Vec<_> = regions.filter_map(with_rank).collect();
+        due.sort_by_key(|(rank, _)| *rank);
+        if budget > 0 && !due.is_empty() {
+            state.running = Some(budget);
+            let regions = due.into_iter().map(|(_, local)| local).collect();
+            let scans = SizeScans { regions, options, budget };
+            self.effects.push(AgentEffect::Measure(Measurement::Sizes(scans)));
+        }
+    }
+
+    /// Charges the scans that have ended, and starts the splits that they have planned.
+    pub(super) fn on_scans_done(&mut self, cost: Result<u64, EngineError>, now: Instant) {
+        let budget = self.scan_budget.running.take().unwrap_or(0);
+        match cost {
+            Ok(cost) => self.scan_budget.debt += cost.saturating_sub(budget),
+            Err(error) => tracing::warn!(%error, "region size check failed"),
+        }
+        self.start_planned_splits(&self.directory.all(), now);
+    }
+}
