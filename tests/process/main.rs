@@ -84,6 +84,7 @@ mod security;
 mod settings;
 mod settling;
 mod single_replica;
+mod sizes;
 mod slow_store;
 mod small_disk;
 mod small_files;

@@ -22,7 +22,7 @@ use crate::exit::{CliFailure, CliResult, Code};
 use crate::health::names::zone;
 use crate::health::report::ClusterReport;
 use crate::health::settling::{Settlement, SettlementWatcher};
-use crate::health::{self, Health, Level};
+use crate::health::{self, Health, Level, sizes};
 use crate::output::{self, Format, Table};
 
 /// Timeout for checking whether etcd's API awaits a reset.
@@ -104,9 +104,11 @@ fn render(
     }
     let tls = transport::lines(&transports, crate::cert::now_ms());
     let program = format!("quorate {} ({})", build_info::VERSION, build_info::commit());
+    let (data, size_warnings) = (sizes::data(report), sizes::warnings(report));
     match format {
         Format::Table => {
-            let warnings = health.zone_warnings.iter().map(|it| format!("warning: {it}"));
+            let warnings = health.zone_warnings.iter().chain(&size_warnings);
+            let warnings = warnings.map(|it| format!("warning: {it}"));
             let lines = warnings.chain(health.advice.iter().map(ToString::to_string));
             let advice: String = lines.map(|line| output::fold_to_terminal(&line) + "\n").collect();
             let health = output::fold_to_terminal(&health.to_string());
@@ -118,7 +120,10 @@ fn render(
             let tables: Vec<String> = tables(report).iter().map(|it| it.render(format)).collect();
             let tables = tables.join("\n");
             let lead = lead.map(|it| output::fold_to_terminal(&it) + "\n").unwrap_or_default();
-            format!("{health}\n{advice}{lead}{tls}{gc_line}\n{tables}\n{program}\n")
+            let data = data.map(|it| sizes::describe(it.bytes, it.keys));
+            let data =
+                data.map(|it| format!("data: {it}, without replication\n")).unwrap_or_default();
+            format!("{health}\n{advice}{lead}{tls}{data}{gc_line}\n{tables}\n{program}\n")
         }
         Format::Plain => {
             let gc_line =
@@ -137,11 +142,14 @@ fn render(
             let warnings: String = health
                 .zone_warnings
                 .iter()
+                .chain(&size_warnings)
                 .map(|it| format!("warning\t{}\n", output::cell_text(&json!(it))))
                 .collect();
+            let data = data.map(|it| format!("data\t{}\t{}\n", it.bytes, it.keys));
+            let data = data.unwrap_or_default();
             format!(
                 "health\t{health}\n{tls}{gc_line}program\t{program}\n{members}{stores}{builds}\
-                 {lead}{nodes}{advice}{warnings}"
+                 {lead}{nodes}{advice}{warnings}{data}"
             )
         }
         Format::Json => format!("{}\n", to_json(report, health, clock)),
@@ -203,6 +211,11 @@ pub fn to_json(report: &ClusterReport, health: &Health, clock: Option<ClockLead>
     document["unsettled_reasons"] = json!(reasons);
     document["survives_zone_loss"] = json!(health.survives_zone_loss);
     document["zone_warnings"] = json!(health.zone_warnings);
+    let data = sizes::data(report);
+    document["data_bytes"] = json!(data.map(|it| it.bytes));
+    document["data_keys"] = json!(data.map(|it| it.keys));
+    document["unsplittable_regions"] = json!(data.map(|it| it.unsplittable_count));
+    document["size_warnings"] = json!(sizes::warnings(report));
     document
 }
 

@@ -7,6 +7,7 @@ mod remedies;
 pub mod report;
 pub(crate) mod roll_call;
 pub mod settling;
+pub(crate) mod sizes;
 pub(crate) mod stop;
 mod survival;
 pub(crate) mod zones;

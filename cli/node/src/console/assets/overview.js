@@ -7,6 +7,7 @@ import { nodeTable } from "./nodes.js";
 import { build, heartbeat, processState } from "./processes.js";
 import {
   badge,
+  bytes,
   card,
   count,
   duration,
@@ -83,11 +84,14 @@ function health(status, outage) {
       "div.reasons",
       list("Why", status.troubles),
       list("Zones", status.zone_warnings.map((text) => h("span.warn", text))),
+      list("Large regions", (status.size_warnings ?? []).map((text) => h("span.warn", text))),
       list("Drained", status.drained),
       list("Write load", status.saturated),
       list(adviceTitle, advice(status)),
     ),
     facts([
+      ["Data", status.data_bytes == null ? "–" : bytes(status.data_bytes)],
+      ["Keys", status.data_keys == null ? "–" : count(status.data_keys)],
       ["Regions", exact(status.regions)],
       ["Under-replicated", unhealthy(status.under_replicated)],
       ["Without a leader", unhealthy(status.leaderless)],

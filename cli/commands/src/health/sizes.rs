@@ -1,0 +1,42 @@
+//! The size of the cluster's data, and the warnings about regions that cannot split.
+
+use quorate_proto::RegionId;
+use quorate_wire::keys::TypedKey;
+use quorate_wire::placement::{DataSize, UnsplittableRegion};
+
+use super::report::ClusterReport;
+use crate::output;
+
+/// Returns the size of the data, unless placement's release does not report it.
+pub(crate) fn data(report: &ClusterReport) -> Option<&DataSize> {
+    report.resilience.as_ref()?.data.as_ref()
+}
+
+/// Describes an amount of data: `1.5 MiB in 3.0k keys`.
+pub(crate) fn describe(bytes: u64, keys: u64) -> String {
+    let unit = if keys == 1 { "key" } else { "keys" };
+    format!("{} in {} {unit}", output::bytes(bytes), output::count(keys as f64))
+}
+
+/// Describes the regions that are too large and cannot split.
+pub(crate) fn warnings(report: &ClusterReport) -> Vec<String> {
+    let Some(data) = data(report) else { return Vec::new() };
+    let mut warnings: Vec<String> = data.unsplittable.iter().map(warning).collect();
+    if let more @ 1.. = data.unsplittable_count.saturating_sub(warnings.len() as u64) {
+        warnings.push(format!("{} cannot split either", output::plural(more, "smaller region")));
+    }
+    warnings
+}
+
+fn warning(region: &UnsplittableRegion) -> String {
+    let (id, size) = (RegionId(region.region_id), output::bytes(region.bytes));
+    let key = TypedKey::from_bound(&region.start_key);
+    let (cause, remedy) = match key.kind.is_transactional() {
+        true => (
+            format!("{} versions", output::count(region.keys as f64)),
+            "write that key less often, or lower gc.retention_ms",
+        ),
+        false => ("the value".to_owned(), "shorten that value, or raise split.region_bytes"),
+    };
+    format!("{id} has {size} and cannot split, because it consists of {cause} of {key}: {remedy}")
+}
