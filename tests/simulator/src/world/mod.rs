@@ -28,6 +28,7 @@ mod restored_copies;
 mod scale_out;
 mod scenarios;
 mod scripts;
+mod sizes;
 mod slow_disks;
 mod store_removal;
 mod targeted_faults;

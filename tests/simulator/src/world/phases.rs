@@ -73,6 +73,7 @@ impl World {
         });
         self.read_all_keys();
         self.converge();
+        self.check_sizes();
         if self.cx.settings.consistency && self.cx.checks.violation.is_none() {
             self.check_divergence_is_repaired();
         }
