@@ -38,7 +38,6 @@ pub struct GroupView {
     lost_entries: AtomicBool,
     diverged: AtomicBool,
     growing: AtomicBool,
-    long_log: AtomicBool,
     irreplaceable: AtomicBool,
     /// `u64::MAX` if unknown.
     data_bytes: AtomicU64,
@@ -148,7 +147,6 @@ impl GroupView {
             lost_entries: AtomicBool::new(false),
             diverged: AtomicBool::new(false),
             growing: AtomicBool::new(false),
-            long_log: AtomicBool::new(false),
             irreplaceable: AtomicBool::new(false),
             data_bytes: AtomicU64::new(u64::MAX),
             staleness: Mutex::default(),
@@ -248,14 +246,6 @@ impl GroupView {
     /// member then gets no more entries. The owner clears it once no member's disk is full.
     pub fn set_growing(&self, growing: bool) {
         self.growing.store(growing, Ordering::Release);
-    }
-    /// Returns true if the log is so long that [`GroupView::data_bytes`] should be accurate.
-    pub fn has_long_log(&self) -> bool {
-        self.long_log.load(Ordering::Relaxed)
-    }
-    /// Owner only: sets whether the log is long.
-    pub fn set_long_log(&self, is_long: bool) {
-        self.long_log.store(is_long, Ordering::Relaxed);
     }
     /// Returns true if a snapshot might overwrite the only right replica.
     pub fn is_irreplaceable(&self) -> bool {

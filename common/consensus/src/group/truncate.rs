@@ -64,11 +64,6 @@ impl<T> RaftGroup<T> {
         self.log_bytes() <= SHORT_LOG_BYTES
     }
 
-    /// Tells the state machine whether the size of its data may soon limit the log.
-    pub(crate) fn publish_log_size(&self) {
-        self.view.set_long_log(self.log_bytes() > MIN_RETAINED_BYTES / 2);
-    }
-
     /// Makes the next write truncate all applied entries. A member that needs them gets a snapshot.
     pub(crate) fn log_damaged(&mut self) {
         self.is_log_damaged = true;

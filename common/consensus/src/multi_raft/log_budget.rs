@@ -21,7 +21,6 @@ impl<T> MultiRaft<T> {
         let mut sizes = Vec::with_capacity(self.to_review.len());
         self.to_review.retain(|id| {
             self.groups.get(id).is_some_and(|group| {
-                group.publish_log_size();
                 sizes.push(group.log_bytes());
                 needs_review(group)
             })

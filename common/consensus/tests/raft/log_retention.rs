@@ -28,7 +28,6 @@ fn the_log_for_a_dead_node_outgrows_the_floor_only_if_the_data_is_larger() {
     write(&mut runner, 1, 3, 2 * MIB);
     runner.play("tick 40");
     assert_eq!(entries(&runner, 1), [3, 3]);
-    assert!(view(&runner, 2).has_long_log());
 
     view(&runner, 2).set_data_bytes(Some(50 * MIB));
     write(&mut runner, 1, 3, 2 * MIB);
@@ -39,7 +38,7 @@ fn the_log_for_a_dead_node_outgrows_the_floor_only_if_the_data_is_larger() {
     view(&runner, 2).set_data_bytes(Some(KIB));
     runner.play("tick 40");
     assert_eq!(entries(&runner, 1), [0, 0]);
-    assert!(view(&runner, 2).is_quiescent() && !view(&runner, 2).has_long_log());
+    assert!(view(&runner, 2).is_quiescent());
 }
 
 #[test]
