@@ -468,8 +468,8 @@ impl Leader {
         self.batcher.on_rejected();
     }
 
-    /// Returns at most `limit` regions whose routes changed, and marks them as saved. If saving
-    /// fails, pass them to [`Leader::mark_unsaved`].
+    /// Returns at most `limit` regions whose routes or sizes changed, and marks them as saved. If
+    /// saving fails, pass them to [`Leader::mark_unsaved`].
     pub fn to_save(&mut self, limit: usize) -> Vec<SavedRegion> {
         let (mut saved, mut key_bytes) = (Vec::new(), 0);
         while saved.len() < limit && key_bytes < SAVED_KEY_BYTES {

@@ -109,6 +109,8 @@ impl Leader {
             });
             let has_new_term = known.is_some_and(|known| known.term < term);
             let has_new_range = !full && known_version != Some(epoch.version);
+            let has_new_size = !info.stats.is_unmeasured
+                && known.is_some_and(|known| magnitude(known) != magnitude(&info));
             let insertion = match self.is_former(&info.region) {
                 true => Err(Stale::Epoch(id)),
                 false => self.tree.insert(info),
@@ -128,8 +130,10 @@ impl Leader {
                     }
                     if insertion.route_changed {
                         effects.routes_changed = true;
-                        self.unsaved_routes.insert(id);
                         self.observe_leader(id, now_ms);
+                    }
+                    if insertion.route_changed || has_new_size {
+                        self.unsaved_routes.insert(id);
                     }
                     if let Some(info) = self.tree.get(id) {
                         if insertion.route_changed {
@@ -254,4 +258,10 @@ impl Leader {
 
 fn ids_of(region: &Region) -> impl Iterator<Item = u64> {
     region.peers.iter().map(|peer| peer.id.0).chain([region.id.0])
+}
+
+/// Returns the power of two of a region's size in MiB. A region is saved when that changes, because
+/// the saved size is used after a restart of the cluster, until the region has been measured.
+fn magnitude(info: &RegionStatus) -> Option<u32> {
+    (info.stats.bytes >> 20).checked_ilog2()
 }

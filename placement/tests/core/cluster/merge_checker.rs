@@ -74,6 +74,18 @@ fn a_region_is_not_merged_on_a_guess_of_its_size() {
 }
 
 #[test]
+fn a_region_that_has_grown_is_saved_with_its_size() {
+    let mut cluster = cluster(3, &[0]);
+    cluster.leader.to_save(usize::MAX);
+    for (mib, expected) in [(70, vec![70 * MIB]), (90, vec![]), (0, vec![0])] {
+        cluster.regions.get_mut(&FIRST).unwrap().bytes = mib * MIB;
+        cluster.report_all(false);
+        let saved = cluster.leader.to_save(usize::MAX);
+        assert_eq!(Vec::from_iter(saved.iter().map(|region| region.bytes)), expected);
+    }
+}
+
+#[test]
 fn a_low_split_threshold_limits_merges() {
     let mut cluster = cluster(3, &[MIB; 40]);
     cluster.stores.values_mut().for_each(|store| store.split_bytes = 8 * MIB);
