@@ -1,6 +1,7 @@
 //! Tests of region sizes: the figures that placement gets, and the cost of the scans behind them.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_engine::{Cf, WriteBatch};
@@ -299,7 +300,9 @@ fn scans_after_a_restart_have_a_bounded_rate_and_a_growing_region_goes_first() {
     assert!(unmeasured(&store) > 7_000, "{}", unmeasured(&store));
     store.take_scanned();
     store.put(10_000, (0..20).map(|number| (format!("10000/{number}"), 1)));
-    assert_eq!(store.run(2), 1);
+    // However long the previous scans took, the next ones must end soon.
+    store.script.now = store.script.now + Duration::from_secs(4);
+    assert_eq!(store.run(1), 1);
     for _ in 0..5 {
         assert!(store.take_scanned() <= 129 * MIB);
         store.run(2);

@@ -2,15 +2,17 @@
 //!
 //! Each check has a budget, which comes from the time and the writes since the previous one. A
 //! region is scanned whole, so the last scan may overdraw the budget, and later checks repay that.
-//! An unused budget is not saved.
+//! An unused budget is not saved. Regions that only need a size get one interval's worth at most, so
+//! that a backlog of them never delays a split for long.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_engine::{Engine, EngineError};
 
 use super::{Agent, AgentEffect, Measurement};
-use crate::core::background::measure;
+use crate::core::background::measure::{self, ScanNeed};
 use crate::core::background::split::SplitOptions;
 use crate::core::state::directory::LocalRegion;
 
@@ -31,20 +33,20 @@ pub(super) struct ScanBudget {
     running: Option<u64>,
 }
 
-/// Regions to scan, most urgent first, until a budget is used up.
+/// Scans of regions, within a budget.
 #[derive(Debug)]
 pub struct SizeScans {
-    regions: Vec<Arc<LocalRegion>>,
+    /// The regions, most urgent first, each with the total cost from which it must wait.
+    regions: Vec<(Arc<LocalRegion>, u64)>,
     options: SplitOptions,
-    budget: u64,
 }
 
 impl SizeScans {
     /// Runs the scans, and returns their cost in bytes.
     pub(super) fn run(&self, engine: &dyn Engine) -> Result<u64, EngineError> {
         let mut cost = 0;
-        for local in &self.regions {
-            if cost >= self.budget {
+        for (local, budget) in &self.regions {
+            if cost >= *budget {
                 break;
             }
             cost += measure::scan(engine, local, &self.options)?;
@@ -66,8 +68,7 @@ impl Agent {
             Some((then, before)) => (now.since(then), total.saturating_sub(before)),
             None => (self.options.split_interval, 0),
         };
-        let earned = (elapsed.as_millis() * SCAN_RATE / 1_000) as u64;
-        let earned = earned + written * SCANNED_PER_WRITTEN;
+        let earned = scanned_in(elapsed) + written * SCANNED_PER_WRITTEN;
         let budget = earned.saturating_sub(state.debt);
         state.debt = state.debt.saturating_sub(earned);
 
@@ -82,8 +83,12 @@ impl Agent {
         due.sort_by_key(|(rank, _)| *rank);
         if budget > 0 && !due.is_empty() {
             state.running = Some(budget);
-            let regions = due.into_iter().map(|(_, local)| local).collect();
-            let scans = SizeScans { regions, options, budget };
+            let budget_for = |need| match need {
+                ScanNeed::Split => budget,
+                ScanNeed::Size => budget.min(scanned_in(self.options.split_interval)),
+            };
+            let regions = due.into_iter().map(|((need, _), local)| (local, budget_for(need)));
+            let scans = SizeScans { regions: regions.collect(), options };
             self.effects.push(AgentEffect::Measure(Measurement::Sizes(scans)));
         }
     }
@@ -97,4 +102,9 @@ impl Agent {
         }
         self.start_planned_splits(&self.directory.all(), now);
     }
+}
+
+/// Returns the bytes that may be scanned in this time without writes.
+fn scanned_in(time: Duration) -> u64 {
+    (time.as_millis() * SCAN_RATE / 1_000) as u64
 }
