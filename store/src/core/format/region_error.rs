@@ -6,6 +6,7 @@ use bytes::Bytes;
 use quorate_consensus::view::LostQuorum;
 use quorate_proto::{Peer, PeerId, Region, RegionId, StoreId, Tso, key};
 use quorate_wire::errorpb;
+use quorate_wire::keys;
 use quorate_wire::metapb;
 use quorate_wire::reason;
 use thiserror::Error;
@@ -42,7 +43,10 @@ pub enum RegionError {
         current: Vec<Arc<Region>>,
     },
     /// The key is outside the region.
-    #[error("{} is not in {} {}: look the key up again", key::display(key), region.id, region.range)]
+    #[error(
+        "{} is not in {} {}: look the key up again",
+        keys::show(key), region.id, keys::show_range(&region.range)
+    )]
     KeyNotInRegion {
         /// The requested key.
         key: Bytes,

@@ -14,8 +14,9 @@ mod sentinel;
 
 use bytes::Bytes;
 use quorate_engine::{EngineError, Reader};
-use quorate_proto::{Region, RegionId, key};
+use quorate_proto::{Region, RegionId};
 use quorate_wire::command::SplitTo;
+use quorate_wire::keys;
 use quorate_wire::placement::{AskSplitRequest, SplitIds};
 use thiserror::Error;
 
@@ -52,7 +53,7 @@ impl SplitOptions {
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum SplitError {
     /// The split key is not strictly inside the region.
-    #[error("split key {} must be inside {region} and above its start key", key::display(key))]
+    #[error("split key {} must be inside {region} and above its start key", keys::show(key))]
     BadKey {
         /// The region to split.
         region: RegionId,
