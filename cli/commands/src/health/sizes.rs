@@ -1,6 +1,7 @@
 //! The size of the cluster's data, and the warnings about regions that cannot split.
 
 use quorate_proto::RegionId;
+use quorate_proto::limits::MAX_KEY_BYTES;
 use quorate_wire::keys::TypedKey;
 use quorate_wire::placement::{DataSize, UnsplittableRegion};
 
@@ -30,7 +31,10 @@ pub(crate) fn warnings(report: &ClusterReport) -> Vec<String> {
 
 fn warning(region: &UnsplittableRegion) -> String {
     let (id, size) = (RegionId(region.region_id), output::bytes(region.bytes));
-    let key = TypedKey::from_bound(&region.start_key);
+    let key = match region.start_key.len() {
+        MAX_KEY_BYTES => TypedKey::from_truncated(&region.start_key),
+        _ => TypedKey::from_bound(&region.start_key),
+    };
     let (cause, remedy) = match key.kind.is_transactional() {
         true => (
             format!("{} versions", output::count(region.keys as f64)),
