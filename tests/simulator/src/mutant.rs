@@ -304,7 +304,7 @@ mutants! {
     LaggingMemberTrusted => "placement has no leader",
     /// Quiescent groups treat a restarted process as their leader, regardless of its liveness
     /// heartbeats and pre-vote requests.
-    RestartUnnoticed(Moves) => "waiting for all regions to become quiescent" | "waiting for progress of each client",
+    RestartUnnoticed(Moves) => "stays without a leader" | "waiting for all regions to become quiescent" | "waiting for progress of each client",
     /// Reads keep waiting for a commit that failed to get a timestamp.
     ReadersNotWoken(Transactions) => "still waits for a transaction",
     /// A replica adopts its leader's closed timestamp before applying up to the matching index.

@@ -95,7 +95,11 @@ pub(super) fn two_stores_restart_at_once(world: &mut World) -> Outcome {
     })?;
     world.stop(S2);
     world.restart(S1)?;
-    world.restart(S2)
+    world.restart(S2)?;
+    world.expect(|it| {
+        let leaderless = [left, right].into_iter().find(|region| it.leader_of(*region).is_none());
+        leaderless.map(|region| format!("{region} stays without a leader"))
+    })
 }
 
 /// Placement grows to three members and loses the first. The second has missed its promotion, and

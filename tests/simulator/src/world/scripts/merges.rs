@@ -9,11 +9,14 @@ use crate::world::World;
 /// A replica of the source lacks the entry that froze it, for longer than a merge takes. The merge
 /// must not commit meanwhile, since no leader would remain to send that entry.
 pub(super) fn merge_with_lagging_source_replica(world: &mut World) -> Outcome {
-    let (_, source) = world.split()?;
+    let (target, source) = world.split()?;
     let entries = world.hold_messages(source, |_, to, it| to == S3 && !it.entries.is_empty());
     world.freeze(source)?;
+    // Otherwise s3 could be the first to apply an early merge, and fail in another way.
+    let commit = world.starve(target, S3);
     world.endure(3 * SECOND)?;
     world.discard(entries);
+    world.discard(commit);
     world.merge(source)
 }
 
