@@ -43,6 +43,10 @@ macro_rules! features {
 }
 
 features! {
+    /// Placement records which kinds of keys each rule covers. Older members would reject that
+    /// record, and the keywords that name a kind.
+    RuleScopes: 18, "placement rules for [every kind of key](zones.md#kinds-of-keys)";
+
     /// Placement records failing stores, drained stores and manual leader transfers. Older members
     /// would drop or misread those records.
     LeaderEviction: 17, "[failing stores](troubleshooting.md#a-store-keeps-failing), \
