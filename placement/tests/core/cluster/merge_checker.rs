@@ -210,6 +210,16 @@ fn skipped_merges_are_explained() {
 }
 
 #[test]
+fn no_replica_moves_for_a_merge_across_a_rule_boundary() {
+    let mut cluster = cluster(4, &[MIB, 2 * MIB]);
+    cluster.set("schedule.paused", "balance-leader,balance-region,hot-region");
+    cluster.set("placement.rules", "3 voters from \"k000001\"");
+    assert_stable(&mut cluster, 2);
+    let finding = merge_finding(&cluster, FIRST).unwrap();
+    assert!(finding.contains("would cross a placement rule boundary at k000001"), "{finding}");
+}
+
+#[test]
 fn a_manual_split_is_not_merged_for_an_hour() {
     let mut cluster = cluster(3, &[3 * MIB]);
     cluster.set("schedule.paused", "balance-leader,balance-region,hot-region");

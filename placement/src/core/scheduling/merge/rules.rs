@@ -54,13 +54,16 @@ pub fn check(
     source: &RegionStatus,
     target: &RegionStatus,
 ) -> Result<(), MergeError> {
-    check_pair(source, target)?;
-    let both = union(source, target);
-    if let Some(at) = view.policy.rules.split_keys(&both).first() {
+    let pair = check_pair(source, target);
+    // Moving replicas to the target's stores would be in vain if the rules differ.
+    if matches!(pair, Ok(()) | Err(MergeError::OtherStores { .. }))
+        && let Some(at) = view.policy.rules.split_keys(&union(source, target)).first()
+    {
         let at = keys::show(at);
         let (source_region, target) = (source.region.id, target.region.id);
         return Err(MergeError::OtherRules { source_region, target, at });
     }
+    pair?;
     for info in [source, target] {
         let region = info.region.id;
         let voters = info.region.peers.iter().filter(|peer| peer.role == Role::Voter).count();
