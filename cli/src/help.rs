@@ -89,6 +89,7 @@ const EXAMPLES: &[&str] = &[
     "scheduler resume balance-region",
     "settings set replicas=5",
     "settings reset replicas",
+    "settings correct-rules --dry-run",
     "config set s2 log.level=debug",
     "config get stores log.level",
     "config reset s2 log.level",

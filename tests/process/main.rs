@@ -79,6 +79,7 @@ mod quorum;
 mod rebuild;
 mod recovery;
 mod released;
+mod rules;
 mod sdk;
 mod security;
 mod settings;

@@ -7,12 +7,14 @@ use std::process::Command;
 
 use quorate_etcd::pb::{RangeRequest, kv_client::KvClient};
 use quorate_proto::limits::KNOWN_VERSION;
+use quorate_proto::memcomparable::encode;
 use quorate_test_support::{UpCluster, until};
 
 use crate::RECOVERY_TIMEOUT;
 use crate::etcd::channel_to;
+use crate::rules::{await_replicas, json};
 
-/// Unpacks a release's data directory. Its processes listen on fixed ports from 21370, because
+/// Unpacks a release's data directory. Its processes listen on fixed ports from 21270, because
 /// initial placement members cannot change their addresses.
 fn unpack(commit: &str, up: &UpCluster) {
     let archive =
@@ -24,6 +26,10 @@ fn unpack(commit: &str, up: &UpCluster) {
 
 /// Starts a release's cluster and checks its data.
 fn open(commit: &str) -> UpCluster {
+    open_with_regions(commit, 5)
+}
+
+fn open_with_regions(commit: &str, region_count: usize) -> UpCluster {
     let up = UpCluster::new();
     unpack(commit, &up);
     up.up(&[]).with_code(0);
@@ -36,7 +42,7 @@ fn open(commit: &str) -> UpCluster {
     let lines: Vec<String> = (0..600).map(|n| format!("key/{n:04}\tvalue {n}")).collect();
     assert_eq!(pairs.lines().collect::<Vec<_>>(), lines);
     let regions = up.run(&["region", "list", "-o", "plain"]).with_code(0).stdout;
-    assert_eq!(regions.lines().count(), 5, "{regions}");
+    assert_eq!(regions.lines().count(), region_count, "{regions}");
     let settings = up.run(&["settings", "list", "-o", "plain"]).with_code(0).stdout;
     assert!(settings.contains("\nmerge.min_age_ms\t7200000\t"), "{settings}");
 
@@ -64,6 +70,61 @@ fn check_cluster_and_restored_backup(up: &UpCluster) {
     let manifest = backups.join("backups").join(created.split('\t').next().unwrap());
     assert!(std::fs::read(manifest).unwrap().starts_with(b"{\"format\":1,"));
     stdout_of(&["backup", "verify", backups.to_str().unwrap()]);
+}
+
+/// The archive has two rules for one voter: one for `patients/`, and one for the transactional keys
+/// under `sessions/`, with bounds that were encoded by hand.
+#[test]
+fn version_17_cluster_moves_no_data_until_its_rules_are_corrected() {
+    let up = open_with_regions("19b8596d", 7);
+    let run = |line: &str| up.run(&Vec::from_iter(line.split(' '))).with_code(0);
+    let settled = || json(&up, &["status", "--wait-settled=60"]);
+    // Any split, merge or move would raise an epoch.
+    let assert_nothing_moved = || {
+        let status = settled();
+        let regions = json(&up, &["region", "list"]);
+        let epochs = Vec::from_iter(regions.as_array().unwrap().iter().map(|it| &it["epoch"]));
+        assert_eq!(epochs, ["1.2", "1.6", "9.6", "1.6", "5.6", "1.6", "1.1"]);
+        assert_eq!(status["health"], "HEALTHY");
+        let keys = r#"from "patients/" to "patients0""#;
+        let warning = format!("the rule `1 voter {keys}` misses the transactional keys {keys}");
+        assert_eq!(status["rule_warnings"], serde_json::json!([warning]));
+        status["advice"].to_string()
+    };
+    assert!(assert_nothing_moved().contains("`quorate settings set cluster_version=18`"));
+    up.run(&["settings", "correct-rules"]).assert_fails(1, &["cluster_version=18"]);
+
+    let settings = json(&up, &["settings", "list"]);
+    let mut settings = settings.as_array().unwrap().iter();
+    let rules = settings.find(|it| it["setting"] == "placement.rules").unwrap()["value"].clone();
+    let set_rules = |more: &str| {
+        let setting = format!("placement.rules={}{more}", rules.as_str().unwrap());
+        up.run(&["settings", "set", &setting]).with_code(0).stderr
+    };
+    check_upgrade(&up);
+    assert!(set_rules("").contains("misses the transactional keys"));
+    let ranges = run("settings correct-rules --dry-run -o plain").stdout;
+    assert!(
+        ranges.starts_with("from \"patients/\" to \"patients0\"\t") && ranges.lines().count() == 1
+    );
+    assert!(assert_nothing_moved().contains("run `quorate settings correct-rules`"));
+
+    set_rules(r#"; 1 voter from "invoices/" to "invoices0""#);
+    let replicas = |patients| {
+        [
+            (b"patients/1".to_vec(), 1),
+            (encode(b"patients/1"), patients),
+            (b"sessions/1".to_vec(), 3),
+            (encode(b"sessions/1"), 1),
+            (encode(b"invoices/1"), 1),
+        ]
+    };
+    settled();
+    await_replicas(&up, &replicas(3));
+    assert_eq!(run("settings correct-rules -o plain").stdout, ranges);
+    await_replicas(&up, &replicas(1));
+    assert_eq!(settled()["rule_warnings"], serde_json::json!([]));
+    assert_eq!(run("kv get --txn patients/1").stdout, "txn\n");
 }
 
 /// The archive has a fourth store with three learners: one for a rule, and two that were added on
@@ -116,6 +177,12 @@ fn version_12_cluster_keeps_its_data_through_the_upgrade() {
 /// through a split and a merge.
 fn check_upgrade_with_feed(commit: &str) -> UpCluster {
     let up = open(commit);
+    check_upgrade(&up);
+    up
+}
+
+/// Raises the cluster version and restarts the cluster, under a change feed.
+fn check_upgrade(up: &UpCluster) {
     let stdout_of = |line: &str| up.run(&Vec::from_iter(line.split(' '))).with_code(0).stdout;
     let check = || {
         assert_eq!(stdout_of("kv get --txn account"), "before\n");
@@ -136,7 +203,6 @@ fn check_upgrade_with_feed(commit: &str) -> UpCluster {
     let commit =
         stdout_of(&format!("kv watch --txn account --previous --limit 1 {}", position.trim()));
     assert!(commit.starts_with("put\taccount\tafter\tbefore\n"), "{commit}");
-    up
 }
 
 /// This archive also has a transactional key, and an encrypted backup (format 3) with its key.

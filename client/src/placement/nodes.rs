@@ -3,7 +3,8 @@
 use quorate_wire::placement::admin_client::AdminClient;
 use quorate_wire::placement::nodes_client::NodesClient;
 use quorate_wire::placement::{
-    DrainStoreRequest, NodeOrders, NodeReport, ReachRequest, RemoveStoreRequest,
+    CorrectRulesRequest, DrainStoreRequest, NodeOrders, NodeReport, ReachRequest,
+    RemoveStoreRequest, RuleWarning,
 };
 
 use super::PlacementClient;
@@ -50,6 +51,19 @@ impl PlacementClient {
         let call =
             |channel, request| async move { AdminClient::new(channel).drain_store(request).await };
         self.change("drain_store", request, call).await.map(drop)
+    }
+
+    /// Extends the placement rules that miss transactional keys to those keys, and returns the
+    /// warnings that this ends. Does not wait for the replicas to move.
+    ///
+    /// # Errors
+    /// As [`Self::change_settings`]. Rejected before cluster version 18.
+    #[doc(hidden)]
+    pub async fn correct_rules(&self) -> Result<Vec<RuleWarning>> {
+        let call = |channel, request| async move {
+            AdminClient::new(channel).correct_rules(request).await
+        };
+        Ok(self.change("correct_rules", CorrectRulesRequest {}, call).await?.corrected)
     }
 
     /// Like [`Self::remove_store`], with all fields of the request.

@@ -135,6 +135,7 @@ futures! {
         list_regions(any, any), lock_waits(any), member_partners(any, any), members(any),
         merge_region(any, any, any), operators(any, any, any), prepare_recovery(any, any, any),
         preview_member_change(any, any), readiness(any, any), remove_gc_hold(any, any),
+        correct_rules(any),
         prune_learners(any, any), reach_node(any, any), remove_node(any, any), drain_store(any, any),
         remove_store(any, any), replace_store(any, any), report_conditions(any, any),
         report_disk_latency(any, any), report_node(any, any), report_raw_client(any, any),

@@ -9,6 +9,7 @@ use std::fmt;
 use quorate_proto::{NodeId, StoreId};
 
 use crate::phrase::Subject;
+use crate::version::Feature;
 
 /// A node's first port if none is given. It is PD's, which TiKV's clients expect.
 pub const DEFAULT_NODE_PORT: u16 = 2379;
@@ -135,6 +136,19 @@ pub fn prune_learners(count: u64) -> Advice {
     let learners = quorate_proto::text::plural(count, "learner");
     Advice::with_command("run", "member prune")
         .when(format!("to remove {learners} of unknown purpose that no rule needs"))
+}
+
+/// Advises to extend the placement rules that miss transactional keys, at this cluster version.
+pub fn correct_rules(version: u32) -> Advice {
+    let needed = Feature::RuleScopes.since();
+    let action = match version < needed {
+        true => format!(
+            "upgrade every process, run `quorate settings set cluster_version={needed}`, and then"
+        ),
+        false => "run".to_owned(),
+    };
+    Advice::with_command(action, "settings correct-rules")
+        .when("to move the missed keys under their rules")
 }
 
 /// Advises to remove one of three nodes. `is_id_a_host` says that some host is spelled like its id.

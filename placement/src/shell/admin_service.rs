@@ -99,4 +99,5 @@ admin_methods! {
     merge_region(MergeRegionRequest),
     remove_store(RemoveStoreRequest),
     drain_store(DrainStoreRequest),
+    correct_rules(CorrectRulesRequest),
 }

@@ -20,6 +20,7 @@ mod oracle;
 mod performance;
 mod placement_membership;
 mod recovery;
+mod rule_scopes;
 mod rules;
 mod schedule;
 mod split;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use proptest::prelude::*;
 use quorate_placement::core::cluster::rule::fit::{fills_slot, fit, role_of};
-use quorate_placement::core::cluster::rule::{BadRules, Rule, RuleRole, RuleSet};
+use quorate_placement::core::cluster::rule::{BadRules, Rule, RuleRole, RuleScope, RuleSet};
 use quorate_proto::{KeyRange, Peer, PeerId, Role, StoreId};
 
 type Stores = BTreeMap<StoreId, BTreeMap<String, String>>;
@@ -31,6 +31,10 @@ fn store_ids(peers: &[Peer]) -> Vec<u64> {
 fn rules_round_trip_through_text() {
     for text in [
         "3 voters",
+        "3 voters for raw to \"b\"",
+        "3 voters for txn from \"for etcd\"",
+        "3 voters for etcd",
+        "1 learner for keyspace \"shop\" from \"a\" where gpu",
         "1 voter from \"a\" to \"b c\"",
         "2 learners to \"\\x00\\xff\" where tier=analytics",
         "1 learner from \"say \\x22x\\x22\" where disk!=hdd|tape, zone=a|b, gpu, !old",
@@ -48,7 +52,10 @@ fn syntax_errors_explain_the_syntax() {
         ("voters", "it begins with \"voters\", not a number"),
         ("0 voters", "the count must be at least 1"),
         ("3 peers", "replicas are voters or learners, not \"peers\""),
-        ("3 voters in zone", "expected from, to or where, found \"in\""),
+        ("3 voters in zone", "expected for, from, to or where, found \"in\""),
+        ("3 voters for", "`for` takes raw, txn, etcd or keyspace"),
+        ("3 voters for txn for raw", "it has `for` twice"),
+        ("3 voters for keyspace \"a b\"", "a keyspace name must have"),
         ("3 voters from a", "a key must be in quotation marks"),
         ("3 voters from \"b\" to \"a\"", "its range ends before it begins"),
         ("3 voters from \"\\y\"", "bad escape at byte 0"),
@@ -238,7 +245,7 @@ proptest! {
         let end = if end_suffix.is_empty() { Vec::new() } else { end };
         let role = if learner { RuleRole::Learners } else { RuleRole::Voters };
         let range = KeyRange::new(start, end);
-        let rule = Rule { role, count, range, conditions: Vec::new() };
+        let rule = Rule { role, count, scope: RuleScope::Bounds, range, conditions: Vec::new() };
         prop_assert_eq!(Rule::parse(&rule.to_string()).unwrap(), rule);
     }
 }

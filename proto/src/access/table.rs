@@ -124,7 +124,7 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         (
             "quorate.placement.Admin",
             "CancelOperator" | "SetScheduler" | "ChangeMember" | "ChangeReplica" | "MergeRegion"
-            | "PruneLearners" | "RemoveStore" | "DrainStore" | "ChangeSettings",
+            | "PruneLearners" | "RemoveStore" | "DrainStore" | "ChangeSettings" | "CorrectRules",
         ) => Admin,
         ("quorate.placement.Admin", "BeginChange") => Authenticated,
         ("quorate.placement.Config", "Get") => Monitor,

@@ -1,14 +1,16 @@
-//! `quorate settings list|set|reset`: cluster-wide settings, which can be changed at runtime.
+//! `quorate settings list|set|reset|correct-rules`: cluster-wide settings, which can be changed at
+//! runtime.
 //!
 //! Per-process settings come from files, environment variables and flags; see
 //! `quorate config show`.
 
-use quorate_placement::core::replicated::settings::{BadSetting, CLUSTER_VERSION_NAME};
+use quorate_placement::core::replicated::settings::{BadSetting, CLUSTER_VERSION_NAME, RULES};
 use quorate_proto::wire::placement::Setting;
 use serde_json::json;
 
 use super::common::AdminArgs;
 use crate::exit::{CliFailure, CliResult};
+use crate::health::report::{ClusterReport, warn_of_rules};
 use crate::output::{self, Table};
 use crate::settings::dynamic::process_setting_advice;
 
@@ -33,6 +35,14 @@ pub enum SettingsCommand {
         /// Setting names, such as gc.retention_ms
         #[arg(required = true, value_name = "NAME", value_parser = setting_name)]
         names: Vec<String>,
+        #[command(flatten)]
+        common: AdminArgs,
+    },
+    /// Extend the placement rules that miss transactional keys, and list the ranges that will move
+    CorrectRules {
+        /// Only list the ranges
+        #[arg(long)]
+        dry_run: bool,
         #[command(flatten)]
         common: AdminArgs,
     },
@@ -81,7 +91,8 @@ pub async fn settings(command: SettingsCommand) -> CliResult {
         SettingsCommand::Set { settings, common } => {
             let placement = common.connection.placement_client().await?;
             let all = placement.change_settings(settings.clone()).await?;
-            crate::health::report::warn_of_unsatisfiable_rules(&placement).await;
+            let affects_rules = |name: &str| name == RULES || name == CLUSTER_VERSION_NAME;
+            warn_of_rules(&placement, settings.iter().any(|(name, _)| affects_rules(name))).await;
             if settings.iter().any(|(name, _)| name == CLUSTER_VERSION_NAME) {
                 super::version::wait_for_stores(&placement, common.connection.timeout()).await;
             }
@@ -92,12 +103,41 @@ pub async fn settings(command: SettingsCommand) -> CliResult {
             let settings = defaults(names, &placement.settings().await?)?;
             (placement.change_settings(settings.clone()).await?, Some(settings), common)
         }
+        SettingsCommand::CorrectRules { dry_run, common } => {
+            return correct_rules(dry_run, &common).await;
+        }
     };
     let is_selected = |setting: &&Setting| {
         changed.as_ref().is_none_or(|changed| changed.iter().any(|(name, _)| *name == setting.name))
     };
     let emit = if changed.is_some() { output::emit_done } else { output::emit };
     emit(&table(settings.iter().filter(is_selected)).render(common.output_args.format()))
+}
+
+/// Corrects the rules that miss transactional keys, and prints the ranges that come under them.
+async fn correct_rules(dry_run: bool, common: &AdminArgs) -> CliResult {
+    let placement = common.connection.placement_client().await?;
+    let warnings = match dry_run {
+        true => ClusterReport::fetch(&placement).await?.rule_warnings().to_vec(),
+        false => placement.correct_rules().await?,
+    };
+    let mut table = Table::new(&["transactional_keys", "rule"]);
+    for warning in &warnings {
+        for keys in &warning.moves {
+            table.push(vec![json!(keys), json!(warning.rule)]);
+        }
+    }
+    output::note(match (warnings.iter().all(|it| it.moves.is_empty()), dry_run) {
+        (true, _) => "there is no rule to correct",
+        (false, true) => "these ranges would move to the stores that their rules choose",
+        (false, false) => "these ranges will move to the stores that their rules choose",
+    });
+    let text = table.render(common.output_args.format());
+    if dry_run {
+        return output::emit(&text);
+    }
+    warn_of_rules(&placement, true).await;
+    output::emit_done(&text)
 }
 
 fn table<'a>(settings: impl Iterator<Item = &'a Setting>) -> Table {

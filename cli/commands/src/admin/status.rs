@@ -108,6 +108,7 @@ fn render(
     match format {
         Format::Table => {
             let warnings = health.zone_warnings.iter().chain(&size_warnings);
+            let warnings = warnings.chain(&health.rule_warnings);
             let warnings = warnings.map(|it| format!("warning: {it}"));
             let lines = warnings.chain(health.advice.iter().map(ToString::to_string));
             let advice: String = lines.map(|line| output::fold_to_terminal(&line) + "\n").collect();
@@ -143,6 +144,7 @@ fn render(
                 .zone_warnings
                 .iter()
                 .chain(&size_warnings)
+                .chain(&health.rule_warnings)
                 .map(|it| format!("warning\t{}\n", output::cell_text(&json!(it))))
                 .collect();
             let data = data.map(|it| format!("data\t{}\t{}\n", it.bytes, it.keys));
@@ -216,6 +218,7 @@ pub fn to_json(report: &ClusterReport, health: &Health, clock: Option<ClockLead>
     document["data_keys"] = json!(data.map(|it| it.keys));
     document["unsplittable_regions"] = json!(data.map(|it| it.unsplittable_count));
     document["size_warnings"] = json!(sizes::warnings(report));
+    document["rule_warnings"] = json!(health.rule_warnings);
     document
 }
 

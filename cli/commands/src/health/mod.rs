@@ -90,6 +90,8 @@ pub struct Health {
     pub(crate) survives_zone_loss: Option<bool>,
     /// Why it cannot, or what else is wrong with the zones.
     pub(crate) zone_warnings: Vec<String>,
+    /// The placement rules that do not cover the keys that they name, which is no fault.
+    pub(crate) rule_warnings: Vec<String>,
     /// The steps that would end the problems, or else let a cluster of nodes survive more failures.
     pub(crate) advice: Vec<Advice>,
     /// Number of `problems` that may last indefinitely and put no data at risk: unsatisfiable
@@ -262,6 +264,7 @@ pub fn evaluate(report: &ClusterReport) -> Health {
     if let Some(learners @ 1..) = report.resilience.as_ref().map(|it| it.unexplained_learners) {
         advice.push(quorate_wire::advice::prune_learners(learners));
     }
+    advice.extend(report.rule_advice());
     let saturated = report.resilience.iter().flat_map(|it| &it.saturated);
     Health {
         level,
@@ -273,6 +276,7 @@ pub fn evaluate(report: &ClusterReport) -> Health {
         tolerated_node_failures: nodes,
         survives_zone_loss: zones::survives(report),
         zone_warnings: zones::warnings(report),
+        rule_warnings: report.rule_warnings().iter().map(|it| it.text.clone()).collect(),
         advice,
         tolerable_problems,
         regions: status.regions,

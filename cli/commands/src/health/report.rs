@@ -7,7 +7,10 @@ use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
 use quorate_placement::core::leader::availability::{SILENT, STORE_SILENT};
 use quorate_proto::wire::placement::{MemberStatus, StatusResponse, StoreStatus};
 use quorate_proto::{StoreId, store_state};
-use quorate_wire::placement::{BrokenLink, NodeStatus, ResilienceResponse, StoreOutlook};
+use quorate_wire::advice::{self, Advice};
+use quorate_wire::placement::{
+    BrokenLink, NodeStatus, ResilienceResponse, RuleWarning, StoreOutlook,
+};
 
 use crate::names::{Intent, Names};
 use crate::output;
@@ -117,6 +120,17 @@ impl ClusterReport {
         ends.any(|ends| ends == (one, other) || ends == (other, one))
     }
 
+    /// Returns the placement rules that do not cover the keys that they name.
+    pub(crate) fn rule_warnings(&self) -> &[RuleWarning] {
+        self.resilience.as_ref().map_or(&[], |it| &it.rule_warnings)
+    }
+
+    /// Returns the advice to correct the rules that miss keys, if any of them can be corrected.
+    pub(crate) fn rule_advice(&self) -> Option<Advice> {
+        let can_correct = self.rule_warnings().iter().any(|it| !it.moves.is_empty());
+        can_correct.then(|| advice::correct_rules(self.status.cluster_version))
+    }
+
     /// Returns the number of regions in which no majority of the voters is known to run.
     pub(crate) fn lost_majorities(&self) -> u64 {
         let disconnected = self.resilience.as_ref().map_or(0, |it| it.disconnected_regions);
@@ -146,11 +160,20 @@ impl Names {
     }
 }
 
-/// Prints a warning for each placement rule that the stores cannot satisfy. The caller's change is
-/// already made, so a failure to fetch the status is ignored.
-pub(crate) async fn warn_of_unsatisfiable_rules(placement: &PlacementClient) {
-    let conditions = placement.status().await.map(|status| status.conditions).unwrap_or_default();
-    for condition in conditions.iter().filter(|it| it.kind == RULE_UNSATISFIABLE) {
+/// Prints a warning for each placement rule that the stores cannot satisfy, and with `checks_keys`
+/// also for each that does not cover its keys. The caller's change is already made, so a failure to
+/// fetch the status is ignored.
+pub(crate) async fn warn_of_rules(placement: &PlacementClient, checks_keys: bool) {
+    let Ok(report) = ClusterReport::fetch(placement).await else { return };
+    for condition in report.status.conditions.iter().filter(|it| it.kind == RULE_UNSATISFIABLE) {
         output::note(&format!("warning: {} {}", condition.process, condition.text));
+    }
+    if checks_keys {
+        for warning in report.rule_warnings() {
+            output::note(&format!("warning: {}", warning.text));
+        }
+        if let Some(advice) = report.rule_advice() {
+            output::note(&advice.to_string());
+        }
     }
 }

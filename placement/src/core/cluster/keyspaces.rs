@@ -31,6 +31,11 @@ impl KeyspaceRegistry {
         self.get(*self.by_name.get(name)?)
     }
 
+    /// Returns the id of the keyspace with this name, unless its removal has begun.
+    pub fn enabled_id(&self, name: &str) -> Option<u32> {
+        self.named(name).filter(|entry| entry.state() == State::Enabled).map(|entry| entry.id)
+    }
+
     /// Returns the keyspace or the tombstone with this id.
     pub fn get(&self, id: u32) -> Option<&KeyspaceEntry> {
         self.by_id.get(&id)

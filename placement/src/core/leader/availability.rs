@@ -362,6 +362,12 @@ impl Leader {
         conditions
     }
 
+    /// Describes the placement rules that do not cover the keys that they name. That is no problem
+    /// of the cluster's health.
+    pub fn rule_warnings(&self) -> Vec<quorate_wire::placement::RuleWarning> {
+        self.policy.rules.warnings()
+    }
+
     /// Describes the placement rules for which there are too few matching stores.
     pub fn rule_conditions(&self, state: &ClusterState, now: Instant) -> Vec<Condition> {
         if state.initial_regions().is_none() {

@@ -281,7 +281,10 @@ fn fault_tolerance_is_that_of_the_worst_region() {
     assert_eq!(cluster.health_counts().2, 1);
     cluster.run_seconds(60);
     assert_eq!(cluster.health_counts(), (0, 0, 2));
-    cluster.set("placement.rules", "1 voter to \"\\xff\\x00\\x00\\x00\\x00\\x00\\x00\\x00\\xf8\"");
+    cluster.set(
+        "placement.rules",
+        "1 voter for raw to \"\\xff\\x00\\x00\\x00\\x00\\x00\\x00\\x00\\xf8\"",
+    );
     cluster.run_seconds(120);
     assert_eq!(
         (cluster.health_counts(), cluster.quorum_critical_stores()),

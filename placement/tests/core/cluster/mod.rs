@@ -434,7 +434,8 @@ impl Cluster {
     }
 
     pub fn set(&mut self, name: &str, value: &str) {
-        let change = vec![(name.to_owned(), value.to_owned())];
+        let mut change = vec![(name.to_owned(), value.to_owned())];
+        self.machine.state.resolve_rules(&mut change).unwrap();
         assert_eq!(self.machine.apply(Command::ChangeSettings(change)), CommandOutcome::Done);
     }
 

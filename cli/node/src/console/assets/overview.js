@@ -85,6 +85,7 @@ function health(status, outage) {
       list("Why", status.troubles),
       list("Zones", status.zone_warnings.map((text) => h("span.warn", text))),
       list("Large regions", (status.size_warnings ?? []).map((text) => h("span.warn", text))),
+      list("Placement rules", (status.rule_warnings ?? []).map((text) => h("span.warn", text))),
       list("Drained", status.drained),
       list("Write load", status.saturated),
       list(adviceTitle, advice(status)),

@@ -7,20 +7,33 @@
 //! rule keeps the voters of the enclosing range. Without a voter rule, the cluster setting
 //! `replicas` gives the number of voters.
 //!
-//! A [`RuleSet`] is parsed and validated once ([`text`]), and divides the key space into segments
-//! with the same rules. A region that spans a segment boundary follows the rules at its start key
-//! until it is split there ([`RuleSet::split_keys`]). [`fit`] finds a region's missing, surplus and
-//! misplaced replicas.
+//! A rule's range consists of keys as people type them. Its [`RuleScope`] says of which kinds they
+//! are, and so which region bounds hold them. [`resolve`] chooses the scope of a rule without a
+//! keyword, and [`RuleSet::warnings`] names the rules that miss keys.
+//!
+//! A [`RuleSet`] is parsed and validated once ([`text`]), and divides the region bounds into
+//! segments with the same rules. All its lookups take region bounds. A region that spans a segment
+//! boundary follows the rules at its start key until it is split there ([`RuleSet::split_keys`]).
+//! [`fit`] finds a region's missing, surplus and misplaced replicas.
 
 pub mod fit;
+pub mod resolve;
+mod scope;
 pub mod text;
 pub mod unmet;
+mod warning;
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use quorate_proto::{KeyRange, key};
+use quorate_proto::KeyRange;
+use quorate_proto::limits::MAX_KEY_BYTES;
+use quorate_wire::keys;
 use thiserror::Error;
+
+pub use self::scope::RuleScope;
+use self::scope::Span;
 
 /// Maximum number of rules in a cluster.
 pub const MAX_RULES: usize = 64;
@@ -74,7 +87,9 @@ pub struct Rule {
     pub role: RuleRole,
     /// The number of replicas; at least 1.
     pub count: u32,
-    /// The keys that the rule covers.
+    /// The kinds of keys that the rule covers.
+    pub scope: RuleScope,
+    /// The keys that the rule covers, as they are written.
     pub range: KeyRange,
     /// The conditions that a store must all meet. If empty, any store qualifies.
     pub conditions: Vec<Condition>,
@@ -83,8 +98,13 @@ pub struct Rule {
 impl Rule {
     /// Creates a rule for `count` voters on any stores, for all keys.
     pub fn voters(count: u32) -> Self {
-        let range = KeyRange::default();
-        Self { role: RuleRole::Voters, count, range, conditions: Vec::new() }
+        let (scope, range) = (RuleScope::Bounds, KeyRange::default());
+        Self { role: RuleRole::Voters, count, scope, range, conditions: Vec::new() }
+    }
+
+    /// Returns whether the rules are for the same role and keys, so that their counts add up.
+    fn adds_to(&self, other: &Rule) -> bool {
+        self.role == other.role && self.scope == other.scope && self.range == other.range
     }
 
     /// Returns whether a store with these labels may hold a replica under this rule.
@@ -109,6 +129,18 @@ pub enum BadRules {
     )]
     Crossing(String, String),
     #[error(
+        "the keys of `{0}` and of `{1}` share regions, and neither rule is narrower: let one range \
+         contain the other, or make them disjoint"
+    )]
+    SharedRegions(String, String),
+    #[error(
+        "a key is too long for a region's bound, which has at most {MAX_KEY_BYTES} bytes after \
+         encoding: use shorter keys"
+    )]
+    LongKey,
+    #[error("there is no keyspace {0:?}; `quorate keyspace list` shows the keyspaces")]
+    Keyspace(String),
+    #[error(
         "{0} would have {1} voters: a region has 1, 3, 5 or 7, as even counts add no fault tolerance"
     )]
     Voters(String, u32),
@@ -130,6 +162,8 @@ pub struct RuleSet {
     user_rules: Vec<Rule>,
     /// In key order; the first starts at the empty key.
     segments: Vec<RuleSegment>,
+    /// The number of voters for keys without a voter rule.
+    replicas: u32,
 }
 
 impl RuleSet {
@@ -144,38 +178,32 @@ impl RuleSet {
     /// Validates the rules. Keys without a voter rule get `replicas` voters.
     ///
     /// # Errors
-    /// If there are too many rules, ranges partly overlap, or a replica count is invalid.
+    /// If there are too many rules, ranges partly overlap, or a replica count or a key is invalid.
     pub fn new(given: Vec<Rule>, replicas: u32) -> Result<Self, BadRules> {
         if given.len() > MAX_RULES {
             return Err(BadRules::TooMany(given.len()));
         }
-        for (index, rule) in given.iter().enumerate() {
-            let (a, others) = (&rule.range, &given[index + 1..]);
-            let crosses = |b: &KeyRange| a.overlaps(b) && !a.covers(b) && !b.covers(a);
-            if let Some(other) = others.iter().find(|other| crosses(&other.range)) {
-                return Err(BadRules::Crossing(a.to_string(), other.range.to_string()));
-            }
-        }
-        let mut starts = BTreeSet::from([Bytes::new()]);
+        let mut spans = Vec::new();
         for rule in &given {
-            starts.insert(rule.range.start.clone());
-            if !rule.range.end.is_empty() {
-                starts.insert(rule.range.end.clone());
-            }
+            spans.extend(rule.spans()?);
         }
+        check_nesting(&spans)?;
+        // An empty end is the same as the first start.
+        let mut starts = BTreeSet::from([Bytes::new()]);
+        starts.extend(spans.iter().flat_map(|it| [it.bounds.start.clone(), it.bounds.end.clone()]));
         let mut segments: Vec<RuleSegment> = Vec::new();
         for start in starts {
-            let mut rules = most_specific_rules(&given, RuleRole::Voters, &start);
+            let mut rules = most_specific_rules(&spans, RuleRole::Voters, &start);
             if rules.is_empty() {
                 rules.push(Rule::voters(replicas));
             }
-            rules.extend(most_specific_rules(&given, RuleRole::Learners, &start));
+            rules.extend(most_specific_rules(&spans, RuleRole::Learners, &start));
             check_counts(&start, &rules)?;
             if segments.last().is_none_or(|before| before.rules != rules) {
                 segments.push(RuleSegment { start, rules });
             }
         }
-        Ok(Self { user_rules: given, segments })
+        Ok(Self { user_rules: given, segments, replicas })
     }
 
     /// Returns the rules as the user gave them, without the default from `replicas`.
@@ -183,7 +211,13 @@ impl RuleSet {
         &self.user_rules
     }
 
-    /// Returns the rules that govern a key, voter rules first. Never empty.
+    /// Returns the first rule that names the keyspace with this id.
+    pub fn for_keyspace(&self, keyspace: u32) -> Option<&Rule> {
+        let mut rules = self.user_rules.iter();
+        rules.find(|it| matches!(it.scope, RuleScope::Keyspace { id, .. } if id == Some(keyspace)))
+    }
+
+    /// Returns the rules that govern a bound, voter rules first. Never empty.
     pub fn at(&self, key: &[u8]) -> &[Rule] {
         let after = self.segments.partition_point(|segment| segment.start.as_ref() <= key);
         self.segments.get(after.saturating_sub(1)).map_or(&[], |segment| &segment.rules)
@@ -225,16 +259,30 @@ impl RuleSet {
     }
 }
 
-/// Returns the rules for `role` whose range is the narrowest that contains `key`.
-fn most_specific_rules(given: &[Rule], role: RuleRole, key: &[u8]) -> Vec<Rule> {
-    let applies = |rule: &&Rule| rule.role == role && rule.range.contains(key);
-    let narrowest =
-        given.iter().filter(applies).fold(None, |best: Option<&KeyRange>, rule| match best {
-            Some(best) if rule.range.covers(best) => Some(best),
-            Some(_) | None => Some(&rule.range),
-        });
+/// Checks that one of any two rules for the same keys is the narrower one, unless they add up.
+fn check_nesting(spans: &[Span<'_>]) -> Result<(), BadRules> {
+    for (index, span) in spans.iter().enumerate() {
+        for other in &spans[index + 1..] {
+            let (one, two) = (span.rule, other.rule);
+            let (a, b) = (&one.range, &two.range);
+            if one.scope.is_comparable(&two.scope) && a.overlaps(b) && !a.covers(b) && !b.covers(a)
+            {
+                return Err(BadRules::Crossing(a.to_string(), b.to_string()));
+            }
+            if one.role == two.role && span.precedence(other).is_none() {
+                return Err(BadRules::SharedRegions(one.to_string(), two.to_string()));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the narrowest rules for `role` that cover `bound`.
+fn most_specific_rules(spans: &[Span<'_>], role: RuleRole, bound: &[u8]) -> Vec<Rule> {
+    let covering = spans.iter().filter(|it| it.rule.role == role && it.bounds.contains(bound));
+    let narrowest = covering.clone().min_by(|a, b| a.precedence(b).unwrap_or(Ordering::Equal));
     let Some(narrowest) = narrowest else { return Vec::new() };
-    given.iter().filter(applies).filter(|rule| rule.range == *narrowest).cloned().collect()
+    covering.filter(|it| it.rule.adds_to(narrowest.rule)).map(|it| it.rule.clone()).collect()
 }
 
 fn check_counts(start: &[u8], rules: &[Rule]) -> Result<(), BadRules> {
@@ -244,7 +292,7 @@ fn check_counts(start: &[u8], rules: &[Rule]) -> Result<(), BadRules> {
     };
     let place = || match start {
         [] => "the first region".to_owned(),
-        start => format!("the region that begins at {}", key::display(start)),
+        start => format!("the region that begins at {}", keys::show(start)),
     };
     let voters: u32 = total(RuleRole::Voters);
     if voters.is_multiple_of(2) || voters > MAX_VOTERS {

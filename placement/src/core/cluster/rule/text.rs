@@ -3,36 +3,30 @@
 //! ```text
 //! rules     = rule { (";" | newline) rule }
 //! rule      = count ("voter" | "voters" | "learner" | "learners")
-//!             [ "from" key ] [ "to" key ] [ "where" condition { "," condition } ]
+//!             [ "for" kind ] [ "from" key ] [ "to" key ] [ "where" condition { "," condition } ]
+//! kind      = "raw" | "txn" | "etcd" | "keyspace" ( name | '"' name '"' )
 //! key       = '"' text '"'          the usual key escapes; `\x22` for a quotation mark
 //! condition = name "=" value { "|" value }  |  name "!=" value { "|" value }  |  name  |  "!" name
 //! ```
 //! Without `from`, a range starts at the first key; without `to`, it is unbounded. Formatting a
-//! rule and parsing the result yields the same rule.
+//! rule and parsing the result yields the same rule, apart from its [resolution](super::resolve).
 
 use std::collections::BTreeSet;
 use std::fmt;
 
-use quorate_proto::{KeyRange, key};
+use quorate_proto::{KeyRange, key, keyspace};
 
-use super::{BadRules, Condition, Rule, RuleRole, RuleSet};
+use super::{BadRules, Condition, Rule, RuleRole, RuleScope, RuleSet};
 use crate::core::cluster::labels::is_label_name;
 
 impl RuleSet {
-    /// Parses and validates a list of rules. Keys without a voter rule get `replicas` voters.
+    /// Parses and validates a list of rules that has no [resolution](super::resolve). Keys without
+    /// a voter rule get `replicas` voters.
     ///
     /// # Errors
     /// If a rule cannot be parsed, or the set is invalid.
     pub fn parse(text: &str, replicas: u32) -> Result<Self, BadRules> {
-        let mut rules = Vec::new();
-        for line in text.lines() {
-            for rule in split_outside_quotes(line, ';') {
-                if !rule.trim().is_empty() {
-                    rules.push(Rule::parse(rule)?);
-                }
-            }
-        }
-        Self::new(rules, replicas)
+        Self::new(Rule::parse_all(text)?, replicas)
     }
 }
 
@@ -47,6 +41,15 @@ impl fmt::Display for RuleSet {
 }
 
 impl Rule {
+    /// Parses a list of rules, without validating it as a whole.
+    ///
+    /// # Errors
+    /// If a rule cannot be parsed.
+    pub fn parse_all(text: &str) -> Result<Vec<Self>, BadRules> {
+        let rules = text.lines().flat_map(|line| split_outside_quotes(line, ';'));
+        rules.filter(|rule| !rule.trim().is_empty()).map(Self::parse).collect()
+    }
+
     /// Parses one rule.
     ///
     /// # Errors
@@ -71,10 +74,12 @@ fn read(rest: &mut &str) -> Result<Rule, String> {
         "learner" | "learners" => RuleRole::Learners,
         other => return Err(format!("replicas are voters or learners, not {other:?}")),
     };
-    let mut range = KeyRange::default();
+    let (mut scope, mut range) = (RuleScope::Bounds, KeyRange::default());
     let mut conditions = Vec::new();
     loop {
         match word(rest) {
+            "for" if scope.has_keyword() => return Err("it has `for` twice".to_owned()),
+            "for" => scope = read_scope(rest)?,
             "from" => range.start = quoted_key(rest)?.into(),
             "to" => range.end = quoted_key(rest)?.into(),
             "where" => {
@@ -83,13 +88,30 @@ fn read(rest: &mut &str) -> Result<Rule, String> {
                 }
             }
             "" => break,
-            other => return Err(format!("expected from, to or where, found {other:?}")),
+            other => return Err(format!("expected for, from, to or where, found {other:?}")),
         }
     }
     if !range.end.is_empty() && range.start >= range.end {
         return Err("its range ends before it begins".to_owned());
     }
-    Ok(Rule { role, count, range, conditions })
+    Ok(Rule { role, count, scope, range, conditions })
+}
+
+fn read_scope(rest: &mut &str) -> Result<RuleScope, String> {
+    match word(rest) {
+        "raw" => Ok(RuleScope::Raw),
+        "txn" => Ok(RuleScope::Txn),
+        "etcd" => Ok(RuleScope::Etcd),
+        "keyspace" => {
+            let name = word(rest);
+            let name = name.strip_prefix('"').and_then(|it| it.strip_suffix('"')).unwrap_or(name);
+            if name != keyspace::DEFAULT_NAME {
+                keyspace::check_name(name)?;
+            }
+            Ok(RuleScope::Keyspace { name: name.to_owned(), id: None })
+        }
+        other => Err(format!("`for` takes raw, txn, etcd or keyspace \"NAME\", not {other:?}")),
+    }
 }
 
 fn word<'a>(rest: &mut &'a str) -> &'a str {
@@ -142,6 +164,18 @@ fn split_outside_quotes(text: &str, separator: char) -> impl Iterator<Item = &st
     })
 }
 
+/// Formats a key as a rule has it.
+pub(super) fn quoted(key: &[u8]) -> String {
+    format!("\"{}\"", key::display(key).replace('"', "\\x22"))
+}
+
+/// Formats a range as a rule has it: `from "a" to "b"`.
+pub(super) fn describe_range(range: &KeyRange) -> String {
+    let ends = [("from", &range.start), ("to", &range.end)].into_iter();
+    let ends = ends.filter(|(_, key)| !key.is_empty());
+    Vec::from_iter(ends.map(|(word, key)| format!("{word} {}", quoted(key)))).join(" ")
+}
+
 impl fmt::Display for Rule {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let role = match (self.role, self.count) {
@@ -151,12 +185,15 @@ impl fmt::Display for Rule {
             (RuleRole::Learners, _) => "learners",
         };
         write!(f, "{} {role}", self.count)?;
-        let quoted = |key: &[u8]| key::display(key).replace('"', "\\x22");
-        if !self.range.start.is_empty() {
-            write!(f, " from \"{}\"", quoted(&self.range.start))?;
+        match &self.scope {
+            RuleScope::Bounds | RuleScope::Both => {}
+            RuleScope::Raw => f.write_str(" for raw")?,
+            RuleScope::Txn => f.write_str(" for txn")?,
+            RuleScope::Etcd => f.write_str(" for etcd")?,
+            RuleScope::Keyspace { name, .. } => write!(f, " for keyspace \"{name}\"")?,
         }
-        if !self.range.end.is_empty() {
-            write!(f, " to \"{}\"", quoted(&self.range.end))?;
+        if self.range != KeyRange::default() {
+            write!(f, " {}", describe_range(&self.range))?;
         }
         for (index, condition) in self.conditions.iter().enumerate() {
             write!(f, "{}{condition}", if index == 0 { " where " } else { ", " })?;

@@ -232,9 +232,10 @@ impl AdminChange for wire::ChangeSettingsRequest {
                 "the request lists no settings: name a setting and its value",
             ));
         }
-        ctx.state.check_settings(&changes)?;
         // The last value of a repeated name wins. A command may list each setting only once.
-        let changes = BTreeMap::from_iter(changes).into_iter().collect();
+        let mut changes = Vec::from_iter(BTreeMap::from_iter(changes));
+        ctx.state.resolve_rules(&mut changes)?;
+        ctx.state.check_settings(&changes)?;
         Ok((Command::ChangeSettings(changes).into(), ()))
     }
 

@@ -86,6 +86,7 @@ admin_actions! {
         let all = req.settings.iter().map(|set| format!("{}={:?}", set.name, set.value));
         format!("set {}", all.collect::<Vec<_>>().join(", "))
     };
+    wire::CorrectRulesRequest, _req => "correct the placement rules".to_owned();
     wire::SplitRegionRequest, req => match req.keys.as_slice() {
         [] => format!("split r{}", req.region_id),
         [only_key] => format!("split at {}", keys::show(only_key)),

@@ -78,6 +78,15 @@ impl AdminChange for KeyspaceChange {
         }
         // Keeps invalid changes out of the log. Applying the command checks again.
         ctx.state.keyspaces().validate_change(self).map_err(refusal)?;
+        // The rule would miss the keys of a new keyspace with this name, which has another id.
+        if self.state() == State::Removing
+            && let Some(rule) = ctx.state.rules()?.for_keyspace(self.id)
+        {
+            return Err(refusal(format!(
+                "the placement rule `{rule}` names this keyspace; first remove it from \
+                 `placement.rules`"
+            )));
+        }
         self.at_ms = ctx.clock_ms();
         Ok((Command::ChangeKeyspace(self.clone()).into(), ()))
     }

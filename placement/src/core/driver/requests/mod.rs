@@ -28,6 +28,7 @@ pub mod regions;
 pub mod resilience;
 mod roles;
 pub mod routes;
+mod rules;
 mod safe_points;
 mod scatter;
 pub mod stores;

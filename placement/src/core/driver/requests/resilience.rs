@@ -46,6 +46,7 @@ impl LeaderRequest for MeasureResilience {
             former_nodes: ctx.leader.former_nodes(ctx.state),
             outlooks: ctx.leader.outlooks(ctx.state, ctx.at.now),
             unexplained_learners: ctx.leader.unexplained_learners(ctx.state, None).len() as u64,
+            rule_warnings: ctx.leader.rule_warnings(),
             full_regions: health.full_regions,
             status: Some(status),
             broken_links: health.broken_links,

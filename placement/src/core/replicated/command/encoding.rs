@@ -189,7 +189,8 @@ impl Command {
             },
             Kind::SavePlan(wire) => Command::SavePlan(wire.try_into()?),
             Kind::ChangeSettings(wire) => {
-                if wire.settings.len() > settings::DEFINITIONS.len() {
+                // The rules' resolution has no definition.
+                if wire.settings.len() > settings::DEFINITIONS.len() + 1 {
                     return Err(BadCommand::Bound("settings per command"));
                 }
                 let settings = wire.settings.into_iter().map(|set| (set.name, set.value));

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{BadSetting, ClusterSettings, LEVELS, RULES};
+use super::{BadSetting, ClusterSettings, LEVELS, RESOLUTION};
 use crate::core::changes::limit::LimitRates;
 use crate::core::cluster::labels::Levels;
 use crate::core::cluster::policy::{
@@ -19,8 +19,7 @@ impl ClusterSettings {
         let conflict = |message: String| BadSetting::Conflict(message);
         let fraction = |percent: u64| percent as f64 / 100.0;
         Ok(Policy {
-            rules: RuleSet::parse(self.placement_rules(), replicas)
-                .map_err(|error| conflict(format!("{RULES}: {error}")))?,
+            rules: self.rules(replicas)?,
             levels: Levels::parse(self.placement_levels())
                 .map_err(|error| conflict(format!("{LEVELS}: {error}")))?,
             balance: Tolerances {
@@ -44,6 +43,15 @@ impl ClusterSettings {
             },
             min_free: fraction(self.store_limit_free_percent()),
         })
+    }
+
+    /// Builds the placement rules. Keys without a voter rule get `replicas` voters.
+    ///
+    /// # Errors
+    /// If the rules are invalid.
+    pub fn rules(&self, replicas: u32) -> Result<RuleSet, BadSetting> {
+        let resolution = self.0.get(RESOLUTION).map_or("", String::as_str);
+        Ok(RuleSet::restore(self.placement_rules(), resolution, replicas)?)
     }
 
     /// Builds the thresholds for detecting slow stores.

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use thiserror::Error;
 
 use crate::core::changes::lifecycle::{LifecycleLimits, MAX_LAG};
+use crate::core::cluster::rule::BadRules;
 
 mod build;
 mod table;
@@ -54,6 +55,9 @@ pub const CLUSTER_VERSION_NAME: &str = "cluster_version";
 
 /// The setting for the placement rules, in their text syntax.
 pub const RULES: &str = "placement.rules";
+/// The name under which the [resolution](crate::core::cluster::rule::resolve) of the rules is stored.
+/// Users can neither list nor set it. In a change it follows [`RULES`], which discards the old one.
+pub const RESOLUTION: &str = "placement.rules.resolution";
 /// The setting for the failure domain levels.
 pub const LEVELS: &str = "placement.levels";
 /// The value of an enabled switch.
@@ -86,6 +90,12 @@ pub enum BadSetting {
     VersionDowngrade { now: u32 },
     #[error("{0}")]
     Conflict(String),
+}
+
+impl From<BadRules> for BadSetting {
+    fn from(error: BadRules) -> Self {
+        Self::Conflict(format!("{RULES}: {error}"))
+    }
 }
 
 /// Returns the definition of the setting `name`.
@@ -169,13 +179,13 @@ impl ClusterSettings {
     pub fn check(&self, changes: &[(String, String)], replicas: u32) -> Result<(), BadSetting> {
         let mut after = self.clone();
         let mut replicas = replicas;
-        for (name, value) in changes {
+        for (name, value) in changes.iter().filter(|(name, _)| name != RESOLUTION) {
             find(name)?.check(value)?;
             if name == REPLICAS {
                 replicas = value.parse().unwrap_or(replicas);
             }
-            after.0.insert(name.clone(), value.clone());
         }
+        after.change(changes);
         if after.store_suspect_ms() >= after.store_down_ms() {
             let message = "store.down_ms must exceed store.suspect_ms".to_owned();
             return Err(BadSetting::Conflict(message));
@@ -186,7 +196,10 @@ impl ClusterSettings {
     /// Applies validated changes. A value equal to its default is removed from the stored set.
     pub fn change(&mut self, changes: &[(String, String)]) {
         for (name, value) in changes {
-            if find(name).is_ok_and(|known| known.default == value) {
+            if name == RULES {
+                self.0.remove(RESOLUTION);
+            }
+            if find(name).map_or(value.is_empty(), |known| known.default == value) {
                 self.0.remove(name);
             } else {
                 self.0.insert(name.clone(), value.clone());

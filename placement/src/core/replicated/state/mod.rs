@@ -43,6 +43,7 @@ mod nodes;
 mod plans;
 pub mod receipts;
 mod roles;
+mod rules;
 mod safe_points;
 
 /// The cluster's identity and basic configuration.

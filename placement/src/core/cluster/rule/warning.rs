@@ -1,0 +1,92 @@
+//! Finds the rules without a keyword that do not cover exactly the transactional keys in their
+//! range. Placement does not know which keys exist, so a warning depends only on the rules.
+
+use bytes::Bytes;
+use quorate_proto::{KeyRange, memcomparable};
+use quorate_wire::keys::KeyKind;
+use quorate_wire::placement::RuleWarning;
+
+use super::text::{describe_range, quoted};
+use super::{Rule, RuleScope, RuleSet};
+
+const TXN: KeyKind = KeyKind::Transactional;
+
+impl RuleSet {
+    /// Returns the warnings about the rules, in their order.
+    pub fn warnings(&self) -> Vec<RuleWarning> {
+        let (mut warnings, mut corrected) = (Vec::new(), None);
+        for (index, rule) in self.user_rules.iter().enumerate() {
+            let mut warn = |text: String, moves: Vec<String>| {
+                let (rule, text) = (rule.to_string(), format!("the rule `{rule}` {text}"));
+                warnings.push(RuleWarning { rule, text, moves });
+            };
+            if let Some(missed) = rule.missed_keys() {
+                let corrected = corrected.get_or_insert_with(|| self.corrected());
+                let after = &corrected.user_rules[index];
+                if after.scope == RuleScope::Both {
+                    let moves = corrected.governed_keys(after, &missed);
+                    if !moves.is_empty() {
+                        warn(format!("misses the transactional keys {}", moves.join(", ")), moves);
+                    }
+                } else if let Err(why) = corrected.extend(|it| it.adds_to(after)) {
+                    let missed = describe_range(&missed);
+                    let text = format!("misses the transactional keys {missed}");
+                    warn(format!("{text}, and cannot cover them because {why}"), Vec::new());
+                }
+            }
+            let Some(extra) = rule.extra_keys() else { continue };
+            let governed = self.governed_keys(rule, &extra);
+            if !governed.is_empty() {
+                let text = format!(
+                    "also covers the transactional keys {}, which lie among its raw keys: start it \
+                     at {}, or give them a rule `for txn`",
+                    governed.join(", "),
+                    quoted(&extra.start)
+                );
+                warn(text, Vec::new());
+            }
+        }
+        warnings
+    }
+
+    /// Describes the ranges of the transactional `keys` that `rule` governs.
+    fn governed_keys(&self, rule: &Rule, keys: &KeyRange) -> Vec<String> {
+        let mut found: Vec<KeyRange> = Vec::new();
+        let ends = self.segments.iter().skip(1).map(|it| it.start.clone()).chain([Bytes::new()]);
+        for (segment, end) in self.segments.iter().zip(ends).filter(|it| it.0.rules.contains(rule))
+        {
+            let held = TXN.keys_in(&KeyRange::new(segment.start.clone(), end));
+            let Some(part) = held.and_then(|held| held.intersection(keys)) else { continue };
+            match found.last_mut() {
+                Some(last) if last.end == part.start => last.end = part.end,
+                Some(_) | None => found.push(part),
+            }
+        }
+        found.iter().map(describe_range).collect()
+    }
+}
+
+impl Rule {
+    /// Returns the transactional keys in the rule's range that it does not cover, unless its author
+    /// has chosen that.
+    pub fn missed_keys(&self) -> Option<KeyRange> {
+        let is_suspect = self.scope == RuleScope::Bounds && !is_encoded_by_hand(&self.range.end);
+        is_suspect.then(|| self.keys_beyond_bounds())?
+    }
+
+    /// Returns the transactional keys before the rule's range that lie within its bounds, unless
+    /// its author has chosen that.
+    fn extra_keys(&self) -> Option<KeyRange> {
+        let start = &self.range.start;
+        if self.scope.has_keyword() || start.is_empty() || is_encoded_by_hand(start) {
+            return None;
+        }
+        TXN.keys_in(&self.range)?.intersection(&KeyRange::new(Bytes::new(), start.clone()))
+    }
+}
+
+/// Returns whether a bound is the encoding of a transactional key, or at least one group from the
+/// start of one. It only suppresses warnings, and never decides which keys a rule covers.
+fn is_encoded_by_hand(bound: &[u8]) -> bool {
+    bound.len() >= memcomparable::encoded_len(0) && memcomparable::up(bound).starts_with(bound)
+}
