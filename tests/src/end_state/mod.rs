@@ -6,12 +6,15 @@
 //! a placement as poor only if it can name a move that would clearly improve it.
 
 mod balance;
+mod bounds;
 mod replicas;
 #[cfg(test)]
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+
+pub use self::bounds::{Extent, check_bounds};
 
 /// Placement may copy this many times the necessary bytes, plus [`SPARE_COPIES`].
 const COPY_FACTOR: u64 = 2;
@@ -136,6 +139,10 @@ pub enum ViolationKind {
     MissingReplica,
     /// No rule and no administrator asks for a replica.
     SurplusReplica,
+    /// A region holds keys to which different rules apply.
+    MixedRules,
+    /// An empty region has not merged with a small neighbour under the same rules.
+    UnmergedRegion,
     /// A move would spread a region's voters better over the zones.
     PoorSpread,
     /// A disk is nearly full, although a permitted store has room.

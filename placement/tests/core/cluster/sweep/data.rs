@@ -1,7 +1,5 @@
-//! The data of the sweep's stores: load, snapshots, splits, and the orders that change regions.
-//!
-//! A key is a number, whose first byte names one of the tables `a` to `h`. Within a region, data is
-//! spread evenly over the keys.
+//! The data of the sweep's stores: load, deletions, snapshots, splits, and the orders that change
+//! regions. Within a region, data is spread evenly over the keys.
 
 use std::ops::Range;
 
@@ -14,12 +12,10 @@ use quorate_proto::{PeerId, Region, RegionId, StoreId};
 use quorate_wire::placement::{RegionTraffic, TrafficCounts};
 use rand::Rng as _;
 
+use super::keys::{KEYS, has_versions, key, keys_of, number, overlap, table};
 use super::{MIB, Run};
 use crate::cluster::ModelRegion;
 
-/// The number of keys of a table.
-pub const TABLE: u64 = 1 << 24;
-pub const KEYS: Range<u64> = b'a' as u64 * TABLE..b'i' as u64 * TABLE;
 /// The default of `snapshot.receive_mib_per_sec`.
 const SNAPSHOT_BYTES_PER_SECOND: u64 = 32 * MIB;
 
@@ -54,31 +50,30 @@ impl Load {
     }
 }
 
-pub fn key(number: u64) -> Bytes {
-    let length = 4 - number.trailing_zeros() as usize / 8;
-    Bytes::copy_from_slice(&(number as u32).to_be_bytes()[..length])
-}
-
-fn number(key: &[u8]) -> u64 {
-    let (mut bytes, length) = ([0; 4], key.len().min(4));
-    bytes[..length].copy_from_slice(&key[..length]);
-    u64::from(u32::from_be_bytes(bytes)).clamp(KEYS.start, KEYS.end)
-}
-
-pub fn keys_of(region: &Region) -> Range<u64> {
-    let range = &region.range;
-    number(&range.start)..if range.end.is_empty() { KEYS.end } else { number(&range.end) }
-}
-
-pub fn overlap(one: &Range<u64>, other: &Range<u64>) -> u64 {
-    one.end.min(other.end).saturating_sub(one.start.max(other.start))
-}
-
 impl Run {
+    /// Frees the space of deleted tables: at once for raw keys, and otherwise once GC may remove
+    /// their versions. Returns whether it has freed any.
+    pub fn collect_garbage(&mut self) -> bool {
+        let retention = self.cluster.machine.state.settings().gc_retention_ms() / 1_000;
+        let is_due = |it: &mut (u64, u64)| !has_versions(it.0) || it.1 + retention <= self.second;
+        let due = Vec::from_iter(self.deleted_tables.extract_if(.., is_due));
+        for (deleted, _) in &due {
+            for (id, hosted) in &mut self.cluster.regions {
+                let keys = keys_of(&hosted.region);
+                if let freed @ 1.. = overlap(&keys, &table(*deleted)) {
+                    hosted.bytes -= hosted.bytes * freed / (keys.end - keys.start);
+                    self.changed.insert(*id);
+                }
+            }
+        }
+        !due.is_empty()
+    }
+
     /// Sends one second of snapshots, the oldest first, and measures the disks.
-    pub fn replicate(&mut self) {
+    pub fn replicate(&mut self, has_freed_space: bool) {
         // Nothing has changed since the last measurement.
-        if self.active_at + 2 < self.second && self.snapshots.is_empty() && self.loads.is_empty() {
+        let is_idle = self.active_at + 2 < self.second && !has_freed_space;
+        if is_idle && self.snapshots.is_empty() && self.loads.is_empty() {
             return;
         }
         for host in self.hosts.values_mut() {
@@ -171,7 +166,7 @@ impl Run {
         }
         for (id, leader, middle) in oversized {
             if self.hosts[&leader].is_reachable() {
-                let parts = self.split(id, [middle]);
+                let parts = self.split(id, [key(middle)]);
                 self.report_now(leader, &parts, Vec::new());
             }
         }
@@ -189,10 +184,18 @@ impl Run {
             }
             _ if !self.has_quorum(&hosted.region) => return,
             (OperatorStep::TransferLeader { to }, _) if !self.hosts[&to.0].is_reachable() => return,
-            (OperatorStep::Split { keys }, _) => self.split(id, keys.iter().map(|it| number(it))),
+            (OperatorStep::Split { keys }, _) => self.split(id, keys.clone()),
+            // It may have inherited the load of the region that it was split from.
+            (OperatorStep::SplitByLoad { parts }, _)
+                if overlap(&keys_of(&hosted.region), &KEYS) < *parts as u64 =>
+            {
+                let reason = "the region has too few keys".to_owned();
+                let refusal = OrderRefusal { operator: order.operator, region: id, reason };
+                return self.report_now(store.0, &[], vec![refusal]);
+            }
             (OperatorStep::SplitByLoad { parts }, _) => {
                 let (Range { start, end }, parts) = (keys_of(&hosted.region), *parts as u64);
-                self.split(id, (1..parts).map(|part| start + (end - start) * part / parts))
+                self.split(id, (1..parts).map(|part| key(start + (end - start) * part / parts)))
             }
             _ => {
                 self.cluster.apply_order(order);
@@ -203,21 +206,23 @@ impl Run {
     }
 
     /// Splits a region at ascending keys, and returns the parts. Each inherits all replicas.
-    pub fn split(&mut self, id: RegionId, keys: impl IntoIterator<Item = u64>) -> Vec<RegionId> {
+    pub fn split(&mut self, id: RegionId, keys: impl IntoIterator<Item = Bytes>) -> Vec<RegionId> {
         let mut parts = vec![id];
-        for at in keys {
+        for bound in keys {
             let parent = self.cluster.regions.get_mut(&id).unwrap();
             let count = 1 + parent.region.peers.len() as u64;
             let ids = self.cluster.machine.apply(Command::AllocateIds { count });
             let CommandOutcome::Ids { first, .. } = ids else { panic!("{ids:?}") };
             let Range { start, end } = keys_of(&parent.region);
+            assert!(parent.region.range.can_split_at(&bound), "{bound:?} is not inside {id}");
             parent.region.epoch.version += 1;
             let mut left = Region { id: RegionId(first), ..parent.region.clone() };
-            (left.range.end, parent.region.range.start) = (key(at), key(at));
+            (left.range.end, parent.region.range.start) = (bound.clone(), bound.clone());
             let matched = left.peers.iter_mut().zip(first + 1..).map(|(peer, new)| {
                 (PeerId(new), parent.matched[&std::mem::replace(&mut peer.id, PeerId(new))])
             });
-            let (matched, bytes) = (matched.collect(), parent.bytes * (at - start) / (end - start));
+            let matched = matched.collect();
+            let bytes = parent.bytes * (number(&bound) - start) / (end - start).max(1);
             parent.bytes -= bytes;
             let child = ModelRegion { matched, bytes, ..ModelRegion::new(left, parent.leader) };
             self.trace(format_args!("{id} splits off r{first}"));

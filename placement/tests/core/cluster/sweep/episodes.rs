@@ -12,9 +12,10 @@ use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
-use super::data::{Access, KEYS, Load, TABLE, keys_of, overlap};
+use super::data::{Access, Load};
 use super::facts::Rules;
 use super::hosts::{Fault, Host};
+use super::keys::{KEYS, PINS, TABLE, key, keys_of, overlap, table};
 use super::{MIB, Run};
 use crate::cluster::{Cluster, FIRST};
 use crate::support::{TestState, initialize, store_join_request};
@@ -37,6 +38,8 @@ impl Run {
             rules: Rules::DEFAULT,
             requested_learners: Vec::new(),
             loads: Vec::new(),
+            deleted_tables: Vec::new(),
+            merges_are_due: false,
             snapshots: BTreeMap::new(),
             changed: BTreeSet::new(),
             copied_bytes: 0,
@@ -51,7 +54,7 @@ impl Run {
         // Skips the ids of the model's first regions and peers.
         (0..2).for_each(|_| drop(run.cluster.machine.apply(Command::AllocateIds { count: 1_000 })));
         let step = (KEYS.end - KEYS.start) / run.rng.random_range(5..=12) + 1;
-        for id in run.split(FIRST, KEYS.step_by(step as usize).skip(1)) {
+        for id in run.split(FIRST, KEYS.step_by(step as usize).skip(1).map(key)) {
             run.cluster.regions.get_mut(&id).unwrap().bytes = run.rng.random_range(4..96) * MIB;
         }
         run.fail_over();
@@ -63,7 +66,7 @@ impl Run {
     /// Draws a few events, in such quick succession that their effects overlap.
     pub fn change_cluster(&mut self) {
         for _ in 0..self.rng.random_range(2..=6) {
-            match self.rng.random_range(0..16) {
+            match self.rng.random_range(0..19) {
                 0 | 1 => self.join(false),
                 2 | 3 => {
                     self.join(false);
@@ -80,6 +83,8 @@ impl Run {
                 12 => self.request_learner(),
                 13 => self.remove_store(),
                 14 => self.toggle_drain(),
+                15 | 16 => self.toggle_pin(),
+                17 => self.delete_tables(),
                 _ => self.fail_over(),
             }
             let pause = self.rng.random_range(1..20);
@@ -105,7 +110,7 @@ impl Run {
     /// Starts to read about 40 MiB/s, in few requests, from the regions that one store leads.
     pub fn start_large_reads(&mut self) {
         let regions = self.cluster.regions.values().filter(|hosted| hosted.bytes > 0);
-        let store = regions.clone().choose(&mut self.rng).unwrap().leader;
+        let Some(store) = regions.clone().choose(&mut self.rng).map(|it| it.leader) else { return };
         let led =
             Vec::from_iter(regions.filter(|it| it.leader == store).map(|it| keys_of(&it.region)));
         for keys in &led {
@@ -125,10 +130,42 @@ impl Run {
         let store = self.draw_store();
         self.trace(format_args!("s{store} dies"));
         self.hosts.get_mut(&store).unwrap().fault = Some(Fault::Dead);
-        let small = self.cluster.regions.values().filter(|hosted| hosted.bytes <= 20 * MIB);
-        self.necessary_bytes += self.hosts[&store].used_bytes
-            + small.map(|it| it.bytes * it.region.peers.len() as u64).sum::<u64>();
+        self.necessary_bytes += self.hosts[&store].used_bytes;
+        self.add_merge_copies();
         self.run_seconds(3_700);
+    }
+
+    /// Deletes tables, and waits until GC has emptied their regions and they are old enough to
+    /// merge. Both take an hour by default, which only a long run waits for.
+    pub fn delete_and_await_merges(&mut self) {
+        self.hosts.values_mut().for_each(|host| host.fault = None);
+        let seconds = if self.is_long { 3_600 } else { 20 };
+        self.cluster.set("gc.retention_ms", &format!("{seconds}000"));
+        self.delete_tables();
+        self.run_seconds(seconds + 1);
+        // Each merge restarts the wait, so the defaults would take many more hours.
+        self.cluster.set("merge.min_age_ms", "20000");
+        self.add_merge_copies();
+        self.merges_are_due = true;
+    }
+
+    fn delete_tables(&mut self) {
+        let keys = self.draw_tables();
+        self.trace(format_args!(
+            "the tables {:?} are deleted",
+            keys.start / TABLE..keys.end / TABLE
+        ));
+        // The remaining data may be spread unevenly.
+        self.necessary_bytes += self.to_spread(self.bytes_in(&keys));
+        let tables = keys.start / TABLE..keys.end / TABLE;
+        self.deleted_tables.extend(tables.map(|table| (table, self.second)));
+    }
+
+    /// Allows for moving each small region to the stores of a neighbour.
+    fn add_merge_copies(&mut self) {
+        let small = self.cluster.regions.values().filter(|hosted| hosted.bytes <= 20 * MIB);
+        self.necessary_bytes +=
+            small.map(|it| it.bytes * it.region.peers.len() as u64).sum::<u64>();
     }
 
     fn join(&mut self, is_for_analytics: bool) {
@@ -184,15 +221,22 @@ impl Run {
 
     fn change_rules(&mut self) {
         let mut rules = self.rules;
-        match self.rng.random_range(0..3) {
+        match self.rng.random_range(0..2) {
             0 => rules.learners = (rules.learners + self.rng.random_range(1..3)) % 3,
-            1 if self.zones > 0 => rules.pins_tables = !rules.pins_tables,
             _ => rules.voters = if rules.voters == 3 { 5 } else { 3 },
         }
         self.set_rules(rules);
     }
 
-    fn set_rules(&mut self, new: Rules) {
+    fn toggle_pin(&mut self) {
+        if self.zones > 0 {
+            let mut rules = self.rules;
+            rules.pins[self.rng.random_range(0..PINS.len())] ^= true;
+            self.set_rules(rules);
+        }
+    }
+
+    pub fn set_rules(&mut self, new: Rules) {
         let old = std::mem::replace(&mut self.rules, new);
         let mut copies =
             new.voters.saturating_sub(old.voters) + new.learners.saturating_sub(old.learners);
@@ -201,8 +245,9 @@ impl Run {
             copies += self.hosts.values().filter(|host| host.is_for_analytics).count();
         }
         self.necessary_bytes += copies as u64 * self.bytes_in(&KEYS);
-        if new.pins_tables != old.pins_tables {
-            self.necessary_bytes += new.voters as u64 * self.bytes_in(&Rules::PINNED);
+        for pin in (0..PINS.len()).filter(|pin| new.pins[*pin] != old.pins[*pin]) {
+            let bytes: u64 = PINS[pin].1.iter().map(|it| self.bytes_in(&table(*it))).sum();
+            self.necessary_bytes += new.voters as u64 * bytes;
         }
         self.trace(format_args!("rules: {}", new.text()));
         self.cluster.set("placement.rules", &new.text());
@@ -235,14 +280,15 @@ impl Run {
     fn request_learner(&mut self) {
         let store = self.draw_store();
         let Cluster { leader, machine, regions, now, .. } = &mut self.cluster;
-        let hosted = regions.values().filter(|it| it.bytes > 0).choose(&mut self.rng).unwrap();
+        let hosted = regions.values().filter(|it| it.bytes > 0).choose(&mut self.rng);
+        let Some(hosted) = hosted else { return };
         let change = MemberChange::Add { to: NodeId(store), role: ReplicaRole::PermanentLearner };
         let (id, host) = (hosted.region.id, &self.hosts[&store]);
         // Placement may move a learner off a disk that fills up.
         if host.disk_bytes == LARGE_DISK
             && leader.change_replica(&machine.state, id, change, false, *now).is_ok()
         {
-            self.requested_learners.push((keys_of(&hosted.region), store));
+            self.requested_learners.push((hosted.region.range.clone(), store));
             self.necessary_bytes += hosted.bytes;
             self.trace(format_args!("{id} gets a learner on s{store} by request"));
         }

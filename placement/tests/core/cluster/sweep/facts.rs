@@ -4,10 +4,10 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use quorate_proto::{RegionId, Role};
-use quorate_tests::end_state::{Condition, EndState, Region, Rule, Store, Verdict};
+use quorate_tests::end_state::{Condition, EndState, Extent, Region, Rule, Store, Verdict};
 
-use super::data::{TABLE, keys_of, overlap};
 use super::hosts::{Fault, Host};
+use super::keys::{PINS, keys_of, overlap, table};
 use super::{MIB, Run};
 use crate::cluster::{Cluster, ModelRegion};
 use crate::support::health;
@@ -18,13 +18,14 @@ pub struct Rules {
     pub voters: usize,
     /// The number of learners on analytics stores. If there are any, those stores get no voters.
     pub learners: usize,
-    /// Whether the keys [`Self::PINNED`] have two voters in zone `a`, and one elsewhere.
-    pub pins_tables: bool,
+    /// For each of [`PINS`], whether its tables have two voters in zone `a`, and one elsewhere.
+    pub pins: [bool; PINS.len()],
 }
 
 impl Rules {
-    pub const DEFAULT: Self = Self { voters: 3, learners: 0, pins_tables: false };
-    pub const PINNED: Range<u64> = b'c' as u64 * TABLE..b'e' as u64 * TABLE;
+    pub const DEFAULT: Self = Self { voters: 3, learners: 0, pins: [false; PINS.len()] };
+    /// Stands for the rules of the keys that are not pinned.
+    const UNPINNED: usize = PINS.len();
 
     /// Returns the value of `placement.rules`.
     pub fn text(self) -> String {
@@ -33,11 +34,21 @@ impl Rules {
             text += &format!(" where !tier; {} learners where tier=analytics", self.learners);
             tier = ", !tier";
         }
-        if self.pins_tables {
-            text += &format!(r#"; 2 voters from "c" to "e" where zone=a{tier}"#);
-            text += &format!(r#"; 1 voter from "c" to "e" where zone!=a{tier}"#);
+        for ((keys, _), _) in PINS.iter().zip(self.pins).filter(|(_, is_pinned)| *is_pinned) {
+            text += &format!("; 2 voters {keys} where zone=a{tier}");
+            text += &format!("; 1 voter {keys} where zone!=a{tier}");
         }
         text
+    }
+
+    /// Returns the pins that apply to these keys. A region without keys lies between two tables.
+    fn pins_of(self, keys: &Range<u64>) -> BTreeSet<usize> {
+        let pin = |number| {
+            let mut pins = (0..PINS.len()).filter(|pin| self.pins[*pin]);
+            pins.find(|pin| PINS[*pin].1.contains(&number)).unwrap_or(Self::UNPINNED)
+        };
+        let held = (0..8).filter(|number| overlap(keys, &table(*number)) > 0);
+        held.map(pin).chain(keys.is_empty().then_some(Self::UNPINNED)).collect()
     }
 }
 
@@ -67,6 +78,19 @@ impl Run {
         }
     }
 
+    /// Describes the keys of the regions in `state`, in key order.
+    pub fn extents(&self, state: &EndState) -> Vec<Extent> {
+        let mut regions = Vec::from_iter(self.cluster.regions.values().zip(&state.regions));
+        regions.sort_by_key(|(hosted, _)| &hosted.region.range.start);
+        let extent = |(hosted, region): (&ModelRegion, &Region)| Extent {
+            id: region.id,
+            bytes: region.bytes,
+            rules: self.rules.pins_of(&keys_of(&hosted.region)),
+            may_merge: self.merges_are_due && region.can_merge(state),
+        };
+        regions.into_iter().map(extent).collect()
+    }
+
     fn region(&self, hosted: &ModelRegion) -> Region {
         let keys = keys_of(&hosted.region);
         let with_role = |is_learner| {
@@ -77,8 +101,8 @@ impl Run {
                 .collect()
         };
         let requested = self.requested_learners.iter();
-        let requested =
-            requested.filter(|it| overlap(&it.0, &keys) > 0 && !self.hosts[&it.1].is_removed);
+        let requested = requested
+            .filter(|it| it.0.overlaps(&hosted.region.range) && !self.hosts[&it.1].is_removed);
         let cpu_us: f64 = self.loads.iter().map(|it| it.rate_in(&keys) * it.cost_us() as f64).sum();
         Region {
             id: hosted.region.id.0,
@@ -89,7 +113,7 @@ impl Run {
             rules: self.rules_for(&keys),
             requested_learners: requested.map(|(_, store)| *store).collect(),
             load_percent: (cpu_us / 10_000.0).round() as u64,
-            is_sentinel: keys.is_empty(),
+            is_sentinel: hosted.region.is_sentinel(),
         }
     }
 
@@ -104,7 +128,7 @@ impl Run {
         let may_vote = |host: &Host| self.rules.learners == 0 || !host.is_for_analytics;
         let mut rules =
             vec![Rule::learners(self.rules.learners, stores(&|it| it.is_for_analytics))];
-        if self.rules.pins_tables && overlap(keys, &Rules::PINNED) > 0 {
+        if self.rules.pins_of(keys).iter().any(|pin| *pin != Rules::UNPINNED) {
             rules.push(Rule::voters(2, stores(&|it| may_vote(it) && it.zone == "a")));
             rules.push(Rule::voters(1, stores(&|it| may_vote(it) && it.zone != "a")));
         } else {

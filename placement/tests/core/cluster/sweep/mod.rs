@@ -2,8 +2,9 @@
 //!
 //! A seed draws a cluster and a few episodes. In an episode, things happen to the cluster
 //! (`episodes`). Then faults and load stop changing, and the cluster must come to rest in a state
-//! that the oracle accepts (`facts`). The sweep gives the store model disks, snapshots that take
-//! time, splits and load (`data`), and faults and incremental reports (`hosts`).
+//! that the oracle accepts (`facts`). The sweep gives the store model long keys of every kind
+//! (`keys`), disks, snapshots that take time, splits, load, deletions and GC (`data`), and faults
+//! and incremental reports (`hosts`).
 //!
 //! `QUORATE_SEEDS` and `QUORATE_FIRST` select the seeds. `QUORATE_SEED` replays one with a trace.
 
@@ -11,12 +12,13 @@ mod data;
 mod episodes;
 mod facts;
 mod hosts;
+mod keys;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
 use std::time::Duration;
 
-use quorate_proto::{PeerId, RegionId};
+use quorate_placement::core::replicated::command::Command;
+use quorate_proto::{KeyRange, PeerId, RegionId};
 use quorate_tests::end_state::{self, Violation, ViolationKind};
 use rand::Rng as _;
 use rand::rngs::SmallRng;
@@ -47,8 +49,12 @@ struct Run {
     hosts: BTreeMap<u64, Host>,
     rules: Rules,
     /// The keys and the store of each learner that an administrator has added.
-    requested_learners: Vec<(Range<u64>, u64)>,
+    requested_learners: Vec<(KeyRange, u64)>,
     loads: Vec<Load>,
+    /// The deleted tables that still take space, and the second in which each was deleted.
+    deleted_tables: Vec<(u64, u64)>,
+    /// Whether the empty regions must have merged at the end of this episode.
+    merges_are_due: bool,
     /// The bytes received so far by each replica that waits for a snapshot.
     snapshots: BTreeMap<PeerId, u64>,
     /// The regions that are due to be reported.
@@ -81,7 +87,49 @@ fn every_cluster_comes_to_rest_in_a_good_state() {
     assert!(failed.is_empty(), "replay these seeds with QUORATE_SEED: {failed:?}");
 }
 
+/// Returns a cluster at rest whose stores are in several zones.
+fn cluster_with_zones() -> Run {
+    let mut run = (1..).map(|seed| Run::new(seed, false)).find(|run| run.zones > 2).unwrap();
+    run.settle(QUIET_SECONDS).unwrap();
+    run
+}
+
+#[test]
+fn pinned_keys_of_every_kind_move_and_their_regions_merge_once_they_are_empty() {
+    let mut run = cluster_with_zones();
+    run.set_rules(Rules { pins: [true; 2], ..Rules::DEFAULT });
+    run.settle(QUIET_SECONDS).unwrap();
+    run.deleted_tables.extend((0..8).map(|table| (table, run.second)));
+    run.delete_and_await_merges();
+    run.settle(QUIET_SECONDS).unwrap();
+}
+
+#[test]
+fn the_oracle_rejects_a_rule_that_covers_only_its_bounds() {
+    let mut run = cluster_with_zones();
+    run.set_rules(Rules { pins: [true, false], ..Rules::DEFAULT });
+    // This is the command of a placement leader before cluster version 18.
+    let change = vec![("placement.rules".to_owned(), run.rules.text())];
+    run.cluster.machine.apply(Command::ChangeSettings(change));
+    run.assert_violates(ViolationKind::MixedRules);
+}
+
+#[test]
+fn the_oracle_rejects_empty_regions_that_stay_apart() {
+    let mut run = cluster_with_zones();
+    run.cluster.set("merge.enabled", "off");
+    run.deleted_tables.extend((0..8).map(|table| (table, run.second)));
+    run.delete_and_await_merges();
+    run.assert_violates(ViolationKind::UnmergedRegion);
+}
+
 impl Run {
+    #[track_caller]
+    fn assert_violates(&mut self, kind: ViolationKind) {
+        let violations = self.settle(QUIET_SECONDS).unwrap_err();
+        assert!(violations.iter().any(|it| it.kind == kind), "{violations:?}");
+    }
+
     fn run(mut self) -> Result<(), Vec<Violation>> {
         self.change_cluster();
         self.settle(QUIET_SECONDS)?;
@@ -90,6 +138,7 @@ impl Run {
             1..30 => self.apply_periodic_load(),
             30..45 => self.start_large_reads(),
             45..55 => self.start_heavy_writes(),
+            55..70 => self.delete_and_await_merges(),
             _ => self.change_cluster(),
         }
         self.settle(if self.is_long { LONG_QUIET_SECONDS } else { QUIET_SECONDS })
@@ -104,7 +153,8 @@ impl Run {
                 self.run_seconds(1);
             }
             let state = self.end_state(quiet_seconds);
-            let violations = end_state::check(&state);
+            let mut violations = end_state::check(&state);
+            violations.extend(end_state::check_bounds(&self.extents(&state)));
             if violations.is_empty() {
                 self.trace("at rest");
                 (self.copied_bytes, self.necessary_bytes) = (0, 0);
@@ -122,7 +172,8 @@ impl Run {
         for _ in 0..seconds {
             self.second += 1;
             self.inject_faults();
-            self.replicate();
+            let has_freed_space = self.collect_garbage();
+            self.replicate(has_freed_space);
             self.serve_load();
             self.send_periodic_reports();
             self.tick();
