@@ -103,6 +103,13 @@ fn rules_with_keywords_are_refused_if_they_cannot_hold() {
 }
 
 #[test]
+fn a_rule_for_both_kinds_gives_up_no_keys_for_a_new_rule() {
+    let set = new(&format!("5 voters {PATIENTS}"));
+    let crossing = format!(r#"{set}; 1 voter for txn from "patients/m" to "q""#);
+    assert!(matches!(try_set(&set, &crossing), Err(BadRules::SharedRegions(..))));
+}
+
+#[test]
 fn a_stored_rule_keeps_its_meaning_until_it_is_changed_or_corrected() {
     let rules = format!("2 voters {PATIENTS} where a, b; 3 voters {PATIENTS}");
     let old = stored(&rules);

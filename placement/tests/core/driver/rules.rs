@@ -1,6 +1,8 @@
 //! Tests of the requests that set and correct placement rules.
 
+use prost::Message as _;
 use quorate_placement::core::driver::{MembershipStatus, PlacementRefusal};
+use quorate_placement::core::replicated::command::Command;
 use quorate_placement::core::replicated::settings::{RESOLUTION, RULES};
 use quorate_proto::memcomparable::encode;
 use quorate_wire::placement::keyspace_entry::State;
@@ -67,6 +69,16 @@ fn rules_cover_their_bounds_until_they_are_corrected_after_the_upgrade() {
     node.set_all(&[(RULES, "")]).unwrap();
     assert!(node.state.settings().overrides().is_empty());
     assert!(node.set_all(&[(RESOLUTION, "both")]).unwrap_err().message.contains("no setting"));
+}
+
+#[test]
+fn an_older_member_stops_at_a_setting_that_it_would_refuse() {
+    let version = |name: &str, value: &str| {
+        let encoded = Command::ChangeSettings(vec![(name.to_owned(), value.to_owned())]).encode();
+        quorate_wire::placement_state::Command::decode_length_delimited(encoded).unwrap().version
+    };
+    assert_eq!([version(RESOLUTION, "both"), version("cluster_version", "18")], [18, 18]);
+    assert_eq!([version(RULES, PATIENTS), version("cluster_version", "17")], [2, 2]);
 }
 
 #[test]

@@ -35,12 +35,12 @@ impl RuleSet {
         if let Ok(all) = Self::new(extended(&rules, is_new), self.replicas) {
             return Ok(all);
         }
-        // In a conflict, a rule that covers both kinds already goes before a new one.
+        // A rule that covers both kinds never gives up keys for another rule.
         let had_both = |rule: &Rule| {
             let both = Rule { scope: RuleScope::Both, ..rule.clone() };
             self.user_rules.iter().any(|it| it.adds_to(&both))
         };
-        Ok(Self::new(rules, self.replicas)?.extend_each(had_both).extend_each(is_new))
+        Ok(Self::new(extended(&rules, had_both), self.replicas)?.extend_each(is_new))
     }
 
     /// Returns the set in which each rule that [misses keys](Rule::missed_keys) covers them, if it

@@ -17,6 +17,20 @@ use crate::core::cluster::report::leader_from_wire;
 use crate::core::cluster::tree::SavedRegion;
 use crate::core::replicated::settings;
 
+/// Returns the version that a member must know to apply a setting, or 0. An older member would
+/// refuse the setting and carry on with another state; the version stops it instead.
+fn setting_min_version((name, value): &(String, String)) -> u32 {
+    let first = Feature::RuleScopes.since();
+    match name.as_str() {
+        settings::RESOLUTION => first,
+        settings::CLUSTER_VERSION_NAME => {
+            let version = value.parse::<u32>().ok();
+            version.filter(|it| (first..=super::CLUSTER_VERSION).contains(it)).unwrap_or(0)
+        }
+        _ => 0,
+    }
+}
+
 impl Command {
     /// Returns the cluster version that introduced this command's format.
     fn min_cluster_version(&self) -> u32 {
@@ -39,7 +53,9 @@ impl Command {
             Command::BeginEra(era) if era.min_epoch_version > 0 => Feature::RecordedCopies.since(),
             Command::BeginEra(_) => Feature::Eras.since(),
             Command::RegisterNode(_) | Command::OfferSeat(_) => Feature::Nodes.since(),
-            Command::ChangeSettings(_) => Feature::Plans.since(),
+            Command::ChangeSettings(changes) => {
+                changes.iter().map(setting_min_version).fold(Feature::Plans.since(), u32::max)
+            }
             Command::DrainStore(_) | Command::HoldLeader(_) => Feature::LeaderEviction.since(),
             Command::PauseScheduler(_) | Command::ApplyOnce(..) => Feature::Receipts.since(),
             Command::JoinMember(request) if request.initial_member().is_some() => {
