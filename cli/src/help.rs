@@ -68,6 +68,7 @@ const EXAMPLES: &[&str] = &[
     "region check all",
     "region export r7 --from db2",
     "region repair r7 --from db1",
+    "region collect --save overwritten",
     "region transfer-leader r7 s2",
     "region peers r7",
     "region snapshot-info r7",

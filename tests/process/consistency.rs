@@ -17,7 +17,7 @@ use crate::run_cli;
 const UNRESOLVED: &str = "quorate_consistency_unresolved";
 
 /// Stops a process, puts or deletes one entry in its engine, and starts it again.
-fn tamper(node: &mut TestProcess, cf: Cf, key: &[u8], value: Option<&[u8]>) {
+pub(crate) fn tamper(node: &mut TestProcess, cf: Cf, key: &[u8], value: Option<&[u8]>) {
     node.terminate();
     assert_eq!(node.wait_for_exit(TIMEOUT).code(), Some(0));
     alter(&node.data, cf, key, value);
@@ -44,7 +44,7 @@ pub(crate) fn other_settings() -> Vec<u8> {
 
 /// Repeats a check until `replicas` checksums were compared in every row. Returns exit code and
 /// rows.
-fn check(cluster: &Cluster, target: &str, replicas: usize) -> (i32, Vec<Value>) {
+pub(crate) fn check(cluster: &Cluster, target: &str, replicas: usize) -> (i32, Vec<Value>) {
     until(&format!("{target} is checked"), TIMEOUT, || {
         let output = run_cli(cluster, &format!("region check {target} -o json"));
         let rows: Vec<Value> = serde_json::from_str(&output.stdout).map_err(|_| output.stderr)?;
@@ -58,7 +58,7 @@ fn check(cluster: &Cluster, target: &str, replicas: usize) -> (i32, Vec<Value>) 
 
 /// Returns the first row of a check, after comparing its exit code and verdict.
 #[track_caller]
-fn expect(cluster: &Cluster, target: &str, code: i32, verdict: &str) -> Value {
+pub(crate) fn expect(cluster: &Cluster, target: &str, code: i32, verdict: &str) -> Value {
     let (found, rows) = check(cluster, target, 3);
     assert!(found == code && rows.iter().all(|row| row["verdict"] == verdict), "{found}: {rows:?}");
     rows[0].clone()
@@ -68,7 +68,7 @@ async fn cluster_with_data(placements: usize) -> Cluster {
     start_with_data(ClusterShape { placements, ..ClusterShape::default() }).await
 }
 
-async fn start_with_data(shape: ClusterShape) -> Cluster {
+pub(crate) async fn start_with_data(shape: ClusterShape) -> Cluster {
     let cluster = Cluster::start(shape).await;
     pause_balance(&cluster.placement().await).await;
     run_cli(&cluster, "region split g p").with_code(0);

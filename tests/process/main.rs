@@ -33,6 +33,7 @@ mod damaged_files;
 mod data;
 mod demos;
 mod disk;
+mod disputes;
 mod dynamic;
 mod end_state;
 mod etcd;

@@ -39,6 +39,7 @@ pub struct GroupView {
     diverged: AtomicBool,
     growing: AtomicBool,
     irreplaceable: AtomicBool,
+    disputed: AtomicBool,
     /// `u64::MAX` if unknown.
     data_bytes: AtomicU64,
     /// Locked when the closed timestamp advances (about ten times a second) and for stale reads.
@@ -148,6 +149,7 @@ impl GroupView {
             diverged: AtomicBool::new(false),
             growing: AtomicBool::new(false),
             irreplaceable: AtomicBool::new(false),
+            disputed: AtomicBool::new(false),
             data_bytes: AtomicU64::new(u64::MAX),
             staleness: Mutex::default(),
             unresponsive_since: AtomicU64::new(0),
@@ -251,9 +253,19 @@ impl GroupView {
     pub fn is_irreplaceable(&self) -> bool {
         self.irreplaceable.load(Ordering::Relaxed)
     }
-    /// Sets whether a replica may be irreplaceable. If so, a longer log is retained for it.
+    /// Sets whether the replicas are known to differ, so that any of them may be irreplaceable. If
+    /// so, a longer log is retained, and a member on a full disk is offered no snapshot.
     pub fn set_irreplaceable(&self, is_irreplaceable: bool) {
         self.irreplaceable.store(is_irreplaceable, Ordering::Relaxed);
+        self.disputed.store(is_irreplaceable, Ordering::Relaxed);
+    }
+    /// Retains the longer log although the replicas are not known to differ.
+    pub fn presume_irreplaceable(&self) {
+        self.irreplaceable.store(true, Ordering::Relaxed);
+    }
+    /// Returns true if the replicas are known to differ.
+    pub fn is_disputed(&self) -> bool {
+        self.disputed.load(Ordering::Relaxed)
     }
     /// Returns the size of the group's data, if the state machine has reported it.
     pub fn data_bytes(&self) -> Option<u64> {

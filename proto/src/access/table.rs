@@ -143,7 +143,8 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ("quorate.ingest.Ingest", "Load") => Admin,
         ("quorate.ingest.Ingest", "Stage") => Node,
         ("quorate.consistency.Consistency", "Check" | "Repair") => Admin,
-        ("quorate.consistency.Replicas", "Export") => Admin,
+        ("quorate.consistency.Replicas", "Export" | "ListSaved") => Admin,
+        ("quorate.consistency.Replicas", "ExportSaved" | "DiscardSaved") => Admin,
         ("quorate.consistency.Consistency", "CheckScheduled" | "Participate") => Node,
         _ => return None,
     })

@@ -95,6 +95,7 @@ fn cluster_version_takes_effect_once_durable_and_is_retained() {
 fn placement_time_is_persisted_rarely_and_only_if_far_ahead_of_the_wall_clock() {
     let store = TestStore::on(MemoryEngine::new());
     let at = |ahead_ms| StoreOrders { time_ms: WALL_MS + ahead_ms, ..StoreOrders::default() };
+    assert!(store.receive(at(0), &[]), "the first response has the list of disputes");
     let was_persisted =
         [9_000, 60_000, 69_000, 71_000].map(|ahead_ms| store.receive(at(ahead_ms), &[]));
     assert_eq!(was_persisted, [false, true, false, true]);

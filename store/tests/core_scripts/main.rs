@@ -13,6 +13,7 @@ mod codec;
 mod crash;
 mod directory;
 mod disk;
+mod disputes;
 mod erased_attempts;
 mod extremes;
 mod forks;

@@ -109,13 +109,10 @@ fn all_versions_of_a_key_are_in_one_region() {
     let boundary = [&memcomparable::encode(b"k")[..], &[1]].concat();
     let region_with_range = |id, range| Region { range, ..region(id, "", "") };
     let (left, right) = (KeyRange::new("", boundary.clone()), KeyRange::new(boundary, ""));
-    let mut world =
-        World::new(vec![region_with_range(1, left), region_with_range(2, right.clone())]);
+    let mut world = World::new(vec![region_with_range(1, left), region_with_range(2, right)]);
     assert_eq!(write(&mut world, 1, &[("k", &long_value())]), ApplyResponse::Done);
     assert_ne!(write_from(&mut world, 2, 30, &[("k", "2")]), ApplyResponse::Done);
-    let mut deletions = WriteBatch::new();
-    keys::delete_data(&mut deletions, &right);
-    world.engine.write(deletions).unwrap();
+    world.applier.destroy(RegionId(2)).unwrap();
     assert_eq!(read(&world, "k"), Some(long_value()));
 }
 

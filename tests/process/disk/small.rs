@@ -120,3 +120,36 @@ async fn a_disk_without_free_inodes_is_full() {
     await_condition_end(&cluster, &cluster.stores[0], "disk-full").await;
     put(&client, "a", "1").await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs root: scripts/test.sh --ci"]
+async fn a_disputed_replica_on_a_full_disk_catches_up_from_the_log() {
+    let Some((_dir, disk, mut cluster)) = start(ClusterShape::default()).await else { return };
+    let (right, client) = (cluster.store_ids()[0], cluster.client().await);
+    // Without a dispute, the snapshots that free this space would be accepted in both regions.
+    cluster.quorate(&["region", "split", "fill/00016"]).with_code(0);
+    for number in 0..32 {
+        put(&client, key(number), value(number)).await;
+    }
+    cluster.stores[0].data = disk.path.join("store");
+    let region = crate::disputes::dispute(&mut cluster);
+    let scenario = async {
+        await_condition(&cluster, &cluster.stores[0], "disk-full").await;
+        for missed in ["a", "z"] {
+            put(&client, missed, "missed").await;
+        }
+        cluster.quorate(&["kv", "delete-range", "--prefix", "fill/", "--yes"]).with_code(0);
+        eventually("the undisputed region has freed its space", 2 * TIMEOUT, || async {
+            let count = metric(&cluster.stores[0], "quorate_raft_snapshots_installed_total");
+            (count > 0).then_some(()).ok_or(format!("{count} snapshots"))
+        })
+        .await;
+    };
+    disk.keep_full_during(scenario).await;
+    disk.free();
+    crate::consistency::expect(&cluster, "--key b", 2, "unresolved");
+    let repair = format!("region repair {region} --from {right} --yes");
+    let save = format!("--save {}/saved", cluster.home().display());
+    crate::run_cli(&cluster, &format!("{repair} {save}")).with_code(0);
+    assert_eq!(crate::run_cli(&cluster, "kv get b").stdout, "right\n");
+}

@@ -168,6 +168,7 @@ fn source(entries: &[(Cf, &[u8], &[u8])]) -> SnapshotSource {
         start: "b".into(),
         end: "y".into(),
         state: Bytes::new(),
+        local_state: Bytes::new(),
         reader: engine.snapshot(),
     }
 }

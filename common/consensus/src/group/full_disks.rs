@@ -6,8 +6,9 @@
 //! counts as failed. Replication resumes when the member has space or is needed for a majority.
 //!
 //! A paused member misses deletes too. The leader therefore offers it a snapshot from time to time,
-//! which it accepts if that frees space. An idle group becomes quiescent although a member is
-//! *left behind* in this way, and stays so during an offer that is refused.
+//! which it accepts if that frees space. A disputed replica gets no offer (`docs/adr/0134`). An
+//! idle group becomes quiescent although a member is *left behind* in this way, and stays so during
+//! an offer that is refused.
 //!
 //! Safety never depends on this module: it only withholds and drops messages.
 
@@ -158,6 +159,7 @@ impl<T> RaftGroup<T> {
         let applied = self.raw_node.store().applied_index();
         now.since(paused.offered_at) >= paused.interval_at(applied)
             && !self.view.is_quarantined()
+            && (!self.view.is_disputed() || self.rebuilds.is_needed_by(paused.peer))
             // raft-rs sends no snapshot to a member that is not active.
             && self.raw_node.raft.prs().get(paused.peer.0).is_some_and(|it| {
                 it.matched < applied && it.recent_active && it.state != ProgressState::Snapshot

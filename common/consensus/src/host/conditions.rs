@@ -82,12 +82,19 @@ pub enum ConditionKind {
     DescriptorsLow,
     /// Stored data is damaged and not repaired yet.
     DataDamaged,
+    /// The store keeps the data of a disputed replica that it has overwritten or removed.
+    ReplicaSaved,
 }
 
 impl ConditionKind {
     /// All kinds.
-    pub const ALL: [Self; 4] =
-        [Self::DiskFull, Self::DiskStalled, Self::DescriptorsLow, Self::DataDamaged];
+    pub const ALL: [Self; 5] = [
+        Self::DiskFull,
+        Self::DiskStalled,
+        Self::DescriptorsLow,
+        Self::DataDamaged,
+        Self::ReplicaSaved,
+    ];
 
     /// Returns the name used in events and metrics.
     pub const fn name(self) -> &'static str {
@@ -96,6 +103,7 @@ impl ConditionKind {
             Self::DiskStalled => "disk-stalled",
             Self::DescriptorsLow => "descriptors-low",
             Self::DataDamaged => "data-damaged",
+            Self::ReplicaSaved => "replica-saved",
         }
     }
 }
@@ -122,6 +130,8 @@ pub struct FaultDetector {
     active: [bool; ConditionKind::ALL.len()],
     /// Descriptions of unrepaired damage, by the component that found it.
     damage: BTreeMap<&'static str, String>,
+    /// The description of the saved replicas, if there are any.
+    saved_replicas: Option<String>,
     stalled_samples: u32,
     progress_samples: u32,
     incidents: VecDeque<Incident>,
@@ -172,6 +182,12 @@ impl FaultDetector {
             None => self.damage.remove(source),
         };
         self.update(ConditionKind::DataDamaged);
+    }
+
+    /// Sets or clears the description of saved replicas, which starts with a verb too.
+    pub fn set_saved_replicas(&mut self, text: Option<String>) {
+        self.saved_replicas = text;
+        self.update(ConditionKind::ReplicaSaved);
     }
 
     fn update(&mut self, kind: ConditionKind) {
@@ -328,6 +344,7 @@ impl FaultDetector {
                 self.last.space.is_some_and(|space| space.available < wanted) || self.lacks_inodes()
             }
             ConditionKind::DataDamaged => !self.damage.is_empty(),
+            ConditionKind::ReplicaSaved => self.saved_replicas.is_some(),
             ConditionKind::DiskStalled if was_active => self.progress_samples < RECOVERY_SAMPLES,
             ConditionKind::DiskStalled => self.stalled_samples >= STALLED_SAMPLES,
             ConditionKind::DescriptorsLow => {
@@ -359,6 +376,10 @@ impl FaultDetector {
                 Vec::from_iter(self.damage.values().map(String::as_str)).join("; ")
             }
             (ConditionKind::DataDamaged, false) => "has no damaged data any more".to_owned(),
+            (ConditionKind::ReplicaSaved, _) => self
+                .saved_replicas
+                .clone()
+                .unwrap_or_else(|| "has no saved replicas any more".to_owned()),
             (ConditionKind::DescriptorsLow, _) => {
                 format!("uses {open} of its {limit} file descriptors")
             }
@@ -375,6 +396,7 @@ impl FaultDetector {
             ConditionKind::DiskStalled | ConditionKind::DataDamaged => {
                 (Level::Critical, "check the disk")
             }
+            ConditionKind::ReplicaSaved => (Level::Critical, "it may be the only right data"),
             ConditionKind::DescriptorsLow => (Level::Warning, "raise its limit on open files"),
         };
         match self.is_active(kind) {

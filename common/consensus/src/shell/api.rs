@@ -1,5 +1,6 @@
 //! The callbacks and the address resolver that a process provides to its [`Node`](super::Node).
 
+use quorate_engine::{EngineError, Reader};
 use quorate_proto::tls::Dialer;
 use quorate_proto::{KeyRange, NodeId, RegionId};
 use quorate_wire::peer::{Envelope, Whereabouts};
@@ -56,6 +57,11 @@ pub trait RaftCallbacks<T>: Send + Sync + 'static {
     fn replaced_by_snapshot(&self, _message: &Envelope) -> Option<KeyRange> {
         None
     }
+    /// Returns the keys whose local data must be copied before a snapshot is installed. Called on a
+    /// background thread.
+    fn saved_before_snapshot(&self, _reader: &dyn Reader, _message: &Envelope) -> Vec<KeyRange> {
+        Vec::new()
+    }
 }
 
 /// Resolves node ids to addresses.
@@ -70,9 +76,17 @@ pub trait AddressResolver: Send + Sync + 'static {
     fn is_fenced(&self, _node: NodeId) -> bool {
         false
     }
-    /// Returns true if messages may be compressed, which every other node must then support.
-    fn may_compress(&self) -> bool {
-        false
+    /// Returns the cluster version that a process must support to read the local entries and
+    /// snapshots, or `None` if those state their version themselves.
+    fn cluster_version(&self) -> Option<u32> {
+        None
+    }
+    /// Durably raises [`Self::cluster_version`], so that no older release opens the data. Blocks.
+    ///
+    /// # Errors
+    /// The engine failed.
+    fn require_version(&self, _version: u32) -> Result<(), EngineError> {
+        Ok(())
     }
 
     /// Returns the address that this node announces when it connects to another.

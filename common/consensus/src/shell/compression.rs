@@ -9,8 +9,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use quorate_wire::peer::{Entry, Frame, SnapshotChunk};
 
+use super::NodeCounters;
 use super::outbox::MAX_ACCEPTED_FRAME_BYTES;
-use super::{AddressResolver, NodeCounters};
 
 /// Less data than this gains too little.
 const MIN_BYTES: usize = 4 << 10;
@@ -19,7 +19,6 @@ const MAX_SKIPPED: u32 = 31;
 
 /// Compresses the messages of one stream.
 pub(super) struct Compressor {
-    peers: Arc<dyn AddressResolver>,
     counters: Arc<NodeCounters>,
     /// The large messages to skip before the next attempt.
     to_skip: u32,
@@ -28,8 +27,8 @@ pub(super) struct Compressor {
 }
 
 impl Compressor {
-    pub(super) fn new(peers: Arc<dyn AddressResolver>, counters: Arc<NodeCounters>) -> Self {
-        Self { peers, counters, to_skip: 0, backoff: 0 }
+    pub(super) fn new(counters: Arc<NodeCounters>) -> Self {
+        Self { counters, to_skip: 0, backoff: 0 }
     }
 
     /// Compresses the data of all entries together, because small ones resemble each other.
@@ -58,7 +57,7 @@ impl Compressor {
     }
 
     fn should_try(&mut self, bytes: usize) -> bool {
-        if bytes < MIN_BYTES || !self.peers.may_compress() {
+        if bytes < MIN_BYTES {
             return false;
         }
         let is_due = self.to_skip == 0;

@@ -1,24 +1,12 @@
 //! What is compressed, and what a receiver rejects.
 
 use prost::Message as _;
-use quorate_proto::NodeId;
 use quorate_wire::peer::Envelope;
 
 use super::*;
 
-struct Peers(bool);
-
-impl AddressResolver for Peers {
-    fn address(&self, _: NodeId) -> Option<String> {
-        None
-    }
-    fn may_compress(&self) -> bool {
-        self.0
-    }
-}
-
-fn compressor(is_allowed: bool) -> Compressor {
-    Compressor::new(Arc::new(Peers(is_allowed)), Arc::default())
+fn compressor() -> Compressor {
+    Compressor::new(Arc::default())
 }
 
 /// Returns a frame whose messages have compressible entries of these sizes.
@@ -36,23 +24,22 @@ fn chunk(data: Vec<u8>) -> SnapshotChunk {
 }
 
 #[test]
-fn large_frames_shrink_if_the_peers_allow_it() {
+fn large_frames_shrink() {
     for original in [frame(&[&[MIN_BYTES]]), frame(&[&[3_000, 0, 7], &[], &[2_000]])] {
-        let mut sent = compressor(true).frame(original.clone());
+        let mut sent = compressor().frame(original.clone());
         assert!(sent.encoded_len() < original.encoded_len() / 10);
         decompress_frame(&mut sent).unwrap();
         assert_eq!(sent, original);
-        assert_eq!(compressor(false).frame(sent), original);
     }
     let small = frame(&[&[MIN_BYTES - 1]]);
-    assert_eq!(compressor(true).frame(small.clone()), small);
+    assert_eq!(compressor().frame(small.clone()), small);
 }
 
 #[test]
 fn compression_pauses_after_incompressible_data() {
     let noise = (0..4_096_u32).flat_map(|at| crc32fast::hash(&at.to_le_bytes()).to_le_bytes());
     let (noise, text) = (chunk(noise.collect()), chunk(b"text".repeat(4_096)));
-    let mut compressor = compressor(true);
+    let mut compressor = compressor();
     for _ in 0..100 {
         assert_eq!(compressor.chunk(noise.clone()), noise);
     }
@@ -66,7 +53,7 @@ fn compression_pauses_after_incompressible_data() {
 
 #[test]
 fn wrong_sizes_are_rejected() {
-    let sent = compressor(true).frame(frame(&[&[3_000, 2_000]]));
+    let sent = compressor().frame(frame(&[&[3_000, 2_000]]));
     for (data_sizes, expected) in [
         (vec![], "one size for each entry"),
         (vec![5_000], "one size for each entry"),

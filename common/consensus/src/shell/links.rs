@@ -13,31 +13,27 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::StreamExt as _;
 use parking_lot::RwLock;
 use quorate_proto::NodeId;
 use quorate_proto::backoff::Backoff;
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::tls::{Dialer, endpoint};
-use quorate_wire::legacy;
 use quorate_wire::peer::peer_client::PeerClient;
 use quorate_wire::peer::{self, Beat, Frame, Hello};
-use quorate_wire::version::{Feature, allows};
 use rustc_hash::FxBuildHasher;
 use tokio::runtime::Handle;
+use tokio_stream::StreamExt as _;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::compression::Compressor;
 use super::outbox::{Frames, MAX_ACCEPTED_FRAME_BYTES, Outbox};
+use super::versions::{Encoder, PROTOCOL, PeerVersions};
 use super::witness::Witness;
 use super::{AddressResolver, NodeCounters};
 use crate::api::{OutgoingMessage, Plane};
 use crate::liveness::connectivity::padding;
 use crate::options::LeaseTiming;
 
-/// Version of the protocol between processes.
-pub(super) const PROTOCOL: u32 = 1;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const RECONNECT_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
@@ -65,14 +61,15 @@ pub(super) struct NodeIdentity {
 }
 
 impl NodeIdentity {
-    pub(super) fn hello(&self, to: NodeId, plane: Plane) -> Hello {
+    pub(super) fn hello(&self, to: NodeId, plane: Plane, encoder: &Encoder) -> Hello {
         let plane = match plane {
             Plane::Control => peer::Plane::Control,
             Plane::Data => peer::Plane::Data,
             Plane::Bulk => peer::Plane::Bulk,
         };
         Hello {
-            protocol: PROTOCOL,
+            protocol: encoder.protocol(),
+            newest_protocol: PROTOCOL,
             cluster_id: self.cluster_id,
             from_node: self.node.0,
             to_node: to.0,
@@ -93,8 +90,7 @@ pub(super) struct Links {
     counters: Arc<NodeCounters>,
     witness: Arc<Witness>,
     outboxes: RwLock<HashMap<(NodeId, Plane), Arc<Outbox>, FxBuildHasher>>,
-    /// The newest cluster version that each node supports, from its last handshake.
-    known_versions: RwLock<HashMap<NodeId, u32, FxBuildHasher>>,
+    versions: Arc<PeerVersions>,
     on_unreachable: Arc<dyn Fn(NodeId) + Send + Sync>,
 }
 
@@ -105,6 +101,7 @@ impl Links {
         addresses: Arc<dyn AddressResolver>,
         counters: Arc<NodeCounters>,
         witness: Arc<Witness>,
+        versions: Arc<PeerVersions>,
         unreachable: Arc<dyn Fn(NodeId) + Send + Sync>,
     ) -> Self {
         let outboxes = RwLock::new(HashMap::default());
@@ -115,22 +112,9 @@ impl Links {
             counters,
             witness,
             outboxes,
-            known_versions: RwLock::default(),
+            versions,
             on_unreachable: unreachable,
         }
-    }
-
-    /// Records the version in a node's handshake.
-    pub(super) fn set_known_version(&self, node: NodeId, version: u32) {
-        self.known_versions.write().insert(node, version);
-    }
-
-    /// Returns true unless the node is known to read the fields that replace [`legacy`] encodings.
-    fn may_be_older(&self, node: NodeId) -> bool {
-        self.known_versions
-            .read()
-            .get(&node)
-            .is_none_or(|version| !allows(*version, Feature::NamedFields))
     }
 
     fn outbox(&self, to: NodeId, plane: Plane) -> Arc<Outbox> {
@@ -147,7 +131,7 @@ impl Links {
                     (outbox.clone(), control.unwrap_or_else(|| outbox.clone())),
                     self.identity,
                     (to, plane),
-                    self.addresses.clone(),
+                    (self.addresses.clone(), self.versions.clone()),
                     self.counters.clone(),
                     self.witness.clone(),
                     self.on_unreachable.clone(),
@@ -174,10 +158,7 @@ impl Links {
                 }
             }
         }
-        for ((to, plane), mut envelopes) in batches {
-            if self.may_be_older(to) {
-                envelopes.iter_mut().for_each(legacy::encode_envelope);
-            }
+        for ((to, plane), envelopes) in batches {
             // Appends are likely to follow, as after a vote, and should not wait for a handshake.
             if plane == Plane::Control
                 && let Some(data) = self.outboxes.read().get(&(to, Plane::Data))
@@ -193,10 +174,7 @@ impl Links {
     }
 
     /// Sends a liveness heartbeat.
-    pub(super) fn send_heartbeat(&self, to: NodeId, mut heartbeat: Beat) {
-        if self.may_be_older(to) {
-            legacy::encode_beat(&mut heartbeat);
-        }
+    pub(super) fn send_heartbeat(&self, to: NodeId, heartbeat: Beat) {
         self.outbox(to, Plane::Control).set_heartbeat(heartbeat);
     }
 
@@ -249,7 +227,7 @@ async fn run_link(
     (outbox, control): (Arc<Outbox>, Arc<Outbox>),
     identity: NodeIdentity,
     (to, plane): (NodeId, Plane),
-    addresses: Arc<dyn AddressResolver>,
+    (addresses, versions): (Arc<dyn AddressResolver>, Arc<PeerVersions>),
     counters: Arc<NodeCounters>,
     witness: Arc<Witness>,
     unreachable: Arc<dyn Fn(NodeId) + Send + Sync>,
@@ -264,6 +242,7 @@ async fn run_link(
     loop {
         let attempted_at = tokio::time::Instant::now();
         let keepalive = (!outbox.is_unpinged()).then_some(keepalive);
+        let mut is_checked = false;
         let error = match addresses.address(to) {
             None => "the node's address is not known yet".to_owned(),
             Some(address) => match connect(&addresses.dialer(), &address, keepalive).await {
@@ -271,8 +250,10 @@ async fn run_link(
                 Ok(channel) => {
                     outbox.set_link_up(true);
                     let since = tokio::time::Instant::now();
+                    let mut encoder = versions.encoder(to, plane);
+                    is_checked = encoder.is_checked();
                     let first = Frame {
-                        hello: Some(identity.hello(to, plane)),
+                        hello: Some(identity.hello(to, plane, &encoder)),
                         at: addresses.own_address(),
                         // A link that loses large packets must not seem to work after a reconnect.
                         padding: padding(),
@@ -284,8 +265,7 @@ async fn run_link(
                         first: Some(first),
                         counters: counters.clone(),
                     };
-                    let mut compressor = Compressor::new(addresses.clone(), counters.clone());
-                    let frames = frames.map(move |frame| compressor.frame(frame));
+                    let frames = frames.map_while(move |frame| encoder.frame(frame));
                     let mut client = PeerClient::new(channel)
                         .max_encoding_message_size(MAX_ACCEPTED_FRAME_BYTES);
                     let ended = tokio::select! {
@@ -314,6 +294,10 @@ async fn run_link(
                 }
             },
         };
+        // An older release rejects a checked stream, and the next one needs its announcement.
+        if !is_checked {
+            versions.forget(to);
+        }
         let dropped = outbox.set_link_up(false);
         counters.messages_dropped.add(dropped as u64);
         unreachable(to);

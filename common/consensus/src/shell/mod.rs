@@ -20,6 +20,7 @@ mod snapshot_attempt;
 mod snapshot_receiver;
 mod snapshot_sender;
 mod start;
+mod versions;
 mod watchdog;
 mod witness;
 mod worker;
@@ -179,7 +180,7 @@ impl<T: Send + 'static> Node<T> {
             mailboxes: self.mailboxes.clone(),
             receiver: self.snapshot_receiver.clone(),
             heartbeats: self.heartbeats.clone(),
-            links: self.links.clone(),
+            versions: self.snapshot_sender.versions.clone(),
             witness: self.witness.clone(),
         };
         PeerServer::new(service).max_decoding_message_size(outbox::MAX_ACCEPTED_FRAME_BYTES)

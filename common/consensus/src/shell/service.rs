@@ -14,9 +14,10 @@ use tonic::{Request, Response, Status, Streaming};
 use super::AddressResolver;
 use super::compression::decompress_frame;
 use super::heartbeats::Heartbeats;
-use super::links::{Links, NodeIdentity, PROTOCOL};
+use super::links::NodeIdentity;
 use super::mailbox::Mailboxes;
 use super::snapshot_receiver::SnapshotReceiver;
+use super::versions::{PROTOCOL, PeerVersions, Release};
 use super::witness::Witness;
 use crate::options::LeaseTiming;
 
@@ -30,7 +31,7 @@ pub struct PeerService<T> {
     pub(super) mailboxes: Arc<Mailboxes<T>>,
     pub(super) receiver: Arc<SnapshotReceiver>,
     pub(super) heartbeats: Arc<Heartbeats>,
-    pub(super) links: Arc<Links>,
+    pub(super) versions: Arc<PeerVersions>,
     pub(super) witness: Arc<Witness>,
 }
 
@@ -99,7 +100,9 @@ impl<T: Send + 'static> Peer for PeerService<T> {
         // Reject a peer that runs on an older copy of its data directory.
         let run = self.witness.admit(from, &metadata)?;
         mark_peer_connection(caller);
-        self.links.set_known_version(from, first.hello.map_or(0, |hello| hello.known_version));
+        let release = Release::of(&first.hello.unwrap_or_default());
+        self.versions.observe(from, release);
+        self.versions.admit(release, first.required_version).await?;
         if let Some(at) = first.at.filter(|at| listen::check_dialable(&at.address).is_ok()) {
             self.addresses.learn_address(from, at);
         }
@@ -109,11 +112,13 @@ impl<T: Send + 'static> Peer for PeerService<T> {
         }
         while let Some(mut frame) = frames.message().await? {
             self.check_fence(from)?;
+            self.versions.admit(release, frame.required_version).await?;
             decompress_frame(&mut frame).map_err(Status::invalid_argument)?;
             // Snapshot messages are accepted only through the snapshot RPC, after their data.
             frame.envelopes.retain(|envelope| envelope.snapshot.is_none());
             frame.envelopes.iter_mut().for_each(legacy::decode_envelope);
             if let Some(mut heartbeat) = frame.beat {
+                self.versions.observe(from, release);
                 legacy::decode_beat(&mut heartbeat);
                 if let Some((run, sync_number)) = run.zip(heartbeat.sync_number) {
                     self.witness.observe(from, run, sync_number);
@@ -146,6 +151,8 @@ impl<T: Send + 'static> Peer for PeerService<T> {
             .ok_or_else(|| Status::invalid_argument("the snapshot stream has no header"))?;
         let from = check_hello(&self.identity, header.hello)?;
         self.check_fence(from)?;
+        let release = Release::of(&header.hello.unwrap_or_default());
+        self.versions.admit(release, header.required_version).await?;
         mark_peer_connection(caller);
         let (responses, stream) = mpsc::channel(MAX_RESPONSES);
         // Use a separate task: this one is dropped when the connection breaks, but the received

@@ -11,9 +11,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
 use super::clock;
-use super::compression::Compressor;
 use super::links::{KEEPALIVE, connect};
 use super::snapshot_sender::SnapshotSender;
+use super::versions::Encoder;
 use crate::api::{Plane, SnapshotRequest};
 use crate::snapshot::{DeliveryOutcome, OutgoingSnapshot, SendTicket};
 
@@ -44,7 +44,13 @@ pub(super) async fn run(
     let Ok(mut snapshot) = size_task.await else {
         return (None, DeliveryOutcome::Interrupted("cannot start a reader thread".to_owned()));
     };
-    let header = snapshot.header(Some(sender.identity.hello(request.node, Plane::Bulk)));
+    let mut encoder = sender.versions.encoder(request.node, Plane::Bulk);
+    let Some(required_version) = encoder.required_version() else {
+        let reason = "the receiver's release is too old for the cluster version".to_owned();
+        return (Some(snapshot), DeliveryOutcome::Refused(reason));
+    };
+    let hello = sender.identity.hello(request.node, Plane::Bulk, &encoder);
+    let header = SnapshotHeader { required_version, ..snapshot.header(Some(hello)) };
     let (chunks, mut responses) = match open(sender, request, header).await {
         Ok(call) => call,
         Err(outcome) => return (Some(snapshot), outcome),
@@ -67,9 +73,8 @@ pub(super) async fn run(
     sender.record_progress(ticket, (sent, total));
     let sender = Arc::clone(sender);
     let reader_task = background::spawn("snapshot-send", move || {
-        let mut compressor = Compressor::new(sender.addresses.clone(), sender.counters.clone());
         let read = snapshot.read(from, CHUNK_BYTES, &mut |chunk, sent| {
-            send(&sender, &mut compressor, chunk, &chunks) && {
+            send(&sender, &mut encoder, chunk, &chunks) && {
                 sender.record_progress(ticket, (sent, total));
                 true
             }
@@ -131,7 +136,7 @@ fn outcome_of(response: Result<Option<SnapshotAnswer>, Status>) -> DeliveryOutco
 /// The limit also protects the disks, so it counts the bytes before compression.
 fn send(
     sender: &SnapshotSender,
-    compressor: &mut Compressor,
+    encoder: &mut Encoder,
     chunk: SnapshotChunk,
     chunks: &mpsc::Sender<SnapshotChunk>,
 ) -> bool {
@@ -140,7 +145,7 @@ fn send(
     if !wait.is_zero() {
         std::thread::sleep(wait);
     }
-    if chunks.blocking_send(compressor.chunk(chunk)).is_err() {
+    if chunks.blocking_send(encoder.chunk(chunk)).is_err() {
         return false;
     }
     sender.counters.snapshot_chunks_sent.add(1);

@@ -9,9 +9,9 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
-use quorate_engine::Engine;
-use quorate_proto::NodeId;
+use quorate_engine::{Engine, Reader};
 use quorate_proto::rate_limit::ByteLimiter;
+use quorate_proto::{KeyRange, NodeId};
 use quorate_server::background;
 use quorate_wire::peer::{Envelope, SnapshotAnswer, SnapshotChunk, SnapshotHeader};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -41,11 +41,19 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Decides whether to accept a snapshot.
 pub(super) type Admit = Box<dyn Fn(&Envelope) -> Result<(), String> + Send + Sync>;
 /// Returns the keys whose local data a snapshot would replace.
-pub(super) type Replaced = Box<dyn Fn(&Envelope) -> Option<quorate_proto::KeyRange> + Send + Sync>;
+pub(super) type Replaced = Box<dyn Fn(&Envelope) -> Option<KeyRange> + Send + Sync>;
+/// Returns the keys whose local data must be copied first. May block.
+pub(super) type Saved = Box<dyn Fn(&dyn Reader, &Envelope) -> Vec<KeyRange> + Send + Sync>;
 /// Passes a complete snapshot's message to its group. Returns false if the mailbox is full.
 pub(super) type Deliver = Box<dyn Fn(NodeId, Envelope) -> bool + Send + Sync>;
 /// The response stream of one RPC.
 pub(super) type ResponseSender = mpsc::Sender<Result<SnapshotAnswer, Status>>;
+
+/// Tells what a snapshot would do to the local data.
+pub(super) struct LocalData {
+    pub(super) replaced: Replaced,
+    pub(super) saved: Saved,
+}
 
 /// The receiving side of all snapshot transfers of a process.
 pub(super) struct SnapshotReceiver {
@@ -53,7 +61,7 @@ pub(super) struct SnapshotReceiver {
     counters: Arc<NodeCounters>,
     checkpoint_bytes: u64,
     admit: Admit,
-    replaced: Replaced,
+    local: LocalData,
     deliver: Deliver,
     monitor: Arc<Monitor>,
     limiter: Mutex<ByteLimiter>,
@@ -79,7 +87,7 @@ impl SnapshotReceiver {
         options: &SnapshotOptions,
         engine: Arc<dyn Engine>,
         admit: Admit,
-        replaced: Replaced,
+        local: LocalData,
         deliver: Deliver,
         monitor: Arc<Monitor>,
         counters: Arc<NodeCounters>,
@@ -99,7 +107,7 @@ impl SnapshotReceiver {
             counters,
             checkpoint_bytes: options.checkpoint_bytes(),
             admit,
-            replaced,
+            local,
             deliver,
             monitor,
             limiter: Mutex::new(ByteLimiter::new(options.receive_mib_per_sec << 20)),
@@ -166,14 +174,19 @@ impl SnapshotReceiver {
     }
 
     /// Checks that the snapshot fits beside the reserve, fits into it and is needed for a majority,
-    /// or frees more space than it takes.
-    async fn check_space(&self, header: &SnapshotHeader) -> Result<(), String> {
+    /// or frees more space than it takes. A copy of the replaced data needs space too.
+    async fn check_space(self: &Arc<Self>, header: &SnapshotHeader) -> Result<(), String> {
+        let copy = self.copy_bytes(header.message.clone().unwrap_or_default()).await?;
         let needed = self.state.lock().registry.space_needed(header.total_bytes);
+        let needed = needed.saturating_add(copy.unwrap_or(0));
         let Err(reason) = self.monitor.check_space(needed) else { return Ok(()) };
         if header.is_needed && self.monitor.fits_reserve(needed) {
             return Ok(());
         }
-        let Some(keys) = header.message.as_ref().and_then(&self.replaced) else {
+        if copy.is_some() {
+            return Err(format!("the replica is disputed and must be saved first: {reason}"));
+        }
+        let Some(keys) = header.message.as_ref().and_then(&self.local.replaced) else {
             return Err(reason);
         };
         let engine = Arc::clone(&self.engine);
@@ -183,6 +196,20 @@ impl SnapshotReceiver {
             .gains_space_from(header.total_bytes, replaced, needed)
             .then_some(())
             .ok_or(reason)
+    }
+
+    /// Returns the space for the copy that must precede a snapshot's installation, if any must.
+    async fn copy_bytes(self: &Arc<Self>, message: Envelope) -> Result<Option<u64>, String> {
+        let this = Arc::clone(self);
+        let estimate = background::spawn("snapshot-size", move || {
+            let engine = this.engine.as_ref();
+            let size = |keys: &KeyRange| engine.approximate_region_size(&keys.start, &keys.end);
+            let saved = (this.local.saved)(engine, &message);
+            let bytes: u64 = saved.iter().filter_map(|keys| size(keys).ok()).sum();
+            // The copy is in the write-ahead log until it is flushed.
+            (!saved.is_empty()).then_some(2 * bytes)
+        });
+        estimate.await.map_err(|_| "cannot start a reader thread".to_owned())
     }
 
     /// Acquires a receive slot. First stops and awaits any earlier RPC of the same transfer.

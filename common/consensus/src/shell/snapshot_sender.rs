@@ -14,6 +14,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot};
 
 use super::links::NodeIdentity;
+use super::versions::PeerVersions;
 use super::{AddressResolver, NodeCounters, clock, snapshot_attempt};
 use crate::api::{LeaderChange, SnapshotRequest};
 use crate::snapshot::{
@@ -38,6 +39,7 @@ pub(super) trait SenderHost: Send + Sync + 'static {
 pub(super) struct SnapshotSender {
     pub(super) identity: NodeIdentity,
     pub(super) addresses: Arc<dyn AddressResolver>,
+    pub(super) versions: Arc<PeerVersions>,
     pub(super) counters: Arc<NodeCounters>,
     pub(super) engine: Arc<dyn Engine>,
     pub(super) limiter: Mutex<ByteLimiter>,
@@ -65,7 +67,7 @@ impl SnapshotSender {
         options: &SnapshotOptions,
         identity: NodeIdentity,
         runtime: Handle,
-        addresses: Arc<dyn AddressResolver>,
+        (addresses, versions): (Arc<dyn AddressResolver>, Arc<PeerVersions>),
         counters: Arc<NodeCounters>,
         engine: Arc<dyn Engine>,
         host: Arc<dyn SenderHost>,
@@ -74,6 +76,7 @@ impl SnapshotSender {
         let sender = Arc::new(Self {
             identity,
             addresses,
+            versions,
             counters,
             engine,
             limiter: Mutex::new(ByteLimiter::new(options.send_mib_per_sec << 20)),

@@ -11,8 +11,9 @@ use tokio::sync::watch;
 use super::heartbeats::{Heartbeats, send_heartbeats};
 use super::links::{Links, NodeIdentity};
 use super::mailbox::{self, Mailbox, Mailboxes};
-use super::snapshot_receiver::{self, SnapshotReceiver};
+use super::snapshot_receiver::{self, LocalData, SnapshotReceiver};
 use super::snapshot_sender::SnapshotSender;
+use super::versions::PeerVersions;
 use super::worker::{self, RunningWorker, Slot, WorkerContext, WorkerStatus};
 use super::{
     AddressResolver, Monitor, Node, NodeCounters, NodeOptions, RaftCallbacks, Witness, clock,
@@ -117,6 +118,7 @@ impl<T: Send + 'static> Node<T> {
                 mailboxes.try_notify(group, RaftEvent::LogDamaged { group });
             }
         }));
+        let versions = Arc::new(PeerVersions::new(addresses.clone(), counters.clone()));
         let link_mailboxes = mailboxes.clone();
         let links = Arc::new(Links::new(
             identity,
@@ -124,25 +126,31 @@ impl<T: Send + 'static> Node<T> {
             addresses.clone(),
             counters.clone(),
             witness.clone(),
+            versions.clone(),
             Arc::new(move |node| link_mailboxes.report_unreachable(node)),
         ));
         let sender = SnapshotSender::new(
             &options.snapshots,
             identity,
             runtime.clone(),
-            addresses,
+            (addresses, versions),
             counters.clone(),
             engine.clone(),
             mailboxes.clone(),
         );
         let monitor = Arc::new(Monitor::new(identity));
         let (callbacks, snapshot_mailboxes) = (replies.clone(), mailboxes.clone());
-        let range_callbacks = replies.clone();
+        let (range_callbacks, save_callbacks) = (replies.clone(), replies.clone());
         let receiver = Arc::new(SnapshotReceiver::new(
             &options.snapshots,
             engine.clone(),
             Box::new(move |message| callbacks.admit_snapshot(message)),
-            Box::new(move |message| range_callbacks.replaced_by_snapshot(message)),
+            LocalData {
+                replaced: Box::new(move |message| range_callbacks.replaced_by_snapshot(message)),
+                saved: Box::new(move |reader, message| {
+                    save_callbacks.saved_before_snapshot(reader, message)
+                }),
+            },
             Box::new(move |from, message| snapshot_mailboxes.message(from, message)),
             monitor.clone(),
             counters.clone(),

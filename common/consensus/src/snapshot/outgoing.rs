@@ -33,6 +33,8 @@ pub struct SnapshotSource {
     pub end: Bytes,
     /// The metadata that the receiving state machine needs in addition to the data.
     pub state: Bytes,
+    /// Metadata that may differ between replicas. The receiver gets it appended to `state`.
+    pub local_state: Bytes,
     /// The engine snapshot to read the data from.
     pub reader: Box<dyn Reader + Send>,
 }
@@ -72,7 +74,7 @@ impl OutgoingSnapshot {
             index,
             term: source.term.0,
             conf: Some(conf_of(&source.members)),
-            state: source.state.clone(),
+            state: [&source.state[..], &source.local_state[..]].concat().into(),
         };
         let message = Envelope {
             group: group.0,
@@ -95,7 +97,13 @@ impl OutgoingSnapshot {
     /// Returns the header that starts an RPC.
     pub fn header(&self, hello: Option<Hello>) -> SnapshotHeader {
         let (message, total_bytes) = (Some(self.message.clone()), self.total_bytes);
-        SnapshotHeader { hello, message, total_bytes, is_needed: self.is_needed }
+        SnapshotHeader {
+            hello,
+            message,
+            total_bytes,
+            is_needed: self.is_needed,
+            required_version: 0,
+        }
     }
 
     /// Interprets the receiver's first response: the chunk to resume at, and the bytes before it.

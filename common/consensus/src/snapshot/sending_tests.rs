@@ -38,6 +38,7 @@ fn source() -> SnapshotSource {
         start: Bytes::new(),
         end: Bytes::new(),
         state: Bytes::new(),
+        local_state: Bytes::new(),
         reader: MemoryEngine::new().snapshot(),
     }
 }

@@ -16,6 +16,7 @@ use quorate_consensus::shell::{AddressResolver, MAILBOX_BYTES, Node, NodeOptions
 use quorate_consensus::snapshot::SnapshotOptions;
 use quorate_consensus::view::GroupView;
 use quorate_engine::{Engine, MemoryEngine, RocksEngine, RocksOptions};
+use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Role, Term};
 use quorate_server::listen::grpc_server;
 use quorate_test_support::Proxy;
@@ -49,8 +50,8 @@ impl AddressResolver for AddressBook {
     fn address(&self, node: NodeId) -> Option<String> {
         self.0.lock().get(&node).cloned()
     }
-    fn may_compress(&self) -> bool {
-        *self.1.lock()
+    fn cluster_version(&self) -> Option<u32> {
+        self.1.lock().then_some(KNOWN_VERSION)
     }
     fn learn_address(&self, node: NodeId, at: Whereabouts) {
         self.0.lock().insert(node, at.address);

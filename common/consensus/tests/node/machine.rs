@@ -154,6 +154,7 @@ impl StateMachine for NumbersMachine {
             start: Bytes::copy_from_slice(&group.0.to_be_bytes()),
             end: Bytes::copy_from_slice(&(group.0 + 1).to_be_bytes()),
             state: change_members(&self.members[&group]),
+            local_state: Bytes::new(),
             reader: self.engine.snapshot(),
         }))
     }

@@ -3,6 +3,7 @@
 
 mod cluster;
 mod machine;
+mod older_releases;
 mod snapshots;
 
 use std::sync::atomic::Ordering;
@@ -158,6 +159,7 @@ fn valid_hello() -> Hello {
         lease_ms: 400,
         vote_promise_ms: 600,
         known_version: 0,
+        newest_protocol: 0,
     }
 }
 
@@ -167,7 +169,7 @@ async fn the_handshake_is_validated_and_announces_an_address() {
     let good = valid_hello();
     let cases = [
         (Hello { cluster_id: 8, ..good }, "belongs to cluster 7, the caller to cluster 8"),
-        (Hello { protocol: 2, ..good }, "newer than ours"),
+        (Hello { protocol: 3, ..good }, "newer than ours"),
         (Hello { to_node: 3, ..good }, "stale address"),
         (Hello { vote_promise_ms: 500, ..good }, "reads could be stale"),
         (Hello { lease_ms: 500, ..good }, "400 and 600 here, 500 and 600 at the caller"),

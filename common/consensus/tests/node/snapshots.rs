@@ -275,6 +275,7 @@ impl Sender {
             ..Envelope::default()
         };
         let header = SnapshotHeader {
+            required_version: 0,
             hello: Some(hello),
             message: Some(message),
             total_bytes: 100,

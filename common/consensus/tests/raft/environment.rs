@@ -90,6 +90,7 @@ impl StateMachine for Host {
             start: Bytes::new(),
             end: Bytes::new(),
             state: encode_state(&hosted.applied),
+            local_state: Bytes::new(),
             reader: self.engine.snapshot(),
         }))
     }

@@ -131,3 +131,20 @@ fn a_full_node_that_has_missed_a_split_is_behind_but_not_unresponsive() {
     }
     assert!(child.is_quiescent() && child.replication().unwrap().peers[1].stalled);
 }
+
+#[test]
+fn a_disputed_follower_is_offered_no_snapshot_and_catches_up_from_the_log() {
+    for is_known in [true, false] {
+        let mut runner = Runner::new();
+        runner.play("hold snapshots; create r1 1,2,3; tick 60");
+        view(&runner, 2).set_irreplaceable(is_known);
+        view(&runner, 2).presume_irreplaceable();
+        set_disk(&mut runner, 3, DiskLevel::Full);
+        assert_eq!(grow(&mut runner), [1, 2]);
+        runner.play("fill 2 r1 3; tick 50; take snapshots; tick 5");
+        assert_eq!(needed_snapshots(&runner).is_empty(), is_known);
+        runner.play("lose snapshots; tick 5");
+        set_disk(&mut runner, 3, DiskLevel::HasSpace);
+        assert_eq!(view(&runner, 3).applied(), view(&runner, 2).applied());
+    }
+}

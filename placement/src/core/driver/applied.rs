@@ -166,6 +166,7 @@ impl AppliedStatus {
             start: Bytes::new(),
             end: Bytes::new(),
             state: wire::SnapshotState { version, members }.encode_to_vec().into(),
+            local_state: Bytes::new(),
             reader: engine.snapshot(),
         }
     }

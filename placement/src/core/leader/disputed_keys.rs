@@ -9,6 +9,7 @@ use quorate_consensus::consistency::{CheckHistory, UNRESOLVED};
 use quorate_consensus::time::Instant;
 use quorate_proto::{KeyRange, NodeId, RegionId, StoreId};
 use quorate_wire::placement::Condition;
+use quorate_wire::range_set::RangeSet;
 
 use super::Leader;
 use crate::core::changes::lifecycle::MemberChange;
@@ -23,6 +24,11 @@ impl Leader {
     /// Returns whether any key of `range` is recorded as disputed, or has an open alert.
     pub fn is_disputed(&self, state: &ClusterState, range: &KeyRange) -> bool {
         state.is_disputed(range) || self.alerts.keys().any(|keys| keys.overlaps(range))
+    }
+
+    /// Returns the keys that are recorded as disputed, or have an open alert.
+    pub fn disputed_keys(&self, state: &ClusterState) -> RangeSet {
+        state.disputed_keys().iter().chain(self.alerts.keys()).cloned().collect()
     }
 
     /// Returns the regions that have disputed keys, including the parent of a partly reported split.

@@ -2,7 +2,8 @@
 //!
 //! [`Cf::Meta`] holds, under one-letter prefixes, the store's identity (`i`) and each region's
 //! state (`r`, then the region id), apply state (`a`) and quarantine marker (`q`). Ids are eight
-//! bytes, big-endian, so a scan returns them in order. Module `commit_log` has its keys there too.
+//! bytes, big-endian, so a scan returns them in order. The modules `commit_log`, `disputes`
+//! and `saved` have their keys there too.
 //!
 //! [`Cf::Data`] holds raw user keys unchanged. See [`super::value`] for its values, and
 //! [`crate::core::mvcc`] and [`crate::core::state::journal`] for the other column families.
@@ -167,13 +168,6 @@ fn scan<M: Message + Default>(
         ControlFlow::Break(())
     })?;
     bad.map_or(Ok(found), Err)
-}
-
-/// Adds the deletion of all of a region's data in `range` to a batch.
-pub fn delete_data(batch: &mut WriteBatch, range: &KeyRange) {
-    for (cf, range) in Cf::region(&range.start, &range.end) {
-        delete_range(batch, cf, range);
-    }
 }
 
 /// Adds the deletion of a range of one column family to a batch.

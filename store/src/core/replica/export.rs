@@ -6,8 +6,8 @@
 use std::ops::ControlFlow;
 
 use bytes::Bytes;
-use quorate_consensus::snapshot::SnapshotSource;
 use quorate_engine::{Cf, EngineError, Reader};
+use quorate_proto::KeyRange;
 use quorate_wire::consistency::ReplicaPage;
 use quorate_wire::consistency::replica_export_request::Part;
 
@@ -17,20 +17,21 @@ use crate::core::mvcc::{Key, WriteKind, WriteRecord, key_of};
 /// A page is sent once it has this many bytes.
 const PAGE_BYTES: usize = 256 << 10;
 
-/// Passes a part of a snapshot to `send` in pages, until that breaks. `now_ms` decides which keys
-/// have expired.
+/// Passes a part of the data in `keys` to `send` in pages, until that breaks. `now_ms` decides
+/// which keys have expired.
 ///
 /// # Errors
 /// The engine cannot be read.
 pub fn export(
-    source: &SnapshotSource,
+    reader: &dyn Reader,
+    keys: &KeyRange,
     part: Part,
     now_ms: u64,
     send: &mut dyn FnMut(ReplicaPage) -> ControlFlow<()>,
 ) -> Result<ControlFlow<()>, EngineError> {
     let (mut page, mut bytes, mut flow) = (ReplicaPage::default(), 0, ControlFlow::Continue(()));
     let mut decided = None;
-    for (cf, range) in Cf::region(&source.start, &source.end) {
+    for (cf, range) in Cf::region(&keys.start, &keys.end) {
         let is_read = match part {
             Part::Raw => cf == Cf::Data,
             Part::Transactional => matches!(cf, Cf::Lock | Cf::Write),
@@ -39,11 +40,11 @@ pub fn export(
         if !is_read {
             continue;
         }
-        source.reader.scan_uncached(cf, &range.start, &range.end, &mut |key, stored| {
+        reader.scan_uncached(cf, &range.start, &range.end, &mut |key, stored| {
             let record = match part {
                 Part::Raw => raw(key, stored, now_ms),
                 Part::Transactional if cf == Cf::Lock => Record::Skipped,
-                Part::Transactional => version(source.reader.as_ref(), key, stored, &mut decided),
+                Part::Transactional => version(reader, key, stored, &mut decided),
                 Part::Stored => {
                     let key = [cf.name().as_bytes(), b"/", key].concat();
                     Record::Pair(key.into(), Bytes::copy_from_slice(stored))

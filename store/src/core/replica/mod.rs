@@ -7,6 +7,8 @@
 //! * [`snapshot`]: creates Raft snapshots and installs them crash-safely.
 //! * [`ingest`]: bulk loading of SST files, bypassing the log.
 //! * [`quarantine`]: replicas with damaged data, until a snapshot rebuilds them.
+//! * [`release`]: the gate that every overwrite or removal of a replica's data passes.
+//!   [`saved`] keeps the copies that it makes of disputed replicas.
 //! * [`export`]: reads one replica's data, for a repair.
 //! * [`unsafe_recovery`]: recovers regions that have lost their quorum.
 
@@ -16,6 +18,8 @@ pub mod ingest;
 pub mod machine;
 pub mod merge_rules;
 pub mod quarantine;
+pub mod release;
+pub mod saved;
 pub mod snapshot;
 pub mod startup;
 pub mod unsafe_recovery;

@@ -9,14 +9,18 @@
 //! then *excised*: the engine drops the damaged range from its files.
 //!
 //! Invariant: a marker in [`Cf::Meta`] is written before, or together with, the first change that
-//! makes the replica's data readable but wrong.
+//! makes the replica's data readable but wrong. The marker is empty, or holds the region as of the
+//! time when its data was saved, after which that data need not be [saved](super::release) again.
 
 use std::cell::{RefCell, RefMut};
 use std::ops::DerefMut;
 
 use bytes::Bytes;
+use prost::Message as _;
 use quorate_engine::{Cf, Damage, Engine, EngineError, Reader, WriteBatch};
 use quorate_proto::{KeyRange, Region, RegionId, Role};
+use quorate_wire::metapb;
+use quorate_wire::range_set::RangeSet;
 use quorate_wire::version::Feature;
 
 use super::apply::{AppliedRegion, Applier};
@@ -105,6 +109,21 @@ impl Applier {
         Ok(true)
     }
 
+    /// Like [`Applier::quarantine`], for a replica that a repair has saved elsewhere.
+    ///
+    /// # Errors
+    /// An engine error: stop the process.
+    pub fn quarantine_saved(&mut self, region: RegionId) -> Result<bool, EngineError> {
+        let Some(slot) = self.slots.get(&region).filter(|slot| can_rebuild(slot)) else {
+            return Ok(false);
+        };
+        let mut batch = WriteBatch::new();
+        self.mark_quarantined(&slot.local, &mut batch)?;
+        put_saved_marker(&mut batch, &slot.region);
+        self.engine.write_synced(batch)?;
+        Ok(true)
+    }
+
     /// Durably quarantines the replicas whose applied log contradicts their leader's. Returns those
     /// that were not quarantined before.
     ///
@@ -180,6 +199,9 @@ impl Applier {
         }
         for slot in &affected {
             self.mark_quarantined(&slot.local, &mut batch)?;
+            if self.release(slot.region.id, &slot.region.range, &RangeSet::default())?.is_saved {
+                put_saved_marker(&mut batch, &slot.region);
+            }
         }
         self.engine.write_synced(batch)?;
         let quarantined: Vec<_> = affected.iter().map(|slot| slot.region.id).collect();
@@ -270,13 +292,31 @@ pub(in crate::core) fn put_first_marker(
     batch: &mut WriteBatch,
     region: RegionId,
 ) -> Result<(), EngineError> {
-    put_marker(batch, region);
+    if !has_marker(reader, region)? {
+        put_marker(batch, region);
+    }
     keys::require_version(reader, batch, Feature::QuarantineMarkers.since())
 }
 
 /// Adds a quarantine marker to a batch. The data directory's format must already support markers.
 pub(in crate::core) fn put_marker(batch: &mut WriteBatch, region: RegionId) {
     batch.put(Cf::Meta, keys::quarantine(region), Bytes::new());
+}
+
+/// Adds a quarantine marker to a batch that says that the replica's data is saved.
+fn put_saved_marker(batch: &mut WriteBatch, region: &Region) {
+    batch.put(Cf::Meta, keys::quarantine(region.id), metapb::Region::from(region).encode_to_vec());
+}
+
+/// Returns true if a replica is quarantined, and its data in `range` was saved since.
+pub(super) fn is_saved(
+    reader: &dyn Reader,
+    region: RegionId,
+    range: &KeyRange,
+) -> Result<bool, EngineError> {
+    let marker = reader.get(Cf::Meta, &keys::quarantine(region))?.unwrap_or_default();
+    let saved = metapb::Region::decode(marker).unwrap_or_default();
+    Ok(saved.id == region.0 && KeyRange::new(saved.start_key, saved.end_key).covers(range))
 }
 
 /// Returns the part of the damage that lies in a region.

@@ -2,10 +2,10 @@
 //!
 //! Installation has these steps, each durable before the next:
 //!
-//! 1. One batch writes the snapshot's log start and hard state, sets the region's state to
-//!    `Installing` with its new metadata, and deletes data outside the new range. Replicas of
-//!    regions that were merged into it become tombstones, and their data outside the range is
-//!    deleted too.
+//! 1. The replaced data is [released](super::release). One batch then writes the snapshot's log
+//!    start and hard state, sets the region's state to `Installing` with its new metadata, and
+//!    deletes data outside the new range. Replicas of regions that were merged into it become
+//!    tombstones, and their data outside the range is deleted too.
 //! 2. The staged file (the received snapshot data) is ingested over the new range.
 //! 3. One fsynced batch sets the state to `Serving` (or `Merging`) and writes the apply state.
 //! 4. The staged file is discarded.
@@ -29,8 +29,9 @@ use quorate_consensus::api::SnapshotInstall;
 use quorate_consensus::snapshot::SnapshotSource;
 use quorate_consensus::worker::InstallOutcome;
 use quorate_engine::{Cf, EngineError, WriteBatch};
-use quorate_proto::{KeyRange, PeerId, Region, RegionId};
+use quorate_proto::{PeerId, Region, RegionId};
 use quorate_wire::command::{ApplyState, PeerState, RegionState, SnapshotRef, SnapshotState};
+use quorate_wire::range_set::RangeSet;
 
 use super::apply::{AppliedRegion, Applier};
 use crate::core::format::keys::{self, corrupt};
@@ -96,6 +97,8 @@ pub struct SnapshotMetadata {
     pub merging: Option<PendingMerge>,
     /// Regions that were merged into this one and no longer exist.
     pub merged_regions: Vec<RegionId>,
+    /// The disputed keys that the sender knows.
+    pub disputed: RangeSet,
 }
 
 /// Parses the region state of a snapshot.
@@ -109,8 +112,9 @@ pub fn parse_state(state: Bytes) -> Result<SnapshotMetadata, EngineError> {
     let merging = state.merging.map(PendingMerge::try_from).transpose();
     let merging = merging.map_err(|reason| corrupt(what, &reason))?;
     let merged_regions = state.taken_in.into_iter().map(RegionId).collect();
+    let disputed = RangeSet::from_bounds(&state.disputed_bounds);
     let SnapshotState { time_ms, safe_point, .. } = state;
-    Ok(SnapshotMetadata { region, time_ms, safe_point, merging, merged_regions })
+    Ok(SnapshotMetadata { region, time_ms, safe_point, merging, merged_regions, disputed })
 }
 
 const METADATA_NAME: &str = "the metadata of a snapshot";
@@ -138,7 +142,11 @@ impl Applier {
             history_gaps: slot.history_gaps.clone(),
             merging: slot.merging.map(Into::into),
             taken_in: slot.merged_regions.iter().map(|region| region.0).collect(),
+            disputed_bounds: Vec::new(),
         };
+        let disputed_bounds = self.directory.disputes().bounds_for_snapshot(&slot.region.range);
+        // Protobuf merges concatenated messages.
+        let local_state = SnapshotState { disputed_bounds, ..SnapshotState::default() };
         Ok(Some(SnapshotSource {
             index: slot.index,
             term: slot.term,
@@ -146,6 +154,7 @@ impl Applier {
             start: slot.region.range.start.clone(),
             end: slot.region.range.end.clone(),
             state: Bytes::from(state.encode_to_vec()),
+            local_state: Bytes::from(local_state.encode_to_vec()),
             reader: self.engine.snapshot(),
         }))
     }
@@ -171,7 +180,7 @@ impl Applier {
             return Ok(InstallOutcome::default());
         };
         let SnapshotState { raw, history_gaps, .. } = decode_state(state.clone())?;
-        let SnapshotMetadata { region, time_ms, safe_point, merging, merged_regions } =
+        let SnapshotMetadata { region, time_ms, safe_point, merging, merged_regions, disputed } =
             parse_state(state)?;
         let region = Arc::new(region);
         let refused = |reason: &dyn std::fmt::Display| EngineError::Fatal {
@@ -203,7 +212,7 @@ impl Applier {
         };
         keys::put_region_state(&mut batch, group, &installing);
         if let Some(old) = old {
-            delete_outside(&mut batch, &old.range, &region.range);
+            self.release(group, &old.range, &disputed)?.delete([&region.range], &mut batch);
         }
         let mut merged = Vec::with_capacity(replaced.len());
         for (other, old, merged_region) in replaced {
@@ -211,7 +220,7 @@ impl Applier {
             let state = tombstone_state(None, other.peer(), Some(&merged_region));
             keys::put_region_state(&mut batch, other.id(), &state);
             keys::delete_apply_state(&mut batch, other.id());
-            delete_outside(&mut batch, &old.range, &region.range);
+            self.release(other.id(), &old.range, &disputed)?.delete([&region.range], &mut batch);
             merged.push((other.id(), other.peer()));
         }
         // The ingest begins with an fsync.
@@ -257,19 +266,5 @@ impl Applier {
         // recheck the region before responding.
         self.directory.set_merging(local, Arc::clone(region), merging);
         Ok(())
-    }
-}
-
-/// Adds the deletion of the parts of `old` outside `new` to a batch.
-fn delete_outside(batch: &mut WriteBatch, old: &KeyRange, new: &KeyRange) {
-    if !old.overlaps(new) {
-        keys::delete_data(batch, old);
-        return;
-    }
-    if old.start < new.start {
-        keys::delete_data(batch, &KeyRange::new(old.start.clone(), new.start.clone()));
-    }
-    if !new.end.is_empty() && (old.end.is_empty() || new.end < old.end) {
-        keys::delete_data(batch, &KeyRange::new(new.end.clone(), old.end.clone()));
     }
 }

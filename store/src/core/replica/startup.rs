@@ -13,9 +13,10 @@ use thiserror::Error;
 
 use super::apply::Applier;
 use super::snapshot::serving_state;
-use super::{ingest, quarantine};
+use super::{ingest, quarantine, saved};
 use crate::core::format::keys::{self, corrupt};
 use crate::core::state::directory::{MergedRegion, PendingMerge, RegionConflict, ReplicaState};
+use crate::core::state::disputes::Standing;
 
 /// The reason why a store could not create its first regions.
 #[derive(Debug, Error)]
@@ -43,9 +44,11 @@ impl Applier {
         store: StoreId,
     ) -> Result<(Self, Vec<NewGroup>), EngineError> {
         ingest::complete(engine.as_ref())?;
+        saved::discard_partial(engine.as_ref())?;
         super::unsafe_recovery::resume(&engine, store)?;
         let mut applier = Self::empty(engine, store);
         let mut states = keys::region_states(applier.engine.as_ref())?;
+        applier.directory.disputes().load(applier.engine.as_ref(), !states.is_empty())?;
         // Resume snapshot installations last. If one finds corruption, the affected replicas must
         // already be loaded to be quarantined (taken out of service).
         states.sort_by_key(|(_, state)| state.state() == PeerState::Installing);
@@ -57,7 +60,12 @@ impl Applier {
         }
         groups.sort_by_key(|new| new.group);
         // Any region may be disputed, until placement has responded to the first report.
-        applier.directory.all().iter().for_each(|local| local.view().set_irreplaceable(true));
+        for local in applier.directory.all() {
+            let standing = |it: &Arc<Region>| applier.directory.disputes().standing(&it.range);
+            let is_disputed = local.state().region().map(standing) == Some(Standing::Disputed);
+            local.view().set_irreplaceable(is_disputed);
+            local.view().presume_irreplaceable();
+        }
         let mut staged = applier.engine.staged_files()?;
         // Keep files staged for ingestion, because a log entry may still refer to them.
         staged.retain(|name| ingest::parse_staged_name(name).is_none());
@@ -213,6 +221,9 @@ impl Applier {
             keys::put_region_state(&mut batch, id, &serving_state(&region, peer));
             keys::put_apply_state(&mut batch, id, &applied);
             fresh.push((Arc::new(region), peer));
+        }
+        if !fresh.is_empty() {
+            self.directory.disputes().put(&mut batch);
         }
         self.engine.write_synced(batch)?;
         let mut groups = Vec::with_capacity(fresh.len());

@@ -6,14 +6,17 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
+use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use prost::Message;
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
-use quorate_proto::NodeId;
+use quorate_proto::{NodeId, RegionId};
 use quorate_wire::metapb;
 use quorate_wire::pdpb;
 use quorate_wire::placement::{JoinResponse, StoreOrders};
+use quorate_wire::range_set::RangeSet;
 use quorate_wire::recovery::StoreSurvey;
+use quorate_wire::version::Feature;
 
 use super::directory::RegionDirectory;
 use crate::core::format::keys;
@@ -40,6 +43,12 @@ pub struct ClusterCache {
     stores: RwLock<BTreeMap<NodeId, metapb::Store>>,
     placement: RwLock<Vec<String>>,
     version: AtomicU32,
+    /// The highest version that placement has reported or that a peer has required.
+    required_version: AtomicU32,
+    /// Serializes changes of the data directory's format.
+    format_lock: Mutex<()>,
+    /// The disputes in the last persisted response.
+    disputes: Mutex<Option<ListedDisputes>>,
     id_floor: AtomicU64,
     time_ceiling_ms: AtomicU64,
     /// Serializes changes of the store list, so that a stale list cannot undo [`Self::fence`].
@@ -54,6 +63,28 @@ pub struct ClusterUpdate {
     version: u32,
     /// Placement's time, if it is so far ahead that it must be persisted.
     ahead_ms: Option<u64>,
+    /// Set if they have changed.
+    disputes: Option<ListedDisputes>,
+}
+
+/// The disputes that placement lists. Its releases before 0.1.7 list no bounds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct ListedDisputes {
+    regions: Vec<u64>,
+    bounds: Vec<Bytes>,
+}
+
+impl ListedDisputes {
+    fn record(&self, directory: &RegionDirectory) {
+        let lacks_bounds = self.bounds.is_empty() && !self.regions.is_empty();
+        let local_keys =
+            |id: &u64| Some(directory.get(RegionId(*id))?.state().region()?.range.clone());
+        let keys = match lacks_bounds {
+            true => self.regions.iter().filter_map(local_keys).collect(),
+            false => RangeSet::from_bounds(&self.bounds),
+        };
+        directory.disputes().record(keys, lacks_bounds);
+    }
 }
 
 impl ClusterCache {
@@ -79,6 +110,10 @@ impl ClusterCache {
         let placement = members.members.into_iter().flat_map(|member| member.client_urls);
         let version = engine.get(Cf::Meta, VERSION)?;
         let version = version.and_then(|bytes| bytes.as_ref().try_into().ok());
+        let version = version.map_or(0, u32::from_be_bytes);
+        // A quarantine raises the format whatever the cluster version is.
+        let format = keys::read_ident(engine.as_ref())?.map(|ident| ident.format);
+        let format = format.filter(|format| *format > Feature::QuarantineMarkers.since());
         let number = |key| {
             let bytes = engine.get(Cf::Meta, key)?.and_then(|bytes| bytes.as_ref().try_into().ok());
             Ok::<_, EngineError>(AtomicU64::new(bytes.map_or(0, u64::from_be_bytes)))
@@ -90,7 +125,10 @@ impl ClusterCache {
             engine,
             stores: RwLock::new(by_id(stored.stores)),
             placement: RwLock::new(placement.collect()),
-            version: AtomicU32::new(version.map_or(0, u32::from_be_bytes)),
+            version: AtomicU32::new(version),
+            required_version: AtomicU32::new(version.max(format.unwrap_or(0))),
+            format_lock: Mutex::default(),
+            disputes: Mutex::default(),
         })
     }
 
@@ -118,13 +156,20 @@ impl ClusterCache {
     ) -> Option<ClusterUpdate> {
         let persist_above_ms =
             self.time_ceiling_ms.load(Ordering::Relaxed).max(wall_ms + CLOCK_MARGIN_MS);
+        // Orders without a time are pushed between reports, and list no disputes.
+        let disputes = (orders.time_ms > 0).then(|| ListedDisputes {
+            regions: orders.disputed_region_ids.clone(),
+            bounds: std::mem::take(&mut orders.disputed_bounds),
+        });
         let pending_update = ClusterUpdate {
+            disputes: disputes.filter(|listed| self.disputes.lock().as_ref() != Some(listed)),
             stores: std::mem::take(&mut orders.stores),
             members,
             version: orders.cluster_version.unwrap_or(self.version()),
             ahead_ms: Some(orders.time_ms).filter(|time_ms| *time_ms > persist_above_ms),
         };
         let is_new = pending_update.ahead_ms.is_some()
+            || pending_update.disputes.is_some()
             || !pending_update.stores.is_empty()
             || self.members_changed(&pending_update.members)
             || pending_update.version != self.version();
@@ -141,6 +186,11 @@ impl ClusterCache {
         pending_update: ClusterUpdate,
         directory: &RegionDirectory,
     ) -> Result<(), EngineError> {
+        if let Some(listed) = pending_update.disputes {
+            listed.record(directory);
+            directory.disputes().persist(self.engine.as_ref())?;
+            *self.disputes.lock() = Some(listed);
+        }
         self.save_stores(pending_update.stores)?;
         if let Some(time_ms) = pending_update.ahead_ms {
             self.raise(TIME_CEILING, &self.time_ceiling_ms, time_ms + CLOCK_MARGIN_MS)?;
@@ -156,15 +206,35 @@ impl ClusterCache {
         self.version.load(Ordering::Relaxed)
     }
 
+    /// Returns the cluster version that a release must support to read this store's logs and data.
+    pub fn required_version(&self) -> u32 {
+        self.required_version.load(Ordering::Acquire)
+    }
+
+    /// Durably keeps releases that do not support `version` from opening the data directory.
+    ///
+    /// # Errors
+    /// The engine cannot be written: the process must stop.
+    pub fn require_version(&self, version: u32) -> Result<(), EngineError> {
+        self.write_requiring(version, WriteBatch::new())
+    }
+
+    fn write_requiring(&self, version: u32, mut batch: WriteBatch) -> Result<(), EngineError> {
+        let _guard = self.format_lock.lock();
+        keys::require_version(self.engine.as_ref(), &mut batch, version)?;
+        self.engine.write_synced(batch)?;
+        self.required_version.fetch_max(version, Ordering::AcqRel);
+        Ok(())
+    }
+
     fn save_version(&self, version: u32) -> Result<(), EngineError> {
         if self.version.swap(version, Ordering::Relaxed) == version {
             return Ok(());
         }
         let mut batch = WriteBatch::default();
         batch.put(Cf::Meta, VERSION, version.to_be_bytes().to_vec());
-        keys::require_version(self.engine.as_ref(), &mut batch, version)?;
         // Fsync, because a rebuild of placement can recover this data only from the stores.
-        self.engine.write_synced(batch)
+        self.write_requiring(version, batch)
     }
 
     /// Returns the last known members of placement, each as `HOST:PORT`.

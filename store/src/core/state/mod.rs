@@ -2,6 +2,7 @@
 //!
 //! * [`directory`]: the regions on this store. Network threads validate requests against it; only
 //!   the applier changes initialized regions.
+//! * [`disputes`]: the keys whose replicas are known to differ.
 //! * [`journal`]: the deduplication table and the recorded changes of watched raw keys.
 //! * `feed_cache`, `history_gaps`: the unread commits of change feeds, and the changes that they
 //!   cannot report.
@@ -15,6 +16,7 @@
 pub mod cluster_cache;
 pub mod commit_log;
 pub mod directory;
+pub mod disputes;
 pub(crate) mod feed_cache;
 pub(crate) mod history_gaps;
 pub mod journal;

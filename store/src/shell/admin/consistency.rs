@@ -13,6 +13,7 @@ use quorate_proto::{KeyRange, NodeId, PeerId, RegionId};
 use quorate_wire::consistency::StateChecksum;
 use quorate_wire::placement::CheckFinding;
 
+use crate::core::Applier;
 use crate::core::execution::result::RequestFailure;
 use crate::core::format::command::{self, Stamp};
 use crate::core::state::directory::members;
@@ -101,6 +102,17 @@ impl CheckHost for StoreCheckHost {
 
     fn on_diverged(&self, region: RegionId, peer: PeerId, reason: String) {
         tracing::error!(%region, %peer, reason, "rebuilding a divergent replica");
-        self.damage.rebuild(region, peer);
+        self.damage.rebuild(region, peer, Applier::quarantine);
+    }
+
+    fn on_repair(&self, region: RegionId, peer: PeerId) {
+        tracing::warn!(%region, %peer, "rebuilding a replica for a repair");
+        self.damage.rebuild(region, peer, Applier::quarantine_saved);
+    }
+
+    fn on_verdict(&self, region: RegionId, is_disputed: bool) {
+        if let Some(keys) = self.keys(region) {
+            self.damage.on_verdict(keys, is_disputed);
+        }
     }
 }

@@ -6,10 +6,10 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 use quorate_consensus::shell::AddressResolver;
+use quorate_engine::EngineError;
 use quorate_proto::tls::Dialer;
 use quorate_proto::{NodeId, StoreId};
 use quorate_wire::identity::Recipient;
-use quorate_wire::version::{Feature, allows};
 
 use crate::core::state::cluster_cache::ClusterCache;
 use crate::shell::process::identity::StoreIdentity;
@@ -59,8 +59,12 @@ impl AddressResolver for AddressBook {
         self.dialer.clone()
     }
 
-    fn may_compress(&self) -> bool {
-        allows(self.cluster.version(), Feature::Compression)
+    fn cluster_version(&self) -> Option<u32> {
+        Some(self.cluster.required_version())
+    }
+
+    fn require_version(&self, version: u32) -> Result<(), EngineError> {
+        self.cluster.require_version(version)
     }
 
     fn is_fenced(&self, node: NodeId) -> bool {

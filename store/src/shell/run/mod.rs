@@ -450,7 +450,7 @@ impl Store {
             self.identity.clone(),
         ));
         let damage = DamageHandler::start(&driver, Arc::clone(&applier));
-        let replicas = ReplicaService::new(&applier, &time);
+        let replicas = ReplicaService::new(&applier, &self.engine, &time);
         let recovery = StoreRecoveryService::new(&driver, applier, &time);
         let ingest = IngestService::start(&driver, &time);
         let consistency = crate::shell::admin::consistency::service(&driver, &time, checks, damage);

@@ -1,6 +1,6 @@
 //! Handles damaged storage: takes the affected replicas out of service (quarantine), has the engine
-//! remove the damaged data, and reports both. The decisions are in
-//! [`crate::core::replica::quarantine`].
+//! remove the damaged data, and reports both, as well as the saved copies of disputed replicas. The
+//! decisions are in [`crate::core::replica::quarantine`] and [`crate::core::replica::saved`].
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,12 +9,13 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use quorate_consensus::shell::Node;
 use quorate_engine::{Engine, EngineError};
-use quorate_proto::{PeerId, RegionId};
+use quorate_proto::{KeyRange, PeerId, RegionId};
 use quorate_wire::placement::incident::Level;
 
 use super::driver::AgentDriver;
 use crate::core::replica::quarantine::{DamageFinding, rebuilding_regions, repair};
-use crate::core::{RegionDirectory, SharedApplier};
+use crate::core::replica::saved;
+use crate::core::{Applier, RegionDirectory, SharedApplier};
 use crate::shell::in_flight::token::RequestToken;
 use crate::shell::process::fatal::FatalErrors;
 
@@ -62,13 +63,30 @@ impl DamageHandler {
         handler
     }
 
-    /// Quarantines a replica whose data differs from that of the other replicas. Does not block.
-    pub(crate) fn rebuild(&self, region: RegionId, peer: PeerId) {
+    /// Notes the verdict of a check of a local replica. Does not block.
+    pub(crate) fn on_verdict(&self, keys: KeyRange, is_disputed: bool) {
+        self.directory.disputes().observe(keys, is_disputed);
+        let handler = self.clone();
+        tokio::task::spawn_blocking(move || {
+            if let Err(error) = handler.directory.disputes().persist(handler.engine.as_ref()) {
+                handler.fatal.report(error.into());
+            }
+        });
+    }
+
+    /// Has `quarantine` take a replica out of service whose data differs from that of the other
+    /// replicas. Does not block.
+    pub(crate) fn rebuild(
+        &self,
+        region: RegionId,
+        peer: PeerId,
+        quarantine: fn(&mut Applier, RegionId) -> Result<bool, EngineError>,
+    ) {
         let handler = self.clone();
         tokio::task::spawn_blocking(move || {
             let mut applier = handler.applier.lock();
             if handler.directory.get(region).is_some_and(|local| local.peer() == peer)
-                && let Err(error) = applier.quarantine(region)
+                && let Err(error) = quarantine(&mut applier, region)
             {
                 handler.fatal.report(error.into());
             }
@@ -95,6 +113,21 @@ impl DamageHandler {
         };
         self.node.monitor().set_damage("only-replica", unrepairable.last().cloned().map(text));
         report();
+        self.report_saved()
+    }
+
+    fn report_saved(&self) -> Result<(), EngineError> {
+        let copies = saved::settle(self.engine.as_ref(), self.directory.disputes())?;
+        let mut regions: Vec<_> = copies.iter().map(|copy| RegionId(copy.region_id)).collect();
+        regions.dedup();
+        let text = || {
+            format!(
+                "has saved the former data of its disputed replicas of {}: fetch it with `quorate \
+                 region collect`",
+                list(&regions)
+            )
+        };
+        self.node.monitor().set_saved_replicas((!regions.is_empty()).then(text));
         Ok(())
     }
 

@@ -8,12 +8,14 @@ use parking_lot::Mutex;
 use quorate_consensus::api::{LeaderChange, OutgoingMessage, Reply, UnknownPeer};
 use quorate_consensus::shell::{RaftCallbacks, RecentSyncs};
 use quorate_consensus::time::Instant;
-use quorate_proto::{NodeId, RegionId};
+use quorate_engine::Reader;
+use quorate_proto::{KeyRange, NodeId, RegionId};
 use quorate_wire::peer::Envelope;
 use tokio::sync::{Notify, mpsc};
 
 use crate::core::RegionDirectory;
 use crate::core::background::agent::{admit_snapshot, merged_response, replaced_by_snapshot};
+use crate::core::replica::release::saved_before_snapshot;
 use crate::core::state::placement_time::PlacementTime;
 use crate::shell::in_flight::timeline::Stage;
 use crate::shell::in_flight::token::RequestToken;
@@ -121,8 +123,12 @@ impl RaftCallbacks<RequestToken> for StoreCallbacks {
         admit_snapshot(&self.directory, message)
     }
 
-    fn replaced_by_snapshot(&self, message: &Envelope) -> Option<quorate_proto::KeyRange> {
+    fn replaced_by_snapshot(&self, message: &Envelope) -> Option<KeyRange> {
         replaced_by_snapshot(&self.directory, message)
+    }
+
+    fn saved_before_snapshot(&self, reader: &dyn Reader, message: &Envelope) -> Vec<KeyRange> {
+        saved_before_snapshot(reader, &self.directory, message)
     }
 }
 

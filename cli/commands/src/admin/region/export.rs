@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use quorate_client::PlacementClient;
 use quorate_proto::{Peer, Region, RegionId, StoreId};
-use quorate_wire::consistency::ReplicaExportRequest;
 use quorate_wire::consistency::replica_export_request::Part;
 use quorate_wire::consistency::replicas_client::ReplicasClient;
+use quorate_wire::consistency::{ReplicaExportRequest, SavedExportRequest, SavedReplica};
 use quorate_wire::identity::Recipient;
 use tonic::{Code, Status};
 
+use super::saved;
 use crate::cluster::find::ConnectArgs;
 use crate::cutoff::Cutoff;
 use crate::exit::{CliFailure, CliResult};
@@ -50,7 +51,15 @@ pub(super) async fn export(args: ExportArgs) -> CliResult {
         false => (Part::Raw, KvKind::Raw),
     };
     let write = |text: &[u8]| io::stdout().write_all(text).map_err(output::write_failure);
-    let skipped = stores.export(args.region, store, part, write).await?;
+    let skipped = stores.export(Subject::Replica(args.region), store, part, write).await?;
+    if saved::list(&stores, store).await?.iter().any(|copy| copy.keys().overlaps(&region.range)) {
+        output::note(&format!(
+            "warning: {} has lost its own data of {} while that was disputed, and has saved it \
+             first; fetch it with `quorate region collect`",
+            stores.names.argument(store),
+            args.region
+        ));
+    }
     if skipped > 0 {
         let records = output::plural(skipped, "record");
         output::note(&format!(
@@ -59,6 +68,15 @@ pub(super) async fn export(args: ExportArgs) -> CliResult {
     }
     super::keys::note_in_region(&stores.placement, kind.other(), &region).await;
     Ok(())
+}
+
+/// What an export reads from a store.
+#[derive(Clone, Copy)]
+pub(super) enum Subject<'a> {
+    /// Its replica of a region.
+    Replica(RegionId),
+    /// Its copy of a former replica.
+    Saved(&'a SavedReplica),
 }
 
 /// Calls the stores of single replicas.
@@ -92,7 +110,7 @@ impl StoreCalls {
     /// Passes a part of a replica to `write` as TSV. Returns the number of records left out.
     pub(super) async fn export(
         &self,
-        region: RegionId,
+        subject: Subject<'_>,
         store: StoreId,
         part: Part,
         mut write: impl FnMut(&[u8]) -> CliResult,
@@ -101,7 +119,18 @@ impl StoreCalls {
             (|status| self.failure(store, &status), || Cutoff::after(Some(self.timeout)));
         let mut client =
             ReplicasClient::new(self.link(store).await?).max_decoding_message_size(usize::MAX);
-        let call = client.export(ReplicaExportRequest { region_id: region.0, part: part.into() });
+        let part = i32::from(part);
+        let call = async {
+            match subject {
+                Subject::Replica(region) => {
+                    client.export(ReplicaExportRequest { region_id: region.0, part }).await
+                }
+                Subject::Saved(copy) => {
+                    let replica = Some(copy.clone());
+                    client.export_saved(SavedExportRequest { replica, part }).await
+                }
+            }
+        };
         let mut pages = cutoff().run(async { call.await.map_err(failure) }).await?.into_inner();
         let mut skipped = 0;
         while let Some(page) =

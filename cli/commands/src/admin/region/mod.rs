@@ -8,6 +8,7 @@ pub mod list;
 mod merge;
 mod repair;
 mod replicas;
+mod saved;
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -73,6 +74,11 @@ pub enum RegionCommand {
     /// Use this if `region check` says `unresolved`. To find the right replica, read each one with
     /// `quorate region export REGION --from NODE`, and compare it with a backup or other records.
     Repair(repair::RepairArgs),
+    /// Move the saved copies of disputed replicas from the nodes to a local directory
+    ///
+    /// A node saves a replica that differs from the others without a majority before it overwrites
+    /// or removes it, and keeps the copy until this command or a repair has fetched it.
+    Collect(saved::CollectArgs),
     /// Transfer a region's leadership to another store, where it stays for balance.manual_hold_ms
     TransferLeader {
         /// Region id: 17 or r17
@@ -169,6 +175,7 @@ pub async fn region(command: RegionCommand) -> CliResult {
         RegionCommand::Check(args) => check::check(args).await,
         RegionCommand::Export(args) => export::export(args).await,
         RegionCommand::Repair(args) => repair::repair(args).await,
+        RegionCommand::Collect(args) => saved::collect(args).await,
         RegionCommand::TransferLeader { region, store, common } => {
             let placement = common.connection.placement_client().await?;
             let names = Names::fetch_for(&placement, &[&store], Intent::Operate).await?;

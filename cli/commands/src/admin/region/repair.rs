@@ -2,24 +2,22 @@
 //!
 //! The command makes that replica the leader, and repeats one call until all replicas agree. The
 //! call compares them, and rebuilds those that differ only if the command has saved all of them. So
-//! the command can be interrupted and run again at any point (`docs/adr/0134`).
+//! the command can be interrupted and run again at any point (`docs/adr/0134`). It also moves the
+//! stores' own copies of the region's former replicas to the same directory.
 
-use std::fs::File;
-use std::io::Write as _;
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use quorate_consensus::consistency::{ConsistencyVerdict, judge};
-use quorate_engine::{create_dir_durably, rename_durably};
-use quorate_proto::{Peer, RegionId, Role, StoreId};
+use quorate_proto::{KeyRange, Peer, RegionId, Role, StoreId};
 use quorate_wire::consistency::consistency_client::ConsistencyClient;
-use quorate_wire::consistency::replica_export_request::Part;
 use quorate_wire::consistency::{CheckReport, CheckedReplica, RepairRequest};
+use quorate_wire::range_set::RangeSet;
 use serde_json::json;
 
 use super::AdminArgs;
-use super::export::StoreCalls;
+use super::export::{StoreCalls, Subject};
+use super::saved::{self, StoredCopy};
 use crate::cutoff::Cutoff;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::id::region_id;
@@ -68,8 +66,11 @@ pub(super) async fn repair(args: RepairArgs) -> CliResult {
     }
     let limit = args.common.connection.given_timeout().unwrap_or(REBUILD_TIMEOUT);
     let (mut table, mut result) = (Table::new(&["region", "verdict", "saved"]), Ok(()));
-    for (region, source) in sources {
-        let mut repair = Repair { stores: &stores, region, source, limit, saved: Vec::new() };
+    let mut repaired = RangeSet::default();
+    for (region, (source, keys)) in sources {
+        let saved = Vec::new();
+        let mut repair =
+            Repair { stores: &stores, region, keys, source, limit, saved, former: None };
         result = repair.run(&args.save).await.map_err(|failure| {
             let message = format!("{region} is not repaired yet: {}", failure.message);
             CliFailure { message, ..failure }
@@ -79,21 +80,40 @@ pub(super) async fn repair(args: RepairArgs) -> CliResult {
                 "the replicas of {region} agree already; nothing was overwritten"
             ));
         }
-        let saved = repair.saved.iter().map(|(_, dir)| dir.display().to_string()).collect();
+        let former = repair.former.unwrap_or_default();
+        let dirs = repair.saved.iter().map(|it| &it.1).chain(former.iter().map(|it| &it.1));
+        let saved = dirs.map(|dir| dir.display().to_string()).collect();
         let verdict = if result.is_ok() { "consistent" } else { "incomplete" };
         table.push(vec![json!(region.to_string()), json!(verdict), saved]);
         if result.is_err() {
             break;
         }
+        // A copy that has other keys too is kept for the repair of those.
+        repaired.extend([repair.keys]);
+        for (copy, _) in
+            former.iter().filter(|it| it.0.keys().first_hole(repaired.ranges()).is_none())
+        {
+            if let Err(failure) = copy.discard(&stores).await {
+                output::note(&format!(
+                    "warning: cannot delete a fetched copy: {}",
+                    failure.message
+                ));
+            }
+        }
     }
     result.and(output::emit_done(&table.render(args.common.output_args.format())))
 }
 
-async fn find_source(stores: &StoreCalls, id: RegionId, store: StoreId) -> CliResult<Peer> {
+/// Returns a store's replica of a region, and the region's keys.
+async fn find_source(
+    stores: &StoreCalls,
+    id: RegionId,
+    store: StoreId,
+) -> CliResult<(Peer, KeyRange)> {
     let region = super::find(&stores.placement, id).await?.region;
     let (source, name) = (stores.replica_on(&region, store)?, stores.names.argument(store));
     if source.role != Role::Learner {
-        return Ok(source);
+        return Ok((source, region.range.clone()));
     }
     Err(CliFailure::error(format!(
         "the replica of {id} on {name} is a learner, which cannot lead: repair from a voter, which \
@@ -120,17 +140,25 @@ async fn confirm(args: &RepairArgs, source: &str) -> CliResult {
 struct Repair<'a> {
     stores: &'a StoreCalls,
     region: RegionId,
+    keys: KeyRange,
     source: Peer,
     limit: Duration,
     /// The peer id and the directory of each replica that is saved.
     saved: Vec<(u64, PathBuf)>,
+    /// The stores' copies of former replicas with their directories, once they are fetched.
+    former: Option<Vec<(StoredCopy, PathBuf)>>,
 }
 
 impl Repair<'_> {
     async fn run(&mut self, parent: &Path) -> CliResult {
         let mut end = Instant::now() + self.stores.timeout;
         loop {
-            let obstacle = match self.compare().await {
+            let compared = self.compare().await;
+            if compared.is_ok() && self.former.is_none() {
+                self.former = Some(self.fetch_former(parent).await?);
+                end = Instant::now() + self.stores.timeout;
+            }
+            let obstacle = match compared {
                 Ok(report) if judge(&report) == ConsistencyVerdict::Consistent => return Ok(()),
                 Ok(report) => match report.replicas.iter().find(|it| it.checksum.is_none()) {
                     Some(missing) => self.missing(missing),
@@ -187,7 +215,7 @@ impl Repair<'_> {
                 let (store, index) = (StoreId(replica.node_id), right.map_or(0, |sum| sum.index));
                 // Each comparison has its own log index, so a repetition keeps the earlier files.
                 let dir = parent.join(format!("{}-{store}-{index}", self.region));
-                self.save(store, &dir).await?;
+                saved::save(self.stores, Subject::Replica(self.region), store, &dir).await?;
                 let name = self.stores.names.argument(store);
                 output::note(&format!("saved the replica on {name} in {}", dir.display()));
                 self.saved.push((replica.peer_id, dir));
@@ -196,29 +224,30 @@ impl Repair<'_> {
         Ok(self.saved.len() > before)
     }
 
-    /// Durably writes a replica to `dir`, which exists only once it is complete.
-    async fn save(&self, store: StoreId, dir: &Path) -> CliResult {
-        let failed = |error| {
-            CliFailure::error(format!(
-                "cannot write {}: {error}; choose another directory with --save",
-                dir.display()
-            ))
-        };
-        let partial = dir.with_extension("partial");
-        create_dir_durably(&partial).map_err(failed)?;
-        for (name, part) in
-            [("stored.tsv", Part::Stored), ("raw.tsv", Part::Raw), ("txn.tsv", Part::Transactional)]
-        {
-            let file =
-                File::options().write(true).create_new(true).mode(0o600).open(partial.join(name));
-            let mut file = file.map_err(failed)?;
-            self.stores
-                .export(self.region, store, part, |text| file.write_all(text).map_err(failed))
-                .await?;
-            file.sync_all().map_err(failed)?;
+    /// Fetches the stores' copies of former replicas of the region. The source must lead, so that
+    /// no snapshot overwrites it afterwards. Fails if the user has not seen a copy of the source.
+    async fn fetch_former(&self, parent: &Path) -> CliResult<Vec<(StoredCopy, PathBuf)>> {
+        let (stores, mut former, mut unseen) = (self.stores, Vec::new(), None);
+        for (store, listed) in saved::list_all(stores).await? {
+            let is_source = store == self.source.store;
+            // Any other store keeps its copies, and `status` reports them.
+            let copies = if is_source { listed? } else { listed.unwrap_or_default() };
+            for copy in copies.into_iter().filter(|copy| copy.keys().overlaps(&self.keys)) {
+                let (dir, name) = (copy.dir(stores, parent), stores.names.argument(store));
+                if copy.fetch(stores, &dir).await? {
+                    let path = dir.display();
+                    output::note(&format!("saved the former replica on {name} in {path}"));
+                    unseen = unseen.or(is_source.then(|| (name, dir.clone())));
+                }
+                former.push((copy, dir));
+            }
         }
-        quorate_engine::sync_dir(&partial)
-            .and_then(|()| rename_durably(&partial, dir))
-            .map_err(failed)
+        let Some((name, dir)) = unseen else { return Ok(former) };
+        Err(CliFailure::error(format!(
+            "the replica on {name} was replaced by a copy of another one, and its own data is now \
+             in {}; repeat the command to repair from the present replica, and then write the \
+             wrong keys again from those files",
+            dir.display()
+        )))
     }
 }

@@ -84,6 +84,14 @@ pub trait CheckHost: Send + Sync + 'static {
     /// Takes the local replica out of service, because it differs from the majority. Must not
     /// block.
     fn on_diverged(&self, group: RegionId, peer: PeerId, reason: String);
+
+    /// Like [`Self::on_diverged`], for a replica that a repair has saved and now overwrites.
+    fn on_repair(&self, group: RegionId, peer: PeerId) {
+        self.on_diverged(group, peer, "a repair has chosen another replica".to_owned());
+    }
+
+    /// Notes whether a check has left a group's keys disputed. Must not block.
+    fn on_verdict(&self, _group: RegionId, _is_disputed: bool) {}
 }
 
 /// The gRPC service of consistency checks.

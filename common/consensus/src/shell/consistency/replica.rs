@@ -108,6 +108,9 @@ impl ConsistencyService {
         if report.source_peer_id != 0 && outcome != ConsistencyVerdict::Consistent {
             return self.handle_repair(group, peer, &outcome);
         }
+        if let Some(is_disputed) = outcome.disputes_keys() {
+            self.host.on_verdict(group, is_disputed);
+        }
         let has_changed = self.checks.history.lock().record(group, &outcome);
         if has_changed && outcome == ConsistencyVerdict::Unresolved {
             let is_recorded =
@@ -138,7 +141,7 @@ impl ConsistencyService {
         {
             let text = format!("rebuilds its replica of {group} from the one chosen for a repair");
             self.monitor.record_event(Level::Warning, "replica-overwritten", text);
-            self.host.on_diverged(group, peer, "a repair has chosen another replica".to_owned());
+            self.host.on_repair(group, peer);
         }
     }
 }

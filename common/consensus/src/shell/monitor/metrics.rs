@@ -28,7 +28,7 @@ impl Monitor {
         }
         let detector = self.detector.lock();
         let name = "quorate_condition";
-        let help = "1 while the condition is active: disk-full, disk-stalled, descriptors-low, data-damaged.";
+        let help = "1 while the condition is active: disk-full, disk-stalled, descriptors-low, data-damaged, replica-saved.";
         let mut family = page.labeled_gauge(name, help);
         for kind in ConditionKind::ALL {
             family.sample(&[("kind", kind.name())], u8::from(detector.is_active(kind)));

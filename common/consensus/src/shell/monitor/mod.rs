@@ -119,6 +119,11 @@ impl Monitor {
         Err(format!("the receiver's disk has no free space for {mib} MiB beyond reserved space"))
     }
 
+    /// Sets or clears the condition `replica-saved`.
+    pub fn set_saved_replicas(&self, text: Option<String>) {
+        self.detector.lock().set_saved_replicas(text);
+    }
+
     /// Logs `text` and reports it as a cluster event. It is displayed after this process's name.
     pub fn record_event(&self, level: Level, kind: &str, text: String) {
         self.detector.lock().record_incident(level, kind, text);

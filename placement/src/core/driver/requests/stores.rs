@@ -211,6 +211,7 @@ impl LeaderRequest for Heartbeat {
         orders.stale_region_ids = reported.to_repeat.iter().map(|region| region.0).collect();
         let disputed = ctx.leader.disputed_regions(ctx.state);
         orders.disputed_region_ids = disputed.iter().map(|region| region.0).collect();
+        orders.disputed_bounds = ctx.leader.disputed_keys(ctx.state).to_bounds();
         let generation = ctx.state.stores_generation() + 1;
         if let Some(stream) =
             ctx.streams.get_mut(&store).filter(|it| it.store_list_generation != generation)

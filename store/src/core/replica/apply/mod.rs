@@ -40,8 +40,9 @@ use quorate_consensus::api::{ApplyTask, CommittedEntry, MergeNotice, NewGroup};
 use quorate_consensus::multi_raft::forget_group;
 use quorate_consensus::worker::{ApplyOutcome, ApplyProgress};
 use quorate_engine::{Cf, Damage, Engine, EngineError, WriteBatch};
-use quorate_proto::{LogIndex, PeerId, Region, RegionId, StoreId, Term};
+use quorate_proto::{KeyRange, LogIndex, PeerId, Region, RegionId, StoreId, Term};
 use quorate_wire::command::ApplyState;
+use quorate_wire::range_set::RangeSet;
 use rustc_hash::FxBuildHasher;
 
 use self::merge::AppliedMerge;
@@ -50,6 +51,7 @@ pub use self::raw::WriteOutput;
 pub(in crate::core) use self::region::AppliedRegion;
 pub use self::shared::SharedApplier;
 use self::split::AppliedSplit;
+use super::release::{Released, release};
 use crate::core::format::keys;
 use crate::core::format::region_error::RegionError;
 use crate::core::state::commit_log::with_commits_listed;
@@ -385,10 +387,20 @@ impl Applier {
         );
         keys::delete_apply_state(&mut batch, id);
         if let Some(region) = region {
-            keys::delete_data(&mut batch, &region.range);
+            self.release(id, &region.range, &RangeSet::default())?.delete(None, &mut batch);
         }
         forget_group(id, &mut batch);
         self.engine.write_synced(batch)
+    }
+
+    /// Calls [`release`] for a replica of this store.
+    pub(in crate::core) fn release(
+        &self,
+        region: RegionId,
+        keys: &KeyRange,
+        reported: &RangeSet,
+    ) -> Result<Released, EngineError> {
+        release(self.engine.as_ref(), self.directory.disputes(), (region, keys), reported)
     }
 
     /// Registers an initialized region's apply state and returns its Raft group to host.

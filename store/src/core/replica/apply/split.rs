@@ -7,6 +7,7 @@ use quorate_engine::EngineError;
 use quorate_proto::limits::INITIAL_INDEX;
 use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Term};
 use quorate_wire::command::{ApplyState, Split};
+use quorate_wire::range_set::RangeSet;
 
 use super::damage::empty_journals;
 use super::{AppliedRegion, Applier, ApplyBatch, RegionChange};
@@ -80,7 +81,9 @@ impl<T> ApplyBatch<T> {
                     hosted.push((Arc::new(child), peer));
                 }
                 // The child has no replica here any more, so delete its orphaned data.
-                None => keys::delete_data(&mut self.batch, &child.range),
+                None => applier
+                    .release(child.id, &child.range, &RangeSet::default())?
+                    .delete(None, &mut self.batch),
             }
         }
         if slot.journal.feed.keeps_history {

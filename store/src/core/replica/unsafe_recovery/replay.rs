@@ -16,6 +16,7 @@ use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::limits::INITIAL_INDEX;
 use quorate_proto::{KeyRange, LogIndex, Region, RegionId, StoreId};
 use quorate_wire::command::{ApplyState, PeerState, RegionState};
+use quorate_wire::range_set::RangeSet;
 
 use super::survey::changes_epoch;
 use super::{ORDER_KEY, ParsedOrder};
@@ -35,6 +36,7 @@ pub(super) fn finish(
     order: &ParsedOrder,
 ) -> Result<(), EngineError> {
     let mut old = Applier::empty(Arc::clone(engine), store);
+    old.directory.disputes().load(engine.as_ref(), true)?;
     // Select by range, because an attempt before a crash may have split the regions.
     for (id, state) in keys::region_states(engine.as_ref())? {
         let has_data = state.state() != PeerState::Tombstone;
@@ -63,12 +65,12 @@ pub(super) fn finish(
         }
     }
 
-    let mut slots: Vec<AppliedRegion> = old.slots.into_values().map(|slot| *slot).collect();
+    let mut slots: Vec<AppliedRegion> = old.slots.drain().map(|(_, slot)| *slot).collect();
     slots.sort_by(|one, other| one.region.range.start.cmp(&other.region.range.start));
     let regions: Vec<Region> = slots.iter().map(|slot| slot.region.as_ref().clone()).collect();
     let mut batch = WriteBatch::new();
     for region in &regions {
-        erase(region, &order.to_create, &mut batch);
+        erase(&old, region, &order.to_create, &mut batch)?;
     }
     let erased: BTreeSet<RegionId> = regions.iter().map(|region| region.id).collect();
     // `to_tombstone` lists replicas that have no data here and must never be initialized.
@@ -106,7 +108,12 @@ pub(super) fn finish(
 
 /// Deletes a region's metadata, its journal (recent raw write history) and the data that no new
 /// region covers.
-fn erase(old: &Region, create: &[Region], batch: &mut WriteBatch) {
+fn erase(
+    applier: &Applier,
+    old: &Region,
+    create: &[Region],
+    batch: &mut WriteBatch,
+) -> Result<(), EngineError> {
     batch.delete(Cf::Meta, keys::region_state(old.id));
     keys::delete_apply_state(batch, old.id);
     for (cf, range) in Cf::region(&old.range.start, &old.range.end) {
@@ -114,17 +121,11 @@ fn erase(old: &Region, create: &[Region], batch: &mut WriteBatch) {
             keys::delete_range(batch, cf, range);
         }
     }
-    let mut rest = old.range.clone();
-    for new in &create[overlapping(create, &old.range)] {
-        if rest.start < new.range.start {
-            keys::delete_data(batch, &KeyRange::new(rest.start.clone(), new.range.start.clone()));
-        }
-        if !rest.can_split_at(&new.range.end) {
-            return;
-        }
-        rest.start = new.range.end.clone();
+    let kept = create[overlapping(create, &old.range)].iter().map(|new| &new.range);
+    if old.range.first_hole(kept.clone()).is_some() {
+        applier.release(old.id, &old.range, &RangeSet::default())?.delete(kept, batch);
     }
-    keys::delete_data(batch, &rest);
+    Ok(())
 }
 
 /// Returns the indexes of the `regions`, which are sorted and disjoint, that overlap `range`.

@@ -34,6 +34,7 @@ use self::index::{RegionIndex, bounds_through};
 pub use self::local::{LocalRegion, LocalRegionStats, ReplicaState};
 use self::merging::merged_by_snapshot;
 pub use self::merging::{MergedRegion, PendingMerge};
+use super::disputes::Disputes;
 use super::size::RegionSize;
 
 /// Number of shards of the id map, enough to make contention between network threads rare.
@@ -48,6 +49,7 @@ pub struct RegionDirectory {
     /// The cluster version, or 0 if it is not known yet.
     version: AtomicU32,
     cluster_id: AtomicU64,
+    disputes: Disputes,
     /// Number of expired keys removed since process start.
     pub(crate) expired_keys: AtomicU64,
 }
@@ -124,6 +126,7 @@ impl RegionDirectory {
             index: RwLock::default(),
             version: 0.into(),
             cluster_id: 0.into(),
+            disputes: Disputes::default(),
             expired_keys: 0.into(),
         }
     }
@@ -157,6 +160,10 @@ impl RegionDirectory {
     /// Returns the size limits for writes that every store of this cluster version accepts.
     pub fn size_limits(&self) -> SizeLimits {
         SizeLimits::of(self.version())
+    }
+    /// Returns the disputed keys that this store knows.
+    pub fn disputes(&self) -> &Disputes {
+        &self.disputes
     }
     /// Returns the id of this store.
     pub fn store(&self) -> StoreId {
@@ -287,7 +294,10 @@ impl RegionDirectory {
                     local
                 }
             };
-            local.view().set_irreplaceable(parent.view().is_irreplaceable());
+            local.view().set_irreplaceable(parent.view().is_disputed());
+            if parent.view().is_irreplaceable() {
+                local.view().presume_irreplaceable();
+            }
             local.size().discard(share);
             index.insert(&local, &region);
             created.push(local);

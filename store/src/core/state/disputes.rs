@@ -1,0 +1,135 @@
+//! The keys whose replicas differ without a majority, as far as this store knows (`docs/adr/0134`).
+//!
+//! The knowledge is durable, because a snapshot can arrive after a restart while placement is down.
+//! It is kept as key ranges, because a local replica may have missed the splits and merges that
+//! gave those keys their current region.
+
+use bytes::Bytes;
+use parking_lot::{Mutex, RwLock};
+use prost::Message as _;
+use quorate_engine::{Cf, Engine, EngineError, Reader, WriteBatch};
+use quorate_proto::KeyRange;
+use quorate_wire::command::KnownDisputes;
+use quorate_wire::range_set::RangeSet;
+
+use crate::core::format::keys::corrupt;
+
+/// The key of [`KnownDisputes`] in [`Cf::Meta`].
+const KEY: &[u8] = b"disputes";
+
+/// Whether some keys are disputed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Standing {
+    /// Nothing says that they are.
+    Undisputed,
+    /// The store cannot tell: its previous release did not record disputes, or placement's release
+    /// names only regions.
+    Unknown,
+    /// At least one of them is.
+    Disputed,
+}
+
+/// The disputed keys that a store knows.
+#[derive(Debug, Default)]
+pub struct Disputes {
+    known: RwLock<Known>,
+    /// What the engine holds. Locked during a write.
+    stored: Mutex<Option<Known>>,
+}
+
+/// The parsed form of [`KnownDisputes`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Known {
+    recorded: RangeSet,
+    observed: RangeSet,
+    is_incomplete: bool,
+}
+
+impl Disputes {
+    /// Loads the stored disputes. `has_replicas` tells whether the store had any before.
+    pub(in crate::core) fn load(
+        &self,
+        reader: &dyn Reader,
+        has_replicas: bool,
+    ) -> Result<(), EngineError> {
+        let stored = reader.get(Cf::Meta, KEY)?.map(KnownDisputes::decode).transpose();
+        let stored = stored.map_err(|error| corrupt("the list of disputed keys", &error))?;
+        let stored = stored.map(|it| Known {
+            recorded: RangeSet::from_bounds(&it.recorded),
+            observed: RangeSet::from_bounds(&it.observed),
+            is_incomplete: it.is_incomplete,
+        });
+        *self.known.write() =
+            stored.clone().unwrap_or(Known { is_incomplete: has_replicas, ..Known::default() });
+        *self.stored.lock() = stored;
+        Ok(())
+    }
+
+    /// Returns whether `keys` are disputed.
+    pub fn standing(&self, keys: &KeyRange) -> Standing {
+        let known = self.known.read();
+        if known.recorded.overlaps(keys) || known.observed.overlaps(keys) {
+            return Standing::Disputed;
+        }
+        if known.is_incomplete { Standing::Unknown } else { Standing::Undisputed }
+    }
+
+    /// Returns the bounds of the disputed ranges for a snapshot of `keys`. Its receiver may hold a
+    /// wider range, and may have been cut off since before the dispute.
+    pub(in crate::core) fn bounds_for_snapshot(&self, keys: &KeyRange) -> Vec<Bytes> {
+        let known = self.known.read();
+        // Only a local replica's next check can end an observed dispute that placement has missed.
+        let observed = known.observed.ranges().iter().filter(|it| it.overlaps(keys));
+        known.recorded.ranges().iter().chain(observed).cloned().collect::<RangeSet>().to_bounds()
+    }
+
+    /// Replaces the keys that placement lists.
+    pub fn record(&self, keys: RangeSet, is_incomplete: bool) {
+        let mut known = self.known.write();
+        *known = Known { observed: known.observed.without(&keys), recorded: keys, is_incomplete };
+    }
+
+    /// Notes the verdict of a check in which a local replica has taken part. A dispute lasts until
+    /// placement has listed it or another check has ended it, because placement may be down.
+    pub fn observe(&self, keys: KeyRange, is_disputed: bool) {
+        let (mut known, keys) = (self.known.write(), RangeSet::from_iter([keys]));
+        if is_disputed {
+            let new = keys.without(&known.recorded);
+            known.observed.extend(new.ranges().iter().cloned());
+        } else {
+            known.observed = known.observed.without(&keys);
+        }
+    }
+
+    /// Makes the changes so far durable. Blocks if there are any.
+    ///
+    /// # Errors
+    /// The engine cannot be written: the process must stop.
+    pub fn persist(&self, engine: &dyn Engine) -> Result<(), EngineError> {
+        let mut stored = self.stored.lock();
+        let known = self.known.read().clone();
+        if stored.as_ref() != Some(&known) {
+            let mut batch = WriteBatch::new();
+            known.put(&mut batch);
+            engine.write_synced(batch)?;
+            *stored = Some(known);
+        }
+        Ok(())
+    }
+
+    /// Adds the disputes to the batch that creates a store's first replicas.
+    pub(in crate::core) fn put(&self, batch: &mut WriteBatch) {
+        self.known.read().put(batch);
+    }
+}
+
+impl Known {
+    fn put(&self, batch: &mut WriteBatch) {
+        let stored = KnownDisputes {
+            recorded: self.recorded.to_bounds(),
+            observed: self.observed.to_bounds(),
+            is_incomplete: self.is_incomplete,
+        };
+        batch.put(Cf::Meta, KEY, stored.encode_to_vec());
+    }
+}
