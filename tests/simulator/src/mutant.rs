@@ -186,6 +186,8 @@ mutants! {
     StoreRemovedWithReplicas(StoreRemovals) => "was removed, but" | "on a removed store",
     /// A store always reports that it has no replicas.
     StoreAlwaysReportsEmpty(StoreRemovals) => "was removed as empty",
+    /// Stores do not learn which keys are disputed.
+    DisputesNotListed => "destroyed without a copy",
     /// Routes are not persisted, and a store's removal ignores its replicas in unknown regions.
     RemovalIgnoresUnknownRegions => "was removed, but" | "on a removed store",
     /// Routes are not persisted, and a store is removed before its replicas are reported removed.

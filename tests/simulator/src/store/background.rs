@@ -345,6 +345,9 @@ impl StoreRole {
             let node = host.node;
             host.cx.checks.fail(|| format!("{node} got no cluster version from placement"));
         }
+        if host.cx.has_mutant(Mutant::DisputesNotListed) {
+            (orders.disputed_region_ids, orders.disputed_bounds) = Default::default();
+        }
         if let Some(update) =
             self.cluster_cache.pending_update(&mut orders, Vec::new(), WALL_MS + host.cx.now() / MS)
         {

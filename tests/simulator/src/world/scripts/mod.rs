@@ -10,6 +10,7 @@
 //! stores have the first replicas. After the script, stopped processes restart, and the cluster
 //! must converge and serve clients.
 
+mod disputes;
 mod leaders;
 mod merges;
 mod reads;
@@ -84,6 +85,9 @@ impl Script {
         stale_replicas::voter_missed_its_removal, LeaderlessReplicaNeverChecked, stores = 4;
         stale_replicas::quiescent_learner_missed_its_removal, FollowerReplicasNotReported,
             stores = 4;
+
+        disputes::disputed_replica_gets_a_snapshot, DisputesNotListed, raft.max_log_entries = 8;
+        disputes::disputed_replica_is_removed, DisputesNotListed, stores = 4;
 
         merges::merge_with_lagging_source_replica, MergeCommitBeforeReplicated;
         merges::voter_missed_merge, MergeNotNotified, stores = 4;
