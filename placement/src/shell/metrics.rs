@@ -19,12 +19,13 @@ use crate::core::leader::availability::SILENT;
 
 /// Event kinds that are worth an alert. They are exported at 0, so that the first event shows as an
 /// increase.
-const ALERT_EVENT_KINDS: [&str; 7] = [
+const ALERT_EVENT_KINDS: [&str; 8] = [
     "damage-found",
     "data-damaged",
     "disk-failed",
     "partition-found",
     "quorum-lost",
+    "replica-saved",
     "store-down",
     "store-suspect",
 ];

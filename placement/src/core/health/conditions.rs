@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_consensus::host::conditions::MAX_INCIDENTS;
 use quorate_consensus::time::Instant;
-use quorate_proto::NodeId;
+use quorate_proto::{NodeId, StoreId};
 use quorate_wire::phrase;
 use quorate_wire::phrase::{Phrase, Subject};
 use quorate_wire::placement::incident::Level;
@@ -74,6 +74,12 @@ impl ClusterConditions {
             }
         }
         events
+    }
+
+    /// Returns the unexpired condition of this kind that a store reports, if any.
+    pub fn of_store(&self, store: StoreId, kind: &str, now: Instant) -> Option<&Condition> {
+        let known = self.0.get(&(false, store.0)).filter(|known| now.since(known.at) < EXPIRY)?;
+        known.conditions.iter().find(|condition| condition.kind == kind)
     }
 
     /// Returns all unexpired conditions, those of stores first.

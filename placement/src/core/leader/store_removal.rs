@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use quorate_consensus::host::conditions::ConditionKind;
 use quorate_consensus::time::Instant;
 use quorate_proto::text::plural;
 use quorate_proto::{RegionId, StoreId};
@@ -137,6 +138,11 @@ impl Leader {
         // from all regions, so nothing depends on it.
         if self.stores.is_overdue(store.id, now) && self.are_routes_current() {
             return None;
+        }
+        // A removed store exits, and its copies of disputed replicas could no longer be fetched.
+        let saved = ConditionKind::ReplicaSaved.name();
+        if let Some(condition) = self.health.conditions.of_store(store.id, saved, now) {
+            return Some(format!("it {}", condition.text));
         }
         // A live store must itself confirm that it is empty.
         let contact = self.stores.last(store.id);

@@ -56,6 +56,25 @@ fn a_store_that_is_silent_for_long_is_replaced() {
 }
 
 #[test]
+fn removal_waits_until_saved_replicas_are_collected() {
+    use quorate_wire::placement::{Condition, ConditionReport};
+    let mut cluster = Cluster::settled(4, 2);
+    let text = "has saved a replica".to_owned();
+    let saved = Condition { kind: "replica-saved".to_owned(), text, ..Condition::default() };
+    let report = ConditionReport { node_id: 1, conditions: vec![saved], ..Default::default() };
+    remove(&mut cluster, 1, false, false).unwrap();
+    for _ in 0..60 {
+        cluster.leader.report_conditions("s1", &report, cluster.now);
+        cluster.run_seconds(1);
+    }
+    assert_eq!(removal_blocker(&cluster, 1), "it has saved a replica");
+    let report = ConditionReport { conditions: Vec::new(), ..report };
+    cluster.leader.report_conditions("s1", &report, cluster.now);
+    cluster.run_seconds(3);
+    assert_eq!(state(&cluster, 1), StoreState::Left);
+}
+
+#[test]
 fn removal_moves_leaders_first_and_rejoining_is_refused() {
     let mut cluster = Cluster::settled(4, 6);
     assert_eq!(removal_blocker(&cluster, 1), "");
