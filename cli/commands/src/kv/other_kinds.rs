@@ -44,8 +44,10 @@ async fn look_in_range(client: &Client, used: KvKind, range: &KeyRange) -> TxnRe
         output::note(&ignored("the range", used.other()));
     }
     // etcd's keys are a namespace of their own, so they matter only if nothing else is there.
-    if !has_keys(client, used.into(), range).await?
-        && !(used == KvKind::Transactional && range.covers(&KeyKind::Etcd.stored_range(range)))
+    let reads_etcd =
+        used == KvKind::Transactional && range.covers(&KeyKind::Etcd.stored_range(range));
+    if !reads_etcd
+        && !has_keys(client, used.into(), range).await?
         && has_keys(client, KeyKind::Etcd, range).await?
     {
         output::note(&format!(
