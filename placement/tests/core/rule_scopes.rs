@@ -91,6 +91,13 @@ fn keywords_name_the_kind() {
 }
 
 #[test]
+fn a_rule_for_transactional_keys_under_eight_bytes_takes_no_raw_keys() {
+    let set = new(r#"5 voters from "p" to "q"; 1 voter for txn from "patients" to "patients/m""#);
+    assert_eq!([voters(&set, "patients"), voters(&set, "patients/a")], [[5, 1]; 2]);
+    assert_eq!(voters(&set, "patients/z"), [5, 5]);
+}
+
+#[test]
 fn rules_with_keywords_are_refused_if_they_cannot_hold() {
     let refusal = |text: &str| try_set(&stored(""), text).unwrap_err();
     let inseparable = r#"1 voter for raw from "a" to "b"; 5 voters for txn from "a" to "b""#;
@@ -181,8 +188,11 @@ fn a_rule_that_cannot_hold_for_both_kinds_keeps_its_bounds_with_a_warning() {
     assert!(warnings(&set)[0].contains(extra), "{:?}", warnings(&set));
     // Both pieces of advice work.
     assert_eq!(new(r#"5 voters from "patients" to "q""#).warnings(), []);
-    let own = new(&format!(r#"{set}; 3 voters for txn from "patients" to "patients/m""#));
-    assert_eq!((voters(&own, "patients/a"), own.warnings()), ([3, 3], vec![]));
+    let text = format!(r#"{set}; 3 voters for txn from "patients" to "patients/m""#);
+    for own in [new(&text), try_set(&set, &text).unwrap()] {
+        assert_eq!((voters(&own, "patients/a"), own.warnings()), ([3, 3], vec![]));
+        assert_eq!([voters(&own, "patients/z"), voters(&own, "patients0")], [[5, 5]; 2]);
+    }
 }
 
 /// Returns keys that often share their first group of eight bytes.

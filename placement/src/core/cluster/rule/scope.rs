@@ -14,6 +14,8 @@ use quorate_wire::keys::{ETCD_PREFIX, KeyKind, Scope, is_shared_bound};
 use super::{BadRules, Rule};
 
 const TXN: KeyKind = KeyKind::Transactional;
+/// The length up to which a transactional key and its encoding start alike.
+const GROUP_BYTES: usize = 8;
 
 /// The kinds of keys to which a rule's range refers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,7 +96,13 @@ impl Rule {
                 // A shared bound leaves no tiny region between this rule and one for raw keys.
                 let bound =
                     |key: &Bytes| if is_shared_bound(key) { key.clone() } else { TXN.bound(key) };
-                vec![KeyRange::new(bound(&range.start), bound(&range.end))]
+                // The raw keys that start with eight given bytes precede the transactional ones, so
+                // a shared start of that length would include them all.
+                let start = match range.start.len() < GROUP_BYTES {
+                    true => bound(&range.start),
+                    false => TXN.bound(&range.start),
+                };
+                vec![KeyRange::new(start, bound(&range.end))]
             }
             // Leases and the gateways' other records go with the keys.
             RuleScope::Etcd if *range == KeyRange::default() => vec![TXN.prefix(ETCD_PREFIX)],
