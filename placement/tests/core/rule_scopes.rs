@@ -98,6 +98,18 @@ fn a_rule_for_transactional_keys_under_eight_bytes_takes_no_raw_keys() {
 }
 
 #[test]
+fn a_rule_for_transactional_keys_that_takes_raw_keys_has_a_warning() {
+    let set = new(r#"5 voters from "a" to "q"; 1 voter for txn from "p" to "patients/m""#);
+    assert_eq!(voters(&set, "patients/z"), [1, 5]);
+    let [warning] = &warnings(&set)[..] else { panic!("{:?}", warnings(&set)) };
+    assert!(warning.contains(r#"raw keys of `5 voters from "a" to "q"`"#), "{warning}");
+    for advised in [r#"from "p" to "patients/m""#, r#"for txn from "patients" to "patients/m""#] {
+        let text = format!(r#"5 voters from "a" to "q"; 1 voter {advised}"#);
+        assert_eq!(try_set(&set, &text).unwrap().warnings(), []);
+    }
+}
+
+#[test]
 fn rules_with_keywords_are_refused_if_they_cannot_hold() {
     let refusal = |text: &str| try_set(&stored(""), text).unwrap_err();
     let inseparable = r#"1 voter for raw from "a" to "b"; 5 voters for txn from "a" to "b""#;

@@ -15,7 +15,7 @@ use super::{BadRules, Rule};
 
 const TXN: KeyKind = KeyKind::Transactional;
 /// The length up to which a transactional key and its encoding start alike.
-const GROUP_BYTES: usize = 8;
+pub(super) const GROUP_BYTES: usize = 8;
 
 /// The kinds of keys to which a rule's range refers.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl RuleScope {
         self == other || (self.has_raw_keys() && other.has_raw_keys())
     }
 
-    fn has_raw_keys(&self) -> bool {
+    pub(super) fn has_raw_keys(&self) -> bool {
         match self {
             Self::Bounds | Self::Both | Self::Raw => true,
             Self::Txn | Self::Etcd | Self::Keyspace { .. } => false,

@@ -1,11 +1,12 @@
-//! Finds the rules without a keyword that do not cover exactly the transactional keys in their
-//! range. Placement does not know which keys exist, so a warning depends only on the rules.
+//! Finds the rules that miss keys that they name, or cover others. Placement does not know which
+//! keys exist, so a warning depends only on the rules.
 
 use bytes::Bytes;
 use quorate_proto::{KeyRange, memcomparable};
 use quorate_wire::keys::KeyKind;
 use quorate_wire::placement::RuleWarning;
 
+use super::scope::GROUP_BYTES;
 use super::text::{describe_range, quoted};
 use super::{Rule, RuleScope, RuleSet};
 
@@ -33,6 +34,14 @@ impl RuleSet {
                     let text = format!("misses the transactional keys {missed}");
                     warn(format!("{text}, and cannot cover them because {why}"), Vec::new());
                 }
+            }
+            if let Some(other) = self.user_rules.iter().find(|it| rule.takes_raw_keys_of(it)) {
+                let text = format!(
+                    "also covers raw keys of `{other}`, which lie among its own: if that is \
+                     intended, remove `for txn`, and otherwise let `from` and `to` share their \
+                     first eight bytes"
+                );
+                warn(text, Vec::new());
             }
             let Some(extra) = rule.extra_keys() else { continue };
             let governed = self.governed_keys(rule, &extra);
@@ -72,6 +81,17 @@ impl Rule {
     pub fn missed_keys(&self) -> Option<KeyRange> {
         let is_suspect = self.scope == RuleScope::Bounds && !is_encoded_by_hand(&self.range.end);
         is_suspect.then(|| self.keys_beyond_bounds())?
+    }
+
+    /// Returns whether this is a rule for transactional keys that governs raw keys of `other`.
+    fn takes_raw_keys_of(&self, other: &Rule) -> bool {
+        let (start, end) = (&self.range.start, &self.range.end);
+        let shares_group = start.len() >= GROUP_BYTES && end.starts_with(&start[..GROUP_BYTES]);
+        self.scope == RuleScope::Txn
+            && !shares_group
+            && other.role == self.role
+            && other.scope.has_raw_keys()
+            && other.range.covers(&self.range)
     }
 
     /// Returns the transactional keys before the rule's range that lie within its bounds, unless
