@@ -11,6 +11,7 @@ use serde_json::json;
 use super::common::AdminArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::health::report::{ClusterReport, warn_of_rules};
+use crate::health::sizes;
 use crate::output::{self, Table};
 use crate::settings::dynamic::process_setting_advice;
 
@@ -118,7 +119,18 @@ pub async fn settings(command: SettingsCommand) -> CliResult {
 async fn correct_rules(dry_run: bool, common: &AdminArgs) -> CliResult {
     let placement = common.connection.placement_client().await?;
     let warnings = match dry_run {
-        true => ClusterReport::fetch(&placement).await?.rule_warnings().to_vec(),
+        true => {
+            let report = ClusterReport::fetch(&placement).await?;
+            // Releases that do not report the size of the data do not check the rules either.
+            if sizes::data(&report).is_none() {
+                return Err(CliFailure::error(
+                    "placement's leader runs a release before 0.1.7, which cannot check the rules; \
+                     upgrade it first"
+                        .to_owned(),
+                ));
+            }
+            report.rule_warnings().to_vec()
+        }
         false => placement.correct_rules().await?,
     };
     let mut table = Table::new(&["transactional_keys", "rule"]);
