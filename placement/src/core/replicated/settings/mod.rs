@@ -57,7 +57,7 @@ pub const CLUSTER_VERSION_NAME: &str = "cluster_version";
 pub const RULES: &str = "placement.rules";
 /// The name under which the [resolution](crate::core::cluster::rule::resolve) of the rules is stored.
 /// Users can neither list nor set it. In a change it follows [`RULES`], which discards the old one.
-pub const RESOLUTION: &str = "placement.rules.resolution";
+pub const RESOLUTION: &str = "rule_resolution";
 /// The setting for the failure domain levels.
 pub const LEVELS: &str = "placement.levels";
 /// The value of an enabled switch.
