@@ -129,7 +129,8 @@ mod tests {
     #[test]
     fn a_port_conflict_shifts_all_ports_or_names_the_owning_process() {
         let ports = choose(21_000, 3).unwrap();
-        let taken = TcpListener::bind(("127.0.0.1", ports[1])).unwrap();
+        assert!(holder_if_taken(ports[1]).is_none());
+        let _taken = TcpListener::bind(("127.0.0.1", ports[1])).unwrap();
         let moved = choose(ports[0], 3).unwrap();
         assert!(moved[0] > ports[2], "{moved:?} should start above {ports:?}");
         let holder = fixed(ports[0], 3).unwrap_err().unwrap();
@@ -138,8 +139,6 @@ mod tests {
             assert_eq!(holder.process.as_ref().unwrap().0, std::process::id());
             assert!(holder.to_string().contains("is in use by"));
         }
-        drop(taken);
-        assert!(holder_if_taken(ports[1]).is_none());
     }
 
     #[test]
