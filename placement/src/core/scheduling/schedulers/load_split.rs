@@ -7,7 +7,8 @@
 //!   it is.
 //! * The region has at least the load `hot.split_load`. If replicas overload the store, and moving
 //!   them would pay, a write counts once per voter.
-//! * A less loaded store could take a part of the region, but not all of it.
+//! * A less loaded store could take a part of the region, but not all of it. Unless the overload is
+//!   pressing, that part is larger than the noise of the loads.
 //!
 //! The store chooses the keys from a sample of the requests, and declines if no split divides the
 //! load. Each store runs one split at a time. After each, its key range is not split again for a
@@ -25,7 +26,7 @@ use quorate_proto::{KeyRange, Region, RegionId, StoreId};
 use quorate_wire::reason;
 use quorate_wire::version::{Feature, allows};
 
-use super::overload::Overload;
+use super::overload::{Overload, chance};
 use super::relief::payback;
 use super::round::{MAX_TRANSFERS, RoundState, is_settled};
 use crate::core::changes::operators::{OperatorController, OperatorGoal, OperatorOutcome};
@@ -259,7 +260,10 @@ impl LoadSplit {
         let targets = limits.stores.iter().filter(|to| **to != store).filter(could_take_part);
         let least = targets.map(|to| round.load_of(*to).of(measure)).fold(own, f64::min);
         let max_move = limits.max_move(measure, [own, least], &estimate.sustained());
-        if max_move == 0.0 {
+        // A load that hovers at the limit passes every wait sooner or later. Unless the overload is
+        // pressing, the part that can move must therefore be more than chance too.
+        let min_move = if is_pressing { 0.0 } else { chance(&estimate.sustained(), own + least) };
+        if max_move <= min_move {
             if least < own {
                 self.marginal_at.insert((store, measure), now);
             }

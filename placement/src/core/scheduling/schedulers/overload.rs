@@ -112,7 +112,7 @@ impl LoadLimits {
         [from, to]: [f64; 2],
         region: &RegionLoad,
     ) -> f64 {
-        let (difference, chance) = (from - to, DEVIATIONS * region.deviation_of(from + to));
+        let (difference, chance) = (from - to, chance(region, from + to));
         let reserve = self.gap(measure).max(chance).max(difference * self.settings.margin);
         (difference - reserve).max(0.0)
     }
@@ -121,6 +121,11 @@ impl LoadLimits {
     pub(super) fn percent(&self, measure: Measure, load: f64) -> f64 {
         100.0 * load / self.mean.of(measure).max(f64::MIN_POSITIVE)
     }
+}
+
+/// Returns the difference that chance can cause in a `total` load of requests like `region`'s.
+pub(super) fn chance(region: &RegionLoad, total: f64) -> f64 {
+    DEVIATIONS * region.deviation_of(total)
 }
 
 /// A store's overload in one measure.
