@@ -1,5 +1,5 @@
 //! Detects that a feed, a watch or a backup has read from a history that the cluster no longer has
-//! (`docs/adr/0075`). This is not a stable API.
+//! (`docs/design/damage.md#eras`). This is not a stable API.
 //!
 //! Invariant: a guard's position moves only into a history that includes its previous position. So
 //! once a check has found a fork, every later check does.

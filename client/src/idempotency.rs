@@ -1,8 +1,9 @@
 //! Operation ids, the idempotency keys that let raw writes be retried and applied exactly once.
 //!
-//! Regions deduplicate writes by the ids that they have applied (`docs/adr/0046`). Each id also
-//! acknowledges the client's earlier completed writes, so that regions can discard their records.
-//! If the cluster version is too old for ids, a write is sent without one and at most once.
+//! Regions deduplicate writes by the ids that they have applied
+//! (`docs/design/feeds.md#the-journal`). Each id also acknowledges the client's earlier completed
+//! writes, so that regions can discard their records. If the cluster version is too old for ids, a
+//! write is sent without one and at most once.
 
 use std::{
     collections::BTreeSet,

@@ -1,4 +1,5 @@
-//! Runs a [`Client`] in a simulated [`Environment`] (ADR 74). **Not part of the stable API.**
+//! Runs a [`Client`] in a simulated [`Environment`] (`docs/simulator.md#clients`). **Not part of
+//! the stable API.**
 //!
 //! Raw operations, transactions and change feeds work unchanged. Calls that need a gRPC connection
 //! or a Tokio task of their own panic: [`Client::placement`], ingestion, and the driver of watches.

@@ -1,4 +1,5 @@
-//! The gRPC metadata with which Quorate's own callers reach one server through another (ADR 82).
+//! The gRPC metadata with which Quorate's own callers reach one server through another
+//! (`docs/design/routing.md#relays`).
 
 /// Request metadata: the address of the store or placement member that is to serve the call.
 pub const FORWARD_TO: &str = "quorate-forward-to";

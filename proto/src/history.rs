@@ -1,4 +1,4 @@
-//! Decides whether a timestamp belongs to a cluster's history (`docs/adr/0075`).
+//! Decides whether a timestamp belongs to a cluster's history (`docs/design/damage.md#eras`).
 //!
 //! Each placement leader issues timestamps in an *era*: a period with a random *tag*. The logical
 //! part of a timestamp determines what can be checked:

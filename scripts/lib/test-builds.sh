@@ -1,5 +1,6 @@
 # shellcheck shell=bash
-# Builds and runs tests on the libraries of the release program (docs/adr/0121). Sourced, not run.
+# Builds and runs tests on the libraries of the release program (docs/testing.md#builds). Sourced,
+# not run.
 
 # Each of these builds has a function `cargo_BUILD`.
 # shellcheck disable=SC2034 # scripts/test.sh uses it.

@@ -64,7 +64,8 @@ async fn a_wrong_guess_of_the_key_encoding_loses_no_keys() {
     connect().await.delete_range(key(248)..key(1_999)).await.unwrap();
     assert_eq!(connect().await.scan_keys(key(0)..key(2_000), 10_000).await.unwrap().len(), 249);
 
-    // A transactional client accepts region ids tagged with the guessed encoding (ADR 0058).
+    // A transactional client accepts region ids tagged with the guessed encoding
+    // (`docs/design/routing.md#key-encodings`).
     let client = TransactionClient::new(addresses.clone()).await.unwrap();
     let keys = [b"p".to_vec(), key(2 << 8), key(9 << 8)];
     let mut writer = client.begin_pessimistic().await.unwrap();

@@ -13,7 +13,7 @@
 //! The entry points are [`create`], [`stream`], [`restore`], [`inspect`] and [`prune`]. They write
 //! nothing to the terminal: results are returned, and notes and progress go to an
 //! [`observer::Observer`]. Their futures are compiled in the crate that polls them, so only
-//! `quorate-commands` does (ADR 88). The public items are not a stable API.
+//! `quorate-commands` does (`CONTRIBUTING.md#build-time`). The public items are not a stable API.
 
 pub mod bucket;
 mod capture;

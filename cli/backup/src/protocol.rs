@@ -1,5 +1,5 @@
 //! The protocol that lets backups and prunes share a repository without locks or clocks
-//! (`docs/adr/0070-pruning-and-encrypting-backups.md`). Its only IO is the `SharedFiles` trait.
+//! (`docs/design/feeds.md#pruning`). Its only IO is the `SharedFiles` trait.
 //!
 //! Each side announces its intent, and then reads the other side's announcements:
 //!

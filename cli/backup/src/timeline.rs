@@ -1,5 +1,5 @@
 //! Decides, for one cluster, which times can be restored and which log segments can be deleted
-//! (`docs/adr/0071-continuous-backup.md`). Does no IO.
+//! (`docs/design/feeds.md#continuous-backup`). Does no IO.
 //!
 //! Each segment names its parent, so segments form *chains*. Concurrent log backups (*streams*)
 //! fork a chain, and each branch is valid by itself. A time can be restored from a full backup (a

@@ -1,7 +1,8 @@
 //! Lists the commands and runs them.
 //!
 //! The entry points are synchronous, because a future is compiled in each crate that polls it, with
-//! all that it awaits (ADR 88). The enums have no doc comments, which clap would show as help.
+//! all that it awaits (`CONTRIBUTING.md#build-time`). The enums have no doc comments, which clap
+//! would show as help.
 
 use futures::future::LocalBoxFuture;
 

@@ -11,7 +11,7 @@
 //!
 //! This crate builds on [`quorate_commands`]: the console shows the documents that the commands
 //! print, and `quorate up` and `quorate config` read the same settings as the servers. The entry
-//! points are synchronous (ADR 88), and are not a stable API.
+//! points are synchronous (`CONTRIBUTING.md#build-time`), and are not a stable API.
 
 mod console;
 mod process;

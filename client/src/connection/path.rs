@@ -1,5 +1,5 @@
 //! Chooses the path to a server: direct, or through a *relay*, which is another store or placement
-//! member (ADR 82). **Not part of the stable API.**
+//! member (`docs/design/routing.md#relays`). **Not part of the stable API.**
 //!
 //! A new connection tries the direct path, and after [`HEAD_START`] also [some
 //! relays](select_relays). It takes the first path on which the server responds. A [`PathMonitor`]

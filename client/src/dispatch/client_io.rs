@@ -1,4 +1,5 @@
-//! The client's clock, randomness and tasks, for deterministic code outside the SDK (ADR 74).
+//! The client's clock, randomness and tasks, for deterministic code outside the SDK
+//! (`docs/simulator.md#clients`).
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! Looks regions up at the stores while placement does not respond (ADR 127).
+//! Looks regions up at the stores while placement does not respond
+//! (`docs/design/routing.md#routes`).
 //!
 //! The search starts with the region's known replicas, follows their leader hints, and goes on to
 //! the other stores. Only a leader's description of its own region is accepted, because a removed

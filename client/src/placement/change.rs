@@ -1,4 +1,5 @@
-//! Sends an administrative change, and reports it as done, not done or unknown (ADR 83).
+//! Sends an administrative change, and reports it as done, not done or unknown
+//! (`docs/design/placement.md#receipts`).
 //!
 //! All attempts carry one id, by which placement applies the change at most once. If the cluster is
 //! too old for ids, no attempt follows one that may have had an effect.

@@ -1,4 +1,5 @@
-//! Administration of the key ranges that starving transactions have reserved on a store (ADR 96).
+//! Administration of the key ranges that starving transactions have reserved on a store
+//! (`docs/design/transactions.md#reservations`).
 
 use bytes::Bytes;
 use quorate_proto::wire::placement::reservations_client::ReservationsClient;

@@ -191,7 +191,7 @@ impl From<ResponseCmd> for StoreResponse {
         ) -> StoreResponse {
             match region_error {
                 // If both are set, the region error only repeats the message for TiKV's clients,
-                // some of which ignore the error field (ADR 0060).
+                // some of which ignore the error field (`docs/design/routing.md#refusals`).
                 _ if !message.is_empty() => StoreResponse::Failed(message.into()),
                 Some(error) => StoreResponse::Refused(Box::new((*error).into())),
                 None => response(),

@@ -1,8 +1,8 @@
 //! The boundary between the SDK's logic and the outside: time, randomness, tasks and requests.
 //!
 //! Routing, retries, batches, scans and transactions use nothing else, so they are deterministic
-//! and the simulator runs them unchanged (ADR 74). [`Io`] is an enum and not a trait object, so
-//! that a request on the network needs no allocation or indirect call here.
+//! and the simulator runs them unchanged (`docs/simulator.md#clients`). [`Io`] is an enum and not a
+//! trait object, so that a request on the network needs no allocation or indirect call here.
 
 use std::{
     pin::pin,

@@ -1,4 +1,5 @@
-//! Blind writes: puts and deletes that the leader orders after concurrent commits (ADR 95).
+//! Blind writes: puts and deletes that the leader orders after concurrent commits
+//! (`docs/design/transactions.md#blind-commits`).
 //!
 //! They take values instead of a closure, so a retry after a conflict would write the same values.
 //! Skipping the conflict check therefore changes no result.

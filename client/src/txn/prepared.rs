@@ -1,4 +1,5 @@
-//! Transactions whose commit point is an atomic write of their primary key (ADR 137).
+//! Transactions whose commit point is an atomic write of their primary key
+//! (`docs/design/etcd.md#chains`).
 //!
 //! Only the other keys are prewritten. The primary is never locked, so many transactions can have
 //! the same one, and their commits share Raft commands. To other clients, such a transaction looks

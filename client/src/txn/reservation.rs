@@ -1,4 +1,5 @@
-//! Reserves key ranges at their leaders for one attempt of a starving transaction (ADR 96).
+//! Reserves key ranges at their leaders for one attempt of a starving transaction
+//! (`docs/design/transactions.md#reservations`).
 //!
 //! A reservation is advisory. If it is lost, or an older store ignores it, the attempt may conflict.
 

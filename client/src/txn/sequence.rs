@@ -1,4 +1,5 @@
-//! Sequences: successive values of one key that commit together, each at its own timestamp (ADR 98).
+//! Sequences: successive values of one key that commit together, each at its own timestamp
+//! (`docs/design/transactions.md#aligned-commits`).
 
 use bytes::Bytes;
 use quorate_proto::Tso;

@@ -1,4 +1,5 @@
-//! Validates a serializable transaction by repeating its reads at its commit timestamp (ADR 94).
+//! Validates a serializable transaction by repeating its reads at its commit timestamp
+//! (`docs/design/transactions.md#serializable-transactions`).
 //!
 //! These are ordinary snapshot reads, so each one also forces later writers of its keys above that
 //! timestamp. If no result differs, the transaction equals one that ran entirely at its commit.

@@ -1,4 +1,4 @@
-//! Rejects calls that are meant for another process (ADR 91).
+//! Rejects calls that are meant for another process (`docs/design/routing.md#identity`).
 //!
 //! Quorate's callers name their [`Recipient`]. Every gRPC client also sends the host name that it
 //! dialed, which shows if a stale DNS record has led it here. In both cases the connection is

@@ -1,4 +1,5 @@
-//! Every piece of advice about failed, full, new and leaving processes (ADR 105).
+//! Every piece of advice about failed, full, new and leaving processes
+//! (`docs/design/health.md#advice`).
 //!
 //! The status, the console, refusals and logs all take their wording from here. An [`Advice`] is
 //! built only when its command would be accepted, which is the caller's duty. The operator test

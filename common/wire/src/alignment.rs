@@ -1,4 +1,5 @@
-//! Commit timestamps that are multiples of a power of two (ADR 98).
+//! Commit timestamps that are multiples of a power of two
+//! (`docs/design/transactions.md#aligned-commits`).
 //!
 //! Any 2^shift consecutive timestamps contain exactly one multiple of 2^shift. Whoever allocates
 //! such a block from placement therefore owns an aligned timestamp.
@@ -6,7 +7,7 @@
 use quorate_proto::{Tso, history::OVERFLOW_START};
 
 /// Maximum timestamps in one request to placement. More would not fit into the part of a
-/// millisecond that all eras share (ADR 75).
+/// millisecond that all eras share (`docs/design/damage.md#eras`).
 pub const MAX_TIMESTAMPS: u32 = 130_000;
 /// The smallest request for timestamps that counts as a *block*. Every commit with the largest
 /// alignment needs one, so none lies above the last block that placement has allocated.

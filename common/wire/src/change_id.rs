@@ -1,4 +1,5 @@
-//! The id by which placement recognizes the retries of an administrative change (ADR 83).
+//! The id by which placement recognizes the retries of an administrative change
+//! (`docs/design/placement.md#receipts`).
 
 use std::fmt;
 

@@ -1,4 +1,5 @@
-//! Measures the memory that a request will take when decoded, without decoding it (ADR 0078).
+//! Measures the memory that a request will take when decoded, without decoding it
+//! (`docs/design/overload.md`).
 //!
 //! Two bytes on the wire can decode to a struct of hundreds of bytes. A message's *footprint* is the
 //! total size of its list items and nested structs. It excludes the contents of keys, values and

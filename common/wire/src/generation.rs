@@ -1,4 +1,4 @@
-//! Generations of epoch counters (`docs/adr/0110`).
+//! Generations of epoch counters (`docs/design/damage.md#generations`).
 //!
 //! A region whose replicas have lost part of their history raises its epoch to the start of the
 //! next *generation*. That is above every epoch of the lost history, including those that placement

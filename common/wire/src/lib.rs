@@ -4,7 +4,7 @@
 //! The structs and enums of [`quorate_proto::wire`] are public and exhaustive, so they cannot gain
 //! fields. A line that is added to a released definition in `proto/proto` is marked `// [server]`
 //! and exists only here. A type that has no such line, and contains no type that has one, is the
-//! same type in both crates. See ADR 0057 for the reasons.
+//! same type in both crates. See `docs/design/routing.md#wire-compatibility` for the reasons.
 
 pub mod advice;
 pub mod alignment;

@@ -1,4 +1,4 @@
-//! Text that records which processes it names, and where (ADR 132).
+//! Text that records which processes it names, and where (`docs/design/health.md#names`).
 //!
 //! Placement writes ids, which never change. A reader shows a [`Mention`] under the name that its
 //! process has now, and leaves all other text alone, even if that looks like an id.

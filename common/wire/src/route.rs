@@ -4,7 +4,7 @@
 //! rounded to valid memcomparable keys. A lookup does not always reveal the kind of client, so
 //! placement guesses. If a wrong guess could go unnoticed, placement records the guess in the high
 //! bits of the region id. Clients treat the id as opaque and send it with every request, and the
-//! store checks it (ADR 0058).
+//! store checks it (`docs/design/routing.md#key-encodings`).
 //!
 //! | Bits | Content |
 //! |---|---|

@@ -45,7 +45,8 @@ const RENEWAL: &[u8] = b"r/";
 /// Follows the client's key in an order marker. No client key may end like one.
 const ORDER: &[u8] = b"\0\xffquorate/order\xff";
 
-/// The rules by which gateways write (ADR 116). They read the data of both layouts alike.
+/// The rules by which gateways write (`docs/design/etcd.md#attaching-keys`). They read the data of
+/// both layouts alike.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Layout {
     /// Every commit has a revision, every lease has a renewal record, and the index is exact.

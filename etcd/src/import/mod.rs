@@ -1,4 +1,4 @@
-//! Imports a live etcd (`docs/adr/0100`).
+//! Imports a live etcd (`docs/design/etcd.md#import`).
 //!
 //! The source is first checked against the gateways' limits, and so is every later change.
 //!

@@ -1,4 +1,5 @@
-//! The gateway's server: gRPC, etcd's JSON and the status pages, all on one port (ADR 0101).
+//! The gateway's server: gRPC, etcd's JSON and the status pages, all on one port
+//! (`docs/design/etcd.md#the-server`).
 //!
 //! The modules are layers. Each imports only from those after it.
 //!

@@ -142,7 +142,7 @@ async fn check(context: Arc<ServiceContext>, local_service: ConsistencyService, 
 }
 
 /// Asks the region's leader to run a check. If no connection to its store opens, a follower's
-/// store relays the call (ADR 82); each attempt chooses a different one.
+/// store relays the call (`docs/design/routing.md#relays`); each attempt chooses a different one.
 async fn check_region(
     context: &ServiceContext,
     region: RegionId,

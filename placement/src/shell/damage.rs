@@ -1,4 +1,5 @@
-//! Repairs a member whose files are damaged, or whose log has diverged (`docs/adr/0055`).
+//! Repairs a member whose files are damaged, or whose log has diverged
+//! (`docs/design/damage.md#rebuilding-a-replica`).
 //!
 //! A running member serves from its in-memory state, which is intact. It transfers leadership and
 //! then *quarantines* itself: it requests a snapshot, whose installation removes the damaged data.

@@ -1,6 +1,6 @@
 //! Role-based access control, without IO. Placement replicates the [`AccessRules`], and every
 //! server derives the [`Permissions`] of each connection's peer from them
-//! (`docs/adr/0048-certificate-roles.md`).
+//! (`docs/design/routing.md#roles`).
 
 mod permissions;
 mod rules;

@@ -1,7 +1,7 @@
 //! Derives the sizes of a store's caches, memtables and queues from one amount of memory.
 //!
 //! Memtables and queues get fixed shares, up to the sizes beyond which they gain little. The caches
-//! get the rest. See `docs/adr/0063`.
+//! get the rest. See `docs/design/engine.md#memory`.
 
 use quorate_server::machine::Machine;
 use quorate_server::ranges::TEBIBYTE_MIB;

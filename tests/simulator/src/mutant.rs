@@ -4,7 +4,7 @@
 //! simulator, by altering an effect or a response. The cores contain no mutant code.
 //!
 //! Some bugs of other systems cannot be reproduced, because the design excludes their cause
-//! (`docs/adr/0045`):
+//! (`docs/design/transactions.md`):
 //! - Rollback records are stored apart from commit records (tikv #8349).
 //! - Start timestamps below the safe point are rejected, and a commit timestamp is always later
 //!   (tikv #9526).

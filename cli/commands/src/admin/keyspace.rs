@@ -1,4 +1,4 @@
-//! `quorate keyspace`: named keyspaces for clients of API V2 (ADR 0062).
+//! `quorate keyspace`: named keyspaces for clients of API V2 (`docs/design/routing.md#keyspaces`).
 //!
 //! Placement stores the names and ids. This command performs the steps that involve the stores: it
 //! checks that a new keyspace is empty, and deletes the data of a removed one. Every step is

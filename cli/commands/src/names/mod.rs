@@ -1,4 +1,5 @@
-//! Turns names into subjects and back, for every command and the console (ADR 132).
+//! Turns names into subjects and back, for every command and the console
+//! (`docs/design/health.md#names`).
 //!
 //! `resolve` defines what a name means. `render` has no rules of its own: it prints the first
 //! spelling that resolves to the subject, so a printed name cannot mean another process.

@@ -1,7 +1,7 @@
 //! The topmost settings layer: overrides that `quorate config set` makes in a running process.
 //!
 //! They are stored durably in the data directory before they take effect, so they survive a restart
-//! (`docs/adr/0051-dynamic-settings.md`).
+//! (`docs/design/placement.md#settings`).
 
 use std::collections::BTreeMap;
 use std::path::Path;

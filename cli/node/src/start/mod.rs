@@ -1,5 +1,5 @@
 //! `quorate start`: a *node*, which is a store and, while it has a *seat*, a placement member in
-//! one process (ADR 89).
+//! one process (`docs/design/placement.md#nodes-and-seats`).
 //!
 //! The store runs on the calling thread. A second thread serves the node's own address (`seat`),
 //! with a placement member or else with a `gateway`. Placement decides which nodes have seats; the

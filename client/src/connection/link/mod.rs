@@ -87,7 +87,8 @@ impl fmt::Debug for Connector {
     }
 }
 
-/// The relays of last resort, for a caller outside the cluster's network (ADR 82).
+/// The relays of last resort, for a caller outside the cluster's network
+/// (`docs/design/routing.md#relays`).
 #[derive(Clone, Default)]
 pub(crate) struct Gateways {
     /// Addresses at which this caller reaches placement, such as a forwarded port.

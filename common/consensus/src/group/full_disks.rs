@@ -1,14 +1,14 @@
 //! Lets a replica on a full disk fall behind while its group has a majority without it
-//! (`docs/adr/0052`).
+//! (`docs/design/engine.md#full-disks`).
 //!
 //! Such a member is *dispensable*. It does not lead. Once the group takes new data, the leader
 //! *pauses* replication to it, but keeps sending heartbeats, so the member neither campaigns nor
 //! counts as failed. Replication resumes when the member has space or is needed for a majority.
 //!
 //! A paused member misses deletes too. The leader therefore offers it a snapshot from time to time,
-//! which it accepts if that frees space. A disputed replica gets no offer (`docs/adr/0134`). An
-//! idle group becomes quiescent although a member is *left behind* in this way, and stays so during
-//! an offer that is refused.
+//! which it accepts if that frees space. A disputed replica gets no offer
+//! (`docs/design/damage.md#disputed-keys`). An idle group becomes quiescent although a member is
+//! *left behind* in this way, and stays so during an offer that is refused.
 //!
 //! Safety never depends on this module: it only withholds and drops messages.
 

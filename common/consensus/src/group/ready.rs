@@ -15,7 +15,7 @@ use crate::time::Instant;
 /// The lease is renewed when `1 / RENEW_DIVISOR` of it is left.
 pub(crate) const RENEW_DIVISOR: u32 = 2;
 /// Between heartbeats, the commit index sent to followers advances in steps of this many entries,
-/// because applying in batches is cheaper (`docs/adr/0004`).
+/// because applying in batches is cheaper (`docs/design/raft.md#the-commit-index`).
 const COMMIT_STEP: u64 = 16;
 
 /// Decides which commit index a leader's appends carry. It is normally rounded down to a multiple
@@ -301,7 +301,8 @@ impl<T> RaftGroup<T> {
         }
         // Round the commit index down (see `COMMIT_STEP`), but not below a read index that a
         // follower may be waiting for. A membership change carries the exact index, which tells the
-        // follower that the previous change is committed (`docs/adr/0021`).
+        // follower that the previous change is committed
+        // (`docs/design/regions.md#membership-changes`).
         if message.msg_type == MessageType::MsgAppend
             && !message.entries.is_empty()
             && message.entries.iter().all(|entry| entry.entry_type == EntryType::EntryNormal)

@@ -5,7 +5,7 @@
 //! not wait for a full batch, because its log would keep a copy of data that may have been deleted.
 //!
 //! The log that a member lacks is retained within the limits below; beyond them the member gets a
-//! snapshot (`docs/adr/0129`).
+//! snapshot (`docs/design/raft.md#log-truncation`).
 //!
 //! | Member | Limit, besides `max_log_entries` and `max_log_bytes` |
 //! |---|---|
@@ -13,8 +13,8 @@
 //! | lagging | the log's share of the disk |
 //! | catching up through a snapshot | none, or it could need another after every installation |
 //!
-//! If a replica may be irreplaceable (`docs/adr/0134`), only the share of the disk applies until
-//! the log exceeds [`IRREPLACEABLE_LOG_BYTES`].
+//! If a replica may be irreplaceable (`docs/design/damage.md#disputed-keys`), only the share of the
+//! disk applies until the log exceeds [`IRREPLACEABLE_LOG_BYTES`].
 
 use quorate_engine::WriteBatch;
 use raft::ProgressState;

@@ -1,4 +1,5 @@
-//! Detects a data directory that was restored from an older copy (`docs/adr/0055`).
+//! Detects a data directory that was restored from an older copy
+//! (`docs/design/damage.md#older-copies`).
 //!
 //! Such a directory is internally consistent, so only other processes can detect it. A *run* lasts
 //! from the start of a process to its end. Each directory lists its latest runs, each with the

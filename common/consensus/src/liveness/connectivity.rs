@@ -1,4 +1,5 @@
-//! Which links between nodes work, as measured by liveness heartbeats (`docs/adr/0081`).
+//! Which links between nodes work, as measured by liveness heartbeats
+//! (`docs/design/health.md#broken-links`).
 //!
 //! A link works if heartbeats pass in both directions, so each heartbeat says how long its receiver
 //! has been silent. It also lists the sender's bad links. A node therefore knows its own links and
@@ -15,7 +16,8 @@
 //!
 //! TCP turns packet loss into delay, which is mostly too short to make a link unsteady. Each
 //! heartbeat therefore says how long after its predecessor it was sent. If it arrives much longer
-//! after it, it is *late*. Stores report their counts to placement (`docs/adr/0125`).
+//! after it, it is *late*. Stores report their counts to placement
+//! (`docs/design/health.md#failing-stores`).
 //!
 //! Heartbeats also say whose disk is full, which leaders read here too (see `group/full_disks.rs`).
 //!

@@ -1,4 +1,5 @@
-//! Decides how often each pair of nodes exchanges liveness heartbeats (`docs/adr/0115`).
+//! Decides how often each pair of nodes exchanges liveness heartbeats
+//! (`docs/design/reads.md#resting-pairs`).
 //!
 //! A pair *rests* while neither node needs the other: they share no awake group and serve no reads
 //! that depend on their heartbeats. It then sends one round of heartbeats in ten, and each node

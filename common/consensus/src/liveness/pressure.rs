@@ -2,7 +2,7 @@
 //!
 //! A node samples its own flush and compaction debt and reports it in its liveness heartbeats.
 //! Leaders throttle writes by the pressure of the nodes that will store them
-//! (`docs/adr/0064-admission-control.md`).
+//! (`docs/design/overload.md`).
 
 #[cfg(test)]
 #[path = "pressure_tests.rs"]

@@ -1,5 +1,5 @@
 //! Divides two budgets among a worker's logs: one of the memtable and one of the disk
-//! (`docs/adr/0129`).
+//! (`docs/design/raft.md#log-truncation`).
 //!
 //! Quiescent groups do not tick, so those with a long log or a paused member are *reviewed*
 //! periodically. All others still cost nothing.

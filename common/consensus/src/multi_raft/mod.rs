@@ -45,7 +45,7 @@ pub use crate::options::{LeaseTiming, RaftOptions};
 const PRUNE_INTERVAL_TICKS: u64 = 100;
 /// With more awake groups than this, a new commit index is sent only with the next append or
 /// periodic heartbeat. A heartbeat for each write would double the number of messages
-/// (`docs/adr/0004`).
+/// (`docs/design/raft.md#the-commit-index`).
 const MANY_AWAKE_GROUPS: usize = 128;
 
 /// The groups of one raft worker.

@@ -1,7 +1,9 @@
-//! LZ4 compression of log entries and snapshot chunks on the wire (ADR 131).
+//! LZ4 compression of log entries and snapshot chunks on the wire
+//! (`docs/design/raft.md#compression`).
 //!
 //! Only opaque data is compressed. The structure of a message stays visible to the limits on its
-//! decoded size (ADR 78), and the data may not exceed what an uncompressed message could carry.
+//! decoded size (`docs/design/overload.md`), and the data may not exceed what an uncompressed
+//! message could carry.
 
 use std::borrow::Cow;
 use std::sync::Arc;

@@ -38,7 +38,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const RECONNECT_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 /// The same for the control plane. A process with an empty disk listens for these attempts before
-/// it founds a cluster (ADR 91).
+/// it founds a cluster (`docs/design/routing.md#identity`).
 const CONTROL_BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(20), Duration::from_millis(200));
 /// A link that stays up this long counts as established. If it then fails, the backoff restarts

@@ -1,4 +1,4 @@
-//! Ensures that a peer gets only what it understands (`docs/adr/0140`).
+//! Ensures that a peer gets only what it understands (`docs/design/routing.md#cluster-versions`).
 //!
 //! The cluster version does not prove that: a store that has not recorded a raised version can
 //! restart on an older release. So every stream that carries entries or a snapshot has its own

@@ -6,7 +6,7 @@
 //! as jobs in two [lanes](Lane) that each run one job at a time: one for the log and one for the
 //! state machine. The caller takes a job ([`Worker::take_job`]), runs it, and reports its outcome
 //! ([`Worker::finish_job`]). It may run further turns meanwhile, so heartbeats, lease renewals and
-//! reads do not wait for the disk (`docs/adr/0001-raft-does-not-wait-for-the-disk.md`).
+//! reads do not wait for the disk (`docs/design/raft.md#workers`).
 //!
 //! Production runs turns and jobs on a few threads. The simulator lets time pass between any two
 //! steps and during each job, in which the process may crash, pause or serve requests.
@@ -300,7 +300,7 @@ impl<T> Worker<T> {
     }
 
     /// Returns true if the next job is an fsync that may wait for another turn, whose writes then
-    /// share it. Returns true at most once for each fsync (`docs/adr/0068`).
+    /// share it. Returns true at most once for each fsync (`tests/bench/README.md#the-write-path`).
     pub fn try_postpone_sync(&mut self) -> bool {
         self.disk.try_postpone_sync()
     }

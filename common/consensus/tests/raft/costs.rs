@@ -1,5 +1,6 @@
-//! Budgets for the work that three replicas do for a write (`docs/adr/0068`). The counts are
-//! deterministic, so they show changes that are too small for a benchmark.
+//! Budgets for the work that three replicas do for a write
+//! (`tests/bench/README.md#the-write-path`). The counts are deterministic, so they show changes
+//! that are too small for a benchmark.
 
 use quorate_consensus::api::RaftEvent;
 use quorate_proto::RegionId;

@@ -1,4 +1,5 @@
-//! Blob files, which hold large values apart from their keys. See `docs/adr/0063`.
+//! Blob files, which hold large values apart from their keys. See
+//! `docs/design/engine.md#blob-files`.
 //!
 //! A flush or compaction writes each large value to a blob file, and only a reference to it to the
 //! SST file. This module lists the files and verifies them, which RocksDB's C API cannot do.

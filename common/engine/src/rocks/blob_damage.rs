@@ -1,4 +1,5 @@
-//! Finds the keys whose values are in damaged parts of blob files. See `docs/adr/0063`.
+//! Finds the keys whose values are in damaged parts of blob files. See
+//! `docs/design/damage.md#damaged-files`.
 //!
 //! RocksDB's errors name neither the key nor, usually, the file. So this module follows the
 //! references to a suspect file, and reads the keys of those that are broken. A damaged value that

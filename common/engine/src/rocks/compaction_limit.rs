@@ -1,4 +1,5 @@
-//! Keeps RocksDB from starting a compaction that could fill the disk. See `docs/adr/0077`.
+//! Keeps RocksDB from starting a compaction that could fill the disk. See
+//! `docs/design/engine.md#compactions`.
 //!
 //! RocksDB's `SstFileManager` refuses a compaction if all files, the inputs of all compactions and
 //! a buffer add up to more than a maximum, and RocksDB tries again a second later. It also fails

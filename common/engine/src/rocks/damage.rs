@@ -1,7 +1,8 @@
 //! Verifies SST files on which an error was reported (*suspects*), and finds their damaged ranges.
 //!
 //! The results are kept in memory only. The damage stays on disk until the `excise` module removes
-//! it, so after a restart reads still fail on it and report it again. See `docs/adr/0054`.
+//! it, so after a restart reads still fail on it and report it again. See
+//! `docs/design/damage.md#damaged-files`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

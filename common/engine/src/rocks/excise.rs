@@ -1,4 +1,5 @@
-//! Removes damage from SST files while the database stays open. See `docs/adr/0054`.
+//! Removes damage from SST files while the database stays open. See
+//! `docs/design/damage.md#damaged-files`.
 //!
 //! To *excise* a damaged range is to delete its keys and overwrite its blocks with empty ones
 //! (*blank* them). The range is always durably deleted, or recorded as *lost* (so that reads of it

@@ -1,4 +1,5 @@
-//! Keys of [`Cf::Meta`] that are dropped if their blocks are damaged. See `docs/adr/0054`.
+//! Keys of [`Cf::Meta`] that are dropped if their blocks are damaged. See
+//! `docs/design/damage.md#damaged-files`.
 //!
 //! A block that also held other keys could not be dropped. So each memtable gets a *fence*: an
 //! entry above the expendable keys that is as large as a block, and therefore ends one.

@@ -1,5 +1,5 @@
 //! *Lost* key ranges: their damaged blocks were overwritten with empty ones (*blanked*), but their
-//! keys are not deleted yet. See `docs/adr/0054`.
+//! keys are not deleted yet. See `docs/design/damage.md#damaged-files`.
 //!
 //! A block can hold keys of several regions, of which only some can be rebuilt. Blanking it
 //! uncovers the older versions that it shadowed, so its range is first recorded here, durably, and

@@ -258,7 +258,8 @@ impl RocksOptions {
         // enough for applied data, which can be replayed from the synced Raft log.
         options.set_manual_wal_flush(true);
         options.set_max_total_wal_size(self.wal_bytes);
-        // Flushing all memtables together frees the whole WAL at once; see `docs/adr/0031`.
+        // Flushing all memtables together frees the whole WAL at once; see
+        // `docs/design/engine.md#durability`.
         options.set_atomic_flush(true);
         options.set_db_write_buffer_size(self.memtable_bytes);
         options.set_bytes_per_sync(self.bytes_per_sync);

@@ -1,5 +1,5 @@
 //! Bounds the output of a compaction whose input does not fit on the disk, but may be mostly
-//! deleted. See `docs/adr/0077`.
+//! deleted. See `docs/design/engine.md#compactions`.
 //!
 //! The bound comes from the input files themselves. A read of the database would not do: it hides
 //! the entries that snapshots need, and those whose tombstones are outside the compaction.

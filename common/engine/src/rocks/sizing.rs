@@ -1,7 +1,7 @@
 //! Adapts the sizes of memtables, files and levels to the free disk space and the share of blobs.
 //!
 //! **Space.** The configured sizes follow from memory. They are reduced as the disk fills, so that
-//! flushes and compactions still fit (`docs/adr/0077`).
+//! flushes and compactions still fit (`docs/design/engine.md#compactions`).
 //!
 //! **Blobs.** A value becomes garbage when a compaction drops its reference. References are small,
 //! so the levels fill slowly and are rarely compacted. Their target sizes are therefore scaled down

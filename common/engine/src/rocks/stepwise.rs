@@ -1,4 +1,4 @@
-//! Compacts in steps that fit into little disk space. See `docs/adr/0077`.
+//! Compacts in steps that fit into little disk space. See `docs/design/engine.md#compactions`.
 //!
 //! RocksDB's own compactions take all of level 0, and every file that a sparse file overlaps. Here
 //! a step moves only as many files down as fit, and first cuts a file that overlaps too much into

@@ -6,7 +6,8 @@
 //! before their first gap, and RocksDB reads only whole records.
 //!
 //! Damage to synced bytes looks the same as a gap. The cut is therefore first made in a [`Trial`]
-//! directory, where the module `verify` checks that nothing durable is lost. See `docs/adr/0103`.
+//! directory, where the module `verify` checks that nothing durable is lost. See
+//! `docs/design/engine.md#crash-recovery`.
 
 use std::fs::{self, File};
 use std::io::{self, Read};

@@ -78,7 +78,7 @@ fn flip(path: &Path, at: u64) {
     file.write_all(&[byte ^ 0x10]).unwrap();
 }
 
-/// Unsynced writes are buffered in memory (docs/adr/0007) until the next sync.
+/// Unsynced writes are buffered in memory (`docs/design/engine.md#durability`) until the next sync.
 #[test]
 fn a_killed_process_keeps_all_writes_before_the_last_sync() {
     let dir = tempfile::tempdir().unwrap();

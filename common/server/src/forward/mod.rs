@@ -1,4 +1,5 @@
-//! Relays calls to another store or placement member, for callers that cannot reach it (ADR 82).
+//! Relays calls to another store or placement member, for callers that cannot reach it
+//! (`docs/design/routing.md#relays`).
 //!
 //! The relay copies HTTP/2 bodies without decoding them, so unary calls and streams work alike and
 //! flow control reaches from end to end. It dials only the servers that its [`ForwardingPolicy`]

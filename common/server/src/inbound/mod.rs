@@ -1,4 +1,4 @@
-//! Limits on the memory that request messages take, for every RPC (ADR 0078).
+//! Limits on the memory that request messages take, for every RPC (`docs/design/overload.md`).
 //!
 //! The bytes of a request pass through an inspector before tonic sees them. It measures each message
 //! as it arrives, and ends the call if the message is too large on the wire, decompressed or

@@ -1,4 +1,4 @@
-//! The probes for orchestrators: `/live` and `/ready` (ADR 92).
+//! The probes for orchestrators: `/live` and `/ready` (`docs/design/health.md#readiness`).
 //!
 //! They need no client certificate. A caller without the monitor role therefore gets no reason, and
 //! all callers share one rate-limited request to placement.

@@ -82,7 +82,7 @@ async fn open_retained(
             .change_feed_except(range.clone(), skipped, options().after(after))
             .await
         {
-            // The start of a millisecond belongs to every history (`docs/adr/0075`).
+            // The start of a millisecond belongs to every history (`docs/design/damage.md#eras`).
             Err(FeedError::TooOld { safe_point }) => {
                 after = Timestamp::from_u64(Tso::of_ms(safe_point.physical_ms + 1).0);
             }

@@ -1,4 +1,5 @@
-//! The epoch: a period in which the data has changed only through gateways (`docs/adr/0100`).
+//! The epoch: a period in which the data has changed only through gateways
+//! (`docs/design/etcd.md#epochs`).
 //!
 //! Its record gives the numbering of revisions. A restore, a recovery or any other change that bypasses
 //! them *breaks* the epoch, because clients' caches no longer follow from their watches.

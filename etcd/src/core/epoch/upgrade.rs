@@ -1,4 +1,5 @@
-//! Moves an epoch from layout 1 to layout 2 while gateways serve (ADR 116).
+//! Moves an epoch from layout 1 to layout 2 while gateways serve
+//! (`docs/design/etcd.md#attaching-keys`).
 //!
 //! The data of layout 1 is valid in layout 2, so only the epoch record changes. A gateway of an older
 //! release that starts later reads that record, and refuses to serve.

@@ -1,4 +1,5 @@
-//! Maintains the index of leases for writes of one key, in commits that many of them share (ADR 116).
+//! Maintains the index of leases for writes of one key, in commits that many of them share
+//! (`docs/design/etcd.md#attaching-keys`).
 //!
 //! A write first *announces* its key: it commits the index entry, and checks that the lease still
 //! exists. It then commits the key with a fence at the entry's timestamp. A revocation writes or locks every key in the

@@ -1,4 +1,5 @@
-//! Commits transactions that have only one key in common, without taking turns (ADR 137).
+//! Commits transactions that have only one key in common, without taking turns
+//! (`docs/design/etcd.md#chains`).
 //!
 //! All of them read and lock their other keys at once. Each then commits by writing the shared key,
 //! on the condition that it has the record of the previous one. Those writes are sent together, and

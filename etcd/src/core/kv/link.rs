@@ -1,4 +1,4 @@
-//! Evaluates a transaction as a link of a chain on one shared key (ADR 137).
+//! Evaluates a transaction as a link of a chain on one shared key (`docs/design/etcd.md#chains`).
 //!
 //! The transaction reads its other keys once. It is then evaluated in memory, as often as the
 //! presumed state of the shared key changes.

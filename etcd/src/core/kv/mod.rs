@@ -1,4 +1,4 @@
-//! The KV service (ADR 97).
+//! The KV service (`docs/design/etcd.md`).
 //!
 //! A put or a deletion is a transaction of one operation. `check`, `range` and `plan` hold etcd's
 //! semantics, and read only through a `view`. A request takes one of three paths:

@@ -153,7 +153,7 @@ pub(super) async fn replay(
         let result = read.await;
         match result {
             Ok(()) => break,
-            // The start of a millisecond belongs to every history (ADR 75).
+            // The start of a millisecond belongs to every history (`docs/design/damage.md#eras`).
             Err(FeedError::TooOld { safe_point: until } | FeedError::HistoryGap { until, .. }) => {
                 after = Timestamp { physical_ms: until.physical_ms + 1, logical: 0 };
                 is_whole = false;

@@ -1,4 +1,4 @@
-//! Leases (`docs/adr/0100`).
+//! Leases (`docs/design/etcd.md#leases`).
 //!
 //! A lease has a *grant record*, which a put reads to attach a key, a *renewal record*, which each
 //! keep-alive writes, and an index entry for each key. The two records are separate so that

@@ -1,7 +1,8 @@
 //! Deletes a lease with its keys, in one serializable transaction.
 //!
-//! Concurrent puts conflict with it, until it reserves its ranges (`docs/adr/0096`). A lease that is
-//! too large for one transaction is ended and closed to new keys by the first of several.
+//! Concurrent puts conflict with it, until it reserves its ranges
+//! (`docs/design/transactions.md#reservations`). A lease that is too large for one transaction is
+//! ended and closed to new keys by the first of several.
 
 use quorate_client::{Client, PageOptions, Snapshot, Timestamp, Transaction, TxnResult};
 

@@ -395,7 +395,7 @@ pub(super) fn start_before(revisions: Revisions, revision: i64) -> Timestamp {
 }
 
 /// Returns a timestamp at which a feed can start although placement never issued it. Other logical
-/// parts could be mistaken for the tag of a foreign history (ADR 75).
+/// parts could be mistaken for the tag of a foreign history (`docs/design/damage.md#eras`).
 pub(super) fn start_of_ms(physical_ms: u64) -> Timestamp {
     Timestamp { physical_ms, logical: 0 }
 }

@@ -1,4 +1,4 @@
-//! The Watch service (`docs/adr/0099`).
+//! The Watch service (`docs/design/etcd.md#watches`).
 //!
 //! `feed` reads the commits of all of etcd's keys into the `hub`, which decides what each stream
 //! receives. `service` connects clients' streams to the hub, and `start` prepares their watchers.

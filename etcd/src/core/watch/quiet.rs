@@ -1,4 +1,4 @@
-//! Records of the watchers whose keys have not changed for long (ADR 99).
+//! Records of the watchers whose keys have not changed for long (`docs/design/etcd.md#watches`).
 //!
 //! A client resumes a watch after the last revision that it has received, which GC may have passed
 //! long ago. So each gateway stores up to which revision its watchers have missed nothing.

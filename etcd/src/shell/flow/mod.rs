@@ -1,4 +1,4 @@
-//! HTTP/2 flow control that keeps a burst of requests in its client (ADR 101).
+//! HTTP/2 flow control that keeps a burst of requests in its client (`docs/design/overload.md`).
 //!
 //! A client gets the calls and windows of its [`Credit`]. It may send more of a call once the gateway
 //! opens that call's [`Window`]. hyper can change none of these, so h2 is configured with the highest

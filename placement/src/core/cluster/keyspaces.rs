@@ -1,4 +1,4 @@
-//! The registry of named keyspaces (ADR 0062).
+//! The registry of named keyspaces (`docs/design/routing.md#keyspaces`).
 //!
 //! Invariants: an id belongs to one name forever, even after its keyspace is removed. A name has
 //! at most one keyspace that is not removed. Repeating a change has no effect.

@@ -12,8 +12,9 @@
 //!
 //! The tree also keeps the last configuration of **former** regions, whose keys now belong to other
 //! regions. A replica may miss both its own removal and the merge of its region; then only
-//! placement can tell its store to destroy it (`docs/adr/0041`). Any newer configuration that lacks
-//! the replica proves its removal, whatever happens to the region later.
+//! placement can tell its store to destroy it
+//! (`docs/design/regions.md#missing-and-leftover-replicas`). Any newer configuration that lacks the
+//! replica proves its removal, whatever happens to the region later.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

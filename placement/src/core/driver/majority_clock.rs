@@ -1,5 +1,6 @@
 //! The majority clock: the wall clock time that a majority of placement's voters agrees on
-//! (`docs/adr/0084`). The timestamp oracle follows it instead of the local wall clock.
+//! (`docs/design/placement.md#the-majority-clock`). The timestamp oracle follows it instead of the
+//! local wall clock.
 //!
 //! It advances with the local monotonic clock. It is set forward only to a time that a majority of
 //! the wall clocks has reached, and back only to a time that a majority has not passed. A minority

@@ -11,7 +11,7 @@
 //! is saturated. If a transfer to the store fails meanwhile, balancing only backs off.
 //!
 //! [`slow_stores`](super::slow_stores) turns the verdicts into marks and recoveries. A new placement
-//! leader starts all counts from zero. `docs/adr/0125-failing-stores.md` gives the reasons.
+//! leader starts all counts from zero. `docs/design/health.md#failing-stores` gives the reasons.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Broken links between running processes, and their effect on a quorum (ADR 80).
+//! Broken links between running processes, and their effect on a quorum
+//! (`docs/design/health.md#fault-tolerance`).
 //!
 //! Stores report their links to each other in their heartbeats
 //! ([`store_links`](crate::core::cluster::store_links)). Every member tracks its own links

@@ -11,7 +11,7 @@
 //! A store counts as slow once the scores of its recent outliers add up to a threshold, and
 //! recovers after a longer run of good samples. A disk that hangs completes no fsync and yields no
 //! outlier: elections and the `disk-stalled` status condition handle that.
-//! `docs/adr/0065-slow-stores.md` gives the reasons.
+//! `docs/design/health.md#slow-stores` gives the reasons.
 //!
 //! Only the list of slow stores is replicated. A new placement leader starts all counts from zero.
 

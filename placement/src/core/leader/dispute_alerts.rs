@@ -1,4 +1,5 @@
-//! Holds the regions that are known to be disputed only from the event log (`docs/adr/0134`).
+//! Holds the regions that are known to be disputed only from the event log
+//! (`docs/design/damage.md#disputed-keys`).
 //!
 //! A dispute has no record if it was found before cluster version 17, or while placement was
 //! unreachable. Its replicas still raise an *alert*: an event, which every release replicates. An

@@ -1,5 +1,5 @@
 //! Follows regions whose replicas have lost part of their history, as after the start of an older
-//! copy of a data directory (`docs/adr/0110`).
+//! copy of a data directory (`docs/design/damage.md#generations`).
 //!
 //! The leader of such a region reports an epoch or a term that the region tree rejects. So does a
 //! deposed or lagging leader, and a report cannot tell them apart. The tree therefore never goes

@@ -1,5 +1,6 @@
 //! Records why each learner of a region exists, and keeps that current through splits, merges and
-//! rule changes (ADR 122). The replica checker removes the learners that are no longer needed.
+//! rule changes (`docs/design/regions.md#learner-purposes`). The replica checker removes the
+//! learners that are no longer needed.
 
 use std::collections::{BTreeMap, BTreeSet};
 

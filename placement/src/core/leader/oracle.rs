@@ -97,7 +97,7 @@ pub struct TimestampOracle {
     anchor: (u64, Instant),
     /// When this oracle was created.
     started: Instant,
-    /// The tag of the current era, which selects the logical values (`docs/adr/0075`).
+    /// The tag of the current era, which selects the logical values (`docs/design/damage.md#eras`).
     tag: Option<u32>,
     /// See [`GrantedTimestamp::last_block`].
     last_block: Option<u64>,

@@ -1,4 +1,5 @@
-//! Decides whether a store or a member is *ready*, for `/ready` (ADR 92).
+//! Decides whether a store or a member is *ready*, for `/ready`
+//! (`docs/design/health.md#readiness`).
 //!
 //! The goal is that any one process may stop while all are ready. Whatever makes that unsafe must
 //! therefore make some process unready, and preferably only the one at fault. A stopped process

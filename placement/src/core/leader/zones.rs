@@ -1,4 +1,5 @@
-//! Whether the cluster survives the loss of any one zone, and why not (ADR 133).
+//! Whether the cluster survives the loss of any one zone, and why not
+//! (`docs/design/health.md#zones`).
 //!
 //! A *risk* is a fact about the voters that a Raft group has now. An *obstacle* says that no moves
 //! could end the risks. A store without a zone could be anywhere, so it is lost with every zone. No

@@ -1,4 +1,5 @@
-//! Decides which disks have room for a replica, and which must give some up (ADR 123).
+//! Decides which disks have room for a replica, and which must give some up
+//! (`docs/design/placement.md#capacity`).
 //!
 //! A disk's *floor* is the free space below which not even a repair adds a replica. Its *usable*
 //! space is what its stores occupy plus what is free above the floor, so other programs' files

@@ -1,5 +1,5 @@
 //! The tag in a request's region id, which names the key encoding of the boundaries that the client
-//! routed with (ADR 0058).
+//! routed with (`docs/design/routing.md#key-encodings`).
 
 use quorate_wire::kvrpcpb::Context;
 use quorate_wire::route::RouteTag;

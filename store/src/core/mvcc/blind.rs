@@ -7,7 +7,7 @@
 //!
 //! A batch is evaluated in order, each commit against the writes of its predecessors. The results
 //! and the writes equal those of committing one at a time. See
-//! `docs/adr/0095-blind-commits-are-batched.md`.
+//! `docs/design/transactions.md#blind-commits`.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;

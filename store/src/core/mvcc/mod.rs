@@ -19,7 +19,7 @@
 //! * [`SpanCache`]: lets scans skip deleted keys, and counts reuse earlier counts.
 //! * [`wire`]: conversion from and to client messages.
 //!
-//! `docs/adr/0045-transactions.md` explains how a store runs these functions, and why. The module
+//! `docs/design/transactions.md` explains how a store runs these functions, and why. The module
 //! `record` describes the storage layout.
 //!
 //! Invariants:

@@ -322,7 +322,8 @@ impl PendingCommit for PendingPrewrite {
 
 impl PendingPrewrite {
     /// Returns true for a 1PC whose `min_commit_ts` equals its `max_commit_ts`. A serializable
-    /// transaction sends that after validating its reads for this timestamp (ADR 94).
+    /// transaction sends that after validating its reads for this timestamp
+    /// (`docs/design/transactions.md#serializable-transactions`).
     fn allows_one_commit_ts(&self) -> bool {
         let at = self.request.min_commit_ts;
         !at.is_zero() && self.request.mode == CommitMode::OnePhase { max_commit_ts: at }

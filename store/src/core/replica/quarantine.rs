@@ -3,7 +3,7 @@
 //! A quarantined replica serves no request and sends no snapshot. It stays in its Raft group and
 //! applies splits, merges and membership changes, but no data writes. Replicas that are split from
 //! it, or into which it is merged, are quarantined too. It requests a snapshot, whose installation
-//! ends the quarantine (`docs/adr/0055-damaged-replicas-are-rebuilt-in-place.md`).
+//! ends the quarantine (`docs/design/damage.md#rebuilding-a-replica`).
 //!
 //! Damage is handled in two steps. It is *contained* by quarantining the affected replicas, and
 //! then *excised*: the engine drops the damaged range from its files.

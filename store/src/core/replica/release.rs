@@ -1,4 +1,5 @@
-//! The gate that a replica's data passes before it is overwritten or removed (`docs/adr/0134`).
+//! The gate that a replica's data passes before it is overwritten or removed
+//! (`docs/design/damage.md#disputed-keys`).
 //!
 //! A disputed replica may be the only right one, so [`release`] first [saves](super::saved) a copy
 //! of it. Only its result can delete a replica's data. These are all the callers:

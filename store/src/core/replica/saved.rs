@@ -1,4 +1,5 @@
-//! Copies of disputed replicas that this store has overwritten or removed (`docs/adr/0134`).
+//! Copies of disputed replicas that this store has overwritten or removed
+//! (`docs/design/damage.md#disputed-keys`).
 //!
 //! A copy is kept in [`Cf::Meta`], outside every region's keys, until an administrator collects it.
 //! It shares the write-ahead log with the deletion that follows, so no crash keeps that deletion

@@ -1,5 +1,5 @@
 //! Admission control: paces writes while a store that must apply them is short of flush or
-//! compaction capacity (`docs/adr/0064-admission-control.md`).
+//! compaction capacity (`docs/design/overload.md`).
 //!
 //! The leader keeps token buckets for each store under
 //! [pressure](quorate_consensus::liveness::pressure), including itself. Pressure is flush and

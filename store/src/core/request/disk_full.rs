@@ -1,5 +1,6 @@
-//! Rejects writes that store values while too few of a region's voters have disk space (ADR 52).
-//! Deletes, locks, commits and rollbacks are still allowed and use the reserved space.
+//! Rejects writes that store values while too few of a region's voters have disk space
+//! (`docs/design/engine.md#full-disks`). Deletes, locks, commits and rollbacks are still allowed
+//! and use the reserved space.
 
 use quorate_proto::{NodeId, Peer, RegionId, Role, StoreId};
 

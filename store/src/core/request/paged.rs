@@ -1,4 +1,4 @@
-//! Responses that are too large to be built in memory (ADR 0061).
+//! Responses that are too large to be built in memory (`docs/design/reads.md#large-responses`).
 //!
 //! A gRPC message starts with its length, so the size of a response must be known before it is
 //! sent. The response can be encoded in pages, because concatenated protobuf messages decode as one

@@ -123,8 +123,8 @@ fn is_error_ignored(kind: RequestKind) -> bool {
     )
 }
 
-/// Returns the only region error that every client reports to its caller without a retry (ADR
-/// 0060).
+/// Returns the only region error that every client reports to its caller without a retry
+/// (`docs/design/routing.md#refusals`).
 pub(super) fn final_error(message: String) -> Box<errorpb::Error> {
     let raft_entry_too_large = Some(errorpb::RaftEntryTooLarge::default());
     Box::new(errorpb::Error { message, raft_entry_too_large, ..Default::default() })

@@ -5,7 +5,7 @@
 //! memcomparable keys. Raw API V1 clients need them exact. Placement sometimes has to guess the
 //! kind of client, and records its guess in the region id as a [`RouteTag`]. A store always knows
 //! the kind from the request. If the tag is wrong, it returns `epoch_not_match` with the right
-//! boundaries, before anything is read or written (ADR 0058).
+//! boundaries, before anything is read or written (`docs/design/routing.md#key-encodings`).
 
 use quorate_proto::{KeyRange, memcomparable};
 use quorate_wire::errorpb;

@@ -1,5 +1,5 @@
 //! Lists the keys of a store's recent commit records by timestamp, so that a change feed finds them
-//! without scanning old data (`docs/adr/0069`).
+//! without scanning old data (`docs/design/feeds.md#the-change-feed`).
 //!
 //! ```text
 //! meta   PREFIX max_ts COMMITS hash    → keys of Cf::Write, each with a length prefix

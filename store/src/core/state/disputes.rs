@@ -1,4 +1,5 @@
-//! The keys whose replicas differ without a majority, as far as this store knows (`docs/adr/0134`).
+//! The keys whose replicas differ without a majority, as far as this store knows
+//! (`docs/design/damage.md#disputed-keys`).
 //!
 //! The knowledge is durable, because a snapshot can arrive after a restart while placement is down.
 //! It is kept as key ranges, because a local replica may have missed the splits and merges that

@@ -36,7 +36,7 @@ use crate::shell::process::identity::StoreIdentity;
 /// Interval between calls to a member. Well below [`ALIVE_WINDOW`].
 const INTERVAL: Duration = Duration::from_millis(500);
 /// The interval after a failure. A member with an empty disk listens for these calls before it
-/// founds a cluster (ADR 91).
+/// founds a cluster (`docs/design/routing.md#identity`).
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Timeout of one call, and so the longest that an unresponsive member delays a start.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,7 +1,7 @@
 //! Records completed requests in the metrics, and logs the slow ones with their [`Timeline`].
 //!
 //! The `tracing` span of a request is created only once the request is known to be slow
-//! (`docs/adr/0072-slow-request-log.md`). Values are never logged. A dedicated thread writes the
+//! (`docs/design/health.md#slow-requests`). Values are never logged. A dedicated thread writes the
 //! lines, so that a hung log disk or a full pipe does not block the network threads. The last
 //! lines are also kept in memory, for the console.
 

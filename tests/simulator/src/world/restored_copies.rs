@@ -1,6 +1,7 @@
-//! Accepted older copies (`docs/adr/0110`): one store is down, and the disk of a second is copied.
-//! The second and the third then write, split, merge and elect, and both fail. The copy and the first
-//! store must serve all earlier data, in some runs with copies of placement's disks too.
+//! Accepted older copies (`docs/design/damage.md#generations`): one store is down, and the disk of
+//! a second is copied. The second and the third then write, split, merge and elect, and both fail.
+//! The copy and the first store must serve all earlier data, in some runs with copies of
+//! placement's disks too.
 //!
 //! The third store then returns with the discarded history. It must lose that history, and placement
 //! must not count all replicas as healthy until it has. If it has applied a merge that is undone, it

@@ -2,8 +2,9 @@
 //!
 //! The command makes that replica the leader, and repeats one call until all replicas agree. The
 //! call compares them, and rebuilds those that differ only if the command has saved all of them. So
-//! the command can be interrupted and run again at any point (`docs/adr/0134`). It also moves the
-//! stores' own copies of the region's former replicas to the same directory.
+//! the command can be interrupted and run again at any point
+//! (`docs/design/damage.md#disputed-keys`). It also moves the stores' own copies of the region's
+//! former replicas to the same directory.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

@@ -1,5 +1,6 @@
 //! Saves replicas in local files: those that a repair overwrites, and the copies that stores have
-//! made of their disputed replicas (`docs/adr/0134`). `quorate region collect` fetches the latter.
+//! made of their disputed replicas (`docs/design/damage.md#disputed-keys`).
+//! `quorate region collect` fetches the latter.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};

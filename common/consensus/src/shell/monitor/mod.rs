@@ -2,7 +2,7 @@
 //! faults such as a full or stalled disk.
 //!
 //! Liveness heartbeats also carry the disk-full state, so leaders learn of a full follower quickly
-//! and without placement (`docs/adr/0052-full-disks.md`).
+//! and without placement (`docs/design/engine.md#full-disks`).
 
 mod metrics;
 mod pressure;

@@ -1,4 +1,5 @@
-//! Makes a connection's writes wait in the gateway while the stores have enough of them (ADR 128).
+//! Makes a connection's writes wait in the gateway while the stores have enough of them
+//! (`docs/design/overload.md`).
 //!
 //! A store sees a gateway as one client, and a write's deadline runs while it is in a store's queue.
 //! So each connection runs only a `window` of writes. The others wait here, in order, for as long as

@@ -1,4 +1,5 @@
-//! Why a region's learner exists, and how that passes through splits and merges (ADR 122).
+//! Why a region's learner exists, and how that passes through splits and merges
+//! (`docs/design/regions.md#learner-purposes`).
 //!
 //! A split copies the parent's learners to regions that have no records. Each record therefore
 //! names the keys that its region had ([`KeySpan`]), by which a new region finds its parent's

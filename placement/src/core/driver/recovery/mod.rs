@@ -1,5 +1,5 @@
 //! Unsafe recovery: plans what each surviving store must do after regions have lost their quorum
-//! (`docs/adr/0050`).
+//! (`docs/design/damage.md#unsafe-recovery`).
 //!
 //! Regions that can elect a leader are left alone (`inventory`). Every other key goes to a new
 //! single-voter region on the store with its newest data: among the replicas of the region that

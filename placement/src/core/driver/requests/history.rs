@@ -1,4 +1,5 @@
-//! The requests by which consumers of changes detect a forked history (`docs/adr/0075`).
+//! The requests by which consumers of changes detect a forked history
+//! (`docs/design/damage.md#eras`).
 
 use std::time::Duration;
 

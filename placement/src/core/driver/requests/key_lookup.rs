@@ -7,8 +7,8 @@
 //! and placement has to guess.
 //!
 //! Correctness does not depend on the guess. If a wrong guess could go unnoticed, the region's id
-//! carries a [`RouteTag`], and the store refuses a request from the other kind of client (ADR
-//! 0058).
+//! carries a [`RouteTag`], and the store refuses a request from the other kind of client
+//! (`docs/design/routing.md#key-encodings`).
 
 use std::sync::Arc;
 

@@ -1,4 +1,5 @@
-//! Executes an administrative change at most once, however often it is sent (ADR 83).
+//! Executes an administrative change at most once, however often it is sent
+//! (`docs/design/placement.md#receipts`).
 //!
 //! A change is decided by its *receipt*, which is replicated in the same log entry as its effect.
 //! Every attempt, on this leader or a later one, responds from that receipt. A refusal gets a

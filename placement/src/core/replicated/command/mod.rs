@@ -99,7 +99,8 @@ pub enum Command {
         /// Milliseconds since the Unix epoch.
         ceiling_ms: u64,
     },
-    /// Starts an era of timestamps (`docs/adr/0075`), and raises the oracle's upper bound.
+    /// Starts an era of timestamps (`docs/design/damage.md#eras`), and raises the oracle's upper
+    /// bound.
     BeginEra(BeginEra),
     /// Persists region routes for the next leader.
     SaveRegions(Vec<SavedRegion>),

@@ -1,4 +1,4 @@
-//! The keys whose replicas differ without a majority (`docs/adr/0134`).
+//! The keys whose replicas differ without a majority (`docs/design/damage.md#disputed-keys`).
 //!
 //! They are recorded as ranges, because a difference outlasts the splits and merges of its region.
 

@@ -1,4 +1,5 @@
-//! The timestamp ceiling and the eras of timestamps in the replicated state (`docs/adr/0075`).
+//! The timestamp ceiling and the eras of timestamps in the replicated state
+//! (`docs/design/damage.md#eras`).
 
 use quorate_engine::WriteBatch;
 use quorate_proto::history::{MAX_ERAS, TAGS, TimestampEra, TimestampHistory};

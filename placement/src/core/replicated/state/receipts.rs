@@ -1,4 +1,5 @@
-//! The receipts of recent administrative changes, by which retries are deduplicated (ADR 83).
+//! The receipts of recent administrative changes, by which retries are deduplicated
+//! (`docs/design/placement.md#receipts`).
 //!
 //! The first receipt of a change in the log decides it. The only later transition is from accepted
 //! to finished.

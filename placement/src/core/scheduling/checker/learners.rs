@@ -1,4 +1,5 @@
-//! Decides which of a region's learners are still needed (ADR 122).
+//! Decides which of a region's learners are still needed
+//! (`docs/design/regions.md#learner-purposes`).
 //!
 //! A learner is needed if it fills a slot of a rule for learners, or may become a voter that the
 //! region lacks. Need is derived from the region and its rules, so it does not matter how a move

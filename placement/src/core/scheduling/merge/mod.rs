@@ -1,7 +1,7 @@
 //! The region merge protocol: derives the next step of a merge or of its rollback.
 //!
 //! The step is derived afresh each time from the two reported regions and the operator's goal;
-//! there is no other state (`docs/adr/0040`). There are two goals:
+//! there is no other state (`docs/design/regions.md#merges`). There are two goals:
 //! * [`OperatorGoal::MergeInto`]: the source freezes, which means that it stops serving
 //!   ([`OperatorStep::PrepareMerge`]). Once all its replicas have its whole log, it is merged into
 //!   the target ([`OperatorStep::CommitMerge`]). The merge is done when the target owns the

@@ -10,7 +10,7 @@
 //! or `hot.share_percent` of the mean store's.
 //!
 //! Unless its store is busy or stores have joined, a replica moves only once the overload has lasted
-//! long enough to repay the copy (ADR 124).
+//! long enough to repay the copy (`docs/design/placement.md#moves-for-load`).
 //!
 //! Waits grow with the bytes to be copied. A leader or an empty replica moves once moving has been
 //! worthwhile for `hot.split_after_ms`, and a full-size replica after [`FULL_SIZE_WAITS`] times as

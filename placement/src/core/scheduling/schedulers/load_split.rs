@@ -1,5 +1,5 @@
 //! The *load-split* scheduler: splits a region whose load is too large to be balanced by moving it
-//! (ADR 66). [`hot_region`] then spreads the parts.
+//! (`docs/design/placement.md#splits-by-load`). [`hot_region`] then spreads the parts.
 //!
 //! The busiest region of an [overloaded](super::overload) store is split if all of this holds:
 //!

@@ -10,7 +10,7 @@
 //! replica if a newer configuration excludes it. Placement decides when it is destroyed, because it
 //! may be the last one left. If placement does not know the region, the store reports it too,
 //! because the region's leader may have failed before reporting it
-//! (docs/adr/0041-follower-reports.md).
+//! (`docs/design/regions.md#missing-and-leftover-replicas`).
 //!
 //! A quiescent replica has no election timeout and so never notices a missing leader. The store
 //! therefore also reports all replicas to placement, a few at a time

@@ -1,4 +1,5 @@
-//! The store's side of the change feed for transactional keys (`docs/adr/0069`).
+//! The store's side of the change feed for transactional keys
+//! (`docs/design/feeds.md#the-change-feed`).
 //!
 //! A feed is a series of MVCC reads. Each returns the commits of some regions between the
 //! consumer's position and a fresh timestamp, in timestamp order, and stops at the first lock. No

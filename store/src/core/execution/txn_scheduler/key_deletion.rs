@@ -1,4 +1,5 @@
-//! Range deletions that change feeds and continuous backups can follow (`docs/adr/0076`).
+//! Range deletions that change feeds and continuous backups can follow
+//! (`docs/design/feeds.md#history-gaps`).
 //!
 //! Removing a range's records would also remove commits that a backup has yet to read. So a
 //! [`KeyDeletion`] ends the transactions that have locks in the range, and then commits a delete of

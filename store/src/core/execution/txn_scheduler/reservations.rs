@@ -1,4 +1,5 @@
-//! Reservations: key ranges in which younger transactions cannot write for a moment (ADR 96).
+//! Reservations: key ranges in which younger transactions cannot write for a moment
+//! (`docs/design/transactions.md#reservations`).
 //!
 //! They only help a starving transaction to pass its validation, and no guarantee of isolation
 //! depends on them. So they are neither stored nor replicated, and a full table ignores new ones.

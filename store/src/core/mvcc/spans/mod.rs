@@ -1,5 +1,5 @@
 //! A cache of what scans have learned about key ranges, so that the cost of a scan follows its live
-//! keys and not the deleted ones (`docs/adr/0120`).
+//! keys and not the deleted ones (`docs/design/transactions.md#scans`).
 //!
 //! A *span* is a range of memcomparable keys and a fact about it: see [`SpanKind`]. Its bounds never
 //! separate the records of one key. Scans add spans (`skip`, and `mvcc::count`), the applier removes

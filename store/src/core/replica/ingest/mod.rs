@@ -1,5 +1,5 @@
 //! Ingests sorted records into a region as SST files, so that each replica writes them only once
-//! (`docs/adr/0053-restore-by-ingestion.md`).
+//! (`docs/design/feeds.md#restore`).
 //!
 //! 1. **Every** replica *stages* the records (writes them to SST files) at one region epoch:
 //!    [`IngestWriter`].

@@ -1,4 +1,5 @@
-//! The store's side of unsafe recovery after the loss of a quorum (`docs/adr/0050`).
+//! The store's side of unsafe recovery after the loss of a quorum
+//! (`docs/design/damage.md#unsafe-recovery`).
 //!
 //! [`survey`] reports the local replicas. A recovery order (this store's part of the recovery plan)
 //! then retires (stops and removes) the replicas of groups that have no quorum and creates new

@@ -1,4 +1,4 @@
-//! The queue in front of Raft (`docs/adr/0128-writes-wait-before-raft.md`).
+//! The queue in front of Raft (`docs/design/overload.md`).
 //!
 //! A logged write can be neither reordered nor dropped. A store therefore lets only a `window` of
 //! raw writes and prewrites into Raft. The others wait here, without latches, in `fair` order.

@@ -1,5 +1,6 @@
 //! The *journal*, a region's recent history of raw writes: applied [`operations`], for
-//! deduplication, and a [`watch_log`] of changed keys, for watchers (`docs/adr/0046`).
+//! deduplication, and a [`watch_log`] of changed keys, for watchers
+//! (`docs/design/feeds.md#the-journal`).
 //!
 //! Both are replicated state, identical on all replicas at each index. A small part is stored with
 //! the applied index. The rest is stored in [`Cf::Journal`] under the region's start key, so that

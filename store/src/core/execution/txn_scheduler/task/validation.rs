@@ -1,4 +1,5 @@
-//! The step in which the leader validates the reads of a serializable one-phase commit (ADR 94).
+//! The step in which the leader validates the reads of a serializable one-phase commit
+//! (`docs/design/transactions.md#serializable-transactions`).
 //!
 //! Once the written keys have memory locks and the commit timestamp is known, the leader repeats
 //! each read at that timestamp. Like any snapshot read, this takes no latch and forces later writers
