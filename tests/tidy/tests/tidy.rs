@@ -2,6 +2,7 @@
 //! direction, links and scripts.
 #![allow(clippy::unwrap_used)]
 
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use quorate_tidy::{Workspace, crates, docs, features, layers, packages, source, tiers};
@@ -78,21 +79,21 @@ fn layers_import_downwards() {
 fn doc_links_and_paths_exist() {
     let workspace = Workspace::open().unwrap();
     let mut problems = Vec::new();
-    for (page, text) in workspace.texts("md").unwrap() {
-        for target in docs::links(&page, &text) {
+    let pages: BTreeMap<_, _> = workspace.texts("md").unwrap().into_iter().collect();
+    for (page, text) in &pages {
+        for target in docs::links(page, text) {
             if !workspace.has(&target) {
                 problems
                     .push(format!("{page} links to {}, which does not exist", target.display()));
             }
         }
     }
-    for (path, text) in workspace.texts("rs").unwrap() {
-        for target in docs::mentions(&text).iter().filter(|target| !workspace.has(target)) {
-            // The link checker's unit tests mention made-up paths.
-            if path != "tests/tidy/src/docs.rs" {
-                problems
-                    .push(format!("{path} mentions {}, which does not exist", target.display()));
-            }
+    let kinds = ["rs", "proto", "toml", "sh", "yml"];
+    for (path, text) in kinds.into_iter().flat_map(|kind| workspace.texts(kind).unwrap()) {
+        // The link checker's unit tests mention made-up paths.
+        if path != "tests/tidy/src/docs.rs" {
+            let found = docs::check_references(&text, |target| workspace.has(target), &pages);
+            problems.extend(found.into_iter().map(|why| format!("{path} {why}")));
         }
     }
     assert_none(&problems);
