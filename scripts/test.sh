@@ -223,6 +223,9 @@ compute_lane() {
         ! "$ci" || phase "Go and Python lints" lint_compat
         ! "$ci" || phase "site and its links" scripts/docs.sh
     fi
+    if runs processes && [ "$rounds" -eq 0 ]; then
+        phase "command reference" scripts/commands.sh --check
+    fi
     ! runs_core_tests || phase "core tests" test_kind core
     ! runs simulator || phase "seed sweeps" seed_sweeps
     [[ "$ci" = true && "$rounds" -eq 0 ]] || return 0
