@@ -31,7 +31,7 @@ cargo new --quiet --vcs none application
 cp "$QUORATE_ROOT/client/examples/counter.rs" application/src/main.rs
 # Take the dependencies from the manual.
 sed -n '/^\[dependencies\]$/,/^```$/{/ = /p}' "$QUORATE_ROOT/docs/client.md" |
-    sed "s|\"URL OF THIS REPOSITORY\"|\"$url\", rev = \"$commit\"|" >>application/Cargo.toml
+    sed "s|\"REPOSITORY_URL\"|\"$url\", rev = \"$commit\"|" >>application/Cargo.toml
 CARGO_PROFILE_DEV_DEBUG=false cargo build --manifest-path application/Cargo.toml
 
 "$QUORATE" up --ephemeral --placements 1 --stores 1 >&2
