@@ -124,7 +124,9 @@ async fn a_disk_without_free_inodes_is_full() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root: scripts/test.sh --ci"]
 async fn a_disputed_replica_on_a_full_disk_catches_up_from_the_log() {
-    let Some((_dir, disk, mut cluster)) = start(ClusterShape::default()).await else { return };
+    // With the default memtable, a flush frees enough preallocated space to end the condition.
+    let shape = ClusterShape::default().store_flag("--engine-memtable-mib=4");
+    let Some((_dir, disk, mut cluster)) = start(shape).await else { return };
     let (right, client) = (cluster.store_ids()[0], cluster.client().await);
     // Without a dispute, the snapshots that free this space would be accepted in both regions.
     cluster.quorate(&["region", "split", "fill/00016"]).with_code(0);
@@ -135,8 +137,9 @@ async fn a_disputed_replica_on_a_full_disk_catches_up_from_the_log() {
     let region = crate::disputes::dispute(&mut cluster);
     let scenario = async {
         await_condition(&cluster, &cluster.stores[0], "disk-full").await;
-        for missed in ["a", "z"] {
-            put(&client, missed, "missed").await;
+        // A new leader sends one append before it pauses the replica, so more than that is missed.
+        for number in 0..32 {
+            put(&client, key(number), value(number + 1)).await;
         }
         cluster.quorate(&["kv", "delete-range", "--prefix", "fill/", "--yes"]).with_code(0);
         eventually("the undisputed region has freed its space", 2 * TIMEOUT, || async {
