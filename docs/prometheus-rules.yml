@@ -167,6 +167,12 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has damaged data that is not repaired"
 
+      - alert: QuorateReplicaSaved
+        expr: quorate_condition{kind="replica-saved"} == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} keeps a disputed replica: run `quorate region collect`"
+
       - alert: QuorateDiskStalled
         expr: quorate_condition{kind="disk-stalled"} == 1
         labels: { severity: critical }

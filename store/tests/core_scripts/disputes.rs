@@ -140,6 +140,7 @@ fn finish_a_removal_at_startup(world: &mut World) {
         assert_eq!(world.apply(1, change).1, ApplyResponse::Done);
     }
     world.restart();
+    assert_eq!(world.applier.finish_removals(u64::MAX).unwrap(), []);
 }
 
 fn remove_a_merged_replica(world: &mut World) {
@@ -211,6 +212,34 @@ fn every_overwrite_and_removal_saves_exactly_the_disputed_replicas() {
         }
     }
     assert!(failures.is_empty(), "{failures:#?}");
+}
+
+#[test]
+fn a_removal_without_space_for_the_copy_waits_for_space_or_the_end_of_the_dispute() {
+    for (space, bounds, expected) in [(1 << 20, &["c", "d"][..], RIGHT), (0, &[], NOTHING)] {
+        let mut world: World = disputed();
+        world.applier.finish_removals(0).unwrap();
+        remove(&mut world);
+        world.applier.destroy(RegionId(2)).unwrap();
+        assert_eq!(world.applier.finish_removals(10).unwrap(), [RegionId(1)]);
+        assert!(world.get("c").is_some() && world.get("n").is_none());
+        respond(&world, if bounds.is_empty() { &[] } else { &[1] }, bounds);
+        assert_eq!(world.applier.finish_removals(space).unwrap(), []);
+        assert!(world.get("c").is_none() && copies(&world.engine) == expected);
+    }
+}
+
+#[test]
+fn damage_without_space_for_the_copy_is_quarantined_but_not_excised() {
+    let mut world: World = disputed();
+    world.engine.corrupt(Cf::Data, b"d", b"f");
+    let damage = world.engine.damage().remove(0);
+    world.applier.finish_removals(0).unwrap();
+    assert_eq!(world.applier.contain(&damage, None).unwrap().to_excise, []);
+    assert!(world.local(1).view().is_quarantined() && copies(&world.engine).is_empty());
+    world.applier.finish_removals(1 << 20).unwrap();
+    assert_eq!(world.applier.contain(&damage, None).unwrap().to_excise, [damage]);
+    assert_eq!(copies(&world.engine), RIGHT);
 }
 
 #[test]

@@ -187,7 +187,20 @@ impl Applier {
         if excise.is_empty() {
             return Ok(Containment { only_replica, ..Containment::default() });
         }
+        let replicas =
+            Vec::from_iter(affected.iter().map(|it| (it.local.clone(), it.region.clone())));
+        // An installation cannot wait. Otherwise the damage stays until the replicas can be saved.
+        let may_excise = self.take_space(replicas.iter().map(|it| &*it.1))? || installing.is_some();
         let mut batch = WriteBatch::new();
+        if !may_excise {
+            for (local, _) in replicas.iter().filter(|it| !it.0.view().is_quarantined()) {
+                self.mark_quarantined(local, &mut batch)?;
+            }
+            if !batch.is_empty() {
+                self.engine.write_synced(batch)?;
+            }
+            return Ok(Containment { only_replica, ..Containment::default() });
+        }
         if only_replica.is_some() {
             // Raise the data directory's format version: an older binary would serve the part that
             // stays damaged.
@@ -197,14 +210,14 @@ impl Applier {
                 Feature::QuarantineMarkers.since(),
             )?;
         }
-        for slot in &affected {
-            self.mark_quarantined(&slot.local, &mut batch)?;
-            if self.release(slot.region.id, &slot.region.range, &RangeSet::default())?.is_saved {
-                put_saved_marker(&mut batch, &slot.region);
+        for (local, region) in &replicas {
+            self.mark_quarantined(local, &mut batch)?;
+            if self.release(region.id, &region.range, &RangeSet::default())?.is_saved {
+                put_saved_marker(&mut batch, region);
             }
         }
         self.engine.write_synced(batch)?;
-        let quarantined: Vec<_> = affected.iter().map(|slot| slot.region.id).collect();
+        let quarantined: Vec<_> = replicas.iter().map(|(_, region)| region.id).collect();
         let finding = DamageFinding { reason: damage.reason.clone(), regions: quarantined.clone() };
         if self.findings.len() < MAX_FINDINGS {
             self.findings.push(finding);

@@ -1,7 +1,7 @@
 //! The gate that a replica's data passes before it is overwritten or removed
 //! (`docs/design/damage.md#disputed-keys`).
 //!
-//! A disputed replica may be the only right one, so [`release`] first [saves](super::saved) a copy
+//! A disputed replica may be the only right one, so `release` first [saves](super::saved) a copy
 //! of it. Only its result can delete a replica's data. These are all the callers:
 //!
 //! | Caller | Releases |
@@ -13,10 +13,11 @@
 //! | unsafe recovery | the replicas that new regions do not fully take over |
 //!
 //! Deliberately absent: a refusal. Neither Raft nor placement can take back what led here. Instead,
-//! a store admits a snapshot only if it has space for the copy ([`saved_before_snapshot`]).
+//! a store admits a snapshot only if it has space for the copy ([`saved_before_snapshot`]), and
+//! postpones a removal or an excision until it has.
 
 use quorate_engine::{Cf, Engine, EngineError, Reader, WriteBatch};
-use quorate_proto::{KeyRange, RegionId};
+use quorate_proto::{KeyRange, Region, RegionId};
 use quorate_wire::consistency::saved_replica::State;
 use quorate_wire::peer::Envelope;
 use quorate_wire::range_set::RangeSet;
@@ -63,6 +64,17 @@ pub(in crate::core) fn release(
         saved::save(engine, region, keys, state)?;
     }
     Ok(Released { keys: keys.clone(), is_saved: state.is_some() })
+}
+
+/// Returns the space that the copy of a local replica would need, or `None` if it gets no copy.
+pub(in crate::core) fn copy_bytes(
+    engine: &dyn Engine,
+    disputes: &Disputes,
+    Region { id, range, .. }: &Region,
+) -> Result<Option<u64>, EngineError> {
+    let copy = copy_to_make(engine, disputes, (*id, range), &RangeSet::default())?;
+    // The copy is in the write-ahead log until it is flushed. Damaged data has no estimate.
+    Ok(copy.map(|_| 2 * engine.approximate_region_size(&range.start, &range.end).unwrap_or(0)))
 }
 
 /// Returns the ranges that the installation of an incoming snapshot would copy.

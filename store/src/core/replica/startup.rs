@@ -12,6 +12,7 @@ use quorate_wire::command::{ApplyState, PeerState, RegionState};
 use thiserror::Error;
 
 use super::apply::Applier;
+use super::release::copy_bytes;
 use super::snapshot::serving_state;
 use super::{ingest, quarantine, saved};
 use crate::core::format::keys::{self, corrupt};
@@ -120,6 +121,14 @@ impl Applier {
                 let merged_regions = stored.taken_in.into_iter().map(RegionId).collect();
                 let region = parse_region(stored.region)?;
                 if region.peer(peer).is_none() {
+                    let disputes = self.directory.disputes();
+                    // The free space is not known yet, and a failed write would prevent every start.
+                    if copy_bytes(self.engine.as_ref(), disputes, &region)?.is_some() {
+                        let inserted = self.directory.insert(peer, ReplicaState::Removing(region));
+                        inserted.map_err(|conflict| corrupt(&what, &conflict))?;
+                        self.postponed.insert(id);
+                        return Ok(None);
+                    }
                     tracing::info!(region = %id, %peer, "finishing the removal of a replica");
                     self.erase(id, peer, Some(&region), None)?;
                     self.directory.insert_tombstone(id, peer, None);

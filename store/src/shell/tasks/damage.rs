@@ -3,12 +3,13 @@
 //! decisions are in [`crate::core::replica::quarantine`] and [`crate::core::replica::saved`].
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_consensus::shell::Node;
-use quorate_engine::{Engine, EngineError};
+use quorate_engine::{Engine, EngineError, space};
 use quorate_proto::{KeyRange, PeerId, RegionId};
 use quorate_wire::placement::incident::Level;
 
@@ -30,6 +31,7 @@ pub(crate) struct DamageHandler {
     directory: Arc<RegionDirectory>,
     applier: Arc<SharedApplier>,
     engine: Arc<dyn Engine>,
+    dir: PathBuf,
     node: Arc<Node<RequestToken>>,
     fatal: FatalErrors,
     /// The reasons of the lasting damage for which an event was recorded.
@@ -45,6 +47,7 @@ impl DamageHandler {
             directory,
             applier,
             engine,
+            dir: store.joiner.dir.clone(),
             node,
             fatal: store.fatal.clone(),
             reported: Arc::default(),
@@ -101,6 +104,10 @@ impl DamageHandler {
             self.report_rebuilds();
         };
         self.quarantine_diverged()?;
+        // Compactions need the other half of the reserve.
+        let kept = self.node.monitor().reserved_bytes() / 2;
+        let free = space(&self.dir).map_or(u64::MAX, |it| it.available.saturating_sub(kept));
+        let unsaved = self.applier.finish_removals(free)?;
         let unrepairable =
             repair(self.engine.as_ref(), || self.applier.lock(), None, report)?.unrepairable;
         let repaired = self.engine.take_repaired();
@@ -113,10 +120,10 @@ impl DamageHandler {
         };
         self.node.monitor().set_damage("only-replica", unrepairable.last().cloned().map(text));
         report();
-        self.report_saved()
+        self.report_saved(&unsaved)
     }
 
-    fn report_saved(&self) -> Result<(), EngineError> {
+    fn report_saved(&self, unsaved: &[RegionId]) -> Result<(), EngineError> {
         let copies = saved::settle(self.engine.as_ref(), self.directory.disputes())?;
         let mut regions: Vec<_> = copies.iter().map(|copy| RegionId(copy.region_id)).collect();
         regions.dedup();
@@ -127,7 +134,15 @@ impl DamageHandler {
                 list(&regions)
             )
         };
-        self.node.monitor().set_saved_replicas((!regions.is_empty()).then(text));
+        let waiting = || {
+            format!(
+                "has no space to save its removed replicas of {}, which may be disputed: free some, \
+                 and then fetch them with `quorate region collect`",
+                list(unsaved)
+            )
+        };
+        let text = (!regions.is_empty()).then(text).or((!unsaved.is_empty()).then(waiting));
+        self.node.monitor().set_saved_replicas(text);
         Ok(())
     }
 

@@ -25,6 +25,7 @@ impl StoreRole {
     }
 
     pub(crate) fn repair(&mut self, host: &mut Host<'_>) -> Result<(), EngineError> {
+        self.applier.finish_removals(u64::MAX)?;
         if host.cx.settings.restored_copies {
             self.applier.quarantine_diverged()?;
             let rebuilding = rebuilding_regions(&self.directory).into_iter();

@@ -33,7 +33,7 @@ mod region;
 mod shared;
 mod split;
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use quorate_consensus::api::{ApplyTask, CommittedEntry, MergeNotice, NewGroup};
@@ -51,12 +51,12 @@ pub use self::raw::WriteOutput;
 pub(in crate::core) use self::region::AppliedRegion;
 pub use self::shared::SharedApplier;
 use self::split::AppliedSplit;
-use super::release::{Released, release};
+use super::release::{Released, copy_bytes, release};
 use crate::core::format::keys;
 use crate::core::format::region_error::RegionError;
 use crate::core::state::commit_log::with_commits_listed;
 use crate::core::state::directory::{
-    LocalRegion, MergedRegion, PendingMerge, RegionDirectory, new_group,
+    LocalRegion, MergedRegion, PendingMerge, RegionDirectory, ReplicaState, new_group,
 };
 
 /// Batch size at which the batch is written before the next entry is applied. A batch exceeds it
@@ -93,6 +93,9 @@ pub struct Applier {
     pub(in crate::core) slots: HashMap<RegionId, Box<AppliedRegion>, FxBuildHasher>,
     /// Damaged ranges that the engine is currently excising (dropping from its files).
     pub(in crate::core) excising: Vec<Damage>,
+    /// The removed replicas whose data stays until there is space to save it.
+    pub(in crate::core) postponed: BTreeSet<RegionId>,
+    space_for_copies: u64,
     /// Damage whose replicas are quarantined (taken out of service), but which has not been
     /// reported as an event yet.
     pub(in crate::core) findings: Vec<super::quarantine::DamageFinding>,
@@ -163,6 +166,8 @@ impl Applier {
             directory,
             slots: HashMap::default(),
             excising: Vec::new(),
+            postponed: BTreeSet::new(),
+            space_for_copies: u64::MAX,
             findings: Vec::new(),
             forked: Vec::new(),
         }
@@ -303,7 +308,8 @@ impl Applier {
     }
 
     /// Durably deletes a region's data and Raft state from this store, leaving a tombstone. The
-    /// group must already be removed from its worker. Does nothing if the region is not here.
+    /// group must already be removed from its worker. Does nothing if the region is not here. If a
+    /// copy is due and does not fit, the deletion waits for [`Self::finish_removals`].
     ///
     /// # Errors
     /// Returns an engine error, which is fatal.
@@ -313,9 +319,45 @@ impl Applier {
         self.directory.retire(&local);
         self.slots.remove(&region);
         let (state, merged) = (local.state(), local.known_merged());
+        if !self.take_space(state.region().map(Arc::as_ref))? {
+            self.postponed.insert(region);
+            return Ok(());
+        }
         self.erase(region, local.peer(), state.region().map(Arc::as_ref), merged.as_ref())?;
         self.directory.remove(&local);
         Ok(())
+    }
+
+    /// Sets the disk space that copies of disputed replicas may take, and finishes the removals that
+    /// were postponed. Returns those that still wait.
+    ///
+    /// # Errors
+    /// Returns an engine error, which is fatal.
+    pub fn finish_removals(&mut self, space: u64) -> Result<Vec<RegionId>, EngineError> {
+        self.space_for_copies = space;
+        for region in std::mem::take(&mut self.postponed) {
+            // A snapshot may have replaced the replica meanwhile.
+            let state = self.directory.get(region).map(|local| local.state());
+            if state.is_some_and(|it| matches!(*it, ReplicaState::Removing(_))) {
+                self.destroy(region)?;
+            }
+        }
+        Ok(Vec::from_iter(self.postponed.iter().copied()))
+    }
+
+    /// Takes the space for the copies that these replicas need. Returns false if there is too little.
+    pub(in crate::core) fn take_space<'a>(
+        &mut self,
+        replicas: impl IntoIterator<Item = &'a Region>,
+    ) -> Result<bool, EngineError> {
+        let mut bytes = 0;
+        for region in replicas {
+            bytes +=
+                copy_bytes(self.engine.as_ref(), self.directory.disputes(), region)?.unwrap_or(0);
+        }
+        let rest = self.space_for_copies.checked_sub(bytes);
+        self.space_for_copies = rest.unwrap_or(self.space_for_copies);
+        Ok(rest.is_some())
     }
 
     /// Cleans up after the group of `peer` was removed from its worker. If `peer` is the local

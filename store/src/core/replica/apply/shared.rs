@@ -8,6 +8,7 @@
 //! snapshots and repairs. These operations take an exclusive lock, which waits until no region is
 //! detached.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use parking_lot::{MappedRwLockWriteGuard, Mutex, RwLock, RwLockWriteGuard};
@@ -48,6 +49,21 @@ impl SharedApplier {
         self.applier.read().lock().take_forked()
     }
 
+    /// Calls [`Applier::finish_removals`], and pauses the workers only if a removal waits.
+    ///
+    /// # Errors
+    /// See [`Applier::finish_removals`].
+    pub fn finish_removals(&self, space: u64) -> Result<Vec<RegionId>, EngineError> {
+        {
+            let shared = self.applier.read();
+            let mut applier = shared.lock();
+            if applier.postponed.is_empty() {
+                return applier.finish_removals(space);
+            }
+        }
+        self.lock().finish_removals(space)
+    }
+
     /// Calls [`Applier::apply`], in parallel with other callers if the entries only change data.
     /// Concurrent calls must be for different regions.
     ///
@@ -83,6 +99,8 @@ impl Applier {
             directory: Arc::clone(&self.directory),
             slots: tasks.iter().filter_map(|task| self.slots.remove_entry(&task.group)).collect(),
             excising: Vec::new(),
+            postponed: BTreeSet::new(),
+            space_for_copies: 0,
             findings: Vec::new(),
             forked: Vec::new(),
         }
