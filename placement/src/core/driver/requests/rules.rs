@@ -6,7 +6,7 @@ use quorate_wire::{placement as wire, reason};
 use super::once::{AdminChange, BeginResult, ChangeEffect, ChangeResult};
 use crate::core::driver::{LeaderContext, PlacementRefusal, RefusalKind, RequestStep};
 use crate::core::replicated::command::Command;
-use crate::core::replicated::settings::{RESOLUTION, RULES};
+use crate::core::replicated::settings::{IF_RULES, RESOLUTION};
 
 impl AdminChange for wire::CorrectRulesRequest {
     type Response = wire::CorrectRulesResponse;
@@ -23,9 +23,8 @@ impl AdminChange for wire::CorrectRulesRequest {
             let message = reason::version_too_low("correcting rules needs", Feature::RuleScopes);
             return Err(PlacementRefusal::new(RefusalKind::FailedPrecondition, message));
         }
-        // With the text, the resolution cannot be applied to rules that were set in the meantime.
         let changes = vec![
-            (RULES.to_owned(), ctx.state.settings().placement_rules().to_owned()),
+            (IF_RULES.to_owned(), ctx.state.settings().placement_rules().to_owned()),
             (RESOLUTION.to_owned(), rules.corrected().resolution()),
         ];
         Ok((Command::ChangeSettings(changes).into(), Self::Response { corrected }))

@@ -22,7 +22,7 @@ use crate::core::replicated::settings;
 fn setting_min_version((name, value): &(String, String)) -> u32 {
     let first = Feature::RuleScopes.since();
     match name.as_str() {
-        settings::RESOLUTION => first,
+        settings::RESOLUTION | settings::IF_RULES => first,
         settings::CLUSTER_VERSION_NAME => {
             let version = value.parse::<u32>().ok();
             version.filter(|it| (first..=super::CLUSTER_VERSION).contains(it)).unwrap_or(0)

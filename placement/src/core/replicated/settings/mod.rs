@@ -58,6 +58,8 @@ pub const RULES: &str = "placement.rules";
 /// The name under which the [resolution](crate::core::cluster::rule::resolve) of the rules is stored.
 /// Users can neither list nor set it. In a change it follows [`RULES`], which discards the old one.
 pub const RESOLUTION: &str = "rule_resolution";
+/// A condition in a change: it applies only if [`RULES`] has this text. It is never stored.
+pub const IF_RULES: &str = "if_rules";
 /// The setting for the failure domain levels.
 pub const LEVELS: &str = "placement.levels";
 /// The value of an enabled switch.

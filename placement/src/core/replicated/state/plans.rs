@@ -11,7 +11,7 @@ use super::ClusterState;
 use crate::core::replicated::command::{CLUSTER_VERSION, Command, Plan};
 use crate::core::replicated::record::{self, StoredRecord};
 use crate::core::replicated::settings::{
-    BadSetting, CLUSTER_VERSION_NAME, PAUSED, REPLICAS, SPLIT_AFTER, SPLIT_LOAD,
+    BadSetting, CLUSTER_VERSION_NAME, IF_RULES, PAUSED, REPLICAS, SPLIT_AFTER, SPLIT_LOAD,
 };
 
 impl ClusterState {
@@ -127,6 +127,14 @@ impl ClusterState {
         changes: &[(String, String)],
         batch: &mut WriteBatch,
     ) -> Result<(), BadSetting> {
+        let changes = match changes {
+            [(name, text), rest @ ..] if name == IF_RULES => {
+                let why = "placement.rules has changed meanwhile: run the command again";
+                let is_unchanged = text == self.settings.placement_rules();
+                is_unchanged.then_some(rest).ok_or_else(|| BadSetting::Conflict(why.to_owned()))?
+            }
+            _ => changes,
+        };
         self.check_settings(changes)?;
         let mut others = Vec::new();
         for (name, value) in changes {
