@@ -40,6 +40,8 @@ pub const NAME: &str = "merge-checker";
 /// Maximum size of a merged region, as a multiple of the maximum source size. With the defaults
 /// this is 60 MiB and 600,000 keys; regions split at 96 MiB and 960,000 keys.
 pub const MERGED_SIZE_FACTOR: u64 = 3;
+/// How often each replica of an empty region may be moved to the stores of a merge target.
+const ROUNDS_IF_EMPTY: usize = 4;
 /// A merged region must also stay below 5/8 of the split threshold that its stores report. The pair
 /// is (denominator, numerator).
 const SPLIT_MARGIN: (u64, u64) = (8, 5);
@@ -232,7 +234,9 @@ fn find_colocating_move(
 ) -> Result<(StoreId, StoreId), String> {
     let target_id = target.region.id;
     let (source_stores, target_stores) = (rules::stores(source), rules::stores(target));
-    if ages.moves(source) >= source_stores.len() {
+    // Balancing may move the target meanwhile. Following it again costs an empty region no copying.
+    let rounds = if source.stats.bytes == 0 { ROUNDS_IF_EMPTY } else { 1 };
+    if ages.moves(source) >= rounds * source_stores.len() {
         return Err(format!(
             "{target_id} is on other stores, and the limit on replica moves for a merge is reached"
         ));
