@@ -22,6 +22,7 @@ pub mod readiness;
 pub mod reason;
 pub mod route;
 pub mod settings;
+pub mod sharing;
 pub mod version;
 
 use prost::Message;
