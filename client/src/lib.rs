@@ -97,6 +97,8 @@ pub mod watch;
 pub use base::bytes::IntoBytes;
 pub use base::category::ErrorCategory;
 pub use base::error::{Error, Result};
+#[doc(hidden)]
+pub use base::on_behalf::OnBehalf;
 pub use base::options::{ClientOptions, Isolation, ReadFrom, ReadOptions};
 pub use base::range::{IntoKeyRange, only, prefix};
 pub use dispatch::client::{Client, KvPair, RegionRoute};

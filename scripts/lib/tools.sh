@@ -37,6 +37,7 @@ set_up_test_tools() {
     if runs processes; then
         [ "$(uname)" != Linux ] || need_program mount mount
         need_program chromedriver chromium chromium-driver
+        need_program haproxy haproxy
         set_up_s3
         set_up_prometheus
         set_up_packaging

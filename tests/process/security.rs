@@ -2,6 +2,8 @@
 //! load.
 
 mod etcd;
+#[cfg(target_os = "linux")]
+mod fairness;
 mod foreign;
 mod forwarding;
 mod keyspaces;

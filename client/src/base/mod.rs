@@ -6,6 +6,7 @@ pub(crate) mod category;
 pub(crate) mod entropy;
 pub(crate) mod error;
 pub(crate) mod limits;
+pub(crate) mod on_behalf;
 pub(crate) mod options;
 pub(crate) mod range;
 pub(crate) mod record;

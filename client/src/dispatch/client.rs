@@ -28,6 +28,7 @@ use crate::{
         bytes::IntoBytes,
         error::{Error, Result},
         limits::{TxnLimits, check_bound},
+        on_behalf::OnBehalf,
         options::{ClientOptions, Isolation, ReadFrom, ReadOptions},
     },
     idempotency::OperationIdIssuer,
@@ -97,6 +98,7 @@ pub(crate) struct Inner {
     pub(crate) read_options: ReadOptions,
     /// See [`Client::until`].
     pub(crate) end: Option<Instant>,
+    pub(crate) on_behalf: OnBehalf,
     pub(crate) has_operation_ids: bool,
     pub(crate) awaits_lock_release: bool,
     /// See [`with_operation_id`](crate::simulation::with_operation_id).
@@ -258,6 +260,7 @@ impl Client {
                 options,
                 read_options: ReadOptions::default(),
                 end: None,
+                on_behalf: OnBehalf::default(),
                 has_operation_ids: true,
                 awaits_lock_release: false,
                 fixed_operation_id: None,
@@ -300,6 +303,19 @@ impl Client {
                 *placement = placement.until(end);
             }
         })
+    }
+
+    /// Returns a clone whose transactional requests are made for `client`. This is not a stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn on_behalf_of(&self, client: OnBehalf) -> Client {
+        self.clone_with(|inner| inner.on_behalf = client)
+    }
+
+    /// Returns the client for which this clone makes its requests. This is not a stable API.
+    #[doc(hidden)]
+    pub fn behalf(&self) -> &OnBehalf {
+        &self.inner.on_behalf
     }
 
     /// Returns a clone whose raw reads go, by default, to the replicas that `from` selects.

@@ -300,7 +300,14 @@ impl Inner {
             };
             attempt.last_store = Some(peer.store);
             let context = command::context(&route, peer, mode);
-            let Some(request) = make(&route.region, context) else { return Ok(Exchange::Moved) };
+            let Some(mut request) = make(&route.region, context) else {
+                return Ok(Exchange::Moved);
+            };
+            self.on_behalf.attach(&mut request, || self.io.now());
+            // Only a gateway's write needs the time.
+            let sent_at = (self.on_behalf.until().is_some()
+                && matches!(request, RequestCmd::Prewrite(_)))
+            .then(|| self.io.now());
             if attempt.kind == OperationKind::Write
                 && attempt.operation_id.is_none()
                 && (self.has_operation_ids || attempt.named_operation_id.is_some())
@@ -325,7 +332,12 @@ impl Inner {
                 latency_timer.end(matches!(outcome, Outcome::Response(_)), self.io.now());
             }
             match outcome {
-                Outcome::Response(StoreResponse::Refused(refusal)) => {
+                Outcome::Response(StoreResponse::Refused(mut refusal)) => {
+                    if let Some(sent_at) = sent_at
+                        && let RegionError::Busy(backoff, _) = &mut *refusal
+                    {
+                        self.follow_client(attempt, backoff, sent_at);
+                    }
                     if let (true, RegionError::TooLarge(message)) =
                         (attempt.kind != OperationKind::Write, &*refusal)
                     {
@@ -356,6 +368,19 @@ impl Inner {
                     Box::pin(self.on_no_response(attempt, &route, peer, mode, outcome)).await?;
                 }
             }
+        }
+    }
+
+    /// Lets a write that a busy store has refused wait for as long as the gateway's client does. A
+    /// refusal with a backoff comes from the store's queue, and so shows that its region is served.
+    fn follow_client(&self, attempt: &mut RetryState, backoff: &mut Duration, sent_at: Instant) {
+        let now = self.io.now();
+        if !self.on_behalf.waits_at(now + *backoff) {
+            attempt.deadline = now;
+        } else if !backoff.is_zero() {
+            attempt.deadline = now + attempt.time_limit.min(MAX_TIMEOUT);
+            // The disk must not idle while a whole burst backs off after its wait in the queue.
+            *backoff = backoff.saturating_sub(now - sent_at);
         }
     }
 

@@ -49,13 +49,16 @@ pub(crate) fn context(route: &Route, peer: Peer, mode: RequestMode) -> kvrpcpb::
 }
 
 /// Tells the store how long the caller still waits for a request, which does not start after that.
+/// A shorter time that the request states already is kept.
 pub(crate) fn set_timeout(command: &mut RequestCmd, timeout: Duration) {
+    let millis = (timeout.as_millis() as u64).max(1);
     macro_rules! set {
         ($($kind:ident),*) => {
             $(if let RequestCmd::$kind(request) = command
                 && let Some(context) = &mut request.context
+                && !(1..millis).contains(&context.max_execution_duration_ms)
             {
-                context.max_execution_duration_ms = (timeout.as_millis() as u64).max(1);
+                context.max_execution_duration_ms = millis;
             })*
         };
     }
@@ -75,6 +78,12 @@ pub(crate) fn set_timeout(command: &mut RequestCmd, timeout: Duration) {
     {
         set_timeout(write, timeout);
     }
+}
+
+/// Returns true for a prewrite that a gateway sends for one of its clients.
+pub(crate) fn is_relayed_write(command: &RequestCmd) -> bool {
+    matches!(command, RequestCmd::Prewrite(it)
+        if it.context.as_ref().is_some_and(|context| context.named_client.is_some()))
 }
 
 /// Estimates the encoded size of a request in bytes.

@@ -117,7 +117,7 @@ impl Io {
     ) -> impl Future<Output = Outcome> {
         Either::Right(match self {
             Self::Network { stores, .. } => {
-                match stores.lane(store, bytes) {
+                match stores.lane(store, bytes, super::command::is_relayed_write(&request)) {
                     Ok(lane) => match lane.send(request, bytes, deadline) {
                         Ok(queued) => {
                             return Either::Left(queued.map(|outcome| {
@@ -141,7 +141,7 @@ impl Io {
     /// Starts to connect to `store`, unless it is connected.
     pub(crate) fn connect(&self, store: StoreId) {
         if let Self::Network { stores, .. } = self {
-            drop(stores.lane(store, 0));
+            drop(stores.lane(store, 0, false));
         }
     }
 

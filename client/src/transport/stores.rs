@@ -256,6 +256,9 @@ struct Lanes {
     slots: Vec<LaneSlot>,
     /// The lane for large requests.
     large: LaneSlot,
+    /// The lane for the large writes of a gateway's clients. All of them are sent at once, because
+    /// the gateway bounds their memory, and only the store can order them fairly.
+    relayed: LaneSlot,
     next: AtomicUsize,
 }
 
@@ -280,14 +283,20 @@ impl StoreLanes {
     ///
     /// # Errors
     /// Returns a message while the store is unreachable.
-    pub(crate) fn lane(&self, store: StoreId, bytes: usize) -> Result<Arc<Lane>, Arc<str>> {
+    pub(crate) fn lane(
+        &self,
+        store: StoreId,
+        bytes: usize,
+        is_relayed: bool,
+    ) -> Result<Arc<Lane>, Arc<str>> {
         if let Some(lanes) = self.stores.load().get(&store) {
-            return lanes.lane(store, bytes, &self.directory);
+            return lanes.lane(store, bytes, is_relayed, &self.directory);
         }
         let slots = self.directory.options.connections_per_store.clamp(1, 64);
         let added = Arc::new(Lanes {
             slots: (0..slots).map(|_| LaneSlot::default()).collect(),
             large: LaneSlot::default(),
+            relayed: LaneSlot::default(),
             next: AtomicUsize::new(0),
         });
         self.stores.rcu(|stores| {
@@ -296,8 +305,8 @@ impl StoreLanes {
             stores
         });
         match self.stores.load().get(&store) {
-            Some(lanes) => lanes.lane(store, bytes, &self.directory),
-            None => added.lane(store, bytes, &self.directory),
+            Some(lanes) => lanes.lane(store, bytes, is_relayed, &self.directory),
+            None => added.lane(store, bytes, is_relayed, &self.directory),
         }
     }
 
@@ -323,10 +332,14 @@ impl Lanes {
         &self,
         store: StoreId,
         bytes: usize,
+        is_relayed: bool,
         directory: &Arc<StoreDirectory>,
     ) -> Result<Arc<Lane>, Arc<str>> {
         let in_flight = directory.options.max_in_flight.max(1);
         match self.slots.as_slice() {
+            _ if bytes >= LARGE_REQUEST_BYTES && is_relayed => {
+                self.relayed.lane(store, in_flight, directory)
+            }
             _ if bytes >= LARGE_REQUEST_BYTES => {
                 self.large.lane(store, in_flight.min(LARGE_IN_FLIGHT), directory)
             }
@@ -337,7 +350,7 @@ impl Lanes {
     }
 
     fn close(&self, reason: &str) {
-        for slot in self.slots.iter().chain([&self.large]) {
+        for slot in self.slots.iter().chain([&self.large, &self.relayed]) {
             let lanes = [slot.lane.swap(None), slot.opening.lock().take()];
             lanes.iter().flatten().for_each(|lane| lane.close(reason));
         }

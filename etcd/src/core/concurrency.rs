@@ -12,6 +12,7 @@ use futures::{
     future::{Either, select},
     stream,
 };
+use quorate_client::OnBehalf;
 use quorate_proto::KeyRange;
 use tracing::debug;
 
@@ -43,17 +44,25 @@ const NO_LEADER: &str = "election: no leader";
 const MISSING_LEADER: &str = "\"leader\" field must be provided";
 
 /// The Lock and Election services.
+#[derive(Clone)]
 pub struct Concurrency {
     pub(super) context: Arc<Context>,
     pub(super) kv: Arc<Kv>,
     pub(super) leases: Arc<Leases>,
     pub(super) watches: Arc<Watches>,
+    /// The client whose share of the stores the calls use.
+    pub(super) client: OnBehalf,
 }
 
 /// The key of a contender and the revision at which it won, or `None` if the key was deleted first.
 type Outcome = Option<(pb::LeaderKey, i64)>;
 
 impl Concurrency {
+    /// Returns the services for one client.
+    pub fn on_behalf_of(&self, client: &OnBehalf) -> Arc<Self> {
+        Arc::new(Self { client: client.name_only(), ..self.clone() })
+    }
+
     /// Waits for a lock. Dropping the future leaves the queue.
     pub async fn lock(self: &Arc<Self>, request: pb::LockRequest) -> Result<pb::LockResponse> {
         let pb::LockRequest { name, lease } = request;
@@ -65,7 +74,8 @@ impl Concurrency {
 
     /// Releases a lock.
     pub async fn unlock(&self, request: pb::UnlockRequest) -> Result<pb::UnlockResponse> {
-        let response = self.kv.delete_range(delete(request.key)).await.map_err(relayed)?;
+        let response =
+            self.kv.delete_range(delete(request.key), &self.client).await.map_err(relayed)?;
         Ok(pb::UnlockResponse { header: response.header })
     }
 
@@ -103,7 +113,8 @@ impl Concurrency {
 
     /// Returns the leader's key and value.
     pub async fn leader(&self, request: pb::LeaderRequest) -> Result<pb::LeaderResponse> {
-        let mut found = self.kv.range(first_of(&request.name, SortOrder::Ascend)).await?;
+        let mut found =
+            self.kv.range(first_of(&request.name, SortOrder::Ascend), &self.client).await?;
         let kv = found.kvs.pop().ok_or_else(|| unknown(NO_LEADER))?;
         Ok(pb::LeaderResponse { header: found.header, kv: Some(kv) })
     }
@@ -121,7 +132,7 @@ impl Concurrency {
 
     /// Streams the values of the current or next leader, until its key is deleted.
     async fn observe_term(self: Arc<Self>, name: Bytes) -> Result<Responses<pb::LeaderResponse>> {
-        let mut found = self.kv.range(first_of(&name, SortOrder::Ascend)).await?;
+        let mut found = self.kv.range(first_of(&name, SortOrder::Ascend), &self.client).await?;
         let mut leader = found.kvs.first().map(|kv| kv.key.clone());
         let keys = leader.as_ref().map_or_else(|| queue(&name), only);
         let later = self
@@ -267,14 +278,19 @@ impl Concurrency {
     ) -> Result<pb::TxnResponse> {
         let success = requests.into_iter().map(|it| pb::RequestOp { request: Some(it) }).collect();
         let txn = pb::TxnRequest { compare, success, failure: Vec::new() };
-        self.kv.txn(txn).boxed().await.map_err(relayed)
+        self.kv.txn(txn, &self.client).boxed().await.map_err(relayed)
     }
 
     async fn lease_or_default(&self, lease: i64) -> Result<i64> {
         if lease != 0 {
             return Ok(lease);
         }
-        Ok(self.leases.grant(pb::LeaseGrantRequest { ttl: DEFAULT_TTL, id: 0 }).boxed().await?.id)
+        Ok(self
+            .leases
+            .grant(pb::LeaseGrantRequest { ttl: DEFAULT_TTL, id: 0 }, &self.client)
+            .boxed()
+            .await?
+            .id)
     }
 }
 

@@ -6,7 +6,9 @@ use std::{sync::Arc, time::Duration};
 use futures::{FutureExt, channel::oneshot};
 use parking_lot::RwLock;
 use quorate_client::change_feed::Blocked;
-use quorate_client::{Client, ClientIo, Isolation, Snapshot, Timestamp, Transaction, TxnError};
+use quorate_client::{
+    Client, ClientIo, Isolation, OnBehalf, Snapshot, Timestamp, Transaction, TxnError,
+};
 
 use super::{
     error::{Error, Result},
@@ -73,7 +75,7 @@ impl Context {
             has_contact: AtomicBool::new(false),
             identity,
             limits,
-            responses: Budget::new(limits.response_bytes),
+            responses: Budget::tiered(limits.response_bytes),
             revisions: RwLock::new(Err(Error::NoLeader)),
         })
     }
@@ -160,6 +162,11 @@ impl Context {
             Layout::One => &self.client,
             Layout::Two { .. } => &self.unaligned,
         }
+    }
+
+    /// Returns the [bookkeeper](Self::bookkeeper) for writes on which the life of leases depends.
+    pub fn renewer(&self, client: &OnBehalf) -> Client {
+        self.bookkeeper().on_behalf_of(client.name_only().urgent())
     }
 
     /// Returns the revision that was current at `at`, a timestamp that this gateway has fetched:

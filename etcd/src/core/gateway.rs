@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_client::Client;
+use quorate_client::{Client, OnBehalf};
 
 use super::{
     concurrency::Concurrency,
@@ -40,6 +40,7 @@ impl Gateway {
             kv: Arc::clone(&kv),
             leases: Arc::clone(&leases),
             watches: Arc::clone(&watches),
+            client: OnBehalf::default(),
         });
         Self { context, kv, leases, watches, concurrency }
     }

@@ -1,9 +1,9 @@
-//! A gateway's limits, and the accounting of its memory.
+//! A gateway's limits. Its budgets are [tiered](Budget::tiered).
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use quorate_wire::sharing::Shortage;
+pub use quorate_wire::sharing::{Budget, Reservation};
 
-use super::error::{Code, Error, Result};
+use super::error::{Code, Error};
 
 /// The smallest memory budget of a gateway. With the largest values, the program and its buffers
 /// take about 100 MiB however low the limits are.
@@ -127,135 +127,19 @@ impl Default for Limits {
     }
 }
 
-/// An amount, usually of bytes, that concurrent requests share. Clones share it too.
-///
-/// The last part is kept for those who ask for little. A reservation is *large* beyond 64 KiB, and
-/// *greedy* if the other reservations of its [share](Self::share) exceed a sixteenth of the budget.
-///
-/// | Reservation | May fill the budget to |
-/// |---|---|
-/// | large and greedy | 12/16 |
-/// | greedy | 13/16 |
-/// | large | 14/16 |
-/// | neither | 16/16, not counting what was only [set](Reservation::set) |
-#[derive(Clone, Debug)]
-pub struct Budget {
-    pool: Arc<Pool>,
-    /// The sum of the share's reservations, if this is a share.
-    held: Option<Arc<AtomicUsize>>,
-}
-
-#[derive(Debug, Default)]
-struct Pool {
-    capacity: usize,
-    used: AtomicUsize,
-    /// The part of `used` that [`Reservation::grow`] has granted.
-    granted: AtomicUsize,
-}
-
-/// A part of a [`Budget`]. Dropping it returns the part.
-#[derive(Debug)]
-pub struct Reservation {
-    budget: Budget,
-    amount: usize,
-    granted: usize,
-}
-
-impl Budget {
-    /// Creates an unused budget.
-    pub fn new(capacity: usize) -> Self {
-        Self { pool: Arc::new(Pool { capacity, ..Pool::default() }), held: None }
-    }
-
-    /// Returns the same budget for one client, which cannot take all of it.
-    #[must_use]
-    pub fn share(&self) -> Self {
-        Self { pool: Arc::clone(&self.pool), held: Some(Arc::default()) }
-    }
-
-    /// Returns an empty reservation.
-    pub fn reservation(&self) -> Reservation {
-        Reservation { budget: self.clone(), amount: 0, granted: 0 }
-    }
-
-    /// Returns the sum of the reservations of all shares.
-    pub fn used(&self) -> usize {
-        self.pool.used.load(Relaxed)
-    }
-
-    /// Returns the sum of this share's reservations, or 0 if it is not a share.
-    pub fn held(&self) -> usize {
-        self.held.as_ref().map_or(0, |held| held.load(Relaxed))
-    }
-
-    /// Returns the most that can be reserved.
-    pub fn capacity(&self) -> usize {
-        self.pool.capacity
-    }
-}
-
-impl Reservation {
-    const LARGE: usize = 64 << 10;
-
-    /// Returns the size of the reservation.
-    pub fn amount(&self) -> usize {
-        self.amount
-    }
-
-    /// Adds to the reservation, without waiting.
-    ///
-    /// # Errors
-    /// [`Error::TooManyRequests`] if others use the budget, and another error if it is too small.
-    pub fn grow(&mut self, more: usize) -> Result<()> {
-        let Pool { capacity, used, granted } = &*self.budget.pool;
-        let (total, sixteenth) = (self.amount.saturating_add(more), capacity / 16);
-        let is_large = total > Self::LARGE;
-        let most = if is_large { capacity - 2 * sixteenth } else { *capacity };
-        if total > most {
-            let text = format!(
-                "the request needs over {} MiB of the gateway's memory: use a limit or a smaller \
-                 range, or raise the memory budget",
-                most >> 20
-            );
-            return Err(Error::Other(Code::ResourceExhausted, text));
-        }
-        let held = self.budget.held.as_deref();
-        let is_greedy = held.is_some_and(|held| held.load(Relaxed) - self.amount > sixteenth);
-        let (limit, checked, other) = match (is_large, is_greedy) {
-            (true, true) => (capacity - 4 * sixteenth, used, granted),
-            (false, true) => (capacity - 3 * sixteenth, used, granted),
-            (true, false) => (most, used, granted),
-            (false, false) => (most, granted, used),
-        };
-        checked
-            .fetch_update(Relaxed, Relaxed, |sum| Some(sum + more).filter(|sum| *sum <= limit))
-            .map_err(|_| Error::TooManyRequests)?;
-        for sum in [other].into_iter().chain(held) {
-            sum.fetch_add(more, Relaxed);
-        }
-        (self.amount, self.granted) = (total, self.granted + more);
-        Ok(())
-    }
-
-    /// Sets the reservation to memory that is already in use, even if that exceeds the budget.
-    pub fn set(&mut self, amount: usize) {
-        let Budget { pool, held } = &self.budget;
-        if amount < self.granted {
-            pool.granted.fetch_sub(self.granted - amount, Relaxed);
-            self.granted = amount;
-        }
-        if amount != self.amount {
-            for sum in [&pool.used].into_iter().chain(held.as_deref()) {
-                sum.fetch_add(amount.wrapping_sub(self.amount), Relaxed);
+impl From<Shortage> for Error {
+    fn from(shortage: Shortage) -> Self {
+        match shortage {
+            Shortage::Full | Shortage::Greedy => Self::TooManyRequests,
+            Shortage::TooLarge(most) => {
+                let text = format!(
+                    "the request needs over {} MiB of the gateway's memory: use a limit or a \
+                     smaller range, or raise the memory budget",
+                    most >> 20
+                );
+                Self::Other(Code::ResourceExhausted, text)
             }
-            self.amount = amount;
         }
-    }
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        self.set(0);
     }
 }
 
@@ -263,52 +147,14 @@ impl Drop for Reservation {
 mod tests {
     use super::*;
 
-    fn reserve(budget: &Budget, amount: usize) -> Result<Reservation> {
-        let mut reservation = budget.reservation();
-        reservation.grow(amount).map(|()| reservation)
-    }
-
-    fn exhaust(budget: &Budget, amount: usize) -> Vec<Reservation> {
-        std::iter::from_fn(|| reserve(budget, amount).ok()).collect()
-    }
-
-    #[test]
-    fn a_flood_leaves_room_for_the_requests_of_other_clients() {
-        let budget = Budget::new(16 << 20);
-        let (greedy, modest) = (budget.share(), budget.share());
-        let large = exhaust(&greedy, 1 << 20);
-        assert_eq!(large.len(), 12);
-        let small = exhaust(&greedy, 1 << 10);
-        assert_eq!(budget.used(), 13 << 20);
-        let other = reserve(&modest, 1 << 20).unwrap();
-        assert_eq!(reserve(&budget.share(), 1 << 20).unwrap_err(), Error::TooManyRequests);
-        reserve(&budget.share(), 1 << 10).unwrap();
-
-        drop((large, small, other));
-        assert_eq!(budget.used(), 0);
-        // A share's only reservation is never greedy.
-        reserve(&greedy, 14 << 20).unwrap();
-    }
-
-    #[test]
-    fn an_overdraft_refuses_only_large_reservations() {
-        let budget = Budget::new(1 << 20);
-        let mut response = reserve(&budget, 512 << 10).unwrap();
-        response.set(2 << 20);
-        assert_eq!(reserve(&budget, 65 << 10).unwrap_err(), Error::TooManyRequests);
-        assert_eq!(exhaust(&budget, 1 << 10).len(), 512);
-        drop(response);
-        assert_eq!(exhaust(&budget, 1 << 10).len(), 1_024);
-    }
-
     #[test]
     fn only_raised_request_limits_change_the_others() {
         let smallest = Limits::for_memory_mib(MIN_MEMORY_MIB);
         assert_eq!(smallest.with_request(RequestLimits::DEFAULT), smallest);
         let raised = RequestLimits { max_bytes: 10 << 20, ..RequestLimits::DEFAULT };
         assert_eq!(raised.min_memory_mib(), MIN_MEMORY_MIB);
-        let requests = Budget::new(smallest.with_request(raised).request_bytes);
-        reserve(&requests, 2 * raised.message_bytes() / 3 * 4).unwrap();
+        let requests = Budget::tiered(smallest.with_request(raised).request_bytes);
+        requests.reservation().grow(2 * raised.message_bytes() / 3 * 4).unwrap();
         assert_eq!(RequestLimits::HIGHEST.min_memory_mib(), 1_288);
     }
 }

@@ -11,6 +11,7 @@ use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
 use prost::Message;
+use quorate_client::OnBehalf;
 use serde::Serialize;
 
 use super::inbound::{Backlog, Inbound, Request};
@@ -21,7 +22,6 @@ pub(super) use super::pacing::Pace;
 use super::peer::Peer;
 use crate::core::access::authorize;
 use crate::core::error::{Error, Result};
-use crate::core::kv::{Deadline, Writer};
 use crate::core::limits::Reservation;
 
 /// Interval at which a waiting call checks that its caller still has the role.
@@ -40,16 +40,11 @@ pub(super) struct Call<'a> {
     pub(super) requires_leader: bool,
     /// The caller's count of revocations before any request was authorized.
     pub(super) revocations: u64,
-    /// When the client will cancel the call.
-    pub(super) deadline: Option<Deadline>,
+    /// The client, and for how long it waits for a write.
+    pub(super) client: &'a OnBehalf,
 }
 
 impl<'a> Call<'a> {
-    /// Describes the client for the admission of its write.
-    pub(super) fn writer(&self) -> Writer<'a> {
-        Writer { windows: &self.peer.writes, deadline: self.deadline }
-    }
-
     /// Serves a call with one request and one response.
     pub(super) fn unary<T: Request, R: Message + Serialize, F>(
         mut self,
@@ -100,7 +95,9 @@ impl<'a> Call<'a> {
     /// Reads and authorizes the call's only request. It waits while the connection's unread
     /// responses exceed its share of the memory.
     pub(super) async fn request<T: Request>(&mut self) -> Result<T> {
-        let request: T = self.inbound.only(&self.peer.uploads, &self.peer.requests).await?;
+        let Peer { flow, uploads, requests, .. } = &**self.peer;
+        let client = self.client.id().expect("a connection has a name");
+        let request: T = self.inbound.only(client, flow, uploads, requests).await?;
         self.peer.flow.on_request();
         let (unsent, memory) = (&self.peer.unsent, &self.backend.gateway.context.responses);
         pacing::until(|| unsent.may_call(memory)).await;

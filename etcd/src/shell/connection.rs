@@ -10,14 +10,14 @@ use std::future::pending;
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::{FutureExt as _, future::BoxFuture};
 use hyper::{Method, Request, Version, body::Incoming, header::CONTENT_TYPE, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use quorate_proto::limits::SLOWEST_TRANSFER;
-use quorate_server::listen::Connection;
+use quorate_server::listen::{Connection, StallDetector};
 use tokio::time::{sleep, timeout};
 use tonic::transport::server::Connected as _;
 
@@ -26,11 +26,13 @@ use super::flow::{OPEN_WINDOW, Throttled};
 use super::node::Node;
 use super::outbound::{Body, GRPC, Protocol, Response};
 use super::peer::Peer;
-use super::unsent::{STALL_CHECKS, StallDetector};
+use super::unsent::is_scarce;
 use super::{pages, routes};
 
 /// Minimum time for which a client may read nothing while memory is scarce.
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval of a connection's timer.
+const TICK: Duration = Duration::from_secs(2);
 /// Time that a gRPC client has to close its side of a finished connection.
 const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -103,12 +105,17 @@ async fn serve_http(peer: &Arc<Peer>, mut socket: Socket) {
 
 /// Runs the connection's timer until it has stopped reading, and holds memory that others need.
 async fn stalled(peer: &Peer, socket: &Socket) {
-    let mut detector = StallDetector::default();
+    let (detector, mut written) = (StallDetector::default(), 0);
     loop {
-        sleep(SEND_TIMEOUT / STALL_CHECKS).await;
+        sleep(TICK).await;
         peer.flow.on_tick();
-        if let Some(backend) = peer.node.backend.get()
-            && detector.check(socket.written(), &peer.unsent, &backend.gateway.context.responses)
+        let (before, now) = (std::mem::replace(&mut written, socket.written()), Instant::now());
+        match peer.unsent.has_excess() {
+            true => detector.record_output(written.wrapping_sub(before), now),
+            false => detector.record_idle(),
+        }
+        if detector.stalled_for(now) >= SEND_TIMEOUT
+            && peer.node.backend.get().is_some_and(|it| is_scarce(&it.gateway.context.responses))
         {
             return;
         }

@@ -43,7 +43,8 @@ impl<'a> Call<'a> {
 
     /// Serves `RangeStream`, which only gRPC has.
     pub(super) async fn range_stream(mut self, kv: &Kv) -> Result<Response> {
-        let (chunks, protocol) = (kv.range_stream(self.request().await?).await?, self.protocol);
+        let (chunks, protocol) =
+            (kv.range_stream(self.request().await?, self.client).await?, self.protocol);
         let encoded = chunks.map(move |chunk| protocol.encode(&chunk?, true));
         Ok(protocol.success(None, Some(self.paced(encoded.boxed(), identity)?)))
     }

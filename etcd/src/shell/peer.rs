@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
+use quorate_client::OnBehalf;
 use quorate_proto::access::{AccessDenial, AccessRole, Permissions};
 use quorate_server::listen::{Caller, LivePermissions};
 
@@ -13,7 +14,6 @@ use super::node::Node;
 use super::unsent::Unsent;
 use crate::core::access::{Guarded, authorize, authorize_key, granted_until};
 use crate::core::error::{Code, Error, Result};
-use crate::core::kv::WriteWindows;
 use crate::core::limits::Budget;
 
 /// The leases of one call whose keys are checked at the same time.
@@ -31,7 +31,6 @@ pub(super) struct Peer {
     pub(super) stream_queue: Budget,
     pub(super) uploads: Line,
     pub(super) requests: Line,
-    pub(super) writes: WriteWindows,
     pub(super) backlog: Budget,
     pub(super) streams: Budget,
     /// Created on first use, because a connection may precede the gateway's services.
@@ -39,6 +38,8 @@ pub(super) struct Peer {
     pub(super) unsent: Unsent,
     /// Created on first use, because the caller is known only after the TLS handshake.
     permissions: Mutex<Option<LivePermissions>>,
+    /// Likewise: the client without roles and with them.
+    clients: OnceLock<[OnBehalf; 2]>,
 }
 
 impl Peer {
@@ -47,7 +48,6 @@ impl Peer {
             queue: node.queue.share(),
             uploads: Line::new(&node.uploads),
             requests: Line::new(&node.requests),
-            writes: WriteWindows::default(),
             flow: Flow::new(&node.credit),
             stream_queue: node.queue.share(),
             backlog: node.backlog.share(),
@@ -58,7 +58,15 @@ impl Peer {
             watchers: OnceLock::new(),
             unsent: Unsent::new(),
             permissions: Mutex::default(),
+            clients: OnceLock::new(),
         }
+    }
+
+    /// Returns the client whose share the connection's requests use, here and in the stores.
+    pub(super) fn client(&self) -> &OnBehalf {
+        let named = |has_roles| OnBehalf::of(self.caller.client_id().for_sharing(has_roles));
+        let clients = self.clients.get_or_init(|| [false, true].map(named));
+        &clients[usize::from(self.caller.security().has_roles())]
     }
 
     pub(super) fn load(&self) -> Load {

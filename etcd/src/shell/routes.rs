@@ -17,12 +17,14 @@ use super::outbound::{Protocol, Response};
 use super::peer::Peer;
 use crate::core::error::{Code, Error, Result};
 use crate::core::gateway::Gateway;
-use crate::core::kv::Deadline;
 use crate::core::lease::MAX_RENEWALS;
 use crate::pb::{self, alarm_request::AlarmAction, health_check_response::ServingStatus};
 
 /// Interval at which a health stream looks for a change.
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
+/// The longest wait of a write for its turn in busy stores. It keeps its timestamp meanwhile, which
+/// GC must not overtake.
+const MAX_WRITE_WAIT: Duration = Duration::from_secs(300);
 /// The path of a health stream.
 pub(super) const HEALTH_WATCH: &str = "/grpc.health.v1.Health/Watch";
 /// The starts of the JSON paths that etcd has beyond [`ROUTES`].
@@ -57,19 +59,20 @@ const fn streamed(grpc: &'static str, json: &'static [&'static str], handler: Ha
 /// All methods, the most frequent first.
 pub(super) static ROUTES: &[Route] = &[
     unary("/etcdserverpb.KV/Range", &["kv/range"], |call, to| {
-        call.listing(|it| to.kv.paged_range(it))
+        let client = call.client;
+        call.listing(|it| to.kv.paged_range(it, client))
     }),
     unary("/etcdserverpb.KV/Txn", &["kv/txn"], |call, to| {
-        let writer = Some(call.writer());
-        call.listing(move |it| to.kv.paged_txn(it, writer))
+        let client = call.client;
+        call.listing(|it| to.kv.paged_txn(it, client))
     }),
     unary("/etcdserverpb.KV/Put", &["kv/put"], |call, to| {
-        let writer = Some(call.writer());
-        call.unary(move |it| to.kv.put(it, writer))
+        let client = call.client;
+        call.unary(|it| to.kv.put(it, client))
     }),
     unary("/etcdserverpb.KV/DeleteRange", &["kv/deleterange"], |call, to| {
-        let writer = Some(call.writer());
-        call.listing(move |it| to.kv.paged_delete_range(it, writer))
+        let client = call.client;
+        call.listing(|it| to.kv.paged_delete_range(it, client))
     }),
     streamed("/etcdserverpb.KV/RangeStream", &[], |call, to| Box::pin(call.range_stream(&to.kv))),
     unary("/etcdserverpb.KV/Compact", &["kv/compaction"], |call, to| {
@@ -78,7 +81,8 @@ pub(super) static ROUTES: &[Route] = &[
     streamed("/etcdserverpb.Watch/Watch", &["watch"], |call, to| Box::pin(watch(call, to))),
     streamed("/etcdserverpb.Lease/LeaseKeepAlive", &["lease/keepalive"], keep_alive),
     unary("/etcdserverpb.Lease/LeaseGrant", &["lease/grant"], |call, to| {
-        call.unary(|it| to.leases.grant(it))
+        let client = call.client;
+        call.unary(|it| to.leases.grant(it, client))
     }),
     unary("/etcdserverpb.Lease/LeaseRevoke", &["lease/revoke", "kv/lease/revoke"], |call, to| {
         call.unary(|it| to.leases.revoke(it))
@@ -92,22 +96,28 @@ pub(super) static ROUTES: &[Route] = &[
         call.unary(|_: pb::LeaseLeasesRequest| to.leases.list())
     }),
     unary("/v3lockpb.Lock/Lock", &["lock/lock"], |call, to| {
-        call.waiting(|it| to.concurrency.lock(it))
+        let services = to.concurrency.on_behalf_of(call.client);
+        call.waiting(|it| async move { services.lock(it).await })
     }),
     unary("/v3lockpb.Lock/Unlock", &["lock/unlock"], |call, to| {
-        call.unary(|it| to.concurrency.unlock(it))
+        let services = to.concurrency.on_behalf_of(call.client);
+        call.unary(|it| async move { services.unlock(it).await })
     }),
     unary("/v3electionpb.Election/Campaign", &["election/campaign"], |call, to| {
-        call.waiting(|it| to.concurrency.campaign(it))
+        let services = to.concurrency.on_behalf_of(call.client);
+        call.waiting(|it| async move { services.campaign(it).await })
     }),
     unary("/v3electionpb.Election/Proclaim", &["election/proclaim"], |call, to| {
-        call.unary(|it| to.concurrency.proclaim(it))
+        let services = to.concurrency.on_behalf_of(call.client);
+        call.unary(|it| async move { services.proclaim(it).await })
     }),
     unary("/v3electionpb.Election/Leader", &["election/leader"], |call, to| {
-        call.unary(|it| to.concurrency.leader(it))
+        let services = to.concurrency.on_behalf_of(call.client);
+        call.unary(|it| async move { services.leader(it).await })
     }),
     unary("/v3electionpb.Election/Resign", &["election/resign"], |call, to| {
-        call.unary(|it| to.concurrency.resign(it))
+        let services = to.concurrency.on_behalf_of(call.client);
+        call.unary(|it| async move { services.resign(it).await })
     }),
     streamed("/v3electionpb.Election/Observe", &["election/observe"], |call, to| {
         Box::pin(observe(call, to))
@@ -158,8 +168,7 @@ pub(super) async fn serve(
     let (head, body) = request.into_parts();
     let (index, requires_leader) = (find(protocol, &head), requires_leader(protocol, &head));
     let window = peer.flow.window(&head);
-    let deadline =
-        grpc_timeout(&head.headers).map(|timeout| Deadline { arrival: started, timeout });
+    let wait = grpc_timeout(&head.headers).map_or(MAX_WRITE_WAIT, |it| it.min(MAX_WRITE_WAIT));
     drop(head);
     let is_streamed = index.as_ref().is_ok_and(|index| ROUTES[*index].is_streamed);
     let mut inbound = Inbound::new(protocol, Some(body), window, &peer.queue, node.limits.request);
@@ -181,9 +190,9 @@ pub(super) async fn serve(
         if !node.has_current_roles() || (requires_leader && node.is_cut_off()) {
             return Err(Error::NoLeader);
         }
+        let client = &peer.client().clone().waiting_until(started + wait);
         let (peer, inbound) = (&peer, &mut inbound);
-        let call =
-            Call { peer, backend, protocol, inbound, requires_leader, revocations, deadline };
+        let call = Call { peer, backend, protocol, inbound, requires_leader, revocations, client };
         let response = (ROUTES[index].handler)(call, &backend.gateway).await;
         node.durations[index].record(started.elapsed());
         response
@@ -250,14 +259,15 @@ async fn observe(mut call: Call<'_>, gateway: &Gateway) -> Result<Response> {
 fn keep_alive<'a>(mut call: Call<'a>, gateway: &'a Gateway) -> Reply<'a> {
     // The leases would expire while their client waits for a gateway that is cut off.
     call.requires_leader = true;
-    let leases = Arc::clone(&gateway.leases);
+    let (leases, client) = (Arc::clone(&gateway.leases), call.client.clone());
     let batches = call.requests::<pb::LeaseKeepAliveRequest>(MAX_RENEWALS).then(move |batch| {
-        let leases = Arc::clone(&leases);
+        let (leases, client) = (Arc::clone(&leases), client.clone());
         // A refused request ends the stream, but must not let the client's other leases expire.
         let ids: Vec<i64> = batch.iter().flatten().map(|request| request.id).collect();
         let refusal = batch.into_iter().find_map(Result::err);
         Box::pin(async move {
-            let renewed = if ids.is_empty() { Vec::new() } else { leases.keep_alive(ids).await? };
+            let renewed =
+                if ids.is_empty() { Vec::new() } else { leases.keep_alive(ids, &client).await? };
             Ok::<_, Error>(stream::iter(renewed.into_iter().map(Ok).chain(refusal.map(Err))))
         })
     });

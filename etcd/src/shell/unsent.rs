@@ -18,10 +18,6 @@ const MESSAGE_BYTES: usize = 256;
 const GUARANTEED_BYTES: usize = 16 << 10;
 /// The number of recent messages among which [`Broadcasts`] finds an equal one.
 const BROADCASTS: usize = 64;
-/// The output that counts as progress. Pings and their responses amount to less.
-const PROGRESS_BYTES: usize = 1 << 10;
-/// The number of checks without progress after which a connection has stalled.
-pub(super) const STALL_CHECKS: u32 = 5;
 
 /// The messages of a connection that have not been written to its socket.
 pub(super) struct Unsent(Budget);
@@ -41,14 +37,6 @@ struct Queued {
 /// The most recent large messages of streams, by a hash of their content.
 #[derive(Default)]
 pub(super) struct Broadcasts(Mutex<VecDeque<(blake3::Hash, Weak<Encoded>)>>);
-
-/// Detects a connection that has stopped reading.
-#[derive(Default)]
-pub(super) struct StallDetector {
-    /// The connection's total output when it last made progress.
-    written: usize,
-    checks: u32,
-}
 
 impl Unsent {
     pub(super) fn new() -> Self {
@@ -76,11 +64,21 @@ impl Unsent {
             || held + bytes <= GUARANTEED_BYTES.max(capacity.saturating_sub(used) / 4)
     }
 
+    /// Returns true if the connection holds more than it always may.
+    pub(super) fn has_excess(&self) -> bool {
+        self.0.used() > GUARANTEED_BYTES
+    }
+
     /// Returns true if the connection may start a call, whose response will be charged whatever its
     /// size. Calls continue for longer than streams, which can catch up.
     pub(super) fn may_call(&self, memory: &Budget) -> bool {
         memory.used() <= memory.capacity() / 4 * 3 || self.has_room(0, memory)
     }
+}
+
+/// Returns true if responses have used half of `memory`.
+pub(super) fn is_scarce(memory: &Budget) -> bool {
+    memory.used() > memory.capacity() / 2
 }
 
 impl Encoded {
@@ -111,30 +109,9 @@ impl Broadcasts {
     }
 }
 
-impl StallDetector {
-    /// Takes the total bytes `written` to the connection, at regular intervals. Returns true if it
-    /// holds scarce memory, and has made no progress for [`STALL_CHECKS`] intervals.
-    pub(super) fn check(&mut self, written: usize, unsent: &Unsent, memory: &Budget) -> bool {
-        if unsent.0.used() <= GUARANTEED_BYTES
-            || written.wrapping_sub(self.written) >= PROGRESS_BYTES
-        {
-            *self = Self { written, checks: 0 };
-        } else {
-            self.checks = self.checks.saturating_add(1);
-        }
-        self.checks > STALL_CHECKS && memory.used() > memory.capacity() / 2
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// Returns true if a connection that takes `bytes` between checks is ever evicted.
-    fn is_evicted(unsent: &Unsent, bytes: usize, memory: &Budget) -> bool {
-        let mut detector = StallDetector::default();
-        (0..100).any(|check| detector.check(check * bytes, unsent, memory))
-    }
 
     /// Lets each connection add messages of one size for as long as it may.
     fn fill(connections: &[Unsent], bytes: usize, memory: &Budget) -> Vec<Bytes> {
@@ -143,21 +120,19 @@ mod tests {
     }
 
     #[test]
-    fn only_a_stalled_connection_is_paused_and_evicted_and_only_if_memory_is_scarce() {
-        const PING_BYTES: usize = 17;
-        let (memory, stalled, busy) = (Budget::new(8 << 20), Unsent::new(), Unsent::new());
+    fn only_a_stalled_connection_is_paused_and_only_if_memory_is_scarce() {
+        let (memory, stalled, busy) = (Budget::tiered(8 << 20), Unsent::new(), Unsent::new());
         let old = stalled.charge(vec![0; 1 << 20], &memory);
-        assert!(!is_evicted(&stalled, 0, &memory) && stalled.has_room(1 << 20, &memory));
+        assert!(!is_scarce(&memory) && stalled.has_room(1 << 20, &memory));
         let large = stalled.charge(vec![0; 4 << 20], &memory);
         assert!(!stalled.has_room(0, &memory) && stalled.may_call(&memory));
-        assert!(is_evicted(&stalled, 0, &memory) && is_evicted(&stalled, PING_BYTES, &memory));
-        assert!(!is_evicted(&stalled, 500, &memory), "a slow reader makes progress");
+        assert!(is_scarce(&memory) && stalled.has_excess());
 
         let overdraft = stalled.charge(vec![0; 9 << 20], &memory);
         let recent = busy.charge(vec![0; 100], &memory);
         assert!(!stalled.may_call(&memory) && busy.may_call(&memory));
         assert!(busy.has_room(1 << 10, &memory) && !busy.has_room(1 << 20, &memory));
-        assert!(!is_evicted(&busy, 0, &memory));
+        assert!(!busy.has_excess());
         drop((old, large, overdraft, recent));
         assert_eq!(memory.used(), 0);
         assert!(busy.has_room(2 * memory.capacity(), &memory));
@@ -166,7 +141,7 @@ mod tests {
     #[test]
     fn many_stalled_connections_do_not_pause_the_smaller_messages_of_another() {
         for bytes in [1 << 10, 100 << 10, 1 << 20, 3 << 20] {
-            let memory = Budget::new(16 << 20);
+            let memory = Budget::tiered(16 << 20);
             let stalled = Vec::from_iter((0..200).map(|_| Unsent::new()));
             let _messages = fill(&stalled, bytes, &memory);
             assert!(stalled.iter().all(|it| !it.has_room(bytes, &memory)));
@@ -177,7 +152,7 @@ mod tests {
 
     #[test]
     fn a_broadcast_is_charged_once_and_until_its_last_connection_has_sent_it() {
-        let (memory, broadcasts) = (Budget::new(8 << 20), Broadcasts::default());
+        let (memory, broadcasts) = (Budget::tiered(8 << 20), Broadcasts::default());
         let (hash, message) = (blake3::hash(b"a"), Encoded::new(vec![7; 1 << 20], &memory));
         broadcasts.insert(hash, &message);
         let first = Unsent::new().hold(message);

@@ -2,12 +2,16 @@
 
 #![cfg(target_os = "linux")]
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use quorate_etcd::pb;
+use quorate_test_support::eventually;
+use tokio::task::JoinSet;
 
-use super::session::{Session, put_request};
+use super::session::{Session, TIMEOUT, put_request};
 use crate::admission::throttled_cluster;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -66,4 +70,43 @@ async fn writes_that_would_miss_their_deadlines_are_refused_and_not_written() {
         }
     }
     assert!(refused > 100 && results.iter().any(Result::is_ok), "{refused} writes were refused");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn many_busy_connections_delay_neither_a_light_client_nor_its_lease() {
+    const WRITERS: usize = 3_000;
+    let cluster = match throttled_cluster().await {
+        Ok(cluster) => cluster,
+        Err(error) => return crate::skip(error),
+    };
+    let gateway = cluster.start_gateway(1, &[]);
+    let light = Session::new(&gateway);
+    light.grant(7, 600).await;
+    let heavy = Vec::from_iter((0..WRITERS / 10).map(|_| Session::new(&gateway)));
+    let (completed, mut writers) = (Arc::new(AtomicUsize::new(0)), JoinSet::new());
+    for (writer, session) in heavy.iter().cycle().take(WRITERS).enumerate() {
+        let (mut kv, completed) = (session.kv(), Arc::clone(&completed));
+        writers.spawn(async move {
+            for round in 0.. {
+                let key = format!("{writer}/{round}");
+                let put = pb::PutRequest { value: vec![7; 2_000].into(), ..put_request(&key, 0) };
+                kv.put(put).await.unwrap();
+                completed.fetch_add(1, Relaxed);
+            }
+        });
+    }
+    eventually("the disks are saturated", TIMEOUT, || async {
+        let count = completed.load(Relaxed);
+        (count > WRITERS / 2).then_some(()).ok_or(format!("{count} puts"))
+    })
+    .await;
+    let before = completed.load(Relaxed);
+    for round in 0..5 {
+        light.kv().put(put_request(&format!("light/{round}"), 7)).await.unwrap();
+        assert_eq!(light.keep_alive(&[7]).await[0].ttl, 600);
+    }
+    // In one queue, each of these calls would wait for the puts of all writers.
+    let passed = completed.load(Relaxed) - before;
+    assert!(passed < WRITERS, "{passed} puts have passed");
+    assert!(writers.try_join_next().is_none(), "a heavy put has failed");
 }

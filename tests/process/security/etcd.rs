@@ -19,7 +19,7 @@ fn post(dialer: &Dialer, address: &str, path: &str, body: &str) -> u16 {
 }
 
 /// Returns a cluster with these grants, a gateway that is ready, and the dialers `admin` and `shop`.
-async fn start(grants: &str) -> (TlsCluster, TestProcess, Dialer, Dialer) {
+pub(super) async fn start(grants: &str) -> (TlsCluster, TestProcess, Dialer, Dialer) {
     let cluster = TlsCluster::start(1).await;
     cluster.role(&format!("grant admin=admin {grants}"));
     let home = cluster.store.data.parent().unwrap();

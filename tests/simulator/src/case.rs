@@ -64,7 +64,8 @@ impl Case {
     /// writes.
     #[must_use]
     pub fn with_write_pressure(mut self) -> Self {
-        self.settings.write_pressure = true;
+        // Simulated writes are too small to be throttled.
+        (self.settings.write_pressure, self.settings.queue_weight) = (true, 200);
         self
     }
 

@@ -124,7 +124,9 @@ pub(crate) struct SimContext {
     pub(crate) ingested: u64,
     /// Number of regions that were split by load.
     pub(crate) load_splits: u64,
-    /// Number of writes that admission control delayed.
+    /// The names of clients, if stores enforce roles. All others are nodes.
+    pub(crate) certificates: BTreeMap<NodeId, &'static str>,
+    /// Number of writes that waited while a store was under pressure.
     pub(crate) delayed_writes: u64,
     /// Replicas that were quarantined.
     pub(crate) quarantined: u64,
@@ -161,6 +163,7 @@ impl SimContext {
             client_events: BTreeMap::new(),
             ingested: 0,
             load_splits: 0,
+            certificates: BTreeMap::new(),
             delayed_writes: 0,
             quarantined: 0,
             consistency: Default::default(),

@@ -112,6 +112,10 @@ mutants! {
     WritesNotQueued(Overload) => "the light client",
     /// The write queue serves all writes in the order of their arrival.
     WriteQueueUnfair(Overload) => "the light client",
+    /// The write queue ignores the clients that a gateway names.
+    GatewayCountsAsOneClient(Overload) => "the light client",
+    /// The write queue gives each connection of a caller a share of its own.
+    ConnectionsCountAsCallers(Overload) => "the rival",
     /// The log for an absent member is kept without regard to the free space.
     LogsIgnoreFreeSpace(Overload) => "has filled its disk",
     /// A write is acknowledged when it is proposed.

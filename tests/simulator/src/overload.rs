@@ -16,6 +16,11 @@ pub(crate) struct Overload {
     pub(crate) heavy_clients: u64,
     /// Whether heavy clients resend a write after two seconds, as earlier releases of the SDK do.
     pub(crate) resends: bool,
+    /// Whether all clients use etcd's API, through one gateway.
+    pub(crate) has_gateway: bool,
+    /// Whether stores enforce roles. The heavy clients then share a certificate, and a rival with
+    /// one connection offers as much as all of them.
+    pub(crate) has_roles: bool,
     /// When a store dies and returns, from the start of the burst.
     pub(crate) outage: Option<Span>,
 }
@@ -32,13 +37,17 @@ impl Overload {
         let (bandwidth_kib, value_kib): (u64, u64) = pick(rng, &sizes);
         // Any three consecutive seeds have a store that returns after the burst, and one during it.
         let returns = [Some(28_000 * MS), None, Some(10_000 * MS)][seed as usize % 3];
+        let (has_gateway, has_roles) = (seed % 8 >= 4, seed % 4 == 1);
         Self {
+            has_gateway,
+            has_roles,
             bandwidth: bandwidth_kib << 10,
-            // A small disk cannot hold the log of a long outage.
-            disk_bytes: pick(rng, &[10, 10, 1_000]) * (bandwidth_kib << 10),
+            // A small disk cannot hold the log of a long outage. A gateway's puts overwrite nothing.
+            disk_bytes: pick(rng, &if has_gateway { [1_000; 3] } else { [10, 10, 1_000] })
+                * (bandwidth_kib << 10),
             factor,
             value_bytes: value_kib << 10,
-            heavy_clients: pick(rng, &[1, 1, 4, 16]),
+            heavy_clients: pick(rng, &if has_roles { [16; 4] } else { [1, 1, 4, 16] }),
             resends: pick(rng, &[true, false]),
             outage: returns.map(|at| (pick(rng, &[0, 4_000]) * MS, at)),
         }

@@ -1,12 +1,15 @@
-//! Estimates how long the disk needs for the bytes that it has been given, and records when it last
-//! completed an fsync, which tells a busy disk from a hung one.
+//! The estimate of the disk: the fixed cost of an fsync, and the time for each byte. It also records
+//! when the disk last completed an fsync, which tells a busy disk from a hung one.
 //!
 //! All workers of a node share one estimate, because they share one WAL: an fsync also writes the
 //! other workers' entries, and everything that was applied since the previous fsync.
 
+use std::collections::VecDeque;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::time::Instant;
 
@@ -22,6 +25,13 @@ const MAX_UNMEASURED: Duration = Duration::from_secs(4);
 const BUSY_FACTOR: u32 = 3;
 /// A probe that takes this long has waited behind other writes.
 const SLOW_PROBE: Duration = Duration::from_millis(100);
+/// Number of recent probes of which the fastest shows the fixed cost.
+const PROBES: usize = 8;
+/// By how much that may exceed the fastest probe ever, and still count in full.
+const TRUSTED_RISE: Duration = Duration::from_millis(10);
+/// A further rise of up to the first part counts only divided by the second. On a disk that serves
+/// requests in order, it is a wait behind the log, and would otherwise justify a longer log queue.
+const DOUBTED_RISE: (Duration, u32) = (Duration::from_millis(200), 5);
 
 /// Counts the bytes that a node's workers write, and measures how fast they become durable.
 #[derive(Debug, Default)]
@@ -38,9 +48,16 @@ pub struct DiskLoad {
     /// When the disk last completed an fsync of any file.
     progress_at: AtomicU64,
     slow_probe_at: AtomicU64,
+    probes: Mutex<Probes>,
     /// Workers with deferred appends take tickets, and are served in their order.
     issued_tickets: AtomicU64,
     served_tickets: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+struct Probes {
+    recent: VecDeque<Duration>,
+    fastest: Option<Duration>,
 }
 
 /// The counts of a [`DiskLoad`] at the start of a log write.
@@ -57,6 +74,18 @@ impl DiskLoad {
             self.slow_probe_at.store(now.0, Relaxed);
         }
         self.record_progress(now);
+        let mut probes = self.probes.lock();
+        probes.recent.truncate(PROBES - 1);
+        probes.recent.push_front(latency);
+        probes.fastest = Some(probes.fastest.map_or(latency, |fastest| fastest.min(latency)));
+    }
+
+    /// Returns the time that an fsync takes however few bytes it writes.
+    pub fn fixed_cost(&self) -> Duration {
+        let probes = self.probes.lock();
+        let recent = probes.recent.iter().min().copied().unwrap_or_default();
+        let trusted = recent.min(probes.fastest.unwrap_or_default() + TRUSTED_RISE);
+        trusted + (recent - trusted).min(DOUBTED_RISE.0) / DOUBTED_RISE.1
     }
 
     /// Records that the disk has completed an fsync.

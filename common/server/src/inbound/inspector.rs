@@ -7,9 +7,10 @@ use flate2::write::GzDecoder;
 use quorate_proto::access::Requirement;
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_RECOVERY_BYTES, MAX_REQUEST_BYTES};
 use quorate_wire::footprint::{FootprintError, FootprintMeter, RequestType};
+use quorate_wire::sharing::Reservation;
 use tonic::Status;
 
-use super::shares::{MemoryShares, Reservation};
+use super::shares::MemoryShares;
 use crate::listen::Caller;
 use crate::security::require;
 
@@ -115,7 +116,7 @@ impl Inspector {
         let Some(shares) = &self.shares else { return Ok(()) };
         let reservation = self.reservation.get_or_insert_with(|| shares.reservation(&self.caller));
         // Release a refused call's memory at once, so that the caller's other calls can complete.
-        reservation.grow_to(bytes).inspect_err(|_| self.reservation = None)
+        shares.grow(reservation, bytes).inspect_err(|_| self.reservation = None)
     }
 }
 

@@ -1,11 +1,9 @@
 //! Accounts for the memory of each caller's large request messages.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::OnceLock;
 
-use parking_lot::Mutex;
 use quorate_proto::access::Principal;
+use quorate_wire::sharing::{Budget, Reservation};
 use tonic::Status;
 
 use crate::listen::Caller;
@@ -14,57 +12,32 @@ use crate::listen::Caller;
 #[derive(Debug)]
 pub(crate) struct MemoryShares {
     share_bytes: usize,
-    clients: Mutex<BTreeMap<Vec<String>, Arc<UsedBytes>>>,
+    all: Budget,
 }
 
-#[derive(Debug, Default)]
-struct UsedBytes(AtomicUsize);
-
-/// One call's part of its caller's share. Dropping it releases the memory.
-pub(super) struct Reservation {
-    used: Arc<UsedBytes>,
-    bytes: usize,
-    share_bytes: usize,
-}
+#[derive(Default)]
+struct ConnectionShare(OnceLock<Budget>);
 
 impl MemoryShares {
     pub(crate) fn new(share_bytes: usize) -> Self {
-        Self { share_bytes, clients: Mutex::default() }
+        Self { share_bytes, all: Budget::capped(share_bytes) }
     }
 
     /// Returns an empty reservation.
     pub(super) fn reservation(&self, caller: &Caller) -> Reservation {
-        let used = if let Principal::Client(names) = caller.principal() {
-            let mut clients = self.clients.lock();
-            clients.retain(|_, used| Arc::strong_count(used) > 1);
-            Arc::clone(clients.entry(names.clone()).or_default())
-        } else {
-            caller.attachment()
-        };
-        Reservation { used, bytes: 0, share_bytes: self.share_bytes }
+        if let Principal::Client(names) = caller.principal() {
+            return self.all.share_of(Some(&format!("{names:?}"))).reservation();
+        }
+        caller.attachment::<ConnectionShare>().0.get_or_init(|| self.all.share()).reservation()
     }
-}
 
-impl Reservation {
-    /// Grows to at least `bytes`. A caller's only reservation may exceed the share, so that every
-    /// valid message can be served.
-    pub(super) fn grow_to(&mut self, bytes: usize) -> Result<(), Status> {
-        let more = bytes.saturating_sub(self.bytes);
-        let grow =
-            |used| (used == self.bytes || used + more <= self.share_bytes).then_some(used + more);
-        if more > 0 && self.used.0.fetch_update(Relaxed, Relaxed, grow).is_err() {
-            return Err(Status::resource_exhausted(format!(
+    /// Grows a reservation to at least `bytes`.
+    pub(super) fn grow(&self, reservation: &mut Reservation, bytes: usize) -> Result<(), Status> {
+        reservation.resize(bytes.max(reservation.amount())).map_err(|_| {
+            Status::resource_exhausted(format!(
                 "this caller's concurrent requests exceed its {} MiB of memory; retry later",
                 self.share_bytes >> 20
-            )));
-        }
-        self.bytes += more;
-        Ok(())
-    }
-}
-
-impl Drop for Reservation {
-    fn drop(&mut self) {
-        self.used.0.fetch_sub(self.bytes, Relaxed);
+            ))
+        })
     }
 }

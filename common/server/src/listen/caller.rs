@@ -9,7 +9,7 @@ use std::task::Waker;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use quorate_proto::access::{Permissions, Principal};
-use tokio::sync::Semaphore;
+use quorate_wire::sharing::{Budget, ClientId};
 use tonic::{Extensions, Status};
 
 use crate::security::Security;
@@ -50,7 +50,7 @@ struct CallerState {
     security: Arc<Security>,
     class: Mutex<ConnectionClass>,
     counts: Arc<ConnectionCounts>,
-    response_quota: OnceLock<Arc<Semaphore>>,
+    response_quota: OnceLock<Budget>,
     attachments: Mutex<Extensions>,
     is_disconnected: AtomicBool,
     /// Wakes the task that serves the connection.
@@ -142,17 +142,27 @@ impl Caller {
     }
 
     /// Returns the quota for unread responses, shared by all requests of the connection. The first
-    /// call sets its size to `units` semaphore permits.
-    pub fn response_quota(&self, units: usize) -> Arc<Semaphore> {
-        Arc::clone(self.shared.response_quota.get_or_init(|| Arc::new(Semaphore::new(units))))
+    /// call sets its size to `bytes`.
+    pub fn response_quota(&self, bytes: usize) -> Budget {
+        self.shared.response_quota.get_or_init(|| Budget::new(bytes)).clone()
+    }
+
+    /// Returns the names of the client and its connection, also if it calls through a relay.
+    pub fn client_id(&self) -> ClientId {
+        let (principal, address) = (self.principal(), self.client_address());
+        let connection = match matches!(principal, Principal::Client(_) | Principal::Node) {
+            true => format!("{principal} at {address}"),
+            false => address.to_string(),
+        };
+        ClientId { caller: principal.to_string().into(), connection: connection.into() }
     }
 
     pub(crate) fn address(&self) -> IpAddr {
         self.shared.address.ip()
     }
 
-    /// Returns the address of the client, also if it calls through a relay. This is for diagnosis
-    /// only: without TLS, anyone can claim to be a relay.
+    /// Returns the address of the client, also if it calls through a relay. It proves nothing:
+    /// without TLS, anyone can claim to be a relay.
     pub fn client_address(&self) -> SocketAddr {
         let address = self.origin_address.unwrap_or(self.shared.address);
         SocketAddr::new(address.ip().to_canonical(), address.port())

@@ -8,6 +8,7 @@ mod caller;
 mod descriptors;
 mod grpc;
 mod incoming;
+mod stall;
 mod transport;
 
 pub use address::{
@@ -18,3 +19,4 @@ pub(crate) use descriptors::max_descriptors;
 pub use descriptors::{count_descriptors, reserve_descriptors, reserve_descriptors_for};
 pub use grpc::grpc_server;
 pub use incoming::{Connection, Incoming, ListenerLimits};
+pub use stall::StallDetector;

@@ -96,6 +96,11 @@ impl Security {
         self.rules.read().as_ref().map(|rules| rules.revision())
     }
 
+    /// Returns true if roles are enforced.
+    pub fn has_roles(&self) -> bool {
+        self.rules.read().as_ref().is_some_and(|rules| !rules.is_empty())
+    }
+
     /// Starts enforcing `rules`, unless a newer revision is already known.
     pub fn enforce(&self, rules: &Arc<AccessRules>) {
         let mut known = self.rules.write();

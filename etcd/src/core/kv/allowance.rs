@@ -34,7 +34,7 @@ impl Allowance {
 
     /// Reserves memory without which the request fails.
     pub(super) fn require(&mut self, bytes: usize) -> Result<()> {
-        self.memory.grow(bytes)
+        Ok(self.memory.grow(bytes)?)
     }
 
     /// Reserves memory for a list, if the request's share has room.

@@ -17,9 +17,10 @@ use std::{
 use bytes::Bytes;
 use futures::{channel::oneshot, future::BoxFuture};
 use parking_lot::Mutex;
-use quorate_client::{Isolation, Timestamp, Transaction, TxnResult};
+use quorate_client::{Isolation, OnBehalf, Timestamp, Transaction, TxnResult};
 use tracing::debug;
 
+use super::waiter::shared_client;
 use crate::core::{
     context::Context,
     error::{Error, Result},
@@ -59,6 +60,7 @@ pub(super) enum Outdated {
 
 struct Announcement {
     lease: i64,
+    client: OnBehalf,
     caller: oneshot::Sender<Result<Option<Timestamp>>>,
 }
 
@@ -111,10 +113,11 @@ impl Attachments {
         self: &Arc<Self>,
         lease: i64,
         key: &[u8],
+        client: &OnBehalf,
     ) -> Result<Option<Timestamp>> {
         let (caller, fence) = oneshot::channel();
-        if self.announced.lock().push(layout::index_key(lease, key), Announcement { lease, caller })
-        {
+        let announcement = Announcement { lease, client: client.clone(), caller };
+        if self.announced.lock().push(layout::index_key(lease, key), announcement) {
             self.context.io().spawn(Arc::clone(self).write_announced());
         }
         fence.await.map_err(|_| Error::Stopped)?
@@ -152,7 +155,12 @@ impl Attachments {
 
     fn write(&self, batch: &[(Bytes, Announcement)]) -> BoxFuture<'static, Result<Written>> {
         let entries = batch.iter().map(|(entry, it)| (entry.clone(), it.lease)).collect();
-        Box::pin(write_entries(Arc::clone(&self.context), entries))
+        // A commit for several leases uses the gateway's own share of the stores.
+        let client = match batch.iter().all(|(_, it)| it.lease == batch[0].1.lease) {
+            true => shared_client(batch.iter().map(|(_, it)| &it.client)),
+            false => OnBehalf::default(),
+        };
+        Box::pin(write_entries(Arc::clone(&self.context), entries, client))
     }
 
     async fn delete_outdated(self: Arc<Self>) {
@@ -219,7 +227,11 @@ async fn delete_entries(
 
 /// Writes the entries of the leases that exist. A serializable transaction would need a second Raft
 /// command to check the leases, so they are read again after the commit.
-async fn write_entries(context: Arc<Context>, entries: Arc<[(Bytes, i64)]>) -> Result<Written> {
+async fn write_entries(
+    context: Arc<Context>,
+    entries: Arc<[(Bytes, i64)]>,
+    client: OnBehalf,
+) -> Result<Written> {
     let to_write = Arc::clone(&entries);
     let body = move |txn: Transaction| {
         let entries = Arc::clone(&to_write);
@@ -233,7 +245,7 @@ async fn write_entries(context: Arc<Context>, entries: Arc<[(Bytes, i64)]>) -> R
             Ok(live)
         }
     };
-    let client = context.bookkeeper().with_isolation(Isolation::Snapshot);
+    let client = context.bookkeeper().with_isolation(Isolation::Snapshot).on_behalf_of(client);
     let (written, at) = context.transact_with(client, body).await?;
     let snapshot = context.snapshot().await?;
     let grants = snapshot.batch_get(written.iter().copied().map(layout::grant_key)).await?;
@@ -273,7 +285,7 @@ fn respond(batch: Vec<(Bytes, Announcement)>, written: Result<Written>) {
         Error::Undetermined(cause) => Error::Timeout(cause),
         error => error,
     });
-    for (_, Announcement { lease, caller }) in batch {
+    for (_, Announcement { lease, caller, .. }) in batch {
         let fence = written.as_ref().map(|(live, at)| live.contains(&lease).then_some(*at));
         // The caller may have gone.
         let _ = caller.send(fence.map_err(Error::clone));

@@ -14,7 +14,9 @@ use std::{
 
 use bytes::Bytes;
 use futures::{FutureExt, future::join_all};
-use quorate_client::{AtomicOutcome, AtomicWrite, PreparedTxn, Secondary, Timestamp, Versioned};
+use quorate_client::{
+    AtomicOutcome, AtomicWrite, Client, PreparedTxn, Secondary, Timestamp, Versioned,
+};
 
 use super::{
     link::{Link, PREVIOUS, RUNS_ALONE, Reads},
@@ -47,6 +49,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// One attempt to serve the first requests in the queue of `key`.
 pub(super) struct Chain<'a> {
     pub(super) storage: &'a Arc<Storage>,
+    /// It names the client of the first request.
+    pub(super) client: Client,
     pub(super) key: &'a Bytes,
     pub(super) revisions: Revisions,
     /// The requests, until they are served. Those that remain have written nothing.
@@ -91,8 +95,8 @@ impl Chain<'_> {
     /// those that can follow each other, and the shared key's version.
     async fn select(&mut self) -> Result<(Vec<Member>, Option<Versioned>)> {
         let (context, stored_key) = (&self.storage.context, layout::data_key(self.key));
-        let txns = context.client.begin_prepared(&stored_key, self.waiters.len() as u32).await?;
-        let view = Arc::new(self.storage.newest().await?);
+        let txns = self.client.begin_prepared(&stored_key, self.waiters.len() as u32).await?;
+        let view = Arc::new(self.storage.newest(self.client.clone()).await?);
         let stored = view.get(stored_key).await?;
         let mut state = self.decode(stored.clone())?;
         let deadline = context.io().now() + STEP_TIMEOUT;
@@ -147,7 +151,7 @@ impl Chain<'_> {
             return Ok(());
         }
         let commits = Vec::from_iter(members.iter_mut().map(|it| &mut it.txn).zip(writes));
-        let outcomes = self.storage.context.client.commit_prepared(commits).await?;
+        let outcomes = self.client.commit_prepared(commits).await?;
         let (mut results, mut versions) = (links.into_iter().zip(outcomes), BTreeMap::new());
         let mut has_failed = false;
         members.retain(|member| {
@@ -220,7 +224,11 @@ impl Chain<'_> {
     fn respond(&mut self, index: usize, mut plan: Plan, at: Timestamp) {
         let (waiter, revisions, key) =
             (self.take(index), self.revisions, layout::data_key(self.key));
-        let before = self.storage.view(revisions, revisions.revision(at) - 1);
+        let before = self.storage.view(
+            self.storage.client_of(&waiter.write),
+            revisions,
+            revisions.revision(at) - 1,
+        );
         let response = async move {
             // Another gateway may have written the expected record, so only the store knows when.
             for pair in plan.replaced_pairs() {

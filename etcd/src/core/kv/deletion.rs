@@ -15,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{FutureExt, channel::oneshot, future::BoxFuture};
-use quorate_client::{Client, KeyRange, Timestamp};
+use quorate_client::{Client, KeyRange, OnBehalf, Timestamp};
 use tracing::{debug, info};
 
 use super::{
@@ -72,11 +72,12 @@ impl Scope {
         matches!(self, Self::Part(began) if commit_ts > began)
     }
 
-    pub(super) fn client(self, context: &Context, txn: &pb::TxnRequest) -> Client {
+    pub(super) fn client(self, context: &Context, write: &Write) -> Client {
         match self {
-            Self::Shared => context.client.clone(),
+            Self::Shared => context.client.on_behalf_of(write.client.clone()),
             Self::Large | Self::Part(_) => {
-                context.large_writes.client(deleted_ranges(txn).iter().map(data_range).collect())
+                let ranges = deleted_ranges(&write.request).iter().map(data_range).collect();
+                context.large_writes.client(ranges).on_behalf_of(write.client.name_only())
             }
         }
     }
@@ -203,7 +204,7 @@ impl Storage {
             let success = vec![pb::RequestOp { request: Some(Request::RequestDeleteRange(part)) }];
             let request = pb::TxnRequest { success, ..Default::default() };
             let memory = self.context.responses.reservation();
-            let write = Arc::new(Write { request, _memory: memory, _admitted: None });
+            let write = Arc::new(Write { request, client: OnBehalf::default(), _memory: memory });
             let _turn = self.context.large_writes.turn().await;
             let outcome = self.commit(write, 0, Scope::Part(deletion.began())).await?;
             let Outcome::Done(mut part, rest) = outcome else { unreachable!("a part always fits") };

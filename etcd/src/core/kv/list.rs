@@ -63,7 +63,9 @@ impl<R> Paged<R> {
         for (position, list) in lists(&mut self.response).into_iter().enumerate() {
             let Some(mut tail) = self.tails.remove(&position) else { continue };
             while let Some(page) = tail.next().await.map_err(failed)? {
-                self.memory.grow(page.iter().map(pair_bytes).sum()).map_err(failed)?;
+                self.memory
+                    .grow(page.iter().map(pair_bytes).sum())
+                    .map_err(|it| failed(it.into()))?;
                 list.extend(page);
             }
         }

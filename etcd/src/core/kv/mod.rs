@@ -9,21 +9,20 @@
 //!   `demand`. Those that wait there together commit as the `link`s of a `chain`.
 //!
 //! Size is no reason to refuse: a large `list` is read in pages while it is sent, and a large
-//! `deletion` gets memory of its own. A [`Writer`]'s burst waits for `admission`.
+//! `deletion` gets memory of its own. Every request names its client to the stores, whose queues
+//! decide when it starts.
 //!
-//! Any call may be dropped. A write that has begun to commit then finishes in the background.
+//! Any call may be dropped. A transaction that has begun to commit then finishes in the background.
 
 use std::sync::{
     Arc,
     atomic::{AtomicBool, Ordering},
 };
 
-use bytes::Bytes;
 use futures::stream::BoxStream;
 use prost::Message;
-use quorate_client::Timestamp;
+use quorate_client::{OnBehalf, Timestamp};
 
-mod admission;
 mod allowance;
 mod attachments;
 mod cache;
@@ -49,7 +48,6 @@ mod model;
 mod tests;
 
 use self::{
-    admission::Admission,
     allowance::Allowance,
     check::{Footprint, check_range, check_txn, visit_operations, written_keys},
     demand::Demand,
@@ -57,14 +55,13 @@ use self::{
     queue::Queues,
     stored::{OPTIMISTIC_ATTEMPTS, Storage, Write},
     view::{Keys, View},
-    waiter::{Use, may_stall},
+    waiter::Use,
 };
+pub(crate) use self::{check::check_pair, unfinished::Unfinished};
 pub use self::{
-    admission::{Deadline, WriteWindows, Writer},
     list::{Paged, Tail, Tails},
     range::PAGE_BYTES,
 };
-pub(crate) use self::{check::check_pair, unfinished::Unfinished};
 use super::{
     context::{Context, NEVER_COMPACTED},
     error::{Code, Error, Result},
@@ -91,7 +88,6 @@ pub struct Kv {
     storage: Arc<Storage>,
     queues: Arc<Queues>,
     demand: Demand,
-    admission: Admission,
     /// The memory of unfinished writes, including those whose callers have gone.
     writes: Budget,
     /// True if the records of unfinished deletions may have changed since they were read.
@@ -105,8 +101,7 @@ impl Kv {
         let queues = Arc::new(Queues::new(Arc::clone(&storage)));
         Arc::new(Self {
             // A small write counts for slightly more than its request.
-            writes: Budget::new(context.limits.request_bytes / 8 * 9),
-            admission: Admission::new(Arc::clone(&context)),
+            writes: Budget::tiered(context.limits.request_bytes / 8 * 9),
             context,
             storage,
             queues,
@@ -143,28 +138,38 @@ impl Kv {
     }
 
     /// Like [`Self::paged_range`], but fails if the response does not fit in memory.
-    pub async fn range(&self, request: pb::RangeRequest) -> Result<pb::RangeResponse> {
-        self.paged_range(request).await?.whole(|it| vec![&mut it.kvs]).await
+    pub async fn range(
+        &self,
+        request: pb::RangeRequest,
+        client: &OnBehalf,
+    ) -> Result<pb::RangeResponse> {
+        self.paged_range(request, client).await?.whole(|it| vec![&mut it.kvs]).await
     }
 
     /// Like [`Self::paged_delete_range`], but fails if the response does not fit in memory.
     pub async fn delete_range(
         &self,
         request: pb::DeleteRangeRequest,
+        client: &OnBehalf,
     ) -> Result<pb::DeleteRangeResponse> {
-        let paged = self.paged_delete_range(request, None).await?;
+        let paged = self.paged_delete_range(request, client).await?;
         paged.whole(|it| vec![&mut it.prev_kvs]).await
     }
 
     /// Like [`Self::paged_txn`], but fails if the response does not fit in memory.
-    pub async fn txn(&self, request: pb::TxnRequest) -> Result<pb::TxnResponse> {
-        self.paged_txn(request, None).await?.whole(list::lists).await
+    pub async fn txn(&self, request: pb::TxnRequest, client: &OnBehalf) -> Result<pb::TxnResponse> {
+        self.paged_txn(request, client).await?.whole(list::lists).await
     }
 
     /// Reads a range. The read is linearizable, even if the request allows a stale one.
-    pub async fn paged_range(&self, request: pb::RangeRequest) -> Result<Paged<pb::RangeResponse>> {
+    pub async fn paged_range(
+        &self,
+        request: pb::RangeRequest,
+        client: &OnBehalf,
+    ) -> Result<Paged<pb::RangeResponse>> {
         check_range(&request)?;
-        let view = self.storage.newest().await?;
+        let view =
+            self.storage.newest(self.context.client.on_behalf_of(client.name_only())).await?;
         let past = if request.revision > 0 { Some(view.historical(&request).await?) } else { None };
         let mut memory = Allowance::new(&self.context.responses);
         let (response, tail) =
@@ -181,6 +186,7 @@ impl Kv {
     pub async fn range_stream(
         &self,
         request: pb::RangeRequest,
+        client: &OnBehalf,
     ) -> Result<BoxStream<'static, Result<pb::RangeStreamResponse>>> {
         check_range(&request)?;
         let unsupported = |what| {
@@ -195,7 +201,8 @@ impl Kv {
         if range::is_filtered(&request) {
             return Err(unsupported("revision filters"));
         }
-        let view = self.storage.newest().await?;
+        let view =
+            self.storage.newest(self.context.client.on_behalf_of(client.name_only())).await?;
         let keys =
             if request.revision > 0 { view.historical(&request).await? } else { view.share() };
         let header = self.context.header(view.revision);
@@ -203,12 +210,8 @@ impl Kv {
     }
 
     /// Sets a key.
-    pub async fn put(
-        &self,
-        request: pb::PutRequest,
-        writer: Option<Writer<'_>>,
-    ) -> Result<pb::PutResponse> {
-        let (header, response) = self.single(Request::RequestPut(request), writer).await?.response;
+    pub async fn put(&self, request: pb::PutRequest, client: &OnBehalf) -> Result<pb::PutResponse> {
+        let (header, response) = self.single(Request::RequestPut(request), client).await?.response;
         let Response::ResponsePut(response) = response else {
             unreachable!("a put has the response of a put")
         };
@@ -219,9 +222,9 @@ impl Kv {
     pub async fn paged_delete_range(
         &self,
         request: pb::DeleteRangeRequest,
-        writer: Option<Writer<'_>>,
+        client: &OnBehalf,
     ) -> Result<Paged<pb::DeleteRangeResponse>> {
-        let paged = self.single(Request::RequestDeleteRange(request), writer).await?;
+        let paged = self.single(Request::RequestDeleteRange(request), client).await?;
         Ok(paged.map(|(header, response)| {
             let Response::ResponseDeleteRange(response) = response else {
                 unreachable!("a deletion has the response of a deletion")
@@ -234,17 +237,18 @@ impl Kv {
     pub async fn paged_txn(
         &self,
         request: pb::TxnRequest,
-        writer: Option<Writer<'_>>,
+        client: &OnBehalf,
     ) -> Result<Paged<pb::TxnResponse>> {
+        let call = Arc::new(());
         let mut paged = match check_txn(&request, self.context.limits.request.max_txn_ops)? {
-            Footprint::ReadOnly => Box::pin(self.read_only(&request)).await?,
+            Footprint::ReadOnly => Box::pin(self.read_only(&request, client)).await?,
             Footprint::OneKey(key) => {
-                let write = self.admit(request, Some(&key), writer).await?;
+                let write = self.admit(request, client.clone().during(&call))?;
                 self.charge(self.queues.submit(key, write, Use::OnlyKey).await?)?
             }
             Footprint::ManyKeys => {
                 let claim = self.demand.claim(written_keys(&request));
-                let write = self.admit(request, claim.busiest.as_ref(), writer).await?;
+                let write = self.admit(request, client.clone().during(&call))?;
                 match claim.busiest.clone() {
                     Some(key) => self.queues.submit(key, write, Use::BusiestKey).await?,
                     None => self.storage.transact(write, OPTIMISTIC_ATTEMPTS).await?,
@@ -282,18 +286,23 @@ impl Kv {
     async fn single(
         &self,
         operation: Request,
-        writer: Option<Writer<'_>>,
+        client: &OnBehalf,
     ) -> Result<Paged<(Option<pb::ResponseHeader>, Response)>> {
         let success = vec![pb::RequestOp { request: Some(operation) }];
-        let txn = self.paged_txn(pb::TxnRequest { success, ..Default::default() }, writer).await?;
+        let txn = self.paged_txn(pb::TxnRequest { success, ..Default::default() }, client).await?;
         Ok(txn.map(|mut txn| {
             let response = txn.responses.pop().and_then(|operation| operation.response);
             (txn.header, response.expect("every operation has a response"))
         }))
     }
 
-    async fn read_only(&self, request: &pb::TxnRequest) -> Result<Paged<pb::TxnResponse>> {
-        let view = self.storage.newest().await?;
+    async fn read_only(
+        &self,
+        request: &pb::TxnRequest,
+        client: &OnBehalf,
+    ) -> Result<Paged<pb::TxnResponse>> {
+        let view =
+            self.storage.newest(self.context.client.on_behalf_of(client.name_only())).await?;
         let plan = Plan::new(request, &view, Allowance::new(&self.context.responses)).await?;
         plan.respond(&view, view.revision).await
     }
@@ -303,20 +312,15 @@ impl Kv {
         let bytes = paged.response.encoded_len().min(2 * self.context.limits.request.max_bytes);
         if bytes > TASK_BYTES {
             paged.memory = self.context.responses.reservation();
-            let charged = paged.memory.grow(bytes);
+            let charged = paged.memory.grow(bytes).map_err(Error::from);
             charged
                 .map_err(|error| if paged.has_written { error.after_commit() } else { error })?;
         }
         Ok(paged)
     }
 
-    /// Waits until a write may join the queue of `key`, if it has one.
-    async fn admit(
-        &self,
-        request: pb::TxnRequest,
-        key: Option<&Bytes>,
-        writer: Option<Writer<'_>>,
-    ) -> Result<Arc<Write>> {
+    /// Checks a write, and reserves its memory.
+    fn admit(&self, request: pb::TxnRequest, client: OnBehalf) -> Result<Arc<Write>> {
         let mut bytes = request.encoded_len();
         if bytes > self.context.limits.request.max_bytes {
             return Err(Error::RequestTooLarge);
@@ -329,15 +333,8 @@ impl Kv {
             return Err(Error::NotServing(text.to_owned()));
         }
         visit_operations(&request, &mut |_| bytes += size_of::<pb::RequestOp>());
-        // Writes that wait for a key or a region must not fill the window.
-        let is_exempt =
-            || key.is_some_and(|it| self.queues.is_busy(it)) || may_stall(&request, &self.context);
-        let admitted = match writer {
-            Some(writer) => self.admission.admit(writer, bytes, is_exempt).await?,
-            None => None,
-        };
         let mut memory = self.writes.reservation();
         memory.grow(TASK_BYTES + bytes)?;
-        Ok(Arc::new(Write { request, _memory: memory, _admitted: admitted }))
+        Ok(Arc::new(Write { request, client, _memory: memory }))
     }
 }

@@ -6,15 +6,17 @@
 
 use std::{
     collections::{BTreeMap, VecDeque, btree_map::Entry},
+    pin::pin,
     sync::Arc,
-    time::Duration,
+    task::Poll,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use futures::{
     FutureExt,
     channel::oneshot,
-    future::{BoxFuture, join_all},
+    future::{BoxFuture, Either, join_all, poll_fn, select},
 };
 use parking_lot::Mutex;
 use quorate_client::{MAX_SEQUENCE_VALUES, SequenceOutcome, Timestamp, TxnError, Versioned};
@@ -26,7 +28,7 @@ use super::{
     list::Paged,
     sequence::{LeaseChanges, OneKey, Sequence},
     stored::{OPTIMISTIC_ATTEMPTS, Storage, Write},
-    waiter::{Use, Waiter, may_stall},
+    waiter::{Use, Waiter, may_stall, shared_client},
 };
 use crate::{
     core::{
@@ -37,7 +39,8 @@ use crate::{
     pb,
 };
 
-/// A request that has waited for this long fails instead of joining another attempt.
+/// A request fails instead of joining another attempt if it has waited for this long, and the key
+/// has not been written meanwhile.
 const MAX_WAIT: Duration = Duration::from_secs(20);
 /// Consecutive races that a key's task may lose to other gateways before it locks the key.
 const MAX_LOSSES: u32 = 6;
@@ -80,12 +83,6 @@ impl Queues {
         }
     }
 
-    /// Returns true if a write of `key` would wait for earlier ones.
-    pub(super) fn is_busy(&self, key: &Bytes) -> bool {
-        let stored_key = layout::data_key(key);
-        self.state.lock().arrivals.contains_key(&stored_key)
-    }
-
     /// Serves a checked request that may write `key`.
     pub(super) async fn submit(
         self: &Arc<Self>,
@@ -123,6 +120,7 @@ impl Queues {
                 max_leases: MAX_SEQUENCE_VALUES,
                 max_links: MAX_LINKS,
                 turns_alone: 0,
+                written_at: None,
             };
             io.spawn(task.run().boxed());
         }
@@ -149,14 +147,16 @@ struct KeyTask {
     max_links: usize,
     /// The transactions that must run alone before the next chain.
     turns_alone: u32,
+    written_at: Option<Instant>,
 }
 
 impl KeyTask {
     async fn run(mut self) {
         while self.take_arrivals() {
             let now = self.queues.storage.context.io().now();
+            let is_stuck = self.written_at.is_none_or(|at| at + MAX_WAIT <= now);
             self.respond_if(|waiter| {
-                let is_over = waiter.caller.is_canceled() || waiter.deadline <= now;
+                let is_over = waiter.caller.is_canceled() || (is_stuck && waiter.deadline <= now);
                 is_over.then(|| Err(Error::Timeout("the key's queue did not advance".to_owned())))
             });
             self.release_stalling();
@@ -228,7 +228,8 @@ impl KeyTask {
     }
 
     async fn read(&mut self, revisions: Revisions) -> Result<()> {
-        let view = self.queues.storage.newest().await?;
+        let storage = &self.queues.storage;
+        let view = storage.newest(storage.client_of(&self.waiting[0].write)).await?;
         let (found, revision) = (view.get(self.stored_key.clone()).await?, view.revision);
         self.on_read(found, revision, revisions)
     }
@@ -248,13 +249,18 @@ impl KeyTask {
     async fn announce(&mut self, mut leases: Vec<i64>) {
         leases.truncate(self.max_leases);
         self.replace_unused(leases.clone());
-        let storage = &self.queues.storage;
+        let (storage, first) = (&self.queues.storage, &self.waiting[0].write);
         let announced = async {
             // The entry of a write that cannot succeed would keep the lease from ending.
             if storage.context.is_unavailable(&self.stored_key) {
-                storage.newest().await?.get(self.stored_key.clone()).await?;
+                storage
+                    .newest(storage.client_of(first))
+                    .await?
+                    .get(self.stored_key.clone())
+                    .await?;
             }
-            let announce = |lease: &i64| self.queues.attachments.announce(*lease, &self.key);
+            let announce =
+                |lease: &i64| self.queues.attachments.announce(*lease, &self.key, &first.client);
             let announcements = Vec::from_iter(leases.iter().map(announce));
             Ok(join_all(announcements).await)
         };
@@ -280,11 +286,13 @@ impl KeyTask {
 
     async fn chain(&mut self, revisions: Revisions) -> Result<()> {
         let (storage, count) = (&self.queues.storage, self.max_links.min(self.waiting.len()));
+        let client = storage.client_of(&self.waiting[0].write);
         let waiters = self.waiting.drain(..count).map(Some).collect();
-        let mut chain = Chain { storage, key: &self.key, revisions, waiters };
+        let mut chain = Chain { storage, client, key: &self.key, revisions, waiters };
         let started = storage.context.io().now();
         let result = chain.run().await;
         let served = chain.waiters.iter().filter(|it| it.is_none()).count();
+        self.written_at = self.written_at.max((served > 0).then(|| storage.context.io().now()));
         self.turns_alone = match served {
             ..2 => TURNS_AFTER_FAILED_CHAIN,
             // The others must not overtake the first request for ever.
@@ -307,9 +315,13 @@ impl KeyTask {
         let optimistic_attempts = if self.losses >= MAX_LOSSES { 0 } else { OPTIMISTIC_ATTEMPTS };
         let (context, write) = (&self.queues.storage.context, Arc::clone(&waiter.write));
         let (io, mut running) = (context.io(), self.transact(waiter, optimistic_attempts));
-        while io.timeout_at(io.now() + STALL_INTERVAL, &mut running).await.is_none() {
+        loop {
+            if let Some(is_served) = io.timeout_at(io.now() + STALL_INTERVAL, &mut running).await {
+                self.written_at = self.written_at.max(is_served.then(|| io.now()));
+                break;
+            }
             if may_stall(&write.request, context) {
-                io.spawn(running);
+                io.spawn(running.map(drop));
                 break;
             }
         }
@@ -317,10 +329,14 @@ impl KeyTask {
         self.forget_state();
     }
 
-    fn transact(&self, waiter: Waiter, optimistic_attempts: u32) -> BoxFuture<'static, ()> {
+    /// Serves a request as a transaction, and returns true if that has succeeded.
+    fn transact(&self, waiter: Waiter, optimistic_attempts: u32) -> BoxFuture<'static, bool> {
         let (storage, Waiter { write, caller, .. }) = (Arc::clone(&self.queues.storage), waiter);
         Box::pin(async move {
-            let _ = caller.send(storage.transact(write, optimistic_attempts).await);
+            let result = storage.transact(write, optimistic_attempts).await;
+            let is_served = result.is_ok();
+            let _ = caller.send(result);
+            is_served
         })
     }
 
@@ -333,7 +349,7 @@ impl KeyTask {
         }
         for waiter in std::mem::take(&mut self.waiting) {
             if waiter.key_use == Use::BusiestKey && may_stall(&waiter.write.request, context) {
-                context.io().spawn(self.transact(waiter, u32::MAX));
+                context.io().spawn(self.transact(waiter, u32::MAX).map(drop));
             } else {
                 self.waiting.push_back(waiter);
             }
@@ -359,7 +375,17 @@ impl KeyTask {
         let last_value = values.last().cloned().flatten();
         let revision = |at: Timestamp| revisions.revision(at);
         let key = self.stored_key.clone();
-        match context.client.write_fenced_sequence(key, expected, fence, values).await {
+        let clients = self.waiting.range(..requests).map(|it| &it.write.client);
+        let client = context.client.on_behalf_of(shared_client(clients));
+        let written = pin!(client.write_fenced_sequence(key, expected, fence, values));
+        // A sequence takes no lock, so it can leave a store's queue when nobody waits for it.
+        let abandoned = poll_fn(|cx| {
+            let mut callers = self.waiting.range_mut(..requests).map(|it| &mut it.caller);
+            let is_abandoned = callers.all(|caller| caller.poll_canceled(cx).is_ready());
+            if is_abandoned { Poll::Ready(()) } else { Poll::Pending }
+        });
+        let Either::Left((result, _)) = select(written, abandoned).await else { return Ok(()) };
+        match result {
             Ok(SequenceOutcome::Committed(commits)) => {
                 for (lease, at) in left_leases.into_iter().zip(commits.last().into_iter().cycle()) {
                     self.queues.attachments.on_outdated(lease, &self.key, Outdated::Detached(*at));
@@ -367,7 +393,7 @@ impl KeyTask {
                 self.unused.retain(|lease| !attached.contains(lease));
                 let last = last_value.zip(commits.last().copied());
                 self.guess = last.map(|(value, commit_ts)| Versioned { value, commit_ts });
-                self.losses = 0;
+                (self.losses, self.written_at) = (0, Some(context.io().now()));
                 let mut replay = state.replay(commits.into_iter().map(revision).collect());
                 for waiter in self.waiting.drain(..requests) {
                     let response = replay(&waiter.write.request);

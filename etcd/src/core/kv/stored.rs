@@ -10,11 +10,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{FutureExt, future::BoxFuture};
 use parking_lot::Mutex;
-use quorate_client::{PageOptions, Snapshot, Timestamp, Transaction, Versioned};
+use quorate_client::{Client, OnBehalf, PageOptions, Snapshot, Timestamp, Transaction, Versioned};
 use quorate_proto::KeyRange;
 
 use super::{
-    admission::Admitted,
     cache::Counts,
     check::written_keys,
     deletion::{Outcome, Scope},
@@ -23,12 +22,11 @@ use super::{
     view::{Keys, Page, Past, Scan, SharedKeys, View},
 };
 use crate::{
-    Semaphore,
     core::{
         context::{Context, NEVER_COMPACTED},
         error::{Error, Result},
         layout::{self, StoredKey},
-        limits::Reservation,
+        limits::{Budget, Reservation},
         record::{MAX_HEADER_BYTES, Record, decode_compaction},
         revision::Revisions,
     },
@@ -46,8 +44,8 @@ const SLOW_SCAN: Duration = Duration::from_millis(500);
 /// A checked request that may write. It can outlive its call, so it holds its own memory.
 pub(super) struct Write {
     pub(super) request: pb::TxnRequest,
+    pub(super) client: OnBehalf,
     pub(super) _memory: Reservation,
-    pub(super) _admitted: Option<Admitted>,
 }
 
 /// The gateway's access to the stored keys.
@@ -57,14 +55,15 @@ pub(super) struct Storage {
     pub(super) chained: AtomicU64,
     counts: Mutex<Counts>,
     /// Limits the pages in flight, whose memory is reserved only when they have arrived.
-    scans: Semaphore,
+    scans: Budget,
     /// The same for scans of unavailable keys, for which the others must not queue.
-    stalled_scans: Semaphore,
+    stalled_scans: Budget,
 }
 
 /// The stored data at one revision.
 pub(super) struct StoredView {
     storage: Arc<Storage>,
+    client: Client,
     revisions: Revisions,
     pub(super) revision: i64,
     snapshot: Snapshot,
@@ -77,26 +76,42 @@ pub(super) struct StoredView {
 impl Storage {
     pub(super) fn new(context: Arc<Context>) -> Self {
         let pages = context.limits.response_bytes / 4 / PageOptions::default().max_bytes;
-        let [scans, stalled_scans] = [(); 2].map(|()| Semaphore::new(pages.max(1)));
+        let [scans, stalled_scans] = [(); 2].map(|()| Budget::new(pages.max(1)));
         Self { context, chained: AtomicU64::new(0), counts: Mutex::default(), scans, stalled_scans }
     }
 
-    /// Returns a view that contains all acknowledged writes.
-    pub(super) async fn newest(self: &Arc<Self>) -> Result<StoredView> {
+    /// Returns a view that contains all acknowledged writes, and reads through `client`.
+    pub(super) async fn newest(self: &Arc<Self>, client: Client) -> Result<StoredView> {
         let revisions = self.context.revisions()?;
-        Ok(self.view_at(revisions, self.context.io().timestamp().await?))
+        Ok(self.view_at(client, revisions, self.context.io().timestamp().await?))
     }
 
     /// Returns the view at a fresh timestamp, which GC spares however old its revision is.
-    fn view_at(self: &Arc<Self>, revisions: Revisions, at: Timestamp) -> StoredView {
-        let view = self.view(revisions, self.context.revision_at(revisions, at));
-        StoredView { snapshot: self.context.client.snapshot(at), ..view }
+    fn view_at(
+        self: &Arc<Self>,
+        client: Client,
+        revisions: Revisions,
+        at: Timestamp,
+    ) -> StoredView {
+        let snapshot = client.snapshot(at);
+        let view = self.view(client, revisions, self.context.revision_at(revisions, at));
+        StoredView { snapshot, ..view }
     }
 
-    pub(super) fn view(self: &Arc<Self>, revisions: Revisions, revision: i64) -> StoredView {
-        let snapshot = self.context.client.snapshot(revisions.timestamp(revision));
+    pub(super) fn view(
+        self: &Arc<Self>,
+        client: Client,
+        revisions: Revisions,
+        revision: i64,
+    ) -> StoredView {
+        let snapshot = client.snapshot(revisions.timestamp(revision));
         let (storage, scope) = (Arc::clone(self), Scope::Shared);
-        StoredView { storage, revisions, revision, snapshot, transaction: None, scope }
+        StoredView { storage, client, revisions, revision, snapshot, transaction: None, scope }
+    }
+
+    /// Returns the SDK client for the reads of a write, and for work that it shares with others.
+    pub(super) fn client_of(&self, write: &Write) -> Client {
+        self.context.client.on_behalf_of(write.client.name_only())
     }
 
     /// Decodes a pair. Stops the gateway if the pair shows that the data is being replaced.
@@ -127,7 +142,7 @@ impl Storage {
     ) -> BoxFuture<'_, Result<Outcome>> {
         Box::pin(async move {
             let (revisions, storage) = (self.context.revisions()?, Arc::clone(self));
-            let client = scope.client(&self.context, &write.request);
+            let (client, reader) = (scope.client(&self.context, &write), self.client_of(&write));
             let attempts = AtomicU32::new(0);
             let body = move |transaction: Transaction| {
                 let (storage, write) = (Arc::clone(&storage), Arc::clone(&write));
@@ -139,7 +154,7 @@ impl Storage {
                             Vec::from_iter(keys.into_iter().map(|key| layout::data_key(key)));
                         transaction.batch_get_for_update(keys).await?;
                     }
-                    storage.attempt(&write.request, revisions, transaction, scope).await
+                    storage.attempt(&write, revisions, transaction, scope).await
                 }
                 .boxed()
             };
@@ -149,12 +164,12 @@ impl Storage {
             }
             let rest = plan.rest.take();
             if plan.writes().next().is_none() {
-                let view = self.view_at(revisions, start);
+                let view = self.view_at(reader, revisions, start);
                 let response = plan.respond(&view, view.revision).await?;
                 return Ok(Outcome::Done(response, rest));
             }
             let before = revisions.revision(commit) - 1;
-            let view = StoredView { scope, ..self.view(revisions, before) };
+            let view = StoredView { scope, ..self.view(reader, revisions, before) };
             let response = plan.respond(&view, before).await;
             Ok(Outcome::Done(response.map_err(Error::after_commit)?, rest))
         })
@@ -163,7 +178,7 @@ impl Storage {
     /// Buffers the request's writes in `transaction`. Returns its plan and when it read.
     async fn attempt(
         self: &Arc<Self>,
-        request: &pb::TxnRequest,
+        call: &Write,
         revisions: Revisions,
         transaction: Transaction,
         scope: Scope,
@@ -172,9 +187,9 @@ impl Storage {
         let view = StoredView {
             transaction: Some(transaction.clone()),
             scope,
-            ..self.view_at(revisions, start)
+            ..self.view_at(self.client_of(call), revisions, start)
         };
-        let plan = Plan::new(request, &view, scope.allowance(&self.context)).await?;
+        let plan = Plan::new(&call.request, &view, scope.allowance(&self.context)).await?;
         if scope.admits(&plan) {
             write(&plan, &transaction)?;
         }
@@ -231,8 +246,8 @@ impl StoredView {
         let options = PageOptions { limit, reverse, value_prefix, ..PageOptions::default() };
         let Storage { context, scans, stalled_scans, .. } = &*self.storage;
         let may_stall = context.unavailable().all.iter().any(|it| it.overlaps(&range));
-        let (permit, io) =
-            (if may_stall { stalled_scans } else { scans }.acquire().await, context.io());
+        let (client, io) = (self.client.behalf().id().cloned().unwrap_or_default(), context.io());
+        let permit = if may_stall { stalled_scans } else { scans }.acquire(&client, 1).await?;
         let mut read = match &self.transaction {
             Some(transaction) => transaction.scan_versioned(range, options).boxed(),
             None => self.snapshot.scan_versioned(range, options).boxed(),
@@ -265,8 +280,12 @@ impl StoredView {
     async fn retained(&self, request: &pb::RangeRequest) -> Result<SharedKeys> {
         if request.revision >= self.revisions.base {
             let past = match request.revision == self.revision {
-                true => self.storage.view_at(self.revisions, self.snapshot.timestamp()),
-                false => self.storage.view(self.revisions, request.revision),
+                true => self.storage.view_at(
+                    self.client.clone(),
+                    self.revisions,
+                    self.snapshot.timestamp(),
+                ),
+                false => self.storage.view(self.client.clone(), self.revisions, request.revision),
             };
             if !request.range_end.is_empty() {
                 return Ok(Arc::new(Past(Arc::new(past))));
@@ -321,8 +340,9 @@ impl Keys for StoredView {
     }
 
     fn share(&self) -> SharedKeys {
-        let snapshot = self.storage.context.client.snapshot(self.snapshot.timestamp());
-        Arc::new(Self { storage: Arc::clone(&self.storage), snapshot, transaction: None, ..*self })
+        let (storage, client) = (Arc::clone(&self.storage), self.client.clone());
+        let snapshot = client.snapshot(self.snapshot.timestamp());
+        Arc::new(Self { storage, client, snapshot, transaction: None, ..*self })
     }
 }
 

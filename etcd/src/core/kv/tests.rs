@@ -106,7 +106,7 @@ fn transactions_match_the_model() {
     let mut tails = 0;
     for seed in 0..80 {
         // In odd seeds, all lists are tails, and a sorted batch has room for about three pairs.
-        let budget = Budget::new(if seed % 2 == 0 { 1 << 20 } else { 100_000 });
+        let budget = Budget::tiered(if seed % 2 == 0 { 1 << 20 } else { 100_000 });
         let mut others = budget.reservation();
         others.set(30_000);
         let allowance = || match seed % 2 {
@@ -201,7 +201,7 @@ fn a_sequence_equals_its_requests_one_at_a_time() {
 
 #[test]
 fn links_with_distinct_secondaries_equal_their_requests_one_at_a_time() {
-    let (key, budget, mut followers) = (Bytes::from("a"), Budget::new(1 << 24), 0);
+    let (key, budget, mut followers) = (Bytes::from("a"), Budget::tiered(1 << 24), 0);
     for seed in 0..20 {
         let mut generator = Generator { rng: SmallRng::seed_from_u64(seed), keys: 5, revision: 0 };
         let mut model = Model::default();
@@ -288,7 +288,7 @@ fn a_large_value_has_a_sequence_of_its_own() {
 
 #[test]
 fn a_list_of_any_size_and_order_stays_within_the_budget() {
-    let (mut model, budget) = (filled(), Budget::new(40_000));
+    let (mut model, budget) = (filled(), Budget::tiered(40_000));
     for (sort_target, sort_order) in (0..5).flat_map(|target| (0..3).map(move |it| (target, it))) {
         for (limit, keys_only) in [(0, false), (0, true), (2, false), (60, false), (100, true)] {
             let range =
@@ -311,7 +311,7 @@ fn a_list_of_any_size_and_order_stays_within_the_budget() {
 
 #[test]
 fn a_list_is_served_while_others_have_all_the_memory() {
-    let (mut model, budget) = (filled(), Budget::new(40_000));
+    let (mut model, budget) = (filled(), Budget::tiered(40_000));
     let mut others = budget.reservation();
     others.set(budget.capacity());
     let request = txn([Request::RequestRange(pb::RangeRequest { limit: 1, ..all_keys() })]);
@@ -321,7 +321,7 @@ fn a_list_is_served_while_others_have_all_the_memory() {
 
 #[test]
 fn a_deletion_stops_at_the_end_of_its_memory() {
-    let (model, budget) = (filled(), Budget::new(40_000));
+    let (model, budget) = (filled(), Budget::tiered(40_000));
     let run = |memory| {
         let plan = block_on(Plan::new(&txn([delete("\0", "\0")]), &model, memory)).unwrap();
         let deleted = Vec::from_iter(plan.writes().map(|(key, _)| key[0]));
@@ -336,7 +336,7 @@ fn a_deletion_stops_at_the_end_of_its_memory() {
 
 #[test]
 fn the_chunks_of_a_stream_merge_to_the_range() {
-    let (mut model, budget) = (filled(), Budget::new(40_000));
+    let (mut model, budget) = (filled(), Budget::tiered(40_000));
     let header = Some(pb::ResponseHeader { revision: model.revision, ..Default::default() });
     for (limit, count_only) in (-1..=100).map(|limit| (limit, false)).chain([(0, true)]) {
         let range = pb::RangeRequest { limit, count_only, ..all_keys() };

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use futures::channel::oneshot;
+use quorate_client::OnBehalf;
 
 use super::{
     check::{all_comparisons, visit_operations},
@@ -40,6 +41,15 @@ impl Waiter {
         // The caller may have gone.
         let _ = self.caller.send(result);
     }
+}
+
+/// Returns the client of a write that serves all of `clients`: the one that waits longest.
+pub(super) fn shared_client<'a>(clients: impl Iterator<Item = &'a OnBehalf>) -> OnBehalf {
+    let last = clients.max_by_key(|client| client.until());
+    last.map_or_else(OnBehalf::default, |client| match client.until() {
+        Some(end) => client.name_only().waiting_until(end),
+        None => client.name_only(),
+    })
 }
 
 /// Returns true if a transaction names a key or a lease in an unavailable region.

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use futures::{channel::oneshot, future::try_join_all};
 use parking_lot::Mutex;
-use quorate_client::{PageOptions, Snapshot};
+use quorate_client::{OnBehalf, PageOptions, Snapshot};
 
 use self::renewal::{MAX_TTL, Renewal};
 pub(crate) use self::renewal::{live_ttl, new_records};
@@ -72,7 +72,11 @@ impl Leases {
     }
 
     /// Creates a lease, with a random id if the request has none.
-    pub async fn grant(&self, request: pb::LeaseGrantRequest) -> Result<pb::LeaseGrantResponse> {
+    pub async fn grant(
+        &self,
+        request: pb::LeaseGrantRequest,
+        client: &OnBehalf,
+    ) -> Result<pb::LeaseGrantResponse> {
         let (context, ttl) = (&self.context, request.ttl.max(MIN_TTL));
         let revisions = context.revisions()?;
         if ttl > MAX_TTL {
@@ -88,8 +92,9 @@ impl Leases {
             0 => (context.io().random() >> 2 | 1 << 62).cast_signed(),
             id => id,
         };
-        let (client, layout) = (context.client.clone(), context.layout());
-        let granted = context.keep_books(move |txn| {
+        let writer = context.bookkeeper().on_behalf_of(client.name_only());
+        let (client, layout) = (writer.clone(), context.layout());
+        let granted = context.transact_with(writer, move |txn| {
             let snapshot = client.snapshot(txn.start());
             async move {
                 if request.id != 0 && Renewal::read(&snapshot, id).await?.is_some() {
@@ -128,11 +133,16 @@ impl Leases {
     }
 
     /// Renews leases in one commit, and responds in order. A missing lease has a TTL of 0.
-    pub async fn keep_alive(&self, ids: Vec<i64>) -> Result<Vec<pb::LeaseKeepAliveResponse>> {
+    pub async fn keep_alive(
+        &self,
+        ids: Vec<i64>,
+        client: &OnBehalf,
+    ) -> Result<Vec<pb::LeaseKeepAliveResponse>> {
         let (revisions, io) = (self.context.revisions()?, self.context.io());
         let unique = BTreeSet::from_iter(ids.iter().copied());
-        let shared = Arc::new((self.context.client.clone(), unique, OnceLock::new()));
-        let renewed = self.context.keep_books(move |txn| {
+        let renewer = self.context.renewer(client);
+        let shared = Arc::new((renewer.clone(), unique, OnceLock::new()));
+        let renewed = self.context.transact_with(renewer, move |txn| {
             let shared = Arc::clone(&shared);
             async move {
                 let (client, ids, first_start) = &*shared;

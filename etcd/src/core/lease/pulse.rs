@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use prost::Message as _;
-use quorate_client::{AtomicWrite, Snapshot};
+use quorate_client::{AtomicWrite, OnBehalf, Snapshot};
 use tracing::debug;
 
 use super::Leases;
@@ -66,7 +66,7 @@ impl Leases {
             Some(stored) => beat.if_committed_at(stored.commit_ts),
             None => beat.if_absent(),
         };
-        let _ = self.context.bookkeeper().write_atomic(beat).await?;
+        let _ = self.context.renewer(&OnBehalf::default()).write_atomic(beat).await?;
         Ok(Duration::from_millis(BEAT_MS))
     }
 }

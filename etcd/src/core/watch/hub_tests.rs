@@ -37,12 +37,12 @@ use crate::{
 fn start(limits: Limits) -> (Hub, StreamId) {
     let mut hub = Hub::new(pb::ResponseHeader::default(), limits);
     hub.ring = Log::starting_at(11);
-    let stream = hub.open(false, Budget::new(limits.watchers)).unwrap();
+    let stream = hub.open(false, Budget::tiered(limits.watchers)).unwrap();
     (hub, stream)
 }
 
 fn ample() -> Budget {
-    Budget::new(Limits::default().watchers)
+    Budget::tiered(Limits::default().watchers)
 }
 
 fn keys(key: &'static str, range_end: &'static str) -> Create {
@@ -97,7 +97,7 @@ fn drain(hub: &mut Hub, stream: StreamId) -> Vec<String> {
 
 #[test]
 fn a_client_that_leaks_watchers_leaves_room_for_others() {
-    let ((mut hub, _), budget) = (start(Limits::default()), Budget::new(32));
+    let ((mut hub, _), budget) = (start(Limits::default()), Budget::tiered(32));
     let leaking = budget.share();
     let mut fill = |share: &Budget, count| {
         let stream = hub.open(false, share.clone()).unwrap();

@@ -76,7 +76,7 @@ impl Watches {
     pub fn new(context: Arc<Context>) -> Arc<Self> {
         let hub = Hub::new(context.header(0).unwrap_or_default(), context.limits);
         let (source, quiet_records) = Default::default();
-        let budget = Budget::new(context.limits.watchers);
+        let budget = Budget::tiered(context.limits.watchers);
         let rereads = Semaphore::new(REREADS);
         Arc::new(Self { budget, context, hub: Mutex::new(hub), source, quiet_records, rereads })
     }

@@ -50,17 +50,17 @@ impl Pools {
     pub(in crate::shell) fn new(queue_bytes: usize, call_bytes: usize) -> Self {
         let head_start_bytes = (HEAD_START - 1) * (BASE_BYTES + BASE_CALLS * call_bytes);
         Self {
-            head_starts: Budget::new(queue_bytes / 4 / head_start_bytes),
-            calls: Budget::new(queue_bytes / 8 / call_bytes),
-            bytes: Budget::new(queue_bytes / 4),
-            idle_bytes: Budget::new(queue_bytes / 4),
+            head_starts: Budget::tiered(queue_bytes / 4 / head_start_bytes),
+            calls: Budget::tiered(queue_bytes / 8 / call_bytes),
+            bytes: Budget::tiered(queue_bytes / 4),
+            idle_bytes: Budget::tiered(queue_bytes / 4),
         }
     }
 }
 
 /// The credit of one connection.
 pub(super) struct Credit {
-    is_http2: bool,
+    pub(super) is_http2: bool,
     head_start: Reservation,
     extra_calls: Reservation,
     requests: usize,

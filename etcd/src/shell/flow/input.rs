@@ -20,6 +20,7 @@ pub(super) struct InputEditor {
     cursor: Cursor,
     authority: AnyAuthority,
     has_acknowledged: bool,
+    has_removed_acknowledgement: bool,
     /// What follows the current frame.
     suffix: Vec<u8>,
 }
@@ -28,6 +29,11 @@ impl InputEditor {
     /// Returns the length of the data frames that have begun since the last call.
     pub(super) fn take_data_bytes(&mut self) -> usize {
         std::mem::take(&mut self.cursor.data_bytes)
+    }
+
+    /// Returns true if the client has acknowledged inserted settings since the last call.
+    pub(super) fn take_acknowledgement(&mut self) -> bool {
+        std::mem::take(&mut self.has_removed_acknowledgement)
     }
 
     pub(super) fn is_http2(&self) -> bool {
@@ -70,6 +76,7 @@ impl InputEditor {
         self.authority.on_frame(head);
         let is_ack = (head.kind, head.flags & ACK, head.length) == (SETTINGS, ACK, 0);
         if is_ack && std::mem::replace(&mut self.has_acknowledged, true) {
+            self.has_removed_acknowledgement = true;
             return;
         }
         if head.has_fields() && head.flags & END_HEADERS != 0 {

@@ -9,10 +9,12 @@ mod authority;
 mod credit;
 mod frames;
 mod input;
+mod uploads;
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
@@ -22,11 +24,13 @@ use hyper::http::request::Parts;
 use hyper::{Version, header::ETAG};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::Notify;
 
 use self::credit::{Credit, WIDE_WINDOW};
 pub(super) use self::credit::{NARROW_WINDOW, Pools, Pressure};
 use self::frames::{CONNECTION, Cursor, INITIAL_WINDOW_SIZE, MAX_CONCURRENT_STREAMS};
 use self::input::InputEditor;
+use self::uploads::Uploads;
 
 /// The most that a client may send on a stream whose window is open.
 pub(super) const OPEN_WINDOW: u32 = 1 << 20;
@@ -42,6 +46,10 @@ pub(super) struct Flow {
     /// The streams whose open windows are not yet announced.
     opened: Mutex<Vec<u32>>,
     socket: AtomicWaker,
+    pub(super) uploads: Uploads,
+    /// Whether to repeat a setting, only so that the client acknowledges it.
+    wants_acknowledgement: AtomicBool,
+    acknowledged: Notify,
 }
 
 /// The state of the gateway on which a connection's credit depends.
@@ -67,7 +75,23 @@ pub(super) struct Window(Arc<Flow>, u32);
 impl Flow {
     pub(super) fn new(pools: &Pools) -> Arc<Self> {
         let credit = Credit::new(pools, Instant::now()).into();
-        Arc::new(Self { credit, opened: Mutex::default(), socket: AtomicWaker::new() })
+        let (opened, socket, uploads, wants_acknowledgement, acknowledged) = Default::default();
+        Arc::new(Self { credit, opened, socket, uploads, wants_acknowledgement, acknowledged })
+    }
+
+    /// Waits until the connection's open uploads depend on its paused ones; see [`uploads`].
+    pub(super) async fn starved(&self) {
+        self.uploads.starved(|| self.round_trip()).await;
+    }
+
+    /// Waits until an HTTP/2 client has shown that it runs. HTTP/1.1 has no way to ask.
+    async fn round_trip(&self) {
+        if self.credit.lock().is_http2 {
+            let acknowledged = self.acknowledged.notified();
+            self.wants_acknowledgement.store(true, Relaxed);
+            self.refresh();
+            acknowledged.await;
+        }
     }
 
     /// Counts a complete request, which may raise the limit on calls.
@@ -80,6 +104,7 @@ impl Flow {
     /// Ages the connection's demand. It must be called every few seconds.
     pub(super) fn on_tick(&self) {
         self.credit.lock().on_tick();
+        self.uploads.on_tick();
         self.refresh();
     }
 
@@ -107,7 +132,8 @@ impl Flow {
     /// bytes only after it has narrowed its streams.
     fn announce(&self, load: &Load, announced: &mut Settings, output: &mut Vec<u8>) {
         let Settings { streams, window } = self.settings(load);
-        if std::mem::replace(&mut announced.window, window) != window {
+        let is_wanted = self.wants_acknowledgement.swap(false, Relaxed);
+        if std::mem::replace(&mut announced.window, window) != window || is_wanted {
             frames::write_setting(INITIAL_WINDOW_SIZE, window, output);
         }
         if streams.saturating_sub(announced.streams) >= LIMIT_STEP {
@@ -199,6 +225,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Throttled<S> {
             let mut edited = Vec::new();
             let unchanged = this.editor.edit(read, &mut edited);
             this.flow.credit.lock().on_data(this.editor.take_data_bytes());
+            if this.editor.take_acknowledgement() {
+                this.flow.acknowledged.notify_waiters();
+            }
             this.input = edited.into();
             buffer.set_filled(before + unchanged);
         }

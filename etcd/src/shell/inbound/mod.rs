@@ -3,7 +3,9 @@
 //! A call with one request passes three budgets. Its first bytes are charged to the *queue*. If more
 //! are to come, it waits for an *upload* of its whole size, and only then lets its client continue.
 //! Once complete, it waits for the memory of a *request* that is being served. No call waits for a
-//! budget of which it holds a part, so calls cannot deadlock. Only a full queue refuses a call.
+//! budget of which it holds a part, so calls cannot deadlock. If its closed window holds up other
+//! uploads, as behind a proxy, a call stays in the queue for all its bytes. Only a full queue refuses
+//! a call.
 
 mod backlog;
 mod line;
@@ -12,18 +14,20 @@ mod tests;
 
 use std::any::TypeId;
 use std::future::pending;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf as _, Bytes};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Incoming};
 use prost::Message;
+use quorate_wire::sharing::ClientId;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 pub(super) use self::backlog::Backlog;
 pub(super) use self::line::Line;
-use super::flow::{NARROW_WINDOW, Window};
+use super::flow::{Flow, NARROW_WINDOW, Window};
 use super::outbound::Protocol;
 use super::{grpc, json};
 use crate::core::access::Guarded;
@@ -63,6 +67,8 @@ pub(super) struct Inbound<B = Incoming> {
     body: Option<B>,
     /// The stream's window in HTTP/2, until it is opened.
     window: Option<Window>,
+    /// The connection, once the call has begun its upload.
+    uploading: Option<Arc<Flow>>,
     unread: Bytes,
     memory: Reservation,
     limits: RequestLimits,
@@ -91,11 +97,18 @@ impl<B: Body<Data = Bytes, Error: ToString> + Unpin> Inbound<B> {
         queue: &Budget,
         limits: RequestLimits,
     ) -> Self {
-        Self { protocol, body, window, unread: Bytes::new(), memory: queue.reservation(), limits }
+        let (unread, memory) = (Bytes::new(), queue.reservation());
+        Self { protocol, body, window, uploading: None, unread, memory, limits }
     }
 
     /// Reads the request of a call that has exactly one.
-    pub(super) async fn only<T: Request>(&mut self, uploads: &Line, requests: &Line) -> Result<T> {
+    pub(super) async fn only<T: Request>(
+        &mut self,
+        client: &ClientId,
+        flow: &Arc<Flow>,
+        uploads: &Line,
+        requests: &Line,
+    ) -> Result<T> {
         self.memory.grow(CALL_BYTES)?;
         let length = self.body.as_ref().and_then(|body| body.size_hint().exact());
         let mut received = Received::default();
@@ -109,13 +122,13 @@ impl<B: Body<Data = Bytes, Error: ToString> + Unpin> Inbound<B> {
             };
         }
         if !received.is_complete {
-            Box::pin(self.upload(&mut received, length, uploads)).await?;
+            Box::pin(self.upload(&mut received, length, client, flow, uploads)).await?;
         }
         self.discard().await;
         let known = CALL_BYTES + received.memory_bytes();
         let (frame, mut bytes) = (Bytes::from(received.frame.into_boxed_slice()), known);
         loop {
-            let mut memory = requests.reserve(bytes).await?;
+            let mut memory = requests.reserve(client, bytes).await?;
             let (message, more) = self.unpack::<T>(&frame)?;
             bytes = known + more;
             // If the rest does not fit, release everything and wait for the whole amount.
@@ -202,6 +215,8 @@ impl<B: Body<Data = Bytes, Error: ToString> + Unpin> Inbound<B> {
         &mut self,
         received: &mut Received,
         length: Option<u64>,
+        client: &ClientId,
+        flow: &Arc<Flow>,
         uploads: &Line,
     ) -> Result<()> {
         let size = match self.protocol {
@@ -219,12 +234,25 @@ impl<B: Body<Data = Bytes, Error: ToString> + Unpin> Inbound<B> {
         };
         let memory = tokio::select! {
             biased;
-            memory = uploads.reserve(CALL_BYTES + size) => memory?,
+            () = flow.uploads.unpaused() => None,
+            memory = uploads.reserve(client, CALL_BYTES + size) => Some(memory?),
             result = meanwhile => return result.map(|()| received.frame.shrink_to_fit()),
         };
-        self.memory = memory;
+        self.uploading = Some(Arc::clone(flow));
         self.open_window();
         received.frame.reserve_exact(size.saturating_sub(received.frame.len()));
+        if let Some(memory) = memory {
+            let queue = std::mem::replace(&mut self.memory, memory).budget().clone();
+            tokio::select! {
+                biased;
+                result = self.receive(received, usize::MAX) => result?,
+                // Other calls wait for this memory, and the rest of this one may wait for them.
+                () = flow.starved() => {
+                    self.memory = queue.reservation();
+                    self.memory.grow(CALL_BYTES + received.frame.len())?;
+                }
+            }
+        }
         self.receive(received, usize::MAX).await?;
         received.frame.shrink_to_fit();
         self.memory.set(CALL_BYTES + received.frame.len());
@@ -267,6 +295,7 @@ impl<B: Body<Data = Bytes, Error: ToString> + Unpin> Inbound<B> {
             }
             frame.extend_from_slice(&self.unread[..length]);
             self.unread.advance(length);
+            self.uploading.iter().for_each(|flow| flow.uploads.on_data());
             *is_complete = match self.protocol {
                 Protocol::Grpc => grpc::missing(frame, max_bytes)? == 0,
                 Protocol::Json => end.is_some(),

@@ -14,7 +14,7 @@ use crate::core::limits::{MAX_MESSAGE_BYTES, MAX_TXN_DEPTH, MAX_TXN_ITEMS};
 async fn read<T: Request>(protocol: Protocol, bytes: &[u8], piece: usize) -> Result<Vec<T>> {
     let frame = |piece| Ok::<_, Error>(Frame::data(Bytes::copy_from_slice(piece)));
     let body = StreamBody::new(futures::stream::iter(bytes.chunks(piece).map(frame)));
-    let (memory, mut requests) = (Budget::new(16 << 20), Vec::new());
+    let (memory, mut requests) = (Budget::tiered(16 << 20), Vec::new());
     let mut inbound = Inbound::new(protocol, Some(body), None, &memory, RequestLimits::DEFAULT);
     while let Some(request) = inbound.next().await? {
         requests.push(request);
@@ -87,14 +87,15 @@ async fn a_small_request_cannot_claim_much_memory() {
 
 #[tokio::test]
 async fn a_line_keeps_its_order_and_refuses_only_if_it_stalls() {
-    let mut line = Line::new(&Budget::new(1 << 20));
-    let held = line.reserve(600 << 10).await.unwrap();
+    let mut line = Line::new(&Budget::tiered(1 << 20));
+    let client = &ClientId::default();
+    let held = line.reserve(client, 600 << 10).await.unwrap();
     let (mut first, mut second) =
-        (Box::pin(line.reserve(600 << 10)), Box::pin(line.reserve(20 << 10)));
+        (Box::pin(line.reserve(client, 600 << 10)), Box::pin(line.reserve(client, 100 << 10)));
     assert!(first.as_mut().now_or_never().is_none() && second.as_mut().now_or_never().is_none());
-    assert!(line.reserve(CALL_BYTES).now_or_never().unwrap().is_ok());
+    assert!(line.reserve(client, CALL_BYTES).now_or_never().unwrap().is_ok());
     drop(held);
     let _held = (first.await.unwrap(), second.await.unwrap());
     line.stall_timeout = std::time::Duration::from_millis(20);
-    assert_eq!(line.reserve(600 << 10).await.unwrap_err(), Error::TooManyRequests);
+    assert_eq!(line.reserve(client, 600 << 10).await.unwrap_err(), Error::TooManyRequests);
 }

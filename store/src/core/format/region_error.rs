@@ -115,6 +115,12 @@ pub enum RegionError {
         /// How long the client should wait before it sends the write again.
         backoff_ms: u64,
     },
+    /// Like [`Self::Overloaded`], for a write that waited for a store with compaction debt.
+    #[error("writes are throttled until compaction catches up; retry later")]
+    Throttled {
+        /// How long the client should wait before it sends the write again.
+        backoff_ms: u64,
+    },
     /// An older transaction has reserved a key that the request writes or locks.
     #[error(
         "{} is reserved by the serializable transaction that began at {}; try again later, or see \
@@ -281,7 +287,7 @@ impl RegionError {
             RegionError::NoOperationIds => {
                 error.no_operation_ids = Some(errorpb::NoOperationIds {})
             }
-            &RegionError::Overloaded { backoff_ms } => {
+            &(RegionError::Overloaded { backoff_ms } | RegionError::Throttled { backoff_ms }) => {
                 let reason = error.message.clone();
                 error.server_is_busy = Some(errorpb::ServerIsBusy { reason, backoff_ms });
             }

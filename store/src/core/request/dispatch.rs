@@ -51,18 +51,17 @@ pub enum PendingOp {
 }
 
 impl PendingOp {
-    /// Describes the operation, if it is subject to [admission control](super::admission) and the
-    /// [write queue](super::write_queue).
+    /// Describes the operation, if it passes the [write queue](super::write_queue).
     #[inline]
     pub fn write_info(&self) -> Option<WriteInfo> {
         match self {
             PendingOp::Propose(_, info) => Some(*info),
             // A resent prewrite needs no identity: it finds the locks of the first, and logs nothing.
-            PendingOp::Transaction(task) => task.is_prewrite().then(|| WriteInfo {
-                bytes: task.bytes(),
-                context: task.context,
-                identity: None,
-            }),
+            PendingOp::Transaction(task) => {
+                let (context, is_urgent) = (task.context, task.is_second_phase());
+                let info = || WriteInfo { bytes: task.bytes(), context, identity: None, is_urgent };
+                (is_urgent || task.is_prewrite()).then(info)
+            }
             PendingOp::Tick(..)
             | PendingOp::ReadIndex(_)
             | PendingOp::ReadBarrier(..)

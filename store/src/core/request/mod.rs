@@ -22,7 +22,6 @@
 //! scheduler](crate::core::execution::txn_scheduler), and finally `response`.
 
 pub(crate) mod access;
-pub mod admission;
 mod disk_full;
 mod dispatch;
 mod follower;
@@ -35,6 +34,7 @@ pub(crate) mod quota;
 mod read;
 mod response;
 pub mod route;
+mod sender;
 pub mod split_region;
 mod txn_parse;
 mod unsupported;
@@ -49,6 +49,7 @@ pub use self::kinds::RequestKind;
 pub use self::paged::{MAX_STREAMED_BYTES, Measurement, PagedRead, ResponseSize};
 pub use self::read::{MemoryLockStep, ReadRequest, ReadStep};
 pub use self::response::to_wire;
+pub use self::sender::Sender;
 pub use self::unsupported::refuse_unsupported;
 pub use self::write::WriteRequest;
 use crate::core::execution::read::WatchPoll;

@@ -115,6 +115,7 @@ impl ReadRequest {
             follower: _,
             readable: _,
             refusal: _,
+            named_client: _,
         } = self;
         if let ReadOp::Transactional(read) = op {
             reads.record_read_ts(permit, read)?;

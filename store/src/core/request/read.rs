@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::{self, MAX_READ_BYTES};
 use quorate_proto::{KeyRange, RegionId, StoreId, Term, Tso};
-use quorate_wire::kvrpcpb::{Context, ScanRequest};
+use quorate_wire::kvrpcpb::{Context, NamedClient, ScanRequest};
 use quorate_wire::raw::OperationId;
 
 use super::follower::FollowerRead;
@@ -43,6 +43,7 @@ pub struct ReadRequest {
     pub(super) refusal: Option<Box<str>>,
     /// Maximum response size for [`ReadRequest::execute`].
     pub(super) max_bytes: usize,
+    pub(super) named_client: Option<Box<NamedClient>>,
 }
 
 /// The next step of a read.
@@ -92,7 +93,13 @@ impl ReadRequest {
             readable: Box::default(),
             refusal: None,
             max_bytes: MAX_READ_BYTES,
+            named_client: None,
         }
+    }
+
+    /// Returns the client for which a gateway reads.
+    pub fn named_client(&self) -> Option<&NamedClient> {
+        self.named_client.as_deref()
     }
 
     /// Refuses a `RawGet`, but checks region and leadership first. The Java client looks for a

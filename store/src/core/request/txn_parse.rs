@@ -190,6 +190,7 @@ fn read(context: &TxnContext, read: TxnRead) -> Result<ClientRequest, RequestFai
         .map_err(|error| RequestFailure::Invalid(error.to_string()))?;
     let op = ReadOp::Transactional(read);
     op.check().map_err(CommandError::from)?;
+    let named_client = context.named_client.clone().map(Box::new);
     let mut context = region_context(context);
     // A read at a timestamp must see every commit up to it, so a stale read is treated as a replica
     // read. Unlike for a raw read, the follower must first ask the leader to record the timestamp
@@ -199,7 +200,7 @@ fn read(context: &TxnContext, read: TxnRead) -> Result<ClientRequest, RequestFai
         false => FollowerRead::Forbidden,
     };
     (context.replica_read, context.stale_read) = (false, false);
-    Ok(ClientRequest::Read(ReadRequest { follower, ..ReadRequest::new(context, op) }))
+    Ok(ClientRequest::Read(ReadRequest { follower, named_client, ..ReadRequest::new(context, op) }))
 }
 
 fn write(
@@ -220,6 +221,7 @@ fn write_with_lock_wait(
     let mut transaction = TxnTask::new(region_context(&context), req, lock_wait);
     transaction.first_start_ts = Tso(context.first_start_ts);
     transaction.record_timestamps(&context.committed_locks);
+    transaction.named_client = context.named_client;
     Ok(ClientRequest::Transaction(Box::new(transaction)))
 }
 

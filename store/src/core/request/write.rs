@@ -10,8 +10,8 @@ use quorate_wire::raw::{Cursor, OperationId};
 use quorate_wire::reason;
 use quorate_wire::version::{Feature, allows};
 
-use super::admission::SMALL_WRITE_BYTES;
 use super::keyspace;
+use super::write_queue::SMALL_WRITE_BYTES;
 use super::write_queue::{WriteIdentity, WriteInfo};
 use crate::core::execution::result::RequestFailure;
 use crate::core::format::command::{self, CommandError, Stamp};
@@ -101,7 +101,8 @@ impl WriteRequest {
         }
         change.sample(region.local.sampler());
         let identity = self.identity(&region);
-        let info = WriteInfo { bytes: command.len(), context: self.context, identity };
+        let info =
+            WriteInfo { bytes: command.len(), context: self.context, identity, is_urgent: false };
         Ok((command, info))
     }
 

@@ -22,5 +22,4 @@ pub(crate) mod history_gaps;
 pub mod journal;
 pub(crate) mod key_sampler;
 pub mod placement_time;
-pub(crate) mod shares;
 pub mod size;

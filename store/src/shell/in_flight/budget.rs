@@ -20,48 +20,37 @@ use std::time::Duration;
 use quorate_proto::access::{Principal, Requirement};
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_READ_BYTES};
 use quorate_server::listen::Caller;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use quorate_wire::sharing::{Budget, ClientId, Reservation};
 
 use super::outbox::{MemoryHolder, MemoryHolders, Outbox};
 use super::write_gate::WriteGate;
-use crate::core::request::PendingOp;
 use crate::core::request::write_queue::QueueLimits;
+use crate::core::request::{PendingOp, Sender};
 
 /// Number of in-flight requests that each stream is allowed, regardless of the store-wide limits.
 pub(crate) const GUARANTEED_REQUESTS: usize = 4;
 /// Maximum number of writes that keep waiting: fewer than one stream may have in flight by default.
 const MAX_WAITING_WRITES: usize = 3_072;
-/// The largest request for which there is [headroom](Budget::has_headroom).
+/// The largest request for which there is [headroom](InFlight::has_headroom).
 const SMALL_REQUEST_BYTES: usize = 2 << 10;
 /// A batch read of at most this many bytes is limited only by the number of requests.
 const SMALL_READ_BYTES: usize = 4 << 10;
 
-/// Response memory is counted in units of this many bytes, one semaphore permit each.
-const UNIT: usize = 1_024;
 /// Bytes reserved for a value of unknown size.
 pub(crate) const VALUE_BYTES: usize = 1 << 20;
-/// Size of the largest response, in units.
-const MAX_RESPONSE_UNITS: usize = units(MAX_READ_BYTES);
 /// A connection's quota is the response memory divided by this, but at least the largest response.
 const QUOTA_DIVISOR: usize = 8;
 /// The number of concurrently streamed responses is limited to the response memory divided by this.
 /// Streamed responses then use less than half of the memory unless their rows are very large, so
 /// other reads do not wait for them.
-const UNITS_PER_STREAMED: usize = (8 << 20) / UNIT;
+const BYTES_PER_STREAMED: usize = 8 << 20;
 /// Interval at which a read that waits for memory checks for stalled connections.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(250);
 
-const _: () = assert!(
-    MAX_RESPONSE_UNITS * UNIT <= MAX_FRAME_BYTES,
-    "the largest response must fit in a frame"
-);
+const _: () =
+    assert!(MAX_READ_BYTES <= MAX_FRAME_BYTES, "the largest response must fit in a frame");
 
-/// Converts bytes to units.
-const fn units(bytes: usize) -> usize {
-    bytes / UNIT + 1
-}
-
-/// Returns the name under which `caller` gets a [share](crate::core::state::shares) of a limit.
+/// Returns the name under which `caller` gets a share of a [halving](Budget::halving) budget.
 /// Admins have none, and without roles every client is one. All nodes have one share, because they
 /// read change feeds on behalf of clients.
 pub(crate) fn share_name(caller: &Caller) -> Option<String> {
@@ -73,7 +62,7 @@ pub(crate) fn share_name(caller: &Caller) -> Option<String> {
 
 /// The response memory quota of one connection, shared by all of its streams and calls.
 #[derive(Debug, Clone)]
-pub(crate) struct ResponseQuota(Arc<Semaphore>, Option<Arc<Outbox>>);
+pub(crate) struct ResponseQuota(Budget, Option<Arc<Outbox>>);
 
 impl ResponseQuota {
     /// Ties future reservations to the response body of one call.
@@ -85,32 +74,34 @@ impl ResponseQuota {
     pub(crate) fn outbox(&self) -> Option<&Arc<Outbox>> {
         self.1.as_ref()
     }
+
+    /// Describes the sender of the call's requests. The store's own requests have no name.
+    pub(crate) fn sender(&self) -> Sender {
+        self.outbox().map(|outbox| outbox.origin.sender()).unwrap_or_default()
+    }
 }
 
 /// Tracks in-flight requests and response memory against their limits.
 #[derive(Debug)]
-pub(crate) struct Budget {
+pub(crate) struct InFlight {
     requests: AtomicUsize,
     bytes: AtomicU64,
     read_bytes: AtomicU64,
     max_requests: usize,
     max_bytes: u64,
-    response_memory: Arc<Semaphore>,
-    response_units: usize,
-    streaming_slots: Arc<Semaphore>,
+    response_memory: Budget,
+    streaming_slots: Budget,
     holders: Arc<MemoryHolders>,
     pub(crate) writes: WriteGate,
 }
 
-impl Budget {
+impl InFlight {
     /// Creates an unused budget with the given limits.
     pub(crate) fn new(max_requests: usize, max_bytes: u64, response_bytes: u64) -> Arc<Self> {
-        let units = usize::try_from(response_bytes / UNIT as u64).unwrap_or(usize::MAX);
-        let response_units = units.min(Semaphore::MAX_PERMITS);
+        let response_bytes = usize::try_from(response_bytes).unwrap_or(usize::MAX);
         Arc::new(Self {
-            response_memory: Arc::new(Semaphore::new(response_units)),
-            response_units,
-            streaming_slots: Arc::new(Semaphore::new((response_units / UNITS_PER_STREAMED).max(1))),
+            response_memory: Budget::new(response_bytes),
+            streaming_slots: Budget::new((response_bytes / BYTES_PER_STREAMED).max(1)),
             holders: Arc::default(),
             writes: WriteGate::new(QueueLimits {
                 bytes: usize::try_from(max_bytes / 2).unwrap_or(usize::MAX),
@@ -169,56 +160,50 @@ impl Budget {
 
     /// Returns the response quota of `caller`'s connection, or a fresh quota if there is no caller.
     pub(crate) fn quota(&self, caller: Option<&Caller>) -> ResponseQuota {
-        let max = (self.response_units / QUOTA_DIVISOR).max(MAX_RESPONSE_UNITS);
-        let new_quota = || Arc::new(Semaphore::new(max));
-        ResponseQuota(caller.map_or_else(new_quota, |caller| caller.response_quota(max)), None)
+        let max = (self.response_memory.capacity() / QUOTA_DIVISOR).max(MAX_READ_BYTES);
+        ResponseQuota(caller.map_or_else(|| Budget::new(max), |it| it.response_quota(max)), None)
     }
 
     /// Reserves memory for a response of `bytes` bytes. Returns `None` if it is not available now.
     pub(crate) fn try_reserve(&self, bytes: usize, quota: &ResponseQuota) -> Option<MemoryPermit> {
-        let units = u32::try_from(units(bytes)).ok()?;
-        let connection_permit = Arc::clone(&quota.0).try_acquire_many_owned(units).ok()?;
-        let store_permit = Arc::clone(&self.response_memory).try_acquire_many_owned(units);
-        let store_permit = store_permit.inspect_err(|_| self.holders.evict_stalled()).ok()?;
-        Some(MemoryPermit {
-            store_permit,
-            connection_permit,
-            holder: quota.outbox().map(|it| self.holders.add(it)),
-        })
+        let connection = quota.0.try_acquire(bytes)?;
+        let Some(store) = self.response_memory.try_acquire(bytes) else {
+            self.holders.evict_stalled();
+            return None;
+        };
+        Some(MemoryPermit { store, connection, holder: self.holder(quota) })
     }
 
     /// Waits for response memory, and for one of the `readers` permits that limit concurrent reads.
     ///
-    /// Waiters are served in FIFO order. The connection's quota is acquired first and the shared
+    /// Waiters are served in fair order. The connection's quota is acquired first and the shared
     /// memory last, so a read that waits for its quota blocks no other connection, and a read that
     /// waits for a reader permit holds no shared memory.
     pub(crate) async fn reserve(
         &self,
         bytes: usize,
         quota: &ResponseQuota,
-        readers: &Arc<Semaphore>,
-    ) -> Option<(MemoryPermit, OwnedSemaphorePermit)> {
-        let units = u32::try_from(units(bytes)).ok()?;
-        let connection_permit = Arc::clone(&quota.0).acquire_many_owned(units).await.ok()?;
-        let reader = Arc::clone(readers).acquire_owned().await.ok()?;
-        let store_permit = self.acquire(&self.response_memory, units).await?;
-        Some((
-            MemoryPermit {
-                store_permit,
-                connection_permit,
-                holder: quota.outbox().map(|it| self.holders.add(it)),
-            },
-            reader,
-        ))
+        client: &ClientId,
+        readers: &Budget,
+    ) -> Option<(MemoryPermit, Reservation)> {
+        let connection = quota.0.acquire(client, bytes).await.ok()?;
+        let reader = readers.acquire(client, 1).await.ok()?;
+        let store = self.acquire(&self.response_memory, client, bytes).await?;
+        Some((MemoryPermit { store, connection, holder: self.holder(quota) }, reader))
     }
 
     /// Waits until one more response may be streamed.
-    pub(crate) async fn streaming_slot(&self) -> Option<OwnedSemaphorePermit> {
-        self.acquire(&self.streaming_slots, 1).await
+    pub(crate) async fn streaming_slot(&self, client: &ClientId) -> Option<Reservation> {
+        self.acquire(&self.streaming_slots, client, 1).await
     }
 
-    /// Waits for permits that all connections share, and meanwhile closes stalled connections.
-    async fn acquire(&self, shared: &Arc<Semaphore>, permits: u32) -> Option<OwnedSemaphorePermit> {
+    /// Waits for a part of what all connections share, and meanwhile closes stalled connections.
+    async fn acquire(
+        &self,
+        shared: &Budget,
+        client: &ClientId,
+        amount: usize,
+    ) -> Option<Reservation> {
         let evict = async {
             loop {
                 tokio::time::sleep(EVICTION_INTERVAL).await;
@@ -227,15 +212,19 @@ impl Budget {
         };
         tokio::select! {
             biased;
-            acquired = Arc::clone(shared).acquire_many_owned(permits) => acquired.ok(),
+            acquired = shared.acquire(client, amount) => acquired.ok(),
             never = evict => never,
         }
+    }
+
+    fn holder(&self, quota: &ResponseQuota) -> Option<MemoryHolder> {
+        quota.outbox().map(|outbox| self.holders.add(outbox))
     }
 
     /// Returns the bytes reserved for large responses that are being read or wait for the
     /// transport.
     pub(crate) fn response_bytes(&self) -> u64 {
-        ((self.response_units - self.response_memory.available_permits()) * UNIT) as u64
+        self.response_memory.used() as u64
     }
 
     /// Returns the number of in-flight requests.
@@ -252,8 +241,8 @@ impl Budget {
 /// Memory reserved for one response. Released on drop.
 #[derive(Debug)]
 pub(crate) struct MemoryPermit {
-    store_permit: OwnedSemaphorePermit,
-    connection_permit: OwnedSemaphorePermit,
+    store: Reservation,
+    connection: Reservation,
     holder: Option<MemoryHolder>,
 }
 
@@ -268,36 +257,21 @@ impl MemoryPermit {
     /// Resizes the reservation to the response's actual size. Returns false if it cannot grow
     /// enough.
     pub(crate) fn resize(&mut self, bytes: usize) -> bool {
-        let needed = units(bytes);
-        let grows = needed > self.connection_permit.num_permits();
-        // The connection's quota is acquired first and released last, so the connection never holds
-        // more shared memory than its quota.
-        let mut permits = [&mut self.connection_permit, &mut self.store_permit];
-        if !grows {
-            permits.reverse();
-        }
-        permits.into_iter().all(|permit| {
-            let held_units = permit.num_permits();
-            // Dropping the excess permits releases them.
-            drop(permit.split(held_units.saturating_sub(needed)));
-            let more = u32::try_from(needed.saturating_sub(held_units)).unwrap_or(u32::MAX);
-            let extra = Arc::clone(permit.semaphore()).try_acquire_many_owned(more);
-            extra.map(|extra| permit.merge(extra)).is_ok()
-        })
+        self.connection.resize(bytes).is_ok() && self.store.resize(bytes).is_ok()
     }
 }
 
-/// Counts one in-flight request against the [`Budget`] until it is dropped.
+/// Counts one in-flight request against the [`InFlight`] until it is dropped.
 #[derive(Debug)]
 pub(crate) struct RequestPermit {
-    budget: Arc<Budget>,
+    budget: Arc<InFlight>,
     bytes: u64,
     read_bytes: u64,
 }
 
 impl RequestPermit {
     /// Returns the budget that issued this permit.
-    pub(crate) fn budget(&self) -> &Budget {
+    pub(crate) fn budget(&self) -> &InFlight {
         &self.budget
     }
 }
@@ -322,7 +296,7 @@ mod tests {
 
     #[test]
     fn full_budget_admits_only_streams_with_few_requests_in_flight() {
-        let budget = Budget::new(2, 100, MIN_RESPONSE_BYTES);
+        let budget = InFlight::new(2, 100, MIN_RESPONSE_BYTES);
         assert!(budget.has_capacity(1_000));
         let first = budget.take(100);
         assert!(!budget.has_capacity(GUARANTEED_REQUESTS), "the byte limit is reached");
@@ -335,26 +309,21 @@ mod tests {
 
     #[tokio::test]
     async fn connection_is_limited_to_its_quota_and_releases_unused_memory() {
-        let all = QUOTA_DIVISOR * MAX_RESPONSE_UNITS;
-        let budget = Budget::new(2, 100, (all * UNIT) as u64);
+        let budget = InFlight::new(1, 1, (QUOTA_DIVISOR * MAX_READ_BYTES) as u64);
         let (one, other) = (budget.quota(None), budget.quota(None));
         let mut largest = budget.try_reserve(MAX_READ_BYTES, &one).unwrap();
         assert!(budget.try_reserve(1, &one).is_none(), "the connection's quota is used up");
         assert!(budget.try_reserve(1, &other).is_some(), "other connections are unaffected");
-        assert!(!largest.resize(MAX_READ_BYTES + UNIT) && largest.resize(10 * UNIT));
-        assert_eq!(budget.response_bytes(), 11 * UNIT as u64);
-        assert!(
-            largest.resize(20 * UNIT) && largest.resize(10 * UNIT),
-            "a reservation can be resized"
-        );
-        let readers = Arc::new(Semaphore::new(1));
-        let (reserve, reader) = budget.reserve(MAX_READ_BYTES / 2, &one, &readers).await.unwrap();
-        let waiters =
-            [budget.reserve(MAX_READ_BYTES, &one, &readers), budget.reserve(1, &one, &readers)];
-        assert!(join_all(waiters).now_or_never().is_none());
-        assert_eq!(budget.response_bytes(), (11 * UNIT + units(MAX_READ_BYTES / 2) * UNIT) as u64);
-        drop((largest, reserve, reader));
-        assert_eq!((budget.response_bytes(), readers.available_permits()), (0, 1));
+        assert!(!largest.resize(MAX_READ_BYTES + 1) && largest.resize(10));
+        assert_eq!(budget.response_bytes(), 10);
+        assert!(largest.resize(20) && largest.resize(10), "a reservation can be resized");
+        let (readers, client) = (Budget::new(1), ClientId::default());
+        let reserve = |bytes| budget.reserve(bytes, &one, &client, &readers);
+        let running = reserve(MAX_READ_BYTES / 2).await.unwrap();
+        assert!(join_all([reserve(MAX_READ_BYTES), reserve(1)]).now_or_never().is_none());
+        assert_eq!(budget.response_bytes(), (10 + MAX_READ_BYTES / 2) as u64);
+        drop((largest, running));
+        assert_eq!((budget.response_bytes(), readers.used()), (0, 0));
         let many: Vec<_> = (0..QUOTA_DIVISOR)
             .map(|_| budget.try_reserve(MAX_READ_BYTES, &budget.quota(None)))
             .collect();

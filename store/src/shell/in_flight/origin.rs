@@ -1,13 +1,15 @@
 //! Who has made a call, and how long they wait for its writes.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use quorate_proto::access::Principal;
 use quorate_proto::is_sdk_user_agent;
 use quorate_server::listen::Caller;
+use quorate_wire::sharing::ClientId;
 use tonic::codegen::http::{HeaderMap, header};
 
+use crate::core::request::Sender;
 use crate::core::request::write_queue::WriteInfo;
 
 /// The timeout of a write from an SDK up to 0.1.5, which states none. Such an SDK resends after two
@@ -21,7 +23,7 @@ pub(crate) struct CallOrigin {
     /// Whether the client is Quorate's own SDK.
     pub(crate) is_sdk: bool,
     pub(crate) grpc_timeout: Option<Duration>,
-    name: OnceLock<Arc<str>>,
+    id: OnceLock<ClientId>,
 }
 
 impl CallOrigin {
@@ -29,18 +31,18 @@ impl CallOrigin {
         let agent = headers.get(header::USER_AGENT);
         let is_sdk = agent.is_some_and(|agent| is_sdk_user_agent(agent.as_bytes()));
         let grpc_timeout = quorate_server::grpc_timeout(headers);
-        Self { caller, is_sdk, grpc_timeout, name: OnceLock::new() }
+        Self { caller, is_sdk, grpc_timeout, id: OnceLock::new() }
     }
 
-    /// Returns the client's address, and the name in its certificate if it has one.
-    pub(crate) fn name(&self) -> &Arc<str> {
-        self.name.get_or_init(|| {
-            let (principal, address) = (self.caller.principal(), self.caller.client_address());
-            match matches!(principal, Principal::Client(_) | Principal::Node) {
-                true => format!("{principal} at {address}").into(),
-                false => address.to_string().into(),
-            }
-        })
+    /// Returns the names of the client and its connection.
+    pub(crate) fn id(&self) -> &ClientId {
+        self.id.get_or_init(|| self.caller.client_id())
+    }
+
+    /// Describes the client under the current roles.
+    pub(crate) fn sender(&self) -> Sender {
+        let is_node = *self.caller.principal() == Principal::Node;
+        Sender { id: self.id().clone(), is_node, has_roles: self.caller.security().has_roles() }
     }
 
     /// Returns how long the client waits for a write.

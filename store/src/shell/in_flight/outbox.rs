@@ -5,13 +5,11 @@
 //! being read from the engine, the memory reservations of encoded responses, and the time since the
 //! client last accepted data.
 //!
-//! HTTP/2 cannot take back data that is queued for a client, so a client that does not read is
-//! disconnected: after [`STALL_TIMEOUT_UNDER_PRESSURE`] if the store is out of response memory, and
-//! otherwise only if it pins a snapshot for too long.
+//! A client that does not read is disconnected: after [`STALL_TIMEOUT_UNDER_PRESSURE`] if the store
+//! is out of response memory, and otherwise only if it pins a snapshot for too long.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -19,7 +17,8 @@ use parking_lot::Mutex;
 use quorate_consensus::shell::clock;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::SLOWEST_LINK_BYTES_PER_SEC;
-use quorate_server::listen::Caller;
+use quorate_server::listen::{Caller, StallDetector};
+use quorate_wire::sharing::Reservation;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::budget::MemoryPermit;
@@ -40,9 +39,8 @@ const SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub(crate) struct Outbox {
     pub(crate) origin: CallOrigin,
-    /// When the transport took its last frame, in nanoseconds; 0 while the transport is waiting for
-    /// the next frame.
-    blocked_since: AtomicU64,
+    /// Each call has its own, because a client can stop reading one stream of a connection.
+    pub(crate) stall: StallDetector,
     queue: Mutex<OutboxQueue>,
 }
 
@@ -69,7 +67,7 @@ pub(crate) struct StreamedResponse {
 pub(crate) struct StreamReservation {
     pub(crate) _memory: MemoryPermit,
     /// The streaming slots of the connection and of the store.
-    pub(crate) _slots: [OwnedSemaphorePermit; 2],
+    pub(crate) _slots: (OwnedSemaphorePermit, Reservation),
     /// Dropping this ends the task that checks whether the response's client has stalled.
     pub(crate) _done: oneshot::Sender<()>,
 }
@@ -97,8 +95,8 @@ impl fmt::Debug for StreamedResponse {
 impl Outbox {
     /// Creates the outbox of a call.
     pub(crate) fn new(origin: CallOrigin) -> Arc<Self> {
-        let (blocked_since, queue) = Default::default();
-        Arc::new(Self { origin, blocked_since, queue })
+        let (stall, queue) = Default::default();
+        Arc::new(Self { origin, stall, queue })
     }
 
     /// Returns the client's connection.
@@ -141,17 +139,10 @@ impl Outbox {
         let _queued = std::mem::replace(&mut *self.queue.lock(), closed);
     }
 
-    /// Records whether the body is waiting for the transport to ask for another frame. If not, the
-    /// transport is waiting for the body.
-    pub(crate) fn set_blocked(&self, is_blocked: bool) {
-        self.blocked_since.store(if is_blocked { clock::now().0 } else { 0 }, Ordering::Relaxed);
-    }
-
     /// Closes the connection if the client has accepted no frame of this call for `timeout`.
     pub(crate) fn disconnect_if_stalled(&self, timeout: Duration) {
-        let since = self.blocked_since.load(Ordering::Relaxed);
-        let stalled = clock::now().since(Instant(since));
-        if since != 0 && stalled >= timeout && self.caller().disconnect() {
+        let stalled = self.stall.stalled_for(std::time::Instant::now());
+        if stalled >= timeout && self.caller().disconnect() {
             let client = self.caller();
             tracing::warn!(%client, ?stalled, "disconnected a client that does not read its responses");
         }

@@ -6,7 +6,7 @@ use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_READ_BYTES, PAIR_OVERHEAD};
 use quorate_wire::kvrpcpb::{KeyError, KvPair, LockInfo};
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
-use super::budget::{Budget, MemoryPermit, ResponseQuota};
+use super::budget::{InFlight, MemoryPermit, ResponseQuota};
 use crate::core::RegionError;
 use crate::core::execution::result::{RequestFailure, RequestOutput, RequestResult};
 use crate::core::request::{RequestKind, to_wire};
@@ -44,6 +44,7 @@ pub(crate) fn outcome(response: &RequestResult) -> RequestOutcome {
         | RegionError::StaleCommand => RequestOutcome::Rerouted,
         RegionError::Busy(_)
         | RegionError::Overloaded { .. }
+        | RegionError::Throttled { .. }
         | RegionError::DiskFull { .. }
         | RegionError::NoQuorum { .. }
         | RegionError::ReadNotReady(_)
@@ -59,7 +60,7 @@ pub(crate) fn outcome(response: &RequestResult) -> RequestOutcome {
     }
 }
 
-impl Budget {
+impl InFlight {
     /// Reserves memory for a response until the transport has sent it, or replaces the response by
     /// a busy error if it does not fit.
     ///

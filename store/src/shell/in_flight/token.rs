@@ -40,7 +40,7 @@ pub(crate) enum WaitOutcome {
     Streamed(Box<StreamedResponse>),
     /// Raft rejected the request, or does not know its outcome.
     Refused(RaftRefusal),
-    /// Admission control or the applier rejected the command; nothing was written.
+    /// The applier rejected the command; nothing was written.
     RegionError(Box<RegionError>),
     /// No result will arrive, so a write may or may not be applied: the request timed out, its
     /// token was dropped, or the applier could not determine its outcome.

@@ -1,14 +1,13 @@
 //! Runs reads on blocking threads, once memory for the response is reserved and a reader permit
-//! (from the semaphore that limits concurrent reads) is available.
+//! (from the budget that limits concurrent reads) is available. Callers that wait get equal turns.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt;
 use quorate_consensus::api::RaftRefusal;
 use quorate_consensus::shell::clock;
 use quorate_proto::limits::MAX_ANSWER_BYTES;
-use tokio::sync::OwnedSemaphorePermit;
+use quorate_wire::sharing::Reservation;
 
 use super::RequestHandler;
 use super::dispatch::RequestProgress;
@@ -50,15 +49,16 @@ impl RequestHandler {
         token: RequestToken,
     ) {
         // Scans and point reads have separate queues, so neither kind delays the other.
-        let readers =
-            Arc::clone(if read.is_scan() { &self.scan_permits } else { &self.disk_reads });
-        let reservation = self.budget.reserve(bytes, &quota, &readers).now_or_never();
-        if let Some((reservation, reader)) = reservation.flatten() {
+        let readers = if read.is_scan() { &self.scan_permits } else { &self.disk_reads };
+        if let Some(reader) = readers.try_acquire(1)
+            && let Some(reservation) = self.budget.try_reserve(bytes, &quota)
+        {
             return self.spawn_read(reservation, reader, quota, read, token);
         }
-        let handler = Arc::clone(self);
+        let (handler, readers) = (Arc::clone(self), readers.clone());
         self.runtime.spawn(async move {
-            let reservation = handler.budget.reserve(bytes, &quota, &readers);
+            let client = quota.sender().client(read.named_client());
+            let reservation = handler.budget.reserve(bytes, &quota, &client, &readers);
             match tokio::time::timeout(handler.max_read_wait(&read, &quota), reservation).await {
                 Ok(Some((reservation, reader))) if !token.is_abandoned() => {
                     handler.spawn_read(reservation, reader, quota, read, token)
@@ -85,7 +85,7 @@ impl RequestHandler {
     fn spawn_read(
         self: &Arc<Self>,
         mut reservation: MemoryPermit,
-        reader: OwnedSemaphorePermit,
+        reader: Reservation,
         quota: ResponseQuota,
         mut read: Box<ReadRequest>,
         token: RequestToken,

@@ -13,6 +13,7 @@ use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Instant;
 
 use bytes::{BufMut, Bytes};
 use http_body::{Body as HttpBody, Frame};
@@ -214,7 +215,13 @@ impl HttpBody for DeliveryBody {
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<BodyFrame>> {
         let this = self.get_mut();
         let polled = this.poll_next(cx);
-        this.outbox.set_blocked(polled.is_ready());
+        match &polled {
+            Poll::Pending => this.outbox.stall.record_idle(),
+            Poll::Ready(frame) => {
+                let data = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref());
+                this.outbox.stall.record_output(data.map_or(0, Bytes::len), Instant::now());
+            }
+        }
         polled
     }
 }

@@ -3,7 +3,7 @@
 //! * [`tikv`]: the gRPC methods.
 //! * [`stream`]: `BatchCommands` streams, the hot path; [`throttle`]: pauses background clients.
 //! * [`dispatch`]: starts a request, hands it to whatever it waits for, and resumes it.
-//! * [`write_delay`]: delays writes while the disks or compaction are behind.
+//! * [`write_delay`]: passes writes through the write queue.
 //! * [`read`]: executes the steps of reads that [`core::request`](crate::core::request) chooses.
 //! * [`txn_runner`]: executes the steps of
 //!   [`execution::txn_scheduler`](crate::core::execution::txn_scheduler).
@@ -51,24 +51,23 @@ use quorate_consensus::shell::clock;
 use quorate_engine::Engine;
 use quorate_proto::RegionId;
 use quorate_server::listen::LivePermissions;
+use quorate_wire::sharing::Budget;
 use quorate_wire::tikvpb::BatchCommandsEmptyResponse;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use tokio::runtime::Handle;
-use tokio::sync::Semaphore;
 
 use crate::config::StoreLimitsConfig;
 use crate::core::execution::change_feed::{ChangeFeeds, FeedLimits};
 use crate::core::execution::result::RequestOutput;
 use crate::core::execution::txn_scheduler::TxnRuntime;
 use crate::core::request::access::after_revocation;
-use crate::core::request::admission::WriteAdmission;
 use crate::core::request::{route, to_wire};
 use crate::core::state::placement_time::PlacementTime;
 use crate::core::{ReadPath, RegionDirectory, RegionError};
 use crate::shell::cluster::raft::Raft;
 use crate::shell::cluster::services::ClusterServices;
-use crate::shell::in_flight::budget::{Budget, ResponseQuota};
+use crate::shell::in_flight::budget::{InFlight, ResponseQuota};
 use crate::shell::in_flight::response_accounting;
 use crate::shell::in_flight::timeline::Timeline;
 use crate::shell::in_flight::token::{RequestToken, WaitOutcome};
@@ -100,8 +99,7 @@ pub(crate) struct RequestHandler {
     placement_calls: PlacementCalls,
     directory: Arc<RegionDirectory>,
     raft: Arc<dyn Raft>,
-    budget: Arc<Budget>,
-    admission: Mutex<WriteAdmission>,
+    budget: Arc<InFlight>,
     metrics: Arc<StoreMetrics>,
     time: Arc<PlacementTime>,
     fatal: FatalErrors,
@@ -112,12 +110,12 @@ pub(crate) struct RequestHandler {
     pub(crate) feeds: ChangeFeeds,
     disk_latency: DiskLatency,
     /// Permits for scans on blocking threads. Separate, so that scans cannot starve point reads.
-    scan_permits: Arc<Semaphore>,
+    scan_permits: Budget,
     /// Permits to compute the size of a streamed response. Separate, so that other scans do not
     /// queue behind that slow pass over the data.
-    measure_permits: Arc<Semaphore>,
+    measure_permits: Budget,
     /// Permits for point reads on blocking threads.
-    disk_reads: Arc<Semaphore>,
+    disk_reads: Budget,
     shutdown_mode: AtomicU8,
     /// The result queues of open `BatchCommands` streams, used to wake them when the store stops.
     inboxes: Mutex<Vec<Weak<Inbox>>>,
@@ -175,16 +173,15 @@ impl RequestHandler {
             placement_calls: PlacementCalls::default(),
             directory,
             raft,
-            budget: Budget::new(limits.requests, limits.write_bytes, limits.answer_bytes),
-            admission: Mutex::default(),
+            budget: InFlight::new(limits.requests, limits.write_bytes, limits.answer_bytes),
             metrics,
             time,
             fatal,
             watchers: Watchers::new(limits.requests),
             disk_latency: DiskLatency::default(),
-            scan_permits: Arc::new(Semaphore::new(limits.concurrent_scans)),
-            measure_permits: Arc::new(Semaphore::new(limits.concurrent_scans)),
-            disk_reads: Arc::new(Semaphore::new(limits.concurrent_disk_reads)),
+            scan_permits: Budget::new(limits.concurrent_scans),
+            measure_permits: Budget::new(limits.concurrent_scans),
+            disk_reads: Budget::new(limits.concurrent_disk_reads),
             limits: RequestLimits::new(&limits),
             slow_log: SlowLog::disabled(),
             runtime,
@@ -204,7 +201,7 @@ impl RequestHandler {
     }
 
     /// Returns the budget of in-flight requests and response memory.
-    pub(crate) fn budget(&self) -> &Arc<Budget> {
+    pub(crate) fn budget(&self) -> &Arc<InFlight> {
         &self.budget
     }
 

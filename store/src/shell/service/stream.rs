@@ -11,7 +11,7 @@
 //! waits for its turn.
 //!
 //! Limits:
-//! * While too many requests are in flight ([`Budget`](crate::shell::in_flight::budget::Budget)),
+//! * While too many requests are in flight ([`InFlight`](crate::shell::in_flight::budget::InFlight)),
 //!   the stream is not read, so HTTP/2 flow control applies backpressure. Decoded requests count
 //!   even before they start.
 //! * A stream that has run scans for [`SCAN_SLICE`] yields, because its thread also carries the
@@ -443,7 +443,8 @@ impl BatchStream {
             let (now, mut expired) = (clock::now(), Vec::new());
             let sdk = self.quota.outbox().map(|it| &it.origin).filter(|origin| origin.is_sdk);
             let writes = &self.handler.budget.writes;
-            self.owes_notice = sdk.is_some_and(|it| writes.lock().is_moving_for(it.name(), now));
+            self.owes_notice =
+                sdk.is_some_and(|it| writes.lock().is_moving_for(&it.id().connection, now));
             self.slots.retain(|_, waiting| {
                 let is_expired = now.since(waiting.summary.arrival) >= timeout;
                 expired.extend(is_expired.then_some(*waiting));

@@ -92,15 +92,13 @@ impl RequestHandler {
         done: oneshot::Sender<()>,
     ) -> Option<RequestProgress> {
         let (outbox, deadline) = (quota.outbox()?, Instant::now() + self.limits.timeout() / 2);
+        let client = quota.sender().client(read.named_client());
         let reserve = async {
             let connection_slots = Arc::clone(&outbox.caller().attachment::<ConnectionSlots>().0);
-            let slots =
-                [connection_slots.acquire_owned().await.ok()?, self.budget.streaming_slot().await?];
-            let reservation = self.budget.reserve(
-                reservation_bytes(2 * CHUNK_BYTES),
-                quota,
-                &self.measure_permits,
-            );
+            let connection_slot = connection_slots.acquire_owned().await.ok()?;
+            let slots = (connection_slot, self.budget.streaming_slot(&client).await?);
+            let bytes = reservation_bytes(2 * CHUNK_BYTES);
+            let reservation = self.budget.reserve(bytes, quota, &client, &self.measure_permits);
             Some((slots, reservation.await?))
         };
         let (slots, (mut reservation, permit)) = timeout_at(deadline, reserve).await.ok()??;
@@ -114,7 +112,7 @@ impl RequestHandler {
         let bytes = reservation_bytes(size.largest_page);
         if !reservation.resize(bytes) {
             drop(reservation);
-            let larger = self.budget.reserve(bytes, quota, &self.measure_permits);
+            let larger = self.budget.reserve(bytes, quota, &client, &self.measure_permits);
             (reservation, _) = timeout_at(deadline, larger).await.ok()??;
         }
         Some(RequestProgress::Streamed(Box::new(StreamedResponse {

@@ -10,18 +10,18 @@ use parking_lot::Mutex;
 use quorate_consensus::api::RaftRefusal;
 use quorate_consensus::shell::clock;
 use quorate_proto::RegionId;
+use quorate_wire::sharing::{Budget, Reservation};
 use tokio::sync::{Semaphore, mpsc};
 
 use super::RequestHandler;
 use crate::core::execution::read::{WatchPoll, WatchPolls};
 use crate::core::execution::result::RequestFailure;
-use crate::core::state::shares::{Claim, SharedLimit};
 use crate::shell::in_flight::budget::{ResponseQuota, share_name};
 use crate::shell::in_flight::token::{RequestToken, WaitOutcome};
 
 /// A pending poll's completion handle, its connection's response quota, and its permit from the
 /// limit on pending polls.
-type Poller = (RequestToken, ResponseQuota, Claim);
+type Poller = (RequestToken, ResponseQuota, Reservation);
 type QueuedPoll = (Box<WatchPoll>, Poller);
 
 /// Maximum number of regions whose polls are processed concurrently.
@@ -30,14 +30,14 @@ const MAX_CONCURRENT_ROUNDS: usize = 4;
 /// The channels to the per-region tasks, and the limits that those tasks share.
 pub(super) struct Watchers {
     regions: Mutex<HashMap<RegionId, mpsc::UnboundedSender<QueuedPoll>>>,
-    permits: Arc<SharedLimit>,
+    permits: Budget,
     round_permits: Semaphore,
 }
 
 impl Watchers {
     /// Limits pending polls to half of the store's limit of `requests`.
     pub(super) fn new(requests: usize) -> Self {
-        let permits = SharedLimit::new(requests.div_ceil(2));
+        let permits = Budget::halving(requests.div_ceil(2));
         Self {
             regions: Mutex::default(),
             permits,
@@ -54,7 +54,7 @@ impl RequestHandler {
         quota: Option<&ResponseQuota>,
     ) {
         let caller = quota.and_then(|quota| share_name(quota.outbox()?.caller()));
-        let Some(permit) = self.watchers.permits.claim(caller.as_deref(), 1) else {
+        let Some(permit) = self.watchers.permits.share_of(caller.as_deref()).try_acquire(1) else {
             let reason = "too many watchers: the limit is half of this store's `limits.requests`, \
                           and with roles each caller has a share of it";
             return token.complete(WaitOutcome::Refused(RaftRefusal::Busy { reason }));

@@ -1,7 +1,6 @@
-//! Delays or rejects writes: first as [`request::admission`](crate::core::request::admission)
-//! decides, and then as the [`write_queue`](crate::core::request::write_queue) does.
+//! Passes writes through the [`write_queue`](crate::core::request::write_queue).
 //!
-//! A delayed write keeps its share of the [`Budget`](crate::shell::in_flight::budget::Budget),
+//! A delayed write keeps its share of the [`InFlight`](crate::shell::in_flight::budget::InFlight),
 //! which bounds the number and the bytes of such writes. It holds no latches.
 
 use std::sync::Arc;
@@ -15,15 +14,14 @@ use super::RequestHandler;
 use crate::core::RegionError;
 use crate::core::execution::result::RequestFailure;
 use crate::core::request::PendingOp;
-use crate::core::request::admission::{MAX_DELAY, WriteDemand};
-use crate::core::request::write_queue::{Decision, OVERLOADED, Waiter, WriteInfo};
+use crate::core::request::write_queue::{Decision, OVERLOADED, Pacing, Waiter, WriteInfo};
 use crate::shell::in_flight::budget::ResponseQuota;
 use crate::shell::in_flight::timeline::Stage;
 use crate::shell::in_flight::token::{RequestToken, WaitOutcome};
 use crate::shell::in_flight::write_gate::QueuedWrite;
 
 impl RequestHandler {
-    /// Starts the operation that a request waits for, once admission control allows it. `quota` is
+    /// Starts the operation that a request waits for, once the write queue allows it. `quota` is
     /// its connection's response quota.
     pub(super) fn dispatch(
         self: &Arc<Self>,
@@ -34,27 +32,11 @@ impl RequestHandler {
     ) {
         let Some(info) = op.write_info() else { return self.start_op(region, op, token, quota) };
         let arrival = token.timeline.since();
-        match self.admission_delay(&info) {
-            Ok(Duration::ZERO) => {
-                token.ticket = self.budget.writes.lock().try_start(&info, arrival);
-                match token.ticket {
-                    Some(_) => self.start_op(region, op, token, quota),
-                    None => self.enqueue(info, arrival, op, token, quota),
-                }
-            }
-            Ok(delay) => {
-                token.timeline.enter(Stage::Admission, clock::now());
-                let (handler, quota) = (Arc::clone(self), quota.cloned());
-                self.runtime.spawn(async move {
-                    tokio::time::sleep(delay).await;
-                    // The queue checks whether the write is still wanted.
-                    handler.enqueue(info, arrival, op, token, quota.as_ref());
-                });
-            }
-            Err(busy) => {
-                self.metrics.writes_rejected.add(1);
-                token.complete(WaitOutcome::RegionError(Box::new(busy)));
-            }
+        let pacing = self.pacing(info.region(), arrival);
+        token.ticket = self.budget.writes.lock().try_start(&info, &pacing, arrival);
+        match token.ticket {
+            Some(_) => self.start_op(region, op, token, quota),
+            None => self.enqueue(info, arrival, op, token, quota),
         }
     }
 
@@ -69,11 +51,9 @@ impl RequestHandler {
         token.timeline.relabel(Stage::Admission);
         let origin = quota.and_then(ResponseQuota::outbox).map(|outbox| &outbox.origin);
         let timeout = origin.map_or(info.timeout(), |origin| origin.timeout(&info));
-        let waiter = Waiter {
-            client: origin.map(|origin| Arc::clone(origin.name())).unwrap_or_default(),
-            arrival,
-            timeout: timeout.unwrap_or(Duration::MAX).min(self.limits.timeout()),
-        };
+        let timeout = timeout.unwrap_or(Duration::MAX).min(self.limits.timeout());
+        let sender = quota.map(ResponseQuota::sender).unwrap_or_default();
+        let waiter = Waiter::new(&sender, &op, arrival, timeout);
         let write = QueuedWrite { region: info.region(), op, token, quota: quota.cloned() };
         if self.budget.writes.enqueue(info, waiter, write) {
             let handler = Arc::clone(self);
@@ -89,12 +69,14 @@ impl RequestHandler {
     fn poll_write_queue(self: &Arc<Self>) {
         let (disk, is_stalled) = (self.raft.disk_state(), self.raft.is_stalled());
         let now = clock::now();
-        let decisions = self.budget.writes.lock().poll(now, disk, |info, write| {
-            match write.token.is_abandoned() {
-                true => Err(OVERLOADED.into()),
-                false => info.check(&self.directory, is_stalled),
-            }
-        });
+        let pacing = |region| self.pacing(region, now);
+        let decisions =
+            self.budget.writes.lock().poll(now, disk, pacing, |info, write| {
+                match write.token.is_abandoned() {
+                    true => Err(OVERLOADED.into()),
+                    false => info.check(&self.directory, is_stalled),
+                }
+            });
         for (write, decision) in decisions {
             let QueuedWrite { region, op, mut token, quota } = *write;
             match decision {
@@ -109,8 +91,12 @@ impl RequestHandler {
                 }
                 Decision::Done => token.complete(WaitOutcome::Done),
                 Decision::Refuse(failure) => {
-                    let is_shed =
-                        matches!(failure, RequestFailure::Region(RegionError::Overloaded { .. }));
+                    let is_shed = matches!(
+                        failure,
+                        RequestFailure::Region(
+                            RegionError::Overloaded { .. } | RegionError::Throttled { .. }
+                        )
+                    );
                     self.metrics.writes_rejected.add(is_shed.into());
                     token.complete(WaitOutcome::Completed(Box::new(Err(failure))));
                 }
@@ -118,11 +104,8 @@ impl RequestHandler {
         }
     }
 
-    fn admission_delay(&self, info: &WriteInfo) -> Result<Duration, RegionError> {
-        let Some(pressures) = self.raft.pressures() else { return Ok(Duration::ZERO) };
-        // Leave time for replication: a write that times out has an unknown outcome.
-        let max_delay = MAX_DELAY.min(self.limits.timeout() / 2);
-        let write = WriteDemand { region: info.region(), bytes: info.bytes, max_delay };
-        self.admission.lock().admit(write, &self.directory, &pressures, clock::now())
+    fn pacing(&self, region: RegionId, now: Instant) -> Pacing {
+        let pressures = self.raft.pressures();
+        pressures.map(|it| Pacing::of(region, &self.directory, &it, now)).unwrap_or_default()
     }
 }

@@ -22,7 +22,7 @@ use tokio::time::MissedTickBehavior;
 
 use super::driver::AgentDriver;
 use crate::error::StoreError;
-use crate::shell::in_flight::budget::Budget;
+use crate::shell::in_flight::budget::InFlight;
 use crate::shell::process::metrics::StoreMetrics;
 
 /// The file in the data directory that the probe writes. It is never read.
@@ -92,7 +92,7 @@ fn probe_loop(
     path: &Path,
     shared: &Weak<Mutex<Measurements>>,
     metrics: &StoreMetrics,
-    budget: &Budget,
+    budget: &InFlight,
     load: &DiskLoad,
 ) {
     let (mut file, mut was_failing) = (None, false);
@@ -112,7 +112,7 @@ fn probe_loop(
         measurements.running_since = None;
         if let Ok(latency) = result {
             load.record_probe(latency, clock::now());
-            budget.writes.lock().record_probe(latency);
+            budget.writes.lock().set_fixed_cost(load.fixed_cost());
             metrics.disk_probes.add(1);
             metrics.disk_probe.record(latency);
             metrics.disk_probe_nanoseconds.add(latency.as_nanos() as u64);

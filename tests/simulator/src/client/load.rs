@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_client::Error;
 
 use super::SimClient;
-use super::host::IoRequest;
+use super::host::{ClientHost, IoRequest};
 use crate::cx::SimContext;
 use crate::event_queue::MS;
 
@@ -29,29 +28,44 @@ pub(crate) struct Load {
     pub(crate) ended: Arc<Mutex<Vec<EndedPut>>>,
 }
 
-/// The times and the result of one call of the SDK.
+/// The times and the result of one put.
 pub(crate) struct EndedPut {
     pub(crate) start: u64,
     pub(crate) end: u64,
-    pub(crate) error: Option<Error>,
+    pub(crate) error: Option<String>,
+}
+
+impl Load {
+    /// Starts to offer the load from `host`. `put` returns the error of one put, if any.
+    pub(crate) fn offer<F: Future<Output = Option<String>> + Send + 'static>(
+        self,
+        host: &ClientHost,
+        put: impl Fn(Bytes, Bytes) -> F + 'static,
+    ) {
+        let sim = host.sim.clone();
+        host.spawn(async move {
+            while sim.now() < self.until {
+                let key = self.keys[sim.random_below(self.keys.len() as u64) as usize].clone();
+                let (clock, start, ended) = (sim.clone(), sim.now(), Arc::clone(&self.ended));
+                let put = put(key, self.value.clone());
+                sim.spawn(Box::pin(async move {
+                    let error = put.await;
+                    ended.lock().push(EndedPut { start, end: clock.now(), error });
+                }));
+                sim.io(IoRequest::Sleep, sim.random_below(2 * self.interval)).await;
+            }
+        });
+    }
 }
 
 impl SimClient {
-    /// Starts to offer `load`.
+    /// Starts to offer `load` through the SDK.
     pub(crate) fn offer(&mut self, load: Load, cx: &mut SimContext) {
         let sdk = self.environment.client_with_timeout(load.attempt_timeout);
-        let (sdk, sim) = (sdk.with_deadline(Duration::from_nanos(DEADLINE)), self.host.sim.clone());
-        self.host.spawn(async move {
-            while sim.now() < load.until {
-                let key = load.keys[sim.random_below(load.keys.len() as u64) as usize].clone();
-                let (sdk, clock, start) = (sdk.clone(), sim.clone(), sim.now());
-                let (value, ended) = (load.value.clone(), Arc::clone(&load.ended));
-                sim.spawn(Box::pin(async move {
-                    let error = sdk.put(key, value).await.err();
-                    ended.lock().push(EndedPut { start, end: clock.now(), error });
-                }));
-                sim.io(IoRequest::Sleep, sim.random_below(2 * load.interval)).await;
-            }
+        let sdk = sdk.with_deadline(Duration::from_nanos(DEADLINE));
+        load.offer(&self.host, move |key, value| {
+            let sdk = sdk.clone();
+            async move { sdk.put(key, value).await.err().map(|error| error.to_string()) }
         });
         self.host.poll(cx);
     }

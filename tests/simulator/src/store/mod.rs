@@ -4,7 +4,6 @@
 //! This file holds its state and applies its Raft log entries. [`serving`] handles requests, and
 //! [`background`] runs background work.
 
-mod admission;
 mod background;
 mod barriers;
 mod change_feed;
@@ -36,7 +35,6 @@ use quorate_store::core::execution::read::WatchPolls;
 use quorate_store::core::execution::result::{RequestFailure, RequestOutput};
 use quorate_store::core::execution::txn_scheduler::TxnRuntime;
 use quorate_store::core::format::keys;
-use quorate_store::core::request::admission::WriteAdmission;
 use quorate_store::core::request::write_queue::WriteQueue;
 use quorate_store::core::state::cluster_cache::ClusterCache;
 use quorate_store::core::state::placement_time::PlacementTime;
@@ -44,14 +42,13 @@ use quorate_store::core::{Applier, ApplyResponse, ReadPath, RegionDirectory};
 use quorate_store::identity::StoreIdentity;
 use quorate_wire::placement::StoreReport;
 
-use self::admission::PendingWrite;
 use self::background::RequestPurpose;
 pub(crate) use self::background::{store_address, store_join_request};
 use self::change_feed::{FeedWait, PendingFeedRead};
 pub(crate) use self::ingesting::SimIngestion;
 use self::serving::{ServingJob, SimCaller, TokenWaiter};
 use self::transactions::Task;
-use self::write_queue::StartedWrite;
+use self::write_queue::{PendingWrite, StartedWrite};
 use crate::checks::{ignore_damage, region_hash};
 use crate::cx::SimContext;
 use crate::messages::SimToken;
@@ -65,7 +62,6 @@ pub(crate) struct StoreRole {
     pub(crate) applier: Applier,
     pub(crate) directory: Arc<RegionDirectory>,
     reads: ReadPath,
-    admission: WriteAdmission,
     write_queue: WriteQueue<PendingWrite>,
     /// By the number of their token or task.
     started_writes: BTreeMap<u64, StartedWrite>,
@@ -146,7 +142,6 @@ impl StoreRole {
         let role = Self {
             id,
             reads,
-            admission: WriteAdmission::default(),
             write_queue: WriteQueue::new(write_queue::LIMITS),
             started_writes: BTreeMap::new(),
             feeds: ChangeFeeds::new(

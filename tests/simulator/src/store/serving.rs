@@ -16,9 +16,9 @@ use quorate_store::core::{AdmittedRead, ReadError};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::StoreRole;
-use super::admission::PendingWrite;
 use super::background::RequestPurpose;
 use super::reading::{PendingRead, RawRead};
+use super::write_queue::PendingWrite;
 use crate::api_mutants;
 use crate::event_queue::MS;
 use crate::messages::{Body, PdRequest, SimToken};
@@ -69,8 +69,6 @@ pub(super) enum ServingJob {
     /// Times out the read barrier with this token, if it is still pending. A read barrier is a
     /// follower's request that the leader record a read timestamp and wait for memory locks.
     BarrierTimeout(u64),
-    /// Starts a write that admission control has delayed.
-    Admitted(Box<PendingWrite>),
     PollWriteQueue,
     /// The next step of a task (a transactional request in progress).
     Transaction(u64),
@@ -159,7 +157,7 @@ impl StoreRole {
                 op @ (PendingOp::Propose(..) | PendingOp::Transaction(_)),
             )) => {
                 if self.may_wait(caller, region, host) {
-                    self.admit_write(
+                    self.queue_write(
                         PendingWrite { caller, region, op, expected, offered_commit_ts: offered },
                         host,
                     );
@@ -236,7 +234,6 @@ impl StoreRole {
             ServingJob::BarrierTimeout(token) => {
                 return self.on_barrier_response(token, None, host);
             }
-            ServingJob::Admitted(write) => return self.queue_write(*write, host),
             ServingJob::PollWriteQueue => return self.poll_write_queue(host),
             ServingJob::Transaction(task) => return self.run_task(task, host),
             ServingJob::WatchRound(region) => return self.serve_feed(region, host),

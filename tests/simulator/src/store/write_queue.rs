@@ -1,24 +1,40 @@
-//! The queue in front of Raft in a simulated store.
+//! The queue in front of Raft in a simulated store. A write that waits there may start after a
+//! split, a merge or a leader change.
 
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
-use quorate_proto::RegionId;
+use quorate_proto::{RegionId, Tso};
 use quorate_store::core::execution::result::{RequestFailure, RequestOutput, RequestResult};
 use quorate_store::core::request::write_queue::{
-    Decision, DiskState, Ending, QueueLimits, Ticket, Waiter,
+    Decision, DiskState, Ending, Pacing, QueueLimits, Ticket, Waiter,
 };
+use quorate_store::core::request::{PendingOp, Sender};
+use quorate_wire::sharing::ClientId;
 
 use super::StoreRole;
-use super::admission::PendingWrite;
-use super::serving::ServingJob;
+use super::serving::{ServingJob, SimCaller, TokenWaiter};
+use super::transactions::TaskOrigin;
 use crate::mutant::Mutant;
 use crate::process::role::Host;
+use crate::txn_guarantees::Expected;
 
 /// The limits of a store with little memory.
 pub(super) const LIMITS: QueueLimits = QueueLimits { bytes: 16 << 20, writes: 3_072 };
 /// The timeout of a write that states none.
 const TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A raw write or a transactional request that has not started yet.
+pub(super) struct PendingWrite {
+    pub(super) caller: SimCaller,
+    pub(super) region: RegionId,
+    pub(super) op: PendingOp,
+    /// The check that the simulator applies to the response, such as that a prewrite must fail
+    /// because a store has already confirmed its transaction's rollback.
+    pub(super) expected: Expected,
+    /// The commit timestamp that the client proposed in its prewrite.
+    pub(super) offered_commit_ts: Option<Tso>,
+}
 
 /// A write that the queue has let into Raft.
 pub(super) struct StartedWrite {
@@ -37,20 +53,27 @@ impl StoreRole {
             return;
         };
         info.bytes *= host.cx.settings.queue_weight;
-        if let Some(ticket) = self.write_queue.try_start(&info, host.now) {
+        let pacing = Pacing::of(info.region(), &self.directory, &host.monitor.pressures, host.now);
+        if let Some(ticket) = self.write_queue.try_start(&info, &pacing, host.now) {
             return self.start_with_ticket(write, ticket, host);
         }
-        let mut client = write.caller.client.to_string();
+        let connection = write.caller.client.to_string().into();
+        let caller = host.cx.certificates.get(&write.caller.client).map_or("node", |it| it).into();
+        let has_roles = !host.cx.certificates.is_empty();
+        let id = ClientId { caller, connection };
+        let is_node =
+            &*id.caller == "node" && !host.cx.has_mutant(Mutant::GatewayCountsAsOneClient);
+        let has_roles = has_roles || host.cx.has_mutant(Mutant::GatewayCountsAsOneClient);
+        let timeout = info.timeout().map_or(TIMEOUT, |it| it.min(TIMEOUT));
+        let sender = Sender { id, is_node, has_roles };
+        let mut waiter = Waiter::new(&sender, &write.op, host.now, timeout);
         if host.cx.has_mutant(Mutant::WriteQueueUnfair) {
             // All writes have one client, and none is small enough to be preferred.
-            (client, info.bytes) = (String::new(), info.bytes.max(5 << 10));
+            (waiter.client, info.bytes) = (ClientId::default(), info.bytes.max(5 << 10));
+        } else if host.cx.has_mutant(Mutant::ConnectionsCountAsCallers) {
+            waiter.client = waiter.client.for_sharing(false);
         }
-        let timeout = info.timeout().unwrap_or(TIMEOUT);
-        self.write_queue.enqueue(
-            info,
-            Waiter { client: client.into(), arrival: host.now, timeout },
-            write,
-        );
+        self.write_queue.enqueue(info, waiter, write);
         host.cx.count_client_event("queued writes");
         self.poll_write_queue(host);
     }
@@ -64,12 +87,18 @@ impl StoreRole {
         let writing_since =
             host.device.writing_since(now).map(|at| Instant(host.now.0.saturating_sub(now - at)));
         let disk = DiskState::new(&host.device.load, writing_since);
+        let pressures = &host.monitor.pressures;
+        let pacing = |region| Pacing::of(region, &self.directory, pressures, host.now);
+        let is_throttled = !pressures.is_empty();
         let decisions = self
             .write_queue
-            .poll(host.now, disk, |info, _| info.check(&self.directory, is_stalled));
+            .poll(host.now, disk, pacing, |info, _| info.check(&self.directory, is_stalled));
         for (write, decision) in decisions {
             match decision {
-                Decision::Start(ticket) => self.start_with_ticket(write, ticket, host),
+                Decision::Start(ticket) => {
+                    host.cx.delayed_writes += u64::from(is_throttled);
+                    self.start_with_ticket(write, ticket, host);
+                }
                 Decision::Done => {
                     host.cx.count_client_event("copies of applied writes");
                     self.respond(write.caller, Ok(RequestOutput::Done), host);
@@ -109,8 +138,9 @@ impl StoreRole {
     }
 
     /// Records the latency of a tiny fsync, in nanoseconds.
-    pub(crate) fn record_probe(&mut self, latency: u64) {
-        self.write_queue.record_probe(Duration::from_nanos(latency));
+    pub(crate) fn record_probe(&mut self, latency: u64, host: &Host<'_>) {
+        host.device.load.record_probe(Duration::from_nanos(latency), host.now);
+        self.write_queue.set_fixed_cost(host.device.load.fixed_cost());
     }
 
     /// Returns true if more writes wait than the limits allow.
@@ -122,6 +152,24 @@ impl StoreRole {
     /// Returns true if any write waits in the queue or holds a ticket.
     pub(crate) fn has_queued_writes(&self) -> bool {
         self.write_queue.needs_poll() || !self.started_writes.is_empty()
+    }
+
+    /// Starts a write, and returns the number of its token or task.
+    fn start_write(&mut self, write: PendingWrite, host: &mut Host<'_>) -> u64 {
+        let PendingWrite { caller, region, op, expected, offered_commit_ts: offered } = write;
+        if let PendingOp::Propose(command, _) = op {
+            let token = self.new_token(TokenWaiter::Write { caller, region });
+            host.propose(region, command, token, false);
+            // Does nothing unless the injected bug `Mutant::AcknowledgedBeforeApplied` is enabled.
+            self.ack_before_apply(caller, host);
+            token.0
+        } else if let PendingOp::Transaction(task) = op {
+            let task = self.begin_task(TaskOrigin::Client(caller), expected, task, host);
+            self.tasks.entry(task).and_modify(|task| task.offered_commit_ts = offered);
+            task
+        } else {
+            unreachable!("{op:?} is not a write");
+        }
     }
 
     fn start_with_ticket(&mut self, write: PendingWrite, ticket: Ticket, host: &mut Host<'_>) {

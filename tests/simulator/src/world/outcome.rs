@@ -46,7 +46,7 @@ pub struct SeedOutcome {
     pub ingested: u64,
     /// Regions that were split by load.
     pub load_splits: u64,
-    /// Writes that admission control delayed.
+    /// Writes that waited while a store was under pressure.
     pub delayed_writes: u64,
     /// Replicas that were taken out of service because their data was corrupt.
     pub quarantined: u64,

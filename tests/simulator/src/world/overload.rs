@@ -9,15 +9,19 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_consensus::worker::BEHIND;
+use quorate_etcd::core::{gateway::Gateway, layout};
 use quorate_proto::NodeId;
+use quorate_store::core::mvcc::Key;
 use quorate_wire::placement::DiskLatencyReport;
+use quorate_wire::sharing::ClientId;
 
 use super::World;
-use crate::client::SimClient;
 use crate::client::load::{DEADLINE, EndedPut, Load};
+use crate::client::{CLIENTS, SimClient};
 use crate::event_queue::MS;
 use crate::messages::PdRequest;
 use crate::overload::Overload;
+use crate::transactor::{FIRST_TXN_CLIENT, TxnClientDriver};
 
 const SECOND: u64 = 1_000 * MS;
 const REGIONS: u64 = 12;
@@ -40,6 +44,8 @@ const FOLLOWER_QUEUE: u64 = BEHIND.as_nanos() as u64;
 const MAX_BACKLOG: u64 = 3 * SECOND;
 /// The share of a disk's bandwidth that must go to puts that succeed.
 const MIN_GOODPUT_PERCENT: u64 = 80;
+/// The share of those puts that each of two callers must get.
+const MIN_CALLER_PERCENT: u64 = 40;
 
 /// What the probes of one store have found.
 #[derive(Default)]
@@ -61,8 +67,12 @@ impl World {
     pub(super) fn check_overload(&mut self, overload: Overload) {
         let settings = self.cx.settings.clone();
         for number in 1..REGIONS {
-            self.split_after(&settings.key(number * settings.keys / REGIONS - 1));
+            let key = settings.key(number * settings.keys / REGIONS - 1);
+            let stored = Key::new(&layout::data_key(&key));
+            self.split_after(if overload.has_gateway { stored.encoded() } else { &key });
         }
+        let gateway = overload.has_gateway.then(|| self.start_gateway());
+        let gateway = gateway.as_ref();
         self.await_settled();
         self.processes.values_mut().for_each(|process| process.copied_bytes = 0);
         let regions = Vec::from_iter(self.cx.checks.regions().map(|region| region.id));
@@ -94,9 +104,17 @@ impl World {
         };
 
         let mut findings = Findings::default();
-        self.add_load(&light);
+        let rival = Load {
+            interval: heavy.interval / overload.heavy_clients,
+            ended: Arc::default(),
+            ..heavy.clone()
+        };
+        self.add_load(&light, ("light", 0), gateway);
         self.probe_until(start, &mut findings);
-        (0..overload.heavy_clients).for_each(|_| self.add_load(&heavy));
+        (0..overload.heavy_clients).for_each(|at| self.add_load(&heavy, ("heavy", at), gateway));
+        if overload.has_roles {
+            self.add_load(&rival, ("rival", 0), gateway);
+        }
         let stores = self.store_nodes();
         if let Some((dies, returns)) = overload.outage {
             self.probe_until(start + dies, &mut findings);
@@ -107,7 +125,7 @@ impl World {
 
         let mut problems = Vec::from_iter(findings.problems.into_values());
         problems.extend(self.light_problem(&light.ended.lock(), &burst, recovered, overload));
-        problems.extend(self.heavy_problem(&heavy.ended.lock(), &burst, overload));
+        problems.extend(self.heavy_problem([&heavy, &rival], &burst, overload));
         for region in regions.into_iter().filter(|_| overload.outage.is_none()) {
             if stores.iter().any(|node| self.cx.campaigns.last_two(region, *node).1 > start) {
                 problems.push(format!("overload caused an election in {region}"));
@@ -121,14 +139,39 @@ impl World {
                 .fail(|| format!("{problems}; with {count} stores and {overload:?}"));
         }
         self.clients.iter_mut().for_each(|client| client.stopped = true);
+        self.txn_clients.iter().for_each(TxnClientDriver::stop);
         self.check_end_state();
         self.read_all_keys();
         self.converge();
     }
 
-    fn add_load(&mut self, load: &Load) {
+    fn start_gateway(&mut self) -> Arc<Gateway> {
         let seed = self.draw((0, u64::MAX));
-        let mut client = SimClient::new(self.clients.len() as u64 + 1, seed, None);
+        self.txn_clients.push(TxnClientDriver::new(1, seed, &self.cx.settings, None));
+        let gateway = self.txn_clients[0].start_gateway(&mut self.cx);
+        self.wait(DEADLINE, |_| gateway.context.revisions().is_ok());
+        gateway
+    }
+
+    /// Offers a load on one connection of a caller.
+    fn add_load(
+        &mut self,
+        load: &Load,
+        (caller, connection): (&'static str, u64),
+        gateway: Option<&Arc<Gateway>>,
+    ) {
+        let has_roles = self.cx.settings.overload.is_some_and(|it| it.has_roles);
+        if let Some(gateway) = gateway {
+            self.cx
+                .certificates
+                .extend(has_roles.then_some((NodeId(FIRST_TXN_CLIENT + 1), "node")));
+            let connection = format!("{caller} at {connection}").into();
+            let client = ClientId { caller: caller.into(), connection };
+            return self.txn_clients[0].offer(gateway, client, load.clone(), &mut self.cx);
+        }
+        let (seed, number) = (self.draw((0, u64::MAX)), self.clients.len() as u64 + 1);
+        self.cx.certificates.extend(has_roles.then_some((NodeId(CLIENTS + number), caller)));
+        let mut client = SimClient::new(number, seed, None);
         client.offer(load.clone(), &mut self.cx);
         self.clients.push(client);
     }
@@ -198,7 +241,7 @@ impl World {
         let space = up.monitor.space;
         self.cx.note(format_args!("{node} probes its disk: {} ms, {space:?}", latency / MS));
         if let Some(process) = self.processes.get_mut(&node) {
-            process.with_store(&mut self.cx, |store, _| store.record_probe(latency));
+            process.with_store(&mut self.cx, |store, host| store.record_probe(latency, host));
         }
         probes.unreported_us.push(latency / 1_000);
         if probes.unreported_us.len() as u64 == SECOND / PROBE_INTERVAL {
@@ -236,15 +279,20 @@ impl World {
 
     fn heavy_problem(
         &mut self,
-        puts: &[EndedPut],
+        loads: [&Load; 2],
         burst: &Range<u64>,
         overload: Overload,
     ) -> Option<String> {
-        let completed = puts.iter().filter(|put| put.error.is_none() && burst.contains(&put.end));
-        let percent =
-            100 * completed.count() as u64 * SECOND / BURST_TIME / overload.puts_per_disk();
+        let [heavy, rival] = loads.map(|load| {
+            let puts = load.ended.lock();
+            puts.iter().filter(|put| put.error.is_none() && burst.contains(&put.end)).count() as u64
+        });
+        let percent = 100 * (heavy + rival) * SECOND / BURST_TIME / overload.puts_per_disk();
         let summary = format!("the heavy clients completed {percent} % of what a disk takes");
         self.cx.note(format_args!("{summary}"));
+        if overload.has_roles && 100 * rival.min(heavy) < MIN_CALLER_PERCENT * (heavy + rival) {
+            return Some(format!("the rival completed {rival} puts, and the other caller {heavy}"));
+        }
         (percent < MIN_GOODPUT_PERCENT).then_some(summary)
     }
 }

@@ -22,6 +22,7 @@ use quorate_consensus::time::Instant;
 use quorate_engine::{Engine, EngineError};
 use quorate_proto::{KeyRange, RegionId, StoreId};
 use quorate_wire::change_feed::Position;
+use quorate_wire::sharing::Budget;
 use quorate_wire::version::{Feature, allows};
 
 pub use self::read::FeedRead;
@@ -30,7 +31,6 @@ use super::txn_scheduler::{MaintenanceTask, TxnTask};
 use crate::core::state::directory::{LocalRegion, RegionDirectory};
 use crate::core::state::feed_cache::CachedFeed;
 use crate::core::state::feed_cache::index::FeedIndex;
-use crate::core::state::shares::SharedLimit;
 use crate::core::state::{commit_log, history_gaps};
 
 /// Maximum number of feeds that read from one store.
@@ -55,9 +55,9 @@ pub struct FeedLimits {
 pub struct ChangeFeeds {
     directory: Arc<RegionDirectory>,
     engine: Arc<dyn Engine>,
-    memory: Arc<SharedLimit>,
-    feed_slots: Arc<SharedLimit>,
-    region_slots: Arc<SharedLimit>,
+    memory: Budget,
+    feed_slots: Budget,
+    region_slots: Budget,
     scan_bytes: usize,
     scanned_records: AtomicU64,
     /// The feeds by id, each with the time of its last read.
@@ -74,9 +74,9 @@ impl ChangeFeeds {
         Self {
             directory,
             engine,
-            memory: SharedLimit::new(limits.index_bytes),
-            feed_slots: SharedLimit::new(MAX_FEEDS),
-            region_slots: SharedLimit::new(MAX_INDEXED_REGIONS),
+            memory: Budget::halving(limits.index_bytes),
+            feed_slots: Budget::halving(MAX_FEEDS),
+            region_slots: Budget::halving(MAX_INDEXED_REGIONS),
             scan_bytes: limits.scan_bytes,
             scanned_records: AtomicU64::new(0),
             feeds: Mutex::default(),
@@ -147,17 +147,17 @@ impl ChangeFeeds {
             *read_at = now;
             return Some(Arc::clone(feed));
         }
-        let slot = self.feed_slots.claim(caller, 1).or_else(|| {
+        let slot = self.feed_slots.share_of(caller).try_acquire(1).or_else(|| {
             feeds.retain(|_, (feed, read_at)| {
                 let is_protected = caller.is_some() && feed.caller.as_deref() != caller;
                 is_protected || now.since(*read_at) < INDEX_TTL_WHEN_FULL
             });
-            self.feed_slots.claim(caller, 1)
+            self.feed_slots.share_of(caller).try_acquire(1)
         });
         slot.map(|slot| {
             let index = FeedIndex::new(
-                self.memory.empty_claim(caller),
-                self.region_slots.empty_claim(caller),
+                self.memory.share_of(caller).reservation(),
+                self.region_slots.share_of(caller).reservation(),
             );
             let feed = Arc::new(CachedFeed {
                 // Copy the keys, or they would keep the whole request in memory.

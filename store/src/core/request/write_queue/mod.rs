@@ -1,30 +1,33 @@
-//! The queue in front of Raft (`docs/design/overload.md`).
+//! The queue in front of Raft, which decides when each write starts (`docs/design/overload.md`).
 //!
 //! A logged write can be neither reordered nor dropped. A store therefore lets only a `window` of
-//! raw writes and prewrites into Raft. The others wait here, without latches, in `fair` order.
+//! raw writes and prewrites into Raft, at the pace that the compaction `throttle` allows. The
+//! others wait in `lines`, without latches and in fair order.
 //!
+//! * Commits, rollbacks and renewals of leases are *urgent*. They have a second window of the same
+//!   size, and wait for nothing else.
 //! * A waiting write is refused if it would miss its deadline, if its client has left, or if its
 //!   region has changed. It then had no effect.
 //! * A resent copy takes the place of a waiting write, and shares the result of a running one. If a
 //!   slow write has just been applied, its copy succeeds at once.
-//! * A client with few small writes does not wait: they use a reserve beyond the window.
+//! * A caller with few small writes does not wait: they use a reserve beyond the window.
 //! * A write that takes much longer than others is *overdue*, and from then on counts only against
 //!   its own region. A region without a quorum therefore does not hold up the others.
 //! * A write that exceeds the window on a slow disk keeps it closed until the disk has caught up.
 //!   Every leader may start one such write, and applying them takes as long again as logging them.
-//! * Beyond the [`QueueLimits`], the heaviest client's newest writes are refused.
+//! * Beyond the [`QueueLimits`], the heaviest caller's newest writes are refused.
 //!
-//! Reads, commits, rollbacks, pessimistic locks and internal commands never enter the queue.
+//! Pessimistic locks, the resolution of locks and internal commands never enter the queue.
 
-mod fair;
-mod fsync_cost;
 mod info;
+mod lines;
 mod saturation;
 #[cfg(test)]
 mod tests;
+mod throttle;
 mod window;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -34,19 +37,23 @@ use quorate_proto::RegionId;
 pub use quorate_wire::placement::Saturation;
 use slotmap::SlotMap;
 
-use self::fair::{FairOrder, FlowId};
-pub(super) use self::info::WriteIdentity;
-pub use self::info::WriteInfo;
+pub(super) use self::info::{SMALL_WRITE_BYTES, WriteIdentity};
+pub use self::info::{Waiter, WriteInfo};
+use self::lines::{Line, Lines, Waiting};
 use self::saturation::SaturationMeter;
+pub use self::throttle::Pacing;
+use self::throttle::Throttle;
 use self::window::Window;
-use super::admission::SMALL_WRITE_BYTES;
 use crate::core::execution::result::RequestFailure;
 use crate::core::format::region_error::RegionError;
 
 /// Interval at which all waiting and running writes are checked.
 pub const SWEEP_INTERVAL: Duration = Duration::from_millis(50);
-/// The refusal of a write that is not late. A quick retry would only send its value again.
-pub const OVERLOADED: RegionError = RegionError::Overloaded { backoff_ms: 1_000 };
+/// The backoff of a write that is refused before it is late. A quick retry would only send its value
+/// again.
+const BACKOFF_MS: u64 = 1_000;
+/// The refusal of such a write.
+pub const OVERLOADED: RegionError = RegionError::Overloaded { backoff_ms: BACKOFF_MS };
 /// The bytes of small writes that may run beyond the window.
 const RESERVE_BYTES: usize = 4 << 10;
 /// The reserve is at least the bytes in the window divided by this, which hardly delays those.
@@ -63,8 +70,6 @@ const MAX_FOLLOWER_TIME: Duration = Duration::from_secs(2);
 /// The queue may exceed its limits until a write has waited this long. Up to then, the caller's
 /// backpressure costs less than sending writes again.
 const SHORT_WAIT: Duration = Duration::from_secs(1);
-/// Number of a flow's newest writes among which one is chosen to be refused.
-const SHED_CANDIDATES: usize = 256;
 /// The queue counts as moving for this long after a write was applied.
 const MOVING_TIME: Duration = Duration::from_secs(1);
 /// A client may be resending a write that is applied this long after its arrival.
@@ -83,6 +88,7 @@ slotmap::new_key_type! {
 pub struct WriteQueue<W> {
     limits: QueueLimits,
     window: Window,
+    throttle: Throttle,
     running: SlotMap<Ticket, Running<W>>,
     /// The bytes of running writes that count against the window.
     counted_bytes: usize,
@@ -90,19 +96,18 @@ pub struct WriteQueue<W> {
     draining: Option<(usize, Instant)>,
     /// The bytes of running writes that are overdue.
     overdue_bytes: BTreeMap<RegionId, usize>,
-    /// Those that use the reserve, by client.
+    /// Those that are urgent.
+    urgent_bytes: usize,
+    /// Those that use the reserve, by caller.
     reserve_bytes: BTreeMap<Arc<str>, usize>,
     /// Number of copies that wait for the result of a running write.
     copies: usize,
     /// The writes that no poll has seen yet.
     arrivals: Vec<Waiting<W>>,
-    /// The waiting writes, numbered by arrival. Each is either in `order` or in `parked`.
-    waiting: BTreeMap<u64, Waiting<W>>,
-    waiting_bytes: usize,
+    lines: Lines<W>,
     last_number: u64,
-    order: FairOrder,
-    /// The writes whose turn came while their region had a window of overdue writes.
-    parked: BTreeMap<RegionId, Vec<u64>>,
+    /// The connections whose writes waited only for their turn at the last sweep.
+    moving_senders: BTreeSet<Arc<str>>,
     places: BTreeMap<WriteIdentity, Place>,
     /// The writes whose place is [`Place::Done`], oldest first.
     done: VecDeque<WriteIdentity>,
@@ -154,17 +159,6 @@ pub struct Ending {
     pub is_done: bool,
 }
 
-/// The client that waits for a write.
-#[derive(Debug, Clone)]
-pub struct Waiter {
-    /// The name of its connection. Writes with the same name have one share.
-    pub client: Arc<str>,
-    /// When the write arrived.
-    pub arrival: Instant,
-    /// How long after `arrival` a response is still of use.
-    pub timeout: Duration,
-}
-
 /// What the caller must do with a write that leaves the queue.
 #[derive(Debug)]
 pub enum Decision {
@@ -174,13 +168,6 @@ pub enum Decision {
     Refuse(RequestFailure),
     /// Respond with success, because an earlier copy has been applied.
     Done,
-}
-
-#[derive(Debug)]
-struct Waiting<W> {
-    info: WriteInfo,
-    waiter: Waiter,
-    write: W,
 }
 
 #[derive(Debug)]
@@ -198,6 +185,7 @@ struct Running<W> {
 #[derive(Debug, PartialEq, Eq)]
 enum Account {
     Window,
+    Urgent,
     Reserve(Arc<str>),
     Overdue,
 }
@@ -214,6 +202,7 @@ struct PollContext<'a, W> {
     now: Instant,
     disk: DiskState,
     check: &'a Check<'a, W>,
+    pacing: &'a dyn Fn(RegionId) -> Pacing,
     decisions: Vec<(W, Decision)>,
 }
 
@@ -225,18 +214,18 @@ impl<W> WriteQueue<W> {
         Self {
             limits,
             window: Window::new(),
+            throttle: Throttle::default(),
             running: SlotMap::with_key(),
             counted_bytes: 0,
             draining: None,
             overdue_bytes: BTreeMap::new(),
+            urgent_bytes: 0,
             reserve_bytes: BTreeMap::new(),
             copies: 0,
             arrivals: Vec::new(),
-            waiting: BTreeMap::new(),
-            waiting_bytes: 0,
+            lines: Lines::new(),
             last_number: 0,
-            order: FairOrder::default(),
-            parked: BTreeMap::new(),
+            moving_senders: BTreeSet::new(),
             places: BTreeMap::new(),
             done: VecDeque::new(),
             next_sweep: Instant::default(),
@@ -247,13 +236,13 @@ impl<W> WriteQueue<W> {
     }
 
     /// Starts a write that need not wait. Otherwise the caller must [enqueue](Self::enqueue) it.
-    pub fn try_start(&mut self, info: &WriteInfo, now: Instant) -> Option<Ticket> {
-        let may_start = self.has_room()
-            && self.arrivals.is_empty()
-            && self.order.first().is_none()
-            && !self.is_blocked(info.region())
+    pub fn try_start(&mut self, info: &WriteInfo, pacing: &Pacing, now: Instant) -> Option<Ticket> {
+        let line = self.line_of(info, info.is_urgent, pacing);
+        let is_next = (info.is_urgent || self.arrivals.is_empty())
+            && self.lines.first(&line).is_none()
             && self.place_of(info).is_none();
-        may_start.then(|| self.start(info, Account::Window, now, now))
+        let account = self.room_in(&line, info, pacing, now).filter(|_| is_next)?;
+        Some(self.start(info, account, pacing, now, now))
     }
 
     /// Adds a write. [`Self::poll`] or [`Self::finish`] returns it exactly once.
@@ -264,7 +253,7 @@ impl<W> WriteQueue<W> {
     /// Returns true while [`Self::poll`] must be called: after each [`Self::enqueue`] and
     /// [`Self::finish`], and every [`SWEEP_INTERVAL`].
     pub fn needs_poll(&self) -> bool {
-        !self.arrivals.is_empty() || !self.waiting.is_empty() || self.copies > 0
+        !self.arrivals.is_empty() || self.lines.size().0 > 0 || self.copies > 0
     }
 
     /// Returns the writes that start or are refused now. `check` fails for a write that must not
@@ -273,9 +262,11 @@ impl<W> WriteQueue<W> {
         &mut self,
         now: Instant,
         disk: DiskState,
+        pacing: impl Fn(RegionId) -> Pacing,
         check: impl Fn(&WriteInfo, &W) -> Result<(), RequestFailure>,
     ) -> Vec<(W, Decision)> {
-        let mut cx = PollContext { now, disk, check: &check, decisions: Vec::new() };
+        let mut cx =
+            PollContext { now, disk, check: &check, pacing: &pacing, decisions: Vec::new() };
         if let Some((bytes, _)) = self.draining.take_if(|it| !disk.has_backlog || now >= it.1) {
             self.counted_bytes -= bytes;
         }
@@ -289,8 +280,7 @@ impl<W> WriteQueue<W> {
             self.next_sweep = now + SWEEP_INTERVAL;
             self.sweep(&mut cx);
         }
-        self.unpark();
-        self.fill_window(&mut cx);
+        self.serve_lines(&mut cx);
         self.shed(&mut cx);
         cx.decisions
     }
@@ -324,18 +314,17 @@ impl<W> WriteQueue<W> {
         write.copies.into_iter().map(|copy| copy.write).collect()
     }
 
-    /// Records how long the local disk took for a tiny fsync.
-    pub fn record_probe(&mut self, latency: Duration) {
-        let running_bytes = self.counted_bytes + self.overdue_bytes.values().sum::<usize>();
-        self.window.record_probe(latency, running_bytes);
+    /// Sets the [fixed cost](DiskLoad::fixed_cost) of the local disk's fsyncs.
+    pub fn set_fixed_cost(&mut self, cost: Duration) {
+        self.window.fixed_cost = cost;
     }
 
-    /// Returns true if `client` has writes that wait only for their turn, so that it would gain
+    /// Returns true if a connection has writes that wait only for their turn, so that it would gain
     /// nothing by sending them again.
-    pub fn is_moving_for(&self, client: &Arc<str>, now: Instant) -> bool {
-        let waits = |is_small| self.order.contains(&FlowId { client: client.clone(), is_small });
+    pub fn is_moving_for(&self, connection: &str, now: Instant) -> bool {
         self.applied_at.is_some_and(|at| now.since(at) < MOVING_TIME)
-            && (waits(true) || waits(false))
+            && self.needs_poll()
+            && self.moving_senders.contains(connection)
     }
 
     /// Describes the queue, if writes have recently kept waiting.
@@ -345,7 +334,7 @@ impl<W> WriteQueue<W> {
 
     /// Returns the number and the bytes of the waiting writes.
     pub fn waiting(&self) -> (usize, usize) {
-        (self.waiting.len(), self.waiting_bytes)
+        self.lines.size()
     }
 
     /// Returns the bytes in Raft at which further writes wait.
@@ -358,6 +347,8 @@ impl<W> WriteQueue<W> {
         if let Err(failure) = (cx.check)(&new.info, &new.write) {
             return cx.decisions.push((new.write, Decision::Refuse(failure)));
         }
+        let pacing = (cx.pacing)(new.info.region());
+        let line = self.line_of(&new.info, new.is_urgent(), &pacing);
         let number = match self.place_of(&new.info) {
             Some(Place::Done) => return cx.decisions.push((new.write, Decision::Done)),
             Some(Place::Running(ticket)) => {
@@ -366,12 +357,14 @@ impl<W> WriteQueue<W> {
             }
             Some(Place::Waiting(number)) => {
                 self.refuse(number, OVERLOADED.into(), cx);
-                self.parked.entry(new.info.region()).and_modify(|it| it.retain(|n| *n != number));
                 number
             }
-            None if self.fits_reserve(&new) && self.check(&new, cx).is_ok() => {
-                let account = Account::Reserve(new.waiter.client);
-                let ticket = self.start(&new.info, account, new.waiter.arrival, cx.now);
+            None if self.fits_reserve(&new, &line)
+                && self.throttle.allows(&new.info, &pacing, cx.now)
+                && self.check(&new, &line, cx).is_ok() =>
+            {
+                let account = Account::Reserve(new.waiter.client.caller);
+                let ticket = self.start(&new.info, account, &pacing, new.waiter.arrival, cx.now);
                 return cx.decisions.push((new.write, Decision::Start(ticket)));
             }
             None => {
@@ -380,33 +373,33 @@ impl<W> WriteQueue<W> {
             }
         };
         self.places.extend(new.info.identity.map(|identity| (identity, Place::Waiting(number))));
-        self.order.insert(&new.flow(), number, new.info.bytes);
-        self.waiting_bytes += new.info.bytes;
-        self.waiting.insert(number, new);
+        self.lines.insert(line, number, new);
     }
 
-    /// Returns true if the write leaves as much of the reserve free as its client then uses, so that
-    /// there is always room for a lighter client.
-    fn fits_reserve(&self, new: &Waiting<W>) -> bool {
-        let own = self.reserve_bytes.get(&new.waiter.client).unwrap_or(&0) + new.info.bytes;
+    /// Returns true if the write leaves as much of the reserve free as its caller then uses, so that
+    /// there is always room for a lighter caller.
+    fn fits_reserve(&self, new: &Waiting<W>, line: &Line) -> bool {
+        let own = self.reserve_bytes.get(&new.waiter.client.caller).unwrap_or(&0) + new.info.bytes;
         let reserve = RESERVE_BYTES.max(self.counted_bytes / RESERVE_DIVISOR);
-        // Clients that took their share of a larger reserve must not shut the others out of this one.
+        // Callers that took their share of a larger reserve must not shut the others out of this one.
         let shares = self.reserve_bytes.values().filter(|bytes| **bytes <= reserve / 2);
-        own <= reserve / 2
+        !new.is_urgent()
+            && own <= reserve / 2
             && shares.sum::<usize>() + new.info.bytes + own <= reserve
-            && !self.order.contains(&new.flow())
+            && !self.lines.has_flow(line, &new.flow())
     }
 
     /// Refuses the writes that must not wait any more, and finds the overdue ones.
     fn sweep(&mut self, cx: &mut PollContext<'_, W>) {
-        let failed = |(number, write): (&u64, _)| Some((*number, self.check(write, cx).err()?));
-        for (number, failure) in Vec::from_iter(self.waiting.iter().filter_map(failed)) {
+        let failed = |(number, line, write)| Some((number, self.check(write, line, cx).err()?));
+        for (number, failure) in Vec::from_iter(self.lines.iter().filter_map(failed)) {
             self.refuse(number, failure, cx);
         }
-        for numbers in self.parked.values_mut() {
-            numbers.retain(|number| self.waiting.contains_key(number));
+        self.moving_senders.clear();
+        for (_, _, write) in self.lines.iter().filter(|it| !matches!(it.1, Line::Stuck(_))) {
+            self.moving_senders.insert(Arc::clone(&write.waiter.sender));
         }
-        self.meter.sample(self.waiting.values().map(|it| (&it.waiter, it.info.bytes)), cx.now);
+        self.meter.sample(self.lines.iter().map(|(.., it)| (&it.waiter, it.info.bytes)), cx.now);
 
         let (overdue_after, mut overdue) = (self.overdue_after(), Vec::new());
         for write in self.running.values_mut() {
@@ -433,7 +426,12 @@ impl<W> WriteQueue<W> {
     }
 
     /// Checks that a waiting write is still worth starting.
-    fn check(&self, write: &Waiting<W>, cx: &PollContext<'_, W>) -> Result<(), RequestFailure> {
+    fn check(
+        &self,
+        write: &Waiting<W>,
+        line: &Line,
+        cx: &PollContext<'_, W>,
+    ) -> Result<(), RequestFailure> {
         (cx.check)(&write.info, &write.write)?;
         let Waiter { arrival, timeout, .. } = write.waiter;
         // The estimate is capped, so that one slow round does not empty the queue. The fifth covers
@@ -444,72 +442,88 @@ impl<W> WriteQueue<W> {
             return Ok(());
         }
         // Another attempt within this timeout would fare no better.
-        let backoff_ms = (remaining + SWEEP_INTERVAL).as_millis() as u64;
-        Err(RegionError::Overloaded { backoff_ms }.into())
+        Err(refusal(line, (remaining + SWEEP_INTERVAL).as_millis() as u64))
     }
 
-    /// Returns the writes of regions that are no longer blocked to their flows.
-    fn unpark(&mut self) {
-        for region in Vec::from_iter(self.parked.keys().copied().filter(|it| !self.is_blocked(*it)))
-        {
-            for number in self.parked.remove(&region).unwrap_or_default() {
-                let write = &self.waiting[&number];
-                self.order.insert(&write.flow(), number, write.info.bytes);
-            }
+    /// Returns the line in which a write must wait now.
+    fn line_of(&self, info: &WriteInfo, is_urgent: bool, pacing: &Pacing) -> Line {
+        let overdue_bytes = self.overdue_bytes.get(&info.region());
+        if is_urgent {
+            Line::Urgent
+        } else if overdue_bytes.is_some_and(|bytes| *bytes >= self.window.bytes()) {
+            Line::Stuck(info.region())
+        } else if pacing.0.is_empty() {
+            Line::Window
+        } else {
+            let stores = pacing.0.iter().map(|(store, _)| *store).collect();
+            Line::Throttled { stores, is_small: info.is_small() }
         }
     }
 
-    fn fill_window(&mut self, cx: &mut PollContext<'_, W>) {
-        while self.has_room()
-            && let Some(number) = self.order.first()
-        {
-            let next = &self.waiting[&number];
-            let (flow, region) = (next.flow(), next.info.region());
-            if let Err(failure) = self.check(next, cx) {
+    /// Returns what the next write of a line would count against, if it may start. Its size does
+    /// not matter.
+    fn room_in(
+        &self,
+        line: &Line,
+        info: &WriteInfo,
+        pacing: &Pacing,
+        now: Instant,
+    ) -> Option<Account> {
+        match line {
+            Line::Urgent => (self.urgent_bytes < self.window.bytes()).then_some(Account::Urgent),
+            Line::Window | Line::Throttled { .. } => (self.counted_bytes < self.window.bytes()
+                && self.throttle.allows(info, pacing, now))
+            .then_some(Account::Window),
+            Line::Stuck(_) => None,
+        }
+    }
+
+    /// Starts one write of each line in turn, until none may start. A write whose obstacle has
+    /// changed moves to its new line once it is first.
+    fn serve_lines(&mut self, cx: &mut PollContext<'_, W>) {
+        let mut turns = self.lines.turns();
+        while let Some(line) = turns.pop_front() {
+            let Some((number, next)) = self.lines.first(&line) else { continue };
+            let pacing = (cx.pacing)(next.info.region());
+            let due = self.line_of(&next.info, next.is_urgent(), &pacing);
+            if let Err(failure) = self.check(next, &due, cx) {
                 self.refuse(number, failure, cx);
-            } else if self.is_blocked(region) {
-                self.order.remove(&flow, number);
-                self.parked.entry(region).or_default().push(number);
-            } else {
-                self.order.charge(&flow);
-                let Waiting { info, waiter, write } = self.remove(number);
-                let ticket = self.start(&info, Account::Window, waiter.arrival, cx.now);
+                turns.push_front(line);
+            } else if due != line {
+                let write = self.lines.withdraw(number);
+                self.lines.insert(due.clone(), number, write);
+                if !turns.contains(&due) {
+                    turns.push_back(due);
+                }
+                turns.push_front(line);
+            } else if let Some(account) = self.room_in(&line, &next.info, &pacing, cx.now) {
+                let Waiting { info, waiter, write } = self.lines.serve(number);
+                let ticket = self.start(&info, account, &pacing, waiter.arrival, cx.now);
                 cx.decisions.push((write, Decision::Start(ticket)));
+                turns.push_back(line);
             }
         }
     }
 
-    /// Refuses the writes beyond the limits, first those of blocked regions.
+    /// Refuses the writes beyond the limits.
     fn shed(&mut self, cx: &mut PollContext<'_, W>) {
-        let oldest = self.waiting.values().next().map_or(cx.now, |it| it.waiter.arrival);
+        let oldest = self.lines.iter().next().map_or(cx.now, |(.., it)| it.waiter.arrival);
         while cx.now.since(oldest) >= SHORT_WAIT
-            && (self.waiting_bytes > self.limits.bytes || self.waiting.len() > self.limits.writes)
+            && let (writes, bytes) = self.lines.size()
+            && (bytes > self.limits.bytes || writes > self.limits.writes)
+            && let Some((number, line)) = self.lines.next_to_shed()
         {
-            let parked = self.parked.values_mut().find_map(Vec::pop);
-            // A write that was refused before has less time left, and so is not refused again.
-            let deadline = |number: &u64| {
-                let waiter = &self.waiting[number].waiter;
-                (waiter.arrival + waiter.timeout, *number)
-            };
-            let latest = || self.order.heaviest().take(SHED_CANDIDATES).max_by_key(deadline);
-            let Some(number) = parked.or_else(latest) else { return };
-            self.refuse(number, OVERLOADED.into(), cx);
+            let failure = refusal(line, BACKOFF_MS);
+            self.refuse(number, failure, cx);
         }
     }
 
     fn refuse(&mut self, number: u64, failure: RequestFailure, cx: &mut PollContext<'_, W>) {
-        self.order.keep_place(&self.waiting[&number].flow());
-        cx.decisions.push((self.remove(number).write, Decision::Refuse(failure)));
-    }
-
-    fn remove(&mut self, number: u64) -> Waiting<W> {
-        let write = self.waiting.remove(&number).expect("a write leaves the queue only once");
-        self.waiting_bytes -= write.info.bytes;
-        self.order.remove(&write.flow(), number);
-        if let Some(identity) = &write.info.identity {
+        let Waiting { info, write, .. } = self.lines.withdraw(number);
+        if let Some(identity) = &info.identity {
             self.places.remove(identity);
         }
-        write
+        cx.decisions.push((write, Decision::Refuse(failure)));
     }
 
     fn remember(&mut self, identity: WriteIdentity) {
@@ -526,12 +540,16 @@ impl<W> WriteQueue<W> {
         &mut self,
         info: &WriteInfo,
         account: Account,
+        pacing: &Pacing,
         arrival: Instant,
         now: Instant,
     ) -> Ticket {
         let (region, bytes, identity) = (info.region(), info.bytes, info.identity);
         self.charge(&account, region, bytes);
-        self.window.record_start(self.counted_bytes, now);
+        if account != Account::Urgent {
+            self.throttle.charge(info, pacing, now);
+        }
+        self.window.record_start(self.counted_bytes.max(self.urgent_bytes), now);
         let write =
             Running { region, bytes, identity, arrival, start: now, account, copies: Vec::new() };
         let ticket = self.running.insert(write);
@@ -542,7 +560,8 @@ impl<W> WriteQueue<W> {
     fn charge(&mut self, account: &Account, region: RegionId, bytes: usize) {
         *match account {
             Account::Window => &mut self.counted_bytes,
-            Account::Reserve(client) => self.reserve_bytes.entry(client.clone()).or_default(),
+            Account::Urgent => &mut self.urgent_bytes,
+            Account::Reserve(caller) => self.reserve_bytes.entry(caller.clone()).or_default(),
             Account::Overdue => self.overdue_bytes.entry(region).or_default(),
         } += bytes;
     }
@@ -550,18 +569,10 @@ impl<W> WriteQueue<W> {
     fn release(&mut self, account: &Account, region: RegionId, bytes: usize) {
         match account {
             Account::Window => self.counted_bytes -= bytes,
-            Account::Reserve(client) => subtract(&mut self.reserve_bytes, client, bytes),
+            Account::Urgent => self.urgent_bytes -= bytes,
+            Account::Reserve(caller) => subtract(&mut self.reserve_bytes, caller, bytes),
             Account::Overdue => subtract(&mut self.overdue_bytes, &region, bytes),
         }
-    }
-
-    /// Returns true if another write of any size may start.
-    fn has_room(&self) -> bool {
-        self.counted_bytes < self.window.bytes()
-    }
-
-    fn is_blocked(&self, region: RegionId) -> bool {
-        self.overdue_bytes.get(&region).is_some_and(|bytes| *bytes >= self.window.bytes())
     }
 
     fn overdue_after(&self) -> Duration {
@@ -573,13 +584,12 @@ impl<W> WriteQueue<W> {
     }
 }
 
-impl<W> Waiting<W> {
-    fn flow(&self) -> FlowId {
-        FlowId {
-            client: self.waiter.client.clone(),
-            is_small: self.info.bytes <= SMALL_WRITE_BYTES,
-        }
-    }
+/// Returns the refusal of a write that has waited in `line`.
+fn refusal(line: &Line, backoff_ms: u64) -> RequestFailure {
+    RequestFailure::Region(match line {
+        Line::Throttled { .. } => RegionError::Throttled { backoff_ms },
+        Line::Urgent | Line::Window | Line::Stuck(_) => RegionError::Overloaded { backoff_ms },
+    })
 }
 
 /// Subtracts from a total, and removes it at zero.

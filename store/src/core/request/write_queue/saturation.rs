@@ -1,4 +1,4 @@
-//! Decides whether a store is *saturated*, and names the client that queues the most.
+//! Decides whether a store is *saturated*, and names the caller that queues the most.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_consensus::time::Instant;
 use quorate_wire::placement::Saturation;
 
-use super::Waiter;
+use super::info::Waiter;
 
 /// A store is saturated once writes have kept waiting for this long.
 const ONSET: Duration = Duration::from_secs(1);
@@ -39,16 +39,20 @@ impl SaturationMeter {
         if now.since(first) < ONSET {
             return;
         }
-        let (mut by_client, mut waiting_writes) = (BTreeMap::<&str, usize>::new(), 0);
-        for (waiter, bytes) in waiting {
-            *by_client.entry(&waiter.client).or_default() += bytes;
+        let (mut callers, mut waiting_writes) = (BTreeMap::<&str, BTreeMap<&str, usize>>::new(), 0);
+        for (Waiter { client, .. }, bytes) in waiting {
+            *callers.entry(&client.caller).or_default().entry(&client.connection).or_default() +=
+                bytes;
             waiting_writes += 1;
         }
-        let total: usize = by_client.values().sum();
-        self.last = by_client.into_iter().max_by_key(|(_, bytes)| *bytes).map(|(client, bytes)| {
-            let client_percent = (bytes * 100).div_ceil(total.max(1)) as u32;
-            let (client, wait_ms) = (client.to_owned(), wait.as_millis() as u64);
-            (now, Saturation { client, client_percent, waiting_writes, wait_ms })
+        let sum = |connections: &&BTreeMap<&str, usize>| connections.values().sum::<usize>();
+        let total: usize = callers.values().map(|it| sum(&it)).sum();
+        // The name of a connection starts with that of its caller.
+        self.last = callers.values().max_by_key(sum).and_then(|caller| {
+            let (client, _) = caller.iter().max_by_key(|(_, bytes)| **bytes)?;
+            let client_percent = (sum(&caller) * 100).div_ceil(total.max(1)) as u32;
+            let (client, wait_ms) = ((*client).to_owned(), wait.as_millis() as u64);
+            Some((now, Saturation { client, client_percent, waiting_writes, wait_ms }))
         });
     }
 

@@ -2,7 +2,10 @@
 
 use std::collections::VecDeque;
 
+use quorate_consensus::liveness::pressure::Pressure;
+use quorate_proto::StoreId;
 use quorate_wire::kvrpcpb::Context;
+use quorate_wire::sharing::ClientId;
 
 use super::*;
 
@@ -17,6 +20,8 @@ struct Script {
     queue: WriteQueue<Write>,
     now: Instant,
     disk: DiskState,
+    /// Whether a replica of region 1 is at its stall threshold.
+    is_throttled: bool,
     /// The client that has left.
     gone: &'static str,
     started: Vec<(Write, Ticket)>,
@@ -24,8 +29,21 @@ struct Script {
     done: Vec<Write>,
 }
 
-fn write(region_id: u64, bytes: usize) -> WriteInfo {
-    WriteInfo { bytes, context: Context { region_id, ..Context::default() }, identity: None }
+pub(super) fn write(region_id: u64, bytes: usize) -> WriteInfo {
+    let context = Context { region_id, ..Context::default() };
+    WriteInfo { bytes, context, identity: None, is_urgent: false }
+}
+
+/// Returns the waiter of a client that is named `CALLER` or `CALLER/CONNECTION`.
+fn waiter(name: &str, arrival: Instant) -> Waiter {
+    let client =
+        ClientId { caller: name.split('/').next().unwrap().into(), connection: name.into() };
+    Waiter { client, sender: name.into(), is_urgent: false, rank: 0, arrival, timeout: TIMEOUT }
+}
+
+fn pacing(is_throttled: bool, region: RegionId) -> Pacing {
+    let is_paced = is_throttled && region == RegionId(1);
+    Pacing(Vec::from_iter(is_paced.then_some((StoreId(1), Pressure::STALL))))
 }
 
 fn applied(disk_wait: Duration) -> Ending {
@@ -35,20 +53,33 @@ fn applied(disk_wait: Duration) -> Ending {
 impl Script {
     fn new() -> Self {
         let queue = WriteQueue::new(QueueLimits { bytes: 64 << 20, writes: 3_000 });
-        let (disk, gone, started, refused, done) = Default::default();
-        Self { queue, now: Instant::from_millis(1), disk, gone, started, refused, done }
+        let (disk, is_throttled, gone, started, refused, done) = Default::default();
+        Self {
+            queue,
+            now: Instant::from_millis(1),
+            disk,
+            is_throttled,
+            gone,
+            started,
+            refused,
+            done,
+        }
     }
 
     /// Returns a queue whose window one write to region 1 has filled, and that write's ticket.
     fn full() -> (Self, Ticket) {
         let mut script = Self::new();
-        let ticket = script.queue.try_start(&write(1, window::INITIAL_BYTES), script.now).unwrap();
+        script.send("first", write(1, window::INITIAL_BYTES));
+        let (_, ticket) = script.started.remove(0);
         (script, ticket)
     }
 
     fn send(&mut self, client: &'static str, info: WriteInfo) {
-        let waiter = Waiter { client: client.into(), arrival: self.now, timeout: TIMEOUT };
-        match self.queue.try_start(&info, self.now) {
+        self.send_as(client, waiter(client, self.now), info);
+    }
+
+    fn send_as(&mut self, client: &'static str, waiter: Waiter, info: WriteInfo) {
+        match self.queue.try_start(&info, &pacing(self.is_throttled, info.region()), self.now) {
             Some(ticket) => self.started.push(((client, self.now), ticket)),
             None => self.queue.enqueue(info, waiter, (client, self.now)),
         }
@@ -61,7 +92,8 @@ impl Script {
             true => Err(OVERLOADED.into()),
             false => Ok(()),
         };
-        for (write, decision) in self.queue.poll(self.now, self.disk, check) {
+        let pacing = |region| pacing(self.is_throttled, region);
+        for (write, decision) in self.queue.poll(self.now, self.disk, pacing, check) {
             match decision {
                 Decision::Start(ticket) => self.started.push((write, ticket)),
                 Decision::Refuse(_) => self.refused.push(write),
@@ -94,6 +126,67 @@ fn clients_get_equal_bytes_and_a_light_one_does_not_wait() {
     assert_eq!(script.started(), ["light"]);
     script.finish(first);
     assert_eq!(script.started()[1..], ["big", "half", "half", "big", "half", "half"]);
+}
+
+#[test]
+fn a_caller_gains_nothing_from_more_connections() {
+    let (mut script, first) = Script::full();
+    for client in ["a/1", "a/2", "a/3", "b/1"] {
+        (0..9).for_each(|_| script.send(client, write(1, 32 * KIB)));
+    }
+    script.finish(first);
+    assert_eq!(script.started(), ["a/1", "b/1", "a/2", "b/1", "a/3", "b/1", "a/1", "b/1"]);
+}
+
+#[test]
+fn urgent_writes_go_first_but_only_within_their_share() {
+    let (mut script, first) = Script::full();
+    script.is_throttled = true;
+    let commit = WriteInfo { is_urgent: true, ..write(1, window::INITIAL_BYTES / 2) };
+    (0..9).for_each(|_| script.send("put", write(1, window::INITIAL_BYTES)));
+    (0..9).for_each(|_| script.send("commit", commit));
+    let marked = Waiter { is_urgent: true, ..waiter("renewal", script.now) };
+    script.send_as("renewal", marked, write(1, 8 * KIB));
+    assert_eq!(script.started(), ["commit"; 2]);
+    script.finish(first);
+    script.finish(script.started[0].1);
+    assert_eq!(script.started()[2..], ["put", "renewal", "commit"]);
+}
+
+#[test]
+fn a_gateways_write_that_returns_precedes_the_later_calls_of_its_client() {
+    let (mut script, first) = Script::full();
+    for (name, rank) in [("later", 2), ("earlier", 1)] {
+        script.send_as(name, Waiter { rank, ..waiter("a", script.now) }, write(1, 8 * KIB));
+    }
+    script.finish(first);
+    assert_eq!(script.started(), ["earlier", "later"]);
+}
+
+#[test]
+fn throttled_writes_are_shared_fairly_and_delay_no_other_region() {
+    let mut script = Script::new();
+    script.is_throttled = true;
+    for client in ["a/1", "a/2", "a/3", "b/1"] {
+        (0..200).for_each(|_| script.send(client, write(1, 64 * KIB)));
+    }
+    let mut started = Vec::new();
+    for _ in 0..100 {
+        script.send("a/1", write(2, 8 * KIB));
+        script.wait(SWEEP_INTERVAL);
+        while let Some((write, ticket)) = script.started.pop() {
+            started.push(write.0);
+            script.finish(ticket);
+        }
+    }
+    // 2 MiB/s for 5 s, and a burst at the start.
+    let of_b = started.iter().filter(|it| **it == "b/1").count();
+    assert!((260..266).contains(&started.len()) && (78..83).contains(&of_b), "{of_b}: {started:?}");
+    assert_eq!(script.queue.waiting().0, 900 - started.len());
+
+    script.is_throttled = false;
+    script.wait(MS);
+    assert_eq!(script.started.len(), 4);
 }
 
 #[test]
@@ -200,7 +293,8 @@ fn only_the_latest_slow_writes_are_remembered() {
         ..write(1, 100)
     };
     for sequence in 1..=REMEMBERED_WRITES as u64 + 1 {
-        let ticket = script.queue.try_start(&info(sequence), script.now).unwrap();
+        let ticket =
+            script.queue.try_start(&info(sequence), &Pacing::default(), script.now).unwrap();
         script.now = script.now + RESEND_AGE;
         script.queue.finish(ticket, applied(MS), script.now);
     }
@@ -275,8 +369,10 @@ fn run(writers: usize, disk_mib: u32, fsync: Duration, round_trip: Duration) -> 
     let (mut queued, mut logged, mut free_at) = (Vec::new(), VecDeque::new(), script.now);
     let (mut idle, mut completed, mut longest) = (writers, 0, Duration::ZERO);
     // The disk may have been faster before.
-    script.queue.record_probe(fsync.min(MS * 20));
-    (0..8).for_each(|_| script.queue.record_probe(fsync));
+    let load = DiskLoad::default();
+    load.record_probe(fsync.min(MS * 20), script.now);
+    (0..8).for_each(|_| load.record_probe(fsync, script.now));
+    script.queue.set_fixed_cost(load.fixed_cost());
     for millis in 0..20_000 {
         (0..std::mem::take(&mut idle)).for_each(|_| script.send("heavy", info));
         queued.extend(script.started.drain(..).map(|it| (it, script.now)));

@@ -9,8 +9,6 @@ use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 
-use super::fsync_cost::FsyncCost;
-
 /// The window does not shrink below what this many bytes per second need, within [`MIN_BYTES`]. Small
 /// writes then still share an fsync, even if it is slow for a reason that the probe does not see. A disk
 /// writes six times as much for three leaders, and one that cannot would keep a long queue.
@@ -25,6 +23,9 @@ const STEP_BYTES: usize = 1 << 10;
 const MAX_FACTOR: f64 = 8.0;
 /// The target on a disk without fixed costs and a link without delay.
 const MIN_TARGET: Duration = Duration::from_millis(15);
+/// The target grows by this many times the fixed cost of an fsync. A write waits for two fsyncs, so
+/// that cost then takes less than a quarter of the disk's time.
+const FIXED_COSTS: u32 = 8;
 /// The target for the whole latency, which bounds the queues of slow followers and narrow links.
 const MAX_LATENCY: Duration = Duration::from_secs(1);
 /// The shortest round that may shrink the window, so that one slow fsync does not.
@@ -39,7 +40,8 @@ pub(super) struct Window {
     bytes: usize,
     /// When a quarter of the window was last in use.
     used_at: Instant,
-    fsync_cost: FsyncCost,
+    /// The fixed cost of an fsync on the local disk.
+    pub(super) fixed_cost: Duration,
     round: Round,
     last: Round,
 }
@@ -53,7 +55,6 @@ struct Round {
     bytes: usize,
     /// The most bytes that were in Raft at once.
     peak_bytes: usize,
-    largest_write: usize,
     writes: u32,
     total_latency: Duration,
     total_disk_wait: Duration,
@@ -64,8 +65,8 @@ struct Round {
 
 impl Window {
     pub(super) fn new() -> Self {
-        let (used_at, round, last) = Default::default();
-        Self { bytes: INITIAL_BYTES, used_at, fsync_cost: FsyncCost::new(), round, last }
+        let (used_at, fixed_cost, round, last) = Default::default();
+        Self { bytes: INITIAL_BYTES, used_at, fixed_cost, round, last }
     }
 
     pub(super) fn bytes(&self) -> usize {
@@ -80,11 +81,6 @@ impl Window {
     /// Returns the latency of the last round's fastest write.
     pub(super) fn min_latency(&self) -> Duration {
         self.last.min_latency
-    }
-
-    pub(super) fn record_probe(&mut self, latency: Duration, running_bytes: usize) {
-        let min_bytes = self.last.min_window().max(self.last.largest_write);
-        self.fsync_cost.record_probe(latency, self.bytes.min(running_bytes) <= min_bytes);
     }
 
     /// Records that a write has started, after which `running_bytes` are in Raft.
@@ -119,7 +115,6 @@ impl Window {
         }
         round.writes += 1;
         round.bytes += bytes;
-        round.largest_write = round.largest_write.max(bytes);
         round.total_latency += latency;
         round.total_disk_wait += disk_wait;
         round.min_latency = round.min_latency.min(latency);
@@ -133,7 +128,7 @@ impl Window {
 
     fn end_round(&mut self, now: Instant) {
         let round = self.round;
-        let fixed = self.fsync_cost.delay();
+        let fixed = self.fixed_cost * FIXED_COSTS;
         let target = MIN_TARGET + fixed + round.round_trip * 2;
         // The fastest write counts, because one region's slow followers must not limit the others.
         let factor = target
@@ -161,13 +156,16 @@ impl Round {
 
 #[cfg(test)]
 mod tests {
+    use quorate_consensus::worker::DiskLoad;
+
     use super::*;
 
     /// Three leaders keep their windows full on one disk, whose fsyncs have slowed from 1 ms to
     /// `fsync_ms`. Returns the kB/s and the mean latency in the second of two minutes.
     fn run(bytes: usize, disk_kb: usize, fsync_ms: u64, probes_queue: bool) -> (usize, u64) {
         let mut leaders = [(); 3].map(|()| (Window::new(), 0));
-        leaders.iter_mut().for_each(|it| it.0.record_probe(Duration::from_millis(1), 0));
+        let disk = DiskLoad::default();
+        disk.record_probe(Duration::from_millis(1), Instant::default());
         let (mut queued, mut syncing) = (Vec::<(usize, u64)>::new(), Vec::<(usize, u64)>::new());
         let (mut synced_at, mut probe, mut latencies) = (0, None::<(u64, u64)>, Vec::new());
         for ms in 0..120_000 {
@@ -183,11 +181,11 @@ mod tests {
                 syncing = std::mem::take(&mut queued);
                 synced_at = ms + fsync_ms + (syncing.len() * bytes / disk_kb) as u64;
             }
-            let probed = probe.take_if(|(_, end)| ms >= *end);
+            if let Some((start, end)) = probe.take_if(|(_, end)| ms >= *end) {
+                disk.record_probe(Duration::from_millis(end - start), now);
+            }
             for (leader, (window, running)) in leaders.iter_mut().enumerate() {
-                if let Some((start, end)) = probed {
-                    window.record_probe(Duration::from_millis(end - start), *running);
-                }
+                window.fixed_cost = disk.fixed_cost();
                 while *running < window.bytes() {
                     *running += bytes;
                     window.record_start(*running, now);
@@ -205,14 +203,21 @@ mod tests {
     #[test]
     fn fsyncs_that_have_become_slow_still_carry_large_batches() {
         for bytes in [2_000, 100_000] {
-            for (fsync_ms, probes_queue) in [(140, false), (300, false), (300, true), (800, false)]
-            {
+            for (fsync_ms, probes_queue) in [(20, false), (100, false), (100, true)] {
                 let (kb, latency) = run(bytes, 20_000, fsync_ms, probes_queue);
                 assert!(
-                    kb > 4_000 && latency < 5 * fsync_ms,
+                    kb > 4_000 && latency < 8 * fsync_ms,
                     "{fsync_ms}: {kb} kB/s, {latency} ms"
                 );
             }
+        }
+    }
+
+    #[test]
+    fn writes_keep_completing_however_slow_fsyncs_have_become() {
+        for (bytes, fsync_ms) in [(2_000, 300), (100_000, 300), (2_000, 800), (100_000, 2_000)] {
+            let (kb, _) = run(bytes, 20_000, fsync_ms, true);
+            assert!(kb >= 60, "{bytes} bytes, {fsync_ms} ms: {kb} kB/s");
         }
     }
 

@@ -15,12 +15,12 @@ use bytes::Bytes;
 use quorate_proto::{KeyRange, Region, RegionId, Tso};
 use quorate_wire::change_feed::{Position, ReadRequest, read_request};
 use quorate_wire::range_set::RangeSet;
+use quorate_wire::sharing::Reservation;
 
 use super::log_pass::LogPass;
 use super::scan::ScanCursor;
 use crate::core::mvcc::Leadership;
 use crate::core::mvcc::history::{HistoryUpdate, PendingChange};
-use crate::core::state::shares::Claim;
 
 /// Approximate memory of an entry, apart from its key.
 const ENTRY_BYTES: usize = 128;
@@ -64,14 +64,14 @@ pub(in crate::core) struct FeedIndex {
     /// The timestamp of the feed's last read.
     read_ts: Tso,
     waker: Option<Waker>,
-    /// The bytes of the entries and of `skipped`. Entries beyond the claim's headroom are evicted, so
+    /// The bytes of the entries and of `skipped`. Entries beyond the share's headroom are evicted, so
     /// that no feed and no caller can take all memory.
-    memory: Claim,
-    region_slots: Claim,
+    memory: Reservation,
+    region_slots: Reservation,
 }
 
 impl FeedIndex {
-    pub(in crate::core) fn new(memory: Claim, region_slots: Claim) -> Self {
+    pub(in crate::core) fn new(memory: Reservation, region_slots: Reservation) -> Self {
         Self {
             regions: BTreeMap::new(),
             retained_from: Position::default(),
@@ -110,26 +110,26 @@ impl FeedIndex {
         // the commits from there on, unless they leave too little memory for unread ones.
         let delivered = request.delivered.as_ref().unwrap_or(from).min(from);
         let buffered: usize = self.commits.range(delivered..from).map(|(at, _)| size(at)).sum();
-        let needed = if buffered > self.memory.headroom() / 2 { from } else { delivered };
+        let needed = if buffered > self.memory.budget().headroom() / 2 { from } else { delivered };
         if has_rewound || *needed > self.retained_from {
             self.retained_from = Position { key: Bytes::copy_from_slice(&needed.key), ..*needed };
         }
         let kept = self.commits.split_off(&self.retained_from);
         for at in std::mem::replace(&mut self.commits, kept).keys() {
-            self.memory.shrink(size(at));
+            self.memory.release(size(at));
         }
         // Other indexes may have grown since the last read.
         self.evict();
         self.read_ts = Tso(request.to_ts);
         self.set_pushed(request.pushed.iter().map(|it| (Tso(it.start_ts), Tso(it.min_commit_ts))));
-        self.region_slots.resize(regions.len())
+        self.region_slots.resize(regions.len()).is_ok()
     }
 
     fn remove_entries_of_other_regions(&mut self) {
         let mut keep = |at: &Position, region: &mut RegionId| {
             let is_kept = self.regions.contains_key(region);
             if !is_kept {
-                self.memory.shrink(size(at));
+                self.memory.release(size(at));
             }
             is_kept
         };
@@ -149,8 +149,8 @@ impl FeedIndex {
             return false;
         }
         let size = |range: &KeyRange| ENTRY_BYTES + range.start.len() + range.end.len();
-        self.memory.shrink(self.skipped.ranges().iter().map(size).sum());
-        self.memory.grow(skipped.ranges().iter().map(size).sum());
+        self.memory.release(self.skipped.ranges().iter().map(size).sum());
+        self.memory.overdraw(skipped.ranges().iter().map(size).sum());
         self.skipped = skipped;
         true
     }
@@ -297,7 +297,7 @@ impl FeedIndex {
             && !self.is_evicted(region, &at)
             && !self.commits.contains_key(&at)
         {
-            self.memory.grow(size(&at));
+            self.memory.overdraw(size(&at));
             self.commits.insert(at, region);
             self.evict();
         }
@@ -308,14 +308,14 @@ impl FeedIndex {
         if let Some(old) = self.locks_by_key.remove(&at.key) {
             at.commit_ts = old.min_commit_ts.0;
             self.locks.remove(&at);
-            self.memory.shrink(size(&at));
+            self.memory.release(size(&at));
         }
         let Some(mut lock) = lock.filter(|_| !self.skipped.contains(&at.key)) else { return };
         let pushed = self.pushed.get(&lock.start_ts).copied().unwrap_or_default();
         lock.min_commit_ts = lock.min_commit_ts.max(pushed);
         at.commit_ts = lock.min_commit_ts.0;
         if !self.is_evicted(region, &at) {
-            self.memory.grow(size(&at));
+            self.memory.overdraw(size(&at));
             self.locks_by_key.insert(at.key.clone(), lock);
             self.locks.insert(at, region);
             self.evict();
@@ -328,7 +328,7 @@ impl FeedIndex {
 
     /// Evicts the highest entries until the index fits into its share of the memory.
     fn evict(&mut self) {
-        while self.memory.amount() > self.memory.headroom()
+        while self.memory.amount() > self.memory.budget().headroom()
             && self.commits.len() + self.locks.len() > MIN_ENTRIES
         {
             let is_lock = self.locks.last_key_value() > self.commits.last_key_value();
@@ -337,7 +337,7 @@ impl FeedIndex {
             if is_lock {
                 self.locks_by_key.remove(&at.key);
             }
-            self.memory.shrink(size(&at));
+            self.memory.release(size(&at));
             if !self.is_evicted(region, &at) {
                 self.regions.entry(region).and_modify(|region| region.evicted_from = Some(at));
             }

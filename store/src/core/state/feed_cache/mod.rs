@@ -11,9 +11,9 @@ pub(crate) mod subscribers;
 
 use parking_lot::Mutex;
 use quorate_proto::KeyRange;
+use quorate_wire::sharing::Reservation;
 
 use self::index::FeedIndex;
-use super::shares::Claim;
 
 /// The state that a store caches for one feed.
 #[derive(Debug)]
@@ -26,5 +26,5 @@ pub(in crate::core) struct CachedFeed {
     pub(in crate::core) index: Mutex<FeedIndex>,
     /// The caller against whose shares the feed counts.
     pub(in crate::core) caller: Option<String>,
-    pub(in crate::core) _slot: Claim,
+    pub(in crate::core) _slot: Reservation,
 }

@@ -10,6 +10,7 @@ use quorate_proto::KeyRange;
 use quorate_wire::change_feed::change_feed_server::{ChangeFeed, ChangeFeedServer};
 use quorate_wire::change_feed::watch_response::Event;
 use quorate_wire::change_feed::{Change, Commit, WatchRequest, WatchResponse};
+use quorate_wire::sharing::Budget;
 use tonic::body::Body;
 use tonic::{Code, Request, Response, Status};
 
@@ -17,7 +18,6 @@ use super::authorize;
 use super::body::{Responses, WatchBody};
 use super::read_ahead::ReadAheadMemory;
 use crate::config::StoreLimitsConfig;
-use crate::core::state::shares::SharedLimit;
 use crate::shell::cluster::PlacementHandle;
 use crate::shell::in_flight::budget::share_name;
 use crate::shell::in_flight::outbox::Outbox;
@@ -31,7 +31,7 @@ const BUFFER_BYTES: usize = 1 << 20;
 /// Serves change feeds to clients without the SDK.
 pub(crate) struct FeedGateway {
     placement: Arc<PlacementHandle>,
-    call_slots: Arc<SharedLimit>,
+    call_slots: Budget,
     memory: Arc<ReadAheadMemory>,
 }
 
@@ -40,7 +40,7 @@ impl FeedGateway {
         placement: Arc<PlacementHandle>,
         limits: &StoreLimitsConfig,
     ) -> Delivery<ChangeFeedServer<Self>> {
-        let call_slots = SharedLimit::new(limits.answer_bytes as usize / BUFFER_BYTES);
+        let call_slots = Budget::halving(limits.answer_bytes as usize / BUFFER_BYTES);
         let memory = ReadAheadMemory::new(limits.feed_read_ahead_bytes());
         Delivery(ChangeFeedServer::new(Self { placement, call_slots, memory }))
     }
@@ -61,7 +61,7 @@ impl ChangeFeed for FeedGateway {
         let range = KeyRange::new(start_key, end_key);
         authorize(&mut permissions, &range)?;
         let caller = share_name(&permissions.caller);
-        let permit = self.call_slots.claim(caller.as_deref(), 1).ok_or_else(|| {
+        let permit = self.call_slots.share_of(caller.as_deref()).try_acquire(1).ok_or_else(|| {
             Status::resource_exhausted(
                 "too many change feeds on this store (one per MiB of `limits.answer_bytes`, and \
                  with roles each caller has a share): call another store, or raise that setting",

@@ -16,9 +16,9 @@ use parking_lot::Mutex;
 use prost::Message as _;
 use quorate_client::change_feed::PageBudget;
 use quorate_wire::change_feed::Page;
+use quorate_wire::sharing::{Budget, Reservation};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::core::state::shares::{Claim, SharedLimit};
 use crate::shell::in_flight::budget::share_name;
 use crate::shell::in_flight::outbox::{MemoryHolder, MemoryHolders, Outbox};
 
@@ -29,7 +29,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The memory that all feeds of a gateway share.
 pub(super) struct ReadAheadMemory {
-    bytes: Arc<SharedLimit>,
+    bytes: Budget,
     overdraft: Arc<Semaphore>,
     holders: Arc<MemoryHolders>,
 }
@@ -47,13 +47,13 @@ struct BudgetState {
     /// The size of the largest page that was dropped since the last wait.
     missing_bytes: usize,
     /// The result of the last wait, which is held until the next page arrives.
-    awaited: Option<Reservation>,
+    awaited: Option<Charge>,
     /// Alive as long as a page of this feed uses the overdraft.
     overdraft: Weak<OwnedSemaphorePermit>,
 }
 
-enum Reservation {
-    Bytes { _claim: Claim },
+enum Charge {
+    Bytes { _claim: Reservation },
     Overdraft { _permit: Arc<OwnedSemaphorePermit> },
 }
 
@@ -61,7 +61,7 @@ enum Reservation {
 /// transport, so it also keeps the outbox, which detects a client that does not read.
 struct ChargedKey {
     key: Vec<u8>,
-    _charge: Arc<(Reservation, MemoryHolder, Arc<Outbox>)>,
+    _charge: Arc<(Charge, MemoryHolder, Arc<Outbox>)>,
 }
 
 impl AsRef<[u8]> for ChargedKey {
@@ -73,7 +73,7 @@ impl AsRef<[u8]> for ChargedKey {
 impl ReadAheadMemory {
     pub(super) fn new(bytes: usize) -> Arc<Self> {
         let overdraft = Arc::new(Semaphore::new(1));
-        Arc::new(Self { bytes: SharedLimit::new(bytes), overdraft, holders: Arc::default() })
+        Arc::new(Self { bytes: Budget::halving(bytes), overdraft, holders: Arc::default() })
     }
 
     /// Returns the budget for the call with this outbox.
@@ -84,24 +84,25 @@ impl ReadAheadMemory {
 }
 
 impl BudgetState {
-    fn use_overdraft(&mut self, permit: Arc<OwnedSemaphorePermit>) -> Reservation {
+    fn use_overdraft(&mut self, permit: Arc<OwnedSemaphorePermit>) -> Charge {
         self.overdraft = Arc::downgrade(&permit);
-        Reservation::Overdraft { _permit: permit }
+        Charge::Overdraft { _permit: permit }
     }
 }
 
 impl FeedBudget {
-    fn claim(&self, bytes: usize) -> Option<Reservation> {
-        Some(Reservation::Bytes { _claim: self.memory.bytes.claim(self.caller.as_deref(), bytes)? })
+    fn claim(&self, bytes: usize) -> Option<Charge> {
+        Some(Charge::Bytes {
+            _claim: self.memory.bytes.share_of(self.caller.as_deref()).try_acquire(bytes)?,
+        })
     }
 
-    fn reserve(&self, bytes: usize) -> Option<Reservation> {
+    fn reserve(&self, bytes: usize) -> Option<Charge> {
         let mut state = self.state.lock();
         let held = state.overdraft.upgrade();
         // An awaited overdraft passes to this page even if the page would fit, because a larger
         // page of another store may follow.
-        let has_awaited_overdraft =
-            matches!(state.awaited.take(), Some(Reservation::Overdraft { .. }));
+        let has_awaited_overdraft = matches!(state.awaited.take(), Some(Charge::Overdraft { .. }));
         if !has_awaited_overdraft && let Some(reservation) = self.claim(bytes) {
             return Some(reservation);
         }

@@ -14,7 +14,7 @@ use quorate_wire::change_feed::feed_source_server::{FeedSource, FeedSourceServer
 use quorate_wire::change_feed::read_response::Result as ReadResult;
 use quorate_wire::change_feed::{ReadRequest, ReadResponse, WaitRequest, WaitResponse};
 use quorate_wire::metadata::MAX_STREAMS;
-use tokio::sync::Semaphore;
+use quorate_wire::sharing::Budget;
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
@@ -50,7 +50,7 @@ const CLOSE_GAPS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Serves the reads of change feeds.
 pub(crate) struct FeedSourceService {
     handler: Arc<RequestHandler>,
-    reader_permits: Arc<Semaphore>,
+    reader_permits: Budget,
     /// `limits.streams_per_connection`, by which clients spread their long polls.
     max_streams: u32,
 }
@@ -68,7 +68,7 @@ impl FeedSourceService {
             }
         });
         handler.fatal.spawn(Arc::clone(handler).maintain_commit_log());
-        let readers = Arc::new(Semaphore::new(CONCURRENT_READS));
+        let readers = Budget::new(CONCURRENT_READS);
         Delivery(FeedSourceServer::new(Self {
             handler: Arc::clone(handler),
             reader_permits: readers,
@@ -115,8 +115,11 @@ impl FeedSourceService {
     /// Runs the read on a blocking thread. Returns `None` if there is no memory for its response.
     async fn execute(&self, read: FeedRead, quota: ResponseQuota) -> Option<ReadResult> {
         let handler = Arc::clone(&self.handler);
-        let (mut reservation, read_permit) =
-            handler.budget.reserve(read.limit_bytes(), &quota, &self.reader_permits).await?;
+        let client = quota.sender().client(None);
+        let (mut reservation, read_permit) = handler
+            .budget
+            .reserve(read.limit_bytes(), &quota, &client, &self.reader_permits)
+            .await?;
         let task = self.handler.runtime.spawn_blocking(move || {
             let _read_permit = read_permit;
             handler.feeds.execute(&read).unwrap_or_else(|error| {

@@ -3,18 +3,22 @@
 use std::cell::OnceCell;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::channel::mpsc;
-use quorate_client::ClientOptions;
 use quorate_client::simulation::{self, TxnLimits};
+use quorate_client::{ClientOptions, OnBehalf};
 use quorate_etcd::core::context::Identity;
 use quorate_etcd::core::gateway::Gateway;
 use quorate_etcd::core::limits::Limits;
+use quorate_etcd::pb;
 use quorate_tests::etcd::{Failure, Reply, Request};
+use quorate_wire::sharing::ClientId;
 
 use super::mutants;
 use crate::client::environment::SdkEnvironment;
+use crate::client::load::{DEADLINE, Load};
 use crate::cx::SimContext;
 use crate::transactor::TxnClientDriver;
 
@@ -44,6 +48,28 @@ impl TxnClientDriver {
         });
         self.host.poll(cx);
         gateway
+    }
+
+    /// Starts to offer `load` as one client of the gateway. Each put has a key of its own, because
+    /// those of one key would wait in the gateway.
+    pub(crate) fn offer(
+        &mut self,
+        gateway: &Arc<Gateway>,
+        client: ClientId,
+        load: Load,
+        cx: &mut SimContext,
+    ) {
+        let (gateway, client) = (Arc::clone(gateway), OnBehalf::of(client));
+        load.offer(&self.host, move |key, value| {
+            let (gateway, io) = (Arc::clone(&gateway), gateway.context.io());
+            let key = [&key[..], &io.random().to_be_bytes()].concat().into();
+            let client = client.clone().waiting_until(io.now() + Duration::from_nanos(DEADLINE));
+            async move {
+                let put = pb::PutRequest { key, value, ..Default::default() };
+                gateway.kv.put(put, &client).await.err().map(|error| error.to_string())
+            }
+        });
+        self.host.poll(cx);
     }
 
     /// Starts a call, and returns the cell that receives its result.

@@ -14,7 +14,7 @@ use quorate_consensus::time::Instant;
 use quorate_consensus::view::Lease;
 use quorate_engine::{EngineError, NonBlocking, Reader, WriteBatch};
 use quorate_proto::{KeyRange, Region, RegionId, StoreId, Term, Tso, memcomparable};
-use quorate_wire::kvrpcpb::Context;
+use quorate_wire::kvrpcpb::{Context, NamedClient};
 use quorate_wire::reason;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use quorate_wire::version::{Feature, allows};
@@ -49,6 +49,8 @@ pub struct TxnTask {
     pub(in crate::core) context: Context,
     /// For a retried transaction, the start of its first attempt. Otherwise zero.
     pub(in crate::core) first_start_ts: Tso,
+    /// The client for which a gateway has sent the request.
+    pub(in crate::core) named_client: Option<NamedClient>,
     cmd: TxnCommand,
     phase: TxnPhase,
     /// Maximum time to wait for other transactions' locks. It determines `wait_deadline`.
@@ -140,6 +142,7 @@ impl TxnTask {
         Self {
             context,
             first_start_ts: Tso::ZERO,
+            named_client: None,
             cmd,
             phase: TxnPhase::Start,
             lock_wait,
@@ -193,6 +196,19 @@ impl TxnTask {
     /// Returns true for a prewrite.
     pub fn is_prewrite(&self) -> bool {
         matches!(self.cmd, TxnCommand::Prewrite(_) | TxnCommand::Blind(_))
+    }
+
+    /// Returns the start timestamp of a prewrite.
+    pub(in crate::core) fn prewrite_start(&self) -> Option<Tso> {
+        if let TxnCommand::Blind(batch) = &self.cmd {
+            return Some(batch.own().start_ts);
+        }
+        if let TxnCommand::Prewrite(prewrite) = &self.cmd { Some(prewrite.start_ts) } else { None }
+    }
+
+    /// Returns true for a commit or a rollback of prewritten keys.
+    pub(in crate::core) fn is_second_phase(&self) -> bool {
+        matches!(self.cmd, TxnCommand::Commit { .. } | TxnCommand::BatchRollback { .. })
     }
 
     /// Returns true for a range deletion, which may leave a history gap.

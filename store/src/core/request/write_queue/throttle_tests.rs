@@ -5,6 +5,8 @@ use quorate_consensus::liveness::pressure::{OVERLOAD_TIMEOUT, SAMPLE_INTERVAL};
 use quorate_engine::Backlog;
 use quorate_proto::{NodeId, PeerId};
 
+use super::super::info::SMALL_WRITE_BYTES;
+use super::super::tests::write;
 use super::*;
 
 const MIB: usize = 1 << 20;
@@ -12,19 +14,17 @@ const START: Instant = Instant::from_millis(1_000);
 /// One store at its stall threshold, which limits writes to 2 MiB/s.
 const STALLED: [(StoreId, Pressure); 1] = [(StoreId(1), Pressure::STALL)];
 
-fn demand(bytes: usize) -> WriteDemand {
-    WriteDemand { region: RegionId(1), bytes, max_delay: MAX_DELAY }
-}
-
-/// Returns the delay of a write in milliseconds, rounded, or `None` if it is rejected.
-fn delay_ms(
-    admission: &mut WriteAdmission,
-    stores: &[(StoreId, Pressure)],
-    bytes: usize,
-    after_ms: u64,
-) -> Option<u128> {
-    let delay = admission.reserve(demand(bytes), stores, START + Duration::from_millis(after_ms));
-    delay.ok().map(|delay| (delay.as_micros() + 500) / 1_000)
+/// Starts writes one after the other, each as soon as it may. Returns their times in milliseconds.
+fn start_times(stores: &[(StoreId, Pressure)], sizes: &[usize]) -> Vec<u64> {
+    let (mut throttle, pacing, mut ms) = (Throttle::default(), Pacing(stores.to_vec()), 0);
+    let start = |bytes: &usize| {
+        while !throttle.allows(&write(1, *bytes), &pacing, START + Duration::from_millis(ms)) {
+            ms += 1;
+        }
+        throttle.charge(&write(1, *bytes), &pacing, START + Duration::from_millis(ms));
+        ms / 10 * 10
+    };
+    sizes.iter().map(start).collect()
 }
 
 #[test]
@@ -35,41 +35,23 @@ fn rate_falls_with_pressure_and_never_reaches_zero() {
 }
 
 #[test]
-fn writes_are_delayed_in_order_and_rejected_only_beyond_the_maximum_delay() {
-    let admission = &mut WriteAdmission::default();
-    let delays = [0; 5].map(|at| delay_ms(admission, &STALLED, MIB, at));
-    assert_eq!(delays, [Some(0), Some(400), Some(900), None, None]);
-    assert_eq!(delay_ms(admission, &STALLED, MIB, 500), Some(900), "rejections reserve nothing");
-    assert_eq!(delay_ms(admission, &[], MIB, 500), Some(0), "no replica is under pressure");
+fn the_slowest_store_sets_the_rate() {
+    let both = [(StoreId(2), Pressure::from_percent(50)), STALLED[0]];
+    assert_eq!(start_times(&both, &[MIB; 4]), [0, 400, 900, 1_400]);
+    assert_eq!(start_times(&both[..1], &[MIB; 4]), [0, 0, 20, 80]);
+    assert_eq!(start_times(&[], &[MIB; 4]), [0; 4]);
 }
 
 #[test]
 fn small_and_large_writes_do_not_wait_for_each_other() {
-    for (flood, other) in [(MIB, 100), (SMALL_WRITE_BYTES, MIB)] {
-        let admission = &mut WriteAdmission::default();
-        while delay_ms(admission, &STALLED, flood, 0).is_some() {}
-        assert_eq!(delay_ms(admission, &STALLED, other, 0), Some(0));
-    }
+    assert_eq!(start_times(&STALLED, &[MIB, 100]), [0, 0]);
+    let times = start_times(&STALLED, &[[SMALL_WRITE_BYTES; 500].as_slice(), &[MIB]].concat());
+    assert!(times[499] > 800 && times[500] == times[499], "{times:?}");
 }
 
 #[test]
-fn a_sequential_writer_is_never_rejected_and_leaves_bounded_debt() {
-    let (admission, mut now_ms) = (&mut WriteAdmission::default(), 0);
-    for _ in 0..100 {
-        now_ms += delay_ms(admission, &STALLED, 8 * MIB, now_ms).unwrap() as u64;
-    }
-    assert_eq!(now_ms, 99_000);
-    assert_eq!(delay_ms(admission, &STALLED, MIB, now_ms + 4_000), Some(0));
-}
-
-#[test]
-fn the_slowest_store_sets_the_delay_and_a_rejection_charges_no_other() {
-    let admission = &mut WriteAdmission::default();
-    let both = [(StoreId(2), Pressure::from_percent(50)), STALLED[0]];
-    let delays = [0; 3].map(|at| delay_ms(admission, &both, MIB, at));
-    assert_eq!(delays, [Some(0), Some(400), Some(900)]);
-    assert!((0..100).all(|_| delay_ms(admission, &both, MIB, 0).is_none()));
-    assert!(delay_ms(admission, &both[..1], MIB, 0).unwrap() < 100);
+fn a_huge_write_delays_only_the_next_and_only_for_a_second() {
+    assert_eq!(start_times(&STALLED, &[8 * MIB, 8 * MIB, MIB, MIB]), [0, 1_000, 2_000, 2_500]);
 }
 
 /// Returns the stores that pace a region with voters on stores 1 (the leader), 2 and 3 and a
@@ -108,9 +90,7 @@ fn three_leaders_keep_a_slow_engine_busy_and_below_its_stall_threshold() {
     const WRITE: usize = 64 << 10;
     const SECONDS: u32 = 120;
     for capacity in [40 * MIB, 80 * MIB] {
-        let mut leaders = [(); 3].map(|()| WriteAdmission::default());
-        // When each of 64 clients sends its next write. Unthrottled, they write 400 MiB/s.
-        let mut clients = [START; 64];
+        let mut leaders = [(); 3].map(|()| Throttle::default());
         let (mut written, mut compacted, mut compacting, mut done_at) = (0, 0, 0, START);
         let (mut pressure, mut max_files) = (Pressure::NONE, 0);
         let step = Duration::from_millis(10);
@@ -130,9 +110,13 @@ fn three_leaders_keep_a_slow_engine_busy_and_below_its_stall_threshold() {
             }
             let stores =
                 Vec::from_iter((pressure > Pressure::NONE).then_some((StoreId(1), pressure)));
-            for (client, next) in clients.iter_mut().enumerate().filter(|(_, next)| **next <= now) {
-                let delay = leaders[client % 3].reserve(demand(WRITE), &stores, now).unwrap();
-                (*next, written) = (now + delay + step, written + WRITE);
+            // Unthrottled, these clients write 400 MiB/s.
+            let pacing = Pacing(stores);
+            for client in 0..64 {
+                if leaders[client % 3].allows(&write(1, WRITE), &pacing, now) {
+                    leaders[client % 3].charge(&write(1, WRITE), &pacing, now);
+                    written += WRITE;
+                }
             }
         }
         assert!(max_files < 20, "{max_files} files at {capacity} bytes/s");
