@@ -235,9 +235,10 @@ fn damage_without_space_for_the_copy_is_quarantined_but_not_excised() {
     world.engine.corrupt(Cf::Data, b"d", b"f");
     let damage = world.engine.damage().remove(0);
     world.applier.finish_removals(0).unwrap();
-    assert_eq!(world.applier.contain(&damage, None).unwrap().to_excise, []);
+    let postponed = world.applier.contain(&damage, None).unwrap();
+    assert!(postponed.to_excise.is_empty() && postponed.unsaved == [RegionId(1)]);
     assert!(world.local(1).view().is_quarantined() && copies(&world.engine).is_empty());
-    world.applier.finish_removals(1 << 20).unwrap();
+    world.applier.finish_removals(1 << 30).unwrap();
     assert_eq!(world.applier.contain(&damage, None).unwrap().to_excise, [damage]);
     assert_eq!(copies(&world.engine), RIGHT);
 }

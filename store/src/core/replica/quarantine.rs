@@ -33,6 +33,8 @@ const MAX_FINDINGS: usize = 64;
 /// The result of [`Applier::contain`]: the quarantined replicas and the ranges left to excise.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Containment {
+    /// The damaged replicas that wait for space for their copies.
+    pub unsaved: Vec<RegionId>,
     /// The replicas that are quarantined. Their Raft groups must be woken to request a snapshot.
     pub quarantined: Vec<RegionId>,
     /// The ranges to excise. Call [`Applier::finish_excision`] after each.
@@ -54,6 +56,8 @@ pub struct DamageFinding {
 /// The result of [`repair`].
 #[derive(Debug, Default)]
 pub struct RepairOutcome {
+    /// The damaged replicas that wait for space for their copies.
+    pub unsaved: Vec<RegionId>,
     /// True if any range was excised.
     pub has_excised: bool,
     /// For each damage that stays, a region whose only voter has it, and the reason.
@@ -74,8 +78,9 @@ pub fn repair<G: DerefMut<Target = Applier>>(
 ) -> Result<RepairOutcome, EngineError> {
     let mut outcome = RepairOutcome::default();
     for damage in engine.damage() {
-        let Containment { to_excise: excise, only_replica, .. } =
+        let Containment { to_excise: excise, only_replica, unsaved, .. } =
             lock().contain(&damage, installing)?;
+        outcome.unsaved.extend(unsaved);
         if let Some(region) = only_replica {
             outcome.unrepairable.push((region, damage.reason));
         }
@@ -179,27 +184,28 @@ impl Applier {
         affected.sort_by_key(|slot| slot.region.id);
         let only_replica = affected.iter().find(|it| !can_rebuild(it)).map(|it| it.region.id);
         affected.retain(|slot| can_rebuild(slot));
-        let regions = affected.iter().map(|slot| &*slot.region).chain(installing);
-        let excise: Vec<_> = match only_replica {
-            Some(_) => regions.filter_map(|region| part_in(damage, region)).collect(),
-            None => vec![damage.clone()],
+        let (mut replicas, mut unsaved, mut batch) = (Vec::new(), Vec::new(), WriteBatch::new());
+        for (local, region) in
+            Vec::from_iter(affected.iter().map(|it| (it.local.clone(), it.region.clone())))
+        {
+            if self.take_space(&region)? {
+                replicas.push((local, region));
+                continue;
+            }
+            // Its part of the damage stays until it can be saved.
+            unsaved.push(region.id);
+            if !local.view().is_quarantined() {
+                self.mark_quarantined(&local, &mut batch)?;
+                self.engine.write_synced(std::mem::take(&mut batch))?;
+            }
+        }
+        let regions = replicas.iter().map(|(_, region)| &**region).chain(installing);
+        let excise: Vec<_> = match only_replica.is_some() || !unsaved.is_empty() {
+            true => regions.filter_map(|region| part_in(damage, region)).collect(),
+            false => vec![damage.clone()],
         };
         if excise.is_empty() {
-            return Ok(Containment { only_replica, ..Containment::default() });
-        }
-        let replicas =
-            Vec::from_iter(affected.iter().map(|it| (it.local.clone(), it.region.clone())));
-        // An installation cannot wait. Otherwise the damage stays until the replicas can be saved.
-        let may_excise = self.take_space(replicas.iter().map(|it| &*it.1))? || installing.is_some();
-        let mut batch = WriteBatch::new();
-        if !may_excise {
-            for (local, _) in replicas.iter().filter(|it| !it.0.view().is_quarantined()) {
-                self.mark_quarantined(local, &mut batch)?;
-            }
-            if !batch.is_empty() {
-                self.engine.write_synced(batch)?;
-            }
-            return Ok(Containment { only_replica, ..Containment::default() });
+            return Ok(Containment { only_replica, unsaved, ..Containment::default() });
         }
         if only_replica.is_some() {
             // Raise the data directory's format version: an older binary would serve the part that
@@ -225,7 +231,7 @@ impl Applier {
             tracing::warn!(?finding, "found a damaged file");
         }
         self.excising.extend(excise.iter().cloned());
-        Ok(Containment { quarantined, to_excise: excise, only_replica })
+        Ok(Containment { quarantined, to_excise: excise, only_replica, unsaved })
     }
 
     /// Returns the damage that was contained since the last call.

@@ -28,6 +28,9 @@ use crate::core::format::keys;
 use crate::core::state::directory::RegionDirectory;
 use crate::core::state::disputes::{Disputes, Standing};
 
+/// The presumed size of a replica that is too damaged for an estimate: that of a large region.
+const DAMAGED_BYTES: u64 = 96 << 20;
+
 /// Keys whose local data may be destroyed.
 #[must_use]
 pub(in crate::core) struct Released {
@@ -73,8 +76,9 @@ pub(in crate::core) fn copy_bytes(
     Region { id, range, .. }: &Region,
 ) -> Result<Option<u64>, EngineError> {
     let copy = copy_to_make(engine, disputes, (*id, range), &RangeSet::default())?;
-    // The copy is in the write-ahead log until it is flushed. Damaged data has no estimate.
-    Ok(copy.map(|_| 2 * engine.approximate_region_size(&range.start, &range.end).unwrap_or(0)))
+    let size = || engine.approximate_region_size(&range.start, &range.end);
+    // The copy is in the write-ahead log until it is flushed.
+    Ok(copy.map(|_| 2 * size().unwrap_or(DAMAGED_BYTES)))
 }
 
 /// Returns the ranges that the installation of an incoming snapshot would copy.

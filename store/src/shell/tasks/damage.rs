@@ -107,9 +107,10 @@ impl DamageHandler {
         // Compactions need the other half of the reserve.
         let kept = self.node.monitor().reserved_bytes() / 2;
         let free = space(&self.dir).map_or(u64::MAX, |it| it.available.saturating_sub(kept));
-        let unsaved = self.applier.finish_removals(free)?;
-        let unrepairable =
-            repair(self.engine.as_ref(), || self.applier.lock(), None, report)?.unrepairable;
+        let mut unsaved = self.applier.finish_removals(free)?;
+        let outcome = repair(self.engine.as_ref(), || self.applier.lock(), None, report)?;
+        let unrepairable = outcome.unrepairable;
+        unsaved.extend(outcome.unsaved);
         let repaired = self.engine.take_repaired();
         self.node.monitor().report_repairs(repaired);
         self.report_unrepairable(&unrepairable);
@@ -136,8 +137,8 @@ impl DamageHandler {
         };
         let waiting = || {
             format!(
-                "has no space to save its removed replicas of {}, which may be disputed: free some, \
-                 and then fetch them with `quorate region collect`",
+                "has no space to save its removed or damaged replicas of {}, which may be \
+                 disputed: free some, and then fetch them with `quorate region collect`",
                 list(unsaved)
             )
         };

@@ -319,7 +319,9 @@ impl Applier {
         self.directory.retire(&local);
         self.slots.remove(&region);
         let (state, merged) = (local.state(), local.known_merged());
-        if !self.take_space(state.region().map(Arc::as_ref))? {
+        if let Some(replica) = state.region()
+            && !self.take_space(replica)?
+        {
             self.postponed.insert(region);
             return Ok(());
         }
@@ -345,16 +347,11 @@ impl Applier {
         Ok(Vec::from_iter(self.postponed.iter().copied()))
     }
 
-    /// Takes the space for the copies that these replicas need. Returns false if there is too little.
-    pub(in crate::core) fn take_space<'a>(
-        &mut self,
-        replicas: impl IntoIterator<Item = &'a Region>,
-    ) -> Result<bool, EngineError> {
-        let mut bytes = 0;
-        for region in replicas {
-            bytes +=
-                copy_bytes(self.engine.as_ref(), self.directory.disputes(), region)?.unwrap_or(0);
-        }
+    /// Takes the space for the copy of a replica, if it needs one. Returns false if there is too
+    /// little.
+    pub(in crate::core) fn take_space(&mut self, replica: &Region) -> Result<bool, EngineError> {
+        let bytes =
+            copy_bytes(self.engine.as_ref(), self.directory.disputes(), replica)?.unwrap_or(0);
         let rest = self.space_for_copies.checked_sub(bytes);
         self.space_for_copies = rest.unwrap_or(self.space_for_copies);
         Ok(rest.is_some())
