@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use quorate_engine::Engine as _;
 use quorate_placement::core::driver::applied::GROUP;
 use quorate_placement::core::leader::health_scan::HealthScan;
-use quorate_proto::{NodeId, Region, Role};
+use quorate_proto::{NodeId, Region, RegionId, Role};
 use quorate_tests::end_state::{self, EndState, Rule, Store, Verdict};
 
 use super::World;
@@ -28,8 +28,9 @@ impl World {
         self.cx.checks.fail(|| format!("placement has not settled: {verdict:?}"));
     }
 
-    /// Checks the state in which placement settles. No replica has had to be copied.
-    pub(super) fn check_end_state(&mut self) {
+    /// Checks the state in which placement settles. The `balanced` regions need no copies. Each of
+    /// the others has split off since, and may need one to even out the stores.
+    pub(super) fn check_end_state(&mut self, balanced: &[RegionId]) {
         self.await_settled();
         let late_operator = |world: &World| {
             world.placement_state()?.operators().values().next().map(|it| format!("{it:?}"))
@@ -40,7 +41,9 @@ impl World {
             let used_bytes = self.processes[&node].disk.stats().memtable_bytes;
             (node.0, Store { capacity_bytes, used_bytes, ..Store::default() })
         });
+        let added = self.cx.checks.regions().filter(|region| !balanced.contains(&region.id));
         let state = EndState {
+            necessary_bytes: added.map(|region| self.facts_of(region).bytes).sum(),
             stores: stores.collect(),
             regions: self.cx.checks.regions().map(|region| self.facts_of(region)).collect(),
             late_operators: Vec::from_iter(late_operator(self)),

@@ -126,7 +126,7 @@ impl World {
         let mut problems = Vec::from_iter(findings.problems.into_values());
         problems.extend(self.light_problem(&light.ended.lock(), &burst, recovered, overload));
         problems.extend(self.heavy_problem([&heavy, &rival], &burst, overload));
-        for region in regions.into_iter().filter(|_| overload.outage.is_none()) {
+        for &region in regions.iter().filter(|_| overload.outage.is_none()) {
             if stores.iter().any(|node| self.cx.campaigns.last_two(region, *node).1 > start) {
                 problems.push(format!("overload caused an election in {region}"));
             }
@@ -140,7 +140,7 @@ impl World {
         }
         self.clients.iter_mut().for_each(|client| client.stopped = true);
         self.txn_clients.iter().for_each(TxnClientDriver::stop);
-        self.check_end_state();
+        self.check_end_state(&regions);
         self.read_all_keys();
         self.converge();
     }
