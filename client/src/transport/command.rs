@@ -71,7 +71,9 @@ pub(crate) fn set_timeout(command: &mut RequestCmd, timeout: Duration) {
         RawDeleteRange,
         RawCas,
         Increment,
-        Prewrite
+        Prewrite,
+        Commit,
+        BatchRollback
     );
     if let RequestCmd::Once(once) = command
         && let Some(write) = once.write.as_mut().and_then(|it| it.cmd.as_mut())

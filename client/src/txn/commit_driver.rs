@@ -314,6 +314,7 @@ impl CommitDriver {
                 commit.fail(error);
                 break;
             }
+            let sent_at = inner.io.now();
             let parts = {
                 let make = |mutations: &[Mutation], context| {
                     let lock_ttl = lock_ttl_ms(&self.client, self.txn_start.instant) + extra_ttl_ms;
@@ -330,6 +331,12 @@ impl CommitDriver {
                 let spec = prewrite_spec(&self.primary, make);
                 inner.run_parts(&attempt, std::mem::take(&mut to_prewrite), &spec).await
             };
+            // The time for which a gateway's prewrite has waited in a busy store does not count.
+            if inner.io.now() - sent_at > inner.options.read_attempt
+                && inner.on_behalf.waits_at(inner.io.now())
+            {
+                attempt = self.retry_state();
+            }
             let mut locks = Vec::new();
             for part in parts {
                 let response = part.result;

@@ -60,7 +60,7 @@ type Outcome = Option<(pb::LeaderKey, i64)>;
 impl Concurrency {
     /// Returns the services for one client.
     pub fn on_behalf_of(&self, client: &OnBehalf) -> Arc<Self> {
-        Arc::new(Self { client: client.name_only(), ..self.clone() })
+        Arc::new(Self { client: client.clone(), ..self.clone() })
     }
 
     /// Waits for a lock. Dropping the future leaves the queue.
@@ -236,9 +236,11 @@ impl Concurrency {
 
     /// Deletes `key`, unless it has changed since the revision `written`.
     async fn withdraw(&self, key: &Bytes, written: i64) {
+        // The client's deadline may be the reason for the withdrawal.
+        let this = self.on_behalf_of(&self.client.name_only());
         for _ in 0..WITHDRAW_ATTEMPTS {
             let unchanged = equals(key, CompareTarget::Mod, TargetUnion::ModRevision(written));
-            match self.run_if(unchanged, Request::RequestDeleteRange(delete(key.clone()))).await {
+            match this.run_if(unchanged, Request::RequestDeleteRange(delete(key.clone()))).await {
                 Ok(_) => return,
                 Err(error) => debug!(?error, "cannot remove the key of a cancelled contender"),
             }

@@ -148,8 +148,8 @@ struct Turns<K, Q: Queue> {
     heads: BTreeMap<(u64, Q::Item), K>,
     virtual_time: u64,
     total: usize,
-    /// The `served_at` of members whose last item was withdrawn.
-    kept_places: BTreeMap<K, u64>,
+    /// The `served_at` of members whose last item was withdrawn, and that item's size.
+    kept_places: BTreeMap<K, (u64, usize)>,
 }
 
 #[derive(Debug)]
@@ -169,12 +169,13 @@ impl<K, Q: Queue> Default for Turns<K, Q> {
 impl<K: Ord + Clone, Q: Queue> Turns<K, Q> {
     fn update(&mut self, key: &K, keeps_place: bool, change: impl FnOnce(&mut Q)) {
         let mut member = self.take(key);
+        let size = member.queue.total().min(MAX_TAG_SIZE);
         change(&mut member.queue);
         if keeps_place && member.head().is_none() {
             if self.kept_places.len() >= MAX_KEPT_PLACES {
                 self.kept_places.clear();
             }
-            self.kept_places.insert(key.clone(), member.served_at.min(self.virtual_time));
+            self.kept_places.insert(key.clone(), (member.served_at.min(self.virtual_time), size));
         }
         self.put(key, member);
     }
@@ -190,9 +191,10 @@ impl<K: Ord + Clone, Q: Queue> Turns<K, Q> {
     /// Removes a member, or creates it.
     fn take(&mut self, key: &K) -> Member<Q> {
         let Some(member) = self.members.remove(key) else {
-            let earliest = self.virtual_time.saturating_sub(MAX_TAG_SIZE as u64);
-            let place = self.kept_places.remove(key).unwrap_or(self.virtual_time);
-            return Member { queue: Q::default(), served_at: place.max(earliest) };
+            // A kept place is worth one turn, however long the member has been away.
+            let (place, size) = self.kept_places.remove(key).unwrap_or((self.virtual_time, 0));
+            let served_at = place.max(self.virtual_time.saturating_sub(size as u64));
+            return Member { queue: Q::default(), served_at };
         };
         if let Some(head) = member.head() {
             self.heads.remove(&head);

@@ -43,6 +43,20 @@ proptest! {
     }
 }
 
+#[test]
+fn a_kept_place_is_worth_only_one_turn() {
+    let [away, busy] = ["a", "b"].map(|name| Flow { client: client(name, 0), is_small: true });
+    let mut order = FairOrder::default();
+    order.insert(&away, 0, 1);
+    order.withdraw(&away, 0);
+    (1..=1_001).for_each(|item| order.insert(&busy, item, 1));
+    (1..=1_000).for_each(|_| order.serve(&busy));
+    (2_000..2_044).for_each(|item| order.insert(&away, item, 1));
+    assert_eq!(order.first(), Some(2_000));
+    order.serve(&away);
+    assert_eq!(order.first(), Some(1_001));
+}
+
 fn reserve(budget: &Budget, amount: usize) -> Result<Reservation, Shortage> {
     let mut reservation = budget.reservation();
     reservation.grow(amount).map(|()| reservation)

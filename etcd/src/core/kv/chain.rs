@@ -49,7 +49,7 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(1);
 /// One attempt to serve the first requests in the queue of `key`.
 pub(super) struct Chain<'a> {
     pub(super) storage: &'a Arc<Storage>,
-    /// It names the client of the first request.
+    /// It names the client that waits longest.
     pub(super) client: Client,
     pub(super) key: &'a Bytes,
     pub(super) revisions: Revisions,

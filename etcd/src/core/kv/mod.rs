@@ -243,12 +243,12 @@ impl Kv {
         let mut paged = match check_txn(&request, self.context.limits.request.max_txn_ops)? {
             Footprint::ReadOnly => Box::pin(self.read_only(&request, client)).await?,
             Footprint::OneKey(key) => {
-                let write = self.admit(request, client.clone().during(&call))?;
+                let write = self.admit(request, client.clone().during(&call)).await?;
                 self.charge(self.queues.submit(key, write, Use::OnlyKey).await?)?
             }
             Footprint::ManyKeys => {
                 let claim = self.demand.claim(written_keys(&request));
-                let write = self.admit(request, client.clone().during(&call))?;
+                let write = self.admit(request, client.clone().during(&call)).await?;
                 match claim.busiest.clone() {
                     Some(key) => self.queues.submit(key, write, Use::BusiestKey).await?,
                     None => self.storage.transact(write, OPTIMISTIC_ATTEMPTS).await?,
@@ -319,8 +319,8 @@ impl Kv {
         Ok(paged)
     }
 
-    /// Checks a write, and reserves its memory.
-    fn admit(&self, request: pb::TxnRequest, client: OnBehalf) -> Result<Arc<Write>> {
+    /// Checks a write, and waits for its memory, which writes that were abandoned may still hold.
+    async fn admit(&self, request: pb::TxnRequest, client: OnBehalf) -> Result<Arc<Write>> {
         let mut bytes = request.encoded_len();
         if bytes > self.context.limits.request.max_bytes {
             return Err(Error::RequestTooLarge);
@@ -333,8 +333,8 @@ impl Kv {
             return Err(Error::NotServing(text.to_owned()));
         }
         visit_operations(&request, &mut |_| bytes += size_of::<pb::RequestOp>());
-        let mut memory = self.writes.reservation();
-        memory.grow(TASK_BYTES + bytes)?;
+        let id = client.id().cloned().unwrap_or_default();
+        let memory = self.writes.acquire(&id, TASK_BYTES + bytes).await?;
         Ok(Arc::new(Write { request, client, _memory: memory }))
     }
 }

@@ -286,7 +286,8 @@ impl KeyTask {
 
     async fn chain(&mut self, revisions: Revisions) -> Result<()> {
         let (storage, count) = (&self.queues.storage, self.max_links.min(self.waiting.len()));
-        let client = storage.client_of(&self.waiting[0].write);
+        let clients = self.waiting.range(..count).map(|it| &it.write.client);
+        let client = storage.context.client.on_behalf_of(shared_client(clients));
         let waiters = self.waiting.drain(..count).map(Some).collect();
         let mut chain = Chain { storage, client, key: &self.key, revisions, waiters };
         let started = storage.context.io().now();

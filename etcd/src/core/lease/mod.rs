@@ -92,7 +92,7 @@ impl Leases {
             0 => (context.io().random() >> 2 | 1 << 62).cast_signed(),
             id => id,
         };
-        let writer = context.bookkeeper().on_behalf_of(client.name_only());
+        let writer = context.bookkeeper().on_behalf_of(client.clone());
         let (client, layout) = (writer.clone(), context.layout());
         let granted = context.transact_with(writer, move |txn| {
             let snapshot = client.snapshot(txn.start());
