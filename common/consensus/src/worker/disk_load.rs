@@ -29,9 +29,12 @@ const SLOW_PROBE: Duration = Duration::from_millis(100);
 const PROBES: usize = 8;
 /// By how much that may exceed the fastest probe ever, and still count in full.
 const TRUSTED_RISE: Duration = Duration::from_millis(10);
-/// A further rise of up to the first part counts only divided by the second. On a disk that serves
-/// requests in order, it is a wait behind the log, and would otherwise justify a longer log queue.
-const DOUBTED_RISE: (Duration, u32) = (Duration::from_millis(200), 5);
+/// A further rise of up to this counts only for [`DOUBTED_SHARE`]. On a disk that serves requests in
+/// order, it is a wait behind the log, and would otherwise justify a longer log queue.
+const DOUBTED_RISE: Duration = Duration::from_millis(200);
+/// A write window aims at eight fixed costs, and a probe waits for half of the log's queue. From a
+/// quarter upwards, that queue would therefore sustain itself.
+const DOUBTED_SHARE: f64 = 3.0 / 16.0;
 
 /// Counts the bytes that a node's workers write, and measures how fast they become durable.
 #[derive(Debug, Default)]
@@ -85,7 +88,7 @@ impl DiskLoad {
         let probes = self.probes.lock();
         let recent = probes.recent.iter().min().copied().unwrap_or_default();
         let trusted = recent.min(probes.fastest.unwrap_or_default() + TRUSTED_RISE);
-        trusted + (recent - trusted).min(DOUBTED_RISE.0) / DOUBTED_RISE.1
+        trusted + (recent - trusted).min(DOUBTED_RISE).mul_f64(DOUBTED_SHARE)
     }
 
     /// Records that the disk has completed an fsync.

@@ -206,7 +206,7 @@ mod tests {
             for (fsync_ms, probes_queue) in [(20, false), (100, false), (100, true)] {
                 let (kb, latency) = run(bytes, 20_000, fsync_ms, probes_queue);
                 assert!(
-                    kb > 4_000 && latency < 8 * fsync_ms,
+                    kb > 3_000 && latency < 8 * fsync_ms,
                     "{fsync_ms}: {kb} kB/s, {latency} ms"
                 );
             }
