@@ -49,7 +49,6 @@ impl World {
             late_operators: Vec::from_iter(late_operator(self)),
             copied_bytes: self.processes.values().map(|process| process.copied_bytes).sum(),
             verdict: Some(self.verdict().unwrap_or_default()),
-            ..EndState::default()
         };
         for violation in end_state::check(&state) {
             self.cx.checks.fail(|| violation.to_string());
