@@ -7,6 +7,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
+use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_proto::tls::{Certificates, TlsFiles};
@@ -25,6 +26,8 @@ struct MockBucket {
     /// The methods whose next large transfer stops, while its connection stays open.
     hangs: Vec<&'static str>,
     hung_connections: Vec<Box<dyn Send>>,
+    /// The time that each response to the first listing takes, and that listing's request line.
+    slow_listing: Option<(Duration, Option<String>)>,
     /// Closes each download after [`LARGE_BYTES`].
     cuts_downloads: bool,
     /// Throttles each request until it has a signature from a later second. Holds the date and the
@@ -68,6 +71,13 @@ impl MockBucket {
         if bucket.takes_hang(&head, &body) {
             bucket.hung_connections.push(Box::new(stream));
             return Ok(());
+        }
+        let line = head.lines().next().unwrap_or_default();
+        if let Some((delay, first)) = &mut bucket.slow_listing
+            && line.contains("list-type")
+            && first.get_or_insert_with(|| line.to_owned()) == line
+        {
+            std::thread::sleep(*delay);
         }
         let Some((mut status, mut body)) = bucket.respond(&head, body) else { return Ok(()) };
         let mut range = String::new();
@@ -213,6 +223,13 @@ async fn hung_transfers_are_retried_and_broken_downloads_are_resumed() {
     assert_eq!(bucket.lock().hung_connections.len(), 2);
     bucket.lock().cuts_downloads = true;
     backup("verify s3://vault/new");
+}
+
+#[test]
+fn a_slow_server_gets_more_time() {
+    let (home, (bucket, endpoint)) = (tempfile::tempdir().unwrap(), MockBucket::start(None));
+    bucket.lock().slow_listing = Some((Duration::from_secs(21), None));
+    backup(home.path(), &endpoint, "list s3://vault/p", &[]).with_code(0);
 }
 
 #[test]

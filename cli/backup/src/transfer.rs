@@ -20,7 +20,7 @@ use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 use tonic::codegen::http::response::Parts;
 
-/// How long a server may send nothing.
+/// How long a server may send nothing in a first attempt.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// The size of the pieces of an upload. A first attempt allows a second for each buffered one.
 const PIECE_BYTES: usize = 64 << 10;
@@ -32,7 +32,7 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(300);
 /// The state of one request across its attempts.
 #[derive(Default)]
 pub(crate) struct Transfer {
-    /// The number of attempts that got no response in time.
+    /// The number of attempts that have timed out since a download last advanced.
     timeouts: u32,
     /// The received part of a broken download.
     partial: Option<(Parts, Vec<u8>)>,
@@ -43,6 +43,11 @@ impl Transfer {
     /// Returns the size of the longest part that a broken download has left.
     pub(crate) fn most_downloaded(&self) -> usize {
         self.most_downloaded
+    }
+
+    /// Returns the factor of all timeouts. A server that timed out may only have been slow.
+    fn patience(&self) -> u32 {
+        4_u32.pow(self.timeouts.min(2))
     }
 
     /// Restricts a retry to the bytes that are still missing.
@@ -63,12 +68,11 @@ impl Transfer {
     ) -> Result<HttpResponse, HttpError> {
         let buffered_pieces = request.body().content_length().min(BUFFERED_BYTES) / PIECE_BYTES;
         let (request, written) = notify_when_written(request).await?;
-        // An upload that timed out may only have been slow.
-        let (factor, started_at) = (4_u32.pow(self.timeouts.min(2)), Instant::now());
+        let (factor, started_at) = (self.patience(), Instant::now());
         let stall = async {
             if timeout(WRITE_TIMEOUT * factor, written).await.is_ok() {
                 let buffered = Duration::from_secs(buffered_pieces as u64) * factor;
-                sleep(STALL_TIMEOUT + buffered.max(started_at.elapsed())).await;
+                sleep(STALL_TIMEOUT * factor + buffered.max(started_at.elapsed())).await;
             }
         };
         tokio::select! {
@@ -96,17 +100,22 @@ impl Transfer {
             Some(_) => return Err(interrupted("the download cannot be resumed".to_owned())),
             None => (head, Vec::new()),
         };
-        let mut pieces = body.bytes_stream();
+        let (mut pieces, limit) = (body.bytes_stream(), STALL_TIMEOUT * self.patience());
         let error = loop {
-            match timeout(STALL_TIMEOUT, pieces.try_next()).await {
+            match timeout(limit, pieces.try_next()).await {
                 Ok(Ok(Some(piece))) => received.extend_from_slice(&piece),
                 Ok(Ok(None)) => return Ok((head, received)),
                 Ok(Err(error)) => break error,
-                Err(_) => break interrupted(format!("no data for {} s", STALL_TIMEOUT.as_secs())),
+                Err(_) => {
+                    self.timeouts += 1;
+                    break interrupted(format!("no data for {} s", limit.as_secs()));
+                }
             }
         };
         if head.status == StatusCode::OK && head.headers.contains_key(ETAG) {
-            self.most_downloaded = self.most_downloaded.max(received.len());
+            if received.len() > self.most_downloaded {
+                (self.most_downloaded, self.timeouts) = (received.len(), 0);
+            }
             self.partial = Some((head, received));
         }
         Err(error)
