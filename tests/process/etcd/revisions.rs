@@ -40,6 +40,21 @@ async fn only_a_change_of_keys_takes_a_revision() {
     assert!(session.list_at(revision + 1).await.unwrap_err().message().contains("future"));
     let later = session.put("a", 0).await;
     assert_eq!(other.revision().await, later);
+
+    // The index of each lease still names the key, which was deleted or has left it.
+    for lease in 3..9 {
+        session.grant(lease, LONG_TTL).await;
+        session.put("b", lease).await;
+        let released = if lease % 2 == 0 {
+            session.put("b", 0).await
+        } else {
+            let delete = pb::DeleteRangeRequest { key: "b".into(), ..Default::default() };
+            let deleted = call(async || session.kv().delete_range(delete.clone()).await).await;
+            deleted.unwrap().header.unwrap().revision
+        };
+        session.revoke(lease).await;
+        assert_eq!(other.revision().await, released);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -36,6 +36,15 @@ impl Revocation {
     }
 }
 
+/// What one transaction of a revocation may delete.
+#[derive(Clone, Copy)]
+enum Scope {
+    /// The lease and the outdated entries of its index, but no key.
+    Books,
+    /// As much as takes about this many bytes of memory.
+    Keys(usize),
+}
+
 enum Deleted {
     Nothing,
     Part,
@@ -46,12 +55,12 @@ impl Leases {
     /// Returns when the lease was deleted, or `None` if there was none to delete.
     pub(super) async fn delete(&self, id: i64, mut kind: Revocation) -> Result<Option<Timestamp>> {
         let client = self.context.client.clone();
-        let within = |limit| {
+        let within = |scope| {
             let client = client.clone();
             move |txn: Transaction| {
                 let client = client.clone();
                 async move {
-                    let deleted = delete_within(&client, txn.clone(), id, kind, limit).await?;
+                    let deleted = delete_within(&client, txn.clone(), id, kind, scope).await?;
                     if matches!(deleted, Deleted::Part) {
                         txn.rollback()?;
                     }
@@ -60,8 +69,8 @@ impl Leases {
             }
         };
         // As in etcd, the end of a lease without keys takes no revision.
-        let small = match self.context.keep_books(within(0)).await? {
-            (Deleted::Part, _) => self.context.transact(within(SMALL_BYTES)).await?,
+        let small = match self.context.keep_books(within(Scope::Books)).await? {
+            (Deleted::Part, _) => self.context.transact(within(Scope::Keys(SMALL_BYTES))).await?,
             done => done,
         };
         match small {
@@ -77,7 +86,7 @@ impl Leases {
         let client = &large.client(vec![layout::index_range(id)]);
         let (limit, mut has_begun) = (large.bytes / 2, false);
         loop {
-            let body = move |txn| delete_within(client, txn, id, kind, limit);
+            let body = move |txn| delete_within(client, txn, id, kind, Scope::Keys(limit));
             match client.transaction_with_commit_ts(body).await.map_err(Error::from) {
                 Ok((Deleted::Nothing, at)) => return Ok(has_begun.then_some(at)),
                 Ok((Deleted::All, at)) => return Ok(Some(at)),
@@ -88,14 +97,18 @@ impl Leases {
     }
 }
 
-/// Deletes as much of a lease as takes about `limit` bytes of memory.
+/// Deletes as much of a lease as `scope` allows.
 async fn delete_within(
     client: &Client,
     txn: Transaction,
     id: i64,
     kind: Revocation,
-    limit: usize,
+    scope: Scope,
 ) -> TxnResult<Deleted> {
+    let limit = match scope {
+        Scope::Books => SMALL_BYTES,
+        Scope::Keys(limit) => limit,
+    };
     let snapshot = client.snapshot(txn.start());
     let Some(renewal) = Renewal::read(&snapshot, id).await? else { return Ok(Deleted::Nothing) };
     if !kind.applies(&snapshot, id, renewal).await? {
@@ -117,9 +130,10 @@ async fn delete_within(
         // the writes that have announced a key and not yet attached it.
         for (key, lease) in keys.iter().zip(leases_of(&snapshot, &keys).await?) {
             txn.delete(layout::index_key(id, key))?;
-            match lease.is_none_or(|lease| lease == id) {
-                true => txn.delete(layout::data_key(key))?,
-                false => txn.lock(layout::data_key(key))?,
+            match (lease == Some(id), scope) {
+                (true, Scope::Books) => return Ok(Deleted::Part),
+                (true, Scope::Keys(_)) => txn.delete(layout::data_key(key))?,
+                (false, _) => txn.lock(layout::data_key(key))?,
             }
         }
         if keys.len() < named {
