@@ -3,7 +3,7 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use futures::{StreamExt as _, stream::BoxStream};
 use h2::Reason;
 use hyper::StatusCode;
@@ -35,8 +35,40 @@ pub(super) struct Body {
     first: Option<Bytes>,
     rest: Option<Messages>,
     needs_trailers: bool,
-    /// The code with which an error breaks the response off, instead of being sent.
+    /// The code with which an error within a message breaks the response off, instead of being sent.
     reset: Option<Reason>,
+    position: Position,
+}
+
+/// Where the bytes that a body has sent end.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Position {
+    #[default]
+    BetweenMessages,
+    /// Within the response's only message.
+    Only,
+    /// Within a line of JSON.
+    InLine,
+    /// This many bytes before the end of a gRPC message.
+    Missing(usize),
+}
+
+impl Position {
+    /// Returns the position after `bytes`, which do not end within the prefix of a gRPC message.
+    fn after(self, bytes: &[u8], is_grpc: bool) -> Self {
+        let mut end = match self {
+            Self::Only => return self,
+            _ if bytes.is_empty() => return self,
+            _ if !is_grpc && bytes.ends_with(b"\n") => return Self::BetweenMessages,
+            _ if !is_grpc => return Self::InLine,
+            Self::Missing(missing) => missing,
+            Self::BetweenMessages | Self::InLine => 0,
+        };
+        while let Some(mut length) = bytes.get(end + 1..end + grpc::PREFIX_BYTES) {
+            end += grpc::PREFIX_BYTES + length.get_u32() as usize;
+        }
+        if end > bytes.len() { Self::Missing(end - bytes.len()) } else { Self::BetweenMessages }
+    }
 }
 
 /// Returns a response with a complete text.
@@ -64,23 +96,24 @@ impl Protocol {
         }
     }
 
-    pub(super) fn success(self, first: Option<Bytes>, rest: Option<Messages>) -> Response {
-        let is_grpc = self == Self::Grpc;
-        let head = page(StatusCode::OK, if is_grpc { GRPC } else { JSON }, "");
-        head.map(|_| Body { first, rest, needs_trailers: is_grpc, reset: None })
-    }
-
-    /// Returns a response with one message, within which an error may occur.
+    /// Returns a response that an error ends with its status, or breaks off within a message.
     ///
     /// Go's gRPC library ignores a status that follows half a message. `REFUSED_STREAM` is the only
-    /// reset that clients report as `UNAVAILABLE`. Some repeat the call unasked, so it is safe only
-    /// if nothing was written.
+    /// reset that clients report as `UNAVAILABLE`.
+    pub(super) fn success(self, first: Option<Bytes>, rest: Option<Messages>) -> Response {
+        let is_grpc = self == Self::Grpc;
+        let reset = Some(if is_grpc { Reason::REFUSED_STREAM } else { Reason::INTERNAL_ERROR });
+        let head = page(StatusCode::OK, if is_grpc { GRPC } else { JSON }, "");
+        head.map(|_| Body { first, rest, needs_trailers: is_grpc, reset, ..Body::default() })
+    }
+
+    /// Returns a response with one message, within which an error may occur. Some clients repeat a
+    /// refused call unasked, so one that has written gets a status.
     pub(super) fn success_in_parts(self, parts: Messages, has_written: bool) -> Response {
-        let reset = match self {
-            Self::Grpc => (!has_written).then_some(Reason::REFUSED_STREAM),
-            Self::Json => Some(Reason::INTERNAL_ERROR),
-        };
-        self.success(None, Some(parts)).map(|body| Body { reset, ..body })
+        self.success(None, Some(parts)).map(|body| {
+            let reset = body.reset.filter(|_| self == Self::Json || !has_written);
+            Body { reset, position: Position::Only, ..body }
+        })
     }
 
     pub(super) fn failure(self, error: &Error, is_streamed: bool) -> Response {
@@ -110,10 +143,14 @@ impl hyper::body::Body for Body {
             (first, _) => first.map(Ok),
         };
         let error = match next {
-            Some(Ok(message)) => return Poll::Ready(Some(Ok(Frame::data(message)))),
+            Some(Ok(message)) => {
+                self.position = self.position.after(&message, self.needs_trailers);
+                return Poll::Ready(Some(Ok(Frame::data(message))));
+            }
             end => end.and_then(Result::err),
         };
-        let Self { needs_trailers, reset, .. } = std::mem::take(&mut *self);
+        let Self { needs_trailers, reset, position, .. } = std::mem::take(&mut *self);
+        let reset = reset.filter(|_| position != Position::BetweenMessages);
         Poll::Ready(if let (Some(reason), Some(_)) = (reset, &error) {
             Some(Err(reason.into()))
         } else if needs_trailers {
@@ -154,5 +191,24 @@ mod tests {
         assert_eq!(receive(Protocol::Json, true).map(drop), Err(Reason::INTERNAL_ERROR));
         assert_eq!(receive(Protocol::Grpc, false).map(drop), Err(Reason::REFUSED_STREAM));
         assert_eq!(receive(Protocol::Grpc, true).unwrap().trailers().unwrap()["grpc-status"], "11");
+    }
+
+    #[test]
+    fn a_stream_is_broken_off_only_within_a_message() {
+        let reset_after = |protocol: Protocol, parts: &[&'static [u8]]| {
+            let parts = Vec::from_iter(parts.iter().map(|part| Ok(Bytes::from_static(part))));
+            let parts = stream::iter(parts).chain(stream::iter([Err(Error::NoLeader)])).boxed();
+            let body = protocol.success(None, Some(parts)).into_body();
+            block_on(body.collect()).err().and_then(|error| error.reason())
+        };
+        let (json, grpc) = (Some(Reason::INTERNAL_ERROR), Some(Reason::REFUSED_STREAM));
+        assert_eq!(reset_after(Protocol::Json, &[b"{}\n", b"{"]), json);
+        assert_eq!(reset_after(Protocol::Json, &[b"{", b"}\n"]), None);
+        assert_eq!(reset_after(Protocol::Grpc, &[b"\0\0\0\0\x01a\0\0\0\0\x03a", b"b"]), grpc);
+        assert_eq!(
+            reset_after(Protocol::Grpc, &[b"\0\0\0\0\x07a", b"bcdefg", b"\0\0\0\0\0"]),
+            None
+        );
+        assert_eq!(reset_after(Protocol::Grpc, &[]), None);
     }
 }
