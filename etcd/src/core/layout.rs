@@ -12,6 +12,7 @@
 //! | `k/` key | a client's key, as a [record](super::record) |
 //! | `m/` member | a gateway |
 //! | `m/` member `2` | a copy of that record, by a gateway that waits for [layout 2](Layout) |
+//! | `m/` member `n` | the store of that gateway's node |
 //! | `p/` | the pulse, which records outages for the leases |
 //! | `q/` id | the quiet watchers of a gateway process |
 //! | `r/` lease | the last renewal of a lease |
@@ -74,6 +75,8 @@ pub enum StoredKey {
     Member(u64),
     /// A gateway that supports layout 2.
     Readiness(u64),
+    /// The store of a gateway's node.
+    MemberStore(u64),
     /// The pulse.
     Pulse,
     /// The quiet watchers of a gateway process.
@@ -98,6 +101,7 @@ pub fn parse(stored: &Bytes) -> Option<StoredKey> {
         (RENEWAL, 8) => StoredKey::Renewal(rest.get_i64()),
         (INDEX, 9..) => StoredKey::Index(rest.get_i64(), rest),
         (MEMBER, 8) => StoredKey::Member(rest.get_u64()),
+        (MEMBER, 9) if rest.ends_with(b"n") => StoredKey::MemberStore(rest.get_u64()),
         (MEMBER, 9) => StoredKey::Readiness(rest.get_u64()),
         (PULSE, 0) => StoredKey::Pulse,
         (QUIET, 8) => StoredKey::Quiet,
@@ -210,6 +214,11 @@ pub fn members() -> KeyRange {
 /// Returns the key with which a gateway shows that it supports layout 2.
 pub fn readiness_key(member: u64) -> Bytes {
     [&member_key(member)[..], b"2"].concat().into()
+}
+
+/// Returns the key that names the store of a gateway's node.
+pub fn member_store_key(member: u64) -> Bytes {
+    [&member_key(member)[..], b"n"].concat().into()
 }
 
 /// Returns the key of the pulse.

@@ -26,6 +26,8 @@ use crate::pb;
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval at which a gateway checks whether gRPC clients should use it.
 pub(super) const ADMISSION_INTERVAL: Duration = Duration::from_millis(50);
+/// The number of gRPC's status codes.
+const CODES: usize = 17;
 /// Time after which a gateway that has never served refuses calls instead of holding them.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time after which roles that placement has not confirmed are no longer current.
@@ -63,6 +65,8 @@ pub(super) struct Node {
     pub(super) counters: Counters,
     /// The durations of calls, in the order of the routes.
     pub(super) durations: Vec<LatencyHistogram>,
+    /// The number of answered calls of each route, by the number of their status code.
+    pub(super) answers: Vec<[Counter; CODES]>,
     /// The number of failed calls with each status code.
     pub(super) failures: Mutex<BTreeMap<String, u64>>,
     next_warning: Mutex<Instant>,
@@ -108,6 +112,7 @@ impl Node {
             is_stopping: watch::Sender::new(false),
             counters: Counters::default(),
             durations: (0..routes).map(|_| LatencyHistogram::default()).collect(),
+            answers: (0..routes).map(|_| Default::default()).collect(),
             failures: Mutex::default(),
             next_warning: Mutex::new(Instant::now()),
         }

@@ -5,6 +5,7 @@ use quorate_proto::access::AccessRole;
 use quorate_server::metrics::Exposition;
 use quorate_server::security::authorize_page;
 use serde_json::json;
+use tonic::Code;
 
 use super::node::Node;
 use super::outbound::{JSON, Response, page};
@@ -128,8 +129,35 @@ fn metrics(Peer { node, caller, .. }: &Peer) -> String {
             gateway.kv.chained_total(),
         );
     }
+    add_standard_metrics(node, &mut page);
     node.counters.write(&mut page);
     caller.security().write_metrics(&mut page);
     page.add_process_metrics();
     page.finish()
+}
+
+/// Adds those metrics of etcd's standard alerts that mean the same here.
+fn add_standard_metrics(node: &Node, page: &mut Exposition) {
+    page.gauge(
+        "etcd_server_has_leader",
+        "The same as quorate_etcd_serving.",
+        u8::from(node.health().is_ok()),
+    );
+    let durations = ROUTES.iter().zip(&node.durations);
+    page.histogram_with_labels(
+        "grpc_server_handling_seconds",
+        "Time until the response to a unary call.",
+        durations.filter_map(|(route, durations)| Some((route.grpc_labels()?, durations))),
+    );
+    let mut handled = page.labeled_counter("grpc_server_handled_total", "Answered unary calls.");
+    for (route, answers) in ROUTES.iter().zip(&node.answers) {
+        let Some([method, service, kind]) = route.grpc_labels() else { continue };
+        for (code, count) in (0..).map(Code::from_i32).zip(answers) {
+            // Go spells two codes differently.
+            let name = format!("{code:?}").replace("Ok", "OK").replace("Cancelled", "Canceled");
+            if code == Code::Ok || count.get() > 0 {
+                handled.sample(&[("grpc_code", &name), method, service, kind], count.get());
+            }
+        }
+    }
 }

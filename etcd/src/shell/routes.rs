@@ -46,6 +46,12 @@ impl Route {
     pub(super) fn name(&self) -> &'static str {
         self.grpc.rsplit('.').next().unwrap_or_default()
     }
+
+    /// Returns the labels of a unary method in etcd's metrics, or `None` for a stream.
+    pub(super) fn grpc_labels(&self) -> Option<[(&'static str, &'static str); 3]> {
+        let (service, method) = self.grpc[1..].split_once('/').filter(|_| !self.is_streamed)?;
+        Some([("grpc_method", method), ("grpc_service", service), ("grpc_type", "unary")])
+    }
 }
 
 const fn unary(grpc: &'static str, json: &'static [&'static str], handler: Handler) -> Route {
@@ -171,6 +177,7 @@ pub(super) async fn serve(
     let wait = grpc_timeout(&head.headers).map_or(MAX_WRITE_WAIT, |it| it.min(MAX_WRITE_WAIT));
     drop(head);
     let is_streamed = index.as_ref().is_ok_and(|index| ROUTES[*index].is_streamed);
+    let answers = index.as_ref().ok().map(|index| &node.answers[*index]);
     let mut inbound = Inbound::new(protocol, Some(body), window, &peer.queue, node.limits.request);
     let served = async {
         let index = index?;
@@ -197,7 +204,11 @@ pub(super) async fn serve(
         node.durations[index].record(started.elapsed());
         response
     };
-    match served.await {
+    let served = served.await;
+    if let Some(answers) = answers {
+        answers[served.as_ref().map_or_else(|error| error.code() as usize, |_| 0)].add(1);
+    }
+    match served {
         Ok(response) => response,
         Err(error) => {
             node.record_failure(&error);
@@ -237,7 +248,10 @@ fn too_many_connections(node: &Node) -> Error {
 }
 
 fn unimplemented(what: &str) -> Error {
-    let text = format!("Quorate's etcd gateway does not implement {what:.200}; see docs/etcd.md");
+    let removes_member = what.ends_with("/MemberRemove") || what.ends_with("/member/remove");
+    let advice =
+        if removes_member { "use `quorate etcd member remove`" } else { "see docs/etcd.md" };
+    let text = format!("Quorate's etcd gateway does not implement {what:.200}; {advice}");
     Error::Other(Code::Unimplemented, text)
 }
 

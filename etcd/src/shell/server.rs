@@ -20,7 +20,7 @@ use super::{connection, routes};
 use crate::core::context::Identity;
 use crate::core::gateway::Gateway;
 use crate::core::limits::{Limits, RequestLimits};
-use crate::core::members::{Members, member_id};
+use crate::core::members::{Members, NodeStore, member_id};
 
 /// Interval at which a gateway asks placement for the roles.
 const ROLES_INTERVAL: Duration = Duration::from_millis(500);
@@ -30,7 +30,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// Time limit for the cleanup that the last writes have deferred.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time limit for leaving the member list, which fails if the whole cluster is stopping.
+/// Time limit for marking the gateway as absent, which fails if the whole cluster is stopping.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The settings of a gateway.
@@ -54,6 +54,7 @@ pub struct Server {
     listener: TcpListener,
     advertised: String,
     request_limits: RequestLimits,
+    store: NodeStore,
 }
 
 impl Server {
@@ -69,7 +70,14 @@ impl Server {
         if config.owns_security {
             config.security.advertise(&advertised)?;
         }
-        Ok(Self { config, listener, advertised, request_limits: RequestLimits::DEFAULT })
+        let (request_limits, store) = (RequestLimits::DEFAULT, Box::new(|| None));
+        Ok(Self { config, listener, advertised, request_limits, store })
+    }
+
+    /// Makes the gateway part of a node, whose removal also removes it from the member list.
+    #[must_use]
+    pub fn in_node(self, store: NodeStore) -> Self {
+        Self { store, ..self }
     }
 
     /// Replaces etcd's default limits on a request.
@@ -87,7 +95,7 @@ impl Server {
         client: impl Future<Output = Client> + Send + 'static,
         shutdown: impl Future<Output = ()>,
     ) -> io::Result<()> {
-        let Self { config, listener, advertised, request_limits } = self;
+        let Self { config, listener, advertised, request_limits, store } = self;
         let limits = Limits::for_memory_mib(config.memory_mib).with_request(request_limits);
         if listen::reserve_descriptors(limits.connections, 0).is_err() {
             tracing::warn!(limits.connections, "the limit on open files allows fewer connections");
@@ -101,7 +109,8 @@ impl Server {
         tracing::info!(address = advertised, "listening for etcd's clients");
 
         let node = Arc::new(Node::new(limits, routes::ROUTES.len()));
-        let mut background = tokio::spawn(run(Arc::clone(&node), config, advertised, client));
+        let mut background =
+            tokio::spawn(run(Arc::clone(&node), config, advertised, store, client));
         let (mut connections, mut shutdown) = (JoinSet::new(), pin!(shutdown));
         loop {
             tokio::select! {
@@ -146,6 +155,7 @@ async fn run(
     node: Arc<Node>,
     config: Config,
     address: String,
+    store: NodeStore,
     client: impl Future<Output = Client>,
 ) {
     let (security, mut roles) = (&config.security, None);
@@ -165,7 +175,7 @@ async fn run(
     // A port that accepts both is listed in the way that this process dials.
     let is_plain = matches!(security.status().tls_mode.as_str(), "off" | "allow");
     let url = format!("{}://{address}", if is_plain { "http" } else { "https" });
-    let members = Members::new(Arc::clone(&gateway.context), url);
+    let members = Members::new(Arc::clone(&gateway.context), url, store);
     let backend =
         node.backend.get_or_init(|| Arc::new(Backend { gateway, members, size: 0.into() }));
     let follow_roles = async {

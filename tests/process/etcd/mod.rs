@@ -11,6 +11,7 @@ mod import;
 mod kv;
 pub(crate) mod large_revisions;
 mod leases;
+mod members;
 mod proxies;
 mod regions;
 mod request_limits;

@@ -1,4 +1,4 @@
-//! The gateway's port: JSON, status pages, members, limits and shutdown.
+//! The gateway's port: JSON, status pages, limits and shutdown.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -180,19 +180,20 @@ async fn json_clients_are_served_until_their_gateway_stops() {
         assert!(error["message"].as_str().unwrap().contains(text), "{error}");
     }
 
-    let mut await_members = |count| {
-        until("the members and their leader", TIMEOUT, || {
-            let members = http.post("/v3/cluster/member/list", "").1["members"].take();
-            let leader = http.post("/v3/maintenance/status", "").1["leader"].take();
-            let is_right = members.as_array().unwrap().len() == count && members[0]["ID"] == leader;
-            if is_right { Ok(members) } else { Err(members.to_string()) }
-        })
-    };
-    await_members(2);
     other.terminate();
     assert_eq!(watch.chunk().unwrap()["error"]["message"], "etcdserver: server stopped");
     assert!(other.wait_for_exit(TIMEOUT).success());
-    assert_eq!(await_members(1)[0]["clientURLs"], json!([format!("http://{}", gateway.address)]));
+
+    let metrics = gateway.page("/metrics").unwrap().body;
+    let labels = r#"grpc_method="Range",grpc_service="etcdserverpb.KV",grpc_type="unary"}"#;
+    for sample in [
+        "etcd_server_has_leader 1".to_owned(),
+        format!(r#"grpc_server_handled_total{{grpc_code="OK",{labels} 1"#),
+        format!(r#"grpc_server_handled_total{{grpc_code="InvalidArgument",{labels}"#),
+        format!("grpc_server_handling_seconds_count{{{labels}"),
+    ] {
+        assert!(metrics.contains(&sample), "{sample} in {metrics}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,11 +1,12 @@
 //! `quorate etcd`: serves etcd's API, and manages its data.
 
 mod import;
+mod member;
 mod reset;
 mod serve;
 
-pub use self::serve::{run_gateway, serve};
-pub use self::{import::EtcdImportArgs, reset::EtcdResetArgs};
+pub use self::serve::{run_gateway, run_in_node, serve};
+pub use self::{import::EtcdImportArgs, member::EtcdMemberCommand, reset::EtcdResetArgs};
 use crate::exit::CliResult;
 
 // The subcommands apart from `serve`, whose flags are generated from its settings.
@@ -17,6 +18,9 @@ pub enum EtcdCommand {
     /// and follows its writes until they stop. Gateways serve only after it has finished.
     /// After an interruption, run it again.
     Import(EtcdImportArgs),
+    /// List the gateways that etcd's clients are told about, or remove one
+    #[command(subcommand)]
+    Member(EtcdMemberCommand),
     /// Let gateways serve again after a restore or a recovery
     ///
     /// This compacts all earlier revisions, so that clients list again. Leases keep their keys, and
@@ -28,6 +32,7 @@ pub enum EtcdCommand {
 pub(crate) async fn run(command: EtcdCommand) -> CliResult {
     match command {
         EtcdCommand::Import(args) => import::run(args).await,
+        EtcdCommand::Member(command) => member::run(command).await,
         EtcdCommand::Reset(args) => reset::run(args).await,
     }
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_client::{Client, ClientOptions, Dialer, PlacementClient, PlacementOptions};
+use quorate_etcd::core::members::NodeStore;
 use quorate_etcd::shell::{Config, Server};
 use quorate_server::listen;
 use quorate_server::security::Security;
@@ -41,6 +42,16 @@ pub fn run_gateway(
     store_security: Option<Arc<Security>>,
     shutdown: BoxFuture<'static, ()>,
 ) -> CliResult {
+    run_in_node(config, store_security, Box::new(|| None), shutdown)
+}
+
+/// Like [`run_gateway`], for a gateway that is listed until the node with `store` is removed.
+pub fn run_in_node(
+    config: EtcdConfig,
+    store_security: Option<Arc<Security>>,
+    store: NodeStore,
+    shutdown: BoxFuture<'static, ()>,
+) -> CliResult {
     let request_limits = config.request_limits();
     let EtcdConfig { listen, advertise, placement, memory_mib, tls, .. } = config;
     let owns_security = store_security.is_none();
@@ -51,7 +62,8 @@ pub fn run_gateway(
     let advertise = Some(advertise).filter(|address| !address.is_empty());
     let server = Server::bind(Config { listen, advertise, memory_mib, security, owns_security })
         .map_err(CliFailure::error)?
-        .with_request_limits(request_limits);
+        .with_request_limits(request_limits)
+        .in_node(store);
     // Half of the cores, because a store usually runs on the same machine.
     let threads = std::thread::available_parallelism().map_or(1, NonZero::get) / 2;
     let mut builder =

@@ -20,7 +20,7 @@ use std::sync::{Arc, OnceLock};
 use clap::ArgMatches;
 use futures::future::{BoxFuture, FutureExt as _};
 use quorate_commands::cert::node_tls;
-use quorate_commands::etcd::run_gateway;
+use quorate_commands::etcd::run_in_node;
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::settings::dynamic::RunningSettings;
 use quorate_commands::settings::node::{StoreSettings, saved_text};
@@ -96,10 +96,12 @@ fn run_until(
         let (stop_etcd, etcd_stopping) = oneshot::channel::<()>();
         let (mut etcd_ended, etcd_running) = oneshot::channel::<()>();
         let security = Arc::clone(&node.store.security);
+        let joined = Arc::clone(&node.store.joined);
+        let store_id = Box::new(move || joined.get().map(|(id, _)| *id));
         etcd_thread = etcd.map(|etcd| {
             std::thread::Builder::new().name("etcd".to_owned()).spawn(move || {
                 let _running = etcd_running;
-                run_gateway(etcd, Some(security), etcd_stopping.map(drop).boxed())
+                run_in_node(etcd, Some(security), store_id, etcd_stopping.map(drop).boxed())
             })
         });
         let has_etcd = etcd_thread.is_some();

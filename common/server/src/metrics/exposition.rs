@@ -50,11 +50,22 @@ impl Exposition {
         label: &str,
         series: impl IntoIterator<Item = (&'a str, &'a LatencyHistogram)>,
     ) {
+        let series = series.into_iter().map(|(value, histogram)| ([(label, value)], histogram));
+        self.histogram_with_labels(name, help, series);
+    }
+
+    /// Like [`Self::labeled_histogram`], with several labels.
+    pub fn histogram_with_labels<'a, 'b, const N: usize>(
+        &mut self,
+        name: &str,
+        help: &str,
+        series: impl IntoIterator<Item = ([(&'b str, &'b str); N], &'a LatencyHistogram)>,
+    ) {
         let family = self.add_family(name, help, MetricType::HISTOGRAM);
-        for (value, histogram) in series {
+        for (labels, histogram) in series {
             let histogram = read_histogram(histogram);
             if histogram.get_sample_count() > 0 {
-                let mut metric = labeled(&[(label, value)]);
+                let mut metric = labeled(&labels);
                 metric.set_histogram(histogram);
                 family.mut_metric().push(metric);
             }
