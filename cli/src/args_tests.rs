@@ -48,6 +48,7 @@ fn docs_name_only_existing_commands_flags_and_settings() {
         PlacementConfig::HELP,
         settings::LOG_HELP,
         settings::MEMORY_HELP,
+        settings::ENCRYPTION_HELP,
         settings::SLOW_REQUEST_HELP,
     ];
     let settings = help.into_iter().flatten().map(|(name, _)| *name);

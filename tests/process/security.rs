@@ -1,6 +1,7 @@
 //! TLS and roles as an operator sets them up: certificates, their renewal, and enabling TLS under
 //! load.
 
+mod at_rest;
 mod etcd;
 #[cfg(target_os = "linux")]
 mod fairness;

@@ -6,7 +6,7 @@
 use std::fs::{File, Permissions};
 use std::io::{self, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -285,9 +285,9 @@ fn strip_prefix(mut pairs: Vec<KvPair>, prefix: &Bytes) -> Vec<KvPair> {
     pairs.into_iter().map(|(key, value)| (key.slice(prefix.len()..), value)).collect()
 }
 
-/// Opens a file for appending. Fails if another export has locked it.
+/// Opens a file for appending, which only its owner can read if it is new. Fails if another export has locked it.
 fn open_exclusive(path: &Path) -> io::Result<File> {
-    let file = File::options().append(true).create(true).open(path)?;
+    let file = File::options().append(true).create(true).mode(0o600).open(path)?;
     if lock(&file).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock) {
         return Err(io::Error::other("another export is writing it"));
     }

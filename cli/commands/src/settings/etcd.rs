@@ -71,6 +71,7 @@ impl EtcdConfig {
 }
 
 impl Settings for EtcdConfig {
+    const HAS_DATA: bool = false;
     const HELP: &'static [(&'static str, &'static str)] = &[
         ("listen", "HOST:PORT of etcd's API and of the status pages"),
         ("advertise", "HOST:PORT at which clients reach this gateway (empty: listen)"),

@@ -68,6 +68,8 @@ pub trait Settings: Default + Serialize + DeserializeOwned + 'static {
     const DERIVED: &'static [&'static str] = &[];
     /// The default of `log.slow_request_ms`, if this kind of process has that setting.
     const SLOW_REQUEST_MS: Option<u64> = None;
+    /// Whether the process has a data directory, and therefore the setting `require_encryption`.
+    const HAS_DATA: bool = true;
     /// The smallest value of `memory_mib`.
     const MIN_MEMORY_MIB: u64 = quorate_store::config::MIN_MEMORY_MIB;
     /// Returns [`Settings::HELP`], and the keys that are inherited from another kind of process.
@@ -143,6 +145,12 @@ pub const LOG_HELP: &[(&str, &str)] = &[
     ("log.format", "text or json"),
 ];
 
+const REQUIRE_ENCRYPTION: &str = "require_encryption";
+
+/// The description of the key that every process with a data directory has.
+pub const ENCRYPTION_HELP: &[(&str, &str)] =
+    &[(REQUIRE_ENCRYPTION, "refuse to start unless the data directory is on an encrypted volume")];
+
 const SLOW_REQUEST: &str = "log.slow_request_ms";
 
 /// The description of the key that only a store's `log` section has.
@@ -155,7 +163,8 @@ pub const SLOW_REQUEST_HELP: &[(&str, &str)] = &[(
 fn help<S: Settings>() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
     let memory = if memory::applies::<S>() { MEMORY_HELP } else { &[] };
     let slow_request = if S::SLOW_REQUEST_MS.is_some() { SLOW_REQUEST_HELP } else { &[] };
-    memory.iter().chain(S::help()).chain(LOG_HELP).chain(slow_request)
+    let encryption = if S::HAS_DATA { ENCRYPTION_HELP } else { &[] };
+    memory.iter().chain(S::help()).chain(encryption).chain(LOG_HELP).chain(slow_request)
 }
 
 /// The layer that a value came from.
@@ -215,6 +224,15 @@ pub struct Layered<S> {
     pub log: LogSettings,
     /// Every setting, by key.
     pub settings: Vec<Setting>,
+}
+
+impl<S> Layered<S> {
+    /// Returns the value of `require_encryption`.
+    pub fn requires_encryption(&self) -> bool {
+        let is_set =
+            |it: &Setting| it.key == REQUIRE_ENCRYPTION && it.value.as_bool() == Some(true);
+        self.settings.iter().any(is_set)
+    }
 }
 
 /// The layers above the defaults.
@@ -340,6 +358,7 @@ impl Layers {
         if memory::applies::<S>() {
             table.remove(memory::KEY);
         }
+        table.remove(REQUIRE_ENCRYPTION);
         let node = S::deserialize(table).map_err(invalid)?;
         Ok(Layered { node, log, settings })
     }
@@ -365,8 +384,12 @@ pub fn flags<S: Settings>() -> Vec<Arg> {
             // A negative value is refused later, with the setting's range.
             .allow_negative_numbers(true)
             .action(clap::ArgAction::Append);
-        // `--join` reads better when a store joins a running cluster.
-        if *key == "placement" { arg.visible_alias("join") } else { arg }
+        match *key {
+            // `--join` reads better when a store joins a running cluster.
+            "placement" => arg.visible_alias("join"),
+            REQUIRE_ENCRYPTION => arg.num_args(0..=1).default_missing_value("true"),
+            _ => arg,
+        }
     });
     std::iter::once(config).chain(settings).collect()
 }
@@ -388,6 +411,9 @@ pub(crate) fn defaults<S: Settings>() -> CliResult<Table> {
     table.insert("log".to_owned(), Value::Table(to_table(log)?));
     if memory::applies::<S>() {
         table.insert(memory::KEY.to_owned(), Value::Integer(0));
+    }
+    if S::HAS_DATA {
+        table.insert(REQUIRE_ENCRYPTION.to_owned(), Value::Boolean(false));
     }
     Ok(table)
 }

@@ -4,6 +4,8 @@
 //! one exits immediately. SIGHUP reopens the log file.
 
 pub(crate) mod cpu_features;
+mod encryption;
+mod privacy;
 
 use std::io;
 use std::sync::Arc;
@@ -21,14 +23,21 @@ use tracing::{error, info, warn};
 /// The exit code after a second shutdown signal: 128 + SIGINT.
 const FORCED_EXIT_CODE: u8 = 130;
 
-/// Loads this process's settings and starts logging accordingly.
+/// Loads this process's settings, starts logging accordingly, and protects its data directory.
 pub(crate) fn load_settings<S: Settings>(
     matches: &ArgMatches,
 ) -> CliResult<(S, Arc<RunningSettings>)> {
     let layers = Layers::of_process::<S>(matches)?;
     let misspelt = layers.misspelt_variables();
-    let Layered { node, log, settings } = layers.clone().apply::<S>()?;
+    let layered = layers.clone().apply::<S>()?;
+    if let Some(dir) = layered.node.dir() {
+        encryption::check(dir, layered.requires_encryption()).map_err(CliFailure::error)?;
+    }
+    let Layered { node, log, settings } = layered;
     let filter = logging::start(&log)?;
+    if let Some(dir) = node.dir() {
+        privacy::protect(dir);
+    }
     for (variable, suggestion) in misspelt {
         warn!(%variable, %suggestion, "ignoring unknown environment variable");
     }
