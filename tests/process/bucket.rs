@@ -26,8 +26,8 @@ struct MockBucket {
     /// The methods whose next large transfer stops, while its connection stays open.
     hangs: Vec<&'static str>,
     hung_connections: Vec<Box<dyn Send>>,
-    /// The time that each response to the first listing takes, and that listing's request line.
-    slow_listing: Option<(Duration, Option<String>)>,
+    /// The delays of the next attempts at the first listing, and that listing's request line.
+    slow_listing: (Vec<Duration>, Option<String>),
     /// Closes each download after [`LARGE_BYTES`].
     cuts_downloads: bool,
     /// Throttles each request until it has a signature from a later second. Holds the date and the
@@ -73,11 +73,9 @@ impl MockBucket {
             return Ok(());
         }
         let line = head.lines().next().unwrap_or_default();
-        if let Some((delay, first)) = &mut bucket.slow_listing
-            && line.contains("list-type")
-            && first.get_or_insert_with(|| line.to_owned()) == line
-        {
-            std::thread::sleep(*delay);
+        let (delays, first) = &mut bucket.slow_listing;
+        if line.contains("list-type") && first.get_or_insert_with(|| line.to_owned()) == line {
+            std::thread::sleep(delays.pop().unwrap_or_default());
         }
         let Some((mut status, mut body)) = bucket.respond(&head, body) else { return Ok(()) };
         let mut range = String::new();
@@ -228,8 +226,9 @@ async fn hung_transfers_are_retried_and_broken_downloads_are_resumed() {
 #[test]
 fn a_slow_server_gets_more_time() {
     let (home, (bucket, endpoint)) = (tempfile::tempdir().unwrap(), MockBucket::start(None));
-    bucket.lock().slow_listing = Some((Duration::from_secs(21), None));
-    backup(home.path(), &endpoint, "list s3://vault/p", &[]).with_code(0);
+    bucket.lock().slow_listing.0 = vec![Duration::from_secs(21); 2];
+    // There is no time for a third attempt.
+    backup(home.path(), &endpoint, "list s3://vault/p --s3-retry 5", &[]).with_code(0);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! `etcd member`: the gateways that `MemberList` names.
 
+use quorate_etcd::core::epoch::outside_context;
 use quorate_etcd::core::members::{self, Member};
 use serde_json::json;
 
@@ -43,7 +44,8 @@ pub(super) async fn run(command: EtcdMemberCommand) -> CliResult {
 
 async fn list(output_args: OutputArgs, connection: &ConnectArgs) -> CliResult {
     let mut table = Table::new(&["id", "url", "state"]);
-    for (id, member) in members::all(&connection.client().await?).await.map_err(failure)? {
+    let context = outside_context(&connection.client().await?).await.map_err(failure)?;
+    for (id, member) in members::all(&context).await.map_err(failure)? {
         let state = if member.is_running { "running" } else { "absent" };
         table.push(vec![json!(format!("{id:x}")), json!(member.url), json!(state)]);
     }
@@ -51,8 +53,8 @@ async fn list(output_args: OutputArgs, connection: &ConnectArgs) -> CliResult {
 }
 
 async fn remove(name: &str, output_args: OutputArgs, connection: &ConnectArgs) -> CliResult {
-    let client = connection.client().await?;
-    let listed = members::all(&client).await.map_err(failure)?;
+    let context = outside_context(&connection.client().await?).await.map_err(failure)?;
+    let listed = members::all(&context).await.map_err(failure)?;
     let is_named = |(id, Member { url, .. }): &(u64, Member)| {
         let address = url.rsplit('/').next().unwrap_or_default();
         [url, address, &format!("{id:x}")].contains(&name.trim_end_matches('/'))
@@ -61,7 +63,7 @@ async fn remove(name: &str, output_args: OutputArgs, connection: &ConnectArgs) -
         let text = format!("no gateway {name:?} is listed; see `quorate etcd member list`");
         return Err(CliFailure::error(text));
     };
-    members::remove(&client, id).await.map_err(failure)?;
+    members::remove(&context, id).await.map_err(failure)?;
     if is_running {
         output::note("warning: it ran within the last 30 s; unless it is stopped, it will return");
     }

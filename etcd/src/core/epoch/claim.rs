@@ -154,7 +154,7 @@ pub(super) async fn read(txn: &Transaction, cluster_id: u64) -> TxnResult<Option
 }
 
 /// Returns a context in which a program that is no gateway can keep the books.
-pub(crate) async fn outside_context(client: &Client) -> Result<Arc<Context>> {
+pub async fn outside_context(client: &Client) -> Result<Arc<Context>> {
     let Claim { context, .. } = Claim::new(client);
     if let Some(epoch) = read(&client.begin().await?, client.cluster_id()).await? {
         context.set_layout(epoch.layout());

@@ -21,7 +21,7 @@ use prost::Message as _;
 use quorate_client::{Client, Timestamp};
 use tracing::{debug, info, warn};
 
-pub(crate) use self::claim::outside_context;
+pub use self::claim::outside_context;
 pub(crate) use self::claim::{Claim, Writes, refusal};
 pub use self::history::is_lost;
 pub(crate) use self::history::{find_break, unavailable_ranges};

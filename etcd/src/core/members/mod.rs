@@ -12,14 +12,13 @@ use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use parking_lot::Mutex;
-use quorate_client::{AtomicWrite, Client, Timestamp};
+use quorate_client::{AtomicWrite, Timestamp};
 use quorate_proto::wire::metapb::StoreState;
 use quorate_proto::{StoreId, Tso};
 
 pub use self::roster::Member;
 use self::roster::{ABSENT_MS, Roster, encode};
 use super::context::{Context, RAFT_TERM};
-use super::epoch;
 use super::error::{Error, Result};
 use super::layout::{self, Layout};
 use crate::pb;
@@ -53,14 +52,12 @@ pub fn member_id(address: &str) -> u64 {
 }
 
 /// Returns the listed gateways of a cluster, by member id. None of them need run.
-pub async fn all(client: &Client) -> Result<BTreeMap<u64, Member>> {
-    let context = epoch::outside_context(client).await?;
-    Ok(read(&context).await?.2.members)
+pub async fn all(context: &Context) -> Result<BTreeMap<u64, Member>> {
+    Ok(read(context).await?.2.members)
 }
 
 /// Removes a gateway from the list. If it runs, it returns with its next renewal.
-pub async fn remove(client: &Client, id: u64) -> Result<()> {
-    let context = epoch::outside_context(client).await?;
+pub async fn remove(context: &Context, id: u64) -> Result<()> {
     let keys = [layout::member_key(id), layout::readiness_key(id), layout::member_store_key(id)];
     context.bookkeeper().write_blind(&keys.map(|key| (key, None))).await?;
     Ok(())
