@@ -45,8 +45,9 @@ pub(crate) fn command() -> Command {
         .about("A sharded, replicated key-value database that speaks TiKV's protocol")
         .after_help(
             "Exit codes: 0 healthy or done, 1 error, 2 degraded or unknown, 3 unavailable, \
-             4 mismatch (kv cas).\n\
-             Keys and values are UTF-8 with \\xNN for other bytes.",
+             4 mismatch (kv cas, txn run).\n\
+             Keys and values are UTF-8 with \\xNN for other bytes.\n\
+             Durations take a unit, such as 500ms, 90s, 15m or 7d.",
         )
         .subcommand_required(true)
         .arg_required_else_help(true);

@@ -19,6 +19,27 @@ fn the_command_line_is_consistent() {
     command().debug_assert();
 }
 
+#[test]
+fn every_duration_flag_accepts_a_unit() {
+    let (mut commands, mut checked) = (vec![command()], 0);
+    while let Some(command) = commands.pop() {
+        commands.extend(command.get_subcommands().cloned());
+        for arg in command.get_arguments() {
+            let name = arg.get_value_names().and_then(<[_]>::first).map(|name| name.as_str());
+            let text = match (name, arg.get_long()) {
+                (Some("SECONDS" | "MS"), _) => "1s",
+                (_, Some("days")) => "30d",
+                _ => continue,
+            };
+            let alone = Arg::new("value").value_parser(arg.get_value_parser().clone());
+            let parsed = Command::new("flag").arg(alone).try_get_matches_from(["flag", text]);
+            assert!(parsed.is_ok(), "{} {}", command.get_name(), arg.get_id());
+            checked += 1;
+        }
+    }
+    assert!(checked > 20, "only {checked} flags were checked");
+}
+
 /// Collects the names of a command, its flags and its subcommands.
 fn collect_names(command: &Command) -> names::CliCommand {
     let mut flags = BTreeSet::from(["--help".to_owned(), "-h".to_owned()]);

@@ -410,6 +410,9 @@ async fn data_is_marked_stale_without_a_leader(
     browser.wait_for_text("#notice", "reaches no placement leader. This data is stale").await;
     browser.wait_for_text(".old #health", "Last known").await;
     browser.wait_for_text(".old #store-list", &cluster.stores[0].address).await;
+    browser.wait_for_text("#notice", &cluster.placements[others[0]].address).await;
+    browser.wait_for_text(".old #members", "silent").await;
+    browser.wait_for_text(".old #store-list", "unknown").await;
     // The charts keep the earlier load, and get new points without a leader.
     let charts = || {
         let page = cluster.placements[serving_member].page("/console/api/charts").unwrap();

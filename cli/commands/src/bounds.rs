@@ -114,13 +114,20 @@ pub async fn keyspace_kind(
     name: &str,
     is_transactional: bool,
 ) -> CliResult<KeyKind> {
-    let named = keyspace_names(placement).await?.into_iter().find(|(_, other)| other == name);
-    // An id need not be in use: the end of one keyspace is shown as the start of the next.
-    let id = named.map(|(id, _)| id).or(name.parse().ok().filter(|id| *id <= keyspace::MAX_ID));
-    let id = id.ok_or_else(|| {
-        CliFailure::error(format!("there is no keyspace {name:?}; see `quorate keyspace list`"))
-    })?;
+    let all = placement.keyspaces().await?;
+    let named = all.iter().find(|it| it.name == name && it.state() != State::Removed);
+    // Bounds outlast a removed keyspace, and the end of one is shown as the start of the next.
+    let is_shown = |id: &u32| {
+        *id <= keyspace::MAX_ID && (*id == 0 || all.iter().any(|it| [*id, id - 1].contains(&it.id)))
+    };
+    let id = named.map(|it| it.id).or(name.parse().ok().filter(is_shown));
+    let id = id.ok_or_else(|| no_keyspace(name))?;
     Ok(if is_transactional { KeyKind::KeyspaceTransactional(id) } else { KeyKind::KeyspaceRaw(id) })
+}
+
+/// Returns the failure of a command that names a keyspace that does not exist.
+pub(crate) fn no_keyspace(name: &str) -> CliFailure {
+    CliFailure::error(format!("there is no keyspace {name:?}; see `quorate keyspace list`"))
 }
 
 #[cfg(test)]

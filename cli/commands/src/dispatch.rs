@@ -18,7 +18,7 @@ pub enum ClientCommand {
     Down(cluster::DownArgs),
     /// Found a cluster on a waiting node; does nothing if the cluster exists
     Init(init::InitArgs),
-    /// List and remove nodes
+    /// List, drain and remove nodes
     #[command(subcommand)]
     Node(admin::NodeCommand),
     /// Read and write raw and transactional keys

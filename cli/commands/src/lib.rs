@@ -12,7 +12,7 @@
 //! | [`names`] | the names of nodes, stores and placement members |
 //! | [`cert`] | certificates |
 //! | [`settings`], [`logging`] | the configuration of a server process, which `quorate up` and `quorate config show` read too |
-//! | [`terminal`], [`screen`], `cutoff`, `duration`, [`id`], [`bounds`], [`output`] | arguments, time limits and output |
+//! | [`terminal`], [`screen`], `cutoff`, [`duration`], [`id`], [`bounds`], [`output`] | arguments, time limits and output |
 //! | [`exit`] | the exit codes |
 //!
 //! The backup engine is in [`quorate_backup`], and the server processes are in `quorate-node`. Items
@@ -28,7 +28,7 @@ pub mod cluster;
 mod cutoff;
 #[allow(missing_docs, reason = "clap would show doc comments of its types as help")]
 pub mod dispatch;
-mod duration;
+pub mod duration;
 #[allow(missing_docs, reason = "clap would show doc comments of its types as help")]
 pub mod etcd;
 pub mod exit;

@@ -12,6 +12,7 @@ fn a_name_means_the_running_node_after_a_start_without_its_volume() {
     succeeds(&a, FAST_MOVES);
     let (mut b, mut c) = (joined(dir.path(), "b", &a), joined(dir.path(), "c", &a));
     await_voters(&[&a, &b, &c], "");
+    assert!(!b.log_text().contains("firewall"), "{}", b.log_text());
     let json = |line: &str| -> Value {
         serde_json::from_str(&succeeds(&a, &format!("{line} -o json"))).unwrap()
     };
@@ -50,7 +51,12 @@ fn a_name_means_the_running_node_after_a_start_without_its_volume() {
     assert_eq!(member[0]["process"], "placement/1");
     succeeds(&a, &format!("region transfer-leader {region} {name}"));
     succeeds(&a, &format!("placement transfer-leader {}", a.address));
-    let legend = through(&a, "region list -o table").stderr;
+    for view in ["list".to_owned(), format!("show {region}"), format!("peers {region}")] {
+        let table = succeeds(&a, &format!("region {view} -o table"));
+        assert!(table.contains(&name) && !table.contains(&running), "{table}");
+        assert!(succeeds(&a, &format!("region {view} -o plain")).contains(&running));
+    }
+    let legend = through(&a, &format!("region explain {region} -o table")).stderr;
     assert!(legend.contains(&format!("{running} is {name}")), "{legend}");
     let event = format!("{region} {name} joined as learner");
     assert!(succeeds(&a, "events --limit 1000 -o table").contains(&event));
@@ -61,6 +67,12 @@ fn a_name_means_the_running_node_after_a_start_without_its_volume() {
     stop(&mut b);
     let refusal = through(&a, &format!("may-stop node/{name}")).with_code(2).stdout;
     assert!(refusal.contains(&b.address), "{refusal}");
+
+    // Without a quorum, the console still tells which nodes run.
+    c.kill();
+    for (node, answers) in [(&a, true), (&b, false), (&c, false)] {
+        await_page(&a, 1, "/console/api/overview", &format!("\"{}\":{answers}", node.address));
+    }
 }
 
 #[test]

@@ -18,7 +18,7 @@ pub struct MayStopArgs {
     process: String,
     /// Seconds to wait for stopping to become safe
     #[arg(long, value_name = "SECONDS", default_value_t = 0,
-          value_parser = clap::value_parser!(u64).range(0..=86_400))]
+          value_parser = crate::duration::seconds::<u64>(0..=86_400))]
     wait: u64,
     #[command(flatten)]
     common: AdminArgs,

@@ -34,7 +34,7 @@ pub struct StatusArgs {
     /// First wait until placement has nothing left to repair or balance. After SECONDS (600 if
     /// omitted), print what remains and exit with 2
     #[arg(long, value_name = "SECONDS", num_args = 0..=1, default_missing_value = "600",
-          value_parser = clap::value_parser!(u64).range(..=31_536_000))]
+          value_parser = crate::duration::seconds::<u64>(0..=31_536_000))]
     wait_settled: Option<u64>,
     #[command(flatten)]
     output_args: output::OutputArgs,
@@ -336,7 +336,7 @@ pub(super) fn nodes_by_zone(report: &ClusterReport, with_ids: bool) -> Table {
         let row = [
             json!(zone_of(node)),
             json!(report.node_name(node)),
-            json!(report.node_condition(node)),
+            json!(report.node_condition_text(node)),
             json!(if member.is_some_and(|it| it.leader) { "leader" } else { &node.seat }),
             json!(last.map(|it| it.region_count)),
             json!(last.map(|it| it.leader_count)),
@@ -473,6 +473,25 @@ mod tests {
         let document: Value = serde_json::from_str(&text).unwrap();
         assert_eq!(document["collection"]["held_by"], "cdc");
         assert_eq!(document["collection"]["held_until_ms"], Value::Null);
+    }
+
+    #[test]
+    fn a_node_that_may_just_have_stopped_is_not_called_up() {
+        use quorate_proto::wire::{metapb::Store, placement::StoreStatus};
+        let mut status = example();
+        let store = Some(Store { id: 6, address: "db2:2381".into(), ..Default::default() });
+        let state = store_state::UP.to_owned();
+        status.stores.push(StoreStatus { store, state, silent_ms: 900, ..Default::default() });
+        let address = "db2:2379".to_owned();
+        let nodes = vec![NodeStatus { address, store_id: 6, member_id: 1, ..Default::default() }];
+        let measured =
+            ResilienceResponse { nodes, lagging_member_ids: vec![1], ..Default::default() };
+        let report = ClusterReport::new(status, Some(measured));
+        let shown = |format| super::render(&report, &health::evaluate(&report), None, format);
+        let table = shown(Format::Table);
+        assert!(table.contains("is behind, or has just stopped"), "{table}");
+        assert!(table.contains("heard 0.9 s ago") && !table.contains(" up "), "{table}");
+        assert!(shown(Format::Plain).contains("\ts6\tup\t"));
     }
 
     #[test]

@@ -40,7 +40,7 @@ struct BucketArgs {
     s3_instance_credentials: bool,
     /// Seconds to retry a request while the server throttles or is down
     #[arg(long, value_name = "SECONDS", default_value_t = 60,
-          value_parser = clap::value_parser!(u64).range(0..=86_400))]
+          value_parser = crate::duration::seconds::<u64>(0..=86_400))]
     s3_retry: u64,
 }
 

@@ -82,8 +82,8 @@ struct IssueArgs {
     days: u32,
 }
 
-fn days_parser() -> clap::builder::RangedI64ValueParser<u32> {
-    clap::value_parser!(u32).range(1..=36_500)
+fn days_parser() -> impl Fn(&str) -> Result<u32, String> + Clone {
+    crate::duration::days::<u32>(1..=36_500)
 }
 
 fn name(text: &str) -> Result<String, String> {

@@ -25,7 +25,7 @@ pub struct AddArgs {
     data: Option<PathBuf>,
     /// Seconds to wait for the store to join
     #[arg(long, value_name = "SECONDS", default_value_t = 60,
-          value_parser = clap::value_parser!(u64).range(1..=86_400))]
+          value_parser = crate::duration::seconds::<u64>(1..=86_400))]
     wait: u64,
 }
 

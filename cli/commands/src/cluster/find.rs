@@ -37,10 +37,10 @@ pub struct ConnectArgs {
     #[arg(long, env = "QUORATE_PLACEMENT", value_name = "HOST[:PORT],…", value_delimiter = ',',
           value_parser = |name: &str| Ok::<_, Infallible>(node_address(name)))]
     pub placement: Vec<String>,
-    /// Seconds that the command may take, or that a long job may go without progress. Default: 10
-    /// for each request, and more in long jobs.
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=3600))]
-    timeout: Option<u64>,
+    /// Time that the command may take, or that a long job may go without progress: seconds, or
+    /// 500ms, 2m. Default: 10s for each request, and more in long jobs.
+    #[arg(long, value_name = "SECONDS", value_parser = crate::duration::timeout)]
+    timeout: Option<Duration>,
     #[command(flatten)]
     tls: TlsArgs,
     /// The host that the certificate at --placement must name, if that is a forwarded port.
@@ -84,7 +84,7 @@ impl TargetCluster {
 impl ConnectArgs {
     /// Returns `--timeout`, if it is given.
     pub(crate) fn given_timeout(&self) -> Option<Duration> {
-        self.timeout.map(Duration::from_secs)
+        self.timeout
     }
 
     /// Returns the timeout of one operation, including its retries.

@@ -37,7 +37,7 @@ pub struct RestartArgs {
     only: Option<Only>,
     /// Seconds to wait, per process, for the cluster to become healthy again
     #[arg(long, value_name = "SECONDS", default_value_t = 120,
-          value_parser = clap::value_parser!(u64).range(1..=86_400))]
+          value_parser = crate::duration::seconds::<u64>(1..=86_400))]
     wait: u64,
 }
 

@@ -63,7 +63,7 @@ pub struct UpArgs {
     store_config: Option<PathBuf>,
     /// Seconds to wait for the cluster to become healthy
     #[arg(long, value_name = "SECONDS", default_value_t = 60,
-          value_parser = clap::value_parser!(u64).range(1..=86_400))]
+          value_parser = crate::duration::seconds::<u64>(1..=86_400))]
     wait: u64,
     /// Keep the processes in this login session (the OS shares CPU time by session, so systems that
     /// are benchmarked against each other must run in the same one)

@@ -5,7 +5,7 @@
 pub(crate) mod names;
 mod remedies;
 pub mod report;
-pub(crate) mod roll_call;
+pub mod roll_call;
 pub mod settling;
 pub(crate) mod sizes;
 pub(crate) mod stop;
@@ -31,6 +31,9 @@ use quorate_wire::placement::SaturatedStore;
 use self::report::ClusterReport;
 use crate::exit::Code;
 use crate::output;
+
+/// Describes a lagging placement member. For a moment, one that was killed looks the same.
+const LAGGING: &str = "is behind, or has just stopped";
 
 /// Overall health of the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -331,8 +334,9 @@ fn member_problem(report: &ClusterReport, member: &MemberStatus) -> Option<Strin
     };
     match member.healthy {
         false => Some(format!("{name} is {failed}")),
-        true => (!member.learner && is_lagging(report, member))
-            .then(|| format!("{name} is catching up")),
+        true => {
+            (!member.learner && is_lagging(report, member)).then(|| format!("{name} {LAGGING}"))
+        }
     }
 }
 

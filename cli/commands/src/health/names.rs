@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use quorate_placement::core::cluster::labels::ZONE_LABEL;
 use quorate_placement::core::leader::availability::{SILENT, STORE_SILENT};
-use quorate_proto::wire::placement::StoreStatus;
+use quorate_proto::wire::placement::{MemberStatus, StoreStatus};
 use quorate_proto::{StoreId, store_state};
 use quorate_wire::placement::NodeStatus;
 
@@ -49,6 +49,18 @@ impl ClusterReport {
         match self.node_state(node) {
             store_state::SUSPECT => SILENT.to_lowercase(),
             state => state.to_lowercase(),
+        }
+    }
+
+    /// Returns a node's state for people. A node whose placement member does not keep up may just
+    /// have stopped, so it is shown with the age of its last report instead of as up.
+    pub(crate) fn node_condition_text(&self, node: &NodeStatus) -> String {
+        let is_behind =
+            |it: &MemberStatus| !it.healthy || (!it.learner && super::is_lagging(self, it));
+        let is_in_doubt = self.node_member(node).is_some_and(is_behind);
+        match self.node_store(node).filter(|it| is_in_doubt && it.state == store_state::UP) {
+            Some(entry) => format!("heard {:.1} s ago", entry.silent_ms as f64 / 1e3),
+            None => self.node_condition(node),
         }
     }
 

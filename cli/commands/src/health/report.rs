@@ -74,6 +74,12 @@ impl ClusterReport {
         &self.names
     }
 
+    /// Returns the addresses of the nodes and of the placement members.
+    pub fn placement_addresses(&self) -> Vec<String> {
+        let members = self.status.members.iter().map(|it| &it.address);
+        self.nodes().iter().map(|it| &it.address).chain(members).cloned().collect()
+    }
+
     /// Returns the nodes, oldest first.
     pub(crate) fn nodes(&self) -> &[NodeStatus] {
         self.resilience.as_ref().map_or(&[], |it| &it.nodes)

@@ -29,6 +29,16 @@ struct Answer {
 /// Describes who answers among `addresses` and the members that they name. Returns `None` if no
 /// process of a cluster answers, or if a leader does.
 pub(crate) async fn roll_call(dialer: &Dialer, addresses: &[String]) -> Option<String> {
+    describe(&ask_all(dialer, addresses).await)
+}
+
+/// Returns whether each of `addresses`, and each member that they name, answers.
+pub async fn who_answers(dialer: &Dialer, addresses: &[String]) -> BTreeMap<String, bool> {
+    let answers = ask_all(dialer, addresses).await.into_iter();
+    answers.map(|(address, answer)| (address, answer.is_some())).collect()
+}
+
+async fn ask_all(dialer: &Dialer, addresses: &[String]) -> BTreeMap<String, Option<Answer>> {
     let deadline = Instant::now() + TIMEOUT;
     let call = move |address: String| async move { (ask(dialer, &address).await, address) };
     let (mut answers, mut calls) = (BTreeMap::new(), FuturesUnordered::new());
@@ -41,7 +51,7 @@ pub(crate) async fn roll_call(dialer: &Dialer, addresses: &[String]) -> Option<S
             });
         }
         let Ok(Some((answer, address))) = timeout_at(deadline, calls.next()).await else {
-            return describe(&answers);
+            return answers;
         };
         named = answer.as_ref().map(|it| it.members.clone()).unwrap_or_default();
         answers.insert(address, answer);

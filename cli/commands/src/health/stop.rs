@@ -127,7 +127,7 @@ fn member_safety(report: &ClusterReport, member: &MemberStatus) -> StopSafety {
                 if report.node_of(&other.name).is_some() { "silent" } else { "unreachable" };
             causes += &format!("; {} is {state}", name_of(other));
         } else if health::is_lagging(report, other) {
-            causes += &format!("; {} is catching up", name_of(other));
+            causes += &format!("; {} {}", name_of(other), super::LAGGING);
         }
     }
     if let Some(broken) = links::condition(report.broken_links()) {
@@ -281,7 +281,7 @@ mod tests {
         assert!(matches!(safety(&[up, learner], &[]), StopSafety::OnlyVoter(_)));
         assert!(matches!(safety(&[up, up, stopped, learner], &[]), StopSafety::Unsafe(_)));
         let reason = "without p1, placement has 1 of 3 voters live, caught up and connected, \
-                      which is not a majority; p3 is catching up";
+                      which is not a majority; p3 is behind, or has just stopped";
         assert_eq!(safety(&[up, up, up], &[3]), StopSafety::Unsafe(reason.to_owned()));
     }
 }

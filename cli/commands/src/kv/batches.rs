@@ -6,13 +6,18 @@ use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
 
 use bytes::Bytes;
+use clap::ValueEnum as _;
 use encoding_rs_io::DecodeReaderBytesBuilder;
 use quorate_client::KvPair;
+use quorate_proto::key;
 use tokio::sync::mpsc;
 
-use super::csv_rows::{CsvColumns, rows};
-use super::formats::FileFormat;
+use super::compression::decompressed;
+use super::csv_rows::{CsvColumns, RowReader, rows};
+use super::formats::{FileFormat, parse_json};
 use super::lines::{BadLine, Line, LineReader, LineSyntax, LineWarning};
+use super::record_keys::{KeyArgs, KeyBuilder};
+use super::tables::{self, NeedsKey};
 use super::tsv_header::TsvColumns;
 use crate::exit::{CliFailure, CliResult};
 
@@ -26,8 +31,10 @@ const READ_AHEAD: usize = 4;
 const HEAD_BYTES: u64 = 64 << 10;
 
 /// Options for parsing an import file.
-#[derive(Clone, Copy, Debug, Default, clap::Args)]
+#[derive(Clone, Debug, Default, clap::Args)]
 pub(super) struct Dialect {
+    #[command(flatten)]
+    pub(super) keys: KeyArgs,
     /// File format [default: detected from the first line, or else from the file extension]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
@@ -47,7 +54,25 @@ impl std::fmt::Display for Dialect {
             f,
             "read as {}{unquote}{no_header}",
             self.format.map_or("the detected format", FileFormat::name)
-        )
+        )?;
+        self.key_flags().try_for_each(|flag| write!(f, " with {flag}"))
+    }
+}
+
+impl Dialect {
+    fn key_flags(&self) -> impl Iterator<Item = String> {
+        let prefix = self.keys.prefix.iter().map(|it| tables::flag("prefix", &key::display(it)));
+        self.keys.columns.iter().map(|name| tables::flag("key", name)).chain(prefix)
+    }
+
+    /// Returns the given flags that also apply to a table, for a shell.
+    pub(super) fn table_flags(&self) -> impl Iterator<Item = String> {
+        let format = self.format.and_then(|format| format.to_possible_value());
+        let format = format.map(|format| tables::flag("format", format.get_name()));
+        format
+            .into_iter()
+            .chain(self.unquote.then(|| "--unquote".to_owned()))
+            .chain(self.key_flags())
     }
 }
 
@@ -107,7 +132,63 @@ pub(super) fn records<'a>(
     {
         start = head.len();
     }
-    let first = &head[start..];
+    let first = head[start..].to_vec();
+    let is_json = dialect.format.map_or(!head.contains(&b'\t'), |it| it == FileFormat::Jsonl);
+    let element = first.trim_ascii().strip_prefix(b"[").map(<[u8]>::trim_ascii_start);
+    if is_json && !dialect.no_header && element.is_some_and(|it| matches!(it, [] | [b'{', ..])) {
+        let message = "is a JSON array, not one object per line: convert it with `jq -c '.[]'`";
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+    }
+    let mut keys = KeyBuilder::new(&dialect.keys);
+    let mut next = match dialect.keys.columns.is_empty() {
+        true => pairs(source, head, &first, &dialect, extension_format)?,
+        false => table(io::Cursor::new(head).chain(source), &first, dialect, extension_format)?,
+    };
+    Ok(Box::new(move || {
+        let finish = |line: Line| Line {
+            pair: line.pair.and_then(|pair| keys.finish(pair, line.number)),
+            ..line
+        };
+        Ok(next()?.map(finish))
+    }))
+}
+
+/// Returns a reader of a table whose first line is `first`.
+fn table<'a>(
+    source: impl BufRead + 'a,
+    first: &[u8],
+    dialect: Dialect,
+    extension_format: FileFormat,
+) -> io::Result<NextLine<'a>> {
+    let is_object = first.trim_ascii_start().starts_with(b"{");
+    let format = dialect.format.or(is_object.then_some(FileFormat::Jsonl));
+    let (delimiter, has_quoting) = match format.unwrap_or(extension_format) {
+        FileFormat::Jsonl => {
+            let mut lines = LineReader::new(source, LineSyntax::Json);
+            return Ok(Box::new(move || {
+                lines.next_with(|line| (tables::parse_object(line, &dialect.keys), None))
+            }));
+        }
+        FileFormat::Csv => (tables::delimiter(first, &dialect.keys), true),
+        FileFormat::Tsv => {
+            let delimiter =
+                format.map_or_else(|| tables::delimiter(first, &dialect.keys), |_| b'\t');
+            // In TSV a double quote is text, unless the header shows otherwise.
+            (delimiter, delimiter != b'\t' || dialect.unquote || first.contains(&b'"'))
+        }
+    };
+    Ok(Box::new(tables::rows(RowReader::new(source, delimiter, has_quoting), &dialect.keys)?))
+}
+
+/// Returns a reader of a file of keys and values. `head` is what was read of it, up to and including
+/// its first line, `first`.
+fn pairs<'a>(
+    mut source: impl BufRead + 'a,
+    mut head: Vec<u8>,
+    first: &[u8],
+    dialect: &Dialect,
+    extension_format: FileFormat,
+) -> io::Result<NextLine<'a>> {
     let columns = if dialect.no_header {
         Some(CsvColumns::HEADERLESS)
     } else {
@@ -128,6 +209,24 @@ pub(super) fn records<'a>(
         None if columns.is_some() => FileFormat::Csv,
         None => extension_format,
     };
+    let table = match format {
+        FileFormat::Jsonl => NeedsKey::of_object(first),
+        FileFormat::Tsv if dialect.format.is_none() && !head.contains(&b'\t') => {
+            NeedsKey::of_header(first).filter(NeedsKey::has_several_names)
+        }
+        FileFormat::Tsv | FileFormat::Csv => None,
+    };
+    if let Some(table) = table {
+        // One bad line, or a title, does not make the file a table.
+        source.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
+        let is_pair = |line: &[u8]| match format {
+            FileFormat::Jsonl => parse_json(line).is_ok(),
+            FileFormat::Tsv | FileFormat::Csv => line.contains(&b'\t'),
+        };
+        if !head.split(|byte| *byte == b'\n').any(is_pair) {
+            return Err(table.into());
+        }
+    }
     let columns = columns.or(first.is_empty().then_some(CsvColumns::HEADERLESS));
     let source = io::Cursor::new(head).chain(source);
     let syntax = match format {
@@ -137,8 +236,10 @@ pub(super) fn records<'a>(
         FileFormat::Csv => {
             let message = "does not begin with a header in UTF-8 that names the columns key and value: \
                          add one, or use --no-header if every row is KEY,VALUE";
-            let columns =
-                columns.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, message))?;
+            let columns = columns.ok_or_else(|| match NeedsKey::of_header(first) {
+                Some(table) => table.into(),
+                None => io::Error::new(io::ErrorKind::InvalidData, message),
+            })?;
             return Ok(Box::new(rows(source, columns)));
         }
     };
@@ -154,12 +255,14 @@ pub(super) fn read_batches(
     dialect: Dialect,
 ) -> mpsc::Receiver<ImportEvent> {
     let (sender, receiver) = mpsc::channel(READ_AHEAD);
-    let extension_format = FileFormat::from_extension(path);
+    let is_gz = path.extension().is_some_and(|it| it.eq_ignore_ascii_case("gz"));
+    let name = if is_gz { path.with_extension("") } else { path.to_owned() };
+    let extension_format = FileFormat::from_extension(&name);
     std::thread::spawn(move || {
         // Stop once the receiver is dropped.
         let mut send = |event| sender.blocking_send(event).is_ok();
-        match records(BufReader::with_capacity(1 << 18, decoded(source)), dialect, extension_format)
-        {
+        let text = decompressed(source).map(|it| BufReader::with_capacity(1 << 18, decoded(it)));
+        match text.and_then(|text| records(text, dialect, extension_format)) {
             Ok(next) => ImportBatch::default().read(next, &mut send),
             Err(error) => send(ImportEvent::ReadError(error)).then_some(()),
         }

@@ -1,12 +1,15 @@
 //! Parses CSV files. The header determines the columns and the delimiter, so nothing is guessed.
 
-use std::io::{self, BufRead, Read};
+use std::io::{self, BufRead, Chain, Read, Take};
 
-use csv::{ByteRecord, ReaderBuilder};
+use csv::{ByteRecord, Reader, ReaderBuilder};
 use quorate_client::KvPair;
 
 use super::formats::TextRecord;
 use super::lines::{BadLine, Line, LineWarning, MAX_LINE_BYTES};
+
+/// The delimiters that a header may have.
+pub(super) const DELIMITERS: [u8; 4] = *b",;\t|";
 
 /// The delimiter and column positions of a CSV file.
 #[derive(Clone, Copy)]
@@ -35,7 +38,7 @@ impl CsvColumns {
 
     /// Parses the first line of a file as a header, if it is one.
     pub(super) fn from_header(line: &[u8]) -> Option<Self> {
-        b",;\t|".iter().find_map(|&delimiter| {
+        DELIMITERS.iter().find_map(|&delimiter| {
             let mut reader = ReaderBuilder::new().delimiter(delimiter).from_reader(line);
             let names = reader.byte_headers().ok()?;
             let find = |wanted: &[u8]| {
@@ -76,34 +79,78 @@ pub(super) fn rows(
     source: impl BufRead,
     mut columns: CsvColumns,
 ) -> impl FnMut() -> io::Result<Option<Line>> {
-    // With a newline appended, only a row with an unclosed quote reaches the end of the file.
-    let source = source.chain(&b"\n"[..]).take(0);
-    let mut reader = ReaderBuilder::new()
-        .delimiter(columns.delimiter)
-        .has_headers(false)
-        .flexible(true)
-        .from_reader(LineByLine { source, number: 0, is_mid_line: false, ended: false });
-    let mut row = ByteRecord::new();
+    let mut reader = RowReader::new(source, columns.delimiter, true);
     move || loop {
-        reader.get_mut().source.set_limit(MAX_LINE_BYTES as u64);
-        let found = reader.read_byte_record(&mut row)?;
-        let lines = reader.get_ref();
-        let breaks = row.as_slice().iter().filter(|byte| **byte == b'\n').count();
+        let Some(number) = reader.next()? else { return Ok(None) };
+        let row = &reader.row;
+        let ignores_spaces = row.len() == 1 || columns.header;
+        let text = if ignores_spaces { row.as_slice().trim_ascii() } else { row.as_slice() };
+        if !text.is_empty() && !std::mem::take(&mut columns.header) {
+            let pair = columns.pair(row);
+            let warning = columns.warning(row).filter(|_| pair.is_ok());
+            return Ok(Some(Line { number, position: reader.position(), pair, warning }));
+        }
+    }
+}
+
+/// A file with a newline appended, of which a limited part may be read.
+type Terminated<R> = Take<Chain<R, &'static [u8]>>;
+
+/// Splits a file into rows of bounded length.
+pub(super) struct RowReader<R> {
+    reader: Reader<LineByLine<Terminated<R>>>,
+    /// Whether double quotes enclose a cell, and are not a part of it.
+    pub(super) has_quoting: bool,
+    /// The row that was read last.
+    pub(super) row: ByteRecord,
+}
+
+impl<R: BufRead> RowReader<R> {
+    pub(super) fn new(source: R, delimiter: u8, has_quoting: bool) -> Self {
+        // With a newline appended, only a row with an unclosed quote reaches the end of the file.
+        let source = source.chain(&b"\n"[..]).take(0);
+        let reader = ReaderBuilder::new()
+            .delimiter(delimiter)
+            .quoting(has_quoting)
+            .has_headers(false)
+            .flexible(true)
+            .from_reader(LineByLine { source, number: 0, is_mid_line: false, ended: false });
+        Self { reader, has_quoting, row: ByteRecord::new() }
+    }
+
+    /// Reads a row, and returns the number of its first line.
+    fn next(&mut self) -> io::Result<Option<u64>> {
+        self.reader.get_mut().source.set_limit(MAX_LINE_BYTES as u64);
+        let found = self.reader.read_byte_record(&mut self.row).map_err(|error| {
+            // Keep the kind of the source's error.
+            match error.into_kind() {
+                csv::ErrorKind::Io(error) => error,
+                other => io::Error::other(format!("{other:?}")),
+            }
+        })?;
+        let lines = self.reader.get_ref();
+        let breaks = self.row.as_slice().iter().filter(|byte| **byte == b'\n').count();
         let number = lines.number - breaks as u64;
         if lines.ended && (found || lines.source.limit() == 0) {
             let message = format!("line {number}: unterminated row: close its double quote");
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
-        if !found {
-            return Ok(None);
+        Ok(found.then_some(number))
+    }
+
+    /// Reads the next row that is not blank, and returns the number of its first line.
+    pub(super) fn next_with_text(&mut self) -> io::Result<Option<u64>> {
+        loop {
+            let number = self.next()?;
+            if number.is_none() || !self.row.as_slice().trim_ascii().is_empty() {
+                return Ok(number);
+            }
         }
-        let ignores_spaces = row.len() == 1 || columns.header;
-        let text = if ignores_spaces { row.as_slice().trim_ascii() } else { row.as_slice() };
-        if !text.is_empty() && !std::mem::take(&mut columns.header) {
-            let pair = columns.pair(&row);
-            let warning = columns.warning(&row).filter(|_| pair.is_ok());
-            return Ok(Some(Line { number, position: reader.position().byte(), pair, warning }));
-        }
+    }
+
+    /// Returns the file offset after the last row.
+    pub(super) fn position(&self) -> u64 {
+        self.reader.position().byte()
     }
 }
 

@@ -17,6 +17,7 @@ use quorate_client::KvPair;
 use quorate_proto::key;
 use quorate_proto::limits::{check_key, check_value};
 use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
 
 use super::lines::BadLine;
 use super::tsv_header::TsvColumns;
@@ -133,13 +134,12 @@ fn escape_first(text: &str) -> String {
 }
 
 /// A record of CSV or of JSON lines.
-#[derive(Deserialize, Serialize)]
-#[serde(deny_unknown_fields, expecting = "an object")]
+#[derive(Serialize)]
 pub(super) struct TextRecord<'a> {
     pub(super) key: Cow<'a, str>,
     pub(super) value: Cow<'a, str>,
     /// The encoding of both key and value: empty, or `base64`.
-    #[serde(default, skip_serializing_if = "str::is_empty")]
+    #[serde(skip_serializing_if = "str::is_empty")]
     pub(super) encoding: Cow<'a, str>,
 }
 
@@ -189,16 +189,46 @@ impl<'a> TextRecord<'a> {
     }
 }
 
+/// A line of a JSON lines file, in which the key and the value may be any JSON.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields, expecting = "an object")]
+struct JsonRecord<'a> {
+    #[serde(borrow)]
+    key: &'a RawValue,
+    #[serde(borrow)]
+    value: &'a RawValue,
+    #[serde(default)]
+    encoding: Cow<'a, str>,
+}
+
 /// Parses one line of a JSON lines file.
 pub(super) fn parse_json(line: &[u8]) -> Result<KvPair, BadLine> {
     let text = str::from_utf8(line).map_err(|_| BadLine::NotText)?;
-    let record: TextRecord<'_> = serde_json::from_str(text).map_err(|error| {
-        // Drop the parser's line number, which is always 1. Truncate and escape its message, which
-        // may quote the input.
-        let why: String = error.to_string().replace(" line 1 ", " ").chars().take(200).collect();
-        BadLine::Json(key::display(why.as_bytes()))
-    })?;
-    record.decode()
+    let invalid = |error: serde_json::Error| BadLine::Json(json_error(&error));
+    let JsonRecord { key, value, encoding } = serde_json::from_str(text).map_err(invalid)?;
+    if key.get().starts_with(['{', '[', 'n']) {
+        return Err(BadLine::Json("the key is neither text nor a number".to_owned()));
+    }
+    if encoding.trim() == "base64" && ![key, value].iter().all(|it| it.get().starts_with('"')) {
+        return Err(BadLine::Base64);
+    }
+    let (key, value) = (json_text(key).map_err(invalid)?, json_text(value).map_err(invalid)?);
+    TextRecord { key: key.into(), value: value.into(), encoding }.decode()
+}
+
+/// Returns the content of a string, and any other JSON as it is written, so that no number is
+/// rounded.
+pub(super) fn json_text(value: &RawValue) -> serde_json::Result<String> {
+    let text = value.get();
+    if text.starts_with('"') { serde_json::from_str(text) } else { Ok(text.to_owned()) }
+}
+
+/// Describes an error in one line of JSON.
+pub(super) fn json_error(error: &serde_json::Error) -> String {
+    // Drop the parser's line number, which is always 1. Truncate and escape its message, which may
+    // quote the input.
+    let why: String = error.to_string().replace(" line 1 ", " ").chars().take(200).collect();
+    key::display(why.as_bytes())
 }
 
 #[cfg(test)]

@@ -52,7 +52,7 @@ fn arbitrary_bytes_round_trip_and_the_format_is_detected() {
 fn a_spreadsheet_is_read_by_its_header() {
     let text = "\r\n;;\r\nValue; Key ;note\r\n1,5;a;\r\n;;\r\n\r\n\"x\ny\";b;\r\nC:\\temp;c;seen";
     assert_eq!(read("-", text.as_bytes()), ["4 a=1,5", r"7 b=x\x0ay", r"9 c=C:\\temp", "Columns"]);
-    assert!(read("a.CSV", &b"id,name\n1,a\n"[..])[0].contains("--no-header"));
+    assert!(read("a.CSV", &b"id,name\n1,a\n"[..])[0].contains("columns id, name"));
     assert_eq!(read("tabs.csv", &b"a\t1,2\n"[..]), ["1 a=1,2"]);
     assert_eq!(read("-", &b"key, value\na, 1"[..]), ["2 a= 1", "Spaces"]);
     assert_eq!(read("empty.csv", io::empty()), [""; 0]);
@@ -121,7 +121,7 @@ fn bad_records_do_not_stop_the_rest() {
         "6 an empty key",
         "7 not UTF-8",
         "8 z=1",
-        "1 invalid type",
+        "1 a=1",
         "2 missing field `value`",
         "3 unknown field `\\x1b`",
         "4 z=1",

@@ -30,8 +30,10 @@ use tokio::sync::{RwLock, mpsc};
 
 use super::batches::{Dialect, ImportEvent, open, read_batches};
 use super::checkpoint::FileCheckpoint;
+use super::compression::is_compressed;
 use super::kind::{KindArgs, KvKind};
 use super::progress::FileProgress;
+use super::tables::NeedsKey;
 use super::{LazyClient, verify};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
@@ -44,8 +46,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Loads records.
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
-If a key occurs more than once, the last line wins; empty lines are skipped. Files are UTF-8, or \
-UTF-16 with a byte order mark. `kv export` writes all three formats, and `kv scan -o plain` writes TSV.")]
+Any table other than keys and values needs --key, as in `--key id --prefix user/`.")]
 pub(crate) struct ImportArgs {
     /// The file, or - for stdin
     pub(super) file: PathBuf,
@@ -56,6 +57,10 @@ pub(crate) struct ImportArgs {
     strict: bool,
     #[command(flatten)]
     dialect: Dialect,
+    /// Expire each key this long after it is written: seconds, or 15m, 1h30m, 7d [default: never]
+    #[arg(long, value_name = "TIME", allow_negative_numbers = true, conflicts_with = "txn",
+          value_parser = super::write::parse_ttl)]
+    ttl: Option<Duration>,
     /// Resume an interrupted import of the same file
     #[arg(long)]
     resume: bool,
@@ -68,10 +73,32 @@ pub(crate) struct ImportArgs {
     concurrency: u16,
     /// Seconds to keep retrying while the cluster accepts no batch [default: a given
     /// --timeout, or 60]
-    #[arg(long, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(0..=86_400))]
+    #[arg(long, value_name = "SECONDS", value_parser = crate::duration::seconds::<u64>(0..=86_400))]
     retry: Option<u64>,
     #[command(flatten)]
     output_args: output::OutputArgs,
+}
+
+impl ImportArgs {
+    /// Returns the command with the flags that decide what is stored, for a shell.
+    fn command_line(&self) -> String {
+        let file = self.file.to_string_lossy();
+        let file = shlex::try_quote(&file).unwrap_or_else(|_| file.clone());
+        let mut words = vec![format!("quorate kv import {file}")];
+        words.extend((self.keys.kind() == KvKind::Transactional).then(|| "--txn".to_owned()));
+        words.extend(self.ttl.map(|ttl| format!("--ttl {}", ttl.as_secs())));
+        words.extend(self.dialect.table_flags());
+        words.join(" ")
+    }
+}
+
+/// How the records of an import are written.
+#[derive(Clone, Copy)]
+struct Target<'a> {
+    kind: KvKind,
+    ttl: Option<Duration>,
+    /// The command's arguments, for advice.
+    args: Option<&'a ImportArgs>,
 }
 
 /// The options of an import.
@@ -107,16 +134,19 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
             display_name(&args.file)
         )));
     }
+    let content_size = size.filter(|_| !is_compressed(&args.file));
     let (client, kind) = (cluster.client().await?, args.keys.kind());
     if kind == KvKind::Raw {
         // A pipe can deliver any amount.
-        crate::stream_gaps::warn_of_bulk_write(client, size.unwrap_or(u64::MAX)).await;
+        crate::stream_gaps::warn_of_bulk_write(client, content_size.unwrap_or(u64::MAX)).await;
     }
     let checkpoint = match args.file.metadata().ok().zip(size) {
         Some((metadata, size)) => {
             let txn = if kind == KvKind::Transactional { " with --txn" } else { "" };
+            let ttl = args.ttl.map(|ttl| format!(" with --ttl {}", ttl.as_secs()));
+            let ttl = ttl.unwrap_or_default();
             let job = format!(
-                "a file of {size} bytes changed at {}.{:09}, {}{txn}, for cluster {}",
+                "a file of {size} bytes changed at {}.{:09}, {}{txn}{ttl}, for cluster {}",
                 metadata.mtime(),
                 metadata.mtime_nsec(),
                 args.dialect,
@@ -127,25 +157,40 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
         None => FileCheckpoint::default(),
     };
     let position = checkpoint.begin(args.resume)?.unwrap_or(0);
-    let mut progress = FileProgress::new("import", size);
+    let mut progress = FileProgress::new("import", content_size);
     if position > 0 {
         output::note(&format!("resuming after {}", output::bytes(position)));
         progress.skip(position);
     }
     let in_flight = InFlight { position, checkpoint, ..InFlight::default() };
-    let events = read_batches(source, &args.file, args.dialect);
-    let bad_lines = load(client, kind, events, &options, timeout, in_flight, &mut progress).await?;
+    let events = read_batches(source, &args.file, args.dialect.clone());
+    let target = Target { kind, ttl: args.ttl, args: Some(&args) };
+    let started_at = Instant::now();
+    let bad_lines =
+        load(client, target, events, &options, timeout, in_flight, &mut progress).await?;
     let (records, seconds, rate) = (progress.records(), progress.seconds(), progress.rate());
     drop(progress);
 
     let verified = if args.verify {
-        let (source, size) = open(&args.file)?;
-        let progress = FileProgress::new("verify", size);
-        let batches = read_batches(source, &args.file, args.dialect);
+        let (source, _) = open(&args.file)?;
+        let progress = FileProgress::new("verify", content_size);
+        let batches = read_batches(source, &args.file, args.dialect.clone());
         let verified = verify::verify(client, kind, batches, progress).await;
-        Some(verified.map_err(|failure| match failure.cause {
-            Some(_) => failure.after("all records were written"),
-            None => failure,
+        Some(verified.map_err(|failure| {
+            match failure.cause {
+                Some(_) => failure.after("all records were written"),
+                // A TTL is in whole seconds, so a key can expire up to a second early.
+                None if args
+                    .ttl
+                    .is_some_and(|ttl| started_at.elapsed().as_secs() + 1 >= ttl.as_secs()) =>
+                {
+                    CliFailure::error(
+                        "records expired before they were verified: use a longer --ttl",
+                    )
+                    .after("all records were written")
+                }
+                None => failure,
+            }
         })?)
     } else {
         None
@@ -189,7 +234,7 @@ pub async fn load_counted(
     let events = read_batches(source, &options.file, Dialect::default());
     load(
         client,
-        kind,
+        Target { kind, ttl: None, args: None },
         events,
         options,
         None,
@@ -223,7 +268,7 @@ fn display_name(path: &Path) -> std::borrow::Cow<'_, str> {
 /// Writes all batches and returns the number of bad lines.
 async fn load(
     client: &Client,
-    kind: KvKind,
+    target: Target<'_>,
     mut events: mpsc::Receiver<ImportEvent>,
     options: &ImportOptions,
     timeout: Option<Duration>,
@@ -254,7 +299,8 @@ async fn load(
             ImportEvent::Batch(_, position) if position <= in_flight.position => {}
             ImportEvent::Batch(pairs, position) => {
                 if !has_warned
-                    && let Some(warning) = pairs.iter().find_map(|(key, _)| kind.write_warning(key))
+                    && let Some(warning) =
+                        pairs.iter().find_map(|(key, _)| target.kind.write_warning(key))
                 {
                     progress.warn(warning);
                     has_warned = true;
@@ -267,7 +313,7 @@ async fn load(
                 }
                 let id = in_flight.add(&pairs, position);
                 let timer = StallTimer::new(timeout.map(|timeout| timeout.max(retry_timeout)));
-                writing.push(write(client.clone(), kind, pairs, id, &retries, timer));
+                writing.push(write(client.clone(), target, pairs, id, &retries, timer));
             }
             ImportEvent::Bad(number, why) => {
                 bad_lines += 1;
@@ -292,6 +338,14 @@ async fn load(
                     finish_batch(done, &mut writing, &mut in_flight, progress).await?;
                 }
                 let (file, records) = (display_name(&options.file), progress.records());
+                if let Some(args) = target.args
+                    && let Some(table) =
+                        error.get_ref().and_then(|it| it.downcast_ref::<NeedsKey>())
+                {
+                    let has_prefix = args.dialect.keys.prefix.is_some();
+                    let advice = table.advice(&args.command_line(), &args.file, has_prefix);
+                    return Err(CliFailure::error(format!("{file} {table}; {advice}")));
+                }
                 return Err(CliFailure::error(match error.kind() {
                     std::io::ErrorKind::InvalidData => {
                         format!("{file} {error}; stopped, with {records} records written")
@@ -360,7 +414,7 @@ struct Retries {
 /// Writes one batch, retrying until it succeeds or no batch has succeeded for the timeout.
 async fn write(
     client: Client,
-    kind: KvKind,
+    target: Target<'_>,
     pairs: Vec<KvPair>,
     id: u64,
     retries: &Retries,
@@ -372,7 +426,7 @@ async fn write(
     let mut _own_turn = None;
     let mut may_have_written = false;
     loop {
-        let attempt = write_once(&client, kind, pairs.clone(), &mut may_have_written);
+        let attempt = write_once(&client, target, pairs.clone(), &mut may_have_written);
         let Err(error) = timer.attempt(attempt).await? else {
             *retries.progress_at.lock() = Instant::now();
             return Ok(WrittenBatch { id, records });
@@ -395,13 +449,14 @@ async fn write(
 /// Makes one attempt. Sets `has_committed` once a part of a transactional batch has committed.
 async fn write_once(
     client: &Client,
-    kind: KvKind,
+    target: Target<'_>,
     mut pairs: Vec<KvPair>,
     has_committed: &mut bool,
 ) -> TxnResult<()> {
-    match kind {
-        KvKind::Raw => Ok(client.batch_put(pairs).await?),
-        KvKind::Transactional => {
+    match (target.kind, target.ttl) {
+        (KvKind::Raw, None) => Ok(client.batch_put(pairs).await?),
+        (KvKind::Raw, Some(ttl)) => Ok(client.batch_put_with_ttl(pairs, ttl).await?),
+        (KvKind::Transactional, _) => {
             pairs.sort_unstable();
             let record = |(key, value)| BulkRecord { key, value, expires_ms: None };
             let records: Vec<_> = pairs.into_iter().map(record).collect();

@@ -1,6 +1,7 @@
 //! The two kinds of keys that `kv` reads and writes, and the `--txn` flag that selects one.
 
 use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
 use quorate_client::Client;
@@ -13,12 +14,16 @@ use super::other_kinds::HINT_TIMEOUT;
 const ETCD_WARNING: &str = "warning: a direct write under __etcd/ stops etcd's API until \
     `quorate etcd reset`, which deletes values that are not in the gateways' format";
 
+/// Whether the shell adds `--txn` to every command. The advice of all commands depends on that.
+static IS_TXN_IMPLIED: AtomicBool = AtomicBool::new(false);
+
 /// Raw and transactional keys are separate data: a key can exist as both, with different values.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub enum KvKind {
     /// Keys of the raw API.
     Raw,
     /// Keys of the transactional API.
+    #[value(name = "txn")]
     Transactional,
 }
 
@@ -38,6 +43,25 @@ impl KindArgs {
 }
 
 impl KvKind {
+    /// Returns the kind of a command without `--txn`. Only the shell changes it.
+    pub(super) fn implied() -> Self {
+        KindArgs { txn: IS_TXN_IMPLIED.load(Ordering::Relaxed) }.kind()
+    }
+
+    /// Makes this the [implied](Self::implied) kind.
+    pub(super) fn imply(self) {
+        IS_TXN_IMPLIED.store(self == Self::Transactional, Ordering::Relaxed);
+    }
+
+    /// Says how to select this kind instead of the other.
+    pub(super) fn advice(self) -> &'static str {
+        match (self, Self::implied()) {
+            (Self::Transactional, _) => "add --txn",
+            (Self::Raw, Self::Raw) => "omit --txn",
+            (Self::Raw, Self::Transactional) => "enter `use raw` outside a transaction",
+        }
+    }
+
     /// Returns the kind that is not this one.
     pub(crate) fn other(self) -> Self {
         match self {
@@ -58,20 +82,17 @@ impl KvKind {
 
     /// Returns advice if `key` exists as the other kind. Ignores errors, which must not change the
     /// result of the read that missed the key.
-    pub(super) async fn hint(self, client: &Client, key: Bytes) -> Option<&'static str> {
+    pub(super) async fn hint(self, client: &Client, key: Bytes) -> Option<String> {
         let client = client.with_deadline(HINT_TIMEOUT);
-        match self {
+        let exists = match self {
             // This read waits for no lock. It also requests no timestamp: placement starts MVCC
             // garbage collection once it has issued one, which would needlessly wake the regions of
             // a cluster that has only raw keys.
-            Self::Raw => {
-                let newest = client.key_versions(key, 1).await.ok()?.pop();
-                newest.map(|_| "it exists as a transactional key: add --txn")
-            }
-            Self::Transactional => {
-                client.get(key).await.ok()?.map(|_| "it exists as a raw key: omit --txn")
-            }
-        }
+            Self::Raw => !client.key_versions(key, 1).await.ok()?.is_empty(),
+            Self::Transactional => client.get(key).await.ok()?.is_some(),
+        };
+        let other = self.other();
+        exists.then(|| format!("it exists as a {other} key: {}", other.advice()))
     }
 }
 

@@ -10,7 +10,7 @@ use quorate_proto::key::{self, InvalidKey};
 use quorate_proto::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES, OutOfBounds, check_key, check_value};
 use thiserror::Error;
 
-use super::tsv_header::TsvColumns;
+use super::tsv_header::{TsvColumns, looks_like_header};
 
 /// Maximum line length in bytes. JSON may take six bytes per byte of key or value, plus field
 /// names.
@@ -80,6 +80,49 @@ pub enum BadLine {
     /// The record is marked as base64 but cannot be decoded.
     #[error("key or value is not base64: the `encoding` field applies to both")]
     Base64,
+    /// A row of a table without quoting has too many cells.
+    #[error("{expected} fields expected, not {found}: a TAB in double quotes needs --unquote")]
+    QuotedTab {
+        /// Number of fields in the row.
+        found: usize,
+        /// Number of fields in the header.
+        expected: usize,
+    },
+    /// A line of a table is not a JSON object.
+    #[error("{0}: write one JSON object per line")]
+    NotObject(String),
+    /// A JSON record lacks a field of the key.
+    #[error("no key: the field `{name}` is missing; this record has {fields}")]
+    MissingKeyPart {
+        /// The missing field.
+        name: String,
+        /// The record's fields.
+        fields: String,
+    },
+    /// This column or field of the key has no value.
+    #[error("no key: `{0}` is empty")]
+    EmptyKeyPart(String),
+    /// This field of the key is an object or an array.
+    #[error("no key: `{0}` is neither text nor a number; write a field within it as {0}.NAME")]
+    NestedKeyPart(String),
+    /// An earlier record of a table has the same key.
+    #[error("the key {key} repeats line {first}: to keep both, add a column to --key")]
+    RepeatedKey {
+        /// The key, shortened.
+        key: String,
+        /// The line of the record that is kept.
+        first: u32,
+    },
+}
+
+/// Returns the escaped beginning of a name or a key, for a message.
+pub(super) fn excerpt(bytes: &[u8]) -> String {
+    const MAX_CHARS: usize = 80;
+    let text = key::display(&bytes[..bytes.len().min(4 * (MAX_CHARS + 1))]);
+    match text.char_indices().nth(MAX_CHARS) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text,
+    }
 }
 
 /// A warning about a line that is accepted, but perhaps not read as intended.
@@ -92,7 +135,7 @@ pub(crate) enum LineWarning {
     #[error("a second TAB is taken as part of the value, along with everything after it")]
     Tab,
     /// A CSV row has extra columns.
-    #[error("columns other than key, value and encoding are ignored")]
+    #[error("columns other than key, value and encoding are ignored: --key stores whole rows")]
     Columns,
     /// The CSV header has spaces around its delimiters, so the rows probably do too.
     #[error("spaces beside a delimiter are taken as part of the key or value")]
@@ -103,6 +146,12 @@ pub(crate) enum LineWarning {
     /// The header of a TSV file could also be a record.
     #[error("skipped the first row as a header: to import it, use --format tsv --no-header")]
     SkippedHeader,
+    /// The first line of a TSV file seems to name other columns than key and value.
+    #[error(
+        "this looks like a header but is stored as a record: remove the line, or use --key COLUMN \
+         to store each row as JSON"
+    )]
+    OtherHeader,
 }
 
 impl LineWarning {
@@ -120,7 +169,7 @@ impl LineWarning {
 }
 
 /// Returns the unescaped text if it is entirely in double quotes, with inner quotes doubled.
-fn unquoted(text: &str) -> Option<String> {
+pub(super) fn unquoted(text: &str) -> Option<String> {
     let inner = text.strip_prefix('"')?.strip_suffix('"')?;
     let parts: Vec<&str> = inner.split("\"\"").collect();
     (!parts.iter().any(|part| part.contains('"'))).then(|| parts.join("\""))
@@ -235,6 +284,15 @@ impl<R: BufRead> LineReader<R> {
     /// # Errors
     /// Reading the file fails.
     pub(super) fn next(&mut self) -> io::Result<Option<Line>> {
+        let syntax = self.syntax;
+        self.next_with(|line| syntax.read(line))
+    }
+
+    /// Like [`Self::next`], but parses a line that has no header above it with `read`.
+    pub(super) fn next_with(
+        &mut self,
+        read: impl Fn(&[u8]) -> LineContent,
+    ) -> io::Result<Option<Line>> {
         while let Some(fits) = self.fill()? {
             self.number += 1;
             let line = self.buffer.strip_suffix(b"\n").unwrap_or(&self.buffer);
@@ -243,6 +301,7 @@ impl<R: BufRead> LineReader<R> {
             if fits && line.iter().all(|byte| b" \t".contains(byte)) {
                 continue;
             }
+            let mut header_warning = None;
             if matches!(self.header, TsvHeader::Possible) && line.contains(&b'\t') {
                 self.header =
                     TsvColumns::from_header(line).map_or(TsvHeader::Absent, TsvHeader::Present);
@@ -250,12 +309,14 @@ impl<R: BufRead> LineReader<R> {
                     self.pending = columns.could_be_record().then_some(LineWarning::SkippedHeader);
                     continue;
                 }
+                header_warning = looks_like_header(line).then_some(LineWarning::OtherHeader);
             }
             let (pair, warning) = match self.header {
                 _ if !fits => (Err(BadLine::LongLine), None),
                 TsvHeader::Present(columns) => columns.read(line, self.syntax),
-                TsvHeader::Possible | TsvHeader::Absent => self.syntax.read(line),
+                TsvHeader::Possible | TsvHeader::Absent => read(line),
             };
+            let warning = header_warning.or(warning);
             let warning = if pair.is_ok() { warning.or_else(|| self.pending.take()) } else { None };
             let (number, position) = (self.number, self.position);
             return Ok(Some(Line { number, position, pair, warning }));

@@ -9,6 +9,7 @@ mod batches;
 mod change_feed;
 mod checkpoint;
 mod checksum;
+mod compression;
 mod csv_rows;
 mod delete_range;
 mod export;
@@ -17,23 +18,28 @@ mod gc_hold;
 pub mod import;
 mod kind;
 pub mod lines;
+mod ls;
 pub(crate) mod other_kinds;
+mod pages;
 pub(crate) mod progress;
 mod range;
 mod read_from;
+mod record_keys;
 mod scan;
 mod shell;
+mod tables;
 mod tsv_header;
 mod verify;
 mod view;
 mod watch;
 mod write;
 
+use std::cell::RefCell;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_client::{Client, Timestamp, Ttl};
+use quorate_client::{Client, ReadOptions, Timestamp, Transaction, Ttl};
 use quorate_proto::key;
 use quorate_proto::limits::MAX_VALUE_BYTES;
 use quorate_wire::keys::KeyKind;
@@ -43,7 +49,7 @@ use tokio::sync::OnceCell;
 pub(crate) use self::batches::{decoded, open};
 pub use self::kind::{KindArgs, KvKind};
 pub(crate) use self::shell::syntax::words;
-use self::view::ViewArgs;
+use self::view::{ReadView, ViewArgs};
 use self::write::WriteArgs;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult, Code};
@@ -70,6 +76,9 @@ enum KvMode {
         /// failure's code
         #[arg(long)]
         keep_going: bool,
+        /// Start on transactional keys, as after `use txn`
+        #[arg(long)]
+        txn: bool,
     },
 }
 
@@ -179,11 +188,21 @@ enum Kv {
     },
     /// List key-value pairs in key order
     Scan(scan::ScanArgs),
+    /// List the prefixes and keys directly below a prefix, with --sizes like du
+    Ls(ls::LsArgs),
     /// Count the keys and bytes of a range, with a CRC-64 over its pairs
     Checksum(checksum::ChecksumArgs),
     /// Print changes to a key, a prefix or a range as they happen
     Watch(watch::WatchArgs),
-    /// Load TSV, CSV or JSON lines from a file, or from stdin with -
+    /// Load TSV, CSV or JSON lines from a file, or from stdin with -; --key loads any table
+    ///
+    /// A file of keys and values needs no flag. `kv export` writes all three formats, and `kv scan -o
+    /// plain` writes TSV. If a key occurs more than once, the last line wins.
+    ///
+    /// With --key, the cells of CSV and TSV become JSON strings. A line whose key is missing or
+    /// repeated is reported and skipped.
+    ///
+    /// Files are UTF-8, or UTF-16 with a byte order mark, and may be compressed with gzip.
     Import(import::ImportArgs),
     /// Write pairs as TSV, CSV or JSON lines to a file, or to stdout
     Export(export::ExportArgs),
@@ -202,6 +221,7 @@ impl Kv {
             Self::Operation { key, .. } => key.is_some(),
             Self::DeleteRange(_)
             | Self::Scan(_)
+            | Self::Ls(_)
             | Self::Checksum(_)
             | Self::Watch(_)
             | Self::Import(_)
@@ -222,8 +242,29 @@ impl Kv {
             | Self::Ttl { .. }
             | Self::Operation { .. }
             | Self::Scan(_)
+            | Self::Ls(_)
             | Self::Checksum(_)
             | Self::Watch(_)
+            | Self::Export(_) => false,
+        }
+    }
+
+    /// Returns true if the command can be a part of the shell's transaction.
+    fn can_join_transaction(&self) -> bool {
+        match self {
+            Self::Put { .. }
+            | Self::Get { .. }
+            | Self::Delete { .. }
+            | Self::Cas { .. }
+            | Self::Incr { .. }
+            | Self::Scan(_)
+            | Self::Ls(_) => true,
+            Self::DeleteRange(_)
+            | Self::Ttl { .. }
+            | Self::Operation { .. }
+            | Self::Checksum(_)
+            | Self::Watch(_)
+            | Self::Import(_)
             | Self::Export(_) => false,
         }
     }
@@ -297,6 +338,8 @@ struct LazyClient {
     /// See [`Kv::is_short`].
     is_short: bool,
     client: OnceCell<Client>,
+    /// The shell's open transaction, which all reads and writes then use.
+    transaction: RefCell<Option<Transaction>>,
 }
 
 impl LazyClient {
@@ -306,6 +349,22 @@ impl LazyClient {
             self.connection.client().await.map(|client| client.until(end))
         };
         self.client.get_or_try_init(connect).await
+    }
+
+    fn transaction(&self) -> Option<Transaction> {
+        self.transaction.borrow().clone()
+    }
+
+    /// Opens the view that a command reads.
+    async fn view(&self, args: ViewArgs, options: ReadOptions) -> CliResult<ReadView> {
+        let client = self.client().await?;
+        match (self.transaction(), args.at) {
+            (None, _) => args.open(client, options).await,
+            (Some(transaction), None) => Ok(ReadView::of_transaction(client, transaction)),
+            (Some(_), Some(_)) => Err(CliFailure::error(
+                "a transaction reads as of its `begin`: omit --at, or `commit` or `rollback` first",
+            )),
+        }
     }
 
     /// Commits `writes`, and releases their locks before the process can exit.
@@ -322,10 +381,14 @@ impl LazyClient {
 /// The input is invalid, the operation fails, or the key does not exist.
 pub async fn run(KvCommand { mode, connection }: KvCommand) -> CliResult {
     let is_short = matches!(&mode, KvMode::One(command) if command.is_short());
-    let lazy_client = LazyClient { connection, is_short, client: OnceCell::new() };
+    let (client, transaction) = Default::default();
+    let lazy_client = LazyClient { connection, is_short, client, transaction };
     match mode {
         KvMode::One(command) => execute(*command, &lazy_client).await,
-        KvMode::Shell { keep_going } => shell::shell(&lazy_client, keep_going).await,
+        KvMode::Shell { keep_going, txn } => {
+            let kind = if txn { KvKind::Transactional } else { KvKind::Raw };
+            shell::shell(&lazy_client, kind, keep_going).await
+        }
     }
 }
 
@@ -367,6 +430,7 @@ async fn execute(command: Kv, lazy_client: &LazyClient) -> CliResult {
             write::status(lazy_client, &id, key, output_args.format()).await
         }
         Kv::Scan(args) => scan::scan(args, lazy_client).await,
+        Kv::Ls(args) => ls::ls(args, lazy_client).await,
         Kv::Checksum(args) => checksum::checksum(args, lazy_client).await,
         Kv::Watch(args) => watch::watch(args, lazy_client).await,
         Kv::Import(args) => import::import(args, lazy_client).await,
@@ -407,7 +471,7 @@ async fn get(
 ) -> CliResult {
     use std::io::Write as _;
     let (client, key, timer) = options.begin(lazy_client, text, view.kind()).await?;
-    let value = view.open(client, from.options()).await?.get(key.clone()).await?;
+    let value = lazy_client.view(view, from.options()).await?.get(key.clone()).await?;
     timer.report();
     let Some(value) = value else {
         let detail = match view.at {

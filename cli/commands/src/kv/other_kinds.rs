@@ -61,10 +61,7 @@ async fn look_in_range(client: &Client, used: KvKind, range: &KeyRange) -> TxnRe
 
 /// Returns the note that `place` has keys of a kind that the command has not selected.
 pub(crate) fn ignored(place: &str, kind: KvKind) -> String {
-    let advice = match kind {
-        KvKind::Raw => "omit --txn",
-        KvKind::Transactional => "add --txn",
-    };
+    let advice = kind.advice();
     format!("note: {place} has {kind} keys, which this command ignores: {advice} to select them")
 }
 

@@ -124,9 +124,14 @@ impl FileProgress {
             }
             _ => return,
         };
+        self.suspend(|| output::note(text));
+    }
+
+    /// Hides the bar while `print` writes to the terminal.
+    pub(crate) fn suspend<T>(&self, print: impl FnOnce() -> T) -> T {
         match &self.display {
-            ProgressDisplay::Bar(bar) => bar.suspend(|| output::note(text)),
-            ProgressDisplay::Lines | ProgressDisplay::Count(_) => output::note(text),
+            ProgressDisplay::Bar(bar) => bar.suspend(print),
+            ProgressDisplay::Lines | ProgressDisplay::Count(_) => print(),
         }
     }
 

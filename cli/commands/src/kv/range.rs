@@ -101,6 +101,13 @@ impl<'a> RangeReader<'a> {
         outcome
     }
 
+    /// Continues a forward scan after the keys with this prefix.
+    pub(super) fn skip_prefix(&mut self, prefix: &[u8]) {
+        let start = KeyRange::with_prefix(prefix).end;
+        let rest = self.rest.take().filter(|_| !start.is_empty());
+        self.rest = rest.map(|rest| KeyRange { start, ..rest }).filter(|rest| !is_empty(rest));
+    }
+
     /// Returns the next page, of at most `limit` pairs.
     pub(super) async fn next(&mut self, limit: usize) -> CliResult<Vec<KvPair>> {
         let Some(mut rest) = self.rest.clone() else { return Ok(Vec::new()) };

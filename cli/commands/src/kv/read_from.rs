@@ -12,7 +12,7 @@ const DEFAULT_STALENESS: Duration = Duration::from_secs(10);
 pub(crate) struct ReadFromArgs {
     /// Replica to read from: `leader`, `follower` (any other replica, via ReadIndex), `learner` (a
     /// learner if there is one, also via ReadIndex), or `stale:MS` (any replica that is at most MS
-    /// milliseconds behind; `stale` alone means 10,000)
+    /// milliseconds behind, or a duration such as 2s; `stale` alone means 10s)
     #[arg(long = "read", value_name = "REPLICA", default_value = "leader", value_parser = parse)]
     #[arg(conflicts_with_all = ["txn", "at"])]
     from: ReadFrom,
@@ -31,10 +31,8 @@ fn parse(text: &str) -> Result<ReadFrom, String> {
         None if text == "follower" => Ok(ReadFrom::Follower),
         None if text == "learner" => Ok(ReadFrom::Learner),
         None if text == "stale" => Ok(ReadFrom::Stale(DEFAULT_STALENESS)),
-        Some(("stale", millis)) => match millis.parse::<u64>() {
-            Ok(millis) if millis > 0 => Ok(ReadFrom::Stale(Duration::from_millis(millis))),
-            Ok(_) | Err(_) => Err(format!("`{millis}` is not a positive number of milliseconds")),
-        },
+        Some(("stale", lag)) => crate::duration::milliseconds::<u64>(1..=u64::MAX)(lag)
+            .map(|millis| ReadFrom::Stale(Duration::from_millis(millis))),
         None | Some(_) => Err("expected leader, follower, learner, stale, or stale:MS".to_owned()),
     }
 }
@@ -50,7 +48,8 @@ mod tests {
         assert_eq!(parse("learner"), Ok(ReadFrom::Learner));
         assert_eq!(parse("stale"), Ok(ReadFrom::Stale(Duration::from_secs(10))));
         assert_eq!(parse("stale:250"), Ok(ReadFrom::Stale(Duration::from_millis(250))));
-        for wrong in ["", "anybody", "stale:", "stale:0", "stale:-1", "stale:1s", "leader:5"] {
+        assert_eq!(parse("stale:2s"), parse("stale:2000"));
+        for wrong in ["", "anybody", "stale:", "stale:0", "stale:-1", "stale:1x", "leader:5"] {
             assert!(parse(wrong).is_err(), "{wrong}");
         }
     }

@@ -4,6 +4,8 @@ use quorate_client::KvPair;
 use quorate_proto::key;
 use serde_json::{Value, json};
 
+use super::other_kinds::HINT_TIMEOUT;
+use super::pages::{LimitArgs, Pages};
 use super::range::{PAGE, PAGE_BYTES, RangeArgs, RangeReader, bytes};
 use super::{LazyClient, other_kinds};
 use crate::exit::CliResult;
@@ -17,12 +19,11 @@ const MAX_VALUE_CHARS: usize = 1_000;
 pub(crate) struct ScanArgs {
     #[command(flatten)]
     range: RangeArgs,
-    /// Maximum number of pairs
-    #[arg(long, value_name = "COUNT", default_value_t = 100)]
-    limit: usize,
-    /// List all pairs, without a limit
-    #[arg(long, conflicts_with = "limit")]
-    all: bool,
+    #[command(flatten)]
+    limit: LimitArgs,
+    /// List only the keys, without reading their values
+    #[arg(long)]
+    keys_only: bool,
     /// Scan in descending key order
     #[arg(long)]
     reverse: bool,
@@ -40,37 +41,51 @@ pub(crate) struct ScanArgs {
 /// The input is invalid, or the scan fails.
 pub(super) async fn scan(args: ScanArgs, lazy_client: &LazyClient) -> CliResult {
     let range = args.range.parse()?;
-    let view = args.view.open(lazy_client.client().await?, args.from.options()).await?;
+    let view = lazy_client.view(args.view, args.from.options()).await?;
+    let view = if args.keys_only { view.without_values() } else { view };
     let mut pages = ScanOutput::new(args.output_args.format());
-    let mut left = if args.all { usize::MAX } else { args.limit };
-    let is_complete = RangeReader::with(&view, range.clone(), args.reverse, async |reader| {
+    pages.keys_only = args.keys_only;
+    let mut left = args.limit.rows();
+    let rest = RangeReader::with(&view, range.clone(), args.reverse, async |reader| {
         while left > 0 && reader.rest.is_some() {
             let part = reader.next(left).await?;
             left -= part.len();
             output::emit(&pages.push_pairs(part, reader.rest.is_none() || left == 0))?;
         }
         output::emit(&pages.end())?;
-        Ok(reader.rest.is_none())
+        Ok(reader.rest.take())
     })
     .await?;
-    // A scan that ends at its limit does not claim to show the whole range.
-    if is_complete {
-        other_kinds::note_in_range(&view.client, args.view.kind(), &range).await;
+    if let Some(rest) = rest {
+        if !args.limit.wants_note() {
+            return Ok(());
+        }
+        // The next key may be locked or unavailable, which must not fail or delay the scan.
+        let keys = view.without_values();
+        match tokio::time::timeout(HINT_TIMEOUT, keys.scan(rest, 1, args.reverse)).await {
+            Ok(Ok(next)) if next.is_empty() => {}
+            found => {
+                let is_known = matches!(found, Ok(Ok(_)));
+                args.limit.note(if is_known { "there are more" } else { "there may be more" });
+                return Ok(());
+            }
+        }
     }
+    other_kinds::note_in_range(&view.client, args.view.kind(), &range).await;
     Ok(())
 }
 
 /// Formats pages as they arrive, so that memory stays bounded however long the scan is.
 struct ScanOutput {
-    format: Format,
-    shown: usize,
+    pages: Pages,
+    keys_only: bool,
     /// Pairs that are read but not printed yet.
     waiting: Vec<KvPair>,
 }
 
 impl ScanOutput {
     fn new(format: Format) -> Self {
-        Self { format, shown: 0, waiting: Vec::new() }
+        Self { pages: Pages::new(format), keys_only: false, waiting: Vec::new() }
     }
 
     /// Buffers pairs and returns the text to print. The text is empty until a page is full or
@@ -86,38 +101,28 @@ impl ScanOutput {
     }
 
     fn show(&mut self, page: &[KvPair]) -> String {
-        let first = self.shown == 0;
-        self.shown += page.len();
         let pairs = page.iter().map(|(key, value)| (key::display(key), key::display(value)));
-        match self.format {
-            Format::Plain => pairs.map(|(key, value)| format!("{key}\t{value}\n")).collect(),
-            Format::Json => {
-                let objects =
-                    pairs.map(|(key, value)| json!({"key": key, "value": value}).to_string());
-                let page = objects.collect::<Vec<_>>().join(",\n");
-                format!("{}{page}", if first { "[" } else { ",\n" })
+        match (self.pages.format, self.keys_only) {
+            (Format::Plain, false) => {
+                pairs.map(|(key, value)| format!("{key}\t{value}\n")).collect()
             }
-            Format::Table => {
+            (Format::Plain, true) => pairs.map(|(key, _)| key + "\n").collect(),
+            (Format::Json, false) => {
+                self.pages.json(pairs.map(|(key, value)| json!({"key": key, "value": value})))
+            }
+            (Format::Json, true) => self.pages.json(pairs.map(|(key, _)| json!({"key": key}))),
+            (Format::Table, keys_only) => {
                 let mut table = Table::new(&["key", "value"]);
                 for (key, value) in page {
                     table.push(vec![output::escaped(key), truncated_cell(value)]);
                 }
-                let text = table.render_aligned();
-                if first {
-                    text
-                } else {
-                    text.split_once('\n').map_or("", |(_, rest)| rest).to_owned()
-                }
+                self.pages.table(&if keys_only { table.without(&["value"]) } else { table })
             }
         }
     }
 
     fn end(&self) -> String {
-        match self.format {
-            Format::Json if self.shown == 0 => "[]\n".to_owned(),
-            Format::Json => "]\n".to_owned(),
-            Format::Plain | Format::Table => String::new(),
-        }
+        self.pages.end().to_owned()
     }
 }
 

@@ -3,6 +3,35 @@
 
 use super::formats::TextRecord;
 use super::lines::{BadLine, LineContent, LineSyntax, LineWarning};
+use super::tables::is_identifier;
+
+/// Words that often name a column.
+const COLUMN_WORDS: [&str; 24] = [
+    "amount",
+    "category",
+    "city",
+    "code",
+    "count",
+    "country",
+    "customer",
+    "data",
+    "date",
+    "description",
+    "email",
+    "item",
+    "label",
+    "name",
+    "price",
+    "product",
+    "quantity",
+    "status",
+    "text",
+    "timestamp",
+    "title",
+    "type",
+    "username",
+    "value",
+];
 
 /// The positions of the columns, counted from 0.
 #[derive(Clone, Copy)]
@@ -63,6 +92,27 @@ impl TsvColumns {
         let has_more = (0..row.len()).any(|at| !row[at].is_empty() && !known.contains(&Some(at)));
         (pair, warning.or(has_more.then_some(LineWarning::Columns)))
     }
+}
+
+/// Guesses whether a first line names columns, such as `id` and `name`. Two arbitrary words are more
+/// likely a record.
+pub(super) fn looks_like_header(line: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(line);
+    let names: Vec<&str> = text.trim().split('\t').map(|it| it.trim().trim_matches('"')).collect();
+    let is_name = |name: &&str| {
+        name.len() <= 64
+            && name.starts_with(|c: char| c.is_alphabetic() || c == '_')
+            && name.chars().all(|c| c.is_alphanumeric() || "_-. ()".contains(c))
+    };
+    let is_common = |name: &&str| {
+        let name = name.to_lowercase();
+        COLUMN_WORDS.contains(&name.rsplit(['_', ' ']).next().unwrap_or_default())
+    };
+    // `name TAB Ada` is a likely record, so the first field alone counts only as an identifier.
+    names.iter().all(is_name)
+        && (names.len() > 2
+            || names.iter().any(|name| is_identifier(name))
+            || names.iter().skip(1).any(is_common))
 }
 
 fn fields(line: &[u8]) -> impl Iterator<Item = &[u8]> {

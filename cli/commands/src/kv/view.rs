@@ -1,9 +1,10 @@
-//! The data that a command reads: the current raw keys, or one snapshot of the transactional keys.
+//! The data that a command reads: the current raw keys, one snapshot of the transactional keys, or
+//! the shell's open transaction.
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use quorate_client::{
-    Client, Error, KvPair, ReadOptions, Snapshot, Timestamp, TxnError, TxnResult,
+    Client, Error, KvPair, ReadOptions, Snapshot, Timestamp, Transaction, TxnError, TxnResult,
 };
 use quorate_proto::KeyRange;
 
@@ -41,38 +42,69 @@ impl ViewArgs {
 }
 
 /// Reads raw or transactional keys.
+#[derive(Clone)]
 pub(super) struct ReadView {
     pub(super) client: Client,
-    /// `None` for raw keys.
-    snapshot: Option<Snapshot>,
+    source: Source,
+    /// Whether scans return empty values.
+    keys_only: bool,
+}
+
+#[derive(Clone)]
+enum Source {
+    Raw,
+    Snapshot(Snapshot),
+    Transaction(Transaction),
 }
 
 impl ReadView {
+    fn new(client: &Client, source: Source) -> Self {
+        Self { client: client.clone(), source, keys_only: false }
+    }
+
     /// Opens a view that includes every write that was acknowledged before the call.
     pub(super) async fn newest(client: &Client, kind: KvKind) -> CliResult<Self> {
-        let snapshot = match kind {
-            KvKind::Raw => None,
-            KvKind::Transactional => Some(client.snapshot(client.placement().timestamp().await?)),
+        let source = match kind {
+            KvKind::Raw => Source::Raw,
+            KvKind::Transactional => {
+                Source::Snapshot(client.snapshot(client.placement().timestamp().await?))
+            }
         };
-        Ok(Self { client: client.clone(), snapshot })
+        Ok(Self::new(client, source))
     }
 
     /// Opens a past snapshot. Fails if it is older than the safe point.
     pub(super) async fn at(client: &Client, at: Timestamp) -> CliResult<Self> {
         check_retained(at, client.placement().safe_point().await?)?;
-        Ok(Self { client: client.clone(), snapshot: Some(client.snapshot(at)) })
+        Ok(Self::new(client, Source::Snapshot(client.snapshot(at))))
+    }
+
+    /// Returns the view of a transaction, which includes its own writes.
+    pub(super) fn of_transaction(client: &Client, transaction: Transaction) -> Self {
+        Self::new(client, Source::Transaction(transaction))
+    }
+
+    /// Returns a view whose scans leave the values at the stores, and return empty ones.
+    pub(super) fn without_values(&self) -> Self {
+        Self { keys_only: true, ..self.clone() }
     }
 
     /// Returns the timestamp of the snapshot, or `None` for raw keys.
     pub(super) fn timestamp(&self) -> Option<Timestamp> {
-        self.snapshot.as_ref().map(Snapshot::timestamp)
+        match &self.source {
+            Source::Raw => None,
+            Source::Snapshot(snapshot) => Some(snapshot.timestamp()),
+            Source::Transaction(transaction) => Some(transaction.start()),
+        }
     }
 
     pub(super) async fn get(&self, key: Bytes) -> CliResult<Option<Bytes>> {
-        match &self.snapshot {
-            None => Ok(self.client.get(key).await?),
-            Some(snapshot) => self.explain_error(snapshot.get(key).await).await,
-        }
+        let read = match &self.source {
+            Source::Raw => Ok(self.client.get(key).await?),
+            Source::Snapshot(snapshot) => snapshot.get(key).await,
+            Source::Transaction(transaction) => transaction.get(key).await,
+        };
+        self.explain_error(read).await
     }
 
     /// Returns each key with its value, in the order of `keys`.
@@ -80,7 +112,7 @@ impl ReadView {
         &self,
         keys: Vec<Bytes>,
     ) -> CliResult<Vec<(Bytes, Option<Bytes>)>> {
-        if self.snapshot.is_none() {
+        if matches!(self.source, Source::Raw) {
             return Ok(self.client.batch_get(keys).await?);
         }
         let read =
@@ -91,25 +123,43 @@ impl ReadView {
     /// Returns the first `limit` pairs of a range, or the last ones in descending order.
     pub(super) async fn scan(
         &self,
-        KeyRange { start, end }: KeyRange,
+        range: KeyRange,
         limit: usize,
         reverse: bool,
     ) -> CliResult<Vec<KvPair>> {
-        let read = match &self.snapshot {
-            None if reverse => Ok(self.client.reverse_scan(start, end, limit).await?),
-            None => Ok(self.client.scan(start, end, limit).await?),
-            Some(snapshot) if reverse => snapshot.reverse_scan(start, end, limit).await,
-            Some(snapshot) => snapshot.scan(start, end, limit).await,
+        let scan = match &self.source {
+            Source::Raw => return Ok(self.scan_raw(range, limit, reverse).await?),
+            Source::Snapshot(snapshot) => snapshot.range(range),
+            Source::Transaction(transaction) => transaction.range(range),
+        };
+        let scan = if reverse { scan.rev() } else { scan }.limit(limit);
+        let read = match self.keys_only {
+            true => scan.keys().map_ok(|key| (key, Bytes::new())).try_collect().await,
+            false => scan.try_collect().await,
         };
         self.explain_error(read).await
     }
 
+    async fn scan_raw(
+        &self,
+        range: KeyRange,
+        limit: usize,
+        reverse: bool,
+    ) -> Result<Vec<KvPair>, Error> {
+        let keys: Vec<Bytes> = match (self.keys_only, reverse) {
+            (false, false) => return self.client.scan(range.start, range.end, limit).await,
+            (false, true) => return self.client.reverse_scan(range.start, range.end, limit).await,
+            (true, false) => self.client.scan_keys(range.start, range.end, limit).await?,
+            (true, true) => {
+                self.client.range(range).rev().limit(limit).keys().try_collect().await?
+            }
+        };
+        Ok(keys.into_iter().map(|key| (key, Bytes::new())).collect())
+    }
+
     /// Returns the first key of a range.
     pub(super) async fn first_key(&self, range: KeyRange) -> CliResult<Option<Bytes>> {
-        Ok(match &self.snapshot {
-            None => self.client.scan_keys(range.start, range.end, 1).await?.pop(),
-            Some(_) => self.scan(range, 1, false).await?.pop().map(|(key, _)| key),
-        })
+        Ok(self.without_values().scan(range, 1, false).await?.pop().map(|(key, _)| key))
     }
 
     /// Converts the error of a read, and names the cause if the safe point has passed the snapshot.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::{AtomicOutcome, AtomicWrite, OperationStatus, Swap};
+use quorate_client::{AtomicOutcome, AtomicWrite, OperationStatus, Swap, Transaction};
 use quorate_proto::key;
 use serde_json::json;
 
@@ -62,7 +62,8 @@ pub(super) async fn delete(cluster: &LazyClient, key: &str, args: &WriteArgs) ->
     Ok(())
 }
 
-/// Writes a transactional key in a transaction of its own. Deletes it if `value` is `None`.
+/// Writes a transactional key, in the open transaction or else in one of its own. Deletes it if
+/// `value` is `None`.
 pub(super) async fn commit(
     cluster: &LazyClient,
     key: &str,
@@ -71,7 +72,11 @@ pub(super) async fn commit(
 ) -> CliResult {
     let (client, key, timer) = args.common.begin(cluster, key, KvKind::Transactional).await?;
     warn_if_reserved(&key);
-    cluster.commit_blind(client, &[(key, value)]).await?;
+    match (cluster.transaction(), value) {
+        (Some(transaction), Some(value)) => transaction.put(key, value)?,
+        (Some(transaction), None) => transaction.delete(key)?,
+        (None, value) => cluster.commit_blind(client, &[(key, value)]).await?,
+    }
     timer.report();
     Ok(())
 }
@@ -90,6 +95,40 @@ async fn write_atomic(
     Ok(outcome)
 }
 
+/// Replaces a value in the open transaction with the one that `change` returns, if any. Returns the
+/// second result of `change`.
+async fn update<T>(
+    cluster: &LazyClient,
+    key: &str,
+    args: &WriteArgs,
+    transaction: Transaction,
+    change: impl FnOnce(Option<Bytes>) -> CliResult<(Option<Bytes>, T)>,
+) -> CliResult<T> {
+    let (_, key, timer) = args.common.begin(cluster, key, KvKind::Transactional).await?;
+    warn_if_reserved(&key);
+    let (value, result) = change(transaction.get(key.clone()).await?)?;
+    if let Some(value) = value {
+        transaction.put(key, value)?;
+    }
+    timer.report();
+    Ok(result)
+}
+
+/// Adds `by` to the decimal number that `key` has.
+fn add(key: &str, value: Option<&[u8]>, by: i64) -> CliResult<i64> {
+    let number = value.map_or(Some(0), |text| str::from_utf8(text).ok()?.parse::<i64>().ok());
+    let number = number.ok_or_else(|| {
+        CliFailure::error(format!("the value of {key} is not a decimal 64-bit integer"))
+    })?;
+    let overflow = || CliFailure::error(format!("{number} + {by} exceeds a 64-bit integer"));
+    number.checked_add(by).ok_or_else(overflow)
+}
+
+/// Prints the result of a write, which is committed unless a transaction is open.
+fn emit_written(cluster: &LazyClient, text: &str) -> CliResult {
+    if cluster.transaction().is_some() { output::emit(text) } else { output::emit_done(text) }
+}
+
 /// Prints a warning if only etcd's gateways may write the transactional `key`.
 fn warn_if_reserved(key: &[u8]) {
     if let Some(warning) = KvKind::Transactional.write_warning(key) {
@@ -104,9 +143,15 @@ pub(super) async fn incr(
     by: i64,
     args: &WriteArgs,
 ) -> CliResult {
-    let sum = match kind {
-        KvKind::Raw => send!(cluster, args, increment(key, by)),
-        KvKind::Transactional => {
+    let sum = match (kind, cluster.transaction()) {
+        (KvKind::Raw, _) => send!(cluster, args, increment(key, by)),
+        (KvKind::Transactional, Some(transaction)) => {
+            let change = |value: Option<Bytes>| {
+                add(key, value.as_deref(), by).map(|sum| (Some(sum.to_string().into()), sum))
+            };
+            update(cluster, key, args, transaction, change).await?
+        }
+        (KvKind::Transactional, None) => {
             let add = |key| AtomicWrite::increment(key, by);
             let AtomicOutcome::Committed { sum: Some(sum), .. } =
                 write_atomic(cluster, key, args, add).await?
@@ -119,7 +164,7 @@ pub(super) async fn incr(
     };
     let key = key::display(&parse_bytes(key, "key")?);
     let document = json!({"key": key, "value": sum});
-    output::emit_done(&result_line(args.common.output_args.format(), sum, &document))
+    emit_written(cluster, &result_line(args.common.output_args.format(), sum, &document))
 }
 
 /// Runs `kv cas`. On a mismatch, prints the current value as `kv get` does, ready for `--expect`.
@@ -134,12 +179,19 @@ pub(super) async fn cas(
 ) -> CliResult {
     let mismatch_reason =
         if expected.is_some() { "has another value" } else { "has a value already" };
-    let swap = match (kind, ttl) {
-        (KvKind::Raw, Some(ttl)) => {
+    let swap = match (kind, ttl, cluster.transaction()) {
+        (KvKind::Raw, Some(ttl), _) => {
             send!(cluster, args, compare_and_swap_with_ttl(key, expected, value, ttl))
         }
-        (KvKind::Raw, None) => send!(cluster, args, compare_and_swap(key, expected, value)),
-        (KvKind::Transactional, _) => {
+        (KvKind::Raw, None, _) => send!(cluster, args, compare_and_swap(key, expected, value)),
+        (KvKind::Transactional, _, Some(transaction)) => {
+            let change = |found: Option<Bytes>| match found == expected {
+                true => Ok((Some(value), Swap::Swapped)),
+                false => Ok((None, Swap::Found(found))),
+            };
+            update(cluster, key, args, transaction, change).await?
+        }
+        (KvKind::Transactional, _, None) => {
             let put = |key| match expected {
                 Some(expected) => AtomicWrite::put(key, value).if_value(expected),
                 None => AtomicWrite::put(key, value).if_absent(),
@@ -154,7 +206,7 @@ pub(super) async fn cas(
     let found = match swap {
         Swap::Swapped if format != Format::Json => return Ok(()),
         Swap::Swapped => {
-            return output::emit_done(&format!("{}\n", json!({"key": key, "swapped": true})));
+            return emit_written(cluster, &format!("{}\n", json!({"key": key, "swapped": true})));
         }
         Swap::Found(found) => found.as_deref().map(key::display),
     };

@@ -133,6 +133,22 @@ impl Table {
         self
     }
 
+    /// Replaces each text in these columns, also within lists.
+    pub(crate) fn map_texts(&mut self, names: &[&str], change: impl Fn(&str) -> String) {
+        let cells = self.rows.iter_mut().flat_map(|row| self.columns.iter().zip(row));
+        for (_, cell) in cells.filter(|(name, _)| names.contains(name)) {
+            let items = match cell {
+                Value::Array(items) => items.as_mut_slice(),
+                cell => std::slice::from_mut(cell),
+            };
+            for item in items {
+                if let Value::String(text) = item {
+                    *text = change(text);
+                }
+            }
+        }
+    }
+
     /// Returns a copy of the table without these columns.
     pub(crate) fn without(&self, names: &[&str]) -> Self {
         let kept = |row: &Vec<Value>| {

@@ -1,5 +1,6 @@
 //! Fetches the web console's data, and caches it for periods in which placement has no leader.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
@@ -10,6 +11,7 @@ use quorate_commands::admin::{events, operator, scheduler, status};
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::health;
 use quorate_commands::health::report::ClusterReport;
+use quorate_commands::health::roll_call::who_answers;
 use quorate_commands::names::{Names, subjects_of};
 use quorate_placement::core::cluster::heat::{HeatHistory, WINDOW_MS};
 use quorate_placement::core::replicated::command::PlacementMember;
@@ -53,8 +55,10 @@ struct CachedOverview {
     error: Option<String>,
     /// The last successful fetch and its time.
     last_success: Option<(Instant, Value)>,
-    /// The names as of that fetch.
-    names: Names,
+    /// The report of that fetch.
+    report: ClusterReport,
+    /// If the last attempt failed, whether each node and member then answered, by address.
+    answers: BTreeMap<String, bool>,
 }
 
 impl ConsoleSource {
@@ -86,6 +90,7 @@ impl ConsoleSource {
         json!({
             "member": self.member.name,
             "error": cached.error,
+            "answers": cached.answers,
             "age_ms": cached.last_success.as_ref().map(|(at, _)| at.elapsed().as_millis() as u64),
             "cluster": cached.last_success.as_ref().map(|(_, cluster)| cluster),
         })
@@ -93,7 +98,7 @@ impl ConsoleSource {
 
     /// Returns the last known names of the cluster's processes.
     pub(super) async fn names(&self, max_age: Duration) -> Names {
-        self.refresh_if_stale(max_age).await.names.clone()
+        self.refresh_if_stale(max_age).await.report.names().clone()
     }
 
     async fn refresh_if_stale(
@@ -106,18 +111,22 @@ impl ConsoleSource {
             let result = tokio::time::timeout(2 * DEADLINE, self.cluster()).await;
             let timed_out = |_| Err(CliFailure::unavailable("placement's leader did not respond"));
             match result.unwrap_or_else(timed_out) {
-                Ok((cluster, names)) => {
-                    cached.names = names;
+                Ok((cluster, report)) => {
+                    (cached.report, cached.answers) = (report, BTreeMap::new());
                     (cached.last_success, cached.error) = (Some((Instant::now(), cluster)), None)
                 }
-                Err(failure) => cached.error = Some(failure.message),
+                Err(failure) => {
+                    let addresses = cached.report.placement_addresses();
+                    cached.answers = who_answers(&self.dialer, &addresses).await;
+                    cached.error = Some(failure.message);
+                }
             }
             cached.last_fetch = Some(Instant::now());
         }
         cached
     }
 
-    async fn cluster(&self) -> CliResult<(Value, Names)> {
+    async fn cluster(&self) -> CliResult<(Value, ClusterReport)> {
         let client = self.client().await?;
         let (report, clock, schedulers, operators, holds) = tokio::try_join!(
             ClusterReport::fetch(client),
@@ -140,7 +149,7 @@ impl ConsoleSource {
             "operators": operators.iter().map(operator::to_json).collect::<Value>(),
             "events": events_to_json(&newest, report.names()),
         });
-        Ok((cluster, report.names().clone()))
+        Ok((cluster, report))
     }
 
     async fn sample(&self) -> quorate_client::Result<()> {

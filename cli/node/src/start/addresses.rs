@@ -24,6 +24,9 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Long enough for placement to connect to this node and to call it.
 const REACH_TIMEOUT: Duration = Duration::from_secs(6);
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+/// How long an address may fail without a warning. In an ordinary start, the first calls can arrive
+/// before the node listens.
+const WARN_AFTER: Duration = Duration::from_secs(3);
 /// How long an advertised IP address may fail before the node gives up.
 const ADDRESS_GRACE: Duration = Duration::from_secs(10);
 /// The same for a host name, which DNS may publish only after the node has started.
@@ -103,7 +106,10 @@ pub(super) async fn check(node: &NodeContext, gate: OwnedMutexGuard<()>) -> CliR
 
 /// Counts how long the node's address has failed.
 #[derive(Default)]
-struct AddressFailures(Option<Instant>);
+struct AddressFailures {
+    since: Option<Instant>,
+    has_warned: bool,
+}
 
 impl AddressFailures {
     fn record(&mut self, node: &NodeContext, who: &str, error: &str) -> CliResult {
@@ -112,13 +118,14 @@ impl AddressFailures {
             "{who} cannot reach this node {error}; open its ports in the firewall, or correct \
              --advertise"
         );
-        if self.0.is_none() {
+        let failing_for = self.since.get_or_insert_with(Instant::now).elapsed();
+        if failing_for >= WARN_AFTER && !std::mem::replace(&mut self.has_warned, true) {
             tracing::warn!("{message}");
         }
         let is_name = listen::host_and_port(address)
             .is_ok_and(|(host, _)| host.parse::<std::net::IpAddr>().is_err());
         let grace = if is_name { NAME_GRACE } else { ADDRESS_GRACE };
-        match self.0.get_or_insert_with(Instant::now).elapsed() < grace {
+        match failing_for < grace {
             true => Ok(()),
             false => Err(CliFailure::error(message)),
         }

@@ -131,14 +131,16 @@ pub struct BenchArgs {
     #[arg(long)]
     prepare: bool,
     /// Duration of the measured run
-    #[arg(long, value_name = "SECONDS", default_value_t = 10.0)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 10.0,
+          value_parser = quorate_commands::duration::fractional_seconds)]
     seconds: f64,
     /// Measure this many operations instead of a fixed duration
     #[arg(long, value_name = "COUNT", conflicts_with = "seconds",
           value_parser = clap::value_parser!(u64).range(1..))]
     ops: Option<u64>,
     /// Duration of the warm-up, which is not measured
-    #[arg(long, value_name = "SECONDS", default_value_t = 1.0)]
+    #[arg(long, value_name = "SECONDS", default_value_t = 1.0,
+          value_parser = quorate_commands::duration::fractional_seconds)]
     warm_up: f64,
     /// Random seed for keys and values
     #[arg(long, default_value_t = 1)]

@@ -44,10 +44,11 @@ pub struct FailoverArgs {
     led_only: bool,
     /// Milliseconds between a response and the same writer's next write
     #[arg(long, value_name = "MS", default_value_t = 20,
-          value_parser = clap::value_parser!(u16).range(1..=1_000))]
+          value_parser = quorate_commands::duration::milliseconds::<u16>(1..=1_000))]
     pause: u16,
     /// Fail if any region accepts no write for this many milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 1_500)]
+    #[arg(long, value_name = "MS", default_value_t = 1_500,
+          value_parser = quorate_commands::duration::milliseconds::<u64>(0..=u64::MAX))]
     within: u64,
 }
 

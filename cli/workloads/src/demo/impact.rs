@@ -35,7 +35,7 @@ pub struct ImpactArgs {
     rounds: u16,
     /// Seconds of baseline measurement before each change
     #[arg(long, value_name = "SECONDS", default_value_t = 10,
-          value_parser = clap::value_parser!(u16).range(1..=3_600))]
+          value_parser = quorate_commands::duration::seconds::<u16>(1..=3_600))]
     seconds: u16,
     /// Number of regions
     #[arg(long, value_name = "COUNT", default_value_t = 24,

@@ -69,7 +69,7 @@ pub struct DemoArgs {
     count: usize,
     /// Time limit in seconds; the demo fails if it takes longer
     #[arg(long, value_name = "SECONDS", default_value_t = 180,
-          value_parser = clap::value_parser!(u64).range(..=31_536_000))]
+          value_parser = quorate_commands::duration::seconds::<u64>(0..=31_536_000))]
     limit: u64,
     /// Keep the directory with data and logs
     #[arg(long)]

@@ -40,7 +40,7 @@ pub struct RebalanceArgs {
     regions: u16,
     /// Seconds to keep watching after rebalancing and the load end; fail if an operator starts
     #[arg(long, value_name = "SECONDS", default_value_t = 0,
-          value_parser = clap::value_parser!(u64).range(..=31_536_000))]
+          value_parser = quorate_commands::duration::seconds::<u64>(0..=31_536_000))]
     still: u64,
     /// Keep all cluster settings at their defaults
     #[arg(long)]

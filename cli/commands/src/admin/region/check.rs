@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 
 use super::AdminArgs;
 use super::keys::{KindFlags, note_other_kinds};
-use crate::admin::common::emit_with_legend;
+use crate::admin::common::emit_named;
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::Table;
@@ -132,7 +132,7 @@ pub(super) async fn check(
         });
     }
     let format = common.output_args.format();
-    emit_with_legend(&placement, format, &table.render(format)).await?;
+    emit_named(&placement, format, table).await?;
     let total = groups.len();
     match (unavailable, degraded) {
         (0, 0) => Ok(()),

@@ -6,7 +6,7 @@ use quorate_client::{Client, ClientOptions, PlacementClient};
 use quorate_proto::{Region, key};
 use quorate_wire::keys::{KeyKind, Scope, TypedKey};
 
-use crate::bounds::{keyspace_kind, keyspace_names};
+use crate::bounds::{keyspace_kind, keyspace_names, no_keyspace};
 use crate::exit::{CliFailure, CliResult};
 use crate::kv::KvKind;
 use crate::kv::other_kinds::{HINT_TIMEOUT, has_keys, ignored, is_nearer};
@@ -40,6 +40,22 @@ impl KindFlags {
             None => self.txn.then_some(KeyKind::Transactional),
         })
     }
+}
+
+/// Refuses to split within a keyspace that does not exist. Its start is allowed, because that ends
+/// the keyspace before it.
+pub(super) async fn check_keyspace(
+    placement: &PlacementClient,
+    kind: KeyKind,
+    keys: &[Bytes],
+) -> CliResult {
+    if let Some(id @ 1..) = kind.keyspace()
+        && keys.iter().any(|key| !key.is_empty())
+        && !keyspace_names(placement).await?.contains_key(&id)
+    {
+        return Err(no_keyspace(&id.to_string()));
+    }
+    Ok(())
 }
 
 /// Returns the bound of a region that starts at `key`. Placement checks raw keys itself.

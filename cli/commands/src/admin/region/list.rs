@@ -11,7 +11,7 @@ use quorate_wire::keys::KeyKind;
 use quorate_wire::placement::ListedRegion;
 use serde_json::{Value, json};
 
-use super::super::common::{AdminArgs, emit_with_legend};
+use super::super::common::{AdminArgs, emit_named};
 use super::keys::{self, KindFlags};
 use crate::bounds::{BoundFormat, DECODED_COLUMNS};
 use crate::exit::CliResult;
@@ -51,7 +51,7 @@ pub(super) async fn list(ListArgs { prefix, kind, limit, common }: ListArgs) -> 
     let regions = scan(&placement, used, used.prefix(&prefix), limit.max(1)).await?;
     let format = common.output_args.format();
     let table = RegionListing::measured(&placement, regions, kind).await.table(format);
-    emit_with_legend(&placement, format, &table.render(format)).await?;
+    emit_named(&placement, format, table).await?;
     keys::note_other_kinds(&placement, used, &[prefix]).await;
     Ok(())
 }

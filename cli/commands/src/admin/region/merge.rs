@@ -56,7 +56,7 @@ pub(super) async fn merge(args: MergeArgs) -> CliResult {
     // Without --timeout, wait for as long as placement lets the operator run.
     let left = end.map_or(Duration::MAX, |end| end.saturating_duration_since(Instant::now()));
     let followed = tokio::time::timeout(left, follow(&placement, id, source)).await;
-    let seconds = common.connection.timeout().as_secs();
+    let seconds = common.connection.timeout().as_secs_f64();
     let late = format!("it did not end within --timeout {seconds}; see `quorate operator list`");
     let final_status = followed.unwrap_or(Err(CliFailure::error(late))).map_err(unknown)?;
     let merged = match &final_status {

@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 
 use self::keys::KindFlags;
 use self::list::{RegionListing, role_name};
-use super::common::{AdminArgs, emit_with_legend};
+use super::common::{AdminArgs, emit_named, emit_with_legend, names_for, with_names};
 use crate::exit::{CliFailure, CliResult};
 use crate::id::region_id;
 use crate::kv::parse_bytes;
@@ -200,8 +200,7 @@ pub async fn region(command: RegionCommand) -> CliResult {
             let placement = common.connection.placement_client().await?;
             let response = placement.explain_region(region).await?;
             let format = common.output_args.format();
-            let text = replicas::peer_table(&response).render(format);
-            emit_with_legend(&placement, format, &text).await
+            emit_named(&placement, format, replicas::peer_table(&response)).await
         }
         RegionCommand::SnapshotInfo { region, common } => {
             let placement = common.connection.placement_client().await?;
@@ -211,7 +210,7 @@ pub async fn region(command: RegionCommand) -> CliResult {
                 output::note(&format!("no snapshot is being sent to a replica of {region}"));
             }
             let format = common.output_args.format();
-            emit_with_legend(&placement, format, &snapshots.render(format)).await
+            emit_named(&placement, format, snapshots).await
         }
         RegionCommand::AddReplica { region, store, learner, common } => {
             change(region, None, Some(store), learner, &common).await
@@ -237,6 +236,7 @@ async fn split(
     let placement = common.connection.placement_client().await?;
     let kind = flags.resolve(&placement).await?;
     let used = kind.unwrap_or(KeyKind::Raw);
+    keys::check_keyspace(&placement, used, &typed).await?;
     let bounds = typed.iter().map(|key| keys::split_bound(used, key)).collect::<CliResult<_>>()?;
     let request = SplitRegionRequest { keys: bounds, region_id: region.map_or(0, RegionId::get) };
     let regions = placement.split_region(request).await?;
@@ -244,7 +244,8 @@ async fn split(
     // The new regions have not been measured yet.
     let listing = RegionListing::unmeasured(&placement, regions, kind).await;
     let format = common.output_args.format();
-    output::emit_done(&listing.table(format).render(format))?;
+    let table = with_names(listing.table(format), &names_for(&placement, format).await);
+    output::emit_done(&table.render(format))?;
     keys::note_other_kinds(&placement, used, &typed).await;
     Ok(())
 }
@@ -316,6 +317,8 @@ async fn show(
         ]);
     }
     let region = RegionListing::measured(placement, vec![info], kind).await.table(format);
+    let names = names_for(placement, format).await;
+    let [region, replicas] = [region, replicas].map(|table| with_names(table, &names));
     output::emit(&match format {
         Format::Table => format!("{}\n{}", region.render(format), replicas.render(format)),
         Format::Plain => format!("{}{}", region.render(format), replicas.render(format)),

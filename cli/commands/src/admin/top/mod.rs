@@ -35,7 +35,7 @@ Home and End scroll. Rates are in keys per second; a store's rates cover the reg
 pub struct TopArgs {
     /// Refresh interval in seconds
     #[arg(long, value_name = "SECONDS", default_value_t = 1,
-          value_parser = clap::value_parser!(u64).range(1..=3600))]
+          value_parser = crate::duration::seconds::<u64>(1..=3600))]
     interval: u64,
     /// Sort order of the regions
     #[arg(long, value_name = "BY", value_enum, default_value = "load")]

@@ -60,8 +60,8 @@ pub(super) fn new(client: Client) -> Reedline {
 }
 
 /// Waits for a line.
-pub(super) fn read(editor: &mut Reedline) -> io::Result<Signal> {
-    let name = DefaultPromptSegment::Basic("quorate".to_owned());
+pub(super) fn read(editor: &mut Reedline, prompt: &str) -> io::Result<Signal> {
+    let name = DefaultPromptSegment::Basic(prompt.to_owned());
     let read = editor.read_line(&DefaultPrompt::new(name, DefaultPromptSegment::Empty));
     // Save immediately, so that a kill loses nothing. Still run the command if the disk is full.
     let _ = editor.sync_history();
@@ -159,7 +159,7 @@ impl ShellCompleter {
             match arguments.first().filter(|_| !partial.starts_with('-')) {
                 Some(arg) if ["key", "start", "end", "prefix"].contains(&arg.get_id().as_str()) => {
                     let is_txn = words.iter().any(|word| word == "--txn");
-                    let kind = if is_txn { KvKind::Transactional } else { KvKind::Raw };
+                    let kind = if is_txn { KvKind::Transactional } else { KvKind::implied() };
                     let keys = self.keys(kind, key::parse(partial).ok()?.into());
                     let keys = async { tokio::time::timeout(COMPLETION_TIMEOUT, keys).await };
                     return self.runtime.block_on(keys).ok()?.ok();

@@ -2,9 +2,10 @@
 //!
 //! On a terminal the shell has a line editor, and a failure or Ctrl-C ends only the current
 //! command. From a pipe it runs a script, which stops at the first failure with that command's exit
-//! code.
+//! code. A script's transaction commits only if all its commands have succeeded.
 
 mod editor;
+mod session;
 pub(super) mod syntax;
 
 use std::cell::Cell;
@@ -12,11 +13,13 @@ use std::io::{self, BufRead as _, IsTerminal as _, Read as _, Write as _};
 use std::ops::ControlFlow;
 
 use clap::FromArgMatches as _;
+use clap::error::ErrorKind;
 use reedline::Signal;
 
+use self::session::Session;
 use self::syntax::ShellCommand;
 use super::lines::{BadLine, MAX_LINE_BYTES};
-use super::{Kv, LazyClient};
+use super::{Kv, KvKind, LazyClient};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output;
 use crate::terminal::{self, TerminalGuard};
@@ -25,17 +28,21 @@ use crate::terminal::{self, TerminalGuard};
 ///
 /// # Errors
 /// The cluster does not respond, or a command of a script fails.
-pub(super) async fn shell(cluster: &LazyClient, keep_going: bool) -> CliResult {
+pub(super) async fn shell(cluster: &LazyClient, kind: KvKind, keep_going: bool) -> CliResult {
     cluster.client().await?;
     let is_writing = &Cell::new(false);
-    let mut shell =
-        KvShell { cluster, grammar: syntax::grammar(), is_writing, has_just_written: false };
-    if terminal::is_interactive() && io::stderr().is_terminal() {
+    let (grammar, session) = (syntax::grammar(), Session::new(cluster, kind));
+    let mut shell = KvShell { cluster, grammar, session, is_writing, has_just_written: false };
+    let outcome = if terminal::is_interactive() && io::stderr().is_terminal() {
         let signal = terminal::wait_for_signal(terminal::TERMINATE)?;
         until(signal, is_writing, shell.run_interactive()).await
     } else {
         until(terminal::exit_signal()?, is_writing, shell.run_script(keep_going)).await
+    };
+    if shell.session.is_open() {
+        output::note("the open transaction is rolled back");
     }
+    outcome
 }
 
 /// Runs `work` until `signal` completes. Polls `work` first, so that a `watch` command, which
@@ -58,6 +65,7 @@ async fn until<T>(
 struct KvShell<'a> {
     cluster: &'a LazyClient,
     grammar: clap::Command,
+    session: Session<'a>,
     /// True while a command that changes keys is running.
     is_writing: &'a Cell<bool>,
     /// True if the last command that ended was one that changes keys.
@@ -72,8 +80,10 @@ impl KvShell<'_> {
             "help lists commands · Tab completes · Ctrl-D exits",
         ));
         loop {
+            let prompt = self.session.prompt();
             let read;
-            (read, editor) = terminal::run_blocking(|| (editor::read(&mut editor), editor)).await?;
+            (read, editor) =
+                terminal::run_blocking(move || (editor::read(&mut editor, prompt), editor)).await?;
             let text = match read.map_err(terminal::failure)? {
                 Signal::Success(text) => text,
                 Signal::CtrlD => return Ok(()),
@@ -104,7 +114,7 @@ impl KvShell<'_> {
             tokio::task::yield_now().await;
             if is_terminal_input {
                 // Ignore a closed stderr.
-                let _ = write!(io::stderr(), "quorate> ");
+                let _ = write!(io::stderr(), "{}> ", self.session.prompt());
             }
             let line = terminal::run_blocking(read_line).await?.map_err(|error| {
                 CliFailure::error(format!("line {number} cannot be read: {error}"))
@@ -112,7 +122,8 @@ impl KvShell<'_> {
             if line.is_empty() {
                 break;
             }
-            match self.execute(line.trim_start_matches('\u{feff}')).await {
+            let line = line.trim_start_matches('\u{feff}');
+            match self.execute(line).await {
                 Ok(ControlFlow::Continue(())) => {}
                 // Stdout is closed. The rest of the script is skipped, so this is a failure.
                 Err(CliFailure { code: Code::Done, .. }) => {
@@ -132,14 +143,23 @@ impl KvShell<'_> {
                     if !(keep_going || is_terminal_input) {
                         break;
                     }
+                    // Without its `begin`, the lines of a transaction would commit one by one.
+                    let word = line.split_whitespace().next().unwrap_or_default();
+                    let is_begin = word.trim_end_matches(';').eq_ignore_ascii_case("begin");
+                    if !is_terminal_input && (is_begin || self.session.is_open()) {
+                        self.session.fail();
+                    }
                 }
             }
+        }
+        if outcome.is_ok() && self.session.is_open() && !is_terminal_input {
+            return Err(CliFailure::error("the script ends without `commit` or `rollback`"));
         }
         outcome
     }
 
     async fn execute(&mut self, line: &str) -> CliResult<ControlFlow<()>> {
-        let words = syntax::words(line).ok_or_else(|| {
+        let mut words = syntax::words(line).ok_or_else(|| {
             CliFailure::error(
                 "a quote is not closed: close it, or write \" as \\x22 and ' as \\x27",
             )
@@ -147,16 +167,35 @@ impl KvShell<'_> {
         if words.is_empty() {
             return Ok(ControlFlow::Continue(()));
         }
+        let is_txn_implied = KvKind::implied() == KvKind::Transactional;
+        if is_txn_implied {
+            syntax::add_txn_flag(&self.grammar, &mut words);
+        }
         let matches = self.grammar.try_get_matches_from_mut(words);
         match matches.and_then(|matches| ShellCommand::from_arg_matches(&matches)) {
             Ok(ShellCommand::Exit) => return Ok(ControlFlow::Break(())),
+            Ok(ShellCommand::Use { kind }) => self.session.select(kind),
+            Ok(ShellCommand::Begin) => self.session.begin().await,
+            Ok(ShellCommand::Commit) => {
+                self.is_writing.set(true);
+                let result = self.session.commit().await;
+                self.has_just_written = self.is_writing.take();
+                result
+            }
+            Ok(ShellCommand::Rollback) => self.session.rollback(),
             Ok(ShellCommand::Kv(command)) if command.reads_stdin() => Err(CliFailure::error(
                 "cannot read data from stdin, which the shell uses for commands; pass a file \
                  path instead of `-`",
             )),
             Ok(ShellCommand::Kv(command)) => self.run_command(*command).await,
             Err(error) if error.use_stderr() => {
-                Err(CliFailure::error(error.to_string().trim_start_matches("error: ").trim_end()))
+                let text = error.to_string();
+                let mut text = text.trim_start_matches("error: ").trim_end().to_owned();
+                if is_txn_implied && error.kind() == ErrorKind::ArgumentConflict {
+                    text +=
+                        &format!("\nThe shell adds --txn. For raw keys, {}.", KvKind::Raw.advice());
+                }
+                Err(CliFailure::error(text))
             }
             Err(help) => output::emit(&help.to_string()),
         }
@@ -164,7 +203,8 @@ impl KvShell<'_> {
     }
 
     async fn run_command(&mut self, command: Kv) -> CliResult {
-        self.is_writing.set(command.writes());
+        self.session.admit(&command)?;
+        self.is_writing.set(command.writes() && !self.session.is_open());
         let result = super::execute(command, self.cluster).await;
         self.has_just_written = self.is_writing.take();
         result

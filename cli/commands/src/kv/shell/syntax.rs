@@ -3,13 +3,25 @@
 use clap::{Arg, Command, Subcommand as _};
 use quorate_proto::key;
 
-use crate::kv::Kv;
+use crate::kv::{Kv, KvKind};
 
 // The commands of the shell. (A doc comment would appear in clap's help output.)
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum ShellCommand {
     #[command(flatten)]
     Kv(Box<Kv>),
+    /// Select the keys of the following commands; `use txn` adds --txn to each
+    Use {
+        /// The kind of keys
+        #[arg(value_enum)]
+        kind: KvKind,
+    },
+    /// Begin a serializable transaction on transactional keys
+    Begin,
+    /// Apply all writes of the transaction, or none after a conflict
+    Commit,
+    /// Discard the writes of the transaction
+    Rollback,
     /// Exit the shell
     #[command(alias = "quit")]
     Exit,
@@ -33,6 +45,15 @@ pub(crate) fn words(line: &str) -> Option<Vec<String>> {
     let line = line.trim_end_matches(['\r', '\n']).replace('\0', r"\x00").replace(r"\\", "\0\0");
     let parts: Vec<String> = line.split("\\\"").map(|part| part.replace('\\', "\0")).collect();
     Some(shlex::split(&parts.join("\\\""))?.iter().map(|word| word.replace('\0', "\\")).collect())
+}
+
+/// Adds `--txn` to a command that takes the flag and lacks it.
+pub(super) fn add_txn_flag(grammar: &Command, words: &mut Vec<String>) {
+    let command = words.first().and_then(|name| grammar.find_subcommand(name));
+    let takes_flag = command.is_some_and(|it| it.get_arguments().any(|arg| arg.get_id() == "txn"));
+    if takes_flag && !words.iter().take_while(|word| *word != "--").any(|word| word == "--txn") {
+        words.insert(1, "--txn".to_owned());
+    }
 }
 
 /// Escapes a key as a single word that needs no quotes.

@@ -1,7 +1,18 @@
 // The scheduling and events views: what placement is doing and why, and what has happened.
 
 import { h } from "./dom.js";
-import { badge, card, choice, empty, exact, moment, muted, regionLink, table } from "./widgets.js";
+import {
+  badge,
+  card,
+  choice,
+  empty,
+  exact,
+  moment,
+  muted,
+  regionLink,
+  table,
+  withLegend,
+} from "./widgets.js";
 
 /** Number of list items shown initially. */
 const SHOWN = 100;
@@ -21,7 +32,7 @@ export const scheduling = {
       ["Name", (one) => one.scheduler],
       ["State", (one) => badge(one.state === "paused" ? "warn" : "good", one.state)],
       ["Operators", (one) => exact(one.operators), "number"],
-      ["Last action, or reason for being idle", (one) => one.last || null, "wide"],
+      ["Last action, or reason for being idle", (one) => withLegend(one.last) || null, "wide"],
     ]);
     return [
       card("schedulers", "Checkers and schedulers", null, schedulers),
@@ -41,19 +52,21 @@ export function operatorList(operators) {
       h(
         index < done ? "li.done" : "li",
         { "aria-current": index === done && "step" },
-        text,
+        withLegend(text),
         index === done && waits_for && muted(` – waiting: ${waits_for}`),
       );
     const outcome = ended && badge(ended === "done" ? "good" : "warn", ended);
     const title = [h("strong", kind), regionLink(region), muted(`operator ${operator}`), outcome];
-    return entry(operator, began, title, h("p", reason), !ended && h("ol.steps", steps.map(step)));
+    const why = h("p", withLegend(reason));
+    return entry(operator, began, title, why, !ended && h("ol.steps", steps.map(step)));
   };
   return h("ul.log", operators.map(item));
 }
 
 /** Lists the items newest first. */
 export function decisionList(decisions) {
-  const item = ({ at, by, decision }) => entry(null, at, h("strong", by), h("p", decision));
+  const item = ({ at, by, decision }) =>
+    entry(null, at, h("strong", by), h("p", withLegend(decision)));
   return h("ul.log", decisions.map(item).reverse());
 }
 

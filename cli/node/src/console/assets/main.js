@@ -7,6 +7,7 @@ import { locks } from "./locks.js";
 import { metrics } from "./metrics.js";
 import { nodes } from "./nodes.js";
 import { overview, verdict } from "./overview.js";
+import { withCurrentStates } from "./processes.js";
 import { regions } from "./regions.js";
 import { slow } from "./slow.js";
 import { stores } from "./store-pages.js";
@@ -40,7 +41,11 @@ let paused = false;
 const currentView = () => VIEWS.get(route().view) ?? overview;
 
 function context() {
-  const cluster = responses.overview?.data?.cluster;
+  const { data, error } = responses.overview ?? {};
+  let cluster = data?.cluster;
+  if (cluster && outage()) {
+    cluster = { ...cluster, status: withCurrentStates(cluster.status, error ? {} : data.answers) };
+  }
   return { params: route().params, responses, cluster, outage: outage(), update, get };
 }
 
@@ -88,7 +93,12 @@ function outage() {
   }
   if (!data?.error) return null;
   const title = `${data.member} reaches no placement leader.`;
-  const advice = "Start the members that are down, or repair the network: a majority must be up.";
+  const nameAt = (address) => data.cluster?.status.nodes.find((one) => one.node === address)?.name;
+  const silent = Object.keys(data.answers).filter((address) => !data.answers[address]);
+  const names = silent.map((address) => nameAt(address) ?? address).join(", ");
+  const advice =
+    (names && `No answer from ${names}. `) +
+    "Start the members that are down, or repair the network: a majority must be up.";
   return { label: "No leader", title, advice, error: data.error };
 }
 

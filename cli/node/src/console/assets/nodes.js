@@ -94,7 +94,7 @@ function links(status) {
   const has = ({ store, member }, name) =>
     name === store?.store || (member && [member.placement, "placement"].includes(name));
   const isAffected = (end) => broken.some(({ from, to }) => has(end, from) || has(end, to));
-  const isSilent = (end) => SILENT.includes(mainPart(end).state);
+  const isSilent = (end) => [...SILENT, "unknown"].includes(mainPart(end).state);
   const isBroken = (sender, receiver) =>
     sender !== receiver && broken.some(({ from, to }) => has(sender, from) && has(receiver, to));
   const cell = (sender, receiver) => {

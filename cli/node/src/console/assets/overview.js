@@ -18,6 +18,7 @@ import {
   moment,
   plural,
   storeLink,
+  storeName,
   table,
 } from "./widgets.js";
 
@@ -162,7 +163,7 @@ function transports(all) {
     reload_error && h("p", badge("warn", `keeps its old certificates: ${reload_error}`)),
   ];
   return table(all, (one) => one.process, [
-    ["Process", (one) => one.process],
+    ["Process", (one) => storeName(one.process)],
     ["Mode", (one) => one.mode],
     ["Certificate expires", expires],
     ["Warnings", warnings, "wide"],

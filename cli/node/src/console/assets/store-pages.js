@@ -48,7 +48,7 @@ export const stores = {
     const mentions = knownEvents(cluster).filter(({ subjects }) => subjects.includes(one.store));
     const about = summary(one, cluster.store_details[one.store], history?.data?.uptime_ms);
     return [
-      card("store", `Store ${one.store}`, picker, about),
+      card("store", `Store ${storeName(one.store)}`, picker, about),
       chartHeading("Metrics"),
       charts(history, [...COMMON, "replicas", "in-flight"], context),
       topRegions(own(responses.storeRegions), filters(one.store, params)),
@@ -65,6 +65,7 @@ export const stores = {
 function summary(one, { labels, conditions }, uptimeMs) {
   const known = [
     ["State", processState(one.state)],
+    ["Id", storeName(one.store) !== one.store && one.store],
     ["Address", one.address && h("code", one.address)],
     ["Status address", one.status && h("code", one.status)],
     ["Version", build(one)],

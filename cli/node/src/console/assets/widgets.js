@@ -27,6 +27,13 @@ export function setNodes(nodes) {
   knownNodes = nodes;
 }
 export const storeName = (id) => knownNodes.find((one) => one.store === id)?.name ?? id;
+/** Says which nodes have the ids in a text. No word is replaced, as a key can look like an id. */
+export function withLegend(text) {
+  const words = new Set(text?.match(/\w+/g));
+  const named = knownNodes.filter((one) => words.has(one.store) && one.name !== one.store);
+  const legend = named.map((one) => `${one.store} is ${one.name}`).join(", ");
+  return legend ? [text, muted(` (${legend})`)] : text;
+}
 export const storeLink = (id) => link(address("#stores", { id }), storeName(id));
 export const muted = (...text) => h("span.muted", text);
 export const empty = (text) => h("p.empty", text);
