@@ -10,4 +10,5 @@ pub(crate) mod on_behalf;
 pub(crate) mod options;
 pub(crate) mod range;
 pub(crate) mod record;
+pub(crate) mod task;
 pub(crate) mod trace;

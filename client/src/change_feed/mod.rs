@@ -214,8 +214,10 @@ impl Client {
         if !range.contains(&range.start) {
             return Err(Error::InvalidArgument("the range contains no keys".to_owned()).into());
         }
-        let (driver, position) =
-            FeedDriver::open(self, range, skipped.into(), options, budget).await?;
+        // The first round opens connections that other feeds and lookups wait for.
+        let (client, skipped) = (self.clone(), skipped.into());
+        let open = async move { FeedDriver::open(&client, range, skipped, options, budget).await };
+        let (driver, position) = self.inner.io.detach(Box::pin(open)).await??;
         let (sender, batches) = mpsc::channel(1);
         let trigger = FeedTrigger(Arc::default());
         driver.spawn(sender, Arc::clone(&trigger.0));

@@ -11,6 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use futures::FutureExt as _;
 use parking_lot::Mutex;
 use quorate_proto::{KeyRange, Peer, Region, RegionId};
 use quorate_wire::{
@@ -36,7 +37,7 @@ use crate::{
     router::{replica_selector::ReplicaSelector, routers::Routers},
     transport::{
         command::StoreResponse,
-        io::{Io, Semaphore},
+        io::{Io, Semaphore, WatchSender},
         stores::{StoreDirectory, StoreLanes},
     },
 };
@@ -126,6 +127,8 @@ pub(crate) struct Inner {
     pub(crate) undetermined: Arc<UndeterminedCommits>,
     /// See [`Client::track_commit`].
     pub(crate) tracked_commit: Option<Arc<Mutex<TrackedCommit>>>,
+    /// Has one receiver for each running [cleanup](Self::spawn_cleanup).
+    cleanups: WatchSender<()>,
     round_robin: Arc<AtomicUsize>,
 }
 
@@ -155,6 +158,13 @@ impl Inner {
     /// Returns the next round-robin counter value, which spreads reads over the replicas.
     pub(crate) fn next_round_robin(&self) -> usize {
         self.round_robin.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Runs `task`, which releases locks or a reservation, in the background.
+    /// [`Client::finish_cleanups`] waits for it.
+    pub(crate) fn spawn_cleanup(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let running = self.cleanups.subscribe();
+        self.io.spawn(task.map(|()| drop(running)));
     }
 
     /// Returns the retry state for a raw read that starts now.
@@ -280,6 +290,7 @@ impl Client {
                 operation_ids: OperationIdIssuer::new(&io).into(),
                 undetermined: Arc::default(),
                 tracked_commit: None,
+                cleanups: WatchSender::new(()),
                 round_robin: Arc::default(),
                 io,
             }),
@@ -384,6 +395,13 @@ impl Client {
     #[must_use]
     pub fn awaiting_lock_release(&self) -> Client {
         self.clone_with(|inner| inner.awaits_lock_release = true)
+    }
+
+    /// Waits until this client and its clones have released the locks and reservations of their
+    /// ended or dropped transactions, or have given up on that. Call it before the program exits,
+    /// with a timeout: it also waits for the reservation of a running transaction.
+    pub async fn finish_cleanups(&self) {
+        self.inner.cleanups.closed().await;
     }
 
     /// Returns a clone for low-priority reads, such as long scans. While a store has foreground

@@ -322,6 +322,14 @@ impl Inner {
     /// Looks up the region that now contains the start key of `region`. Does nothing if a lookup is
     /// in flight or fails; the caller then backs off and relies on the stores' leader hints.
     async fn refresh(&self, region: &Region, keys: KeyMode, deadline: Instant) {
+        let (inner, region) = (self.clone(), region.clone());
+        let refresh = async move { inner.refresh_once(&region, keys, deadline).await };
+        // The next attempt reports a runtime that has shut down.
+        let _ = self.io.detach(Box::pin(refresh)).await;
+    }
+
+    /// Keeps others from looking up `region` meanwhile, and so must be detached.
+    async fn refresh_once(&self, region: &Region, keys: KeyMode, deadline: Instant) {
         let Some(_guard) = self.pending_lookups.start(region.id) else { return };
         let deadline = deadline.min(self.io.now() + self.options.connect_timeout);
         let lookup = RegionLookup::At(keys.start(region));
@@ -344,29 +352,11 @@ impl Inner {
         Box::pin(async move {
             let mut is_repeated = false;
             loop {
-                // Limit concurrent lookups. Check the cache again after the wait, because another
-                // lookup has often fetched the route by then.
-                let _permit = self
-                    .io
-                    .timeout_at(attempt.deadline, self.lookup_permits.acquire())
-                    .await
-                    .ok_or_else(|| attempt.timeout_error())?;
-                if let Some(route) = self.cached_route(attempt.key_mode(), lookup) {
-                    return Ok(route);
-                }
-                let found = self.find_regions(lookup, attempt.key_mode(), attempt.deadline).await?;
-                {
-                    let mut router = self.routers.for_mode(attempt.key_mode()).write();
-                    for info in found {
-                        let leader = info.leader.map(|peer| peer.id);
-                        match attempt.key_mode().round_region(info.region) {
-                            Some(region) if is_repeated => router.overwrite(region, leader),
-                            Some(region) => _ = router.insert(region, leader),
-                            None => {}
-                        }
-                    }
-                }
-                if let Some(route) = self.cached_route(attempt.key_mode(), lookup) {
+                let (inner, wanted) = (self.clone(), lookup.clone());
+                let mut part = attempt.for_part();
+                part.last_error.clone_from(&attempt.last_error);
+                let fetch = async move { inner.fetch_once(part, &wanted, is_repeated).await };
+                if let Some(route) = self.io.detach(Box::pin(fetch)).await?? {
                     return Ok(route);
                 }
                 // Placement returned a region that lacks the key or is older than the cached one,
@@ -384,5 +374,35 @@ impl Inner {
                 attempt.pause(&self.io, BackoffKind::Ordinary, Duration::ZERO).await?;
             }
         })
+    }
+
+    /// Makes one lookup, and returns the route if it is cached afterwards. This holds a permit, and
+    /// so must be detached.
+    async fn fetch_once(
+        &self,
+        attempt: RetryState,
+        lookup: &RegionLookup,
+        overwrites: bool,
+    ) -> Result<Option<Arc<Route>>> {
+        let keys = attempt.key_mode();
+        // Limit concurrent lookups. Check the cache again after the wait, because another lookup
+        // has often fetched the route by then.
+        let permit = self.io.timeout_at(attempt.deadline, self.lookup_permits.acquire()).await;
+        let _permit = permit.ok_or_else(|| attempt.timeout_error())?;
+        if let Some(route) = self.cached_route(keys, lookup) {
+            return Ok(Some(route));
+        }
+        let found = self.find_regions(lookup, keys, attempt.deadline).await?;
+        let mut router = self.routers.for_mode(keys).write();
+        for info in found {
+            let leader = info.leader.map(|peer| peer.id);
+            match keys.round_region(info.region) {
+                Some(region) if overwrites => router.overwrite(region, leader),
+                Some(region) => _ = router.insert(region, leader),
+                None => {}
+            }
+        }
+        drop(router);
+        Ok(self.cached_route(keys, lookup))
     }
 }

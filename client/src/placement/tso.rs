@@ -11,7 +11,10 @@ use std::{
 
 use quorate_wire::alignment::MAX_TIMESTAMPS;
 use quorate_wire::pdpb::{self, pd_client::PdClient};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{
+    mpsc::{self, error::TrySendError},
+    oneshot,
+};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tracing::debug;
@@ -29,6 +32,8 @@ use crate::{
 const QUEUE_CAPACITY: usize = 65_536;
 /// Maximum callers per batch.
 const MAX_BATCH: usize = 10_000;
+/// The delay before a caller tries a full queue again.
+const FULL_QUEUE_DELAY: Duration = Duration::from_millis(20);
 /// Timeout of one response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -68,7 +73,12 @@ impl TimestampQueue {
     pub(super) async fn next(&self, count: u32, timeout: Duration) -> Result<Timestamp> {
         let (caller, timestamp) = oneshot::channel();
         let request = async {
-            self.callers.send((count, caller)).await.ok()?;
+            // `send` would assign a free slot to a caller that may no longer be polled.
+            let mut request = (count, caller);
+            while let Err(TrySendError::Full(returned)) = self.callers.try_send(request) {
+                request = returned;
+                tokio::time::sleep(FULL_QUEUE_DELAY).await;
+            }
             timestamp.await.ok()
         };
         match tokio::time::timeout(timeout, request).await {

@@ -138,6 +138,16 @@ impl Operation {
             .await
     }
 
+    /// Runs [`Client::compare_and_delete`] at most once for this name.
+    pub async fn compare_and_delete<K, V>(
+        &self,
+        key: impl IntoBytes<K>,
+        expected: impl IntoBytes<V>,
+    ) -> Result<Swap> {
+        let (key, expected) = (key.into_owned_bytes(), expected.into_owned_bytes());
+        self.client.inner.delete_if(Some(self.name()?), key, expected).await
+    }
+
     /// Runs [`Client::increment`] at most once for this name.
     pub async fn increment<K>(&self, key: impl IntoBytes<K>, by: i64) -> Result<i64> {
         self.client.inner.increment(Some(self.name()?), key.into_owned_bytes(), by).await

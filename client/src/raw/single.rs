@@ -25,11 +25,11 @@ use crate::{
     transport::command::StoreResponse,
 };
 
-/// The result of a compare-and-swap.
+/// The result of a compare-and-swap or a compare-and-delete.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "the comparison may have failed"]
 pub enum Swap {
-    /// The key had the expected value, and now has the new one.
+    /// The key had the expected value, and now has the new one or is deleted.
     Swapped,
     /// The comparison failed, and nothing was written. Holds the current value.
     Found(Option<Bytes>),
@@ -172,6 +172,20 @@ impl Client {
             .await
     }
 
+    /// Deletes `key` if its current value is `expected`. Use it to release a lease, which may have
+    /// expired and have another holder.
+    ///
+    /// # Errors
+    /// As [`Self::put`], and [`Error::Refused`] below `cluster_version` 11. Do not use it with
+    /// stores of release 0.1.0, which write an empty value instead.
+    pub async fn compare_and_delete<K, V>(
+        &self,
+        key: impl IntoBytes<K>,
+        expected: impl IntoBytes<V>,
+    ) -> Result<Swap> {
+        self.inner.delete_if(None, key.into_owned_bytes(), expected.into_owned_bytes()).await
+    }
+
     /// Adds `by` to the decimal integer stored at `key` and returns the sum. An absent key counts
     /// as 0. The key's expiry is unchanged.
     ///
@@ -205,6 +219,16 @@ pub(crate) fn check_swap(key: &[u8], expected: Option<&Bytes>, value: &[u8]) -> 
 
 fn parse_done(response: &StoreResponse) -> Option<()> {
     matches!(response, StoreResponse::Done).then_some(())
+}
+
+fn parse_swap(response: &StoreResponse) -> Option<Swap> {
+    match response.other()? {
+        ResponseCmd::RawCas(it) if it.succeed => Some(Swap::Swapped),
+        ResponseCmd::RawCas(it) => {
+            Some(Swap::Found((!it.previous_not_exist).then(|| it.previous_value.clone())))
+        }
+        _ => None,
+    }
 }
 
 /// Single-key writes. `name` is the idempotency key of an [`Operation`](crate::Operation), if any.
@@ -262,14 +286,26 @@ impl Inner {
                 delete: false,
             }))
         };
-        let parse = |response: &StoreResponse| match response.other()? {
-            ResponseCmd::RawCas(it) if it.succeed => Some(Swap::Swapped),
-            ResponseCmd::RawCas(it) => {
-                Some(Swap::Found((!it.previous_not_exist).then(|| it.previous_value.clone())))
-            }
-            _ => None,
+        self.write_one("compare_and_swap", name, &key, make, parse_swap).await
+    }
+
+    pub(crate) async fn delete_if(
+        &self,
+        name: Option<&str>,
+        key: Bytes,
+        expected: Bytes,
+    ) -> Result<Swap> {
+        check_pair(&key, &expected)?;
+        let make = |context| {
+            RequestCmd::RawCas(Box::new(RawCasRequest {
+                context,
+                key: key.clone(),
+                previous_value: expected.clone(),
+                delete: true,
+                ..Default::default()
+            }))
         };
-        self.write_one("compare_and_swap", name, &key, make, parse).await
+        self.write_one("compare_and_delete", name, &key, make, parse_swap).await
     }
 
     pub(crate) async fn increment(&self, name: Option<&str>, key: Bytes, by: i64) -> Result<i64> {

@@ -9,7 +9,10 @@ use futures::Stream;
 use quorate_proto::checksum::Checksum;
 
 use crate::{
-    base::{error::Result, range::IntoKeyRange},
+    base::{
+        error::{Error, Result},
+        range::IntoKeyRange,
+    },
     dispatch::client::{Client, KvPair},
     raw::{
         scan::Scan,
@@ -67,6 +70,18 @@ pub trait RawKv: Clone + Send + Sync + 'static {
         value: impl Into<Bytes> + Send,
         ttl: Duration,
     ) -> impl Future<Output = Result<Swap>> + Send;
+
+    /// See [`Client::compare_and_delete`]. Unless it is implemented, it fails with
+    /// [`Error::Refused`], because the other methods cannot do this atomically.
+    fn compare_and_delete(
+        &self,
+        key: impl Into<Bytes> + Send,
+        expected: impl Into<Bytes> + Send,
+    ) -> impl Future<Output = Result<Swap>> + Send {
+        drop((key, expected));
+        let reason = "this implementation of RawKv does not support it".to_owned();
+        std::future::ready(Err(Error::Refused { operation: "compare_and_delete", reason }))
+    }
 
     /// See [`Client::increment`].
     fn increment(
@@ -181,6 +196,14 @@ impl RawKv for Client {
         ttl: Duration,
     ) -> Result<Swap> {
         Client::compare_and_swap_with_ttl(self, key, expected, value, ttl).await
+    }
+
+    async fn compare_and_delete(
+        &self,
+        key: impl Into<Bytes> + Send,
+        expected: impl Into<Bytes> + Send,
+    ) -> Result<Swap> {
+        Client::compare_and_delete(self, key, expected).await
     }
 
     async fn increment(&self, key: impl Into<Bytes> + Send, by: i64) -> Result<i64> {

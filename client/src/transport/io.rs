@@ -13,13 +13,14 @@ use std::{
 use bytes::Bytes;
 use futures::{
     FutureExt,
-    future::{Either, select},
+    future::{BoxFuture, Either, select},
 };
 use quorate_proto::{StoreId, Tso};
 use quorate_wire::placement::{LocateRequest, LocateResponse};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-// These two are fair and need no runtime, so deterministic code may use them.
-pub(crate) use tokio::sync::{Mutex as AsyncMutex, Semaphore};
+// These are fair and need no runtime, so deterministic code may use them.
+pub(crate) use tokio::sync::{Mutex as AsyncMutex, Semaphore, watch::Sender as WatchSender};
+use tracing::Span;
 
 use super::{
     environment::Environment,
@@ -27,7 +28,12 @@ use super::{
     stores::{StoreDirectory, StoreLanes},
 };
 use crate::{
-    base::{entropy, error::Result},
+    base::{
+        entropy,
+        error::{Error, Result},
+        task,
+        trace::traced,
+    },
     placement::{PlacementClient, RegionInfo},
 };
 
@@ -103,6 +109,23 @@ impl Io {
             Self::Network { stores, .. } => drop(stores.directory().runtime().spawn(task)),
             Self::Simulated(environment) => environment.spawn(Box::pin(task)),
         }
+    }
+
+    /// Runs `work` to its end even if the caller stops polling, and cancels it if the caller is
+    /// dropped (see [`task`]). It starts at once, so concurrent calls keep their order.
+    ///
+    /// # Errors
+    /// The client's runtime has shut down.
+    pub(crate) async fn detach<T: Send + 'static>(
+        &self,
+        mut work: BoxFuture<'static, T>,
+    ) -> Result<T> {
+        if let Some(output) = (&mut work).now_or_never() {
+            return Ok(output);
+        }
+        let (task, output) = task::with_output(traced(Span::current(), work));
+        self.spawn(task);
+        output.await.ok_or_else(Error::runtime_ended)
     }
 
     /// Sends one attempt of a request of about `bytes` bytes. The request is queued before this

@@ -73,7 +73,8 @@ impl Drop for RunningCommit {
         if *self.needs_cleanup.get_mut() {
             let CommitDriver { client, txn_start, primary, .. } = &self.driver;
             let (start, keys) = (txn_start.start, self.driver.keys());
-            client.inner.io.spawn(client.for_cleanup().settle_commit(start, primary.clone(), keys));
+            let settle = client.for_cleanup().settle_commit(start, primary.clone(), keys);
+            client.inner.spawn_cleanup(settle);
         }
     }
 }
@@ -160,7 +161,7 @@ impl CommitDriver {
                 let at = commit_result.result.as_ref().ok().copied();
                 let release = client.finish_keys(driver.txn_start.start, driver.keys(), at);
                 // A task of its own finishes the release even if the caller stops waiting.
-                inner.io.spawn(release.map(|()| drop(done)));
+                inner.spawn_cleanup(release.map(|()| drop(done)));
                 if inner.awaits_lock_release {
                     // The outcome of the commit does not depend on the release.
                     let _ = released.await;

@@ -279,7 +279,7 @@ impl Client {
             number += 1;
             let attempted_at = self.inner.io.now();
             let attempt = debug_span!(parent: &span, "attempt", number);
-            let error = match self.run_once(&body, &mut contention).instrument(attempt).await {
+            let mut error = match self.run_once(&body, &mut contention).instrument(attempt).await {
                 Ok(value) => return Ok(value),
                 Err(error) => error,
             };
@@ -290,9 +290,11 @@ impl Client {
                 false => backoff.next(BackoffKind::Ordinary, Duration::ZERO),
             };
             let has_extra_time = contention.on_failure(&error, duration);
-            let is_last = number >= self.inner.max_attempts
-                || (elapsed + wait >= time_limit && !has_extra_time);
-            if !error.is_retryable() || is_last {
+            let is_late = elapsed + wait >= time_limit && !has_extra_time;
+            if !error.is_retryable() || is_late || number >= self.inner.max_attempts {
+                if is_late && let TxnError::Failed(Error::Timeout { after, .. }) = &mut error {
+                    *after = time_limit.max(*after);
+                }
                 // The application's own error may quote a value.
                 let shown = (!matches!(error, TxnError::Stopped(_))).then_some(&error);
                 debug!(parent: &span, attempts = number, error = shown.map(display), "giving up");

@@ -68,20 +68,23 @@ impl TxnShared {
     ) -> BoxFuture<'a, TxnResult<BTreeMap<Bytes, Bytes>>> {
         keys.sort_unstable();
         keys.dedup();
-        Box::pin(async move {
+        let shared = Arc::clone(self);
+        let lock = Box::pin(async move {
             // Serialize lock requests, because the first may still move the start timestamp.
-            let _guard = self.lock_requests.lock().await;
+            let _guard = shared.lock_requests.lock().await;
             let (mut rest, mut found) = (&keys[..], BTreeMap::new());
             while !rest.is_empty() {
-                let (count, response) = self.lock_prefix(&rest[..rest.len().min(MAX_KEYS)]).await?;
+                let (count, response) =
+                    shared.lock_prefix(&rest[..rest.len().min(MAX_KEYS)]).await?;
                 let results = response.values.into_iter().zip(response.not_founds);
                 for (key, (value, not_found)) in rest.iter().zip(results) {
                     found.extend((!not_found).then(|| (key.clone(), value)));
                 }
                 rest = &rest[count..];
             }
-            Ok(found)
-        })
+            TxnResult::Ok(found)
+        });
+        Box::pin(async move { self.client.inner.io.detach(lock).await? })
     }
 
     /// Locks as many of the sorted `keys` as one request can. Returns their number and the response.
@@ -231,11 +234,11 @@ impl TxnShared {
         if locks.is_empty() {
             return;
         }
-        let (io, client) = (&self.client.inner.io, self.client.for_cleanup());
+        let (inner, client) = (&self.client.inner, self.client.for_cleanup());
         let keys: Vec<Bytes> = locks.granted.union(&locks.in_doubt).cloned().collect();
         if !locks.in_doubt.is_empty() {
             // Only rollback records stop a request that is late, or waits at its store.
-            return io.spawn(client.finish_keys(start, keys, None));
+            return inner.spawn_cleanup(client.finish_keys(start, keys, None));
         }
         let lock = |key: Bytes| LockInfo {
             primary_lock: key.clone(),
@@ -246,7 +249,7 @@ impl TxnShared {
             ..LockInfo::default()
         };
         let locks: Vec<LockInfo> = keys.into_iter().map(lock).collect();
-        io.spawn(async move {
+        inner.spawn_cleanup(async move {
             let attempt = client.inner.txn_retry_state("rollback");
             client.release(&attempt, locks, TxnOutcome::RolledBack).await;
         });

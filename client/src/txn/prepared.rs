@@ -149,7 +149,9 @@ impl PreparedTxn {
 
     fn finish(&self, keys: Vec<Bytes>, at: Option<Tso>) {
         if !keys.is_empty() {
-            self.client.inner.io.spawn(self.client.for_cleanup().finish_keys(self.start, keys, at));
+            self.client
+                .inner
+                .spawn_cleanup(self.client.for_cleanup().finish_keys(self.start, keys, at));
         }
     }
 }

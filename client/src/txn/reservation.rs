@@ -87,7 +87,7 @@ impl Client {
             let (mut caller, drained) = oneshot::channel();
             // A task of its own renews the reservation even while the transaction's body computes,
             // and releases it even if this future is dropped.
-            io.spawn(async move {
+            self.inner.spawn_cleanup(async move {
                 let result = reservation.drain(&mut caller).await;
                 if result.is_err() {
                     reservation.plan.max_duration = Duration::ZERO;

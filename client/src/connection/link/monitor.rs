@@ -27,7 +27,10 @@ use tonic::transport::Channel;
 use tracing::info;
 
 use super::{Connector, Link, PROBE_LIFETIME, SharedLink};
-use crate::connection::path::{PathHealth, PathMonitor, TICK};
+use crate::{
+    base::{error::RUNTIME_ENDED, task},
+    connection::path::{PathHealth, PathMonitor, TICK},
+};
 
 /// Interval between checks that an idle link has received something. Servers ping more often than
 /// this, so only a dead or relayed connection is probed.
@@ -111,6 +114,14 @@ impl Link {
     /// # Errors
     /// Returns the reason if the server does not respond.
     pub(crate) async fn confirm(&self) -> Result<(), String> {
+        let link = self.clone();
+        let (task, result) = task::with_output(async move { link.confirm_once().await }.boxed());
+        tokio::spawn(task);
+        result.await.unwrap_or_else(|| Err(RUNTIME_ENDED.to_owned()))
+    }
+
+    /// Makes concurrent callers wait, and so must run as a [`task`].
+    async fn confirm_once(&self) -> Result<(), String> {
         let usage = &self.shared.usage;
         let _confirming = usage.confirming.lock().await;
         if !self.is_stale() {

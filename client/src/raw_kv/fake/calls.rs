@@ -77,6 +77,16 @@ impl RawKv for Fake {
         self.swap((key.into(), value.into()), expected, ttl_to_seconds(ttl)?).await
     }
 
+    async fn compare_and_delete(
+        &self,
+        key: impl Into<Bytes> + Send,
+        expected: impl Into<Bytes> + Send,
+    ) -> Result<Swap> {
+        let (key, expected) = (key.into(), expected.into());
+        check_pair(&key, &expected)?;
+        self.write("compare_and_delete", |state| state.delete_if(key, &expected)).await
+    }
+
     async fn increment(&self, key: impl Into<Bytes> + Send, by: i64) -> Result<i64> {
         let key = checked_key(key)?;
         self.write("increment", |state| state.increment(key, by)).await?

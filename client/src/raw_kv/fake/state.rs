@@ -63,6 +63,15 @@ impl FakeState {
         Swap::Swapped
     }
 
+    pub(super) fn delete_if(&mut self, key: Bytes, expected: &Bytes) -> Swap {
+        let found = self.get(&key);
+        if found.as_ref() != Some(expected) {
+            return Swap::Found(found);
+        }
+        self.delete(key);
+        Swap::Swapped
+    }
+
     pub(super) fn increment(&mut self, key: Bytes, by: i64) -> Result<i64> {
         let refused = |why: &str| Error::Refused { operation: "increment", reason: why.to_owned() };
         let (value, expiry) = self.pairs.get(&key).cloned().unwrap_or(("0".into(), None));
