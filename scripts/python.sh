@@ -52,10 +52,13 @@ case "${1:-} $#" in
     set_up_python_linters
     pip_install pytest 9.2.0
     pip_install pytest-timeout 2.4.0
+    pip_install flask 3.1.3
+    pip_install gevent 26.9.0
+    pip_install gunicorn 27.0.1
     cargo fmt --check
     "$bin/ruff" check --quiet --no-cache
     "$bin/ruff" format --quiet --no-cache --diff
-    "$bin/mypy" --cache-dir=/dev/null python tests
+    "$bin/mypy" --cache-dir=/dev/null python tests examples
     # Clippy compiles the crate, because `cargo clippy` would go through all dependencies again.
     RUSTC_WORKSPACE_WRAPPER=clippy-driver install_wheel -- -D warnings
     (cd "$work" && "$bin/stubtest" --allowlist "$package/tests/stubtest-allowlist.txt" quorate)

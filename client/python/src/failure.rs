@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
+use pyo3::types::PyDict;
 use quorate_client::change_feed::FeedError;
 use quorate_client::{Error, ErrorCategory, Timestamp, TxnError};
 
@@ -11,8 +12,8 @@ use crate::gc;
 /// An exception, which a task can build without the GIL.
 pub(crate) struct Failure {
     class: &'static str,
-    message: String,
-    is_retryable: bool,
+    pub(crate) message: String,
+    pub(crate) is_retryable: bool,
     detail: Detail,
 }
 
@@ -37,7 +38,7 @@ impl Failure {
     }
 
     pub(crate) fn forked() -> Self {
-        Self::new("ClosedError", "the client belongs to the parent process; connect after the fork")
+        Self::new("ClosedError", "this belongs to the parent process; start it after the fork")
     }
 
     pub(crate) fn panicked() -> Self {
@@ -50,7 +51,8 @@ impl Failure {
     }
 
     fn into_exception(self, py: Python<'_>) -> PyResult<PyErr> {
-        let error = exception_types(py)?.bind(py).getattr(self.class)?.call1((self.message,))?;
+        let classes = CLASSES.get(py).expect("importing the package registers its exceptions");
+        let error = classes.bind(py).as_any().get_item(self.class)?.call1((self.message,))?;
         error.setattr("retryable", self.is_retryable)?;
         match self.detail {
             Detail::None => {}
@@ -65,10 +67,14 @@ impl Failure {
     }
 }
 
-/// Returns `quorate.errors`. It is kept, because imports fail while the interpreter exits.
-pub(crate) fn exception_types(py: Python<'_>) -> PyResult<&'static Py<PyModule>> {
-    static MODULE: PyOnceLock<Py<PyModule>> = PyOnceLock::new();
-    MODULE.get_or_try_init(py, || py.import("quorate.errors").map(Bound::unbind))
+/// The exception classes by name.
+static CLASSES: PyOnceLock<Py<PyDict>> = PyOnceLock::new();
+
+/// Returns the classes of the first call. This module is loaded only once, but the package can be
+/// imported again, and all its copies must catch the same exceptions.
+#[pyfunction]
+pub(crate) fn register_exceptions(py: Python<'_>, classes: Py<PyDict>) -> Py<PyDict> {
+    CLASSES.get_or_init(py, || classes).clone_ref(py)
 }
 
 impl From<Failure> for PyErr {

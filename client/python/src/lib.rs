@@ -5,13 +5,17 @@
 //! Routing and retries are deliberately absent: the SDK does both.
 
 mod client;
+mod connection;
 mod failure;
 mod gc;
+mod log;
+mod outage;
 mod runtime;
 mod source;
 mod streams;
 mod transaction;
 mod value;
+mod view;
 mod wakeup;
 
 use pyo3::prelude::*;
@@ -19,7 +23,8 @@ use pyo3::prelude::*;
 // The GIL keeps a runtime from closing while another thread polls one of its streams.
 #[pymodule(gil_used = true)]
 fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
-    failure::exception_types(module.py())?;
+    log::install();
+    module.add_function(wrap_pyfunction!(failure::register_exceptions, module)?)?;
     module.add("VERSION", env!("CARGO_PKG_VERSION"))?;
     module.add_class::<client::Client>()?;
     module.add_class::<source::Source>()?;

@@ -8,8 +8,11 @@ use std::time::Duration;
 use std::{io, mem, process};
 
 use tokio::runtime::{self, Handle};
+use tokio::sync::watch;
+use tokio::task::AbortHandle;
 
 use crate::failure::Failure;
+use crate::log::Log;
 
 /// The longest wait for the threads of a closed runtime.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -18,18 +21,45 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct Runtime {
     tokio: Mutex<Option<runtime::Runtime>>,
     pub(crate) handle: Handle,
+    pub(crate) log: Arc<Log>,
+    /// Has one receiver for each running call.
+    is_closing: watch::Sender<bool>,
 }
 
 impl Runtime {
     pub(crate) fn start() -> io::Result<Arc<Self>> {
-        // One worker handles more requests than an interpreter can make.
+        let log = Arc::<Log>::default();
+        let thread_log = Arc::clone(&log);
         let mut builder = runtime::Builder::new_multi_thread();
+        builder.on_thread_start(move || thread_log.attach());
+        // One worker handles more requests than an interpreter can make.
         let tokio = builder.worker_threads(1).thread_name("quorate").enable_all().build()?;
-        Ok(Arc::new(Self { handle: tokio.handle().clone(), tokio: Mutex::new(Some(tokio)) }))
+        let (handle, is_closing) = (tokio.handle().clone(), watch::Sender::new(false));
+        Ok(Arc::new(Self { handle, tokio: Mutex::new(Some(tokio)), log, is_closing }))
     }
 
     pub(crate) fn check_open(&self) -> Result<(), Failure> {
-        lock(&self.tokio).as_ref().map(|_| ()).ok_or_else(Failure::closed)
+        if *self.is_closing.borrow() { Err(Failure::closed()) } else { Ok(()) }
+    }
+
+    /// Runs `call` until it ends, is aborted, or [all calls are cancelled](Self::cancel_calls).
+    pub(crate) fn spawn(&self, call: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
+        let mut is_closing = self.is_closing.subscribe();
+        let task = self.handle.spawn(async move {
+            tokio::select! {
+                biased;
+                _ = is_closing.wait_for(|it| *it) => {}
+                () = call => {}
+            }
+        });
+        task.abort_handle()
+    }
+
+    /// Cancels all calls and rejects new ones. The future is ready once they have been dropped.
+    pub(crate) fn cancel_calls(&self) -> impl Future<Output = ()> + use<> {
+        let is_closing = self.is_closing.clone();
+        is_closing.send_replace(true);
+        async move { is_closing.closed().await }
     }
 
     /// Shuts the runtime down, and blocks until its threads exit or [`CLOSE_TIMEOUT`] expires.

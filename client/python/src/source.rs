@@ -8,6 +8,8 @@ use std::task::{Context, Poll, Wake as _, Waker};
 use std::time::Duration;
 
 use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use pyo3::IntoPyObjectExt as _;
 use pyo3::prelude::*;
 use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
@@ -66,6 +68,12 @@ impl Source {
         Ok(())
     }
 
+    /// Removes and returns the connection's log records.
+    fn take_log(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        let records = self.0.get().map(|(_, runtime)| runtime.log.take());
+        gc::paused(py, || records.unwrap_or_default().into_py_any(py))
+    }
+
     fn position(&self) -> PyResult<String> {
         let (shared, _) = self.0.get()?;
         Ok(lock(&shared.producer).position().unwrap_or_default())
@@ -84,6 +92,23 @@ impl Source {
     pub(crate) fn new(producer: Box<dyn Producer>, runtime: &Arc<Runtime>) -> Self {
         let shared = Shared { producer: Mutex::new(producer), wakeup: Arc::default() };
         Self(Owned::new(shared, runtime))
+    }
+
+    /// Starts `call` as a task.
+    pub(crate) fn spawn(
+        effect: Effect,
+        call: BoxFuture<'static, Outcome>,
+        runtime: &Arc<Runtime>,
+    ) -> Self {
+        let (sender, result) = oneshot::channel();
+        let task = Some(runtime.spawn(call.map(|outcome| drop(sender.send(outcome)))));
+        Self::new(Box::new(Reply { result, effect, task }), runtime)
+    }
+}
+
+impl Value {
+    pub(crate) fn source(producer: impl Producer + 'static) -> Self {
+        Self::object(|runtime| Source::new(Box::new(producer), runtime))
     }
 }
 
@@ -107,10 +132,8 @@ impl<T: Clone> Owned<T> {
         E: Into<Failure>,
     {
         let (value, runtime) = self.open()?;
-        let (sender, result) = oneshot::channel();
-        let send = |it: Result<V, E>| drop(sender.send(it.map(V::into).map_err(E::into)));
-        let task = runtime.handle.spawn(call(value.clone()).map(send).boxed()).abort_handle();
-        Ok(Source::new(Box::new(Reply { result, effect, task: Some(task) }), runtime))
+        let call = call(value.clone()).map(|it| it.map(V::into).map_err(E::into));
+        Ok(Source::spawn(effect, call.boxed(), runtime))
     }
 }
 

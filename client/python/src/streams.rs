@@ -49,6 +49,7 @@ fn poll_stream<V: Into<Value>, E: Into<Failure>>(
     context: &mut Context<'_>,
 ) -> Poll<Outcome> {
     runtime.check_open()?;
+    runtime.log.attach();
     let _entered = runtime.handle.enter();
     stream.poll_next_unpin(context).map(|item| item.transpose().map(Value::from).map_err(E::into))
 }

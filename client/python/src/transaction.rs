@@ -10,12 +10,14 @@ use pyo3::prelude::*;
 use quorate_client::{self as sdk, AtomicOutcome, CommitOutcome, Timestamp, TxnError};
 use tokio::sync::oneshot;
 
+use crate::connection::Connecting;
 use crate::failure::Failure;
 use crate::runtime::{Owned, Runtime, lock};
 use crate::source::Effect::{Read, Write};
 use crate::source::{Outcome, Reply, Source};
 use crate::streams::Rows;
 use crate::value::{Bounds, Data, Value, all_bytes, count, key_range, row_limit, tuple};
+use crate::view::View;
 
 /// One attempt.
 #[pyclass(frozen, module = "quorate._native")]
@@ -30,15 +32,19 @@ struct Finished {
 }
 
 /// Starts the retry loop, and returns its first step. Closing that source cancels the loop.
-pub(crate) fn start(client: sdk::Client, runtime: &Arc<Runtime>) -> Source {
+pub(crate) fn start(client: Connecting, runtime: &Arc<Runtime>) -> Source {
     let (first_step, result) = oneshot::channel();
-    let task = Some(runtime.handle.spawn(run(client, first_step)).abort_handle());
+    let task = Some(runtime.spawn(run(client, first_step)));
     Source::new(Box::new(Reply { result, effect: Read, task }), runtime)
 }
 
-async fn run(client: sdk::Client, first_step: oneshot::Sender<Outcome>) {
+async fn run(client: Connecting, first_step: oneshot::Sender<Outcome>) {
     let step = &Mutex::new(Some(first_step));
     let send = &|outcome| drop(lock(step).take().map(|step| step.send(outcome)));
+    let client = match client.await {
+        Ok(client) => client,
+        Err(failure) => return send(Err(failure)),
+    };
     // The error `None` stands for the function's exception, which stays in Python.
     let attempt = |txn| async move {
         let (sender, finished) = oneshot::channel();
@@ -118,12 +124,12 @@ impl Transaction {
 }
 
 #[pyclass(frozen, module = "quorate._native")]
-pub(crate) struct CommitTracker(pub(crate) Owned<sdk::CommitTracker>);
+pub(crate) struct CommitTracker(pub(crate) View);
 
 #[pymethods]
 impl CommitTracker {
     fn settle(&self) -> PyResult<Source> {
-        self.0.call(Read, |tracker| async move { tracker.settle().await })
+        self.0.settle()
     }
 }
 

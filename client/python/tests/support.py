@@ -30,6 +30,14 @@ def leader_pid(cluster: Cluster) -> int:
     leader = json.loads(cluster.run("region", "list", "--output=json"))[0]["leader"]
     stores = json.loads(cluster.run("store", "list", "--output=json"))
     (address,) = (store["address"] for store in stores if store["store"] == leader)
+    return _pid_at(cluster, address)
+
+
+def placement_pid(cluster: Cluster) -> int:
+    return _pid_at(cluster, cluster.placement)
+
+
+def _pid_at(cluster: Cluster, address: str) -> int:
     members = (cluster.directory / "cluster.toml").read_text()
     return int(re.findall(rf'"{address}".*?pid = (\d+)', members, re.DOTALL)[0])
 

@@ -58,25 +58,48 @@ def test_a_forked_child_connects_again(quorate_cluster: Cluster) -> None:
         async def increment():
             await (await quorate.aio.connect(ADDRESS)).increment("k")
         threading.Thread(target=work, daemon=True).start()
-        watch = db.watch("k")
+        watch, quick, (tracked, _) = db.watch("k"), db.with_timeout(30), db.track_commit()
         for _ in range(10):
             if os.fork() == 0:
                 signal.alarm(50)
-                for inherited in (lambda: db.get("k"), lambda: next(watch)):
+                for inherited in (lambda: tracked.get("k"), lambda: next(watch)):
                     try:
                         inherited()
-                        sys.exit("the parent's client worked")
+                        sys.exit("the parent's object worked")
                     except quorate.ClosedError as error:
                         assert "fork" in str(error)
+                assert quick.increment("n") == int(db.get("n"))
                 db.close()
                 del db, watch
                 quorate.connect(ADDRESS.replace("127.0.0.1", "localhost")).increment("k")
                 asyncio.run(increment())
                 sys.exit()
             assert os.wait()[1] == 0
-        print(db.increment("k"), next(watch).value)
+        print(db.increment("k"), db.increment("n"), next(watch).value)
     """
-    assert run_connected(quorate_cluster, code) == "21 b'1'\n"
+    assert run_connected(quorate_cluster, code) == "21 11 b'1'\n"
+
+
+def test_a_forked_child_cannot_use_a_transaction_or_a_closed_client(quorate_cluster: Cluster) -> None:
+    code = """
+        closed = quorate.connect(ADDRESS)
+        closed.close()
+        def fork(txn):
+            txn.get_for_update("k")
+            if os.fork() == 0:
+                for inherited in (txn, closed):
+                    try:
+                        inherited.put("k", "child")
+                    except quorate.ClosedError:
+                        print("closed", flush=True)
+                db.close()
+                os._exit(0)
+            os.wait()
+            txn.put("k", "parent")
+        db.transaction(fork, max_attempts=1)
+        print(db.transaction(lambda txn: txn.get("k")))
+    """
+    assert run_connected(quorate_cluster, code) == "closed\nclosed\nb'parent'\n"
 
 
 def test_a_child_that_is_forked_while_threads_connect_inherits_no_lock(quorate_cluster: Cluster) -> None:

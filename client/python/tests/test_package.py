@@ -11,13 +11,31 @@ from support import ROOT, run_python
 
 
 @pytest.mark.parametrize("name", quorate.aio.__all__)
-def test_both_clients_have_the_same_parameters(name: str) -> None:
-    def parameters(item: object) -> object:
+def test_both_clients_have_the_same_interface(name: str) -> None:
+    def interface(item: object) -> object:
+        if isinstance(item, property):
+            return interface(item.fget)
         if inspect.isfunction(item):
-            return [(it.name, it.kind, it.default) for it in inspect.signature(item).parameters.values()]
-        return inspect.isclass(item) and {it: parameters(getattr(item, it)) for it in dir(item) if it[0] != "_"}
+            # Only asyncio's transactions take a function that returns an awaitable.
+            return str(inspect.signature(item)).replace("Awaitable[T] | T", "T")
+        members = {it for it in dir(item) if it[0] != "_"} - {"aclose"} | {"__init__"}
+        return {it: interface(getattr(item, it)) for it in members}
 
-    assert parameters(getattr(quorate, name)) == parameters(getattr(quorate.aio, name))
+    assert interface(getattr(quorate, name)) == interface(getattr(quorate.aio, name))
+
+
+def test_exceptions_survive_a_second_import() -> None:
+    code = """if True:
+        import pickle, sys, quorate as first
+        for name in [name for name in sys.modules if name.startswith("quorate")]:
+            del sys.modules[name]
+        import quorate as second
+        try:
+            second.connect("nonsense")
+        except second.InvalidArgumentError as error:
+            print(first is second, isinstance(pickle.loads(pickle.dumps(error)), first.InvalidArgumentError))
+    """
+    assert run_python(code) == "False True\n"
 
 
 def test_every_category_has_an_exception() -> None:

@@ -39,6 +39,27 @@ def test_compare_and_swap(db: Client) -> None:
     assert db.compare_and_swap("k", "a", "b") == Swap(True, b"a")
 
 
+def test_compare_and_delete(db: Client) -> None:
+    db.put("lease", "bob")
+    assert db.compare_and_delete("lease", "ada") == Swap(False, b"bob")
+    assert [db.compare_and_delete("lease", "bob", name="release") for _ in range(2)] == [Swap(True, b"bob")] * 2
+    assert db.compare_and_delete("lease", "") == Swap(False, None)
+
+
+def test_a_lone_bound_warns_before_it_deletes(db: Client) -> None:
+    db.batch_put(dict.fromkeys("abcde", ""))
+    # The tests turn warnings into errors.
+    with pytest.raises(UserWarning, match="prefix="):
+        db.delete_range("a")
+    db.delete_range(start="e")
+    db.delete_range("d", None)
+    db.delete_range("c", end=None)
+    assert list(db.keys()) == [b"a", b"b"]
+    with pytest.warns(UserWarning):
+        db.delete_range("aa")
+    assert list(db.keys()) == [b"a"]
+
+
 def test_named_writes_are_applied_once(db: Client, request: pytest.FixtureRequest) -> None:
     name = request.node.name
     assert db.operation_status(name) == "unknown"

@@ -4,32 +4,56 @@ from __future__ import annotations
 
 import asyncio
 import math
+import os
 import time
 from types import EllipsisType
 from typing import Any, TypeVar
 from weakref import WeakValueDictionary
 
+from ._log import forward
 from ._native import Notifier, Source
+from ._turn import Turn
 
 T = TypeVar("T")
+
+# The longest time for which a waiting task leaves log records queued.
+_LOG_INTERVAL = 1.0
 
 
 async def result(call: Source[T]) -> T:
     """Returns the result of a call. Cancelling the task cancels the call."""
     try:
-        while isinstance(value := call.poll(), EllipsisType):
-            await _waiters().wait(call, math.inf)
+        if not isinstance(value := call.poll(), EllipsisType):
+            # Otherwise a loop of quick calls could keep other tasks from running.
+            await asyncio.sleep(0)
+        while isinstance(value, EllipsisType):
+            await _waiters().wait(call, _LOG_INTERVAL)
+            forward(call)
+            value = call.poll()
     except BaseException:
         call.close()
         raise
+    finally:
+        forward(call)
     return value
 
 
-async def item(stream: Source[T], timeout: float = math.inf) -> T | EllipsisType:
+async def item(stream: Source[T], turn: Turn, timeout: float = math.inf) -> T | EllipsisType:
     """Returns the next item of a stream, or `...` after `timeout` seconds."""
     end = time.monotonic() + timeout
-    while (value := stream.poll()) is ... and (left := end - time.monotonic()) > 0:
-        await _waiters().wait(stream, left)
+    # These steps precede the poll, because a cancellation or a failing handler must not lose an item.
+    if turn.is_over():
+        forward(stream)
+        await asyncio.sleep(0)
+        turn.begin()
+    try:
+        while (value := stream.poll()) is ... and (left := end - time.monotonic()) > 0:
+            forward(stream)
+            await _waiters().wait(stream, min(left, _LOG_INTERVAL))
+            turn.begin()
+    except Exception:
+        forward(stream)
+        raise
     return value
 
 
@@ -46,13 +70,12 @@ class _Waiters:
         future = self._loop.create_future()
         futures = self._futures.setdefault(id(source), [])
         futures.append(future)
-        timer = None if timeout == math.inf else self._loop.call_later(timeout, _wake, future)
+        timer = self._loop.call_later(timeout, _wake, future)
         try:
             source.subscribe(self._notifier, id(source))
             await future
         finally:
-            if timer:
-                timer.cancel()
+            timer.cancel()
             futures.remove(future)
             if not futures:
                 del self._futures[id(source)]
@@ -70,12 +93,13 @@ class _Waiters:
             raise
 
 
-_by_loop: WeakValueDictionary[int, _Waiters] = WeakValueDictionary()
+_by_loop: WeakValueDictionary[tuple[int, int], _Waiters] = WeakValueDictionary()
 
 
 def _waiters() -> _Waiters:
     loop = asyncio.get_running_loop()
-    return _by_loop.get(id(loop)) or _by_loop.setdefault(id(loop), _Waiters(loop))
+    key = os.getpid(), id(loop)
+    return _by_loop.get(key) or _by_loop.setdefault(key, _Waiters(loop))
 
 
 def _wake(future: asyncio.Future[None]) -> None:

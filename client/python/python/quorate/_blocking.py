@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from . import _native, _shared
+from . import _lone_bound, _native, _shared
 from ._native import AtomicWrite
 from ._shared import Pairs, key_list, pair_list, seconds
+from ._turn import Turn
 from ._types import (
     AtomicOutcome,
     CommitOutcome,
@@ -30,17 +32,23 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-def connect(placement: str | Iterable[str], *, timeout: Duration = 10, tls: Tls | None = None) -> Client:
-    """Connects to the cluster whose placement members listen at `placement`.
+def connect(
+    placement: str | Iterable[str] | None = None, *, timeout: Duration = 10, tls: Tls | None = None, lazy: bool = False
+) -> Client:
+    """Connects to the cluster whose placement members listen at `placement`, by default those in QUORATE_PLACEMENT.
 
     The addresses are HOST:PORT, in a list or separated by commas. One reachable member is enough; without one, this
-    raises `UnavailableError`. `timeout` is the seconds that each call may take, including its retries.
+    raises `UnavailableError`. With `lazy`, the first call connects instead. `timeout` is the seconds that connecting
+    and each call may take, including retries.
     """
-    return Client(result(_shared.connect(placement, timeout, tls)))
+    client = Client(placement, timeout=timeout, tls=tls)
+    if not lazy:
+        result(client._native.connect())
+    return client
 
 
-class Client:
-    """A connection from `connect`, which threads can share. A forked process must connect again.
+class Client(_shared.BaseClient):
+    """A connection from `connect`, which threads can share. A forked process reconnects.
 
     Keys (1 byte to 8 KiB) and values (up to 8 MiB) are bytes, or strings that are encoded as UTF-8. Raw keys are
     separate from those of `transaction`, `write_atomic` and `change_feed`.
@@ -49,24 +57,12 @@ class Client:
     20 minutes, and gets the original result. An interrupted write may still be applied.
     """
 
-    def __init__(self, native: _native.Client) -> None:
-        if not isinstance(native, _native.Client):
-            raise TypeError("create a client with quorate.connect()")
-        self._native = native
-
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self.close()
-
-    def close(self) -> None:
-        """Closes the connection for all clients that share it. Writes in flight raise `UndeterminedError`."""
-        self._native.close()
-
-    def with_timeout(self, timeout: Duration) -> Client:
-        """Returns a client on the same connection whose calls may take `timeout` seconds."""
-        return Client(self._native.with_timeout(seconds(timeout)))
+        if not self._is_derived:
+            self.close()
 
     def get(self, key: Data) -> bytes | None:
         """Returns the value of `key`, or None if it is absent. The read is linearizable."""
@@ -78,25 +74,31 @@ class Client:
 
     def put(self, key: Data, value: Data, *, ttl: Duration | None = None, name: str | None = None) -> None:
         """Sets `key` to `value`, which expires after `ttl`, rounded up to whole seconds."""
-        result(self._native.put(key, value, seconds(ttl), name))
+        result(self._native.put(key, value, seconds(ttl), self._optional_name(name)))
 
     def delete(self, key: Data, *, name: str | None = None) -> None:
         """Deletes `key`, which may be absent."""
-        result(self._native.delete(key, name))
+        result(self._native.delete(key, self._optional_name(name)))
 
     def increment(self, key: Data, by: int = 1, *, name: str | None = None) -> int:
         """Adds `by` to the decimal 64-bit integer at `key`, and returns the sum. An absent key counts as 0."""
-        return result(self._native.increment(key, by, name))
+        return result(self._native.increment(key, by, self._optional_name(name)))
 
     def compare_and_swap(
         self, key: Data, expected: Data | None, value: Data, *, ttl: Duration | None = None, name: str | None = None
     ) -> Swap:
         """Sets `key` to `value` if it has the value `expected`. None expects an absent key."""
-        return Swap(*result(self._native.compare_and_swap(key, expected, value, seconds(ttl), name)))
+        return Swap(
+            *result(self._native.compare_and_swap(key, expected, value, seconds(ttl), self._optional_name(name)))
+        )
+
+    def compare_and_delete(self, key: Data, expected: Data, *, name: str | None = None) -> Swap:
+        """Deletes `key` if it has the value `expected`. Use it to release a lease."""
+        return Swap(*result(self._native.compare_and_delete(key, expected, self._optional_name(name))))
 
     def operation_status(self, name: str, key: Data | None = None) -> OperationStatus:
         """Returns the progress of the write with this name. Without its `key`, every region is asked."""
-        return result(self._native.operation_status(name, key))
+        return result(self._native.operation_status(self._name(name), key))
 
     def batch_get(self, keys: Iterable[Data]) -> list[bytes | None]:
         """Returns the values of `keys`, in the same order. They are not a snapshot."""
@@ -110,8 +112,12 @@ class Client:
         """Deletes `keys`. It is not atomic, and can raise `PartialError`."""
         result(self._native.batch_delete(key_list(keys)))
 
+    @_lone_bound.warn
     def delete_range(self, start: Data | None = None, end: Data | None = None, *, prefix: Data | None = None) -> None:
-        """Deletes the keys in [start, end) or with `prefix`. It is atomic only within a region."""
+        """Deletes the keys in [start, end) or with `prefix`. It is atomic only within a region.
+
+        Without `end`, it deletes up to the last key. A lone positional argument therefore causes a `UserWarning`.
+        """
         result(self._native.delete_range((start, end, prefix)))
 
     def range(
@@ -139,14 +145,23 @@ class Client:
         return Stream(self._native.range((start, end, prefix), limit, reverse, keys=True), bytes)
 
     def watch(
-        self, key: Data | None = None, *, start: Data | None = None, end: Data | None = None, prefix: Data | None = None
+        self,
+        key: Data | None = None,
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+        prefix: Data | None = None,
+        retry_forever: bool = False,
     ) -> Watch:
-        """Watches the raw `key`, or those in [start, end) or with `prefix`, from the return of this call on."""
-        return Watch(result(self._native.watch(key, (start, end, prefix))), _shared.watch_event)
+        """Watches the raw `key`, or those in [start, end) or with `prefix`, from the return of this call on.
 
-    def resume_watch(self, revision: str) -> Watch:
+        With `retry_forever`, this call and the watch log retryable errors and wait for the cluster, instead of raising.
+        """
+        return Watch(result(self._native.watch(key, (start, end, prefix), retry_forever)), _shared.watch_event)
+
+    def resume_watch(self, revision: str, *, retry_forever: bool = False) -> Watch:
         """Continues a watch after its `Watch.revision`, which may come from another process."""
-        return Watch(result(self._native.resume_watch(revision)), _shared.watch_event)
+        return Watch(result(self._native.resume_watch(revision, retry_forever)), _shared.watch_event)
 
     def change_feed(
         self,
@@ -156,12 +171,13 @@ class Client:
         prefix: Data | None = None,
         after: int | None = None,
         previous_values: bool = False,
+        retry_forever: bool = False,
     ) -> ChangeFeed:
         """Follows the commits in [start, end) or with `prefix`, from now or from after the timestamp `after`.
 
-        `previous_values` fills in `Change.previous`.
+        `previous_values` fills in `Change.previous`. `retry_forever` is as for `watch`.
         """
-        opening = self._native.change_feed((start, end, prefix), after, previous_values)
+        opening = self._native.change_feed((start, end, prefix), after, previous_values, retry_forever)
         return ChangeFeed(result(opening), _shared.feed_event)
 
     def transaction(
@@ -179,21 +195,23 @@ class Client:
         `settle`.
         """
         retry_loop = self._native.transaction(isolation, max_attempts)
+        started_at, attempts = time.monotonic(), 1
         try:
             attempt = result(retry_loop)
             while True:
                 try:
                     value = function(Transaction(attempt))
                     _shared.check_finished(value)
-                except Exception:
+                except Exception as error:
                     step = result(attempt.finish(has_succeeded=False))
                     if isinstance(step, bool):
+                        _shared.explain_timeout(error, attempts, started_at, self._native.timeout())
                         raise
                 else:
                     step = result(attempt.finish(has_succeeded=True))
                     if isinstance(step, bool):
                         return value
-                attempt = step
+                attempt, attempts = step, attempts + 1
         finally:
             retry_loop.close()
 
@@ -208,10 +226,10 @@ class Client:
         """
         return CommitOutcome(*result(self._native.settle(_shared.start_of(error))))
 
-    def track_commit(self) -> tuple[Client, CommitTracker]:
+    def track_commit(self) -> tuple[Self, CommitTracker]:
         """Returns a client for one transaction or atomic write, and a tracker that can settle it if it is interrupted."""
         client, tracker = self._native.track_commit()
-        return Client(client), CommitTracker(tracker)
+        return self._derive(client), CommitTracker(tracker)
 
 
 class Transaction(_shared.BufferedWrites):
@@ -275,12 +293,13 @@ class Stream(Generic[T]):
     def __init__(self, source: _native.Source[Any], convert: Callable[[Any], T]) -> None:
         self._source = source
         self._convert = convert
+        self._turn = Turn()
 
     def __iter__(self) -> Self:
         return self
 
     def __next__(self) -> T:
-        if (fields := item(self._source)) is None:
+        if (fields := item(self._source, self._turn)) is None:
             raise StopIteration
         return self._convert(fields)
 
@@ -292,7 +311,7 @@ class Stream(Generic[T]):
 
     def poll(self, timeout: Duration) -> T | None:
         """Returns the next item, or None after `timeout` seconds. Raises `ClosedError` if the stream has ended."""
-        if (fields := item(self._source, _shared.wait_seconds(timeout))) is None:
+        if (fields := item(self._source, self._turn, _shared.wait_seconds(timeout))) is None:
             raise ClosedError("the stream has ended")
         return None if fields is ... else self._convert(fields)
 

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import copy
 import inspect
 import os
+import time
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from datetime import timedelta
-from typing import Any, TypeAlias, overload
+from typing import TYPE_CHECKING, Any, TypeAlias, overload
 
-from . import _native
+from . import _names, _native, _wait
 from ._types import (
     Change,
     Commit,
@@ -24,7 +27,10 @@ from ._types import (
     Tls,
     WatchEvent,
 )
-from .errors import InvalidArgumentError, UndeterminedError
+from .errors import ClosedError, InvalidArgumentError, TimeoutError, UndeterminedError
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 Pairs: TypeAlias = Mapping[Any, Data] | Iterable[tuple[Data, Data]]
 
@@ -53,14 +59,59 @@ class BufferedWrites:
         self._native.delete(key)
 
 
-def connect(placement: str | Iterable[str], timeout: Duration, tls: Tls | None) -> _native.Source[_native.Client]:
-    addresses = placement.replace(",", " ").split() if isinstance(placement, str) else list(placement)
-    files = None
-    if isinstance(tls, Tls):
-        files = tuple(None if path is None else os.path.abspath(path) for path in (tls.ca, tls.cert, tls.key))
-    elif tls is not None:
+class BaseClient:
+    """The calls of a client that need no request."""
+
+    def __init__(
+        self, placement: str | Iterable[str] | None = None, *, timeout: Duration = 10, tls: Tls | None = None
+    ) -> None:
+        """Creates a client that connects on first use, like `connect` with `lazy`."""
+        self._native = _native.Client(_addresses(placement), seconds(timeout), _files(tls))
+        self._is_derived = False
+
+    def with_timeout(self, timeout: Duration) -> Self:
+        """Returns a client on the same connection whose calls may take `timeout` seconds.
+
+        Leaving its `with` block keeps the connection open.
+        """
+        return self._derive(self._native.with_timeout(seconds(timeout)))
+
+    def close(self) -> None:
+        """Closes the connection for all clients that share it. Writes in flight raise `UndeterminedError`.
+
+        Running transactions are rolled back. This waits up to two seconds for the release of their locks.
+        """
+        try:
+            if rollbacks := self._native.begin_close():
+                with suppress(ClosedError):
+                    _wait.result(rollbacks)
+        finally:
+            self._native.close()
+
+    def _derive(self, native: _native.Client) -> Self:
+        client = copy.copy(self)
+        client._native, client._is_derived = native, True
+        return client
+
+    def _name(self, name: str) -> str:
+        return _names.scoped(self._native, name)
+
+    def _optional_name(self, name: str | None) -> str | None:
+        return None if name is None else self._name(name)
+
+
+def _addresses(placement: str | Iterable[str] | None) -> list[str]:
+    if placement is None and not (placement := os.environ.get("QUORATE_PLACEMENT")):
+        raise InvalidArgumentError("invalid argument: no placement address; pass HOST:PORT, or set QUORATE_PLACEMENT")
+    return placement.replace(",", " ").split() if isinstance(placement, str) else list(placement)
+
+
+def _files(tls: Tls | None) -> tuple[str | None, ...] | None:
+    if tls is None:
+        return None
+    if not isinstance(tls, Tls):
         raise TypeError(f"tls must be a quorate.Tls, not {type(tls).__name__}")
-    return _native.Client.connect(addresses, seconds(timeout), files)
+    return tuple(None if path is None else os.path.abspath(path) for path in (tls.ca, tls.cert, tls.key))
 
 
 @overload
@@ -94,6 +145,13 @@ def check_finished(result: object) -> None:
         raise TypeError("the transaction's function returned a coroutine; await it, with a client from quorate.aio")
     if inspect.isgenerator(result) or inspect.isasyncgen(result):
         raise TypeError("the transaction's function returned a generator; return a list")
+
+
+def explain_timeout(error: Exception, attempts: int, started_at: float, timeout: float) -> None:
+    """Adds the transaction's time limit to the timeout of a call in its last attempt."""
+    if isinstance(error, TimeoutError) and attempts > 1:
+        spent = f"{attempts} attempts in {time.monotonic() - started_at:.1f}s"
+        error.args = (f"{error} (the transaction made {spent}; its time limit is {3 * timeout:g}s)",)
 
 
 def start_of(error: UndeterminedError) -> int:

@@ -22,7 +22,7 @@ class Tls:
 
 @dataclass(frozen=True)
 class Swap:
-    """The result of a compare-and-swap, which is true if it wrote. `found` is the value that the key had."""
+    """The result of a compare-and-swap or compare-and-delete, which is true if it wrote. `found` is the value that the key had."""
 
     swapped: bool
     found: bytes | None

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
-from . import _native, _shared
+from . import _lone_bound, _native, _shared
 from ._await import item, result
 from ._native import AtomicWrite
 from ._shared import Pairs, key_list, pair_list, seconds
+from ._turn import Turn
 from ._types import (
     AtomicOutcome,
     CommitOutcome,
@@ -31,17 +34,23 @@ __all__ = ["ChangeFeed", "Client", "CommitTracker", "Stream", "Transaction", "Wa
 T = TypeVar("T")
 
 
-async def connect(placement: str | Iterable[str], *, timeout: Duration = 10, tls: Tls | None = None) -> Client:
-    """Connects to the cluster whose placement members listen at `placement`.
+async def connect(
+    placement: str | Iterable[str] | None = None, *, timeout: Duration = 10, tls: Tls | None = None, lazy: bool = False
+) -> Client:
+    """Connects to the cluster whose placement members listen at `placement`, by default those in QUORATE_PLACEMENT.
 
     The addresses are HOST:PORT, in a list or separated by commas. One reachable member is enough; without one, this
-    raises `UnavailableError`. `timeout` is the seconds that each call may take, including its retries.
+    raises `UnavailableError`. With `lazy`, the first call connects instead. `timeout` is the seconds that connecting
+    and each call may take, including retries.
     """
-    return Client(await result(_shared.connect(placement, timeout, tls)))
+    client = Client(placement, timeout=timeout, tls=tls)
+    if not lazy:
+        await result(client._native.connect())
+    return client
 
 
-class Client:
-    """A connection from `connect`, which tasks, event loops and threads can share. A forked process must connect again.
+class Client(_shared.BaseClient):
+    """A connection from `connect`, which tasks, event loops and threads can share. A forked process reconnects.
 
     Keys (1 byte to 8 KiB) and values (up to 8 MiB) are bytes, or strings that are encoded as UTF-8. Raw keys are
     separate from those of `transaction`, `write_atomic` and `change_feed`.
@@ -50,24 +59,21 @@ class Client:
     20 minutes, and gets the original result. A cancelled write may still be applied.
     """
 
-    def __init__(self, native: _native.Client) -> None:
-        if not isinstance(native, _native.Client):
-            raise TypeError("create a client with quorate.aio.connect()")
-        self._native = native
-
     async def __aenter__(self) -> Self:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self.close()
+        if not self._is_derived:
+            await self.aclose()
 
-    def close(self) -> None:
-        """Closes the connection for all clients that share it. Writes in flight raise `UndeterminedError`."""
-        self._native.close()
-
-    def with_timeout(self, timeout: Duration) -> Client:
-        """Returns a client on the same connection whose calls may take `timeout` seconds."""
-        return Client(self._native.with_timeout(seconds(timeout)))
+    async def aclose(self) -> None:
+        """Closes the connection like `close`, but lets other tasks run while it waits for rollbacks."""
+        try:
+            if rollbacks := self._native.begin_close():
+                with suppress(ClosedError):
+                    await result(rollbacks)
+        finally:
+            self._native.close()
 
     async def get(self, key: Data) -> bytes | None:
         """Returns the value of `key`, or None if it is absent. The read is linearizable."""
@@ -79,25 +85,31 @@ class Client:
 
     async def put(self, key: Data, value: Data, *, ttl: Duration | None = None, name: str | None = None) -> None:
         """Sets `key` to `value`, which expires after `ttl`, rounded up to whole seconds."""
-        await result(self._native.put(key, value, seconds(ttl), name))
+        await result(self._native.put(key, value, seconds(ttl), self._optional_name(name)))
 
     async def delete(self, key: Data, *, name: str | None = None) -> None:
         """Deletes `key`, which may be absent."""
-        await result(self._native.delete(key, name))
+        await result(self._native.delete(key, self._optional_name(name)))
 
     async def increment(self, key: Data, by: int = 1, *, name: str | None = None) -> int:
         """Adds `by` to the decimal 64-bit integer at `key`, and returns the sum. An absent key counts as 0."""
-        return await result(self._native.increment(key, by, name))
+        return await result(self._native.increment(key, by, self._optional_name(name)))
 
     async def compare_and_swap(
         self, key: Data, expected: Data | None, value: Data, *, ttl: Duration | None = None, name: str | None = None
     ) -> Swap:
         """Sets `key` to `value` if it has the value `expected`. None expects an absent key."""
-        return Swap(*await result(self._native.compare_and_swap(key, expected, value, seconds(ttl), name)))
+        return Swap(
+            *await result(self._native.compare_and_swap(key, expected, value, seconds(ttl), self._optional_name(name)))
+        )
+
+    async def compare_and_delete(self, key: Data, expected: Data, *, name: str | None = None) -> Swap:
+        """Deletes `key` if it has the value `expected`. Use it to release a lease."""
+        return Swap(*await result(self._native.compare_and_delete(key, expected, self._optional_name(name))))
 
     async def operation_status(self, name: str, key: Data | None = None) -> OperationStatus:
         """Returns the progress of the write with this name. Without its `key`, every region is asked."""
-        return await result(self._native.operation_status(name, key))
+        return await result(self._native.operation_status(self._name(name), key))
 
     async def batch_get(self, keys: Iterable[Data]) -> list[bytes | None]:
         """Returns the values of `keys`, in the same order. They are not a snapshot."""
@@ -111,10 +123,14 @@ class Client:
         """Deletes `keys`. It is not atomic, and can raise `PartialError`."""
         await result(self._native.batch_delete(key_list(keys)))
 
+    @_lone_bound.warn_async
     async def delete_range(
         self, start: Data | None = None, end: Data | None = None, *, prefix: Data | None = None
     ) -> None:
-        """Deletes the keys in [start, end) or with `prefix`. It is atomic only within a region."""
+        """Deletes the keys in [start, end) or with `prefix`. It is atomic only within a region.
+
+        Without `end`, it deletes up to the last key. A lone positional argument therefore causes a `UserWarning`.
+        """
         await result(self._native.delete_range((start, end, prefix)))
 
     def range(
@@ -142,14 +158,23 @@ class Client:
         return Stream(self._native.range((start, end, prefix), limit, reverse, keys=True), bytes)
 
     async def watch(
-        self, key: Data | None = None, *, start: Data | None = None, end: Data | None = None, prefix: Data | None = None
+        self,
+        key: Data | None = None,
+        *,
+        start: Data | None = None,
+        end: Data | None = None,
+        prefix: Data | None = None,
+        retry_forever: bool = False,
     ) -> Watch:
-        """Watches the raw `key`, or those in [start, end) or with `prefix`, from the return of this call on."""
-        return Watch(await result(self._native.watch(key, (start, end, prefix))), _shared.watch_event)
+        """Watches the raw `key`, or those in [start, end) or with `prefix`, from the return of this call on.
 
-    async def resume_watch(self, revision: str) -> Watch:
+        With `retry_forever`, this call and the watch log retryable errors and wait for the cluster, instead of raising.
+        """
+        return Watch(await result(self._native.watch(key, (start, end, prefix), retry_forever)), _shared.watch_event)
+
+    async def resume_watch(self, revision: str, *, retry_forever: bool = False) -> Watch:
         """Continues a watch after its `Watch.revision`, which may come from another process."""
-        return Watch(await result(self._native.resume_watch(revision)), _shared.watch_event)
+        return Watch(await result(self._native.resume_watch(revision, retry_forever)), _shared.watch_event)
 
     async def change_feed(
         self,
@@ -159,12 +184,13 @@ class Client:
         prefix: Data | None = None,
         after: int | None = None,
         previous_values: bool = False,
+        retry_forever: bool = False,
     ) -> ChangeFeed:
         """Follows the commits in [start, end) or with `prefix`, from now or from after the timestamp `after`.
 
-        `previous_values` fills in `Change.previous`.
+        `previous_values` fills in `Change.previous`. `retry_forever` is as for `watch`.
         """
-        opening = self._native.change_feed((start, end, prefix), after, previous_values)
+        opening = self._native.change_feed((start, end, prefix), after, previous_values, retry_forever)
         return ChangeFeed(await result(opening), _shared.feed_event)
 
     @overload
@@ -194,6 +220,7 @@ class Client:
         `settle`.
         """
         retry_loop = self._native.transaction(isolation, max_attempts)
+        started_at, attempts = time.monotonic(), 1
         try:
             attempt = await result(retry_loop)
             while True:
@@ -201,15 +228,16 @@ class Client:
                     returned = function(Transaction(attempt))
                     value: T = await returned if isinstance(returned, Awaitable) else returned
                     _shared.check_finished(value)
-                except Exception:
+                except Exception as error:
                     step = await result(attempt.finish(has_succeeded=False))
                     if isinstance(step, bool):
+                        _shared.explain_timeout(error, attempts, started_at, self._native.timeout())
                         raise
                 else:
                     step = await result(attempt.finish(has_succeeded=True))
                     if isinstance(step, bool):
                         return value
-                attempt = step
+                attempt, attempts = step, attempts + 1
         finally:
             retry_loop.close()
 
@@ -224,10 +252,10 @@ class Client:
         """
         return CommitOutcome(*await result(self._native.settle(_shared.start_of(error))))
 
-    def track_commit(self) -> tuple[Client, CommitTracker]:
+    def track_commit(self) -> tuple[Self, CommitTracker]:
         """Returns a client for one transaction or atomic write, and a tracker that can settle it if it is cancelled."""
         client, tracker = self._native.track_commit()
-        return Client(client), CommitTracker(tracker)
+        return self._derive(client), CommitTracker(tracker)
 
 
 class Transaction(_shared.BufferedWrites):
@@ -291,12 +319,13 @@ class Stream(Generic[T]):
     def __init__(self, source: _native.Source[Any], convert: Callable[[Any], T]) -> None:
         self._source = source
         self._convert = convert
+        self._turn = Turn()
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> T:
-        if (fields := await item(self._source)) is None:
+        if (fields := await item(self._source, self._turn)) is None:
             raise StopAsyncIteration
         return self._convert(fields)
 
@@ -308,13 +337,17 @@ class Stream(Generic[T]):
 
     async def poll(self, timeout: Duration) -> T | None:
         """Returns the next item, or None after `timeout` seconds. Raises `ClosedError` if the stream has ended."""
-        if (fields := await item(self._source, _shared.wait_seconds(timeout))) is None:
+        if (fields := await item(self._source, self._turn, _shared.wait_seconds(timeout))) is None:
             raise ClosedError("the stream has ended")
         return None if fields is ... else self._convert(fields)
 
     def close(self) -> None:
         """Ends the iteration, also for a consumer that is waiting."""
         self._source.close()
+
+    async def aclose(self) -> None:
+        """Calls `close`, for `contextlib.aclosing`."""
+        self.close()
 
 
 class Watch(Stream[WatchEvent]):

@@ -1,5 +1,7 @@
 """The exceptions. Except after `UndeterminedError` and `PartialError`, nothing was applied."""
 
+from . import _native
+
 # The native module creates these and sets their attributes. They have no methods, because it must run no Python code.
 
 
@@ -76,7 +78,7 @@ class RefusedError(Error):
 
 
 class ClosedError(Error):
-    """The client is closed or belongs to the parent process, or the transaction has ended."""
+    """The client is closed, the transaction has ended, or a transaction or stream belongs to the parent process."""
 
 
 class AlreadyExistsError(Error):
@@ -109,3 +111,7 @@ class DeadlockError(ContentionError):
 
 class RolledBackError(ContentionError):
     """The transaction was rolled back, because it appeared to be abandoned or its commit could not finish."""
+
+
+# A second import, as by coverage or a reloader, takes over the classes of the first.
+globals().update(_native.register_exceptions({name: it for name, it in globals().items() if isinstance(it, type)}))

@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from . import Client, Transaction
+from . import Client, Transaction, _names
 from .testing import Cluster, ephemeral_cluster
 
 
@@ -18,7 +18,8 @@ def quorate_cluster() -> Iterator[Cluster]:
 
 @pytest.fixture
 def quorate_client(quorate_cluster: Cluster) -> Iterator[Client]:
-    """A blocking client of `quorate_cluster`, whose raw and transactional keys are deleted first."""
+    """A blocking client of `quorate_cluster`, without the keys and the names of writes of earlier tests."""
+    _names.forget(quorate_cluster.placement)
     with quorate_cluster.connect() as client:
         client.delete_range(prefix="")
         start: bytes | None = b""

@@ -7,6 +7,7 @@ import random
 import shutil
 import socket
 import subprocess
+import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -41,7 +42,7 @@ class Cluster:
 
 @contextmanager
 def ephemeral_cluster(*, stores: int = 1, tls: bool = False) -> Iterator[Cluster]:
-    """Starts a cluster on free loopback ports, and discards it at the end.
+    """Starts a cluster on free loopback ports, and discards it at the end, or when this process is killed.
 
     It runs the program that QUORATE_PROGRAM names, or else `quorate` from the PATH.
     """
@@ -51,27 +52,38 @@ def ephemeral_cluster(*, stores: int = 1, tls: bool = False) -> Iterator[Cluster
     if (found := shutil.which(name)) is None:
         raise FileNotFoundError(f"cannot find the program {name}: put it on the PATH, or name it in QUORATE_PROGRAM")
     program = os.path.abspath(found)
-    owner = os.getpid()
     with _free_ports(1 + stores) as port:
         directory = Path(tempfile.mkdtemp(prefix="quorate-"), "cluster")
         options = ["--placements=1", f"--stores={stores}", *(["--tls"] if tls else [])]
         options += [f"--placement-port={port}", f"--store-port={port + _PORT_STEP}"]
-        try:
-            _run(program, directory, "up", "--ephemeral", *options)
+        with _supervised(program, directory, options):
             files = Tls(*(directory / "certs" / file for file in ("ca.crt", "admin.crt", "admin.key")))
             yield Cluster(f"127.0.0.1:{port}", files if tls else None, directory, program)
-        finally:
-            # A forked child leaves this block too when it exits.
-            if os.getpid() == owner:
-                _discard(program, directory)
 
 
-def _discard(program: str, directory: Path) -> None:
+@contextmanager
+def _supervised(program: str, directory: Path, options: list[str]) -> Iterator[None]:
+    """Runs the cluster under `_supervisor.py`, in a session that signals to this process's group do not reach."""
+    owner, script = os.getpid(), Path(__file__).with_name("_supervisor.py")
+    supervisor = subprocess.Popen(
+        [sys.executable, "-I", "-S", script, str(owner), program, directory, *options],
+        env=_environment(directory),
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    )
     try:
-        if (directory / "cluster.toml").exists():
-            _run(program, directory, "down", "--force", f"--data={directory}")
+        # Without that line, the supervisor has failed, which is raised below.
+        if supervisor.stdout and supervisor.stdout.readline():
+            yield
     finally:
-        shutil.rmtree(directory.parent)
+        # A forked child leaves this block too when it exits.
+        if os.getpid() == owner:
+            _, errors = supervisor.communicate("stop\n")
+            if supervisor.returncode != 0:
+                raise RuntimeError(errors or f"the cluster's supervisor exited with {supervisor.returncode}")
 
 
 @contextmanager
@@ -92,11 +104,15 @@ def _free_ports(processes: int) -> Iterator[int]:
     raise RuntimeError("found no free loopback ports from 10000 to 19000")
 
 
-def _run(program: str, directory: Path, *arguments: str) -> str:
+def _environment(directory: Path) -> dict[str, str]:
     # The user's variables could name another cluster, and the user's default cluster must stay the default.
     environment = {name: value for name, value in os.environ.items() if not name.startswith("QUORATE_")}
-    environment |= {"QUORATE_CLUSTER": str(directory), "XDG_STATE_HOME": str(directory.parent)}
-    done = subprocess.run([program, *arguments], env=environment, capture_output=True, text=True, check=False)
+    return environment | {"QUORATE_CLUSTER": str(directory), "XDG_STATE_HOME": str(directory.parent)}
+
+
+def _run(program: str, directory: Path, *arguments: str) -> str:
+    command = [program, *arguments]
+    done = subprocess.run(command, env=_environment(directory), capture_output=True, text=True, check=False)
     if done.returncode != 0:
         raise RuntimeError(f"quorate {' '.join(arguments)} exited with {done.returncode}:\n{done.stdout}{done.stderr}")
     return done.stdout

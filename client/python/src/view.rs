@@ -1,0 +1,87 @@
+//! A connection with the options of one client object.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures::{FutureExt as _, TryFutureExt as _};
+use pyo3::prelude::*;
+use quorate_client as sdk;
+
+use crate::connection::{Connecting, Connection, Settings};
+use crate::failure::Failure;
+use crate::runtime::{Owned, Runtime};
+use crate::source::{Effect, Source};
+use crate::value::Value;
+
+#[derive(Clone)]
+pub(crate) struct View {
+    pub(crate) connection: Arc<Connection>,
+    pub(crate) timeout: Duration,
+    /// A tracked commit belongs to one process, like a transaction.
+    tracking: Option<Arc<Owned<Tracking>>>,
+}
+
+/// The result of the SDK's `track_commit`, which needs an open connection.
+type Tracking = Arc<OnceLock<(sdk::Client, sdk::CommitTracker)>>;
+
+impl View {
+    pub(crate) fn new(settings: Settings) -> Self {
+        let timeout = settings.timeout;
+        Self { connection: Arc::new(Connection::new(settings)), timeout, tracking: None }
+    }
+
+    pub(crate) fn with_timeout(&self, timeout: Duration) -> Self {
+        Self { timeout, ..self.clone() }
+    }
+
+    /// Returns a view for one commit, which [`Self::settle`] settles.
+    pub(crate) fn tracked(&self) -> PyResult<Self> {
+        let tracking = Owned::new(Tracking::default(), &self.connection.runtime()?);
+        Ok(Self { tracking: Some(Arc::new(tracking)), ..self.clone() })
+    }
+
+    pub(crate) fn settle(&self) -> PyResult<Source> {
+        let tracking = self.tracking()?.expect("only a tracked view is settled");
+        self.call(Effect::Read, |db| async move {
+            tracking.get_or_init(|| db.track_commit()).1.settle().await
+        })
+    }
+
+    /// Returns the future of the SDK's client, and the runtime on which to use it.
+    pub(crate) fn client(&self) -> PyResult<(Connecting, Arc<Runtime>)> {
+        let (tracking, timeout) = (self.tracking()?, self.timeout);
+        let (client, runtime) = self.connection.client(timeout)?;
+        let Some(tracking) = tracking else { return Ok((client, runtime)) };
+        let track = move |db: sdk::Client| {
+            tracking.get_or_init(|| db.track_commit()).0.with_deadline(timeout)
+        };
+        Ok((client.map_ok(track).boxed(), runtime))
+    }
+
+    /// Like [`Self::client`], for a task that may have to try several times to connect.
+    pub(crate) fn connector(
+        &self,
+    ) -> PyResult<(impl Fn() -> Connecting + Send + Sync + use<>, Arc<Runtime>)> {
+        self.connection.connector(self.timeout)
+    }
+
+    /// Starts a call, which first connects if necessary.
+    pub(crate) fn call<F, V, E>(
+        &self,
+        effect: Effect,
+        call: impl FnOnce(sdk::Client) -> F + Send + 'static,
+    ) -> PyResult<Source>
+    where
+        F: Future<Output = Result<V, E>> + Send + 'static,
+        V: Into<Value> + 'static,
+        E: Into<Failure> + 'static,
+    {
+        let (client, runtime) = self.client()?;
+        let call = client.and_then(|db| call(db).map(|it| it.map(V::into).map_err(E::into)));
+        Ok(Source::spawn(effect, call.boxed(), &runtime))
+    }
+
+    fn tracking(&self) -> Result<Option<Tracking>, Failure> {
+        self.tracking.as_ref().map(|it| Ok(Arc::clone(&it.get()?.0))).transpose()
+    }
+}
