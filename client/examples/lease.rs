@@ -12,9 +12,6 @@ use quorate_client::{Client, ClientOptions, RawKv, Result, Swap, only};
 /// The lease duration. It is short so that the example shows an expiry. In production, use several
 /// times the longest pause that a holder may suffer.
 const TTL: Duration = Duration::from_secs(2);
-/// The value of a released lease. A delete is unconditional, so releasing an expired lease with one
-/// could remove the next holder's lease.
-const FREE: Bytes = Bytes::new();
 
 struct Lease<K> {
     kv: K,
@@ -27,29 +24,22 @@ impl<K: RawKv> Lease<K> {
     async fn acquire(kv: K, key: &'static str, holder: Bytes) -> Result<Self> {
         // Start the watch first, so that a release right after an attempt is not missed.
         let mut changes = kv.watch(only(key)).await?;
-        let mut expected = None;
-        loop {
-            match kv.compare_and_swap_with_ttl(key, expected.take(), holder.clone(), TTL).await? {
-                Swap::Swapped => return Ok(Self { kv, key, holder }),
-                Swap::Found(Some(other)) if other != FREE => drop(changes.try_next().await?),
-                Swap::Found(free) => expected = free,
-            }
+        while kv.compare_and_swap_with_ttl(key, None, holder.clone(), TTL).await? != Swap::Swapped {
+            changes.try_next().await?;
         }
+        Ok(Self { kv, key, holder })
     }
 
     /// Renews the lease. Returns false if it has been lost.
     async fn renew(&self) -> Result<bool> {
-        self.replace(self.holder.clone()).await
+        let (held, holder) = (Some(self.holder.clone()), self.holder.clone());
+        Ok(self.kv.compare_and_swap_with_ttl(self.key, held, holder, TTL).await? == Swap::Swapped)
     }
 
-    /// Releases the lease. Returns false if it had already been lost.
+    /// Releases the lease. Returns false if it had already been lost: a plain delete would then
+    /// remove the next holder's lease.
     async fn release(self) -> Result<bool> {
-        self.replace(FREE).await
-    }
-
-    async fn replace(&self, value: Bytes) -> Result<bool> {
-        let held = Some(self.holder.clone());
-        Ok(self.kv.compare_and_swap_with_ttl(self.key, held, value, TTL).await? == Swap::Swapped)
+        Ok(self.kv.compare_and_delete(self.key, self.holder).await? == Swap::Swapped)
     }
 }
 

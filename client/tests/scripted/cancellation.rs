@@ -233,6 +233,22 @@ async fn locks_are_released_after_the_time_of_their_client_is_up() {
     assert_eq!(cluster.state().mvcc.locked_keys(), [""; 0]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn no_lock_remains_once_the_cleanups_have_finished() {
+    for keys in SHAPES {
+        for limit in 1.. {
+            let cluster = VirtualCluster::new(0);
+            let client = cluster.client();
+            let result = drop_at(limit, client.transaction(|txn| write(txn, keys, true))).await;
+            client.finish_cleanups().await;
+            assert_eq!(cluster.state().mvcc.locked_keys(), [""; 0], "{keys:?}, suspension {limit}");
+            if result.is_some() {
+                break;
+            }
+        }
+    }
+}
+
 #[tokio::test]
 async fn an_ingestion_does_not_report_success_after_a_dropped_call() {
     let cluster = MockCluster::new(&[]);

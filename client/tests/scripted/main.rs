@@ -26,6 +26,7 @@ mod spans;
 mod spawnable;
 mod stale;
 mod store;
+mod suspension;
 mod transactions;
 mod unresponsive;
 mod virtual_cluster;

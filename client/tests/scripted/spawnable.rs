@@ -78,11 +78,12 @@ futures! {
         begin_prepared(any, any, any), commit_prepared(any, any),
         begin(any), blocked_ranges(any, any, any), change_feed(any, range, any),
         change_feed_except(any, any, any, any), change_feed_within(any, any, any, any),
-        checksum(any, range), compare_and_swap(any, text, any, text),
+        checksum(any, range), compare_and_delete(any, text, text),
+        compare_and_swap(any, text, any, text),
         compare_and_swap_with_ttl(any, text, any, text, any), connect(any, any),
         connect_with(any, any, any), delete(any, text), delete_range(any, text, text),
         destroy_txn_range(any, text, text), end_transactions(any, any), get(any, text),
-        first_txn_key(any, any, any),
+        finish_cleanups(any), first_txn_key(any, any, any),
         get_with(any, text, any), increment(any, text, any), key_versions(any, text, any),
         load_raw(any, any), load_transactional(any, any), load_transactional_changes(any, any),
         load_transactional_observed(any, any, callback),
@@ -114,7 +115,7 @@ futures! {
         add(any, any), finish(any),
     }
     Operation {
-        compare_and_swap(any, text, any, text),
+        compare_and_delete(any, text, text), compare_and_swap(any, text, any, text),
         compare_and_swap_with_ttl(any, text, any, text, any), delete(any, text),
         increment(any, text, any), put(any, text, text), put_with_ttl(any, text, text, any),
         status(any), status_at(any, text),

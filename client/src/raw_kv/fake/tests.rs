@@ -4,7 +4,10 @@
 use futures::{StreamExt, TryStreamExt};
 
 use super::*;
-use crate::{raw::single::Ttl, raw_kv::RawKv};
+use crate::{
+    raw::single::{Swap, Ttl},
+    raw_kv::RawKv,
+};
 
 #[tokio::test]
 async fn injected_failure_is_not_applied_but_lost_response_is() {
@@ -19,6 +22,16 @@ async fn injected_failure_is_not_applied_but_lost_response_is() {
 
     kv.fail_next(error.clone());
     assert_eq!(kv.range(..).collect::<Vec<_>>().await, [Err(error)]);
+}
+
+#[tokio::test]
+async fn compare_and_delete_needs_the_expected_value() -> Result<()> {
+    let kv = Fake::new();
+    kv.put("lease", "bob").await?;
+    assert_eq!(kv.compare_and_delete("lease", "ada").await?, Swap::Found(Some("bob".into())));
+    assert_eq!(kv.compare_and_delete("lease", "bob").await?, Swap::Swapped);
+    assert_eq!(kv.compare_and_delete("lease", "").await?, Swap::Found(None));
+    Ok(())
 }
 
 #[tokio::test]
