@@ -37,7 +37,7 @@ async fn the_shell_runs_transactions() {
     }
     assert_eq!(kv(&cluster, "scan --txn", 0), "a\t7\nz/1\t3\n");
 
-    // On a terminal a mistake leaves the transaction open. A change to a key that it read ends it.
+    // On a terminal a failed read leaves the transaction open. A change to a key that it read ends it.
     let mut shell = InteractiveCommand::on_terminal(&cluster, "$Q kv shell");
     shell.expect(LINE_EDITOR_START);
     shell.send("begin\r").expect("txn*");
@@ -47,5 +47,12 @@ async fn the_shell_runs_transactions() {
     }
     kv(&cluster, "put b 1 --txn", 0);
     shell.send("commit\r").expect("not committed: b was changed");
+    shell.expect(LINE_EDITOR_START);
+    shell.send("BEGIN;\r").expect("txn*");
+    for (line, printed) in [("incr z/1 5000\r", "5003"), ("incr a x\r", "has failed")] {
+        shell.send(line).expect(printed);
+        shell.expect(LINE_EDITOR_START);
+    }
+    shell.send("commit\r").expect("not committed");
     assert_eq!(kv(&cluster, "get z/1 --txn", 0), "3\n");
 }

@@ -33,7 +33,7 @@ async fn tables_are_imported_under_the_keys_of_their_columns() {
 
     let record = r#"{"id": 1, "tags": ["a"]}"#;
     let piped = format!("echo '{record}' | gzip | $Q kv import -");
-    sh(&cluster, &piped).assert_fails(1, &["fields id, tags", "import - --key id"]);
+    sh(&cluster, &piped).assert_fails(2, &["fields id, tags", "import - --key id"]);
     sh(&cluster, &format!("{piped} --key id --prefix j/ --ttl 2h")).with_code(0);
     assert_eq!(kv(&cluster, "get j/1", 0).trim(), record);
     let ttl: u64 = kv(&cluster, "ttl j/1", 0).trim().parse().unwrap();
@@ -45,6 +45,7 @@ async fn tables_are_imported_under_the_keys_of_their_columns() {
     for (line, words) in [
         ("$Q kv import users.csv --key name --ttl 5 --txn", "cannot be used with"),
         ("$Q kv import users.csv --key nmae", "no column `nmae`"),
+        (r#"printf 'id,a\n1,"x\n2,y\n3,"z"\n' | $Q kv import - --key id"#, "line 2: unterminated"),
         ("head -c 60 users.csv.gz | $Q kv import - --key name", "incomplete gzip file"),
     ] {
         sh(&cluster, line).assert_fails(1, &[words]);

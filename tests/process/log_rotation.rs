@@ -31,6 +31,7 @@ fn sighup_reopens_the_log_file() {
         fs::rename(&log, &first).unwrap();
         process.hang_up();
         wait_for_line(&log, "reopened the log file");
+        assert_eq!(log.metadata().unwrap().permissions(), first.metadata().unwrap().permissions());
 
         // If the path cannot be opened, logging continues in the renamed file.
         fs::rename(&log, &second).unwrap();

@@ -216,7 +216,8 @@ fn pairs<'a>(
         }
         FileFormat::Tsv | FileFormat::Csv => None,
     };
-    if let Some(table) = table {
+    if let Some(mut table) = table {
+        table.is_skipped = true;
         // One bad line, or a title, does not make the file a table.
         source.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
         let is_pair = |line: &[u8]| match format {

@@ -109,12 +109,19 @@ impl<R: BufRead> RowReader<R> {
     pub(super) fn new(source: R, delimiter: u8, has_quoting: bool) -> Self {
         // With a newline appended, only a row with an unclosed quote reaches the end of the file.
         let source = source.chain(&b"\n"[..]).take(0);
+        let quotes = Quotes { delimiter, ..Quotes::default() };
         let reader = ReaderBuilder::new()
             .delimiter(delimiter)
             .quoting(has_quoting)
             .has_headers(false)
             .flexible(true)
-            .from_reader(LineByLine { source, number: 0, is_mid_line: false, ended: false });
+            .from_reader(LineByLine {
+                source,
+                quotes,
+                number: 0,
+                is_mid_line: false,
+                ended: false,
+            });
         Self { reader, has_quoting, row: ByteRecord::new() }
     }
 
@@ -131,7 +138,8 @@ impl<R: BufRead> RowReader<R> {
         let lines = self.reader.get_ref();
         let breaks = self.row.as_slice().iter().filter(|byte| **byte == b'\n').count();
         let number = lines.number - breaks as u64;
-        if lines.ended && (found || lines.source.limit() == 0) {
+        let has_stray_quote = self.has_quoting && lines.quotes.has_stray;
+        if has_stray_quote || (lines.ended && (found || lines.source.limit() == 0)) {
             let message = format!("line {number}: unterminated row: close its double quote");
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
@@ -158,6 +166,7 @@ impl<R: BufRead> RowReader<R> {
 /// wrong after empty lines and CRLF.
 struct LineByLine<R> {
     source: R,
+    quotes: Quotes,
     number: u64,
     /// Whether line `number` has not been read to its end yet.
     is_mid_line: bool,
@@ -169,9 +178,51 @@ impl<R: BufRead> Read for LineByLine<R> {
         let mut lines = self.source.fill_buf()?.split_inclusive(|byte| *byte == b'\n');
         let count = lines.next().unwrap_or_default().read(buffer)?;
         self.source.consume(count);
+        buffer[..count].iter().for_each(|byte| self.quotes.advance(*byte));
         self.number += u64::from(!self.is_mid_line);
         self.is_mid_line = !buffer[..count].ends_with(b"\n");
         self.ended = count == 0;
         Ok(count)
+    }
+}
+
+/// Finds a stray double quote. The parser would end its cell at a quote of a later row, and so
+/// swallow the rows between. Unlike a real closing quote, that one has text after it.
+#[derive(Default)]
+struct Quotes {
+    delimiter: u8,
+    position: Position,
+    /// Whether the current cell has a line break.
+    has_break: bool,
+    has_stray: bool,
+}
+
+#[derive(Clone, Copy, Default)]
+enum Position {
+    #[default]
+    CellStart,
+    Unquoted,
+    Quoted,
+    AfterQuote,
+}
+
+impl Quotes {
+    fn advance(&mut self, byte: u8) {
+        self.position = match (self.position, byte) {
+            (Position::CellStart | Position::AfterQuote, b'"') => Position::Quoted,
+            (Position::Quoted, b'"') => Position::AfterQuote,
+            (Position::Quoted, _) => {
+                self.has_break |= byte == b'\n';
+                Position::Quoted
+            }
+            _ if [self.delimiter, b'\r', b'\n'].contains(&byte) => {
+                self.has_break = false;
+                Position::CellStart
+            }
+            _ => {
+                self.has_stray |= self.has_break && byte != b' ';
+                Position::Unquoted
+            }
+        };
     }
 }

@@ -344,7 +344,11 @@ async fn load(
                 {
                     let has_prefix = args.dialect.keys.prefix.is_some();
                     let advice = table.advice(&args.command_line(), &args.file, has_prefix);
-                    return Err(CliFailure::error(format!("{file} {table}; {advice}")));
+                    let mut failure = CliFailure::error(format!("{file} {table}; {advice}"));
+                    if table.is_skipped && !args.strict {
+                        failure.code = Code::Degraded;
+                    }
+                    return Err(failure);
                 }
                 return Err(CliFailure::error(match error.kind() {
                     std::io::ErrorKind::InvalidData => {

@@ -32,13 +32,16 @@ type Fields<'a> = BTreeMap<String, &'a RawValue>;
 pub(super) struct NeedsKey {
     noun: &'static str,
     names: Vec<String>,
+    /// Whether the file is in a valid format, so that all its lines count as skipped.
+    pub(super) is_skipped: bool,
 }
 
 impl NeedsKey {
     /// Returns the error for a file with this first line, unless that is not text.
     pub(super) fn of_header(line: &[u8]) -> Option<Self> {
         str::from_utf8(line).ok().filter(|text| !text.contains('\0'))?;
-        Some(Self { noun: "columns", names: header(line, delimiter(line, &KeyArgs::default())) })
+        let names = header(line, delimiter(line, &KeyArgs::default()));
+        Some(Self { noun: "columns", names, is_skipped: false })
     }
 
     /// Returns the error for a file with this first line, if that is an object with other fields
@@ -47,7 +50,7 @@ impl NeedsKey {
         let names: Vec<String> =
             serde_json::from_slice::<Fields<'_>>(line).ok()?.into_keys().collect();
         let has_others = names.iter().any(|name| !["key", "value", "encoding"].contains(&&**name));
-        has_others.then_some(Self { noun: "fields", names })
+        has_others.then_some(Self { noun: "fields", names, is_skipped: false })
     }
 
     pub(super) fn has_several_names(&self) -> bool {

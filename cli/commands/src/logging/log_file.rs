@@ -26,10 +26,16 @@ impl LogFile {
 
     /// Switches to the file that is at the path now. Keeps the old file if that fails.
     fn reopen(&self) {
-        let path = self.path.display();
+        let (path, is_new) = (self.path.display(), !self.path.exists());
         match open_for_append(&self.path) {
             Ok(file) => {
-                *self.file.lock().unwrap_or_else(PoisonError::into_inner) = file;
+                let mut current = self.file.lock().unwrap_or_else(PoisonError::into_inner);
+                // A server tightens its umask after it has opened its first log.
+                if let (true, Ok(old)) = (is_new, current.metadata()) {
+                    let _ = file.set_permissions(old.permissions());
+                }
+                *current = file;
+                drop(current);
                 info!(%path, "reopened the log file");
             }
             Err(error) => warn!(%path, %error, "cannot reopen the log file; keeping the old one"),

@@ -10,7 +10,9 @@ use quorate_placement::core::driver::requests::regions::{SplitRegions, TransferR
 use quorate_placement::core::driver::requests::resilience::MeasureResilience;
 use quorate_placement::core::driver::requests::tso::Timestamps;
 use quorate_placement::core::replicated::command::Command;
-use quorate_placement::core::replicated::settings::{DEFINITIONS, SettingKind, SettingUnit};
+use quorate_placement::core::replicated::settings::{
+    DEFINITIONS, IF_RULES, SettingKind, SettingUnit,
+};
 use quorate_wire::pdpb;
 use quorate_wire::{placement as wire, recovery};
 
@@ -183,4 +185,15 @@ fn only_plain_numbers_are_replicated_and_stored_ones_stay_valid() {
     node.state.apply(Command::ChangeSettings(vec![("store.suspect_ms".into(), "20".into())]));
     assert_eq!(node.state.settings().store_suspect_ms(), 20);
     set(&mut node, "merge.max_bytes", "10MiB").unwrap();
+}
+
+#[test]
+fn a_change_that_rests_on_other_rules_than_the_stored_ones_is_refused() {
+    let mut node = TestMember::new(super::MembershipStatus::NoCheckNeeded, 0);
+    let stored = node.state.settings().placement_rules().to_owned();
+    for (rules, is_applied) in [("from a to b voters 3".to_owned(), false), (stored, true)] {
+        let changes = vec![(IF_RULES.into(), rules), ("store.suspect_ms".into(), "2345".into())];
+        node.state.apply(Command::ChangeSettings(changes));
+        assert_eq!(node.state.settings().store_suspect_ms() == 2_345, is_applied);
+    }
 }

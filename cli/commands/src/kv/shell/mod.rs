@@ -99,6 +99,12 @@ impl KvShell<'_> {
                         if !failure.message.is_empty() {
                             output::note(&failure.message);
                         }
+                        // Otherwise `commit` would apply the other half of a transfer.
+                        let word = line.split_whitespace().next().unwrap_or_default();
+                        if self.session.is_open() && !["get", "scan", "ls"].contains(&word) {
+                            self.session.fail();
+                            output::note("the transaction has failed: enter `rollback`");
+                        }
                         break;
                     }
                 }
@@ -167,6 +173,7 @@ impl KvShell<'_> {
         if words.is_empty() {
             return Ok(ControlFlow::Continue(()));
         }
+        syntax::accept_sql_spelling(&mut words);
         let is_txn_implied = KvKind::implied() == KvKind::Transactional;
         if is_txn_implied {
             syntax::add_txn_flag(&self.grammar, &mut words);

@@ -47,6 +47,16 @@ pub(crate) fn words(line: &str) -> Option<Vec<String>> {
     Some(shlex::split(&parts.join("\\\""))?.iter().map(|word| word.replace('\0', "\\")).collect())
 }
 
+/// Turns `BEGIN` or `commit;` into the shell's own word.
+pub(super) fn accept_sql_spelling(words: &mut [String]) {
+    if let [word] = words {
+        let plain = word.trim_end_matches(';').to_ascii_lowercase();
+        if ["begin", "commit", "rollback"].contains(&plain.as_str()) {
+            *word = plain;
+        }
+    }
+}
+
 /// Adds `--txn` to a command that takes the flag and lacks it.
 pub(super) fn add_txn_flag(grammar: &Command, words: &mut Vec<String>) {
     let command = words.first().and_then(|name| grammar.find_subcommand(name));
