@@ -162,11 +162,12 @@ impl<B: Body<Data = Bytes, Error: ToString> + Unpin> Inbound<B> {
         self.discard().await;
     }
 
-    /// Skips the rest of a JSON body. An unread body closes an HTTP/1.1 connection, and a client that
-    /// is still sending would miss the response.
+    /// Skips the rest of a body. An unread body closes an HTTP/1.1 connection, and a client that
+    /// is still sending would miss the response. So would a proxy, if a running upload were reset.
     async fn discard(&mut self) {
         self.unread = Bytes::new();
-        if let (Some(mut body), Protocol::Json) = (self.body.take(), self.protocol) {
+        let is_awaited = self.protocol == Protocol::Json || self.uploading.is_some();
+        if let Some(mut body) = self.body.take().filter(|_| is_awaited) {
             if !body.is_end_stream() {
                 self.open_window();
             }
@@ -249,14 +250,25 @@ impl<B: Body<Data = Bytes, Error: ToString> + Unpin> Inbound<B> {
                 // Other calls wait for this memory, and the rest of this one may wait for them.
                 () = flow.starved() => {
                     self.memory = queue.reservation();
-                    self.memory.grow(CALL_BYTES + received.frame.len())?;
+                    self.charge(CALL_BYTES + received.frame.len())?;
                 }
             }
         }
         self.receive(received, usize::MAX).await?;
         received.frame.shrink_to_fit();
         self.memory.set(CALL_BYTES + received.frame.len());
+        self.uploading = None;
         Ok(())
+    }
+
+    /// Adds memory for bytes that have arrived. Uploads that could not be paused leave a quarter of the
+    /// budget, because the small calls of other clients share their proxy's connections.
+    fn charge(&mut self, bytes: usize) -> Result<()> {
+        let budget = self.memory.budget();
+        if self.uploading.is_some() && budget.used() + bytes > budget.capacity() / 4 * 3 {
+            return Err(Error::TooManyRequests);
+        }
+        Ok(self.memory.grow(bytes)?)
     }
 
     async fn receive(&mut self, received: &mut Received, enough: usize) -> Result<()> {
@@ -291,7 +303,7 @@ impl<B: Body<Data = Bytes, Error: ToString> + Unpin> Inbound<B> {
             if let more @ 1.. =
                 (CALL_BYTES + frame.len() + length).saturating_sub(self.memory.amount())
             {
-                self.memory.grow(more)?;
+                self.charge(more)?;
             }
             frame.extend_from_slice(&self.unread[..length]);
             self.unread.advance(length);
