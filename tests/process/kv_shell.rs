@@ -26,7 +26,7 @@ async fn the_shell_runs_transactions() {
         ("", "begin; put a 0", 1, "ends without `commit`"),
         ("", "begin; put a 0; cas z/1 0 --absent; commit", 4, "rolled back"),
         ("--keep-going", "begin; put a 0; typo; put b 0; commit", 1, "not committed"),
-        ("--keep-going --txn", "BEGIN; put a 0; commit", 1, "line 2: skipped"),
+        ("--keep-going --txn", "BEGIN work; put a 0; commit", 1, "line 2: skipped"),
         ("", "begin; delete-range --all --yes", 1, "`rollback` first"),
         ("", "begin; get a --at 1s", 1, "omit --at"),
         ("", "commit", 1, "no transaction is open"),
