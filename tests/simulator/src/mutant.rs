@@ -112,7 +112,7 @@ mutants! {
     WritesNotQueued(Overload) => "the light client",
     /// The write queue serves all writes in the order of their arrival.
     WriteQueueUnfair(Overload) => "the light client",
-    /// The write queue ignores the clients that a gateway names.
+    /// The write queue serves all writes of a gateway in the order of their arrival.
     GatewayCountsAsOneClient(Overload) => "the light client",
     /// The write queue gives each connection of a caller a share of its own.
     ConnectionsCountAsCallers(Overload) => "the rival",

@@ -61,13 +61,14 @@ impl StoreRole {
         let caller = host.cx.certificates.get(&write.caller.client).map_or("node", |it| it).into();
         let has_roles = !host.cx.certificates.is_empty();
         let id = ClientId { caller, connection };
-        let is_node =
-            &*id.caller == "node" && !host.cx.has_mutant(Mutant::GatewayCountsAsOneClient);
-        let has_roles = has_roles || host.cx.has_mutant(Mutant::GatewayCountsAsOneClient);
+        let is_node = &*id.caller == "node";
         let timeout = info.timeout().map_or(TIMEOUT, |it| it.min(TIMEOUT));
         let sender = Sender { id, is_node, has_roles };
         let mut waiter = Waiter::new(&sender, &write.op, host.now, timeout);
-        if host.cx.has_mutant(Mutant::WriteQueueUnfair) {
+        let has_gateway = host.cx.settings.overload.is_some_and(|it| it.has_gateway);
+        if host.cx.has_mutant(Mutant::WriteQueueUnfair)
+            || (has_gateway && host.cx.has_mutant(Mutant::GatewayCountsAsOneClient))
+        {
             // All writes have one client, and none is small enough to be preferred.
             (waiter.client, info.bytes) = (ClientId::default(), info.bytes.max(5 << 10));
         } else if host.cx.has_mutant(Mutant::ConnectionsCountAsCallers) {
