@@ -133,6 +133,22 @@ async fn a_store_keeps_an_emptied_sole_member_from_founding_a_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_missed_the_founding_stops_the_emptied_member() {
+    let mut cluster = Cluster::start(ClusterShape::small()).await;
+    until("the store reports to the member", TIMEOUT, || {
+        let log = cluster.stores[0].log_text();
+        log.contains("placement recorded this store start").then_some(()).ok_or(log)
+    });
+    let (member, store) = (&mut cluster.placements[0], &cluster.stores[0]);
+    store.pause();
+    member.kill();
+    start_empty(member);
+    member.wait_ready(TIMEOUT);
+    store.resume();
+    member.assert_exits_with_error(TIMEOUT, &["already bootstrapped", "quorate recover placement"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_call_for_another_process_is_rejected() {
     let cluster = Cluster::start(ClusterShape::small()).await;
     let id = cluster.placement().await.status().await.unwrap().cluster_id;

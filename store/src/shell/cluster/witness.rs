@@ -199,6 +199,16 @@ async fn report_to(
     }
 }
 
+/// Calls each recorded member in the name of this store's cluster, before a running store exits
+/// because placement has refused it. That stops a member that lost its disk and founded another
+/// cluster between two calls of [`report_loop`], and that no other survivor might call.
+pub(crate) async fn report_survival(addresses: &AddressBook, identity: &StoreIdentity) {
+    let call = async |address: String| {
+        Member::new(address).call(addresses, identity.cluster_id, empty_request(identity)).await
+    };
+    join_all(addresses.cluster.placement().into_iter().map(call)).await;
+}
+
 /// Reports to placement's leader that this store's replicas are lost, so that repair starts at
 /// once.
 async fn report_refusal(
@@ -255,6 +265,19 @@ impl Member {
         address_book: &AddressBook,
         request: ObserveRequest,
     ) -> Result<(), Status> {
+        // Naming the cluster can stop a member that has just founded another one, so only a store
+        // that its own cluster has accepted does that.
+        let cluster_id = if request.point.is_empty() { 0 } else { request.cluster_id };
+        self.call(address_book, cluster_id, request).await
+    }
+
+    /// Calls the member as one of the cluster `cluster_id`, or of any cluster if that is 0.
+    async fn call(
+        &mut self,
+        address_book: &AddressBook,
+        cluster_id: u64,
+        request: ObserveRequest,
+    ) -> Result<(), Status> {
         let call = async {
             let channel = match self.channel.take() {
                 Some(channel) => channel,
@@ -263,9 +286,6 @@ impl Member {
                 }
             };
             let request = ObserveRequest { wall_ms: Some(clock::wall_ms()), ..request };
-            // Naming the cluster can stop a member that has just founded another one, so only a
-            // store that its own cluster has accepted does that.
-            let cluster_id = if request.point.is_empty() { 0 } else { request.cluster_id };
             let request = Recipient::any_member(cluster_id).request(request);
             let result = WitnessClient::new(channel.clone()).observe(request).await;
             // A channel reconnects by itself after an error, but not after a timeout.

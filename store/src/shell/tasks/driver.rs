@@ -27,7 +27,7 @@ use crate::core::add_snapshots;
 use crate::core::background::agent::{Agent, AgentEffect, AgentEvent, OUTCOME_UNKNOWN};
 use crate::core::background::split;
 use crate::shell::cluster::services::ClusterServices;
-use crate::shell::cluster::{Joiner, PlacementHandle};
+use crate::shell::cluster::{Joiner, PlacementHandle, witness};
 use crate::shell::in_flight::timeline::Timeline;
 use crate::shell::in_flight::token::{RequestToken, WaitOutcome};
 use crate::shell::process::fatal::FatalErrors;
@@ -338,6 +338,7 @@ async fn connect(
         Ok(Ok(_)) => AgentEvent::Connected,
         Ok(Err(reason)) => AgentEvent::Disconnected(reason),
         Err(error) => {
+            witness::report_survival(&joiner.addresses, &identity).await;
             fatal.report(error);
             // The process is exiting.
             std::future::pending().await
