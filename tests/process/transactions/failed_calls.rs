@@ -11,8 +11,15 @@ use super::{RECOVERY_TIMEOUT, cancelled::drop_at};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_that_skips_busy_keys_keeps_its_other_locks_and_commits() {
-    let cluster = Cluster::start(ClusterShape::small()).await;
-    let client = cluster.client().await;
+    let mut proxy = None;
+    let cluster = Cluster::start_with(ClusterShape::small(), |process| {
+        if process.name.starts_with("store") {
+            proxy = Some(process.advertise_proxy());
+        }
+    })
+    .await;
+    let proxy = proxy.unwrap();
+    let (client, observer) = (cluster.client().await, cluster.client().await);
     let holder = client.begin().await.unwrap();
     holder.get_for_update("busy").await.unwrap();
     // This deadline ends within one of the store's default waits of a second.
@@ -20,15 +27,17 @@ async fn a_worker_that_skips_busy_keys_keeps_its_other_locks_and_commits() {
     let error = worker.get_for_update("busy").await.unwrap_err();
     assert!(matches!(error, TxnError::Blocked { by, .. } if by == holder.start()), "{error}");
 
-    // This call is dropped after the store has granted its lock.
+    // This call is dropped after the store has granted its lock, and before the response arrives.
+    proxy.lose_responses_to(b"late");
     let mut late = Box::pin(worker.get_for_update("late"));
     assert!(futures::poll!(&mut late).is_pending());
-    let locks = async || client.txn_locks("c", "", 9).await.unwrap();
+    let locks = async || observer.txn_locks("c", "", 9).await.unwrap();
     eventually("the lock is taken", RECOVERY_TIMEOUT, async || {
         locks().await.pop().ok_or_else(|| "no lock".to_owned())
     })
     .await;
     drop(late);
+    proxy.heal();
     for key in ["free", "late"] {
         worker.get_for_update(key).await.unwrap();
         worker.put(key, "done").unwrap();
