@@ -7,6 +7,7 @@ use quorate_client::KvPair;
 
 use super::formats::TextRecord;
 use super::lines::{BadLine, Line, LineWarning, MAX_LINE_BYTES};
+use super::tables::is_name;
 
 /// The delimiters that a header may have.
 pub(super) const DELIMITERS: [u8; 4] = *b",;\t|";
@@ -56,13 +57,16 @@ impl CsvColumns {
         }
         let text = |column: Option<usize>| {
             let field = column.and_then(|column| row.get(column)).unwrap_or_default();
-            str::from_utf8(field).map(Into::into).map_err(|_| BadLine::NotText)
+            str::from_utf8(field).map(Into::into).map_err(|_| BadLine::NotUtf8)
         };
         let (key, value) = (text(Some(self.key))?, text(Some(self.value))?);
         TextRecord { key, value, encoding: text(self.encoding)? }.decode()
     }
 
     fn warning(self, row: &ByteRecord) -> Option<LineWarning> {
+        if is_name(&row[self.key], "key") && is_name(&row[self.value], "value") {
+            return Some(LineWarning::Header);
+        }
         let spaces = self.padded && row.iter().any(|field| field != field.trim_ascii());
         let known = [Some(self.key), Some(self.value), self.encoding];
         let other = |(at, field): (usize, &[u8])| !field.is_empty() && !known.contains(&Some(at));
@@ -87,7 +91,7 @@ pub(super) fn rows(
         let text = if ignores_spaces { row.as_slice().trim_ascii() } else { row.as_slice() };
         if !text.is_empty() && !std::mem::take(&mut columns.header) {
             let pair = columns.pair(row);
-            let warning = columns.warning(row).filter(|_| pair.is_ok());
+            let warning = pair.as_ref().ok().and_then(|_| columns.warning(row));
             return Ok(Some(Line { number, position: reader.position(), pair, warning }));
         }
     }
@@ -115,13 +119,7 @@ impl<R: BufRead> RowReader<R> {
             .quoting(has_quoting)
             .has_headers(false)
             .flexible(true)
-            .from_reader(LineByLine {
-                source,
-                quotes,
-                number: 0,
-                is_mid_line: false,
-                ended: false,
-            });
+            .from_reader(LineByLine { source, quotes, number: 0, last_byte: b'\n', ended: false });
         Self { reader, has_quoting, row: ByteRecord::new() }
     }
 
@@ -136,7 +134,7 @@ impl<R: BufRead> RowReader<R> {
             }
         })?;
         let lines = self.reader.get_ref();
-        let breaks = self.row.as_slice().iter().filter(|byte| **byte == b'\n').count();
+        let breaks = self.row.iter().map(count_breaks).sum::<usize>();
         let number = lines.number - breaks as u64;
         let has_stray_quote = self.has_quoting && lines.quotes.has_stray;
         if has_stray_quote || (lines.ended && (found || lines.source.limit() == 0)) {
@@ -168,22 +166,32 @@ struct LineByLine<R> {
     source: R,
     quotes: Quotes,
     number: u64,
-    /// Whether line `number` has not been read to its end yet.
-    is_mid_line: bool,
+    last_byte: u8,
     ended: bool,
 }
 
 impl<R: BufRead> Read for LineByLine<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let mut lines = self.source.fill_buf()?.split_inclusive(|byte| *byte == b'\n');
+        let mut lines = self.source.fill_buf()?.split_inclusive(is_break);
         let count = lines.next().unwrap_or_default().read(buffer)?;
         self.source.consume(count);
         buffer[..count].iter().for_each(|byte| self.quotes.advance(*byte));
-        self.number += u64::from(!self.is_mid_line);
-        self.is_mid_line = !buffer[..count].ends_with(b"\n");
+        let completes_crlf = self.last_byte == b'\r' && buffer[..count] == *b"\n";
+        self.number += u64::from(is_break(&self.last_byte) && !completes_crlf);
+        self.last_byte = buffer[..count].last().copied().unwrap_or(0);
         self.ended = count == 0;
         Ok(count)
     }
+}
+
+/// Returns whether a byte ends a line. Spreadsheets on old Macs write only the carriage return.
+fn is_break(byte: &u8) -> bool {
+    matches!(byte, b'\n' | b'\r')
+}
+
+fn count_breaks(cell: &[u8]) -> usize {
+    let pairs = cell.windows(2).filter(|pair| pair == b"\r\n").count();
+    cell.iter().filter(|byte| is_break(byte)).count() - pairs
 }
 
 /// Finds a stray double quote. The parser would end its cell at a quote of a later row, and so
@@ -212,7 +220,7 @@ impl Quotes {
             (Position::CellStart | Position::AfterQuote, b'"') => Position::Quoted,
             (Position::Quoted, b'"') => Position::AfterQuote,
             (Position::Quoted, _) => {
-                self.has_break |= byte == b'\n';
+                self.has_break |= is_break(&byte);
                 Position::Quoted
             }
             _ if [self.delimiter, b'\r', b'\n'].contains(&byte) => {

@@ -203,7 +203,7 @@ struct JsonRecord<'a> {
 
 /// Parses one line of a JSON lines file.
 pub(super) fn parse_json(line: &[u8]) -> Result<KvPair, BadLine> {
-    let text = str::from_utf8(line).map_err(|_| BadLine::NotText)?;
+    let text = str::from_utf8(line).map_err(|_| BadLine::NotUtf8)?;
     let invalid = |error: serde_json::Error| BadLine::Json(json_error(&error));
     let JsonRecord { key, value, encoding } = serde_json::from_str(text).map_err(invalid)?;
     if key.get().starts_with(['{', '[', 'n']) {

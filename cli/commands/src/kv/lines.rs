@@ -25,6 +25,9 @@ pub enum BadLine {
     /// The line is not valid UTF-8.
     #[error("not UTF-8: save the file as UTF-8, or write other bytes as \\xNN")]
     NotText,
+    /// The same in a format without escapes.
+    #[error("not UTF-8: save the file as UTF-8")]
+    NotUtf8,
     /// A zero byte next to the TAB, which indicates UTF-16.
     #[error(
         "UTF-16 without a byte order mark: save the file as UTF-8, or write zero bytes as \\x00"
@@ -140,7 +143,7 @@ pub(crate) enum LineWarning {
     /// The CSV header has spaces around its delimiters, so the rows probably do too.
     #[error("spaces beside a delimiter are taken as part of the key or value")]
     Spaces,
-    /// A TSV line looks like a header.
+    /// A later line looks like a header, as in files that were joined.
     #[error("this looks like a header but is taken as a record: a header must be the first line")]
     Header,
     /// The header of a TSV file could also be a record.

@@ -206,7 +206,7 @@ impl Columns {
             .iter()
             .map(str::from_utf8)
             .collect::<Result<_, _>>()
-            .map_err(|_| BadLine::NotText)?;
+            .map_err(|_| BadLine::NotUtf8)?;
         let (found, expected) = (cells.len(), self.names.len());
         // Spreadsheets end some rows with more delimiters than others.
         if self.is_named.iter().skip(found).any(|is_named| *is_named)
@@ -234,6 +234,9 @@ impl Columns {
         let has_spaces = |(at, cell): (usize, &[u8])| {
             cell != cell.trim_ascii() && (self.is_padded || self.key.contains(&at))
         };
+        if self.key.iter().all(|at| row.get(*at).is_some_and(|it| is_name(it, &self.names[*at]))) {
+            return Some(LineWarning::Header);
+        }
         let is_quoted = |cell: &[u8]| str::from_utf8(cell).ok().and_then(unquoted).is_some();
         if !self.has_quoting && row.iter().any(is_quoted) {
             return Some(LineWarning::Quoted);
@@ -242,9 +245,16 @@ impl Columns {
     }
 }
 
+/// Returns whether a cell repeats the name of its column. Each of several joined files may also have
+/// brought its byte order mark.
+pub(super) fn is_name(cell: &[u8], name: &str) -> bool {
+    let cell = cell.strip_prefix("\u{feff}".as_bytes()).unwrap_or(cell);
+    cell.trim_ascii().eq_ignore_ascii_case(name.as_bytes())
+}
+
 /// Parses a line with a JSON object, and takes its key from the fields that `keys` names.
 pub(super) fn parse_object(line: &[u8], keys: &KeyArgs) -> Result<KvPair, BadLine> {
-    let text = str::from_utf8(line).map_err(|_| BadLine::NotText)?.trim();
+    let text = str::from_utf8(line).map_err(|_| BadLine::NotUtf8)?.trim();
     let fields: Fields<'_> =
         serde_json::from_str(text).map_err(|error| BadLine::NotObject(json_error(&error)))?;
     let part = |name: &str| {

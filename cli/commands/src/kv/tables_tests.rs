@@ -47,6 +47,15 @@ fn a_missing_or_repeated_key_is_reported_with_its_line() {
 }
 
 #[test]
+fn lines_are_counted_with_every_ending_and_a_repeated_header_is_pointed_out() {
+    for ending in ["\n", "\r\n", "\r"] {
+        let seen = read("id", &"id,a\n1,\"x\ny\"\n\n1,z\n\u{feff}id,a\n".replace('\n', ending));
+        assert!(seen[1].starts_with("5: the key 1 repeats line 2"), "{ending:?} {seen:?}");
+        assert_eq!(seen[3..], ["Header"], "{ending:?}");
+    }
+}
+
+#[test]
 fn json_is_stored_as_it_is_written() {
     let record = r#"{"z": 1.10, "user": {"id": 123456789012345678901}}"#;
     assert_eq!(read("user.id", record), [format!("123456789012345678901={record}")]);
