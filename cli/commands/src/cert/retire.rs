@@ -29,7 +29,7 @@ pub(super) fn retire(certs: CertificateDir<'_>, force: bool) -> CliResult {
             return Err(CliFailure::error(format!(
                 "retiring would lock out the holders of {}, signed by a former authority; renew them \
                  first (`quorate cert node NAME --renew`, `quorate cert client NAME --renew`) and hand \
-                 them out, or add --force",
+                 them out. Delete the files of those that are no longer used, or add --force",
                 stale.join(", ")
             )));
         }
