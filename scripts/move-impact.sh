@@ -29,5 +29,5 @@ set_up
 build
 use_sample_records "${records[@]}"
 cd "$QUORATE_ROOT"
-exec ./quorate demo impact --rounds "$rounds" --seconds "$seconds" --regions "$regions" \
+exec ./quorate demo impact --max-ratio 3 --rounds "$rounds" --seconds "$seconds" --regions "$regions" \
     --limit "$((300 + rounds * (4 * seconds + 600)))" "${records[@]}"

@@ -21,8 +21,6 @@ const KEY_RANGES: usize = 24;
 const PACE: Duration = Duration::from_millis(50);
 /// Number of replicas moved at once.
 const MOVES: usize = 8;
-/// Maximum allowed ratio of the p99 during a change to the p99 before it.
-const MAX_P99_RATIO: f64 = 3.0;
 
 /// Arguments of the impact demo.
 #[derive(Clone, Debug, clap::Args)]
@@ -41,6 +39,14 @@ pub struct ImpactArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 24,
           value_parser = clap::value_parser!(u16).range(3..=1_000))]
     regions: u16,
+    /// Fail if a change raises the p99 by more than this factor
+    #[arg(long, value_name = "RATIO", value_parser = parse_ratio)]
+    max_ratio: Option<f64>,
+}
+
+fn parse_ratio(text: &str) -> Result<f64, &'static str> {
+    let ratio = text.parse().ok().filter(|ratio: &f64| ratio.is_finite() && *ratio > 0.0);
+    ratio.ok_or("expected a number above 0, such as 3")
 }
 
 /// The kind of change that is measured.
@@ -87,8 +93,10 @@ pub(super) async fn run(args: &ImpactArgs) -> CliResult<DemoOutcome> {
     let tally = load.stop(cluster.deadline).await?;
 
     let mut outcome = DemoOutcome::default();
+    let wanted =
+        args.max_ratio.map(|limit| format!(" (wanted: at most {limit})")).unwrap_or_default();
     outcome.add_measurement(format!(
-        "p99 of writes during each change relative to before, median of {} (wanted: at most {MAX_P99_RATIO})",
+        "p99 of writes during each change relative to before, median of {}{wanted}",
         output::plural(args.rounds, "round")
     ));
     for kind in ImpactKind::ALL {
@@ -97,7 +105,7 @@ pub(super) async fn run(args: &ImpactArgs) -> CliResult<DemoOutcome> {
         let median = median(kind_ratios.collect());
         outcome.add_measurement(format!("{} × {median:.2}", kind.name()));
         let message = format!("{}: p99 × {median:.2}", kind.name());
-        outcome.check(median <= MAX_P99_RATIO, message);
+        outcome.check(args.max_ratio.is_none_or(|limit| median <= limit), message);
     }
     outcome.check_load(&tally, Faults::None);
     outcome.check_records(cluster.verify().await);
