@@ -203,7 +203,7 @@ impl Client {
             };
             rows.map_err(Failure::from)
         });
-        Ok(Source::new(Box::new(Rows(rows.try_flatten_stream())), &runtime))
+        Ok(Source::new(Box::new(Rows::new(rows.try_flatten_stream())), &runtime))
     }
 
     fn watch(&self, key: Option<Data>, bounds: Bounds, retries: bool) -> PyResult<Source> {

@@ -12,14 +12,29 @@ use crate::source::{Outcome, Producer};
 use crate::value::{Value, tuple};
 
 /// The pairs or keys of a range.
-pub(crate) struct Rows<S>(pub(crate) S);
+pub(crate) struct Rows<S> {
+    stream: S,
+    has_failed: bool,
+}
+
+impl<S> Rows<S> {
+    pub(crate) fn new(stream: S) -> Self {
+        Self { stream, has_failed: false }
+    }
+}
 
 impl<S, V: Into<Value>, E: Into<Failure>> Producer for Rows<S>
 where
     S: Stream<Item = Result<V, E>> + Send + Unpin,
 {
     fn poll(&mut self, runtime: &Runtime, context: &mut Context<'_>) -> Poll<Outcome> {
-        poll_stream(&mut self.0, runtime, context)
+        // The SDK's stream ends after an error, which would look like the end of the range.
+        if self.has_failed {
+            return Poll::Ready(Err(Failure::failed_range()));
+        }
+        let polled = poll_stream(&mut self.stream, runtime, context);
+        self.has_failed = matches!(polled, Poll::Ready(Err(_)));
+        polled
     }
 }
 

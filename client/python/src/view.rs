@@ -22,7 +22,18 @@ pub(crate) struct View {
 }
 
 /// The result of the SDK's `track_commit`, which needs an open connection.
-type Tracking = Arc<OnceLock<(sdk::Client, sdk::CommitTracker)>>;
+#[derive(Clone)]
+struct Tracking {
+    started: Arc<OnceLock<(sdk::Client, sdk::CommitTracker)>>,
+    /// The tracker's time limit. The commit may have a shorter one.
+    timeout: Duration,
+}
+
+impl Tracking {
+    fn start(&self, db: &sdk::Client) -> &(sdk::Client, sdk::CommitTracker) {
+        self.started.get_or_init(|| db.with_deadline(self.timeout).track_commit())
+    }
+}
 
 impl View {
     pub(crate) fn new(settings: Settings) -> Self {
@@ -36,15 +47,14 @@ impl View {
 
     /// Returns a view for one commit, which [`Self::settle`] settles.
     pub(crate) fn tracked(&self) -> PyResult<Self> {
-        let tracking = Owned::new(Tracking::default(), &self.connection.runtime()?);
+        let tracking = Tracking { started: Arc::default(), timeout: self.timeout };
+        let tracking = Owned::new(tracking, &self.connection.runtime()?);
         Ok(Self { tracking: Some(Arc::new(tracking)), ..self.clone() })
     }
 
     pub(crate) fn settle(&self) -> PyResult<Source> {
         let tracking = self.tracking()?.expect("only a tracked view is settled");
-        self.call(Effect::Read, |db| async move {
-            tracking.get_or_init(|| db.track_commit()).1.settle().await
-        })
+        self.call(Effect::Read, |db| async move { tracking.start(&db).1.settle().await })
     }
 
     /// Returns the future of the SDK's client, and the runtime on which to use it.
@@ -52,9 +62,7 @@ impl View {
         let (tracking, timeout) = (self.tracking()?, self.timeout);
         let (client, runtime) = self.connection.client(timeout)?;
         let Some(tracking) = tracking else { return Ok((client, runtime)) };
-        let track = move |db: sdk::Client| {
-            tracking.get_or_init(|| db.track_commit()).0.with_deadline(timeout)
-        };
+        let track = move |db: sdk::Client| tracking.start(&db).0.with_deadline(timeout);
         Ok((client.map_ok(track).boxed(), runtime))
     }
 
@@ -82,6 +90,6 @@ impl View {
     }
 
     fn tracking(&self) -> Result<Option<Tracking>, Failure> {
-        self.tracking.as_ref().map(|it| Ok(Arc::clone(&it.get()?.0))).transpose()
+        self.tracking.as_ref().map(|it| Ok(it.get()?.0.clone())).transpose()
     }
 }

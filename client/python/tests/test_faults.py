@@ -93,3 +93,11 @@ def test_tls_and_roles() -> None:
         with pytest.raises(quorate.InvalidArgumentError, match="absent"):
             quorate.connect(cluster.placement, tls=quorate.Tls(certs / "absent"))
     assert not cluster.directory.exists()
+
+
+def test_a_range_that_has_failed_never_looks_complete() -> None:
+    rows = quorate.connect("127.0.0.1:0", timeout=0.2, lazy=True).range()
+    with pytest.raises(quorate.UnavailableError):
+        next(rows)
+    with pytest.raises(quorate.ClosedError, match="has failed"):
+        list(rows)

@@ -1,6 +1,8 @@
 """Raw keys, watches and invalid arguments."""
 
+import asyncio
 import math
+import warnings
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -9,6 +11,7 @@ import pytest
 
 import quorate
 from quorate import Client, Delete, DeleteRange, Put, Swap
+from quorate.testing import Cluster
 from support import TIMEOUT, wait_until
 
 
@@ -58,6 +61,17 @@ def test_a_lone_bound_warns_before_it_deletes(db: Client) -> None:
     with pytest.warns(UserWarning):
         db.delete_range("aa")
     assert list(db.keys()) == [b"a"]
+
+
+def test_every_task_with_a_lone_bound_warns(quorate_cluster: Cluster, db: Client) -> None:
+    async def delete_twice() -> None:
+        async with quorate.aio.Client(quorate_cluster.placement) as client:
+            await asyncio.gather(client.delete_range("y"), client.delete_range("z"))
+
+    with warnings.catch_warnings(record=True) as shown:
+        warnings.simplefilter("default")
+        asyncio.run(delete_twice())
+    assert [it.category for it in shown] == [UserWarning] * 2
 
 
 def test_named_writes_are_applied_once(db: Client, request: pytest.FixtureRequest) -> None:

@@ -13,12 +13,13 @@ class Cache:
         self._db = db
         self._prefix = prefix
         self._values: dict[bytes, bytes] = {}
-        self._starting = threading.Lock()
+        self._locks: dict[int, threading.Lock] = {}
         self._follower_pid: int | None = None
 
     def get(self, name: str) -> bytes | None:
         """Returns the value of the prefix followed by `name`."""
-        with self._starting:
+        # A lock from before the fork would block all greenlets of a gevent worker.
+        with self._locks.setdefault(os.getpid(), threading.Lock()):
             # Threads and watches do not survive a fork, so each worker starts its own.
             if self._follower_pid != os.getpid():
                 # The watch starts before the read, so that no change falls between them.
