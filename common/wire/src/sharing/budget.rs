@@ -1,6 +1,6 @@
 //! An amount, such as memory or threads, that concurrent requests share.
 //!
-//! While nobody waits, reserving and releasing take only atomic operations.
+//! While no call waits, reserving and releasing take only atomic operations.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;

@@ -10,6 +10,7 @@ use hyper::body::Frame;
 use super::*;
 use crate::core::error::Code;
 use crate::core::limits::{MAX_MESSAGE_BYTES, MAX_TXN_DEPTH, MAX_TXN_ITEMS};
+use crate::shell::flow::Pools;
 
 async fn read<T: Request>(protocol: Protocol, bytes: &[u8], piece: usize) -> Result<Vec<T>> {
     let frame = |piece| Ok::<_, Error>(Frame::data(Bytes::copy_from_slice(piece)));
@@ -98,4 +99,21 @@ async fn a_line_keeps_its_order_and_refuses_only_if_it_stalls() {
     let _held = (first.await.unwrap(), second.await.unwrap());
     line.stall_timeout = std::time::Duration::from_millis(20);
     assert_eq!(line.reserve(client, 600 << 10).await.unwrap_err(), Error::TooManyRequests);
+}
+
+#[test]
+fn uploads_that_cannot_be_paused_leave_room_for_small_calls() {
+    let queue = Budget::tiered(64 * CALL_BYTES);
+    let call = |uploading| {
+        let new = Inbound::<Incoming>::new;
+        Inbound {
+            uploading,
+            ..new(Protocol::Grpc, None, None, &queue.share(), RequestLimits::DEFAULT)
+        }
+    };
+    let flow = Flow::new(&Pools::new(64 * CALL_BYTES, QUEUED_CALL_BYTES));
+    let charged = |mut call: Inbound| call.charge(CALL_BYTES).ok().map(|()| call);
+    let uploads = Vec::from_iter(std::iter::from_fn(|| charged(call(Some(Arc::clone(&flow))))));
+    let small_calls = Vec::from_iter(std::iter::from_fn(|| charged(call(None))));
+    assert_eq!((uploads.len(), small_calls.len()), (48, 16));
 }
