@@ -147,6 +147,19 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has a full disk"
 
+      - alert: QuorateQuotaNearlyFull
+        expr: quorate_placement_quota_used_bytes >= 0.8 * (quorate_placement_quota_limit_bytes > 0)
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.scope }} {{ $labels.keyspace }} {{ $labels.prefix }} is near its quota"
+
+      - alert: QuorateQuotaExceeded
+        expr: quorate_placement_quota_exceeded == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.scope }} {{ $labels.keyspace }} {{ $labels.prefix }} refuses writes"
+
       - alert: QuorateDiskFailed
         # Not `increase`: a restarted member counts the retained events again.
         expr: max(delta(quorate_placement_events_total{kind="disk-failed"}[15m])) > 0

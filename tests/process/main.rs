@@ -80,6 +80,7 @@ mod probes;
 mod procedures;
 mod prometheus;
 mod quorum;
+mod quotas;
 mod rebuild;
 mod recovery;
 mod released;

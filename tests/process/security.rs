@@ -10,6 +10,7 @@ mod forwarding;
 mod keyspaces;
 mod limits;
 mod outside;
+mod passwords;
 mod procedures;
 mod rebuilt;
 mod relays;

@@ -28,6 +28,12 @@ pub enum ClientCommand {
     /// Manage role-based access control
     #[command(subcommand, after_help = admin::ROLE_HELP)]
     Role(admin::RoleCommand),
+    /// Set and remove the passwords of etcd's clients
+    #[command(subcommand)]
+    Password(admin::PasswordCommand),
+    /// Limit and measure the size of a prefix, a keyspace or etcd's keys
+    #[command(subcommand, after_help = admin::QUOTA_HELP)]
+    Quota(admin::QuotaCommand),
     /// Create, list and remove keyspaces for API V2 clients
     #[command(subcommand)]
     Keyspace(admin::KeyspaceCommand),
@@ -114,6 +120,8 @@ impl ClientCommand {
             Self::Kv(command) => block_on(kv::run(command)),
             Self::Cert(args) => cert::run(&args),
             Self::Role(command) => block_on(admin::role(command)),
+            Self::Password(command) => block_on(admin::password(command)),
+            Self::Quota(command) => block_on(admin::quota(command)),
             Self::Keyspace(command) => block_on(admin::keyspace(command)),
             Self::GcHold(command) => block_on(admin::gc_hold(command)),
             Self::Reservation(command) => block_on(admin::reservation(command)),

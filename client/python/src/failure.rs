@@ -41,6 +41,10 @@ impl Failure {
         Self::new("ClosedError", "this belongs to the parent process; start it after the fork")
     }
 
+    pub(crate) fn failed_range() -> Self {
+        Self::new("ClosedError", "this range has failed; start another after its last key")
+    }
+
     pub(crate) fn panicked() -> Self {
         Self::new("Error", "the call panicked; see stderr")
     }
@@ -94,6 +98,7 @@ impl From<Error> for Failure {
             ErrorCategory::Unavailable => "UnavailableError",
             ErrorCategory::NoQuorum => "NoQuorumError",
             ErrorCategory::DiskFull => "DiskFullError",
+            ErrorCategory::QuotaExceeded => "QuotaExceededError",
             ErrorCategory::VersionTooLow => "VersionTooLowError",
             ErrorCategory::Forked => "ForkedError",
             ErrorCategory::TooOld => "TooOldError",

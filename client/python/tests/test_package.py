@@ -1,7 +1,10 @@
 """The package's agreement with itself, the SDK and the manual."""
 
 import inspect
+import os
 import re
+import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -54,3 +57,18 @@ def test_the_examples_run(quorate_cluster: Cluster, page: str) -> None:
     code = "".join(re.findall(r"^```python\n(.*?)^```$", (ROOT / page).read_text(), re.MULTILINE | re.DOTALL))
     printed = run_python(code.replace("127.0.0.1:2379", quorate_cluster.placement))
     assert printed and printed.splitlines() == re.findall(r"# prints: (.*)", code)
+
+
+@pytest.mark.usefixtures("quorate_client")
+def test_the_tutorial_reads_its_table(
+    quorate_cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    page = (ROOT / "docs/tutorial.md").read_text()
+    commands, code = page.split("## Part 2")[1].split("```python\n")
+    monkeypatch.setenv("QUORATE_PLACEMENT", quorate_cluster.placement)
+    (tmp_path / "quorate").symlink_to(quorate_cluster.program)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    script = "\n".join(re.findall(r"^\$ (.*)", commands, re.MULTILINE))
+    subprocess.run(["bash", "-ec", script], cwd=tmp_path, check=True)
+    code = code.split("```")[0]
+    assert run_python(code).splitlines() == re.findall(r"# prints: (.*)", code)

@@ -43,6 +43,9 @@ pub enum ErrorCategory {
     /// The cluster rejected the request for another reason, which the message names. A retry would
     /// not help.
     Refused,
+    /// The key's prefix has reached its size limit. Reads and deletes still work; delete some of its
+    /// keys, or raise the quota.
+    QuotaExceeded,
 }
 
 impl Error {
@@ -69,6 +72,7 @@ impl Error {
             Self::WrongCluster { .. } => ErrorCategory::WrongCluster,
             Self::Refused { reason, .. } => match reason::classify(reason) {
                 Some(Cause::DiskFull) => ErrorCategory::DiskFull,
+                Some(Cause::QuotaExceeded) => ErrorCategory::QuotaExceeded,
                 Some(Cause::VersionTooLow) => ErrorCategory::VersionTooLow,
                 Some(Cause::TooOld { .. }) => ErrorCategory::TooOld,
                 Some(Cause::PermissionDenied) => ErrorCategory::PermissionDenied,

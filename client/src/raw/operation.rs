@@ -18,6 +18,7 @@ use super::single::{Swap, ttl_to_seconds};
 use crate::{
     base::{
         bytes::IntoBytes,
+        category::ErrorCategory,
         error::{Error, Result},
         limits::check_key,
         options::ReadOptions,
@@ -76,10 +77,10 @@ impl Client {
 impl Operation {
     /// Runs [`Client::put`] at most once for this name.
     pub async fn put<K, V>(&self, key: impl IntoBytes<K>, value: impl IntoBytes<V>) -> Result<()> {
-        self.client
-            .inner
-            .put(Some(self.name()?), key.into_owned_bytes(), value.into_owned_bytes(), 0)
-            .await
+        let key = key.into_owned_bytes();
+        let write =
+            self.client.inner.put(Some(self.name()?), key.clone(), value.into_owned_bytes(), 0);
+        self.qualify(&key, write.await).await
     }
 
     /// Runs [`Client::put_with_ttl`] at most once for this name.
@@ -89,15 +90,14 @@ impl Operation {
         value: impl IntoBytes<V>,
         ttl: Duration,
     ) -> Result<()> {
-        self.client
-            .inner
-            .put(
-                Some(self.name()?),
-                key.into_owned_bytes(),
-                value.into_owned_bytes(),
-                ttl_to_seconds(ttl)?,
-            )
-            .await
+        let key = key.into_owned_bytes();
+        let write = self.client.inner.put(
+            Some(self.name()?),
+            key.clone(),
+            value.into_owned_bytes(),
+            ttl_to_seconds(ttl)?,
+        );
+        self.qualify(&key, write.await).await
     }
 
     /// Runs [`Client::delete`] at most once for this name.
@@ -112,10 +112,15 @@ impl Operation {
         expected: Option<Bytes>,
         value: impl IntoBytes<V>,
     ) -> Result<Swap> {
-        self.client
-            .inner
-            .swap(Some(self.name()?), key.into_owned_bytes(), expected, value.into_owned_bytes(), 0)
-            .await
+        let key = key.into_owned_bytes();
+        let write = self.client.inner.swap(
+            Some(self.name()?),
+            key.clone(),
+            expected,
+            value.into_owned_bytes(),
+            0,
+        );
+        self.qualify(&key, write.await).await
     }
 
     /// Runs [`Client::compare_and_swap_with_ttl`] at most once for this name.
@@ -126,16 +131,15 @@ impl Operation {
         value: impl IntoBytes<V>,
         ttl: Duration,
     ) -> Result<Swap> {
-        self.client
-            .inner
-            .swap(
-                Some(self.name()?),
-                key.into_owned_bytes(),
-                expected,
-                value.into_owned_bytes(),
-                ttl_to_seconds(ttl)?,
-            )
-            .await
+        let key = key.into_owned_bytes();
+        let write = self.client.inner.swap(
+            Some(self.name()?),
+            key.clone(),
+            expected,
+            value.into_owned_bytes(),
+            ttl_to_seconds(ttl)?,
+        );
+        self.qualify(&key, write.await).await
     }
 
     /// Runs [`Client::compare_and_delete`] at most once for this name.
@@ -150,7 +154,9 @@ impl Operation {
 
     /// Runs [`Client::increment`] at most once for this name.
     pub async fn increment<K>(&self, key: impl IntoBytes<K>, by: i64) -> Result<i64> {
-        self.client.inner.increment(Some(self.name()?), key.into_owned_bytes(), by).await
+        let key = key.into_owned_bytes();
+        let write = self.client.inner.increment(Some(self.name()?), key.clone(), by);
+        self.qualify(&key, write.await).await
     }
 
     /// Returns the status by querying every region. [`Self::status_at`] is cheaper if the key is
@@ -169,6 +175,19 @@ impl Operation {
     pub async fn status_at(&self, key: impl AsRef<[u8]>) -> Result<OperationStatus> {
         check_key(key.as_ref())?;
         self.status_in(only(key)).await
+    }
+
+    /// Replaces a refusal for lack of space if an earlier call may have been applied. A store refuses
+    /// before it looks for the name.
+    async fn qualify<T>(&self, key: &[u8], result: Result<T>) -> Result<T> {
+        let Err(error) = result else { return result };
+        let lacks_space =
+            matches!(error.category(), ErrorCategory::DiskFull | ErrorCategory::QuotaExceeded);
+        if !lacks_space || matches!(self.status_at(key).await, Ok(OperationStatus::Unknown)) {
+            return Err(error);
+        }
+        let cause = format!("an earlier call with this name may have been applied; {error}");
+        Err(Error::Undetermined { operation: "named write", cause })
     }
 
     async fn status_in(&self, keys: KeyRange) -> Result<OperationStatus> {

@@ -9,6 +9,7 @@
 pub mod background;
 pub mod build_info;
 pub mod config;
+pub mod encryption;
 mod events;
 pub mod forward;
 mod grpc_timeout;

@@ -17,6 +17,7 @@ pub mod keys;
 pub mod legacy;
 pub mod metadata;
 pub mod phrase;
+pub mod quota;
 pub mod range_set;
 pub mod readiness;
 pub mod reason;

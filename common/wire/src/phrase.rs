@@ -125,3 +125,18 @@ impl From<StoreId> for Phrase {
         Subject::Store(store).into()
     }
 }
+
+/// Formats a size in human-readable units: `1.4 GiB`.
+pub fn size(count: u64) -> String {
+    const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
+    if count < 1024 {
+        return format!("{count} B");
+    }
+    let mut size = count as f64 / 1024.0;
+    let mut unit = 0;
+    while size >= 1024.0 && unit + 1 < UNITS.len() {
+        size /= 1024.0;
+        unit += 1;
+    }
+    format!("{size:.1} {}", UNITS[unit])
+}

@@ -13,7 +13,9 @@ use quorate_proto::access::AccessDenial;
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::{RegionId, StoreId, Tso, key};
 
+use crate::placement::Quota;
 use crate::version::Feature;
+use crate::{phrase, quota};
 
 /// A cause that a reason reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -35,6 +37,8 @@ pub enum Cause {
     StoreRemoved,
     /// See [`disk_full`].
     DiskFull,
+    /// See [`quota_exceeded`].
+    QuotaExceeded,
     /// See [`version_too_low`].
     VersionTooLow,
 }
@@ -50,6 +54,7 @@ const STORE_REMOVED: &str = " was removed from this cluster and its replicas wer
 const CHECK_COMMAND: &str = "`quorate region check ";
 const MAJORITY_OF: &str = "found that a majority of the replicas of ";
 const DISK_FULL: &str = "disk full";
+const QUOTA_EXCEEDED: &str = "quota exceeded: ";
 const NEWER_VERSION: &str = "a newer cluster version";
 const RAISE_VERSION: &str = "`quorate settings set cluster_version=";
 const NEEDS_VERSION: &str = "needs cluster_version ";
@@ -64,6 +69,8 @@ pub fn classify(reason: &str) -> Option<Cause> {
     // Prefixes come first, because the rest of those reasons may quote a key or a caller's name.
     if AccessDenial::is_denial_message(reason) {
         Some(Cause::PermissionDenied)
+    } else if reason.starts_with(QUOTA_EXCEEDED) {
+        Some(Cause::QuotaExceeded)
     } else if reason.starts_with(FORKED) {
         Some(Cause::Forked)
     } else if reason.starts_with(LOCK_NOT_FOUND) {
@@ -122,6 +129,17 @@ pub fn disk_full_with_advice(reported: &str) -> String {
         true => format!("{reported}; {advice}"),
         false => format!("{DISK_FULL}: {reported}; {advice}"),
     }
+}
+
+/// Returns the reason for a write to the keys of an exceeded quota.
+pub fn quota_exceeded(exceeded: &Quota) -> String {
+    format!(
+        "{QUOTA_EXCEEDED}{} has reached its limit of {}; delete some of its keys, or raise the limit \
+         with `quorate quota set`. Deleting transactional or etcd keys frees room only after GC \
+         (gc.retention_ms)",
+        quota::describe(&quota::keys(exceeded)),
+        phrase::size(exceeded.limit_bytes)
+    )
 }
 
 /// Refuses a request that the cluster version does not allow. `what_needs` is a subject with its

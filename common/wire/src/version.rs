@@ -46,6 +46,10 @@ features! {
     /// Placement records which kinds of keys each rule covers. Older members would reject that
     /// record, and the keywords that name a kind.
     RuleScopes: 18, "placement rules for [every kind of key](zones.md#kinds-of-keys)";
+    /// Placement records passwords. Older members cannot apply their command.
+    Passwords: 18, "[passwords](security.md#passwords)";
+    /// Placement records quotas. Older stores would not enforce them.
+    Quotas: 18, "[quotas](operations.md#limit-an-applications-size)";
 
     /// Placement records failing stores, drained stores and manual leader transfers. Older members
     /// would drop or misread those records.

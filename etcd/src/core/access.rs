@@ -9,13 +9,12 @@ use bytes::Bytes;
 use quorate_proto::KeyRange;
 use quorate_proto::access::AccessRole::{self, Read, Write};
 use quorate_proto::access::{AccessDenial, Permissions};
+use quorate_wire::keys::ETCD_GRANT_PREFIX as GRANT_PREFIX;
 
 use super::layout::span;
 use crate::pb::{self, request_op::Request, watch_request::RequestUnion};
 
-/// The prefix of etcd's keys in grants.
-pub const GRANT_PREFIX: &[u8] = b"etcd:";
-/// The end of the keys with that prefix.
+/// The end of the keys with [`GRANT_PREFIX`].
 const GRANT_END: &[u8] = b"etcd;";
 
 type Verdict = Result<(), AccessDenial>;

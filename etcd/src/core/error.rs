@@ -29,8 +29,9 @@ pub enum Error {
     Compacted,
     #[error("etcdserver: mvcc: required revision is a future revision")]
     FutureRevision,
+    /// A disk is full, or a quota is exceeded. The cause is only for the log.
     #[error("etcdserver: mvcc: database space exceeded")]
-    NoSpace,
+    NoSpace(String),
     #[error("etcdserver: requested lease not found")]
     LeaseNotFound,
     #[error("etcdserver: lease already exists")]
@@ -45,6 +46,13 @@ pub enum Error {
     PermissionDenied,
     #[error("etcdserver: authentication is not enabled")]
     AuthNotEnabled,
+    #[error("etcdserver: authentication failed, invalid user ID or password")]
+    AuthFailed,
+    #[error("etcdserver: invalid auth token")]
+    InvalidToken,
+    /// Ends a stream whose password has changed. Its code makes clients reconnect, and so log in.
+    #[error("etcdserver: invalid auth token")]
+    LoggedOut,
     #[error("etcdserver: no leader")]
     NoLeader,
     #[error("etcdserver: server stopped")]
@@ -98,14 +106,17 @@ impl Error {
             | Self::TooManyOps
             | Self::DuplicateKey
             | Self::InvalidSortOption
+            | Self::AuthFailed
             | Self::RequestTooLarge => Code::InvalidArgument,
             Self::Compacted | Self::FutureRevision | Self::LeaseTtlTooLarge => Code::OutOfRange,
-            Self::NoSpace | Self::TooManyRequests => Code::ResourceExhausted,
+            Self::NoSpace(_) | Self::TooManyRequests => Code::ResourceExhausted,
             Self::LeaseNotFound => Code::NotFound,
             Self::LeaseExists | Self::AuthNotEnabled => Code::FailedPrecondition,
             Self::PermissionDenied => Code::PermissionDenied,
+            Self::InvalidToken => Code::Unauthenticated,
             Self::NoLeader
             | Self::Stopped
+            | Self::LoggedOut
             | Self::Timeout(_)
             | Self::Undetermined(_)
             | Self::NotServing(_) => Code::Unavailable,
@@ -137,7 +148,7 @@ impl From<SdkError> for Error {
         match (error.category(), error) {
             (ErrorCategory::Undetermined | ErrorCategory::Partial, _) => Self::Undetermined(text),
             (_, SdkError::Partial { first, .. }) => Self::from(*first),
-            (ErrorCategory::DiskFull, _) => Self::NoSpace,
+            (ErrorCategory::DiskFull | ErrorCategory::QuotaExceeded, _) => Self::NoSpace(text),
             (ErrorCategory::VersionTooLow, SdkError::InvalidArgument(_)) => {
                 Self::Other(Code::InvalidArgument, text)
             }
@@ -213,9 +224,7 @@ mod tests {
             assert_eq!(error.code(), Code::Unavailable);
             assert_eq!(error.to_string(), "etcdserver: request timed out");
         }
-        assert_eq!(
-            Error::from(SdkError::Refused { operation: "put", reason: cause() }),
-            Error::NoSpace
-        );
+        let refused = Error::from(SdkError::Refused { operation: "put", reason: cause() });
+        assert!(matches!(refused, Error::NoSpace(_)));
     }
 }

@@ -12,7 +12,7 @@
 //! | `k/` key | a client's key, as a [record](super::record) |
 //! | `m/` member | a gateway |
 //! | `m/` member `2` | a copy of that record, by a gateway that waits for [layout 2](Layout) |
-//! | `m/` member `n` | the store of that gateway's node |
+//! | `m/` member `n` | the store of that gateway's node, if any |
 //! | `p/` | the pulse, which records outages for the leases |
 //! | `q/` id | the quiet watchers of a gateway process |
 //! | `r/` lease | the last renewal of a lease |

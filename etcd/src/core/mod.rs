@@ -24,6 +24,7 @@ pub mod layout;
 pub mod lease;
 pub mod limits;
 pub mod members;
+pub mod passwords;
 pub mod record;
 pub mod revision;
 pub mod watch;

@@ -20,6 +20,7 @@ use super::outbound::{Messages, Protocol, Response};
 use super::pacing;
 pub(super) use super::pacing::Pace;
 use super::peer::Peer;
+use super::user::User;
 use crate::core::access::authorize;
 use crate::core::error::{Error, Result};
 use crate::core::limits::Reservation;
@@ -33,6 +34,7 @@ pub(super) type Reply<'a> = BoxFuture<'a, Result<Response>>;
 /// A call from a client that has some role.
 pub(super) struct Call<'a> {
     pub(super) peer: &'a Arc<Peer>,
+    pub(super) user: &'a Arc<User>,
     pub(super) backend: &'a Arc<Backend>,
     pub(super) protocol: Protocol,
     pub(super) inbound: &'a mut Inbound,
@@ -76,7 +78,7 @@ impl<'a> Call<'a> {
     where
         F: Future<Output = Result<R>> + Send,
     {
-        let (slot, peer) = (self.stream_slot(), self.peer);
+        let (slot, peer, user) = (self.stream_slot(), self.peer, self.user);
         self.unary(move |request: T| async move {
             let (_slot, mut served) = (slot?, pin!(serve(request.clone())));
             loop {
@@ -87,7 +89,7 @@ impl<'a> Call<'a> {
                     () = peer.node.stopping() => return Err(Error::Stopped),
                     () = tokio::time::sleep(ROLE_INTERVAL) => {}
                 }
-                peer.check(|permissions| authorize(permissions, &request))?;
+                user.check(|permissions| authorize(permissions, &request))?;
             }
         })
     }
@@ -101,7 +103,7 @@ impl<'a> Call<'a> {
         self.peer.flow.on_request();
         let (unsent, memory) = (&self.peer.unsent, &self.backend.gateway.context.responses);
         pacing::until(|| unsent.may_call(memory)).await;
-        self.peer.authorize(&request).await?;
+        self.user.authorize(&request).await?;
         Ok(request)
     }
 
@@ -119,11 +121,11 @@ impl<'a> Call<'a> {
             self.peer.node.limits.request,
         );
         let inbound = std::mem::replace(self.inbound, empty);
-        let (backlog, peer) =
-            (Backlog::<T>::start(inbound, &self.peer.backlog), Arc::clone(self.peer));
+        let (backlog, user) =
+            (Backlog::<T>::start(inbound, &self.peer.backlog), Arc::clone(self.user));
         let authorized = backlog.ready_chunks(max).then(move |batch| {
-            let peer = Arc::clone(&peer);
-            async move { peer.authorize_all(batch).await }
+            let user = Arc::clone(&user);
+            async move { user.authorize_all(batch).await }
         });
         authorized.boxed()
     }
@@ -152,8 +154,8 @@ impl<'a> Call<'a> {
 
     /// Ends a stream if it may no longer be served.
     fn supervise(&self, mut encoded: Messages) -> Result<Messages> {
-        let (slot, peer, revocations) =
-            (self.stream_slot()?, Arc::clone(self.peer), self.revocations);
+        let (slot, user, revocations) =
+            (self.stream_slot()?, Arc::clone(self.user), self.revocations);
         let mut interruption = self.interruption();
         let messages = stream::poll_fn(move |cx| {
             let _held = &slot;
@@ -161,18 +163,20 @@ impl<'a> Call<'a> {
                 return Poll::Ready(Some(Err(error)));
             }
             let message = ready!(encoded.poll_next_unpin(cx)?);
-            peer.check_revocations(revocations)?;
+            user.check_revocations(revocations)?;
             Poll::Ready(message.map(Ok))
         });
         Ok(messages.fuse().boxed())
     }
 
-    /// Waits until the client should move its stream to another gateway.
+    /// Waits until the client should open its stream again, here or on another gateway.
     fn interruption(&self) -> BoxFuture<'static, Error> {
         let (node, requires_leader) = (Arc::clone(&self.peer.node), self.requires_leader);
+        let user = Arc::clone(self.user);
         Box::pin(async move {
             tokio::select! {
                 () = node.stopping() => Error::Stopped,
+                () = user.logged_out() => Error::LoggedOut,
                 () = node.cut_off(), if requires_leader => Error::NoLeader,
             }
         })

@@ -51,6 +51,7 @@ pub(super) async fn serve(node: Arc<Node>, connection: Connection) {
                 node.counters.evictions.add(1);
                 tracing::warn!(caller = %peer.caller, "closed a connection that did not read its responses");
             }
+            () = crowded_out(&peer) => {}
         }
     })
     .await;
@@ -120,6 +121,23 @@ async fn stalled(peer: &Peer, socket: &Socket) {
             return;
         }
     }
+}
+
+/// Keeps a connection without a certificate open while it could log in. Ends if it has not done so,
+/// and others need its place.
+async fn crowded_out(peer: &Peer) {
+    let Peer { node, caller, .. } = peer;
+    while caller.is_unauthenticated() && !peer.has_logged_in() {
+        sleep(TICK).await;
+        if caller.is_unauthenticated() && node.logins.apply_to(caller) {
+            caller.keep_open();
+            let is_full = node.counters.connections.get() >= node.limits.connections as u64;
+            if is_full && !peer.has_logged_in() {
+                return;
+            }
+        }
+    }
+    pending().await
 }
 
 fn respond(peer: &Arc<Peer>, request: Request<Incoming>) -> BoxFuture<'static, Response> {

@@ -60,11 +60,12 @@ impl<'a> Call<'a> {
             (self.stream_slot()?, Arc::clone(self.peer), self.revocations);
         let (memory, node) =
             (self.backend.gateway.context.responses.clone(), Arc::clone(&peer.node));
+        let user = Arc::clone(self.user);
         let pages = stream::try_unfold((pages, slot), move |(mut pages, slot)| {
-            let (peer, memory) = (Arc::clone(&peer), memory.clone());
+            let (peer, user, memory) = (Arc::clone(&peer), Arc::clone(&user), memory.clone());
             async move {
                 pacing::until(|| peer.unsent.has_room(PAGE_BYTES, &memory)).await;
-                peer.check_revocations(revocations)?;
+                user.check_revocations(revocations)?;
                 // Without this charge, all lists of a connection could start a page at once.
                 let room = peer.unsent.charge(Vec::with_capacity(PAGE_BYTES), &memory);
                 // A read holds one of the gateway's scans, so it must not wait for the client.

@@ -12,8 +12,10 @@
 //! | `lists`, `events` | the calls whose responses are read while they are sent |
 //! | `call` | one call: its admission, its authorization and its responses |
 //! | `pacing` | delays calls and messages until there is memory for them |
-//! | `peer` | one connection's permissions and shares |
+//! | `peer` | one connection's users and shares |
+//! | `user` | the permissions of a certificate or a token |
 //! | `node` | the state that all connections share |
+//! | `logins` | the checks of passwords and tokens |
 //! | `unsent` | the memory of responses that wait for their sockets |
 //! | `parts` | the encoding of a large response in parts |
 //! | `inbound`, `outbound` | requests and responses in either protocol |
@@ -30,6 +32,7 @@ mod grpc;
 mod inbound;
 mod json;
 mod lists;
+mod logins;
 mod node;
 mod outbound;
 mod pacing;
@@ -39,5 +42,6 @@ mod peer;
 mod routes;
 mod server;
 mod unsent;
+mod user;
 
 pub use server::{Config, Server};

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::flow::{Pools, Pressure};
 use super::inbound::QUEUED_CALL_BYTES;
+use super::logins::Logins;
 use super::unsent::Broadcasts;
 use crate::core::error::{Error, Result};
 use crate::core::gateway::Gateway;
@@ -52,6 +53,9 @@ pub(super) struct Node {
     /// The requests that wait on streams. They may wait for long, so they cannot use `requests`.
     pub(super) backlog: Budget,
     pub(super) streams: Budget,
+    /// The requests of logins. Anyone may send those, so they use none of the other budgets.
+    pub(super) login_memory: Budget,
+    pub(super) logins: Logins,
     /// The messages of streams that wait for response memory.
     pub(super) paused: Budget,
     pub(super) broadcasts: Broadcasts,
@@ -81,6 +85,8 @@ quorate_server::metrics! {
         surplus: Counter = "quorate_etcd_refused_connections_total",
             "Connections beyond the limit whose calls were refused.";
         undetermined: Counter = "quorate_etcd_undetermined_total", "Writes with an unknown outcome.";
+        failed_logins: Counter = "quorate_etcd_failed_logins_total",
+            "Logins with a wrong name or password.";
     }
 }
 
@@ -103,6 +109,8 @@ impl Node {
             requests: Budget::tiered(limits.request_bytes),
             backlog: Budget::tiered(limits.request_bytes / 2),
             streams: Budget::tiered(limits.streams),
+            login_memory: Budget::tiered(limits.request_bytes / 2),
+            logins: Logins::new(),
             paused: Budget::tiered(limits.ring_bytes),
             broadcasts: Broadcasts::default(),
             is_open: watch::Sender::new(false),
@@ -210,7 +218,11 @@ impl Node {
     pub(super) fn record_failure(&self, error: &Error) {
         *self.failures.lock().entry(format!("{:?}", error.code())).or_default() += 1;
         self.counters.undetermined.add(error.is_undetermined().into());
-        if let Error::Timeout(cause) | Error::Undetermined(cause) | Error::Corrupt(cause) = error {
+        if let Error::Timeout(cause)
+        | Error::Undetermined(cause)
+        | Error::Corrupt(cause)
+        | Error::NoSpace(cause) = error
+        {
             let (now, mut next) = (Instant::now(), self.next_warning.lock());
             if now >= *next {
                 *next = now + WARNING_INTERVAL;

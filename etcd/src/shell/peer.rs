@@ -1,23 +1,24 @@
-//! The state of one connection: its caller's permissions, and its shares of the gateway's budgets.
+//! The state of one connection: its users, and its shares of the gateway's budgets.
 
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
-use quorate_client::OnBehalf;
-use quorate_proto::access::{AccessDenial, AccessRole, Permissions};
-use quorate_server::listen::{Caller, LivePermissions};
+use quorate_proto::access::Requirement;
+use quorate_server::listen::Caller;
 
 use super::flow::{Flow, Load};
 use super::inbound::Line;
 use super::node::Node;
 use super::unsent::Unsent;
-use crate::core::access::{Guarded, authorize, authorize_key, granted_until};
-use crate::core::error::{Code, Error, Result};
+use super::user::User;
+use crate::core::error::{Error, Result};
 use crate::core::limits::Budget;
 
-/// The leases of one call whose keys are checked at the same time.
-const CONCURRENT_CHECKS: usize = 64;
+/// A login waits a second for each failure in a row on its connection, up to this many. Nothing
+/// counts the failures of a name, which would let anyone lock it out.
+const MAX_LOGIN_DELAY_SECONDS: u32 = 3;
 
 /// A client's connection.
 pub(super) struct Peer {
@@ -36,10 +37,13 @@ pub(super) struct Peer {
     /// Created on first use, because a connection may precede the gateway's services.
     pub(super) watchers: OnceLock<Budget>,
     pub(super) unsent: Unsent,
-    /// Created on first use, because the caller is known only after the TLS handshake.
-    permissions: Mutex<Option<LivePermissions>>,
-    /// Likewise: the client without roles and with them.
-    clients: OnceLock<[OnBehalf; 2]>,
+    /// The share of its address, because a stranger can open many connections.
+    pub(super) login_memory: Budget,
+    failed_logins: AtomicU32,
+    /// Created on first use, because the certificate is known only after the TLS handshake.
+    certified: OnceLock<Arc<User>>,
+    /// The user of the last valid token.
+    logged_in: Mutex<Option<Arc<User>>>,
 }
 
 impl Peer {
@@ -52,21 +56,68 @@ impl Peer {
             stream_queue: node.queue.share(),
             backlog: node.backlog.share(),
             streams: node.streams.share(),
+            login_memory: node
+                .login_memory
+                .share_of(Some(&caller.client_address().ip().to_string())),
             node,
             caller,
             is_surplus,
             watchers: OnceLock::new(),
             unsent: Unsent::new(),
-            permissions: Mutex::default(),
-            clients: OnceLock::new(),
+            failed_logins: AtomicU32::new(0),
+            certified: OnceLock::new(),
+            logged_in: Mutex::default(),
         }
     }
 
-    /// Returns the client whose share the connection's requests use, here and in the stores.
-    pub(super) fn client(&self) -> &OnBehalf {
-        let named = |has_roles| OnBehalf::of(self.caller.client_id().for_sharing(has_roles));
-        let clients = self.clients.get_or_init(|| [false, true].map(named));
-        &clients[usize::from(self.caller.security().has_roles())]
+    /// Returns the user of a call. As in etcd, a token takes precedence over the certificate.
+    pub(super) async fn user(&self, token: Option<&[u8]>) -> Result<Arc<User>> {
+        let login = match token {
+            Some(token) => self.node.logins.accept(&self.caller, token).await?,
+            None => None,
+        };
+        let Some(login) = login else { return Ok(Arc::clone(self.certified())) };
+        let mut last = self.logged_in.lock();
+        let is_same =
+            |user: &mut Arc<User>| user.login.as_ref().is_some_and(|it| it.is_same(&login));
+        let user = last.take_if(is_same);
+        let user = user.unwrap_or_else(|| User::new(&self.node, &self.caller, Some(login)));
+        Ok(Arc::clone(last.insert(user)))
+    }
+
+    /// Returns true if a call has had a valid token.
+    pub(super) fn has_logged_in(&self) -> bool {
+        self.logged_in.lock().is_some()
+    }
+
+    /// Fails unless the connection may log in.
+    pub(super) async fn check_login(&self) -> Result<()> {
+        self.node.logins.refresh().await;
+        if self.node.logins.apply_to(&self.caller) {
+            return Ok(());
+        }
+        self.certified().check(|permissions| permissions.check(Requirement::AnyRole))?;
+        // After this error, a client that was given a password continues without one.
+        Err(Error::AuthNotEnabled)
+    }
+
+    /// Returns a token for the right password.
+    pub(super) async fn log_in(self: &Arc<Self>, name: &str, password: String) -> Result<String> {
+        let failures = self.failed_logins.load(Relaxed).min(MAX_LOGIN_DELAY_SECONDS);
+        tokio::time::sleep(Duration::from_secs(failures.into())).await;
+        let peer = Arc::clone(self);
+        let on_failure = move || {
+            peer.node.counters.failed_logins.add(1);
+            peer.failed_logins.store(failures + 1, Relaxed);
+        };
+        let token =
+            self.node.logins.log_in(&self.caller, failures > 0, name, password, on_failure).await?;
+        self.failed_logins.store(0, Relaxed);
+        Ok(token)
+    }
+
+    fn certified(&self) -> &Arc<User> {
+        self.certified.get_or_init(|| User::new(&self.node, &self.caller, None))
     }
 
     pub(super) fn load(&self) -> Load {
@@ -76,74 +127,5 @@ impl Peer {
             queued_bytes: self.queue.held(),
             streams: self.streams.held(),
         }
-    }
-
-    /// Runs a check on the current permissions. A denial's details go to the audit log.
-    pub(super) fn check<T>(
-        &self,
-        check: impl FnOnce(&Permissions) -> Result<T, AccessDenial>,
-    ) -> Result<T> {
-        self.with_permissions(|live| check(live.current())).map_err(|denial| {
-            self.caller.security().record_denial(&self.caller, &denial);
-            match denial {
-                AccessDenial::Unauthenticated(text) => {
-                    Error::Other(Code::Unauthenticated, text.into())
-                }
-                AccessDenial::Forbidden(_) => Error::PermissionDenied,
-                AccessDenial::Pending => Error::NotServing(denial.to_string()),
-            }
-        })
-    }
-
-    /// Checks the keys of a request, and those of its leases.
-    pub(super) async fn authorize(&self, request: &impl Guarded) -> Result<()> {
-        let leases = self.check(|permissions| authorize(permissions, request))?;
-        if leases.is_empty() {
-            return Ok(());
-        }
-        let checks = Vec::from_iter(leases.into_iter().map(|it| self.authorize_lease(it.0, it.1)));
-        stream::iter(checks).buffered(CONCURRENT_CHECKS).try_collect().await
-    }
-
-    /// Checks the requests of a batch concurrently, and replaces those that fail with their errors.
-    pub(super) async fn authorize_all<T: Guarded>(&self, batch: Vec<Result<T>>) -> Vec<Result<T>> {
-        let check = |request: Result<T>| async move {
-            let request = request?;
-            self.authorize(&request).await.map(|()| request)
-        };
-        let checks = Vec::from_iter(batch.into_iter().map(check));
-        stream::iter(checks).buffered(CONCURRENT_CHECKS).collect().await
-    }
-
-    async fn authorize_lease(&self, lease: i64, role: AccessRole) -> Result<()> {
-        let granted =
-            |key: &[u8]| self.with_permissions(|it| granted_until(it.current(), role, key));
-        match self.node.backend()?.gateway.leases.first_key_outside(lease, &granted).await? {
-            Some(key) => self.check(|held| authorize_key(held, role, &key)),
-            None => Ok(()),
-        }
-    }
-
-    /// Returns the number of times that the caller has lost read access to some keys.
-    pub(super) fn revocations(&self) -> u64 {
-        self.with_permissions(LivePermissions::revocations)
-    }
-
-    /// Fails if the caller has lost read access to some keys since it had `revocations`.
-    pub(super) fn check_revocations(&self, revocations: u64) -> Result<()> {
-        if self.revocations() == revocations {
-            return Ok(());
-        }
-        // Clients reconnect after this code, and resume the watches that are still allowed.
-        let text = "a role of this client was revoked; open the stream again";
-        Err(Error::Other(Code::Unavailable, text.into()))
-    }
-
-    fn with_permissions<T>(&self, read: impl FnOnce(&mut LivePermissions) -> T) -> T {
-        read(
-            self.permissions
-                .lock()
-                .get_or_insert_with(|| LivePermissions::new(self.caller.clone())),
-        )
     }
 }

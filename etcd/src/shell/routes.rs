@@ -27,6 +27,11 @@ const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_WRITE_WAIT: Duration = Duration::from_secs(300);
 /// The path of a health stream.
 pub(super) const HEALTH_WATCH: &str = "/grpc.health.v1.Health/Watch";
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
+/// The only method that needs no role.
+const AUTHENTICATE: &str = "/etcdserverpb.Auth/Authenticate";
+/// Maximum size of a login. It holds the longest name and password, even if JSON escapes them.
+const MAX_LOGIN_BYTES: usize = 8 << 10;
 /// The starts of the JSON paths that etcd has beyond [`ROUTES`].
 const UNIMPLEMENTED: [&str; 3] = ["auth/", "cluster/member/", "maintenance/"];
 
@@ -84,7 +89,7 @@ pub(super) static ROUTES: &[Route] = &[
     unary("/etcdserverpb.KV/Compact", &["kv/compaction"], |call, to| {
         call.unary(|it| to.kv.compact(it))
     }),
-    streamed("/etcdserverpb.Watch/Watch", &["watch"], |call, to| Box::pin(watch(call, to))),
+    streamed(WATCH, &["watch"], |call, to| Box::pin(watch(call, to))),
     streamed("/etcdserverpb.Lease/LeaseKeepAlive", &["lease/keepalive"], keep_alive),
     unary("/etcdserverpb.Lease/LeaseGrant", &["lease/grant"], |call, to| {
         let client = call.client;
@@ -144,14 +149,10 @@ pub(super) static ROUTES: &[Route] = &[
         call.unary(|_: pb::DefragmentRequest| async { Ok(pb::DefragmentResponse::default()) })
     }),
     unary("/etcdserverpb.Auth/AuthStatus", &["auth/status"], |call, to| {
-        call.unary(|it| auth_status(it, to))
+        let peer = call.peer;
+        call.unary(|it| auth_status(it, peer, to))
     }),
-    // After this error, a client that was given a password continues without one.
-    unary("/etcdserverpb.Auth/Authenticate", &["auth/authenticate"], |call, _| {
-        call.unary(|_: pb::AuthenticateRequest| async {
-            Err::<pb::AuthenticateResponse, _>(Error::AuthNotEnabled)
-        })
-    }),
+    unary(AUTHENTICATE, &["auth/authenticate"], |call, _| Box::pin(authenticate(call))),
     unary("/grpc.health.v1.Health/Check", &[], |call, _| {
         let health = health(&call.peer.node);
         call.unary(move |_: pb::HealthCheckRequest| async move { Ok(health) })
@@ -175,10 +176,13 @@ pub(super) async fn serve(
     let (index, requires_leader) = (find(protocol, &head), requires_leader(protocol, &head));
     let window = peer.flow.window(&head);
     let wait = grpc_timeout(&head.headers).map_or(MAX_WRITE_WAIT, |it| it.min(MAX_WRITE_WAIT));
+    let token = token(&head);
     drop(head);
     let is_streamed = index.as_ref().is_ok_and(|index| ROUTES[*index].is_streamed);
     let answers = index.as_ref().ok().map(|index| &node.answers[*index]);
-    let mut inbound = Inbound::new(protocol, Some(body), window, &peer.queue, node.limits.request);
+    let is_login = index.as_ref().is_ok_and(|index| ROUTES[*index].grpc == AUTHENTICATE);
+    let memory = if is_login { &peer.login_memory } else { &peer.queue };
+    let mut inbound = Inbound::new(protocol, Some(body), window, memory, node.limits.request);
     let served = async {
         let index = index?;
         if peer.is_surplus {
@@ -191,15 +195,25 @@ pub(super) async fn serve(
             Box::pin(node.started()).await?;
             peer.flow.refresh();
         }
-        let revocations = peer.revocations();
-        peer.check(|permissions| permissions.check(Requirement::AnyRole))?;
+        let user = &match peer.user(token.as_deref().filter(|_| !is_login)).await {
+            Err(Error::InvalidToken) if ROUTES[index].grpc == WATCH => {
+                inbound.abandon().await;
+                return refuse_watch(node, protocol);
+            }
+            user => user?,
+        };
+        let revocations = user.revocations();
+        if !is_login {
+            user.check(|permissions| permissions.check(Requirement::AnyRole))?;
+        }
         let backend = node.backend()?;
         if !node.has_current_roles() || (requires_leader && node.is_cut_off()) {
             return Err(Error::NoLeader);
         }
-        let client = &peer.client().clone().waiting_until(started + wait);
+        let client = &user.client().clone().waiting_until(started + wait);
         let (peer, inbound) = (&peer, &mut inbound);
-        let call = Call { peer, backend, protocol, inbound, requires_leader, revocations, client };
+        let call =
+            Call { peer, user, backend, protocol, inbound, requires_leader, revocations, client };
         let response = (ROUTES[index].handler)(call, &backend.gateway).await;
         node.durations[index].record(started.elapsed());
         response
@@ -239,6 +253,13 @@ fn requires_leader(protocol: Protocol, head: &Parts) -> bool {
     head.headers.get(name).is_some_and(|value| value == "true")
 }
 
+/// Returns a copy of the call's token. The header itself would keep the connection's buffer alive.
+fn token(head: &Parts) -> Option<Box<[u8]>> {
+    let names = ["token", "grpc-metadata-token", "authorization"];
+    let value = names.into_iter().find_map(|name| head.headers.get(name))?;
+    (!value.is_empty()).then(|| value.as_bytes().into())
+}
+
 fn too_many_connections(node: &Node) -> Error {
     let text = format!(
         "the gateway has reached its limit of {} connections: close some, or raise its memory_mib",
@@ -249,8 +270,13 @@ fn too_many_connections(node: &Node) -> Error {
 
 fn unimplemented(what: &str) -> Error {
     let removes_member = what.ends_with("/MemberRemove") || what.ends_with("/member/remove");
-    let advice =
-        if removes_member { "use `quorate etcd member remove`" } else { "see docs/etcd.md" };
+    let advice = if removes_member {
+        "use `quorate etcd member remove`"
+    } else if what.contains(".Auth/") || what.contains("/auth/") {
+        "use `quorate password set` and `quorate role grant`"
+    } else {
+        "see docs/etcd.md"
+    };
     let text = format!("Quorate's etcd gateway does not implement {what:.200}; {advice}");
     Error::Other(Code::Unimplemented, text)
 }
@@ -299,10 +325,37 @@ async fn alarm(request: pb::AlarmRequest, gateway: &Gateway) -> Result<pb::Alarm
 
 async fn auth_status(
     _: pb::AuthStatusRequest,
+    peer: &Peer,
     gateway: &Gateway,
 ) -> Result<pb::AuthStatusResponse> {
     let header = gateway.context.header(gateway.context.current_revision().await?);
-    Ok(pb::AuthStatusResponse { header, enabled: false, auth_revision: 1 })
+    let (enabled, revision) =
+        (peer.node.logins.apply_to(&peer.caller), peer.node.logins.revision());
+    Ok(pb::AuthStatusResponse { header, enabled, auth_revision: revision.max(1) })
+}
+
+async fn authenticate(call: Call<'_>) -> Result<Response> {
+    let pb::AuthenticateRequest { name, password } = call.inbound.small(MAX_LOGIN_BYTES).await?;
+    call.peer.flow.on_request();
+    call.peer.check_login().await?;
+    let token = call.peer.log_in(&name, password).await?;
+    // A login must not depend on the stores, so it has no revision.
+    call.reply(&pb::AuthenticateResponse { header: call.backend.gateway.context.header(0), token })
+}
+
+/// Refuses a watch stream's invalid token in a response, as etcd does. jetcd logs in again after
+/// that, but gives up after a gRPC status.
+fn refuse_watch(node: &Node, protocol: Protocol) -> Result<Response> {
+    let refusal = pb::WatchResponse {
+        header: node.backend()?.gateway.context.header(0),
+        watch_id: -1,
+        created: true,
+        canceled: true,
+        cancel_reason: format!("rpc error: code = Unauthenticated desc = {}", Error::InvalidToken),
+        ..pb::WatchResponse::default()
+    };
+    let end = stream::iter([Err(Error::LoggedOut)]).boxed();
+    Ok(protocol.success(Some(protocol.encode(&refusal, true)?.into()), Some(end)))
 }
 
 fn health(node: &Node) -> pb::HealthCheckResponse {

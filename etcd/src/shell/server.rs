@@ -22,8 +22,10 @@ use crate::core::gateway::Gateway;
 use crate::core::limits::{Limits, RequestLimits};
 use crate::core::members::{Members, NodeStore, member_id};
 
-/// Interval at which a gateway asks placement for the roles.
+/// Interval at which a gateway asks placement for the roles and passwords.
 const ROLES_INTERVAL: Duration = Duration::from_millis(500);
+/// The shortest such interval, while logins wait for them.
+const MIN_ROLES_INTERVAL: Duration = Duration::from_millis(20);
 /// Time that clients have to read their last responses at shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Further time for calls that still run then, such as writes that wait for an election.
@@ -180,10 +182,11 @@ async fn run(
         node.backend.get_or_init(|| Arc::new(Backend { gateway, members, size: 0.into() }));
     let follow_roles = async {
         loop {
-            sleep(ROLES_INTERVAL).await;
+            timeout(ROLES_INTERVAL, node.logins.is_wanted.notified()).await.ok();
             if let Err(error) = confirm_roles(&node, &client, &config, &mut roles).await {
                 tracing::debug!(error, "cannot fetch the roles");
             }
+            sleep(MIN_ROLES_INTERVAL).await;
         }
     };
     let admit = async {
@@ -200,14 +203,18 @@ async fn run(
     }
 }
 
-/// Asks placement for the roles, and notes the time if they are in force. `known` holds the last ones.
+/// Asks placement for the roles and passwords, and notes the time if they are in force. `known` holds
+/// the last roles.
 async fn confirm_roles(
     node: &Node,
     client: &Client,
     config: &Config,
     known: &mut Option<RoleBindings>,
 ) -> Result<(), String> {
-    let response = client.placement().roles().await.map_err(|error| error.to_string())?;
+    let (began, placement) = (Instant::now(), client.placement());
+    let fetched = tokio::try_join!(placement.roles(), placement.passwords(node.logins.revision()));
+    let (response, passwords) = fetched.map_err(|error| error.to_string())?;
+    node.logins.update(passwords);
     let rules = response.rules.ok_or("placement sent no roles")?;
     if !config.owns_security {
         if config.security.rules_revision() < Some(rules.revision) {
@@ -219,5 +226,6 @@ async fn confirm_roles(
         *known = Some(rules);
     }
     *node.roles_confirmed.lock() = Some(Instant::now());
+    node.logins.fetched.send_replace(Some(began));
     Ok(())
 }

@@ -231,6 +231,8 @@ pub(super) fn write(context: &ServiceContext, engine: &dyn Engine, page: &mut Ex
         let splits = [("split", splits.split), ("declined", splits.declined)].into_iter();
         let help = "attempts to split a region by load since this member became leader, by outcome";
         write_labeled_gauge(page, "load_splits", help, "outcome", &[], splits);
+        let quotas = leader.map(|leader| leader.quota_usage(state)).unwrap_or_default();
+        super::quotas::write_metrics(page, &quotas);
         metrics.events.0.lock().count(state.events());
     });
     metrics.write(page);

@@ -9,6 +9,7 @@ use quorate_proto::limits::MAX_FRAME_BYTES;
 use quorate_server::listen::{Incoming, ListenerLimits, grpc_server};
 use quorate_server::status::{ProcessHealth, RaftStart, serve_pages};
 use quorate_wire::access::access_server::AccessServer;
+use quorate_wire::access::passwords_server::PasswordsServer;
 use quorate_wire::etcdserverpb::cluster_server::ClusterServer;
 use quorate_wire::etcdserverpb::kv_server::KvServer;
 use quorate_wire::keyspacepb::keyspace_server::KeyspaceServer;
@@ -22,6 +23,7 @@ use quorate_wire::placement::gc_holds_server::GcHoldsServer;
 use quorate_wire::placement::keyspaces_server::KeyspacesServer;
 use quorate_wire::placement::nodes_server::NodesServer;
 use quorate_wire::placement::placement_server::PlacementServer;
+use quorate_wire::placement::quotas_server::QuotasServer;
 use quorate_wire::placement::resilience_server::ResilienceServer;
 use quorate_wire::placement::routes_server::RoutesServer;
 use tonic::codec::CompressionEncoding::Gzip;
@@ -35,6 +37,8 @@ use super::gc_holds::GcHoldService;
 use super::key_encodings::RoutesService;
 use super::keyspaces::KeyspaceService;
 use super::pages::MemberPages;
+use super::passwords::PasswordService;
+use super::quotas::QuotaService;
 use super::status::ResilienceService;
 use super::{admin_service, compat_services, conditions, pd, placement_service};
 use crate::config::PlacementConfig;
@@ -70,6 +74,8 @@ pub(crate) fn routes(
         )
         .add_service(KeyspacesServer::new(KeyspaceService(Arc::clone(context))))
         .add_service(GcHoldsServer::new(GcHoldService(Arc::clone(context))))
+        .add_service(PasswordsServer::new(PasswordService(Arc::clone(context))))
+        .add_service(QuotasServer::new(QuotaService(Arc::clone(context))))
         .add_service(placement)
         .add_service(NodesServer::new(placement_service::PlacementService(Arc::clone(context))))
         .add_service(admin)

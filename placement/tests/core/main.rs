@@ -19,6 +19,7 @@ mod operators;
 mod oracle;
 mod performance;
 mod placement_membership;
+mod quotas;
 mod recovery;
 mod rule_scopes;
 mod rules;

@@ -134,10 +134,15 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ("quorate.placement.Keyspaces", "Change") => Admin,
         ("quorate.placement.GcHolds", "List") => Monitor,
         ("quorate.placement.GcHolds", "Remove") => Admin,
+        // The handler omits the quotas that the caller may not see.
+        ("quorate.placement.Quotas", "List") => AnyRole,
+        ("quorate.placement.Quotas", "Change") => Admin,
         // A listing shows keys, which the role `monitor` may not read.
         ("quorate.placement.Reservations", "List" | "End") => Admin,
         ("quorate.access.Access", "Transport") => Node,
         ("quorate.access.Access", "Roles" | "ChangeRoles") => Admin,
+        // The handler gives hashes and secrets only to nodes.
+        ("quorate.access.Passwords", "List" | "Change") => Admin,
         ("quorate.recovery.StoreRecovery", "Survey" | "Fence" | "Recover") => Admin,
         ("quorate.recovery.PlacementRecovery", "Prepare" | "Fence" | "Announce") => Admin,
         ("quorate.ingest.Ingest", "Load") => Admin,
@@ -156,7 +161,14 @@ pub fn audited_as(path: &str) -> Option<&str> {
     let call = path.rsplit('.').next()?;
     (!matches!(
         call.split_once('/')?.0,
-        "Placement" | "Admin" | "Access" | "Config" | "Keyspaces" | "GcHolds"
+        "Placement"
+            | "Admin"
+            | "Access"
+            | "Config"
+            | "Keyspaces"
+            | "GcHolds"
+            | "Passwords"
+            | "Quotas"
     ))
     .then_some(call)
 }

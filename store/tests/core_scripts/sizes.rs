@@ -318,6 +318,6 @@ fn a_region_with_damage_stays_unmeasured_and_is_not_read_again() {
     world.put(1, "b", "lost");
     world.engine.corrupt(Cf::Data, b"a", b"c");
     measure::scan(&world.engine, &local, &options).unwrap();
-    assert_eq!(measure::need(&local, &options), None);
+    assert_eq!(measure::need(&local, &options, &Default::default()), None);
     assert_eq!(local.size().read().scan, None);
 }

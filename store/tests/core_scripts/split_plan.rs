@@ -51,7 +51,7 @@ fn check(world: &World, id: u64, options: &SplitOptions) -> Option<Vec<Bytes>> {
 }
 
 fn needs_scan(world: &World, id: u64, options: &SplitOptions) -> bool {
-    measure::need(&world.local(id), options).is_some()
+    measure::need(&world.local(id), options, &Default::default()).is_some()
 }
 
 /// Returns the size in bytes of each part, if the region is split at `keys`.
@@ -130,7 +130,11 @@ fn a_grown_region_is_scanned_by_its_leader() {
     let local = world.local(1);
     assert!(!needs_scan(&world, 1, &SMALL), "only the leader checks the size");
     world.lead(1);
-    assert_eq!(measure::need(&local, &SMALL), Some(ScanNeed::Size), "it is not measured");
+    assert_eq!(
+        measure::need(&local, &SMALL, &Default::default()),
+        Some(ScanNeed::Size),
+        "it is not measured"
+    );
     split_as_planned(&mut world, 10, &SMALL);
     assert!(needs_scan(&world, 1, &SMALL) && planned(&local, &SMALL).is_none());
     assert_eq!(check(&world, 1, &SMALL), None);
@@ -143,7 +147,7 @@ fn a_grown_region_is_scanned_by_its_leader() {
     world.put(1, "zz", &"v".repeat(150));
     assert!(!needs_scan(&world, 1, &SMALL));
     world.put(1, "zz", &"v".repeat(300));
-    assert_eq!(measure::need(&world.local(1), &SMALL), Some(ScanNeed::Split));
+    assert_eq!(measure::need(&world.local(1), &SMALL, &Default::default()), Some(ScanNeed::Split));
 }
 
 #[test]

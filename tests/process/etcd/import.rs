@@ -125,7 +125,7 @@ async fn an_import_says_before_it_copies_that_passwords_end() {
     let notes = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.success(), "{notes}");
     let (before, _) = notes.split_once("copying:").unwrap();
-    for part in ["check no passwords", "quorate cert client", "quorate role grant"] {
+    for part in ["not imported", "quorate password set", "quorate role grant"] {
         assert!(before.contains(part), "{notes}");
     }
     assert_eq!(target.list().await.len(), 1);

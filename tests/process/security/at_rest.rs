@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_test_support::{ClusterPermit, TestProcess, run, until};
+use quorate_test_support::{Cluster, ClusterPermit, ClusterShape, TestProcess, run, until};
 
 use crate::nodes::node;
 
@@ -65,4 +65,17 @@ fn require_encryption_creates_nothing_on_a_plain_volume() {
     fs::write(home.join("ENCRYPTED"), "").unwrap();
     let line = "start --require-encryption --data=a";
     run(home, &Vec::from_iter(line.split(' '))).assert_fails(1, &["belongs to no cluster"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn status_names_the_stores_that_do_not_require_encryption() {
+    let mut cluster = Cluster::start(ClusterShape::small()).await;
+    let status = |cluster: &Cluster| cluster.quorate(&["status"]).stdout;
+    assert!(!status(&cluster).contains("require_encryption"));
+    fs::write(cluster.home().join("ENCRYPTED"), "").unwrap();
+    cluster.join_store(&["--require-encryption"]);
+    until("the warning names the first store", TIMEOUT, || {
+        let text = status(&cluster);
+        text.contains("require_encryption is not set on s1, unlike").then_some(()).ok_or(text)
+    });
 }

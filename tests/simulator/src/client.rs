@@ -338,7 +338,10 @@ async fn call(sdk: &Client, operation: ClientOp) -> Result<Vec<KvPair>> {
 
 /// Returns whether faults can explain an error of the SDK.
 pub(crate) fn is_expected(error: &Error) -> bool {
-    error.is_retryable() || error.is_undetermined() || error.to_string().contains("disk full")
+    error.is_retryable()
+        || error.is_undetermined()
+        || error.to_string().contains("disk full")
+        || error.category() == quorate_client::ErrorCategory::QuotaExceeded
 }
 
 /// Returns the workload's keys within `range`.

@@ -132,6 +132,7 @@ impl Packet {
 }
 
 #[derive(Debug, Clone)]
+#[allow(clippy::large_enum_variant, reason = "a box for orders would only save a few bytes")]
 pub(crate) enum Body {
     /// A batch of Raft messages.
     Frame(Vec<Envelope>),
@@ -209,6 +210,8 @@ pub(crate) enum PdRequest {
     Fork(wire::ForkRequest, Arc<OnceLock<()>>),
     /// Records a consistency check, and fetches whether its keys are disputed into the given cell.
     RecordCheck(wire::CheckFinding, Arc<OnceLock<bool>>),
+    /// Sets or removes a quota.
+    Quota(wire::QuotaChange),
     /// Allocates ids for a split.
     SplitIds(wire::AskSplitRequest),
     /// Allocates consecutive timestamps. The response holds the lowest.

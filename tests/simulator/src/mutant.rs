@@ -192,6 +192,8 @@ mutants! {
     StoreAlwaysReportsEmpty(StoreRemovals) => "was removed as empty",
     /// Stores do not learn which keys are disputed.
     DisputesNotListed => "destroyed without a copy",
+    /// Stores keep the quotas only in memory.
+    QuotasNotPersisted => "above its quota",
     /// Routes are not persisted, and a store's removal ignores its replicas in unknown regions.
     RemovalIgnoresUnknownRegions => "was removed, but" | "on a removed store",
     /// Routes are not persisted, and a store is removed before its replicas are reported removed.

@@ -57,9 +57,13 @@ pub async fn status(args: &StatusArgs) -> CliResult {
             unsettled = Some(format!("placement has not settled within {seconds} s: {why}"));
         }
     }
-    let (report, clock) =
-        tokio::join!(ClusterReport::fetch(&placement), ClockLead::measure(&placement));
-    let report = with_recovery_hint(report.map_err(Into::into), &args.connection).await?;
+    let (report, clock, quotas) = tokio::join!(
+        ClusterReport::fetch(&placement),
+        ClockLead::measure(&placement),
+        placement.quotas()
+    );
+    let mut report = with_recovery_hint(report.map_err(Into::into), &args.connection).await?;
+    report.quotas = quotas.unwrap_or_default();
     let mut health = health::evaluate(&report);
     // A cluster without a safe point has only raw keys, and a read would wake a region needlessly.
     let has_txns = report.status.collection.as_ref().is_some_and(|it| it.txn_safe_point_ms != 0);
@@ -105,10 +109,11 @@ fn render(
     let tls = transport::lines(&transports, crate::cert::now_ms());
     let program = format!("quorate {} ({})", build_info::VERSION, build_info::commit());
     let (data, size_warnings) = (sizes::data(report), sizes::warnings(report));
+    let encryption_warning = report.encryption_warning();
     match format {
         Format::Table => {
             let warnings = health.zone_warnings.iter().chain(&size_warnings);
-            let warnings = warnings.chain(&health.rule_warnings);
+            let warnings = warnings.chain(&health.rule_warnings).chain(&encryption_warning);
             let warnings = warnings.map(|it| format!("warning: {it}"));
             let lines = warnings.chain(health.advice.iter().map(ToString::to_string));
             let advice: String = lines.map(|line| output::fold_to_terminal(&line) + "\n").collect();
@@ -145,6 +150,7 @@ fn render(
                 .iter()
                 .chain(&size_warnings)
                 .chain(&health.rule_warnings)
+                .chain(&encryption_warning)
                 .map(|it| format!("warning\t{}\n", output::cell_text(&json!(it))))
                 .collect();
             let data = data.map(|it| format!("data\t{}\t{}\n", it.bytes, it.keys));
@@ -218,6 +224,7 @@ pub fn to_json(report: &ClusterReport, health: &Health, clock: Option<ClockLead>
     document["data_keys"] = json!(data.map(|it| it.keys));
     document["unsplittable_regions"] = json!(data.map(|it| it.unsplittable_count));
     document["size_warnings"] = json!(sizes::warnings(report));
+    document["encryption_warning"] = json!(report.encryption_warning());
     document["rule_warnings"] = json!(health.rule_warnings);
     document
 }

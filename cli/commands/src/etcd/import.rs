@@ -25,12 +25,11 @@ const REPORT_INTERVAL: Duration = Duration::from_secs(10);
 
 const AUTHENTICATION_WARNING: &str = "\
 warning: the source has authentication enabled, but its users, passwords and roles are not imported. \
-Gateways check no passwords: unless this cluster has TLS and roles, anyone who reaches a gateway can \
+Unless this cluster has TLS and roles, anyone who reaches a gateway can \
 read and write every key. Before the cut-over:
   1. Enable TLS on the cluster and its gateways (docs/security.md).
-  2. Make a certificate for each name in `etcdctl user list`: quorate cert client NAME
-  3. Grant each the prefixes in `etcdctl role get ROLE`: quorate role grant admin=admin NAME=write:etcd:PREFIX
-  4. Give each client its certificate in place of its password. Most clients fail if they try to log in.";
+  2. Grant each name in `etcdctl user list` the prefixes in `etcdctl role get ROLE`: quorate role grant admin=admin NAME=write:etcd:PREFIX
+  3. Set each name's password again (quorate password set NAME), or give it a certificate (quorate cert client NAME).";
 
 /// Arguments of `etcd import`.
 #[derive(Debug, clap::Args)]
@@ -127,7 +126,7 @@ pub(super) async fn run(args: EtcdImportArgs) -> CliResult {
         done.revision
     );
     if has_authentication {
-        sentence += ". Its passwords do not protect the copy; only certificates and roles do";
+        sentence += ". Its passwords do not protect the copy; only the roles of this cluster do";
     }
     let fields = vec![
         ("keys", json!(done.keys)),

@@ -5,6 +5,7 @@ mod member;
 mod reset;
 mod serve;
 
+pub(crate) use self::reset::failure;
 pub use self::serve::{run_gateway, run_in_node, serve};
 pub use self::{import::EtcdImportArgs, member::EtcdMemberCommand, reset::EtcdResetArgs};
 use crate::exit::CliResult;
@@ -18,7 +19,7 @@ pub enum EtcdCommand {
     /// and follows its writes until they stop. Gateways serve only after it has finished.
     /// After an interruption, run it again.
     Import(EtcdImportArgs),
-    /// List the gateways that etcd's clients are told about, or remove one
+    /// List the gateways that etcd's member list names, or remove one
     #[command(subcommand)]
     Member(EtcdMemberCommand),
     /// Let gateways serve again after a restore or a recovery

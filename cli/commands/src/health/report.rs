@@ -5,7 +5,7 @@ use quorate_placement::core::cluster::nodes::Seat;
 use quorate_placement::core::cluster::stores::SILENT_AFTER;
 use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
 use quorate_placement::core::leader::availability::{SILENT, STORE_SILENT};
-use quorate_proto::wire::placement::{MemberStatus, StatusResponse, StoreStatus};
+use quorate_proto::wire::placement::{MemberStatus, QuotaUsage, StatusResponse, StoreStatus};
 use quorate_proto::{StoreId, store_state};
 use quorate_wire::advice::{self, Advice};
 use quorate_wire::placement::{
@@ -23,6 +23,8 @@ pub struct ClusterReport {
     /// The fault tolerance, with its `status` field moved out. `None` if the leader runs an older
     /// release.
     pub(crate) resilience: Option<ResilienceResponse>,
+    /// The quotas. Only `quorate status` fetches them.
+    pub(crate) quotas: Vec<QuotaUsage>,
     names: Names,
 }
 
@@ -66,7 +68,7 @@ impl ClusterReport {
             Some(it) => Names::new(&status, &it.nodes, &it.former_nodes),
             None => Names::new(&status, &[], &[]),
         };
-        Self { status, resilience, names }
+        Self { status, resilience, quotas: Vec::new(), names }
     }
 
     /// Returns the names of the cluster's processes.
@@ -78,6 +80,18 @@ impl ClusterReport {
     pub fn placement_addresses(&self) -> Vec<String> {
         let members = self.status.members.iter().map(|it| &it.address);
         self.nodes().iter().map(|it| &it.address).chain(members).cloned().collect()
+    }
+
+    /// Returns a warning if only some stores have `require_encryption`.
+    pub(crate) fn encryption_warning(&self) -> Option<String> {
+        let ids =
+            Some(&self.resilience.as_ref()?.unguarded_store_ids).filter(|it| !it.is_empty())?;
+        let names = Vec::from_iter(ids.iter().map(|id| self.names.process_name(&format!("s{id}"))));
+        Some(format!(
+            "require_encryption is not set on {}, unlike on others, so data may be stored there in \
+             plaintext",
+            names.join(", ")
+        ))
     }
 
     /// Returns the nodes, oldest first.

@@ -1,9 +1,10 @@
-//! The size of the cluster's data, and the warnings about regions that cannot split.
+//! The size of the cluster's data, and the warnings about quotas and regions that cannot split.
 
 use quorate_proto::RegionId;
 use quorate_proto::limits::MAX_KEY_BYTES;
 use quorate_wire::keys::TypedKey;
-use quorate_wire::placement::{DataSize, UnsplittableRegion};
+use quorate_wire::placement::{DataSize, QuotaUsage, UnsplittableRegion};
+use quorate_wire::quota;
 
 use super::report::ClusterReport;
 use crate::output;
@@ -19,14 +20,26 @@ pub(crate) fn describe(bytes: u64, keys: u64) -> String {
     format!("{} in {} {unit}", output::bytes(bytes), output::count(keys as f64))
 }
 
-/// Describes the regions that are too large and cannot split.
+/// Describes the regions that are too large and cannot split, and the quotas that are nearly full.
 pub(crate) fn warnings(report: &ClusterReport) -> Vec<String> {
     let Some(data) = data(report) else { return Vec::new() };
     let mut warnings: Vec<String> = data.unsplittable.iter().map(warning).collect();
     if let more @ 1.. = data.unsplittable_count.saturating_sub(warnings.len() as u64) {
         warnings.push(format!("{} cannot split either", output::plural(more, "smaller region")));
     }
+    warnings.extend(report.quotas.iter().filter_map(quota_warning));
     warnings
+}
+
+fn quota_warning(usage: &QuotaUsage) -> Option<String> {
+    let known = usage.quota.as_ref().filter(|it| it.is_nearly_full || it.is_exceeded)?;
+    Some(format!(
+        "{} uses {} of its quota of {}{}; see `quorate quota --help`",
+        quota::describe(&quota::keys(known)),
+        output::bytes(usage.used_bytes),
+        output::bytes(known.limit_bytes),
+        if known.is_exceeded { ", and refuses writes" } else { "" }
+    ))
 }
 
 fn warning(region: &UnsplittableRegion) -> String {

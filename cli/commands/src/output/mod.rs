@@ -15,6 +15,7 @@ use std::time::{Duration, SystemTime};
 use quorate_proto::key;
 pub use quorate_proto::text::plural;
 use quorate_proto::text::printable;
+pub use quorate_wire::phrase::size as bytes;
 use serde_json::{Map, Value};
 use tracing::Level;
 use unicode_width::UnicodeWidthStr as _;
@@ -354,21 +355,6 @@ pub fn report_failure(failure: &CliFailure) {
     if !failure.message.is_empty() {
         note_at(Level::ERROR, &format!("quorate: {}", failure.message));
     }
-}
-
-/// Formats a size in human-readable units: `1.4 GiB`.
-pub fn bytes(count: u64) -> String {
-    const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
-    if count < 1024 {
-        return format!("{count} B");
-    }
-    let mut size = count as f64 / 1024.0;
-    let mut unit = 0;
-    while size >= 1024.0 && unit + 1 < UNITS.len() {
-        size /= 1024.0;
-        unit += 1;
-    }
-    format!("{size:.1} {}", UNITS[unit])
 }
 
 /// Formats a duration in human-readable units: `1.25 s`, `850 ms`, `40 µs`.

@@ -7,12 +7,13 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use quorate_backup::clock::ClockLead;
 use quorate_client::{Dialer, PlacementClient, PlacementOptions};
-use quorate_commands::admin::{events, operator, scheduler, status};
+use quorate_commands::admin::{events, operator, quota, scheduler, status};
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::health;
 use quorate_commands::health::report::ClusterReport;
 use quorate_commands::health::roll_call::who_answers;
 use quorate_commands::names::{Names, subjects_of};
+use quorate_commands::output::Format;
 use quorate_placement::core::cluster::heat::{HeatHistory, WINDOW_MS};
 use quorate_placement::core::replicated::command::PlacementMember;
 use quorate_proto::wire::placement::{EventsRequest, StatusResponse};
@@ -128,11 +129,12 @@ impl ConsoleSource {
 
     async fn cluster(&self) -> CliResult<(Value, ClusterReport)> {
         let client = self.client().await?;
-        let (report, clock, schedulers, operators, holds) = tokio::try_join!(
+        let (report, clock, schedulers, operators, quotas, holds) = tokio::try_join!(
             ClusterReport::fetch(client),
             async { Ok(ClockLead::measure(client).await) },
             client.schedulers(),
             client.operators(0, true),
+            client.quotas(),
             // An older leader lacks this RPC.
             async { Ok(client.gc_holds().await.ok()) }
         )?;
@@ -145,6 +147,7 @@ impl ConsoleSource {
             "status": status::to_json(&report, &health::evaluate(&report), clock),
             "store_details": store_details(&report.status),
             "backups": backups,
+            "quotas": quota::table(&quotas, Format::Json).to_json(),
             "schedulers": scheduler::table(&schedulers).to_json(),
             "operators": operators.iter().map(operator::to_json).collect::<Value>(),
             "events": events_to_json(&newest, report.names()),

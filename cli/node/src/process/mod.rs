@@ -32,6 +32,7 @@ pub(crate) fn load_settings<S: Settings>(
     let layered = layers.clone().apply::<S>()?;
     if let Some(dir) = layered.node.dir() {
         encryption::check(dir, layered.requires_encryption()).map_err(CliFailure::error)?;
+        quorate_server::encryption::set_required(layered.requires_encryption());
     }
     let Layered { node, log, settings } = layered;
     let filter = logging::start(&log)?;

@@ -45,6 +45,10 @@ class DiskFullError(Error):
     """A replica's disk is full. Reads and deletes still work."""
 
 
+class QuotaExceededError(Error):
+    """The key's prefix has reached its size limit. Reads and deletes still work."""
+
+
 class VersionTooLowError(Error):
     """The request needs a higher `cluster_version`."""
 

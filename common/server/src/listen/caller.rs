@@ -37,7 +37,7 @@ pub struct Caller {
     /// Per-connection flags that services may define, such as placement's key encoding hints.
     /// Initially 0.
     pub flags: Arc<AtomicU32>,
-    /// The client on whose behalf another node has forwarded the request.
+    /// The client on whose behalf another node has forwarded the request, or who has logged in.
     origin: Option<Arc<Principal>>,
     /// The address of that client, if the relay has named it.
     pub(crate) origin_address: Option<SocketAddr>,
@@ -53,6 +53,7 @@ struct CallerState {
     response_quota: OnceLock<Budget>,
     attachments: Mutex<Extensions>,
     is_disconnected: AtomicBool,
+    may_stay: AtomicBool,
     /// Wakes the task that serves the connection.
     task: AtomicWaker,
 }
@@ -74,6 +75,7 @@ impl Caller {
             response_quota,
             attachments,
             is_disconnected,
+            may_stay: AtomicBool::new(false),
             task,
         });
         Self { shared, flags: Arc::default(), origin: None, origin_address: None }
@@ -109,6 +111,21 @@ impl Caller {
             Principal::Plain => Some(self.clone()),
             Principal::LacksTls | Principal::LacksCertificate | Principal::Client(_) => None,
         }
+    }
+
+    /// Returns the caller of a request that has proved `name` with a password. It is never a node.
+    #[must_use]
+    pub fn logged_in_as(&self, name: &str) -> Self {
+        Self { origin: Some(Arc::new(Principal::Client(vec![name.to_owned()]))), ..self.clone() }
+    }
+
+    /// Keeps the connection open although it has no certificate, because it can use a password.
+    pub fn keep_open(&self) {
+        self.shared.may_stay.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn may_stay(&self) -> bool {
+        self.shared.may_stay.load(Ordering::Relaxed)
     }
 
     /// Returns the connection's value of type `T`, which is created on first use and dropped after
@@ -183,7 +200,13 @@ impl Caller {
         }
     }
 
-    pub(super) fn is_unauthenticated(&self) -> bool {
+    /// Returns true if the connection is encrypted.
+    pub fn has_tls(&self) -> bool {
+        !matches!(self.principal(), Principal::Plain | Principal::LacksTls)
+    }
+
+    /// Returns true if the caller lacks TLS or a certificate that the server requires.
+    pub fn is_unauthenticated(&self) -> bool {
         matches!(self.principal(), Principal::LacksTls | Principal::LacksCertificate)
     }
 

@@ -292,7 +292,12 @@ impl Connection {
 
     /// Returns true if the connection's deadline has passed.
     fn is_timed_out(&mut self, cx: &mut Context<'_>) -> bool {
-        if self.expected_input == ExpectedInput::PeerHandshake && self.caller.is_peer_confirmed() {
+        let is_satisfied = match self.expected_input {
+            ExpectedInput::Bytes(_) => self.caller.may_stay(),
+            ExpectedInput::PeerHandshake => self.caller.is_peer_confirmed(),
+            ExpectedInput::Nothing => false,
+        };
+        if is_satisfied {
             self.expected_input = ExpectedInput::Nothing;
             self.deadline = None;
         }

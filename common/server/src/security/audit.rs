@@ -52,6 +52,16 @@ impl Security {
         }
     }
 
+    /// Logs a wrong password. `name` is `None` if it has no password: it may then be a password that
+    /// was typed into the wrong field.
+    pub fn record_failed_login(&self, caller: &Caller, name: Option<&str>) {
+        let from = caller.address();
+        if self.audit.refusals.lock().is_new(format!("{from} {name:?}"), MAX_LOGGED_CALLERS) {
+            let name = name.unwrap_or("(unknown)");
+            tracing::warn!(target: "audit", %from, name, "a login failed");
+        }
+    }
+
     pub(crate) fn handshake_failed(&self, caller: &Caller, error: &std::io::Error) {
         self.counters.failed_handshakes.add(1);
         let from = caller.address();

@@ -91,6 +91,11 @@ impl Security {
         self.certificates.is_some() && self.config.mode == TlsMode::Require
     }
 
+    /// Returns true if a certificate with this name identifies a node.
+    pub fn is_node_name(&self, name: &str) -> bool {
+        self.config.node_names.iter().any(|known| known == name)
+    }
+
     /// Returns the revision of the enforced rules, or `None` if the rules are not loaded yet.
     pub fn rules_revision(&self) -> Option<u64> {
         self.rules.read().as_ref().map(|rules| rules.revision())

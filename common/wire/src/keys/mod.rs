@@ -32,6 +32,8 @@ use crate::range_set::RangeSet;
 pub const ETCD_PREFIX: &[u8] = b"__etcd/";
 /// The prefix of the transactional keys that hold the keys of etcd's clients.
 pub const ETCD_DATA_PREFIX: &[u8] = b"__etcd/k/";
+/// The prefix of those keys in grants.
+pub const ETCD_GRANT_PREFIX: &[u8] = b"etcd:";
 
 /// The API through which a key is written, which determines its bound.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -26,7 +26,7 @@ use super::{
     cache::Guesses,
     chain::{Chain, MAX_LINKS, MIN_LINKS},
     list::Paged,
-    sequence::{LeaseChanges, OneKey, Sequence},
+    sequence::{LeaseChanges, OneKey, Sequence, has_put},
     stored::{OPTIMISTIC_ATTEMPTS, Storage, Write},
     waiter::{Use, Waiter, may_stall, shared_client},
 };
@@ -373,6 +373,7 @@ impl KeyTask {
             (&self.queues.storage.context, std::mem::take(&mut self.announced));
         let fence = attached.iter().map(|lease| announced[lease]).min();
         let expected = self.guess.take().map(|guess| guess.commit_ts);
+        let has_values = values.iter().any(Option::is_some);
         let last_value = values.last().cloned().flatten();
         let revision = |at: Timestamp| revisions.revision(at);
         let key = self.stored_key.clone();
@@ -417,7 +418,16 @@ impl KeyTask {
             Err(TxnError::RolledBack { .. }) => self.is_stale = true,
             Err(error) => {
                 let error = Error::from(error);
-                self.waiting.drain(..requests).for_each(|it| it.respond(Err(error.clone())));
+                let mut failed = Vec::from_iter(self.waiting.drain(..requests));
+                if matches!(error, Error::NoSpace(_)) && has_values {
+                    // Deletions need no space, so they get another turn without the puts.
+                    let others = failed.extract_if(.., |it| !has_put(&it.write.request));
+                    Vec::from_iter(others)
+                        .into_iter()
+                        .rev()
+                        .for_each(|it| self.waiting.push_front(it));
+                }
+                failed.into_iter().for_each(|it| it.respond(Err(error.clone())));
             }
         }
         Ok(())

@@ -160,6 +160,13 @@ pub(super) fn is_decided(compare: &pb::Compare, stored_revision: i64) -> bool {
     operand <= stored_revision
 }
 
+/// Returns true if any branch of a request has a put.
+pub(super) fn has_put(request: &pb::TxnRequest) -> bool {
+    let mut is_found = false;
+    visit_operations(request, &mut |it| is_found |= matches!(it, Request::RequestPut(_)));
+    is_found
+}
+
 fn names_lease(request: &pb::TxnRequest) -> bool {
     let mut is_named = false;
     visit_operations(request, &mut |it| {

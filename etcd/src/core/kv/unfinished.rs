@@ -69,7 +69,7 @@ impl Deletion {
     pub(super) async fn store(&self, context: &Context, id: u64) -> Result<Timestamp> {
         let put = (layout::deletion_key(id), Some(self.encode_to_vec().into()));
         match commit(context, vec![put]).await {
-            Err(Error::NoSpace) => commit(context, self.markers(id)).await,
+            Err(Error::NoSpace(_)) => commit(context, self.markers(id)).await,
             result => result,
         }
     }

@@ -159,7 +159,12 @@ impl Members {
 
     /// Returns the last known list, which always has this gateway.
     fn members(&self) -> BTreeMap<u64, Member> {
-        let own = Member { url: self.url.clone(), is_running: true, store: (self.store)() };
+        let own = Member {
+            url: self.url.clone(),
+            is_running: true,
+            checks_passwords: true,
+            store: (self.store)(),
+        };
         let mut members = self.known.lock().clone();
         members.insert(self.context.identity.member_id, own);
         members
@@ -175,9 +180,8 @@ impl Members {
         if self.context.layout() == Layout::One {
             writes.push((layout::readiness_key(id), record(self.url.as_bytes())));
         }
-        if let Some(store) = (self.store)() {
-            writes.push((layout::member_store_key(id), record(&store.0.to_be_bytes())));
-        }
+        let store = Vec::from_iter((self.store)().into_iter().flat_map(|it| it.0.to_be_bytes()));
+        writes.push((layout::member_store_key(id), record(&store)));
         self.context.bookkeeper().write_blind(&writes).await?;
         Ok(())
     }

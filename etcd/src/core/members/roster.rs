@@ -1,7 +1,7 @@
 //! Decides from the gateways' records which of them run, are absent, or are to be forgotten.
 //!
 //! A record has the cluster's id, placement's time and a payload. That is the gateway's URL, or in
-//! the record of its node the id of the store.
+//! the record of its node the id of the store, if it is part of a node.
 
 use std::collections::BTreeMap;
 
@@ -24,6 +24,8 @@ pub struct Member {
     pub is_running: bool,
     /// The store of its node, if it is part of one.
     pub store: Option<StoreId>,
+    /// Whether its release checks passwords. Earlier ones write no record of their node.
+    pub checks_passwords: bool,
 }
 
 /// What the records say at one time.
@@ -53,6 +55,7 @@ impl Roster {
             let member = Member {
                 url: String::from_utf8_lossy(url).into_owned(),
                 is_running: now_ms.abs_diff(written_ms) < ABSENT_MS,
+                checks_passwords: node.is_some(),
                 store: node.and_then(|(_, mut store)| store.try_get_u64().ok()).map(StoreId),
             };
             roster.members.insert(id, member);

@@ -139,6 +139,24 @@ impl<B: Body<Data = Bytes, Error: ToString> + Unpin> Inbound<B> {
         }
     }
 
+    /// Reads the only request of a call, which may have at most `max_bytes`, into the queue's memory.
+    pub(super) async fn small<T: Request>(&mut self, max_bytes: usize) -> Result<T> {
+        self.memory.grow(CALL_BYTES)?;
+        self.open_window();
+        let mut received = Received::default();
+        self.receive(&mut received, max_bytes).await?;
+        if received.frame.is_empty() {
+            return Ok(T::default());
+        }
+        if !received.is_complete || received.frame.len() > max_bytes {
+            return Err(Error::RequestTooLarge);
+        }
+        self.discard().await;
+        let (message, _) = self.unpack::<T>(&received.frame.into())?;
+        grpc::check_size(message.len(), max_bytes)?;
+        T::decode(message).map_err(grpc::malformed)
+    }
+
     /// Reads the next request of a stream, or `None` at its end.
     pub(super) async fn next<T: Request>(&mut self) -> Result<Option<T>> {
         self.memory.set(0);

@@ -3,7 +3,11 @@
 //! These are plain values with defaults. The placement leader builds a policy from the cluster
 //! settings and passes it to every [`crate::core::scheduling::view::ClusterView`].
 
+use std::collections::BTreeSet;
 use std::time::Duration;
+
+use bytes::Bytes;
+use quorate_proto::KeyRange;
 
 use super::labels::Levels;
 use super::rule::{BadRules, RuleSet};
@@ -16,6 +20,8 @@ pub const FULL_REGION_BYTES: u64 = 96 * 1024 * 1024;
 pub struct Policy {
     /// The placement rules for each key range.
     pub rules: RuleSet,
+    /// The keys at which quotas start and end.
+    pub quota_bounds: BTreeSet<Bytes>,
     /// Failure domains, widest first.
     pub levels: Levels,
     /// Thresholds for balancing leaders, replicas and bytes.
@@ -36,6 +42,7 @@ impl Policy {
     pub fn of_replicas(replicas: u32) -> Result<Self, BadRules> {
         Ok(Self {
             rules: RuleSet::of_replicas(replicas)?,
+            quota_bounds: BTreeSet::new(),
             levels: Levels::default(),
             balance: Tolerances::default(),
             hot: HotSettings::default(),
@@ -43,6 +50,17 @@ impl Policy {
             // As in CockroachDB, a store that is 95 % full receives no more replicas.
             min_free: 0.05,
         })
+    }
+
+    /// Returns the boundaries of rules and quotas inside `range`, in order. No region may span one.
+    pub fn split_keys(&self, range: &KeyRange) -> Vec<Bytes> {
+        let quotas =
+            self.quota_bounds.range(range.start.clone()..).take_while(|it| range.contains(it));
+        let mut keys = self.rules.split_keys(range);
+        keys.extend(quotas.filter(|it| range.can_split_at(it)).cloned());
+        keys.sort_unstable();
+        keys.dedup();
+        keys
     }
 }
 

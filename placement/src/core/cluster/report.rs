@@ -57,6 +57,10 @@ pub struct StoreStats {
     pub split_keys: u64,
     /// The newest cluster version that it supports; 0 if that is older than 4.
     pub known_version: u32,
+    /// The revision of the quotas that it enforces.
+    pub quota_revision: u64,
+    /// Whether its process refuses a volume without encryption.
+    pub requires_encryption: bool,
 }
 
 /// An order (an operator step) that a store refused or failed to execute.
@@ -172,6 +176,8 @@ impl TryFrom<wire::StoreReport> for ReceivedReport {
             split_bytes: wire.split_bytes,
             split_keys: wire.split_keys,
             known_version: wire.known_version,
+            quota_revision: wire.quota_revision,
+            requires_encryption: wire.requires_encryption,
         };
         let refusals = wire.refusals.into_iter().map(|refusal| OrderRefusal {
             operator: refusal.operator_id,
@@ -269,6 +275,7 @@ fn region_from_wire(wire: wire::RegionReport) -> Result<RegionStatus, BadReport>
             keys: wire.approximate_keys,
             is_unmeasured: wire.is_unmeasured,
             cannot_split: wire.cannot_split,
+            unconfirmed_bytes: wire.unconfirmed_bytes,
             written_bytes: wire.written_bytes,
             written_keys: wire.written_keys,
             read_keys: wire.read_keys,

@@ -62,6 +62,8 @@ pub struct RegionStats {
     pub is_unmeasured: bool,
     /// Whether the region is too large, but nearly all of it belongs to its first key.
     pub cannot_split: bool,
+    /// How far `bytes` may be from the exact size, which the last scan found.
+    pub unconfirmed_bytes: u64,
     /// Bytes written since the last report.
     pub written_bytes: u64,
     /// Keys written since the last report.

@@ -1,7 +1,7 @@
 //! The leader's background tasks: taking over after an election, raising the timestamp ceiling (the
 //! replicated upper bound of all issued timestamps), bootstrapping the first regions, scheduling,
-//! persisting the region map, changing the placement group's members, and advancing the GC safe
-//! points.
+//! persisting the region map, changing the placement group's members, advancing the GC safe
+//! points, and enforcing quotas.
 //!
 //! To add a task, write a function and list it in [`TASKS`].
 
@@ -22,7 +22,7 @@ use super::{
 use crate::core::cluster::tree::SavedRegion;
 use crate::core::leader::ids::{IdRange, LOST_IDS};
 use crate::core::leader::oracle::{ClockReading, TimestampOracle};
-use crate::core::leader::{Leader, PlacementGroupStep};
+use crate::core::leader::{EVENT_SCAN_INTERVAL, Leader, PlacementGroupStep};
 use crate::core::replicated::command::{
     Command, CommandOutcome, MAX_IDS, MAX_SAVED_REGIONS, MemberJoinRequest, PlacementMember,
 };
@@ -43,8 +43,10 @@ const TASKS: [Task; TASK_COUNT] = [
     register_own_address,
     change_group,
     advance_safe_points,
+    judge_quotas,
+    send_quotas,
 ];
-pub(super) const TASK_COUNT: usize = 9;
+pub(super) const TASK_COUNT: usize = 11;
 
 /// Interval of the tasks for operators, the timestamp ceiling and bootstrap.
 const SCHEDULE_INTERVAL: Duration = Duration::from_millis(50);
@@ -90,6 +92,8 @@ pub(super) enum LeaderProposal {
     Seat,
     /// Raises the safe points.
     SafePoints,
+    /// Records the verdicts of quotas.
+    Quotas,
     /// Records this member's new address.
     OwnAddress,
     /// Changes the placement group's members. The string describes the change.
@@ -275,6 +279,7 @@ impl LeaderContext<'_> {
                 | LeaderProposal::Active(_)
                 | LeaderProposal::Seat
                 | LeaderProposal::SafePoints
+                | LeaderProposal::Quotas
                 | LeaderProposal::OwnAddress,
                 _,
             ) => {}
@@ -384,6 +389,29 @@ fn save_routes(ctx: &mut LeaderContext<'_>) -> Duration {
         ctx.propose(LeaderProposal::Routes(regions), &command);
     }
     ctx.local.options.save_interval
+}
+
+/// Proposes the verdicts of quotas that have changed.
+fn judge_quotas(ctx: &mut LeaderContext<'_>) -> Duration {
+    let put = ctx.leader.changed_verdicts(ctx.state);
+    if !put.is_empty() {
+        let (if_revision, at_ms) = (ctx.state.quotas().revision, ctx.clock_ms());
+        let update = wire::QuotaUpdate { put, remove: Vec::new(), if_revision, at_ms };
+        ctx.propose(LeaderProposal::Quotas, &Command::UpdateQuotas(update));
+    }
+    EVENT_SCAN_INTERVAL
+}
+
+/// Sends changed quotas to the stores. One that misses them gets them with its next heartbeat.
+fn send_quotas(ctx: &mut LeaderContext<'_>) -> Duration {
+    if ctx.leader.follow_quotas(ctx.state, ctx.at.now) {
+        for store in ctx.streams.keys() {
+            let quotas = Some(ctx.state.quotas().clone());
+            let orders = wire::StoreOrders { quotas, ..wire::StoreOrders::default() };
+            ctx.work.effects.push(DriverEffect::Push(*store, orders));
+        }
+    }
+    SCHEDULE_INTERVAL
 }
 
 /// Records this member's new address if it differs from the replicated one. A member normally

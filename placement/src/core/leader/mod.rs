@@ -39,6 +39,7 @@
 //! | Whether a process is ready | `readiness.rs` |
 //! | Stores that are slow or keep failing | `slow_stores.rs` |
 //! | Drained stores | `drains.rs` |
+//! | Quotas | `quotas.rs` |
 //! | Status counts | `health_scan.rs` |
 //! | Region health and listings | `summary.rs` |
 //! | Generating events | `event_scan.rs` |
@@ -75,6 +76,7 @@ pub mod oracle;
 mod patrol;
 mod placement_membership;
 pub mod plan_batcher;
+pub mod quotas;
 mod raft_progress;
 pub mod readiness;
 mod reports;
@@ -97,6 +99,7 @@ use quorate_consensus::time::Instant;
 use quorate_proto::limits::MAX_KEY_BYTES;
 use quorate_proto::{Epoch, PeerId, RegionId, StoreId, Term, Tso};
 use quorate_wire::phrase::Phrase;
+use quorate_wire::placement::QuotaList;
 
 use self::deadlocks::DeadlockDetector;
 use self::dispute_alerts::DisputeAlerts;
@@ -174,6 +177,8 @@ pub struct Leader {
     queued_orders: BTreeMap<StoreId, Vec<Order>>,
     pub(super) forks: Forks,
     alerts: DisputeAlerts,
+    /// The quotas that the events and `policy` reflect.
+    quotas: QuotaList,
     /// The cluster version as of the last scheduling round.
     cluster_version: u32,
     /// Stores whose removal was approved but is not yet applied, with the time of approval.
@@ -240,6 +245,7 @@ impl Leader {
             queued_orders: BTreeMap::new(),
             forks: Forks::default(),
             alerts: DisputeAlerts::default(),
+            quotas: state.quotas().clone(),
             cluster_version: 0,
             approved_removals: BTreeMap::new(),
             placement_wait_reason: String::new(),
@@ -388,7 +394,7 @@ impl Leader {
         let odd_replicas =
             if replicas.is_multiple_of(2) { replicas.saturating_sub(1).max(1) } else { replicas };
         if let Ok(policy) = settings.policy(odd_replicas.min(7)) {
-            self.policy = Arc::new(policy);
+            self.policy = Arc::new(Policy { quota_bounds: state.quota_bounds(), ..policy });
         }
         let paused = settings.paused_schedulers();
         let names: Vec<&'static str> =

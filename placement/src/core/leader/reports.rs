@@ -50,6 +50,15 @@ impl Leader {
             .collect()
     }
 
+    /// Returns the ids of the stores that lack `require_encryption`, if another has it.
+    pub fn unguarded_stores(&self, state: &ClusterState) -> Vec<u64> {
+        let present = state.stores().values().filter(|it| !it.persisted_state.is_gone());
+        let settings = present
+            .filter_map(|it| Some((it.id.0, self.stores.last(it.id)?.stats.requires_encryption)));
+        let (guarded, others): (Vec<_>, Vec<_>) = settings.partition(|(_, is_set)| *is_set);
+        others.into_iter().map(|(id, _)| id).filter(|_| !guarded.is_empty()).collect()
+    }
+
     /// Returns the newest active cluster version that every store supports. Stores are sent this
     /// version, so that no store sends a format that the receiving store would reject. Returns
     /// `None` while a store that may have replicas has not reported to this leader and may run an

@@ -4,9 +4,9 @@
 //! keys are `cluster`, `counters`, `initial`, `settings`, `roles`, `safe_points`, `slow_stores`,
 //! `leader_choices`, `history`, `member/ID`, `candidate/ID`, `store/ID`, `region/ID`,
 //! `operator/ID`, `ended/NUMBER`, `lifecycle/REGION`, `keyspace/ID`, `node/STORE`, `receipt/NUMBER`,
-//! `disputed_keys` and `event/NUMBER`, with big-endian ids. A Raft snapshot of the group carries
-//! the whole column family. Like a command, each record carries the cluster version that introduced
-//! its format.
+//! `disputed_keys`, `passwords`, `quotas` and `event/NUMBER`, with big-endian ids. A Raft snapshot of
+//! the group carries the whole column family. Like a command, each record carries the cluster
+//! version that introduced its format.
 
 use std::ops::ControlFlow;
 
@@ -16,7 +16,8 @@ use quorate_engine::{Cf, Direction, EngineError, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
 use quorate_proto::history::TimestampHistory;
 use quorate_proto::{NodeId, Region, RegionId, Role, StoreId, Tso};
-use quorate_wire::placement::KeyspaceEntry;
+use quorate_wire::access::PasswordList;
+use quorate_wire::placement::{KeyspaceEntry, QuotaList};
 use quorate_wire::placement_state::{self as wire, record::Kind};
 use quorate_wire::version::{Feature, allows};
 
@@ -58,6 +59,8 @@ pub(crate) enum StoredRecord {
     Event(ClusterEvent),
     Receipt(wire::ChangeReceipt),
     Roles(AccessRules),
+    Passwords(PasswordList),
+    Quotas(QuotaList),
     Keyspace(KeyspaceEntry),
     Settings(ClusterSettings),
     SlowStores(SlowStores),
@@ -87,6 +90,8 @@ impl StoredRecord {
             StoredRecord::Event(event) => event_key(event.sequence),
             StoredRecord::Receipt(receipt) => receipt_key(receipt.number),
             StoredRecord::Roles(_) => Bytes::from_static(b"roles"),
+            StoredRecord::Passwords(_) => Bytes::from_static(b"passwords"),
+            StoredRecord::Quotas(_) => Bytes::from_static(b"quotas"),
             StoredRecord::Keyspace(entry) => numbered(b"keyspace/", entry.id.into()),
             StoredRecord::Settings(_) => Bytes::from_static(b"settings"),
             StoredRecord::DisputedKeys(_) => Bytes::from_static(b"disputed_keys"),
@@ -130,6 +135,8 @@ impl StoredRecord {
             }
             StoredRecord::Operator(operator) => operator.min_cluster_version(),
             StoredRecord::Roles(_) => Feature::RolesAndRestore.since(),
+            StoredRecord::Passwords(_) => Feature::Passwords.since(),
+            StoredRecord::Quotas(_) => Feature::Quotas.since(),
             StoredRecord::Keyspace(_) => Feature::Keyspaces.since(),
             StoredRecord::SlowStores(stores) => v5_encoding::slow_stores_min_version(stores),
             StoredRecord::LeaderChoices(_) => Feature::LeaderEviction.since(),
@@ -179,6 +186,8 @@ impl StoredRecord {
             StoredRecord::Event(event) => Kind::Event(plan::event_to_wire(event)),
             StoredRecord::Receipt(receipt) => Kind::Receipt(receipt.clone()),
             StoredRecord::Roles(rules) => Kind::Roles(rules.into()),
+            StoredRecord::Passwords(list) => Kind::Passwords(list.clone()),
+            StoredRecord::Quotas(list) => Kind::Quotas(list.clone()),
             StoredRecord::Keyspace(entry) => Kind::Keyspace(entry.clone()),
             StoredRecord::DisputedKeys(keys) => Kind::DisputedKeys(keys.clone()),
             StoredRecord::LeaderChoices(choices) => Kind::LeaderChoices(choices.clone()),
@@ -244,6 +253,8 @@ impl StoredRecord {
             Kind::Event(wire) => StoredRecord::Event(plan::event_from_wire(wire)?),
             Kind::Receipt(receipt) => StoredRecord::Receipt(receipt),
             Kind::Roles(wire) => StoredRecord::Roles(wire.try_into().map_err(BadCommand::Decode)?),
+            Kind::Passwords(list) => StoredRecord::Passwords(list),
+            Kind::Quotas(list) => StoredRecord::Quotas(list),
             Kind::Keyspace(entry) => StoredRecord::Keyspace(entry),
             Kind::DisputedKeys(keys) => StoredRecord::DisputedKeys(keys),
             Kind::LeaderChoices(choices) => StoredRecord::LeaderChoices(choices),

@@ -7,6 +7,7 @@ use quorate_engine::{Engine, EngineError};
 
 use super::split::{self, SplitOptions};
 use crate::core::state::directory::LocalRegion;
+use crate::core::state::quotas::Quotas;
 use crate::core::state::size::SizeSample;
 
 /// The cost of starting a scan, as a number of bytes that take as long to read.
@@ -19,12 +20,12 @@ const STEP_COST: u64 = 32;
 pub enum ScanNeed {
     /// The region may have to split, and has no current plan.
     Split,
-    /// Its measurement is stale.
+    /// Its measurement is stale, or the verdict of a quota waits for a new one.
     Size,
 }
 
 /// Returns why a region should be scanned, if this store leads it.
-pub fn need(local: &LocalRegion, options: &SplitOptions) -> Option<ScanNeed> {
+pub fn need(local: &LocalRegion, options: &SplitOptions, quotas: &Quotas) -> Option<ScanNeed> {
     let region = local.region().filter(|_| local.view().is_leader())?;
     let (reading, limit) = (local.size().read(), options.limit());
     let (size, written) = (reading.size, reading.written);
@@ -39,7 +40,9 @@ pub fn need(local: &LocalRegion, options: &SplitOptions) -> Option<ScanNeed> {
         Some(scan) if scan.size.exceeds(limit) => written.bytes >= size.bytes.div_ceil(2),
         Some(_) => has_grown,
     };
-    if needs_plan { Some(ScanNeed::Split) } else { reading.is_stale.then_some(ScanNeed::Size) }
+    let has_changed = reading.scan.is_some() && reading.unconfirmed_bytes() > 0;
+    let needs_size = reading.is_stale || (has_changed && quotas.needs_scan(&region.range));
+    if needs_plan { Some(ScanNeed::Split) } else { needs_size.then_some(ScanNeed::Size) }
 }
 
 /// Scans a region, and stores the result in its size meter. Returns the cost in bytes.

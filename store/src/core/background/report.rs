@@ -5,6 +5,7 @@
 //! - its metadata, term or GC progress has changed;
 //! - placement has rejected its last report as stale;
 //! - it was measured, or its size has changed by a sixteenth since a report some seconds ago;
+//! - it belongs to a quota, and its size has changed at all;
 //! - it has served many writes or reads, by which placement of earlier releases balances load;
 //! - a replica that is not in a steady state (a learner, an incoming or outgoing voter, a lagging
 //!   or unreachable peer) has made progress.
@@ -145,7 +146,12 @@ impl Reporter {
                 continue;
             }
             let was_led = before.is_some() && !full;
-            let Some((sent, report)) = build_report(local, before, full, now) else {
+            let is_due = full
+                || before.as_ref().is_some_and(|it| {
+                    directory.quotas().covers(&it.region.range)
+                        && it.size.size.bytes != local.size().read().size.bytes
+                });
+            let Some((sent, report)) = build_report(local, before, is_due, now) else {
                 hosted.extend(was_led.then(|| follower_report::hosted(local)).flatten());
                 continue;
             };
@@ -182,7 +188,7 @@ impl Reporter {
 fn build_report(
     local: &LocalRegion,
     before: Option<ReportedRegion>,
-    full: bool,
+    is_due: bool,
     at: Instant,
 ) -> Option<(ReportedRegion, Option<RegionReport>)> {
     let view = local.view();
@@ -228,7 +234,9 @@ fn build_report(
         read_keys: counters.read_keys.saturating_sub(last.read_keys),
     };
     match before {
-        Some(before) if !full && !differs(&before, &current, delta) => return Some((before, None)),
+        Some(before) if !is_due && !differs(&before, &current, delta) => {
+            return Some((before, None));
+        }
         Some(_) | None => {}
     }
     let commit_index = view.committed().0;
@@ -240,6 +248,7 @@ fn build_report(
         approximate_keys: current.size.size.keys,
         is_unmeasured: current.size.scan.is_none(),
         cannot_split: current.size.cannot_split(),
+        unconfirmed_bytes: current.size.unconfirmed_bytes(),
         written_bytes: delta.written_bytes,
         written_keys: delta.written_keys,
         read_keys: delta.read_keys,

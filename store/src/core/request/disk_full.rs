@@ -60,7 +60,7 @@ impl ClientRequest {
     fn region_to_grow(&self) -> Option<RegionId> {
         match self {
             Self::Read(_) | Self::Watch(_) => None,
-            Self::Transaction(task) => task.stores_values().then(|| task.region()),
+            Self::Transaction(task) => task.keys_with_values().next().map(|_| task.region()),
             Self::Write(write) => match write.change {
                 RawWrite::Put(_)
                 | RawWrite::BatchPut(_)

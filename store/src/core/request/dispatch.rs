@@ -114,8 +114,8 @@ impl ClientRequest {
     /// Starts a request that arrived at `now`. `full_stores` lists the stores whose disks are full.
     ///
     /// # Errors
-    /// Fails if the request has the wrong cluster id, needs space on a full disk, or is a write
-    /// that fails its checks before it is proposed.
+    /// Fails if the request has the wrong cluster id, exceeds a quota, needs space on a full disk,
+    /// or is a write that fails its checks before it is proposed.
     #[inline]
     pub fn begin(
         self,
@@ -125,6 +125,7 @@ impl ClientRequest {
         now: Instant,
     ) -> Result<FirstStep, RequestFailure> {
         directory.check_cluster(self.context().cluster_id).map_err(RequestFailure::Invalid)?;
+        self.check_quotas(directory.quotas())?;
         self.check_space(directory, full_stores)?;
         Ok(match self {
             Self::Read(read) if read.is_in_future(|| time.upper_bound_at(now)) => {

@@ -29,6 +29,7 @@ pub(crate) mod keyspace;
 mod kinds;
 pub mod locate;
 mod open_scans;
+mod over_quota;
 mod paged;
 pub(crate) mod quota;
 mod read;

@@ -13,7 +13,7 @@ use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::{NodeId, RegionId};
 use quorate_wire::metapb;
 use quorate_wire::pdpb;
-use quorate_wire::placement::{JoinResponse, StoreOrders};
+use quorate_wire::placement::{JoinResponse, QuotaList, StoreOrders};
 use quorate_wire::range_set::RangeSet;
 use quorate_wire::recovery::StoreSurvey;
 use quorate_wire::version::Feature;
@@ -65,6 +65,7 @@ pub struct ClusterUpdate {
     ahead_ms: Option<u64>,
     /// Set if they have changed.
     disputes: Option<ListedDisputes>,
+    quotas: Option<QuotaList>,
 }
 
 /// The disputes that placement lists. Its releases before 0.1.7 list no bounds.
@@ -164,12 +165,14 @@ impl ClusterCache {
         let pending_update = ClusterUpdate {
             disputes: disputes.filter(|listed| self.disputes.lock().as_ref() != Some(listed)),
             stores: std::mem::take(&mut orders.stores),
+            quotas: orders.quotas.take(),
             members,
             version: orders.cluster_version.unwrap_or(self.version()),
             ahead_ms: Some(orders.time_ms).filter(|time_ms| *time_ms > persist_above_ms),
         };
         let is_new = pending_update.ahead_ms.is_some()
             || pending_update.disputes.is_some()
+            || pending_update.quotas.is_some()
             || !pending_update.stores.is_empty()
             || self.members_changed(&pending_update.members)
             || pending_update.version != self.version();
@@ -190,6 +193,9 @@ impl ClusterCache {
             listed.record(directory);
             directory.disputes().persist(self.engine.as_ref())?;
             *self.disputes.lock() = Some(listed);
+        }
+        if let Some(quotas) = pending_update.quotas {
+            directory.quotas().replace(&quotas, self.engine.as_ref())?;
         }
         self.save_stores(pending_update.stores)?;
         if let Some(time_ms) = pending_update.ahead_ms {

@@ -22,4 +22,5 @@ pub(crate) mod history_gaps;
 pub mod journal;
 pub(crate) mod key_sampler;
 pub mod placement_time;
+pub mod quotas;
 pub mod size;

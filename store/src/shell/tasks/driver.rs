@@ -311,6 +311,7 @@ impl AgentDriver {
         report.used_bytes = used;
         report.saturation = self.handler.budget().writes.lock().saturation(clock::now());
         report.disk_id = id;
+        report.requires_encryption = quorate_server::encryption::is_required();
         report.operations = self.metrics.operations();
         report.unheard_store_ids = unreachable.take(MAX_UNREACHABLE).collect();
         let unheard = report.unheard_store_ids.iter().copied();

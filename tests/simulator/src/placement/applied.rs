@@ -92,6 +92,8 @@ impl MemberRole {
                 | Command::RaiseSafePoint(_)
                 | Command::ChangeSafePoints(_)
                 | Command::ChangeRoles(_)
+                | Command::ChangePassword(_)
+                | Command::UpdateQuotas(_)
                 | Command::ChangeKeyspace(_)
                 | Command::PauseScheduler(_)
                 | Command::DrainStore(_)

@@ -174,6 +174,7 @@ impl PendingCall {
                 })
             }
             PdRequest::Replica(request) => change_call(request, now),
+            PdRequest::Quota(request) => change_call(request, now),
             PdRequest::CancelOperator(operator_id) => {
                 change_call(wire::CancelOperatorRequest { operator_id }, now)
             }

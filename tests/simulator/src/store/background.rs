@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use quorate_consensus::api::{self, OutgoingMessage, Reply, UnknownPeer};
 use quorate_consensus::time::Instant;
+use quorate_engine::{Cf, Engine as _, WriteBatch};
 use quorate_placement::core::driver::RefusalKind;
 use quorate_placement::core::replicated::command::StoreJoinRequest;
 use quorate_proto::backoff::Backoff;
@@ -17,6 +18,7 @@ use quorate_store::core::background::agent::{
     AgentEffect, AgentEvent, AgentOptions, merged_response,
 };
 use quorate_store::core::background::split;
+use quorate_store::core::state::quotas;
 use quorate_store::identity::{StoreIdentity, bootstrap_regions};
 use quorate_wire::placement::{JoinRequest, JoinResponse, StoreOrders, StoreReport};
 
@@ -353,6 +355,11 @@ impl StoreRole {
         {
             // A disk that has failed stops the process at its next write.
             let _ = self.cluster_cache.persist(update, &self.directory);
+            if host.cx.has_mutant(Mutant::QuotasNotPersisted) {
+                let mut batch = WriteBatch::new();
+                batch.delete(Cf::Meta, quotas::KEY);
+                let _ = host.disk.write_synced(batch);
+            }
         }
         let gc_safe_point = &mut host.cx.checks.txn_guarantees.collected_up_to;
         *gc_safe_point = orders.safe_points.map_or(0, |points| points.gc).max(*gc_safe_point);

@@ -13,6 +13,7 @@ use quorate_store::core::request::{
     self, FirstStep, PagedRead, PendingOp, ReadStep, RequestKind, ResponseSize, to_wire,
 };
 use quorate_store::core::{AdmittedRead, ReadError};
+use quorate_wire::reason::{self, Cause};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
 use super::StoreRole;
@@ -109,8 +110,11 @@ impl StoreRole {
         // A gateway repeats its first commit until the cluster version is raised.
         let awaits_upgrade = self.directory.version() < ALIGNED_COMMITS_SINCE
             && matches!(&result, Err(RequestFailure::Invalid(why)) if why.starts_with("aligned commits need"));
+        let is_over_quota = matches!(&result, Err(RequestFailure::Invalid(why))
+            if reason::classify(why) == Some(Cause::QuotaExceeded));
         if let Err(failure @ (RequestFailure::Invalid(_) | RequestFailure::Engine(_))) = &result
             && !awaits_upgrade
+            && !is_over_quota
             && !matches!(failure, RequestFailure::Engine(EngineError::Damaged { .. }))
         {
             host.cx.checks.fail(|| format!("{kind:?} fails: {failure:?}"));

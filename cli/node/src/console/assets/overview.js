@@ -37,7 +37,7 @@ export const overview = {
   title: "Overview",
   requests: () => ({ charts: "charts" }),
   render({ cluster, outage, responses, params, update }) {
-    const { status, events, backups } = cluster;
+    const { status, events, backups, quotas } = cluster;
     const newest = eventList(events.slice(-5));
     const latest = card("latest", "Latest events", link("#events", "All events"), newest);
     const processes = status.nodes.length
@@ -50,6 +50,7 @@ export const overview = {
       health(status, outage),
       charts(responses.charts, ["throughput", "latency", "error-summary"], { params, update }),
       ...processes,
+      quotas.length > 0 && card("quotas", "Quotas", null, usage(quotas)),
       backups && card("backups", "Continuous backup", null, streams(backups)),
       status.tls?.some((one) => one.mode !== "off" || one.exposed.length) &&
         card("tls", "TLS", null, transports(status.tls)),
@@ -137,6 +138,19 @@ function stores(all) {
     ["Disk", (one) => bar(one.disk, parseInt(one.disk))],
     ["Data", (one) => one.data, "number"],
     ["Last heartbeat", heartbeat, "number"],
+  ]);
+}
+
+function usage(all) {
+  const tones = { ok: "good", measuring: "idle", "nearly-full": "warn", exceeded: "bad" };
+  const scope = (one) => (one.keyspace ? `keyspace ${one.keyspace}` : one.scope);
+  return table(all, (one) => `${scope(one)} ${one.prefix}`, [
+    ["Keys", scope],
+    ["Prefix", (one) => one.prefix && h("code", one.prefix)],
+    ["Used", (one) => bytes(one.used), "number"],
+    ["Limit", (one) => one.limit && bytes(one.limit), "number"],
+    ["Share", (one) => one.limit && `${Math.floor((100 * one.used) / one.limit)} %`, "number"],
+    ["State", (one) => badge(tones[one.state], one.state.replace("-", " "))],
   ]);
 }
 

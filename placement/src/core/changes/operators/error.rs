@@ -96,6 +96,8 @@ pub enum MergeError {
     OtherStores { source_region: RegionId, here: String, target: RegionId, there: String },
     #[error("merging {source_region} into {target} would cross a placement rule boundary at {at}")]
     OtherRules { source_region: RegionId, target: RegionId, at: String },
+    #[error("merging {source_region} into {target} would cross a quota boundary at {at}")]
+    OtherQuotas { source_region: RegionId, target: RegionId, at: String },
     #[error("a replica of {0} is being changed: see `quorate member list {0}`")]
     PendingChange(RegionId),
 }

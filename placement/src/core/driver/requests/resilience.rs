@@ -40,6 +40,7 @@ impl LeaderRequest for MeasureResilience {
                 ctx.at.now,
             ),
             data: Some(ctx.leader.data_size()),
+            unguarded_store_ids: ctx.leader.unguarded_stores(ctx.state),
             saturated: ctx.leader.saturated_stores(ctx.at.now),
             settling: Some(ctx.leader.settling(ctx.at.now)),
             nodes: ctx.leader.node_statuses(ctx.state),

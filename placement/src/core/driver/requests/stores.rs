@@ -196,7 +196,7 @@ impl LeaderRequest for Heartbeat {
         let Some(report) = self.report.take() else {
             return Ok(RequestStep::Response(ReportOutcome::default()));
         };
-        let sequence = report.sequence;
+        let (sequence, quota_revision) = (report.sequence, report.stats.quota_revision);
         let reported = ctx.leader.handle_report(known, report, ctx.at.now);
         if reported.routes_changed {
             ctx.work.effects.push(DriverEffect::WakeCalls);
@@ -212,6 +212,8 @@ impl LeaderRequest for Heartbeat {
         let disputed = ctx.leader.disputed_regions(ctx.state);
         orders.disputed_region_ids = disputed.iter().map(|region| region.0).collect();
         orders.disputed_bounds = ctx.leader.disputed_keys(ctx.state).to_bounds();
+        orders.quotas =
+            Some(ctx.state.quotas()).filter(|it| it.revision != quota_revision).cloned();
         let generation = ctx.state.stores_generation() + 1;
         if let Some(stream) =
             ctx.streams.get_mut(&store).filter(|it| it.store_list_generation != generation)

@@ -48,6 +48,8 @@ impl Command {
                 v5_encoding::store_state_min_version(*persisted_state).max(Feature::Plans.since())
             }
             Command::ChangeRoles(_) => Feature::RolesAndRestore.since(),
+            Command::ChangePassword(_) => Feature::Passwords.since(),
+            Command::UpdateQuotas(_) => Feature::Quotas.since(),
             Command::ChangeKeyspace(_) => Feature::Keyspaces.since(),
             Command::DisputeKeys(_) => Feature::DisputedKeys.since(),
             Command::BeginEra(era) if era.min_epoch_version > 0 => Feature::RecordedCopies.since(),
@@ -85,6 +87,8 @@ impl Command {
                 Kind::ActivateStore(wire::ActivateStore { store_id: store.0 })
             }
             Command::ChangeRoles(change) => Kind::ChangeRoles(change.clone()),
+            Command::ChangePassword(password) => Kind::ChangePassword(password.clone()),
+            Command::UpdateQuotas(update) => Kind::UpdateQuotas(update.clone()),
             Command::ChangeKeyspace(change) => Kind::ChangeKeyspace(change.clone()),
             Command::BeginEra(era) => Kind::BeginEra(*era),
             Command::RegisterNode(node) => Kind::RegisterNode(node.clone()),
@@ -197,6 +201,8 @@ impl Command {
             }
             Kind::RaiseSafePoint(wire) => Command::RaiseSafePoint(wire.safe_point),
             Kind::ChangeRoles(change) => Command::ChangeRoles(change),
+            Kind::ChangePassword(password) => Command::ChangePassword(password),
+            Kind::UpdateQuotas(update) => Command::UpdateQuotas(update),
             Kind::ChangeKeyspace(change) => Command::ChangeKeyspace(change),
             Kind::ChangeSafePoints(wire) => Command::ChangeSafePoints(wire.into()),
             wire::command::Kind::ChangeStore(wire) => Command::ChangeStore {

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 
 use quorate_proto::{InvalidRegion, NodeId, RegionId, Role, StoreId};
-use quorate_wire::access::RoleChange;
-use quorate_wire::placement::KeyspaceChange;
+use quorate_wire::access::{Password, RoleChange};
+use quorate_wire::placement::{KeyspaceChange, QuotaUpdate};
 use quorate_wire::placement_state::{
     BeginEra, ChangeReceipt, DisputeKeys, DrainStore, HoldLeader, OfferSeat, PauseScheduler,
     RegisterNode,
@@ -119,6 +119,10 @@ pub enum Command {
     SavePlan(Plan),
     /// Grants and revokes roles.
     ChangeRoles(RoleChange),
+    /// Sets a password, or removes it if there is no hash.
+    ChangePassword(Password),
+    /// Sets and removes quotas, or records their verdicts.
+    UpdateQuotas(QuotaUpdate),
     /// Creates a keyspace, or records a step of its removal.
     ChangeKeyspace(KeyspaceChange),
     /// Changes settings, given as name and value.

@@ -20,6 +20,7 @@ impl ClusterSettings {
         let fraction = |percent: u64| percent as f64 / 100.0;
         Ok(Policy {
             rules: self.rules(replicas)?,
+            quota_bounds: Default::default(),
             levels: Levels::parse(self.placement_levels())
                 .map_err(|error| conflict(format!("{LEVELS}: {error}")))?,
             balance: Tolerances {

@@ -18,7 +18,7 @@ impl ClusterState {
     }
 
     /// Applies a keyspace change. Starting or completing a removal also revokes the keyspace's
-    /// role grants, in the same write batch.
+    /// role grants and removes its quotas, in the same write batch.
     pub(super) fn change_keyspace(
         &mut self,
         change: &KeyspaceChange,
@@ -30,6 +30,9 @@ impl ClusterState {
         };
         StoredRecord::Keyspace(entry.clone()).put(batch);
         self.keyspaces.insert(entry);
+        if change.state() != State::Enabled {
+            self.remove_quotas_of(change.id, change.at_ms, batch);
+        }
         let mut revoke = RoleBindings::from(self.roles.as_ref()).bindings;
         revoke.retain(|grant| keyspace::id_of(&grant.prefix) == Some(change.id));
         if change.state() == State::Enabled || revoke.is_empty() {

@@ -16,6 +16,8 @@ use quorate_engine::{EngineError, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
 use quorate_proto::history::TimestampHistory;
 use quorate_proto::{KeyRange, NodeId, Region, RegionId, StoreId, Tso};
+use quorate_wire::access::PasswordList;
+use quorate_wire::placement::QuotaList;
 use quorate_wire::version::{Feature, allows};
 
 use super::command::{Command, CommandOutcome, MemberCandidate, PlacementMember};
@@ -40,7 +42,9 @@ mod keyspaces;
 mod leader_choices;
 mod members;
 mod nodes;
+mod passwords;
 mod plans;
+pub mod quotas;
 pub mod receipts;
 mod roles;
 mod rules;
@@ -93,6 +97,8 @@ pub struct ClusterState {
     events: EventLog,
     receipts: receipts::Receipts,
     roles: Arc<AccessRules>,
+    passwords: PasswordList,
+    quotas: QuotaList,
     keyspaces: KeyspaceRegistry,
     settings: ClusterSettings,
     slow_stores: SlowStores,
@@ -142,6 +148,8 @@ impl ClusterState {
                 state.lifecycles.insert(region, records);
             }
             StoredRecord::Roles(rules) => state.roles = Arc::new(rules),
+            StoredRecord::Passwords(list) => state.passwords = list,
+            StoredRecord::Quotas(list) => state.quotas = list,
             StoredRecord::Keyspace(entry) => state.keyspaces.insert(entry),
             StoredRecord::Event(event) => state.events.load(event),
             StoredRecord::Receipt(receipt) => state.receipts.load(receipt),
@@ -201,6 +209,8 @@ impl ClusterState {
                 }
             }
             Command::ChangeRoles(change) => self.change_roles(&change, &mut batch),
+            Command::ChangePassword(password) => self.change_password(password, &mut batch),
+            Command::UpdateQuotas(update) => self.update_quotas(update, &mut batch),
             Command::ChangeKeyspace(change) => self.change_keyspace(&change, &mut batch),
             Command::SavePlan(plan) => {
                 self.save_plan(plan, &mut batch);

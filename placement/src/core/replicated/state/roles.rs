@@ -28,7 +28,13 @@ impl ClusterState {
         {
             return Err(format!("the keyspace {} is removed or being removed", removed.name));
         }
-        self.roles.changed(change)
+        let rules = self.roles.changed(change)?;
+        if rules.is_empty() && !self.passwords.passwords.is_empty() {
+            return Err("passwords need roles; first remove those that `quorate password list` \
+                        shows, with `quorate password remove NAME`"
+                .to_owned());
+        }
+        Ok(rules)
     }
 
     /// Applies a role change. It is validated here, in log order, so that two administrators cannot

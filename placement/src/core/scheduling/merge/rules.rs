@@ -57,11 +57,14 @@ pub fn check(
     let pair = check_pair(source, target);
     // Moving replicas to the target's stores would be in vain if the rules differ.
     if matches!(pair, Ok(()) | Err(MergeError::OtherStores { .. }))
-        && let Some(at) = view.policy.rules.split_keys(&union(source, target)).first()
+        && let Some(at) = view.policy.split_keys(&union(source, target)).first()
     {
-        let at = keys::show(at);
+        let (is_quota, at) = (view.policy.quota_bounds.contains(at), keys::show(at));
         let (source_region, target) = (source.region.id, target.region.id);
-        return Err(MergeError::OtherRules { source_region, target, at });
+        return Err(match is_quota {
+            true => MergeError::OtherQuotas { source_region, target, at },
+            false => MergeError::OtherRules { source_region, target, at },
+        });
     }
     pair?;
     for info in [source, target] {

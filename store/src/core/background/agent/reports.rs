@@ -291,6 +291,7 @@ impl Agent {
                 split_bytes: self.options.split.max_bytes,
                 split_keys: self.options.split.max_keys,
                 known_version: KNOWN_VERSION,
+                quota_revision: self.directory.quotas().revision(),
                 ..StoreReport::default()
             })));
             if overflow == RegionReports::default() {

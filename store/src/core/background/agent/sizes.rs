@@ -74,7 +74,7 @@ impl Agent {
 
         let options = self.options.split;
         let with_rank = |local: Arc<LocalRegion>| {
-            let need = measure::need(&local, &options)?;
+            let need = measure::need(&local, &options, self.directory.quotas())?;
             // A region that keeps becoming stale must not starve the others.
             Some(((need, local.size().read().scans), local))
         };

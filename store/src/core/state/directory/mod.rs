@@ -35,6 +35,7 @@ pub use self::local::{LocalRegion, LocalRegionStats, ReplicaState};
 use self::merging::merged_by_snapshot;
 pub use self::merging::{MergedRegion, PendingMerge};
 use super::disputes::Disputes;
+use super::quotas::Quotas;
 use super::size::RegionSize;
 
 /// Number of shards of the id map, enough to make contention between network threads rare.
@@ -50,6 +51,7 @@ pub struct RegionDirectory {
     version: AtomicU32,
     cluster_id: AtomicU64,
     disputes: Disputes,
+    quotas: Quotas,
     /// Number of expired keys removed since process start.
     pub(crate) expired_keys: AtomicU64,
 }
@@ -127,8 +129,13 @@ impl RegionDirectory {
             version: 0.into(),
             cluster_id: 0.into(),
             disputes: Disputes::default(),
+            quotas: Quotas::default(),
             expired_keys: 0.into(),
         }
+    }
+    /// Returns the quotas that this store enforces.
+    pub fn quotas(&self) -> &Quotas {
+        &self.quotas
     }
     /// Sets the `cluster_version` received from placement.
     pub fn set_cluster_version(&self, version: u32) {

@@ -75,6 +75,14 @@ pub struct SizeReading {
 }
 
 impl SizeReading {
+    /// Returns the part of the estimate that no scan has confirmed: its change since the last one.
+    pub fn unconfirmed_bytes(&self) -> u64 {
+        match self.scan.as_ref().filter(|_| !self.is_stale) {
+            Some(scan) => self.size.bytes.abs_diff(scan.size.bytes),
+            None => self.size.bytes,
+        }
+    }
+
     /// Returns true if the region is too large, but nearly all of it belongs to its first key.
     pub fn cannot_split(&self) -> bool {
         self.scan.as_ref().is_some_and(|scan| {

@@ -13,6 +13,7 @@
 mod disputes;
 mod leaders;
 mod merges;
+mod quotas;
 mod reads;
 mod stale_replicas;
 mod steps;
@@ -88,6 +89,8 @@ impl Script {
 
         disputes::disputed_replica_gets_a_snapshot, DisputesNotListed, raft.max_log_entries = 8;
         disputes::disputed_replica_is_removed, DisputesNotListed, stores = 4;
+
+        quotas::refusal_outlasts_restarts, QuotasNotPersisted;
 
         merges::merge_with_lagging_source_replica, MergeCommitBeforeReplicated;
         merges::voter_missed_merge, MergeNotNotified, stores = 4;

@@ -216,16 +216,18 @@ impl TxnTask {
         matches!(self.cmd, TxnCommand::DeleteRange(_))
     }
 
-    /// Returns true for a prewrite that stores a value.
-    pub fn stores_values(&self) -> bool {
-        if let TxnCommand::Blind(batch) = &self.cmd {
-            return batch.writes().any(|write| write.update.stores_values());
-        }
-        let TxnCommand::Prewrite(prewrite) = &self.cmd else { return false };
-        prewrite.mutations.iter().any(|mutation| match mutation.kind {
+    /// Returns the user keys for which a prewrite stores values.
+    pub fn keys_with_values(&self) -> impl Iterator<Item = &Bytes> {
+        let blind = if let TxnCommand::Blind(batch) = &self.cmd { Some(batch) } else { None };
+        let blind = blind.into_iter().flat_map(|batch| batch.writes());
+        let mutations =
+            if let TxnCommand::Prewrite(it) = &self.cmd { &it.mutations[..] } else { &[] };
+        let puts = mutations.iter().filter(|mutation| match mutation.kind {
             MutationKind::Put(_) | MutationKind::Insert(_) => true,
             MutationKind::Delete | MutationKind::Lock | MutationKind::CheckNotExists => false,
-        })
+        });
+        let blind = blind.filter(|write| write.update.stores_values());
+        puts.map(|mutation| &mutation.key).chain(blind.map(|write| &write.user_key))
     }
 
     /// Returns the requested region.

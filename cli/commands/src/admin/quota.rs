@@ -1,0 +1,141 @@
+//! `quorate quota`: size limits for prefixes, keyspaces and etcd's keys.
+
+use quorate_placement::core::replicated::settings::SettingUnit;
+use quorate_proto::wire::placement::{QuotaChange, QuotaKeys, QuotaUsage};
+use quorate_wire::quota;
+use serde_json::json;
+
+use super::common::AdminArgs;
+use crate::exit::CliResult;
+use crate::kv::parse_bytes;
+use crate::output::{self, Format, Table};
+
+pub const QUOTA_HELP: &str = "\
+At its limit, a prefix refuses writes of values. Reads and deletions still work.
+  quorate quota set shop/ --size 10GiB           raw and transactional keys
+  quorate quota set --keyspace shop --size 1TiB  a keyspace, or a prefix in it
+  quorate quota set /vault/ --etcd --size 2GiB   etcd's keys, or a prefix of them
+  quorate quota set logs/                        only measures";
+
+/// Manages quotas.
+#[derive(Clone, Debug, clap::Subcommand)]
+pub enum QuotaCommand {
+    /// List the quotas and their usage
+    List(AdminArgs),
+    /// Set or change a limit
+    #[command(after_help = QUOTA_HELP)]
+    Set {
+        #[command(flatten)]
+        keys: KeysArgs,
+        /// The limit, such as 500MiB or 2TiB; without it, the keys are only measured
+        #[arg(long, value_parser = parse_size)]
+        size: Option<u64>,
+        #[command(flatten)]
+        common: AdminArgs,
+    },
+    /// Remove a quota; its keys stay
+    Remove {
+        #[command(flatten)]
+        keys: KeysArgs,
+        #[command(flatten)]
+        common: AdminArgs,
+    },
+}
+
+/// The keys of a quota.
+#[derive(Clone, Debug, clap::Args)]
+pub struct KeysArgs {
+    /// The prefix; with --etcd or --keyspace, all keys by default
+    #[arg(required_unless_present_any = ["etcd", "keyspace"],
+          value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    prefix: Option<String>,
+    /// The keys of etcd's clients
+    #[arg(long, conflicts_with = "keyspace")]
+    etcd: bool,
+    /// The raw and the transactional keys of this keyspace
+    #[arg(long, value_name = "NAME", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    keyspace: Option<String>,
+}
+
+impl KeysArgs {
+    fn parse(self) -> CliResult<Option<QuotaKeys>> {
+        Ok(Some(QuotaKeys {
+            prefix: parse_bytes(&self.prefix.unwrap_or_default(), "prefix")?,
+            is_etcd: self.etcd,
+            keyspace: self.keyspace.unwrap_or_default(),
+            ..QuotaKeys::default()
+        }))
+    }
+}
+
+fn parse_size(text: &str) -> Result<u64, String> {
+    let size = SettingUnit::Size(1).parse(text).filter(|bytes| *bytes > 0);
+    size.ok_or_else(|| {
+        "expected a whole number of bytes above 0, such as 500MiB or 2TiB".to_owned()
+    })
+}
+
+/// Runs the command.
+///
+/// # Errors
+/// Placement does not respond, or rejects the change.
+pub async fn quota(command: QuotaCommand) -> CliResult {
+    let (change, common) = match command {
+        QuotaCommand::List(common) => {
+            let (all, format) = (
+                common.connection.placement_client().await?.quotas().await?,
+                common.output_args.format(),
+            );
+            return output::emit(&table(&all, format).render(format));
+        }
+        QuotaCommand::Set { keys, size, common } => {
+            let limit_bytes = size.unwrap_or(0);
+            (QuotaChange { keys: keys.parse()?, limit_bytes, remove: false }, common)
+        }
+        QuotaCommand::Remove { keys, common } => {
+            (QuotaChange { keys: keys.parse()?, limit_bytes: 0, remove: true }, common)
+        }
+    };
+    let placement = common.connection.placement_client().await?;
+    let only_measures = change.limit_bytes == 0 && !change.remove;
+    let before = if only_measures { placement.quotas().await? } else { Vec::new() };
+    let all = placement.change_quota(&change).await?;
+    let is_unlimited =
+        |keys| all.iter().flat_map(|it| &it.quota).any(|it| it.keys == keys && it.limit_bytes == 0);
+    for old in before.into_iter().flat_map(|it| it.quota) {
+        if old.limit_bytes > 0 && is_unlimited(old.keys) {
+            let limit = old.limit_bytes;
+            output::note(&format!(
+                "warning: this has lifted the limit; to restore it, add --size {limit}"
+            ));
+        }
+    }
+    let format = common.output_args.format();
+    output::emit_done(&table(&all, format).render(format))
+}
+
+/// Lists quotas. Only a table for people rounds their sizes.
+pub fn table(all: &[QuotaUsage], format: Format) -> Table {
+    let size =
+        |bytes| if format == Format::Table { json!(output::bytes(bytes)) } else { json!(bytes) };
+    let mut table = Table::new(&["scope", "keyspace", "prefix", "used", "limit", "state"]);
+    for QuotaUsage { quota: known, used_bytes, is_complete } in all {
+        let known = known.clone().unwrap_or_default();
+        let keys = quota::keys(&known);
+        let state = match (known.is_exceeded, is_complete, known.is_nearly_full) {
+            (true, ..) => "exceeded",
+            (false, false, _) => "measuring",
+            (false, true, true) => "nearly-full",
+            (false, true, false) => "ok",
+        };
+        table.push(vec![
+            json!(quota::scope_name(&keys)),
+            json!(Some(&keys.keyspace).filter(|name| !name.is_empty())),
+            output::escaped(&keys.prefix),
+            size(*used_bytes),
+            json!((known.limit_bytes > 0).then(|| size(known.limit_bytes))),
+            json!(state),
+        ]);
+    }
+    table
+}

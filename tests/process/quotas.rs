@@ -1,0 +1,186 @@
+//! Size limits for prefixes, keyspaces and etcd's keys.
+
+use std::time::Duration;
+
+use quorate_client::{Client, ErrorCategory};
+use quorate_etcd::pb;
+use quorate_test_support::{Cluster, ClusterShape, eventually, until};
+use serde_json::{Value, json};
+use tikv_client::{CheckLevel, Config, RawClient, TransactionClient, TransactionOptions};
+use tonic::Code;
+
+use crate::conditions::{await_event, metric};
+use crate::etcd::session::{self, LONG_TTL, put_request};
+use crate::run_cli;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+/// Longer than eight bytes, so that its raw and transactional keys are in different regions.
+const PREFIX: &str = "customers/eu/";
+
+/// Waits until the first quota is in this state, and returns it.
+fn await_state(cluster: &Cluster, state: &str) -> Value {
+    until(&format!("the quota is {state}"), TIMEOUT, || {
+        let listed = run_cli(cluster, "quota list -o json");
+        let all: Value = serde_json::from_str(&listed.stdout).map_err(|_| listed.stderr)?;
+        if all[0]["state"] == state { Ok(all[0].clone()) } else { Err(all.to_string()) }
+    })
+}
+
+async fn put_values(client: &Client, numbers: std::ops::Range<usize>) {
+    let pairs = numbers.map(|at| (format!("{PREFIX}{at:04}").into(), vec![b'v'; 1_000].into()));
+    client.batch_put(Vec::<(bytes::Bytes, bytes::Bytes)>::from_iter(pairs)).await.unwrap();
+}
+
+/// Waits until a put under the prefix has this result.
+async fn await_put(client: &Client, expected: Option<ErrorCategory>) {
+    eventually("the verdict reaches the stores", TIMEOUT, async || {
+        let result = client.put(format!("{PREFIX}probe"), "v").await;
+        let category = result.as_ref().err().map(|error| error.category());
+        (category == expected).then_some(()).ok_or(format!("{result:?}"))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_prefix_refuses_only_its_own_values_until_there_is_room() {
+    let mut cluster = Cluster::start(ClusterShape::small()).await;
+    let client = cluster.client().await;
+    run_cli(&cluster, &format!("quota set {PREFIX} --size 1MB")).with_code(0);
+    await_state(&cluster, "ok");
+    for _ in 0..5 {
+        put_values(&client, 0..900).await;
+    }
+    let used = await_state(&cluster, "nearly-full")["used"].as_u64().unwrap();
+    assert!((800_000..1_200_000).contains(&used), "{used}");
+    await_event(&cluster, "quota-nearly-full", &[PREFIX]).await;
+    put_values(&client, 0..900).await;
+
+    let add = async |name| client.operation(name).increment(format!("{PREFIX}count"), 1).await;
+    add("applied").await.unwrap();
+
+    // Transactional keys count toward the same limit.
+    let txn = client.begin().await.unwrap();
+    txn.put(format!("{PREFIX}txn"), vec![b'v'; 150_000]).unwrap();
+    txn.commit().await.unwrap();
+    await_put(&client, Some(ErrorCategory::QuotaExceeded)).await;
+    assert!(add("applied").await.unwrap_err().is_undetermined());
+    assert_eq!(add("new").await.unwrap_err().category(), ErrorCategory::QuotaExceeded);
+    await_event(&cluster, "quota-exceeded", &[PREFIX]).await;
+    assert!(run_cli(&cluster, "status").stdout.contains("and refuses writes"));
+    let labels = format!(r#"{{keyspace="",prefix="{PREFIX}",scope="plain"}}"#);
+    assert_eq!(
+        metric(&cluster.placements[0], &format!("quorate_placement_quota_exceeded{labels}")),
+        1
+    );
+    let assert_is_full = |cluster: &Cluster| {
+        for flags in ["", " --txn"] {
+            run_cli(cluster, &format!("kv put {PREFIX}new v --timeout 60{flags}"))
+                .assert_fails(1, &["quota exceeded", PREFIX, "after GC"]);
+            run_cli(cluster, &format!("kv put customers/ev v --timeout 60{flags}")).with_code(0);
+        }
+    };
+    assert_is_full(&cluster);
+    let txn = client.begin().await.unwrap();
+    ["a", &format!("{PREFIX}new")].iter().for_each(|key| txn.put(key.to_string(), "v").unwrap());
+    assert!(txn.commit().await.unwrap_err().to_string().contains("quota exceeded"));
+    assert_eq!(client.begin().await.unwrap().get("a").await.unwrap(), None);
+
+    run_cli(&cluster, &format!("region split {PREFIX}0500")).with_code(0);
+    cluster.placements.iter_mut().chain(&mut cluster.stores).for_each(|it| it.kill());
+    cluster.placements.iter_mut().chain(&mut cluster.stores).for_each(|it| it.start());
+    assert_is_full(&cluster);
+
+    run_cli(&cluster, &format!("quota set {PREFIX} --size 2MB")).with_code(0);
+    await_put(&client, None).await;
+    run_cli(&cluster, &format!("quota set {PREFIX} --size 1MB")).with_code(0);
+    await_put(&client, Some(ErrorCategory::QuotaExceeded)).await;
+    run_cli(&cluster, &format!("kv delete {PREFIX}txn --txn")).with_code(0);
+    client.delete_range(format!("{PREFIX}0000"), format!("{PREFIX}0500")).await.unwrap();
+    await_put(&client, None).await;
+    await_state(&cluster, "ok");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn etcd_clients_can_delete_and_renew_above_their_limit_and_resume_after_gc() {
+    let (cluster, gateway, session) = session::start().await;
+    session.grant(1, LONG_TTL).await;
+    session.fill("/full/leased/", 1, 1).await;
+    session.fill("/full/", 3, 0).await;
+    run_cli(&cluster, "quota set /full/ --etcd --size 10KB").with_code(0);
+    let put = async || session.kv().put(put_request("/full/new", 1)).await.map(drop);
+    let refused = eventually("puts are refused", TIMEOUT, async || {
+        put().await.err().ok_or_else(|| "accepted".to_owned())
+    })
+    .await;
+    let text = "etcdserver: mvcc: database space exceeded";
+    assert_eq!((refused.code(), refused.message()), (Code::ResourceExhausted, text));
+    until("the log names the prefix", TIMEOUT, || {
+        Some(gateway.log_text()).filter(|log| log.contains("/full/")).ok_or(String::new())
+    });
+    session.put("/other", 1).await;
+    assert_eq!(session.keep_alive(&[1]).await[0].ttl, LONG_TTL);
+
+    // A deletion may wait in the same queue as puts of its key.
+    let delete = |key: &str, end: &'static str| {
+        let (key, mut kv) = (key.to_owned().into(), session.kv());
+        let request = pb::DeleteRangeRequest { key, range_end: end.into(), ..Default::default() };
+        async move { kv.delete_range(request).await.unwrap().into_inner().deleted }
+    };
+    for key in (0..20).map(|at| format!("/full/0/{at}")) {
+        let put = async || session.kv().put(put_request(&key, 0)).await.unwrap_err();
+        assert_eq!(tokio::join!(put(), put(), delete(&key, ""), put()).2, 1);
+    }
+    session.revoke(1).await;
+    assert_eq!(delete("/full/", "/full0").await, 280);
+    run_cli(&cluster, "settings set gc.retention_ms=5s").with_code(0);
+    session.grant(1, LONG_TTL).await;
+    eventually("puts resume", TIMEOUT, async || put().await.map_err(|it| it.to_string())).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_keyspace_is_measured_and_limited_until_its_removal() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    let run = |line: &str| run_cli(&cluster, line);
+    for (line, problem) in [
+        ("quota set --keyspace shop", "no keyspace"),
+        ("quota set __etcd/k/", "--etcd"),
+        ("quota set x", "all keyspaces"),
+        ("quota set a/ --size 0", "above 0"),
+        ("quota set a/ --size lots", "500MiB"),
+        ("quota remove a/", "has no quota"),
+    ] {
+        run(line).assert_fails(1, &[problem]);
+    }
+    run("keyspace create shop").with_code(0);
+    let (config, members) =
+        (Config::default().with_keyspace("shop"), cluster.placement_addresses());
+    let config = config.with_timeout(TIMEOUT);
+    let raw = RawClient::new_with_config(members.clone(), config.clone()).await.unwrap();
+    let txns = TransactionClient::new_with_config(members, config).await.unwrap();
+    let put = async |value: String| {
+        let options = TransactionOptions::new_optimistic().drop_check(CheckLevel::None);
+        let mut txn = txns.begin_with_options(options).await.unwrap();
+        txn.put("k".to_owned(), value.clone()).await.unwrap();
+        [raw.put("k".to_owned(), value).await, txn.commit().await.map(drop)]
+    };
+    put("v".repeat(5_000)).await.into_iter().for_each(Result::unwrap);
+    run("quota set --keyspace shop").with_code(0);
+    until("both values are measured", TIMEOUT, || {
+        let quota = await_state(&cluster, "ok");
+        let is_measured = (10_000..11_000).contains(&quota["used"].as_u64().unwrap());
+        (is_measured && quota["limit"] == json!(null)).then_some(()).ok_or(quota.to_string())
+    });
+    run("quota set --keyspace shop --size 8KB").with_code(0);
+    await_state(&cluster, "exceeded");
+    eventually("puts are refused", TIMEOUT, async || {
+        let results = put("v".repeat(5_000)).await.map(|result| format!("{result:?}"));
+        let is_refused = results.iter().all(|text| text.contains("the keyspace shop"));
+        is_refused.then_some(()).ok_or(results.join(", "))
+    })
+    .await;
+    raw.delete("k".to_owned()).await.unwrap();
+    run("kv put k v").with_code(0);
+    assert!(run("quota set --keyspace shop").with_code(0).stderr.contains("lifted the limit"));
+    run("keyspace remove shop --yes").with_code(0);
+    assert_eq!(run("quota list").with_code(0).stdout, "");
+}
