@@ -40,8 +40,11 @@ pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Returns true for the records that gateways write even if they have no clients.
 pub fn is_bookkeeping(key: &bytes::Bytes) -> bool {
-    use StoredKey::{Epoch, Member, Pulse, Quiet, Readiness};
-    matches!(layout::parse(key), Some(Epoch | Member(_) | Readiness(_) | Pulse | Quiet))
+    use StoredKey::{Epoch, Member, MemberStore, Pulse, Quiet, Readiness};
+    matches!(
+        layout::parse(key),
+        Some(Epoch | Member(_) | Readiness(_) | MemberStore(_) | Pulse | Quiet)
+    )
 }
 
 /// Returns true if a change of the epoch record or its seal leaves `revisions` in force.
