@@ -68,6 +68,8 @@ async fn every_process_serves_health_readiness_and_metrics() {
     let metrics = cluster.stores[0].page("/metrics").unwrap().body;
     let leaders = metrics.lines().find(|line| line.starts_with("quorate_store_leaders"));
     assert_eq!(leaders, Some("quorate_store_leaders 2"));
+    // A quota's metrics exist only while it does.
+    cluster.quorate(&["quota", "set", "shop/", "--size", "1GiB"]).with_code(0);
     alerts_are_about_metrics_that_exist(&cluster);
 }
 
