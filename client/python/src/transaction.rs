@@ -105,7 +105,7 @@ impl Transaction {
         let scan = txn.range(key_range(bounds)?).limit(row_limit(limit)?);
         let scan = if reverse { scan.rev() } else { scan };
         Ok(Source::new(
-            if keys { Box::new(Rows::new(scan.keys())) } else { Box::new(Rows(scan)) },
+            if keys { Box::new(Rows::new(scan.keys())) } else { Box::new(Rows::new(scan)) },
             runtime,
         ))
     }
