@@ -6,13 +6,14 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use quorate_client::Client;
 use quorate_proto::access::AccessRules;
-use quorate_server::listen::{self, Incoming, ListenerLimits};
+use quorate_server::listen::{self, Connection, Incoming, ListenerLimits};
 use quorate_server::security::Security;
 use quorate_wire::access::RoleBindings;
 use socket2::SockRef;
-use tokio::task::JoinSet;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::node::{ADMISSION_INTERVAL, Backend, Node};
@@ -112,12 +113,12 @@ impl Server {
 
         let node = Arc::new(Node::new(limits, routes::ROUTES.len()));
         let mut background =
-            tokio::spawn(run(Arc::clone(&node), config, advertised, store, client));
+            spawn_background(Arc::clone(&node), config, advertised, store, Box::pin(client));
         let (mut connections, mut shutdown) = (JoinSet::new(), pin!(shutdown));
         loop {
             tokio::select! {
                 (connection, _) = incoming.next() => {
-                    connections.spawn(connection::serve(Arc::clone(&node), connection));
+                    spawn_connection(&mut connections, Arc::clone(&node), connection);
                 }
                 Some(_) = connections.join_next() => {}
                 ended = &mut background => return ended.map_err(io::Error::other),
@@ -138,6 +139,22 @@ impl Server {
         }
         Ok(())
     }
+}
+
+// These two are neither generic nor async, so that their tasks are compiled in this crate. The
+// callers of `Server::serve` are optimised for size.
+fn spawn_connection(tasks: &mut JoinSet<()>, node: Arc<Node>, connection: Connection) {
+    tasks.spawn(connection::serve(node, connection));
+}
+
+fn spawn_background(
+    node: Arc<Node>,
+    config: Config,
+    address: String,
+    store: NodeStore,
+    client: BoxFuture<'static, Client>,
+) -> JoinHandle<()> {
+    tokio::spawn(run(node, config, address, store, client))
 }
 
 /// Sets the options that connections inherit.

@@ -55,7 +55,7 @@ pub struct Txn {
 #[expect(missing_docs, reason = "the names are those of etcd's API")]
 pub enum Step {
     Get { keys: Range<Bytes>, limit: i64, revision: i64 },
-    Put { key: Bytes, value: Bytes, lease: i64 },
+    Put { key: Bytes, value: Bytes, lease: i64, prev_kv: bool },
     Delete { keys: Range<Bytes> },
 }
 

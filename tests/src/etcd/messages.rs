@@ -38,8 +38,8 @@ impl Step {
                 let get = pb::RangeRequest { key, range_end, ..Default::default() };
                 Request::RequestRange(pb::RangeRequest { limit, revision, ..get })
             }
-            Self::Put { key, value, lease } => {
-                let put = pb::PutRequest { key, value, lease, prev_kv: true, ..Default::default() };
+            Self::Put { key, value, lease, prev_kv } => {
+                let put = pb::PutRequest { key, value, lease, prev_kv, ..Default::default() };
                 Request::RequestPut(put)
             }
             Self::Delete { keys } => {

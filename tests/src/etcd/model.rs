@@ -84,8 +84,8 @@ impl Log {
         match step {
             Step::Get { keys, limit, revision: 0 } => read(state, keys, limit),
             Step::Get { keys, limit, revision } => read(self.at(revision), keys, limit),
-            Step::Put { key, value, lease } => {
-                let previous = read(state, only(&key), 0);
+            Step::Put { key, value, lease, prev_kv } => {
+                let previous = if prev_kv { read(state, only(&key), 0) } else { (Vec::new(), 0) };
                 let (create_revision, version) = state
                     .get(&key)
                     .map_or((mod_revision, 1), |it| (it.create_revision, it.version + 1));

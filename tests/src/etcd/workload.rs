@@ -193,7 +193,10 @@ impl Workload {
     }
 
     fn put(&self, number: u64, lease: i64) -> Step {
-        Step::Put { key: key(number), value: self.next_id().to_string().into(), lease }
+        // Gateways remember only the start of a long value, unless puts ask for previous values.
+        let id = self.next_id();
+        let value = format!("{id:0width$}", width = if id % 3 == 0 { 1 } else { 60 });
+        Step::Put { key: key(number), value: value.into(), lease, prev_kv: id % 2 == 0 }
     }
 
     fn client(&self) -> Client<'_> {

@@ -10,14 +10,15 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    future::ready,
     sync::Arc,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use futures::{channel::oneshot, future::BoxFuture};
 use parking_lot::Mutex;
-use quorate_client::{Isolation, OnBehalf, Timestamp, Transaction, TxnResult};
+use quorate_client::{Isolation, OnBehalf, Snapshot, Timestamp, Transaction, TxnResult};
 use tracing::debug;
 
 use super::waiter::shared_client;
@@ -45,6 +46,8 @@ type Written = (BTreeSet<i64>, Timestamp);
 pub(super) struct Attachments {
     context: Arc<Context>,
     announced: Mutex<Entries<Announcement>>,
+    /// When announcements last found each lease. One within [`DELETION_DELAY`] probably still exists.
+    recently_live: Arc<Mutex<BTreeMap<i64, Instant>>>,
     outdated: Mutex<Entries<Outdated>>,
     /// Held while a batch of those is being deleted.
     deleting: futures::lock::Mutex<()>,
@@ -103,6 +106,7 @@ impl Attachments {
         Arc::new(Self {
             context,
             announced: Entries::new(),
+            recently_live: Arc::default(),
             outdated: Entries::new(),
             deleting: Default::default(),
         })
@@ -160,7 +164,8 @@ impl Attachments {
             true => shared_client(batch.iter().map(|(_, it)| &it.client)),
             false => OnBehalf::default(),
         };
-        Box::pin(write_entries(Arc::clone(&self.context), entries, client))
+        let (context, recently_live) = (Arc::clone(&self.context), Arc::clone(&self.recently_live));
+        Box::pin(write_entries(context, entries, client, recently_live))
     }
 
     async fn delete_outdated(self: Arc<Self>) {
@@ -225,31 +230,42 @@ async fn delete_entries(
     Ok(())
 }
 
-/// Writes the entries of the leases that exist. A serializable transaction would need a second Raft
-/// command to check the leases, so they are read again after the commit.
+/// Writes the entries of the leases that probably exist, and then reads which of them do. A
+/// serializable transaction would need a second Raft command for that.
 async fn write_entries(
     context: Arc<Context>,
     entries: Arc<[(Bytes, i64)]>,
     client: OnBehalf,
+    recently_live: Arc<Mutex<BTreeMap<i64, Instant>>>,
 ) -> Result<Written> {
-    let to_write = Arc::clone(&entries);
-    let body = move |txn: Transaction| {
-        let entries = Arc::clone(&to_write);
-        async move {
-            let leases = BTreeSet::from_iter(entries.iter().map(|(_, lease)| *lease));
-            let grants = txn.batch_get(leases.iter().copied().map(layout::grant_key)).await?;
-            let live = with_records(&leases, grants);
-            for (entry, _) in entries.iter().filter(|(_, lease)| live.contains(lease)) {
-                txn.put(entry, layout::INDEX_VALUE)?;
-            }
-            Ok(live)
-        }
-    };
     let client = context.bookkeeper().with_isolation(Isolation::Snapshot).on_behalf_of(client);
-    let (written, at) = context.transact_with(client, body).await?;
-    let snapshot = context.snapshot().await?;
-    let grants = snapshot.batch_get(written.iter().copied().map(layout::grant_key)).await?;
-    let live = with_records(&written, grants);
+    let mut written = BTreeSet::from_iter(entries.iter().map(|(_, lease)| *lease));
+    let started_at = context.io().now();
+    let is_recent = |at: &Instant| started_at.saturating_duration_since(*at) < DELETION_DELAY;
+    // Requests with a missing lease must not cause writes.
+    if !written.iter().all(|lease| recently_live.lock().get(lease).is_some_and(is_recent)) {
+        let snapshot = client.snapshot(context.io().timestamp().await?);
+        written = with_grants(&snapshot, &written).await?;
+        if written.is_empty() {
+            return Ok((written, snapshot.timestamp()));
+        }
+    }
+    let puts = entries.iter().filter(|(_, lease)| written.contains(lease));
+    let puts: Arc<[Bytes]> = puts.map(|(entry, _)| entry.clone()).collect();
+    let body = move |txn: Transaction| {
+        ready(puts.iter().try_for_each(|it| Ok(txn.put(it, layout::INDEX_VALUE)?)))
+    };
+    let ((), at) = context.transact_with(client.clone(), body).await?;
+    // A revocation that commits later than the entries finds them.
+    let live = with_grants(&client.snapshot(at), &written).await?;
+    {
+        let mut recently_live = recently_live.lock();
+        if recently_live.len() >= BATCH_ENTRIES {
+            recently_live.clear();
+        }
+        written.iter().for_each(|lease| _ = recently_live.remove(lease));
+        recently_live.extend(live.iter().map(|lease| (*lease, started_at)));
+    }
     for &lease in written.difference(&live) {
         let late = entries.iter().filter(|it| it.1 == lease).map(|it| it.0.clone());
         let late: Arc<[Bytes]> = late.collect();
@@ -264,9 +280,10 @@ async fn write_entries(
     Ok((live, at))
 }
 
-/// Returns those of `leases` for which `records`, in the same order, has a value.
-fn with_records(leases: &BTreeSet<i64>, records: Vec<(Bytes, Option<Bytes>)>) -> BTreeSet<i64> {
-    leases.iter().zip(records).filter_map(|(id, (_, record))| record.map(|_| *id)).collect()
+/// Returns those of `leases` that exist in `snapshot`.
+async fn with_grants(snapshot: &Snapshot, leases: &BTreeSet<i64>) -> Result<BTreeSet<i64>> {
+    let grants = snapshot.batch_get(leases.iter().copied().map(layout::grant_key)).await?;
+    Ok(leases.iter().zip(grants).filter_map(|(id, (_, grant))| grant.map(|_| *id)).collect())
 }
 
 /// Deletes entries that came too late for the revocation of their lease. Keeps them if that has

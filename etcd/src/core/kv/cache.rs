@@ -1,11 +1,12 @@
 //! Two bounded caches. Neither needs invalidation: a count belongs to an immutable snapshot, and the
 //! store checks a guess.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 
-use bytes::Bytes;
 use quorate_client::{Timestamp, Versioned};
 use quorate_proto::KeyRange;
+
+use crate::core::record::MAX_HEADER_BYTES;
 
 /// The sizes of recently counted ranges. Each page of a list reports the number of remaining keys,
 /// so counting them anew would take quadratic time.
@@ -42,14 +43,42 @@ impl Counts {
     }
 }
 
-/// The versions that this gateway saw last, which are probably still the newest. When the newer of
-/// its two generations is full, the older is dropped.
+/// The presumed newest version of a key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Guess {
+    pub(super) version: Versioned,
+    /// True if the record is cut after its header, so that the client's value is unknown.
+    pub(super) lacks_value: bool,
+}
+
+impl From<Versioned> for Guess {
+    fn from(version: Versioned) -> Self {
+        Self { version, lacks_value: false }
+    }
+}
+
+/// The versions that this gateway saw last, which are probably still the newest. Most writes depend
+/// only on a record's header, so a value is kept only if the key's last requests have used it. When
+/// the newer of the two generations is full, the older is dropped. No result depends on their order.
 #[derive(Default)]
 pub(super) struct Guesses {
-    newer: BTreeMap<Bytes, Versioned>,
-    older: BTreeMap<Bytes, Versioned>,
+    newer: HashMap<Box<[u8]>, CachedVersion>,
+    older: HashMap<Box<[u8]>, CachedVersion>,
     newer_bytes: usize,
     capacity: usize,
+}
+
+struct CachedVersion {
+    record: Box<[u8]>,
+    commit_ts: u64,
+    lacks_value: bool,
+    wants_value: bool,
+}
+
+impl CachedVersion {
+    fn bytes(&self, key: &[u8]) -> usize {
+        2 * size_of::<(Box<[u8]>, Self)>() + key.len() + self.record.len()
+    }
 }
 
 impl Guesses {
@@ -57,37 +86,52 @@ impl Guesses {
         Self { capacity, ..Self::default() }
     }
 
-    pub(super) fn take(&mut self, key: &[u8]) -> Option<Versioned> {
-        let newer = self.newer.remove(key).inspect(|it| self.newer_bytes -= Self::bytes(key, it));
-        newer.or_else(|| self.older.remove(key))
+    pub(super) fn take(&mut self, key: &[u8]) -> Option<Guess> {
+        let (_, CachedVersion { record, commit_ts, lacks_value, .. }) = self.remove(key)?;
+        let version = Versioned { value: record.into(), commit_ts: Timestamp::from_u64(commit_ts) };
+        Some(Guess { version, lacks_value })
     }
 
     /// Records a change, unless a later version is known.
-    pub(super) fn update(&mut self, key: &[u8], value: Option<&[u8]>, commit_ts: Timestamp) {
-        // Most changes are this gateway's own, or replace a recent value of the same size.
-        if let Some(known) = self.newer.get_mut(key) {
-            if known.commit_ts >= commit_ts {
-                return;
-            }
-            if let Some(value) = value.filter(|it| it.len() <= known.value.len()) {
-                self.newer_bytes -= known.value.len() - value.len();
-                *known = Versioned { value: Bytes::copy_from_slice(value), commit_ts };
-                return;
-            }
+    pub(super) fn update(&mut self, key: &[u8], record: Option<&[u8]>, commit_ts: Timestamp) {
+        // This gateway's own changes are known already.
+        if self.newer.get(key).is_some_and(|known| known.commit_ts >= commit_ts.as_u64()) {
+            return;
         }
-        let known = self.take(key).filter(|known| known.commit_ts >= commit_ts);
-        let copy = |value: &[u8]| Versioned { value: Bytes::copy_from_slice(value), commit_ts };
-        if let Some(version) = known.or_else(|| value.map(copy)) {
-            self.insert(Bytes::copy_from_slice(key), version);
+        match (self.remove(key), record) {
+            (Some((key, known)), _) if known.commit_ts >= commit_ts.as_u64() => {
+                self.add(key, known)
+            }
+            (_, None) => {}
+            (known, Some(record)) => {
+                let wants_value = known.as_ref().is_some_and(|(_, it)| it.wants_value);
+                let version = self.cached(record, commit_ts, wants_value);
+                self.add(known.map_or_else(|| key.into(), |(key, _)| key), version);
+            }
         }
     }
 
     /// Adds a key that is not in the cache.
-    pub(super) fn insert(&mut self, key: Bytes, version: Versioned) {
-        let bytes = Self::bytes(&key, &version);
-        if bytes > self.capacity / 64 {
-            return;
+    pub(super) fn insert(&mut self, key: &[u8], guess: &Guess, wants_value: bool) {
+        let mut version = self.cached(&guess.version.value, guess.version.commit_ts, wants_value);
+        version.lacks_value |= guess.lacks_value;
+        self.add(key.into(), version);
+    }
+
+    fn cached(&self, record: &[u8], commit_ts: Timestamp, wants_value: bool) -> CachedVersion {
+        let keeps_value = wants_value && record.len() <= self.capacity / 64;
+        let kept = if keeps_value { record } else { &record[..record.len().min(MAX_HEADER_BYTES)] };
+        let lacks_value = kept.len() < record.len();
+        CachedVersion {
+            record: kept.into(),
+            commit_ts: commit_ts.as_u64(),
+            lacks_value,
+            wants_value,
         }
+    }
+
+    fn add(&mut self, key: Box<[u8]>, version: CachedVersion) {
+        let bytes = version.bytes(&key);
         if self.newer_bytes + bytes > self.capacity / 2 {
             (self.older, self.newer_bytes) = (std::mem::take(&mut self.newer), 0);
         }
@@ -95,8 +139,11 @@ impl Guesses {
         self.newer.insert(key, version);
     }
 
-    fn bytes(key: &[u8], version: &Versioned) -> usize {
-        3 * size_of::<(Bytes, Versioned)>() + key.len() + version.value.len()
+    fn remove(&mut self, key: &[u8]) -> Option<(Box<[u8]>, CachedVersion)> {
+        let newer = self.newer.remove_entry(key);
+        newer
+            .inspect(|(_, it)| self.newer_bytes -= it.bytes(key))
+            .or_else(|| self.older.remove_entry(key))
     }
 }
 
@@ -127,23 +174,35 @@ mod tests {
         }
     }
 
+    fn guess(bytes: usize, commit_ts: u64) -> Guess {
+        Versioned { value: vec![7; bytes].into(), commit_ts: Timestamp::from_u64(commit_ts) }.into()
+    }
+
     #[test]
-    fn a_replaced_guess_is_charged_at_its_new_size() {
-        for value in ["a", "bb", "ccc"] {
-            let (mut guesses, commit_ts) = (Guesses::new(100_000), Timestamp::from_u64(2));
-            guesses.update(b"k", Some(b"vv".as_slice()), Timestamp::from_u64(1));
-            guesses.update(b"k", Some(value.as_bytes()), commit_ts);
-            assert_eq!(guesses.take(b"k"), Some(Versioned { value: value.into(), commit_ts }));
-            assert_eq!(guesses.newer_bytes, 0);
+    fn a_value_is_kept_only_if_it_is_short_or_wanted() {
+        let cases =
+            [(30, false, true), (900, false, false), (900, true, true), (9_000, true, false)];
+        for (bytes, wants_value, is_whole) in cases {
+            let (mut guesses, next) = (Guesses::new(100_000), guess(bytes, 2));
+            guesses.insert(b"k", &guess(500, 1), wants_value);
+            guesses.update(b"k", Some(&next.version.value), next.version.commit_ts);
+            let cut = Guess { lacks_value: true, ..guess(MAX_HEADER_BYTES, 2) };
+            let taken = guesses.take(b"k").expect("a guess");
+            assert_eq!((&taken, guesses.newer_bytes), (if is_whole { &next } else { &cut }, 0));
+            guesses.insert(b"k", &taken, true);
+            assert_eq!(guesses.take(b"k"), Some(taken));
         }
     }
 
     #[test]
     fn guesses_are_bounded_and_keep_recent_keys() {
-        let mut guesses = Guesses::new(100_000);
-        let version = Versioned { value: vec![0; 1_000].into(), commit_ts: Timestamp::from_u64(1) };
-        (0..=255).for_each(|key| guesses.insert(vec![key].into(), version.clone()));
-        let kept: Vec<u8> = (0..=255).filter(|key| guesses.take(&[*key]).is_some()).collect();
-        assert!((30..100).contains(&kept.len()) && kept[0] > 155, "{kept:?}");
+        for (wants_value, expected) in [(true, 30..100), (false, 350..750)] {
+            let (mut guesses, keys) = (Guesses::new(100_000), 0..2_000_u16);
+            keys.clone()
+                .for_each(|it| guesses.insert(&it.to_be_bytes(), &guess(1_000, 1), wants_value));
+            let kept = Vec::from_iter(keys.filter(|it| guesses.take(&it.to_be_bytes()).is_some()));
+            assert!(expected.contains(&kept.len()), "{}", kept.len());
+            assert_eq!(usize::from(kept[0]), 2_000 - kept.len());
+        }
     }
 }

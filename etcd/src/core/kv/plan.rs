@@ -125,6 +125,17 @@ impl Plan {
         order
     }
 
+    /// Returns true if the response may contain a value that the transaction has not written.
+    pub(super) fn returns_values(&self) -> bool {
+        self.steps().any(|step| match step {
+            Step::Range(_) | Step::Historical(..) => true,
+            Step::Put { previous, .. } => previous.is_some(),
+            Step::Delete { returns_it: returns, .. }
+            | Step::Clear { returns_them: returns, .. } => *returns,
+            Step::Txn(_) => false,
+        })
+    }
+
     /// Returns the pairs of single keys that the response may report as replaced or deleted.
     pub(super) fn replaced_pairs(&mut self) -> Vec<&mut pb::KeyValue> {
         let (mut stack, mut pairs) = (Vec::from_iter(&mut self.branch.steps), Vec::new());

@@ -23,7 +23,7 @@ use quorate_client::{MAX_SEQUENCE_VALUES, SequenceOutcome, Timestamp, TxnError, 
 
 use super::{
     attachments::{Attachments, Outdated},
-    cache::Guesses,
+    cache::{Guess, Guesses},
     chain::{Chain, MAX_LINKS, MIN_LINKS},
     list::Paged,
     sequence::{LeaseChanges, OneKey, Sequence, has_put},
@@ -113,6 +113,7 @@ impl Queues {
                 stored_key,
                 waiting,
                 guess,
+                uses_value: false,
                 is_stale,
                 losses,
                 announced,
@@ -134,7 +135,9 @@ struct KeyTask {
     stored_key: Bytes,
     waiting: VecDeque<Waiter>,
     /// The presumed newest version, or `None` if the key is presumed absent.
-    guess: Option<Versioned>,
+    guess: Option<Guess>,
+    /// Whether a request has depended on the key's value, as the next ones then probably will.
+    uses_value: bool,
     /// True if the guess is probably wrong, so that a read is cheaper than an attempt.
     is_stale: bool,
     losses: u32,
@@ -188,7 +191,7 @@ impl KeyTask {
         if self.waiting.is_empty() {
             state.arrivals.remove(&self.stored_key);
             if let Some(guess) = self.guess.take() {
-                state.guesses.insert(self.stored_key.clone(), guess);
+                state.guesses.insert(&self.stored_key, &guess, self.uses_value);
             }
         }
         !self.waiting.is_empty()
@@ -212,7 +215,13 @@ impl KeyTask {
             && self.losses < MAX_LOSSES;
         let wanted = if may_announce { evaluate(LeaseChanges::Any).attached } else { Vec::new() };
         let needs_state = self.waiting.front().is_some_and(|it| it.key_use == Use::OnlyKey);
-        if (self.is_stale && needs_state) || (sequence.requests > 0 && sequence.values.is_empty()) {
+        self.uses_value |= sequence.uses_value;
+        let lacks_value =
+            sequence.uses_value && self.guess.as_ref().is_some_and(|it| it.lacks_value);
+        if (self.is_stale && needs_state)
+            || lacks_value
+            || (sequence.requests > 0 && sequence.values.is_empty())
+        {
             self.read(revisions).boxed().await
         } else if !wanted.is_empty() {
             self.announce(wanted).boxed().await;
@@ -237,8 +246,7 @@ impl KeyTask {
     /// Adopts the key's state at a fresh revision, and responds to all requests that would leave it
     /// unchanged. The waiting requests are concurrent, so these may overtake the others.
     fn on_read(&mut self, found: Option<Versioned>, at: i64, revisions: Revisions) -> Result<()> {
-        // A slice would keep the store's whole response in the cache.
-        self.guess = found.map(|it| Versioned { value: Bytes::copy_from_slice(&it.value), ..it });
+        self.guess = found.map(Guess::from);
         self.is_stale = false;
         let state = self.guessed_state(revisions)?;
         self.respond_if(|waiter| state.read(waiter.one_key_request()?, at));
@@ -368,11 +376,11 @@ impl KeyTask {
         state: OneKey,
         revisions: Revisions,
     ) -> Result<()> {
-        let Sequence { requests, values, attached, left_leases } = sequence;
+        let Sequence { requests, values, attached, left_leases, .. } = sequence;
         let (context, announced) =
             (&self.queues.storage.context, std::mem::take(&mut self.announced));
         let fence = attached.iter().map(|lease| announced[lease]).min();
-        let expected = self.guess.take().map(|guess| guess.commit_ts);
+        let expected = self.guess.take().map(|guess| guess.version.commit_ts);
         let has_values = values.iter().any(Option::is_some);
         let last_value = values.last().cloned().flatten();
         let revision = |at: Timestamp| revisions.revision(at);
@@ -394,7 +402,7 @@ impl KeyTask {
                 }
                 self.unused.retain(|lease| !attached.contains(lease));
                 let last = last_value.zip(commits.last().copied());
-                self.guess = last.map(|(value, commit_ts)| Versioned { value, commit_ts });
+                self.guess = last.map(|(value, commit_ts)| Versioned { value, commit_ts }.into());
                 (self.losses, self.written_at) = (0, Some(context.io().now()));
                 let mut replay = state.replay(commits.into_iter().map(revision).collect());
                 for waiter in self.waiting.drain(..requests) {
@@ -434,7 +442,8 @@ impl KeyTask {
     }
 
     fn guessed_state(&self, revisions: Revisions) -> Result<OneKey> {
-        let decode = |guess| self.queues.storage.decode(self.key.clone(), guess, revisions);
+        let decode =
+            |it: Guess| self.queues.storage.decode(self.key.clone(), it.version, revisions);
         self.guess.clone().map(decode).transpose().map(OneKey)
     }
 

@@ -23,7 +23,11 @@ use crate::{
         limits::Budget,
         record::Record,
     },
-    pb::{self, compare::TargetUnion, request_op::Request},
+    pb::{
+        self,
+        compare::{CompareTarget, TargetUnion},
+        request_op::Request,
+    },
 };
 
 /// Maximum size of a sequence's values, unless it has only one.
@@ -56,6 +60,8 @@ pub(super) struct Sequence {
     pub(super) attached: Vec<i64>,
     /// The leases that the key has before or within the sequence, but not after it.
     pub(super) left_leases: Vec<i64>,
+    /// Whether the evaluation or a response depends on the value that the key had before.
+    pub(super) uses_value: bool,
 }
 
 impl OneKey {
@@ -74,7 +80,10 @@ impl OneKey {
             {
                 break;
             }
-            let change = match self.plan(request) {
+            let plan = self.plan(request);
+            sequence.uses_value |= sequence.values.is_empty()
+                && (inspects_value(request) || plan.as_ref().is_ok_and(Plan::returns_values));
+            let change = match plan {
                 // Its net effect may not show the lease that one of its writes needs.
                 Ok(plan) if plan.write_order().len() > 1 && names_lease(request) => break,
                 Ok(mut plan) => plan.changes.pop_first(),
@@ -165,6 +174,15 @@ pub(super) fn has_put(request: &pb::TxnRequest) -> bool {
     let mut is_found = false;
     visit_operations(request, &mut |it| is_found |= matches!(it, Request::RequestPut(_)));
     is_found
+}
+
+/// Returns true if any branch of a request compares the key's value or keeps it.
+fn inspects_value(request: &pb::TxnRequest) -> bool {
+    let mut is_kept = false;
+    visit_operations(request, &mut |it| {
+        is_kept |= matches!(it, Request::RequestPut(put) if put.ignore_value);
+    });
+    is_kept || !all_comparisons(request, |it| it.target != CompareTarget::Value as i32)
 }
 
 fn names_lease(request: &pb::TxnRequest) -> bool {

@@ -200,6 +200,33 @@ fn a_sequence_equals_its_requests_one_at_a_time() {
 }
 
 #[test]
+fn a_sequence_that_uses_no_value_is_the_same_with_any() {
+    let mut compared = 0;
+    for seed in 0..40 {
+        let mut generator = Generator { rng: SmallRng::seed_from_u64(seed), keys: 1, revision: 0 };
+        let mut model = Model::default();
+        for _ in 0..200 {
+            let requests = [(); 3].map(|()| valid_txn(&mut generator, &model));
+            let pair = model.pairs.values().next().cloned();
+            let guessed = pair.clone().map(|it| pb::KeyValue { value: "wrong".into(), ..it });
+            let [real, guessed] = [pair, guessed].map(|pair| {
+                let sequence = OneKey(pair.clone()).sequence(&requests, LeaseChanges::Any);
+                let commits = (model.revision + 1..).take(sequence.values.len().max(1)).collect();
+                let mut replay = OneKey(pair).replay(commits);
+                let responses = requests[..sequence.requests].iter().map(|it| whole(replay(it)));
+                (sequence.uses_value, sequence.values, Vec::from_iter(responses))
+            });
+            if !guessed.0 {
+                assert_eq!(guessed, real, "seed {seed}: {requests:?}");
+                compared += usize::from(!real.1.is_empty() && !model.pairs.is_empty());
+            }
+            let _ = model.txn(&requests[0]);
+        }
+    }
+    assert!(compared > 100, "only {compared} writes needed no value");
+}
+
+#[test]
 fn links_with_distinct_secondaries_equal_their_requests_one_at_a_time() {
     let (key, budget, mut followers) = (Bytes::from("a"), Budget::tiered(1 << 24), 0);
     for seed in 0..20 {

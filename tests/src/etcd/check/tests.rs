@@ -78,7 +78,7 @@ impl Script {
 }
 
 fn put(key: impl Into<Bytes>, value: &'static str, lease: i64) -> Step {
-    Step::Put { key: key.into(), value: value.into(), lease }
+    Step::Put { key: key.into(), value: value.into(), lease, prev_kv: true }
 }
 
 fn delete(key: impl Into<Bytes>) -> Step {

@@ -130,7 +130,9 @@ fn possible_writes(call: &Call) -> Vec<PossibleWrite> {
             Vec::from_iter((writes && is_unknown).then(|| txn.clone()))
         }
         Request::Lock { lease } => {
-            let enqueue = Step::Put { key: lock_key(lease), value: Bytes::new(), lease }.into();
+            let enqueue =
+                Step::Put { key: lock_key(lease), value: Bytes::new(), lease, prev_kv: true }
+                    .into();
             // A call that fails leaves the queue.
             if call.result.is_ok() { vec![enqueue] } else { vec![enqueue, unlock(lease)] }
         }
