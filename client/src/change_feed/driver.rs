@@ -21,6 +21,7 @@ use quorate_proto::{KeyRange, StoreId, Tso, history::tag_of, key};
 use quorate_wire::{
     change_feed::{ReadRequest, Retry, read_response::Result as ReadResult},
     kvrpcpb::LockInfo,
+    range_set::RangeSet,
 };
 
 use super::{
@@ -65,6 +66,8 @@ pub(super) struct FeedDriver {
     range: KeyRange,
     /// The sorted parts of the range that are not read.
     skipped: Arc<[KeyRange]>,
+    /// Keys whose regions are read, but whose changes are not needed.
+    ignored: Option<KeyRange>,
     merger: FeedMerger,
     /// `None` in the simulator, whose history never forks.
     history: Option<HistoryGuard>,
@@ -156,6 +159,7 @@ impl FeedDriver {
             merger: FeedMerger::new(ids, range.clone(), Tso(after.as_u64()), options),
             range,
             skipped,
+            ignored: options.ignored_prefix.map(KeyRange::with_prefix),
             budget,
             first_keys: BTreeMap::new(),
             read_timeout: client.inner.options.read_attempt.min(MAX_TIMEOUT),
@@ -236,6 +240,7 @@ impl FeedDriver {
                 (RoundOutcome::Read, NextRound::Now) => has_advanced = true,
                 (RoundOutcome::Read, next) => {
                     self.pacer.is_low_latency = demand.is_low_latency.load(Ordering::Relaxed);
+                    self.pacer.stalled = if has_advanced { Duration::ZERO } else { stalled };
                     let pause = self.pacer.pause_after(started_at, self.first_keys.len());
                     let usual_wait = async {
                         if next == NextRound::OnChange && !(has_commits && pause.is_busy) {
@@ -410,8 +415,8 @@ impl FeedDriver {
             return Err(Error::InvalidArgument("the feed skips its whole range".to_owned()));
         }
         self.first_keys = first_keys;
-        skipped_parts.dedup();
-        self.merger.set_skipped(skipped_parts);
+        let skipped = RangeSet::from_iter(skipped_parts.into_iter().chain(self.ignored.clone()));
+        self.merger.set_skipped(skipped.ranges().to_vec());
         Ok(self.merger.set_routes(routes.iter().map(|(route, leader)| (&*route.region, *leader))))
     }
 

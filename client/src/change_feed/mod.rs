@@ -61,11 +61,12 @@ pub struct FeedOptions {
     after: Option<Timestamp>,
     previous_values: bool,
     buffer_bytes: usize,
+    ignored_prefix: Option<&'static [u8]>,
 }
 
 impl Default for FeedOptions {
     fn default() -> Self {
-        Self { after: None, previous_values: false, buffer_bytes: 16 << 20 }
+        Self { after: None, previous_values: false, buffer_bytes: 16 << 20, ignored_prefix: None }
     }
 }
 
@@ -85,6 +86,13 @@ impl FeedOptions {
     /// [cut into parts](Commit::is_partial). The default is 16 MiB.
     pub fn buffer_bytes(self, buffer_bytes: usize) -> Self {
         Self { buffer_bytes, ..self }
+    }
+
+    /// Lets the stores leave out the changes and locks of the keys with `prefix`. The feed still
+    /// fails at their history gaps. This is not a stable API.
+    #[doc(hidden)]
+    pub fn ignoring(self, prefix: &'static [u8]) -> Self {
+        Self { ignored_prefix: Some(prefix), ..self }
     }
 }
 
@@ -160,8 +168,8 @@ impl FeedTrigger {
         self.0.round.notify_one();
     }
 
-    /// Sets whether the feed reads busy stores every 15 ms instead of every 35 ms, which takes CPU
-    /// time from writers. The default is false.
+    /// Sets whether the feed reads every 2 to 15 ms instead of every 10 to 35 ms while keys change,
+    /// which takes CPU time from writers. Busier stores are read less often. The default is false.
     pub fn set_low_latency(&self, is_low_latency: bool) {
         self.0.is_low_latency.store(is_low_latency, Ordering::Relaxed);
     }

@@ -17,7 +17,8 @@ const MIN_INTERVAL: Duration = Duration::from_millis(2);
 /// duration, up to [`BUSY_INTERVAL`], which leaves more CPU to writers.
 const ROUND_TIME_MULTIPLIER: u32 = 6;
 const BUSY_INTERVAL: Duration = Duration::from_millis(35);
-/// Replaces [`BUSY_INTERVAL`] if the consumer has asked for low latency.
+/// Replaces [`BUSY_INTERVAL`] if the consumer has asked for low latency. Rounds may then also be
+/// closer than [`ROUND_INTERVAL`].
 const LOW_LATENCY_INTERVAL: Duration = Duration::from_millis(15);
 /// Added to the intervals for each region, because a round checks them all.
 const INTERVAL_PER_REGION: Duration = Duration::from_micros(20);
@@ -27,6 +28,8 @@ const MAX_CREDIT: Duration = Duration::from_millis(50);
 #[derive(Debug, Default)]
 pub(super) struct Pacer {
     pub(super) is_low_latency: bool,
+    /// For how long the feed has not advanced. Frequent rounds do not help against a lock that stays.
+    pub(super) stalled: Duration,
     /// A moving average of the time that the reads of a round take.
     round_time: Duration,
     credit: Duration,
@@ -52,8 +55,11 @@ impl Pacer {
     pub(super) fn pause_after(&mut self, started_at: Instant, regions: usize) -> Pause {
         let extra = INTERVAL_PER_REGION * regions as u32;
         let scaled = self.round_time * ROUND_TIME_MULTIPLIER;
-        let longest = if self.is_low_latency { LOW_LATENCY_INTERVAL } else { BUSY_INTERVAL };
-        let interval = scaled.clamp(ROUND_INTERVAL, longest) + extra;
+        let (shortest, longest) = match self.is_low_latency {
+            true => (self.stalled.clamp(MIN_INTERVAL, ROUND_INTERVAL), LOW_LATENCY_INTERVAL),
+            false => (ROUND_INTERVAL, BUSY_INTERVAL),
+        };
+        let interval = scaled.clamp(shortest, longest) + extra;
         let earned = self.last_start.replace(started_at).map_or(MAX_CREDIT, |it| started_at - it);
         self.credit = (self.credit + earned).saturating_sub(interval).min(MAX_CREDIT);
         Pause {

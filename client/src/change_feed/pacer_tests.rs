@@ -25,6 +25,23 @@ fn rounds_are_early_only_after_idleness() {
 }
 
 #[test]
+fn low_latency_rounds_follow_their_cost_unless_the_feed_is_stalled() {
+    for (round_us, stalled_ms, expected) in
+        [(100, 0, 2), (1_000, 0, 6), (100, 4, 4), (100, 900, 10)]
+    {
+        let mut pacer = Pacer {
+            is_low_latency: true,
+            stalled: Duration::from_millis(stalled_ms),
+            round_time: Duration::from_micros(round_us),
+            ..Pacer::default()
+        };
+        let mut now = Instant::now();
+        let last = (0..5).map(|_| gaps(&mut pacer, &mut now)).last();
+        assert_eq!(last, Some([expected; 9]));
+    }
+}
+
+#[test]
 fn many_quiet_feeds_read_less_often() {
     let pause_ms = |polls, random| idle_pause(polls, || random).as_millis();
     assert_eq!([pause_ms(0, 7), pause_ms(100, 7)], [200, 200]);

@@ -19,6 +19,8 @@
 //!
 //! Ids take eight bytes, big-endian.
 
+use std::sync::LazyLock;
+
 use bytes::{Buf, Bytes};
 use quorate_client::Timestamp;
 use quorate_proto::KeyRange;
@@ -194,6 +196,12 @@ pub fn index_key(lease: i64, key: &[u8]) -> Bytes {
 /// Returns the range of a lease's index entries.
 pub fn index_range(lease: i64) -> KeyRange {
     KeyRange::with_prefix(&index_key(lease, &[]))
+}
+
+/// Returns the prefix of all index entries.
+pub fn index_prefix() -> &'static [u8] {
+    static STORED: LazyLock<Bytes> = LazyLock::new(|| indexes().start);
+    &STORED
 }
 
 /// Returns the range of all index entries.

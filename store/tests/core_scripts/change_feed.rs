@@ -9,9 +9,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_client::change_feed::{FeedEvent, FeedMerger, FeedOptions, NextRound};
-use quorate_engine::WriteBatch;
+use quorate_engine::{Cf, EngineError, WriteBatch};
 use quorate_proto::limits::CHANGE_FEED_SINCE;
 use quorate_proto::{KeyRange, RegionId, Term, Tso};
+use quorate_store::core::ReadMode;
 use quorate_store::core::execution::change_feed::{ChangeFeeds, FeedLimits, FeedRead};
 use quorate_store::core::execution::txn_scheduler::TxnStep;
 use quorate_store::core::format::{command, keys};
@@ -58,7 +59,7 @@ impl Feed {
     /// Reads one page, and returns the resolved timestamp.
     fn read_page(&mut self, store: &Store, to_ts: u64) -> Result<u64, ReadResult> {
         let read = self.admit(store, to_ts, Duration::ZERO);
-        match self.feeds.execute(&read).unwrap() {
+        match self.feeds.execute(&read, ReadMode::Blocking).unwrap() {
             ReadResult::Page(page) => self.merger.add_page(STORE, page),
             refusal => return Err(refusal),
         }
@@ -164,6 +165,36 @@ fn every_commit_is_delivered_once_and_in_order_with_any_amount_of_memory() {
 }
 
 #[test]
+fn feeds_share_recent_changes_and_read_them_without_blocking() {
+    let mut store = Store::new();
+    let feeds = Feed::of_all_keys(&store, 0).feeds;
+    let mut mergers = [(1, true), (2, true), (3, false)].map(|(id, previous_values)| {
+        let options = FeedOptions::default().previous_values(previous_values);
+        let mut merger = FeedMerger::new((0, id), KeyRange::default(), Tso(0), options);
+        merger.set_routes([(&*store.world.region(1), peer(1, 1))]);
+        merger
+    });
+    let read = |merger: &mut FeedMerger, store: &Store, mode| {
+        let request = merger.start_round(Tso(20), false).remove(0);
+        feeds.execute(&feeds.admit(request, &store.scheduler, NOW).unwrap(), mode)
+    };
+    for merger in &mut mergers {
+        assert_eq!(read(merger, &store, ReadMode::NonBlocking), Err(EngineError::Incomplete));
+        read(merger, &store, ReadMode::Blocking).unwrap();
+    }
+    for start in [10, 12] {
+        store.lock_keys(start, &["a".into()]);
+        store.unlock_key(start, "a", start + 1);
+    }
+    let [first, second, third] = &mut mergers;
+    let Ok(ReadResult::Page(page)) = read(first, &store, ReadMode::NonBlocking) else { panic!() };
+    assert_eq!(Vec::from_iter(page.entries.iter().map(|it| it.previous_commit_ts)), [0, 11]);
+    store.world.engine.corrupt(Cf::Write, b"", b"z");
+    assert_eq!(read(second, &store, ReadMode::NonBlocking), Ok(ReadResult::Page(page)));
+    assert!(read(third, &store, ReadMode::NonBlocking).is_err(), "it wants no previous values");
+}
+
+#[test]
 fn a_lock_holds_back_later_commits_until_its_min_commit_ts_is_pushed() {
     let mut store = Store::new();
     store.lock_keys(10, &["a".into()]);
@@ -252,7 +283,11 @@ fn a_one_phase_commit_is_always_above_the_resolved_timestamp() {
 fn a_read_needs_confirmed_leadership_and_an_unchanged_region() {
     let mut store = Store::new();
     let mut feed = Feed::of_all_keys(&store, 0);
-    let is_served = |feed: &Feed, read: &FeedRead| match feed.feeds.execute(read).unwrap() {
+    let is_served = |feed: &Feed, read: &FeedRead| match feed
+        .feeds
+        .execute(read, ReadMode::Blocking)
+        .unwrap()
+    {
         ReadResult::Page(_) => true,
         ReadResult::Retry(retry) if retry.region_ids == [1] => false,
         other => panic!("{other:?}"),
@@ -355,7 +390,7 @@ fn a_closed_feed_frees_its_index() {
     store.lock_keys(10, &["a".into()]);
     assert!(feed.read_page(&store, 20) == Ok(10) && feed.feeds.index_bytes() > 0);
     let read = feed.feeds.admit(feed.merger.close().remove(0), &store.scheduler, NOW).unwrap();
-    feed.feeds.execute(&read).unwrap();
+    feed.feeds.execute(&read, ReadMode::Blocking).unwrap();
     store.unlock_key(10, "a", 21);
     assert_eq!(feed.feeds.index_bytes(), 0);
 }

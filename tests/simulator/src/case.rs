@@ -388,6 +388,7 @@ impl Case {
                 Mutant::FeedPassesLocks
                     | Mutant::FeedPassesCommitsInFlight
                     | Mutant::FeedIgnoresSplits
+                    | Mutant::RecentChangesKeyedByKey
                     | Mutant::FeedResumesAfterUnreadEvents
             );
         let needs_damage =

@@ -327,6 +327,8 @@ mutants! {
     FeedPassesLocks(Transactions) => "a feed delivered" | "sent stale",
     /// A change feed ignores 1PC and async-commit prewrites that are not applied yet.
     FeedPassesCommitsInFlight(Transactions) => "a feed delivered" | "sent stale",
+    /// The buffer of recent changes ignores their timestamps, and serves a key's first change again.
+    RecentChangesKeyedByKey(Transactions) => "a feed delivered",
     /// A change feed keeps reading only the parent of a split.
     FeedIgnoresSplits(Transactions) => "a feed delivered" | "sent stale",
     /// A change feed resumes after the events that it has fetched, even if they were not consumed.
@@ -341,6 +343,8 @@ mutants! {
     WatchSkipsCatchUp(Etcd) => "a watch missed",
     /// A progress notification carries the current revision, although events are still on their way.
     ProgressAtCurrentRevision(Etcd) => "progress ran ahead",
+    /// A put returns the previous value as the gateway has cached it: cut after its first bytes.
+    CachedHeaderTakenForValue(Etcd) => "an etcd call is not linearizable",
     /// A keep-alive is acknowledged, but not stored.
     KeepAliveNotStored(Etcd) => "expired early",
     /// A lock is granted as soon as its key is written.

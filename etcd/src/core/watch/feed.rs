@@ -318,6 +318,7 @@ impl Watches {
         bytes: usize,
     ) -> Result<ChangeFeed, End> {
         let options = FeedOptions::default().after(after).previous_values(true).buffer_bytes(bytes);
+        let options = options.ignoring(layout::index_prefix());
         Ok(self.context.client.change_feed_except(range, skipped, options).await?)
     }
 }

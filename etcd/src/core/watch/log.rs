@@ -7,6 +7,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_client::change_feed::KeyChange;
 use quorate_proto::KeyRange;
 
@@ -94,10 +95,18 @@ pub(super) struct Log {
     pub(super) resolved: i64,
     pub(super) bytes: usize,
     batches: VecDeque<Arc<Batch>>,
-    /// The key and revision of each event, so that a watcher of few keys resumes without a scan.
-    by_key: BTreeSet<(Bytes, i64)>,
+    by_key: Mutex<KeyIndex>,
     /// The revisions with dropped events, which `by_key` lacks.
     incomplete: BTreeSet<i64>,
+}
+
+/// The key and revision of each event, so that a watcher of few keys resumes without a scan. It is
+/// extended only by such a search, because most events are evicted before any.
+#[derive(Debug, Default)]
+struct KeyIndex {
+    events: BTreeSet<(Bytes, i64)>,
+    /// The last revision that it has.
+    last: i64,
 }
 
 impl Log {
@@ -117,7 +126,6 @@ impl Log {
             return;
         }
         batch.events.shrink_to_fit();
-        self.by_key.extend(batch.events.iter().map(|it| (key_of(it).clone(), batch.revision)));
         self.bytes += batch.bytes;
         self.batches.push_back(Arc::new(batch));
     }
@@ -127,8 +135,9 @@ impl Log {
         while self.bytes > max_bytes
             && let Some(batch) = self.batches.pop_front()
         {
-            for event in &batch.events {
-                self.by_key.remove(&(key_of(event).clone(), batch.revision));
+            let index = self.by_key.get_mut();
+            for event in batch.events.iter().filter(|_| batch.revision <= index.last) {
+                index.events.remove(&(key_of(event).clone(), batch.revision));
             }
             self.incomplete.remove(&batch.revision);
             self.bytes -= batch.bytes;
@@ -146,7 +155,14 @@ impl Log {
         let position = |revision| self.batches.partition_point(|it| it.revision < revision);
         let span = position(from)..position(to + 1);
         if span.len() > SHORT_SCAN {
-            let hits = self.by_key.range((range.start.clone(), 0)..);
+            let index = &mut *self.by_key.lock();
+            for batch in self.batches.range(position(index.last + 1)..) {
+                index
+                    .events
+                    .extend(batch.events.iter().map(|it| (key_of(it).clone(), batch.revision)));
+                index.last = batch.revision;
+            }
+            let hits = index.events.range((range.start.clone(), 0)..);
             let mut hits = hits.take_while(|(key, _)| range.contains(key)).map(|(_, at)| at).fuse();
             let found = hits.by_ref().take(span.len().min(MAX_INDEX_HITS)).chain(&self.incomplete);
             let found: BTreeSet<i64> =

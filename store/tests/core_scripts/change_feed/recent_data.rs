@@ -9,6 +9,7 @@ use quorate_engine::{Cf, Engine as _, WriteBatch};
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::{KeyRange, RegionId, Term, Tso, memcomparable};
 use quorate_store::core::ApplyResponse;
+use quorate_store::core::ReadMode;
 use quorate_store::core::execution::change_feed::{ChangeFeeds, FeedLimits};
 use quorate_store::core::execution::txn_scheduler::TxnRuntime;
 use quorate_store::core::format::command;
@@ -79,7 +80,10 @@ fn read_range(
     let mut delivered = 0;
     while merger.resolved_ts().0 < END_TS {
         let request = merger.start_round(Tso(END_TS), false).remove(0);
-        match feeds.execute(&feeds.admit(request, &transactions, NOW).unwrap()).unwrap() {
+        match feeds
+            .execute(&feeds.admit(request, &transactions, NOW).unwrap(), ReadMode::Blocking)
+            .unwrap()
+        {
             ReadResult::Page(page) => merger.add_page(STORE, page),
             refusal => panic!("{refusal:?}"),
         }

@@ -1,12 +1,14 @@
 //! Serves change feed reads in a simulated store. A read is validated and executed in separate
 //! simulator events, so that other events can occur in between.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::task::Waker;
 
 use quorate_consensus::api::RaftEvent;
 use quorate_engine::EngineError;
 use quorate_proto::{KeyRange, NodeId, RegionId, Tso};
+use quorate_store::core::ReadMode;
 use quorate_store::core::execution::change_feed::{FeedLimits, FeedRead};
 use quorate_store::core::execution::txn_scheduler::TxnRuntime;
 use quorate_store::core::mvcc::{MvccReader, scan_locks};
@@ -143,11 +145,25 @@ impl StoreRole {
 
     pub(super) fn execute_feed_read(&mut self, number: u64, host: &mut Host<'_>) {
         let Some(pending) = self.feed_reads.remove(&number) else { return };
-        let result = match self.feeds.execute(&pending.read) {
+        let result = match self.feeds.execute(&pending.read, ReadMode::NonBlocking) {
+            Err(EngineError::Incomplete | EngineError::TooLarge) => {
+                self.feeds.execute(&pending.read, ReadMode::Blocking)
+            }
+            result => result,
+        };
+        let mut result = match result {
             Ok(result) => result,
             Err(EngineError::Damaged { .. }) => ReadResult::Retry(Retry::default()),
             Err(error) => return host.cx.checks.fail(|| format!("a feed cannot read: {error}")),
         };
+        if let ReadResult::Page(page) = &mut result
+            && host.cx.has_mutant(Mutant::RecentChangesKeyedByKey)
+        {
+            let mut first = BTreeMap::new();
+            for change in page.entries.iter_mut().filter_map(|entry| entry.change.as_mut()) {
+                *change = first.entry(change.key.clone()).or_insert_with(|| change.clone()).clone();
+            }
+        }
         respond(pending.caller, result, host);
     }
 }

@@ -31,6 +31,7 @@ use super::txn_scheduler::{MaintenanceTask, TxnTask};
 use crate::core::state::directory::{LocalRegion, RegionDirectory};
 use crate::core::state::feed_cache::CachedFeed;
 use crate::core::state::feed_cache::index::FeedIndex;
+use crate::core::state::feed_cache::recent::RecentChanges;
 use crate::core::state::{commit_log, history_gaps};
 
 /// Maximum number of feeds that read from one store.
@@ -45,7 +46,7 @@ const INDEX_TTL_WHEN_FULL: Duration = Duration::from_secs(1);
 /// Limits on the resources that change feeds use in one store.
 #[derive(Clone, Copy, Debug)]
 pub struct FeedLimits {
-    /// Memory for the entries of all indexes.
+    /// Memory for the entries of all indexes. Recent changes take a further 1/32 of it.
     pub index_bytes: usize,
     /// Bytes of MVCC records that one read scans to fill its index.
     pub scan_bytes: usize,
@@ -60,6 +61,7 @@ pub struct ChangeFeeds {
     region_slots: Budget,
     scan_bytes: usize,
     scanned_records: AtomicU64,
+    recent: Mutex<RecentChanges>,
     /// The feeds by id, each with the time of its last read.
     feeds: Mutex<BTreeMap<u64, (Arc<CachedFeed>, Instant)>>,
 }
@@ -79,6 +81,7 @@ impl ChangeFeeds {
             region_slots: Budget::halving(MAX_INDEXED_REGIONS),
             scan_bytes: limits.scan_bytes,
             scanned_records: AtomicU64::new(0),
+            recent: Mutex::new(RecentChanges::new(limits.index_bytes / 32)),
             feeds: Mutex::default(),
         }
     }
@@ -119,6 +122,9 @@ impl ChangeFeeds {
     /// Drops the indexes of feeds that have stopped reading. Call it every few seconds.
     pub fn expire(&self, now: Instant) {
         self.feeds.lock().retain(|_, (_, read_at)| now.since(*read_at) < INDEX_TTL);
+        if self.count() < 2 {
+            self.recent.lock().clear();
+        }
     }
 
     /// Returns `Ready` if a read from `from` may find changes. Otherwise registers `waker`.

@@ -4,7 +4,8 @@
 //!    records its timestamp and then checks the memory locks.
 //! 2. The caller runs [`FeedRead::take_tasks`], of which there are normally none.
 //! 3. [`ChangeFeeds::execute`] reads the feed's in-memory index of unread commits and locks
-//!    (`FeedIndex`) and the engine, and then checks that no region has changed its term or epoch.
+//!    (`FeedIndex`), and their changes from `RecentChanges` or the engine. It then checks that no
+//!    region has changed its term or epoch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +13,7 @@ use std::sync::atomic::Ordering;
 
 use prost::Message as _;
 use quorate_consensus::time::Instant;
-use quorate_engine::EngineError;
+use quorate_engine::{EngineError, NonBlocking};
 use quorate_proto::limits::{MAX_FEED_LOCKS, MAX_FEED_PAGE_BYTES, check_bound};
 use quorate_proto::{KeyRange, RegionId, Tso};
 use quorate_wire::change_feed::read_response::Result as ReadResult;
@@ -23,6 +24,7 @@ use quorate_wire::reason;
 use quorate_wire::version::{Feature, allows};
 
 use super::{ChangeFeeds, closing_task};
+use crate::core::execution::read::ReadMode;
 use crate::core::execution::txn_scheduler::{MaintenanceTask, TxnRuntime, TxnTask};
 use crate::core::format::region_error::RegionError;
 use crate::core::mvcc::history::{read_change, read_lock};
@@ -34,6 +36,10 @@ use crate::core::state::history_gaps;
 
 const TOO_MANY_FEEDS: &str =
     "too many change feeds read from this store, in total or for this caller";
+/// The largest index and the largest page of a read that must not block.
+const NON_BLOCKING_BYTES: usize = 256 << 10;
+/// The most commits of such a page. Each can take two lookups in the engine.
+const NON_BLOCKING_COMMITS: usize = 128;
 
 /// A read that has been admitted.
 #[derive(Debug)]
@@ -242,27 +248,109 @@ impl ChangeFeeds {
         Ok((admitted, leadership))
     }
 
-    /// Returns the response to a read. May block on the disk.
+    /// Returns the response to a read.
     ///
     /// # Errors
-    /// The engine failed.
-    pub fn execute(&self, read: &FeedRead) -> Result<ReadResult, EngineError> {
+    /// The engine failed. With [`ReadMode::NonBlocking`], [`EngineError::Incomplete`] and
+    /// [`EngineError::TooLarge`] mean that the read must be repeated where it may block.
+    pub fn execute(&self, read: &FeedRead, mode: ReadMode) -> Result<ReadResult, EngineError> {
         let Some(_reading) = read.feed.reading.try_lock() else {
             return Ok(retry("an earlier read of this feed is still running"));
         };
         if let Some(refusal) = read.refusal() {
             return Ok(refusal);
         }
+        let index = &read.feed.index;
+        if mode == ReadMode::NonBlocking && index.lock().bytes() > NON_BLOCKING_BYTES {
+            return Err(EngineError::TooLarge);
+        }
         if !prepare_index(read) {
             return Ok(retry(TOO_MANY_FEEDS));
         }
-        let reader = MvccReader::new(&*self.engine, Tso::ZERO);
-        let page = scan::fill(&read.feed.index, &reader, self.scan_bytes).and_then(|records| {
-            self.scanned_records.fetch_add(records as u64, Ordering::Relaxed);
-            read_page(read, &reader)
-        });
+        let page = match mode {
+            ReadMode::NonBlocking if index.lock().is_scanning() => Err(EngineError::Incomplete),
+            ReadMode::NonBlocking => {
+                let reader = NonBlocking(&*self.engine);
+                self.read_page(read, &MvccReader::new(&reader, Tso::ZERO), mode)
+            }
+            ReadMode::Blocking => {
+                let reader = MvccReader::new(&*self.engine, Tso::ZERO);
+                scan::fill(index, &reader, self.scan_bytes).and_then(|records| {
+                    self.scanned_records.fetch_add(records as u64, Ordering::Relaxed);
+                    self.read_page(read, &reader, mode)
+                })
+            }
+        };
         // GC, a range deletion or a snapshot may have removed records meanwhile.
         read.refusal().map_or(page, Ok)
+    }
+
+    fn read_page(
+        &self,
+        read: &FeedRead,
+        reader: &MvccReader<'_>,
+        mode: ReadMode,
+    ) -> Result<ReadResult, EngineError> {
+        let FeedRead { request, from, .. } = read;
+        let index = read.feed.index.lock();
+        let read_end = Position { commit_ts: read.end_ts.0, ..Position::default() };
+        let resolved = index.first_lock().map_or(&read_end, |lock| lock.min(&read_end)).max(from);
+        let mut next =
+            index.incomplete_from().map_or(resolved, |at| at.clamp(from, resolved)).clone();
+        let mut has_more = next < *resolved;
+        // Take more positions than fit in the page: the first one left over starts the next page.
+        let max_entries = read.limit_bytes() / size_of::<page::Entry>() + 2;
+        let commits = index.commits(from).take_while(|(at, _)| **at < next).take(max_entries);
+        let commits: Vec<_> = commits.map(|(at, region)| (at.clone(), region)).collect();
+        let blocking = index.locks().take_while(|at| request.wants_locks && **at < read_end);
+        let locked_keys: Vec<_> = blocking.take(MAX_FEED_LOCKS).map(|at| at.key.clone()).collect();
+        drop(index);
+        let may_block = mode == ReadMode::Blocking;
+        if !may_block && commits.len() > NON_BLOCKING_COMMITS {
+            return Err(EngineError::TooLarge);
+        }
+
+        let (mut entries, mut bytes, is_shared) = (Vec::new(), 0, self.count() > 1);
+        let mut unshared = Vec::new();
+        for (at, region) in commits {
+            if bytes >= read.limit_bytes() {
+                (next, has_more) = (at, true);
+                break;
+            }
+            if !may_block && bytes >= NON_BLOCKING_BYTES {
+                return Err(EngineError::TooLarge);
+            }
+            let origin = (region, read.regions[&region].leadership, request.previous_values);
+            let known = self.recent.lock().get(&at, origin);
+            let entry = match known {
+                Some(entry) => entry,
+                None => {
+                    let Some(entry) = read_change(reader, &at, request.previous_values)? else {
+                        return Ok(retry("a commit record was removed during the read"));
+                    };
+                    unshared.extend(is_shared.then_some((at, origin, entries.len())));
+                    entry
+                }
+            };
+            bytes += size_of::<page::Entry>() + entry.encoded_len();
+            entries.push(entry);
+        }
+        // If GC or a range deletion has overtaken the read, a previous value may be missing.
+        if !unshared.is_empty() && read.refusal().is_none() {
+            let mut recent = self.recent.lock();
+            unshared
+                .into_iter()
+                .for_each(|(at, origin, it)| recent.insert(at, origin, &entries[it]));
+        }
+        let mut locks = Vec::new();
+        for key in locked_keys {
+            if bytes >= read.limit_bytes() {
+                break;
+            }
+            locks.extend(read_lock(reader, key)?.inspect(|lock| bytes += lock.wire_bytes()));
+        }
+        let locks = scan_lock_response(locks).locks;
+        Ok(ReadResult::Page(Page { entries, next: Some(next), has_more, locks }))
     }
 }
 
@@ -281,42 +369,4 @@ fn prepare_index(FeedRead { request, from, feed, regions, .. }: &FeedRead) -> bo
     drop(index);
     scanned.iter().for_each(|(_, region)| region.admitted.local.feeds().add(feed));
     true
-}
-
-fn read_page(read: &FeedRead, reader: &MvccReader<'_>) -> Result<ReadResult, EngineError> {
-    let FeedRead { request, from, .. } = read;
-    let index = read.feed.index.lock();
-    let read_end = Position { commit_ts: read.end_ts.0, ..Position::default() };
-    let resolved = index.first_lock().map_or(&read_end, |lock| lock.min(&read_end)).max(from);
-    let mut next = index.incomplete_from().map_or(resolved, |at| at.clamp(from, resolved)).clone();
-    let mut has_more = next < *resolved;
-    // Take more positions than fit in the page: the first one left over starts the next page.
-    let max_entries = read.limit_bytes() / size_of::<page::Entry>() + 2;
-    let positions: Vec<Position> =
-        index.commits(from).take_while(|at| **at < next).take(max_entries).cloned().collect();
-    let blocking = index.locks().take_while(|at| request.wants_locks && **at < read_end);
-    let locked_keys: Vec<_> = blocking.take(MAX_FEED_LOCKS).map(|at| at.key.clone()).collect();
-    drop(index);
-
-    let (mut entries, mut bytes) = (Vec::new(), 0);
-    for at in positions {
-        if bytes >= read.limit_bytes() {
-            (next, has_more) = (at, true);
-            break;
-        }
-        let Some(entry) = read_change(reader, &at, request.previous_values)? else {
-            return Ok(retry("a commit record was removed during the read"));
-        };
-        bytes += size_of::<page::Entry>() + entry.encoded_len();
-        entries.push(entry);
-    }
-    let mut locks = Vec::new();
-    for key in locked_keys {
-        if bytes >= read.limit_bytes() {
-            break;
-        }
-        locks.extend(read_lock(reader, key)?.inspect(|lock| bytes += lock.wire_bytes()));
-    }
-    let locks = scan_lock_response(locks).locks;
-    Ok(ReadResult::Page(Page { entries, next: Some(next), has_more, locks }))
 }

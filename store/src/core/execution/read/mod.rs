@@ -149,7 +149,7 @@ impl AdmittedRead {
         bytes: usize,
     ) {
         let (local, rows, bytes) = (&self.admitted.local, rows as u64, bytes as u64);
-        local.stats().record_read(rows, bytes);
+        local.record_read(rows, bytes);
         local.sampler().record_reads(keys, rows, bytes);
     }
 

@@ -363,8 +363,20 @@ impl FeedIndex {
         self.locks.keys()
     }
 
-    pub(in crate::core) fn commits(&self, from: &Position) -> impl Iterator<Item = &Position> {
-        self.commits.range(from..).map(|(at, _)| at)
+    pub(in crate::core) fn commits(
+        &self,
+        from: &Position,
+    ) -> impl Iterator<Item = (&Position, RegionId)> {
+        self.commits.range(from..).map(|(at, region)| (at, *region))
+    }
+
+    /// Returns the memory of the entries.
+    pub(in crate::core) fn bytes(&self) -> usize {
+        self.memory.amount()
+    }
+
+    pub(in crate::core) fn is_scanning(&self) -> bool {
+        self.regions.values().any(|region| region.scan.is_some())
     }
 
     pub(in crate::core) fn poll_changes(&mut self, from: &Position, waker: &Waker) -> Poll<()> {

@@ -2,10 +2,11 @@
 //!
 //! `index` has a feed's unread commits and locks in timestamp order, because the engine has them in
 //! key order. `scan` and `log_pass` fill it from the engine, and `subscribers` updates it when
-//! writes are applied.
+//! writes are applied. `recent` has the newest changes themselves, once for all feeds.
 
 pub(crate) mod index;
 mod log_pass;
+pub(crate) mod recent;
 pub(crate) mod scan;
 pub(crate) mod subscribers;
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
 use quorate_consensus::shell::clock;
+use quorate_engine::EngineError;
 use quorate_proto::limits::MAX_READ_BYTES;
 use quorate_proto::{KeyRange, RegionId, Tso};
 use quorate_wire::change_feed::feed_source_server::{FeedSource, FeedSourceServer};
@@ -19,6 +20,7 @@ use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 
 use super::authorize;
+use crate::core::ReadMode;
 use crate::core::execution::change_feed::{FeedRead, reroute, retry};
 use crate::core::execution::txn_scheduler::TxnTask;
 use crate::shell::in_flight::budget::{ResponseQuota, share_name};
@@ -27,7 +29,7 @@ use crate::shell::service::blocking_read::READ_BUSY_REASON;
 use crate::shell::service::tikv::permissions;
 use crate::shell::service::{Delivery, RequestHandler};
 
-/// Maximum number of reads on blocking threads.
+/// Maximum number of concurrent reads.
 const CONCURRENT_READS: usize = 4;
 /// Maximum number of regions in which one read runs a task at the same time. A task confirms
 /// leadership or sets the end timestamp of `HistoryGap`s (key ranges that were changed outside
@@ -112,7 +114,8 @@ impl FeedSourceService {
         self.execute(read, quota).await.unwrap_or_else(|| retry(READ_BUSY_REASON))
     }
 
-    /// Runs the read on a blocking thread. Returns `None` if there is no memory for its response.
+    /// Runs the read, if necessary on a blocking thread. Returns `None` if there is no memory for
+    /// its response.
     async fn execute(&self, read: FeedRead, quota: ResponseQuota) -> Option<ReadResult> {
         let handler = Arc::clone(&self.handler);
         let client = quota.sender().client(None);
@@ -120,14 +123,20 @@ impl FeedSourceService {
             .budget
             .reserve(read.limit_bytes(), &quota, &client, &self.reader_permits)
             .await?;
-        let task = self.handler.runtime.spawn_blocking(move || {
-            let _read_permit = read_permit;
-            handler.feeds.execute(&read).unwrap_or_else(|error| {
-                handler.fatal.report_engine_error(&error);
-                retry(&error.to_string())
-            })
+        let result = match handler.feeds.execute(&read, ReadMode::NonBlocking) {
+            Err(EngineError::Incomplete | EngineError::TooLarge) => {
+                let task = self.handler.runtime.spawn_blocking(move || {
+                    let _read_permit = read_permit;
+                    handler.feeds.execute(&read, ReadMode::Blocking)
+                });
+                task.await.ok()?
+            }
+            result => result,
+        };
+        let mut result = result.unwrap_or_else(|error| {
+            self.handler.fatal.report_engine_error(&error);
+            retry(&error.to_string())
         });
-        let mut result = task.await.ok()?;
         if let ReadResult::Page(page) = &mut result {
             if !reservation.resize(page.encoded_len().min(MAX_READ_BYTES)) {
                 return None;

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use quorate_etcd::core::gateway::Gateway;
+use quorate_etcd::core::record::MAX_HEADER_BYTES;
 use quorate_etcd::pb::{WatchRequest, WatchResponse, watch_request::RequestUnion};
 use quorate_tests::etcd::{Failure, Reply, Request, Step, Txn, lock_key};
 
@@ -18,8 +19,10 @@ pub(super) async fn call(
             return Ok(Reply::default());
         }
         (Some(Mutant::LockIgnoresQueue), &mut Request::Lock { lease }) => {
-            request =
-                Request::Kv(Step::Put { key: lock_key(lease), value: Bytes::new(), lease }.into());
+            request = Request::Kv(
+                Step::Put { key: lock_key(lease), value: Bytes::new(), lease, prev_kv: true }
+                    .into(),
+            );
         }
         (Some(Mutant::RangeReadsAtFeedPosition), Request::Kv(Txn { steps, .. })) => {
             let revision = gateway.watches.stats().resolved;
@@ -36,6 +39,13 @@ pub(super) async fn call(
             if reply.guard_failed {
                 return Ok(reply);
             }
+        }
+        (Some(Mutant::CachedHeaderTakenForValue), Request::Kv(Txn { steps, guard: None }))
+            if matches!(steps[..], [Step::Put { .. }]) =>
+        {
+            let mut reply = requests::call(gateway, request).await?;
+            reply.found[0].0.iter_mut().for_each(|pair| pair.value.truncate(MAX_HEADER_BYTES));
+            return Ok(reply);
         }
         (Some(Mutant::OvertakenReadCompacted), _) => {
             return requests::call(gateway, request).await.map_err(|failure| match failure {

@@ -114,7 +114,10 @@ pub(super) fn etcd_requests_overtaken_by_gc(world: &mut World) -> Outcome {
         it.txn_clients[0].call_gateway(&gateway, Request::Kv(step.into()), &mut it.cx)
     };
     let keys = Bytes::from("a")..Bytes::from("z");
-    let put = call(world, Step::Put { key: "key".into(), value: "value".into(), lease: 0 });
+    let put = call(
+        world,
+        Step::Put { key: "key".into(), value: "value".into(), lease: 0, prev_kv: true },
+    );
     world.until("a key is written", |_| matches!(put.get(), Some(Ok(_))))?;
 
     let scans = world.hold_packets(|it| {
