@@ -221,12 +221,17 @@ impl Cluster {
     /// Runs one scheduling round and applies the commands that it proposes.
     fn tick(&mut self, leader: &mut Leader, steps: &mut Steps) {
         self.now = self.now + SCHEDULE_INTERVAL;
-        let commands = steps.time(|| {
-            leader.tick(&self.state, self.now);
-            leader.to_propose(&self.state, self.now)
-        });
-        for command in commands {
-            self.apply(command);
+        loop {
+            let commands = steps.time(|| {
+                leader.tick(&self.state, self.now);
+                leader.to_propose(&self.state, self.now)
+            });
+            for command in commands {
+                self.apply(command);
+            }
+            if !leader.has_steps_left() {
+                return;
+            }
         }
     }
 

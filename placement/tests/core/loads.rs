@@ -32,7 +32,8 @@ impl Regions {
     fn route(&mut self, region: &Region, leader: u64, has_new_range: bool) {
         self.term += 1;
         let info = status_led_by(region, leader, self.term);
-        self.tree.insert(info.clone()).unwrap();
+        let evicted = self.tree.insert(info.clone()).unwrap().evicted;
+        evicted.into_iter().for_each(|region| self.loads.record_eviction(region));
         self.loads.record_route(&info, has_new_range);
     }
 
@@ -176,7 +177,7 @@ fn the_load_of_a_merged_region_and_of_a_silent_store_is_forgotten() {
     regions.serve(2, [&[], &[(9, 1_024, 0)], &[]]);
     assert_eq!(regions.estimate(7), None);
     assert_eq!(regions.stores(Measure::Served), [0, 1_124, 0, 0]);
-    regions.loads.forget_silent_stores(&regions.tree, regions.now + Duration::from_secs(60));
+    regions.loads.forget_silent_stores(regions.now + Duration::from_secs(60));
     assert_eq!(regions.estimate(9), None);
     assert_eq!(regions.stores(Measure::Writes), [0; 4]);
 }

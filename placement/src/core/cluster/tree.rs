@@ -499,6 +499,11 @@ impl RegionTree {
         self.index.unsteady.iter().copied()
     }
 
+    /// Iterates over those of them whose ids are greater than `id`.
+    pub fn unsteady_after(&self, id: RegionId) -> impl Iterator<Item = RegionId> {
+        self.index.unsteady.range((Bound::Excluded(id), Bound::Unbounded)).copied()
+    }
+
     /// Returns the number of [steady](RegionStatus::is_steady) regions, by their number of voters.
     pub fn steady_by_voters(&self) -> &BTreeMap<usize, usize> {
         &self.index.steady_counts
@@ -518,6 +523,11 @@ impl RegionTree {
     /// Iterates over the regions with ids greater than `id`, in id order.
     pub fn iter_after(&self, id: RegionId) -> impl Iterator<Item = &Arc<RegionStatus>> {
         self.by_id.range((Bound::Excluded(id), Bound::Unbounded)).map(|(_, info)| info)
+    }
+
+    /// Iterates over the ids of those regions.
+    pub fn ids_after(&self, id: RegionId) -> impl Iterator<Item = RegionId> {
+        self.by_id.range((Bound::Excluded(id), Bound::Unbounded)).map(|(id, _)| *id)
     }
 
     /// Returns the timestamp up to which all regions have resolved their locks, if it exceeds

@@ -370,7 +370,8 @@ fn plan(ctx: &mut LeaderContext<'_>) -> Duration {
         }
     }
     // Each step of a running operator waits for this task twice, so run it with every tick.
-    if ctx.leader.operators().iter().next().is_some() { Duration::ZERO } else { SCHEDULE_INTERVAL }
+    let is_busy = ctx.leader.operators().iter().next().is_some() || ctx.leader.has_steps_left();
+    if is_busy { Duration::ZERO } else { SCHEDULE_INTERVAL }
 }
 
 /// Proposes new operators, lifecycle records and events.

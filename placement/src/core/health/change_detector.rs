@@ -7,6 +7,7 @@
 //! store.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound;
 use std::time::Duration;
 
 use quorate_proto::{NodeId, RegionId, StoreId, Term};
@@ -256,6 +257,14 @@ impl ChangeDetector {
                 self.frozen.remove(&region);
             }
         }
+    }
+
+    /// Iterates over the regions after `id` that lacked a quorum or were in a joint configuration
+    /// when they were last observed, up to `limit` of each kind.
+    pub fn troubled_after(&self, id: RegionId, limit: usize) -> impl Iterator<Item = RegionId> {
+        let after = (Bound::Excluded(id), Bound::Unbounded);
+        let joint = self.joint.range(after).map(|(id, _)| id);
+        self.no_quorum.range(after).take(limit).chain(joint.take(limit)).copied()
     }
 
     /// Iterates over the regions that were frozen when they were last observed.

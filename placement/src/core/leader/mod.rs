@@ -23,6 +23,7 @@
 //! | Regions whose replicas differ without a majority | `disputed_keys.rs`, `dispute_alerts.rs` |
 //! | Destroying removed replicas, and other orders without an operator | `stale_replicas.rs` |
 //! | Running the checkers and schedulers | `patrol.rs` |
+//! | Which regions the checkers visit | `patrol_route.rs` |
 //! | Whether they have anything left to do | `settling.rs` |
 //! | Administrative requests for regions and replicas | `requests.rs` |
 //! | Membership changes of a region | `advance.rs` |
@@ -74,6 +75,7 @@ mod merge;
 mod nodes;
 pub mod oracle;
 mod patrol;
+mod patrol_route;
 mod placement_membership;
 pub mod plan_batcher;
 pub mod quotas;
@@ -108,6 +110,8 @@ use self::history::DecisionHistory;
 use self::lifecycle_records::Lifecycles;
 use self::nodes::NodeContact;
 use self::oracle::CEILING_AHEAD_MS;
+use self::patrol::{PatrolInputs, Round};
+use self::patrol_route::PatrolRoute;
 use self::plan_batcher::PlanBatcher;
 use self::settling::Settling;
 use crate::core::changes::limit::{LimitRates, StoreLimits};
@@ -127,7 +131,7 @@ use crate::core::scheduling::checker::Checkers;
 use crate::core::scheduling::merge::ages::RegionAges;
 use crate::core::scheduling::schedulers::Schedulers;
 pub use forks::{DISPUTE_GRACE, HISTORY_FORKED};
-pub use patrol::REGIONS_PER_ROUND;
+pub use patrol_route::REGIONS_PER_ROUND;
 pub use placement_membership::{MAX_VOTERS, PLACEMENT_GROUP, PlacementGroupStep};
 pub use raft_progress::{MemberProgress, RaftProgress};
 pub use reports::ReportEffects;
@@ -191,10 +195,15 @@ pub struct Leader {
     pub(super) issued_timestamps: bool,
     /// The wait-for graph of transactions.
     pub(super) deadlocks: DeadlockDetector,
-    /// The checkers' cursor: the last region patrolled.
-    patrol_cursor: RegionId,
+    patrol: PatrolRoute,
+    /// The inputs with which the patrol's last pass began.
+    patrol_inputs: PatrolInputs,
+    /// The scheduling round that further ticks must continue.
+    round: Option<Round>,
     /// The event scan's cursor: the last region scanned.
     scan_cursor: RegionId,
+    /// The steps that are left of the current event scan.
+    scan_steps: u8,
     /// When the next scheduling round is due.
     next_plan: Instant,
     /// When the next event scan is due.
@@ -252,8 +261,11 @@ impl Leader {
             resolved_ts: Tso::ZERO,
             issued_timestamps: false,
             deadlocks: DeadlockDetector::default(),
-            patrol_cursor: RegionId(0),
+            patrol: PatrolRoute::default(),
+            patrol_inputs: PatrolInputs::default(),
+            round: None,
             scan_cursor: RegionId(0),
+            scan_steps: 0,
             next_plan: now,
             next_scan: now,
         }
@@ -325,10 +337,11 @@ impl Leader {
             // An error means that the tree already has a newer version.
             let _ = self.tree.insert(info.as_ref().clone());
         }
+        self.patrol.start_pass(&self.tree);
     }
 
-    /// Advances running changes, expires overdue operators and runs a scheduling round if one is
-    /// due. Returns the stores that have orders waiting.
+    /// Advances running changes, expires overdue operators, and runs a step of the scheduling round
+    /// and of the event scan if they are due. Returns the stores that have orders waiting.
     pub fn tick(&mut self, state: &ClusterState, now: Instant) -> BTreeSet<StoreId> {
         self.stores.tick(now);
         let now_ms = self.time_ms(now);
@@ -338,7 +351,7 @@ impl Leader {
         self.follow_alerts(state, now);
         self.cancel_in_disputed_regions(state, now);
         let mut due = std::mem::take(&mut self.regions_to_advance);
-        let is_round_due = now >= self.next_plan;
+        let is_round_due = now >= self.next_plan && self.round.is_none();
         if is_round_due {
             // Lifecycle records without a pending change are only revisited with the periodic event
             // scan.
@@ -353,12 +366,14 @@ impl Leader {
         if is_round_due {
             self.next_plan = now + SCHEDULE_INTERVAL;
             self.apply_settings(state);
-            self.loads.forget_silent_stores(&self.tree, now);
+            self.loads.forget_silent_stores(now);
             self.observe_load_splits(now);
             self.observe_failed_transfers(state, now);
-            let cursor = self.patrol_cursor;
-            self.plan(state, now);
-            self.observe_round(state, cursor, now);
+        }
+        if (is_round_due || self.round.is_some())
+            && let Some(round) = self.step_round(state, now)
+        {
+            self.observe_round(state, round.region_work, now);
         }
         if now >= self.next_scan {
             self.next_scan = now + EVENT_SCAN_INTERVAL;
@@ -366,10 +381,17 @@ impl Leader {
             self.scan_for_slow_stores(state, now);
             self.expire_disputes(now);
             self.outrank_unknown_history(state, now);
+        } else if self.scan_steps > 0 {
+            self.scan_regions(state, now);
         }
         let mut stores = self.operators.stores_with_due_orders(&self.tree, now_ms);
         stores.extend(self.queued_orders.keys());
         stores
+    }
+
+    /// Returns whether the last tick has left steps to the next, which should then follow soon.
+    pub fn has_steps_left(&self) -> bool {
+        self.round.is_some() || self.scan_steps > 0
     }
 
     /// Applies changed settings.
@@ -405,6 +427,7 @@ impl Leader {
         }
         self.checkers.set_paused(|name| paused.contains(name));
         self.applied_settings = Some((settings.clone(), replicas));
+        self.patrol.start_pass(&self.tree);
     }
 
     pub(super) fn emit(

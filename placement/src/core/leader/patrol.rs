@@ -1,35 +1,66 @@
 //! One scheduling round: checkers patrol regions one by one, then schedulers see the whole cluster.
+//! A long round is cut into steps, because timestamps wait for each.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use quorate_consensus::time::Instant;
-use quorate_proto::{RegionId, Role, StoreId};
+use quorate_proto::{Role, StoreId};
 
 use super::Leader;
 use super::disputed_keys::DISPUTED;
 use crate::core::changes::lifecycle::{MemberChange, MemberIntent};
 use crate::core::changes::operators::{OperatorCandidate, OperatorGoal, OperatorOutcome};
-use crate::core::cluster::stores::{PersistedStoreState, StoreInfo};
+use crate::core::cluster::stores::{PersistedStoreState, StoreInfo, StoreState};
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::replicated::state::ClusterState;
 use crate::core::scheduling::checker::{CheckResult, Checker, merge, replica};
+use crate::core::scheduling::filter::could_be_better_isolated;
 use crate::core::scheduling::schedulers::{SchedulerStatus, evict_leader, scatter};
 use crate::core::scheduling::view::{ClusterView, Sources};
 
-/// Regions checked per round. This covers ten thousand regions within two seconds.
-pub const REGIONS_PER_ROUND: usize = 2_000;
 /// Maximum number of (region, store) pairs evaluated per round: every store is a possible target
 /// for each region that needs a repair. At this limit, the patrol continues in the next round.
 const COMPARISONS_PER_ROUND: usize = 50_000;
+/// The work after which a step ends, as a number of such comparisons.
+const STEP_WORK: usize = 10_000;
+/// The work of checking a healthy region, in the same unit.
+const CHECK_WORK: usize = 25;
+
+/// A round that has begun.
+#[derive(Debug, Default)]
+pub(super) struct Round {
+    comparisons: usize,
+    /// Why the checkers and schedulers skip one of the round's regions for now.
+    pub(super) region_work: Option<String>,
+}
+
+/// What can make a region need a repair or a merge although it has not changed. The settings and
+/// quotas can too, and so can a disk that is short of room.
+#[derive(Debug, Default, PartialEq)]
+pub(super) struct PatrolInputs {
+    /// Each store's record, its state, whether it is lost, and its split thresholds.
+    stores: Vec<(Arc<StoreInfo>, StoreState, bool, [u64; 2])>,
+    shrink_roles: Option<(StoreId, StoreId)>,
+    cluster_version: u32,
+}
 
 impl Leader {
-    pub(super) fn plan(&mut self, state: &ClusterState, now: Instant) {
+    /// Runs one step of the current round, or of a new one. Returns the round if it has ended.
+    pub(super) fn step_round(&mut self, state: &ClusterState, now: Instant) -> Option<Round> {
+        let begun = self.round.take();
         if self.operators.free_slots() == 0 {
-            return;
+            self.patrol.end_round();
+            return Some(begun.unwrap_or_default());
         }
         let mut view = self.view(state, now);
         self.checkers.reclaims.update(&mut view, now);
-        self.check_regions(state, &mut view, now);
+        let mut round = begun.unwrap_or_else(|| self.begin_round(state, &view, now));
+        let work = self.check_regions(state, &mut view, &mut round, now);
+        if self.patrol.is_in_round() || work >= STEP_WORK / 2 {
+            self.round = Some(round);
+            return None;
+        }
         let capacity = self.operators.free_slots();
         if capacity > 0 {
             for candidate in self.schedulers.plan(&view, capacity, now) {
@@ -39,6 +70,27 @@ impl Leader {
                 self.history.record(region, scatter::NAME, note, self.time_ms(now));
             }
         }
+        Some(round)
+    }
+
+    fn begin_round(&mut self, state: &ClusterState, view: &ClusterView, now: Instant) -> Round {
+        let stores = view.stores.values().map(|it| {
+            let limits = [it.stats.split_bytes, it.stats.split_keys];
+            (Arc::clone(&it.store), it.state, self.stores.is_lost(&it.store, now), limits)
+        });
+        let inputs = PatrolInputs {
+            stores: stores.collect(),
+            shrink_roles: super::nodes::shrink_roles(state),
+            cluster_version: view.cluster_version,
+        };
+        if inputs != self.patrol_inputs
+            || (self.checkers.reclaims.has_shortage() && self.patrol.is_complete())
+        {
+            self.patrol_inputs = inputs;
+            self.patrol.start_pass(&self.tree);
+        }
+        self.patrol.begin_round(&self.tree, self.time_ms(now));
+        Round::default()
     }
 
     /// Builds the cluster view that checkers and schedulers plan from.
@@ -102,12 +154,20 @@ impl Leader {
         }
     }
 
-    fn check_regions(&mut self, state: &ClusterState, view: &mut ClusterView, now: Instant) {
-        if !Self::supports_plans(state) {
-            return;
+    /// Checks the regions of one step, and returns its work.
+    fn check_regions(
+        &mut self,
+        state: &ClusterState,
+        view: &mut ClusterView,
+        round: &mut Round,
+        now: Instant,
+    ) -> usize {
+        if !self.patrol.is_in_round() {
+            return 0;
         }
         let now_ms = self.time_ms(now);
-        let merges_allowed = Self::supports_merges(state);
+        let merges_allowed =
+            Self::supports_merges(state) && !self.checkers.is_paused(Checker::Merge);
         let stores_where = |predicate: &dyn Fn(&StoreInfo) -> bool| -> BTreeSet<StoreId> {
             state.stores().values().filter(|store| predicate(store)).map(|store| store.id).collect()
         };
@@ -119,25 +179,26 @@ impl Leader {
         });
         let shrink_roles = super::nodes::shrink_roles(state);
         let evicting = self.stores_being_evicted(view, &leaving);
-        let regions = self
-            .tree
-            .iter_after(self.patrol_cursor)
-            .take(REGIONS_PER_ROUND)
-            .cloned()
-            .collect::<Vec<_>>();
-        self.patrol_cursor = match regions.len() == REGIONS_PER_ROUND {
-            true => regions.last().map_or(RegionId(0), |info| info.region.id),
-            false => RegionId(0),
-        };
-        let mut comparisons = 0;
-        for info in regions {
-            let region = info.region.id;
-            if comparisons >= COMPARISONS_PER_ROUND {
-                self.patrol_cursor = RegionId(region.0 - 1);
-                return;
+        let mut work = 0;
+        while work < STEP_WORK {
+            if round.comparisons >= COMPARISONS_PER_ROUND || self.operators.free_slots() == 0 {
+                self.patrol.end_round();
             }
-            let busy = view.busy.contains(&region);
-            if busy && !self.may_preempt(&info, &lost) {
+            let Some(info) = self.patrol.next(&self.tree).cloned() else { break };
+            work += CHECK_WORK;
+            self.checkers.checked_regions += 1;
+            let (region, busy) = (info.region.id, view.busy.contains(&info.region.id));
+            // The outcome for such a region can change without a report.
+            if busy
+                || !info.is_steady()
+                || !self.lifecycles.of(region).is_empty()
+                || could_be_better_isolated(view, &info)
+            {
+                self.patrol.revisit_at(region, now_ms, now_ms);
+            }
+            round.region_work =
+                round.region_work.take().or_else(|| self.region_work(state, &info, now));
+            if !Self::supports_plans(state) || (busy && !self.may_preempt(&info, &lost)) {
                 continue;
             }
             // If the repair would preempt an operator, plan it with the member lifecycle records as
@@ -167,8 +228,13 @@ impl Leader {
             let may_merge =
                 merges_allowed && !busy && view.merges < view.policy.merge.max_concurrent;
             let found = self.checkers.check(ctx, may_merge.then_some(merging), &info);
+            let merges_from = || merge::earliest_ms(merging, &info).filter(|_| merges_allowed);
+            if let Some(at_ms) = found.is_some().then_some(now_ms).or_else(merges_from) {
+                self.patrol.revisit_at(region, at_ms, now_ms);
+            }
             let Some((checker, outcome)) = found else { continue };
-            comparisons += view.stores.len();
+            round.comparisons += view.stores.len();
+            work += view.stores.len();
             if busy && checker != Checker::Replica {
                 continue;
             }
@@ -189,9 +255,6 @@ impl Leader {
                         self.history.record(region, candidate.proposer, why, now_ms);
                         self.abort_operator(region, OperatorOutcome::Superseded, now_ms);
                     }
-                    if self.operators.free_slots() == 0 {
-                        return;
-                    }
                     let description = format!("{region} {}: {}", candidate.goal, candidate.reason);
                     let started = self.start_candidate(state, candidate.clone(), now);
                     self.checkers.record_action(checker, description, started);
@@ -204,6 +267,7 @@ impl Leader {
                 }
             }
         }
+        work
     }
 
     /// Returns whether the repair of a lost voter preempts the region's operator. A scheduled move

@@ -109,6 +109,7 @@ impl Leader {
         }
         let before = std::mem::replace(&mut self.quotas, state.quotas().clone()).quotas;
         Arc::make_mut(&mut self.policy).quota_bounds = state.quota_bounds();
+        self.patrol.start_pass(&self.tree);
         for new in &state.quotas().quotas {
             let old = before.iter().find(|old| old.keys == new.keys).cloned().unwrap_or_default();
             let (keys, limit) = (quota::describe(&quota::keys(new)), phrase::size(new.limit_bytes));

@@ -104,6 +104,7 @@ impl Leader {
                 led.filter(|region| !reported_ids.contains(region)).collect();
             for region in no_longer_led {
                 self.tree.clear_leader(region, store.id);
+                self.patrol.on_change(region);
             }
         }
         for info in regions {
@@ -116,6 +117,9 @@ impl Leader {
             let was_leaderless = known.is_some_and(|known| {
                 known.reported_leader().is_none_or(|leader| self.is_silent(leader, now))
             });
+            if known.is_none() {
+                self.patrol.on_new_region();
+            }
             let has_new_term = known.is_some_and(|known| known.term < term);
             let has_new_range = !full && known_version != Some(epoch.version);
             let has_new_size = !info.stats.is_unmeasured
@@ -134,6 +138,7 @@ impl Leader {
                         self.health.changes.forget(evicted);
                         self.history.forget(evicted);
                         self.ages.forget(evicted);
+                        self.loads.record_eviction(evicted);
                         self.health.responsiveness.forget(evicted);
                         self.regions_to_advance.insert(evicted);
                     }
@@ -163,10 +168,14 @@ impl Leader {
                             self.stores.running_time(now),
                         );
                         self.operators.observe(info, now_ms);
+                        if info.merging.is_some() {
+                            self.health.changes.observe_frozen(id, true, now_ms);
+                        }
                         if let Some(leader) = info.leader {
                             self.health.changes.leader(id, leader.store, info.term);
                         }
                     }
+                    self.patrol.on_change(id);
                     self.regions_to_advance.insert(id);
                     self.regions_to_advance.extend(self.operators.sources_of(id));
                 }
@@ -255,6 +264,8 @@ impl Leader {
             }
             any_added = true;
             self.unsaved_routes.insert(id);
+            self.patrol.on_new_region();
+            self.patrol.on_change(id);
             self.regions_to_advance.insert(id);
             let text =
                 phrase![id, " was unknown to placement: ", store, " has a leaderless replica"];

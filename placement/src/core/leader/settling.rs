@@ -8,11 +8,11 @@
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
+use quorate_proto::Peer;
 use quorate_proto::text::plural;
-use quorate_proto::{Peer, RegionId};
 use quorate_wire::placement as wire;
 
-use super::{Leader, PLACEMENT_GROUP, REGIONS_PER_ROUND};
+use super::{Leader, PLACEMENT_GROUP};
 use crate::core::changes::lifecycle::{MemberRecord, MemberState};
 use crate::core::changes::limit::LimitKind;
 use crate::core::cluster::stores::{StoreInfo, StoreState};
@@ -89,8 +89,13 @@ impl Leader {
         }
     }
 
-    /// Records the work of the round that has just run. Its patrol began after the region `cursor`.
-    pub(super) fn observe_round(&mut self, state: &ClusterState, cursor: RegionId, now: Instant) {
+    /// Records the work of the round that has just run, of which its patrol has found `region_work`.
+    pub(super) fn observe_round(
+        &mut self,
+        state: &ClusterState,
+        region_work: Option<String>,
+        now: Instant,
+    ) {
         let mut work =
             Vec::from_iter(self.running_operators().or_else(|| self.waiting_change(now)));
         let stores = state.stores().values().filter_map(|store| self.store_work(store, now));
@@ -101,8 +106,7 @@ impl Leader {
             work.push("some regions have not been reported".to_owned());
         }
         if work.is_empty() {
-            let mut patrolled = self.tree.iter_after(cursor).take(REGIONS_PER_ROUND);
-            work.extend(patrolled.find_map(|info| self.region_work(state, info, now)));
+            work.extend(region_work);
         }
         let counts = (self.tree.len(), self.operators.outcome_counts().values().sum::<u64>());
         let settling = &mut self.settling;
@@ -113,7 +117,7 @@ impl Leader {
             (settling.work, settling.worked_at) = (work, now);
         }
         settling.last_round = now;
-        if self.patrol_cursor == RegionId(0) {
+        if self.patrol.is_complete() {
             settling.patrol.complete(now);
         }
         if !self.schedulers.is_searching() {
@@ -183,7 +187,7 @@ impl Leader {
     }
 
     /// Describes why the checkers and schedulers skip a region for now.
-    fn region_work(
+    pub(super) fn region_work(
         &self,
         state: &ClusterState,
         info: &RegionStatus,

@@ -412,26 +412,11 @@ fn room_with(view: &ClusterView, info: &RegionStatus, store: StoreId) -> f64 {
 /// Returns the source and target store of a voter move that improves isolation. Each such move
 /// increases the region's total isolation, so the moves terminate. Returns `None` if no store is
 /// better, or if the better store is temporarily busy.
-///
-/// This is cheap for a region whose isolation is already optimal, which matters because checkers
-/// call it for all regions.
 pub fn better_isolated(view: &ClusterView, info: &RegionStatus) -> Option<(StoreId, StoreId)> {
     let role = RuleRole::Voters;
     let mut best: Option<(Isolation, StoreId, StoreId)> = None;
-    for peer in info.region.peers.iter().filter(|peer| role_of(peer) == role) {
-        let from = peer.store;
-        let current = isolation_on(view, info, from, role, None);
+    for (from, current) in poorly_isolated(view, info) {
         let isolation_at = |to: StoreId| isolation_on(view, info, to, role, Some(from));
-        let others = Vec::from_iter(locations_except(view, info, role, [from]));
-        let could_improve = |(to, store): (&StoreId, &StoreView)| {
-            Isolation::of(&store.location, others.iter().copied()) > current
-                && info.region.peer_on(*to).is_none()
-        };
-        if current >= Isolation::best(view.widest_level, others.len())
-            || !view.stores.iter().any(could_improve)
-        {
-            continue;
-        }
         let Ok(to) = select_target(view, info, Some(from)) else { continue };
         let after = isolation_at(to);
         // A disk that has shed replicas to other failure domains must not be filled again.
@@ -442,6 +427,30 @@ pub fn better_isolated(view: &ClusterView, info: &RegionStatus) -> Option<(Store
         }
     }
     best.map(|(_, from, to)| (from, to))
+}
+
+/// Returns whether some voter would be better isolated on another store, whatever that one's state.
+pub fn could_be_better_isolated(view: &ClusterView, info: &RegionStatus) -> bool {
+    poorly_isolated(view, info).next().is_some()
+}
+
+/// Iterates over the stores of those voters, each with the voter's isolation. This is cheap for a
+/// region whose isolation is already optimal.
+fn poorly_isolated(
+    view: &ClusterView,
+    info: &RegionStatus,
+) -> impl Iterator<Item = (StoreId, Isolation)> {
+    let role = RuleRole::Voters;
+    info.region.peers.iter().filter(move |peer| role_of(peer) == role).filter_map(move |peer| {
+        let current = isolation_on(view, info, peer.store, role, None);
+        let others = Vec::from_iter(locations_except(view, info, role, [peer.store]));
+        let could_improve = |(to, store): (&StoreId, &StoreView)| {
+            Isolation::of(&store.location, others.iter().copied()) > current
+                && info.region.peer_on(*to).is_none()
+        };
+        let is_best = current >= Isolation::best(view.widest_level, others.len());
+        (!is_best && view.stores.iter().any(could_improve)).then_some((peer.store, current))
+    })
 }
 
 /// Selects the voter to remove if there are more than the rules require. Among the voters that no

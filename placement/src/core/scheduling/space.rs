@@ -196,6 +196,11 @@ struct Reclaim {
 }
 
 impl Reclaims {
+    /// Returns whether some disk was short of room at the last update.
+    pub fn has_shortage(&self) -> bool {
+        !self.0.is_empty()
+    }
+
     /// Sets each disk's unreclaimed bytes. Call it before each round.
     pub fn update(&mut self, view: &mut ClusterView, now: Instant) {
         let (mut before, mut unreclaimed) = (std::mem::take(&mut self.0), Vec::new());

@@ -249,7 +249,7 @@ fn the_oldest_split_key_is_evicted() {
     for (part, now_ms) in [(&keys[..2], 1), (&keys[..1], 2), (&keys[2..], 3)] {
         ages.record_manual_split(KeyRange::new("", ""), part, now_ms);
     }
-    let evicted: Vec<_> = keys.iter().filter(|key| !ages.is_manual_boundary(key, 3)).collect();
+    let evicted: Vec<_> = keys.iter().filter(|key| ages.protected_until_ms(key) == 0).collect();
     assert_eq!(evicted, [&keys[1]]);
 }
 

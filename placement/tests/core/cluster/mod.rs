@@ -18,6 +18,7 @@ mod model;
 mod moves;
 mod nodes;
 mod outcomes;
+mod patrol;
 mod preemption;
 mod readiness;
 mod replace;
@@ -165,6 +166,8 @@ pub struct Cluster {
     pub duplicates_orders: bool,
     /// Writes per second by key, which stores report as traffic.
     pub writes: BTreeMap<Bytes, u64>,
+    /// Like real stores, these report only changed regions, and no progress of healthy voters.
+    pub reports_only_changes: bool,
     ticks: u64,
 }
 
@@ -211,6 +214,7 @@ impl Cluster {
             saves_routes: true,
             duplicates_orders: false,
             writes: BTreeMap::new(),
+            reports_only_changes: false,
             ticks: 0,
         };
         cluster.report_all(true);
@@ -264,7 +268,10 @@ impl Cluster {
         if self.ticks.is_multiple_of(10) {
             self.run_second();
         }
-        let due = self.leader.tick(&self.machine.state, self.now);
+        let mut due = self.leader.tick(&self.machine.state, self.now);
+        while self.leader.has_steps_left() {
+            due = self.leader.tick(&self.machine.state, self.now);
+        }
         for store in due {
             for order in self.leader.orders_for(store, 64, self.now) {
                 if !self.stores[&store.0].dead {
@@ -355,7 +362,15 @@ impl Cluster {
     }
 
     /// Delivers a report.
-    pub fn deliver_report(&mut self, report: ReceivedReport) {
+    pub fn deliver_report(&mut self, mut report: ReceivedReport) {
+        if self.reports_only_changes {
+            report.regions.retain_mut(|info| {
+                if info.down.is_empty() && info.voter_count() == info.region.peers.len() {
+                    (info.progress, info.last_index) = Default::default();
+                }
+                report.full || self.leader.tree().get(info.region.id).is_none_or(|it| **it != *info)
+            });
+        }
         if let Some(known) = self.machine.state.stores().get(&report.store).cloned() {
             self.leader.handle_report(&known, report, self.now);
         }

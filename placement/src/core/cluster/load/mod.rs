@@ -14,12 +14,14 @@ pub mod rate;
 mod region;
 mod store;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::{RegionId, StoreId};
+use rustc_hash::FxBuildHasher;
 
 pub use self::rate::RegionLoad;
 pub use self::region::RegionEstimate;
@@ -67,14 +69,19 @@ struct Meter {
     led_nothing: bool,
 }
 
+/// It is never iterated, so its order has no effect.
+type StoreLoads = HashMap<StoreId, StoreLoad, FxBuildHasher>;
+
 /// The load of all regions and stores.
 #[derive(Debug, Default)]
 pub struct Loads {
     regions: RegionLoads,
-    stores: BTreeMap<StoreId, StoreLoad>,
+    stores: StoreLoads,
     meters: BTreeMap<StoreId, Meter>,
     /// The regions whose averages each store's reports update.
     metered: BTreeMap<StoreId, BTreeSet<RegionId>>,
+    /// The regions that have left the tree since the last report.
+    evicted: Vec<RegionId>,
 }
 
 impl Loads {
@@ -82,19 +89,29 @@ impl Loads {
     /// split or a merge.
     pub fn record_route(&mut self, info: &RegionStatus, has_new_range: bool) {
         let (id, Some(leader)) = (info.region.id, info.leader) else { return };
-        if has_new_range || self.regions.get(id).is_some() {
+        if info.is_sentinel() {
+            self.forget(id);
+        } else if has_new_range || self.regions.get(id).is_some() {
             // The region was not there while the store was idle.
             if let Some(meter) = self.meters.get_mut(&leader.store).filter(|it| it.was_idle) {
                 meter.counted_for += meter.reported_at.since(meter.counted_at);
                 meter.counted_at = meter.reported_at;
             }
             self.metered.entry(leader.store).or_default().insert(id);
-            self.change(info, |estimate| estimate.follow(info, has_new_range));
+            self.change(id, || Some(info), |estimate| estimate.follow(info, has_new_range));
         }
+    }
+
+    /// Records that a region has left the tree. It keeps its load if it is back by the end of the
+    /// report, as is a split's parent that follows its child.
+    pub fn record_eviction(&mut self, region: RegionId) {
+        self.evicted.push(region);
     }
 
     /// Records the traffic in a store's report, whose regions must already be in `tree`.
     pub fn record_report(&mut self, report: &ReceivedReport, tree: &RegionTree, now: Instant) {
+        let evicted = std::mem::take(&mut self.evicted);
+        evicted.into_iter().filter(|id| tree.get(*id).is_none()).for_each(|id| self.forget(id));
         let store = report.store;
         // A full report (the first on a stream) has no traffic, and the traffic in the first report
         // seen from a store covers an unknown period.
@@ -122,57 +139,60 @@ impl Loads {
             if was_idle && !meter.was_idle { silence.max(REPORT_INTERVAL) } else { period };
         let step = rate::Step::new(period.min(covered), meter.counted_for);
         (meter.counted_at, meter.counted_for) = (now, meter.counted_for + period);
-        let mut traffic: BTreeMap<RegionId, KeyTraffic> =
-            metered.into_iter().map(|id| (id, KeyTraffic::default())).collect();
-        for (id, counts) in &report.traffic {
-            *traffic.entry(*id).or_default() += *counts;
-        }
-        let is_metered = |(id, counts): &(RegionId, KeyTraffic)| match tree.get(*id) {
-            Some(info) if !info.is_sentinel() => self.change(info, |estimate| {
-                estimate.count(store, *counts, &step);
+        let metered = metered.into_iter().map(|id| (id, KeyTraffic::default()));
+        let mut traffic = Vec::from_iter(metered.chain(report.traffic.iter().copied()));
+        traffic.sort_by_key(|(id, _)| *id);
+        let is_metered = |parts: &&[(RegionId, KeyTraffic)]| {
+            let (id, mut counts) = (parts[0].0, KeyTraffic::default());
+            parts.iter().for_each(|(_, part)| counts += *part);
+            let count = |estimate: &mut RegionEstimate| {
+                estimate.count(store, counts, &step);
                 estimate.is_metered_by(store)
-            }),
-            Some(_) | None => {
-                self.remove(*id);
-                false
-            }
+            };
+            self.change(id, || tree.get(id).map(Arc::as_ref), count) == Some(true)
         };
-        let metered = traffic.into_iter().filter(is_metered).map(|(id, _)| id).collect();
+        let regions = traffic.chunk_by(|one, other| one.0 == other.0);
+        let metered = regions.filter(is_metered).map(|parts| parts[0].0).collect();
         self.metered.insert(store, metered);
     }
 
     /// Drops what the stores that no longer report have served.
-    pub fn forget_silent_stores(&mut self, tree: &RegionTree, now: Instant) {
+    pub fn forget_silent_stores(&mut self, now: Instant) {
         self.meters.retain(|_, meter| now.since(meter.counted_at) < FORGET_AFTER);
         let silent = self.metered.keys().filter(|store| !self.meters.contains_key(store));
         for store in silent.copied().collect::<Vec<StoreId>>() {
             for id in self.metered.remove(&store).unwrap_or_default() {
-                match tree.get(id) {
-                    Some(info) => self.change(info, |estimate| estimate.forget(store)),
-                    None => self.remove(id),
-                }
+                self.change(id, || None, |estimate| estimate.forget(store));
             }
         }
     }
 
-    /// Changes a region's estimate, and the stores' loads with it.
-    fn change<R>(
+    /// Changes a region's estimate, and the stores' loads with it. If there is none, it is created
+    /// from the region's `status`, which is not looked up otherwise.
+    fn change<'a, R>(
         &mut self,
-        info: &RegionStatus,
+        region: RegionId,
+        status: impl FnOnce() -> Option<&'a RegionStatus>,
         change: impl FnOnce(&mut RegionEstimate) -> R,
-    ) -> R {
-        let (id, regions) = (info.region.id, Arc::make_mut(&mut self.regions.0));
-        let estimate = regions.entry(id).or_insert_with(|| RegionEstimate::new(info));
+    ) -> Option<R> {
+        let estimates = Arc::make_mut(&mut self.regions.0);
+        let estimate = match estimates.entry(region) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => {
+                entry.insert(RegionEstimate::new(status().filter(|it| !it.is_sentinel())?))
+            }
+        };
         add_costs(&mut self.stores, estimate, -1.0);
         let result = change(estimate);
         add_costs(&mut self.stores, estimate, 1.0);
         if estimate.is_empty() {
-            regions.remove(&id);
+            estimates.remove(&region);
         }
-        result
+        Some(result)
     }
 
-    fn remove(&mut self, region: RegionId) {
+    /// Drops the load of a region that no longer exists.
+    fn forget(&mut self, region: RegionId) {
         if let Some(estimate) = Arc::make_mut(&mut self.regions.0).remove(&region) {
             add_costs(&mut self.stores, &estimate, -1.0);
         }
@@ -194,9 +214,8 @@ impl Loads {
     }
 }
 
-fn add_costs(stores: &mut BTreeMap<StoreId, StoreLoad>, estimate: &RegionEstimate, sign: f64) {
-    // An estimate outlasts its region's sustained load by about a minute.
-    for (store, cost) in estimate.costs().filter(|(_, cost)| *cost != StoreLoad::default()) {
+fn add_costs(stores: &mut StoreLoads, estimate: &RegionEstimate, sign: f64) {
+    for (store, cost) in estimate.costs() {
         stores.entry(store).or_default().add(&cost, sign);
     }
 }

@@ -137,7 +137,10 @@ impl RegionEstimate {
 
     /// Returns the load that a replica brings to any store, apart from the requests that it serves.
     pub fn replica_cost(&self) -> StoreLoad {
-        let load = self.sustained();
+        self.replica_cost_of(&self.sustained())
+    }
+
+    fn replica_cost_of(&self, load: &RegionLoad) -> StoreLoad {
         let work = load.writes() + load.reads() / self.voters as f64;
         StoreLoad { writes: load.writes(), work, served: 0.0 }
     }
@@ -157,8 +160,14 @@ impl RegionEstimate {
 
     /// Iterates over the replicas' stores and their costs.
     pub(super) fn costs(&self) -> impl Iterator<Item = (StoreId, StoreLoad)> + '_ {
-        let cost = self.replica_cost();
-        let served = move |store| StoreLoad { served: self.served_by(store).work(), ..cost };
-        self.replicas.iter().map(move |store| (*store, served(*store)))
+        let (total, has_one_server) = (self.sustained(), self.follower_reads.is_empty());
+        let (cost, is_idle) = (self.replica_cost_of(&total), has_one_server && total.work() == 0.0);
+        let served = move |store| match has_one_server && Some(store) == self.leader {
+            true => total.work(),
+            false => self.served_by(store).work(),
+        };
+        // An estimate outlasts its region's sustained load by about a minute.
+        let replicas = if is_idle { &[][..] } else { &self.replicas };
+        replicas.iter().map(move |store| (*store, StoreLoad { served: served(*store), ..cost }))
     }
 }

@@ -68,8 +68,8 @@ pub struct MergeContext<'a> {
     pub now_ms: u64,
 }
 
-/// Checks a region as the source of a merge.
-pub fn check(ctx: MergeContext<'_>, source: &RegionStatus) -> CheckResult {
+/// Returns the neighbours into which a region is small enough to be merged.
+fn targets<'a>(ctx: MergeContext<'a>, source: &RegionStatus) -> Vec<&'a RegionStatus> {
     let settings = &ctx.view.policy.merge;
     if !settings.enabled
         || source.never_merges()
@@ -77,13 +77,34 @@ pub fn check(ctx: MergeContext<'_>, source: &RegionStatus) -> CheckResult {
         || !source.leader_reported
         || !is_small(settings, source)
     {
-        return CheckResult::Healthy;
+        return Vec::new();
     }
     let (right, left) = neighbours(ctx.tree, source);
     let others = [right, left].into_iter().flatten().filter(|info| !info.never_merges());
     // The smaller region is merged into the larger one.
-    let mut others: Vec<&RegionStatus> =
-        others.filter(|target| rank(source) < rank(target)).collect();
+    others.filter(|target| rank(source) < rank(target)).collect()
+}
+
+/// Returns the placement time before which [`check`] proposes nothing for a region, or `None` if
+/// it never will. A change of the region, its neighbours, the stores or the settings voids that.
+pub fn earliest_ms(ctx: MergeContext<'_>, source: &RegionStatus) -> Option<u64> {
+    let MergeContext { view, ages, now_ms, .. } = ctx;
+    let aged_ms = |info: &RegionStatus| {
+        let age_ms = ages.age_ms(info.region.id, now_ms);
+        now_ms.saturating_add(view.policy.merge.min_age_ms.saturating_sub(age_ms))
+    };
+    let targets = targets(ctx, source).into_iter();
+    let times = targets.filter(|target| check_sizes(view, source, target).is_ok()).map(|target| {
+        let protected_ms =
+            rules::boundary(source, target).map_or(0, |it| ages.protected_until_ms(it));
+        aged_ms(source).max(aged_ms(target)).max(protected_ms)
+    });
+    times.min()
+}
+
+/// Checks a region as the source of a merge.
+pub fn check(ctx: MergeContext<'_>, source: &RegionStatus) -> CheckResult {
+    let (settings, mut others) = (&ctx.view.policy.merge, targets(ctx, source));
     others.sort_by_key(|target| target_sort_key(source, target));
     let mut why = None;
     for target in others {
@@ -114,14 +135,12 @@ fn is_small(settings: &MergeSettings, info: &RegionStatus) -> bool {
     info.stats.bytes <= settings.max_bytes && info.stats.keys <= settings.max_keys
 }
 
-fn check_pair(
-    ctx: MergeContext<'_>,
-    settings: &MergeSettings,
+fn check_sizes(
+    view: &ClusterView,
     source: &RegionStatus,
     target: &RegionStatus,
-) -> Result<OperatorCandidate, String> {
-    let MergeContext { view, ages, has_pending_change, now_ms, .. } = ctx;
-    let (id, target_id) = (source.region.id, target.region.id);
+) -> Result<(), String> {
+    let (settings, target_id) = (&view.policy.merge, target.region.id);
     if let Some(info) = [source, target].into_iter().find(|info| info.stats.is_unmeasured) {
         return Err(format!("the size of {} has not been measured yet", info.region.id));
     }
@@ -141,6 +160,18 @@ fn check_pair(
     if stores.any(is_near_split_size) {
         return Err(format!("merging with {target_id} would come too close to the split size"));
     }
+    Ok(())
+}
+
+fn check_pair(
+    ctx: MergeContext<'_>,
+    settings: &MergeSettings,
+    source: &RegionStatus,
+    target: &RegionStatus,
+) -> Result<OperatorCandidate, String> {
+    let MergeContext { view, ages, has_pending_change, now_ms, .. } = ctx;
+    let (id, target_id) = (source.region.id, target.region.id);
+    check_sizes(view, source, target)?;
     let checked = rules::check(view, source, target);
     let needs_move = match checked {
         Ok(()) => false,
@@ -161,7 +192,7 @@ fn check_pair(
         return Err(format!("{target_id} is hot"));
     }
     let boundary = rules::boundary(source, target);
-    if boundary.is_some_and(|key| ages.is_manual_boundary(key, now_ms)) {
+    if boundary.is_some_and(|key| now_ms < ages.protected_until_ms(key)) {
         return Err(format!("the region was recently split from {target_id} on request"));
     }
     if let Some(region) = [id, target_id]

@@ -72,6 +72,8 @@ pub struct Checkers {
     status: [SchedulerStatus; Checker::ALL.len()],
     /// The space that disks are about to regain.
     pub reclaims: Reclaims,
+    /// The number of times that the patrol has visited a region.
+    pub checked_regions: u64,
 }
 
 impl Default for Checkers {
@@ -82,6 +84,7 @@ impl Default for Checkers {
                 ..SchedulerStatus::new(checker.name())
             }),
             reclaims: Reclaims::default(),
+            checked_regions: 0,
         }
     }
 }
@@ -102,6 +105,11 @@ impl Checkers {
         }
     }
 
+    /// Returns whether a checker is paused.
+    pub fn is_paused(&self, checker: Checker) -> bool {
+        self.status[checker as usize].paused
+    }
+
     /// Runs the unpaused checkers on a region. Returns the first finding and its checker.
     ///
     /// A blocked repair yields to a split at a rule boundary, because the keys beyond the boundary
@@ -113,8 +121,7 @@ impl Checkers {
         info: &RegionStatus,
     ) -> Option<(Checker, CheckResult)> {
         let run = |checker: Checker| {
-            let is_active = !self.status[checker as usize].paused;
-            let outcome = is_active.then(|| checker.check(ctx, merging, info))?;
+            let outcome = (!self.is_paused(checker)).then(|| checker.check(ctx, merging, info))?;
             (outcome != CheckResult::Healthy).then_some((checker, outcome))
         };
         let first = Checker::ALL.into_iter().find_map(run)?;

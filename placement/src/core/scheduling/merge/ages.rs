@@ -99,12 +99,12 @@ impl RegionAges {
         }
     }
 
-    /// Returns whether `boundary` is, or may be, the result of a recent manual split.
-    pub fn is_manual_boundary(&self, boundary: &[u8], now_ms: u64) -> bool {
+    /// Returns until when `boundary` is protected because it is, or may be, the result of a manual
+    /// split; 0 if it is not.
+    pub fn protected_until_ms(&self, boundary: &[u8]) -> u64 {
         let protected_ms = u64::try_from(MANUAL_SPLIT_PROTECTION.as_millis()).unwrap_or(u64::MAX);
-        let is_recent = |at_ms: &u64| now_ms.saturating_sub(*at_ms) < protected_ms;
-        let mut halved = self.halved_ranges.iter();
-        self.split_keys.get(boundary).is_some_and(is_recent)
-            || halved.any(|(range, at_ms)| is_recent(at_ms) && range.can_split_at(boundary))
+        let halved = self.halved_ranges.iter().rfind(|(range, _)| range.can_split_at(boundary));
+        let split_ms = self.split_keys.get(boundary).max(halved.map(|(_, at_ms)| at_ms));
+        split_ms.map_or(0, |at_ms| at_ms.saturating_add(protected_ms))
     }
 }
