@@ -17,6 +17,7 @@
 //! | `group` | the local peer of one group, around raft-rs |
 //! | [`api`] | the events that groups consume and the effects that they produce |
 //! | [`view`] | the state that a group publishes to other threads |
+//! | [`changed`] | the list of groups whose published state has changed |
 //! | [`liveness`] | heartbeats between nodes, and what they carry for all groups |
 //! | [`host`] | faults of the machine and of the data directory |
 //! | [`members`] | a group's membership and its legal changes |
@@ -26,6 +27,7 @@
 //! Storage is in [`quorate_engine`]. Listeners, TLS and status pages are in [`quorate_server`].
 
 pub mod api;
+pub mod changed;
 pub mod consistency;
 mod group;
 pub mod host;

@@ -1,11 +1,12 @@
 //! The state of a group that its worker publishes to other threads: leader, lease and progress.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, RwLock};
 use quorate_proto::{LogIndex, NodeId, PeerId, RegionId, Term};
 
+use crate::changed::{ChangeMark, ChangedGroups};
 use crate::liveness::quiescence::QuiescentPeriod;
 use crate::liveness::support::SupportQuorum;
 use crate::time::Instant;
@@ -51,6 +52,7 @@ pub struct GroupView {
     /// The other members' progress. Locked about once per tick by the worker, and occasionally by
     /// readers.
     replication: Mutex<Option<Box<ReplicationStatus>>>,
+    mark: OnceLock<ChangeMark>,
 }
 
 /// The replication progress of a group's other members, as known to its leader.
@@ -155,7 +157,19 @@ impl GroupView {
             unresponsive_since: AtomicU64::new(0),
             lost_quorum: Mutex::new(None),
             replication: Mutex::new(None),
+            mark: OnceLock::new(),
         })
+    }
+    /// Adds the group to `list` now, when it wakes, and when it is damaged or its members' progress
+    /// changes while it is quiescent. While it is awake, anything may change without a mark.
+    pub fn list_changes_in(&self, list: Arc<ChangedGroups>) {
+        self.mark.get_or_init(|| ChangeMark::new(list)).set(self.group);
+    }
+    /// Adds the group to its list of changed groups. Call it after the change.
+    pub fn mark_changed(&self) {
+        if let Some(mark) = self.mark.get() {
+            mark.set(self.group);
+        }
     }
     /// Returns the id of the Raft group.
     pub fn group(&self) -> RegionId {
@@ -222,6 +236,7 @@ impl GroupView {
     /// group if it is quiescent.
     pub fn set_quarantined(&self, quarantined: bool) {
         self.quarantined.store(quarantined, Ordering::SeqCst);
+        self.mark_changed();
     }
     /// Returns true if the replica is quarantined or its log has lost acknowledged entries.
     pub fn needs_rebuild(&self) -> bool {
@@ -229,7 +244,9 @@ impl GroupView {
     }
     /// Owner only: sets whether the log has lost acknowledged entries.
     pub fn set_lost_entries(&self, lost: bool) {
-        self.lost_entries.store(lost, Ordering::Relaxed);
+        if self.lost_entries.swap(lost, Ordering::Relaxed) != lost {
+            self.mark_changed();
+        }
     }
     /// Returns true if the replica has applied entries that contradict its leader's log. The state
     /// machine must then quarantine it, so that it is rebuilt.
@@ -238,7 +255,9 @@ impl GroupView {
     }
     /// Owner only: sets whether the applied log contradicts the leader's.
     pub fn set_diverged(&self, diverged: bool) {
-        self.diverged.store(diverged, Ordering::Release);
+        if self.diverged.swap(diverged, Ordering::AcqRel) != diverged {
+            self.mark_changed();
+        }
     }
     /// Returns true if the leader has accepted new data while a member's disk was full.
     pub fn is_growing(&self) -> bool {
@@ -406,11 +425,15 @@ impl GroupView {
     /// Owner only: sets the other members' progress.
     pub fn set_replication(&self, replication: Option<ReplicationStatus>) {
         *self.replication.lock() = replication.map(Box::new);
+        if self.is_quiescent() {
+            self.mark_changed();
+        }
     }
     /// Owner only: records that the peer became quiescent or woke up.
     pub fn set_quiesced(&self, quiesced: QuiescentPeriod) {
         self.quiescent.store(u64::from(quiesced.until == u64::MAX), Ordering::Relaxed);
         self.staleness.lock().1 = quiesced;
+        self.mark_changed();
     }
     /// Owner only: advances the closed timestamp to `time_ms`, which was received at `received_at`.
     pub fn set_closed_timestamp(&self, time_ms: u64, received_at: Instant) {

@@ -18,6 +18,7 @@ mod erased_attempts;
 mod extremes;
 mod forks;
 mod gc;
+mod idle_regions;
 mod ingest;
 mod install;
 mod load_split;

@@ -90,7 +90,7 @@ fn any_traffic_is_reported_once_and_writes_only_by_the_leader() {
     world.put(1, "a", "led here");
     world.put(2, "n", "led elsewhere");
     assert_eq!(traffic(), [(1, 0, 1)]);
-    world.local(2).stats().record_read(3, 0);
+    world.local(2).record_read(3, 0);
     assert_eq!(traffic(), [(2, 3, 0)]);
     world.lead(2);
     assert_eq!(traffic(), []);
@@ -121,9 +121,9 @@ fn load_is_reported_once_it_reaches_the_threshold() {
     assert!(second.written_bytes > 2_000_000);
     assert_eq!(second.approximate_keys, 12);
 
-    world.local(1).stats().record_read(65_535, 0);
+    world.local(1).record_read(65_535, 0);
     assert!(reporter.report(&directory, NOW).reports.is_empty());
-    world.local(1).stats().record_read(1, 0);
+    world.local(1).record_read(1, 0);
     assert_eq!(reporter.report(&directory, NOW).reports[0].read_keys, 65_536);
     world.put(1, "large0", "v");
     measure::scan(&world.engine, &world.local(1), &SplitOptions::default()).unwrap();

@@ -38,6 +38,7 @@ pub const STACKS: [(&str, &[&str]); 10] = [
             "members",
             "host",
             "liveness",
+            "changed",
             "view",
             "api",
             "group",

@@ -11,7 +11,7 @@
 //! longer exists and the replica missed its removal, placement detects that from the last
 //! configuration that it recorded.
 
-use std::sync::Arc;
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -19,7 +19,7 @@ use quorate_consensus::time::Instant;
 use quorate_wire::placement::{HostedReplica, RegionReport};
 
 use super::peers::known_conf_ver;
-use crate::core::state::directory::LocalRegion;
+use crate::core::state::directory::{LocalRegion, RegionDirectory};
 
 /// Time to cycle through all replicas. The first cycle on a new report stream to placement sends
 /// `MAX_PER_REPORT` replicas per report.
@@ -39,44 +39,36 @@ pub(in crate::core) struct ReplicaCycle {
 }
 
 impl ReplicaCycle {
-    /// Returns the replicas to report next. `all` holds the initialized regions in key order.
+    /// Returns the replicas to report next.
     pub(in crate::core) fn next(
         &mut self,
-        all: &[Arc<LocalRegion>],
+        directory: &RegionDirectory,
         now: Instant,
     ) -> Vec<HostedReplica> {
         let since = self.last.replace(now).map_or(Duration::ZERO, |last| now.since(last));
         let due_count =
-            (all.len() as u128 * since.as_millis()).div_ceil(CYCLE_DURATION.as_millis());
+            (directory.len() as u128 * since.as_millis()).div_ceil(CYCLE_DURATION.as_millis());
         let max = if self.completed_once {
             due_count.min(MAX_PER_REPORT as u128) as usize
         } else {
             MAX_PER_REPORT
         };
-        let from = match &self.after {
-            Some(after) => all.partition_point(|local| start_key(local) <= *after),
-            None => 0,
-        };
         let mut replicas = Vec::new();
-        for local in &all[from..] {
+        directory.walk(&mut self.after, |local| {
             if replicas.len() >= max {
-                return replicas;
+                return ControlFlow::Break(());
             }
             replicas.extend(hosted(local));
-            self.after = Some(start_key(local));
-        }
-        (self.after, self.completed_once) = (None, true);
+            ControlFlow::Continue(())
+        });
+        self.completed_once |= self.after.is_none();
         replicas
     }
 }
 
-fn start_key(local: &LocalRegion) -> Bytes {
-    local.state().region().map(|region| region.range.start.clone()).unwrap_or_default()
-}
-
 /// Returns the report of a replica, or `None` if it is a leader or a tombstone.
 pub(super) fn hosted(local: &LocalRegion) -> Option<HostedReplica> {
-    let conf_ver = known_conf_ver(local).filter(|_| !local.view().is_leader())?;
+    let conf_ver = (!local.view().is_leader()).then(|| known_conf_ver(local))??;
     Some(HostedReplica { region_id: local.id().0, peer_id: local.peer().0, conf_ver })
 }
 

@@ -66,17 +66,17 @@ pub fn scan(
         cost += record.size().bytes + STEP_COST;
         sample.set(record);
     });
-    match result {
-        Ok(scan) => meter.end_scan(Some((sample, scan))),
+    let result = match result {
+        Ok(scan) => Ok(Some((sample, scan))),
         // A region with one voter keeps its damage, so it must not count as stale: it would be read
         // at every check.
-        Err(EngineError::Damaged { .. }) => meter.end_scan(None),
-        Err(error) => {
-            meter.discard(None);
-            return Err(error);
-        }
-    }
+        Err(EngineError::Damaged { .. }) => Ok(None),
+        Err(error) => Err(error),
+    };
+    let result = result.map(|found| meter.end_scan(found)).inspect_err(|_| meter.discard(None));
     publish_size(local);
+    local.view().mark_changed();
+    result?;
     Ok(cost + engine.skipped_tombstones().saturating_sub(tombstones) * STEP_COST)
 }
 

@@ -32,7 +32,7 @@ use quorate_wire::placement::{self as wire, HostedReplica, RegionReport, StoreRe
 
 use super::follower_report::{self, ReplicaCycle};
 use super::traffic::TrafficMeter;
-use crate::core::state::directory::{LocalRegion, RegionDirectory};
+use crate::core::state::directory::{LocalRegion, RegionDirectory, Visitor};
 use crate::core::state::size::SizeReading;
 
 /// Minimum time between a report and one that only updates the size.
@@ -112,7 +112,8 @@ impl Reporter {
     }
 
     /// Includes the region in the next report even if it has not changed.
-    pub fn repeat(&mut self, region: RegionId) {
+    pub fn repeat(&mut self, region: RegionId, directory: &RegionDirectory) {
+        directory.revisit(Visitor::Reports, [region]);
         self.sent.entry(region).and_modify(|sent| sent.is_rejected = true);
     }
 
@@ -127,22 +128,27 @@ impl Reporter {
         })
     }
 
-    /// Builds the next report. It visits every region, so call it on a timer.
+    /// Builds the next periodic report.
     pub fn report(&mut self, directory: &RegionDirectory, now: Instant) -> RegionReports {
-        let all = directory.all();
+        let visit = directory.visit(Visitor::Reports);
+        for id in visit.removed {
+            self.sent.remove(&id);
+            self.meter.forget(id);
+        }
         // Send a full report if a reported leader is now quarantined. Only a full report makes
         // placement forget that leader, and there may be no intact replica to replace it.
+        let mut changed = visit.replicas.iter();
         let has_quarantined_leader =
-            all.iter().any(|it| it.view().is_quarantined() && self.sent.contains_key(&it.id()));
+            changed.any(|it| it.view().is_quarantined() && self.sent.contains_key(&it.id()));
         let full = !std::mem::replace(&mut self.started, true) || has_quarantined_leader;
-        let mut led = BTreeMap::new();
-        let (mut reports, mut hosted) = (Vec::new(), Vec::new());
-        for local in &all {
+        let replicas = if full { directory.all() } else { visit.replicas };
+        let (mut reports, mut hosted, mut unfinished) = (Vec::new(), Vec::new(), Vec::new());
+        for local in &replicas {
             let before = self.sent.remove(&local.id());
             if local.view().is_quarantined() {
                 // If the quarantine began after the check above, keep the entry, so that the next
                 // report is a full one.
-                led.extend(before.filter(|_| !full).map(|before| (local.id(), before)));
+                self.sent.extend(before.filter(|_| !full).map(|before| (local.id(), before)));
                 continue;
             }
             let was_led = before.is_some() && !full;
@@ -155,13 +161,17 @@ impl Reporter {
                 hosted.extend(was_led.then(|| follower_report::hosted(local)).flatten());
                 continue;
             };
-            led.insert(local.id(), sent);
+            // These can need a report without a further change.
+            if sent.frozen || sent.replication.is_some() || now.since(sent.at) < SIZE_INTERVAL {
+                unfinished.push(local.id());
+            }
+            self.sent.insert(local.id(), sent);
             reports.extend(report);
         }
-        self.sent = led;
+        directory.revisit(Visitor::Reports, unfinished);
         reports.sort_by_key(|report| report.region.as_ref().map_or(0, |region| region.id));
-        hosted.extend(self.cycle.next(&all, now));
-        let mut traffic = self.meter.take(&all);
+        hosted.extend(self.cycle.next(directory, now));
+        let mut traffic = self.meter.take(&replicas);
         if full {
             // Traffic accumulated while the stream was down would look like a burst.
             traffic.clear();

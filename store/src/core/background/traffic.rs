@@ -17,9 +17,12 @@ pub(in crate::core) struct TrafficMeter {
 }
 
 impl TrafficMeter {
-    /// Returns the traffic since the last call.
+    pub(in crate::core) fn forget(&mut self, region: RegionId) {
+        self.last.remove(&region);
+    }
+
+    /// Returns the traffic of these replicas since they were last passed.
     pub(in crate::core) fn take(&mut self, replicas: &[Arc<LocalRegion>]) -> Vec<RegionTraffic> {
-        let last = std::mem::take(&mut self.last);
         let mut traffic = Vec::new();
         for local in replicas {
             let stats = local.stats();
@@ -29,8 +32,8 @@ impl TrafficMeter {
                 written_bytes: stats.written_bytes(),
             };
             let read_bytes = stats.read_bytes();
-            self.last.insert(local.id(), (current, read_bytes));
-            let (before, read_before) = last.get(&local.id()).copied().unwrap_or_default();
+            let (before, read_before) =
+                self.last.insert(local.id(), (current, read_bytes)).unwrap_or_default();
             let read_keys = current.read_keys.saturating_sub(before.read_keys);
             let read_bytes = read_bytes.saturating_sub(read_before);
             let mut counts = TrafficCounts { read_keys, ..TrafficCounts::default() };

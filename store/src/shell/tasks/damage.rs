@@ -14,7 +14,9 @@ use quorate_proto::{KeyRange, PeerId, RegionId};
 use quorate_wire::placement::incident::Level;
 
 use super::driver::AgentDriver;
-use crate::core::replica::quarantine::{DamageFinding, rebuilding_regions, repair};
+use crate::core::replica::quarantine::{
+    DamageFinding, damaged_replicas, rebuilding_regions, repair,
+};
 use crate::core::replica::saved;
 use crate::core::{Applier, RegionDirectory, SharedApplier};
 use crate::shell::in_flight::token::RequestToken;
@@ -149,9 +151,8 @@ impl DamageHandler {
 
     fn quarantine_diverged(&self) -> Result<(), EngineError> {
         let mut regions = self.applier.take_forked();
-        // Check without the applier's lock first, so that scanning all replicas does not block
-        // applies.
-        if self.directory.all().iter().any(|local| local.view().is_diverged()) {
+        // Check without the applier's lock first, so as not to block applies.
+        if damaged_replicas(&self.directory).iter().any(|local| local.view().is_diverged()) {
             regions.extend(self.applier.lock().quarantine_diverged()?);
         }
         if !regions.is_empty() {

@@ -23,6 +23,7 @@ use quorate_wire::placement::SafePoints;
 use super::{Agent, AgentEffect};
 use crate::core::execution::result::RequestResult;
 use crate::core::execution::txn_scheduler::{LOCK_BATCH, MaintenanceTask, TxnTask, found_locks};
+use crate::core::state::directory::Visitor;
 
 /// Maximum number of regions processed concurrently.
 const MAX_CONCURRENT: usize = 4;
@@ -81,8 +82,12 @@ impl Agent {
     /// failover.
     pub(super) fn on_safe_points(&mut self, points: SafePoints) {
         let state = &mut self.gc;
+        let before = (state.txn_safe_point, state.gc_safe_point);
         state.txn_safe_point = state.txn_safe_point.max(Tso(points.txn));
         state.gc_safe_point = state.gc_safe_point.max(Tso(points.gc).min(state.txn_safe_point));
+        if (state.txn_safe_point, state.gc_safe_point) != before {
+            self.directory.revisit_all(Visitor::Gc);
+        }
     }
 
     /// Starts the tasks of the regions that are due.
@@ -92,8 +97,9 @@ impl Agent {
             state.next_check = now + self.options.collect_interval;
             state.paused_until.retain(|_, until| *until > now);
             if state.to_check.is_empty() {
-                state.to_check.extend(self.directory.all().iter().map(|local| local.id()));
-                state.led_regions.retain(|id, _| self.directory.get(*id).is_some());
+                let visit = self.directory.visit(Visitor::Gc);
+                state.to_check.extend(visit.replicas.iter().map(|local| local.id()));
+                visit.removed.iter().for_each(|id| _ = state.led_regions.remove(id));
             }
         }
         while state.in_flight.len() < MAX_CONCURRENT
@@ -108,6 +114,7 @@ impl Agent {
             if state.in_flight.values().any(|(busy, ..)| *busy == id)
                 || state.paused_until.contains_key(&id)
             {
+                self.directory.revisit(Visitor::Gc, [id]);
                 continue;
             }
             let (version, progress) =
@@ -129,6 +136,7 @@ impl Agent {
                 local.set_collected(state.gc_safe_point);
                 continue;
             };
+            self.directory.revisit(Visitor::Gc, [id]);
             self.last_call_id += 1;
             state.in_flight.insert(self.last_call_id, (id, version, task.clone()));
             let transaction = TxnTask::maintenance(&region, self.directory.store(), task);

@@ -50,7 +50,7 @@ use self::ttl::TtlState;
 use super::split::SplitOptions;
 use crate::core::execution::result::RequestResult;
 use crate::core::execution::txn_scheduler::TxnTask;
-use crate::core::state::directory::RegionDirectory;
+use crate::core::state::directory::{RegionDirectory, Visitor};
 use crate::core::state::placement_time::PlacementTime;
 
 /// Error message for a proposal whose outcome is unknown.
@@ -208,6 +208,9 @@ pub struct Agent {
     disputed: BTreeSet<RegionId>,
     gc: GcState,
     ttl: TtlState,
+    /// The revision of the quotas with which all regions were last visited.
+    quota_revision: u64,
+    next_sweep: Instant,
     drain: Option<LeaderDrain>,
     effects: Vec<AgentEffect>,
 }
@@ -233,6 +236,8 @@ impl Agent {
             replicas: Replicas::default(),
             gc: GcState::default(),
             ttl: TtlState::default(),
+            quota_revision: 0,
+            next_sweep: Instant::default(),
             drain: None,
             effects: Vec::new(),
         }
@@ -257,6 +262,7 @@ impl Agent {
             AgentEvent::UnknownPeer(unknown_peer) => self.on_unknown_peer(&unknown_peer),
             AgentEvent::Stop(deadline) => self.stop(deadline, now),
         }
+        self.revisit_regions(now);
         self.expire_proposals(now);
         self.drain_leaders(now);
         self.advance_load_splits(now);
@@ -267,6 +273,19 @@ impl Agent {
         // Report last, to include the changes made above.
         self.send_reports(now);
         std::mem::take(&mut self.effects)
+    }
+
+    /// Has the tasks visit regions that have not changed themselves.
+    fn revisit_regions(&mut self, now: Instant) {
+        if now >= self.next_sweep {
+            self.next_sweep = now + self.options.report_interval;
+            self.directory.sweep();
+        }
+        let revision = self.directory.quotas().revision();
+        if std::mem::replace(&mut self.quota_revision, revision) != revision {
+            self.directory.revisit_all(Visitor::Reports);
+            self.directory.revisit_all(Visitor::Splits);
+        }
     }
 
     /// Returns when the next tick is due, which is always after the last step.

@@ -28,9 +28,9 @@ use quorate_wire::peer::Envelope;
 use super::{Agent, AgentEffect};
 use crate::core::background::peers;
 use crate::core::replica::snapshot::parse_state;
-use crate::core::state::directory::{LocalRegion, PeerAdmission, RegionDirectory};
+use crate::core::state::directory::{LocalRegion, PeerAdmission, RegionDirectory, Visitor};
 
-/// Number of scans over all replicas per `AgentOptions::leader_silence`, the time without a leader
+/// Number of checks of the awake replicas per `AgentOptions::leader_silence`, the time without a leader
 /// after which a replica's region is looked up.
 const CHECKS_PER_TIMEOUT: u32 = 5;
 /// Maximum number of queued lookups. Further unknown peers are ignored until their next message.
@@ -91,7 +91,13 @@ impl Agent {
             let silent = |local: &Arc<LocalRegion>| {
                 local.view().unresponsive_since().is_some_and(|since| now.since(since) >= silence)
             };
-            let all = self.directory.hosted().into_iter().filter(silent).map(|local| local.id());
+            let all = self
+                .directory
+                .visit(Visitor::Replicas)
+                .replicas
+                .into_iter()
+                .filter(silent)
+                .map(|local| local.id());
             let is_due =
                 |id: &RegionId| !recently_checked.contains_key(id) && !in_flight.contains_key(id);
             let due: Vec<RegionId> = all.filter(is_due).take(MAX_STALE_PER_CHECK).collect();

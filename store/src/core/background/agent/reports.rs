@@ -20,7 +20,7 @@ use super::super::backoff::RetryState;
 use super::{Agent, AgentEffect, AgentOptions};
 use crate::core::background::follower_report::{leaderless_region, leaderless_replica};
 use crate::core::background::report::{RegionReports, Reporter};
-use crate::core::state::directory::LocalRegion;
+use crate::core::state::directory::{LocalRegion, Visitor};
 
 /// Maximum regions and bytes per message. Keys can be long and placement rejects messages above
 /// [`MAX_FRAME_BYTES`], half of which is left for the other fields.
@@ -78,6 +78,8 @@ pub(super) struct Reports {
     /// Sequence number of the last report that placement responded to.
     acknowledged: u64,
     urgent_regions: BTreeSet<RegionId>,
+    /// The regions that this store led at the last report.
+    led_regions: BTreeSet<RegionId>,
     /// The led regions whose learners are followed, each until the given time.
     followed_regions: BTreeMap<RegionId, Instant>,
     next_learner_check: Instant,
@@ -164,7 +166,7 @@ impl Agent {
             self.on_safe_points(points);
         }
         for id in orders.stale_region_ids {
-            self.reports.reporter.repeat(RegionId(id));
+            self.reports.reporter.repeat(RegionId(id), &self.directory);
         }
         for order in orders.orders {
             self.on_order(order, now);
@@ -265,19 +267,26 @@ impl Agent {
 
     /// Sends a report in as many messages as needed, and at least one.
     fn send(&mut self, mut regions: RegionReports, now: Instant) {
+        let (visit, led) =
+            (self.directory.visit(Visitor::LeaderCount), &mut self.reports.led_regions);
+        visit.removed.iter().for_each(|id| _ = led.remove(id));
+        for local in visit.replicas {
+            match local.view().is_leader() {
+                true => led.insert(local.id()),
+                false => led.remove(&local.id()),
+            };
+        }
         loop {
             let overflow = split_overflow(&mut regions);
             let RegionReports { reports, full, leaderless, hosted, traffic } = regions;
-            let all = self.directory.all();
-            let leaders = all.iter().filter(|local| local.view().is_leader()).count();
             self.reports.sequence += 1;
             let sequence = self.reports.sequence;
             self.time.on_request_sent(sequence, now);
             self.reports.is_stopping_unreported = false;
             self.reports.last_sent_at = now;
             self.effects.push(AgentEffect::Report(Box::new(StoreReport {
-                region_count: all.len() as u32,
-                leader_count: leaders as u32,
+                region_count: self.directory.len() as u32,
+                leader_count: self.reports.led_regions.len() as u32,
                 regions: reports,
                 full,
                 sequence,

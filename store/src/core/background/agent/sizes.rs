@@ -5,16 +5,18 @@
 //! An unused budget is not saved. Regions that only need a size get one interval's worth at most, so
 //! that a backlog of them never delays a split for long.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
 use quorate_engine::{Engine, EngineError};
+use quorate_proto::RegionId;
 
 use super::{Agent, AgentEffect, Measurement};
 use crate::core::background::measure::{self, ScanNeed};
 use crate::core::background::split::SplitOptions;
-use crate::core::state::directory::LocalRegion;
+use crate::core::state::directory::{LocalRegion, Visit};
 
 /// Rate of scans without writes, in bytes per second.
 const SCAN_RATE: u128 = 64 << 20;
@@ -25,8 +27,10 @@ const SCANNED_PER_WRITTEN: u64 = 2;
 /// The budget of scans.
 #[derive(Debug, Default)]
 pub(super) struct ScanBudget {
-    /// The time of the previous check, and the bytes that the regions had written until then.
+    /// The time of the previous check, and the bytes that were written since.
     previous: Option<(Instant, u64)>,
+    /// The bytes that each replica had written at its last visit.
+    written: BTreeMap<RegionId, u64>,
     /// The bytes by which scans have overdrawn their budgets.
     debt: u64,
     /// The budget of the running scans.
@@ -56,16 +60,23 @@ impl SizeScans {
 }
 
 impl Agent {
-    /// Starts the scans that are due among `regions`, which are all regions of the store.
-    pub(super) fn schedule_scans(&mut self, regions: Vec<Arc<LocalRegion>>, now: Instant) {
-        regions.iter().for_each(|local| measure::publish_size(local));
+    /// Starts the scans that are due.
+    pub(super) fn schedule_scans(&mut self, Visit { replicas, removed }: Visit, now: Instant) {
         let state = &mut self.scan_budget;
+        removed.iter().for_each(|id| _ = state.written.remove(id));
+        for local in &replicas {
+            measure::publish_size(local);
+            let total = local.stats().written_bytes();
+            let before = state.written.insert(local.id(), total).unwrap_or(0);
+            if let Some((_, written)) = &mut state.previous {
+                *written += total.saturating_sub(before);
+            }
+        }
         if state.running.is_some() {
             return;
         }
-        let total: u64 = regions.iter().map(|local| local.stats().written_bytes()).sum();
-        let (elapsed, written) = match state.previous.replace((now, total)) {
-            Some((then, before)) => (now.since(then), total.saturating_sub(before)),
+        let (elapsed, written) = match state.previous.replace((now, 0)) {
+            Some((then, written)) => (now.since(then), written),
             None => (self.options.split_interval, 0),
         };
         let earned = scanned_in(elapsed) + written * SCANNED_PER_WRITTEN;
@@ -78,7 +89,7 @@ impl Agent {
             // A region that keeps becoming stale must not starve the others.
             Some(((need, local.size().read().scans), local))
         };
-        let regions = regions.into_iter().filter(|local| !self.splits.is_running(local.id()));
+        let regions = replicas.into_iter().filter(|local| !self.splits.is_running(local.id()));
         let mut due: Vec<_> = regions.filter_map(with_rank).collect();
         due.sort_by_key(|(rank, _)| *rank);
         if budget > 0 && !due.is_empty() {

@@ -17,9 +17,10 @@ use quorate_wire::placement::SplitIds;
 use super::orders::ProposalPurpose;
 use super::sizes::SizeScans;
 use super::{Agent, AgentEffect, AgentEvent, ExpirySweep};
+use crate::core::background::measure;
 use crate::core::background::split::{self, SplitOptions};
 use crate::core::format::command;
-use crate::core::state::directory::{AdmittedRegion, LocalRegion};
+use crate::core::state::directory::{AdmittedRegion, LocalRegion, Visitor};
 
 /// Maximum number of queued split orders.
 const MAX_QUEUED_SPLITS: usize = 256;
@@ -119,6 +120,7 @@ impl Agent {
         self.options.split = bounds;
         (self.options.split_interval, self.options.concurrent_splits) = (interval, concurrent);
         self.splits.next_check = Instant::default();
+        self.directory.revisit_all(Visitor::Splits);
     }
 
     /// Queues a split ordered by placement. Without keys, the region is split in half.
@@ -161,9 +163,13 @@ impl Agent {
         }
         self.splits.next_check = now + self.options.split_interval;
         self.splits.paused_until.retain(|_, until| *until > now);
-        let regions = self.directory.all();
-        self.start_planned_splits(&regions, now);
-        self.schedule_scans(regions, now);
+        let (options, quotas) = (&self.options.split, self.directory.quotas());
+        let visit = self.directory.visit_while(Visitor::Splits, |local| {
+            measure::need(local, options, quotas).is_some()
+                || split::planned(local, options).is_some()
+        });
+        self.start_planned_splits(&visit.replicas, now);
+        self.schedule_scans(visit, now);
     }
 
     /// Starts the splits that scans have planned for `regions`, up to the concurrency limit.

@@ -20,7 +20,7 @@ use quorate_wire::version::{Feature, allows};
 use super::orders::ProposalPurpose;
 use super::{Agent, AgentEffect, Measurement};
 use crate::core::format::{command, value};
-use crate::core::state::directory::AdmittedRegion;
+use crate::core::state::directory::{AdmittedRegion, Visitor};
 use crate::core::state::journal::expiries::DueKeys;
 
 /// Maximum number of regions processed concurrently.
@@ -40,6 +40,8 @@ pub(super) struct TtlState {
     next_check: Instant,
     /// Regions still to be checked in the current pass over the regions that this store leads.
     to_check: VecDeque<RegionId>,
+    /// When each led region next has work, by placement's clock.
+    due_ms: BTreeMap<RegionId, u64>,
     busy: BTreeSet<RegionId>,
     /// Sweeps that wait for their command to be applied.
     sweeps: BTreeMap<RegionId, Box<ExpirySweep>>,
@@ -119,13 +121,18 @@ impl Agent {
         if now >= state.next_check && state.to_check.is_empty() && time_ms != 0 {
             state.next_check = now + self.options.collect_interval / 2;
             state.paused_until.retain(|_, until| *until > now);
-            let locals = self.directory.all();
+            let due = state.due_ms.iter().filter(|(_, due_ms)| **due_ms <= time_ms);
+            self.directory.revisit(Visitor::Housekeeping, due.map(|(id, _)| *id));
+            state.due_ms.retain(|_, due_ms| *due_ms > time_ms);
+            let locals = self.directory.visit(Visitor::Housekeeping).replicas;
             let led = locals.iter().filter(|local| local.view().is_leader());
             state.to_check.extend(led.map(|local| local.id()));
         }
         while self.ttl.busy.len() < MAX_CONCURRENT
             && let Some(id) = self.ttl.to_check.pop_front()
         {
+            // Unless the region turns out to have no work, the next pass visits it again.
+            self.ttl.due_ms.insert(id, 0);
             let local = self.directory.get(id).filter(|_| !self.ttl.busy.contains(&id));
             let Some(admitted) =
                 local.and_then(|local| Some(AdmittedRegion { region: local.region()?, local }))
@@ -149,7 +156,12 @@ impl Agent {
                 let sweep = Box::new(ExpirySweep::new(admitted, time_ms, due));
                 self.ttl.busy.insert(id);
                 self.effects.push(AgentEffect::Measure(Measurement::Expired(sweep)));
+                continue;
             }
+            match raw_state.due_ms() {
+                value::NEVER => self.ttl.due_ms.remove(&id),
+                due_ms => self.ttl.due_ms.insert(id, due_ms),
+            };
         }
     }
 

@@ -46,7 +46,7 @@ impl ReadPath {
             })?;
             result?;
         }
-        permit.admitted.local.stats().record_read(sum.keys, sum.bytes);
+        permit.admitted.local.record_read(sum.keys, sum.bytes);
         let Checksum { crc64: checksum, keys: total_kvs, bytes: total_bytes } = sum;
         Ok(ResponseCmd::RawChecksum(RawChecksumResponse {
             checksum,

@@ -177,6 +177,7 @@ impl WatchPoll {
         admitted.check_leader()?;
         admitted.check_key(&self.cursor.feed_start)?;
         admitted.local.raw().record_poll();
+        admitted.local.view().mark_changed();
         let KeyRange { start, end } = &admitted.region.range;
         if self.is_timed
             && (start, end) == (&self.cursor.feed_start, &self.cursor.feed_end)

@@ -126,7 +126,7 @@ impl RegionDirectory {
         }
         let view = GroupView::new(region.id, to);
         let state = ReplicaState::Uninitialized { since: region.epoch };
-        let local = LocalRegion::new(region.id, to, Arc::clone(&view), state);
+        let local = LocalRegion::new(Arc::clone(&view), state, &self.changed);
         index.uninitialized.insert(region.id, Arc::clone(&local));
         self.shard(region.id).write().insert(region.id, local);
         PeerAdmission::Create(Box::new(NewGroup {

@@ -5,6 +5,7 @@ use std::sync::{Arc, OnceLock};
 
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
+use quorate_consensus::changed::ChangedGroups;
 use quorate_consensus::view::GroupView;
 use quorate_proto::{Epoch, Peer, PeerId, Region, RegionId, Tso};
 use quorate_wire::change_feed::HistoryGap;
@@ -74,15 +75,15 @@ pub struct LocalRegion {
 
 impl LocalRegion {
     pub(super) fn new(
-        id: RegionId,
-        peer: PeerId,
         view: Arc<GroupView>,
         state: ReplicaState,
+        changed: &Arc<ChangedGroups>,
     ) -> Arc<Self> {
+        view.list_changes_in(Arc::clone(changed));
         let state = ArcSwap::from_pointee(state);
         Arc::new(Self {
-            id,
-            peer,
+            id: view.group(),
+            peer: view.peer(),
             view,
             state,
             stats: LocalRegionStats::default(),
@@ -174,6 +175,7 @@ impl LocalRegion {
         let mut resolved = self.resolved_ts.lock();
         if *resolved < (version, up_to) {
             *resolved = (version, up_to);
+            self.view.mark_changed();
         }
     }
     /// Returns the safe point up to which this store has run GC on the region.
@@ -181,7 +183,9 @@ impl LocalRegion {
         Tso(self.collected_ts.load(Ordering::Relaxed))
     }
     pub(in crate::core) fn set_collected(&self, up_to: Tso) {
-        self.collected_ts.store(up_to.0, Ordering::Relaxed);
+        if self.collected_ts.swap(up_to.0, Ordering::Relaxed) != up_to.0 {
+            self.view.mark_changed();
+        }
     }
     /// Returns the region's raw KV state: its clock for TTLs, and the progress of its journal (the
     /// recent writes kept for deduplication and watches).
@@ -212,11 +216,18 @@ impl LocalRegion {
     pub fn size(&self) -> &SizeMeter {
         &self.size
     }
+    /// Counts keys that were read, and their size.
+    pub fn record_read(&self, keys: u64, bytes: u64) {
+        self.stats.read_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.stats.read_keys.fetch_add(keys, Ordering::Relaxed);
+        self.view.mark_changed();
+    }
     /// Counts writes that are in the engine.
     pub(in crate::core) fn record_writes(&self, writes: &RegionWrites) {
         self.size.record(writes, self.view.is_leader());
         self.stats.written_bytes.fetch_add(writes.bytes, Ordering::Relaxed);
         self.stats.written_keys.fetch_add(writes.records, Ordering::Relaxed);
+        self.view.mark_changed();
     }
     /// Returns the sampler of request keys, for a split by load.
     pub(in crate::core) fn sampler(&self) -> &KeySampler {
@@ -254,6 +265,7 @@ impl LocalRegion {
         if before.zip(self.replicated_region()).is_none_or(|(old, new)| old.range != new.range) {
             self.size.discard(None);
         }
+        self.view.mark_changed();
     }
 }
 
@@ -283,10 +295,5 @@ impl LocalRegionStats {
     /// Returns the total bytes read.
     pub fn read_bytes(&self) -> u64 {
         self.read_bytes.load(Ordering::Relaxed)
-    }
-    /// Counts keys that were read, and their size.
-    pub fn record_read(&self, keys: u64, bytes: u64) {
-        self.read_bytes.fetch_add(bytes, Ordering::Relaxed);
-        self.read_keys.fetch_add(keys, Ordering::Relaxed);
     }
 }

@@ -13,14 +13,16 @@ mod index;
 mod local;
 mod merging;
 mod reservations;
+mod visits;
 
 use std::collections::HashMap;
 use std::ops::Bound;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-use parking_lot::RwLock;
+use parking_lot::{Mutex, RwLock};
 use quorate_consensus::api::NewGroup;
+use quorate_consensus::changed::ChangedGroups;
 use quorate_consensus::members::GroupMember;
 use quorate_consensus::view::GroupView;
 use quorate_proto::limits::SizeLimits;
@@ -34,6 +36,8 @@ use self::index::{RegionIndex, bounds_through};
 pub use self::local::{LocalRegion, LocalRegionStats, ReplicaState};
 use self::merging::merged_by_snapshot;
 pub use self::merging::{MergedRegion, PendingMerge};
+use self::visits::Visits;
+pub(crate) use self::visits::{Visit, Visitor};
 use super::disputes::Disputes;
 use super::quotas::Quotas;
 use super::size::RegionSize;
@@ -47,6 +51,9 @@ pub struct RegionDirectory {
     store: StoreId,
     by_id: Vec<RwLock<HashMap<RegionId, Arc<LocalRegion>, FxBuildHasher>>>,
     index: RwLock<RegionIndex>,
+    changed: Arc<ChangedGroups>,
+    /// Locked before `index`.
+    visits: Mutex<Visits>,
     /// The cluster version, or 0 if it is not known yet.
     version: AtomicU32,
     cluster_id: AtomicU64,
@@ -126,6 +133,8 @@ impl RegionDirectory {
             store,
             by_id,
             index: RwLock::default(),
+            changed: Arc::default(),
+            visits: Mutex::default(),
             version: 0.into(),
             cluster_id: 0.into(),
             disputes: Disputes::default(),
@@ -245,7 +254,7 @@ impl RegionDirectory {
         if self.get(region.id).is_some() {
             return Err(RegionConflict::Exists { region: region.id });
         }
-        let local = LocalRegion::new(region.id, peer, GroupView::new(region.id, peer), state);
+        let local = LocalRegion::new(GroupView::new(region.id, peer), state, &self.changed);
         index.insert(&local, &region);
         self.shard(region.id).write().insert(region.id, Arc::clone(&local));
         Ok(local)
@@ -296,7 +305,7 @@ impl RegionDirectory {
                 None => {
                     let view = GroupView::new(region.id, peer);
                     view.set_quarantined(quarantined);
-                    let local = LocalRegion::new(region.id, peer, view, serving);
+                    let local = LocalRegion::new(view, serving, &self.changed);
                     self.shard(region.id).write().insert(region.id, Arc::clone(&local));
                     local
                 }

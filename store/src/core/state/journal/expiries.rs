@@ -61,6 +61,11 @@ impl Expiries {
         self.scan_ms = self.scan_ms.min(expires_ms);
     }
 
+    /// Returns the earliest time at which a key may expire.
+    pub(in crate::core) fn next_ms(&self) -> u64 {
+        self.listed.first().map_or(NEVER, |(expires_ms, _)| *expires_ms).min(self.scan_ms)
+    }
+
     /// Removes and returns what is due at `time_ms`: a scan if `may_scan`, or up to `limit` keys.
     pub(in crate::core) fn take_due(
         &mut self,

@@ -95,6 +95,11 @@ impl RawRegionState {
         self.trim_ms.load(Relaxed) <= time_ms
     }
 
+    /// Returns when the journal can be trimmed or a key may expire, or `NEVER`.
+    pub(in crate::core) fn due_ms(&self) -> u64 {
+        self.trim_ms.load(Relaxed).min(self.expiries().next_ms())
+    }
+
     /// Locks the list of the keys that expire next.
     pub(in crate::core) fn expiries(&self) -> MutexGuard<'_, Expiries> {
         self.expiries.lock()
