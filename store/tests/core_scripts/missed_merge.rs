@@ -8,19 +8,20 @@ use quorate_consensus::api::{MergeNotice, SnapshotInstall};
 use quorate_consensus::worker::InstallOutcome;
 use quorate_engine::Cf;
 use quorate_proto::{PeerId, Region, RegionId};
-use quorate_store::core::format::keys;
+use quorate_store::core::format::{command, keys};
 use quorate_store::core::replica::snapshot::parse_state;
 use quorate_store::core::state::directory::{PeerAdmission, RegionConflict};
-use quorate_store::core::{ApplyResponse, ReplicaState};
+use quorate_store::core::{ApplyResponse, ReplicaState, SharedApplier};
 
 use super::disk::Disk;
 use super::install::receive;
 use super::merge::{commit_command, prepare};
-use super::world::{World, child, dump, peer, region};
+use super::world::{World, child, dump, peer, region, stamp};
 
 crate::on_both!(
     snapshot_cannot_overlap_a_replica_not_known_to_be_merged,
     snapshot_lists_the_regions_merged_into_it,
+    replaced_replica_applies_nothing_during_the_installation,
     source_data_outside_the_snapshot_is_removed_too,
     merged_replica_is_destroyed_at_once_if_the_target_does_not_need_it,
     merged_replica_applies_entries_only_through_its_target,
@@ -95,6 +96,24 @@ fn snapshot_cannot_overlap_a_replica_not_known_to_be_merged<D: Disk>() {
     assert_eq!(tombstone.region.as_ref(), &frozen_source);
     let world = world.crash(0);
     assert_replaced(&world, &installed);
+}
+
+fn replaced_replica_applies_nothing_during_the_installation<D: Disk>() {
+    let (sender, _) = sender::<D>();
+    let mut world = receiver::<D>();
+    let install = receive(&sender, 2, &world.engine);
+    assert_eq!(admit(&world, &install, true), Ok(()));
+    let late = [(1, b"d"), (3, b"y")].map(|(id, key)| {
+        let put = command::put(stamp(&world.region(id), 1), key, b"late").unwrap();
+        world.task(id, &[put])
+    });
+    let applier = SharedApplier::new(world.applier);
+    let running = applier.begin_install(install).unwrap();
+    let outcome = applier.apply(late.into(), &mut Vec::new()).unwrap();
+    assert_eq!(Vec::from_iter(outcome.progress.iter().map(|it| it.group.0)), [3]);
+    assert_eq!(running.finish().unwrap().merged, [(RegionId(1), PeerId(11))]);
+    let data = dump(&world.engine, Cf::Data);
+    assert_eq!(Vec::from_iter(data.keys()), [b"a", b"b", b"c", b"n", b"x", b"y"]);
 }
 
 fn snapshot_lists_the_regions_merged_into_it<D: Disk>() {

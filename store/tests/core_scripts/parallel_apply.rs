@@ -6,12 +6,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use crossbeam_channel::{Receiver, Sender, unbounded};
 use quorate_consensus::worker::StateMachine;
+use quorate_engine::Cf;
 use quorate_proto::{LogIndex, PeerId, RegionId};
 use quorate_store::core::format::command::{self, has_only_data_commands};
-use quorate_store::core::{AppliedRequest, ApplyListener, ApplyResponse, StoreMachine};
+use quorate_store::core::{
+    AppliedRequest, ApplyListener, ApplyResponse, ReplicaState, StoreMachine,
+};
 use quorate_wire::command::Command;
 
-use super::world::{World, child, region, stamp, task};
+use super::install::receive;
+use super::world::{World, child, dump, region, stamp, task};
 
 #[derive(Clone)]
 struct ExpectDone;
@@ -66,6 +70,39 @@ fn a_worker_applies_while_another_is_in_the_middle_of_a_batch() {
     });
     assert_eq!(second.apply(vec![task(2, &log, 1)]).unwrap().created.len(), 1);
     assert!(first.snapshot(RegionId(3)).unwrap().is_some());
+}
+
+#[test]
+fn data_commands_are_applied_during_an_installation_but_a_split_waits() {
+    let (left, right) = (region(1, "", "m"), region(2, "m", ""));
+    let mut sender = World::new(vec![left.clone()]);
+    sender.put(1, "c", "sent");
+    let world = World::new(vec![left, right.clone()]);
+    let (install, directory) = (receive(&sender, 1, &world.engine), world.directory());
+    let engine = world.engine.clone();
+    let mut machine = StoreMachine::new(world.applier, ExpectDone);
+    let applier = machine.applier();
+    let log = [
+        command::put(stamp(&right, 1), b"n", b"1").unwrap(),
+        command::split(stamp(&right, 2), vec![child(3, "p")]).unwrap(),
+    ];
+    let (applied, was_applied) = unbounded();
+    std::thread::scope(|scope| {
+        let running = applier.begin_install(install).unwrap();
+        scope.spawn(|| {
+            machine.apply(vec![task(2, &log[..1], 0)]).unwrap();
+            applied.send(()).unwrap();
+            machine.apply(vec![task(2, &log, 1)]).unwrap();
+            assert!(matches!(
+                *directory.get(RegionId(1)).unwrap().state(),
+                ReplicaState::Serving(_)
+            ));
+        });
+        was_applied.recv_timeout(Duration::from_secs(30)).expect("the put is blocked");
+        assert_eq!(running.finish().unwrap().members.len(), 3);
+    });
+    let data = dump(&engine, Cf::Data);
+    assert_eq!(Vec::from_iter(data.keys()), [b"c", b"n"]);
 }
 
 #[test]

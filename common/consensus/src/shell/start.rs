@@ -64,18 +64,19 @@ impl<T: Send + 'static> Node<T> {
             failure: Arc::new(watch::Sender::new(None)),
         };
         let mut node = Self::without_workers(&startup, addresses, &runtime)?;
-        let machines = fork_machine(machine, node.mailboxes.workers.len());
+        let workers = node.mailboxes.workers.len();
+        let machines = fork_machine(machine, workers * worker::THREADS);
         runtime.spawn(watchdog::watch_engine(
             Arc::downgrade(&startup.engine),
             Arc::downgrade(&startup.failure),
         ));
         let now = clock::now();
-        let mut parts: Vec<Vec<NewGroup>> = machines.iter().map(|_| Vec::new()).collect();
+        let mut parts: Vec<Vec<NewGroup>> = (0..workers).map(|_| Vec::new()).collect();
         for group in groups {
             parts[node.mailboxes.worker_of(group.group)].push(group);
         }
-        for (machine, groups) in machines.iter().zip(parts) {
-            node.add_worker(&startup, machine, groups, now)?;
+        for (machines, groups) in machines.chunks(worker::THREADS).zip(parts) {
+            node.add_worker(&startup, machines, groups, now)?;
         }
         runtime.spawn(send_heartbeats(
             node.heartbeats.clone(),
@@ -180,11 +181,11 @@ impl<T: Send + 'static> Node<T> {
         })
     }
 
-    /// Starts the threads of the next worker. The first of them opens `groups`.
+    /// Starts the next worker, with a thread for each of `machines`. The first opens `groups`.
     fn add_worker<M: StateMachine<Token = T> + Send + 'static>(
         &mut self,
         startup: &Startup<T>,
-        machine: &Arc<Mutex<M>>,
+        machines: &[Arc<Mutex<M>>],
         groups: Vec<NewGroup>,
         now: Instant,
     ) -> std::io::Result<()> {
@@ -209,7 +210,7 @@ impl<T: Send + 'static> Node<T> {
             DiskLimits { hang_timeout: options.hang_timeout, backlog_bytes: options.mailbox_bytes };
         let slot = Arc::new(Slot::new());
         let mut to_open = Some((multi_raft, groups));
-        for _ in 0..worker::THREADS {
+        for machine in machines {
             let context = WorkerContext {
                 number,
                 mailboxes: self.mailboxes.clone(),
@@ -254,10 +255,10 @@ impl<T: Send + 'static> Node<T> {
     }
 }
 
-/// Returns a state machine for each worker. The workers share one that cannot be forked.
-fn fork_machine<M: StateMachine>(machine: M, workers: usize) -> Vec<Arc<Mutex<M>>> {
+/// Returns a state machine for each thread. The threads share one that cannot be forked.
+fn fork_machine<M: StateMachine>(machine: M, threads: usize) -> Vec<Arc<Mutex<M>>> {
     let machine = Arc::new(Mutex::new(machine));
-    let mut machines = vec![machine; workers];
+    let mut machines = vec![machine; threads];
     for machine in &mut machines[1..] {
         let fork = machine.lock().fork();
         if let Some(fork) = fork {

@@ -24,12 +24,12 @@ use crate::api::{LeaderChange, OutgoingMessage, RaftEvent, Reply, SnapshotReques
 use crate::snapshot::{SendTicket, SnapshotSource};
 use crate::time::Instant;
 use crate::worker::{
-    DiskJob, DiskLoad, Environment, JobOutcome, StateMachine, TurnStep, Worker, WorkerMsg,
+    DiskJob, DiskLoad, Environment, JobOutcome, Lane, StateMachine, TurnStep, Worker, WorkerMsg,
 };
 
-/// Number of threads per worker, so that a log write, a state machine call and a turn can run
-/// concurrently. Any thread can run any of them.
-pub(super) const THREADS: usize = 3;
+/// Number of threads per worker, so that a job in each lane and a turn can run concurrently. Any
+/// thread can run any of them.
+pub(super) const THREADS: usize = 4;
 /// How often a worker with a hung job checks whether it has finished.
 const HUNG_POLL: Duration = Duration::from_millis(20);
 
@@ -156,10 +156,10 @@ pub(super) fn run<M: StateMachine>(
                 DiskJob::Write(..) => JobKind::UnsyncedWrite,
                 _ => JobKind::StateMachineCall,
             };
-            // These sync files, so the speed of recent applies says nothing about them.
-            let is_slow =
-                matches!(job, DiskJob::Install(_) | DiskJob::Destroy(..) | DiskJob::Discard(_))
-                    || running.speed(kind).is_some_and(|speed| speed.is_slow());
+            // These sync files or may wait for an installation, whatever the speed of recent applies.
+            let is_slow = matches!(job, DiskJob::Destroy(..) | DiskJob::Discard(_))
+                || (job.lane() != Lane::Log && running.worker.is_installing())
+                || running.speed(kind).is_some_and(|speed| speed.is_slow());
             slot.put(running, is_slow);
             node.counters.count_job(&job);
             let outcome = job.run(&mut node)?;

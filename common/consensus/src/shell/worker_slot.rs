@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use parking_lot::{Condvar, Mutex};
 
-/// How often standby threads check the slot. They are not woken for a job that is expected to be
+/// How often one of the standby threads checks the slot. None is woken for a job that is expected to be
 /// fast, so this bounds the delay if it turns out to be slow.
 const STANDBY_POLL: Duration = Duration::from_millis(50);
 /// A job counts as slow if it takes longer than this. Handing the worker to a standby thread is
@@ -30,12 +30,15 @@ struct SlotState<W, O> {
     worker: Option<W>,
     outcomes: Vec<O>,
     is_closed: bool,
+    /// Whether a standby thread is checking the slot at intervals.
+    is_polled: bool,
 }
 
 impl<W, O> WorkerSlot<W, O> {
     /// Creates an empty slot.
     pub(super) fn new() -> Self {
-        let state = SlotState { worker: None, outcomes: Vec::new(), is_closed: false };
+        let state =
+            SlotState { worker: None, outcomes: Vec::new(), is_closed: false, is_polled: false };
         Self { state: Mutex::new(state), available: Condvar::new() }
     }
 
@@ -43,7 +46,16 @@ impl<W, O> WorkerSlot<W, O> {
     pub(super) fn take(&self) -> Option<W> {
         let mut state = self.state.lock();
         while !state.is_closed && state.worker.is_none() {
-            self.available.wait_for(&mut state, STANDBY_POLL);
+            if std::mem::replace(&mut state.is_polled, true) {
+                self.available.wait(&mut state);
+            } else {
+                self.available.wait_for(&mut state, STANDBY_POLL);
+                state.is_polled = false;
+            }
+        }
+        if !state.is_polled {
+            // Another standby takes over the polling.
+            self.available.notify_one();
         }
         if state.is_closed { None } else { state.worker.take() }
     }
@@ -121,6 +133,21 @@ mod tests {
         assert_eq!(outcomes, [7]);
         slot.close();
         assert_eq!(slot.take(), None);
+    }
+
+    #[test]
+    fn every_standby_takes_over_in_turn_without_a_wake_up() {
+        let slot = WorkerSlot::<u32, ()>::new();
+        std::thread::scope(|scope| {
+            for _ in 0..3 {
+                scope.spawn(|| slot.put(slot.take().unwrap() + 1, false));
+            }
+            while !slot.state.lock().is_polled {
+                std::thread::yield_now();
+            }
+            slot.put(0, false);
+        });
+        assert_eq!(slot.take(), Some(3));
     }
 
     #[test]

@@ -8,13 +8,15 @@ use super::{ApplyOutcome, Environment, InstallOutcome, StateMachine};
 use crate::api::{ApplyTask, MergeNotice, PersistTask, SnapshotInstall, SnapshotRequest};
 use crate::snapshot::{SendTicket, SnapshotSource};
 
-/// A sequence of jobs that run one at a time, in order. The two lanes run concurrently.
+/// A sequence of jobs that run one at a time. The lanes run concurrently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lane {
     /// Writes and fsyncs of the Raft log.
     Log,
-    /// Calls of the state machine.
+    /// Calls of the state machine, except installations.
     Machine,
+    /// Installations of snapshots. Each takes many fsyncs, which other groups need not wait for.
+    Install,
 }
 
 /// A blocking operation; see [`Worker::take_job`](super::Worker::take_job).
@@ -59,7 +61,15 @@ pub enum JobOutcome {
 impl<T> DiskJob<T> {
     /// Returns the lane that the job runs in.
     pub fn lane(&self) -> Lane {
-        if matches!(self, DiskJob::Write(..)) { Lane::Log } else { Lane::Machine }
+        match self {
+            DiskJob::Write(..) => Lane::Log,
+            DiskJob::Install(_) => Lane::Install,
+            DiskJob::Apply(_)
+            | DiskJob::TakeSnapshot(..)
+            | DiskJob::Merged(_)
+            | DiskJob::Destroy(..)
+            | DiskJob::Discard(_) => Lane::Machine,
+        }
     }
 
     /// Runs the job, blocking until it is done.

@@ -23,13 +23,21 @@ const LARGE_WRITE_BYTES: usize = 64 << 10;
 /// An entry that yields to log writes does so for at most this many times its own write time.
 const YIELD_FACTOR: u32 = 2;
 
-/// A queued job of the state machine. These run one at a time, concurrently with log writes.
+/// A queued job of the state machine. These start in order, except that applies overtake the jobs
+/// that wait for an installation.
 struct MachineJob<T> {
     job: DiskJob<T>,
     /// The log write that must be durable before the job starts.
     after_write: u64,
     /// Whether clients are waiting for the job.
     has_waiting_clients: bool,
+}
+
+/// Returns true if a task may be applied during an installation, which is always of another group.
+/// A membership change would only wait for it, and block the lane. Rarer entries, such as splits,
+/// do so, because only the state machine can recognise them.
+fn runs_beside_install<T>(task: &ApplyTask<T>) -> bool {
+    !task.entries.iter().any(|entry| entry.changes_members)
 }
 
 pub(super) struct DiskQueue<T> {
@@ -46,9 +54,10 @@ pub(super) struct DiskQueue<T> {
     /// The numbers of the last queued and the last durable write.
     last_write: u64,
     written: u64,
-    /// When the running log write and the running state machine job started.
+    /// When the running job of each lane started.
     log_busy_since: Option<Instant>,
     machine_busy_since: Option<Instant>,
+    install_busy_since: Option<Instant>,
     /// Bytes of log queued since the running job of the state machine started.
     bytes_during_machine_job: usize,
     pub(super) load: Arc<DiskLoad>,
@@ -72,6 +81,7 @@ impl<T> DiskQueue<T> {
             written: 0,
             log_busy_since: None,
             machine_busy_since: None,
+            install_busy_since: None,
             bytes_during_machine_job: 0,
             load: Arc::default(),
             running_write: Default::default(),
@@ -180,14 +190,37 @@ impl<T> DiskQueue<T> {
         self.machine_jobs.retain(|queued| !matches!(&queued.job, DiskJob::Discard(it) if it == id));
     }
 
-    fn startable_machine_job(&self) -> Option<&MachineJob<T>> {
-        let is_lane_free = self.machine_busy_since.is_none();
-        self.machine_jobs.front().filter(|next| is_lane_free && next.after_write <= self.written)
+    /// Returns the position of the state machine's job that may start now, or of which a part may.
+    fn startable_machine_job(&self) -> Option<usize> {
+        if self.machine_busy_since.is_some() {
+            return None;
+        }
+        if self.install_busy_since.is_none() {
+            return (self.machine_jobs.front()?.after_write <= self.written).then_some(0);
+        }
+        self.machine_jobs.iter().position(|queued| {
+            matches!(&queued.job, DiskJob::Apply(tasks) if tasks.iter().any(runs_beside_install))
+        })
+    }
+
+    fn take_machine_job(&mut self) -> Option<DiskJob<T>> {
+        let at = self.startable_machine_job()?;
+        if self.install_busy_since.is_some()
+            && let DiskJob::Apply(tasks) = &mut self.machine_jobs[at].job
+            && !tasks.iter().all(runs_beside_install)
+        {
+            return Some(DiskJob::Apply(
+                tasks.extract_if(.., |it| runs_beside_install(it)).collect(),
+            ));
+        }
+        self.machine_jobs.remove(at).map(|queued| queued.job)
     }
 
     fn may_start_write(&self) -> bool {
         self.log_busy_since.is_none()
-            && !self.startable_machine_job().is_some_and(|next| next.has_waiting_clients)
+            && !self
+                .startable_machine_job()
+                .is_some_and(|at| self.machine_jobs[at].has_waiting_clients)
     }
 
     /// See [`Worker::try_postpone_sync`](super::Worker::try_postpone_sync).
@@ -214,9 +247,11 @@ impl<T> DiskQueue<T> {
             self.running_write = (self.load.record_written(persist.batch.bytes()), persist.sync);
             return Some(DiskJob::Write(persist, truncated));
         }
-        self.startable_machine_job()?;
-        self.machine_busy_since = Some(now);
-        let job = self.machine_jobs.pop_front()?.job;
+        let job = self.take_machine_job()?;
+        match job {
+            DiskJob::Install(_) => self.install_busy_since = Some(now),
+            _ => self.machine_busy_since = Some(now),
+        }
         if let DiskJob::Apply(tasks) = &job {
             let entries = tasks.iter().flat_map(|task| &task.entries);
             self.applying_bytes = entries.map(|entry| entry.data.len()).sum();
@@ -249,11 +284,16 @@ impl<T> DiskQueue<T> {
         self.load.record_written(std::mem::take(&mut self.applying_bytes));
     }
 
-    /// Returns the start time of the running log write or state machine job, as selected by `lane`.
+    pub(super) fn finish_install(&mut self) {
+        assert!(self.install_busy_since.take().is_some(), "a job finished but never started");
+    }
+
+    /// Returns the start time of a lane's running job.
     pub(super) fn busy_since(&self, lane: Lane) -> Option<Instant> {
         match lane {
             Lane::Log => self.log_busy_since,
             Lane::Machine => self.machine_busy_since,
+            Lane::Install => self.install_busy_since,
         }
     }
 
@@ -276,6 +316,7 @@ impl<T> DiskQueue<T> {
             && self.machine_jobs.is_empty()
             && self.yielding.is_empty()
             && self.machine_busy_since.is_none()
+            && self.install_busy_since.is_none()
     }
 }
 
@@ -285,7 +326,7 @@ mod tests {
     use quorate_proto::{LogIndex, PeerId, Term};
 
     use super::*;
-    use crate::api::CommittedEntry;
+    use crate::api::{CommittedEntry, SnapshotInstall};
 
     const NOW: Instant = Instant(1);
 
@@ -308,6 +349,7 @@ mod tests {
                 format!("apply {:?}", tasks.iter().map(|it| it.group.0).collect::<Vec<_>>())
             }
             Some(DiskJob::Destroy(..)) => "destroy".to_owned(),
+            Some(DiskJob::Install(it)) => format!("install {}", it.group.0),
             Some(other) => format!("{other:?}"),
             None => "nothing".to_owned(),
         }
@@ -426,6 +468,39 @@ mod tests {
         assert_eq!(take(&mut queue), "destroy");
         queue.finish_machine_job();
         assert_eq!(take(&mut queue), "apply [3]");
+    }
+
+    #[test]
+    fn only_applies_without_a_membership_change_run_beside_an_installation() {
+        let (index, term) = (LogIndex(9), Term(9));
+        let install = |group| {
+            let (id, state, batch) = Default::default();
+            let group = RegionId(group);
+            DiskJob::Install(SnapshotInstall { group, id, index, term, state, batch })
+        };
+        let (data, tokens) = Default::default();
+        let entries = vec![CommittedEntry { index, term, data, changes_members: true, tokens }];
+        let mut queue = DiskQueue::new();
+        queue.push_apply(tasks(1), true);
+        queue.push_after_writes(install(1));
+        queue.push_after_writes(install(2));
+        queue.push_after_writes(DiskJob::Destroy(RegionId(3), PeerId(3)));
+        queue.push_apply(vec![ApplyTask { group: RegionId(4), entries }], true);
+        queue.push_apply(tasks(5), true);
+        let startable = |queue: &mut DiskQueue<()>| {
+            Vec::from_iter(std::iter::repeat_with(|| take(queue)).take_while(|it| it != "nothing"))
+        };
+        assert_eq!(startable(&mut queue), ["apply [1]"]);
+        queue.finish_machine_job();
+        assert_eq!(startable(&mut queue), ["install 1", "apply [5]"]);
+        queue.finish_machine_job();
+        assert_eq!(take(&mut queue), "nothing");
+        queue.finish_install();
+        assert_eq!(startable(&mut queue), ["install 2"]);
+        queue.finish_install();
+        assert_eq!(startable(&mut queue), ["destroy"]);
+        queue.finish_machine_job();
+        assert_eq!(startable(&mut queue), ["apply [4]"]);
     }
 
     #[test]

@@ -64,8 +64,8 @@ pub trait StateMachine {
     /// Identifies a request.
     type Token: Send + 'static;
 
-    /// Returns another handle of the same state, which another worker may call concurrently for
-    /// its own groups. With `None`, all workers share this handle under one lock.
+    /// Returns another handle of the same state, which another thread may call concurrently for
+    /// other groups. With `None`, all threads share this handle under one lock.
     fn fork(&mut self) -> Option<Self>
     where
         Self: Sized,

@@ -3,8 +3,8 @@
 //!
 //! A turn starts with all queued input ([`Worker::begin_turn`]) and never blocks: its steps
 //! ([`Worker::step`]) only send messages and complete requests. Work that needs the disk is queued
-//! as jobs in two [lanes](Lane) that each run one job at a time: one for the log and one for the
-//! state machine. The caller takes a job ([`Worker::take_job`]), runs it, and reports its outcome
+//! as jobs in three [lanes](Lane) that each run one job at a time: for the log, the state machine
+//! and received snapshots. The caller takes a job ([`Worker::take_job`]), runs it, and reports its outcome
 //! ([`Worker::finish_job`]). It may run further turns meanwhile, so heartbeats, lease renewals and
 //! reads do not wait for the disk (`docs/design/raft.md#workers`).
 //!
@@ -153,6 +153,11 @@ impl<T> Worker<T> {
         self.disk.busy_since(Lane::Log)
     }
 
+    /// Returns true while a snapshot is being installed, for which other jobs may have to wait.
+    pub fn is_installing(&self) -> bool {
+        self.disk.busy_since(Lane::Install).is_some()
+    }
+
     /// Returns the time from which the hang timeout of the running log write counts, or `now`. That
     /// is its start. If the write is too large to finish within the timeout, it is the last time that
     /// the disk completed another fsync. The size still sets a limit, because one file can hang alone.
@@ -168,7 +173,8 @@ impl<T> Worker<T> {
     /// begin no turn. All heartbeats stop, and the other replicas elect new leaders.
     pub fn is_hung(&self, now: Instant) -> bool {
         let timeout = self.limits.hang_timeout;
-        let machine_start = self.disk.busy_since(Lane::Machine).unwrap_or(now);
+        let starts = [Lane::Machine, Lane::Install].map(|lane| self.disk.busy_since(lane));
+        let machine_start = starts.into_iter().flatten().min().unwrap_or(now);
         now.since(self.last_progress(now)) >= timeout
             || now.since(machine_start) >= timeout * MACHINE_TIMEOUT_FACTOR
     }
@@ -341,6 +347,7 @@ impl<T> Worker<T> {
                 let event = RaftEvent::Installed { group, index, members };
                 self.multi_raft.step(event, environment.now());
                 self.stop_hosting(merged, environment);
+                return self.disk.finish_install();
             }
             JobOutcome::Merged(removed) => self.stop_hosting(removed, environment),
             JobOutcome::Destroyed(group) => self.multi_raft.on_deleted(group),

@@ -318,8 +318,7 @@ impl Cluster {
         self.collect_output(node);
     }
 
-    /// Finishes the node's paused disk job in `lane` (log writes or state machine calls), if there
-    /// is one, and starts the next jobs.
+    /// Finishes the node's paused disk job in `lane`, if there is one, and starts the next jobs.
     pub(crate) fn resume(&mut self, node: u64, lane: Lane) {
         let Some(host) = self.hosts.get_mut(&node).filter(|host| host.is_running) else { return };
         let Some(at) = host.paused_jobs.iter().position(|job| job.lane() == lane) else { return };

@@ -174,7 +174,9 @@ fn run(cluster: &mut Cluster, step: Step) {
         }
         Step::Tick => cluster.tick(&[1]),
         Step::Work => _ = cluster.run_turn(1),
-        Step::Resume => [Lane::Log, Lane::Machine].into_iter().for_each(|it| cluster.resume(1, it)),
+        Step::Resume => [Lane::Log, Lane::Machine, Lane::Install]
+            .into_iter()
+            .for_each(|it| cluster.resume(1, it)),
         Step::Propose => cluster.propose(1, 1, "x", false),
         // The state machine rejects the change because `conf_ver` is not 99, so only snapshots
         // change the members.

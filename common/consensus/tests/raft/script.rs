@@ -232,12 +232,14 @@ impl Runner {
             ["heal"] => cluster.cuts.clear(),
             ["stall", node] => cluster.host(number(node)).writes_slowly = true,
             ["persist", node] => cluster.resume(number(node), Lane::Log),
-            ["install" | "apply", node] => cluster.resume(number(node), Lane::Machine),
+            ["apply", node] => cluster.resume(number(node), Lane::Machine),
+            ["install", node] => cluster.resume(number(node), Lane::Install),
             ["flow", node] => {
                 let host = cluster.host(number(node));
                 (host.writes_slowly, host.applies_slowly) = (false, false);
-                cluster.resume(number(node), Lane::Log);
-                cluster.resume(number(node), Lane::Machine);
+                for lane in [Lane::Log, Lane::Machine, Lane::Install] {
+                    cluster.resume(number(node), lane);
+                }
             }
             ["stop", node] => cluster.stop(number(node), 0),
             ["stop", node, "keep", count] => cluster.stop(number(node), number(count) as usize),

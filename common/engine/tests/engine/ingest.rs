@@ -1,6 +1,7 @@
-//! An ingest blocks the applies of other regions, so the flush that it needs must come before it.
+//! Ingests beside other regions. Their splits and membership changes wait for an ingest, so the flush
+//! that it needs must come before it.
 
-use quorate_engine::{Cf, Engine, RocksEngine, RocksOptions, WriteBatch};
+use quorate_engine::{Cf, Engine, Reader, RocksEngine, RocksOptions, WriteBatch};
 
 /// The size of a value outside the staged file, whose memory shows whether it is still unflushed.
 const MARKER_BYTES: usize = 4 << 20;
@@ -61,4 +62,29 @@ fn other_writes_cause_no_flush() {
         batch.delete_range(Cf::Data, "o", "p");
         batch.delete_range(Cf::Lock, "c", "n");
     }));
+}
+
+#[test]
+fn neighbouring_keys_can_be_written_during_an_ingest() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = RocksEngine::open(dir.path(), &RocksOptions::default()).unwrap();
+    let read = |key: &str| engine.get(Cf::Data, key.as_bytes()).unwrap().unwrap();
+    std::thread::scope(|scope| {
+        let ingests = scope.spawn(|| {
+            for round in 0..10 {
+                let mut stage = engine.stage("file").unwrap();
+                stage.add(Cf::Data, b"d", &[round]).unwrap();
+                stage.finish().unwrap();
+                engine.ingest("file", b"c", b"n").unwrap();
+                assert_eq!(read("d"), [round][..]);
+            }
+        });
+        for value in (0..100_000).map(|it| it.to_string()).take_while(|_| !ingests.is_finished()) {
+            let mut batch = WriteBatch::new();
+            batch.put(Cf::Data, "b", value.clone());
+            batch.put(Cf::Data, "n", value.clone());
+            engine.write(batch).unwrap();
+            assert_eq!([read("b"), read("n")], [&value[..]; 2]);
+        }
+    });
 }

@@ -21,9 +21,6 @@ pub trait ApplyListener<T>: Clone + Send + 'static {
 pub struct StoreMachine<T, A> {
     applier: Arc<SharedApplier>,
     listener: A,
-    /// Whether other workers use the applier too. If so, each worker takes its regions' state out
-    /// of the applier while it applies entries. A single worker just holds the applier's lock.
-    is_forked: bool,
     /// Empty between calls.
     buffer: Vec<AppliedRequest<T>>,
 }
@@ -32,7 +29,7 @@ impl<T, A: ApplyListener<T>> StoreMachine<T, A> {
     /// Creates the state machine.
     pub fn new(applier: Applier, listener: A) -> Self {
         let applier = Arc::new(SharedApplier::new(applier));
-        Self { applier, listener, is_forked: false, buffer: Vec::new() }
+        Self { applier, listener, buffer: Vec::new() }
     }
 
     /// Returns the applier for unsafe recovery, which bypasses the log. Locking it pauses apply.
@@ -45,17 +42,12 @@ impl<T: Send + 'static, A: ApplyListener<T>> StateMachine for StoreMachine<T, A>
     type Token = T;
 
     fn fork(&mut self) -> Option<Self> {
-        self.is_forked = true;
         let (applier, listener) = (self.applier(), self.listener.clone());
-        Some(Self { applier, listener, is_forked: true, buffer: Vec::new() })
+        Some(Self { applier, listener, buffer: Vec::new() })
     }
 
     fn apply(&mut self, tasks: Vec<ApplyTask<T>>) -> Result<ApplyOutcome, EngineError> {
-        let outcome = if self.is_forked {
-            self.applier.apply(tasks, &mut self.buffer)
-        } else {
-            self.applier.lock().apply(tasks, &mut self.buffer)
-        };
+        let outcome = self.applier.apply(tasks, &mut self.buffer);
         // Deliver even after an error: the writes behind these responses have succeeded.
         if !self.buffer.is_empty() {
             self.listener.on_applied(&mut self.buffer);
@@ -69,7 +61,7 @@ impl<T: Send + 'static, A: ApplyListener<T>> StateMachine for StoreMachine<T, A>
     }
 
     fn install(&mut self, install: SnapshotInstall) -> Result<InstallOutcome, EngineError> {
-        self.applier.lock().install(install)
+        self.applier.begin_install(install)?.finish()
     }
 
     fn destroy(&mut self, group: RegionId, peer: PeerId) -> Result<(), EngineError> {

@@ -13,7 +13,9 @@
 //! time when its data was saved, after which that data need not be [saved](super::release) again.
 
 use std::cell::{RefCell, RefMut};
+use std::collections::BTreeMap;
 use std::ops::DerefMut;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -25,7 +27,7 @@ use quorate_wire::version::Feature;
 
 use super::apply::{AppliedRegion, Applier};
 use crate::core::format::keys;
-use crate::core::state::directory::{LocalRegion, RegionDirectory};
+use crate::core::state::directory::{LocalRegion, RegionDirectory, Visitor};
 
 /// Maximum number of [`DamageFinding`]s queued for reporting. Further ones are only logged.
 const MAX_FINDINGS: usize = 64;
@@ -256,17 +258,18 @@ impl Applier {
         put_first_marker(self.engine.as_ref(), batch, local.id())
     }
 
-    /// Ingests a snapshot's file. An installation cannot be abandoned once it has begun, so damage
-    /// that makes the ingestion fail is excised at once, and the ingestion is retried.
-    pub(in crate::core) fn ingest_despite_damage(
+    /// Handles the `result` of ingesting a snapshot's file. An installation cannot be abandoned once
+    /// it has begun, so damage that made the ingestion fail is excised at once, and it is retried.
+    pub(in crate::core) fn retry_despite_damage(
         &mut self,
+        mut result: Result<(), EngineError>,
         name: &str,
         region: &Region,
     ) -> Result<(), EngineError> {
         let KeyRange { start, end } = &region.range;
         // Each attempt reveals only the first damaged file.
         loop {
-            let error = match self.engine.ingest(name, start, end) {
+            let error = match result {
                 Err(error @ EngineError::Damaged { .. }) => error,
                 result => return result,
             };
@@ -276,6 +279,7 @@ impl Applier {
             if !repair(engine.as_ref(), borrow, Some(region), || ())?.has_excised {
                 return Err(error);
             }
+            result = engine.ingest(name, start, end);
         }
     }
 
@@ -285,10 +289,20 @@ impl Applier {
     }
 }
 
-/// Returns the local replicas that wait for a rebuild, in key order.
+/// Returns the local replicas that have diverged or wait for a rebuild.
+pub(crate) fn damaged_replicas(directory: &RegionDirectory) -> Vec<Arc<LocalRegion>> {
+    let is_damaged =
+        |local: &LocalRegion| local.view().needs_rebuild() || local.view().is_diverged();
+    let mut replicas = directory.visit_while(Visitor::Damage, is_damaged).replicas;
+    replicas.retain(|local| is_damaged(local));
+    replicas
+}
+
+/// Returns the initialized local replicas that wait for a rebuild, in key order.
 pub fn rebuilding_regions(directory: &RegionDirectory) -> Vec<RegionId> {
-    let locals = directory.all().into_iter();
-    locals.filter(|local| local.view().needs_rebuild()).map(|local| local.id()).collect()
+    let locals = damaged_replicas(directory).into_iter().filter(|it| it.view().needs_rebuild());
+    let regions = locals.filter_map(|it| Some((it.state().region()?.range.start.clone(), it.id())));
+    BTreeMap::from_iter(regions).into_values().collect()
 }
 
 /// Returns true if another voter can lead the region and send a snapshot.

@@ -13,7 +13,7 @@
 //! A crash before step 1 is durable changes nothing, and the leader resends. After step 1,
 //! [`Applier::recover`] resumes at step 2; after step 3, it only discards the file. Meanwhile the
 //! in-memory `RegionDirectory` shows `Installing`, and a read that started earlier detects the
-//! changed metadata.
+//! changed metadata. Other regions apply data commands during steps 2 to 4, which wait for the disk.
 //!
 //! A snapshot is admitted before its first chunk is accepted ([`RegionDirectory::admit_snapshot`]),
 //! because Raft cannot undo the restore of a snapshot. Admission reserves its key range.
@@ -28,7 +28,7 @@ use prost::Message;
 use quorate_consensus::api::SnapshotInstall;
 use quorate_consensus::snapshot::SnapshotSource;
 use quorate_consensus::worker::InstallOutcome;
-use quorate_engine::{Cf, EngineError, WriteBatch};
+use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::{PeerId, Region, RegionId};
 use quorate_wire::command::{ApplyState, PeerState, RegionState, SnapshotRef, SnapshotState};
 use quorate_wire::range_set::RangeSet;
@@ -123,6 +123,24 @@ fn decode_state(state: Bytes) -> Result<SnapshotState, EngineError> {
     SnapshotState::decode(state).map_err(|error| corrupt(METADATA_NAME, &error))
 }
 
+/// An installation after step 1 of the module documentation.
+pub(in crate::core) struct BegunInstall {
+    local: Arc<LocalRegion>,
+    region: Arc<Region>,
+    merge_state: (Option<PendingMerge>, Vec<RegionId>),
+    id: String,
+    applied: ApplyState,
+    /// The replicas that the snapshot has replaced.
+    merged: Vec<(RegionId, PeerId)>,
+}
+
+impl BegunInstall {
+    /// Runs step 2, which involves no other region.
+    pub(in crate::core) fn ingest(&self, engine: &dyn Engine) -> Result<(), EngineError> {
+        engine.ingest(&self.id, &self.region.range.start, &self.region.range.end)
+    }
+}
+
 impl Applier {
     /// Takes a snapshot of a region at its applied index. Returns `None` if this store has no
     /// intact data for the region.
@@ -167,6 +185,18 @@ impl Applier {
     /// The engine failed, or the snapshot was never admitted. Stop the process; at restart it
     /// either keeps the old state or finishes the installation, depending on what reached the disk.
     pub fn install(&mut self, install: SnapshotInstall) -> Result<InstallOutcome, EngineError> {
+        let Some(begun) = self.begin_install(install)? else {
+            return Ok(InstallOutcome::default());
+        };
+        let ingested = begun.ingest(self.engine.as_ref());
+        self.end_install(begun, ingested)
+    }
+
+    /// Runs step 1 of the module documentation. Returns `None` if the region was removed.
+    pub(in crate::core) fn begin_install(
+        &mut self,
+        install: SnapshotInstall,
+    ) -> Result<Option<BegunInstall>, EngineError> {
         let SnapshotInstall { group, id, index, term, state, mut batch } = install;
         let is_hosted = |local: &Arc<LocalRegion>| match &*local.state() {
             ReplicaState::Uninitialized { .. }
@@ -177,7 +207,7 @@ impl Applier {
         };
         let Some(local) = self.directory.get(group).filter(is_hosted) else {
             tracing::warn!(region = %group, "dropped a snapshot of a region that was removed");
-            return Ok(InstallOutcome::default());
+            return Ok(None);
         };
         let SnapshotState { raw, history_gaps, .. } = decode_state(state.clone())?;
         let SnapshotMetadata { region, time_ms, safe_point, merging, merged_regions, disputed } =
@@ -226,21 +256,32 @@ impl Applier {
         // The ingest begins with an fsync.
         self.engine.write(batch)?;
         let applied = ApplyState { index: at, term, time_ms, safe_point, raw, history_gaps };
-        self.finish_install(&local, &region, (merging, merged_regions), &id, &applied)?;
+        let merge_state = (merging, merged_regions);
+        Ok(Some(BegunInstall { local, region, merge_state, id, applied, merged }))
+    }
+
+    /// Runs steps 3 and 4 of the module documentation, given the result of step 2.
+    pub(in crate::core) fn end_install(
+        &mut self,
+        begun: BegunInstall,
+        ingested: Result<(), EngineError>,
+    ) -> Result<InstallOutcome, EngineError> {
+        let BegunInstall { local, region, merge_state, id, applied, merged } = begun;
+        self.finish_install(&local, &region, merge_state, (&id, ingested), &applied)?;
         self.engine.discard_staged(&id)?;
         Ok(InstallOutcome { members: members(&region), merged })
     }
 
-    /// Runs steps 2 and 3 of the module documentation for a replica in the state `Installing`.
+    /// Runs step 3 of the module documentation for a replica in the state `Installing`.
     pub(in crate::core) fn finish_install(
         &mut self,
         local: &Arc<LocalRegion>,
         region: &Arc<Region>,
         (merging, merged_regions): (Option<PendingMerge>, Vec<RegionId>),
-        id: &str,
+        (id, ingested): (&str, Result<(), EngineError>),
         applied: &ApplyState,
     ) -> Result<(), EngineError> {
-        self.ingest_despite_damage(id, region)?;
+        self.retry_despite_damage(ingested, id, region)?;
         let mut batch = WriteBatch::new();
         commit_log::record_ingested(self.engine.as_ref(), id, &mut batch)?;
         let state = replicated_state(region, local.peer(), merging, &merged_regions);

@@ -168,11 +168,13 @@ impl Applier {
                     history_gaps: snapshot.history_gaps,
                 };
                 tracing::info!(region = %id, snapshot = %snapshot.id, "resuming installation");
+                let ingested =
+                    self.engine.ingest(&snapshot.id, &region.range.start, &region.range.end);
                 let installed = self.finish_install(
                     &local,
                     &region,
                     merge_state.clone(),
-                    &snapshot.id,
+                    (&snapshot.id, ingested),
                     &applied,
                 );
                 installed.map_err(|error| match error {

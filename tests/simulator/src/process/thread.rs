@@ -29,7 +29,7 @@ pub(super) struct Thread {
     /// older numbers are ignored.
     event: u64,
     /// The running disk job of each [`Lane`].
-    jobs: [Option<RunningJob>; 2],
+    jobs: [Option<RunningJob>; 3],
     /// The outcomes of finished jobs, which the worker receives before its next turn.
     outcomes: Vec<JobOutcome>,
     /// The time at which the latest log write's fsync will complete.
@@ -52,7 +52,7 @@ impl Thread {
             mail: Vec::new(),
             is_idle: true,
             event: 0,
-            jobs: [None, None],
+            jobs: [None, None, None],
             outcomes: Vec::new(),
             synced_at: None,
             last_turn: now,
@@ -212,7 +212,7 @@ impl Process {
                 }
                 _ if cx.random_bool(disk, 0.01) => cx.random_in(disk, (0, 20 * MS)),
                 (_, Lane::Log) => 0,
-                (_, Lane::Machine) => cx.random_in(disk, (0, MS / 20)),
+                (_, Lane::Machine | Lane::Install) => cx.random_in(disk, (0, MS / 20)),
             };
             self.continue_job(index, job.lane(), RunningJob::Started(job), delay, cx);
         }

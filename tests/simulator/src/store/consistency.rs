@@ -44,8 +44,7 @@ impl StoreRole {
             pending.as_slice(),
             tasks,
             |applier, tasks| {
-                // Move the regions to a separate `Applier` if possible, as a store with several
-                // Raft workers does.
+                // Move the regions to a separate `Applier` if possible, as a store does.
                 if !Applier::can_detach(&tasks) {
                     return applier.apply(tasks, responses);
                 }

@@ -49,7 +49,7 @@ use self::merge::AppliedMerge;
 use self::overlay::Overlay;
 pub use self::raw::WriteOutput;
 pub(in crate::core) use self::region::AppliedRegion;
-pub use self::shared::SharedApplier;
+pub use self::shared::{RunningInstall, SharedApplier};
 use self::split::AppliedSplit;
 use super::release::{Released, copy_bytes, release};
 use crate::core::format::keys;

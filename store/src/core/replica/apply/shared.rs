@@ -6,26 +6,57 @@
 //!
 //! Everything else may involve other regions: splits, merges, membership changes, ingestion,
 //! snapshots and repairs. These operations take an exclusive lock, which waits until no region is
-//! detached.
+//! detached. An installation admits data commands again once it has replaced the regions' states.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use parking_lot::{MappedRwLockWriteGuard, Mutex, RwLock, RwLockWriteGuard};
-use quorate_consensus::api::ApplyTask;
-use quorate_consensus::worker::ApplyOutcome;
+use parking_lot::{
+    MappedRwLockWriteGuard, Mutex, RwLock, RwLockUpgradableReadGuard, RwLockWriteGuard,
+};
+use quorate_consensus::api::{ApplyTask, SnapshotInstall};
+use quorate_consensus::worker::{ApplyOutcome, InstallOutcome};
 use quorate_engine::EngineError;
 use quorate_proto::RegionId;
 
 use super::{AppliedRequest, Applier};
 use crate::core::format::command::has_only_data_commands;
 use crate::core::replica::quarantine::DamageFinding;
+use crate::core::replica::snapshot::BegunInstall;
 
 /// A store's [`Applier`], shared between threads.
 pub struct SharedApplier {
     /// A worker holds the read lock for as long as its regions are detached. It takes the mutex
     /// only to detach and attach them.
     applier: RwLock<Mutex<Applier>>,
+}
+
+/// An installation in progress. Until it ends, only data commands are applied.
+pub struct RunningInstall<'a> {
+    applier: RwLockUpgradableReadGuard<'a, Mutex<Applier>>,
+    /// `None` if the region was removed.
+    begun: Option<BegunInstall>,
+}
+
+impl RunningInstall<'_> {
+    /// Ingests the snapshot's file, and completes the installation.
+    ///
+    /// # Errors
+    /// See [`Applier::install`].
+    pub fn finish(self) -> Result<InstallOutcome, EngineError> {
+        let Some(begun) = self.begun else { return Ok(InstallOutcome::default()) };
+        let mut detached = self.applier.lock().detach::<()>(&[]);
+        detached.excising.clone_from(&self.applier.lock().excising);
+        let ingested = begun.ingest(detached.engine.as_ref());
+        if ingested.is_err() {
+            // Excising damage involves other regions.
+            let mut applier = RwLockUpgradableReadGuard::upgrade(self.applier);
+            return applier.get_mut().end_install(begun, ingested);
+        }
+        let outcome = detached.end_install(begun, ingested)?;
+        self.applier.lock().attach(detached);
+        Ok(outcome)
+    }
 }
 
 impl SharedApplier {
@@ -37,6 +68,19 @@ impl SharedApplier {
     /// Returns the applier with all its regions. No worker applies until the guard is dropped.
     pub fn lock(&self) -> MappedRwLockWriteGuard<'_, Applier> {
         RwLockWriteGuard::map(self.applier.write(), Mutex::get_mut)
+    }
+
+    /// Begins what [`Applier::install`] does.
+    ///
+    /// # Errors
+    /// See [`Applier::install`].
+    pub fn begin_install(
+        &self,
+        install: SnapshotInstall,
+    ) -> Result<RunningInstall<'_>, EngineError> {
+        let mut applier = self.applier.write();
+        let begun = applier.get_mut().begin_install(install)?;
+        Ok(RunningInstall { applier: RwLockWriteGuard::downgrade_to_upgradable(applier), begun })
     }
 
     /// Calls [`Applier::take_findings`] without pausing the workers.
