@@ -46,6 +46,8 @@ const MAX_BACKLOG: u64 = 3 * SECOND;
 const MIN_GOODPUT_PERCENT: u64 = 80;
 /// The share of those puts that each of two callers must get.
 const MIN_CALLER_PERCENT: u64 = 40;
+/// The latency of writes is a goal only for disks that write this many bytes a second.
+const MIN_TUNED_BANDWIDTH: u64 = 2 << 20;
 
 /// What the probes of one store have found.
 #[derive(Default)]
@@ -274,7 +276,13 @@ impl World {
         let summary =
             format!("the light client waited {millis:?} ms before, in and after the burst");
         self.cx.note(format_args!("{summary}"));
-        (during > self.max_light_latency(overload) || after > 2 * before).then_some(summary)
+        // A gateway's puts add data, so regions split, and replicas may still move after the burst.
+        let settings = &self.cx.settings;
+        let may_move = overload.has_gateway && settings.stores > u64::from(settings.replicas);
+        let limit = self.max_light_latency(overload);
+        let is_copying_slow = may_move && overload.bandwidth < MIN_TUNED_BANDWIDTH;
+        let final_limit = if is_copying_slow { limit } else { 2 * before };
+        (during > limit || after > final_limit).then_some(summary)
     }
 
     fn heavy_problem(
