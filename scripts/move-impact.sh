@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Measures the p99 of writes while all regions grow from 3 to 5 replicas, while they shrink to 3, while
-# replicas move, and while a store joins. Each is compared with the preceding window under the same
-# load: about 500 writes per second, each timed from when it was due. Default settings, 5 stores.
-# Prints each round's ratios, and finally the medians and the number of lost writes.
+# replicas move, and while a store joins. Each is compared with the median second of the preceding
+# window under the same load: about 500 writes per second, each timed from when it was due.
+# Uses default settings and 5 stores. Prints each round's ratios, their medians, and the lost writes.
 # Passes (exit code 0) if every median is at most 3 and no write is lost.
 #   --rounds N     rounds (default 5)
 #   --seconds N    length of each baseline window (default 60)

@@ -1,5 +1,6 @@
 //! Impact demo: measures how membership changes affect writers. Compares the write p99 while voters
-//! are added, removed or moved, or a store joins, with the p99 just before, under the same load.
+//! are added, removed or moved, or a store joins, with its usual value just before, under the same
+//! load.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use quorate_proto::{Role, StoreId};
 use super::demo_cluster::{ClusterShape, DemoCluster};
 use super::spread::data_regions;
 use super::{DemoArgs, DemoOutcome, Faults};
-use crate::load::{CheckedLoad, WritePace};
+use crate::load::{CheckedLoad, WritePace, WriteTimeline};
 
 /// Number of key ranges written. At [`PACE`], they add up to about 500 writes per second.
 const KEY_RANGES: usize = 24;
@@ -112,9 +113,17 @@ pub(super) async fn run(args: &ImpactArgs) -> CliResult<DemoOutcome> {
     Ok(outcome)
 }
 
-fn median(mut ratios: Vec<f64>) -> f64 {
-    ratios.sort_by(f64::total_cmp);
-    ratios.get(ratios.len() / 2).copied().unwrap_or(0.0)
+fn median(mut values: Vec<f64>) -> f64 {
+    values.sort_by(f64::total_cmp);
+    values.get(values.len() / 2).copied().unwrap_or(0.0)
+}
+
+/// Returns the median of the p99 of each second in a window. Unlike the p99 of the whole window, it
+/// ignores the compactions that follow the previous change.
+fn usual_p99(timeline: &WriteTimeline, from: Duration, window: Duration) -> Duration {
+    let at = |second| from + Duration::from_secs(second);
+    let p99 = |second| timeline.stats(at(second), at(second + 1)).p99.as_secs_f64();
+    Duration::from_secs_f64(median((0..window.as_secs()).map(p99).collect()))
 }
 
 struct Rounds {
@@ -125,7 +134,7 @@ struct Rounds {
 }
 
 impl Rounds {
-    /// Measures a baseline window, performs one change, and records the ratio of their p99.
+    /// Measures a baseline window, performs one change, and records how much it raised the p99.
     async fn measure(&mut self, round: u16, kind: ImpactKind) -> CliResult {
         self.cluster.wait_until_settled(Some(&self.load)).await?;
         let from = self.load.elapsed();
@@ -147,14 +156,14 @@ impl Rounds {
         }
         let ended = self.load.elapsed().saturating_sub(quiet).max(started_at);
         let (before, during) = self.load.with_timeline(|timeline| {
-            (timeline.stats(from, started_at), timeline.stats(started_at, ended))
+            (usual_p99(timeline, from, self.window), timeline.stats(started_at, ended))
         });
-        let ratio = during.p99.as_secs_f64() / before.p99.as_secs_f64().max(1e-6);
+        let ratio = during.p99.as_secs_f64() / before.as_secs_f64().max(1e-6);
         self.ratios.push((kind, ratio));
         self.cluster.screen.println(&format!(
             "round {round}, {}: p99 {} before, {} during the change ({}): × {ratio:.2}",
             kind.name(),
-            output::format_duration(before.p99),
+            output::format_duration(before),
             output::format_duration(during.p99),
             output::format_duration(ended - started_at),
         ));
@@ -279,6 +288,17 @@ mod tests {
     fn median_is_computed() {
         assert_eq!(median(vec![3.0, 1.0, 2.0]), 2.0);
         assert_eq!(median(Vec::new()), 0.0);
+    }
+
+    #[test]
+    fn a_disturbed_second_does_not_raise_the_baseline() {
+        let mut timeline = WriteTimeline::new(1);
+        for at in (1..3_000).step_by(2) {
+            let took = Duration::from_micros(if at < 200 { 50_000 } else { 2_000 });
+            timeline.record(0, Duration::from_millis(at), took);
+        }
+        let baseline = usual_p99(&timeline, Duration::ZERO, Duration::from_secs(3));
+        assert_eq!(baseline, Duration::from_millis(2));
     }
 
     #[test]

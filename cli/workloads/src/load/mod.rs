@@ -95,6 +95,14 @@ impl WritePace {
             Self::After(time) | Self::Every(time) => time,
         }
     }
+    /// Returns the delay of a writer's first write. Writers on one schedule are spread over the
+    /// interval, or their bursts would sample the latency only once in each.
+    fn offset(self, writer: u16, writers: usize) -> Duration {
+        match self {
+            Self::After(_) => Duration::ZERO,
+            Self::Every(time) => time * u32::from(writer) / writers as u32,
+        }
+    }
     /// Returns when the next write is due, after one that was due at `due` and completed at `now`.
     fn next(self, due: Instant, now: Instant) -> Instant {
         match self {

@@ -47,7 +47,8 @@ async fn write(shared: Arc<LoadShared>, client: Client, range: u16, prefix: Byte
     // The index in `histories` of each key that the writer cycles through.
     let mut current_keys: Vec<usize> = (0..histories.lock().len()).collect();
     let mut generation = 0;
-    let mut due = Instant::now();
+    let mut due = Instant::now() + shared.options.pace.offset(range, shared.ranges.len());
+    tokio::time::sleep_until(due.into()).await;
     for turn in 0.. {
         while !shared.is_active[usize::from(range)].load(Ordering::Relaxed) && !shared.stopped() {
             tokio::time::sleep(shared.options.pace.time()).await;
