@@ -22,6 +22,8 @@
 #   --disk-mib N  for these two: the MiB/s of each disk (default 4)
 #   --against P   compare with the binary P, such as an older quorate, instead of etcd
 #                 (raw, overload and neighbour only)
+#   --nodes       run Quorate as three nodes, which also serve etcd's API, instead of nine processes
+#                 (raw, transactions, transfers and gateway only)
 #   --parts L     parts to run (default: raw to gateway),
 #                 or only "tls": TLS and a prefix role against plaintext, with 64 clients
 #   --rounds N    rounds (default 3)

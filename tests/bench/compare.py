@@ -17,12 +17,15 @@ import overload
 from cluster import Cluster, start_cluster
 from environment import ROOT, Environment, run, say, signal_all, wait_until
 from etcd import Etcd, split_etcd_keys, start_gateways
+from nodes import start_nodes
 from options import ScriptParser
 from rounds import Rounds
 
 REGIONS = 100
 # The methods of `Comparison` that run by default, in order. Each yields its part of the final report.
 PARTS = ["raw", "transactions", "transfers", "cas", "ids", "watchers", "feed", "expiry", "versions", "gateway"]
+# The parts that compare with etcd.
+ETCD_PARTS = ["raw", "transactions", "transfers", "gateway"]
 # The generator's flags for each workload of the part gateway. All use the same keys, and so run in this order:
 # lists come before old versions and new keys accumulate, and puts without a lease before keys have one.
 GATEWAY_WORKLOADS: dict[str, dict[str, object]] = {
@@ -58,6 +61,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     for flag in ("--against", "--etcd", "--plot"):
         parser.add_argument(flag, type=lambda path: Path(path).resolve())
     parser.add_argument("--regions", type=int, default=REGIONS)
+    parser.add_argument("--nodes", action="store_true")
     parser.add_argument("--csv", type=ROOT.joinpath)
     aliases = {"--quick": ["--rounds=1", "--seconds=3"]}
     options = parser.parse_args([word for argument in arguments for word in aliases.get(argument, [argument])])
@@ -65,11 +69,15 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     options.overloads = bool(options.parts) and set(options.parts) <= set(overload.PARTS)
     if options.overloads:
         allowed = overload.PARTS
+    if options.nodes:
+        if options.against or allowed != PARTS or options.gateways != 3:
+            parser.error("--nodes excludes --against, --gateways, and the parts that must run alone")
+        allowed = ETCD_PARTS
     options.clients = options.clients or (overload.WRITERS if options.overloads else ["1", "64", "256"])
     options.value_size = options.value_size or (overload.VALUE_SIZE if options.overloads else 256)
     options.other = "tls" if allowed == ["tls"] else "other" if options.against else "etcd"
     for part in set(options.parts or ()) - set(allowed):
-        parser.error(f"part {part} is unknown, cannot run against {options.other}, or must run alone")
+        parser.error(f"part {part} is unknown, cannot run against {options.other} or on --nodes, or must run alone")
     options.parts = [part for part in allowed if part in (options.parts or allowed)]
     order = {name: index for index, name in enumerate(GATEWAY_WORKLOADS)}
     options.gateway_workloads = sorted(options.workloads or order, key=lambda name: order.get(name, order["watch"]))
@@ -99,7 +107,7 @@ def measure(environment: Environment, options: argparse.Namespace) -> None:
     if options.overloads:
         overload.measure(environment, options)
         return
-    needs_etcd = options.other == "etcd" and {"raw", "transactions", "transfers", "gateway"} & set(options.parts)
+    needs_etcd = options.other == "etcd" and set(ETCD_PARTS) & set(options.parts)
     etcd = Etcd(options.etcd) if needs_etcd else None
     if options.against:
         run(options.against, "--version")
@@ -110,8 +118,11 @@ def measure(environment: Environment, options: argparse.Namespace) -> None:
     with ExitStack() as cleanup:
 
         def start(name: str, description: str, **flags: object) -> Cluster:
-            starting = start_cluster(environment, launcher=launcher, verbose=True, same_session=True, **flags)
-            cluster = cleanup.enter_context(starting)
+            cluster: Cluster = cleanup.enter_context(
+                start_nodes(environment, launcher)
+                if options.nodes
+                else start_cluster(environment, launcher=launcher, verbose=True, same_session=True, **flags)
+            )
             say(f"loading {description}")
             cluster.prepare(regions=options.regions, load=True, balanced=True, verbose=True, **data)
             rounds.systems[name] = cluster.load(**data)

@@ -12,6 +12,7 @@ from tempfile import TemporaryDirectory
 from cluster import Cluster, Server
 from environment import HOST, BenchmarkError, Environment, build_step, run, spawn, to_arguments, wait_until
 from load import Load
+from nodes import Nodes
 
 
 class Etcd:
@@ -50,7 +51,10 @@ class Etcd:
 
 @contextmanager
 def start_gateways(cluster: Cluster, count: int) -> Iterator[tuple[Load, list[Server]]]:
-    """Serves etcd's API for a cluster, and kills the gateways afterwards."""
+    """Serves etcd's API for a cluster, and kills the gateways afterwards. Nodes use their own."""
+    if isinstance(cluster, Nodes):
+        yield _load(cluster.environment, cluster.endpoints, cluster.pids), cluster.servers
+        return
     with ExitStack() as cleanup:
         addresses, gateways = [_reserve_address(cleanup) for _ in range(count)], []
         for number, address in enumerate(addresses):
