@@ -169,28 +169,27 @@ pub(super) fn is_decided(compare: &pb::Compare, stored_revision: i64) -> bool {
     operand <= stored_revision
 }
 
-/// Returns true if any branch of a request has a put.
-pub(super) fn has_put(request: &pb::TxnRequest) -> bool {
+/// Returns true if any branch of a request has a put that meets `condition`.
+fn any_put(request: &pb::TxnRequest, condition: fn(&pb::PutRequest) -> bool) -> bool {
     let mut is_found = false;
-    visit_operations(request, &mut |it| is_found |= matches!(it, Request::RequestPut(_)));
+    visit_operations(request, &mut |it| {
+        is_found |= matches!(it, Request::RequestPut(put) if condition(put));
+    });
     is_found
+}
+
+pub(super) fn has_put(request: &pb::TxnRequest) -> bool {
+    any_put(request, |_| true)
 }
 
 /// Returns true if any branch of a request compares the key's value or keeps it.
 fn inspects_value(request: &pb::TxnRequest) -> bool {
-    let mut is_kept = false;
-    visit_operations(request, &mut |it| {
-        is_kept |= matches!(it, Request::RequestPut(put) if put.ignore_value);
-    });
-    is_kept || !all_comparisons(request, |it| it.target != CompareTarget::Value as i32)
+    any_put(request, |put| put.ignore_value)
+        || !all_comparisons(request, |it| it.target != CompareTarget::Value as i32)
 }
 
 fn names_lease(request: &pb::TxnRequest) -> bool {
-    let mut is_named = false;
-    visit_operations(request, &mut |it| {
-        is_named |= matches!(it, Request::RequestPut(put) if put.lease != 0);
-    });
-    is_named
+    any_put(request, |put| put.lease != 0)
 }
 
 fn immediate<T>(evaluation: impl Future<Output = T>) -> T {
