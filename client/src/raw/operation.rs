@@ -112,15 +112,7 @@ impl Operation {
         expected: Option<Bytes>,
         value: impl IntoBytes<V>,
     ) -> Result<Swap> {
-        let key = key.into_owned_bytes();
-        let write = self.client.inner.swap(
-            Some(self.name()?),
-            key.clone(),
-            expected,
-            value.into_owned_bytes(),
-            0,
-        );
-        self.qualify(&key, write.await).await
+        self.swap(key.into_owned_bytes(), expected, value.into_owned_bytes(), 0).await
     }
 
     /// Runs [`Client::compare_and_swap_with_ttl`] at most once for this name.
@@ -131,14 +123,18 @@ impl Operation {
         value: impl IntoBytes<V>,
         ttl: Duration,
     ) -> Result<Swap> {
-        let key = key.into_owned_bytes();
-        let write = self.client.inner.swap(
-            Some(self.name()?),
-            key.clone(),
-            expected,
-            value.into_owned_bytes(),
-            ttl_to_seconds(ttl)?,
-        );
+        let (key, value) = (key.into_owned_bytes(), value.into_owned_bytes());
+        self.swap(key, expected, value, ttl_to_seconds(ttl)?).await
+    }
+
+    async fn swap(
+        &self,
+        key: Bytes,
+        expected: Option<Bytes>,
+        value: Bytes,
+        ttl: u64,
+    ) -> Result<Swap> {
+        let write = self.client.inner.swap(Some(self.name()?), key.clone(), expected, value, ttl);
         self.qualify(&key, write.await).await
     }
 
