@@ -125,13 +125,13 @@ fn decode_state(state: Bytes) -> Result<SnapshotState, EngineError> {
 
 /// An installation after step 1 of the module documentation.
 pub(in crate::core) struct BegunInstall {
-    local: Arc<LocalRegion>,
-    region: Arc<Region>,
-    merge_state: (Option<PendingMerge>, Vec<RegionId>),
-    id: String,
-    applied: ApplyState,
+    pub(super) local: Arc<LocalRegion>,
+    pub(super) region: Arc<Region>,
+    pub(super) merge_state: (Option<PendingMerge>, Vec<RegionId>),
+    pub(super) id: String,
+    pub(super) applied: ApplyState,
     /// The replicas that the snapshot has replaced.
-    merged: Vec<(RegionId, PeerId)>,
+    pub(super) merged: Vec<(RegionId, PeerId)>,
 }
 
 impl BegunInstall {
@@ -266,21 +266,19 @@ impl Applier {
         begun: BegunInstall,
         ingested: Result<(), EngineError>,
     ) -> Result<InstallOutcome, EngineError> {
-        let BegunInstall { local, region, merge_state, id, applied, merged } = begun;
-        self.finish_install(&local, &region, merge_state, (&id, ingested), &applied)?;
-        self.engine.discard_staged(&id)?;
-        Ok(InstallOutcome { members: members(&region), merged })
+        self.finish_install(&begun, ingested)?;
+        self.engine.discard_staged(&begun.id)?;
+        Ok(InstallOutcome { members: members(&begun.region), merged: begun.merged })
     }
 
     /// Runs step 3 of the module documentation for a replica in the state `Installing`.
-    pub(in crate::core) fn finish_install(
+    pub(super) fn finish_install(
         &mut self,
-        local: &Arc<LocalRegion>,
-        region: &Arc<Region>,
-        (merging, merged_regions): (Option<PendingMerge>, Vec<RegionId>),
-        (id, ingested): (&str, Result<(), EngineError>),
-        applied: &ApplyState,
+        begun: &BegunInstall,
+        ingested: Result<(), EngineError>,
     ) -> Result<(), EngineError> {
+        let BegunInstall { local, region, id, applied, .. } = begun;
+        let (merging, merged_regions) = begun.merge_state.clone();
         self.retry_despite_damage(ingested, id, region)?;
         let mut batch = WriteBatch::new();
         commit_log::record_ingested(self.engine.as_ref(), id, &mut batch)?;

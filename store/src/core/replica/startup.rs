@@ -13,7 +13,7 @@ use thiserror::Error;
 
 use super::apply::Applier;
 use super::release::copy_bytes;
-use super::snapshot::serving_state;
+use super::snapshot::{BegunInstall, serving_state};
 use super::{ingest, quarantine, saved};
 use crate::core::format::keys::{self, corrupt};
 use crate::core::state::directory::{MergedRegion, PendingMerge, RegionConflict, ReplicaState};
@@ -168,15 +168,9 @@ impl Applier {
                     history_gaps: snapshot.history_gaps,
                 };
                 tracing::info!(region = %id, snapshot = %snapshot.id, "resuming installation");
-                let ingested =
-                    self.engine.ingest(&snapshot.id, &region.range.start, &region.range.end);
-                let installed = self.finish_install(
-                    &local,
-                    &region,
-                    merge_state.clone(),
-                    (&snapshot.id, ingested),
-                    &applied,
-                );
+                let (id, merged) = (snapshot.id, Vec::new());
+                let begun = BegunInstall { local, region, merge_state, id, applied, merged };
+                let installed = self.finish_install(&begun, begun.ingest(self.engine.as_ref()));
                 installed.map_err(|error| match error {
                     EngineError::NotStaged { name } | EngineError::BadStaged { name, .. } => {
                         corrupt(
@@ -200,7 +194,7 @@ impl Applier {
                     | EngineError::TooLarge
                     | EngineError::Unordered { .. }) => error,
                 })?;
-                Ok(Some(self.host(local, region, merge_state, &applied)))
+                Ok(Some(self.host(begun.local, begun.region, begun.merge_state, &begun.applied)))
             }
             // Never stored: an uninitialized replica is recreated by the first message to it.
             PeerState::Uninitialized => Err(corrupt(&what, &"it has an invalid peer state")),
