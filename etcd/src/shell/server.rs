@@ -72,6 +72,14 @@ impl Server {
             .map_err(|error| error.to_string())?;
         if config.owns_security {
             config.security.advertise(&advertised)?;
+        } else if let Err(error) = config.security.check_address(&advertised) {
+            // The node still starts, because clients with fixed endpoints may use other names.
+            tracing::warn!(
+                address = advertised,
+                error,
+                "etcd's clients cannot verify this node's address in the member list; set \
+                 etcd.advertise to a host that the certificate has"
+            );
         }
         let (request_limits, store) = (RequestLimits::DEFAULT, Box::new(|| None));
         Ok(Self { config, listener, advertised, request_limits, store })

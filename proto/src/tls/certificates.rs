@@ -65,6 +65,14 @@ impl Certificates {
         Ok(())
     }
 
+    /// Checks that the current certificate is valid for the host of `address`.
+    ///
+    /// # Errors
+    /// Fails if it is not.
+    pub fn check_address(&self, address: &str) -> Result<(), CertificateError> {
+        self.loaded.lock().in_use.load(&self.files, &self.node_names, Some(address)).map(drop)
+    }
+
     /// Returns the configuration for a new connection.
     pub fn current(&self) -> Arc<TlsConfigs> {
         Arc::clone(&self.current.read())

@@ -189,12 +189,13 @@ async fn a_gateway_in_a_node_has_the_certificate_and_roles_of_its_store() {
     make_certificates(home);
     quorate(home, "cert client shop").with_code(0);
     let address = &format!("127.0.0.1:{}", free_port());
-    let flags = format!("--init --tls-dir=certs --etcd-listen={address}");
+    let flags = format!("--init --tls-dir=certs --etcd-listen={address} --etcd-advertise=other");
     let mut node = crate::nodes::node(home, "a", &flags);
     node.replace_flag("--memory-mib=640");
     node.start();
     let shop = &dialer(certs, "shop");
     await_text("200 OK", || https(shop, address, "/readyz"));
+    assert!(node.log_text().contains("set etcd.advertise to a host that the certificate has"));
     let grant = format!(
         "role grant admin=admin shop=write:etcd:a --timeout=60 --placement={} \
          --tls-ca=certs/ca.crt --tls-cert=certs/admin.crt --tls-key=certs/admin.key",

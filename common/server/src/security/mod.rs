@@ -80,6 +80,15 @@ impl Security {
         checked.map_err(|error| error.to_string())
     }
 
+    /// Checks a further `HOST:PORT` of this process.
+    ///
+    /// # Errors
+    /// The certificate does not cover the host.
+    pub fn check_address(&self, address: &str) -> Result<(), String> {
+        let checked = self.certificates().map_or(Ok(()), |it| it.check_address(address));
+        checked.map_err(|error| error.to_string())
+    }
+
     /// Returns the dialer for connections to other nodes.
     pub fn dialer(&self) -> Dialer {
         let certificates = self.certificates.clone().filter(|_| self.config.mode != TlsMode::Allow);
