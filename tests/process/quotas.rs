@@ -101,6 +101,21 @@ async fn a_full_prefix_refuses_only_its_own_values_until_there_is_room() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_quota_that_is_split_off_other_data_raises_no_warning() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    put_values(&cluster.client().await, 0..3_000).await;
+    until("placement knows the size", TIMEOUT, || {
+        let regions = run_cli(&cluster, "region list -o json").stdout;
+        let all: Value = serde_json::from_str(&regions).unwrap_or_default();
+        (all[0]["approximate_bytes"].as_u64() > Some(2_000_000)).then_some(()).ok_or(regions)
+    });
+    run_cli(&cluster, "quota set a/ --size 100KiB").with_code(0);
+    assert_eq!(await_state(&cluster, "ok")["used"], 0);
+    let events = run_cli(&cluster, "events").with_code(0).stdout;
+    assert!(!events.contains("quota-nearly-full"), "{events}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn etcd_clients_can_delete_and_renew_above_their_limit_and_resume_after_gc() {
     let (cluster, gateway, session) = session::start().await;
     session.grant(1, LONG_TTL).await;

@@ -17,14 +17,18 @@ fn measured(bytes: u64, unconfirmed_bytes: u64) -> RegionStats {
     RegionStats { bytes, unconfirmed_bytes, ..RegionStats::default() }
 }
 
-/// Returns whether writes are refused, and whether a scan is wanted.
-fn judge(is_exceeded: bool, regions: &[(&str, &str, RegionStats)]) -> (bool, bool) {
+fn verdict(is_exceeded: bool, regions: &[(&str, &str, RegionStats)]) -> Quota {
     let (mut tree, quota) = (RegionTree::default(), quota(is_exceeded));
     for (id, (start, end, stats)) in (1..).zip(regions) {
         let status = status_led_by(&region(id, start, end, 1), 1, 1);
         tree.insert(RegionStatus { stats: *stats, ..status }).unwrap();
     }
-    let verdict = Usage::of(quota.keys.as_ref().unwrap(), &tree).judge(&quota);
+    Usage::of(quota.keys.as_ref().unwrap(), &tree).judge(&quota)
+}
+
+/// Returns whether writes are refused, and whether a scan is wanted.
+fn judge(is_exceeded: bool, regions: &[(&str, &str, RegionStats)]) -> (bool, bool) {
+    let verdict = verdict(is_exceeded, regions);
     (verdict.is_exceeded, verdict.needs_scan)
 }
 
@@ -52,6 +56,13 @@ fn a_region_that_is_unknown_or_unmeasured_lifts_no_refusal() {
     assert!(judge(true, &[first]).0);
     assert!(judge(true, &[first, ("bm", "c", guess)]).0);
     assert!(!judge(true, &[first, ("bm", "c", measured(0, 0))]).0);
+}
+
+#[test]
+fn a_guessed_size_raises_no_warning_and_hides_none() {
+    let guess = ("bm", "c", RegionStats { is_unmeasured: true, ..measured(9_000, 0) });
+    let warns = |first| verdict(false, &[("b", "bm", first), guess]).is_nearly_full;
+    assert_eq!([measured(799, 0), measured(800, 800)].map(warns), [false, true]);
 }
 
 #[test]

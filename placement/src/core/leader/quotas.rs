@@ -26,6 +26,9 @@ const REARM_PERCENT: u128 = 70;
 pub struct Usage {
     /// The estimate, without the regions that also hold other keys.
     pub bytes: u64,
+    /// The part of the estimate in regions that have been scanned. A region that a split has just
+    /// created only has a share of its parent's size.
+    pub measured: u64,
     /// What scans have confirmed.
     pub at_least: u64,
     /// The upper bound, or `None` if a region is unknown or not measured.
@@ -47,8 +50,9 @@ impl Usage {
                 usage.at_most =
                     usage.at_most.filter(|_| is_measured).map(|sum| sum.saturating_add(most));
                 if range.covers(&info.region.range) {
-                    let least =
-                        if is_measured { bytes.saturating_sub(unconfirmed_bytes) } else { 0 };
+                    let measured = if is_measured { bytes } else { 0 };
+                    let least = measured.saturating_sub(unconfirmed_bytes);
+                    usage.measured = usage.measured.saturating_add(measured);
                     usage.bytes = usage.bytes.saturating_add(bytes);
                     usage.at_least = usage.at_least.saturating_add(least);
                 } else {
@@ -65,19 +69,20 @@ impl Usage {
         if limit_bytes == 0 {
             return Quota { keys, ..Quota::default() };
         }
-        let reaches = |percent| u128::from(self.bytes) * 100 >= u128::from(limit_bytes) * percent;
+        let reaches =
+            |bytes: u64, percent| u128::from(bytes) * 100 >= u128::from(limit_bytes) * percent;
         let is_exceeded = match quota.is_exceeded {
             true => self.at_most.is_none_or(|most| most >= limit_bytes),
             false => self.at_least >= limit_bytes,
         };
         let stays_nearly_full =
-            quota.is_nearly_full && (self.at_most.is_none() || reaches(REARM_PERCENT));
+            quota.is_nearly_full && (self.at_most.is_none() || reaches(self.bytes, REARM_PERCENT));
         Quota {
             keys,
             limit_bytes,
-            is_nearly_full: reaches(WARNING_PERCENT) || stays_nearly_full,
+            is_nearly_full: reaches(self.measured, WARNING_PERCENT) || stays_nearly_full,
             is_exceeded,
-            needs_scan: reaches(100) != is_exceeded,
+            needs_scan: reaches(self.bytes, 100) != is_exceeded,
         }
     }
 }
