@@ -136,6 +136,21 @@ async fn commands_note_keys_of_another_kind_and_only_those() {
             assert_eq!(notes(&cluster, &line(arguments)), "", "{command} {arguments}");
         }
     }
+    await_note(&cluster, "kv delete application/cart/5", "add --txn");
+    await_note(&cluster, "kv delete application/page/5 --txn", "omit --txn");
+    for key in ["none/5", "gone/5"] {
+        assert_eq!(notes(&cluster, &format!("kv delete {key}")), "");
+    }
+    let rule = |kind, prefix| {
+        format!(r#"settings set 'placement.rules=1 voter {kind} from "{prefix}/" to "{prefix}0"'"#)
+    };
+    for prefix in ["/registry", "etcd:/empty"] {
+        await_note(&cluster, &format!("quota set {prefix}/"), "with --etcd");
+        await_note(&cluster, &rule("", prefix), "with `for etcd`");
+    }
+    for line in ["quota set /registry/ --etcd", "quota set none/", &rule("for etcd", "/registry")] {
+        assert_eq!(notes(&cluster, line), "", "{line}");
+    }
     InteractiveCommand::piped(&cluster, "$Q kv watch --prefix application/cart/")
         .expect("add --txn");
     let shown = json_of(&cluster, "region show --txn --key application/cart/5");

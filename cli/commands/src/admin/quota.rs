@@ -1,12 +1,15 @@
 //! `quorate quota`: size limits for prefixes, keyspaces and etcd's keys.
 
 use quorate_placement::core::replicated::settings::SettingUnit;
+use quorate_proto::KeyRange;
 use quorate_proto::wire::placement::{QuotaChange, QuotaKeys, QuotaUsage};
+use quorate_wire::keys::Scope;
 use quorate_wire::quota;
 use serde_json::json;
 
 use super::common::AdminArgs;
 use crate::exit::CliResult;
+use crate::kv::other_kinds::note_if_meant_for_etcd;
 use crate::kv::parse_bytes;
 use crate::output::{self, Format, Table};
 
@@ -109,6 +112,11 @@ pub async fn quota(command: QuotaCommand) -> CliResult {
                 "warning: this has lifted the limit; to restore it, add --size {limit}"
             ));
         }
+    }
+    if let Some(keys) = change.keys.filter(|it| !change.remove && quota::scope(it) == Scope::Plain)
+    {
+        let subject = ("this quota".to_owned(), KeyRange::with_prefix(&keys.prefix));
+        note_if_meant_for_etcd(&placement, &[subject], "--etcd").await;
     }
     let format = common.output_args.format();
     output::emit_done(&table(&all, format).render(format))

@@ -4,14 +4,19 @@
 //! Per-process settings come from files, environment variables and flags; see
 //! `quorate config show`.
 
+use quorate_client::PlacementClient;
+use quorate_placement::core::cluster::rule::Rule;
 use quorate_placement::core::replicated::settings::{BadSetting, CLUSTER_VERSION_NAME, RULES};
+use quorate_proto::KeyRange;
 use quorate_proto::wire::placement::Setting;
+use quorate_wire::keys::ETCD_PREFIX;
 use serde_json::json;
 
 use super::common::AdminArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::health::report::{ClusterReport, warn_of_rules};
 use crate::health::sizes;
+use crate::kv::other_kinds::note_if_meant_for_etcd;
 use crate::output::{self, Table};
 use crate::settings::dynamic::process_setting_advice;
 
@@ -94,6 +99,9 @@ pub async fn settings(command: SettingsCommand) -> CliResult {
             let all = placement.change_settings(settings.clone()).await?;
             let affects_rules = |name: &str| name == RULES || name == CLUSTER_VERSION_NAME;
             warn_of_rules(&placement, settings.iter().any(|(name, _)| affects_rules(name))).await;
+            if let Some((_, rules)) = settings.iter().rfind(|(name, _)| name == RULES) {
+                note_rules_meant_for_etcd(&placement, rules).await;
+            }
             if settings.iter().any(|(name, _)| name == CLUSTER_VERSION_NAME) {
                 super::version::wait_for_stores(&placement, common.connection.timeout()).await;
             }
@@ -113,6 +121,15 @@ pub async fn settings(command: SettingsCommand) -> CliResult {
     };
     let emit = if changed.is_some() { output::emit_done } else { output::emit };
     emit(&table(settings.iter().filter(is_selected)).render(common.output_args.format()))
+}
+
+/// Names the rules that seem to lack `for etcd`. One without a range covers those keys too.
+async fn note_rules_meant_for_etcd(placement: &PlacementClient, text: &str) {
+    let mut rules = Rule::parse_all(text).unwrap_or_default();
+    let etcd = KeyRange::with_prefix(ETCD_PREFIX);
+    rules.retain(|rule| !rule.scope.has_keyword() && !rule.range.overlaps(&etcd));
+    let subjects = Vec::from_iter(rules.into_iter().map(|it| (format!("`{it}`"), it.range)));
+    note_if_meant_for_etcd(placement, &subjects, "`for etcd`").await;
 }
 
 /// Corrects the rules that miss transactional keys, and prints the ranges that come under them.

@@ -81,7 +81,7 @@ impl KvKind {
     }
 
     /// Returns advice if `key` exists as the other kind. Ignores errors, which must not change the
-    /// result of the read that missed the key.
+    /// result of the command that missed the key.
     pub(super) async fn hint(self, client: &Client, key: Bytes) -> Option<String> {
         let client = client.with_deadline(HINT_TIMEOUT);
         let exists = match self {

@@ -403,10 +403,9 @@ async fn execute(command: Kv, lazy_client: &LazyClient) -> CliResult {
         Kv::Get { key, raw, view, from, options } => {
             get(lazy_client, &key, raw, view, from, &options).await
         }
-        Kv::Delete { key, keys, options } => match keys.kind() {
-            KvKind::Raw => write::delete(lazy_client, &key, &options).await,
-            KvKind::Transactional => write::commit(lazy_client, &key, None, &options).await,
-        },
+        Kv::Delete { key, keys, options } => {
+            write::delete(lazy_client, &key, keys.kind(), &options).await
+        }
         Kv::DeleteRange(args) => delete_range::delete_range(args, lazy_client).await,
         Kv::Cas { key, expect, absent: _, value, keys, options } => {
             let expected = expect.map(|text| parse_bytes(&text, "expected value")).transpose()?;

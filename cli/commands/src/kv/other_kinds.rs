@@ -7,11 +7,12 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_client::{Client, TxnResult};
+use quorate_client::{Client, ClientOptions, PlacementClient, TxnResult};
 use quorate_proto::{KeyRange, key};
-use quorate_wire::keys::{ETCD_DATA_PREFIX, ETCD_PREFIX, KeyKind};
+use quorate_wire::keys::{ETCD_DATA_PREFIX, ETCD_GRANT_PREFIX, ETCD_PREFIX, KeyKind};
 
 use super::kind::KvKind;
+use crate::exit::CliResult;
 use crate::output;
 
 /// Timeout for all reads that look for keys of other kinds.
@@ -57,6 +58,43 @@ async fn look_in_range(client: &Client, used: KvKind, range: &KeyRange) -> TxnRe
         ));
     }
     Ok(())
+}
+
+/// Says if a quota or a rule for raw or transactional keys seems to be meant for etcd's. Each of
+/// `subjects` has a name and a range, and `selector` is the syntax that selects etcd's keys.
+pub(crate) async fn note_if_meant_for_etcd(
+    placement: &PlacementClient,
+    subjects: &[(String, KeyRange)],
+    selector: &str,
+) {
+    let (as_in_grants, others): (Vec<_>, Vec<_>) =
+        subjects.iter().partition(|(_, range)| range.start.starts_with(ETCD_GRANT_PREFIX));
+    for (name, _) in as_in_grants {
+        let grant = key::display(ETCD_GRANT_PREFIX);
+        output::note(&format!(
+            "note: {name} does not cover etcd's keys: select them with {selector}, not with {grant}"
+        ));
+    }
+    if others.is_empty() {
+        return;
+    }
+    let look = async {
+        let client = Client::with_placement(placement.clone(), ClientOptions::default()).await?;
+        for (name, range) in others {
+            if has_keys(&client, KeyKind::Etcd, range).await?
+                && !has_keys(&client, KeyKind::Raw, range).await?
+                && !has_keys(&client, KeyKind::Transactional, range).await?
+            {
+                output::note(&format!(
+                    "note: {name} does not cover etcd's keys, and its range has no others: select \
+                     them with {selector}"
+                ));
+            }
+        }
+        CliResult::Ok(())
+    };
+    // Neither an error nor a timeout may change the command's result.
+    let _ = tokio::time::timeout(HINT_TIMEOUT, look).await;
 }
 
 /// Returns the note that `place` has keys of a kind that the command has not selected.

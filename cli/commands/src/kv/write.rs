@@ -57,8 +57,22 @@ pub(super) async fn put(
     Ok(())
 }
 
-pub(super) async fn delete(cluster: &LazyClient, key: &str, args: &WriteArgs) -> CliResult {
-    send!(cluster, args, delete(key));
+/// Deletes a key, and says if it remains as a key of the other kind.
+pub(super) async fn delete(
+    cluster: &LazyClient,
+    key: &str,
+    kind: KvKind,
+    args: &WriteArgs,
+) -> CliResult {
+    match kind {
+        KvKind::Raw => send!(cluster, args, delete(key)),
+        KvKind::Transactional => commit(cluster, key, None, args).await?,
+    }
+    if cluster.transaction().is_none()
+        && let Some(hint) = kind.hint(cluster.client().await?, parse_bytes(key, "key")?).await
+    {
+        output::note(&format!("note: {hint}"));
+    }
     Ok(())
 }
 
