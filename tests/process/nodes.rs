@@ -139,6 +139,31 @@ fn a_drained_node_leads_nothing_until_it_is_undrained() {
 }
 
 #[test]
+fn advice_to_grow_includes_the_rules_that_set_voters() {
+    let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    let mut first = node(dir.path(), "a", "--init");
+    start(&mut first);
+    succeeds(&first, FAST_MOVES);
+    let _others = ["b", "c"].map(|name| joined(dir.path(), name, &first));
+    let await_advice = |rules: &str, expected: &[&str]| {
+        let setting = format!("placement.rules={rules}");
+        let command = ["settings", "set", &setting, "--timeout=60", "--placement", &first.address];
+        run(dir.path(), &command).with_code(0);
+        until("the status has this advice", TIMEOUT, || {
+            let status = through(&first, "status -o json").stdout;
+            let parsed: Value = serde_json::from_str(&status).unwrap_or_default();
+            let advice = parsed["advice"].as_array().cloned().unwrap_or_default();
+            let is_expected = advice.len() == expected.len()
+                && advice.iter().zip(expected).all(|(it, part)| it.to_string().contains(part));
+            is_expected.then_some(()).ok_or(status)
+        });
+    };
+    await_advice(r#"1 voter from "cache/" to "cache0""#, &["fewer than 3 voters"]);
+    await_advice("3 voters where zone!=d", &["add 2 nodes", "replicas=5", "fewer than 5 voters"]);
+    await_advice("", &["add 2 nodes", "replicas=5"]);
+}
+
+#[test]
 fn seats_pass_from_lost_and_removed_nodes_and_any_node_serves_clients() {
     let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
     let home = dir.path();

@@ -179,6 +179,13 @@ pub fn set_replicas(replicas: usize) -> Advice {
     Advice::with_command("run", format_args!("settings set replicas={replicas}"))
 }
 
+/// Advises to change the placement rules that give their keys fewer voters.
+pub fn raise_rules(voters: usize) -> Advice {
+    Advice::new(format!(
+        "change `placement.rules`, so that no keys have fewer than {voters} voters"
+    ))
+}
+
 /// Advises to give a running node or store these labels.
 pub fn relabel(name: &str, labels: &[String]) -> Advice {
     Advice::new(format!("restart {name} with `--labels {}`", labels.join(",")))

@@ -2,6 +2,8 @@
 //!
 //! A node's store and its placement member fail together, so they count as one failure.
 
+use std::iter::{once, repeat};
+
 use quorate_placement::core::cluster::nodes::{MIN_REDUNDANT_NODES, Seat};
 use quorate_placement::core::leader::MAX_VOTERS;
 use quorate_proto::wire::metapb;
@@ -53,11 +55,16 @@ pub(super) fn growth(report: &ClusterReport, survived: u64) -> Vec<Advice> {
     if (status.replicas as usize) < needed {
         steps.push(advice::set_replicas(needed));
     }
+    let ruled_voters = report.resilience.as_ref().map_or(0, |it| it.fewest_ruled_voters as usize);
+    if (1..needed).contains(&ruled_voters) {
+        steps.push(advice::raise_rules(needed));
+    }
     if steps.is_empty() {
         steps.push(advice::wait_for("replicas and placement members to catch up and vote"));
     }
     let goal = format!("to survive {}", plural(survived + 1, "node failure"));
-    steps.into_iter().zip([goal, "after that".to_owned()]).map(|(it, when)| it.when(when)).collect()
+    let conditions = once(goal).chain(repeat("after that".to_owned()));
+    steps.into_iter().zip(conditions).map(|(it, when)| it.when(when)).collect()
 }
 
 #[cfg(test)]

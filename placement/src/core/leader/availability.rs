@@ -368,6 +368,11 @@ impl Leader {
         self.policy.rules.warnings()
     }
 
+    /// Returns the lowest number of voters that a placement rule gives any keys.
+    pub fn fewest_ruled_voters(&self) -> Option<u32> {
+        self.policy.rules.fewest_ruled_voters()
+    }
+
     /// Describes the placement rules for which there are too few matching stores.
     pub fn rule_conditions(&self, state: &ClusterState, now: Instant) -> Vec<Condition> {
         if state.initial_regions().is_none() {

@@ -234,6 +234,15 @@ impl RuleSet {
         voters.map(|rule| rule.count).sum()
     }
 
+    /// Returns the lowest number of voters that the user's rules give any keys. `replicas` has no
+    /// effect on those keys.
+    pub fn fewest_ruled_voters(&self) -> Option<u32> {
+        let is_given =
+            |rule: &Rule| rule.role == RuleRole::Voters && self.user_rules.contains(rule);
+        let ruled = self.segments.iter().filter(|segment| segment.rules.iter().any(is_given));
+        ruled.map(|segment| self.voters_at(&segment.start)).min()
+    }
+
     /// Returns whether a store with these labels may hold a voter of a region that starts at `key`.
     pub fn allows_voter(&self, key: &[u8], labels: &BTreeMap<String, String>) -> bool {
         self.at(key).iter().any(|rule| rule.role == RuleRole::Voters && rule.allows(labels))

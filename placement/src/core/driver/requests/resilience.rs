@@ -48,6 +48,7 @@ impl LeaderRequest for MeasureResilience {
             outlooks: ctx.leader.outlooks(ctx.state, ctx.at.now),
             unexplained_learners: ctx.leader.unexplained_learners(ctx.state, None).len() as u64,
             rule_warnings: ctx.leader.rule_warnings(),
+            fewest_ruled_voters: ctx.leader.fewest_ruled_voters().unwrap_or(0),
             full_regions: health.full_regions,
             status: Some(status),
             broken_links: health.broken_links,
