@@ -9,6 +9,7 @@ use std::ffi::CString;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -52,33 +53,37 @@ impl Disk {
 
     /// Resizes a filler file so that `mib` MiB are free.
     pub(crate) fn set_free_mib(&self, mib: u64) {
-        let filler =
-            File::options().create(true).append(true).open(self.path.join("other")).unwrap();
-        let taken = filler.metadata().unwrap().len();
-        let wanted = (taken + space(&self.path).unwrap().available).saturating_sub(mib << 20);
-        match wanted.checked_sub(taken) {
-            // Ignore a failed write: the store may have used up the space first.
-            Some(more) => drop((&filler).write_all(&vec![0; more as usize])),
-            None => filler.set_len(wanted).unwrap(),
-        }
+        resize_filler(&self.path, mib);
     }
 
-    /// Keeps slightly less than the reserve free while `scenario` runs.
+    /// Keeps slightly less than the reserve free while `scenario` runs. The filler has its own
+    /// thread, because the store frees space also while the scenario blocks on a command.
     async fn keep_full_during(&self, scenario: impl Future<Output = ()>) {
-        let filling = async {
-            loop {
-                self.set_free_mib(RESERVE_MIB - 2);
-                tokio::time::sleep(Duration::from_millis(50)).await;
+        let (path, (running, stopped)) = (self.path.clone(), mpsc::channel::<()>());
+        self.set_free_mib(RESERVE_MIB - 2);
+        let filling = std::thread::spawn(move || {
+            while stopped.recv_timeout(Duration::from_millis(5)) == Err(RecvTimeoutError::Timeout) {
+                resize_filler(&path, RESERVE_MIB - 2);
             }
-        };
-        tokio::select! {
-            () = scenario => {}
-            () = filling => {}
-        }
+        });
+        scenario.await;
+        drop(running);
+        filling.join().unwrap();
     }
 
     pub(crate) fn free(&self) {
         File::create(self.path.join("other")).unwrap();
+    }
+}
+
+fn resize_filler(disk: &Path, free_mib: u64) {
+    let filler = File::options().create(true).append(true).open(disk.join("other")).unwrap();
+    let taken = filler.metadata().unwrap().len();
+    let wanted = (taken + space(disk).unwrap().available).saturating_sub(free_mib << 20);
+    match wanted.checked_sub(taken) {
+        // Ignore a failed write: the store may have used up the space first.
+        Some(more) => drop((&filler).write_all(&vec![0; more as usize])),
+        None => filler.set_len(wanted).unwrap(),
     }
 }
 
