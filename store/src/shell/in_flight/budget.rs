@@ -257,6 +257,8 @@ impl MemoryPermit {
     /// Resizes the reservation to the response's actual size. Returns false if it cannot grow
     /// enough.
     pub(crate) fn resize(&mut self, bytes: usize) -> bool {
+        // The store's part shrinks first, because the freed quota lets the next read reserve more.
+        self.store.set(bytes.min(self.store.amount()));
         self.connection.resize(bytes).is_ok() && self.store.resize(bytes).is_ok()
     }
 }
@@ -288,6 +290,8 @@ impl Drop for RequestPermit {
 
 #[cfg(test)]
 mod tests {
+    use std::task::{Context, Wake, Waker};
+
     use futures::FutureExt;
     use futures::future::join_all;
 
@@ -331,5 +335,27 @@ mod tests {
             many.iter().all(Option::is_some) && budget.try_reserve(1, &one).is_none(),
             "these reservations must exactly use up the store's response memory"
         );
+    }
+
+    /// Records the store's response bytes at the moment when a waiting read is woken.
+    struct Observer(Arc<InFlight>, AtomicU64);
+
+    impl Wake for Observer {
+        fn wake(self: Arc<Self>) {
+            self.1.store(self.0.response_bytes(), Ordering::Relaxed);
+        }
+    }
+
+    #[test]
+    fn a_connection_regains_its_quota_only_after_the_store_has_the_memory_back() {
+        let budget = InFlight::new(1, 1, (QUOTA_DIVISOR * MAX_READ_BYTES) as u64);
+        let (quota, client) = (budget.quota(None), ClientId::default());
+        let mut largest = budget.try_reserve(MAX_READ_BYTES, &quota).unwrap();
+        let observer = Arc::new(Observer(Arc::clone(&budget), AtomicU64::new(0)));
+        let waker = Waker::from(Arc::clone(&observer));
+        let mut next = quota.0.acquire(&client, MAX_READ_BYTES / 2).boxed_local();
+        assert!(next.poll_unpin(&mut Context::from_waker(&waker)).is_pending());
+        assert!(largest.resize(10));
+        assert_eq!(observer.1.load(Ordering::Relaxed), 10);
     }
 }
