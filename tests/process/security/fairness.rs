@@ -67,18 +67,22 @@ async fn callers_share_a_disk_equally_whatever_their_connections_and_protocols()
             Application::start(&admin, 16, placement, many_via).await,
             Application::start(&shop, 1, placement, one_via).await,
         ];
-        let counts_after = async |puts: usize| {
+        let counts_after = async |each: usize, total: usize| {
             eventually("puts complete", TIMEOUT, || async {
                 let counts = both.each_ref().map(|it| it.1.load(Relaxed));
-                (counts[0] + counts[1] >= puts).then_some(counts).ok_or(format!("{counts:?}"))
+                let is_reached = counts[0].min(counts[1]) >= each && counts[0] + counts[1] >= total;
+                is_reached.then_some(counts).ok_or(format!("{counts:?}"))
             })
             .await
         };
-        // The first puts fill a window that is too large for this disk.
-        let first = counts_after(both[0].1.load(Relaxed) + WRITERS).await;
-        let last = counts_after(first[0] + first[1] + 2 * WRITERS).await;
+        // Until the later application has connected, the other one has the whole window.
+        let first = counts_after(WRITERS / 2, 0).await;
+        let last = counts_after(0, first[0] + first[1] + 2 * WRITERS).await;
         let [many, one] = [0, 1].map(|at| last[at] - first[at]);
-        assert!(2 * many < 3 * one && 2 * one < 3 * many, "{many} via {many_via:?}, {one}");
+        assert!(
+            2 * many < 3 * one && 2 * one < 3 * many,
+            "{many} via {many_via:?} and {one} via {one_via:?}, after {first:?}"
+        );
         assert!(both.iter_mut().all(|it| it.0.try_join_next().is_none()), "a put has failed");
     }
 }
