@@ -135,8 +135,8 @@ pub fn disk_full_with_advice(reported: &str) -> String {
 pub fn quota_exceeded(exceeded: &Quota) -> String {
     format!(
         "{QUOTA_EXCEEDED}{} has reached its limit of {}; delete some of its keys, or raise the limit \
-         with `quorate quota set`. Deleting transactional or etcd keys frees room only after GC \
-         (gc.retention_ms)",
+         with `quorate quota set --size`. Deleting transactional or etcd keys frees room only after \
+         GC (gc.retention_ms)",
         quota::describe(&quota::keys(exceeded)),
         phrase::size(exceeded.limit_bytes)
     )

@@ -34,8 +34,8 @@ pub(crate) fn warnings(report: &ClusterReport) -> Vec<String> {
 fn quota_warning(usage: &QuotaUsage) -> Option<String> {
     let known = usage.quota.as_ref().filter(|it| it.is_nearly_full || it.is_exceeded)?;
     Some(format!(
-        "{} uses {} of its quota of {}{}: raise the limit with `quorate quota set`, or delete keys; \
-         old versions count until they are older than gc.retention_ms",
+        "{} uses {} of its quota of {}{}: raise the limit with `quorate quota set --size`, or \
+         delete keys; old versions count until they are older than gc.retention_ms",
         quota::describe(&quota::keys(known)),
         output::bytes(usage.used_bytes),
         output::bytes(known.limit_bytes),
