@@ -16,15 +16,30 @@ use crate::exit::CliResult;
 use crate::output;
 
 /// Timeout for all reads that look for keys of other kinds.
-pub(crate) const HINT_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const HINT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Keys are near each other if they share this many bytes, or the first half of a shorter key. A
 /// raw bound misplaces only transactional keys that share as many with it.
 const NEAR_BYTES: usize = 8;
 
+/// Connects a client, and runs the reads for a note with it.
+pub(crate) async fn look_with_client<F: Future<Output = CliResult>>(
+    placement: &PlacementClient,
+    look: impl FnOnce(Client) -> F,
+) {
+    look_briefly(async {
+        look(Client::with_placement(placement.clone(), ClientOptions::default()).await?).await
+    })
+    .await;
+}
+
+async fn look_briefly(look: impl Future) {
+    // Neither an error nor a timeout may change the command's result.
+    let _ = tokio::time::timeout(HINT_TIMEOUT, look).await;
+}
+
 /// Says if `range` has keys that a command on the keys of kind `used` does not see.
 pub(super) async fn note_in_range(client: &Client, used: KvKind, range: &KeyRange) {
-    // Neither an error nor a timeout may change the command's result.
-    let _ = tokio::time::timeout(HINT_TIMEOUT, look_in_range(client, used, range)).await;
+    look_briefly(look_in_range(client, used, range)).await;
 }
 
 /// Like [`note_in_range`], beside a command that runs until it is stopped. Never returns.
@@ -47,10 +62,7 @@ async fn look_in_range(client: &Client, used: KvKind, range: &KeyRange) -> TxnRe
     // etcd's keys are a namespace of their own, so they matter only if nothing else is there.
     let reads_etcd =
         used == KvKind::Transactional && range.covers(&KeyKind::Etcd.stored_range(range));
-    if !reads_etcd
-        && !has_keys(client, used.into(), range).await?
-        && has_keys(client, KeyKind::Etcd, range).await?
-    {
+    if !reads_etcd && has_etcd_keys_without(client, &[used.into()], range).await? {
         output::note(&format!(
             "note: the range has etcd keys, which this command ignores: use an etcd client \
              (they are stored as transactional keys under {})",
@@ -78,23 +90,33 @@ pub(crate) async fn note_if_meant_for_etcd(
     if others.is_empty() {
         return;
     }
-    let look = async {
-        let client = Client::with_placement(placement.clone(), ClientOptions::default()).await?;
+    look_with_client(placement, |client| async move {
+        let covered = [KeyKind::Raw, KeyKind::Transactional];
         for (name, range) in others {
-            if has_keys(&client, KeyKind::Etcd, range).await?
-                && !has_keys(&client, KeyKind::Raw, range).await?
-                && !has_keys(&client, KeyKind::Transactional, range).await?
-            {
+            if has_etcd_keys_without(&client, &covered, range).await? {
                 output::note(&format!(
                     "note: {name} does not cover etcd's keys, and its range has no others: select \
                      them with {selector}"
                 ));
             }
         }
-        CliResult::Ok(())
-    };
-    // Neither an error nor a timeout may change the command's result.
-    let _ = tokio::time::timeout(HINT_TIMEOUT, look).await;
+        Ok(())
+    })
+    .await;
+}
+
+/// Returns true if `range` has etcd keys, and no keys of these `kinds`.
+async fn has_etcd_keys_without(
+    client: &Client,
+    kinds: &[KeyKind],
+    range: &KeyRange,
+) -> TxnResult<bool> {
+    for kind in kinds {
+        if has_keys(client, *kind, range).await? {
+            return Ok(false);
+        }
+    }
+    has_keys(client, KeyKind::Etcd, range).await
 }
 
 /// Returns the note that `place` has keys of a kind that the command has not selected.

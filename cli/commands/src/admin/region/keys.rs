@@ -2,14 +2,14 @@
 //! there are of another kind.
 
 use bytes::Bytes;
-use quorate_client::{Client, ClientOptions, PlacementClient};
+use quorate_client::PlacementClient;
 use quorate_proto::{Region, key};
 use quorate_wire::keys::{KeyKind, Scope, TypedKey};
 
 use crate::bounds::{keyspace_kind, keyspace_names, no_keyspace};
 use crate::exit::{CliFailure, CliResult};
 use crate::kv::KvKind;
-use crate::kv::other_kinds::{HINT_TIMEOUT, has_keys, ignored, is_nearer};
+use crate::kv::other_kinds::{has_keys, ignored, is_nearer, look_with_client};
 use crate::output;
 
 /// Maximum number of a command's keys near which other kinds are looked for.
@@ -81,8 +81,7 @@ pub(super) async fn note_other_kinds(placement: &PlacementClient, used: KeyKind,
     if keys.is_empty() {
         return;
     }
-    let look = async {
-        let client = Client::with_placement(placement.clone(), ClientOptions::default()).await?;
+    look_with_client(placement, |client| async move {
         let mut names = keyspace_names(placement).await?;
         let own = used.keyspace().and_then(|id| names.remove_entry(&id));
         let keyspaces = own.into_iter().chain(names).take(MAX_PROBED_KEYSPACES);
@@ -98,25 +97,22 @@ pub(super) async fn note_other_kinds(placement: &PlacementClient, used: KeyKind,
                 }
             }
         }
-        CliResult::Ok(())
-    };
-    // Neither an error nor a timeout may change the command's result.
-    let _ = tokio::time::timeout(HINT_TIMEOUT, look).await;
+        Ok(())
+    })
+    .await;
 }
 
 /// Says if a region has keys of the kind `other`, which a command on its other keys ignores.
 pub(super) async fn note_in_region(placement: &PlacementClient, other: KvKind, region: &Region) {
-    let look = async {
-        let client = Client::with_placement(placement.clone(), ClientOptions::default()).await?;
+    look_with_client(placement, |client| async move {
         if let Some(keys) = KeyKind::from(other).keys_in(&region.range)
             && has_keys(&client, other.into(), &keys).await?
         {
             output::note(&ignored(&region.id.to_string(), other));
         }
-        CliResult::Ok(())
-    };
-    // Neither an error nor a timeout may change the command's result.
-    let _ = tokio::time::timeout(HINT_TIMEOUT, look).await;
+        Ok(())
+    })
+    .await;
 }
 
 fn advice(kind: KeyKind, keyspace: &str, key: &[u8]) -> String {
