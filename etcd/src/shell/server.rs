@@ -72,11 +72,13 @@ impl Server {
             .map_err(|error| error.to_string())?;
         if config.owns_security {
             config.security.advertise(&advertised)?;
-        } else if let Err(error) = config.security.check_address(&advertised) {
+        } else if let Some(certificates) = config.security.certificates()
+            && let Err(error) = certificates.check_address(&advertised)
+        {
             // The node still starts, because clients with fixed endpoints may use other names.
             tracing::warn!(
                 address = advertised,
-                error,
+                %error,
                 "etcd's clients cannot verify this node's address in the member list; set \
                  etcd.advertise to a host that the certificate has"
             );

@@ -80,15 +80,6 @@ impl Security {
         checked.map_err(|error| error.to_string())
     }
 
-    /// Checks a further `HOST:PORT` of this process.
-    ///
-    /// # Errors
-    /// The certificate does not cover the host.
-    pub fn check_address(&self, address: &str) -> Result<(), String> {
-        let checked = self.certificates().map_or(Ok(()), |it| it.check_address(address));
-        checked.map_err(|error| error.to_string())
-    }
-
     /// Returns the dialer for connections to other nodes.
     pub fn dialer(&self) -> Dialer {
         let certificates = self.certificates.clone().filter(|_| self.config.mode != TlsMode::Allow);
@@ -144,7 +135,8 @@ impl Security {
         }
     }
 
-    pub(super) fn certificates(&self) -> Option<&Certificates> {
+    /// Returns the certificates of this process, if it uses TLS.
+    pub fn certificates(&self) -> Option<&Certificates> {
         self.certificates.as_deref()
     }
 
