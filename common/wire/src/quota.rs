@@ -36,6 +36,17 @@ pub fn describe(keys: &QuotaKeys) -> String {
     if keys.prefix.is_empty() { scope } else { format!("{prefix} of {scope}") }
 }
 
+/// Returns the command that changes a quota's limit. Without its flags, it would set another quota.
+pub fn set_command(keys: &QuotaKeys) -> String {
+    let prefix = if keys.prefix.is_empty() { "" } else { " PREFIX" };
+    let flags = match scope(keys) {
+        Scope::Plain => String::new(),
+        Scope::Etcd => " --etcd".to_owned(),
+        Scope::Keyspace(_) => format!(" --keyspace {}", keys.keyspace),
+    };
+    format!("`quorate quota set{prefix}{flags} --size SIZE`")
+}
+
 /// Returns `plain`, `etcd` or `keyspace`, for listings and metrics.
 pub fn scope_name(keys: &QuotaKeys) -> &'static str {
     match scope(keys) {
