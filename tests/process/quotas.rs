@@ -75,7 +75,7 @@ async fn a_full_prefix_refuses_only_its_own_values_until_there_is_room() {
     let assert_is_full = |cluster: &Cluster| {
         for flags in ["", " --txn"] {
             run_cli(cluster, &format!("kv put {PREFIX}new v --timeout 60{flags}"))
-                .assert_fails(1, &["quota exceeded", PREFIX, "after GC"]);
+                .assert_fails(1, &["quota exceeded", PREFIX, "set PREFIX --size", "after GC"]);
             run_cli(cluster, &format!("kv put customers/ev v --timeout 60{flags}")).with_code(0);
         }
     };
@@ -193,6 +193,8 @@ async fn a_keyspace_is_measured_and_limited_until_its_removal() {
         is_refused.then_some(()).ok_or(results.join(", "))
     })
     .await;
+    let status = run("status").stdout;
+    assert!(status.contains("`quorate quota set --keyspace shop --size SIZE`"), "{status}");
     raw.delete("k".to_owned()).await.unwrap();
     run("kv put k v").with_code(0);
     assert!(run("quota set --keyspace shop").with_code(0).stderr.contains("lifted the limit"));
