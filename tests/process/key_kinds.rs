@@ -137,7 +137,7 @@ async fn commands_note_keys_of_another_kind_and_only_those() {
         }
     }
     await_note(&cluster, "kv delete application/cart/5", "add --txn");
-    await_note(&cluster, "kv delete application/page/5 --txn", "omit --txn");
+    await_note(&cluster, "kv delete application/page/5 --txn", "name remains: omit --txn");
     for key in ["none/5", "gone/5"] {
         assert_eq!(notes(&cluster, &format!("kv delete {key}")), "");
     }

@@ -80,9 +80,9 @@ impl KvKind {
         (self == Self::Transactional && range.overlaps(&layout::all())).then_some(ETCD_WARNING)
     }
 
-    /// Returns advice if `key` exists as the other kind. Ignores errors, which must not change the
+    /// Returns the other kind if `key` exists as that. Ignores errors, which must not change the
     /// result of the command that missed the key.
-    pub(super) async fn hint(self, client: &Client, key: Bytes) -> Option<String> {
+    pub(super) async fn other_with(self, client: &Client, key: Bytes) -> Option<Self> {
         let client = client.with_deadline(HINT_TIMEOUT);
         let exists = match self {
             // This read waits for no lock. It also requests no timestamp: placement starts MVCC
@@ -91,8 +91,7 @@ impl KvKind {
             Self::Raw => !client.key_versions(key, 1).await.ok()?.is_empty(),
             Self::Transactional => client.get(key).await.ok()?.is_some(),
         };
-        let other = self.other();
-        exists.then(|| format!("it exists as a {other} key: {}", other.advice()))
+        exists.then(|| self.other())
     }
 }
 

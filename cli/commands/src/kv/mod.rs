@@ -475,7 +475,10 @@ async fn get(
     let Some(value) = value else {
         let detail = match view.at {
             Some(at) => Some(format!(" as of {at}")),
-            None => view.kind().hint(client, key).await.map(|hint| format!("; {hint}")),
+            None => {
+                let other = view.kind().other_with(client, key).await;
+                other.map(|other| format!("; it exists as a {other} key: {}", other.advice()))
+            }
         };
         let detail = detail.unwrap_or_default();
         return Err(CliFailure::new(Code::Error, format!("no value under {text}{detail}")));

@@ -69,9 +69,14 @@ pub(super) async fn delete(
         KvKind::Transactional => commit(cluster, key, None, args).await?,
     }
     if cluster.transaction().is_none()
-        && let Some(hint) = kind.hint(cluster.client().await?, parse_bytes(key, "key")?).await
+        && let Some(other) =
+            kind.other_with(cluster.client().await?, parse_bytes(key, "key")?).await
     {
-        output::note(&format!("note: {hint}"));
+        let also = if args.operation.is_some() { " and omit --operation" } else { "" };
+        output::note(&format!(
+            "note: a separate {other} key of this name remains: {}{also} to select it",
+            other.advice()
+        ));
     }
     Ok(())
 }
