@@ -38,13 +38,13 @@ pub fn describe(keys: &QuotaKeys) -> String {
 
 /// Returns the command that changes a quota's limit. Without its flags, it would set another quota.
 pub fn set_command(keys: &QuotaKeys) -> String {
-    let prefix = if keys.prefix.is_empty() { "" } else { " PREFIX" };
+    let prefix = if keys.prefix.is_empty() { "" } else { "PREFIX " };
     let flags = match scope(keys) {
         Scope::Plain => String::new(),
-        Scope::Etcd => " --etcd".to_owned(),
-        Scope::Keyspace(_) => format!(" --keyspace {}", keys.keyspace),
+        Scope::Etcd => "--etcd ".to_owned(),
+        Scope::Keyspace(_) => format!("--keyspace {} ", keys.keyspace),
     };
-    format!("`quorate quota set{prefix}{flags} --size SIZE`")
+    format!("`quorate quota set {prefix}{flags}--size SIZE`")
 }
 
 /// Returns `plain`, `etcd` or `keyspace`, for listings and metrics.
