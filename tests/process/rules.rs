@@ -82,3 +82,31 @@ async fn rules_hold_for_long_keys_of_every_kind_across_a_restart() {
     let warning = set(&format!("3 voters from \"{long}/\" to \"{long}0\"")).with_code(0).stderr;
     assert!(warning.contains("misses the transactional keys") && warning.contains("too long"));
 }
+
+/// The first number of an epoch counts a region's changes of membership, and both parts of a split
+/// inherit it. So it reveals even a brief change, which polling would miss.
+#[test]
+fn a_rule_changes_no_replicas_of_the_keys_that_share_its_last_region() {
+    let up = UpCluster::new();
+    up.first_up(1, 3).with_code(0);
+    let cache = "application/cache/";
+    for kind in [&[][..], &["--txn"]] {
+        up.run(&[&["region", "split"], kind, &[&format!("{cache}5")]].concat()).with_code(0);
+    }
+    json(&up, &["status", "--wait-settled=60"]);
+    let ledger_changes = || {
+        [&[][..], &["--txn"]].map(|kind| {
+            let show = [&["region", "show", "--key", "application/ledger/"], kind].concat();
+            let region = json(&up, &show);
+            region["epoch"].as_str().unwrap().split('.').next().unwrap().to_owned()
+        })
+    };
+    let before = ledger_changes();
+
+    let rule = format!(r#"placement.rules=1 voter from "{cache}" to "application/cache0""#);
+    up.run(&["settings", "set", &rule]).with_code(0);
+    let cached = format!("{cache}9").into_bytes();
+    await_replicas(&up, &[(encode(&cached), 1), (cached, 1)]);
+    json(&up, &["status", "--wait-settled=60"]);
+    assert_eq!(ledger_changes(), before);
+}

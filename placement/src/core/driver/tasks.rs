@@ -298,6 +298,8 @@ impl LeaderContext<'_> {
 
     /// Returns the operator steps that are due for a store, and marks them as sent.
     pub(super) fn take_due_orders(&mut self, store: StoreId) -> wire::StoreOrders {
+        // No step may be sent that rules which were applied since the last tick forbid.
+        self.leader.apply_settings(self.state);
         let orders = self.leader.orders_for(store, MAX_ORDERS, self.at.now);
         for order in &orders {
             let (region, reason): (RegionId, _) = (order.region, &order.reason);

@@ -3,7 +3,8 @@
 //!
 //! Each step is recomputed from the reported region and its lifecycle records (a `MemberRecord` for
 //! each replica in transition), so it depends on no unreplicated state. A step goes to the operator
-//! controller only after the records and the operator that require it are replicated.
+//! controller only after the records and the operator that require it are replicated, and, unless a
+//! user has requested it, only if the [`RuleGuard`] accepts it.
 
 use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, PeerId, RegionId, Role, StoreId};
@@ -16,10 +17,12 @@ use crate::core::changes::lifecycle::{
 use crate::core::changes::operators::{
     Operator, OperatorCandidate, OperatorGoal, OperatorOutcome, OperatorStep, Order,
 };
+use crate::core::changes::rule_guard::{Exception, RuleBreach, RuleGuard};
 use crate::core::cluster::events::{PendingEvent, Severity};
 use crate::core::cluster::stores::PersistedStoreState;
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::replicated::state::ClusterState;
+use crate::core::scheduling::checker::{replica, rescue};
 
 impl Leader {
     /// Returns whether the cluster version supports replicated operators and lifecycle records.
@@ -174,6 +177,9 @@ impl Leader {
         if self.has_timed_out(group, operator, now_ms) {
             return self.abort_operator(region, OperatorOutcome::TimedOut, now_ms);
         }
+        if let Err(breach) = self.check_rules(state, info, group, operator, &next) {
+            return self.refuse_step(group, operator, &next, &breach, now_ms);
+        }
         let is_durable = self.lifecycles.is_durable(region, state)
             && state.operators().get(&operator.id) == self.operators.of(region);
         if !is_durable {
@@ -204,6 +210,69 @@ impl Leader {
                 self.operators.set_step(region, None, "the change is not reported yet".to_owned());
             }
         }
+    }
+
+    /// Checks an operator's next step against the placement rules, unless a user has requested it.
+    fn check_rules(
+        &self,
+        state: &ClusterState,
+        info: &RegionStatus,
+        group: &Group,
+        operator: &Operator,
+        next: &ConfStep,
+    ) -> Result<(), RuleBreach> {
+        if operator.is_requested() {
+            return Ok(());
+        }
+        let exception = if operator.proposer == rescue::NAME {
+            Some(Exception::Rescue)
+        } else if replica::is_shrink(&operator.proposer, &operator.goal) {
+            // The removal may have been cancelled since.
+            super::nodes::shrinking_to(state).map(|_| Exception::Shrink)
+        } else {
+            None
+        };
+        let guard = RuleGuard {
+            group,
+            records: self.lifecycles.of(operator.region),
+            rules: self.policy.rules.of_region(&info.region),
+            labels: state,
+            exception,
+        };
+        guard.check(next, operator.goal.moves_replica().1.map(NodeId::from))
+    }
+
+    /// Rolls back an operator whose step the rules forbid. That is no failure, so the checkers plan
+    /// again at once, and split the region if its keys have different rules.
+    fn refuse_step(
+        &mut self,
+        group: &Group,
+        operator: &Operator,
+        next: &ConfStep,
+        breach: &RuleBreach,
+        now_ms: u64,
+    ) {
+        let region = operator.region;
+        // The step may continue a change that an earlier operator has left behind. That change must
+        // be rolled back too, or the next operator would derive the same step.
+        let is_changed = |record: &&mut MemberRecord| match next {
+            ConfStep::Change(ConfChange::AddLearner { node, .. }) => record.node == *node,
+            ConfStep::Change(ConfChange::EnterJoint { demote, .. }) => {
+                group.member_on(record.node).is_some_and(|member| demote.contains(&member.peer))
+            }
+            ConfStep::Change(ConfChange::LeaveJoint | ConfChange::RemoveLearner { .. })
+            | ConfStep::Nothing
+            | ConfStep::Wait(_)
+            | ConfStep::TransferLeader { .. } => false,
+        };
+        let mut records = self.lifecycles.of(region).to_vec();
+        for record in records.iter_mut().filter(is_changed) {
+            record.operator = operator.id;
+        }
+        self.lifecycles.put(region, records);
+        self.history.record(region, &operator.proposer, format!("step refused: {breach}"), now_ms);
+        self.abort_operator(region, OperatorOutcome::Cancelled, now_ms);
+        self.regions_to_advance.insert(region);
     }
 
     /// Returns the store of the operator's new learner, if that learner can never catch up.

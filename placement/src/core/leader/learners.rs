@@ -227,7 +227,8 @@ impl Leader {
         state: &'a ClusterState,
         info: &'a RegionStatus,
     ) -> LearnerNeeds<'a, ClusterState> {
-        LearnerNeeds { info, rules: self.policy.rules.at(&info.region.range.start), labels: state }
+        let rules = self.policy.rules.of_region(&info.region).leading();
+        LearnerNeeds { info, rules, labels: state }
     }
 }
 

@@ -183,7 +183,7 @@ pub struct Leader {
     alerts: DisputeAlerts,
     /// The quotas that the events and `policy` reflect.
     quotas: QuotaList,
-    /// The cluster version as of the last scheduling round.
+    /// The cluster version as of the last tick.
     cluster_version: u32,
     /// Stores whose removal was approved but is not yet applied, with the time of approval.
     approved_removals: BTreeMap<StoreId, Instant>,
@@ -344,6 +344,7 @@ impl Leader {
     /// and of the event scan if they are due. Returns the stores that have orders waiting.
     pub fn tick(&mut self, state: &ClusterState, now: Instant) -> BTreeSet<StoreId> {
         self.stores.tick(now);
+        self.apply_settings(state);
         let now_ms = self.time_ms(now);
         let regions = self.operators.iter().map(|operator| operator.region);
         let gone: BTreeSet<RegionId> = regions.filter(|region| self.is_gone(*region)).collect();
@@ -365,7 +366,6 @@ impl Leader {
         }
         if is_round_due {
             self.next_plan = now + SCHEDULE_INTERVAL;
-            self.apply_settings(state);
             self.loads.forget_silent_stores(now);
             self.observe_load_splits(now);
             self.observe_failed_transfers(state, now);
@@ -416,6 +416,9 @@ impl Leader {
         let odd_replicas =
             if replicas.is_multiple_of(2) { replicas.saturating_sub(1).max(1) } else { replicas };
         if let Ok(policy) = settings.policy(odd_replicas.min(7)) {
+            if policy.rules != self.policy.rules {
+                self.regions_to_advance.extend(self.operators.withdraw_automatic_steps());
+            }
             self.policy = Arc::new(Policy { quota_bounds: state.quota_bounds(), ..policy });
         }
         let paused = settings.paused_schedulers();

@@ -6,15 +6,17 @@ use std::sync::Arc;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::{Role, StoreId};
+use quorate_wire::phrase;
 
 use super::Leader;
 use super::disputed_keys::DISPUTED;
 use crate::core::changes::lifecycle::{MemberChange, MemberIntent};
-use crate::core::changes::operators::{OperatorCandidate, OperatorGoal, OperatorOutcome};
+use crate::core::changes::operators::{Operator, OperatorCandidate, OperatorGoal, OperatorOutcome};
+use crate::core::cluster::events::Severity;
 use crate::core::cluster::stores::{PersistedStoreState, StoreInfo, StoreState};
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::replicated::state::ClusterState;
-use crate::core::scheduling::checker::{CheckResult, Checker, merge, replica};
+use crate::core::scheduling::checker::{CheckResult, Checker, merge, replica, rescue};
 use crate::core::scheduling::filter::could_be_better_isolated;
 use crate::core::scheduling::schedulers::{SchedulerStatus, evict_leader, scatter};
 use crate::core::scheduling::view::{ClusterView, Sources};
@@ -46,6 +48,12 @@ pub(super) struct PatrolInputs {
 }
 
 impl Leader {
+    /// Stops the slow sweep over all regions for this term. Tests do that, because the sweep would
+    /// hide a change that fails to make its region due.
+    pub fn stop_slow_patrol(&mut self) {
+        self.patrol.stop_sweep();
+    }
+
     /// Runs one step of the current round, or of a new one. Returns the round if it has ended.
     pub(super) fn step_round(&mut self, state: &ClusterState, now: Instant) -> Option<Round> {
         let begun = self.round.take();
@@ -64,7 +72,7 @@ impl Leader {
         let capacity = self.operators.free_slots();
         if capacity > 0 {
             for candidate in self.schedulers.plan(&view, capacity, now) {
-                self.start_candidate(state, candidate, now);
+                self.start_candidate(state, &view, candidate, now);
             }
             for (region, note) in self.schedulers.scatter.take_outcomes() {
                 self.history.record(region, scatter::NAME, note, self.time_ms(now));
@@ -117,6 +125,11 @@ impl Leader {
                 self.tree.overlapping(&range).filter(|it| it.reported_leader() == Some(store));
             view.held_leaders.extend(held.map(|info| info.region.id));
         }
+        for operator in self.operators.iter() {
+            if let Some(partner) = self.removed_partner(operator) {
+                view.expect_removal(operator.region, partner);
+            }
+        }
         view.disputed = self.disputed_regions(state);
         view.being_split = self.ages.being_split(now_ms).collect();
         view.add_backoffs = self.operators.failed_additions(now_ms);
@@ -126,19 +139,42 @@ impl Leader {
         view
     }
 
+    /// Returns the store of the second voter that leaves with the one that a removal names.
+    fn removed_partner(&self, operator: &Operator) -> Option<StoreId> {
+        let OperatorGoal::Members(MemberChange::Remove { from }) = operator.goal else {
+            return None;
+        };
+        let mut records = self.lifecycles.of(operator.region).iter();
+        let partner = records.find(|it| it.operator == operator.id && it.node != from)?;
+        Some(partner.node.into())
+    }
+
     /// Starts the operator that a checker or scheduler proposed, and records the decision. Returns
     /// whether it started.
     fn start_candidate(
         &mut self,
         state: &ClusterState,
+        view: &ClusterView,
         candidate: OperatorCandidate,
         now: Instant,
     ) -> bool {
         let (region, by, goal) = (candidate.region, candidate.proposer, candidate.goal.clone());
         let description = format!("{goal}: {}", candidate.reason);
         let now_ms = self.time_ms(now);
-        match self.start_operator(state, candidate, false, now) {
+        match self.start_with_view(state, Some(view), candidate, false, now) {
             Ok(_) => {
+                if let (rescue::NAME, (Some(from), Some(to))) = (by, goal.moves_replica()) {
+                    let text = phrase![
+                        region,
+                        " replaces its lost voter on ",
+                        from,
+                        " with one on ",
+                        to,
+                        ", which suits only some of its placement rules: no store suits all, and \
+                         the region cannot split at their bounds"
+                    ];
+                    self.emit(Severity::Warning, "rule-overridden", text, region, now_ms);
+                }
                 self.history.record(region, by, description, now_ms);
                 true
             }
@@ -214,6 +250,8 @@ impl Leader {
                 leaving: &leaving,
                 evicting: &evicting,
                 shrink_roles,
+                may_split: !self.checkers.is_paused(Checker::Boundary)
+                    && !self.operators.has_failed_to_split(region),
                 records: records.as_deref().unwrap_or(self.lifecycles.of(region)),
             };
             let has_pending_change = |region| self.has_pending_change(region);
@@ -256,13 +294,17 @@ impl Leader {
                         self.abort_operator(region, OperatorOutcome::Superseded, now_ms);
                     }
                     let description = format!("{region} {}: {}", candidate.goal, candidate.reason);
-                    let started = self.start_candidate(state, candidate.clone(), now);
+                    let started = self.start_candidate(state, view, candidate.clone(), now);
                     self.checkers.record_action(checker, description, started);
                     if started {
                         if merge::is_colocating_move(&candidate) {
                             self.ages.record_move(&info);
                         }
                         view.begin(&candidate);
+                        let operator = self.operators.of(region);
+                        if let Some(partner) = operator.and_then(|it| self.removed_partner(it)) {
+                            view.expect_removal(region, partner);
+                        }
                     }
                 }
             }

@@ -24,6 +24,8 @@ const SWEPT_PER_ROUND: usize = 16;
 pub(super) struct PatrolRoute {
     /// The last region of the pass or the sweep.
     cursor: RegionId,
+    /// Whether the sweep is off, so that only passes and due regions are visited.
+    is_sweep_stopped: bool,
     /// The number of regions that the running pass has yet to visit.
     pass_left: usize,
     due: BTreeSet<RegionId>,
@@ -41,6 +43,11 @@ impl PatrolRoute {
     /// Starts a pass from the current position, or extends the running one.
     pub(super) fn start_pass(&mut self, tree: &RegionTree) {
         self.pass_left = tree.len();
+    }
+
+    /// Stops the slow sweep.
+    pub(super) fn stop_sweep(&mut self) {
+        self.is_sweep_stopped = true;
     }
 
     /// Notes that a region was reported, or has lost its leader.
@@ -71,7 +78,8 @@ impl PatrolRoute {
             self.deadlines.pop_first();
             self.due.insert(region);
         }
-        let count = if self.pass_left > 0 { REGIONS_PER_ROUND } else { SWEPT_PER_ROUND };
+        let swept = if self.is_sweep_stopped { 0 } else { SWEPT_PER_ROUND };
+        let count = if self.pass_left > 0 { REGIONS_PER_ROUND } else { swept };
         let all = tree.ids_after(self.cursor).chain(tree.ids_after(RegionId(0)));
         self.round = all.take(count.min(tree.len())).map(|region| (region, true)).collect();
         if self.round.len() == REGIONS_PER_ROUND && self.pass_left > REGIONS_PER_ROUND {

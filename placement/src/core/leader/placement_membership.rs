@@ -418,8 +418,10 @@ fn group(
             poorly_connected: other.is_some_and(|other| other.poorly_connected),
             is_leaving: false,
             is_misplaced: false,
+            may_vote: true,
             is_avoided: false,
             leader_count: 0,
+            replica_count: 0,
             domain: vec![format!("host={host}")],
         }
     });

@@ -17,6 +17,7 @@ use crate::core::cluster::stores::{PersistedStoreState, StoreState};
 use crate::core::replicated::state::ClusterState;
 use crate::core::scheduling::checker::{merge, replica};
 use crate::core::scheduling::schedulers::{balance_region, hot_region, scatter};
+use crate::core::scheduling::view::ClusterView;
 
 /// The reason why a leader transfer is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -233,6 +234,19 @@ impl Leader {
         force: bool,
         now: Instant,
     ) -> Result<u64, OperatorError> {
+        self.start_with_view(state, None, candidate, force, now)
+    }
+
+    /// Like [`Self::start_operator`]. If a second voter must leave, `view` tells which store has the
+    /// most replicas. A request has none, so that it removes the voter that its dry run has named.
+    pub(super) fn start_with_view(
+        &mut self,
+        state: &ClusterState,
+        view: Option<&ClusterView>,
+        candidate: OperatorCandidate,
+        force: bool,
+        now: Instant,
+    ) -> Result<u64, OperatorError> {
         let (region, now_ms) = (candidate.region, self.time_ms(now));
         if candidate.proposer == BY_REQUEST {
             for region in [region].into_iter().chain(candidate.goal.merge_target()) {
@@ -252,13 +266,16 @@ impl Leader {
         }
         self.apply_settings(state);
         let info = self.tree.get(region).cloned().ok_or(OperatorError::UnknownRegion(region))?;
-        let group = self.group(state, &info, now);
+        let mut group = self.group(state, &info, now);
         if group.leader.is_none() {
             return Err(OperatorError::NoLeader(region));
         }
+        for member in &mut group.members {
+            member.replica_count =
+                view.map_or(0, |view| view.replicas_for_disk(member.node.into()));
+        }
         let (limits, records) = (state.settings().limits(), self.lifecycles.of(region));
-        let is_shrink =
-            candidate.proposer == replica::NAME && matches!(change, MemberChange::Demote { .. });
+        let is_shrink = replica::is_shrink(candidate.proposer, &goal);
         let force = force || is_shrink;
         let new_records =
             |id| lifecycle::begin(&group, records, change, force, id, &limits, now_ms);

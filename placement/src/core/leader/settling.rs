@@ -149,7 +149,8 @@ impl Leader {
         }
         let now_ms = self.time_ms(now);
         let addition = || self.operators.failed_additions(now_ms).pop_first().map(|(key, _)| key.0);
-        let region = self.operators.busy_regions(now_ms).pop_first().or_else(addition)?;
+        let region = self.operators.busy_regions(now_ms).pop_first().or_else(addition);
+        let region = region.or_else(|| self.operators.failed_splits().next())?;
         Some(format!("{region} is backing off after a failed operator"))
     }
 

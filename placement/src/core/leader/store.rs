@@ -1,6 +1,7 @@
 //! Validates requests to add, remove and replace stores.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_consensus::time::Instant;
@@ -98,6 +99,23 @@ fn fewer_replicas(voters: usize) -> String {
         ..=3 => String::new(),
         _ => format!(", or {}", advice::set_replicas((voters - 2) | 1)),
     }
+}
+
+/// Returns the parts that a region will have once it is split at the bounds of its rules.
+fn parts_by_rule(view: &ClusterView, info: &Arc<RegionStatus>) -> Vec<Arc<RegionStatus>> {
+    if !view.region_rules(info).are_mixed() {
+        return vec![Arc::clone(info)];
+    }
+    let mut parts = Vec::new();
+    let mut rest = RegionStatus::clone(info);
+    for bound in view.policy.rules.split_keys(&info.region.range) {
+        let mut part = rest.clone();
+        part.region.range.end = bound.clone();
+        rest.region.range.start = bound;
+        parts.push(Arc::new(part));
+    }
+    parts.push(Arc::new(rest));
+    parts
 }
 
 /// The options of a request to remove a store.
@@ -365,7 +383,9 @@ impl Leader {
         (from, is_lost): (StoreId, bool),
         others: &BTreeSet<StoreId>,
     ) -> Result<(), RemoveRefusal> {
-        for info in self.tree.hosted_by(from) {
+        let parts = self.tree.hosted_by(from).flat_map(|info| parts_by_rule(view, info));
+        for part in parts {
+            let info = part.as_ref();
             // Use the roles as they will be after any joint change completes.
             let will_vote = |peer: &Peer| match peer.role {
                 Role::Voter | Role::IncomingVoter => true,

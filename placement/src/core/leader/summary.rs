@@ -16,6 +16,7 @@ use super::availability::{ReplicaHealth, quorum_advice};
 use crate::core::changes::lifecycle::{Group, MemberStatus};
 use crate::core::changes::operators::RunningOperator;
 use crate::core::cluster::heat::{TrafficMetric, WINDOW_MS};
+use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::stores::{StoreInfo, StoreState};
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::replicated::state::ClusterState;
@@ -58,7 +59,7 @@ const MAX_UNSPLITTABLE: usize = 5;
 impl Leader {
     /// Returns the number of voters that the placement rules require for a region.
     pub fn target_voters(&self, info: &RegionStatus) -> usize {
-        self.policy.rules.voters_at(&info.region.range.start) as usize
+        self.policy.rules.of_region(&info.region).voters()
     }
 
     /// Builds a region's `Group`, the input of the membership state machine, from its last report
@@ -68,7 +69,7 @@ impl Leader {
             let store = state.stores().get(&leader.store);
             info.leader_reported && store.is_some_and(|store| self.stores.is_serving(store, now))
         });
-        let start = &info.region.range.start;
+        let rules = self.policy.rules.of_region(&info.region);
         let members = info.region.peers.iter().map(|peer| {
             let store = state.stores().get(&peer.store);
             let progress = info.progress.iter().find(|progress| progress.peer == peer.id);
@@ -92,6 +93,7 @@ impl Leader {
             let label = |level: &String| {
                 store.and_then(|store| store.labels.get(level)).cloned().unwrap_or_default()
             };
+            let may_vote = store.is_none_or(|it| rules.allow(RuleRole::Voters, &it.labels));
             MemberStatus {
                 node: peer.store.into(),
                 peer: peer.id,
@@ -109,9 +111,11 @@ impl Leader {
                 poorly_connected: info.is_poorly_connected(peer.store),
                 is_leaving: leaves,
                 is_misplaced: self.stores.last(peer.store).is_some_and(|it| it.stats.disk_full)
-                    || store.is_some_and(|it| !self.policy.rules.allows_voter(start, &it.labels)),
+                    || !may_vote,
+                may_vote,
                 is_avoided,
                 leader_count,
+                replica_count: 0,
                 domain: self.policy.levels.names().iter().map(label).collect(),
             }
         });
@@ -124,7 +128,7 @@ impl Leader {
                 last => last,
             },
             committed: info.stats.commit,
-            target_voters: self.target_voters(info),
+            target_voters: rules.voters(),
             members: members.collect(),
         }
     }

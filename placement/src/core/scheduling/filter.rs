@@ -18,7 +18,7 @@ use super::space::{AMPLE_ROOM, MIN_ROOM, Space};
 use super::view::{ClusterView, ExpectedCounts, ExpectedStoreCounts, StoreView};
 use crate::core::cluster::labels::{Isolation, Location};
 use crate::core::cluster::rule::RuleRole;
-use crate::core::cluster::rule::fit::{fills_slot, fit, role_of};
+use crate::core::cluster::rule::fit::{fit, role_of};
 use crate::core::cluster::stores::StoreState;
 use crate::core::cluster::tree::RegionStatus;
 
@@ -111,6 +111,11 @@ impl FilterReason {
             | FilterReason::Isolation { .. } => false,
         }
     }
+
+    /// Returns whether the reason is transient, or the store has yet to report to a new leader.
+    pub(crate) fn is_worth_waiting(&self) -> bool {
+        self.is_transient() || *self == FilterReason::Unreported
+    }
 }
 
 impl fmt::Display for FilterReason {
@@ -154,7 +159,7 @@ pub fn describe_filtered(filtered: &[(StoreId, FilterReason)]) -> String {
 }
 
 /// Returns why a store cannot receive a replica of `bytes` bytes, if it cannot.
-fn filter_target(
+pub(crate) fn filter_target(
     view: &ClusterView,
     store: &StoreView,
     counts: &ExpectedStoreCounts,
@@ -243,9 +248,7 @@ pub fn filter_placement(
     if let Some((times, backoff_ms)) = view.add_backoffs.get(&(info.region.id, store)).copied() {
         return Some(FilterReason::Failed { times, backoff_ms });
     }
-    let others = info.region.peers.iter().filter(|peer| Some(peer.store) != replacing);
-    (!fills_slot(view.rules_of(info), role, others, store, view))
-        .then_some(FilterReason::RuleMismatch)
+    (!view.suits(info, role, store, replacing)).then_some(FilterReason::RuleMismatch)
 }
 
 /// Returns how isolated a replica on `store` is from the other replicas in `role`, ignoring the one
@@ -337,7 +340,7 @@ pub(crate) fn has_busy_target(view: &ClusterView, info: &RegionStatus) -> bool {
     let mut others = view.stores.iter().filter(|(id, _)| info.region.peer_on(**id).is_none());
     others.any(|(_, store)| {
         filter_target(view, store, &view.expected_counts, info.stats.bytes)
-            .is_some_and(|why| why.is_transient() || why == FilterReason::Unreported)
+            .is_some_and(|why| why.is_worth_waiting())
     })
 }
 
@@ -477,11 +480,8 @@ pub fn select_surplus(view: &ClusterView, info: &RegionStatus) -> Option<StoreId
         let isolation = isolation_on(view, info, peer.store, RuleRole::Voters, None);
         let is_leader = info.leader.is_some_and(|leader| leader.id == peer.id);
         // The second voter of a removed pair is never the leader.
-        let start = &info.region.range.start;
-        let may_wait = !is_leader
-            || store.is_some_and(|it| view.policy.rules.allows_voter(start, &it.store.labels));
-        let weight = store.map_or(1.0, |store| store.disk.weight);
-        let replicas = (view.expected_counts.of(peer.store).replicas as f64 / weight) as u64;
+        let may_wait = !is_leader || view.allows(info, RuleRole::Voters, peer.store);
+        let replicas = view.replicas_for_disk(peer.store);
         let can_stay = (up && !down, !is_full, may_wait);
         (can_stay, isolation, !is_avoided, is_leader, Reverse(replicas), peer.store)
     };

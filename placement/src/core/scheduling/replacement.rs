@@ -60,9 +60,7 @@ fn check_requested_target(
 ) -> Result<Option<FilterReason>, FilterReason> {
     let store_view = view.stores.get(&requested).ok_or(FilterReason::RuleMismatch)?;
     let why = filter_store(view, info, store_view, ROLE, Some(from));
-    if let Some(obstacle) =
-        why.clone().filter(|why| !why.is_transient() && *why != FilterReason::Unreported)
-    {
+    if let Some(obstacle) = why.clone().filter(|why| !why.is_worth_waiting()) {
         return Err(obstacle);
     }
     let isolation_at = |store| isolation_on(view, info, store, ROLE, Some(from));

@@ -25,8 +25,8 @@ use crate::core::cluster::labels::{Location, LocationInterner};
 use crate::core::cluster::load::{Loads, RegionEstimate, RegionLoads, StoreLoad};
 use crate::core::cluster::policy::Policy;
 use crate::core::cluster::report::StoreStats;
-use crate::core::cluster::rule::fit::Labels;
-use crate::core::cluster::rule::{Rule, RuleRole};
+use crate::core::cluster::rule::fit::{Labels, fills_slot};
+use crate::core::cluster::rule::{RegionRules, Rule, RuleRole};
 use crate::core::cluster::slow_stores::SlowStore;
 use crate::core::cluster::stores::{StoreContacts, StoreInfo, StoreState};
 use crate::core::cluster::tree::{RegionStatus, RegionTree};
@@ -454,9 +454,50 @@ impl ClusterView {
         (!info.is_sentinel()).then_some(RegionView { info, load })
     }
 
-    /// Returns the placement rules that govern a region.
+    /// Returns the placement rules of all keys of a region.
+    pub fn region_rules(&self, info: &RegionStatus) -> RegionRules<'_> {
+        self.policy.rules.of_region(&info.region)
+    }
+
+    /// Returns the placement rules whose slots a region's replicas fill.
     pub fn rules_of(&self, info: &RegionStatus) -> &[Rule] {
-        self.policy.rules.at(&info.region.range.start)
+        self.region_rules(info).leading()
+    }
+
+    /// Returns whether the rules of all keys of a region allow a replica in `role` on a store.
+    pub fn allows(&self, info: &RegionStatus, role: RuleRole, store: StoreId) -> bool {
+        self.labels_of(store).is_some_and(|labels| self.region_rules(info).allow(role, labels))
+    }
+
+    /// Returns whether a replica in `role` on a store is allowed, and would fill an open slot. The
+    /// replica on `replacing` is treated as removed.
+    pub fn suits(
+        &self,
+        info: &RegionStatus,
+        role: RuleRole,
+        store: StoreId,
+        replacing: Option<StoreId>,
+    ) -> bool {
+        let rules = self.region_rules(info);
+        let others = info.region.peers.iter().filter(|peer| Some(peer.store) != replacing);
+        // If all keys have the same rules, a store that fills a slot is also allowed.
+        fills_slot(rules.leading(), role, others, store, self)
+            && (!rules.are_mixed() || self.allows(info, role, store))
+    }
+
+    /// Returns the number of replicas that a store will have, scaled up to the largest disk.
+    pub fn replicas_for_disk(&self, store: StoreId) -> u64 {
+        let weight = self.stores.get(&store).map_or(1.0, |store| store.disk.weight);
+        (self.expected_counts.of(store).replicas as f64 / weight) as u64
+    }
+
+    /// Accounts for the removal of a replica that its operator's goal does not name: the second of
+    /// a pair of voters.
+    pub fn expect_removal(&mut self, region: RegionId, from: StoreId) {
+        if let Some(region) = self.region(region) {
+            let info = Arc::clone(region.info);
+            self.expected_counts.remove_replica(&info, from);
+        }
     }
 
     /// Returns a store's location; an unknown store has no labels.

@@ -22,6 +22,7 @@ mod patrol;
 mod preemption;
 mod readiness;
 mod replace;
+mod safe_steps;
 mod scatter;
 mod settling;
 mod single_voter;

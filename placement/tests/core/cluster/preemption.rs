@@ -29,7 +29,7 @@ fn replicas(cluster: &Cluster) -> (Vec<u64>, Vec<u64>) {
     (cluster.voters(FIRST), cluster.learners(FIRST))
 }
 
-fn balance(cluster: &mut Cluster, from: u64, to: u64) {
+pub fn balance(cluster: &mut Cluster, from: u64, to: u64) {
     let (epoch, goal) =
         (cluster.regions[&FIRST].region.epoch, OperatorGoal::Members(moves(from, to)));
     let candidate = OperatorCandidate {

@@ -58,8 +58,10 @@ pub fn member(node: u64, role: Role) -> MemberStatus {
         poorly_connected: false,
         is_leaving: false,
         is_misplaced: false,
+        may_vote: true,
         is_avoided: false,
         leader_count: 0,
+        replica_count: 0,
         domain: Vec::new(),
     }
 }

@@ -224,7 +224,7 @@ fn a_region_is_split_where_other_rules_begin() {
     model.observe(STEP);
     let view = model.view();
     let verdicts: Vec<CheckResult> =
-        view.regions().map(|region| boundary::check(&view, region.info)).collect();
+        view.regions().map(|region| boundary::check(&view, region.info, true)).collect();
     let CheckResult::Repair(split) = &verdicts[1] else { panic!("{verdicts:?}") };
     let keys = ["k000001a", "k000001b", "k000001c"].map(bytes::Bytes::from);
     assert_eq!(
@@ -251,6 +251,7 @@ fn a_blocked_repair_does_not_prevent_the_split_at_a_rule_boundary() {
             leaving: &none,
             evicting: &none,
             shrink_roles: None,
+            may_split: true,
             records: &[],
         };
         Checkers::default().check(ctx, None, view.regions().nth(at).unwrap().info).unwrap()

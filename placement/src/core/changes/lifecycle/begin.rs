@@ -1,6 +1,7 @@
 //! Validates a requested membership change and turns it into `MemberRecord`s, which track each
 //! member that is being added, removed, promoted or demoted.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use quorate_proto::text::plural;
@@ -252,7 +253,8 @@ impl ChangeBuilder<'_> {
 
     /// Chooses the voter to remove along with `departing`. Prefers a dead voter, then one that is
     /// already leaving, then a misplaced one or one on a leaving store, then one that shares its
-    /// failure domain with others, then one on an avoided store. Never chooses the leader.
+    /// failure domain with others, then one on an avoided store, then the one on the store with the
+    /// most replicas. Never chooses the leader.
     fn partner(&self, departing: &MemberStatus) -> Result<MemberStatus, MemberChangeError> {
         let group = self.group;
         let isolation = |member: &MemberStatus| {
@@ -270,7 +272,8 @@ impl ChangeBuilder<'_> {
         });
         let best = others.min_by_key(|it| {
             let can_stay = !it.is_leaving && !it.is_misplaced;
-            (it.alive, !is_leaving(it), can_stay, isolation(it), !it.is_avoided, it.node)
+            let balance = Reverse(it.replica_count);
+            (it.alive, !is_leaving(it), can_stay, isolation(it), !it.is_avoided, balance, it.node)
         });
         best.cloned().ok_or_else(|| MemberChangeError::NoPartner(group.title()))
     }

@@ -38,10 +38,15 @@ pub struct MemberStatus {
     pub is_leaving: bool,
     /// Whether its store's disk is full, or the placement rules allow no voter there.
     pub is_misplaced: bool,
+    /// Whether the placement rules of all the group's keys allow a voter on its store.
+    pub may_vote: bool,
     /// Whether its store is slow, failing or drained.
     pub is_avoided: bool,
     /// Number of groups that its process leads or is about to lead. Transfers prefer a low count.
     pub leader_count: usize,
+    /// Its store's number of replicas for the size of the disk, if a checker removes a pair of
+    /// voters. Otherwise 0.
+    pub replica_count: u64,
     /// Its store's label at each level of `placement.levels`, widest first; empty where it has none.
     /// A placement member has one level, its host.
     pub domain: Vec<String>,

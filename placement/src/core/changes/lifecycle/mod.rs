@@ -324,6 +324,13 @@ impl MemberRecord {
         self.enter(MemberState::StandbyLearner, why, now_ms);
     }
 
+    /// Returns whether it may be promoted whatever the placement rules say, because an administrator
+    /// has added it or asks for its promotion.
+    pub fn is_chosen_by_request(&self) -> bool {
+        // Placement also sets `former_intent`, but then the rule guard checks the promotion.
+        self.purpose == LearnerPurpose::Request || self.former_intent.is_some()
+    }
+
     /// Returns whether it stands by for a limited time, in case the rule that it served returns.
     pub fn has_lost_its_rule(&self) -> bool {
         self.purpose == LearnerPurpose::Rule && self.intent == SPARE

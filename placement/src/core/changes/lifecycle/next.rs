@@ -201,6 +201,9 @@ fn promote_learners(ctx: &mut LifecycleStep<'_>) -> ConfStep {
 }
 
 fn is_candidate(ctx: &LifecycleStep<'_>, record: &MemberRecord, member: &MemberStatus) -> bool {
+    if !member.may_vote && !record.is_chosen_by_request() {
+        return false;
+    }
     // Re-evaluate a standby learner whenever a voter is needed.
     let ready = || record.catch_up.check_ready(member, ctx.group, ctx.limits, ctx.now_ms).is_ok();
     record.state.ready_since().is_some() || (record.state == MemberState::StandbyLearner && ready())

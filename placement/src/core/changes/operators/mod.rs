@@ -80,6 +80,9 @@ pub const BY_REQUEST: &str = "request";
 /// The proposer of the transfers that move leaders off a leaving, stopping or slow store.
 pub const BY_EVICTION: &str = "evict-leader";
 
+/// The proposer of the splits at the bounds of rules and quotas.
+pub const BY_BOUNDARY: &str = "split-checker";
+
 /// The replicated part of an operator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Operator {
@@ -116,6 +119,9 @@ pub struct OperatorController {
     merge_index: MergeIndex,
     /// For each region whose operator failed, the end of its backoff in milliseconds.
     backoffs: BTreeMap<RegionId, u64>,
+    /// The same for failed splits at the bounds of rules and quotas. These delay only the next such
+    /// split, because a region that never splits would otherwise never be repaired.
+    split_backoffs: BTreeMap<RegionId, u64>,
     failures: Failures,
     ended: VecDeque<EndedOperator>,
     outcome_counts: BTreeMap<&'static str, u64>,
@@ -130,13 +136,6 @@ impl OperatorController {
         ended: impl IntoIterator<Item = &'a EndedOperator>,
         now_ms: u64,
     ) -> Self {
-        let ended: VecDeque<EndedOperator> = ended.into_iter().cloned().collect();
-        let mut failures = Failures::default();
-        ended.iter().for_each(|finished| failures.record_outcome(finished));
-        let backoff = |finished: &EndedOperator| {
-            let until_ms = finished.backoff_until_ms().filter(|until_ms| now_ms < *until_ms)?;
-            Some((finished.operator.region, until_ms))
-        };
         let mut merge_index = MergeIndex::default();
         let resume = |operator: &Operator| {
             merge_index.add(operator);
@@ -147,16 +146,21 @@ impl OperatorController {
                 RunningOperator { may_have_sent_step: true, ..RunningOperator::new(operator) },
             )
         };
-        Self {
+        let mut controller = Self {
             // An accepted copy has a huge term, and JSON readers round numbers above 2^53.
             next_id: (term.0 % (1 << 21)) << 32,
             running: started.into_iter().map(resume).collect(),
             merge_index,
-            backoffs: ended.iter().filter_map(backoff).collect(),
-            failures,
-            ended,
+            backoffs: BTreeMap::new(),
+            split_backoffs: BTreeMap::new(),
+            failures: Failures::default(),
+            ended: VecDeque::new(),
             outcome_counts: BTreeMap::new(),
+        };
+        for finished in ended {
+            controller.remember(finished.clone());
         }
+        controller
     }
 
     /// Checks that an operator could start on `region`.
@@ -305,6 +309,7 @@ impl OperatorController {
             self.end(region, end, now_ms);
         }
         self.backoffs.retain(|_, until_ms| now_ms < *until_ms);
+        self.split_backoffs.retain(|_, until_ms| now_ms < *until_ms);
     }
 
     /// Ends the region's operator.
@@ -312,9 +317,15 @@ impl OperatorController {
         let Some(RunningOperator { operator, .. }) = self.running.remove(&region) else { return };
         self.merge_index.remove(&operator);
         *self.outcome_counts.entry(end.name()).or_default() += 1;
-        let finished = EndedOperator { operator, outcome: end, at_ms: now_ms }.truncated();
+        self.remember(EndedOperator { operator, outcome: end, at_ms: now_ms }.truncated());
+    }
+
+    /// Lists an operator as ended, and starts its backoffs if it has failed.
+    fn remember(&mut self, finished: EndedOperator) {
         if let Some(until_ms) = finished.backoff_until_ms() {
-            self.backoffs.insert(region, until_ms);
+            let is_at_bounds = finished.operator.proposer == BY_BOUNDARY;
+            let backoffs = if is_at_bounds { &mut self.split_backoffs } else { &mut self.backoffs };
+            backoffs.insert(finished.operator.region, until_ms);
         }
         self.failures.record_outcome(&finished);
         if self.ended.len() >= MAX_ENDED {
@@ -352,6 +363,17 @@ impl OperatorController {
             return;
         }
         running.waits_for = waits_for;
+    }
+
+    /// Withdraws the steps of the membership changes that no user has requested, so that none is
+    /// sent before it has been checked again. Returns their regions.
+    pub fn withdraw_automatic_steps(&mut self) -> Vec<RegionId> {
+        let is_automatic = |it: &&Operator| it.goal.changes_members() && !it.is_requested();
+        let regions = Vec::from_iter(self.iter().filter(is_automatic).map(|it| it.region));
+        for region in &regions {
+            self.set_step(*region, None, "the placement rules have changed".to_owned());
+        }
+        regions
     }
 
     /// Turns a merge operator into its rollback. If the region is reported as frozen, `frozen_for`

@@ -75,6 +75,16 @@ impl OperatorController {
         self.failures.in_backoff(now_ms)
     }
 
+    /// Iterates over the regions that have recently failed to split at the bound of a rule or quota.
+    pub fn failed_splits(&self) -> impl Iterator<Item = RegionId> {
+        self.split_backoffs.keys().copied()
+    }
+
+    /// Returns whether a region is one of [`Self::failed_splits`].
+    pub fn has_failed_to_split(&self, region: RegionId) -> bool {
+        self.split_backoffs.contains_key(&region)
+    }
+
     /// Returns whether a region is in backoff after a failed operator.
     pub fn in_backoff(&self, region: RegionId, now_ms: u64) -> bool {
         self.backoffs.get(&region).is_some_and(|until_ms| now_ms < *until_ms)

@@ -13,10 +13,12 @@
 //!
 //! A [`RuleSet`] is parsed and validated once ([`text`]), and divides the region bounds into
 //! segments with the same rules. All its lookups take region bounds. A region that spans a segment
-//! boundary follows the rules at its start key until it is split there ([`RuleSet::split_keys`]).
+//! boundary is split there ([`RuleSet::split_keys`]), and until then obeys the rules of all its keys
+//! ([`RegionRules`]).
 //! [`fit`] finds a region's missing, surplus and misplaced replicas.
 
 pub mod fit;
+mod region;
 pub mod resolve;
 mod scope;
 pub mod text;
@@ -32,6 +34,7 @@ use quorate_proto::limits::MAX_KEY_BYTES;
 use quorate_wire::keys;
 use thiserror::Error;
 
+pub use self::region::RegionRules;
 pub use self::scope::RuleScope;
 use self::scope::Span;
 
@@ -219,8 +222,13 @@ impl RuleSet {
 
     /// Returns the rules that govern a bound, voter rules first. Never empty.
     pub fn at(&self, key: &[u8]) -> &[Rule] {
-        let after = self.segments.partition_point(|segment| segment.start.as_ref() <= key);
-        self.segments.get(after.saturating_sub(1)).map_or(&[], |segment| &segment.rules)
+        &self.segments[self.segment_at(key)].rules
+    }
+
+    /// Returns the index of the segment that contains a bound.
+    fn segment_at(&self, key: &[u8]) -> usize {
+        // The first segment starts at the empty key, so at least one starts at or before `key`.
+        self.segments.partition_point(|segment| segment.start.as_ref() <= key) - 1
     }
 
     /// Iterates over the rules of each key range, as [`Self::at`] returns them.
@@ -228,10 +236,9 @@ impl RuleSet {
         self.segments.iter().map(|segment| &segment.rules[..])
     }
 
-    /// Returns the required number of voters for a region that starts at `key`.
+    /// Returns the required number of voters at a bound.
     pub fn voters_at(&self, key: &[u8]) -> u32 {
-        let voters = self.at(key).iter().filter(|rule| rule.role == RuleRole::Voters);
-        voters.map(|rule| rule.count).sum()
+        voter_count(self.at(key))
     }
 
     /// Returns the lowest number of voters that the user's rules give any keys. `replicas` has no
@@ -241,11 +248,6 @@ impl RuleSet {
             |rule: &Rule| rule.role == RuleRole::Voters && self.user_rules.contains(rule);
         let ruled = self.segments.iter().filter(|segment| segment.rules.iter().any(is_given));
         ruled.map(|segment| self.voters_at(&segment.start)).min()
-    }
-
-    /// Returns whether a store with these labels may hold a voter of a region that starts at `key`.
-    pub fn allows_voter(&self, key: &[u8], labels: &BTreeMap<String, String>) -> bool {
-        self.at(key).iter().any(|rule| rule.role == RuleRole::Voters && rule.allows(labels))
     }
 
     /// Returns the required number of voters, if it is the same for all keys.
@@ -266,6 +268,11 @@ impl RuleSet {
         let starts = self.segments.iter().map(|segment| &segment.start);
         starts.filter(|start| range.can_split_at(start)).cloned().collect()
     }
+}
+
+/// Returns the number of voters that the rules of one segment ask for.
+fn voter_count(rules: &[Rule]) -> u32 {
+    rules.iter().filter(|rule| rule.role == RuleRole::Voters).map(|rule| rule.count).sum()
 }
 
 /// Checks that one of any two rules for the same keys is the narrower one, unless they add up.

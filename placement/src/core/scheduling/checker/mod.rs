@@ -15,6 +15,7 @@ pub mod boundary;
 pub mod learners;
 pub mod merge;
 pub mod replica;
+pub mod rescue;
 
 use super::schedulers::SchedulerStatus;
 use crate::core::changes::operators::OperatorCandidate;
@@ -55,7 +56,7 @@ impl Checker {
     ) -> CheckResult {
         match self {
             Checker::Replica => replica::check(ctx, info),
-            Checker::Boundary => boundary::check(ctx.view, info),
+            Checker::Boundary => boundary::check(ctx.view, info, ctx.may_split),
             Checker::Merge => match merging.map(|ctx| merge::check(ctx, info)) {
                 Some(CheckResult::Repair(candidate)) => CheckResult::Repair(candidate),
                 // Do not report why a region cannot merge: there may be thousands of such
@@ -125,7 +126,8 @@ impl Checkers {
             (outcome != CheckResult::Healthy).then_some((checker, outcome))
         };
         let first = Checker::ALL.into_iter().find_map(run)?;
-        if matches!(first.1, CheckResult::Blocked(_)) && replica::has_quorum(ctx, info) {
+        let is_blocked = matches!(first.1, CheckResult::Blocked(_));
+        if is_blocked && ctx.may_split && replica::has_quorum(ctx, info) {
             return run(Checker::Boundary).or(Some(first));
         }
         Some(first)

@@ -12,25 +12,29 @@
 //! 6. removes a learner that placement no longer [needs](super::learners), if all voters are healthy.
 //!
 //! A repair that no store can take does not hold up the later ones.
+//!
+//! A region whose keys have different rules is split first, so that no replica is copied for keys
+//! that do not need it. Only the replacement of a lost voter does not wait for that. While such a
+//! region cannot split, the repairs obey the rules of all its keys, or else [`rescue`] it.
 
 use std::collections::BTreeSet;
 
 use quorate_proto::text::plural;
 use quorate_proto::{Peer, Role, StoreId};
 
-use super::CheckResult;
 use super::learners::LearnerNeeds;
+use super::{CheckResult, rescue};
 use crate::core::changes::lifecycle::{
     LearnerPurpose, MemberChange, MemberIntent, MemberRecord, MemberState, ReplicaRole,
 };
 use crate::core::changes::operators::{OperatorCandidate, OperatorGoal};
 use crate::core::cluster::rule::RuleRole;
-use crate::core::cluster::rule::fit::{Fit, fills_slot, fit, role_of};
+use crate::core::cluster::rule::fit::{Fit, fit, role_of};
 use crate::core::cluster::stores::StoreState;
 use crate::core::cluster::tree::RegionStatus;
 use crate::core::scheduling::filter::{
-    FilterReason, better_isolated, describe_filtered, filter_isolation, has_busy_target,
-    select_surplus, select_target_for,
+    better_isolated, describe_filtered, filter_isolation, has_busy_target, select_surplus,
+    select_target_for,
 };
 use crate::core::scheduling::view::{ClusterView, StoreView};
 use crate::core::scheduling::{replacement, space};
@@ -53,8 +57,17 @@ pub struct ReplicaContext<'a> {
     pub evicting: &'a BTreeSet<StoreId>,
     /// While three nodes shrink to two: the one that keeps the votes, and the other.
     pub shrink_roles: Option<(StoreId, StoreId)>,
+    /// Whether the split checker runs, and has not just failed to split the region.
+    pub may_split: bool,
     /// The lifecycle records of the region's members.
     pub records: &'a [MemberRecord],
+}
+
+impl ReplicaContext<'_> {
+    /// Returns whether the region is about to be split at the bounds of its rules.
+    fn awaits_split(&self, info: &RegionStatus) -> bool {
+        self.may_split && self.view.region_rules(info).are_mixed()
+    }
 }
 
 /// Checks a region's replicas and proposes the most urgent repair.
@@ -64,6 +77,7 @@ pub fn check(ctx: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
     }
     match check_required(ctx, info) {
         repair @ CheckResult::Repair(_) => repair,
+        other @ (CheckResult::Healthy | CheckResult::Blocked(_)) if ctx.awaits_split(info) => other,
         // A learner must not outlast its purpose because some rule cannot be met.
         other @ (CheckResult::Healthy | CheckResult::Blocked(_)) => {
             remove_unneeded_learner(ctx, info).unwrap_or(other)
@@ -106,6 +120,9 @@ fn check_required(ctx: ReplicaContext<'_>, info: &RegionStatus) -> CheckResult {
         return outcome;
     }
     let lost: Vec<StoreId> = voters.iter().filter(is_lost).map(|peer| peer.store).collect();
+    if ctx.awaits_split(info) {
+        return replace_lost(ctx, info, &lost, voters.len()).unwrap_or(CheckResult::Healthy);
+    }
     let fit = fit(ctx.view.rules_of(info), &region.peers, ctx.view);
     let repairs: [&dyn Fn() -> Option<CheckResult>; 9] = [
         &|| replace_lost(ctx, info, &lost, voters.len()),
@@ -152,8 +169,12 @@ fn remove_lost_learner(ctx: ReplicaContext<'_>, info: &RegionStatus) -> Option<C
 }
 
 fn add_voter(ctx: ReplicaContext<'_>, info: &RegionStatus, voters: usize) -> Option<CheckResult> {
-    let expected = voters + ctx.records.iter().filter(|record| is_future_voter(record)).count();
-    let wanted = ctx.view.policy.rules.voters_at(&info.region.range.start) as usize;
+    let may_be_promoted = |record: &&MemberRecord| {
+        record.is_chosen_by_request() || ctx.view.allows(info, RuleRole::Voters, record.node.into())
+    };
+    let future_voters = ctx.records.iter().filter(|record| is_future_voter(record));
+    let expected = voters + future_voters.filter(may_be_promoted).count();
+    let wanted = ctx.view.region_rules(info).voters();
     (expected < wanted).then(|| {
         let reason = format!("{expected} of {wanted} voters");
         match add(ctx, info, ReplicaRole::Standard, reason.clone()) {
@@ -172,7 +193,7 @@ fn remove_surplus_voter(
     fit: &Fit<'_>,
     voters: usize,
 ) -> Option<CheckResult> {
-    let wanted = ctx.view.policy.rules.voters_at(&info.region.range.start) as usize;
+    let wanted = ctx.view.region_rules(info).voters();
     if voters <= wanted {
         return None;
     }
@@ -210,8 +231,7 @@ fn improve_isolation(ctx: ReplicaContext<'_>, info: &RegionStatus) -> Option<Che
 /// Moves a voter away if voters occupy all stores on which a missing learner could be.
 fn make_room_for_learner(ctx: ReplicaContext<'_>, info: &RegionStatus) -> Option<CheckResult> {
     let (view, peers) = (ctx.view, &info.region.peers);
-    let suits_learner =
-        |store| fills_slot(view.rules_of(info), RuleRole::Learners, peers.iter(), store, view);
+    let suits_learner = |store| view.suits(info, RuleRole::Learners, store, None);
     let mut stores = view.stores.iter().filter(|(_, store)| store.state < StoreState::Down);
     if stores.any(|(id, _)| info.region.peer_on(*id).is_none() && suits_learner(*id)) {
         return None;
@@ -256,6 +276,11 @@ fn add(
     }
 }
 
+/// Returns whether an operator with this proposer and goal shrinks a cluster to two nodes.
+pub fn is_shrink(proposer: &str, goal: &OperatorGoal) -> bool {
+    proposer == NAME && matches!(goal, OperatorGoal::Members(MemberChange::Demote { .. }))
+}
+
 /// Leaves one of three voters, if a node is removed and only two others remain.
 fn shrink(ctx: ReplicaContext<'_>, info: &RegionStatus, voters: &[&Peer]) -> Option<CheckResult> {
     let (keeper, other) = ctx.shrink_roles?;
@@ -276,12 +301,11 @@ fn promotable_learners<'a>(
 ) -> impl Iterator<Item = &'a MemberRecord> {
     ctx.records.iter().filter(move |record| {
         let store = StoreId::from(record.node);
-        let others = info.region.peers.iter().filter(|peer| Some(peer.store) != replacing);
         record.intent == MemberIntent::Learn
             && record.state == MemberState::KeepAsLearner
             && !record.held
             && ctx.view.stores.get(&store).is_some_and(|it| it.is_eligible() && !it.stats.disk_full)
-            && fills_slot(ctx.view.rules_of(info), RuleRole::Voters, others, store, ctx.view)
+            && ctx.view.suits(info, RuleRole::Voters, store, replacing)
     })
 }
 
@@ -364,9 +388,11 @@ fn replace_lost(
             }
         }
     }
-    let wanted = ctx.view.policy.rules.voters_at(&info.region.range.start) as usize;
+    let wanted = ctx.view.region_rules(info).voters();
     if voters <= wanted {
-        return first_blocked;
+        let needs_rescue = !ctx.may_split && ctx.view.region_rules(info).are_mixed();
+        let rescue = needs_rescue.then(|| rescue::propose(ctx, info, first)).flatten();
+        return rescue.map(CheckResult::Repair).or(first_blocked);
     }
     let reason = format!("{voters} voters, {wanted} required, and {first} is lost");
     Some(repair(info, OperatorGoal::remove_replica(first), reason))
@@ -378,14 +404,13 @@ fn replace(ctx: ReplicaContext<'_>, info: &RegionStatus, from: StoreId, why: &st
     let learners = ctx.records.iter().filter(|record| {
         let store = StoreId::from(record.node);
         let has_learner = info.region.peer_on(store).is_some_and(|peer| peer.role == Role::Learner);
-        let others = info.region.peers.iter().filter(|peer| peer.store != from);
         has_learner
             && !record.held
             && is_future_voter(record)
             && !ctx.lost.contains(&store)
             && !ctx.leaving.contains(&store)
             && ctx.view.stores.get(&store).is_none_or(|it| !it.stats.disk_full)
-            && fills_slot(ctx.view.rules_of(info), RuleRole::Voters, others, store, ctx.view)
+            && ctx.view.suits(info, RuleRole::Voters, store, Some(from))
     });
     let is_behind = |record: &MemberRecord| {
         matches!(record.state, MemberState::Joining { .. } | MemberState::Syncing)
@@ -406,10 +431,11 @@ fn replace(ctx: ReplicaContext<'_>, info: &RegionStatus, from: StoreId, why: &st
         (None, Ok(to)) => repair(info, OperatorGoal::move_replica(from, to), reason),
         (None, Err(why)) => {
             // A learner that an administrator has placed is spared if waiting helps.
-            let may_wait =
-                why.iter().any(|(_, it)| it.is_transient() || *it == FilterReason::Unreported);
+            let may_wait = why.iter().any(|(_, it)| it.is_worth_waiting());
+            // After a split, each part may find a store of its own.
+            let is_last_resort = ctx.lost.contains(&from) && !ctx.awaits_split(info);
             let learner = promotable_learners(ctx, info, Some(from))
-                .filter(|record| ctx.lost.contains(&from) && (record.is_for_rule || !may_wait))
+                .filter(|record| is_last_resort && (record.is_for_rule || !may_wait))
                 .min_by_key(|record| (!record.is_for_rule, is_behind(record)));
             match learner.map(|record| StoreId::from(record.node)) {
                 Some(to) => {
@@ -437,7 +463,7 @@ fn move_off_leaving_store(
     if ctx.evicting.contains(&from) {
         return CheckResult::Blocked(format!("{from} is leaving: its leaders must move first"));
     }
-    let wanted = ctx.view.policy.rules.voters_at(&info.region.range.start) as usize;
+    let wanted = ctx.view.region_rules(info).voters();
     if peer.role == Role::Voter && voters > wanted {
         let reason = format!("{voters} voters, {wanted} required, and {from} is leaving");
         return repair(info, OperatorGoal::remove_replica(from), reason);

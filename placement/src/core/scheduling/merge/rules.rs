@@ -70,7 +70,7 @@ pub fn check(
     for info in [source, target] {
         let region = info.region.id;
         let voters = info.region.peers.iter().filter(|peer| peer.role == Role::Voter).count();
-        let wanted = view.policy.rules.voters_at(&info.region.range.start) as usize;
+        let wanted = view.region_rules(info).voters();
         if voters != wanted {
             return Err(MergeError::Voters { region, voters, wanted });
         }
