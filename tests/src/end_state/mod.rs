@@ -4,10 +4,13 @@
 //! The caller describes the cluster in plain facts, and [`check`] returns what is wrong with it.
 //! The oracle imports nothing from placement, and knows none of its scores or settings. It reports
 //! a placement as poor only if it can name a move that would clearly improve it.
+//!
+//! A good end state says nothing about the way there, so [`check_step`] checks each step of it.
 
 mod balance;
 mod bounds;
 mod replicas;
+mod steps;
 #[cfg(test)]
 mod tests;
 
@@ -15,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 pub use self::bounds::{Extent, check_bounds};
+pub use self::steps::{Replicas, Step, check_step};
 
 /// Placement may copy this many times the necessary bytes, plus [`SPARE_COPIES`].
 const COPY_FACTOR: u64 = 2;
@@ -135,6 +139,10 @@ pub struct Violation {
 /// The requirements, named after their violations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ViolationKind {
+    /// A step has left a key with fewer voters than before, and than its rule asks for.
+    TooFewVoters,
+    /// A step has added or promoted a replica on a store that a key's rules forbid.
+    ForbiddenStore,
     /// A replica or a standby is missing or misplaced, although a store could hold it.
     MissingReplica,
     /// No rule and no administrator asks for a replica.

@@ -37,9 +37,10 @@ pub(super) fn check_members(state: &EndState, region: &Region) -> Option<Violati
         return missing("a learner on a permitted store");
     }
     let explained = region.filled(Role::Learner, &placed) + standbys;
-    // A spare copy stays until all voters are healthy.
-    let is_at_risk = voters != region.voters
-        || voters.iter().any(|id| state.condition(*id) == Condition::Failing);
+    // A spare copy stays until all voters are healthy, on stores that remain in the cluster.
+    let is_in_doubt =
+        |id: &u64| matches!(state.condition(*id), Condition::Failing | Condition::Leaving);
+    let is_at_risk = voters != region.voters || voters.iter().any(is_in_doubt);
     (!is_at_risk && (placed.len() > explained || learners != region.learners))
         .then(|| SurplusReplica.with(format!("{region} has a learner without a reason")))
 }

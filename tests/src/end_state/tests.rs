@@ -144,3 +144,28 @@ fn operators_and_copies_are_bounded() {
     assert_finds(&EndState { necessary_bytes: 50, copied_bytes: 121, ..good() }, &[ExcessCopies]);
     assert_finds(&EndState { late_operators: vec!["a move".into()], ..good() }, &[LateOperator]);
 }
+
+#[test]
+fn a_step_must_be_safe_for_the_keys_of_every_rule() {
+    let replicas = |voters: &[u64], learners: &[u64]| Replicas {
+        voters: voters.iter().copied().collect(),
+        learners: learners.iter().copied().collect(),
+    };
+    let check = |before: Replicas, after: Replicas, is_emergency: bool| {
+        let rules = vec![
+            vec![Rule::voters(1, 1..=5)],
+            vec![Rule::voters(3, 1..=4), Rule::learners(1, [5])],
+            vec![Rule::voters(3, [1, 2, 3, 4, 5, 7])],
+        ];
+        let step = Step { before, after, rules, is_emergency, ..Step::default() };
+        Vec::from_iter(check_step(&step).into_iter().map(|violation| violation.kind))
+    };
+    let three = |learners: &[u64]| replicas(&[1, 2, 3], learners);
+    assert_eq!(check(three(&[]), replicas(&[1], &[2, 3]), false), [TooFewVoters]);
+    assert_eq!(check(three(&[]), three(&[5]), false), []);
+    assert_eq!(check(three(&[5]), replicas(&[1, 2, 5], &[3]), false), [ForbiddenStore]);
+    assert_eq!(check(three(&[]), three(&[7]), false), [ForbiddenStore]);
+    assert_eq!(check(three(&[]), three(&[7]), true), []);
+    assert_eq!(check(three(&[]), three(&[6]), true), [ForbiddenStore]);
+    assert_eq!(check(replicas(&[1], &[2]), replicas(&[2], &[1]), false), []);
+}

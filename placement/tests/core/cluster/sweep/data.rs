@@ -184,6 +184,11 @@ impl Run {
             }
             _ if !self.has_quorum(&hosted.region) => return,
             (OperatorStep::TransferLeader { to }, _) if !self.hosts[&to.0].is_reachable() => return,
+            (OperatorStep::Split { .. }, _) if self.splits.are_refused => {
+                let reason = "too many splits are queued on this store".to_owned();
+                let refusal = OrderRefusal { operator: order.operator, region: id, reason };
+                return self.report_now(store.0, &[], vec![refusal]);
+            }
             (OperatorStep::Split { keys }, _) => self.split(id, keys.clone()),
             // It may have inherited the load of the region that it was split from.
             (OperatorStep::SplitByLoad { parts }, _)
@@ -198,7 +203,7 @@ impl Run {
                 self.split(id, (1..parts).map(|part| key(start + (end - start) * part / parts)))
             }
             _ => {
-                self.cluster.apply_order(order);
+                self.apply_checked(order);
                 vec![id]
             }
         };

@@ -2,7 +2,7 @@
 //! placement would copy because of it, at most.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
+use std::ops::{Range, RangeInclusive};
 
 use quorate_placement::core::changes::lifecycle::{MemberChange, ReplicaRole};
 use quorate_placement::core::leader::oracle::CEILING_AHEAD_MS;
@@ -13,9 +13,10 @@ use rand::seq::IteratorRandom as _;
 use rand::{Rng as _, SeedableRng as _};
 
 use super::data::{Access, Load};
-use super::facts::Rules;
+use super::facts::{Pin, Rules};
 use super::hosts::{Fault, Host};
 use super::keys::{KEYS, PINS, TABLE, key, keys_of, overlap, table};
+use super::rule_changes::Splits;
 use super::{MIB, Run};
 use crate::cluster::{Cluster, FIRST};
 use crate::support::{TestState, initialize, store_join_request};
@@ -25,6 +26,26 @@ const LARGE_DISK: u64 = 32 * 1024 * MIB;
 impl Run {
     /// Creates three stores with data, and up to three more that have just joined.
     pub fn new(seed: u64, is_traced: bool) -> Self {
+        Self::with_regions(seed, is_traced, 5..=12, 4 * MIB..96 * MIB)
+    }
+
+    /// Like `new`, with thousands of regions, of which one round of the checkers visits only a part.
+    /// They are small, so that moving all of them takes minutes.
+    pub fn large(seed: u64, is_traced: bool) -> Self {
+        let mut run = Self::with_regions(seed, is_traced, 2_500..=4_500, MIB / 64..MIB / 16);
+        run.has_slow_patrol = false;
+        run.is_long = false;
+        run.fail_over();
+        run.cluster.set("merge.enabled", "off");
+        run
+    }
+
+    fn with_regions(
+        seed: u64,
+        is_traced: bool,
+        count: RangeInclusive<u64>,
+        bytes: Range<u64>,
+    ) -> Self {
         let (mut rng, mut machine) = (SmallRng::seed_from_u64(seed), TestState::default());
         machine.apply(initialize(77, 3));
         let mut run = Self {
@@ -33,6 +54,10 @@ impl Run {
             rng,
             is_traced,
             is_long: seed.is_multiple_of(10),
+            has_slow_patrol: seed.is_multiple_of(2),
+            may_lose_stores: !seed.is_multiple_of(3),
+            splits: Splits::default(),
+            unsafe_steps: Vec::new(),
             second: 0,
             hosts: BTreeMap::new(),
             rules: Rules::DEFAULT,
@@ -53,9 +78,11 @@ impl Run {
         run.cluster.machine.apply(Command::Bootstrap);
         // Skips the ids of the model's first regions and peers.
         (0..2).for_each(|_| drop(run.cluster.machine.apply(Command::AllocateIds { count: 1_000 })));
-        let step = (KEYS.end - KEYS.start) / run.rng.random_range(5..=12) + 1;
+        let step = (KEYS.end - KEYS.start) / run.rng.random_range(count) + 1;
         for id in run.split(FIRST, KEYS.step_by(step as usize).skip(1).map(key)) {
-            run.cluster.regions.get_mut(&id).unwrap().bytes = run.rng.random_range(4..96) * MIB;
+            let unit = bytes.start / 4;
+            let units = run.rng.random_range(bytes.start / unit..bytes.end / unit);
+            run.cluster.regions.get_mut(&id).unwrap().bytes = units * unit;
         }
         run.fail_over();
         run.run_seconds(3);
@@ -149,7 +176,7 @@ impl Run {
         self.merges_are_due = true;
     }
 
-    fn delete_tables(&mut self) {
+    pub fn delete_tables(&mut self) {
         let keys = self.draw_tables();
         self.trace(format_args!(
             "the tables {:?} are deleted",
@@ -168,7 +195,7 @@ impl Run {
             small.map(|it| it.bytes * it.region.peers.len() as u64).sum::<u64>();
     }
 
-    fn join(&mut self, is_for_analytics: bool) {
+    pub fn join(&mut self, is_for_analytics: bool) {
         let zone =
             (b'a'..b'a' + self.zones).choose(&mut self.rng).map(|it| char::from(it).to_string());
         let disk_bytes = match self.rng.random_range(0..6) {
@@ -194,7 +221,7 @@ impl Run {
         self.hosts.insert(id.0, host);
     }
 
-    fn start_import(&mut self) {
+    pub fn start_import(&mut self) {
         let (keys, seconds) = (self.draw_tables(), self.rng.random_range(8..20));
         let (rate, seconds) = if self.is_long { (256, 8 * seconds) } else { (1_024, seconds) };
         self.necessary_bytes += self.to_spread(self.bytes_in(&keys) + rate * 16_384 * seconds);
@@ -219,7 +246,7 @@ impl Run {
         self.loads.push(load);
     }
 
-    fn change_rules(&mut self) {
+    pub fn change_rules(&mut self) {
         let mut rules = self.rules;
         match self.rng.random_range(0..2) {
             0 => rules.learners = (rules.learners + self.rng.random_range(1..3)) % 3,
@@ -231,7 +258,8 @@ impl Run {
     fn toggle_pin(&mut self) {
         if self.zones > 0 {
             let mut rules = self.rules;
-            rules.pins[self.rng.random_range(0..PINS.len())] ^= true;
+            let pin = &mut rules.pins[self.rng.random_range(0..2usize)];
+            *pin = pin.xor(Some(Pin::MajorityInA));
             self.set_rules(rules);
         }
     }
@@ -247,7 +275,8 @@ impl Run {
         self.necessary_bytes += copies as u64 * self.bytes_in(&KEYS);
         for pin in (0..PINS.len()).filter(|pin| new.pins[*pin] != old.pins[*pin]) {
             let bytes: u64 = PINS[pin].1.iter().map(|it| self.bytes_in(&table(*it))).sum();
-            self.necessary_bytes += new.voters as u64 * bytes;
+            let voters = new.pins[pin].map_or(0, Pin::voter_count).max(new.voters);
+            self.necessary_bytes += voters as u64 * bytes;
         }
         self.trace(format_args!("rules: {}", new.text()));
         self.cluster.set("placement.rules", &new.text());
@@ -266,7 +295,7 @@ impl Run {
         self.hosts.get_mut(&store).unwrap().fault = fault;
     }
 
-    fn toggle_drain(&mut self) {
+    pub fn toggle_drain(&mut self) {
         let drained = self.hosts.iter().find(|(_, host)| host.is_drained).map(|it| *it.0);
         let (store, drains) = (drained.unwrap_or_else(|| self.draw_store()), drained.is_none());
         let Cluster { leader, machine, .. } = &mut self.cluster;
@@ -294,7 +323,7 @@ impl Run {
         }
     }
 
-    fn remove_store(&mut self) {
+    pub fn remove_store(&mut self) {
         let store = self.draw_store();
         let Cluster { leader, machine, now, .. } = &mut self.cluster;
         let approval = leader.remove_store(&machine.state, StoreId(store), false, false, *now);
@@ -306,15 +335,18 @@ impl Run {
         }
     }
 
-    fn fail_over(&mut self) {
+    pub fn fail_over(&mut self) {
         self.trace("placement fails over");
         let ceiling_ms = self.cluster.leader.time_ms(self.cluster.now) + CEILING_AHEAD_MS + 1;
         self.cluster.machine.apply(Command::ExtendTime { ceiling_ms });
         self.cluster.replace_leader();
+        if !self.has_slow_patrol {
+            self.cluster.leader.stop_slow_patrol();
+        }
         self.hosts.values_mut().for_each(|host| host.reports = 0);
     }
 
-    fn draw_store(&mut self) -> u64 {
+    pub fn draw_store(&mut self) -> u64 {
         *self.hosts.iter().filter(|(_, host)| !host.is_removed).choose(&mut self.rng).unwrap().0
     }
 
@@ -325,7 +357,7 @@ impl Run {
     }
 
     /// Returns the size of the regions with these keys, once the running imports have ended.
-    fn bytes_in(&self, keys: &Range<u64>) -> u64 {
+    pub fn bytes_in(&self, keys: &Range<u64>) -> u64 {
         let regions = self.cluster.regions.values();
         let stored =
             regions.filter(|it| overlap(&keys_of(&it.region), keys) > 0).map(|it| it.bytes);

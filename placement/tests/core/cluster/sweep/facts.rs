@@ -18,33 +18,112 @@ pub struct Rules {
     pub voters: usize,
     /// The number of learners on analytics stores. If there are any, those stores get no voters.
     pub learners: usize,
-    /// For each of [`PINS`], whether its tables have two voters in zone `a`, and one elsewhere.
-    pub pins: [bool; PINS.len()],
+    /// For each of [`PINS`], the rule for the voters of its tables, if they have their own.
+    pub pins: [Option<Pin>; PINS.len()],
+}
+
+/// A rule for the voters of some tables.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Pin {
+    /// Two voters in zone `a`, and one elsewhere.
+    MajorityInA,
+    /// This many voters, in any zones.
+    Voters(usize),
+    /// Three voters in this zone.
+    Only(&'static str),
+    /// Three voters outside this zone.
+    Outside(&'static str),
+}
+
+/// A condition on the zone of a store.
+#[derive(Clone, Copy)]
+enum Zones {
+    All,
+    Only(&'static str),
+    Outside(&'static str),
+}
+
+impl Pin {
+    /// Returns the numbers of voters, each with the zones that they may be in.
+    fn voters(self) -> Vec<(usize, Zones)> {
+        match self {
+            Pin::MajorityInA => vec![(2, Zones::Only("a")), (1, Zones::Outside("a"))],
+            Pin::Voters(count) => vec![(count, Zones::All)],
+            Pin::Only(zone) => vec![(3, Zones::Only(zone))],
+            Pin::Outside(zone) => vec![(3, Zones::Outside(zone))],
+        }
+    }
+
+    pub fn voter_count(self) -> usize {
+        self.voters().into_iter().map(|(count, _)| count).sum()
+    }
+}
+
+impl Zones {
+    fn condition(self) -> Option<String> {
+        match self {
+            Zones::All => None,
+            Zones::Only(zone) => Some(format!("zone={zone}")),
+            Zones::Outside(zone) => Some(format!("zone!={zone}")),
+        }
+    }
+
+    fn contain(self, host: &Host) -> bool {
+        match self {
+            Zones::All => true,
+            Zones::Only(zone) => host.zone == zone,
+            Zones::Outside(zone) => host.zone != zone,
+        }
+    }
 }
 
 impl Rules {
-    pub const DEFAULT: Self = Self { voters: 3, learners: 0, pins: [false; PINS.len()] };
+    pub const DEFAULT: Self = Self { voters: 3, learners: 0, pins: [None; PINS.len()] };
     /// Stands for the rules of the keys that are not pinned.
-    const UNPINNED: usize = PINS.len();
+    pub const UNPINNED: usize = PINS.len();
 
     /// Returns the value of `placement.rules`.
     pub fn text(self) -> String {
-        let (mut text, mut tier) = (format!("{} voters", self.voters), "");
+        let voters = |count: usize, keys: &str, zones: Zones| {
+            let tier = (self.learners > 0).then(|| "!tier".to_owned());
+            let conditions = Vec::from_iter(zones.condition().into_iter().chain(tier));
+            let keyword = if conditions.is_empty() { "" } else { "where" };
+            format!("{count} voters {keys} {keyword} {}", conditions.join(", "))
+        };
+        let mut rules = vec![voters(self.voters, "", Zones::All)];
         if self.learners > 0 {
-            text += &format!(" where !tier; {} learners where tier=analytics", self.learners);
-            tier = ", !tier";
+            rules.push(format!("{} learners where tier=analytics", self.learners));
         }
-        for ((keys, _), _) in PINS.iter().zip(self.pins).filter(|(_, is_pinned)| *is_pinned) {
-            text += &format!("; 2 voters {keys} where zone=a{tier}");
-            text += &format!("; 1 voter {keys} where zone!=a{tier}");
+        for ((keys, _), pin) in PINS.iter().zip(self.pins) {
+            for (count, zones) in pin.map(Pin::voters).unwrap_or_default() {
+                rules.push(voters(count, keys, zones));
+            }
         }
-        text
+        rules.join("; ")
+    }
+
+    /// Returns the rules of a pin, or of [`Self::UNPINNED`], with those of `hosts` that they permit.
+    pub fn of_pin<'a>(
+        self,
+        pin: usize,
+        hosts: impl Iterator<Item = (&'a u64, &'a Host)> + Clone,
+    ) -> Vec<Rule> {
+        let stores = |permits: &dyn Fn(&Host) -> bool| -> Vec<u64> {
+            hosts.clone().filter(|(_, host)| permits(host)).map(|(id, _)| *id).collect()
+        };
+        let may_vote = |host: &Host| self.learners == 0 || !host.is_for_analytics;
+        let mut rules = vec![Rule::learners(self.learners, stores(&|it| it.is_for_analytics))];
+        let pin = self.pins.get(pin).copied().flatten().unwrap_or(Pin::Voters(self.voters));
+        for (count, zones) in pin.voters() {
+            rules.push(Rule::voters(count, stores(&|it| may_vote(it) && zones.contain(it))));
+        }
+        rules
     }
 
     /// Returns the pins that apply to these keys. A region without keys lies between two tables.
-    fn pins_of(self, keys: &Range<u64>) -> BTreeSet<usize> {
+    pub fn pins_of(self, keys: &Range<u64>) -> BTreeSet<usize> {
         let pin = |number| {
-            let mut pins = (0..PINS.len()).filter(|pin| self.pins[*pin]);
+            let mut pins = (0..PINS.len()).filter(|pin| self.pins[*pin].is_some());
             pins.find(|pin| PINS[*pin].1.contains(&number)).unwrap_or(Self::UNPINNED)
         };
         let held = (0..8).filter(|number| overlap(keys, &table(*number)) > 0);
@@ -118,23 +197,8 @@ impl Run {
     }
 
     fn rules_for(&self, keys: &Range<u64>) -> Vec<Rule> {
-        let stores = |permits: &dyn Fn(&Host) -> bool| -> Vec<u64> {
-            self.hosts
-                .iter()
-                .filter(|(_, it)| !it.is_removed && permits(it))
-                .map(|it| *it.0)
-                .collect()
-        };
-        let may_vote = |host: &Host| self.rules.learners == 0 || !host.is_for_analytics;
-        let mut rules =
-            vec![Rule::learners(self.rules.learners, stores(&|it| it.is_for_analytics))];
-        if self.rules.pins_of(keys).iter().any(|pin| *pin != Rules::UNPINNED) {
-            rules.push(Rule::voters(2, stores(&|it| may_vote(it) && it.zone == "a")));
-            rules.push(Rule::voters(1, stores(&|it| may_vote(it) && it.zone != "a")));
-        } else {
-            rules.push(Rule::voters(self.rules.voters, stores(&may_vote)));
-        }
-        rules
+        let pin = *self.rules.pins_of(keys).first().unwrap();
+        self.rules.of_pin(pin, self.hosts.iter().filter(|(_, host)| !host.is_removed))
     }
 
     /// Collects what `quorate status` and `quorate region explain` get from placement.
@@ -154,6 +218,11 @@ impl Run {
         let unhealthy =
             leader.tree().iter().filter(|it| leader.health(state, it, now) != "healthy");
         let counts = scan.counts;
+        // The oracle knows a store that was declared dead only as lost, not as leaving.
+        let mut unsettled = leader.settling(now).reasons;
+        for (id, _) in self.hosts.iter().filter(|(_, it)| it.is_removed && it.replicas > 0) {
+            unsettled.retain(|reason| *reason != format!("s{id} is leaving"));
+        }
         Verdict {
             is_healthy: conditions.is_empty()
                 && blamed_stores.is_empty()
@@ -162,7 +231,7 @@ impl Run {
             blamed_stores,
             has_unsatisfiable_rule,
             unhealthy_regions: unhealthy.map(|info| info.region.id.0).collect(),
-            unsettled: leader.settling(now).reasons,
+            unsettled,
         }
     }
 

@@ -33,9 +33,11 @@ const TABLES: [(Kind, &str); 8] = [
 ];
 
 /// The tables that a rule can pin: how the rule names them, and their numbers.
-pub const PINS: [(&str, &[u64]); 2] = [
+pub const PINS: [(&str, &[u64]); 4] = [
     (r#"from "customers/eu/" to "customers/eu0""#, &[2, 4]),
     (r#"for etcd from "/registry/secrets/" to "/registry/secrets0""#, &[1]),
+    (r#"for raw from "orders/" to "orders0""#, &[6]),
+    (r#"for txn from "warehouse/stock/by-article/" to "warehouse/stock/by-article0""#, &[7]),
 ];
 
 pub fn table(number: u64) -> Range<u64> {

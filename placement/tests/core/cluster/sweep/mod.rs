@@ -1,10 +1,11 @@
 //! A seeded sweep with all schedulers on and default settings, which the end-state oracle checks.
 //!
 //! A seed draws a cluster and a few episodes. In an episode, things happen to the cluster
-//! (`episodes`). Then faults and load stop changing, and the cluster must come to rest in a state
-//! that the oracle accepts (`facts`). The sweep gives the store model long keys of every kind
-//! (`keys`), disks, snapshots that take time, splits, load, deletions and GC (`data`), and faults
-//! and incremental reports (`hosts`).
+//! (`episodes`, `rule_changes`), and the oracle checks each change of replicas (`steps`). Then faults
+//! and load stop changing, and the cluster must come to rest in a state that the oracle accepts
+//! (`facts`). The sweep gives the store model long keys of every kind (`keys`), disks, snapshots
+//! that take time, splits, load, deletions and GC (`data`), and faults and incremental reports
+//! (`hosts`).
 //!
 //! `QUORATE_SEEDS` and `QUORATE_FIRST` select the seeds. `QUORATE_SEED` replays one with a trace.
 
@@ -13,6 +14,8 @@ mod episodes;
 mod facts;
 mod hosts;
 mod keys;
+mod rule_changes;
+mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,8 +27,9 @@ use rand::Rng as _;
 use rand::rngs::SmallRng;
 
 use self::data::Load;
-use self::facts::Rules;
+use self::facts::{Pin, Rules};
 use self::hosts::Host;
+use self::rule_changes::Splits;
 use super::Cluster;
 
 const MIB: u64 = 1 << 20;
@@ -43,6 +47,13 @@ struct Run {
     is_traced: bool,
     /// Whether imports are slow and long, and the run ends with [`LONG_QUIET_SECONDS`].
     is_long: bool,
+    /// Whether the checkers also visit regions without a reason, which hides a forgotten trigger.
+    has_slow_patrol: bool,
+    /// Whether stores may die while the rules change. If so, no rule asks for a single voter.
+    may_lose_stores: bool,
+    splits: Splits,
+    /// What the oracle has found wrong with the steps so far.
+    unsafe_steps: Vec<Violation>,
     second: u64,
     /// The number of zones; 0 if the stores have no zone labels.
     zones: u8,
@@ -69,13 +80,42 @@ struct Run {
 
 #[test]
 fn every_cluster_comes_to_rest_in_a_good_state() {
+    sweep(50, |seed, is_traced| Run::new(seed, is_traced).run());
+}
+
+#[test]
+fn every_step_is_safe_while_the_rules_change() {
+    sweep(100, |seed, is_traced| {
+        let mut run = Run::new(seed, is_traced);
+        (0..2).for_each(|_| run.join(false));
+        run.churn_rules();
+        run.settle(QUIET_SECONDS)?;
+        run.churn_rules();
+        run.settle(QUIET_SECONDS)
+    });
+}
+
+#[test]
+fn thousands_of_regions_come_to_rest_without_the_slow_patrol() {
+    sweep(2, |seed, is_traced| {
+        let mut run = Run::large(seed, is_traced);
+        run.churn_rules();
+        run.settle(QUIET_SECONDS)?;
+        run.change_cluster();
+        run.settle(QUIET_SECONDS)
+    });
+}
+
+/// Runs the seeds that the environment selects. By default these are the first `seeds`, or a tenth
+/// of them in a build with debug assertions.
+fn sweep(seeds: u64, run: fn(u64, bool) -> Result<(), Vec<Violation>>) {
     let variable = |name| std::env::var(name).ok().map(|it| it.parse::<u64>().expect(name));
     let replayed = variable("QUORATE_SEED");
     let first = replayed.or(variable("QUORATE_FIRST")).unwrap_or(0);
-    let default = if cfg!(debug_assertions) { 4 } else { 50 };
+    let default = if cfg!(debug_assertions) { seeds.div_ceil(10) } else { seeds };
     let count = replayed.map(|_| 1).or(variable("QUORATE_SEEDS")).unwrap_or(default);
     let fails = |seed: &u64| {
-        let outcome = std::panic::catch_unwind(|| Run::new(*seed, replayed.is_some()).run());
+        let outcome = std::panic::catch_unwind(|| run(*seed, replayed.is_some()));
         let Ok(outcome) = outcome else { return true };
         let Err(mut violations) = outcome else { return false };
         violations.sort_by_key(|violation| violation.kind);
@@ -97,7 +137,7 @@ fn cluster_with_zones() -> Run {
 #[test]
 fn pinned_keys_of_every_kind_move_and_their_regions_merge_once_they_are_empty() {
     let mut run = cluster_with_zones();
-    run.set_rules(Rules { pins: [true; 2], ..Rules::DEFAULT });
+    run.set_rules(Rules { pins: [Some(Pin::MajorityInA); 4], ..Rules::DEFAULT });
     run.settle(QUIET_SECONDS).unwrap();
     run.deleted_tables.extend((0..8).map(|table| (table, run.second)));
     run.delete_and_await_merges();
@@ -107,7 +147,7 @@ fn pinned_keys_of_every_kind_move_and_their_regions_merge_once_they_are_empty() 
 #[test]
 fn the_oracle_rejects_a_rule_that_covers_only_its_bounds() {
     let mut run = cluster_with_zones();
-    run.set_rules(Rules { pins: [true, false], ..Rules::DEFAULT });
+    run.set_rules(Rules { pins: [Some(Pin::MajorityInA), None, None, None], ..Rules::DEFAULT });
     // This is the command of a placement leader before cluster version 18.
     let change = vec![("placement.rules".to_owned(), run.rules.text())];
     run.cluster.machine.apply(Command::ChangeSettings(change));
@@ -152,12 +192,16 @@ impl Run {
             while self.second < deadline.min(self.active_at + quiet_seconds) {
                 self.run_seconds(1);
             }
+            if !self.unsafe_steps.is_empty() {
+                return Err(std::mem::take(&mut self.unsafe_steps));
+            }
             let state = self.end_state(quiet_seconds);
             let mut violations = end_state::check(&state);
             violations.extend(end_state::check_bounds(&self.extents(&state)));
             if violations.is_empty() {
                 self.trace("at rest");
                 (self.copied_bytes, self.necessary_bytes) = (0, 0);
+                self.splits.were_blocked = false;
                 return Ok(());
             }
             let is_final = violations.iter().any(|it| it.kind == ViolationKind::ExcessCopies);
@@ -185,7 +229,10 @@ impl Run {
     fn tick(&mut self) {
         let now = self.cluster.now + Duration::from_millis(500);
         self.cluster.now = now;
-        let due = self.cluster.leader.tick(&self.cluster.machine.state, now);
+        let mut due = self.cluster.leader.tick(&self.cluster.machine.state, now);
+        while self.cluster.leader.has_steps_left() {
+            due = self.cluster.leader.tick(&self.cluster.machine.state, now);
+        }
         let mut running = Vec::from_iter(self.cluster.leader.operators().iter());
         running.sort_by_key(|operator| operator.id);
         for it in running {
