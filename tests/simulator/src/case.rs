@@ -175,6 +175,16 @@ impl Case {
         self
     }
 
+    /// Changes the placement rules with every other fault, while replicas move between zones.
+    /// Returns `None` unless the seed changes rules at all.
+    pub fn with_rule_changes(mut self) -> Option<Self> {
+        let has_rules = self.settings.fault_weights.rules > 0;
+        self.settings.fault_weights.rules = 40;
+        self.settings.fault_weights.scatter = 12;
+        self.settings.zones = 4;
+        has_rules.then_some(self)
+    }
+
     /// Enables consistency checks, and makes one replica diverge at the end.
     #[must_use]
     pub fn with_consistency_checks(mut self) -> Self {

@@ -30,6 +30,7 @@ mod paths;
 mod placement;
 mod process;
 mod random;
+mod range_rules;
 mod settings;
 mod store;
 mod timestamp_client;

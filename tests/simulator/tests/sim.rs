@@ -285,6 +285,12 @@ fn damaged_replicas_are_rebuilt() {
 
 #[test]
 #[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
+fn no_step_breaks_the_rule_of_any_key() {
+    sweep_seeds(15, |seed| Case::from_seed(seed).with_rule_changes());
+}
+
+#[test]
+#[cfg_attr(debug_assertions, ignore = "slow: run with --release")]
 fn regions_are_split_by_load_under_faults() {
     let outcomes = sweep(|seed| Case::from_seed(seed).with_load_splits());
     let count = outcomes.len() as u64;

@@ -7,6 +7,7 @@ mod applied;
 pub(crate) mod clocks;
 mod mutants;
 mod requests;
+mod safe_steps;
 mod start;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -280,7 +281,8 @@ impl MemberRole {
     fn respond(&self, to: NodeId, call: u64, mut pd_reply: PdReply, host: &mut Host<'_>) {
         if let PdReply::Orders(orders) = &mut pd_reply {
             self.mutate_orders(orders);
-            for wire::Order { reason, step, .. } in &orders.orders {
+            for order @ wire::Order { reason, step, .. } in &orders.orders {
+                self.check_order(order, host.cx);
                 host.cx.note(format_args!("placement orders {to}: {step:?}: {reason}"));
             }
         }

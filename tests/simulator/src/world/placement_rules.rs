@@ -1,53 +1,16 @@
 //! Changes of the placement rules and scatter requests, and the check that a converged cluster
 //! obeys its rules and spreads its voters over zones.
-//!
-//! The check has its own model of the rules, so that it does not rely on placement's matching.
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use quorate_placement::core::changes::lifecycle::{LearnerPurpose, MemberIntent};
 use quorate_placement::core::replicated::settings::RULES;
-use quorate_proto::{KeyRange, Region, Role, StoreId};
+use quorate_proto::{Region, Role, StoreId};
 
 use super::World;
 use super::store_removal::round_down_to_odd;
 use crate::messages::PdRequest;
-
-/// The keys that the rules cover.
-const START: &str = "k001";
-const END: &str = "k020";
-
-fn ruled_range() -> KeyRange {
-    KeyRange { start: Bytes::from(START), end: Bytes::from(END) }
-}
-
-/// The rules for the keys from [`START`] to [`END`].
-#[derive(Debug, Clone, Copy)]
-struct RangeRules {
-    voters: usize,
-    /// A zone in which there must be no voter.
-    barred_zone: Option<u64>,
-    learners: usize,
-}
-
-const CHOICES: [RangeRules; 5] = [
-    RangeRules { voters: 3, barred_zone: None, learners: 1 },
-    RangeRules { voters: 3, barred_zone: Some(0), learners: 0 },
-    RangeRules { voters: 3, barred_zone: Some(1), learners: 1 },
-    RangeRules { voters: 3, barred_zone: None, learners: 0 },
-    RangeRules { voters: 5, barred_zone: None, learners: 0 },
-];
-
-impl RangeRules {
-    fn text(self) -> String {
-        let range = format!("from {START:?} to {END:?}");
-        let mut text = format!("{} voters {range}", self.voters);
-        text.extend(self.barred_zone.map(|zone| format!(" where zone!=z{zone}")));
-        text.extend((self.learners > 0).then(|| format!("; {} learners {range}", self.learners)));
-        text
-    }
-}
+use crate::range_rules::{CHOICES, RangeRules, ruled_range};
 
 impl World {
     /// Replaces or removes the placement rules.
@@ -65,8 +28,7 @@ impl World {
     }
 
     fn current_rules(&self) -> Option<RangeRules> {
-        let text = self.placement_state()?.settings().placement_rules();
-        CHOICES.into_iter().find(|rules| !text.is_empty() && rules.text() == text)
+        RangeRules::of(self.placement_state()?)
     }
 
     fn zone_of(&self, store: StoreId) -> Option<u64> {
