@@ -40,6 +40,44 @@ fn init_founds_a_cluster_only_where_the_others_look_for_it() {
 }
 
 #[test]
+fn init_names_the_listed_nodes_that_did_not_answer() {
+    let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    let [mut a, mut b, down] = ["a", "b", "c"].map(|name| node(dir.path(), name, ""));
+    let join = format!("--join={},{},{}", a.address, b.address, down.address);
+    for node in [&mut a, &mut b] {
+        set_flags(node, &join);
+        node.start();
+    }
+    let output = through(&a, &format!("init --timeout 60 --wait-for {}", b.address)).with_code(0);
+    assert!(output.stdout.contains("founded"), "{output:?}");
+    let warning = format!("warning: no answer from {};", down.address);
+    assert!(output.stderr.contains(&warning), "{output:?}");
+}
+
+#[test]
+fn init_waits_for_a_node_that_may_hold_the_cluster() {
+    let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    let mut slow = node(dir.path(), "a", "--init");
+    start(&mut slow);
+    succeeds(&slow, "kv put hello world");
+    stop(&mut slow);
+    let mut empty = node(dir.path(), "b", "");
+    let both = format!("{},{}", empty.address, slow.address);
+    set_flags(&mut empty, &format!("--join={both}"));
+    empty.start();
+
+    through(&empty, "init --wait-for=0.0.0.0").assert_fails(1, &["--wait-for", "wildcard"]);
+    // This is longer than a node waits for the addresses in `--join`.
+    let silent = format!("{} (", slow.address);
+    through(&empty, &format!("init --timeout 5 --wait-for {both}"))
+        .assert_fails(3, &["waiting for ", "no answer from ", &silent]);
+    slow.start();
+    let output = through(&empty, &format!("init --timeout 60 --wait-for {both}")).with_code(0);
+    assert!(output.stdout.contains("already belongs"), "{output:?}");
+    assert_eq!(succeeds(&empty, "kv get hello"), "world\n");
+}
+
+#[test]
 fn a_node_of_several_machines_does_not_restart_on_loopback() {
     let dir = tempfile::tempdir().unwrap();
     let mut a = node(dir.path(), "a", "");

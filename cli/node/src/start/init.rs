@@ -1,7 +1,8 @@
 //! The service that `quorate init` calls: founds a cluster on a node that waits for one.
 //!
 //! The node first checks its `join` addresses, and founds nothing if one of them has a cluster or
-//! is about to found one. Addresses that do not respond for a few seconds are ignored.
+//! is about to found one. It does not wait for addresses that are silent for a few seconds, but
+//! names them in its response. A caller that must not take that risk asks them itself first.
 //!
 //! The other nodes look for the cluster only at their `join` addresses. A node that its own list does
 //! not name therefore follows their lists, and founds nothing unless one leads back to it.
@@ -14,6 +15,7 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quorate_client::Dialer;
 use quorate_commands::init::{CHECK_TIMEOUT, RETRY_MS, send};
+use quorate_commands::settings::node_addresses::is_on_loopback;
 use quorate_placement::core::driver::node_start::NodeState;
 use quorate_proto::access::Requirement;
 use quorate_server::listen::Caller;
@@ -30,7 +32,7 @@ use super::context::NodeContext;
 /// The number of addresses beyond which the lists of other nodes are not followed.
 const MAX_CHECKED: usize = 256;
 
-async fn call(dialer: &Dialer, address: &str, check_for: u64) -> Result<Vec<String>, Status> {
+async fn call(dialer: &Dialer, address: &str, check_for: u64) -> Result<InitResponse, Status> {
     send(dialer.dial(address).await.map_err(Status::unavailable)?, address, check_for).await
 }
 
@@ -78,28 +80,33 @@ impl InitService {
         self.is_listed.load(Ordering::Relaxed)
     }
 
-    /// Asks the other nodes for objections. Returns whether all have responded before `deadline`.
-    async fn check_others(&self, deadline: Instant) -> Result<bool, Status> {
+    /// Asks the other nodes for objections. Returns those that have not responded before `deadline`.
+    async fn check_others(&self, deadline: Instant) -> Result<BTreeSet<String>, Status> {
         let (dialer, id) = (&self.node.store.security.dialer(), self.node.id);
         let check = move |address: String| async move {
-            until_verdict(|| call(dialer, &address, id)).await
+            let verdict = until_verdict(|| call(dialer, &address, id)).await;
+            (address, verdict)
         };
         let mut asked = BTreeSet::from_iter(self.node.addresses.join.clone());
+        let mut silent = asked.clone();
         let mut checks = FuturesUnordered::from_iter(asked.clone().into_iter().map(check));
-        while let Ok(Some(verdict)) = timeout_at(deadline, checks.next()).await {
-            for address in verdict? {
+        while let Ok(Some((responder, verdict))) = timeout_at(deadline, checks.next()).await {
+            silent.remove(&responder);
+            for address in verdict?.join {
                 if !self.is_listed() && asked.len() < MAX_CHECKED && asked.insert(address.clone()) {
+                    silent.insert(address.clone());
                     checks.push(check(address));
                 }
             }
         }
-        Ok(checks.is_empty())
+        Ok(silent)
     }
 
-    /// Checks that no other node objects, and that they would find a cluster on this one.
-    async fn check_founder(&self) -> Result<(), Status> {
+    /// Checks that no other node objects, and that they would find a cluster on this one. Returns
+    /// the addresses that have not responded.
+    async fn check_founder(&self) -> Result<BTreeSet<String>, Status> {
         let deadline = Instant::now() + CHECK_TIMEOUT;
-        let have_all_responded = self.check_others(deadline).await?;
+        let silent = self.check_others(deadline).await?;
         // A name or a load balancer that stands for several nodes may have led to another one.
         while !self.is_listed() && Instant::now() < deadline {
             sleep(Duration::from_millis(RETRY_MS.start)).await;
@@ -109,10 +116,10 @@ impl InitService {
         let has_alias = move || node.addresses.join.iter().any(|it| is_alias(it, node.address()));
         let (own, join) = (self.node.address(), &self.node.addresses.join);
         if self.is_listed() || join.is_empty() || spawn_blocking(has_alias).await.unwrap_or(false) {
-            return Ok(());
+            return Ok(silent);
         }
         // An address that is still silent may yet lead here, so the command tries again.
-        if !have_all_responded {
+        if !silent.is_empty() {
             return Err(Status::unavailable(format!(
                 "--join does not list {own}, and not all nodes that it lists have answered; start \
                  them, or add this node to the --join of all nodes, including its own"
@@ -126,12 +133,19 @@ impl InitService {
         Err(Status::failed_precondition(message))
     }
 
-    async fn found(&self) -> Result<(), Status> {
-        self.check_founder().await?;
+    /// Founds a cluster. Returns the addresses of the other nodes that could not be checked.
+    async fn found(&self) -> Result<Vec<String>, Status> {
+        let mut silent = Vec::from_iter(self.check_founder().await?);
+        // The package's `join` names this node by a loopback address, on which it may not listen.
+        silent.retain(|it| !(is_on_loopback(it) && is_alias(it, self.node.address())));
         self.check_new()?;
         self.node.dir.set_state(NodeState::Founding).map_err(|it| Status::internal(it.message))?;
+        if !silent.is_empty() {
+            let silent = silent.join(",");
+            tracing::warn!(silent, "founding a cluster without an answer from all nodes in --join");
+        }
         self.accepted.notify_one();
-        Ok(())
+        Ok(silent)
     }
 }
 
@@ -153,10 +167,10 @@ impl NodeInit for InitService {
         let _deciding = self.deciding.try_lock().map_err(|_| {
             Status::aborted(format!("{} handles another `quorate init`", self.node.address()))
         })?;
-        if check_for == 0 {
-            self.found().await?;
-        }
-        Ok(Response::new(InitResponse { join: self.node.addresses.join.clone() }))
+        let silent = if check_for == 0 { self.found().await? } else { Vec::new() };
+        let join = self.node.addresses.join.clone();
+        let address = self.node.address().to_owned();
+        Ok(Response::new(InitResponse { join, address, silent }))
     }
 }
 

@@ -1,0 +1,238 @@
+//! `quorate init`: asks a node that waits for a cluster to found one.
+
+mod awaited;
+
+use std::error::Error as _;
+use std::time::Duration;
+
+use quorate_client::{Dialer, PlacementClient, PlacementOptions};
+use quorate_wire::placement::node_init_client::NodeInitClient;
+use quorate_wire::placement::{InitRequest, InitResponse};
+use tokio::time::{sleep, timeout};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use self::awaited::{SilentNode, Verdict};
+use crate::cluster::find::ConnectArgs;
+use crate::exit::{CliFailure, CliResult};
+use crate::names::node_address;
+use crate::output;
+use crate::settings::node_addresses::dialable;
+
+/// How long a node waits for its `join` addresses.
+pub const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+/// The range of the time between attempts. It is random, so that two commands do not keep aborting
+/// each other.
+pub const RETRY_MS: std::ops::Range<u64> = 100..400;
+
+/// Founds a cluster.
+#[derive(Clone, Debug, clap::Args)]
+#[command(mut_arg("placement", |arg| arg.required(true).help("The node: HOST or HOST:PORT")))]
+pub struct InitArgs {
+    /// Found nothing until each of these nodes has answered that it has no cluster. Default: only
+    /// warn of nodes in --join that do not answer.
+    #[arg(long, value_name = "HOST[:PORT],…", value_delimiter = ',')]
+    wait_for: Vec<String>,
+    #[command(flatten)]
+    connection: ConnectArgs,
+}
+
+/// Runs the command. Succeeds once the node serves a cluster, even one that existed before.
+///
+/// # Errors
+/// A node rejects the caller, or the founder is not listed in `--join`, or serves no cluster in time.
+pub async fn init(args: &InitArgs) -> CliResult {
+    let given = args.connection.placement.first().map_or("", String::as_str);
+    let address = dialable("--placement", given).map_err(CliFailure::error)?;
+    let awaited = args.wait_for.iter().map(|name| dialable("--wait-for", &node_address(name)));
+    let mut founding = Founding {
+        address,
+        awaited: awaited.collect::<Result<_, _>>().map_err(CliFailure::error)?,
+        dialer: args.connection.dialer()?,
+        silent: Vec::new(),
+        last_error: "no response".to_owned(),
+        may_have_founded: false,
+    };
+    let result = timeout(args.connection.timeout(), founding.run()).await;
+    result.unwrap_or_else(|_| Err(founding.timed_out()))
+}
+
+/// The progress of the command.
+struct Founding {
+    /// The node that is to found the cluster.
+    address: String,
+    /// `--wait-for`
+    awaited: Vec<String>,
+    dialer: Dialer,
+    /// The awaited nodes that did not answer the last time.
+    silent: Vec<SilentNode>,
+    last_error: String,
+    /// True once a request has succeeded or has got no response.
+    may_have_founded: bool,
+}
+
+/// Why the node has a cluster, or is about to join one.
+#[derive(Clone, Copy)]
+enum Outcome {
+    Founded,
+    Existed,
+}
+
+impl Founding {
+    async fn run(&mut self) -> CliResult {
+        let outcome = loop {
+            if let Some(outcome) = self.attempt().await? {
+                break outcome;
+            }
+            pause().await;
+        };
+        let cluster = loop {
+            self.last_error = match serving_cluster(&self.dialer, &self.address).await {
+                // A member that is taking its seat knows the leader before it knows the id.
+                Ok(0) => "its placement member is catching up".to_owned(),
+                Ok(cluster) => break cluster,
+                Err(error) => error.to_string(),
+            };
+            pause().await;
+        };
+        let verb = match outcome {
+            Outcome::Founded => "founded",
+            Outcome::Existed => "already belongs to",
+        };
+        output::emit_done(&format!("{} {verb} cluster {cluster}\n", self.address))
+    }
+
+    /// Tries once to found the cluster. Returns `None` if that is to be repeated.
+    async fn attempt(&mut self) -> CliResult<Option<Outcome>> {
+        match awaited::ask(&self.dialer, &self.awaited).await? {
+            Verdict::NoCluster => {
+                self.silent.clear();
+                self.request().await
+            }
+            Verdict::HasCluster => {
+                self.silent.clear();
+                Ok(Some(Outcome::Existed))
+            }
+            Verdict::Waiting(silent) => {
+                let before = self.silent.iter().map(|node| &node.address);
+                if !silent.iter().map(|node| &node.address).eq(before) {
+                    output::note(&format!("waiting for {}", describe(&silent)));
+                }
+                self.silent = silent;
+                Ok(None)
+            }
+        }
+    }
+
+    /// Asks the node to found the cluster. Returns `None` if that is to be repeated.
+    async fn request(&mut self) -> CliResult<Option<Outcome>> {
+        let channel = match self.dialer.dial(&self.address).await {
+            Ok(channel) => channel,
+            Err(reason) => {
+                self.last_error = reason;
+                return Ok(None);
+            }
+        };
+        // The command may time out during the call.
+        let may_have_founded_before = std::mem::replace(&mut self.may_have_founded, true);
+        let status = match send(channel, &self.address, 0).await {
+            Ok(response) => {
+                warn_of_unchecked(&response.silent);
+                return Ok(Some(Outcome::Founded));
+            }
+            Err(status) => status,
+        };
+        // Only a status that stands for a transport error has a source.
+        self.may_have_founded = may_have_founded_before || status.source().is_some();
+        check_access(&status)?;
+        match status.code() {
+            Code::AlreadyExists => Ok(Some(Outcome::Existed)),
+            Code::FailedPrecondition => Err(CliFailure::error(status.message())),
+            _ => {
+                status.message().clone_into(&mut self.last_error);
+                Ok(None)
+            }
+        }
+    }
+
+    fn timed_out(&self) -> CliFailure {
+        let problem = if self.silent.is_empty() {
+            format!(
+                "{} serves no cluster yet: {}; check that this is the node's advertised address, \
+                 and see its log",
+                self.address, self.last_error
+            )
+        } else {
+            format!(
+                "no answer from {}; a node in --wait-for may hold an existing cluster, so start \
+                 all of them",
+                describe(&self.silent)
+            )
+        };
+        let message = format!("{problem}. It is safe to repeat this command");
+        if self.may_have_founded {
+            CliFailure::undetermined(message)
+        } else {
+            CliFailure::unavailable(message)
+        }
+    }
+}
+
+async fn pause() {
+    sleep(Duration::from_millis(rand::random_range(RETRY_MS))).await;
+}
+
+fn describe(silent: &[SilentNode]) -> String {
+    let nodes = silent.iter().map(|node| format!("{} ({})", node.address, node.reason));
+    Vec::from_iter(nodes).join(", ")
+}
+
+fn warn_of_unchecked(silent: &[String]) {
+    if !silent.is_empty() {
+        output::note(&format!(
+            "warning: no answer from {}; if a node there already has a cluster, this is a second \
+             one: write nothing to it, and restart its nodes with empty data directories",
+            silent.join(", ")
+        ));
+    }
+}
+
+/// Fails if `status` rejects the caller, which no retry would change.
+fn check_access(status: &Status) -> CliResult {
+    match status.code() {
+        Code::Unauthenticated => Err(CliFailure::error(format!(
+            "{}; `init` needs a node's certificate",
+            status.message()
+        ))),
+        Code::PermissionDenied => Err(CliFailure::error(status.message())),
+        _ => Ok(()),
+    }
+}
+
+/// Returns true if a node at `address` answers that it has never belonged to a cluster.
+pub(crate) async fn has_no_cluster(dialer: &Dialer, address: &str) -> bool {
+    awaited::ask(dialer, &[address.to_owned()]).await == Ok(Verdict::NoCluster)
+}
+
+/// Returns the id of the cluster at `address`, once that has a region.
+async fn serving_cluster(dialer: &Dialer, address: &str) -> quorate_client::Result<u64> {
+    let options = PlacementOptions { deadline: CHECK_TIMEOUT, ..PlacementOptions::default() };
+    let placement =
+        PlacementClient::connect_with(dialer.clone(), 0, &[address.to_owned()], options).await?;
+    placement.get_region(bytes::Bytes::new()).await?;
+    Ok(placement.cluster_id())
+}
+
+/// Asks the node at `address` to found a cluster. If `check_for` is not 0, only asks whether it
+/// objects to the founding node with that id.
+///
+/// # Errors
+/// The node has a cluster, handles another such request, rejects the caller or does not respond.
+pub async fn send(channel: Channel, address: &str, check_for: u64) -> Result<InitResponse, Status> {
+    match NodeInitClient::new(channel).init(InitRequest { check_for }).await {
+        Err(status) if status.code() == Code::Unimplemented => {
+            Err(Status::already_exists(format!("{address} is a placement member")))
+        }
+        result => result.map(tonic::Response::into_inner),
+    }
+}
