@@ -91,9 +91,9 @@ pub trait Settings: Default + Serialize + DeserializeOwned + 'static {
     fn for_memory(_memory_mib: u64, _machine: &Machine) -> Self {
         Self::default()
     }
-    /// Takes the memory of optional servers out of `memory_mib`, and returns the rest.
-    fn reserve_memory(_table: &mut Table, memory_mib: u64) -> Result<u64, String> {
-        Ok(memory_mib)
+    /// Sets the part of `memory_mib` that is for etcd's API, and returns it.
+    fn reserve_memory(_table: &mut Table, _memory_mib: u64) -> Result<u64, String> {
+        Ok(0)
     }
     /// Returns the data directory, if the process has one.
     fn dir(&self) -> Option<&Path>;

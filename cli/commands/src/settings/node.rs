@@ -174,23 +174,18 @@ impl Settings for NodeConfig {
     }
     fn reserve_memory(table: &mut Table, memory_mib: u64) -> Result<u64, String> {
         if get(table, "etcd.listen").and_then(Value::as_str).is_none_or(str::is_empty) {
-            return Ok(memory_mib);
+            return Ok(0);
         }
         let (key, min) = ("etcd.memory_mib", Self::MIN_MEMORY_MIB);
         let share = match get(table, key).and_then(Value::as_integer) {
             Some(0) | None => etcd::memory_share(memory_mib, min),
             // `value::check` rejects a negative number, and names its origin.
-            Some(..0) => return Ok(memory_mib),
+            Some(..0) => return Ok(0),
             Some(given) => given.unsigned_abs(),
         };
         etcd::check_memory(key, share)?;
         super::set(table, key, Value::Integer(share as i64));
-        memory_mib.checked_sub(share).filter(|rest| *rest >= min).ok_or_else(|| {
-            format!(
-                "memory_mib is {memory_mib}; with {share} for etcd's API, use at least {}",
-                min + share
-            )
-        })
+        Ok(share)
     }
     fn dir(&self) -> Option<&Path> {
         Some(&self.base.data)
