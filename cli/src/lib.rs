@@ -6,6 +6,7 @@
 
 mod args;
 mod etcdctl;
+mod first_process;
 mod help;
 mod manual;
 mod panics;
@@ -19,6 +20,7 @@ pub use quorate_workloads::load;
 pub fn run() -> ExitCode {
     quorate_server::build_info::set_commit(env!("QUORATE_BUILD_COMMIT"));
     panics::install();
+    first_process::restore_default_signals();
     let failure = args::parse().and_then(|matches| args::run(&matches)).err();
     let code = failure.as_ref().map_or(ExitCode::SUCCESS, |failure| failure.code.into());
     logging::finish(move || failure.iter().for_each(output::report_failure));

@@ -145,6 +145,12 @@ pub async fn up(args: UpArgs) -> CliResult {
             return Err(failure);
         }
     };
+    if std::process::id() == 1 {
+        output::note(
+            "warning: this is the container's first process, so the cluster ends with it; run it \
+             from a shell in the container, or use `quorate start --init`",
+        );
+    }
     output::emit_done(&summary(local.cluster(), &status, &dir_name))
 }
 
