@@ -163,15 +163,15 @@ build_lane() {
 
 process_tests() {
     local elsewhere=()
-    ! "$ci" || elsewhere=(--skip disk:: --skip operator:: --skip upgrade:: --skip crashed_clients::crashing_client)
+    ! "$ci" || elsewhere=(--skip containers:: --skip disk:: --skip operator:: --skip upgrade:: --skip crashed_clients::crashing_client)
     cargo_test --test process -- "${tier[@]}" "${waiting[@]}" ${elsewhere[@]+"${elsewhere[@]}"}
 }
 
 root_tests() {
-    local runner=() names=(disk:: operator::)
+    local runner=() names=(containers:: disk:: operator::)
     if [ ${#filters[@]} -gt 0 ]; then
         read -ra names <<<"$(cargo_test --test process -- --list "${filters[@]}" |
-            sed -nE 's/^(.*(disk|operator)::.*): test$/\1/p' | xargs)"
+            sed -nE 's/^(.*(containers|disk|operator)::.*): test$/\1/p' | xargs)"
         [ ${#names[@]} -gt 0 ] || return 0
     fi
     if [ "$(id -u)" -ne 0 ] && sudo -n true; then

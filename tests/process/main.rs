@@ -28,6 +28,7 @@ mod compression;
 mod conditions;
 mod consistency;
 mod console;
+mod containers;
 mod copies;
 mod damaged_files;
 mod data;
