@@ -35,7 +35,11 @@ set_up_test_tools() {
 
     ! runs faults || set_up_fault_tools
     if runs processes; then
-        [ "$(uname)" != Linux ] || need_program mount mount
+        if [ "$(uname)" = Linux ]; then
+            need_program mount mount
+            need_program unshare util-linux
+            need_program btrfs btrfs-progs
+        fi
         need_program chromedriver chromium chromium-driver
         need_program haproxy haproxy
         set_up_s3
@@ -240,7 +244,7 @@ fail_missing() {
     iproute2) fedora=iproute macos="" ;;
     bsdutils) fedora=/usr/bin/script arch=util-linux macos="" ;;
     mount | util-linux) fedora=util-linux arch=util-linux macos="" ;;
-    e2fsprogs | nftables | systemd | tar) macos="" ;;
+    btrfs-progs | e2fsprogs | nftables | systemd | tar) macos="" ;;
     esac
     fail "$tool is missing. Install it, or ask an administrator to, and run this again:
   Debian, Ubuntu  sudo apt-get install $*

@@ -2,6 +2,7 @@
 
 #![cfg(target_os = "linux")]
 
+mod encrypted;
 mod etcd_deletions;
 mod small;
 

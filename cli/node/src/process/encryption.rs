@@ -4,6 +4,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use super::mounts;
+
 /// The file with which an operator vouches for a volume whose encryption is invisible.
 const MARKER: &str = "ENCRYPTED";
 /// The starts of the ids of device-mapper's targets that cryptsetup creates without encryption.
@@ -26,21 +28,41 @@ pub(super) fn check(dir: &Path, is_required: bool) -> Result<(), String> {
     let existing = existing.unwrap_or_default();
     match fscrypt(&existing) {
         Fscrypt::Locked => Err(format!("{shown} is encrypted and locked: unlock it first")),
-        Fscrypt::Off if is_required && !is_on_encrypted_volume(&existing) => Err(format!(
-            "require_encryption is set, but {shown} is not on an encrypted volume: mount the volume \
-             first. If it is mounted and its provider encrypts it, create an empty file {MARKER} \
-             in the volume's top directory"
-        )),
+        Fscrypt::Off if is_required && !is_on_dm_crypt(&existing) => {
+            check_marker(&absolute, &existing).map_err(|advice| {
+                format!(
+                    "require_encryption is set, but {shown} is not on an encrypted volume: {advice}"
+                )
+            })
+        }
         Fscrypt::Off | Fscrypt::Unlocked => Ok(()),
     }
 }
 
-fn is_on_encrypted_volume(dir: &Path) -> bool {
+/// Checks that a marker vouches for the directory `absolute`, whose nearest existing ancestor has
+/// the canonical path `existing`. The error is advice.
+fn check_marker(absolute: &Path, existing: &Path) -> Result<(), String> {
+    // Any marker that is visible then lies on the disk below the mount point, and not on the volume.
+    if let Some(point) = mounts::missing_above(absolute, existing) {
+        return Err(format!(
+            "mount the volume that /etc/fstab lists for {} first",
+            point.display()
+        ));
+    }
+    let mut on_volume = existing.ancestors().take_while(|it| mounts::is_same_volume(it, existing));
+    if on_volume.any(|path| path.join(MARKER).is_file()) {
+        return Ok(());
+    }
+    Err(format!(
+        "mount the volume first. If it is mounted and its provider encrypts it, create an empty \
+         file {MARKER} in the volume's top directory"
+    ))
+}
+
+fn is_on_dm_crypt(dir: &Path) -> bool {
     let Ok(device) = dir.metadata().map(|found| found.dev()) else { return false };
-    let is_on_device = |path: &&Path| path.metadata().is_ok_and(|found| found.dev() == device);
     let (major, minor) = (rustix::fs::major(device as _), rustix::fs::minor(device as _));
-    dir.ancestors().take_while(is_on_device).any(|path| path.join(MARKER).is_file())
-        || passes_dm_crypt(format!("/sys/dev/block/{major}:{minor}").as_ref())
+    passes_dm_crypt(format!("/sys/dev/block/{major}:{minor}").as_ref())
 }
 
 /// Returns true if every path from a block device in sysfs down to the disks passes dm-crypt.

@@ -5,6 +5,7 @@
 
 pub(crate) mod cpu_features;
 mod encryption;
+mod mounts;
 mod privacy;
 
 use std::io;
