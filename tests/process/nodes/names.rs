@@ -106,3 +106,38 @@ fn an_id_that_is_another_nodes_host_removes_nothing() {
     let removal = through(&a, "store remove store/1").with_code(0);
     assert!(removal.stderr.contains("s1 is leaving"), "{removal:?}");
 }
+
+#[test]
+fn a_lost_name_means_the_former_store_while_an_empty_one_runs_there() {
+    let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    let mut a = node(dir.path(), "a", "--init");
+    start(&mut a);
+    succeeds(&a, FAST_MOVES);
+    let mut b = joined(dir.path(), "b", &a);
+    let mut c = joined(dir.path(), "c", &a);
+    await_voters(&[&a, &b, &c], "");
+    let store = |node: &TestProcess| format!("s{}", node.health().unwrap()["id"]);
+    let lost = format!("{},{}", store(&b), store(&c));
+    let note = format!("{} had that name before", store(&c));
+
+    // This keeps the empty store from taking over.
+    succeeds(&a, "settings set lifecycle.stable_ms=120s");
+    c.kill();
+    fs::remove_dir_all(&c.data).unwrap();
+    start(&mut c);
+    let plan = format!("recover plan --lost {}", c.address);
+    succeeds(&a, &plan);
+    assert!(through(&a, &plan).with_code(0).stderr.contains(&note));
+    through(&a, &format!("recover plan --lost {}", store(&c))).assert_fails(1, &["is alive"]);
+
+    // A pod's directory can be moved only while its node runs.
+    b.kill();
+    fs::rename(a.data.join("placement"), dir.path().join("former")).unwrap();
+    a.kill();
+    a.start();
+    let rebuild = format!("recover placement --from former --data new --advertise {}", a.address);
+    let names = format!("{},{}", b.address, c.address);
+    let summary = succeeds(&a, &format!("{rebuild} --lost {names} -o plain"));
+    assert!(summary.contains(&format!("fenced for good\t{lost}\n")), "{summary}");
+    through(&a, &format!("{rebuild} --lost {names},{}", a.address)).assert_fails(1, &["is alive"]);
+}

@@ -133,6 +133,26 @@ fn a_node_is_recovered_without_a_placement_directory() {
     recover(&RECOVERY.replace("--from /var/lib/quorate/former", "--stores db1:2381"));
 }
 
+/// An orchestrator restarts the lost nodes under their names, with empty directories.
+#[test]
+fn lost_nodes_are_recovered_while_their_replacements_run() {
+    let mut nodes = Machines::found(&program()).with_data();
+    nodes.kill(2);
+    nodes.kill(3);
+    for host in [2, 3] {
+        nodes.stdout(&format!("find {host}/node -mindepth 1 -delete"));
+        nodes.start(host);
+    }
+    nodes.follow(RECOVERY, "Placement");
+    nodes.await_output("quorate node list -o plain", |it| it.lines().count() == 3);
+    let refusal = ["is alive", "holds this cluster's data"];
+    nodes.run("quorate recover plan --lost db1,db2,db3").assert_fails(1, &refusal);
+    nodes.follow(RECOVERY, "Regions");
+    nodes.assert_serves();
+    nodes.await_status("survives 1");
+    nodes.run("quorate recover plan --lost db2").assert_fails(1, &refusal);
+}
+
 fn recover(page: &str) {
     let mut nodes = Machines::found(&program()).with_data();
     nodes.kill(2);

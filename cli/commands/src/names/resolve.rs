@@ -73,6 +73,25 @@ impl Names {
         names.store(text, Intent::Destroy)
     }
 
+    /// Returns the stores that have or had the address that `text` stands for, or none for an id.
+    pub(crate) fn stores_ever_at(&self, text: &str) -> Vec<StoreId> {
+        if store_id(text).is_some() {
+            return Vec::new();
+        }
+        let mut found = self.at(text);
+        // A host alone stands for a process on another port only if it is the only one there.
+        if found.is_empty()
+            && let [only] = self.located(text, Intent::Operate)[..]
+        {
+            found = self.at(only.node.as_ref().unwrap_or(&only.address));
+        }
+        let stores = found.into_iter().filter_map(|process| match process.subject {
+            Subject::Store(store) => Some(store),
+            Subject::Member(_) => None,
+        });
+        stores.collect()
+    }
+
     /// Like [`Self::store`], for an argument that is usually a host, so that no id wins over one.
     pub(crate) fn node(&self, text: &str, intent: Intent) -> CliResult<StoreId> {
         match self.process(text, intent)? {

@@ -6,6 +6,7 @@
 mod file;
 mod owner;
 mod placement;
+mod replaced;
 mod show;
 mod stores;
 
@@ -18,6 +19,7 @@ use quorate_placement::core::driver::recovery::{self, IDS_PER_RANGE, RecoveryRef
 use quorate_proto::wire::recovery::{FenceRequest, RecoveryPlan};
 use quorate_proto::{RegionId, StoreId};
 
+use self::replaced::{Replacements, peer_stores};
 use self::stores::SurveyedStores;
 pub(super) use self::stores::responds;
 use super::common::AdminArgs;
@@ -39,7 +41,7 @@ pub enum RecoverCommand {
         /// File to write the plan to
         #[arg(default_value = "recovery.plan", value_hint = clap::ValueHint::FilePath)]
         file: PathBuf,
-        /// All permanently lost nodes or stores
+        /// All permanently lost nodes or stores, even if a new node now runs under the same name
         #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
         lost: Vec<String>,
         #[command(flatten)]
@@ -69,7 +71,7 @@ pub async fn recover(command: RecoverCommand) -> CliResult {
         RecoverCommand::Plan { file, lost, admin } => {
             let placement = connect(&admin.connection).await?.until(None);
             let names = Names::fetch(&placement).await?;
-            let lost = resolve_lost(&placement, &names, &lost).await?;
+            let lost = resolve_lost(&placement, &names, &lost, &admin.connection).await?;
             let plan = plan(&placement, &lost, &admin).await.map_err(|it| names.failure(it))?;
             if !plan.orders.is_empty() {
                 file::write(&file, &plan)?;
@@ -160,12 +162,33 @@ async fn resolve_lost(
     placement: &PlacementClient,
     names: &Names,
     lost: &[String],
+    connection: &ConnectArgs,
 ) -> CliResult<Vec<u64>> {
     let status = placement.status().await?;
     let left = status.stores.iter().filter(|it| it.state == quorate_proto::store_state::LEFT);
     let left = left.filter_map(|it| it.store.as_ref());
-    let fenced = Names::of_stores(left.map(|it| (StoreId(it.id), it.address.as_str())));
-    lost.iter().map(|name| names.lost_store(name, &fenced).map(StoreId::get)).collect()
+    let fenced = Names::of_stores(left.clone().map(|it| (StoreId(it.id), it.address.as_str())));
+
+    let named: BTreeSet<StoreId> = lost.iter().flat_map(|it| names.stores_ever_at(it)).collect();
+    let running = SurveyedStores::survey_running(&status, &named, connection).await?;
+    let routes = placement.prepare_recovery(&[], 0).await?.routes;
+    let replacements = Replacements {
+        names,
+        surveys: &running.surveys,
+        peers: peer_stores(routes.iter().flat_map(|route| &route.region)),
+        nameless: left.filter(|it| it.address.is_empty()).map(|it| StoreId(it.id)).collect(),
+    };
+    let mut stores = Vec::new();
+    for name in lost {
+        let resolved = names.lost_store(name, &fenced);
+        match replacements.predecessors(name) {
+            Ok(Some(earlier)) => stores.extend(earlier),
+            Ok(None) => stores.push(resolved?),
+            // An ambiguous name gets the same error as in every other command.
+            Err(alive) => return Err(resolved.err().unwrap_or(alive)),
+        }
+    }
+    Ok(stores.into_iter().map(StoreId::get).collect())
 }
 
 /// Checks that `accepted` names exactly the regions that the plan recreates empty, because none of

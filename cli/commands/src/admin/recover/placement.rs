@@ -1,10 +1,10 @@
 //! `quorate recover placement`: creates the data directory of a new single-member placement group.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use futures::future::join_all;
-use quorate_placement::core::cluster::stores::PersistedStoreState;
+use quorate_placement::core::cluster::stores::{PersistedStoreState, StoreInfo};
 use quorate_placement::core::driver::recovery::rebuild::{RebuiltPlacement, SurvivingState};
 use quorate_placement::core::replicated::command::PlacementMember;
 use quorate_placement::{MemberDataDir, PlacementError};
@@ -16,9 +16,11 @@ use quorate_wire::version::{Feature, allows};
 use serde_json::json;
 
 use super::owner::KeptOwner;
+use super::replaced::{Replacements, peer_stores};
 use super::stores::{SurveyedStores, responds};
 use crate::admin::common::AdminArgs;
 use crate::exit::{CliFailure, CliResult};
+use crate::init::has_no_cluster;
 use crate::names::{Intent, Names, node_address, store_address};
 use crate::output::{self, Table};
 
@@ -38,7 +40,7 @@ pub struct RebuildArgs {
     #[arg(long, value_name = "HOST[:PORT],…", value_delimiter = ',', value_parser = address,
         required_unless_present = "from")]
     stores: Vec<String>,
-    /// All permanently lost nodes or stores
+    /// All permanently lost nodes or stores, even if a new node now runs under the same name
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
     lost: Vec<String>,
     /// Perform the rebuild; without this flag, only report what would be kept and lost
@@ -121,7 +123,9 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
         .await
         .map_err(|failure| failure.after("stores may already reject the former members"))?;
     let quoted = |text| shlex::try_quote(text).unwrap_or_default();
-    output::note(&match is_node_address(&args.advertise, &stores) {
+    let is_node = is_node_address(&args.advertise, &stores)
+        || has_no_cluster(&args.admin.connection.dialer()?, &args.advertise).await;
+    output::note(&match is_node {
         true => format!(
             "Rebuilt. Never start a former member again. Stop the node at {}, and start it again \
              after this, where NODE_DIR is its data directory:\n  \
@@ -191,9 +195,7 @@ async fn find_stores(
         }
         stores.survey_addresses(new.into_iter().collect(), &args.admin.connection).await;
     };
-    let names = Names::of_stores(known.values().map(|it| (it.id, it.address.as_str())));
-    let lost = args.lost.iter().map(|name| names.store(name, Intent::Destroy));
-    let lost: Vec<StoreId> = lost.collect::<CliResult<_>>()?;
+    let lost = resolve_lost(args, &known, surviving, &stores).await?;
     if let Some(store) = lost.iter().find(|store| !known.contains_key(store)) {
         return Err(CliFailure::error(format!("unknown store {store}: check --lost")));
     }
@@ -203,6 +205,52 @@ async fn find_stores(
     let located: Vec<_> = lost.iter().map(|id| (*id, known[id].address.as_str())).collect();
     stores.check(expected.map(|store| (store.id, store.address.as_str())), &located)?;
     Ok((stores, lost))
+}
+
+/// Resolves `--lost`.
+async fn resolve_lost(
+    args: &RebuildArgs,
+    known: &BTreeMap<StoreId, StoreInfo>,
+    surviving: &SurvivingState,
+    stores: &SurveyedStores,
+) -> CliResult<Vec<StoreId>> {
+    let names = Names::of_stores(known.values().map(|it| (it.id, it.address.as_str())));
+    let last_names = last_names(known, surviving);
+    let replicas = stores.surveys.iter().flat_map(|survey| &survey.replicas);
+    let replacements = Replacements {
+        names: &last_names,
+        surveys: &stores.surveys,
+        peers: peer_stores(replicas.flat_map(|replica| &replica.region)),
+        nameless: Vec::new(),
+    };
+    let dialer = args.admin.connection.dialer()?;
+    let mut lost = Vec::new();
+    for name in &args.lost {
+        let namesakes = last_names.stores_ever_at(name);
+        if let Some(earlier) = replacements.predecessors(name)? {
+            lost.extend(earlier);
+        } else if namesakes.len() > 1 && has_no_cluster(&dialer, &node_address(name)).await {
+            // The new node's request to join may be in the former member's log, although it was
+            // never answered. The node is still empty, so it is none of these stores.
+            lost.extend(namesakes);
+        } else {
+            lost.push(names.store(name, Intent::Destroy)?);
+        }
+    }
+    Ok(lost)
+}
+
+/// Lists the stores by their last addresses. A store that has lost its address to another keeps the
+/// one that the former member has recorded for its node.
+fn last_names(known: &BTreeMap<StoreId, StoreInfo>, surviving: &SurvivingState) -> Names {
+    let mut addresses = BTreeMap::new();
+    for node in surviving.state().nodes().values() {
+        addresses.extend(store_address(&node.address).map(|address| (node.store, address)));
+    }
+    for store in known.values().filter(|store| !store.address.is_empty()) {
+        addresses.insert(store.id, store.address.clone());
+    }
+    Names::of_stores(addresses.iter().map(|(store, address)| (*store, address.as_str())))
 }
 
 /// Checks that the old placement group is stopped. Otherwise both would allocate timestamps.

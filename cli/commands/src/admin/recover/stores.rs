@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use quorate_client::placement::{PlacementOptions, RecoveryLink};
-use quorate_proto::StoreId;
+use quorate_proto::wire::placement::StatusResponse;
 use quorate_proto::wire::recovery::{FenceRequest, PrepareResponse, RecoveryOrder, StoreSurvey};
+use quorate_proto::{StoreId, store_state};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -65,6 +66,26 @@ impl SurveyedStores {
         Ok(stores)
     }
 
+    /// Surveys those of the `wanted` stores that placement hears. They need not respond.
+    pub(super) async fn survey_running(
+        status: &StatusResponse,
+        wanted: &BTreeSet<StoreId>,
+        connection: &ConnectArgs,
+    ) -> CliResult<Self> {
+        let is_heard = |state: &str| [store_state::UP, store_state::JOINING].contains(&state);
+        let heard = status.stores.iter().filter(|entry| is_heard(&entry.state));
+        let heard = heard.filter_map(|entry| entry.store.as_ref());
+        let mut located = Vec::from_iter(heard.map(|it| (StoreId(it.id), it.address.as_str())));
+        let relays = located.iter().map(|(_, address)| (*address).to_owned()).collect();
+        located.retain(|(store, _)| wanted.contains(store));
+
+        let mut stores = Self { cluster_id: status.cluster_id, relays, ..Self::default() };
+        let addresses = located.iter().map(|(_, address)| (*address).to_owned()).collect();
+        stores.survey_addresses(addresses, connection).await;
+        stores.check_none_refuses(&located)?;
+        Ok(stores)
+    }
+
     /// Surveys the stores at these addresses.
     pub(super) async fn survey_addresses(
         &mut self,
@@ -119,23 +140,31 @@ impl SurveyedStores {
         let mut silent: Vec<_> = expected.collect();
         let names = Names::of_stores(silent.iter().chain(lost).copied());
         silent.retain(|(store, _)| !self.links.contains_key(store));
-        let mut unsurveyed = lost.iter().chain(&silent);
-        if let Some((store, address)) = unsurveyed.find(|(_, it)| self.refusing.contains(*it)) {
-            let why = self.contacted.get(*address).cloned().flatten().unwrap_or_default();
-            return Err(CliFailure::unavailable(format!(
-                "{store} is alive at {address}, and so is not lost, but it refuses this command: \
-                 {why}; under TLS, repeat the command with a node's certificate as --tls-cert and \
-                 --tls-key"
-            )));
-        }
+        self.check_none_refuses(lost)?;
+        self.check_none_refuses(&silent)?;
         let Some((first, address)) = silent.first() else { return Ok(()) };
-        let why = self.contacted.get(*address).and_then(Option::as_deref);
+        // Placement clears the address of a store once another one has registered there.
+        let detail = match self.contacted.get(*address).and_then(Option::as_deref) {
+            Some(why) if !address.is_empty() => format!("{first} at {address}: {why}"),
+            Some(_) | None => format!("another store has the address of {first}"),
+        };
         Err(CliFailure::unavailable(format!(
-            "no response from {} ({first} at {address}: {}); restart them if possible, which loses \
+            "no response from {} ({detail}); restart them if possible, which loses \
              no data; if they are permanently lost, plan a recovery with --lost {}",
             join_ids(silent.iter().map(|(store, _)| store)),
-            why.unwrap_or("another store has this address"),
             join_ids(lost.iter().chain(&silent).map(|it| names.id(it.0.into())))
+        )))
+    }
+
+    /// Fails if one of these stores runs, but has refused the survey.
+    fn check_none_refuses(&self, stores: &[(StoreId, &str)]) -> CliResult {
+        let refusing = stores.iter().find(|(_, address)| self.refusing.contains(*address));
+        let Some((store, address)) = refusing else { return Ok(()) };
+        let why = self.contacted.get(*address).cloned().flatten().unwrap_or_default();
+        Err(CliFailure::unavailable(format!(
+            "{store} is alive at {address}, and so is not lost, but it refuses this command: \
+             {why}; under TLS, repeat the command with a node's certificate as --tls-cert and \
+             --tls-key"
         )))
     }
 

@@ -159,6 +159,9 @@ impl SurvivingState {
         for mut store in self.stores(surveys).into_values() {
             if surveys.iter().all(|survey| survey.store_id != store.id.0) {
                 store.persisted_state = PersistedStoreState::Left;
+                // The record may come from a join that never committed. Its sender has no id and no
+                // data, and must be able to join as a new store.
+                store.data_id = 0;
             } else if matches!(
                 store.persisted_state,
                 PersistedStoreState::Leaving { dead: true, .. }
