@@ -7,7 +7,8 @@
 #
 #   --quick   only the validation and the first start, with which every run begins
 #   --fetch   only fetch Kubernetes, Helm and etcd
-#   STEP      lose-volume-0, backup, scale, rolling-update, lose-volume-2, drain or full-stop
+#   STEP      lose-volume-0, backup, scale, rolling-update, lose-volume-2, drain, full-stop,
+#             reinstall or lose-quorum
 #
 # QUORATE_PROGRAM names the program to test. QUORATE_KEEP=1 keeps the logs.
 set -euo pipefail
@@ -18,13 +19,13 @@ set -euo pipefail
 # shellcheck source=scripts/lib/kubernetes.sh
 . "$QUORATE_ROOT/scripts/lib/kubernetes.sh"
 
-steps=(lose-volume-0 backup scale rolling-update lose-volume-2 drain full-stop)
+steps=(lose-volume-0 backup scale rolling-update lose-volume-2 drain full-stop reinstall lose-quorum)
 
 case "$*" in
 "") ;;
 --quick) steps=() ;;
 --fetch) set_up_kubernetes; exit 0 ;;
--h | --help) sed -n '2,12s/^# \{0,1\}//p' "$0"; exit 0 ;;
+-h | --help) sed -n '2,13s/^# \{0,1\}//p' "$0"; exit 0 ;;
 *)
     for step in "$@"; do
         [[ " ${steps[*]} " == *" $step "* ]] || fail "unknown step $step: see --help"

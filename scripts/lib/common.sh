@@ -66,7 +66,7 @@ lint_text() {
     need_component rustfmt
     set_up_shellcheck
     cargo fmt --all --check
-    shellcheck --external-sources scripts/*.sh scripts/lib/*.sh
+    shellcheck --external-sources scripts/*.sh scripts/lib/*.sh scripts/packaging/helm/files/*.sh
     scripts/licences.sh
 }
 

@@ -50,7 +50,8 @@ class Container:
         user = "--userspec={runAsUser}:{runAsGroup} --groups={fsGroup}".format(**self._security).split()
         mount = ["unshare", "--mount", "sh", "-ec", "\n".join([*lines, 'exec "$@"']), "sh"]
         variables = [f"{name}={value}" for name, value in self._variables.items()]
-        return [*mount, "chroot", *user, str(root), "env", "-i", "PATH=/opt:/usr/bin:/bin", *variables]
+        env = ["env", "-i", f"--chdir={self.spec.get('workingDir', '/')}", "PATH=/opt:/usr/bin:/bin"]
+        return [*mount, "chroot", *user, str(root), *env, *variables]
 
     def _value(self, variable: Any) -> str:
         if "value" in variable:

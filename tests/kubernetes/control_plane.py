@@ -37,7 +37,7 @@ class ControlPlane(ApiServer):
             metadata = {"name": name, "labels": {ZONE: zone, "kubernetes.io/hostname": name}}
             status = {"capacity": {"cpu": "16", "memory": "64Gi", "pods": "10"}}
             self.call("POST", "/api/v1/nodes", {"metadata": metadata, "status": status})
-        for index in range(12):
+        for index in range(16):
             name = f"volume-{index}"
             path = {"path": str(home / name)}
             spec = {"capacity": {"storage": "100Gi"}, "accessModes": ["ReadWriteOnce"], "hostPath": path}

@@ -68,6 +68,9 @@ class Pod:
     def execute(self, *command: str) -> str:
         return run(*self._launcher, *command)
 
+    def log(self) -> str:
+        return self._log.read_text()
+
     def cut_power(self) -> None:
         self._is_lost = True
         request("unplug", self._host)
@@ -131,6 +134,8 @@ class Kubelet:
         self.pods: dict[str, Pod] = {}
         self.before_start: Callable[[], object] = lambda: None
         self.updates_names = True
+        # The names of the pods that do not start, as if their volumes were slow to attach.
+        self.held: set[str] = set()
 
     def sync(self) -> None:
         """Starts and stops pods as the API server says, and updates their names."""
@@ -139,7 +144,7 @@ class Kubelet:
             uid = spec["metadata"]["uid"]
             if "deletionTimestamp" not in spec["metadata"]:
                 wanted.add(uid)
-            if uid not in self._running and "nodeName" in spec["spec"]:
+            if uid not in self._running and "nodeName" in spec["spec"] and spec["metadata"]["name"] not in self.held:
                 self.before_start()
                 pod = Pod(self._api, spec, next(self._hosts), self._home, self._program)
                 self.pods[pod.name], self._running[uid] = pod, (pod, self._threads.submit(pod.run))

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import ssl
 import sys
 import time
@@ -17,13 +18,18 @@ from harness import TIMEOUT, request, run, say
 from kubelet import Kubelet, use_own_names
 
 CHART = Path(__file__).parents[2] / "scripts/packaging/helm"
+MANUAL = Path(__file__).parents[2] / "docs/kubernetes.md"
 DOMAIN = f"db.{NAMESPACE}.svc.cluster.local"
 REPOSITORY = "/backup/db"
 # Longer than a pod with a current name takes to become ready.
 STALE_NAME_SECONDS = 10
+VALUES = "image=quorate,zoneSpreading=DoNotSchedule,storage.encryptedByProvider=true,extraArgs={--memory-mib=512}"
+# Longer than a node that is told to found a cluster waits for the others.
+SLOW_VOLUME_SECONDS = 10
 VARIANTS = (
     "nodes=3",
     "nodes=1,tls.enabled=false,onePodPerMachine=false,init=false",
+    "platformAssignsUser=true,storage.encryptedByProvider=true,backup.repository=s3://bucket/db",
     (
         "backup.repository=s3://bucket/db,backup.envSecret=aws,backup.tlsSecret=reader,backup.extraArgs={--new-window},"
         "storage.className=fast,tls.secret=certs,nodeSelector.disk=ssd,tolerations[0].operator=Exists,"
@@ -38,6 +44,10 @@ VARIANTS = (
 )
 
 
+def render(values: str, *flags: str) -> str:
+    return run("helm", "template", "db", CHART, f"--set=image=quorate,{values}", *flags)
+
+
 class Rehearsal:
     def __init__(self, home: Path, program: Path) -> None:
         use_own_names(home)
@@ -50,18 +60,24 @@ class Rehearsal:
         run("helm", "lint", "--strict", CHART, "--set=image=quorate")
         version = run(self.program, "--version").split()[1]
         assert f"appVersion: {version}\n" in (CHART / "Chart.yaml").read_text(), "update Chart.yaml's versions"
-        rendered = "".join(run("helm", "template", "db", CHART, f"--set=image=quorate,{it}") for it in VARIANTS)
+        rendered = "".join(render(it) for it in VARIANTS)
         run("kubectl", "create", "--dry-run=server", "--validate=strict", "--warnings-as-errors", "-f-", stdin=rendered)
+        assigned = render("platformAssignsUser=true,backup.repository=s3://bucket/db")
+        assert not any(it in assigned for it in ("runAsUser", "runAsGroup", "fsGroup:")), "the user is still fixed"
+        assert "ENCRYPTED" not in render("extraArgs={--require-encryption}"), "a volume is marked without being asked"
+        for nodes, awaited in ((0, 3), (1, 1), (2, 2), (5, 3)):
+            job = render(f"nodes={nodes}", "--show-only=templates/init.yaml")
+            assert job.count('- "db-') == awaited, f"with {nodes} nodes, the job must wait for {awaited}"
+            assert 'requests: {cpu: "0", memory: "0"}' in job, "the job can keep a pod from being scheduled"
 
     def first_start(self) -> None:
         for words in ("ca", f"node tls *.{DOMAIN}", "client admin"):
             run(self.program, "cert", *words.split(), "--dir", self.certs)
         files = [f"--from-file={self.certs / it}" for it in ("ca.crt", "tls.crt", "tls.key")]
         run("kubectl", "create", "secret", "generic", "db-tls", *files)
-        values = "image=quorate,zoneSpreading=DoNotSchedule,extraArgs={--memory-mib=512}"
         # No pod has run yet, so the upgrade must renew the job that founds the cluster.
-        run("helm", "install", "db", CHART, "--set", f"{values},nodes=0,nodeSelector.disk=mistyped")
-        run("helm", "upgrade", "db", CHART, "--set", values)
+        run("helm", "install", "db", CHART, "--set", f"{VALUES},nodes=0,nodeSelector.disk=mistyped")
+        run("helm", "upgrade", "db", CHART, "--set", VALUES)
         self.await_rollout()
         self.cluster_id = self.healthy_status(3)["cluster_id"]
         assert self.until("the stores are listed", self.zones) == ["a", "b", "c"]
@@ -117,6 +133,51 @@ class Rehearsal:
         for nodes in (0, 3):
             self.upgrade(f"nodes={nodes}")
             self.await_rollout()
+
+    def reinstall(self) -> None:
+        """The new job meets an empty first pod, while the volumes of the others are slow to attach."""
+        run("helm", "uninstall", "db")
+        self.until("the pods are gone", lambda: not self.api.get(f"{CORE}/pods")["items"])
+        run("kubectl", "delete", "pvc", "data-db-0")
+        self.kubelet.pods.clear()
+        self.kubelet.held = {"db-1", "db-2"}
+        run("helm", "install", "db", CHART, "--set", VALUES)
+        pods = self.kubelet.pods
+        (job,) = self.until("the job starts", lambda: [pods[it] for it in pods if it.startswith("db-init")])
+        self.until("db-0 runs", lambda: "db-0" in pods and "looking for a cluster" in pods["db-0"].log()[-4000:])
+        end = time.monotonic() + SLOW_VOLUME_SECONDS
+        self.until("the volumes are due", lambda: time.monotonic() > end)
+        last_line = job.log().splitlines()[-1]
+        assert last_line.startswith(f"waiting for db-1.{DOMAIN}") and f"db-2.{DOMAIN}" in last_line, last_line
+        self.kubelet.held = set()
+        self.until("the job finds the cluster", lambda: "already belongs" in job.log())
+        self.await_rollout()
+
+    def lose_quorum(self) -> None:
+        """Follows the manual after the loss of two volumes."""
+        # Once db-2 is gone, db-0 has every acknowledged write, so the recovery may lose none.
+        self.kubelet.pods["db-2"].cut_power()
+        request("settle")
+        self.kubelet.pods["db-1"].cut_power()
+        section = MANUAL.read_text().split("## Recover from a lost quorum\n")[1].split("\n## ")[0]
+        for line in section.replace(".default.svc", f".{NAMESPACE}.svc").splitlines():
+            if line.startswith("kubectl "):
+                self.follow(shlex.split(line.split(" #")[0]))
+        self.await_rollout()
+
+    def follow(self, words: list[str]) -> None:
+        """Runs a command of the manual. Repeats one that changes nothing, as the manual allows."""
+        if words[1] == "delete":
+            old = {name: pod for name, pod in self.kubelet.pods.items() if f"pod/{name}" in words}
+            run(*words, "--wait=false")
+            self.until("the pods are replaced", lambda: all(self.kubelet.pods[it] is not old[it] for it in old))
+            return
+        assert words[1] == "exec" and words[3] == "--", words
+        pod, command = self.kubelet.pods[words[2]], words[4:]
+        if command[0] == "quorate" and not {"apply", "--apply"} & set(command):
+            self.until(shlex.join(command), lambda: pod.execute(*command) is not None)
+        else:
+            pod.execute(*command)
 
     def backup(self) -> None:
         spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}

@@ -22,6 +22,9 @@ serviceAccount:
   create: false
   annotations: {}
 
+# Whether to omit the user and group 10001, because the platform assigns its own, as OpenShift does.
+platformAssignsUser: false
+
 gateway:
   # Whether each node serves etcd's API on port 22379.
   enabled: false
@@ -35,6 +38,9 @@ storage:
   size: 100Gi
   # Default: the cluster's default class.
   className: ""
+  # Your word that the provider encrypts every volume of that class, which no pod can check. Each
+  # node then marks its claimed volume as encrypted, and runs with `require_encryption`.
+  encryptedByProvider: false
 
 # A node derives its memory budget from the limit.
 resources:

@@ -8,6 +8,8 @@
 {{- end }}
 {{- end }}
 {{- if and .Values.init $isDue }}
+{{- /* Without pods, the job waits for three, so that it cannot act on a part of a later number. */}}
+{{- $count := .Values.nodes | int | default 3 | min 3 | int }}
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -23,13 +25,14 @@ spec:
       containers:
         - name: init
           {{- include "quorate.container" . | nindent 10 }}
-          command: [quorate]
+          command: [sh, -c, {{ .Files.Get "files/init.sh" | toJson }}, init.sh]
           args:
-            - init
-            - {{ printf "--placement=%s-0.%s:2379" .Release.Name (include "quorate.domain" .) | quote }}
-            - --timeout=600
+            {{- range $index := until $count }}
+            - {{ printf "%s-%d.%s" $.Release.Name $index (include "quorate.domain" $) | quote }}
+            {{- end }}
+          # Any request could take the room of a pod that the job waits for.
           resources:
-            requests: {cpu: 10m, memory: 128Mi}
+            requests: {cpu: "0", memory: "0"}
             limits: {memory: 128Mi}
           volumeMounts:
             {{- include "quorate.tlsMount" . | nindent 12 }}

@@ -11,6 +11,11 @@
 {{- fail (printf "only %d of %d pods are ready, so restarting another may stop all writes; wait, roll back, or set allowUnready=true" $ready (int .spec.replicas)) }}
 {{- end }}
 {{- end }}
+{{- /* A template takes any text for true, even "false". */}}
+{{- $isEncrypted := .Values.storage.encryptedByProvider | default false }}
+{{- if not (kindIs "bool" $isEncrypted) }}
+{{- fail "storage.encryptedByProvider must be true or false, without quotes" }}
+{{- end }}
 {{- $labels := include "quorate.labels" (list . "node") }}
 {{- $scheme := ternary "HTTPS" "HTTP" .Values.tls.enabled -}}
 apiVersion: apps/v1
@@ -50,6 +55,7 @@ spec:
       containers:
         - name: quorate
           {{- include "quorate.container" . | nindent 10 }}
+            - {name: HOME, value: /var/lib/quorate}
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: ZONE
@@ -57,9 +63,20 @@ spec:
             {{- with .Values.extraEnv }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
+          # Images up to 0.1.7 have neither this working directory nor a writable home.
+          workingDir: /var/lib/quorate
           # The shell omits the label if Kubernetes does not tell the pod its zone. The last of two
           # equal flags counts, so `extraArgs` can override each one.
-          command: [sh, -c, 'verb=$1; shift; exec quorate "$verb" ${ZONE:+"--labels=zone=$ZONE"} "$@"', sh]
+          command:
+            - sh
+            - -ec
+            - |
+              {{- if $isEncrypted }}
+              # This is the top of the claimed volume, wherever `extraArgs` put the data.
+              [ -e /var/lib/quorate/ENCRYPTED ] || touch /var/lib/quorate/ENCRYPTED
+              {{- end }}
+              verb=$1; shift; exec quorate "$verb" ${ZONE:+"--labels=zone=$ZONE"} "$@"
+            - sh
           args:
             - start
             - --data=/var/lib/quorate/node
@@ -68,6 +85,9 @@ spec:
             - "--status-address=[::]"
             {{- if (.Values.gateway).enabled }}
             - "--etcd-listen=[::]:22379"
+            {{- end }}
+            {{- if $isEncrypted }}
+            - --require-encryption
             {{- end }}
             {{- range .Values.extraArgs }}
             - {{ quote . }}
