@@ -8,7 +8,7 @@ use quorate_proto::{Tso, access::BACKUP_HOLD};
 
 use crate::change_log::{self, ChangeLogs};
 use crate::error::{BackupError, BackupResult};
-use crate::protocol::{self, GarbageCollectionResult, Inventory, StoredBackup};
+use crate::protocol::{self, GarbageCollectionResult, Inventory, SharedFiles as _, StoredBackup};
 use crate::repository::Repository;
 use crate::retention::Retention;
 use crate::timeline::{LogTrim, Timeline};
@@ -63,7 +63,7 @@ impl<'a> Deletion<'a> {
     }
 
     /// Selects the backups that neither `retention` nor the change log needs. With `keep_log`, only
-    /// that much of the log stays restorable. Fails if a manifest is unreadable.
+    /// that much of the log stays restorable. Fails if a manifest is unreadable, or all are missing.
     pub async fn of_expired(
         repository: &'a Repository,
         retention: &Retention,
@@ -75,6 +75,10 @@ impl<'a> Deletion<'a> {
                 let advice = unreadable_advice(name, error);
                 return Err(BackupError::new(format!("nothing was deleted: {advice}")));
             }
+        }
+        if backups.is_empty() {
+            let has_rule = *retention != Retention::default() || keep_log.is_some();
+            check_manifests_were_deleted(repository, has_rule).await?;
         }
         let id = |backup: &StoredBackup| {
             let summary = backup.summary.as_ref().ok().filter(|_| backup.is_published())?;
@@ -142,6 +146,23 @@ impl<'a> Deletion<'a> {
         let logs = ChangeLogs::read(self.repository, &self.manifests).await?;
         Ok(logs.plan_trims(self.keep_log, Tso::of_ms(now_ms())))
     }
+}
+
+/// Fails if a repository without manifests has chunks, unless the caller is finishing a deletion.
+///
+/// The manifests may be absent only for now, as during a copy of the repository. A prune would then
+/// take all chunks for unused. A deletion leaves the directory of the manifests in place, and a
+/// prune that finishes it needs no rule.
+async fn check_manifests_were_deleted(repository: &Repository, has_rule: bool) -> BackupResult {
+    let lacks_dir = repository.local_dir().is_some_and(|dir| !dir.join("backups").is_dir());
+    if (!has_rule && !lacks_dir) || repository.stored_chunks().await?.is_empty() {
+        return Ok(());
+    }
+    let step = if lacks_dir { "create that directory, and prune" } else { "prune" };
+    Err(repository.error(format!(
+        "has chunks, but no manifest in `backups`, so nothing was deleted: put the manifests back; \
+         if you have deleted all backups, {step} without a --keep option"
+    )))
 }
 
 fn now_ms() -> u64 {

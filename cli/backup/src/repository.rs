@@ -224,7 +224,12 @@ impl Repository {
         };
         let entries = fs::read_dir(root.join(dir));
         match entries.and_then(|entries| entries.map(|entry| entry.map(info)).collect()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            // A link whose target is missing, as on an unmounted volume, is not an empty directory.
+            Err(error)
+                if error.kind() == io::ErrorKind::NotFound && !root.join(dir).is_symlink() =>
+            {
+                Ok(Vec::new())
+            }
             files => files.map_err(|error| self.io_error(dir, "listed", &error)),
         }
     }

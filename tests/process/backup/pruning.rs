@@ -150,3 +150,27 @@ async fn an_unreadable_manifest_protects_all_chunks_and_stray_files_stay() {
     backup(&cluster, &format!("delete repo {first} --yes")).with_code(0);
     assert_eq!(BTreeSet::from_iter(files(repository.path()).into_keys()), strays.into());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn absent_manifests_do_not_make_all_chunks_unused() {
+    let repository = tempfile::tempdir().unwrap();
+    let (cluster, client) = start(1, &repository).await;
+    client.batch_put(rows(10)).await.unwrap();
+    backup(&cluster, CREATE).with_code(0);
+    let chunks = repository.path().join("chunks");
+    let manifests = repository.path().join("backups");
+    let before = files(&chunks);
+
+    fs::rename(&manifests, repository.path().join("elsewhere")).unwrap();
+    backup(&cluster, "prune repo --yes").assert_fails(1, &["no manifest", "create that directory"]);
+    std::os::unix::fs::symlink("unmounted", &manifests).unwrap();
+    backup(&cluster, "prune repo --yes").assert_fails(1, &["cannot be listed"]);
+    fs::remove_file(&manifests).unwrap();
+    fs::create_dir(&manifests).unwrap();
+    backup(&cluster, "prune repo --keep-last 7 --yes").assert_fails(1, &["no manifest"]);
+    assert_eq!(files(&chunks), before);
+
+    backup(&cluster, "prune repo --yes").with_code(0);
+    assert!(files(&chunks).is_empty());
+    backup(&cluster, "prune repo --keep-last 7 --yes").with_code(0);
+}
