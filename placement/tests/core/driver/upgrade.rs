@@ -1,14 +1,16 @@
 //! Tests that older binaries block raising `cluster_version`, and cannot join after it is raised.
 
+use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_placement::core::driver::MembershipStatus;
 use quorate_placement::core::driver::requests::stores::Heartbeat;
 use quorate_placement::core::driver::requests::upgrade::CheckUpgrade;
 use quorate_placement::core::replicated::command::{CLUSTER_VERSION, Command};
-use quorate_proto::NodeId;
+use quorate_proto::{NodeId, StoreId};
 use quorate_wire::placement as wire;
 
 use super::TestMember;
 use super::leadership::report;
+use crate::support::store_join_request;
 
 const NEW: u32 = CLUSTER_VERSION;
 
@@ -52,4 +54,24 @@ fn cluster_version_waits_for_all_binaries_and_then_bars_older_ones() {
     }
     node.request(store(NEW)).unwrap();
     node.request(member(NEW)).unwrap();
+}
+
+#[test]
+fn a_store_that_has_replicas_blocks_the_raise_however_long_it_is_silent() {
+    let mut node = TestMember::of_version(NEW - 1, MembershipStatus::NoCheckNeeded, 0);
+    node.elect(6);
+    // The first regions are on s1 alone.
+    node.request(store_join_request(1)).unwrap();
+    node.request(store_join_request(2)).unwrap();
+    let limits = [("store.suspect_ms", "1000"), ("store.down_ms", "2000")];
+    node.state.apply(Command::ChangeSettings(limits.map(|(k, v)| (k.into(), v.into())).into()));
+    node.advance(3_000);
+    let raise =
+        || CheckUpgrade { version: NEW, members: [(NodeId(2), NEW), (NodeId(3), NEW)].into() };
+    let message = node.request(raise()).unwrap_err().message;
+    assert!(message.contains(": s1 does not respond;"), "{message}");
+
+    let persisted_state = PersistedStoreState::Leaving { dead: true, to: None };
+    node.state.apply(Command::ChangeStore { store: StoreId(1), persisted_state });
+    node.request(raise()).unwrap();
 }

@@ -8,6 +8,7 @@ use quorate_wire::placement as wire;
 use quorate_wire::version::{Feature, allows};
 
 use super::{POLL_INTERVAL, REPLICATION_TIMEOUT, RequestResult};
+use crate::core::cluster::stores::StoreInfo;
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
@@ -19,6 +20,18 @@ const MAX_LISTED: usize = 8;
 impl LeaderContext<'_> {
     fn cluster_version(&self) -> u32 {
         self.state.cluster().map_or(0, |cluster| cluster.version)
+    }
+
+    /// Returns whether the cluster may still depend on a store, which a raise would lock out if it
+    /// runs an older release.
+    fn must_support_version(&self, store: &StoreInfo) -> bool {
+        let contacts = self.leader.stores();
+        if store.persisted_state.is_gone() || contacts.data_loss(store).is_some() {
+            return false;
+        }
+        // A store that placement does not hear may be running, and voting.
+        !contacts.is_lost(store, self.at.now)
+            || self.leader.tree().hosted_by(store.id).next().is_some()
     }
 
     /// Refuses a process if the newest version that it supports (`supported_version`) is below the
@@ -59,7 +72,7 @@ impl LeaderRequest for wire::JoinRequest {
 }
 
 /// A request to check whether `cluster_version` may be raised. Ignores stores that are removed or
-/// dead, have lost their data, or have not reported for the down timeout.
+/// dead, have lost their data, or are down and have had all their replicas replaced.
 #[derive(Debug)]
 pub struct CheckUpgrade {
     /// The new version.
@@ -81,7 +94,7 @@ impl LeaderRequest for CheckUpgrade {
         let mut binaries: Vec<_> = others
             .map(|member| (member.name.clone(), self.members.get(&member.id).copied()))
             .collect();
-        for store in state.stores().values().filter(|store| !contacts.is_lost(store, ctx.at.now)) {
+        for store in state.stores().values().filter(|store| ctx.must_support_version(store)) {
             // A report from the store's previous process may describe another binary.
             let last = contacts.last(store.id).filter(|last| last.incarnation == store.incarnation);
             match last.map(|last| last.stats.known_version) {
