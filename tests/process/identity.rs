@@ -130,6 +130,14 @@ async fn a_store_keeps_an_emptied_sole_member_from_founding_a_cluster() {
     member.kill();
     start_empty(member);
     member.assert_exits_with_error(TIMEOUT, &["already bootstrapped", "quorate recover placement"]);
+
+    // The refusal holds while the store is down, even if its record cannot be read.
+    cluster.stores[0].kill();
+    let record = member.data.join("FOUNDING_REFUSED");
+    std::fs::remove_file(&record).unwrap();
+    std::os::unix::fs::symlink(&record, &record).unwrap();
+    member.start();
+    member.assert_exits_with_error(TIMEOUT, &["read FOUNDING_REFUSED"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

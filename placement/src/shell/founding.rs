@@ -154,8 +154,11 @@ pub(super) async fn try_node(
 /// Repeats an earlier refusal.
 pub(super) fn check_not_refused(config: &PlacementConfig) -> Result<(), PlacementError> {
     // Older releases did not fsync the file, so it may hold anything.
-    let survivor = std::fs::read(config.data.join(REFUSAL_FILE));
-    survivor.map_or(Ok(()), |survivor| Err(refused(config, &String::from_utf8_lossy(&survivor))))
+    match std::fs::read(config.data.join(REFUSAL_FILE)) {
+        Ok(survivor) => Err(refused(config, &String::from_utf8_lossy(&survivor))),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        Err(error) => Err(PlacementError::System { what: "read FOUNDING_REFUSED", error }),
+    }
 }
 
 /// Removes the record of a refusal, if there is one.
