@@ -18,7 +18,12 @@ const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Repeats a command until it exits with `code` and prints `message`.
 #[track_caller]
-fn await_output(cluster: &Cluster, line: &str, code: i32, message: &str) -> CommandOutput {
+pub(crate) fn await_output(
+    cluster: &Cluster,
+    line: &str,
+    code: i32,
+    message: &str,
+) -> CommandOutput {
     until(line, TIMEOUT, || {
         let output = run_cli(cluster, line);
         let has_message = output.stdout.contains(message) || output.stderr.contains(message);
@@ -202,7 +207,7 @@ async fn ranges_without_survivors_need_accept_empty() {
 }
 
 /// Rebuilds placement at the first member's address and starts it. Returns the former members.
-fn rebuild(cluster: &mut Cluster, name: &str, flags: &str) -> Vec<TestProcess> {
+pub(crate) fn rebuild(cluster: &mut Cluster, name: &str, flags: &str) -> Vec<TestProcess> {
     let TestProcess { address, status_address, .. } = &cluster.placements[0];
     let line = format!("recover placement --data {name} --advertise {address} {flags}");
     await_output(cluster, &line, 0, "Nothing has changed");
@@ -296,4 +301,32 @@ async fn placement_is_rebuilt_from_a_directory_and_then_from_one_store() {
         TestProcess::new(cluster.home(), "placement", 4, vec![format!("--join={address}")]);
     new_member.start();
     await_output(&cluster, "member list placement", 0, "Pairing");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn old_versions_outlast_the_retention_setting_that_a_rebuild_loses() {
+    let mut cluster = Cluster::start(ClusterShape::small()).await;
+    await_output(&cluster, "settings set gc.retention_ms=604800000", 0, "");
+    swap(&cluster.client().await, "100").await;
+    let store = cluster.stores[0].address.clone();
+    let link = RecoveryLink::new(&Dialer::default(), &store, Default::default()).unwrap();
+    let safe_point = eventually("the store has a safe point", TIMEOUT, || async {
+        let safe_point = link.survey().await?.safe_point;
+        (safe_point > 0).then_some(safe_point).ok_or(String::new())
+    })
+    .await;
+    cluster.placements[0].kill();
+    rebuild(&mut cluster, "new", &format!("--stores {store}"));
+    assert_eq!(swap(&cluster.client().await, "90").await.unwrap(), "100");
+
+    let placement = cluster.placement().await;
+    let gc = placement.status().await.unwrap().collection.unwrap();
+    assert_eq!(gc.held_by, "placement-rebuilt");
+    assert_eq!(gc.txn_safe_point_ms, quorate_proto::Tso(safe_point).physical_ms());
+    run_cli(&cluster, "gc-hold remove placement-rebuilt").with_code(0);
+    eventually("GC continues", TIMEOUT, || async {
+        let now = placement.status().await.map_err(|it| it.to_string())?.collection.unwrap();
+        (now.txn_safe_point_ms > gc.txn_safe_point_ms).then_some(()).ok_or(format!("{now:?}"))
+    })
+    .await;
 }

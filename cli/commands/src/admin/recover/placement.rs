@@ -90,6 +90,12 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
              services."
         }
     });
+    if let Some(hold) = rebuilt.gc_hold {
+        output::note(&format!(
+            "GC keeps all old versions for a day after the rebuild. Set gc.retention_ms again, and \
+             then run `quorate gc-hold remove {hold}`."
+        ));
+    }
     if allows(rebuilt.cluster.version, Feature::Eras) {
         output::note(
             "warning: a rebuild ends all change feeds and watches, and any backup stream; \

@@ -11,12 +11,14 @@ use quorate_consensus::api::ApplyTask;
 use quorate_consensus::multi_raft::{durable_entries, last_entry};
 use quorate_engine::{Engine, EngineError, MemoryEngine, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
-use quorate_proto::{Region, StoreId, Term};
+use quorate_proto::{Region, StoreId, Term, Tso};
 use quorate_wire::metapb;
 use quorate_wire::recovery::StoreSurvey;
+use quorate_wire::version::{Feature, allows};
 
 use crate::core::changes::lifecycle::MemberState;
 use crate::core::cluster::events::{ClusterEvent, PendingEvent, Severity};
+use crate::core::cluster::safe_points::{ServiceSafePoint, ServiceSafePoints};
 use crate::core::cluster::stores::{PersistedStoreState, StoreInfo};
 use crate::core::cluster::tree::SavedRegion;
 use crate::core::driver::applied::{AppliedStatus, GROUP};
@@ -30,6 +32,11 @@ pub const ID_MARGIN: u64 = 10_000_000;
 /// Milliseconds that the rebuilt group's timestamps skip: ten times the maximum by which issued
 /// timestamps can exceed the last clock reading that the leader sent to the stores.
 pub const TIME_MARGIN_MS: u64 = 30_000;
+/// The name of the GC hold of a group that was rebuilt from the stores alone.
+const REBUILD_HOLD: &str = "placement-rebuilt";
+/// The duration of that hold: the time that an operator has to restore the retention, and services
+/// to set their own holds again.
+const REBUILD_HOLD_MS: u64 = 24 * 3_600_000;
 /// Bytes of a former member's log that are replayed per batch.
 const REPLAY_BYTES: usize = 1 << 20;
 
@@ -51,6 +58,8 @@ pub struct RebuiltPlacement {
     pub counters: ClusterCounters,
     /// The newest access rules found on the former member or any store.
     pub roles: AccessRules,
+    /// The name of the GC hold that the rebuild has set, if any.
+    pub gc_hold: Option<&'static str>,
     /// The writes for all records of the new state.
     pub batch: WriteBatch,
 }
@@ -172,6 +181,18 @@ impl SurvivingState {
             }
             StoredRecord::Store(store).put(&mut batch);
         }
+        // The stores know neither the retention nor the holds. With the defaults, GC would remove the
+        // versions that those have kept, before anyone could set them again.
+        let holds_gc = self.state.cluster().is_none()
+            && counters.safe_point != 0
+            && allows(cluster.version, Feature::SafePoints);
+        if holds_gc {
+            let safe_point = Tso(counters.safe_point);
+            let until_ms = time_ms + REBUILD_HOLD_MS;
+            let hold = ServiceSafePoint { safe_point, until_ms, owner: None };
+            let holds = ServiceSafePoints([(REBUILD_HOLD.to_owned(), hold)].into());
+            StoredRecord::SafePoints(safe_point, holds).put(&mut batch);
+        }
         let from = match self.state.cluster() {
             Some(_) => "a former member's data directory",
             None => "the stores alone: its settings are the defaults, and keyspace names are lost",
@@ -188,7 +209,8 @@ impl SurvivingState {
             StoredRecord::Event(ClusterEvent { sequence, content, term: Term(0), number: 0 }),
         ];
         new_records.iter().for_each(|record| record.put(&mut batch));
-        Ok(RebuiltPlacement { member, cluster, counters, roles, batch })
+        let gc_hold = holds_gc.then_some(REBUILD_HOLD);
+        Ok(RebuiltPlacement { member, cluster, counters, roles, gc_hold, batch })
     }
 }
 
