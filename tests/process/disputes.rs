@@ -3,10 +3,12 @@
 use std::fs;
 
 use quorate_engine::Cf;
-use quorate_test_support::{Cluster, ClusterShape, until};
+use quorate_proto::{StoreId, store_state};
+use quorate_test_support::{Cluster, ClusterShape, eventually, until};
 
 use crate::conditions::{TIMEOUT, await_condition, await_condition_end, metric};
 use crate::consistency::{expect, start_with_data, tamper};
+use crate::recovery::{await_output, rebuild};
 use crate::{retried, run_cli};
 
 /// Makes the replicas differ in the key `b`, which is right on the first store. Returns its region.
@@ -86,4 +88,79 @@ async fn a_removed_replica_can_be_collected() {
     assert_eq!(right_copies(&cluster), 1);
     await_condition_end(&cluster, &cluster.stores[0], "replica-saved").await;
     assert_eq!(run_cli(&cluster, &collect).with_code(0).stdout, "");
+}
+
+/// Moves a disputed replica from the first store to a new one, and waits for its copy.
+async fn move_right_replica(cluster: &mut Cluster, region: &str) {
+    let right = cluster.store_ids()[0];
+    let spare = cluster.join_store(&[]);
+    cluster.wait_healthy().await;
+    run_cli(cluster, &format!("region move-replica {region} {right} {spare}")).with_code(0);
+    await_condition(cluster, &cluster.stores[0], "replica-saved").await;
+}
+
+/// Waits until a store is in `state`, and what keeps it from leaving contains `reason`.
+async fn await_store(cluster: &Cluster, store: StoreId, state: &str, reason: &str) {
+    let placement = cluster.placement().await;
+    eventually(&format!("{store} is {state}: {reason}"), TIMEOUT, || async {
+        let stores = placement.status().await.map_err(|it| it.to_string())?.stores;
+        let found = stores.iter().find(|it| it.store.as_ref().unwrap().id == store.0).unwrap();
+        let is_expected = found.state == state && found.not_left_because.contains(reason);
+        is_expected.then_some(()).ok_or(format!("{}: {}", found.state, found.not_left_because))
+    })
+    .await;
+}
+
+/// Removes the first store, which has a copy. It must outlast its own outage and a new leader.
+pub(crate) async fn remove_store_with_a_copy(cluster: &mut Cluster) {
+    let region = dispute(cluster);
+    move_right_replica(cluster, &region).await;
+    let right = cluster.store_ids()[0];
+    run_cli(cluster, &format!("store remove {right}")).with_code(0);
+    await_store(cluster, right, store_state::LEAVING, "region collect").await;
+
+    run_cli(cluster, "settings set store.suspect_ms=3000").with_code(0);
+    cluster.stores[0].kill();
+    cluster.placements[0].kill();
+    cluster.placements[0].start();
+    await_store(cluster, right, store_state::LEAVING, "--dead").await;
+
+    cluster.stores[0].start();
+    await_store(cluster, right, store_state::LEAVING, "fetch").await;
+    await_output(
+        cluster,
+        &format!("region collect --save {}/saved", cluster.home().display()),
+        0,
+        "",
+    );
+    assert_eq!(right_copies(cluster), 1);
+    await_store(cluster, right, store_state::LEFT, "").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_is_not_removed_until_its_copy_is_collected() {
+    let mut cluster = start_with_data(ClusterShape { placements: 1, ..Default::default() }).await;
+    remove_store_with_a_copy(&mut cluster).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_replica_is_saved_although_a_rebuilt_placement_has_forgotten_its_dispute() {
+    let mut cluster = start_with_data(ClusterShape { placements: 1, ..Default::default() }).await;
+    let region = dispute(&mut cluster);
+    // Once placement has responded to a later report, the store relies on placement's list.
+    cluster.stores[0].kill();
+    cluster.stores[0].start();
+    until("the store has placement's list", TIMEOUT, || {
+        let log = cluster.stores[0].log_text();
+        log.contains("placement recorded this store start").then_some(()).ok_or(log)
+    });
+    cluster.wait_healthy().await;
+    cluster.placements[0].kill();
+    let store = cluster.stores[0].address.clone();
+    rebuild(&mut cluster, "new", &format!("--stores {store}"));
+    await_output(&cluster, "settings set schedule.paused=balance-region", 0, "");
+    move_right_replica(&mut cluster, &region).await;
+    run_cli(&cluster, &format!("region collect --save {}/saved", cluster.home().display()))
+        .with_code(0);
+    assert_eq!(right_copies(&cluster), 1);
 }

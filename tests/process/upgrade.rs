@@ -247,3 +247,18 @@ async fn etcds_keys_and_leases_move_to_layout_2_while_gateways_serve() {
     assert_eq!(reset["revoked_leases"], 2, "{reset}");
     assert_eq!(Vec::from_iter(second.list().await.into_iter().map(|it| it.key)), ["new", "plain"]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs an older program: scripts/upgrade.sh"]
+async fn a_store_of_the_older_release_is_removed_once_it_has_no_saved_replicas() {
+    let shape = ClusterShape { placements: 1, ..Default::default() };
+    let mut cluster = Cluster::start_program(shape, &older_program()).await;
+    let version = cluster.wait_healthy().await.cluster_version;
+    // The first release with this version is also the first to save replicas.
+    if version < Feature::Quotas.since() {
+        return;
+    }
+    restart(&mut cluster.placements[0], &program());
+    cluster.wait_healthy().await;
+    crate::disputes::remove_store_with_a_copy(&mut cluster).await;
+}

@@ -38,6 +38,7 @@ mod placement_service;
 mod quotas;
 mod readiness;
 pub(crate) mod recovery;
+mod saved_copies;
 mod server;
 mod start;
 mod state_machine;
@@ -213,6 +214,7 @@ async fn run_member(
         error = checks.run(node.monitor()) => Err(error),
         Err(error) = history::report_copy(&context, &engine) => Err(error.into()),
         never = founding::call_silent_nodes(&context) => match never {},
+        never = saved_copies::ask_stores(&context) => match never {},
         never = status::track_links(&context) => match never {},
         never = supervisor::report(move || readiness.ready()) => match never {},
     };

@@ -207,7 +207,11 @@ fn every_overwrite_and_removal_saves_exactly_the_disputed_replicas() {
             let mut world = world.crash(0);
             destroy(&mut world);
             assert_ne!(world.get("c").as_deref(), Some("right"), "way {number} destroys nothing");
-            let found = copies(&world.crash(0).engine);
+            let count = saved::list(&world.engine).unwrap().len() as u32;
+            assert_eq!(world.directory().disputes().saved_copies(), count, "way {number}");
+            let world = world.crash(0);
+            assert_eq!(world.directory().disputes().saved_copies(), count, "way {number}");
+            let found = copies(&world.engine);
             failures.extend((found != expected).then(|| format!("way {number} saved {found:?}")));
         }
     }
@@ -308,6 +312,17 @@ fn a_copy_that_was_made_in_doubt_stays_only_if_its_keys_are_disputed() {
             assert_eq!(copies(&world.engine), expected);
         }
     }
+}
+
+#[test]
+fn a_local_dispute_outlasts_a_rebuild_of_placement() {
+    let mut world: World = store("right");
+    respond(&world, &[1, 2], &["c", "d", "n", "o"]);
+    world.directory().disputes().keep_unlisted(&[KeyRange::new("", "m")].into_iter().collect());
+    respond(&world, &[], &[]);
+    remove(&mut world);
+    world.applier.destroy(RegionId(2)).unwrap();
+    assert_eq!(copies(&world.engine), RIGHT);
 }
 
 #[test]

@@ -192,6 +192,8 @@ mutants! {
     StoreAlwaysReportsEmpty(StoreRemovals) => "was removed as empty",
     /// Stores do not learn which keys are disputed.
     DisputesNotListed => "destroyed without a copy",
+    /// A store always reports that it has no saved copies.
+    SavedCopiesNotCounted => "removed with a saved copy",
     /// Stores keep the quotas only in memory.
     QuotasNotPersisted => "above its quota",
     /// Routes are not persisted, and a store's removal ignores its replicas in unknown regions.

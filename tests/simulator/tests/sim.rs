@@ -523,11 +523,12 @@ fn replay() {
 }
 
 /// Mutants that may need more seeds than a test can run. Each has a script.
-const RARELY_DETECTED: [Mutant; 14] = [
+const RARELY_DETECTED: [Mutant; 15] = [
     // The sweeps have no quotas.
     Mutant::QuotasNotPersisted,
     // Needs a dispute and then a snapshot or removal, and the main sweep has no disputes.
     Mutant::DisputesNotListed,
+    Mutant::SavedCopiesNotCounted,
     // These need runs in which many stores are removed or many leaders crash.
     Mutant::RemovalIgnoresUnknownRegions,
     Mutant::ReplicaRemovalNotAwaited,

@@ -167,6 +167,11 @@ impl EventLog {
         later.skip(skip).cloned().collect()
     }
 
+    /// Returns whether the event with this sequence number is still retained.
+    pub fn contains(&self, sequence: u64) -> bool {
+        self.by_sequence.contains_key(&sequence)
+    }
+
     /// Returns the sequence number of the newest event of this kind.
     pub fn last_of_kind(&self, kind: &str) -> Option<u64> {
         self.by_sequence.values().rfind(|it| it.content.kind == kind).map(|it| it.sequence)

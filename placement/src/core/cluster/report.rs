@@ -18,6 +18,24 @@ pub const MAX_REPORTED_REGIONS: usize = 50_000;
 /// Maximum number of unreachable stores per report. The rest are ignored.
 pub const MAX_UNREACHABLE: usize = 64;
 
+/// The newest cluster version of release 0.1.7, which was the first to save disputed replicas.
+const FIRST_SAVING_VERSION: u32 = 18;
+
+/// What a report says about its store's saved copies of disputed replicas.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SavedCount {
+    /// The store has this many.
+    Counted(u32),
+    /// Its release saves copies, but does not report their number.
+    Uncounted,
+}
+
+impl Default for SavedCount {
+    fn default() -> Self {
+        Self::Counted(0)
+    }
+}
+
 /// Store-level statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
@@ -31,6 +49,8 @@ pub struct StoreStats {
     pub used_bytes: u64,
     /// Number of regions that it hosts a peer of.
     pub regions: u32,
+    /// Its saved copies, including those of all replicas that `regions` no longer counts.
+    pub saved: SavedCount,
     /// Number of regions that it leads.
     pub leaders: u32,
     /// Number of operations served since it started.
@@ -157,12 +177,18 @@ impl TryFrom<wire::StoreReport> for ReceivedReport {
             return Err(BadReport::TooManyRegions(count));
         }
         let store = StoreId(wire.store_id);
+        let saved = match wire.saved_replicas {
+            Some(copies) => SavedCount::Counted(copies),
+            None if wire.known_version < FIRST_SAVING_VERSION => SavedCount::Counted(0),
+            None => SavedCount::Uncounted,
+        };
         let stats = StoreStats {
             capacity_bytes: wire.capacity_bytes,
             available_bytes: wire.available_bytes,
             disk_id: wire.disk_id,
             used_bytes: wire.used_bytes,
             regions: wire.region_count,
+            saved,
             leaders: wire.leader_count,
             operations: wire.operations,
             stopping: wire.stopping,

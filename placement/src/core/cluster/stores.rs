@@ -208,6 +208,11 @@ impl StoreContact {
             None => self.at > at,
         }
     }
+
+    /// Returns the sequence number up to which reports are out of date.
+    pub fn outdated_sequence(&self) -> u64 {
+        self.outdated_up_to.0
+    }
 }
 
 /// The liveness of all stores.

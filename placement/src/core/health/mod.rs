@@ -4,7 +4,8 @@
 //! [`faults`], network [`partition`]s and [`holes`] (key ranges that no known region covers).
 //! [`conditions`] holds the problems that processes report about themselves, and
 //! [`change_detector`] turns changes in the cluster into events. [`links`] names the broken links
-//! for the status. [`Health`] holds the detectors of one term.
+//! for the status, and [`saved_copies`] the stores whose removal could lose disputed data.
+//! [`Health`] holds the detectors of one term.
 
 pub mod change_detector;
 pub mod clocks;
@@ -14,6 +15,7 @@ pub mod holes;
 pub mod links;
 pub mod partition;
 pub mod responsiveness;
+pub mod saved_copies;
 pub mod slow_stores;
 
 use std::collections::BTreeMap;
@@ -27,6 +29,7 @@ use self::faults::FaultHistory;
 use self::holes::Holes;
 use self::partition::Partitions;
 use self::responsiveness::LagDetector;
+use self::saved_copies::SavedCopies;
 use self::slow_stores::SlowStoreDetector;
 use crate::core::replicated::state::ClusterState;
 
@@ -43,6 +46,7 @@ pub struct Health {
     /// Host problems, such as a full disk, reported by stores and placement members.
     pub(super) conditions: ClusterConditions,
     pub(super) changes: ChangeDetector,
+    pub(super) saved_copies: SavedCopies,
 }
 
 impl Health {
@@ -57,6 +61,7 @@ impl Health {
             saturation: BTreeMap::new(),
             conditions: ClusterConditions::default(),
             changes: ChangeDetector::new(state),
+            saved_copies: SavedCopies::default(),
         }
     }
 }

@@ -190,6 +190,7 @@ impl Leader {
     fn is_retired(&self, state: &ClusterState, store: &StoreInfo) -> bool {
         store.persisted_state == PersistedStoreState::Left
             || (self.stores.data_loss(store).is_some()
+                && !self.health.saved_copies.is_held(store.id)
                 && self.tree.hosted_by(store.id).next().is_none()
                 && state.seat_of(store.id).is_none())
     }

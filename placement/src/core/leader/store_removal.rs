@@ -1,5 +1,6 @@
-//! Decides when a store's removal is complete: the store has no replicas and can receive none, and
-//! its node has no placement member. Also removes a store whose disk has been replaced.
+//! Decides when a store's removal is complete: the store has no replicas and can receive none, it
+//! has no saved copies of disputed replicas, and its node has no placement member. Also removes a
+//! store whose disk has been replaced.
 
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use quorate_proto::{RegionId, StoreId};
 use super::{Leader, PLACEMENT_GROUP};
 use crate::core::changes::lifecycle::{MemberIntent, MemberRecord, MemberState};
 use crate::core::cluster::stores::{DataLoss, PersistedStoreState, StoreInfo};
+use crate::core::health::saved_copies::{CopyAnswer, CopyQuestion};
 use crate::core::replicated::command::Command;
 use crate::core::replicated::state::ClusterState;
 
@@ -21,6 +23,7 @@ impl Leader {
         state: &ClusterState,
         now: Instant,
     ) -> Vec<Command> {
+        self.update_removal_holds(state, now);
         let mut commands = Vec::new();
         for store in state.stores().values() {
             if !matches!(store.persisted_state, PersistedStoreState::Leaving { .. }) {
@@ -42,12 +45,33 @@ impl Leader {
         commands
     }
 
+    fn update_removal_holds(&mut self, state: &ClusterState, now: Instant) {
+        let has_disputes = !self.disputed_keys(state).ranges().is_empty();
+        let now_ms = self.time_ms(now);
+        let copies = &mut self.health.saved_copies;
+        for event in copies.update(state, &mut self.stores, has_disputes, now, now_ms) {
+            self.batcher.emit(event);
+        }
+    }
+
+    /// Returns the questions for the stores whose reports do not count their saved copies.
+    pub fn copy_questions(&self, state: &ClusterState) -> Vec<CopyQuestion> {
+        let stores = state.stores().values();
+        stores.filter_map(|store| self.health.saved_copies.question(store, &self.stores)).collect()
+    }
+
+    /// Records the answer to one of the [`Self::copy_questions`].
+    pub fn record_copy_answer(&mut self, answer: CopyAnswer) {
+        self.health.saved_copies.record(answer);
+    }
+
     /// Returns whether a new, empty store has a store's address, and others have taken over all its
     /// replicas and its seat. If the store has only moved, it has had time to report.
     fn is_replaced(&self, state: &ClusterState, store: &StoreInfo, now: Instant) -> bool {
         store.persisted_state != PersistedStoreState::Left
             && self.stores.data_loss(store) == Some(DataLoss::AddressTaken)
             && self.stores.is_overdue(store.id, now)
+            && !self.health.saved_copies.is_held(store.id)
             && state.seat_of(store.id).is_none()
             && self.remaining_replica(state, store.id, now).is_none()
             && self.are_routes_current()
@@ -130,29 +154,44 @@ impl Leader {
 
     /// Returns why a store may still hold data even though placement knows of no replica on it.
     fn why_not_known_empty(&self, store: &StoreInfo, now: Instant) -> Option<String> {
-        let dead = matches!(store.persisted_state, PersistedStoreState::Leaving { dead: true, .. });
-        if dead || self.stores.is_lost(store, now) {
+        if store.persisted_state.is_gone() {
             return None;
         }
         // A store that has stopped during its removal cannot confirm anything. Its replicas are gone
-        // from all regions, so nothing depends on it.
-        if self.stores.is_overdue(store.id, now) && self.are_routes_current() {
-            return None;
+        // from all regions, so only its saved copies can still be needed.
+        let has_stopped = self.stores.is_lost(store, now)
+            || (self.stores.is_overdue(store.id, now) && self.are_routes_current());
+        if has_stopped {
+            return self.health.saved_copies.is_held(store.id).then(|| {
+                "it does not report, and may have the only right copy of a disputed replica: start \
+                 it and run `quorate region collect`, or give that copy up by repeating the \
+                 removal with --dead"
+                    .to_owned()
+            });
         }
-        // A removed store exits, and its copies of disputed replicas could no longer be fetched.
+        // The condition expires, so its absence proves nothing. But it names the regions, and says if
+        // the store lacks the space for a copy.
         let saved = ConditionKind::ReplicaSaved.name();
         if let Some(condition) = self.health.conditions.of_store(store.id, saved, now) {
             return Some(format!("it {}", condition.text));
         }
         // A live store must itself confirm that it is empty.
         let contact = self.stores.last(store.id);
-        match contact.filter(|contact| contact.has_full_report && contact.is_current()) {
-            Some(contact) if contact.stats.regions == 0 => None,
-            Some(contact) => Some(format!(
-                "it still has {} that no region lists",
-                plural(contact.stats.regions, "replica")
+        let Some(contact) = contact.filter(|it| it.has_full_report && it.is_current()) else {
+            return Some("it has not yet reported that it is empty".to_owned());
+        };
+        if contact.stats.regions > 0 {
+            let replicas = plural(contact.stats.regions, "replica");
+            return Some(format!("it still has {replicas} that no region lists"));
+        }
+        // A removed store exits, and its copies could no longer be fetched.
+        match self.health.saved_copies.count(store, &self.stores) {
+            Some(0) => None,
+            Some(copies) => Some(format!(
+                "it has {}, which `quorate region collect` must fetch first",
+                plural(copies, "saved replica")
             )),
-            None => Some("it has not yet reported that it is empty".to_owned()),
+            None => Some("it has not yet told placement whether it has saved replicas".to_owned()),
         }
     }
 

@@ -23,6 +23,7 @@ mod preemption;
 mod readiness;
 mod replace;
 mod safe_steps;
+mod saved_copies;
 mod scatter;
 mod settling;
 mod single_voter;
@@ -38,7 +39,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_consensus::time::Instant;
 use quorate_placement::core::changes::operators::Order;
-use quorate_placement::core::cluster::report::{OrderRefusal, ReceivedReport, StoreStats};
+use quorate_placement::core::cluster::report::{
+    OrderRefusal, ReceivedReport, SavedCount, StoreStats,
+};
 use quorate_placement::core::cluster::tree::ReportedMerge;
 use quorate_placement::core::leader::Leader;
 use quorate_placement::core::leader::oracle::CEILING_AHEAD_MS;
@@ -131,6 +134,8 @@ pub struct ModelStore {
     pub stopping: bool,
     /// It runs an older binary.
     pub runs_old_binary: bool,
+    /// What it reports about its saved copies of disputed replicas.
+    pub saved: SavedCount,
     /// Its split threshold in bytes.
     pub split_bytes: u64,
     /// The replicas that the store has destroyed.
@@ -399,6 +404,7 @@ impl Cluster {
             stopping: self.stores[&store].stopping,
             pauses: self.stores[&store].pauses,
             saturated: self.stores[&store].saturated,
+            saved: self.stores[&store].saved,
             split_bytes: self.stores[&store].split_bytes,
             known_version: if self.stores[&store].runs_old_binary { 0 } else { CLUSTER_VERSION },
             ..StoreStats::default()

@@ -65,6 +65,8 @@ pub(in crate::core) fn release(
     let state = copy_to_make(engine, disputes, (region, keys), reported)?;
     if let Some(state) = state {
         saved::save(engine, region, keys, state)?;
+        // The replica still exists, so every report counts either it or its copy.
+        saved::recount(engine, disputes)?;
     }
     Ok(Released { keys: keys.clone(), is_saved: state.is_some() })
 }

@@ -53,8 +53,8 @@ pub fn discard(engine: &dyn Engine, copy: &SavedReplica) -> Result<(), EngineErr
     engine.write_synced(batch)
 }
 
-/// Keeps or discards the copies that were made in doubt, if that has ended. Returns the copies of
-/// keys that were disputed.
+/// Keeps or discards the copies that were made in doubt, if that has ended, and counts the rest for
+/// the store's reports. Returns the copies of keys that were disputed.
 ///
 /// # Errors
 /// The engine failed: the process must stop.
@@ -70,8 +70,14 @@ pub fn settle(engine: &dyn Engine, disputes: &Disputes) -> Result<Vec<SavedRepli
             }
         }
     }
+    recount(engine, disputes)?;
     copies.retain(|copy| copy.state() == State::Disputed);
     Ok(copies)
+}
+
+/// Updates the number of copies that the store reports to placement.
+pub(super) fn recount(reader: &dyn Reader, disputes: &Disputes) -> Result<(), EngineError> {
+    disputes.count_saved_copies(|| Ok(records(reader)?.len()))
 }
 
 /// Discards the copies that a crash has interrupted. Their replicas still exist.

@@ -50,6 +50,7 @@ impl Applier {
         let mut applier = Self::empty(engine, store);
         let mut states = keys::region_states(applier.engine.as_ref())?;
         applier.directory.disputes().load(applier.engine.as_ref(), !states.is_empty())?;
+        saved::recount(applier.engine.as_ref(), applier.directory.disputes())?;
         applier.directory.quotas().load(applier.engine.as_ref())?;
         // Resume snapshot installations last. If one finds corruption, the affected replicas must
         // already be loaded to be quarantined (taken out of service).

@@ -5,6 +5,8 @@
 //! It is kept as key ranges, because a local replica may have missed the splits and merges that
 //! gave those keys their current region.
 
+use std::sync::atomic::{AtomicU32, Ordering};
+
 use bytes::Bytes;
 use parking_lot::{Mutex, RwLock};
 use prost::Message as _;
@@ -36,6 +38,10 @@ pub struct Disputes {
     known: RwLock<Known>,
     /// What the engine holds. Locked during a write.
     stored: Mutex<Option<Known>>,
+    /// The number of saved copies. It rises before their replicas are removed, and falls late.
+    saved_copies: AtomicU32,
+    /// Locked while they are counted, so that an older count cannot overwrite a newer one.
+    counting: Mutex<()>,
 }
 
 /// The parsed form of [`KnownDisputes`].
@@ -100,6 +106,31 @@ impl Disputes {
         } else {
             known.observed = known.observed.without(&keys);
         }
+    }
+
+    /// Keeps the disputed keys of `local_ranges` disputed even if placement no longer lists them. A
+    /// rebuilt placement may not know of them.
+    pub fn keep_unlisted(&self, local_ranges: &RangeSet) {
+        let mut known = self.known.write();
+        // Only a check of a local replica could end such a dispute, so the other keys are left out.
+        let elsewhere = known.recorded.without(local_ranges);
+        let local = known.recorded.without(&elsewhere);
+        known.observed.extend(local.ranges().iter().cloned());
+    }
+
+    /// Returns the number of saved copies of disputed replicas. Does not block.
+    pub fn saved_copies(&self) -> u32 {
+        self.saved_copies.load(Ordering::SeqCst)
+    }
+
+    /// Replaces that number with the result of `count`.
+    pub(in crate::core) fn count_saved_copies(
+        &self,
+        count: impl FnOnce() -> Result<usize, EngineError>,
+    ) -> Result<(), EngineError> {
+        let _counting = self.counting.lock();
+        self.saved_copies.store(u32::try_from(count()?).unwrap_or(u32::MAX), Ordering::SeqCst);
+        Ok(())
     }
 
     /// Makes the changes so far durable. Blocks if there are any.

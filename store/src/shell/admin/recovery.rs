@@ -57,6 +57,14 @@ impl StoreRecoveryService {
         }
     }
 
+    /// Durably keeps the local replicas disputed that placement has listed so far. Blocks.
+    fn keep_disputes(&self) -> Result<(), EngineError> {
+        let locals = self.directory.all().into_iter();
+        let ranges = locals.filter_map(|local| Some(local.state().region()?.range.clone()));
+        self.directory.disputes().keep_unlisted(&ranges.collect());
+        self.directory.disputes().persist(self.engine.as_ref())
+    }
+
     pub(crate) fn server(&self) -> StoreRecoveryServer<Self> {
         StoreRecoveryServer::new(self.clone()).max_decoding_message_size(MAX_RECOVERY_BYTES)
     }
@@ -121,6 +129,10 @@ impl StoreRecovery for StoreRecoveryService {
             )));
         }
         self.blocking(move |this| {
+            // Only a rebuild of placement sets a floor.
+            if id_floor > 0 {
+                this.keep_disputes().map_err(|error| this.stop(error))?;
+            }
             this.addresses.cluster.fence(&lost, id_floor).map_err(|error| this.stop(error))?;
             tracing::warn!(?lost, id_floor, "fenced the lost stores for an unsafe recovery");
             Ok(RecoveryDone {})

@@ -18,6 +18,7 @@ use quorate_store::core::background::agent::{
     AgentEffect, AgentEvent, AgentOptions, merged_response,
 };
 use quorate_store::core::background::split;
+use quorate_store::core::replica::saved;
 use quorate_store::core::state::quotas;
 use quorate_store::identity::{StoreIdentity, bootstrap_regions};
 use quorate_wire::placement::{JoinRequest, JoinResponse, StoreOrders, StoreReport};
@@ -360,6 +361,10 @@ impl StoreRole {
                 batch.delete(Cf::Meta, quotas::KEY);
                 let _ = host.disk.write_synced(batch);
             }
+        }
+        if self.directory.disputes().saved_copies() > 0 {
+            // A real store does this on a timer.
+            let _ = saved::settle(host.disk, self.directory.disputes());
         }
         let gc_safe_point = &mut host.cx.checks.txn_guarantees.collected_up_to;
         *gc_safe_point = orders.safe_points.map_or(0, |points| points.gc).max(*gc_safe_point);

@@ -19,6 +19,9 @@ pub(super) fn mutate_report(report: &mut StoreReport, cx: &SimContext) {
         let merging = report.regions.iter_mut().filter_map(|report| report.merging.as_mut());
         merging.for_each(|merging| merging.everywhere = true);
     }
+    if cx.has_mutant(Mutant::SavedCopiesNotCounted) {
+        report.saved_replicas = Some(0);
+    }
     // `hosted`, a sample of the store's non-leader replicas, also lets placement find stale ones.
     // Clear it, or it would mask these mutants. A replica that was looked up is reported there too.
     let masked_by_hosted = [

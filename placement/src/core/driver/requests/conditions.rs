@@ -1,5 +1,5 @@
 //! Handles reports of host problems (such as a full disk) from stores and placement members, and of
-//! disk latency and consistency checks from stores.
+//! disk latency, saved copies and consistency checks from stores.
 
 use quorate_proto::limits::MAX_KEY_BYTES;
 use quorate_proto::{KeyRange, NodeId, StoreId};
@@ -11,6 +11,7 @@ use super::RequestResult;
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
+use crate::core::health::saved_copies::CopyAnswer;
 use crate::core::replicated::command::Command;
 
 impl LeaderRequest for wire::ConditionReport {
@@ -49,6 +50,15 @@ impl LeaderRequest for wire::DiskLatencyReport {
             ctx.leader.report_disk_latency(self, ctx.at.now);
         }
         Ok(RequestStep::Response(wire::DiskLatencyResponse {}))
+    }
+}
+
+impl LeaderRequest for CopyAnswer {
+    type Response = ();
+
+    fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
+        ctx.leader.record_copy_answer(*self);
+        Ok(RequestStep::Response(()))
     }
 }
 

@@ -284,8 +284,13 @@ impl Agent {
             self.time.on_request_sent(sequence, now);
             self.reports.is_stopping_unreported = false;
             self.reports.last_sent_at = now;
+            // A copy is counted before its replica is removed. In the other order, a removal between
+            // these two reads would be in neither number, and the store would seem empty.
+            let region_count = self.directory.len() as u32;
+            let saved_replicas = Some(self.directory.disputes().saved_copies());
             self.effects.push(AgentEffect::Report(Box::new(StoreReport {
-                region_count: self.directory.len() as u32,
+                region_count,
+                saved_replicas,
                 leader_count: self.reports.led_regions.len() as u32,
                 regions: reports,
                 full,

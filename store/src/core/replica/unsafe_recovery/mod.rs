@@ -140,6 +140,8 @@ impl Applier {
             self.slots.remove(&local.id());
         }
         replay::finish(&self.engine, directory.store(), &parsed)?;
+        // The replay has its own directory, in which it has counted the copies that it made.
+        super::saved::recount(self.engine.as_ref(), directory.disputes())?;
 
         let mut groups = RecoveredGroups::default();
         // These peers must never be created here. Insert their tombstones before freeing

@@ -1,6 +1,7 @@
 //! Scripts in which the only right replica of a disputed region is overwritten or removed.
 
 use quorate_engine::{Cf, Engine as _, Reader as _, WriteBatch};
+use quorate_placement::core::cluster::stores::PersistedStoreState;
 use quorate_store::core::format::keys::PLAIN;
 use quorate_store::core::replica::saved::{self, SavedReader};
 use quorate_wire::placement::CheckFinding;
@@ -38,6 +39,27 @@ pub(super) fn disputed_replica_is_removed(world: &mut World) -> Outcome {
     world.restart(S3)?;
     world.expect_right_key_is_saved()?;
     world.set_disputed(false)
+}
+
+/// A store that has saved a replica is removed. It must outlast a failover and its own outage, and
+/// leave once its copy is collected.
+pub(super) fn leaving_store_has_a_saved_copy(world: &mut World) -> Outcome {
+    disputed_replica_is_removed(world)?;
+    world.decommission(S3)?;
+    world.endure(5 * SECOND)?;
+    world.stop(S3);
+    world.fail_over_placement()?;
+    world.endure(25 * SECOND)?;
+    let has_left = |it: &World| it.store_state(S3) == Some(PersistedStoreState::Left);
+    if has_left(world) {
+        return world.violate("a store was removed with a saved copy".to_owned());
+    }
+    world.restart(S3)?;
+    let disk = &world.processes[&S3].disk;
+    for copy in saved::list(disk).expect("the disk has no faults") {
+        saved::discard(disk, &copy).expect("the disk has no faults");
+    }
+    world.until("the store has left", has_left)
 }
 
 impl World {

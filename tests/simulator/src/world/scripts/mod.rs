@@ -89,6 +89,7 @@ impl Script {
 
         disputes::disputed_replica_gets_a_snapshot, DisputesNotListed, raft.max_log_entries = 8;
         disputes::disputed_replica_is_removed, DisputesNotListed, stores = 4;
+        disputes::leaving_store_has_a_saved_copy, SavedCopiesNotCounted, stores = 4;
 
         quotas::refusal_outlasts_restarts, QuotasNotPersisted;
 
