@@ -43,6 +43,16 @@ macro_rules! features {
 }
 
 features! {
+    /// A quota limits the newest versions of the keys that exist. Older members would drop that
+    /// choice, and older stores do not measure that size.
+    LiveQuotas: 19, "[quotas](operations.md#limit-an-applications-size) on live data";
+    /// etcd's data can have finer revisions. Older gateways would misread them, and an older
+    /// placement leader would not align their timestamps.
+    FineRevisions: 19, "finer revisions of [etcd's API](etcd.md)";
+    /// An increment sets the TTL of a key that it creates. Older stores would create a permanent
+    /// key.
+    ExpiringCounters: 19, "increments that set the TTL of a new key";
+
     /// Placement records which kinds of keys each rule covers. Older members would reject that
     /// record, and the keywords that name a kind.
     RuleScopes: 18, "placement rules for [every kind of key](zones.md#kinds-of-keys)";

@@ -1,4 +1,4 @@
-# Required: an image built from scripts/packaging/Dockerfile, such as registry.example.com/quorate:0.1.7.
+# Required: an image built from scripts/packaging/Dockerfile, such as registry.example.com/quorate:0.1.8.
 image: ""
 imagePullSecrets: []
 
