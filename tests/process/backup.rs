@@ -7,6 +7,7 @@ mod gate;
 mod latest;
 pub(crate) mod point_in_time;
 mod pruning;
+mod quotas;
 mod released;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,10 +5,13 @@
 use std::path::Path;
 use std::process::Command;
 
-use quorate_etcd::pb::{RangeRequest, kv_client::KvClient};
+use quorate_client::{Dialer, TlsFiles};
+use quorate_etcd::pb::{AuthenticateRequest, PutRequest, RangeRequest};
+use quorate_etcd::pb::{auth_client::AuthClient, kv_client::KvClient};
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::memcomparable::encode;
 use quorate_test_support::{UpCluster, until};
+use tonic::{Code, Request};
 
 use crate::RECOVERY_TIMEOUT;
 use crate::etcd::channel_to;
@@ -70,6 +73,56 @@ fn check_cluster_and_restored_backup(up: &UpCluster) {
     let manifest = backups.join("backups").join(created.split('\t').next().unwrap());
     assert!(std::fs::read(manifest).unwrap().starts_with(b"{\"format\":1,"));
     stdout_of(&["backup", "verify", backups.to_str().unwrap()]);
+}
+
+/// The archive has a rule for one voter of `patients/`, an exceeded quota for `full/`, and a quota of
+/// 10 KB for `logs/`, which holds one value of 2 KB. The name `vault` has a password, and may write
+/// etcd's keys under `/vault/`. There are no certificates, which would expire: `up` creates them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn version_18_cluster_keeps_the_meaning_of_its_rule_quotas_and_password() {
+    let up = open_with_regions("23376213", 11);
+    let run = |line: &str| up.run(&Vec::from_iter(line.split(' ')));
+    let gateway = up.manifest_values("address").pop().unwrap();
+    let dialer = Dialer::tls(TlsFiles::new(up.data.join("certs/ca.crt"))).unwrap();
+    let rewrite = format!("kv put --txn logs/1 {}", "v".repeat(2_000));
+    let check = async || {
+        await_replicas(
+            &up,
+            &[(b"patients/1".into(), 1), (encode(b"patients/1"), 1), (b"q".into(), 3)],
+        );
+        assert_eq!(run("kv get --txn patients/1").stdout, "txn\n");
+
+        run("kv put full/2 v").assert_fails(1, &["quota exceeded", "--count-old-versions"]);
+        until("old versions fill the quota", RECOVERY_TIMEOUT, || {
+            let output = run(&rewrite);
+            output.stderr.contains("quota exceeded").then_some(()).ok_or(output.stderr)
+        });
+
+        let channel = dialer.dial(&gateway).await.unwrap();
+        let log_in = async |password: &str| {
+            let request = AuthenticateRequest { name: "vault".into(), password: password.into() };
+            AuthClient::new(channel.clone()).authenticate(request).await
+        };
+        let token = log_in("test-only").await.unwrap().into_inner().token;
+        for (key, expected) in [("/vault/1", None), ("/other", Some(Code::PermissionDenied))] {
+            let mut request = Request::new(PutRequest { key: key.into(), ..PutRequest::default() });
+            request.metadata_mut().insert("token", token.parse().unwrap());
+            let result = KvClient::new(channel.clone()).put(request).await;
+            assert_eq!(result.err().map(|status| status.code()), expected);
+        }
+        assert_eq!(log_in("wrong").await.unwrap_err().code(), Code::InvalidArgument);
+    };
+    check().await;
+    let warning = run("quota set logs/ --size 10KB").with_code(0).stderr;
+    assert!(warning.contains("counts old versions") && warning.contains("cluster_version=19"));
+    check_upgrade(&up);
+    check().await;
+
+    run("quota set logs/ --size 10KB").with_code(0);
+    until("only the newest version counts", RECOVERY_TIMEOUT, || {
+        let output = run(&rewrite);
+        (output.code == 0).then_some(()).ok_or(output.stderr)
+    });
 }
 
 /// The archive has two rules for one voter: one for `patients/`, and one for the transactional keys

@@ -190,6 +190,7 @@ impl RestoreJob {
         client: Client,
         options: RestoreOptions,
     ) -> BackupResult<Self> {
+        let client = client.ignoring_quotas();
         let prefix = &options.prefix;
         let saved_checkpoint = client.get([&prefix[..], CHECKPOINT_KEY].concat()).await?;
         let unfinished = saved_checkpoint

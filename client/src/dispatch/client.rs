@@ -100,6 +100,8 @@ pub(crate) struct Inner {
     /// See [`Client::until`].
     pub(crate) end: Option<Instant>,
     pub(crate) on_behalf: OnBehalf,
+    /// See [`Client::ignoring_quotas`].
+    pub(crate) ignores_quotas: bool,
     pub(crate) has_operation_ids: bool,
     pub(crate) awaits_lock_release: bool,
     /// See [`with_operation_id`](crate::simulation::with_operation_id).
@@ -271,6 +273,7 @@ impl Client {
                 read_options: ReadOptions::default(),
                 end: None,
                 on_behalf: OnBehalf::default(),
+                ignores_quotas: false,
                 has_operation_ids: true,
                 awaits_lock_release: false,
                 fixed_operation_id: None,
@@ -327,6 +330,14 @@ impl Client {
     #[doc(hidden)]
     pub fn behalf(&self) -> &OnBehalf {
         &self.inner.on_behalf
+    }
+
+    /// Returns a clone whose writes no quota refuses, for restores. If the cluster has roles, that
+    /// holds only for an admin. This is not a stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn ignoring_quotas(&self) -> Client {
+        self.clone_with(|inner| inner.ignores_quotas = true)
     }
 
     /// Returns a clone whose raw reads go, by default, to the replicas that `from` selects.

@@ -299,7 +299,8 @@ impl Inner {
                 continue;
             };
             attempt.last_store = Some(peer.store);
-            let context = command::context(&route, peer, mode);
+            let mut context = command::context(&route, peer, mode);
+            context.ignores_quotas = self.ignores_quotas;
             let Some(mut request) = make(&route.region, context) else {
                 return Ok(Exchange::Moved);
             };

@@ -45,6 +45,7 @@ pub(crate) fn context(route: &Route, peer: Peer, mode: RequestMode) -> kvrpcpb::
         stale_ms,
         cluster_id: 0,
         max_execution_duration_ms: 0,
+        ignores_quotas: false,
     }
 }
 

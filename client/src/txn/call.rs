@@ -43,6 +43,7 @@ fn with_routing(own: Option<TxnContext>, to: Context) -> TxnContext {
         region_epoch: to.region_epoch,
         peer: to.peer,
         term: to.term,
+        ignores_quotas: to.ignores_quotas,
         ..own.unwrap_or_default()
     }
 }

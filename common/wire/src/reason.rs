@@ -133,13 +133,11 @@ pub fn disk_full_with_advice(reported: &str) -> String {
 
 /// Returns the reason for a write to the keys of an exceeded quota.
 pub fn quota_exceeded(exceeded: &Quota) -> String {
-    let keys = quota::keys(exceeded);
     format!(
-        "{QUOTA_EXCEEDED}{} has reached its limit of {}; delete some of its keys, or raise the limit \
-         with {}. Deleting transactional or etcd keys frees room only after GC (gc.retention_ms)",
-        quota::describe(&keys),
+        "{QUOTA_EXCEEDED}{} has reached its limit of {}; {}",
+        quota::describe(&quota::keys(exceeded)),
         phrase::size(exceeded.limit_bytes),
-        quota::set_command(&keys)
+        quota::advice(exceeded)
     )
 }
 

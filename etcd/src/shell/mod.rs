@@ -15,6 +15,7 @@
 //! | `peer` | one connection's users and shares |
 //! | `user` | the permissions of a certificate or a token |
 //! | `node` | the state that all connections share |
+//! | `quota` | the quota of all keys, as etcd's alarm, status and metrics |
 //! | `logins` | the checks of passwords and tokens |
 //! | `unsent` | the memory of responses that wait for their sockets |
 //! | `parts` | the encoding of a large response in parts |
@@ -39,6 +40,7 @@ mod pacing;
 mod pages;
 mod parts;
 mod peer;
+mod quota;
 mod routes;
 mod server;
 mod unsent;

@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use super::flow::{Pools, Pressure};
 use super::inbound::QUEUED_CALL_BYTES;
 use super::logins::Logins;
+use super::quota::{BackendQuota, reported_size};
 use super::unsent::Broadcasts;
 use crate::core::error::{Error, Result};
 use crate::core::gateway::Gateway;
@@ -35,8 +36,6 @@ const START_TIMEOUT: Duration = Duration::from_secs(30);
 const ROLES_LIFETIME: Duration = Duration::from_secs(4);
 /// Time after which `Status` reports the last known size.
 const SIZE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The size that is reported for no data. etcdctl divides by the size.
-const MIN_SIZE: u64 = 4_096;
 
 /// A gateway, from the moment that it listens.
 pub(super) struct Node {
@@ -94,6 +93,7 @@ quorate_server::metrics! {
 pub(super) struct Backend {
     pub(super) gateway: Gateway,
     pub(super) members: Members,
+    pub(super) quota: BackendQuota,
     /// The size of the data at the last measurement.
     pub(super) size: Mutex<u64>,
 }
@@ -234,10 +234,15 @@ impl Node {
 
 impl Backend {
     pub(super) async fn status(&self, _: pb::StatusRequest) -> Result<pb::StatusResponse> {
-        let (status, _) =
-            tokio::join!(self.members.status(), timeout(SIZE_TIMEOUT, self.measure()));
-        let size = i64::try_from(MIN_SIZE.max(*self.size.lock())).unwrap_or(i64::MAX);
-        Ok(pb::StatusResponse { db_size: size, db_size_in_use: size, ..status })
+        let (status, _, ()) = tokio::join!(
+            self.members.status(),
+            timeout(SIZE_TIMEOUT, self.measure()),
+            self.quota.refresh()
+        );
+        let size = reported_size(*self.size.lock());
+        let mut status = pb::StatusResponse { db_size: size, db_size_in_use: size, ..status };
+        self.quota.add_to_status(&mut status);
+        Ok(status)
     }
 
     /// Adds up the approximate sizes of the regions that hold the data.

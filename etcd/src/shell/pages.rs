@@ -143,6 +143,9 @@ fn add_standard_metrics(node: &Node, page: &mut Exposition) {
         "The same as quorate_etcd_serving.",
         u8::from(node.health().is_ok()),
     );
+    if let Ok(backend) = node.backend() {
+        backend.quota.write_metrics(page);
+    }
     let durations = ROUTES.iter().zip(&node.durations);
     page.histogram_with_labels(
         "grpc_server_handling_seconds",

@@ -15,6 +15,7 @@ use super::inbound::{CALL_BYTES, Inbound};
 use super::node::Node;
 use super::outbound::{Protocol, Response};
 use super::peer::Peer;
+use super::quota::BackendQuota;
 use crate::core::error::{Code, Error, Result};
 use crate::core::gateway::Gateway;
 use crate::core::lease::MAX_RENEWALS;
@@ -141,8 +142,9 @@ pub(super) static ROUTES: &[Route] = &[
         let backend = call.backend;
         call.unary(|it| backend.status(it))
     }),
-    unary("/etcdserverpb.Maintenance/Alarm", &["maintenance/alarm"], |call, to| {
-        call.unary(|it| alarm(it, to))
+    unary("/etcdserverpb.Maintenance/Alarm", &["maintenance/alarm"], |call, _| {
+        let quota = &call.backend.quota;
+        call.unary(|it| alarm(it, quota))
     }),
     // Stores reclaim space continuously.
     unary("/etcdserverpb.Maintenance/Defragment", &["maintenance/defragment"], |call, _| {
@@ -314,13 +316,11 @@ fn keep_alive<'a>(mut call: Call<'a>, gateway: &'a Gateway) -> Reply<'a> {
     Box::pin(call.stream(batches.try_flatten().boxed(), Pace::Immediate))
 }
 
-/// Lists no alarms: a full disk refuses writes only until there is space again.
-async fn alarm(request: pb::AlarmRequest, gateway: &Gateway) -> Result<pb::AlarmResponse> {
+async fn alarm(request: pb::AlarmRequest, quota: &BackendQuota) -> Result<pb::AlarmResponse> {
     if request.action() == AlarmAction::Activate {
         return Err(unimplemented("the activation of alarms"));
     }
-    let header = gateway.context.header(gateway.context.current_revision().await?);
-    Ok(pb::AlarmResponse { header, alarms: Vec::new() })
+    quota.alarm(request).await
 }
 
 async fn auth_status(

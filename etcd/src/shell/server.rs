@@ -17,6 +17,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::node::{ADMISSION_INTERVAL, Backend, Node};
+use super::quota::BackendQuota;
 use super::{connection, routes};
 use crate::core::context::Identity;
 use crate::core::gateway::Gateway;
@@ -205,8 +206,9 @@ async fn run(
     let is_plain = matches!(security.status().tls_mode.as_str(), "off" | "allow");
     let url = format!("{}://{address}", if is_plain { "http" } else { "https" });
     let members = Members::new(Arc::clone(&gateway.context), url, store);
+    let quota = BackendQuota::new(Arc::clone(&gateway.context));
     let backend =
-        node.backend.get_or_init(|| Arc::new(Backend { gateway, members, size: 0.into() }));
+        node.backend.get_or_init(|| Arc::new(Backend { gateway, members, quota, size: 0.into() }));
     let follow_roles = async {
         loop {
             timeout(ROLES_INTERVAL, node.logins.is_wanted.notified()).await.ok();
@@ -226,6 +228,7 @@ async fn run(
         () = admit => {}
         () = backend.gateway.run() => {}
         () = backend.members.run() => {}
+        () = backend.quota.run() => {}
         () = follow_roles, if fetches_roles => {}
     }
 }

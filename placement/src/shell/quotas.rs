@@ -50,22 +50,28 @@ fn may_see(permissions: &Permissions, keys: &QuotaKeys) -> bool {
         }
 }
 
-/// Writes the size, the limit and the verdict of each quota.
+/// Writes the sizes, the limit and the verdict of each quota.
 pub(super) fn write_metrics(page: &mut Exposition, all: &[QuotaUsage]) {
-    let mut write = |name, help, value: fn(&Quota, u64) -> u64| {
+    let mut write = |name, help, value: fn(&Quota, &QuotaUsage) -> Option<u64>| {
         let mut family = page.labeled_gauge(name, help);
-        for (known, used) in all.iter().filter_map(|it| Some((it.quota.as_ref()?, it.used_bytes))) {
+        for usage in all {
+            let Some(known) = &usage.quota else { continue };
+            let Some(value) = value(known, usage) else { continue };
             let keys = quota::keys(known);
             let (scope, prefix) = (quota::scope_name(&keys), key::display(&keys.prefix));
             let labels =
                 [("keyspace", keys.keyspace.as_str()), ("prefix", &prefix), ("scope", scope)];
-            family.sample(&labels, value(known, used));
+            family.sample(&labels, value);
         }
     };
-    let help = "size of the keys of each quota (leader only)";
-    write("quorate_placement_quota_used_bytes", help, |_, used| used);
+    let help = "size of the keys of each quota, with their old versions (leader only)";
+    write("quorate_placement_quota_used_bytes", help, |_, usage| Some(usage.used_bytes));
+    let help = "size of the newest versions of the existing keys of each quota (leader only)";
+    write("quorate_placement_quota_live_bytes", help, |_, usage| usage.live_bytes);
+    let help = "the live or the used size, whichever each quota limits (leader only)";
+    write("quorate_placement_quota_counted_bytes", help, |_, it| Some(quota::counted_bytes(it)));
     let help = "limit of each quota; 0 if it only measures (leader only)";
-    write("quorate_placement_quota_limit_bytes", help, |quota, _| quota.limit_bytes);
+    write("quorate_placement_quota_limit_bytes", help, |quota, _| Some(quota.limit_bytes));
     let help = "1 for each quota whose writes are refused (leader only)";
-    write("quorate_placement_quota_exceeded", help, |quota, _| quota.is_exceeded.into());
+    write("quorate_placement_quota_exceeded", help, |quota, _| Some(quota.is_exceeded.into()));
 }

@@ -18,12 +18,16 @@ fn measured(bytes: u64, unconfirmed_bytes: u64) -> RegionStats {
 }
 
 fn verdict(is_exceeded: bool, regions: &[(&str, &str, RegionStats)]) -> Quota {
-    let (mut tree, quota) = (RegionTree::default(), quota(is_exceeded));
+    verdict_of(&quota(is_exceeded), regions)
+}
+
+fn verdict_of(quota: &Quota, regions: &[(&str, &str, RegionStats)]) -> Quota {
+    let mut tree = RegionTree::default();
     for (id, (start, end, stats)) in (1..).zip(regions) {
         let status = status_led_by(&region(id, start, end, 1), 1, 1);
         tree.insert(RegionStatus { stats: *stats, ..status }).unwrap();
     }
-    Usage::of(quota.keys.as_ref().unwrap(), &tree).judge(&quota)
+    Usage::counted(quota, &tree).judge(quota)
 }
 
 /// Returns whether writes are refused, and whether a scan is wanted.
@@ -35,7 +39,10 @@ fn judge(is_exceeded: bool, regions: &[(&str, &str, RegionStats)]) -> (bool, boo
 #[test]
 fn a_verdict_changes_only_once_scans_have_confirmed_the_size() {
     for (was_exceeded, second, expected) in [
-        (false, measured(499, 400), (false, false)),
+        (false, measured(499, 3), (false, false)),
+        // The sample may have missed some of the growth.
+        (false, measured(399, 400), (false, false)),
+        (false, measured(400, 400), (false, true)),
         (false, measured(500, 1), (false, true)),
         (false, RegionStats { is_unmeasured: true, ..measured(900, 0) }, (false, true)),
         (false, measured(500, 0), (true, false)),
@@ -56,6 +63,32 @@ fn a_region_that_is_unknown_or_unmeasured_lifts_no_refusal() {
     assert!(judge(true, &[first]).0);
     assert!(judge(true, &[first, ("bm", "c", guess)]).0);
     assert!(!judge(true, &[first, ("bm", "c", measured(0, 0))]).0);
+}
+
+#[test]
+fn old_versions_decide_nothing_for_a_quota_on_live_data() {
+    for (was_exceeded, live_bytes, unconfirmed_live_bytes, expected) in [
+        (false, 799, Some(0), "ok"),
+        (false, 999, Some(0), "warns"),
+        (false, 1_000, Some(1), "warns, scans"),
+        (false, 1_000, None, "ok, scans"),
+        (false, 1_000, Some(0), "refuses"),
+        (true, 999, Some(1), "refuses, scans"),
+        (true, 0, None, "refuses, scans"),
+        (true, 500, Some(499), "ok"),
+    ] {
+        let stats = RegionStats { live_bytes, unconfirmed_live_bytes, ..measured(90_000, 80_000) };
+        let quota = Quota { limits_live_data: true, ..quota(was_exceeded) };
+        let verdict = verdict_of(&quota, &[("b", "c", stats)]);
+        let state = match (verdict.is_exceeded, verdict.is_nearly_full) {
+            (true, _) => "refuses",
+            (false, true) => "warns",
+            (false, false) => "ok",
+        };
+        let scans = if verdict.needs_scan { ", scans" } else { "" };
+        assert_eq!(format!("{state}{scans}"), expected, "{was_exceeded} {stats:?}");
+        assert!(verdict.limits_live_data);
+    }
 }
 
 #[test]

@@ -31,6 +31,7 @@ mod paged;
 mod parallel_apply;
 mod peers;
 mod quarantine;
+mod quotas;
 mod raw;
 mod read;
 mod recovery;

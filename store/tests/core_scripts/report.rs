@@ -126,7 +126,8 @@ fn load_is_reported_once_it_reaches_the_threshold() {
     world.local(1).record_read(1, 0);
     assert_eq!(reporter.report(&directory, NOW).reports[0].read_keys, 65_536);
     world.put(1, "large0", "v");
-    measure::scan(&world.engine, &world.local(1), &SplitOptions::default()).unwrap();
+    measure::scan(&world.engine, &world.local(1), &SplitOptions::default(), &Default::default())
+        .unwrap();
     let shrunk = reporter.report(&directory, NOW).reports.remove(0);
     assert_eq!((shrunk.approximate_bytes, shrunk.read_keys), (1_800_104, 0));
 }

@@ -21,10 +21,10 @@ use super::{ingest, install, merge};
 const MIB: u64 = 1 << 20;
 
 /// A store with the default options, and the last report of each region.
-struct Store {
+pub(super) struct Store {
     script: Script,
     options: SplitOptions,
-    reported: BTreeMap<u64, RegionReport>,
+    pub(super) reported: BTreeMap<u64, RegionReport>,
 }
 
 impl Store {
@@ -34,7 +34,7 @@ impl Store {
         store
     }
 
-    fn one_region(options: SplitOptions) -> Self {
+    pub(super) fn one_region(options: SplitOptions) -> Self {
         let mut store = Self::new(vec![region(1, "", "z")], options);
         store.run(3);
         store
@@ -49,7 +49,7 @@ impl Store {
         self.receive(&effects);
     }
 
-    fn world(&mut self) -> &mut World {
+    pub(super) fn world(&mut self) -> &mut World {
         &mut self.script.world
     }
 
@@ -60,7 +60,7 @@ impl Store {
     }
 
     /// Runs the agent, refuses the splits that it asks for, and returns their number.
-    fn run(&mut self, seconds: u64) -> usize {
+    pub(super) fn run(&mut self, seconds: u64) -> usize {
         let mut refused = 0;
         for _ in 0..seconds {
             let effects = self.script.run_connected(1);
@@ -77,19 +77,19 @@ impl Store {
         refused
     }
 
-    fn apply(&mut self, id: u64, command: impl FnOnce(&Region) -> Bytes) {
+    pub(super) fn apply(&mut self, id: u64, command: impl FnOnce(&Region) -> Bytes) {
         let command = command(&self.world().region(id));
         assert_eq!(self.world().apply(id, command).1, ApplyResponse::Done);
     }
 
-    fn put(&mut self, id: u64, pairs: impl IntoIterator<Item = (String, usize)>) {
+    pub(super) fn put(&mut self, id: u64, pairs: impl IntoIterator<Item = (String, usize)>) {
         let pairs: Vec<_> = pairs.into_iter().map(|(key, bytes)| (key, vec![7; bytes])).collect();
         for chunk in pairs.chunks(500) {
             self.apply(id, |region| put_all(stamp(region, 0), chunk).unwrap());
         }
     }
 
-    fn delete(&mut self, id: u64, keys: impl IntoIterator<Item = String>) {
+    pub(super) fn delete(&mut self, id: u64, keys: impl IntoIterator<Item = String>) {
         for chunk in Vec::from_iter(keys).chunks(500) {
             self.apply(id, |region| delete_all(stamp(region, 0), chunk).unwrap());
         }
@@ -132,12 +132,12 @@ impl Store {
     }
 
     /// Returns the cost of the scans since the last call.
-    fn take_scanned(&mut self) -> u64 {
+    pub(super) fn take_scanned(&mut self) -> u64 {
         std::mem::take(&mut self.script.scanned_bytes)
     }
 }
 
-fn key(number: usize) -> String {
+pub(super) fn key(number: usize) -> String {
     format!("customer/{number:06}")
 }
 
@@ -317,7 +317,7 @@ fn a_region_with_damage_stays_unmeasured_and_is_not_read_again() {
     world.lead(1);
     world.put(1, "b", "lost");
     world.engine.corrupt(Cf::Data, b"a", b"c");
-    measure::scan(&world.engine, &local, &options).unwrap();
+    measure::scan(&world.engine, &local, &options, &Default::default()).unwrap();
     assert_eq!(measure::need(&local, &options, &Default::default()), None);
     assert_eq!(local.size().read().scan, None);
 }

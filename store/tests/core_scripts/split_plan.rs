@@ -40,7 +40,7 @@ fn ids(count: u64) -> Vec<SplitIds> {
 
 /// Scans a region, and returns the result.
 pub(crate) fn scan(world: &World, id: u64, options: &SplitOptions) -> Arc<Scan> {
-    measure::scan(&world.engine, &world.local(id), options).unwrap();
+    measure::scan(&world.engine, &world.local(id), options, &Default::default()).unwrap();
     world.local(id).size().read().scan.unwrap()
 }
 

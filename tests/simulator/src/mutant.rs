@@ -196,6 +196,8 @@ mutants! {
     SavedCopiesNotCounted => "removed with a saved copy",
     /// Stores keep the quotas only in memory.
     QuotasNotPersisted => "above its quota",
+    /// Stores report the size of all versions as the live size.
+    OldVersionsCountAsLive => "below its quota",
     /// Routes are not persisted, and a store's removal ignores its replicas in unknown regions.
     RemovalIgnoresUnknownRegions => "was removed, but" | "on a removed store",
     /// Routes are not persisted, and a store is removed before its replicas are reported removed.

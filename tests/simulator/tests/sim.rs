@@ -526,6 +526,7 @@ fn replay() {
 const RARELY_DETECTED: [Mutant; 15] = [
     // The sweeps have no quotas.
     Mutant::QuotasNotPersisted,
+    Mutant::OldVersionsCountAsLive,
     // Needs a dispute and then a snapshot or removal, and the main sweep has no disputes.
     Mutant::DisputesNotListed,
     Mutant::SavedCopiesNotCounted,

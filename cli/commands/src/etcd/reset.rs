@@ -94,6 +94,8 @@ pub(crate) fn failure(error: Error) -> CliFailure {
         CliFailure::unavailable(format!("{cause}; run the command again"))
     } else if let Error::Corrupt(what) = &error {
         CliFailure::error(format!("the etcd data is damaged: {what}"))
+    } else if let Error::NoSpace(cause) = &error {
+        CliFailure::error(format!("{error}: {cause}"))
     } else if error == Error::NoLeader {
         CliFailure::unavailable("a region has no quorum; see `quorate status`")
     } else {

@@ -5,9 +5,10 @@ use quorate_placement::core::cluster::nodes::Seat;
 use quorate_placement::core::cluster::stores::SILENT_AFTER;
 use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
 use quorate_placement::core::leader::availability::{SILENT, STORE_SILENT};
-use quorate_proto::wire::placement::{MemberStatus, QuotaUsage, StatusResponse, StoreStatus};
+use quorate_proto::wire::placement::{MemberStatus, StatusResponse, StoreStatus};
 use quorate_proto::{StoreId, store_state};
 use quorate_wire::advice::{self, Advice};
+use quorate_wire::placement::QuotaUsage;
 use quorate_wire::placement::{
     BrokenLink, NodeStatus, ResilienceResponse, RuleWarning, StoreOutlook,
 };

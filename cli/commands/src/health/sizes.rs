@@ -33,15 +33,13 @@ pub(crate) fn warnings(report: &ClusterReport) -> Vec<String> {
 
 fn quota_warning(usage: &QuotaUsage) -> Option<String> {
     let known = usage.quota.as_ref().filter(|it| it.is_nearly_full || it.is_exceeded)?;
-    let keys = quota::keys(known);
     Some(format!(
-        "{} uses {} of its quota of {}{}: raise the limit with {}, or delete keys; old versions \
-         count until they are older than gc.retention_ms",
-        quota::describe(&keys),
-        output::bytes(usage.used_bytes),
+        "{} uses {} of its quota of {}{}: {}",
+        quota::describe(&quota::keys(known)),
+        output::bytes(quota::counted_bytes(usage)),
         output::bytes(known.limit_bytes),
         if known.is_exceeded { ", and refuses writes" } else { "" },
-        quota::set_command(&keys)
+        quota::advice(known)
     ))
 }
 

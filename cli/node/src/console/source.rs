@@ -134,7 +134,7 @@ impl ConsoleSource {
             async { Ok(ClockLead::measure(client).await) },
             client.schedulers(),
             client.operators(0, true),
-            client.quotas(),
+            client.quota_usage(),
             // An older leader lacks this RPC.
             async { Ok(client.gc_holds().await.ok()) }
         )?;

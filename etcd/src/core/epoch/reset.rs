@@ -52,8 +52,9 @@ pub struct Reset {
 type Leases = BTreeMap<i64, Option<i64>>;
 
 /// Opens a new epoch above all revisions that clients have seen. Returns `None` if none is needed.
+/// No quota refuses its writes, because etcd's clients could not even delete keys until it is done.
 pub async fn reset(client: &Client, options: ResetOptions) -> Result<Option<Reset>> {
-    let claim = Claim::new(client);
+    let claim = Claim::new(&client.ignoring_quotas());
     if !options.force {
         let txn = client.begin().await?;
         let stored = claim::read(&txn, client.cluster_id()).await?;

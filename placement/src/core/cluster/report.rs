@@ -302,6 +302,8 @@ fn region_from_wire(wire: wire::RegionReport) -> Result<RegionStatus, BadReport>
             is_unmeasured: wire.is_unmeasured,
             cannot_split: wire.cannot_split,
             unconfirmed_bytes: wire.unconfirmed_bytes,
+            live_bytes: wire.live_bytes,
+            unconfirmed_live_bytes: wire.unconfirmed_live_bytes,
             written_bytes: wire.written_bytes,
             written_keys: wire.written_keys,
             read_keys: wire.read_keys,

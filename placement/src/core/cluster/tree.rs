@@ -64,6 +64,11 @@ pub struct RegionStats {
     pub cannot_split: bool,
     /// How far `bytes` may be from the exact size, which the last scan found.
     pub unconfirmed_bytes: u64,
+    /// Approximate size of the newest versions of the keys that exist, if a quota covers them.
+    pub live_bytes: u64,
+    /// How far `live_bytes` may be from the exact size, or `None` if the leader has yet to measure
+    /// it. It is then an earlier leader's, or 0 if the range is new.
+    pub unconfirmed_live_bytes: Option<u64>,
     /// Bytes written since the last report.
     pub written_bytes: u64,
     /// Keys written since the last report.
@@ -295,6 +300,11 @@ impl RegionTree {
             if info.stats.is_unmeasured && info.region.range == known.region.range {
                 let RegionStats { bytes, keys, cannot_split, .. } = known.stats;
                 info.stats = RegionStats { bytes, keys, cannot_split, ..info.stats };
+            }
+            if info.stats.unconfirmed_live_bytes.is_none()
+                && info.region.range == known.region.range
+            {
+                info.stats.live_bytes = known.stats.live_bytes;
             }
             routes = !same_epoch || info.leader != known.leader || info.term != known.term;
             if same_epoch && info.region == known.region {

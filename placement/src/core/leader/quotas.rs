@@ -9,17 +9,23 @@ use std::sync::Arc;
 use quorate_consensus::time::Instant;
 use quorate_proto::RegionId;
 use quorate_wire::placement::{Quota, QuotaKeys, QuotaUsage};
+use quorate_wire::quota::Measure;
+use quorate_wire::version::Feature;
 use quorate_wire::{phrase, quota};
 
 use super::Leader;
 use crate::core::cluster::events::Severity;
-use crate::core::cluster::tree::{RegionStats, RegionTree};
+use crate::core::cluster::tree::{RegionStatus, RegionTree};
 use crate::core::replicated::state::ClusterState;
 
 /// The percentage of a limit at which the warning is given.
 const WARNING_PERCENT: u128 = 80;
 /// The percentage below which the usage must fall before the next warning.
 const REARM_PERCENT: u128 = 70;
+/// A sample can miss a part of a region's growth. So a quota is scanned if it would be full with
+/// this percentage of its unconfirmed bytes added. Each such scan leaves a fifth of the room, so a
+/// quota that fills up is scanned only a few times.
+const SAMPLING_ERROR_PERCENT: u64 = 25;
 
 /// What is known of the size of a quota's keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,6 +35,8 @@ pub struct Usage {
     /// The part of the estimate in regions that have been scanned. A region that a split has just
     /// created only has a share of its parent's size.
     pub measured: u64,
+    /// How far `measured` may be from the exact size.
+    pub unconfirmed: u64,
     /// What scans have confirmed.
     pub at_least: u64,
     /// The upper bound, or `None` if a region is unknown or not measured.
@@ -37,26 +45,55 @@ pub struct Usage {
     pub shares_a_region: bool,
 }
 
+/// One size of a region.
+struct RegionUsage {
+    bytes: u64,
+    /// How far `bytes` may be from the exact size, or `None` if it is a guess.
+    unconfirmed: Option<u64>,
+}
+
+impl RegionUsage {
+    fn of(info: &RegionStatus, measure: Measure) -> Self {
+        let stats = &info.stats;
+        let is_measured = info.leader_reported && !stats.is_unmeasured;
+        match measure {
+            Measure::Live => Self {
+                bytes: stats.live_bytes,
+                unconfirmed: stats.unconfirmed_live_bytes.filter(|_| is_measured),
+            },
+            Measure::Stored => Self {
+                bytes: stats.bytes,
+                unconfirmed: is_measured.then_some(stats.unconfirmed_bytes),
+            },
+        }
+    }
+}
+
 impl Usage {
-    /// Adds up the regions of `keys`.
-    pub fn of(keys: &QuotaKeys, tree: &RegionTree) -> Self {
+    /// Adds up the size that `quota` limits.
+    pub fn counted(quota: &Quota, tree: &RegionTree) -> Self {
+        Self::of(&quota::keys(quota), quota::measure(quota), tree)
+    }
+
+    /// Adds up one size of the regions of `keys`.
+    fn of(keys: &QuotaKeys, measure: Measure, tree: &RegionTree) -> Self {
         let mut usage = Self { at_most: Some(0), ..Self::default() };
         for range in quota::bounds(keys).ranges() {
             usage.at_most = usage.at_most.filter(|_| tree.covers(range));
             for info in tree.overlapping(range) {
-                let RegionStats { bytes, unconfirmed_bytes, is_unmeasured, .. } = info.stats;
-                let is_measured = info.leader_reported && !is_unmeasured;
-                let most = bytes.saturating_add(unconfirmed_bytes);
-                usage.at_most =
-                    usage.at_most.filter(|_| is_measured).map(|sum| sum.saturating_add(most));
-                if range.covers(&info.region.range) {
-                    let measured = if is_measured { bytes } else { 0 };
-                    let least = measured.saturating_sub(unconfirmed_bytes);
-                    usage.measured = usage.measured.saturating_add(measured);
-                    usage.bytes = usage.bytes.saturating_add(bytes);
-                    usage.at_least = usage.at_least.saturating_add(least);
-                } else {
+                let RegionUsage { bytes, unconfirmed } = RegionUsage::of(info, measure);
+                let most = unconfirmed.map(|unconfirmed| bytes.saturating_add(unconfirmed));
+                usage.at_most = usage.at_most.zip(most).map(|(sum, most)| sum.saturating_add(most));
+                if !range.covers(&info.region.range) {
                     usage.shares_a_region |= bytes > 0;
+                    continue;
+                }
+                usage.bytes = usage.bytes.saturating_add(bytes);
+                if let Some(unconfirmed) = unconfirmed {
+                    let least = bytes.saturating_sub(unconfirmed);
+                    usage.measured = usage.measured.saturating_add(bytes);
+                    usage.unconfirmed = usage.unconfirmed.saturating_add(unconfirmed);
+                    usage.at_least = usage.at_least.saturating_add(least);
                 }
             }
         }
@@ -65,9 +102,10 @@ impl Usage {
 
     /// Returns `quota` with the verdict for this usage.
     pub fn judge(self, quota: &Quota) -> Quota {
-        let (keys, limit_bytes) = (quota.keys.clone(), quota.limit_bytes);
+        let limit_bytes = quota.limit_bytes;
         if limit_bytes == 0 {
-            return Quota { keys, ..Quota::default() };
+            let limits_live_data = quota.limits_live_data;
+            return Quota { keys: quota.keys.clone(), limits_live_data, ..Quota::default() };
         }
         let reaches =
             |bytes: u64, percent| u128::from(bytes) * 100 >= u128::from(limit_bytes) * percent;
@@ -77,13 +115,22 @@ impl Usage {
         };
         let stays_nearly_full =
             quota.is_nearly_full && (self.at_most.is_none() || reaches(self.bytes, REARM_PERCENT));
+        let needs_scan = if is_exceeded {
+            self.bytes < limit_bytes
+        } else {
+            let unseen_bytes = self.unconfirmed.saturating_mul(SAMPLING_ERROR_PERCENT) / 100;
+            self.bytes.saturating_add(unseen_bytes) >= limit_bytes
+        };
         Quota {
-            keys,
-            limit_bytes,
             is_nearly_full: reaches(self.measured, WARNING_PERCENT) || stays_nearly_full,
             is_exceeded,
-            needs_scan: reaches(self.bytes, 100) != is_exceeded,
+            needs_scan,
+            ..quota.clone()
         }
+    }
+
+    fn is_complete(&self) -> bool {
+        self.at_most.is_some() && !self.shares_a_region
     }
 }
 
@@ -91,18 +138,26 @@ impl Leader {
     /// Returns all quotas with their usage.
     pub fn quota_usage(&self, state: &ClusterState) -> Vec<QuotaUsage> {
         let with_usage = |quota: &Quota| {
-            let usage = Usage::of(&quota::keys(quota), &self.tree);
-            let is_complete = usage.at_most.is_some() && !usage.shares_a_region;
-            QuotaUsage { quota: Some(quota.clone()), used_bytes: usage.bytes, is_complete }
+            let keys = quota::keys(quota);
+            let stored = Usage::of(&keys, Measure::Stored, &self.tree);
+            let live = Usage::of(&keys, Measure::Live, &self.tree);
+            let counted = if quota.limits_live_data { live } else { stored };
+            // Below cluster version 19, some stores may never measure the live size.
+            let has_live_size = state.allows(Feature::LiveQuotas) || live.is_complete();
+            QuotaUsage {
+                quota: Some(quota.clone()),
+                used_bytes: stored.bytes,
+                live_bytes: has_live_size.then_some(live.bytes),
+                is_complete: counted.is_complete(),
+            }
         };
         state.quotas().quotas.iter().map(with_usage).collect()
     }
 
     /// Returns the quotas whose verdicts have changed, with the new ones.
     pub fn changed_verdicts(&self, state: &ClusterState) -> Vec<Quota> {
-        let changed = |old: &Quota| {
-            Some(Usage::of(&quota::keys(old), &self.tree).judge(old)).filter(|new| new != old)
-        };
+        let changed =
+            |old: &Quota| Some(Usage::counted(old, &self.tree).judge(old)).filter(|new| new != old);
         state.quotas().quotas.iter().filter(|it| it.limit_bytes > 0).filter_map(changed).collect()
     }
 

@@ -153,6 +153,8 @@ fn durations_and_sizes_are_converted_to_the_unit_of_the_setting() {
         ("a_secs", "1d", Some(86_400)),
         ("a_bytes", "10MiB", Some(10 << 20)),
         ("a_bytes", "10 mb", Some(10_000_000)),
+        ("a_bytes", "8Gi", Some(8 << 30)),
+        ("a_mib", "512Mi", Some(512)),
         ("a_mib", "1.5GiB", Some(1_536)),
         ("a_mib_per_sec", "1GiB", Some(1_024)),
         ("a_secs", "1500ms", None),

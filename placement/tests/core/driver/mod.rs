@@ -12,6 +12,7 @@ mod keyspaces;
 mod leadership;
 mod membership_check;
 mod once;
+mod quotas;
 mod rules;
 mod safe_points;
 mod splits;

@@ -3,12 +3,14 @@
 //! [`need`] decides without IO whether a scan is worth its cost, and [`scan`] runs it. The agent
 //! limits the rate of scans.
 
-use quorate_engine::{Engine, EngineError};
+use quorate_engine::{Cf, Engine, EngineError};
+use quorate_proto::KeyRange;
+use quorate_wire::quota::Measure;
 
 use super::split::{self, SplitOptions};
 use crate::core::state::directory::LocalRegion;
 use crate::core::state::quotas::Quotas;
-use crate::core::state::size::SizeSample;
+use crate::core::state::size::{LiveScan, ScanResult, SizeReading, SizeSample, SizedRecord};
 
 /// The cost of starting a scan, as a number of bytes that take as long to read.
 const REGION_COST: u64 = 64 << 10;
@@ -22,6 +24,8 @@ pub enum ScanNeed {
     Split,
     /// Its measurement is stale, or the verdict of a quota waits for a new one.
     Size,
+    /// It refuses writes, and has changed. Its sample may have missed the deletions that made room.
+    Recount,
 }
 
 /// Returns why a region should be scanned, if this store leads it.
@@ -40,9 +44,33 @@ pub fn need(local: &LocalRegion, options: &SplitOptions, quotas: &Quotas) -> Opt
         Some(scan) if scan.size.exceeds(limit) => written.bytes >= size.bytes.div_ceil(2),
         Some(_) => has_grown,
     };
-    let has_changed = reading.scan.is_some() && reading.unconfirmed_bytes() > 0;
-    let needs_size = reading.is_stale || (has_changed && quotas.needs_scan(&region.range));
-    if needs_plan { Some(ScanNeed::Split) } else { needs_size.then_some(ScanNeed::Size) }
+    if needs_plan {
+        Some(ScanNeed::Split)
+    } else if reading.is_stale {
+        Some(ScanNeed::Size)
+    } else {
+        quota_need(&reading, &region.range, quotas)
+    }
+}
+
+/// Returns why the quotas of a region need a scan. Each watches only the size that it limits, so
+/// rewrites, which add old versions, cause no scan for a quota on live data.
+fn quota_need(reading: &SizeReading, range: &KeyRange, quotas: &Quotas) -> Option<ScanNeed> {
+    // Without a scan, the region is damaged, and another would not measure it either.
+    if reading.scan.is_none() || !quotas.covers(range) {
+        return None;
+    }
+    let need_for = |measure| match reading.estimate(measure).filter(|size| !size.is_stale) {
+        None => Some(ScanNeed::Size),
+        Some(size) if size.unconfirmed_bytes > 0 && quotas.needs_scan(range, measure) => {
+            Some(ScanNeed::Size)
+        }
+        Some(size) if size.has_changed && quotas.is_exceeded(range, measure) => {
+            Some(ScanNeed::Recount)
+        }
+        Some(_) => None,
+    };
+    [Measure::Live, Measure::Stored].into_iter().filter_map(need_for).min()
 }
 
 /// Scans a region, and stores the result in its size meter. Returns the cost in bytes.
@@ -53,6 +81,7 @@ pub fn scan(
     engine: &dyn Engine,
     local: &LocalRegion,
     options: &SplitOptions,
+    quotas: &Quotas,
 ) -> Result<u64, EngineError> {
     let meter = local.size();
     meter.begin_scan();
@@ -62,12 +91,17 @@ pub fn scan(
     };
     let (snapshot, tombstones) = (engine.snapshot(), engine.skipped_tombstones());
     let (mut sample, mut cost) = (SizeSample::default(), REGION_COST);
-    let result = split::scan_and_plan(snapshot.as_ref(), &region, options, &mut |record| {
+    let mut live = quotas.covers(&region.range).then(LiveScan::default);
+    let mut visit = |cf: Cf, key: &[u8], value: &[u8], record: SizedRecord| {
         cost += record.size().bytes + STEP_COST;
         sample.set(record);
-    });
+        if let Some(live) = &mut live {
+            live.visit(cf, key, value);
+        }
+    };
+    let result = split::scan_and_plan(snapshot.as_ref(), &region, options, &mut visit);
     let result = match result {
-        Ok(scan) => Ok(Some((sample, scan))),
+        Ok(scan) => Ok(Some(ScanResult { scan, sample, live })),
         // A region with one voter keeps its damage, so it must not count as stale: it would be read
         // at every check.
         Err(EngineError::Damaged { .. }) => Ok(None),

@@ -5,7 +5,7 @@
 //! - its metadata, term or GC progress has changed;
 //! - placement has rejected its last report as stale;
 //! - it was measured, or its size has changed by a sixteenth since a report some seconds ago;
-//! - it belongs to a quota, and its size has changed at all;
+//! - it belongs to a quota, and its size or its live size has changed at all;
 //! - it has served many writes or reads, by which placement of earlier releases balances load;
 //! - a replica that is not in a steady state (a learner, an incoming or outgoing voter, a lagging
 //!   or unreachable peer) has made progress.
@@ -155,7 +155,7 @@ impl Reporter {
             let is_due = full
                 || before.as_ref().is_some_and(|it| {
                     directory.quotas().covers(&it.region.range)
-                        && it.size.size.bytes != local.size().read().size.bytes
+                        && usage_changed(&it.size, &local.size().read())
                 });
             let Some((sent, report)) = build_report(local, before, is_due, now) else {
                 hosted.extend(was_led.then(|| follower_report::hosted(local)).flatten());
@@ -259,6 +259,8 @@ fn build_report(
         is_unmeasured: current.size.scan.is_none(),
         cannot_split: current.size.cannot_split(),
         unconfirmed_bytes: current.size.unconfirmed_bytes(),
+        live_bytes: current.size.live.map_or(0, |live| live.bytes),
+        unconfirmed_live_bytes: current.size.live.map(|live| live.unconfirmed_bytes),
         written_bytes: delta.written_bytes,
         written_keys: delta.written_keys,
         read_keys: delta.read_keys,
@@ -326,6 +328,11 @@ fn size_changed(before: &ReportedRegion, current: &ReportedRegion) -> bool {
         || (current.at.since(before.at) >= SIZE_INTERVAL
             && (has_drifted(old.size.bytes, new.size.bytes)
                 || has_drifted(old.size.keys, new.size.keys)))
+}
+
+/// Returns true if a size that quotas add up has changed.
+fn usage_changed(before: &SizeReading, current: &SizeReading) -> bool {
+    before.size.bytes != current.size.bytes || before.live != current.live
 }
 
 /// Returns true if replication progress has changed, or a peer is unreachable or gets a snapshot.

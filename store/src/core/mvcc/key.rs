@@ -91,8 +91,8 @@ pub(super) fn commit_ts_of(stored: &[u8]) -> Option<Tso> {
     version_of(stored).map(|version| Tso(!version))
 }
 
-/// Returns the start timestamp in a key of [`Cf::Rollback`].
-pub(super) fn start_ts_of(stored: &[u8]) -> Option<Tso> {
+/// Returns the start timestamp in a key of [`Cf::Value`] or [`Cf::Rollback`].
+pub(in crate::core) fn start_ts_of(stored: &[u8]) -> Option<Tso> {
     version_of(stored).map(Tso)
 }
 

@@ -75,6 +75,7 @@ pub use self::concurrency::{ConcurrencyManager, Leadership};
 pub(super) use self::delete_keys::plan_deletion;
 pub use self::failure::{Assertion, ConflictReason, LockInfo, MvccError, TxnFailure, WaitFor};
 pub use self::gc::{GcCursor, GcLimits, collect};
+pub(super) use self::key::start_ts_of;
 pub use self::key::{Key, encoded_range, key_of};
 pub use self::latches::{Latches, Ticket};
 pub use self::locks::{LockPage, collect_locks, scan_locks, visit_locks};

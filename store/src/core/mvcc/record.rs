@@ -76,7 +76,7 @@ impl Lock {
     }
 
     /// Returns true if the value is stored in the value column family.
-    pub(super) fn has_long_value(&self) -> bool {
+    pub(in crate::core) fn has_long_value(&self) -> bool {
         self.kind == LockKind::Put && self.value.is_none()
     }
 
@@ -102,7 +102,7 @@ impl Lock {
         Bytes::from(stored.encode_to_vec())
     }
 
-    pub(super) fn decode(stored: Bytes) -> Result<Self, EngineError> {
+    pub(in crate::core) fn decode(stored: Bytes) -> Result<Self, EngineError> {
         let stored = StoredLock::decode(stored).map_err(|error| corrupt("a lock", &error))?;
         let kind = match stored_lock::Kind::try_from(stored.kind) {
             Ok(stored_lock::Kind::Put) => LockKind::Put,

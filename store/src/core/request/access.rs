@@ -33,6 +33,9 @@ impl ClientRequest {
     ) -> Option<(RequestKind, Result<Self, RequestFailure>)> {
         if permissions.has(Write) {
             let mut parsed = Self::parse(cmd);
+            if let Some((_, Ok(request))) = &mut parsed {
+                request.restrict_quota_exemption(permissions);
+            }
             if let Some((_, Ok(Self::Transaction(task)))) = &mut parsed {
                 task.restrict_reservation(permissions);
             }
@@ -42,6 +45,9 @@ impl ClientRequest {
         let readable = open_scans::restrict_to_readable(&mut cmd, permissions);
         let authorized = authorize(&mut cmd, permissions);
         let (kind, mut request) = Self::parse(cmd)?;
+        if let Ok(request) = &mut request {
+            request.restrict_quota_exemption(permissions);
+        }
         match (authorized, &mut request) {
             (Ok(()), Ok(Self::Transaction(task))) => {
                 task.restrict_lock_release(permissions.readable());

@@ -144,7 +144,7 @@ impl ClientRequest {
         })
     }
 
-    fn context(&self) -> &Context {
+    pub(super) fn context(&self) -> &Context {
         match self {
             Self::Read(read) => &read.context,
             Self::Write(write) => &write.context,

@@ -1,6 +1,9 @@
 //! Refuses values for the keys of an exceeded quota. As with a full disk, deletions, locks, commits
 //! and rollbacks are allowed. The error is final: TiKV's clients would retry a region error.
+//!
+//! A restore marks its requests as exempt, because it would otherwise stop with half of the data.
 
+use quorate_proto::access::{AccessRole, Permissions};
 use quorate_wire::keys::KeyKind;
 
 use super::ClientRequest;
@@ -17,7 +20,21 @@ impl ClientRequest {
         refusal.map_or(Ok(()), |reason| Err(RequestFailure::Invalid(reason)))
     }
 
+    /// Withdraws the request's exemption, unless its caller could also remove the quotas.
+    #[inline]
+    pub(super) fn restrict_quota_exemption(&mut self, permissions: &Permissions) {
+        let context = match self {
+            Self::Read(_) | Self::Watch(_) => return,
+            Self::Transaction(task) => &mut task.context,
+            Self::Write(write) => &mut write.context,
+        };
+        context.ignores_quotas = context.ignores_quotas && permissions.has(AccessRole::Admin);
+    }
+
     fn quota_refusal(&self, quotas: &Quotas) -> Option<String> {
+        if self.context().ignores_quotas {
+            return None;
+        }
         // Raw keys of API V2 contain their keyspace, and are encoded like transactional ones.
         let encoded = |key: &[u8]| quotas.refusal(&KeyKind::Transactional.bound(key));
         let write = match self {

@@ -10,6 +10,7 @@ use prost::Message as _;
 use quorate_engine::{Cf, Engine, EngineError, Reader, WriteBatch};
 use quorate_proto::KeyRange;
 use quorate_wire::placement::{Quota, QuotaList};
+use quorate_wire::quota::Measure;
 use quorate_wire::range_set::RangeSet;
 use quorate_wire::{quota, reason};
 
@@ -30,10 +31,26 @@ pub struct Quotas {
 struct Known {
     revision: u64,
     covered: RangeSet,
-    to_scan: RangeSet,
-    refused: RangeSet,
+    live: Verdicts,
+    stored: Verdicts,
     /// The bounds of each exceeded quota, and the reason for its writers.
     reasons: Vec<(RangeSet, String)>,
+}
+
+/// The bounds of the quotas that limit one size, by their verdicts.
+#[derive(Debug, Default)]
+struct Verdicts {
+    to_scan: RangeSet,
+    exceeded: RangeSet,
+}
+
+impl Known {
+    fn verdicts(&self, measure: Measure) -> &Verdicts {
+        match measure {
+            Measure::Live => &self.live,
+            Measure::Stored => &self.stored,
+        }
+    }
 }
 
 impl Quotas {
@@ -66,9 +83,14 @@ impl Quotas {
         self.known.read().covered.overlaps(bounds)
     }
 
-    /// Returns whether placement waits for the exact size of any of these bounds.
-    pub(in crate::core) fn needs_scan(&self, bounds: &KeyRange) -> bool {
-        self.known.read().to_scan.overlaps(bounds)
+    /// Returns whether placement waits for this exact size of any of these bounds.
+    pub(in crate::core) fn needs_scan(&self, bounds: &KeyRange, measure: Measure) -> bool {
+        self.known.read().verdicts(measure).to_scan.overlaps(bounds)
+    }
+
+    /// Returns whether any of these bounds belong to an exceeded quota on this size.
+    pub(in crate::core) fn is_exceeded(&self, bounds: &KeyRange, measure: Measure) -> bool {
+        self.known.read().verdicts(measure).exceeded.overlaps(bounds)
     }
 
     /// Returns whether any quota is exceeded.
@@ -80,15 +102,21 @@ impl Quotas {
     /// Returns the reason to refuse a value for the key with this bound, if there is one.
     pub(in crate::core) fn refusal(&self, bound: &[u8]) -> Option<String> {
         let known = self.known.read();
-        let mut reasons = known.refused.contains(bound).then(|| known.reasons.iter())?;
+        let is_refused =
+            known.live.exceeded.contains(bound) || known.stored.exceeded.contains(bound);
+        let mut reasons = is_refused.then(|| known.reasons.iter())?;
         reasons.find(|(bounds, _)| bounds.contains(bound)).map(|(_, reason)| reason.clone())
     }
 
     fn enforce(&self, list: &QuotaList) {
         let bounds = |it: &Quota| quota::bounds(&quota::keys(it));
-        let union = |selects: fn(&Quota) -> bool| {
+        let union = |selects: &dyn Fn(&Quota) -> bool| {
             let selected = list.quotas.iter().filter(|it| selects(it));
             selected.flat_map(|it| bounds(it).ranges().to_vec()).collect()
+        };
+        let verdicts = |measure| Verdicts {
+            to_scan: union(&|it| quota::measure(it) == measure && it.needs_scan),
+            exceeded: union(&|it| quota::measure(it) == measure && it.is_exceeded),
         };
         let exceeded = list.quotas.iter().filter(|it| it.is_exceeded);
         let reasons = Vec::from_iter(exceeded.map(|it| (bounds(it), reason::quota_exceeded(it))));
@@ -96,9 +124,9 @@ impl Quotas {
         self.has_exceeded.store(!reasons.is_empty(), Ordering::Relaxed);
         *known = Known {
             revision: list.revision,
-            covered: union(|_| true),
-            to_scan: union(|it| it.needs_scan),
-            refused: union(|it| it.is_exceeded),
+            covered: union(&|_| true),
+            live: verdicts(Measure::Live),
+            stored: verdicts(Measure::Stored),
             reasons,
         };
     }

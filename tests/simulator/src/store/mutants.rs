@@ -36,6 +36,12 @@ pub(super) fn mutate_report(report: &mut StoreReport, cx: &SimContext) {
         let looked_up = |id| is_checked && leaderless.clone().any(|region| region.id == id);
         report.hosted.retain(|replica| looked_up(replica.region_id));
     }
+    if cx.has_mutant(Mutant::OldVersionsCountAsLive) {
+        for region in &mut report.regions {
+            region.live_bytes = region.approximate_bytes;
+            region.unconfirmed_live_bytes = Some(0);
+        }
+    }
     if cx.has_mutant(Mutant::UnknownRegionNotReported) {
         report.unled.clear();
     }

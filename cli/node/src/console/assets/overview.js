@@ -147,9 +147,10 @@ function usage(all) {
   return table(all, (one) => `${scope(one)} ${one.prefix}`, [
     ["Keys", scope],
     ["Prefix", (one) => one.prefix && h("code", one.prefix)],
+    ["Live", (one) => (one.live == null ? null : bytes(one.live)), "number"],
     ["Used", (one) => bytes(one.used), "number"],
-    ["Limit", (one) => one.limit && bytes(one.limit), "number"],
-    ["Share", (one) => one.limit && `${Math.floor((100 * one.used) / one.limit)} %`, "number"],
+    ["Limit", (one) => one.limit && `${bytes(one.limit)} ${one.counts}`, "number"],
+    ["Share", (one) => one.limit && `${Math.floor((100 * one[one.counts]) / one.limit)} %`, "number"],
     ["State", (one) => badge(tones[one.state], one.state.replace("-", " "))],
   ]);
 }

@@ -47,12 +47,19 @@ impl AdminChange for QuotaChange {
         let mut update = QuotaUpdate { at_ms: ctx.clock_ms(), ..QuotaUpdate::default() };
         if !self.remove {
             ctx.state.check_quota(&keys).map_err(refusal)?;
-            let (usage, known) = (Usage::of(&keys, ctx.leader.tree()), known.unwrap_or_default());
+            let known = known.unwrap_or_default();
+            let mut new = Quota {
+                keys: Some(keys),
+                limit_bytes: self.limit_bytes,
+                limits_live_data: ctx.state.allows(Feature::LiveQuotas)
+                    && !self.counts_old_versions,
+                ..known
+            };
+            let usage = Usage::counted(&new, ctx.leader.tree());
             // A raised limit takes effect at once, even if some of the regions are unavailable.
-            let has_room = self.limit_bytes > known.limit_bytes.max(usage.bytes);
-            let is_exceeded = known.is_exceeded && !has_room;
-            let new =
-                Quota { keys: Some(keys), limit_bytes: self.limit_bytes, is_exceeded, ..known };
+            if self.limit_bytes > known.limit_bytes.max(usage.bytes) {
+                new.is_exceeded = false;
+            }
             update.put.push(usage.judge(&new));
         } else if known.is_some() {
             update.remove.push(keys);
@@ -79,6 +86,9 @@ impl AdminAction for QuotaChange {
         match (self.remove, self.limit_bytes) {
             (true, _) => format!("remove the quota of {keys:.400}"),
             (false, 0) => format!("measure {keys:.400}"),
+            (false, limit) if self.counts_old_versions => {
+                format!("limit {keys:.400} to {}, with old versions", phrase::size(limit))
+            }
             (false, limit) => format!("limit {keys:.400} to {}", phrase::size(limit)),
         }
     }

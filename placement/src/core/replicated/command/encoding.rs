@@ -49,6 +49,9 @@ impl Command {
             }
             Command::ChangeRoles(_) => Feature::RolesAndRestore.since(),
             Command::ChangePassword(_) => Feature::Passwords.since(),
+            Command::UpdateQuotas(update) if update.put.iter().any(|it| it.limits_live_data) => {
+                Feature::LiveQuotas.since()
+            }
             Command::UpdateQuotas(_) => Feature::Quotas.since(),
             Command::ChangeKeyspace(_) => Feature::Keyspaces.since(),
             Command::DisputeKeys(_) => Feature::DisputedKeys.since(),

@@ -16,13 +16,16 @@ use quorate_proto::RegionId;
 use super::{Agent, AgentEffect, Measurement};
 use crate::core::background::measure::{self, ScanNeed};
 use crate::core::background::split::SplitOptions;
-use crate::core::state::directory::{LocalRegion, Visit};
+use crate::core::state::directory::{LocalRegion, RegionDirectory, Visit};
 
 /// Rate of scans without writes, in bytes per second.
 const SCAN_RATE: u128 = 64 << 20;
 /// Further bytes scanned for each byte written, so that splits keep up with any load: a growing
 /// region is scanned at twice the size with which it began.
 const SCANNED_PER_WRITTEN: u64 = 2;
+/// Minimum time between two [recounts](ScanNeed::Recount) of a region. The budget alone would let a
+/// trickle of deletions keep a store scanning at its full rate.
+const RECOUNT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The budget of scans.
 #[derive(Debug, Default)]
@@ -35,6 +38,28 @@ pub(super) struct ScanBudget {
     debt: u64,
     /// The budget of the running scans.
     running: Option<u64>,
+    /// The recounts that were scheduled within the last [`RECOUNT_INTERVAL`].
+    recounts: BTreeMap<RegionId, Recount>,
+}
+
+/// A scheduled recount, for which the budget may not have sufficed.
+#[derive(Debug)]
+struct Recount {
+    at: Instant,
+    /// The number of scans that the region had ended before.
+    scans: u64,
+}
+
+impl ScanBudget {
+    /// Returns false if a region that has ended this many scans was recently recounted. Otherwise
+    /// records the recount.
+    fn admit_recount(&mut self, region: RegionId, scans: u64, now: Instant) -> bool {
+        if self.recounts.get(&region).is_some_and(|earlier| earlier.scans != scans) {
+            return false;
+        }
+        self.recounts.insert(region, Recount { at: now, scans });
+        true
+    }
 }
 
 /// Scans of regions, within a budget.
@@ -43,6 +68,7 @@ pub struct SizeScans {
     /// The regions, most urgent first, each with the total cost from which it must wait.
     regions: Vec<(Arc<LocalRegion>, u64)>,
     options: SplitOptions,
+    directory: Arc<RegionDirectory>,
 }
 
 impl SizeScans {
@@ -53,7 +79,7 @@ impl SizeScans {
             if cost >= *budget {
                 break;
             }
-            cost += measure::scan(engine, local, &self.options)?;
+            cost += measure::scan(engine, local, &self.options, self.directory.quotas())?;
         }
         Ok(cost)
     }
@@ -82,12 +108,17 @@ impl Agent {
         let earned = scanned_in(elapsed) + written * SCANNED_PER_WRITTEN;
         let budget = earned.saturating_sub(state.debt);
         state.debt = state.debt.saturating_sub(earned);
+        state.recounts.retain(|_, recount| now.since(recount.at) < RECOUNT_INTERVAL);
 
         let options = self.options.split;
         let with_rank = |local: Arc<LocalRegion>| {
             let need = measure::need(&local, &options, self.directory.quotas())?;
+            let scans = local.size().read().scans;
+            if need == ScanNeed::Recount && !state.admit_recount(local.id(), scans, now) {
+                return None;
+            }
             // A region that keeps becoming stale must not starve the others.
-            Some(((need, local.size().read().scans), local))
+            Some(((need, scans), local))
         };
         let regions = replicas.into_iter().filter(|local| !self.splits.is_running(local.id()));
         let mut due: Vec<_> = regions.filter_map(with_rank).collect();
@@ -96,10 +127,13 @@ impl Agent {
             state.running = Some(budget);
             let budget_for = |need| match need {
                 ScanNeed::Split => budget,
-                ScanNeed::Size => budget.min(scanned_in(self.options.split_interval)),
+                ScanNeed::Size | ScanNeed::Recount => {
+                    budget.min(scanned_in(self.options.split_interval))
+                }
             };
             let regions = due.into_iter().map(|((need, _), local)| (local, budget_for(need)));
-            let scans = SizeScans { regions: regions.collect(), options };
+            let directory = Arc::clone(&self.directory);
+            let scans = SizeScans { regions: regions.collect(), options, directory };
             self.effects.push(AgentEffect::Measure(Measurement::Sizes(scans)));
         }
     }

@@ -25,7 +25,7 @@ pub use self::plan::{MAX_PARTS, plan_half};
 use crate::core::format::command::{CommandError, split as split_command};
 use crate::core::format::region_error::RegionError;
 use crate::core::state::directory::{AdmittedRegion, LocalRegion};
-use crate::core::state::size::{RegionSize, Scan, SizedRecord};
+use crate::core::state::size::{RegionSize, Scan};
 
 /// Split thresholds. The defaults are TiKV's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -85,7 +85,7 @@ pub(super) fn scan_and_plan(
     reader: &dyn Reader,
     region: &Region,
     options: &SplitOptions,
-    visit: &mut dyn FnMut(SizedRecord),
+    visit: plan::Visit<'_>,
 ) -> Result<Scan, EngineError> {
     let mut scan = plan::plan_split(reader, region, options.limit(), visit)?;
     if region.is_sentinel() {

@@ -19,6 +19,9 @@ pub const MAX_PARTS: u64 = 64;
 /// half remain, so for small pairs, parts are equal to within half a percent of the scanned bytes.
 const MAX_SAMPLES: usize = 1024;
 
+/// Receives the family, the key, the value and the size of each record, one family after another.
+pub(in crate::core) type Visit<'a> = &'a mut dyn FnMut(Cf, &[u8], &[u8], SizedRecord);
+
 /// A possible split key, with the data that precedes it.
 #[derive(Clone)]
 struct KeySample {
@@ -33,7 +36,7 @@ pub(super) fn plan_split(
     reader: &dyn Reader,
     region: &Region,
     limit: RegionSize,
-    visit: &mut dyn FnMut(SizedRecord),
+    visit: Visit<'_>,
 ) -> Result<Scan, EngineError> {
     let (size, samples) = scan_region(reader, region, visit)?;
     let parts = |size: u64, limit: u64| match size > limit {
@@ -55,7 +58,7 @@ pub(super) fn plan_split(
 /// # Errors
 /// The engine failed.
 pub fn plan_half(reader: &dyn Reader, region: &Region) -> Result<Vec<Bytes>, EngineError> {
-    let (size, samples) = scan_region(reader, region, &mut |_| {})?;
+    let (size, samples) = scan_region(reader, region, &mut |_, _, _, _| {})?;
     Ok(pick_split_keys(region, &samples, 2, size, |size| size.bytes))
 }
 
@@ -63,7 +66,7 @@ pub fn plan_half(reader: &dyn Reader, region: &Region) -> Result<Vec<Bytes>, Eng
 fn scan_region(
     reader: &dyn Reader,
     region: &Region,
-    visit: &mut dyn FnMut(SizedRecord),
+    visit: Visit<'_>,
 ) -> Result<(RegionSize, Vec<KeySample>), EngineError> {
     let (mut size, mut all) = (RegionSize::default(), Vec::new());
     for (cf, range) in Cf::user_data_ranges(&region.range.start, &region.range.end) {
@@ -78,7 +81,7 @@ fn scan_family(
     reader: &dyn Reader,
     cf: Cf,
     range: &KeyRange,
-    visit: &mut dyn FnMut(SizedRecord),
+    visit: Visit<'_>,
 ) -> Result<(RegionSize, Vec<KeySample>), EngineError> {
     let (mut size, mut samples) = (RegionSize::default(), Vec::<KeySample>::new());
     // Sample a key once this many bytes have been scanned since the last sample.
@@ -94,7 +97,7 @@ fn scan_family(
         }
         if let Some(record) = SizedRecord::new(cf, key, Some(value)) {
             size += record.size();
-            visit(record);
+            visit(cf, key, value, record);
         }
         ControlFlow::Continue(())
     })?;

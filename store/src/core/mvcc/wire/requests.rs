@@ -29,13 +29,14 @@ const MAX_WRITE_KEYS: usize = 400_000;
 pub fn region_context(context: &TxnContext) -> Context {
     let &TxnContext { region_id, region_epoch, peer, term, .. } = context;
     let &TxnContext { replica_read, stale_read, api_version, cluster_id, .. } = context;
-    let &TxnContext { max_execution_duration_ms, .. } = context;
+    let &TxnContext { max_execution_duration_ms, ignores_quotas, .. } = context;
     let context = Context {
         region_id,
         region_epoch,
         peer,
         term,
         max_execution_duration_ms,
+        ignores_quotas,
         ..Context::default()
     };
     route_tag::resolve(

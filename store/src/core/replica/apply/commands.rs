@@ -18,7 +18,7 @@ use crate::core::mvcc::key_of;
 use crate::core::replica::ingest;
 use crate::core::state::directory::{check_range, key_not_in_region};
 use crate::core::state::history_gaps;
-use crate::core::state::size::RegionSize;
+use crate::core::state::size::{RegionSize, VersionRemoval};
 
 impl<T> ApplyBatch<T> {
     /// Adds an entry's writes to the batch and queues its responses until the batch is written.
@@ -126,9 +126,13 @@ impl<T> ApplyBatch<T> {
                 slot.journal.trim(slot.time_ms, applier.engine.as_ref(), &mut pending.batch)?;
                 slot.journal.feed.begin_command(command.time_ms);
                 let records_times = command.records_times;
+                let removal = match command.delete_range {
+                    Some(_) => VersionRemoval::All,
+                    None => VersionRemoval::Obsolete,
+                };
                 let earlier_ops = pending.batch.len();
                 let response = DataWriter { pending, slot, applier }.apply(command)?;
-                slot.uncounted.add_ops(&pending.batch.ops()[earlier_ops..]);
+                slot.uncounted.add_ops(&pending.batch.ops()[earlier_ops..], removal);
                 if records_times {
                     slot.journal.feed.record_times();
                 }

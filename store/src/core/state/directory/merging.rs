@@ -100,8 +100,9 @@ impl RegionDirectory {
         self.add_tombstone(&mut index, source, merged);
         let mut sum = target.size().read().size;
         sum += source.size().read().size;
-        target.set(ReplicaState::Serving(Arc::clone(&after)));
+        // A report must not pair the new range with the old measurement, which a quota would trust.
         target.size().discard(Some(sum));
+        target.set(ReplicaState::Serving(Arc::clone(&after)));
         index.insert(target, &after);
     }
 

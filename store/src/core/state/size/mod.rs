@@ -12,7 +12,10 @@
 //!
 //! Only leaders scan (`background::measure`). Without a sample the size is a guess, which placement
 //! uses only if it knows nothing better.
+//!
+//! A region that belongs to a quota has a second sample, for its `live` size.
 
+mod live;
 mod sample;
 mod writes;
 
@@ -21,8 +24,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use quorate_wire::quota::Measure;
 
+use self::live::LiveSample;
+pub(in crate::core) use self::live::{LiveScan, VersionRemoval};
 pub(in crate::core) use self::sample::{SizeSample, SizedRecord};
+use self::writes::Change;
 pub(in crate::core) use self::writes::RegionWrites;
 
 /// An amount of region data.
@@ -68,13 +75,43 @@ pub struct SizeReading {
     pub scan: Option<Arc<Scan>>,
     /// Whether the region needs a scan for its size to be known.
     pub is_stale: bool,
+    /// Whether any record was put or deleted since the last scan began.
+    pub has_changed: bool,
+    /// The live size, if the scan has measured it.
+    pub live: Option<Estimate>,
     /// What was put since the last scan began. A follower without a sample counts nothing.
     pub written: RegionSize,
     /// The number of scans that this replica has ended.
     pub scans: u64,
 }
 
+/// A size that a scan has measured, and that a sample has followed since.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Estimate {
+    /// The estimated size.
+    pub bytes: u64,
+    /// The part that no scan has confirmed: the change since the last one, or all if it is stale.
+    pub unconfirmed_bytes: u64,
+    /// Whether the size needs a scan to be known.
+    pub is_stale: bool,
+    /// Whether the size may have changed since the scan, also by writes that were not sampled.
+    pub has_changed: bool,
+}
+
 impl SizeReading {
+    /// Returns one of the sizes, unless it is not measured.
+    pub fn estimate(&self, measure: Measure) -> Option<Estimate> {
+        match measure {
+            Measure::Live => self.live,
+            Measure::Stored => self.scan.is_some().then(|| Estimate {
+                bytes: self.size.bytes,
+                unconfirmed_bytes: self.unconfirmed_bytes(),
+                is_stale: self.is_stale,
+                has_changed: self.has_changed,
+            }),
+        }
+    }
+
     /// Returns the part of the estimate that no scan has confirmed: its change since the last one.
     pub fn unconfirmed_bytes(&self) -> u64 {
         match self.scan.as_ref().filter(|_| !self.is_stale) {
@@ -93,6 +130,15 @@ impl SizeReading {
     }
 }
 
+/// What a scan hands to the [`SizeMeter`].
+#[derive(Debug)]
+pub(in crate::core) struct ScanResult {
+    pub(in crate::core) scan: Scan,
+    pub(in crate::core) sample: SizeSample,
+    /// Set if the region belongs to a quota.
+    pub(in crate::core) live: Option<LiveScan>,
+}
+
 /// Keeps a replica's size. The applier records writes, and a background thread runs scans.
 #[derive(Debug, Default)]
 pub struct SizeMeter(Mutex<MeterState>);
@@ -100,12 +146,14 @@ pub struct SizeMeter(Mutex<MeterState>);
 #[derive(Debug, Default)]
 struct MeterState {
     measurement: Option<(SizeSample, Arc<Scan>)>,
-    /// A guess of what the sample lacks.
+    live: Option<LiveSample>,
+    /// A guess of what the samples lack.
     unsampled: RegionSize,
     /// True if a scan has begun since the last change that a sample cannot follow.
     is_scanned: bool,
     /// The writes since a running scan began, which it may have missed.
-    concurrent: Option<Vec<SizedRecord>>,
+    concurrent: Option<Vec<Change>>,
+    has_changed: bool,
     written: RegionSize,
     scans: u64,
 }
@@ -118,6 +166,24 @@ impl MeterState {
         }
         size
     }
+
+    fn live_estimate(&self) -> Option<Estimate> {
+        let live = self.live.as_ref()?;
+        let bytes = live.estimate().saturating_add(self.unsampled.bytes);
+        let is_stale = !self.is_scanned || !live.is_precise();
+        let unconfirmed_bytes = if is_stale { bytes } else { bytes.abs_diff(live.scanned_bytes()) };
+        Some(Estimate { bytes, unconfirmed_bytes, is_stale, has_changed: live.has_changed() })
+    }
+
+    /// Updates the samples, if there are any.
+    fn follow(&mut self, changes: &[Change]) {
+        if let Some((sample, _)) = &mut self.measurement {
+            changes.iter().for_each(|change| sample.set(change.record));
+        }
+        if let Some(live) = &mut self.live {
+            changes.iter().filter_map(|change| change.live).for_each(|change| live.apply(change));
+        }
+    }
 }
 
 impl SizeMeter {
@@ -129,6 +195,8 @@ impl SizeMeter {
             size: state.size(),
             scan: measurement.map(|(_, scan)| Arc::clone(scan)),
             is_stale: !state.is_scanned || measurement.is_some_and(|(it, _)| !it.is_precise()),
+            has_changed: state.has_changed,
+            live: state.live_estimate(),
             written: state.written,
             scans: state.scans,
         }
@@ -138,10 +206,11 @@ impl SizeMeter {
     pub(in crate::core) fn record(&self, writes: &RegionWrites, is_leader: bool) {
         let state = &mut *self.0.lock();
         let mut added = RegionSize::default();
-        writes.changes.iter().for_each(|record| added += record.size());
-        match &mut state.measurement {
-            Some((sample, _)) => writes.changes.iter().for_each(|record| sample.set(*record)),
-            None => state.unsampled += added,
+        writes.changes.iter().for_each(|change| added += change.record.size());
+        state.has_changed |= writes.records > 0;
+        state.follow(&writes.changes);
+        if state.measurement.is_none() {
+            state.unsampled += added;
         }
         if let Some(concurrent) = &mut state.concurrent {
             concurrent.extend(&writes.changes);
@@ -169,19 +238,23 @@ impl SizeMeter {
     pub(in crate::core) fn begin_scan(&self) {
         let mut state = self.0.lock();
         (state.is_scanned, state.written) = (true, RegionSize::default());
+        state.has_changed = false;
         state.concurrent = Some(Vec::new());
     }
 
     /// Ends a scan. Without a result, the size is a guess until the next one.
-    pub(in crate::core) fn end_scan(&self, result: Option<(SizeSample, Scan)>) {
+    pub(in crate::core) fn end_scan(&self, result: Option<ScanResult>) {
         let mut state = self.0.lock();
         let Some(concurrent) = state.concurrent.take() else { return };
         state.unsampled = if result.is_some() { RegionSize::default() } else { state.size() };
-        state.measurement = result.map(|(mut sample, scan)| {
+        state.measurement = None;
+        state.live = None;
+        if let Some(ScanResult { scan, mut sample, live }) = result {
             sample.calibrate(scan.size);
-            concurrent.into_iter().for_each(|record| sample.set(record));
-            (sample, Arc::new(scan))
-        });
+            state.measurement = Some((sample, Arc::new(scan)));
+            state.live = live.map(LiveScan::finish);
+            state.follow(&concurrent);
+        }
         state.scans += 1;
     }
 }

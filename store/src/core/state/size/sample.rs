@@ -39,10 +39,15 @@ impl SizedRecord {
         };
         let bytes = value.map_or(0, |value| key.len() + value.len());
         Some(Self {
-            hash: farmhash2::hash64_with_seed(key, cf.index() as u64),
+            hash: hash_key(cf, key),
             bytes: u32::try_from(bytes).unwrap_or(u32::MAX),
             is_key: is_key && value.is_some(),
         })
+    }
+
+    /// Describes a key with this hash, for a sample that counts only bytes.
+    pub(super) fn of_bytes(hash: u64, bytes: u64) -> Self {
+        Self { hash, bytes: u32::try_from(bytes).unwrap_or(u32::MAX), is_key: false }
     }
 
     pub(in crate::core) fn size(self) -> RegionSize {
@@ -52,6 +57,11 @@ impl SizedRecord {
     fn weights(self) -> [u64; 2] {
         [self.bytes.into(), self.is_key.into()]
     }
+}
+
+/// Returns the hash that decides whether a key is sampled.
+pub(super) fn hash_key(cf: Cf, key: &[u8]) -> u64 {
+    farmhash2::hash64_with_seed(key, cf.index() as u64)
 }
 
 /// The sampled records of a region.

@@ -7,19 +7,23 @@ use super::*;
 fn writes(change: impl FnOnce(&mut WriteBatch)) -> RegionWrites {
     let (mut batch, mut writes) = (WriteBatch::new(), RegionWrites::default());
     change(&mut batch);
-    writes.add_ops(batch.ops());
+    writes.add_ops(batch.ops(), VersionRemoval::Obsolete);
     writes
 }
 
 /// Returns the result of a scan that found these keys, each with a value of nine bytes.
-fn found(keys: &[&str]) -> Option<(SizeSample, Scan)> {
+fn found(keys: &[&str]) -> Option<ScanResult> {
     let (mut sample, mut size) = (SizeSample::default(), RegionSize::default());
     for key in keys {
         let record = SizedRecord::new(Cf::Data, key.as_bytes(), Some(&[0; 9])).unwrap();
         sample.set(record);
         size += record.size();
     }
-    Some((sample, Scan { size, limit: size, split_keys: Vec::new() }))
+    Some(ScanResult {
+        scan: Scan { size, limit: size, split_keys: Vec::new() },
+        sample,
+        live: None,
+    })
 }
 
 #[test]

@@ -92,6 +92,7 @@ impl Script {
         disputes::leaving_store_has_a_saved_copy, SavedCopiesNotCounted, stores = 4;
 
         quotas::refusal_outlasts_restarts, QuotasNotPersisted;
+        quotas::only_live_data_fills_a_quota, OldVersionsCountAsLive;
 
         merges::merge_with_lagging_source_replica, MergeCommitBeforeReplicated;
         merges::voter_missed_merge, MergeNotNotified, stores = 4;
