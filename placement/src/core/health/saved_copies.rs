@@ -92,10 +92,12 @@ impl SavedCopies {
         }
     }
 
-    /// Returns the question to put to a store, if a decision depends on its answer.
+    /// Returns the question to put to a store, if its count is unknown or a decision depends on it.
     pub fn question(&self, store: &StoreInfo, contacts: &StoreContacts) -> Option<CopyQuestion> {
         let question = CopyQuestion::about(store, contacts)?;
-        let is_needed = self.leaving.contains(&store.id) || self.is_held(store.id);
+        let is_needed = self.count(store, contacts).is_none()
+            || self.leaving.contains(&store.id)
+            || self.is_held(store.id);
         (is_needed && !store.persisted_state.is_gone()).then_some(question)
     }
 

@@ -164,6 +164,8 @@ fn a_store_with_copies_is_not_retired_because_an_empty_one_has_its_address() {
 #[test]
 fn a_store_that_does_not_count_must_list_no_copies_after_its_last_replica_has_gone() {
     let mut cluster = Cluster::with_saved(SavedCount::Uncounted);
+    let question = cluster.copy_question();
+    cluster.leader.record_copy_answer(CopyAnswer { question, copies: 0 });
     assert_eq!(cluster.leader.copy_questions(&cluster.machine.state), []);
     cluster.stores.get_mut(&STORE).unwrap().unlisted_replicas = 1;
     remove(&mut cluster, STORE, false, false).unwrap();
@@ -181,4 +183,15 @@ fn a_store_that_does_not_count_must_list_no_copies_after_its_last_replica_has_go
         cluster.leader.record_copy_answer(CopyAnswer { question, copies });
     }
     cluster.assert_removal_completes();
+}
+
+#[test]
+fn a_store_that_does_not_count_is_held_for_copies_that_no_event_names() {
+    let mut cluster = Cluster::with_saved(SavedCount::Uncounted);
+    let question = cluster.copy_question();
+    cluster.leader.record_copy_answer(CopyAnswer { question, copies: 1 });
+    cluster.run_seconds(3);
+    cluster.set_running(false);
+    remove(&mut cluster, STORE, false, false).unwrap();
+    cluster.assert_removal_waits("--dead");
 }

@@ -68,6 +68,7 @@ pub(in crate::core) fn release(
         // The replica still exists, so every report counts either it or its copy.
         saved::recount(engine, disputes)?;
     }
+    disputes.on_saved(keys);
     Ok(Released { keys: keys.clone(), is_saved: state.is_some() })
 }
 

@@ -49,6 +49,9 @@ pub struct Disputes {
 struct Known {
     recorded: RangeSet,
     observed: RangeSet,
+    /// The keys of replicas whose copies wait for space. The end of a dispute shows that the
+    /// remaining replicas agree, but not that one of these was wrong.
+    unsaved: RangeSet,
     is_incomplete: bool,
 }
 
@@ -64,6 +67,7 @@ impl Disputes {
         let stored = stored.map(|it| Known {
             recorded: RangeSet::from_bounds(&it.recorded),
             observed: RangeSet::from_bounds(&it.observed),
+            unsaved: RangeSet::from_bounds(&it.unsaved),
             is_incomplete: it.is_incomplete,
         });
         *self.known.write() =
@@ -75,7 +79,7 @@ impl Disputes {
     /// Returns whether `keys` are disputed.
     pub fn standing(&self, keys: &KeyRange) -> Standing {
         let known = self.known.read();
-        if known.recorded.overlaps(keys) || known.observed.overlaps(keys) {
+        if [&known.recorded, &known.observed, &known.unsaved].iter().any(|it| it.overlaps(keys)) {
             return Standing::Disputed;
         }
         if known.is_incomplete { Standing::Unknown } else { Standing::Undisputed }
@@ -93,7 +97,20 @@ impl Disputes {
     /// Replaces the keys that placement lists.
     pub fn record(&self, keys: RangeSet, is_incomplete: bool) {
         let mut known = self.known.write();
-        *known = Known { observed: known.observed.without(&keys), recorded: keys, is_incomplete };
+        known.observed = known.observed.without(&keys);
+        known.recorded = keys;
+        known.is_incomplete = is_incomplete;
+    }
+
+    /// Keeps the keys of a removed replica disputed until [`Self::on_saved`].
+    pub(in crate::core) fn await_copy(&self, keys: &KeyRange) {
+        self.known.write().unsaved.extend([keys.clone()]);
+    }
+
+    /// Notes that the local data in `keys` needs no further copy.
+    pub(in crate::core) fn on_saved(&self, keys: &KeyRange) {
+        let mut known = self.known.write();
+        known.unsaved = known.unsaved.without(&RangeSet::from_iter([keys.clone()]));
     }
 
     /// Notes the verdict of a check in which a local replica has taken part. A dispute lasts until
@@ -118,9 +135,12 @@ impl Disputes {
         known.observed.extend(local.ranges().iter().cloned());
     }
 
-    /// Returns the number of saved copies of disputed replicas. Does not block.
+    /// Returns the number of saved copies of disputed replicas, with those that wait for space.
+    /// Does not block.
     pub fn saved_copies(&self) -> u32 {
-        self.saved_copies.load(Ordering::SeqCst)
+        // A copy is counted before it stops waiting, so this order cannot miss it.
+        let waiting = self.known.read().unsaved.ranges().len() as u32;
+        self.saved_copies.load(Ordering::SeqCst).saturating_add(waiting)
     }
 
     /// Replaces that number with the result of `count`.
@@ -160,6 +180,7 @@ impl Known {
         let stored = KnownDisputes {
             recorded: self.recorded.to_bounds(),
             observed: self.observed.to_bounds(),
+            unsaved: self.unsaved.to_bounds(),
             is_incomplete: self.is_incomplete,
         };
         batch.put(Cf::Meta, KEY, stored.encode_to_vec());

@@ -25,12 +25,12 @@ impl LeaderContext<'_> {
     /// Returns whether the cluster may still depend on a store, which a raise would lock out if it
     /// runs an older release.
     fn must_support_version(&self, store: &StoreInfo) -> bool {
-        let contacts = self.leader.stores();
-        if store.persisted_state.is_gone() || contacts.data_loss(store).is_some() {
+        if store.persisted_state.is_gone() {
             return false;
         }
-        // A store that placement does not hear may be running, and voting.
-        !contacts.is_lost(store, self.at.now)
+        // A store that placement does not hear may be running, and voting. One that seems to have
+        // lost its data may only have started without its volume.
+        !self.leader.stores().is_lost(store, self.at.now)
             || self.leader.tree().hosted_by(store.id).next().is_some()
     }
 
@@ -72,7 +72,7 @@ impl LeaderRequest for wire::JoinRequest {
 }
 
 /// A request to check whether `cluster_version` may be raised. Ignores stores that are removed or
-/// dead, have lost their data, or are down and have had all their replicas replaced.
+/// dead, and those that are lost and have had all their replicas replaced.
 #[derive(Debug)]
 pub struct CheckUpgrade {
     /// The new version.

@@ -54,6 +54,7 @@ use self::split::AppliedSplit;
 use super::release::{Released, copy_bytes, release};
 use crate::core::format::keys;
 use crate::core::format::region_error::RegionError;
+use crate::core::state::disputes::Standing;
 use crate::core::state::commit_log::with_commits_listed;
 use crate::core::state::directory::{
     LocalRegion, MergedRegion, PendingMerge, RegionDirectory, ReplicaState, new_group,
@@ -322,6 +323,11 @@ impl Applier {
         if let Some(replica) = state.region()
             && !self.take_space(replica)?
         {
+            let disputes = self.directory.disputes();
+            if disputes.standing(&replica.range) == Standing::Disputed {
+                disputes.await_copy(&replica.range);
+                disputes.persist(self.engine.as_ref())?;
+            }
             self.postponed.insert(region);
             return Ok(());
         }
