@@ -9,7 +9,6 @@
 mod sizing;
 
 use std::path::PathBuf;
-use std::sync::LazyLock;
 
 use quorate_consensus::options::RaftOptions;
 use quorate_consensus::shell::MAILBOX_BYTES;
@@ -17,6 +16,7 @@ use quorate_consensus::snapshot::SnapshotOptions;
 use quorate_engine::RocksOptions;
 use quorate_proto::limits::MAX_FRAME_BYTES;
 use quorate_server::listen;
+use quorate_server::machine::Machine;
 use quorate_server::security::TlsConfig;
 use quorate_wire::settings;
 use quorate_wire::settings::ranges::{DAY_MS, MAX_THREADS, TEBIBYTE_MIB, UNLIMITED};
@@ -122,7 +122,8 @@ settings! {
         inline_scan_pairs: u32 = 256, in 0..=u32::MAX as u64;
         /// maximum number of concurrent scans outside the network thread
         concurrent_scans: usize = 4, in 1..=MAX_THREADS;
-        /// maximum number of concurrent point reads from disk outside the network thread
+        /// maximum number of concurrent point reads from disk outside the network thread; fewer run
+        /// while they would delay fsyncs
         concurrent_disk_reads: usize = 8, in 1..=MAX_THREADS;
     }
 }
@@ -238,12 +239,14 @@ fn split_label(label: &str) -> Option<(String, String)> {
     (!key.is_empty() && !value.is_empty()).then(|| (key.to_owned(), value.to_owned()))
 }
 
-/// Number of cores available to this process. Cached, because computing it reads files.
-pub(crate) static CORES: LazyLock<usize> =
-    LazyLock::new(|| std::thread::available_parallelism().map_or(1, usize::from));
-
 fn threads_or_default(setting: usize) -> usize {
-    if setting > 0 { setting } else { (*CORES / 4).max(1) }
+    if setting > 0 { setting } else { (Machine::current().cores as usize / 4).max(1) }
+}
+
+/// Returns how many tasks of each background kind may run at once: GC, the removal of expired keys,
+/// reads of change feeds, and rounds of watches.
+pub(crate) fn background_tasks() -> usize {
+    Machine::current().scale().max(4) as usize
 }
 
 /// Returns the `HOST:PORT` of a placement address that may be written as an `http://` URL.

@@ -21,7 +21,7 @@ use crate::repository::{Repository, RepositoryOptions};
 use crate::restore::CHECKPOINT_KEY;
 use crate::revisions::EtcdRevisions;
 use crate::throttle::ByteThrottle;
-use crate::{CHECKPOINT_EVERY, MAX_TRANSFERS, join_task, marker, require_version};
+use crate::{CHECKPOINT_EVERY, max_transfers, join_task, marker, require_version};
 
 /// How long an interrupted backup holds back the GC safe point and can be resumed.
 const HOLD_TTL: Duration = BACKUP_HOLD;
@@ -234,7 +234,7 @@ impl BackupJob {
         let position = manifest.history_position.unwrap_or(manifest.snapshot_ts().as_u64());
         let history = HistoryGuard::new(&self.client, Tso(position));
         for _ in 0..MAX_SCANS {
-            let (uploads, uploading) = mpsc::channel(MAX_TRANSFERS);
+            let (uploads, uploading) = mpsc::channel(max_transfers());
             let scan = futures::future::try_join(
                 self.read(&manifest, &history, uploads),
                 self.record(manifest.clone(), &history, uploading),

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, stream};
 
-use crate::MAX_TRANSFERS;
+use crate::max_transfers;
 use crate::change_log::{self, ChangeLogs};
 use crate::error::BackupResult;
 use crate::manifest::BackupManifest;
@@ -91,7 +91,7 @@ async fn verify_log(repository: &Repository) -> BackupResult<Option<Vec<String>>
     let names = logs.timelines.values().flat_map(|timeline| timeline.segments.values());
     let reads =
         names.map(|name| async move { (name, change_log::read_segment(repository, name).await) });
-    let mut reads = stream::iter(reads).buffered(MAX_TRANSFERS);
+    let mut reads = stream::iter(reads).buffered(max_transfers());
     while let Some((name, read)) = reads.next().await {
         let Err(failure) = read? else { continue };
         // A concurrent prune may have deleted the segment. It first records a *floor*, the time up
@@ -116,7 +116,7 @@ async fn problems(
         repository.observer.progress("verify", Some(new.iter().map(|chunk| chunk.bytes).sum()));
     let reads = stream::iter(new)
         .map(|entry| async move { (entry, repository.try_read_chunk(entry).await) });
-    let (mut reads, mut position) = (reads.buffer_unordered(MAX_TRANSFERS), 0);
+    let (mut reads, mut position) = (reads.buffer_unordered(max_transfers()), 0);
     while let Some((entry, read)) = reads.next().await {
         checked.insert(entry.path(), read?.err().map(|failure| failure.message));
         position += entry.bytes;

@@ -60,8 +60,10 @@ use crate::error::{BackupError, BackupResult};
 
 /// Minimum interval between saves of the progress from which an interrupted command resumes.
 const CHECKPOINT_EVERY: Duration = Duration::from_secs(1);
-/// Maximum number of concurrent chunk transfers.
-const MAX_TRANSFERS: usize = 4;
+/// Returns the maximum number of concurrent chunk transfers. Each compresses on a thread of its own.
+fn max_transfers() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from).clamp(4, 16)
+}
 
 /// Fails if the cluster version does not allow `feature`. Returns a lower bound of the version.
 pub async fn require_version(client: &Client, feature: Feature) -> BackupResult<u32> {

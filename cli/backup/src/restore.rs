@@ -28,7 +28,7 @@ use crate::restore_point::{self, RestorePoint};
 use crate::stall::StallTimer;
 use crate::throttle::ByteThrottle;
 use crate::timeline::ReplayPlan;
-use crate::{CHECKPOINT_EVERY, MAX_TRANSFERS, plan};
+use crate::{CHECKPOINT_EVERY, max_transfers, plan};
 
 /// The key of the restore checkpoint, appended to the restore's prefix.
 pub const CHECKPOINT_KEY: &[u8] = b"\0quorate/unfinished-restore";
@@ -419,7 +419,7 @@ impl RestoreJob {
         let reads = rest.iter().map(async |name| {
             (name.sealed_ts, change_log::read_segment(&self.repository, name).await)
         });
-        let mut reads = stream::iter(reads).buffered(MAX_TRANSFERS);
+        let mut reads = stream::iter(reads).buffered(max_transfers());
         // A transaction that is still releasing its locks would delay the next segment.
         let client = self.client.awaiting_lock_release();
         let (mut progress, mut position) = (self.repository.observer.progress("replay", None), 0);

@@ -36,6 +36,12 @@ impl Machine {
         *CURRENT
     }
 
+    /// Returns the factor by which background work may run faster than on a small machine: one for
+    /// every four cores, from 1 to 16. Its share of the CPU is then the same on any machine.
+    pub fn scale(&self) -> u64 {
+        (self.cores / 4).clamp(1, 16)
+    }
+
     /// Returns the memory in MiB that Quorate uses unless it is configured: a quarter of physical
     /// memory, because the machine may be shared, and at most half of a control group's limit,
     /// which also has to hold the page cache.

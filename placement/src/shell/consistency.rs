@@ -29,8 +29,10 @@ use crate::core::driver::consistency::{CheckSchedule, state_checksum};
 use crate::core::replicated::command::{Command, PlacementMember};
 use crate::error::PlacementError;
 
-/// Maximum number of concurrent scheduled checks in the cluster.
-const CONCURRENT: usize = 2;
+/// Scheduled checks run concurrently, one for this many stores, so that a store takes part in one.
+const STORES_PER_CHECK: usize = 3;
+/// The number of concurrent scheduled checks in a small cluster.
+const MIN_CONCURRENT: usize = 2;
 /// How often the schedule is polled for checks that are due.
 const TICK: Duration = Duration::from_secs(1);
 /// Number of attempts to start a check, one tick apart. After that, the region is skipped until the
@@ -82,7 +84,8 @@ impl MemberChecks {
             if as_leader.is_none() {
                 schedule = CheckSchedule::default();
             }
-            while running.len() < CONCURRENT
+            let concurrent = (self.context.streams.count() / STORES_PER_CHECK).max(MIN_CONCURRENT);
+            while running.len() < concurrent
                 && let Some(group) = schedule.pop()
             {
                 running.spawn(check(Arc::clone(&self.context), self.service.clone(), group));

@@ -6,6 +6,7 @@ use quorate_placement::core::changes::lifecycle::ReplicaRole;
 use quorate_placement::core::changes::limit::{LimitKind, LimitRates, StoreLimits, cost};
 use quorate_placement::core::changes::operators::OperatorGoal;
 use quorate_placement::core::cluster::policy::FULL_REGION_BYTES;
+use quorate_placement::core::replicated::settings::ClusterSettings;
 use quorate_proto::StoreId;
 
 use crate::support::seconds;
@@ -86,4 +87,19 @@ fn a_rate_of_zero_blocks_all_operators() {
     assert_eq!(limits.tokens(S1, LimitKind::Addition, seconds(9_999)), 0.0);
     limits.set_rates(LimitRates::default());
     assert!(limits.tokens(S1, LimitKind::Addition, seconds(9_999)) > 0.0);
+}
+
+#[test]
+fn only_the_default_rates_grow_with_a_stores_machine() {
+    let bursts = |settings: &ClusterSettings| {
+        let mut limits = StoreLimits::new(settings.limit_rates());
+        limits.set_scale(S1, 8);
+        limits.set_scale(S2, 0);
+        [(S1, LimitKind::Addition), (S1, LimitKind::Removal), (S2, LimitKind::Removal)]
+            .map(|(store, kind)| limits.tokens(store, kind, seconds(1)))
+    };
+    let mut settings = ClusterSettings::default();
+    assert_eq!(bursts(&settings), [20.0, 20.0, 2.5]);
+    settings.change(&[("store_limit.additions".into(), "30".into())]);
+    assert_eq!(bursts(&settings), [5.0, 20.0, 2.5]);
 }

@@ -1,4 +1,5 @@
-//! Derives the sizes of a store's caches, memtables and queues from one amount of memory.
+//! Derives the sizes of a store's caches, memtables and queues from one amount of memory, and its
+//! concurrency and rates from that and the number of cores.
 //!
 //! Memtables and queues get fixed shares, up to the sizes beyond which they gain little. The caches
 //! get the rest. See `docs/design/engine.md#memory`.
@@ -19,9 +20,15 @@ pub const DERIVED: &[&str] = &[
     "engine.open_files",
     "engine.wal_mib",
     "limits.answer_bytes",
+    "limits.concurrent_disk_reads",
+    "limits.concurrent_scans",
     "limits.write_bytes",
     "raft.truncate_bytes",
     "raft_mailbox_mib",
+    "snapshot.receive_mib_per_sec",
+    "snapshot.receiving",
+    "snapshot.send_mib_per_sec",
+    "snapshot.sending",
 ];
 
 /// MiB for the program, its threads and connections, and a few thousand regions.
@@ -50,8 +57,22 @@ impl StoreConfig {
 
         let (writes, mailbox) = ((memory / 16).min(256), (memory / 32).min(64));
         config.limits.write_bytes = writes << 20;
-        config.limits.answer_bytes = (writes << 20).max(MIN_RESPONSE_BYTES);
+        let answers = writes.max((memory / 64).min(2_048));
+        config.limits.answer_bytes = (answers << 20).max(MIN_RESPONSE_BYTES);
         config.raft_mailbox_mib = mailbox;
+
+        // Readers wait for the disk, so there are many more than cores. Each may find a value of
+        // 8 MiB before it has reserved that much, so together they hold at most a sixteenth of the
+        // memory beyond their reservations.
+        let readers = (16 * machine.cores).min(memory / 128).clamp(8, 512);
+        config.limits.concurrent_disk_reads = readers as usize;
+        config.limits.concurrent_scans = machine.cores.min(memory / 512).clamp(4, 128) as usize;
+
+        let transfers = machine.scale().min(memory / 512).clamp(2, 8) as usize;
+        config.snapshot.sending = transfers;
+        config.snapshot.receiving = transfers;
+        config.snapshot.send_mib_per_sec *= machine.scale();
+        config.snapshot.receive_mib_per_sec *= machine.scale();
 
         // Memtables that wait for a flush take up to twice `memtable_mib` on top of the active
         // ones. A write is in memory three times: as a request, as a log entry and in a write
@@ -62,7 +83,8 @@ impl StoreConfig {
             + 3 * writes
             + (config.limits.answer_bytes >> 20)
             + 2 * mailbox * workers;
-        // A fifth is left for change feeds, which take up to a sixteenth, and for fragmentation.
+        // A fifth is left for change feeds and readers, which take up to a sixteenth each, and for
+        // fragmentation.
         let caches = (memory / 5 * 4).saturating_sub(reserved);
         // Size the block cache so that it and its row cache (`RocksOptions::row_cache_bytes`) add
         // up to `caches`.
@@ -125,6 +147,19 @@ mod tests {
             .collect();
         changed.sort_unstable();
         assert_eq!(changed, DERIVED);
+    }
+
+    #[test]
+    fn readers_and_copies_grow_with_the_machine() {
+        let derived = |memory_mib, cores| {
+            let StoreConfig { limits, snapshot, .. } =
+                StoreConfig::for_memory(memory_mib, &machine(cores, u64::MAX));
+            let rate = snapshot.receive_mib_per_sec as usize;
+            [limits.concurrent_disk_reads, limits.concurrent_scans, snapshot.receiving, rate]
+        };
+        assert_eq!(derived(512, 2), [8, 4, 2, 32]);
+        assert_eq!(derived(32_768, 32), [256, 32, 8, 256]);
+        assert_eq!(derived(512, 32), [8, 4, 2, 256], "each reader needs memory");
     }
 
     #[test]

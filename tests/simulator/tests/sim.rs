@@ -523,7 +523,7 @@ fn replay() {
 }
 
 /// Mutants that may need more seeds than a test can run. Each has a script.
-const RARELY_DETECTED: [Mutant; 15] = [
+const RARELY_DETECTED: [Mutant; 16] = [
     // The sweeps have no quotas.
     Mutant::QuotasNotPersisted,
     Mutant::OldVersionsCountAsLive,

@@ -32,6 +32,10 @@ pub struct LimitRates {
     pub additions: f64,
     /// Full-size regions per minute that may be removed from a store.
     pub removals: f64,
+    /// Whether `additions` is the default, which a store's scale multiplies.
+    pub scales_additions: bool,
+    /// The same for `removals`.
+    pub scales_removals: bool,
     /// Maximum number of snapshots in flight to or from a store.
     pub snapshots: u32,
     /// Maximum number of replicas being added to a store at once.
@@ -41,7 +45,18 @@ pub struct LimitRates {
 impl Default for LimitRates {
     /// 15 per minute is the default of TiKV's PD. With full-size regions that is 25 MB/s.
     fn default() -> Self {
-        Self { additions: 15.0, removals: 15.0, snapshots: 8, max_incoming: 16 }
+        Self { additions: 15.0, removals: 15.0, scales_additions: true, scales_removals: true, snapshots: 8, max_incoming: 16 }
+    }
+}
+
+impl LimitRates {
+    /// Returns the full-size regions per minute for a store that has reported this `scale`.
+    pub fn per_minute(&self, kind: LimitKind, scale: u32) -> f64 {
+        let (rate, is_scaled) = match kind {
+            LimitKind::Addition => (self.additions, self.scales_additions),
+            LimitKind::Removal => (self.removals, self.scales_removals),
+        };
+        if is_scaled { rate * f64::from(scale.max(1)) } else { rate }
     }
 }
 
@@ -58,6 +73,8 @@ pub enum LimitKind {
 #[derive(Debug, Default)]
 pub struct StoreLimits {
     rates: LimitRates,
+    /// What each store has last reported.
+    scales: BTreeMap<StoreId, u32>,
     buckets: BTreeMap<(StoreId, LimitKind), TokenBucket>,
 }
 
@@ -69,7 +86,7 @@ pub fn cost(bytes: u64) -> f64 {
 impl StoreLimits {
     /// Creates the limits with full buckets.
     pub fn new(rates: LimitRates) -> Self {
-        Self { rates, buckets: BTreeMap::new() }
+        Self { rates, ..Self::default() }
     }
 
     /// Returns the current rates.
@@ -82,22 +99,25 @@ impl StoreLimits {
         self.rates = rates;
     }
 
-    fn rate(&self, kind: LimitKind) -> Rate {
-        let per_minute = match kind {
-            LimitKind::Addition => self.rates.additions,
-            LimitKind::Removal => self.rates.removals,
-        };
+    /// Records how many times faster than a small machine a store may copy replicas.
+    pub fn set_scale(&mut self, store: StoreId, scale: u32) {
+        self.scales.insert(store, scale);
+    }
+
+    fn rate(&self, store: StoreId, kind: LimitKind) -> Rate {
+        let scale = self.scales.get(&store).copied().unwrap_or(1);
+        let per_minute = self.rates.per_minute(kind, scale);
         let per_second = per_minute.max(0.0) / 60.0;
         Rate { per_second, burst: (per_second * BURST.as_secs_f64()).max(1.0) }
     }
 
     /// Returns the tokens in a store's bucket. It may be drawn from while the result is positive.
     pub fn tokens(&self, store: StoreId, kind: LimitKind, now: Instant) -> f64 {
-        self.buckets.get(&(store, kind)).unwrap_or(&TokenBucket::FULL).tokens(self.rate(kind), now)
+        self.buckets.get(&(store, kind)).unwrap_or(&TokenBucket::FULL).tokens(self.rate(store, kind), now)
     }
 
     fn take(&mut self, store: StoreId, kind: LimitKind, bytes: u64, now: Instant) {
-        let rate = self.rate(kind);
+        let rate = self.rate(store, kind);
         self.buckets.entry((store, kind)).or_insert(TokenBucket::FULL).take(rate, cost(bytes), now);
     }
 

@@ -81,6 +81,8 @@ pub struct StoreStats {
     pub quota_revision: u64,
     /// Whether its process refuses a volume without encryption.
     pub requires_encryption: bool,
+    /// How many times faster than a small machine it may copy replicas; 0 before release 0.1.8.
+    pub scale: u32,
 }
 
 /// An order (an operator step) that a store refused or failed to execute.
@@ -204,6 +206,7 @@ impl TryFrom<wire::StoreReport> for ReceivedReport {
             known_version: wire.known_version,
             quota_revision: wire.quota_revision,
             requires_encryption: wire.requires_encryption,
+            scale: wire.scale,
         };
         let refusals = wire.refusals.into_iter().map(|refusal| OrderRefusal {
             operator: refusal.operator_id,

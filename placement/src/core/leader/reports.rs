@@ -89,6 +89,7 @@ impl Leader {
         let now_ms = self.time_ms(now);
         self.health.faults.record_report(&report, &self.stores, now);
         self.stores.record_report(&report, now);
+        self.limits.set_scale(store.id, report.stats.scale);
         self.health.saturation.insert(store.id, report.saturation.take());
         let (regions, full) = (std::mem::take(&mut report.regions), report.full);
         let mut effects = ReportEffects {

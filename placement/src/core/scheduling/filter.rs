@@ -16,6 +16,7 @@ use quorate_proto::{Peer, StoreId};
 
 use super::space::{AMPLE_ROOM, MIN_ROOM, Space};
 use super::view::{ClusterView, ExpectedCounts, ExpectedStoreCounts, StoreView};
+use crate::core::changes::limit::LimitKind;
 use crate::core::cluster::labels::{Isolation, Location};
 use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::rule::fit::{fit, role_of};
@@ -186,7 +187,8 @@ pub(crate) fn filter_target(
         return Some(FilterReason::TooManyIncoming(expected.incoming));
     }
     if expected.addition_tokens <= 0.0 {
-        return Some(FilterReason::AddLimit { per_minute: view.rates.additions });
+        let per_minute = view.rates.per_minute(LimitKind::Addition, store.stats.scale);
+        return Some(FilterReason::AddLimit { per_minute });
     }
     None
 }
@@ -226,7 +228,8 @@ pub fn filter_source(
     } else if store.stopping {
         Some(FilterReason::Stopping)
     } else if expected.removal_tokens <= 0.0 {
-        Some(FilterReason::RemoveLimit { per_minute: view.rates.removals })
+        let per_minute = view.rates.per_minute(LimitKind::Removal, store.stats.scale);
+        Some(FilterReason::RemoveLimit { per_minute })
     } else {
         None
     }

@@ -33,6 +33,7 @@ mod over_quota;
 mod paged;
 pub(crate) mod quota;
 mod read;
+pub mod read_depth;
 mod response;
 pub mod route;
 mod sender;

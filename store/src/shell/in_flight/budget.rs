@@ -36,8 +36,6 @@ const SMALL_REQUEST_BYTES: usize = 2 << 10;
 /// A batch read of at most this many bytes is limited only by the number of requests.
 const SMALL_READ_BYTES: usize = 4 << 10;
 
-/// Bytes reserved for a value of unknown size.
-pub(crate) const VALUE_BYTES: usize = 1 << 20;
 /// A connection's quota is the response memory divided by this, but at least the largest response.
 const QUOTA_DIVISOR: usize = 8;
 /// The number of concurrently streamed responses is limited to the response memory divided by this.

@@ -23,6 +23,7 @@ use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_REQUEST_BYTES};
 use quorate_server::config::{ConfigService, ConfigSource};
 use quorate_server::forward::Forwarding;
 use quorate_server::listen::{self, Incoming, ListenerLimits};
+use quorate_server::machine::Machine;
 use quorate_server::metrics::Exposition;
 use quorate_server::security::{Authorized, Security};
 use quorate_server::status::{ProcessHealth, RaftStart, StatusPages as _, serve_pages, supervisor};
@@ -34,8 +35,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 pub use self::link::StoreLink;
-use crate::config::StoreConfig;
-use crate::core::background::agent::{Agent, AgentOptions};
+use crate::config::{StoreConfig, background_tasks};
+use crate::core::background::agent::{Agent, AgentOptions, SCAN_BYTES_PER_SEC};
 use crate::core::state::cluster_cache::ClusterCache;
 use crate::core::state::commit_log;
 use crate::core::{Applier, StoreMachine};
@@ -58,7 +59,7 @@ use crate::shell::process::fatal::FatalErrors;
 use crate::shell::process::identity::{self, StoreIdentity};
 use crate::shell::process::metrics::StoreMetrics;
 use crate::shell::service::{
-    Delivery, FeedGateway, FeedSourceService, HandlerDeps, RequestHandler, StoreForwarding,
+    Delivery, FeedGateway, FeedSourceService, HandlerDeps, Readers, RequestHandler, StoreForwarding,
     TikvService,
 };
 use crate::shell::tasks::conditions::ConditionReporter;
@@ -130,11 +131,9 @@ fn runtime(config: &StoreConfig) -> Result<Runtime, StoreError> {
     builder
         .thread_name("network")
         .enable_all()
-        // Threads for scans, sizing of large responses and disk reads, plus two for split checks
-        // and small metadata writes. Change feeds and watches share these threads.
-        .max_blocking_threads(
-            2 * config.limits.concurrent_scans + config.limits.concurrent_disk_reads + 2,
-        )
+        // Threads for reads, for change feeds and for watches, plus two for split checks and small
+        // metadata writes. A thread exists only while it is in use.
+        .max_blocking_threads(Readers::threads(&config.limits) + 2 * background_tasks() + 2)
         .build()
         .map_err(|error| StoreError::System { what: "start the network threads", error })
 }
@@ -461,6 +460,8 @@ impl Store {
             split: split.options(),
             split_interval: Duration::from_millis(split.check_interval_ms),
             concurrent_splits: split.concurrent,
+            concurrent_cleanups: background_tasks(),
+            scan_bytes_per_sec: SCAN_BYTES_PER_SEC * Machine::current().scale(),
             ..AgentOptions::default()
         };
         let (dynamic_settings, split) =

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use quorate_consensus::api::RaftRefusal;
 use quorate_consensus::shell::clock;
-use quorate_proto::limits::MAX_ANSWER_BYTES;
 use quorate_wire::sharing::Reservation;
 
 use super::RequestHandler;
@@ -14,7 +13,7 @@ use super::dispatch::RequestProgress;
 use crate::core::execution::result::RequestFailure;
 use crate::core::request::ReadRequest;
 use crate::core::{ReadMode, RegionError};
-use crate::shell::in_flight::budget::{MemoryPermit, ResponseQuota, VALUE_BYTES};
+use crate::shell::in_flight::budget::{MemoryPermit, ResponseQuota};
 use crate::shell::in_flight::response_accounting;
 use crate::shell::in_flight::token::{RequestToken, WaitOutcome};
 
@@ -34,8 +33,7 @@ impl RequestHandler {
         if !self.is_large(&read) {
             self.metrics.disk_reads.add(1);
         }
-        let is_single_key = !read.is_scan() && read.max_keys() <= 1;
-        let bytes = if is_single_key { VALUE_BYTES } else { MAX_ANSWER_BYTES };
+        let bytes = self.readers.expected_bytes(read.max_keys());
         let quota = quota.cloned().unwrap_or_else(|| self.budget.quota(None));
         self.reserve_and_read(bytes, quota, read, token);
     }
@@ -49,7 +47,7 @@ impl RequestHandler {
         token: RequestToken,
     ) {
         // Scans and point reads have separate queues, so neither kind delays the other.
-        let readers = if read.is_scan() { &self.scan_permits } else { &self.disk_reads };
+        let readers = if read.is_scan() { &self.readers.scans } else { &self.readers.gets };
         if let Some(reader) = readers.try_acquire(1)
             && let Some(reservation) = self.budget.try_reserve(bytes, &quota)
         {
@@ -94,13 +92,18 @@ impl RequestHandler {
         self.runtime.spawn_blocking(move || {
             let may_stream =
                 quota.outbox().is_some_and(|it| it.may_stream()) && read.allow_paging();
-            match handler.read(ReadRequest::clone(&read), clock::now(), ReadMode::Blocking) {
+            let progress = handler.read(ReadRequest::clone(&read), clock::now(), ReadMode::Blocking);
+            if !read.is_scan() {
+                handler.readers.on_point_read();
+            }
+            match progress {
                 RequestProgress::Done(
                     Err(RequestFailure::Region(RegionError::ResponseTooLarge { .. })),
                     _,
                 ) if may_stream => handler.stream_response(read, token, quota),
                 RequestProgress::Done(mut result, _) => {
                     let bytes = response_accounting::memory_size(&result);
+                    handler.readers.on_response(bytes, read.max_keys());
                     if !reservation.resize(bytes) {
                         // Retry with a reservation of the size that is now known.
                         drop((result, reservation, reader));

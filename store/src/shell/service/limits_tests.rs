@@ -280,7 +280,7 @@ async fn requests_are_read_while_large_responses_fill_every_message() {
 #[tokio::test(start_paused = true)]
 async fn a_waiting_scan_is_refused_before_its_deadline() {
     let store = TestStore::new(StoreLimitsConfig { concurrent_scans: 1, ..Default::default() });
-    let _running = store.handler.scan_permits.try_acquire(1).unwrap();
+    let _running = store.handler.readers.scans.try_acquire(1).unwrap();
     let RequestCmd::RawScan(mut hurried) = scan("", 1_000) else { panic!() };
     hurried.context.as_mut().unwrap().max_execution_duration_ms = 1_000;
     let mut client = Client::new(&store);

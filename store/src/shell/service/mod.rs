@@ -31,6 +31,7 @@ mod limits;
 mod logged_key;
 mod placement_calls;
 mod read;
+mod readers;
 mod rust_client;
 mod slow_log;
 mod stream;
@@ -51,7 +52,6 @@ use quorate_consensus::shell::clock;
 use quorate_engine::Engine;
 use quorate_proto::RegionId;
 use quorate_server::listen::LivePermissions;
-use quorate_wire::sharing::Budget;
 use quorate_wire::tikvpb::BatchCommandsEmptyResponse;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
@@ -77,6 +77,7 @@ use crate::shell::process::metrics::StoreMetrics;
 pub(crate) use self::change_feed::{FeedGateway, FeedSourceService};
 pub(crate) use self::delivery::Delivery;
 pub(crate) use self::forward::StoreForwarding;
+pub(crate) use self::readers::Readers;
 #[cfg(test)]
 pub(crate) use self::stream::BatchStream;
 pub(crate) use self::tikv::TikvService;
@@ -109,13 +110,7 @@ pub(crate) struct RequestHandler {
     watchers: Watchers,
     pub(crate) feeds: ChangeFeeds,
     disk_latency: DiskLatency,
-    /// Permits for scans on blocking threads. Separate, so that scans cannot starve point reads.
-    scan_permits: Budget,
-    /// Permits to compute the size of a streamed response. Separate, so that other scans do not
-    /// queue behind that slow pass over the data.
-    measure_permits: Budget,
-    /// Permits for point reads on blocking threads.
-    disk_reads: Budget,
+    pub(crate) readers: Arc<Readers>,
     shutdown_mode: AtomicU8,
     /// The result queues of open `BatchCommands` streams, used to wake them when the store stops.
     inboxes: Mutex<Vec<Weak<Inbox>>>,
@@ -179,9 +174,7 @@ impl RequestHandler {
             fatal,
             watchers: Watchers::new(limits.requests),
             disk_latency: DiskLatency::default(),
-            scan_permits: Budget::new(limits.concurrent_scans),
-            measure_permits: Budget::new(limits.concurrent_scans),
-            disk_reads: Budget::new(limits.concurrent_disk_reads),
+            readers: Arc::new(Readers::new(&limits)),
             limits: RequestLimits::new(&limits),
             slow_log: SlowLog::disabled(),
             runtime,

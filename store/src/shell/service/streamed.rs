@@ -98,7 +98,7 @@ impl RequestHandler {
             let connection_slot = connection_slots.acquire_owned().await.ok()?;
             let slots = (connection_slot, self.budget.streaming_slot(&client).await?);
             let bytes = reservation_bytes(2 * CHUNK_BYTES);
-            let reservation = self.budget.reserve(bytes, quota, &client, &self.measure_permits);
+            let reservation = self.budget.reserve(bytes, quota, &client, &self.readers.measurements);
             Some((slots, reservation.await?))
         };
         let (slots, (mut reservation, permit)) = timeout_at(deadline, reserve).await.ok()??;
@@ -112,7 +112,7 @@ impl RequestHandler {
         let bytes = reservation_bytes(size.largest_page);
         if !reservation.resize(bytes) {
             drop(reservation);
-            let larger = self.budget.reserve(bytes, quota, &client, &self.measure_permits);
+            let larger = self.budget.reserve(bytes, quota, &client, &self.readers.measurements);
             (reservation, _) = timeout_at(deadline, larger).await.ok()??;
         }
         Some(RequestProgress::Streamed(Box::new(StreamedResponse {

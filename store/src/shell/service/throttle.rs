@@ -4,11 +4,11 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
+use quorate_server::machine::Machine;
 use quorate_consensus::shell::clock;
 use tokio::time::Sleep;
 
 use super::RequestHandler;
-use crate::config::CORES;
 use crate::core::request::quota::BackgroundQuota;
 
 /// The throttle of one stream.
@@ -21,7 +21,7 @@ pub(super) struct StreamThrottle {
 
 impl StreamThrottle {
     pub(super) fn new(handler: &RequestHandler, percent: u8) -> Self {
-        let quota = BackgroundQuota::new(percent, *CORES as u32, store_load(handler));
+        let quota = BackgroundQuota::new(percent, Machine::current().cores as u32, store_load(handler));
         Self { quota, own_responses: 0, pause: None }
     }
 

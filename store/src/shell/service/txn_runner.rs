@@ -43,7 +43,7 @@ impl RequestHandler {
                 .map(|(context, scan)| Box::new(ReadRequest::for_lock_scan(context, scan)));
             let deleted_from = transaction.is_range_deletion().then(|| transaction.region());
             let mut result = handler
-                .run_with_timeline(transaction, &mut token.timeline, &mut token.ticket)
+                .run_with_timeline(transaction, quota.as_ref(), &mut token.timeline, &mut token.ticket)
                 .await;
             if let Some(quota) = &quota
                 && response_accounting::is_mismatch(&result)
@@ -71,13 +71,15 @@ impl RequestHandler {
 
     /// Executes all steps of a task that the store itself has started.
     pub(crate) async fn run_txn_task(self: &Arc<Self>, transaction: Box<TxnTask>) -> RequestResult {
-        self.run_with_timeline(transaction, &mut Timeline::new(clock::now()), &mut None).await
+        self.run_with_timeline(transaction, None, &mut Timeline::new(clock::now()), &mut None).await
     }
 
-    /// Executes all steps of a transactional request, and adds their times to `timeline`.
+    /// Executes all steps of a transactional request, and adds their times to `timeline`. `quota`
+    /// is that of the client's connection.
     async fn run_with_timeline(
         self: &Arc<Self>,
         mut transaction: Box<TxnTask>,
+        quota: Option<&ResponseQuota>,
         timeline: &mut Timeline,
         ticket: &mut Option<Ticket>,
     ) -> RequestResult {
@@ -98,7 +100,12 @@ impl RequestHandler {
                     transaction.advance(scheduler, at, ReadMode::NonBlocking, &waker, &mut to_wake)
                 }
                 TxnStep::ContinueBlocking => {
-                    let (handler, task_waker) = (Arc::clone(self), Arc::clone(&waker));
+                    let sender = quota.map(ResponseQuota::sender).unwrap_or_default();
+                    let client = sender.client(transaction.named_client());
+                    let permit = self.readers.checks.acquire(&client, 1).await;
+                    let at = (clock::now(), self.time.at(clock::now()));
+                    let handler = Arc::clone(self);
+                    let task_waker = Arc::clone(&waker);
                     let blocking_step = self.runtime.spawn_blocking(move || {
                         let (scheduler, mut to_wake) = (&handler.transactions, Vec::new());
                         let step = transaction.advance(
@@ -108,6 +115,8 @@ impl RequestHandler {
                             &task_waker,
                             &mut to_wake,
                         );
+                        handler.readers.on_point_read();
+                        drop(permit);
                         (transaction, step, to_wake)
                     });
                     let Ok((task, step, others)) = blocking_step.await else {
@@ -132,7 +141,8 @@ impl RequestHandler {
                 },
                 TxnStep::FetchTimestamp => {
                     let count = transaction.timestamp_count();
-                    let timestamp = self.cluster.fetch_timestamps(count).await;
+                    let has_block = transaction.needs_block();
+                    let timestamp = self.cluster.fetch_timestamps(count, has_block).await;
                     let received = clock::now();
                     self.metrics.timestamp_wait.record(received.since(now));
                     let time_ms = self.time.at(received);

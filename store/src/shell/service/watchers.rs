@@ -24,8 +24,6 @@ use crate::shell::in_flight::token::{RequestToken, WaitOutcome};
 type Poller = (RequestToken, ResponseQuota, Reservation);
 type QueuedPoll = (Box<WatchPoll>, Poller);
 
-/// Maximum number of regions whose polls are processed concurrently.
-const MAX_CONCURRENT_ROUNDS: usize = 4;
 
 /// The channels to the per-region tasks, and the limits that those tasks share.
 pub(super) struct Watchers {
@@ -41,7 +39,7 @@ impl Watchers {
         Self {
             regions: Mutex::default(),
             permits,
-            round_permits: Semaphore::new(MAX_CONCURRENT_ROUNDS),
+            round_permits: Semaphore::new(crate::config::background_tasks()),
         }
     }
 }

@@ -24,6 +24,7 @@ use super::driver::AgentDriver;
 use crate::error::StoreError;
 use crate::shell::in_flight::budget::InFlight;
 use crate::shell::process::metrics::StoreMetrics;
+use crate::shell::service::Readers;
 
 /// The file in the data directory that the probe writes. It is never read.
 const PROBE_FILE: &str = "PROBE";
@@ -50,9 +51,10 @@ pub(crate) fn start(driver: &AgentDriver) -> Result<(), StoreError> {
     let (path, shared) = (driver.joiner.dir.join(PROBE_FILE), Arc::downgrade(&measurements));
     let (metrics, budget) = (Arc::clone(&driver.metrics), Arc::clone(driver.handler.budget()));
     let load = Arc::clone(driver.node.disk_load());
+    let readers = Arc::clone(&driver.handler.readers);
     std::thread::Builder::new()
         .name("disk-probe".to_owned())
-        .spawn(move || probe_loop(&path, &shared, &metrics, &budget, &load))
+        .spawn(move || probe_loop(&path, &shared, &metrics, &budget, &readers, &load))
         .map_err(|error| StoreError::System { what: "start the disk probe", error })?;
 
     let placement = Arc::clone(&driver.placement);
@@ -93,6 +95,7 @@ fn probe_loop(
     shared: &Weak<Mutex<Measurements>>,
     metrics: &StoreMetrics,
     budget: &InFlight,
+    readers: &Readers,
     load: &DiskLoad,
 ) {
     let (mut file, mut was_failing) = (None, false);
@@ -113,6 +116,7 @@ fn probe_loop(
         if let Ok(latency) = result {
             load.record_probe(latency, clock::now());
             budget.writes.lock().set_fixed_cost(load.fixed_cost());
+            readers.on_fsync(latency);
             metrics.disk_probes.add(1);
             metrics.disk_probe.record(latency);
             metrics.disk_probe_nanoseconds.add(latency.as_nanos() as u64);

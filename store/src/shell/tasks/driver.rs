@@ -312,6 +312,7 @@ impl AgentDriver {
         report.saturation = self.handler.budget().writes.lock().saturation(clock::now());
         report.disk_id = id;
         report.requires_encryption = quorate_server::encryption::is_required();
+        report.scale = quorate_server::machine::Machine::current().scale() as u32;
         report.operations = self.metrics.operations();
         report.unheard_store_ids = unreachable.take(MAX_UNREACHABLE).collect();
         let unheard = report.unheard_store_ids.iter().copied();

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_server::machine::Machine;
 use quorate_engine::EngineError;
 use quorate_proto::rate_limit::ByteLimiter;
 use quorate_proto::{LogIndex, PeerId, RegionId};
@@ -25,7 +26,7 @@ use crate::worker::{ApplyOutcome, InstallOutcome, StateMachine};
 /// Maximum number of concurrent checks in a process. Each holds one engine snapshot and one thread.
 /// Checks beyond the limit get no checksum from this process.
 const MAX_CHECKS: usize = 8;
-/// Bytes per second that all checks of a process read together.
+/// Bytes per second that all checks of a process read together, on a small machine.
 const READ_RATE: u64 = 32 << 20;
 
 /// The state that all checks of a process share.
@@ -52,7 +53,7 @@ impl Drop for CheckGuard {
 
 impl Default for LocalChecks {
     fn default() -> Self {
-        let limiter = Mutex::new(ByteLimiter::new(READ_RATE));
+        let limiter = Mutex::new(ByteLimiter::new(READ_RATE * Machine::current().scale()));
         Self { open: Mutex::default(), limiter, history: Mutex::default() }
     }
 }

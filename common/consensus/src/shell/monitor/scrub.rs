@@ -9,6 +9,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use quorate_engine::{Engine, EngineError, ScrubStep};
+use quorate_server::machine::Machine;
 
 use super::Monitor;
 
@@ -16,7 +17,7 @@ use super::Monitor;
 const FIRST_PASS: Duration = Duration::from_secs(10);
 /// Bytes verified in one step.
 const STEP_BYTES: u64 = 1 << 20;
-/// The rate limit within a pass.
+/// The rate limit within a pass, on a small machine.
 const BYTES_PER_SECOND: u64 = 8 << 20;
 /// The pause after a pass is this many times as long as the pass, but at least [`MIN_PAUSE`].
 const PAUSE_FACTOR: u32 = 20;
@@ -24,7 +25,7 @@ const MIN_PAUSE: Duration = Duration::from_secs(60);
 
 /// Scrubs until the engine is closed. Blocks the calling thread.
 pub(super) fn run(monitor: &Arc<Monitor>, engine: &Weak<dyn Engine>) {
-    let mut pace = ScrubPace::default();
+    let mut pace = ScrubPace::new(BYTES_PER_SECOND * Machine::current().scale());
     sleep(FIRST_PASS);
     while let Some(result) = engine.upgrade().map(|engine| engine.scrub(STEP_BYTES)) {
         match result {
@@ -49,16 +50,21 @@ pub(super) fn run(monitor: &Arc<Monitor>, engine: &Weak<dyn Engine>) {
 }
 
 /// Decides how long the scrub pauses.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct ScrubPace {
+    bytes_per_second: u64,
     /// Duration of the current pass so far, at the rate limit.
     pass_duration: Duration,
 }
 
 impl ScrubPace {
+    fn new(bytes_per_second: u64) -> Self {
+        Self { bytes_per_second, pass_duration: Duration::ZERO }
+    }
+
     fn pause_after(&mut self, step: &ScrubStep) -> Duration {
         let pause = Duration::from_secs_f64(
-            (step.bytes + step.lookup_bytes) as f64 / BYTES_PER_SECOND as f64,
+            (step.bytes + step.lookup_bytes) as f64 / self.bytes_per_second as f64,
         );
         self.pass_duration += pause;
         if step.pass_complete {
@@ -75,7 +81,7 @@ mod tests {
 
     #[test]
     fn a_pass_keeps_to_the_rate_and_a_longer_pass_is_followed_by_a_longer_pause() {
-        let mut pace = ScrubPace::default();
+        let mut pace = ScrubPace::new(BYTES_PER_SECOND);
         let mut pause = |mib: u64, pass_complete| {
             pace.pause_after(&ScrubStep {
                 bytes: mib << 19,

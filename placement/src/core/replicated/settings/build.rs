@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{BadSetting, ClusterSettings, LEVELS, RESOLUTION};
+use super::{ADDITIONS, REMOVALS, BadSetting, ClusterSettings, LEVELS, RESOLUTION};
 use crate::core::changes::limit::LimitRates;
 use crate::core::cluster::labels::Levels;
 use crate::core::cluster::policy::{
@@ -70,6 +70,8 @@ impl ClusterSettings {
         LimitRates {
             additions: self.store_limit_additions() as f64,
             removals: self.store_limit_removals() as f64,
+            scales_additions: !self.0.contains_key(ADDITIONS),
+            scales_removals: !self.0.contains_key(REMOVALS),
             snapshots: u32::try_from(self.store_limit_snapshots()).unwrap_or(u32::MAX),
             max_incoming: usize::try_from(self.store_limit_arriving()).unwrap_or(usize::MAX),
         }

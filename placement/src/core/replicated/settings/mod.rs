@@ -78,6 +78,9 @@ pub const MANUAL_HOLD: &str = "balance.manual_hold_ms";
 pub const PAUSED: &str = "schedule.paused";
 /// The setting for how long a learner must stay caught up before its promotion.
 const STABLE_FOR: &str = "lifecycle.stable_ms";
+/// The settings for the rates at which a store gains and loses replicas.
+const ADDITIONS: &str = "store_limit.additions";
+const REMOVALS: &str = "store_limit.removals";
 
 /// The reason why a change of settings is refused.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]

@@ -222,16 +222,18 @@ cluster_settings! {
          a full-size replica waits three times as long",
     );
     fn store_limit_additions: Number = setting(
-        "store_limit.additions",
+        super::ADDITIONS,
         "15",
         SettingKind::Number(0, 100_000),
-        "maximum rate of adding replicas to a store, in full-size regions per minute",
+        "maximum rate of adding replicas to a store, in full-size regions per minute; the \
+         default is multiplied by a quarter of its cores, and any other value is not",
     );
     fn store_limit_removals: Number = setting(
-        "store_limit.removals",
+        super::REMOVALS,
         "15",
         SettingKind::Number(0, 100_000),
-        "maximum rate of removing replicas from a store, in full-size regions per minute",
+        "maximum rate of removing replicas from a store, in full-size regions per minute; the \
+         default is multiplied by a quarter of its cores, and any other value is not",
     );
     fn store_limit_snapshots: Number = setting(
         "store_limit.snapshots",

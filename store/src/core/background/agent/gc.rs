@@ -25,8 +25,6 @@ use crate::core::execution::result::RequestResult;
 use crate::core::execution::txn_scheduler::{LOCK_BATCH, MaintenanceTask, TxnTask, found_locks};
 use crate::core::state::directory::Visitor;
 
-/// Maximum number of regions processed concurrently.
-const MAX_CONCURRENT: usize = 4;
 /// Delay before an unfinished region is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Longest wait for a full batch of locks to be resolved before the region is scanned again.
@@ -102,7 +100,7 @@ impl Agent {
                 visit.removed.iter().for_each(|id| _ = state.led_regions.remove(id));
             }
         }
-        while state.in_flight.len() < MAX_CONCURRENT
+        while state.in_flight.len() < self.options.concurrent_cleanups
             && let Some(id) = state.to_check.pop_front()
         {
             let local = self.directory.get(id).filter(|local| local.view().is_leader());

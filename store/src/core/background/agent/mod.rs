@@ -39,6 +39,7 @@ use self::gc::GcState;
 use self::load_splits::LoadSplits;
 use self::orders::AgentProposal;
 use self::replicas::Replicas;
+pub(crate) use self::sizes::SCAN_BYTES_PER_SEC;
 pub use self::replicas::{admit_snapshot, merged_response, replaced_by_snapshot};
 use self::reports::Reports;
 use self::sizes::ScanBudget;
@@ -169,6 +170,10 @@ pub struct AgentOptions {
     /// Interval between checks for regions that need MVCC GC. Checks for expired keys run twice as
     /// often.
     pub collect_interval: Duration,
+    /// Maximum number of regions in which GC runs at once, and likewise the removal of expired keys.
+    pub concurrent_cleanups: usize,
+    /// The rate at which regions are measured without writes.
+    pub scan_bytes_per_sec: u64,
     /// Time without contact from a leader after which the store asks placement whether its replica
     /// is still a member. Also the interval between such queries.
     pub leader_silence: Duration,
@@ -185,6 +190,8 @@ impl Default for AgentOptions {
             concurrent_splits: 4,
             split_pause: Duration::from_secs(3),
             collect_interval: Duration::from_secs(1),
+            concurrent_cleanups: 4,
+            scan_bytes_per_sec: SCAN_BYTES_PER_SEC,
             leader_silence: Duration::from_secs(10),
         }
     }

@@ -18,8 +18,8 @@ use crate::core::background::measure::{self, ScanNeed};
 use crate::core::background::split::SplitOptions;
 use crate::core::state::directory::{LocalRegion, RegionDirectory, Visit};
 
-/// Rate of scans without writes, in bytes per second.
-const SCAN_RATE: u128 = 64 << 20;
+/// Rate of scans without writes on a small machine.
+pub(crate) const SCAN_BYTES_PER_SEC: u64 = 64 << 20;
 /// Further bytes scanned for each byte written, so that splits keep up with any load: a growing
 /// region is scanned at twice the size with which it began.
 const SCANNED_PER_WRITTEN: u64 = 2;
@@ -105,7 +105,7 @@ impl Agent {
             Some((then, written)) => (now.since(then), written),
             None => (self.options.split_interval, 0),
         };
-        let earned = scanned_in(elapsed) + written * SCANNED_PER_WRITTEN;
+        let earned = scanned_in(elapsed, self.options.scan_bytes_per_sec) + written * SCANNED_PER_WRITTEN;
         let budget = earned.saturating_sub(state.debt);
         state.debt = state.debt.saturating_sub(earned);
         state.recounts.retain(|_, recount| now.since(recount.at) < RECOUNT_INTERVAL);
@@ -128,7 +128,7 @@ impl Agent {
             let budget_for = |need| match need {
                 ScanNeed::Split => budget,
                 ScanNeed::Size | ScanNeed::Recount => {
-                    budget.min(scanned_in(self.options.split_interval))
+                    budget.min(scanned_in(self.options.split_interval, self.options.scan_bytes_per_sec))
                 }
             };
             let regions = due.into_iter().map(|((need, _), local)| (local, budget_for(need)));
@@ -150,6 +150,6 @@ impl Agent {
 }
 
 /// Returns the bytes that may be scanned in this time without writes.
-fn scanned_in(time: Duration) -> u64 {
-    (time.as_millis() * SCAN_RATE / 1_000) as u64
+fn scanned_in(time: Duration, bytes_per_sec: u64) -> u64 {
+    (time.as_millis() * u128::from(bytes_per_sec) / 1_000) as u64
 }

@@ -23,8 +23,6 @@ use crate::core::format::{command, value};
 use crate::core::state::directory::{AdmittedRegion, Visitor};
 use crate::core::state::journal::expiries::DueKeys;
 
-/// Maximum number of regions processed concurrently.
-const MAX_CONCURRENT: usize = 4;
 /// Maximum number of keys per command, because applying it delays other commands.
 const STEP_KEYS: usize = 512;
 /// Delay between two scans of a region, per live key: about 100 times the cost of scanning a key.
@@ -128,7 +126,7 @@ impl Agent {
             let led = locals.iter().filter(|local| local.view().is_leader());
             state.to_check.extend(led.map(|local| local.id()));
         }
-        while self.ttl.busy.len() < MAX_CONCURRENT
+        while self.ttl.busy.len() < self.options.concurrent_cleanups
             && let Some(id) = self.ttl.to_check.pop_front()
         {
             // Unless the region turns out to have no work, the next pass visits it again.

@@ -29,8 +29,6 @@ use crate::shell::service::blocking_read::READ_BUSY_REASON;
 use crate::shell::service::tikv::permissions;
 use crate::shell::service::{Delivery, RequestHandler};
 
-/// Maximum number of concurrent reads.
-const CONCURRENT_READS: usize = 4;
 /// Maximum number of regions in which one read runs a task at the same time. A task confirms
 /// leadership or sets the end timestamp of `HistoryGap`s (key ranges that were changed outside
 /// MVCC).
@@ -70,7 +68,7 @@ impl FeedSourceService {
             }
         });
         handler.fatal.spawn(Arc::clone(handler).maintain_commit_log());
-        let readers = Budget::new(CONCURRENT_READS);
+        let readers = Budget::new(crate::config::background_tasks());
         Delivery(FeedSourceServer::new(Self {
             handler: Arc::clone(handler),
             reader_permits: readers,

@@ -137,6 +137,11 @@ impl TxnAdmission {
 type TxnClock = (Instant, u64);
 
 impl TxnTask {
+    /// Returns the client on whose behalf a gateway has sent the request.
+    pub fn named_client(&self) -> Option<&NamedClient> {
+        self.named_client.as_ref()
+    }
+
     /// Creates a task. `lock_wait` is the maximum time to wait for other transactions' locks.
     pub(in crate::core) fn new(context: Context, cmd: TxnCommand, lock_wait: Duration) -> Self {
         Self {
