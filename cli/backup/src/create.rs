@@ -21,7 +21,7 @@ use crate::repository::{Repository, RepositoryOptions};
 use crate::restore::CHECKPOINT_KEY;
 use crate::revisions::EtcdRevisions;
 use crate::throttle::ByteThrottle;
-use crate::{CHECKPOINT_EVERY, max_transfers, join_task, marker, require_version};
+use crate::{CHECKPOINT_EVERY, join_task, marker, max_transfers, require_version};
 
 /// How long an interrupted backup holds back the GC safe point and can be resumed.
 const HOLD_TTL: Duration = BACKUP_HOLD;

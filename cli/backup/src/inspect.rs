@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt as _, stream};
 
-use crate::max_transfers;
 use crate::change_log::{self, ChangeLogs};
 use crate::error::BackupResult;
 use crate::manifest::BackupManifest;
+use crate::max_transfers;
 use crate::protocol::{Inventory, StoredBackup};
 use crate::repository::Repository;
 use crate::timeline::Window;

@@ -179,8 +179,7 @@ impl admin::ConfigCommand {
     }
 }
 
-/// Runs a client command or a placement member on a single-threaded runtime, the cheapest way to
-/// await many responses. A store creates its own runtime instead.
+/// Runs a client command on a single-threaded runtime, the cheapest way to await many responses.
 pub fn block_on(command: impl Future<Output = CliResult>) -> CliResult {
     // Boxed to reduce code size: the runtime instantiates three copies of each future type.
     let command: LocalBoxFuture<'_, CliResult> = Box::pin(command);

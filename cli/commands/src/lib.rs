@@ -39,6 +39,7 @@ pub mod kv;
 pub mod logging;
 pub mod names;
 pub mod output;
+pub mod runtime;
 pub mod screen;
 pub mod settings;
 mod stream_gaps;

@@ -102,6 +102,8 @@ pub(crate) struct Inner {
     pub(crate) on_behalf: OnBehalf,
     /// See [`Client::ignoring_quotas`].
     pub(crate) ignores_quotas: bool,
+    /// See [`Client::expecting_mismatch`].
+    pub(crate) expects_mismatch: bool,
     pub(crate) has_operation_ids: bool,
     pub(crate) awaits_lock_release: bool,
     /// See [`with_operation_id`](crate::simulation::with_operation_id).
@@ -274,6 +276,7 @@ impl Client {
                 end: None,
                 on_behalf: OnBehalf::default(),
                 ignores_quotas: false,
+                expects_mismatch: false,
                 has_operation_ids: true,
                 awaits_lock_release: false,
                 fixed_operation_id: None,
@@ -338,6 +341,15 @@ impl Client {
     #[must_use]
     pub fn ignoring_quotas(&self) -> Client {
         self.clone_with(|inner| inner.ignores_quotas = true)
+    }
+
+    /// Returns a clone whose atomic writes and sequences allocate no commit timestamps in advance.
+    /// The store fetches them if the condition holds, so a mismatch wastes none. This is not a
+    /// stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn expecting_mismatch(&self) -> Client {
+        self.clone_with(|inner| inner.expects_mismatch = true)
     }
 
     /// Returns a clone whose raw reads go, by default, to the replicas that `from` selects.

@@ -261,7 +261,13 @@ impl PlacementClient {
     /// Like [`Self::consecutive_timestamps`], for larger counts. This is not a stable API.
     #[doc(hidden)]
     pub async fn timestamp_block(&self, count: u32) -> Result<Timestamp> {
-        self.timestamps(count, self.core.options().deadline).await
+        self.timestamps(count, false, self.core.options().deadline).await
+    }
+
+    /// Like [`Self::timestamp_block`], for aligned commits. This is not a stable API.
+    #[doc(hidden)]
+    pub async fn aligned_timestamp_block(&self, count: u32) -> Result<Timestamp> {
+        self.timestamps(count, true, self.core.options().deadline).await
     }
 
     /// See [`ClientIo::last_block`](crate::ClientIo::last_block).
@@ -270,9 +276,14 @@ impl PlacementClient {
     }
 
     /// Allocates `count` consecutive timestamps and returns the first.
-    pub(crate) async fn timestamps(&self, count: u32, timeout: Duration) -> Result<Timestamp> {
+    pub(crate) async fn timestamps(
+        &self,
+        count: u32,
+        is_block: bool,
+        timeout: Duration,
+    ) -> Result<Timestamp> {
         let left = self.end.map_or(timeout, |end| end.saturating_duration_since(Instant::now()));
-        self.tso.next(count, timeout.min(left)).await
+        self.tso.next(count, is_block, timeout.min(left)).await
     }
 
     /// Returns a clone whose calls all time out at `end` at the latest. This is not a stable API.

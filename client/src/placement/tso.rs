@@ -37,8 +37,14 @@ const FULL_QUEUE_DELAY: Duration = Duration::from_millis(20);
 /// Timeout of one response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A request for a number of consecutive timestamps, and the channel that receives the first.
-type TimestampCaller = (u32, oneshot::Sender<Timestamp>);
+/// A request for consecutive timestamps.
+struct TimestampCaller {
+    count: u32,
+    /// Whether an aligned commit will use one of them.
+    is_block: bool,
+    /// Receives the first.
+    first: oneshot::Sender<Timestamp>,
+}
 
 /// The queue of timestamp requests.
 #[derive(Clone)]
@@ -70,11 +76,16 @@ impl TimestampQueue {
     }
 
     /// Allocates `count` consecutive timestamps and returns the first.
-    pub(super) async fn next(&self, count: u32, timeout: Duration) -> Result<Timestamp> {
-        let (caller, timestamp) = oneshot::channel();
+    pub(super) async fn next(
+        &self,
+        count: u32,
+        is_block: bool,
+        timeout: Duration,
+    ) -> Result<Timestamp> {
+        let (first, timestamp) = oneshot::channel();
         let request = async {
             // `send` would assign a free slot to a caller that may no longer be polled.
-            let mut request = (count, caller);
+            let mut request = TimestampCaller { count, is_block, first };
             while let Err(TrySendError::Full(returned)) = self.callers.try_send(request) {
                 request = returned;
                 tokio::time::sleep(FULL_QUEUE_DELAY).await;
@@ -103,19 +114,20 @@ async fn serve(
     let mut backoff = RetryDelays::new(rand::random());
     while callers.recv_many(&mut waiting, MAX_BATCH).await > 0 {
         loop {
-            waiting.retain(|(_, caller)| !caller.is_closed());
+            waiting.retain(|caller| !caller.first.is_closed());
             if waiting.is_empty() {
                 break;
             }
             let Some(client) = client.upgrade() else { return };
             let (served, count) = next_request(&waiting);
-            match batch(&client, &mut stream, count).await {
+            let is_block = waiting[..served].iter().any(|caller| caller.is_block);
+            match batch(&client, &mut stream, count, is_block).await {
                 Ok((mut next, block)) => {
                     last_block.store(block, Ordering::Release);
-                    for (count, caller) in waiting.drain(..served) {
+                    for caller in waiting.drain(..served) {
                         // A caller that has cancelled leaves a gap, which is harmless.
-                        let _ = caller.send(next);
-                        next.logical += u64::from(count);
+                        let _ = caller.first.send(next);
+                        next.logical += u64::from(caller.count);
                     }
                     backoff = RetryDelays::new(rand::random());
                 }
@@ -133,7 +145,7 @@ async fn serve(
 /// Returns how many of the first callers fit into one request, and their number of timestamps.
 fn next_request(waiting: &[TimestampCaller]) -> (usize, u32) {
     let mut total = 0u32;
-    for (index, (count, _)) in waiting.iter().enumerate() {
+    for (index, TimestampCaller { count, .. }) in waiting.iter().enumerate() {
         if index > 0 && total.saturating_add(*count) > MAX_TIMESTAMPS {
             return (index, total);
         }
@@ -147,6 +159,7 @@ async fn batch(
     client: &LeaderClient,
     stream: &mut Option<TimestampStream>,
     count: u32,
+    is_block: bool,
 ) -> Result<(Timestamp, u64), String> {
     stream.take_if(|open| !open.link.is_usable());
     let open = match stream {
@@ -154,7 +167,7 @@ async fn batch(
         None => stream.insert(open(client).await?),
     };
     let _pending = open.link.begin_call();
-    let request = pdpb::TsoRequest { header: client.header(), count };
+    let request = pdpb::TsoRequest { header: client.header(), count, is_block };
     open.requests.send(request).await.map_err(|_| "the stream has ended".to_owned())?;
     let response = tokio::time::timeout(RESPONSE_TIMEOUT, open.responses.message())
         .await
@@ -185,7 +198,7 @@ async fn batch(
 async fn open(client: &LeaderClient) -> Result<TimestampStream, String> {
     let (requests, outgoing) = mpsc::channel(1);
     // Some servers accept a stream only after its first message, so queue one now.
-    let first = pdpb::TsoRequest { header: client.header(), count: 1 };
+    let first = pdpb::TsoRequest { header: client.header(), count: 1, is_block: false };
     requests.send(first).await.map_err(|_| "the stream has ended".to_owned())?;
     let opened = client.call_once("timestamp", |link| async move {
         let pending = link.begin_call();

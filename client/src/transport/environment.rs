@@ -36,6 +36,10 @@ pub trait Environment: Send + Sync {
     ) -> BoxFuture<'_, Result<ResponseCmd, SendError>>;
     /// Allocates `count` consecutive timestamps and returns the first.
     fn timestamps(&self, count: u32, timeout: Duration) -> BoxFuture<'_, Result<Tso>>;
+    /// Like [`Self::timestamps`], but advances [`Self::last_block`] whatever the count.
+    fn block(&self, count: u32, timeout: Duration) -> BoxFuture<'_, Result<Tso>> {
+        self.timestamps(count, timeout)
+    }
     /// See [`ClientIo::last_block`](crate::ClientIo::last_block). By default it is unknown.
     fn last_block(&self) -> Tso {
         Tso::MAX

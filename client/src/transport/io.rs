@@ -16,6 +16,7 @@ use futures::{
     future::{BoxFuture, Either, select},
 };
 use quorate_proto::{StoreId, Tso};
+use quorate_wire::alignment::Alignment;
 use quorate_wire::placement::{LocateRequest, LocateResponse};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 // These are fair and need no runtime, so deterministic code may use them.
@@ -179,8 +180,25 @@ impl Io {
     pub(crate) async fn timestamps(&self, count: u32, timeout: Duration) -> Result<Tso> {
         match self {
             Self::Network { placement, .. } => {
-                Ok(Tso(placement.timestamps(count, timeout).await?.as_u64()))
+                Ok(Tso(placement.timestamps(count, false, timeout).await?.as_u64()))
             }
+            Self::Simulated(environment) => environment.timestamps(count, timeout).await,
+        }
+    }
+
+    /// Like [`Self::timestamps`], for commits with this `alignment`.
+    pub(crate) async fn commit_timestamps(
+        &self,
+        count: u32,
+        alignment: Alignment,
+        timeout: Duration,
+    ) -> Result<Tso> {
+        let is_block = alignment.needs_block();
+        match self {
+            Self::Network { placement, .. } => {
+                Ok(Tso(placement.timestamps(count, is_block, timeout).await?.as_u64()))
+            }
+            Self::Simulated(environment) if is_block => environment.block(count, timeout).await,
             Self::Simulated(environment) => environment.timestamps(count, timeout).await,
         }
     }

@@ -170,10 +170,16 @@ impl Client {
 
     /// Allocates a start and a commit timestamp for each of `versions`.
     pub(super) async fn allocate_atomic(&self, versions: u32) -> TxnResult<AtomicTimestamps> {
+        let deadline = self.inner.options.deadline;
+        if self.inner.expects_mismatch {
+            let start = self.inner.io.timestamps(versions, deadline).await?;
+            return Ok(AtomicTimestamps { start, offer: Tso::ZERO });
+        }
+        let alignment = self.inner.alignment;
         // Stores ignore a proposal of `start + 1`, so one timestamp stays unused.
-        let (alignment, before_commits) = (self.inner.alignment, versions + 1);
+        let before_commits = versions + 1;
         let count = before_commits + versions * alignment.block();
-        let start = self.inner.io.timestamps(count, self.inner.options.deadline).await?;
+        let start = self.inner.io.commit_timestamps(count, alignment, deadline).await?;
         let offer = alignment.round_up(Tso(start.0 + u64::from(before_commits)));
         Ok(AtomicTimestamps { start, offer })
     }

@@ -232,7 +232,10 @@ impl CommitDriver {
         if !alignment.is_required() {
             return inner.io.timestamp().await;
         }
-        let first = inner.io.timestamps(alignment.block(), inner.options.deadline).await?;
+        let first = inner
+            .io
+            .commit_timestamps(alignment.block(), alignment, inner.options.deadline)
+            .await?;
         Ok(alignment.round_up(first))
     }
 
@@ -385,12 +388,14 @@ impl CommitDriver {
         let at = match (&self.unchecked_reads, self.proposed_commit_ts) {
             (None, Some(offer)) if !alignment.is_required() => offer,
             (None, _) => {
-                alignment.round_up(inner.io.timestamps(alignment.block(), deadline).await?)
+                let count = alignment.block();
+                alignment.round_up(inner.io.commit_timestamps(count, alignment, deadline).await?)
             }
             (Some(reads), _) => {
                 // The store accepts only a timestamp above all reads, including these. No other
                 // transaction can commit at either of two consecutive timestamps.
-                let first = inner.io.timestamps(1 + alignment.block(), deadline).await?;
+                let first =
+                    inner.io.commit_timestamps(1 + alignment.block(), alignment, deadline).await?;
                 let at = alignment.round_up(first.next());
                 match client.reads_for_leader(attempt, reads, &self.primary).await? {
                     Some(reads) => commit.delegate_validation(reads),

@@ -345,6 +345,12 @@ impl GroupView {
                 .is_ok();
         Some(Lease { generation, should_renew: renew })
     }
+    /// Returns the lease if it is valid at `now`, for an answer that does not depend on the applied
+    /// state. It proves only that no other leader exists. Does not request a renewal.
+    pub fn leadership_lease(&self, now: Instant) -> Option<Lease> {
+        let generation = self.generation.load(Ordering::Acquire);
+        self.is_unexpired(now).then_some(Lease { generation, should_renew: false })
+    }
     /// Returns true if [`GroupView::lease`] would return a lease. Does not request a renewal.
     pub fn holds_lease(&self, now: Instant) -> bool {
         self.is_unexpired(now) && self.applied() >= self.committed()

@@ -9,8 +9,8 @@ use quorate_proto::{Tso, history::OVERFLOW_START};
 /// Maximum timestamps in one request to placement. More would not fit into the part of a
 /// millisecond that all eras share (`docs/design/damage.md#eras`).
 pub const MAX_TIMESTAMPS: u32 = 130_000;
-/// The smallest request for timestamps that counts as a *block*. Every commit with the largest
-/// alignment needs one, so none lies above the last block that placement has allocated.
+/// The smallest request for timestamps that counts as a *block* by its size alone. Every commit with
+/// the largest alignment needs one, so none lies above the last block that placement has allocated.
 pub const BLOCK_TIMESTAMPS: u32 = 1 << Alignment::MAX_SHIFT;
 /// Maximum values in a sequence of writes. Their timestamps fit into one request to placement.
 pub const MAX_SEQUENCE_VALUES: usize = 63;
@@ -31,6 +31,9 @@ pub struct Alignment {
 impl Alignment {
     /// The largest exponent.
     pub const MAX_SHIFT: u32 = 11;
+    /// The smallest exponent whose requests for timestamps are marked as blocks. Their size could
+    /// not identify them, because a busy client's ordinary requests are as large.
+    pub const MIN_BLOCK_SHIFT: u32 = 7;
 
     /// Returns the alignment to 2^`shift`, or `None` if `shift` exceeds [`Self::MAX_SHIFT`].
     pub fn new(shift: u32) -> Option<Self> {
@@ -45,6 +48,11 @@ impl Alignment {
     /// Returns true unless every timestamp is aligned.
     pub fn is_required(self) -> bool {
         self.shift > 0
+    }
+
+    /// Returns true if the timestamps of such a commit must be requested as a block.
+    pub fn needs_block(self) -> bool {
+        self.shift >= Self::MIN_BLOCK_SHIFT
     }
 
     /// Returns the number of consecutive timestamps that contain one aligned timestamp.

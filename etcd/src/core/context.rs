@@ -16,7 +16,7 @@ use super::{
     layout::{self, Layout},
     limits::{Budget, Limits},
     record::decode_compaction,
-    revision::{Revisions, SHIFT},
+    revision::{Revisions, Spacing},
 };
 use crate::pb;
 
@@ -39,8 +39,10 @@ pub struct Identity {
 
 /// The shared state of a gateway.
 pub struct Context {
-    /// A client whose transactions are serializable and commit at revisions.
+    /// A client whose transactions are serializable and commit at revisions of any spacing.
     pub client: Client,
+    /// Like `client`, but its commits are at revisions only if those are fine.
+    fine: Client,
     /// The gateway's ids.
     pub identity: Identity,
     /// The gateway's limits.
@@ -63,11 +65,15 @@ impl Context {
     pub fn new(client: &Client, identity: Identity, limits: Limits) -> Arc<Self> {
         let client = client.with_max_conflict_backoff(MAX_CONFLICT_BACKOFF);
         let unaligned = client.with_isolation(Isolation::Serializable);
-        let client = unaligned.with_aligned_commits(SHIFT);
-        let client = client.expect("the SDK supports the alignment of revisions");
+        let aligned = |spacing: Spacing| {
+            let client = unaligned.with_aligned_commits(spacing.shift());
+            client.expect("the SDK supports the alignment of revisions")
+        };
+        let client = aligned(Spacing::Default);
         Arc::new(Self {
             large_writes: LargeWrites::new(&client, &limits),
             client,
+            fine: aligned(Spacing::Fine),
             unaligned,
             layout: RwLock::new(Layout::One),
             imported: RwLock::new(0),
@@ -155,6 +161,14 @@ impl Context {
         self.has_contact.swap(false, Relaxed)
     }
 
+    /// Returns the client for commits of etcd's keys, each of which takes only one revision.
+    pub fn writer(&self) -> &Client {
+        match self.revisions.read().as_ref().map(|revisions| revisions.spacing) {
+            Ok(Spacing::Fine) => &self.fine,
+            Ok(Spacing::Default) | Err(_) => &self.client,
+        }
+    }
+
     /// Returns the client for commits that change none of etcd's keys.
     pub fn bookkeeper(&self) -> &Client {
         match self.layout() {
@@ -207,7 +221,7 @@ impl Context {
         T: Send + 'static,
         F: Future<Output = Result<T>> + Send,
     {
-        self.transact_with(self.client.clone(), body).await
+        self.transact_with(self.writer().clone(), body).await
     }
 
     /// Like [`Self::transact`], for a transaction that changes none of etcd's keys.

@@ -11,6 +11,7 @@ use super::{
     kv::Kv,
     lease::Leases,
     limits::Limits,
+    revision::Spacing,
     watch::Watches,
 };
 
@@ -26,6 +27,7 @@ pub struct Gateway {
     pub watches: Arc<Watches>,
     /// The Lock and Election services.
     pub concurrency: Arc<Concurrency>,
+    spacing: Spacing,
 }
 
 impl Gateway {
@@ -42,13 +44,19 @@ impl Gateway {
             watches: Arc::clone(&watches),
             client: OnBehalf::default(),
         });
-        Self { context, kv, leases, watches, concurrency }
+        Self { context, kv, leases, watches, concurrency, spacing: Spacing::Default }
+    }
+
+    /// Chooses the revisions that the data gets if it has no keys or leases when the gateway starts.
+    #[must_use]
+    pub fn with_spacing(self, spacing: Spacing) -> Self {
+        Self { spacing, ..self }
     }
 
     /// Does the background work. Never returns.
     pub async fn run(&self) {
         futures::join!(
-            epoch::run(&self.context),
+            epoch::run(&self.context, self.spacing),
             self.kv.run(),
             self.leases.run(),
             self.watches.run(&self.kv, &self.leases)

@@ -9,11 +9,9 @@ use crate::core::epoch::refusal;
 use crate::core::error::Result;
 use crate::core::kv::check_pair;
 use crate::core::limits::{Limits, MIN_MEMORY_MIB};
-use crate::core::revision::MAX_REVISION;
+use crate::core::revision::Spacing;
 use crate::pb::{self, request_op::Request};
 
-/// The highest revision of a source, which leaves a tenth of all revisions to the gateways.
-const MAX_SOURCE_REVISION: i64 = MAX_REVISION / 10 * 9;
 /// The number of unstorable keys that an error names.
 const NAMED_KEYS: usize = 10;
 /// Room for the rest of a transaction that writes the largest value.
@@ -33,6 +31,7 @@ pub(super) async fn check_source(source: &mut Source) -> Result<(), Failure> {
 /// Adds the source's revision and its number of leases to `findings`, and fails if there are any.
 pub(super) async fn check_totals(source: &Source, mut findings: Findings) -> Result<(), Failure> {
     findings.revision = source.header().await?.revision;
+    findings.spacing = source.spacing;
     findings.leases = source.lease_ids().await?.len();
     Ok(findings.verdict()?)
 }
@@ -57,6 +56,7 @@ pub(super) struct Findings {
     largest: Option<(usize, String)>,
     leases: usize,
     revision: i64,
+    spacing: Spacing,
 }
 
 impl Findings {
@@ -81,7 +81,8 @@ impl Findings {
     }
 
     fn verdict(self) -> Result<()> {
-        let Self { limits, unstorable: (count, reasons), largest, leases, revision } = self;
+        let Self { limits, unstorable: (count, reasons), largest, leases, revision, spacing } =
+            self;
         let mut problems = Vec::new();
         if count > 0 {
             problems.push(format!(
@@ -107,10 +108,16 @@ impl Findings {
                 enough = (2 * leases).div_ceil(per_mib),
             ));
         }
-        if revision > MAX_SOURCE_REVISION {
+        let highest = spacing.max_start();
+        if revision > highest {
+            let fine = if revision > Spacing::Fine.max_start() {
+                ""
+            } else {
+                "pass --fine-revisions, or "
+            };
             problems.push(format!(
-                "its revision {revision} is over the limit of {MAX_SOURCE_REVISION}, so copy its \
-                 keys with `etcdctl make-mirror`, which gives them new revisions"
+                "its revision {revision} is over the limit of {highest}, so {fine}copy its keys with \
+                 `etcdctl make-mirror`, which gives them new revisions"
             ));
         }
         if problems.is_empty() {
@@ -151,8 +158,11 @@ mod tests {
     #[test]
     fn one_error_names_every_exceeded_limit() {
         let limits = Limits::default().with_request(RequestLimits::HIGHEST);
-        let mut findings =
-            Findings { leases: 300_000, revision: MAX_REVISION, ..Findings::new(limits) };
+        let mut findings = Findings {
+            leases: 300_000,
+            revision: Spacing::Default.max_revision(),
+            ..Findings::new(limits)
+        };
         for kv in
             [pair(vec![b'k'; 8_001], 0), pair(layout::order_key(b"a", 1), 0), pair("v", 8 << 20)]
         {

@@ -89,7 +89,7 @@ pub async fn import(
     let header = checked.await.map_err(|failure| failure.into_error(&address))?;
     let claim = Claim::new(client);
     let epoch = claim
-        .take(&|epoch, has_data| {
+        .take(source.spacing, &|epoch, has_data| {
             if has_data && !matches!(epoch.closure, Some(Closure::Importing(_))) {
                 let text = "the cluster already has etcd keys or leases: import into one without";
                 return Err(refusal(text));

@@ -14,6 +14,7 @@ use tonic::{Code, Request, Response, Status, Streaming};
 
 use super::Failure;
 use crate::core::limits::Limits;
+use crate::core::revision::Spacing;
 use crate::pb::{self, watch_request::RequestUnion};
 use crate::pb::{auth_client::AuthClient, kv_client::KvClient};
 use crate::pb::{lease_client::LeaseClient, watch_client::WatchClient};
@@ -34,6 +35,8 @@ pub struct Source {
     pub(super) address: String,
     /// The limits that its data must fit.
     pub(super) limits: Limits,
+    /// The revisions that its copy is to have.
+    pub(super) spacing: Spacing,
     channel: Channel,
     login: Option<pb::AuthenticateRequest>,
     token: Option<AsciiMetadataValue>,
@@ -43,13 +46,27 @@ pub struct Source {
 impl Source {
     /// Reads from `channel`, as the given user if any. `address` names the source in messages.
     pub fn new(address: String, channel: Channel, login: Option<pb::AuthenticateRequest>) -> Self {
-        Self { address, limits: Limits::default(), channel, login, token: None, page_keys: 64 }
+        Self {
+            address,
+            limits: Limits::default(),
+            spacing: Spacing::Default,
+            channel,
+            login,
+            token: None,
+            page_keys: 64,
+        }
     }
 
     /// Sets the limits of the gateways that will serve the data, if they are not the defaults.
     #[must_use]
     pub fn with_limits(self, limits: Limits) -> Self {
         Self { limits, ..self }
+    }
+
+    /// Chooses the revisions of the copy. A cluster that already has fine ones keeps them.
+    #[must_use]
+    pub fn with_spacing(self, spacing: Spacing) -> Self {
+        Self { spacing, ..self }
     }
 
     /// Returns true if the source has users and roles in force. Fails if it rejects the password.

@@ -23,6 +23,7 @@ use crate::core::context::Identity;
 use crate::core::gateway::Gateway;
 use crate::core::limits::{Limits, RequestLimits};
 use crate::core::members::{Members, NodeStore, member_id};
+use crate::core::revision::Spacing;
 
 /// Interval at which a gateway asks placement for the roles and passwords.
 const ROLES_INTERVAL: Duration = Duration::from_millis(500);
@@ -59,6 +60,7 @@ pub struct Server {
     advertised: String,
     request_limits: RequestLimits,
     store: NodeStore,
+    spacing: Spacing,
 }
 
 impl Server {
@@ -85,13 +87,19 @@ impl Server {
             );
         }
         let (request_limits, store) = (RequestLimits::DEFAULT, Box::new(|| None));
-        Ok(Self { config, listener, advertised, request_limits, store })
+        Ok(Self { config, listener, advertised, request_limits, store, spacing: Spacing::Default })
     }
 
     /// Makes the gateway part of a node, whose removal also removes it from the member list.
     #[must_use]
     pub fn in_node(self, store: NodeStore) -> Self {
         Self { store, ..self }
+    }
+
+    /// Chooses the revisions that the data gets if it has no keys or leases when the gateway starts.
+    #[must_use]
+    pub fn with_spacing(self, spacing: Spacing) -> Self {
+        Self { spacing, ..self }
     }
 
     /// Replaces etcd's default limits on a request.
@@ -109,7 +117,7 @@ impl Server {
         client: impl Future<Output = Client> + Send + 'static,
         shutdown: impl Future<Output = ()>,
     ) -> io::Result<()> {
-        let Self { config, listener, advertised, request_limits, store } = self;
+        let Self { config, listener, advertised, request_limits, store, spacing } = self;
         let limits = Limits::for_memory_mib(config.memory_mib).with_request(request_limits);
         if listen::reserve_descriptors(limits.connections, 0).is_err() {
             tracing::warn!(limits.connections, "the limit on open files allows fewer connections");
@@ -123,8 +131,14 @@ impl Server {
         tracing::info!(address = advertised, "listening for etcd's clients");
 
         let node = Arc::new(Node::new(limits, routes::ROUTES.len()));
-        let mut background =
-            spawn_background(Arc::clone(&node), config, advertised, store, Box::pin(client));
+        let mut background = spawn_background(
+            Arc::clone(&node),
+            config,
+            advertised,
+            store,
+            spacing,
+            Box::pin(client),
+        );
         let (mut connections, mut shutdown) = (JoinSet::new(), pin!(shutdown));
         loop {
             tokio::select! {
@@ -163,9 +177,10 @@ fn spawn_background(
     config: Config,
     address: String,
     store: NodeStore,
+    spacing: Spacing,
     client: BoxFuture<'static, Client>,
 ) -> JoinHandle<()> {
-    tokio::spawn(run(node, config, address, store, client))
+    tokio::spawn(run(node, config, address, store, spacing, client))
 }
 
 /// Sets the options that connections inherit.
@@ -186,6 +201,7 @@ async fn run(
     config: Config,
     address: String,
     store: NodeStore,
+    spacing: Spacing,
     client: impl Future<Output = Client>,
 ) {
     let (security, mut roles) = (&config.security, None);
@@ -201,7 +217,7 @@ async fn run(
         sleep(ROLES_INTERVAL).await;
     }
     let identity = Identity { cluster_id: client.cluster_id(), member_id: member_id(&address) };
-    let gateway = Gateway::new(&client, identity, node.limits);
+    let gateway = Gateway::new(&client, identity, node.limits).with_spacing(spacing);
     // A port that accepts both is listed in the way that this process dials.
     let is_plain = matches!(security.status().tls_mode.as_str(), "off" | "allow");
     let url = format!("{}://{address}", if is_plain { "http" } else { "https" });

@@ -1,17 +1,18 @@
 //! The context that all services of a member share: the driver, the replicated state and the IO
 //! handles. It makes no decisions: it feeds events to the driver and executes the effects.
 
+use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::{Mutex, RwLock};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use quorate_consensus::api::RaftRefusal;
 use quorate_consensus::shell::{Monitor, Node, NodeCounters, clock};
 use quorate_proto::{LogIndex, Term};
 use quorate_server::security::Security;
 use quorate_server::status::ProcessHealth;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 use tonic::{Request, Response, Status};
 
 use super::access::StoreTransports;
@@ -26,7 +27,7 @@ use crate::config::PlacementConfig;
 use crate::core::driver::applied::GROUP;
 use crate::core::driver::{
     self, CallStep, DriverEffect, DriverEvent, ExitReason, LeaderCall, LocalMember, MemberResponse,
-    MembershipStatus, PlacementDriver, RaftOutcome, TICK_INTERVAL,
+    MembershipStatus, PlacementDriver, RaftOutcome, TICK_INTERVAL, TimestampIssuer,
 };
 use crate::core::health::links::MemberLinks;
 use crate::core::leader::health_scan::{HealthScan, STEP_PAUSE};
@@ -34,6 +35,9 @@ use crate::core::leader::oracle::ClockReading;
 use crate::core::leader::zones::ZoneRisks;
 use crate::core::leader::{Leader, StatusCounts};
 use crate::core::replicated::state::ClusterState;
+
+/// The longest step of the driver for which a request blocks its thread.
+const SHORT_STEP: Duration = Duration::from_micros(200);
 
 /// Sends events to the driver. The queue is bounded in practice by the operations that the driver
 /// has started, plus leadership changes.
@@ -43,6 +47,7 @@ pub(crate) type DriverEvents = mpsc::UnboundedSender<DriverEvent>;
 pub(crate) struct ServiceContext {
     pub(crate) local: Arc<LocalMember>,
     pub(crate) state: Arc<RwLock<ClusterState>>,
+    pub(crate) issuer: Arc<TimestampIssuer>,
     pub(crate) metrics: PlacementMetrics,
     pub(crate) security: Arc<Security>,
     /// The TLS status and the revision of role bindings that each store last reported.
@@ -92,8 +97,10 @@ impl ServiceContext {
             security.enforce(rules);
         }
         let local = Arc::new(local);
+        let driver = PlacementDriver::new(Arc::clone(&local), membership);
         let context = Self {
-            local: Arc::clone(&local),
+            local,
+            issuer: Arc::clone(driver.timestamps()),
             member_list: watch::Sender::new(member_list(&state)),
             state: Arc::new(RwLock::new(state)),
             metrics: PlacementMetrics::default(),
@@ -110,7 +117,7 @@ impl ServiceContext {
             request_timeout: Duration::from_millis(config.request_timeout_ms),
             clock_reader: ClockReader::default(),
             raft: OnceLock::new(),
-            driver: Mutex::new(PlacementDriver::new(local, membership)),
+            driver: Mutex::new(driver),
             leader_term: watch::Sender::new(Term(0)),
             progress: watch::Sender::new(()),
         };
@@ -147,18 +154,31 @@ impl ServiceContext {
         &self,
         act: impl FnOnce(&mut PlacementDriver, &ClusterState, ClockReading) -> R,
     ) -> R {
-        self.run(|driver, state, at| (act(driver, state, at), driver.take_effects()))
+        self.run(self.driver.lock(), |driver, state, at| {
+            (act(driver, state, at), driver.take_effects())
+        })
+    }
+
+    /// Locks the driver. During a long step, the thread serves its other connections instead of
+    /// waiting. An asynchronous mutex would not do: a call whose client has stopped reading could be
+    /// granted the lock and never be polled again.
+    async fn lock_driver(&self) -> MutexGuard<'_, PlacementDriver> {
+        loop {
+            if let Some(driver) = self.driver.try_lock_for(SHORT_STEP) {
+                return driver;
+            }
+            sleep(SHORT_STEP).await;
+        }
     }
 
     /// Calls `act` and executes its effects while holding the driver lock, so that the driver sees
     /// monotonic time and its effects run in order. No effect blocks.
     fn run<R>(
         &self,
+        mut driver: MutexGuard<'_, PlacementDriver>,
         act: impl FnOnce(&mut PlacementDriver, &ClusterState, ClockReading) -> (R, Vec<DriverEffect>),
     ) -> R {
-        let mut driver = self.driver.lock();
-        let at = ClockReading { wall_ms: clock::wall_ms(), now: clock::now() };
-        let (result, effects) = act(&mut driver, &self.state.read(), at);
+        let (result, effects) = act(&mut driver, &self.state.read(), read_clocks());
         effects.into_iter().for_each(|effect| self.execute_effect(effect));
         result
     }
@@ -210,7 +230,10 @@ impl ServiceContext {
         let mut progress = self.progress.subscribe();
         loop {
             progress.borrow_and_update();
-            match self.with_driver(|driver, state, at| call.step(driver, state, at)) {
+            let step = self.run(self.lock_driver().await, |driver, state, at| {
+                (call.step(driver, state, at), driver.take_effects())
+            });
+            match step {
                 CallStep::Again => {}
                 CallStep::ReadIndex => {
                     let outcome = self.submit_to_raft(|raft, token| raft.read(GROUP, token)).await;
@@ -326,6 +349,9 @@ impl ServiceContext {
     /// # Errors
     /// `UNAVAILABLE`, with a leader hint.
     pub(crate) fn check_leader(&self) -> Result<(), Status> {
+        if self.issuer.is_serving() {
+            return Ok(());
+        }
         let refuse = |driver: &mut PlacementDriver, state: &ClusterState, _| {
             (!driver.is_leader() && !driver.is_raft_leader()).then(|| driver.not_leader(state))
         };
@@ -374,11 +400,16 @@ impl ServiceContext {
     }
 }
 
+/// Reads the local clocks.
+pub(super) fn read_clocks() -> ClockReading {
+    ClockReading { wall_ms: clock::wall_ms(), now: clock::now() }
+}
+
 /// Feeds events and ticks to the driver. Never returns.
 pub(crate) async fn drive(
     context: Arc<ServiceContext>,
     mut event_rx: mpsc::UnboundedReceiver<DriverEvent>,
-) {
+) -> Infallible {
     let mut ticker = interval(TICK_INTERVAL);
     ticker.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
@@ -389,6 +420,6 @@ pub(crate) async fn drive(
             }
             Some(event) = event_rx.recv() => event,
         };
-        context.run(|driver, state, at| ((), driver.step(event, state, at)));
+        context.run(context.driver.lock(), |driver, state, at| ((), driver.step(event, state, at)));
     }
 }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
+use quorate_consensus::shell::clock;
 use quorate_engine::Engine;
 use quorate_proto::Term;
 use quorate_server::metrics::{Counter, Exposition, Metric};
@@ -113,6 +114,10 @@ pub(super) fn write(context: &ServiceContext, engine: &dyn Engine, page: &mut Ex
         let help = "time to apply one batch of committed entries";
         page.histogram("quorate_placement_apply_seconds", help, &raft.apply);
     }
+    let help = "share of the last second's timestamps, and so of etcd's revisions, that was used; \
+                at 1, writes through etcd's API wait (leader only)";
+    let percent = context.issuer.used_percent(clock::now());
+    page.gauge("quorate_placement_revisions_used_ratio", help, f64::from(percent) / 100.0);
     let view = &context.local.view;
     let (metrics, engine) = (&context.metrics, engine.stats());
     let leads = context.leader_term() != Term(0);

@@ -44,6 +44,7 @@ mod start;
 mod state_machine;
 mod status;
 mod streams;
+mod timestamps;
 mod tuning;
 mod upgrade;
 mod witness;
@@ -185,7 +186,6 @@ async fn run_member(
     let me = &context.local.me;
     tracing::info!(member = %me.name, address = %me.address, "placement member started");
 
-    let driver_task = tokio::spawn(drive(Arc::clone(&context), event_rx));
     let monitor = Arc::clone(node.monitor());
     let reports = tokio::spawn(conditions::report_loop(Arc::clone(&context), monitor));
     let pages = pages::MemberPages {
@@ -211,6 +211,8 @@ async fn run_member(
     let server = server::serve(&config, &context, routes, incoming);
     let result = tokio::select! {
         result = serve(&config, &context, &node, server, health, shutdown) => result,
+        // Not spawned, so that its steps occupy the caller's thread and none that serves clients.
+        never = drive(Arc::clone(&context), event_rx) => match never {},
         error = checks.run(node.monitor()) => Err(error),
         Err(error) = history::report_copy(&context, &engine) => Err(error.into()),
         never = founding::call_silent_nodes(&context) => match never {},
@@ -218,7 +220,7 @@ async fn run_member(
         never = status::track_links(&context) => match never {},
         never = supervisor::report(move || readiness.ready()) => match never {},
     };
-    stop(&config, &engine, &context, node, [driver_task, pages, reports], result).await
+    stop(&config, &engine, &context, node, [pages, reports], result).await
 }
 
 /// Binds the member's ports and loads its certificates. Also returns the gRPC port's address.
@@ -309,7 +311,7 @@ async fn stop(
     engine: &Arc<dyn Engine>,
     context: &Arc<ServiceContext>,
     node: Arc<Node<ProposalToken>>,
-    tasks: [JoinHandle<()>; 3],
+    tasks: [JoinHandle<()>; 2],
     result: Result<(), PlacementError>,
 ) -> Result<(), PlacementError> {
     if let Err(PlacementError::Engine(error)) = &result {

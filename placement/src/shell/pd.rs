@@ -13,23 +13,17 @@ use quorate_server::listen::Caller;
 use quorate_wire::metadata::KNOWN_MEMBERS;
 use quorate_wire::metapb;
 use quorate_wire::pdpb::{self, pd_server::Pd};
-use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::GrpcResult;
 use super::context::ServiceContext;
-use super::key_encodings::{is_sdk, key_encoding, mark_as_decoding_client};
+use super::key_encodings::{is_sdk, key_encoding};
 use super::server::shutdown_signal;
-use crate::core::driver::PlacementRefusal;
+use super::timestamps;
 use crate::core::driver::requests::key_lookup::{ByKey, Lookup};
 use crate::core::driver::requests::pre_split::PreSplit;
 use crate::core::driver::requests::routes::Previous;
-use crate::core::driver::requests::tso::Timestamps;
-
-/// Maximum number of timestamp requests served in one batch.
-const TSO_BATCH: usize = 256;
 
 /// The TiKV release whose protocol the stores implement, reported to TiKV's clients as the store
 /// version. The Java client needs 4.0.0 to resolve locks with `KvCheckTxnStatus` and 6.1.0 for
@@ -73,16 +67,9 @@ impl Pd for PdService {
         let context = Arc::clone(&self.0);
         context.check_leader()?;
         let caller = Caller::of(request.extensions())?.clone();
-        let (sender, receiver) = mpsc::channel(TSO_BATCH);
-        tokio::spawn(async move {
-            let (_, extensions, requests) = request.into_parts();
-            let requests = RequestStream::new(&extensions, requests);
-            if let Err(status) = serve_tso(&context, &caller, requests, &sender).await {
-                // The client may have disconnected.
-                let _ = sender.send(Err(status)).await;
-            }
-        });
-        Ok(Response::new(Box::pin(ReceiverStream::new(receiver))))
+        let (_, extensions, requests) = request.into_parts();
+        let requests = RequestStream::new(&extensions, requests);
+        Ok(Response::new(Box::pin(timestamps::responses(context, caller, requests))))
     }
 
     async fn get_region(
@@ -291,48 +278,4 @@ async fn next_query(
     let keys = query.keys.iter().chain(&query.prev_keys);
     let encoding = key_encoding(context, stream_head, keys.map(|key| &key[..]));
     Ok(Some(context.execute(Lookup { request: query, encoding }).await?.into()))
-}
-
-/// Serves a TSO stream, batching the requests that have already arrived.
-async fn serve_tso(
-    context: &ServiceContext,
-    caller: &Caller,
-    requests: RequestStream<pdpb::TsoRequest>,
-    sender: &mpsc::Sender<Result<pdpb::TsoResponse, Status>>,
-) -> Result<(), Status> {
-    let mut batches = std::pin::pin!(futures::StreamExt::ready_chunks(requests, TSO_BATCH));
-    let mut stopped = std::pin::pin!(shutdown_signal(context));
-    loop {
-        let batch = tokio::select! {
-            batch = batches.next() => batch,
-            () = &mut stopped => return Err(context.not_leader()),
-            () = sender.closed() => return Ok(()),
-        };
-        let Some(batch) = batch else { return Ok(()) };
-        let batch = batch.into_iter().collect::<Result<Vec<_>, _>>()?;
-        // A request for timestamps shows that the client is not a raw API V1 client, so it decodes
-        // memcomparable region boundaries. Opening the stream does not show that, because raw
-        // clients open it too and then send nothing.
-        mark_as_decoding_client(caller);
-        let counts: Vec<u64> = batch.iter().map(|request| u64::from(request.count)).collect();
-        let timestamp_count = counts.iter().sum();
-        let timestamps = context.execute(Timestamps(counts)).await?;
-        let cluster_id = context.cluster_id();
-        context.metrics.timestamps.add(timestamp_count);
-        for (request, timestamp) in batch.into_iter().zip(timestamps) {
-            let theirs = request.header.as_ref().map_or(0, |header| header.cluster_id);
-            if theirs != 0 && theirs != cluster_id {
-                return Err(PlacementRefusal::wrong_cluster(theirs, cluster_id).into());
-            }
-            let response = pdpb::TsoResponse {
-                header: Some(pdpb::ResponseHeader { cluster_id, error: None }),
-                count: request.count,
-                timestamp: Some(timestamp.into()),
-                last_block: timestamp.last_block,
-            };
-            if sender.send(Ok(response)).await.is_err() {
-                return Ok(());
-            }
-        }
-    }
 }

@@ -166,7 +166,8 @@ async fn a_connection_with_plain_keys_gets_exact_boundaries() {
     routes.report_raw_client(RawClientReport { connection }).await.unwrap();
     let corrected = transactional.get_region(at(&encoded_key)).await.unwrap().into_inner().region;
     assert_eq!(corrected, Some(exact));
-    let request = tokio_stream::iter([pdpb::TsoRequest { header: header(id), count: 1 }]);
+    let request =
+        tokio_stream::iter([pdpb::TsoRequest { header: header(id), count: 1, is_block: false }]);
     transactional.tso(request).await.unwrap().into_inner().message().await.unwrap();
     let mixed = transactional.get_region(at(&encoded_key)).await.unwrap().into_inner().region;
     assert_eq!(mixed, Some(rounded));
@@ -179,7 +180,8 @@ async fn timestamps_come_in_order_with_their_counts() {
     let mut pd = member.pd();
     let id = cluster_id(&mut pd).await;
     let counts = [1u32, 10, 3, 200_000, 200_000, 1, 262_143];
-    let requests = counts.map(|count| pdpb::TsoRequest { header: header(id), count });
+    let requests =
+        counts.map(|count| pdpb::TsoRequest { header: header(id), count, is_block: false });
     let responses = pd.tso(tokio_stream::iter(requests)).await.unwrap().into_inner();
     let responses: Vec<_> = responses.collect().await;
     assert_eq!(responses.len(), counts.len());
@@ -195,12 +197,17 @@ async fn timestamps_come_in_order_with_their_counts() {
         last = highest;
     }
     for count in [0, 1 << 18] {
-        let request = tokio_stream::iter([pdpb::TsoRequest { header: header(id), count }]);
+        let request =
+            tokio_stream::iter([pdpb::TsoRequest { header: header(id), count, is_block: false }]);
         let mut responses = pd.tso(request).await.unwrap().into_inner();
         let refused = responses.message().await.unwrap_err();
         assert_eq!(refused.code(), tonic::Code::InvalidArgument);
     }
-    let request = tokio_stream::iter([pdpb::TsoRequest { header: header(id + 1), count: 1 }]);
+    let request = tokio_stream::iter([pdpb::TsoRequest {
+        header: header(id + 1),
+        count: 1,
+        is_block: false,
+    }]);
     let refused = pd.tso(request).await.unwrap().into_inner().message().await.unwrap_err();
     assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
     member.stop().await;

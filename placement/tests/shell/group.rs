@@ -12,7 +12,8 @@ use crate::support::{
 };
 
 pub async fn timestamp(pd: &mut PdClient<Channel>) -> Option<i64> {
-    let request = tokio_stream::iter([pdpb::TsoRequest { header: None, count: 1 }]);
+    let request =
+        tokio_stream::iter([pdpb::TsoRequest { header: None, count: 1, is_block: false }]);
     let response = pd.tso(request).await.ok()?.into_inner().message().await.ok()??;
     let timestamp = response.timestamp.unwrap();
     Some((timestamp.physical << 18) | timestamp.logical)

@@ -146,6 +146,7 @@ impl Case {
         let settings = SimSettings {
             etcd: true,
             prompt_gateways: seed % 4 != 3,
+            fine_revisions: seed % 3 == 1,
             failover: false,
             final_scenario: false,
             txn_clients: 1,

@@ -216,6 +216,8 @@ pub(crate) enum PdRequest {
     SplitIds(wire::AskSplitRequest),
     /// Allocates consecutive timestamps. The response holds the lowest.
     Timestamps(u32),
+    /// The same, for aligned commits.
+    Block(u32),
     /// Reports a wait-for edge to the deadlock detector.
     Deadlock(LockWait),
     /// Reports the results of a store's disk probe.

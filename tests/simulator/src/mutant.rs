@@ -339,6 +339,8 @@ mutants! {
     FeedResumesAfterUnreadEvents(Transactions) => "a feed delivered" | "sent stale",
     /// An etcd gateway reads at the revision that its feed has reached, not at a fresh one.
     RangeReadsAtFeedPosition(Etcd) => "its revision was outdated",
+    /// Placement recognises blocks only by their size, and so misses those of fine revisions.
+    BlocksKnownOnlyBySize(Etcd) => "its revision was outdated" | "an etcd call is not linearizable",
     /// An etcd transaction commits although a key has changed since its comparison.
     ComparisonsNotValidated(Etcd) => "an etcd call is not linearizable",
     /// An etcd read that names no revision fails as compacted if GC passes its timestamp.

@@ -140,6 +140,8 @@ pub(crate) struct SimSettings {
     pub(crate) etcd: bool,
     /// Whether only the network delays the gateways' requests, so that they commit much more.
     pub(crate) prompt_gateways: bool,
+    /// Whether the gateways give their data fine revisions.
+    pub(crate) fine_revisions: bool,
     /// Whether disks become slow at the end: first all, then one.
     pub(crate) slow_disks: bool,
     /// When the cluster version is raised from an old one. If zero, it starts at the newest.
@@ -421,6 +423,7 @@ impl SimSettings {
             slow_scans: false,
             etcd: false,
             prompt_gateways: false,
+            fine_revisions: false,
             load_splits: false,
             busy_keys: None,
             hot_spot_moves: 0,

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use quorate_etcd::core::limits::{
     DEFAULT_MEMORY_MIB, Limits, MAX_REQUEST_BYTES, MIN_MEMORY_MIB, RequestLimits,
 };
+use quorate_etcd::core::revision::Spacing;
 use quorate_etcd::import::{self, Progress, Source};
 use quorate_etcd::pb::AuthenticateRequest;
 use quorate_proto::tls::{self, Dialer, TlsFiles};
@@ -51,6 +52,10 @@ pub struct EtcdImportArgs {
     #[arg(long, value_name = "MIB", default_value_t = DEFAULT_MEMORY_MIB,
           value_parser = clap::value_parser!(u64).range(MIN_MEMORY_MIB..))]
     gateway_memory_mib: u64,
+    /// Give the copy fine revisions, which allow 16 times as many writes a second, but soon exceed
+    /// the 10^14 that Lua's clients can handle
+    #[arg(long)]
+    fine_revisions: bool,
     /// Connect to the source with TLS, and trust the authorities in this PEM file
     #[arg(long, value_name = "FILE")]
     source_ca: Option<PathBuf>,
@@ -167,7 +172,9 @@ impl EtcdImportArgs {
         let max_bytes = self.max_request_bytes as usize;
         let limits = Limits::for_memory_mib(self.gateway_memory_mib)
             .with_request(RequestLimits { max_bytes, ..RequestLimits::DEFAULT });
-        Ok(Source::new(address.to_owned(), channel, login.transpose()?).with_limits(limits))
+        let spacing = if self.fine_revisions { Spacing::Fine } else { Spacing::Default };
+        let source = Source::new(address.to_owned(), channel, login.transpose()?);
+        Ok(source.with_limits(limits).with_spacing(spacing))
     }
 
     fn describe(&self, progress: Progress) -> String {

@@ -3,7 +3,7 @@
 use quorate_client::Client;
 use quorate_etcd::core::epoch::{self, ResetOptions};
 use quorate_etcd::core::error::Error;
-use quorate_etcd::core::revision::MAX_REVISION;
+use quorate_etcd::core::revision::Spacing;
 use quorate_wire::version::Feature;
 use serde_json::json;
 
@@ -19,7 +19,7 @@ pub struct EtcdResetArgs {
     #[arg(long)]
     force: bool,
     /// Continue above this revision, even if nothing else requires a reset
-    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..MAX_REVISION / 10 * 9))]
+    #[arg(long, value_name = "REVISION", value_parser = clap::value_parser!(i64).range(1..Spacing::Fine.max_start()))]
     above: Option<i64>,
     /// Also revoke all leases and delete their keys, so that every lock is given up
     #[arg(long)]

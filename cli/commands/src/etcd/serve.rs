@@ -1,24 +1,23 @@
 //! Runs an etcd gateway on a runtime of its own, for `quorate etcd serve` and for a node.
 
-use std::num::NonZero;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use quorate_client::{Client, ClientOptions, Dialer, PlacementClient, PlacementOptions};
 use quorate_etcd::core::members::NodeStore;
+use quorate_etcd::core::revision::Spacing;
 use quorate_etcd::shell::{Config, Server};
 use quorate_server::listen;
 use quorate_server::security::Security;
-use tokio::runtime::Builder;
 
 use crate::cluster::{find, tls};
 use crate::exit::{CliFailure, CliResult};
+use crate::runtime;
 use crate::settings::{EtcdConfig, Settings as _};
 
 /// The pause between attempts to reach placement.
 const RETRY: Duration = Duration::from_millis(500);
-const MAX_THREADS: usize = 8;
 
 /// Runs a gateway process until `shutdown` resolves.
 ///
@@ -53,7 +52,7 @@ pub fn run_in_node(
     shutdown: BoxFuture<'static, ()>,
 ) -> CliResult {
     let request_limits = config.request_limits();
-    let EtcdConfig { listen, advertise, placement, memory_mib, tls, .. } = config;
+    let EtcdConfig { listen, advertise, placement, memory_mib, fine_revisions, tls, .. } = config;
     let owns_security = store_security.is_none();
     // Binding reports an invalid address.
     let open = || Security::open(&tls, listen::resolve_all(&listen).unwrap_or_default());
@@ -63,14 +62,10 @@ pub fn run_in_node(
     let server = Server::bind(Config { listen, advertise, memory_mib, security, owns_security })
         .map_err(CliFailure::error)?
         .with_request_limits(request_limits)
+        .with_spacing(if fine_revisions { Spacing::Fine } else { Spacing::Default })
         .in_node(store);
-    // Half of the cores, because a store usually runs on the same machine.
-    let threads = std::thread::available_parallelism().map_or(1, NonZero::get) / 2;
-    let mut builder =
-        if threads > 1 { Builder::new_multi_thread() } else { Builder::new_current_thread() };
-    builder.worker_threads(threads.clamp(1, MAX_THREADS)).thread_name("etcd").enable_all();
     let failed = |error| CliFailure::error(format!("the etcd gateway failed: {error}"));
-    let runtime = builder.build().map_err(failed)?;
+    let runtime = runtime::for_server("etcd").map_err(failed)?;
     let result = runtime.block_on(server.serve(client, shutdown));
     runtime.shutdown_background();
     result.map_err(failed)

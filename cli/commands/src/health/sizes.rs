@@ -1,4 +1,5 @@
-//! The size of the cluster's data, and the warnings about quotas and regions that cannot split.
+//! The size of the cluster's data, and the warnings about limits: quotas, revisions, and regions
+//! that cannot split.
 
 use quorate_proto::RegionId;
 use quorate_proto::limits::MAX_KEY_BYTES;
@@ -8,6 +9,9 @@ use quorate_wire::quota;
 
 use super::report::ClusterReport;
 use crate::output;
+
+/// The same share as that at which a quota warns.
+const REVISION_WARNING_PERCENT: u32 = 80;
 
 /// Returns the size of the data, unless placement's release does not report it.
 pub(crate) fn data(report: &ClusterReport) -> Option<&DataSize> {
@@ -20,7 +24,8 @@ pub(crate) fn describe(bytes: u64, keys: u64) -> String {
     format!("{} in {} {unit}", output::bytes(bytes), output::count(keys as f64))
 }
 
-/// Describes the regions that are too large and cannot split, and the quotas that are nearly full.
+/// Describes the regions that are too large and cannot split, and the quotas and revisions that are
+/// nearly used up.
 pub(crate) fn warnings(report: &ClusterReport) -> Vec<String> {
     let Some(data) = data(report) else { return Vec::new() };
     let mut warnings: Vec<String> = data.unsplittable.iter().map(warning).collect();
@@ -28,7 +33,20 @@ pub(crate) fn warnings(report: &ClusterReport) -> Vec<String> {
         warnings.push(format!("{} cannot split either", output::plural(more, "smaller region")));
     }
     warnings.extend(report.quotas.iter().filter_map(quota_warning));
+    warnings.extend(revision_warning(report));
     warnings
+}
+
+fn revision_warning(report: &ClusterReport) -> Option<String> {
+    let percent = report.resilience.as_ref()?.revisions_used_percent;
+    (percent >= REVISION_WARNING_PERCENT).then(|| {
+        format!(
+            "{percent} % of the revisions that each second supplies are in use, and at 100 % writes \
+             through etcd's API wait, however many nodes there are. For 16 times as many, copy the \
+             keys into a new cluster with `quorate etcd import --fine-revisions`; the SDK's writes \
+             need no revisions"
+        )
+    })
 }
 
 fn quota_warning(usage: &QuotaUsage) -> Option<String> {

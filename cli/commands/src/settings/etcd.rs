@@ -17,6 +17,7 @@ pub(crate) const DEFAULT_PORT: u16 = 22379;
 pub(super) const MAX_REQUEST_BYTES_HELP: &str = "maximum size of an etcd request that writes; at most 32 MiB, and one value must stay under 8 MiB";
 pub(super) const MAX_TXN_OPS_HELP: &str =
     "maximum comparisons, or operations in one branch, of an etcd transaction; at most 65536";
+pub(super) const FINE_REVISIONS_HELP: &str = "if etcd's data has no keys or leases at the start, give it fine revisions for good: they allow 16 times as many writes a second, but are too large for Lua's clients";
 
 /// The settings of `quorate etcd serve`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +30,8 @@ pub struct EtcdConfig {
     pub(crate) memory_mib: u64,
     pub(crate) max_request_bytes: usize,
     pub(crate) max_txn_ops: usize,
+    #[serde(default)]
+    pub(crate) fine_revisions: bool,
     pub(crate) tls: TlsConfig,
 }
 
@@ -44,6 +47,7 @@ impl Default for EtcdConfig {
             memory_mib: DEFAULT_MEMORY_MIB,
             max_request_bytes,
             max_txn_ops,
+            fine_revisions: false,
             tls,
         }
     }
@@ -82,6 +86,7 @@ impl Settings for EtcdConfig {
         ("memory_mib", "memory in MiB, from which the gateway's limits are derived; at least 256"),
         ("max_request_bytes", MAX_REQUEST_BYTES_HELP),
         ("max_txn_ops", MAX_TXN_OPS_HELP),
+        ("fine_revisions", FINE_REVISIONS_HELP),
     ];
     const DYNAMIC: &'static [&'static str] = &[];
     const RANGES: &'static [SettingRange<Self>] = &[
@@ -123,12 +128,21 @@ pub(crate) struct EtcdSection {
     pub(crate) memory_mib: u64,
     pub(crate) max_request_bytes: usize,
     pub(crate) max_txn_ops: usize,
+    #[serde(default)]
+    pub(crate) fine_revisions: bool,
 }
 
 impl Default for EtcdSection {
     fn default() -> Self {
         let EtcdConfig { advertise, max_request_bytes, max_txn_ops, .. } = EtcdConfig::default();
-        Self { listen: String::new(), advertise, memory_mib: 0, max_request_bytes, max_txn_ops }
+        Self {
+            listen: String::new(),
+            advertise,
+            memory_mib: 0,
+            max_request_bytes,
+            max_txn_ops,
+            fine_revisions: false,
+        }
     }
 }
 

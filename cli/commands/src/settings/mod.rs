@@ -387,7 +387,9 @@ pub fn flags<S: Settings>() -> Vec<Arg> {
         match *key {
             // `--join` reads better when a store joins a running cluster.
             "placement" => arg.visible_alias("join"),
-            REQUIRE_ENCRYPTION => arg.num_args(0..=1).default_missing_value("true"),
+            REQUIRE_ENCRYPTION | "fine_revisions" | "etcd.fine_revisions" => {
+                arg.num_args(0..=1).default_missing_value("true")
+            }
             _ => arg,
         }
     });

@@ -86,6 +86,7 @@ impl NodeConfig {
             memory_mib: self.etcd.memory_mib,
             max_request_bytes: self.etcd.max_request_bytes,
             max_txn_ops: self.etcd.max_txn_ops,
+            fine_revisions: self.etcd.fine_revisions,
             ..EtcdConfig::default()
         }))
     }
@@ -138,6 +139,7 @@ impl Settings for NodeConfig {
         ("etcd.memory_mib", "the part of memory_mib for etcd's API; at least 256 (0: a quarter)"),
         ("etcd.max_request_bytes", etcd::MAX_REQUEST_BYTES_HELP),
         ("etcd.max_txn_ops", etcd::MAX_TXN_OPS_HELP),
+        ("etcd.fine_revisions", etcd::FINE_REVISIONS_HELP),
     ];
     const DYNAMIC: &'static [&'static str] = StoreConfig::DYNAMIC;
     // `validate` checks the store's ranges.

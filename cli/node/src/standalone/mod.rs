@@ -3,10 +3,9 @@
 mod joined;
 
 use clap::ArgMatches;
-use quorate_commands::dispatch::block_on;
-use quorate_commands::etcd;
-use quorate_commands::exit::CliResult;
+use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::settings::EtcdConfig;
+use quorate_commands::{etcd, runtime};
 use quorate_placement::PlacementConfig;
 use quorate_store::StoreConfig;
 
@@ -19,7 +18,12 @@ use crate::start::directory::check_not_a_node;
 /// # Errors
 /// The CPU is unsupported, the settings are invalid, or the member fails.
 pub fn placement(matches: &ArgMatches) -> CliResult {
-    block_on(run_placement(matches))
+    let runtime = runtime::for_server("placement")
+        .map_err(|error| CliFailure::error(format!("the runtime cannot start: {error}")))?;
+    let result = runtime.block_on(run_placement(matches));
+    // Pending background tasks must not delay the exit.
+    runtime.shutdown_background();
+    result
 }
 
 async fn run_placement(matches: &ArgMatches) -> CliResult {

@@ -145,9 +145,7 @@ fn seeds(node: &NodeContext) -> Vec<String> {
 
 /// Runs `server` to completion, and meanwhile records changes of placement's members.
 fn on_new_runtime<T>(node: &NodeContext, server: LocalBoxFuture<'_, T>) -> CliResult<T> {
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()
+    let runtime = quorate_commands::runtime::for_server("placement")
         .map_err(|error| CliFailure::error(format!("the runtime cannot start: {error}")))?;
     let output = runtime.block_on(async {
         tokio::select! {

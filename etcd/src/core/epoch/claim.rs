@@ -9,13 +9,14 @@ use quorate_client::{
 };
 
 use super::history;
+use super::spacing::check_supported;
 use super::state::{Closure, DELETED, Epoch};
 use super::upgrade::stores_support_layout_2;
 use crate::core::context::{Context, Identity};
 use crate::core::error::{Code, Error, Result};
 use crate::core::layout::{self, Layout};
 use crate::core::limits::Limits;
-use crate::core::revision::MAX_REVISION;
+use crate::core::revision::Spacing;
 
 /// Stored keys with their new values, or `None` to delete them.
 pub(crate) type Writes = Vec<(Bytes, Option<Bytes>)>;
@@ -38,20 +39,27 @@ impl Claim {
         &self.context
     }
 
-    /// Closes the epoch as `decide` says, which also learns whether there are keys or leases.
+    /// Closes the epoch as `decide` says, which also learns whether there are keys or leases. The
+    /// next one gets the `wanted` revisions, unless it would have finer ones.
     pub(crate) async fn take(
         &self,
+        wanted: Spacing,
         decide: &(dyn Fn(&Epoch, bool) -> Result<Closure> + Sync),
     ) -> Result<Epoch> {
         let cluster_id = self.context.identity.cluster_id;
-        found(&self.context).await?;
+        check_supported(&self.context, wanted).await?;
+        found(&self.context, Spacing::Default).await?;
         let taken = self.context.client.transaction(|txn| async move {
-            let mut epoch = read(&txn, cluster_id).await?.unwrap_or_else(|| Epoch::new(cluster_id));
+            let epoch = read(&txn, cluster_id).await?.unwrap_or_else(|| Epoch::new(cluster_id));
+            let mut epoch = epoch.wanting(wanted);
             let has_data = has_data(&txn).await?;
             (epoch.closure, epoch.owner) = (Some(decide(&epoch, has_data)?), self.owner);
             write(&txn, &epoch).map(|()| epoch)
         });
-        Ok(taken.await?)
+        let epoch = taken.await?;
+        // A restore can bring fine revisions into a cluster whose version lacks them.
+        check_supported(&self.context, epoch.next_spacing()).await?;
+        Ok(epoch)
     }
 
     pub(crate) async fn snapshot(&self) -> Result<Snapshot> {
@@ -124,18 +132,18 @@ impl Claim {
 const SEAL: Bytes = Bytes::from_static(b"seal");
 
 /// Creates the first epoch, unless there is a record or any data.
-pub(super) async fn found(context: &Context) -> Result<()> {
+pub(super) async fn found(context: &Context, spacing: Spacing) -> Result<()> {
     let cluster_id = context.identity.cluster_id;
     // Stores refuse this call if the cluster version is too old.
     let _ = context.client.write_sequence(layout::seal_key(), None, vec![Some(SEAL)]).await?;
     history::close_gaps(context).await?;
     let was_wiped = history::may_have_had_epoch(context).await?;
     let is_layout_2 = stores_support_layout_2(context).await?;
-    let founded = context.transact(move |txn| async move {
+    let founded = context.transact_with(context.client.clone(), move |txn| async move {
         if read(&txn, cluster_id).await?.is_some() {
             return Ok(());
         }
-        let blank = Epoch::new(cluster_id);
+        let blank = Epoch::new(cluster_id).wanting(spacing);
         let base = if was_wiped { blank.unseen_revision(txn.start()) } else { 1 };
         let first = successor(&txn, &blank, base).await?;
         Ok(write(&txn, &if is_layout_2 { first.with_layout_2() } else { first })?)
@@ -169,15 +177,16 @@ pub(super) fn write(txn: &Transaction, epoch: &Epoch) -> TxnResult<()> {
 /// Returns the record that replaces `epoch` by one that starts at `base` with this commit. The seal
 /// must exist.
 async fn successor(txn: &Transaction, epoch: &Epoch, base: i64) -> TxnResult<Epoch> {
-    if !(1..MAX_REVISION).contains(&base) {
-        return Err(refusal(format!("revision {base} is not between 1 and {MAX_REVISION}")).into());
+    let highest = epoch.next_spacing().max_revision();
+    if !(1..highest).contains(&base) {
+        return Err(refusal(format!("revision {base} is not between 1 and {highest}")).into());
     }
     let seal = txn.get_versioned(layout::seal_key()).await?.ok_or_else(|| refusal(DELETED))?;
     txn.delete(layout::compaction_key())?;
     Ok(epoch.successor(base, seal.commit_ts, txn.start()))
 }
 
-async fn has_data(txn: &Transaction) -> TxnResult<bool> {
+pub(super) async fn has_data(txn: &Transaction) -> TxnResult<bool> {
     for KeyRange { start, end } in [all_keys(), layout::grants(), layout::renewals()] {
         if !txn.scan(start, end, 1).await?.is_empty() {
             return Ok(true);

@@ -11,6 +11,7 @@ mod claim;
 mod history;
 mod reset;
 mod restore;
+mod spacing;
 mod stamp;
 mod state;
 mod upgrade;
@@ -33,7 +34,7 @@ use self::state::{DELETED, Epoch, RESTORED};
 use super::context::Context;
 use super::error::{Error, Result};
 use super::layout::{self, StoredKey};
-use super::revision::Revisions;
+use super::revision::{Revisions, Spacing};
 
 /// Interval at which a gateway reads the record.
 pub const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -68,13 +69,16 @@ pub async fn reset_reason(client: &Client) -> Result<Option<String>> {
     })
 }
 
-/// Founds the first epoch if necessary, and tells `context` whether to serve. Never returns.
-pub async fn run(context: &Context) {
-    futures::join!(monitor(context), upgrade::run(context));
+/// Founds the first epoch if necessary, and tells `context` whether to serve. Data without
+/// keys or leases first gets the `wanted` revisions. Never returns.
+pub async fn run(context: &Context, wanted: Spacing) {
+    futures::join!(monitor(context, wanted), upgrade::run(context));
 }
 
-async fn monitor(context: &Context) {
-    let mut monitor = Monitor { context, served: None, is_verified: false, published: None };
+async fn monitor(context: &Context, wanted: Spacing) {
+    let must_choose = wanted == Spacing::Fine;
+    let mut monitor =
+        Monitor { context, must_choose, served: None, is_verified: false, published: None };
     loop {
         match monitor.poll().await {
             Ok(()) => {}
@@ -91,6 +95,8 @@ async fn monitor(context: &Context) {
 
 struct Monitor<'a> {
     context: &'a Context,
+    /// True until the gateway has tried to give the data fine revisions.
+    must_choose: bool,
     /// The last epoch that this gateway has accepted.
     served: Option<Epoch>,
     /// False if some regions were unavailable when the history of that epoch was checked.
@@ -101,10 +107,14 @@ struct Monitor<'a> {
 impl Monitor<'_> {
     async fn poll(&mut self) -> Result<()> {
         let (context, cluster_id) = (self.context, self.context.identity.cluster_id);
+        if self.must_choose {
+            spacing::choose_fine(context).await?;
+            self.must_choose = false;
+        }
         let stored = claim::read(&context.client.begin().await?, cluster_id).await?;
         context.on_contact();
         let mut epoch = match (&self.served, stored) {
-            (None, None) => return claim::found(context).await,
+            (None, None) => return claim::found(context, Spacing::Default).await,
             (None, Some(stored)) => stored,
             (Some(served), Some(stored))
                 if context.revisions().is_ok() && stored.continues(served) =>

@@ -17,6 +17,7 @@ use crate::core::kv::Unfinished;
 use crate::core::layout::{self, StoredKey};
 use crate::core::lease;
 use crate::core::record::Record;
+use crate::core::revision::Spacing;
 
 /// Leases that one transaction rewrites.
 const BATCH_LEASES: usize = 512;
@@ -73,7 +74,11 @@ pub async fn reset(client: &Client, options: ResetOptions) -> Result<Option<Rese
         }
     }
     let epoch = claim
-        .take(&|epoch, _| {
+        .take(Spacing::Default, &|epoch, _| {
+            let highest = epoch.next_spacing().max_start();
+            if options.above >= highest {
+                return Err(claim::refusal(format!("--above must be less than {highest}")));
+            }
             if matches!(epoch.closure, Some(Closure::Importing(_))) && !options.force {
                 epoch.service()?;
             }

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_client::{Client, Timestamp, TxnResult};
 
-use super::state::{Epoch, is_aligned};
+use super::state::Epoch;
 use crate::core::layout::{self, StoredKey};
 use crate::core::record::Record;
 use crate::core::revision::Revisions;
@@ -52,7 +52,7 @@ pub(super) fn stamped(
     commit_ts: Timestamp,
     revisions: Revisions,
 ) -> Option<Record> {
-    let is_original = is_aligned(commit_ts) || commit_ts < revisions.origin;
+    let is_original = revisions.spacing.is_aligned(commit_ts) || commit_ts < revisions.origin;
     let mod_revision = Some(revisions.revision(commit_ts));
     let create_revision = record.create_revision.or(mod_revision);
     (record.mod_revision.is_none() && is_original).then_some(Record {
@@ -67,11 +67,11 @@ mod tests {
     use prost::Message as _;
 
     use super::*;
-    use crate::core::revision::SHIFT;
+    use crate::core::revision::Spacing;
 
     #[test]
     fn a_change_keeps_the_revision_of_its_own_epoch() {
-        let at = |slot: u64| Timestamp::from_u64(slot << SHIFT);
+        let at = |slot: u64| Timestamp::from_u64(slot << Spacing::Default.shift());
         let (key, mut stamper) = (layout::data_key(b"k"), Stamper(None));
         let (value, create_revision, mod_revision) = Default::default();
         let record = Record { value, version: 1, lease: 7, create_revision, mod_revision };

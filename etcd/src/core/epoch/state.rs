@@ -1,34 +1,39 @@
 //! The epoch record, and the decisions that follow from it.
 //!
 //! A *slot* is a timestamp without the bits that aligned commits leave zero. Within an epoch, a
-//! revision is its slot plus a constant *offset*.
+//! revision is its slot plus a constant *offset*. Each [`Spacing`] has its own slots, so the record
+//! keeps a bound on the offsets for each. Data that has had fine revisions keeps them, because default
+//! ones could never catch up with those that clients have seen.
 
 use prost::Message;
 use quorate_client::{Timestamp, Versioned};
 
 use crate::core::error::{Error, Result};
 use crate::core::layout::Layout;
-use crate::core::revision::{Revisions, SHIFT};
+use crate::core::revision::{Revisions, Spacing};
 
-const SLOTS_PER_MS: i64 = 1 << (18 - SHIFT);
-/// The offset of an epoch that began on 1 January 2026, before any real one. It exceeds the offsets
+/// 1 January 2026, before any real epoch. The offset of an epoch that began then exceeds the offsets
 /// of epochs that have left no record.
-pub(super) const CALENDAR_OFFSET: i64 = -1_767_225_600_000 * SLOTS_PER_MS;
+const CALENDAR_MS: i64 = 1_767_225_600_000;
 /// How far the clock of the cluster that a backup comes from may have been ahead: one day.
-const CLOCK_ERROR: i64 = 86_400_000 * SLOTS_PER_MS;
+const CLOCK_ERROR_MS: i64 = 86_400_000;
+/// The format of a record with [`Epoch::fine_offset`], which older releases refuse. It has layout 2.
+const FINE_FORMAT: u32 = 3;
 
-/// The time in which all gateways learn of a new layout.
-const NOTICE_MS: u64 = 3_000;
+/// The time in which all gateways learn of a change of the record.
+pub(super) const NOTICE_MS: u64 = 3_000;
 
 pub(super) const RESTORED: &str = "the data was restored from a backup";
 pub(super) const DELETED: &str = "the epoch record was deleted or lost";
+pub(super) const REFINING: &str = "a gateway is changing to fine revisions";
 
 /// The stored record.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(crate) struct Epoch {
-    /// The number of the layout.
+    /// The number of the layout, or [`FINE_FORMAT`].
     #[prost(uint32, tag = "1")]
     format: u32,
+    /// The [`Spacing::shift`] of `base` and `origin`.
     #[prost(uint32, tag = "2")]
     shift: u32,
     #[prost(fixed64, tag = "3")]
@@ -42,7 +47,7 @@ pub(crate) struct Epoch {
     /// The timestamp of `base`. It is stored as 0 by the commit that has this timestamp.
     #[prost(uint64, tag = "6")]
     origin: u64,
-    /// An upper bound of the offsets of all revisions that clients have seen.
+    /// An upper bound of the offsets of all default revisions that clients have seen.
     #[prost(sint64, tag = "7")]
     pub(super) offset: i64,
     /// Identifies the reset or import that may write. A later one takes over.
@@ -60,6 +65,9 @@ pub(crate) struct Epoch {
     /// Unless 0, a later commit may be that of a restore whose backup lacks the key's revisions.
     #[prost(uint64, tag = "13")]
     numbered_until: u64,
+    /// Like `offset`, for fine revisions. If it is set, the next epoch has them.
+    #[prost(sint64, optional, tag = "14")]
+    fine_offset: Option<i64>,
 }
 
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
@@ -74,7 +82,42 @@ pub(crate) enum Closure {
 
 impl Epoch {
     pub(super) fn new(cluster_id: u64) -> Self {
-        Self { format: 1, shift: SHIFT, cluster_id, offset: CALENDAR_OFFSET, ..Self::default() }
+        let shift = Spacing::Default.shift();
+        let offset = -slots_in(CALENDAR_MS, Spacing::Default);
+        Self { format: 1, shift, cluster_id, offset, ..Self::default() }
+    }
+
+    /// Returns the spacing of this epoch's own revisions.
+    pub(super) fn spacing(&self) -> Spacing {
+        if self.shift == Spacing::Fine.shift() { Spacing::Fine } else { Spacing::Default }
+    }
+
+    /// Returns the spacing of the epoch that will follow this one.
+    pub(crate) fn next_spacing(&self) -> Spacing {
+        if self.fine_offset.is_some() { Spacing::Fine } else { Spacing::Default }
+    }
+
+    /// Returns this record with a successor that has at least the `wanted` revisions.
+    pub(super) fn wanting(self, wanted: Spacing) -> Self {
+        match wanted {
+            Spacing::Default => self,
+            Spacing::Fine => self.with_fine_offset(Some(-slots_in(CALENDAR_MS, wanted))),
+        }
+    }
+
+    fn with_fine_offset(self, other: Option<i64>) -> Self {
+        let fine_offset = self.fine_offset.max(other);
+        let format = if fine_offset.is_some() { FINE_FORMAT } else { self.format };
+        Self { format, fine_offset, ..self }
+    }
+
+    /// Returns this record with bounds that also cover the revisions of `other`.
+    fn covering(self, other: &Self) -> Self {
+        Self { offset: self.offset.max(other.offset), ..self.with_fine_offset(other.fine_offset) }
+    }
+
+    fn is_known(&self) -> bool {
+        self.format <= FINE_FORMAT && self.shift == self.spacing().shift()
     }
 
     /// Interprets a stored record, given the commit timestamp that the seal has now.
@@ -82,14 +125,17 @@ impl Epoch {
         let Some(mut epoch) = Self::decode(&row.value[..]).ok().filter(|it| it.format != 0) else {
             return Ok(Self::new(cluster_id).broken("the epoch record is damaged"));
         };
-        if epoch.format > 2 || epoch.shift != SHIFT {
+        if !epoch.is_known() {
             let text = format!("the etcd data has format {}: use a newer release", epoch.format);
             return Err(Error::NotServing(text));
         }
         let is_local = epoch.cluster_id == cluster_id;
         if !is_local {
-            (epoch.cluster_id, epoch.offset) =
-                (cluster_id, epoch.offset.saturating_add(CLOCK_ERROR));
+            let raise =
+                |offset: i64, spacing| offset.saturating_add(slots_in(CLOCK_ERROR_MS, spacing));
+            epoch.cluster_id = cluster_id;
+            epoch.offset = raise(epoch.offset, Spacing::Default);
+            epoch.fine_offset = epoch.fine_offset.map(|offset| raise(offset, Spacing::Fine));
         }
         if !is_local || !is_aligned(row.commit_ts) || seal.map_or(0, |at| at.as_u64()) != epoch.seal
         {
@@ -103,22 +149,21 @@ impl Epoch {
 
     /// Returns the numbering that a version of the record gives to later commits, if any.
     pub(super) fn numbering_from(value: &[u8], commit_ts: Timestamp) -> Option<Revisions> {
-        let epoch =
-            Self::decode(value).ok().filter(|it| it.shift == SHIFT && is_aligned(commit_ts))?;
+        let epoch = Self::decode(value).ok().filter(|it| it.is_known() && is_aligned(commit_ts))?;
         let origin = if epoch.origin == 0 { commit_ts.as_u64() } else { epoch.origin };
         Self { origin, ..epoch }.numbering()
     }
 
     pub(super) fn layout(&self) -> Layout {
         match self.format {
-            2 => Layout::Two { steady_from: Timestamp::from_u64(self.steady_from) },
+            2 | FINE_FORMAT => Layout::Two { steady_from: Timestamp::from_u64(self.steady_from) },
             _ => Layout::One,
         }
     }
 
     /// Returns the record of an epoch that has layout 2 from its start.
     pub(super) fn with_layout_2(self) -> Self {
-        Self { format: 2, ..self }
+        Self { format: self.format.max(2), ..self }
     }
 
     /// Returns this record after a change to layout 2 at `now`. Revisions become steady only once
@@ -144,13 +189,13 @@ impl Epoch {
         if self.closure.is_none() && self.origin > served.origin {
             return self;
         }
-        Self { offset: self.offset.max(served.offset), ..self.broken(reason) }
+        self.broken(reason).covering(served)
     }
 
     /// Returns this record of a restore's target, merged with the one that the backup has `saved`.
     pub(super) fn restored(mut self, saved: Option<&Self>, overwrites: bool) -> Self {
         if let Some(saved) = saved {
-            self.offset = self.offset.max(saved.offset);
+            self = self.covering(saved);
             // Discarding the backup's unfinished import would delete the target's own keys.
             self.closure = saved.closure.clone().filter(|_| !overwrites);
         }
@@ -173,14 +218,17 @@ impl Epoch {
 
     /// Returns the numbering of the keys' commit timestamps, if it is known.
     pub(super) fn numbering(&self) -> Option<Revisions> {
-        (self.base > 0)
-            .then(|| Revisions { base: self.base, origin: Timestamp::from_u64(self.origin) })
+        let origin = Timestamp::from_u64(self.origin);
+        (self.base > 0).then(|| Revisions { base: self.base, origin, spacing: self.spacing() })
     }
 
     /// Returns the revisions to serve, or the refusal for clients and operators.
     pub(super) fn service(&self) -> Result<Revisions> {
         match &self.closure {
             None => self.numbering().ok_or_else(|| Error::Corrupt("the epoch record".to_owned())),
+            Some(Closure::Broken(reason)) if reason == REFINING => Err(Error::NotServing(format!(
+                "{REFINING}: wait a few seconds, or finish that with `quorate etcd reset`"
+            ))),
             Some(Closure::Broken(reason)) => Err(Error::NotServing(format!(
                 "the etcd API is stopped because clients may have a stale view ({reason}): run \
                  `quorate etcd reset` once the restore or recovery has finished"
@@ -195,7 +243,9 @@ impl Epoch {
     /// Returns a revision above all that clients can have seen by `now`.
     pub(super) fn unseen_revision(&self, now: Timestamp) -> i64 {
         // A client that resumes after the last revision must find that one compacted too.
-        self.offset.saturating_add(slot(now) + 2).max(2)
+        let unseen = |offset: i64, spacing| offset.saturating_add(slot(now, spacing) + 2);
+        let fine = self.fine_offset.map_or(0, |offset| unseen(offset, Spacing::Fine));
+        unseen(self.offset, Spacing::Default).max(fine).max(2)
     }
 
     /// Returns the lowest revision at which an import may start. The clients of an empty cluster
@@ -209,17 +259,33 @@ impl Epoch {
 
     /// Returns the record of the next epoch, which starts at `base` some time after `now`.
     pub(super) fn successor(&self, base: i64, seal: Timestamp, now: Timestamp) -> Self {
-        let offset = self.offset.max(base - slot(now));
-        Self { base, seal: seal.as_u64(), offset, ..Self::new(self.cluster_id) }
+        let spacing = self.next_spacing();
+        let own_offset = base - slot(now, spacing);
+        let next = Self {
+            shift: spacing.shift(),
+            base,
+            seal: seal.as_u64(),
+            ..Self::new(self.cluster_id).covering(self)
+        };
+        match spacing {
+            Spacing::Default => Self { offset: next.offset.max(own_offset), ..next },
+            Spacing::Fine => next.with_fine_offset(Some(own_offset)),
+        }
     }
 }
 
-fn slot(at: Timestamp) -> i64 {
-    (at.as_u64() >> SHIFT).cast_signed()
+fn slot(at: Timestamp, spacing: Spacing) -> i64 {
+    (at.as_u64() >> spacing.shift()).cast_signed()
 }
 
-pub(super) fn is_aligned(at: Timestamp) -> bool {
-    at.as_u64().trailing_zeros() >= SHIFT
+fn slots_in(milliseconds: i64, spacing: Spacing) -> i64 {
+    milliseconds << (18 - spacing.shift())
+}
+
+/// Returns true if a gateway may have committed the record at `at`. They always use the default
+/// spacing for it, which suits both.
+fn is_aligned(at: Timestamp) -> bool {
+    Spacing::Default.is_aligned(at)
 }
 
 #[cfg(test)]

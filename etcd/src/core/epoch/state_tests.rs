@@ -27,7 +27,10 @@ fn opened(before: &Epoch, base: i64, seconds: u64) -> Result<Epoch> {
 fn only_the_original_record_and_seal_are_served() -> Result<()> {
     let record = Epoch::new(CLUSTER).successor(1, at(1), at(1));
     let original = parse(&record, at(2), Some(at(1)), CLUSTER)?;
-    assert_eq!(original.service()?, Revisions { base: 1, origin: at(2) });
+    assert_eq!(
+        original.service()?,
+        Revisions { base: 1, origin: at(2), spacing: Spacing::Default }
+    );
     for (commit_ts, seal, cluster) in [
         (at(9), Some(at(9)), CLUSTER),
         (at(2), None, CLUSTER),
@@ -108,5 +111,39 @@ fn only_an_empty_target_inherits_an_unfinished_import() -> Result<()> {
     let inherits =
         |overwrites| target.clone().restored(Some(&saved), overwrites).closure == saved.closure;
     assert_eq!([false, true].map(inherits), [true, false]);
+    Ok(())
+}
+
+#[test]
+fn fine_revisions_outlast_resets_restores_and_a_lost_record() -> Result<()> {
+    let plain = opened(&Epoch::new(CLUSTER), 1, 0)?;
+    let fine = opened(&Epoch::new(CLUSTER).wanting(Spacing::Fine), 1 << 50, 0)?;
+    assert_eq!(plain.service()?.spacing, Spacing::Default);
+    assert!(fine.format > 2, "older gateways must refuse the record");
+    let seen = fine.service()?.revision(at(1_000));
+    for closed in [
+        fine.clone().broken("gap"),
+        plain.clone().restored(Some(&fine), false),
+        plain.clone().restored(Some(&fine), true),
+        fine.clone().restored(Some(&plain), true),
+        Epoch::new(CLUSTER).broken(DELETED).after_break(&fine, DELETED),
+        parse(&fine, at(9), Some(at(9)), CLUSTER + 1)?,
+    ] {
+        let base = closed.unseen_revision(at(1_000));
+        assert!(base > seen + 1);
+        let next = closed.successor(base, at(1_000), at(1_000));
+        assert_eq!(next.spacing(), Spacing::Fine);
+    }
+    // The target's own keys still have the revisions of their own epoch.
+    assert_eq!(plain.clone().restored(Some(&fine), true).numbering(), plain.numbering());
+    Ok(())
+}
+
+#[test]
+fn fine_revisions_continue_above_the_default_ones() -> Result<()> {
+    let plain = opened(&Epoch::new(CLUSTER), 1 << 46, 0)?;
+    let closed = plain.clone().wanting(Spacing::Fine).broken(REFINING);
+    assert_eq!(closed.numbering(), plain.numbering());
+    assert!(closed.unseen_revision(at(5)) > plain.service()?.revision(at(5)) + 1);
     Ok(())
 }

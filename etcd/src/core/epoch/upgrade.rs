@@ -44,7 +44,7 @@ async fn is_supported(context: &Context) -> Result<bool> {
 
 async fn upgrade(context: &Context) -> Result<()> {
     let cluster_id = context.identity.cluster_id;
-    let upgraded = context.transact(move |txn| async move {
+    let upgraded = context.transact_with(context.client.clone(), move |txn| async move {
         let stored = claim::read(&txn, cluster_id).await?;
         let Some(epoch) = stored.filter(|it| it.closure.is_none() && it.layout() == Layout::One)
         else {

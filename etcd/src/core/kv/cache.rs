@@ -2,6 +2,7 @@
 //! store checks a guess.
 
 use std::collections::{HashMap, VecDeque};
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use quorate_client::{Timestamp, Versioned};
 use quorate_proto::KeyRange;
@@ -54,6 +55,34 @@ pub(super) struct Guess {
 impl From<Versioned> for Guess {
     fn from(version: Versioned) -> Self {
         Self { version, lacks_value: false }
+    }
+}
+
+/// Predicts whether a key that [`Guesses`] lacks exists nevertheless.
+///
+/// A write of such a key first presumes that it is new. If the gateway sends a revision with that
+/// attempt, the store need not fetch one, but the revision is wasted if the key exists. So the
+/// gateway sends one only after a long run of keys that were new.
+#[derive(Default)]
+pub(super) struct UnknownKeys {
+    /// The length of the current run. Concurrent updates may be lost, which is harmless.
+    new_in_a_row: AtomicU32,
+}
+
+impl UnknownKeys {
+    /// At most one revision in this many is wasted.
+    const LONG_RUN: u32 = 100;
+
+    pub(super) fn may_exist(&self) -> bool {
+        self.new_in_a_row.load(Relaxed) < Self::LONG_RUN
+    }
+
+    pub(super) fn record(&self, has_existed: bool) {
+        if has_existed {
+            self.new_in_a_row.store(0, Relaxed);
+        } else if self.may_exist() {
+            self.new_in_a_row.fetch_add(1, Relaxed);
+        }
     }
 }
 
@@ -171,6 +200,16 @@ mod tests {
             guesses.update(b"k", Some(b"v".as_slice()), Timestamp::from_u64(2));
             guesses.update(b"k", None, Timestamp::from_u64(deleted_at));
             assert_eq!(guesses.take(b"k").is_some(), is_kept);
+        }
+    }
+
+    #[test]
+    fn unknown_keys_count_as_new_only_after_a_long_run_of_new_ones() {
+        let keys = UnknownKeys::default();
+        for _ in 0..2 {
+            let doubtful = (0..1_000).take_while(|_| keys.may_exist());
+            assert_eq!(doubtful.inspect(|_| keys.record(false)).count(), 100);
+            keys.record(true);
         }
     }
 

@@ -74,7 +74,7 @@ impl Scope {
 
     pub(super) fn client(self, context: &Context, write: &Write) -> Client {
         match self {
-            Self::Shared => context.client.on_behalf_of(write.client.clone()),
+            Self::Shared => context.writer().on_behalf_of(write.client.clone()),
             Self::Large | Self::Part(_) => {
                 let ranges = deleted_ranges(&write.request).iter().map(data_range).collect();
                 context.large_writes.client(ranges).on_behalf_of(write.client.name_only())

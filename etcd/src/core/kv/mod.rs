@@ -68,7 +68,6 @@ use super::{
     layout,
     limits::Budget,
     record::{decode_compaction, encode_compaction},
-    revision::MAX_REVISION,
 };
 use crate::pb::{
     self,
@@ -326,11 +325,12 @@ impl Kv {
             return Err(Error::RequestTooLarge);
         }
         let physical_ms = self.context.io().wall_ms() + CLOCK_MARGIN_MS;
-        if self.context.revisions()?.revision(Timestamp { physical_ms, logical: 0 }) > MAX_REVISION
-        {
-            let text =
-                "revisions would exceed 10^14: check the clock, or copy the keys to a new cluster";
-            return Err(Error::NotServing(text.to_owned()));
+        let revisions = self.context.revisions()?;
+        let highest = revisions.spacing.max_revision();
+        if revisions.revision(Timestamp { physical_ms, logical: 0 }) > highest {
+            return Err(Error::NotServing(format!(
+                "revisions would exceed {highest}: check the clock, or copy the keys to a new cluster"
+            )));
         }
         visit_operations(&request, &mut |_| bytes += size_of::<pb::RequestOp>());
         let id = client.id().cloned().unwrap_or_default();

@@ -23,7 +23,7 @@ use quorate_client::{MAX_SEQUENCE_VALUES, SequenceOutcome, Timestamp, TxnError, 
 
 use super::{
     attachments::{Attachments, Outdated},
-    cache::{Guess, Guesses},
+    cache::{Guess, Guesses, UnknownKeys},
     chain::{Chain, MAX_LINKS, MIN_LINKS},
     list::Paged,
     sequence::{LeaseChanges, OneKey, Sequence, has_put},
@@ -56,6 +56,7 @@ pub(super) struct Queues {
     storage: Arc<Storage>,
     pub(super) attachments: Arc<Attachments>,
     state: Mutex<State>,
+    unknown_keys: UnknownKeys,
 }
 
 struct State {
@@ -72,6 +73,7 @@ impl Queues {
             storage,
             attachments,
             state: Mutex::new(State { arrivals: BTreeMap::new(), guesses }),
+            unknown_keys: UnknownKeys::default(),
         }
     }
 
@@ -112,6 +114,7 @@ impl Queues {
                 key,
                 stored_key,
                 waiting,
+                is_unknown: guess.is_none(),
                 guess,
                 uses_value: false,
                 is_stale,
@@ -136,6 +139,8 @@ struct KeyTask {
     waiting: VecDeque<Waiter>,
     /// The presumed newest version, or `None` if the key is presumed absent.
     guess: Option<Guess>,
+    /// True while the key is presumed absent only because the gateway does not remember it.
+    is_unknown: bool,
     /// Whether a request has depended on the key's value, as the next ones then probably will.
     uses_value: bool,
     /// True if the guess is probably wrong, so that a read is cheaper than an attempt.
@@ -248,6 +253,7 @@ impl KeyTask {
     fn on_read(&mut self, found: Option<Versioned>, at: i64, revisions: Revisions) -> Result<()> {
         self.guess = found.map(Guess::from);
         self.is_stale = false;
+        self.is_unknown = false;
         let state = self.guessed_state(revisions)?;
         self.respond_if(|waiter| state.read(waiter.one_key_request()?, at));
         Ok(())
@@ -295,7 +301,7 @@ impl KeyTask {
     async fn chain(&mut self, revisions: Revisions) -> Result<()> {
         let (storage, count) = (&self.queues.storage, self.max_links.min(self.waiting.len()));
         let clients = self.waiting.range(..count).map(|it| &it.write.client);
-        let client = storage.context.client.on_behalf_of(shared_client(clients));
+        let client = storage.context.writer().on_behalf_of(shared_client(clients));
         let waiters = self.waiting.drain(..count).map(Some).collect();
         let mut chain = Chain { storage, client, key: &self.key, revisions, waiters };
         let started = storage.context.io().now();
@@ -386,7 +392,11 @@ impl KeyTask {
         let revision = |at: Timestamp| revisions.revision(at);
         let key = self.stored_key.clone();
         let clients = self.waiting.range(..requests).map(|it| &it.write.client);
-        let client = context.client.on_behalf_of(shared_client(clients));
+        let mut client = context.writer().on_behalf_of(shared_client(clients));
+        let is_unknown = std::mem::take(&mut self.is_unknown);
+        if is_unknown && self.queues.unknown_keys.may_exist() {
+            client = client.expecting_mismatch();
+        }
         let written = pin!(client.write_fenced_sequence(key, expected, fence, values));
         // A sequence takes no lock, so it can leave a store's queue when nobody waits for it.
         let abandoned = poll_fn(|cx| {
@@ -395,6 +405,9 @@ impl KeyTask {
             if is_abandoned { Poll::Ready(()) } else { Poll::Pending }
         });
         let Either::Left((result, _)) = select(written, abandoned).await else { return Ok(()) };
+        if is_unknown && let Ok(outcome) = &result {
+            self.queues.unknown_keys.record(matches!(outcome, SequenceOutcome::Mismatch { .. }));
+        }
         match result {
             Ok(SequenceOutcome::Committed(commits)) => {
                 for (lease, at) in left_leases.into_iter().zip(commits.last().into_iter().cycle()) {

@@ -54,7 +54,7 @@ enum Deleted {
 impl Leases {
     /// Returns when the lease was deleted, or `None` if there was none to delete.
     pub(super) async fn delete(&self, id: i64, mut kind: Revocation) -> Result<Option<Timestamp>> {
-        let client = self.context.client.clone();
+        let client = self.context.writer().clone();
         let within = |scope| {
             let client = client.clone();
             move |txn: Transaction| {

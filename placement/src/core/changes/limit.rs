@@ -45,7 +45,14 @@ pub struct LimitRates {
 impl Default for LimitRates {
     /// 15 per minute is the default of TiKV's PD. With full-size regions that is 25 MB/s.
     fn default() -> Self {
-        Self { additions: 15.0, removals: 15.0, scales_additions: true, scales_removals: true, snapshots: 8, max_incoming: 16 }
+        Self {
+            additions: 15.0,
+            removals: 15.0,
+            scales_additions: true,
+            scales_removals: true,
+            snapshots: 8,
+            max_incoming: 16,
+        }
     }
 }
 
@@ -113,7 +120,10 @@ impl StoreLimits {
 
     /// Returns the tokens in a store's bucket. It may be drawn from while the result is positive.
     pub fn tokens(&self, store: StoreId, kind: LimitKind, now: Instant) -> f64 {
-        self.buckets.get(&(store, kind)).unwrap_or(&TokenBucket::FULL).tokens(self.rate(store, kind), now)
+        self.buckets
+            .get(&(store, kind))
+            .unwrap_or(&TokenBucket::FULL)
+            .tokens(self.rate(store, kind), now)
     }
 
     fn take(&mut self, store: StoreId, kind: LimitKind, bytes: u64, now: Instant) {

@@ -302,6 +302,8 @@ impl<R: LeaderRequest> LeaderCall<R> {
         state: &ClusterState,
         at: ClockReading,
     ) -> CallStep<R::Response> {
+        // The command may have begun an era, whose tag all timestamps after the response must have.
+        driver.publish_to_issuer(state, at.now);
         if let Some(refusal) = refusal_of(outcome) {
             return CallStep::Done(Err(refusal));
         }

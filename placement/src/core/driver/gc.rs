@@ -28,7 +28,7 @@ const MAX_STEP_MS: u64 = 600_000;
 pub(super) fn advance_safe_points(ctx: &mut LeaderContext<'_>) -> Duration {
     let current = ctx.state.safe_points();
     // A cluster that has issued no timestamps has no transactions, so leave its regions quiescent.
-    let is_used = ctx.leader.issued_timestamps || !current.txn.is_zero();
+    let is_used = ctx.oracle.lock().has_issued() || !current.txn.is_zero();
     if !ctx.state.has_safe_points() || !is_used {
         return INTERVAL;
     }

@@ -59,14 +59,33 @@ pub(super) struct MajorityClock {
     first_needed_at: Option<Instant>,
 }
 
-impl MajorityClock {
-    /// Replaces the local wall clock in `at` with the majority's, which is 0 while unknown.
-    pub(super) fn read(&self, at: ClockReading) -> ClockReading {
+/// Converts a reading of the local clocks to the majority's time.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ClockCorrection {
+    offset_ms: Option<i64>,
+    is_sole_voter: bool,
+}
+
+impl ClockCorrection {
+    /// See [`MajorityClock::read`].
+    pub(super) fn apply(self, at: ClockReading) -> ClockReading {
         if self.is_sole_voter {
             return at;
         }
         let wall_ms = self.offset_ms.map_or(0, |offset_ms| ClockOffset::apply(offset_ms, at.now));
         ClockReading { wall_ms, ..at }
+    }
+}
+
+impl MajorityClock {
+    /// Replaces the local wall clock in `at` with the majority's, which is 0 while unknown.
+    pub(super) fn read(&self, at: ClockReading) -> ClockReading {
+        self.correction().apply(at)
+    }
+
+    /// Returns the current estimate, in a form that can be used without the driver.
+    pub(super) fn correction(&self) -> ClockCorrection {
+        ClockCorrection { offset_ms: self.offset_ms, is_sole_voter: self.is_sole_voter }
     }
 
     /// Returns the time at which a new leader starts, or `None` if it must wait for readings. Only

@@ -20,6 +20,7 @@ mod call;
 pub mod consistency;
 pub mod founding;
 mod gc;
+mod issuer;
 pub mod majority_clock;
 mod membership_check;
 pub mod node_start;
@@ -46,6 +47,7 @@ use quorate_wire::peer::Whereabouts;
 use quorate_wire::placement as wire;
 
 pub use self::call::{CallStep, LeaderCall, LeaderRequest, RaftOutcome, RequestStep};
+pub use self::issuer::{IssuedTimestamps, TimestampIssuer};
 use self::majority_clock::{MajorityClock, MemberClock};
 use self::membership_check::MembershipCheck;
 pub use self::membership_check::{KnownGroup, LeaderSearch, MemberResponse, MembershipStatus};
@@ -174,6 +176,7 @@ pub struct LocalMember {
 pub struct PlacementDriver {
     local: Arc<LocalMember>,
     session: Option<Session>,
+    issuer: Arc<TimestampIssuer>,
     work: DriverWork,
     clock: MajorityClock,
     store_clocks: StoreClocks,
@@ -188,6 +191,7 @@ impl PlacementDriver {
     pub fn new(local: Arc<LocalMember>, membership: MembershipStatus) -> Self {
         let membership_check = MembershipCheck::new(membership);
         Self {
+            issuer: Arc::new(TimestampIssuer::new(Arc::clone(&local.view))),
             local,
             session: None,
             work: DriverWork::default(),
@@ -235,6 +239,7 @@ impl PlacementDriver {
                 self.work.effects.push(DriverEffect::Exit(ExitReason::Removed(message)));
             }
         }
+        self.publish_to_issuer(state, at.now);
         self.take_effects()
     }
 

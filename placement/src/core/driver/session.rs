@@ -1,8 +1,10 @@
 //! The state of one term of leadership, and the context that requests and tasks run in.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_consensus::snapshot::SnapshotProgress;
 use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, StoreId, Term};
@@ -23,7 +25,8 @@ use crate::core::replicated::state::ClusterState;
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) leader: Leader,
-    pub(super) oracle: TimestampOracle,
+    /// Shared with the [`TimestampIssuer`](super::TimestampIssuer), and locked only briefly.
+    pub(super) oracle: Arc<Mutex<TimestampOracle>>,
     pub(super) ids: IdRange,
     pub(super) streams: BTreeMap<StoreId, SessionStream>,
     pub(super) stall_detector: StallDetector,
@@ -72,7 +75,7 @@ pub struct LeaderContext<'a> {
     /// The leader's unreplicated state.
     pub leader: &'a mut Leader,
     /// The timestamp oracle.
-    pub oracle: &'a mut TimestampOracle,
+    pub oracle: &'a Mutex<TimestampOracle>,
     /// The ids reserved for this leader.
     pub ids: &'a mut IdRange,
     /// The replicated state.

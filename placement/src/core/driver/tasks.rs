@@ -5,8 +5,10 @@
 //!
 //! To add a task, write a function and list it in [`TASKS`].
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use quorate_consensus::time::Instant;
 use quorate_proto::checksum::crc64;
 use quorate_proto::{RegionId, StoreId};
@@ -225,7 +227,7 @@ impl PlacementDriver {
         leader.catch_up(oracle.clock_ms(at), now);
         self.session = Some(Session {
             leader,
-            oracle,
+            oracle: Arc::new(Mutex::new(oracle)),
             ids: IdRange::default(),
             streams: Default::default(),
             stall_detector: StallDetector::default(),
@@ -247,7 +249,7 @@ impl LeaderContext<'_> {
     ) {
         match (proposal, result) {
             (LeaderProposal::Ceiling, Ok(CommandOutcome::Time { ceiling_ms, .. })) => {
-                self.oracle.set_ceiling(ceiling_ms);
+                self.oracle.lock().set_ceiling(ceiling_ms);
                 self.work.effects.push(DriverEffect::WakeCalls);
             }
             (LeaderProposal::Routes(regions), Err(_)) => self.leader.mark_unsaved(&regions),
@@ -329,11 +331,12 @@ impl LocalMember {
 fn raise_ceiling(ctx: &mut LeaderContext<'_>) -> Duration {
     let now_ms = ctx.clock_ms();
     ctx.leader.catch_up(now_ms, ctx.at.now);
+    let next_ceiling = ctx.oracle.lock().next_ceiling(ctx.at);
     if ctx.state.has_eras() && ctx.state.era_tag().is_none() {
         // The cluster version was raised during this term.
         let command = Command::BeginEra(ctx.local.new_era(now_ms, now_ms));
         ctx.propose(LeaderProposal::Ceiling, &command);
-    } else if let Some(ceiling_ms) = ctx.oracle.next_ceiling(ctx.at) {
+    } else if let Some(ceiling_ms) = next_ceiling {
         ctx.propose(LeaderProposal::Ceiling, &Command::ExtendTime { ceiling_ms });
     }
     SCHEDULE_INTERVAL

@@ -191,8 +191,6 @@ pub struct Leader {
     placement_wait_reason: String,
     /// The timestamp up to which all regions have resolved their locks, as of the last check.
     pub(super) resolved_ts: Tso,
-    /// Whether a client has requested a timestamp from this leader.
-    pub(super) issued_timestamps: bool,
     /// The wait-for graph of transactions.
     pub(super) deadlocks: DeadlockDetector,
     patrol: PatrolRoute,
@@ -259,7 +257,6 @@ impl Leader {
             approved_removals: BTreeMap::new(),
             placement_wait_reason: String::new(),
             resolved_ts: Tso::ZERO,
-            issued_timestamps: false,
             deadlocks: DeadlockDetector::default(),
             patrol: PatrolRoute::default(),
             patrol_inputs: PatrolInputs::default(),

@@ -45,6 +45,11 @@ const MAX_BORROWED_MS: u64 = 50;
 /// The smallest request that is throttled.
 const THROTTLED_COUNT: u64 = 1_024;
 
+/// The logical values of a millisecond that all eras may use. The few tagged ones do not count.
+const SUPPLY_PER_MS: u64 = LOGICAL_PER_MS - OVERFLOW_START;
+/// The period over which the use of that supply is measured.
+const USAGE_PERIOD: Duration = Duration::from_secs(1);
+
 /// A reading of both clocks.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ClockReading {
@@ -101,6 +106,35 @@ pub struct TimestampOracle {
     tag: Option<u32>,
     /// See [`GrantedTimestamp::last_block`].
     last_block: Option<u64>,
+    usage: Usage,
+}
+
+/// Measures which share of the timestamps that time supplies is used up.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Usage {
+    period_start: Instant,
+    /// The timestamps that were allocated in this period, or skipped because a request did not fit.
+    used: u64,
+    previous_percent: u32,
+}
+
+impl Usage {
+    fn add(&mut self, count: u64, now: Instant) {
+        if now.since(self.period_start) >= USAGE_PERIOD {
+            *self = Self { period_start: now, used: 0, previous_percent: self.percent(now) };
+        }
+        self.used += count;
+    }
+
+    /// Returns the percentage in the last period that has ended.
+    fn percent(&self, now: Instant) -> u32 {
+        let age = now.since(self.period_start);
+        if age < USAGE_PERIOD {
+            return self.previous_percent;
+        }
+        let supply = age.as_millis() as u64 * SUPPLY_PER_MS;
+        (self.used * 100 / supply).min(100) as u32
+    }
 }
 
 impl TimestampOracle {
@@ -116,6 +150,7 @@ impl TimestampOracle {
             started: at.now,
             tag: None,
             last_block: None,
+            usage: Usage { period_start: at.now, used: 0, previous_percent: 0 },
         };
         oracle.advance(at);
         oracle
@@ -143,6 +178,7 @@ impl TimestampOracle {
         let first_unissued = (self.physical_ms, self.logical);
         self.advance(at);
         if self.logical + count > LOGICAL_PER_MS {
+            self.usage.add((LOGICAL_PER_MS - self.logical).min(SUPPLY_PER_MS), at.now);
             self.physical_ms += 1;
             self.logical = 0;
         }
@@ -155,10 +191,36 @@ impl TimestampOracle {
         );
         self.logical = self.first_logical(count) + count;
         assert!(self.logical <= LOGICAL_PER_MS, "the logical counter overflowed");
+        self.usage.add(count, at.now);
         let (physical_ms, logical) = (self.physical_ms, self.logical - 1);
         self.last_block.take_if(|_| count >= BLOCK_TIMESTAMPS.into());
         let last_block = *self.last_block.get_or_insert((physical_ms << LOGICAL_BITS) | logical);
         Ok(GrantedTimestamp { physical_ms, logical, last_block })
+    }
+
+    /// Like [`Self::allocate`], but the request counts as a block whatever its size.
+    ///
+    /// # Errors
+    /// As [`Self::allocate`].
+    pub fn allocate_block(
+        &mut self,
+        count: u64,
+        at: ClockReading,
+    ) -> Result<GrantedTimestamp, TimestampError> {
+        let granted = self.allocate(count, at)?;
+        self.last_block = Some(granted.composed());
+        Ok(GrantedTimestamp { last_block: granted.composed(), ..granted })
+    }
+
+    /// Returns whether any timestamp has been allocated.
+    pub fn has_issued(&self) -> bool {
+        self.last_block.is_some()
+    }
+
+    /// Returns the percentage of the last second's timestamps that was used up. At 100, requests
+    /// for blocks wait.
+    pub fn used_percent(&self, now: Instant) -> u32 {
+        self.usage.percent(now)
     }
 
     /// Returns the clock that is sent to stores, in milliseconds since the Unix epoch. It never

@@ -14,7 +14,8 @@ const RIGHT: TestClock = Ahead(0);
 
 /// Returns how far a new timestamp is ahead of the true time.
 fn lead(node: &mut TestMember) -> i64 {
-    node.request(Timestamps(vec![1])).unwrap()[0].physical_ms as i64 - node.clock.wall_ms as i64
+    node.request(Timestamps::new(vec![1])).unwrap()[0].physical_ms as i64
+        - node.clock.wall_ms as i64
 }
 
 fn conditions(node: &mut TestMember) -> Vec<String> {

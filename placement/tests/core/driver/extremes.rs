@@ -65,7 +65,7 @@ fn send_all_requests(node: &mut TestMember, numbers: &[u64]) {
     }
     let (service_id, encoding) = ("service".into(), KeyEncoding::Plain);
     send!(
-        Timestamps(numbers.to_vec()),
+        Timestamps::new(numbers.to_vec()),
         message_with::<pdpb::GetStoreRequest>(numbers),
         Lookup { request: message_with::<pdpb::GetRegionByIdRequest>(numbers), encoding },
         Lookup { request: message_with::<pdpb::ScanRegionsRequest>(numbers), encoding },
@@ -114,7 +114,7 @@ proptest! {
         send_all_requests(&mut node, &numbers);
         node.advance(2_000);
         prop_assert!(node.request(MeasureResilience::default()).is_ok());
-        prop_assert!(node.request(Timestamps(vec![1])).is_ok());
+        prop_assert!(node.request(Timestamps::new(vec![1])).is_ok());
     }
 
     #[test]

@@ -10,7 +10,7 @@ use quorate_wire::placement::{ForkRequest, HistoryRequest, HostedReplica, StoreR
 use super::*;
 
 fn issue(node: &mut TestMember, count: u64) -> Tso {
-    Tso(node.request(Timestamps(vec![count])).unwrap()[0].composed())
+    Tso(node.request(Timestamps::new(vec![count])).unwrap()[0].composed())
 }
 
 fn history(node: &mut TestMember) -> TimestampHistory {

@@ -38,10 +38,10 @@ fn a_leader_initializes_the_cluster_and_serves_requests() {
             .iter()
             .any(|effect| matches!(effect, DriverEffect::LeadershipChanged(Some(Term(6)))))
     );
-    let first = node.request(Timestamps(vec![1, 5])).unwrap();
+    let first = node.request(Timestamps::new(vec![1, 5])).unwrap();
     // The persisted TSO upper bound is kept ahead of the clock, even beyond its initial headroom.
     node.advance(4 * CEILING_AHEAD_MS);
-    let later = node.request(Timestamps(vec![1])).unwrap();
+    let later = node.request(Timestamps::new(vec![1])).unwrap();
     assert!(first[0] < first[1] && first[1] < later[0]);
     assert!(later[0].physical_ms >= START_MS + 4 * CEILING_AHEAD_MS);
 
@@ -87,7 +87,7 @@ fn a_read_under_an_expired_lease_is_repeated() {
     let mut node = TestMember::leader(6);
     let until = Instant::from_millis(60_000);
     node.view.grant(until, until);
-    let mut call = LeaderCall::new(Timestamps(vec![1]), node.clock.now);
+    let mut call = LeaderCall::new(Timestamps::new(vec![1]), node.clock.now);
     let step = |node: &mut TestMember, call: &mut LeaderCall<_>| {
         call.step(&mut node.driver, &node.state, node.clock)
     };
@@ -124,7 +124,7 @@ fn a_leader_with_a_stalled_log_stops_serving_until_it_recovers() {
             .any(|effect| matches!(effect, DriverEffect::LeadershipChanged(None)))
     );
     assert_eq!(members(&node).leader, None, "a stalled leader should report no leader");
-    let refusal = node.request(Timestamps(vec![1])).unwrap_err();
+    let refusal = node.request(Timestamps::new(vec![1])).unwrap_err();
     assert_eq!((refusal.kind, refusal.leader.as_ref()), (RefusalKind::Unavailable, None));
     assert!(refusal.message.contains("is stalled"), "{refusal}");
 
@@ -137,7 +137,7 @@ fn a_leader_with_a_stalled_log_stops_serving_until_it_recovers() {
             .any(|effect| matches!(effect, DriverEffect::LeadershipChanged(Some(Term(6)))))
     );
     assert_eq!(members(&node).leader.unwrap().member_id, 1);
-    node.request(Timestamps(vec![1])).unwrap();
+    node.request(Timestamps::new(vec![1])).unwrap();
     assert!(
         node.request(Heartbeat::new(report(false), 4).unwrap()).is_err(),
         "the stall should close the heartbeat streams"
@@ -168,6 +168,6 @@ fn leader_transfer_tries_each_member_in_turn() {
     node.deliver(DriverEvent::LeaderChanged);
     let step = call.step(&mut node.driver, &node.state, node.clock);
     assert!(matches!(step, CallStep::Done(Ok(NodeId(3)))), "{step:?}");
-    let refusal = node.request(Timestamps(vec![1])).unwrap_err();
+    let refusal = node.request(Timestamps::new(vec![1])).unwrap_err();
     assert_eq!(refusal.leader.as_deref(), Some("m3:1"));
 }

@@ -336,6 +336,11 @@ impl BlindPlan {
         self.commits.iter().map(|(commit, _)| commit.timestamp_count()).sum()
     }
 
+    /// Returns true if those timestamps must be requested as a block.
+    pub fn needs_block(&self) -> bool {
+        self.commits.iter().any(|(commit, _)| commit.alignment.needs_block())
+    }
+
     /// Returns each commit's first timestamp among [`Self::timestamp_count`] from `next`.
     pub fn timestamps_from(&self, mut next: Tso) -> Vec<Tso> {
         let firsts = self.commits.iter().map(|(commit, _)| {

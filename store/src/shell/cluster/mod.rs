@@ -156,13 +156,17 @@ impl PlacementHandle {
         }
     }
 
-    async fn timestamps(&self, count: u32) -> Option<Tso> {
+    async fn timestamps(&self, count: u32, is_block: bool) -> Option<Tso> {
         // The future that connects is large; box it so that commits do not have to copy it.
         let client = match self.client.get() {
             Some(client) => client,
             None => Box::pin(self.client()).await,
         };
-        let timestamp = client.timestamp_block(count).await;
+        let timestamp = if is_block {
+            client.aligned_timestamp_block(count).await
+        } else {
+            client.timestamp_block(count).await
+        };
         let timestamp =
             timestamp.inspect_err(|error| tracing::debug!(%error, "failed to get a timestamp"));
         Some(Tso(timestamp.ok()?.as_u64()))
@@ -190,11 +194,11 @@ impl PlacementHandle {
 }
 
 impl ClusterServices for PlacementHandle {
-    fn fetch_timestamps(&self, count: u32) -> BoxFuture<'_, Option<Tso>> {
+    fn fetch_timestamps(&self, count: u32, is_block: bool) -> BoxFuture<'_, Option<Tso>> {
         Box::pin(async move {
             tokio::select! {
                 biased;
-                timestamp = self.timestamps(count) => timestamp,
+                timestamp = self.timestamps(count, is_block) => timestamp,
                 () = self.await_timestamp_deadline() => None,
             }
         })

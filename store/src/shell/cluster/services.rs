@@ -13,10 +13,11 @@ pub(crate) trait ClusterServices: Send + Sync + 'static {
     /// Returns a timestamp greater than all issued before this call, or `None` if none is
     /// available.
     fn fetch_timestamp(&self) -> BoxFuture<'_, Option<Tso>> {
-        self.fetch_timestamps(1)
+        self.fetch_timestamps(1, false)
     }
     /// Allocates `count` consecutive timestamps like [`Self::fetch_timestamp`], and returns the first.
-    fn fetch_timestamps(&self, count: u32) -> BoxFuture<'_, Option<Tso>>;
+    /// `is_block` says that an aligned commit will use one of them.
+    fn fetch_timestamps(&self, count: u32, is_block: bool) -> BoxFuture<'_, Option<Tso>>;
     /// Commits or rolls back the transactions that own `locks`, and releases the locks. A lock that
     /// cannot be resolved is left for the next request that encounters it.
     fn end_transactions(&self, locks: Vec<LockInfo>) -> BoxFuture<'_, ()>;

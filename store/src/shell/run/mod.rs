@@ -59,8 +59,8 @@ use crate::shell::process::fatal::FatalErrors;
 use crate::shell::process::identity::{self, StoreIdentity};
 use crate::shell::process::metrics::StoreMetrics;
 use crate::shell::service::{
-    Delivery, FeedGateway, FeedSourceService, HandlerDeps, Readers, RequestHandler, StoreForwarding,
-    TikvService,
+    Delivery, FeedGateway, FeedSourceService, HandlerDeps, Readers, RequestHandler,
+    StoreForwarding, TikvService,
 };
 use crate::shell::tasks::conditions::ConditionReporter;
 use crate::shell::tasks::damage::DamageHandler;

@@ -92,7 +92,8 @@ impl RequestHandler {
         self.runtime.spawn_blocking(move || {
             let may_stream =
                 quota.outbox().is_some_and(|it| it.may_stream()) && read.allow_paging();
-            let progress = handler.read(ReadRequest::clone(&read), clock::now(), ReadMode::Blocking);
+            let progress =
+                handler.read(ReadRequest::clone(&read), clock::now(), ReadMode::Blocking);
             if !read.is_scan() {
                 handler.readers.on_point_read();
             }

@@ -98,7 +98,8 @@ impl RequestHandler {
             let connection_slot = connection_slots.acquire_owned().await.ok()?;
             let slots = (connection_slot, self.budget.streaming_slot(&client).await?);
             let bytes = reservation_bytes(2 * CHUNK_BYTES);
-            let reservation = self.budget.reserve(bytes, quota, &client, &self.readers.measurements);
+            let reservation =
+                self.budget.reserve(bytes, quota, &client, &self.readers.measurements);
             Some((slots, reservation.await?))
         };
         let (slots, (mut reservation, permit)) = timeout_at(deadline, reserve).await.ok()??;

@@ -158,7 +158,7 @@ impl Raft for FakeRaft {
 struct FakeCluster(AtomicU64);
 
 impl ClusterServices for FakeCluster {
-    fn fetch_timestamps(&self, count: u32) -> BoxFuture<'_, Option<Tso>> {
+    fn fetch_timestamps(&self, count: u32, _: bool) -> BoxFuture<'_, Option<Tso>> {
         // Start above the timestamps that tests hard-code.
         let next = (1 << 40) + self.0.fetch_add(count.into(), Ordering::Relaxed);
         Box::pin(std::future::ready(Some(Tso(next))))

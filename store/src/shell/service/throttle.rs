@@ -4,8 +4,8 @@
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-use quorate_server::machine::Machine;
 use quorate_consensus::shell::clock;
+use quorate_server::machine::Machine;
 use tokio::time::Sleep;
 
 use super::RequestHandler;
@@ -21,7 +21,8 @@ pub(super) struct StreamThrottle {
 
 impl StreamThrottle {
     pub(super) fn new(handler: &RequestHandler, percent: u8) -> Self {
-        let quota = BackgroundQuota::new(percent, Machine::current().cores as u32, store_load(handler));
+        let quota =
+            BackgroundQuota::new(percent, Machine::current().cores as u32, store_load(handler));
         Self { quota, own_responses: 0, pause: None }
     }
 

@@ -43,7 +43,12 @@ impl RequestHandler {
                 .map(|(context, scan)| Box::new(ReadRequest::for_lock_scan(context, scan)));
             let deleted_from = transaction.is_range_deletion().then(|| transaction.region());
             let mut result = handler
-                .run_with_timeline(transaction, quota.as_ref(), &mut token.timeline, &mut token.ticket)
+                .run_with_timeline(
+                    transaction,
+                    quota.as_ref(),
+                    &mut token.timeline,
+                    &mut token.ticket,
+                )
                 .await;
             if let Some(quota) = &quota
                 && response_accounting::is_mismatch(&result)
@@ -141,8 +146,8 @@ impl RequestHandler {
                 },
                 TxnStep::FetchTimestamp => {
                     let count = transaction.timestamp_count();
-                    let has_block = transaction.needs_block();
-                    let timestamp = self.cluster.fetch_timestamps(count, has_block).await;
+                    let is_block = transaction.needs_block();
+                    let timestamp = self.cluster.fetch_timestamps(count, is_block).await;
                     let received = clock::now();
                     self.metrics.timestamp_wait.record(received.since(now));
                     let time_ms = self.time.at(received);

@@ -24,7 +24,6 @@ use crate::shell::in_flight::token::{RequestToken, WaitOutcome};
 type Poller = (RequestToken, ResponseQuota, Reservation);
 type QueuedPoll = (Box<WatchPoll>, Poller);
 
-
 /// The channels to the per-region tasks, and the limits that those tasks share.
 pub(super) struct Watchers {
     regions: Mutex<HashMap<RegionId, mpsc::UnboundedSender<QueuedPoll>>>,

@@ -213,6 +213,16 @@ impl SdkEnvironment {
         }
         Ok(response)
     }
+
+    fn allocate(&self, request: PdRequest, timeout: Duration) -> BoxFuture<'_, Result<Tso>> {
+        let until = self.sim.now() + timeout.as_nanos() as u64;
+        Box::pin(async move {
+            let granted = self.sim.timestamps_and_block(request, until).await;
+            let (first, last_block) = granted.ok_or_else(placement_unavailable)?;
+            self.last_block.fetch_max(last_block, Ordering::Relaxed);
+            Ok(Tso(first))
+        })
+    }
 }
 
 impl Environment for SdkEnvironment {
@@ -252,13 +262,11 @@ impl Environment for SdkEnvironment {
     }
 
     fn timestamps(&self, count: u32, timeout: Duration) -> BoxFuture<'_, Result<Tso>> {
-        let until = self.sim.now() + timeout.as_nanos() as u64;
-        Box::pin(async move {
-            let granted = self.sim.timestamps_and_block(count, until).await;
-            let (first, last_block) = granted.ok_or_else(placement_unavailable)?;
-            self.last_block.fetch_max(last_block, Ordering::Relaxed);
-            Ok(Tso(first))
-        })
+        self.allocate(PdRequest::Timestamps(count), timeout)
+    }
+
+    fn block(&self, count: u32, timeout: Duration) -> BoxFuture<'_, Result<Tso>> {
+        self.allocate(PdRequest::Block(count), timeout)
     }
 
     fn last_block(&self) -> Tso {

@@ -114,16 +114,20 @@ impl SimHandle {
 
     /// Fetches `count` consecutive timestamps and returns the first.
     pub(crate) async fn timestamps(&self, count: u32, until: u64) -> Option<u64> {
-        Some(self.timestamps_and_block(count, until).await?.0)
+        Some(self.timestamps_and_block(PdRequest::Timestamps(count), until).await?.0)
     }
 
     /// Like [`Self::timestamps`], but also returns the end of the last block.
-    pub(crate) async fn timestamps_and_block(&self, count: u32, until: u64) -> Option<(u64, u64)> {
+    pub(crate) async fn timestamps_and_block(
+        &self,
+        request: PdRequest,
+        until: u64,
+    ) -> Option<(u64, u64)> {
         let parse = |reply| match reply {
             PdReply::Timestamp(first, last_block) => Some((first, last_block)),
             _ => None,
         };
-        self.ask_placement(PdRequest::Timestamps(count), until, parse).await
+        self.ask_placement(request, until, parse).await
     }
 
     /// Fetches a timestamp, retrying indefinitely.

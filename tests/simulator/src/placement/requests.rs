@@ -20,6 +20,7 @@ use quorate_wire::{placement as wire, recovery};
 use super::{address, member_at};
 use crate::cx::SimContext;
 use crate::messages::{PdReply, PdRequest};
+use crate::mutant::Mutant;
 use crate::process::role::Host;
 
 /// A request in progress.
@@ -59,6 +60,49 @@ impl<R: LeaderRequest, F: Fn(R::Response) -> PdReply> SimCall for MappedCall<R, 
 
     fn on_raft_outcome(&mut self, ended: RaftOutcome) {
         self.0.raft_result(ended);
+    }
+}
+
+/// A request for timestamps. As in production, it first tries to get them without the driver.
+struct TimestampCall {
+    /// The request, until it has been tried.
+    untried: Option<Timestamps>,
+    call: LeaderCall<Timestamps>,
+    count: u64,
+}
+
+impl TimestampCall {
+    fn boxed(count: u32, is_block: bool, now: Instant) -> Box<dyn SimCall> {
+        let count = u64::from(count);
+        let request = Timestamps { counts: vec![count], is_block };
+        Box::new(Self {
+            untried: Some(request.clone()),
+            call: LeaderCall::new(request, now),
+            count,
+        })
+    }
+}
+
+impl SimCall for TimestampCall {
+    fn step(
+        &mut self,
+        driver: &mut PlacementDriver,
+        state: &ClusterState,
+        at: ClockReading,
+    ) -> CallStep<PdReply> {
+        let issued = self.untried.take().and_then(|it| driver.timestamps().issue(&it, || at));
+        let step = match issued {
+            Some(issued) => CallStep::Done(Ok(issued.granted)),
+            None => self.call.step(driver, state, at),
+        };
+        // Placement returns the highest timestamp of the batch.
+        step.map(|granted| {
+            PdReply::Timestamp(granted[0].composed() + 1 - self.count, granted[0].last_block)
+        })
+    }
+
+    fn on_raft_outcome(&mut self, ended: RaftOutcome) {
+        self.call.raft_result(ended);
     }
 }
 
@@ -124,12 +168,9 @@ impl PendingCall {
                     PdReply::Done
                 },
             ),
-            PdRequest::Timestamps(count) => {
-                // Placement returns the highest timestamp of the batch.
-                let count = u64::from(count);
-                mapped_call(Timestamps(vec![count]), now, move |granted| {
-                    PdReply::Timestamp(granted[0].composed() + 1 - count, granted[0].last_block)
-                })
+            PdRequest::Timestamps(count) => TimestampCall::boxed(count, false, now),
+            PdRequest::Block(count) => {
+                TimestampCall::boxed(count, !host.cx.has_mutant(Mutant::BlocksKnownOnlyBySize), now)
             }
             PdRequest::Deadlock(wait) => {
                 let request = wire::DetectDeadlockRequest { cluster_id: 0, wait: Some(wait) };

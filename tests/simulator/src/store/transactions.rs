@@ -247,11 +247,13 @@ impl StoreRole {
                 TaskWait::Wakeup
             }
             TxnStep::FetchTimestamp => {
-                self.ask_placement(
-                    PdRequest::Timestamps(task.transaction.timestamp_count()),
-                    RequestPurpose::Timestamp(number),
-                    host,
-                );
+                let count = task.transaction.timestamp_count();
+                let request = if task.transaction.needs_block() {
+                    PdRequest::Block(count)
+                } else {
+                    PdRequest::Timestamps(count)
+                };
+                self.ask_placement(request, RequestPurpose::Timestamp(number), host);
                 TaskWait::Completion
             }
             TxnStep::Propose(group, command) => {

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_server::machine::Machine;
 use quorate_engine::EngineError;
 use quorate_proto::rate_limit::ByteLimiter;
 use quorate_proto::{LogIndex, PeerId, RegionId};
+use quorate_server::machine::Machine;
 use quorate_server::metrics::Exposition;
 use tokio::sync::oneshot;
 use tonic::Status;

@@ -63,7 +63,7 @@ impl LeaderContext<'_> {
 
     /// Returns the timestamp oracle's physical time. No issued timestamp is ahead of it.
     pub(super) fn clock_ms(&mut self) -> u64 {
-        self.oracle.clock_ms(self.at)
+        self.oracle.lock().clock_ms(self.at)
     }
 
     /// Refuses a request for another cluster; 0 matches any cluster.

@@ -39,6 +39,7 @@ impl LeaderRequest for MeasureResilience {
                 &raft_progress,
                 ctx.at.now,
             ),
+            revisions_used_percent: ctx.oracle.lock().used_percent(ctx.at.now),
             data: Some(ctx.leader.data_size()),
             unguarded_store_ids: ctx.leader.unguarded_stores(ctx.state),
             saturated: ctx.leader.saturated_stores(ctx.at.now),

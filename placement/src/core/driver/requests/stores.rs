@@ -204,7 +204,7 @@ impl LeaderRequest for Heartbeat {
         if reported.needs_activation {
             ctx.activate(store);
         }
-        let time_ms = ctx.oracle.clock_ms(ctx.at);
+        let time_ms = ctx.oracle.lock().clock_ms(ctx.at);
         let safe_points = ctx.safe_points_for_stores();
         let mut orders =
             wire::StoreOrders { sequence, time_ms, safe_points, ..ctx.take_due_orders(store) };

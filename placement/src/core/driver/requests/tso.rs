@@ -2,35 +2,66 @@
 
 use std::time::Duration;
 
+use quorate_wire::alignment::BLOCK_TIMESTAMPS;
 use quorate_wire::pdpb;
 
 use super::RequestResult;
 use crate::core::driver::{
     LeaderContext, LeaderRequest, PlacementRefusal, RefusalKind, RequestStep,
 };
-use crate::core::leader::oracle::{GrantedTimestamp, TimestampError};
+use crate::core::leader::oracle::{
+    ClockReading, GrantedTimestamp, TimestampError, TimestampOracle,
+};
 
 /// How long a request for timestamps waits for the timestamp ceiling (the replicated upper bound of
 /// all issued timestamps) to be raised.
 const CEILING_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A batch of timestamp requests, each given as a count. They are served in order.
+/// A batch of timestamp requests.
 #[derive(Clone, Debug)]
-pub struct Timestamps(pub Vec<u64>);
+pub struct Timestamps {
+    /// The number of timestamps for each request. They are served in order.
+    pub counts: Vec<u64>,
+    /// Whether an aligned commit will use one of them.
+    pub is_block: bool,
+}
+
+impl Timestamps {
+    /// Creates a batch that is not marked as a block.
+    pub fn new(counts: Vec<u64>) -> Self {
+        Self { counts, is_block: false }
+    }
+
+    /// Returns how long the batch must wait for time to supply its timestamps.
+    pub(in crate::core) fn delay(&self, oracle: &TimestampOracle, at: ClockReading) -> Duration {
+        let total = self.counts.iter().copied().fold(0, u64::saturating_add);
+        let least = if self.is_block { BLOCK_TIMESTAMPS.into() } else { 0 };
+        oracle.throttle(total.max(least), at)
+    }
+
+    pub(in crate::core) fn allocate(
+        &self,
+        oracle: &mut TimestampOracle,
+        era_tag: Option<u32>,
+        at: ClockReading,
+    ) -> Result<Vec<GrantedTimestamp>, TimestampError> {
+        oracle.set_tag(era_tag);
+        let allocate =
+            if self.is_block { TimestampOracle::allocate_block } else { TimestampOracle::allocate };
+        self.counts.iter().map(|count| allocate(oracle, *count, at)).collect()
+    }
+}
 
 impl LeaderRequest for Timestamps {
     type Response = Vec<GrantedTimestamp>;
 
     fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
-        let total = self.0.iter().copied().fold(0, u64::saturating_add);
-        let delay = ctx.oracle.throttle(total, ctx.at);
+        let mut oracle = ctx.oracle.lock();
+        let delay = self.delay(&oracle, ctx.at);
         if ctx.waited < delay {
             return Ok(RequestStep::Wait(delay - ctx.waited));
         }
-        ctx.leader.issued_timestamps = true;
-        ctx.oracle.set_tag(ctx.state.era_tag());
-        let granted = self.0.iter().map(|count| ctx.oracle.allocate(*count, ctx.at));
-        match granted.collect::<Result<_, _>>() {
+        match self.allocate(&mut oracle, ctx.state.era_tag(), ctx.at) {
             Ok(timestamps) => Ok(RequestStep::Response(timestamps)),
             Err(TimestampError::Ceiling) if ctx.waited < CEILING_TIMEOUT => {
                 Ok(RequestStep::Wait(CEILING_TIMEOUT - ctx.waited))
@@ -66,7 +97,7 @@ impl LeaderRequest for pdpb::GetMinTsRequest {
             }));
         }
         let header = ctx.header();
-        let granted = Timestamps(vec![1]).evaluate(ctx)?;
+        let granted = Timestamps::new(vec![1]).evaluate(ctx)?;
         Ok(granted.map(|granted| Self::Response {
             header,
             timestamp: granted.first().map(|it| (*it).into()),

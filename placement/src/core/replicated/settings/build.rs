@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{ADDITIONS, REMOVALS, BadSetting, ClusterSettings, LEVELS, RESOLUTION};
+use super::{ADDITIONS, BadSetting, ClusterSettings, LEVELS, REMOVALS, RESOLUTION};
 use crate::core::changes::limit::LimitRates;
 use crate::core::cluster::labels::Levels;
 use crate::core::cluster::policy::{

@@ -105,7 +105,8 @@ impl Agent {
             Some((then, written)) => (now.since(then), written),
             None => (self.options.split_interval, 0),
         };
-        let earned = scanned_in(elapsed, self.options.scan_bytes_per_sec) + written * SCANNED_PER_WRITTEN;
+        let earned =
+            scanned_in(elapsed, self.options.scan_bytes_per_sec) + written * SCANNED_PER_WRITTEN;
         let budget = earned.saturating_sub(state.debt);
         state.debt = state.debt.saturating_sub(earned);
         state.recounts.retain(|_, recount| now.since(recount.at) < RECOUNT_INTERVAL);
@@ -127,9 +128,8 @@ impl Agent {
             state.running = Some(budget);
             let budget_for = |need| match need {
                 ScanNeed::Split => budget,
-                ScanNeed::Size | ScanNeed::Recount => {
-                    budget.min(scanned_in(self.options.split_interval, self.options.scan_bytes_per_sec))
-                }
+                ScanNeed::Size | ScanNeed::Recount => budget
+                    .min(scanned_in(self.options.split_interval, self.options.scan_bytes_per_sec)),
             };
             let regions = due.into_iter().map(|((need, _), local)| (local, budget_for(need)));
             let directory = Arc::clone(&self.directory);

@@ -54,11 +54,11 @@ use self::split::AppliedSplit;
 use super::release::{Released, copy_bytes, release};
 use crate::core::format::keys;
 use crate::core::format::region_error::RegionError;
-use crate::core::state::disputes::Standing;
 use crate::core::state::commit_log::with_commits_listed;
 use crate::core::state::directory::{
     LocalRegion, MergedRegion, PendingMerge, RegionDirectory, ReplicaState, new_group,
 };
+use crate::core::state::disputes::Standing;
 
 /// Batch size at which the batch is written before the next entry is applied. A batch exceeds it
 /// by at most one entry.

@@ -16,7 +16,7 @@ use futures::{FutureExt as _, StreamExt as _};
 use quorate_client::Timestamp;
 use quorate_etcd::core::layout::{self, StoredKey};
 use quorate_etcd::core::record::Record;
-use quorate_etcd::core::revision::Revisions;
+use quorate_etcd::core::revision::{Revisions, Spacing};
 use quorate_etcd::pb::{KeyValue, WatchRequest};
 use quorate_tests::etcd::{
     self, Activity, Coverage, Endpoints, Failure, History, Log, Reply, Request, WatchResponses,
@@ -57,7 +57,9 @@ impl EtcdRun {
 }
 
 pub(super) async fn run(settings: SimSettings, mutant: Option<Mutant>, sim: SimHandle) {
-    let new_process = |id| GatewayProcess::new(id, settings.prompt_gateways, sim.clone());
+    let is_fine = settings.fine_revisions || mutant == Some(Mutant::BlocksKnownOnlyBySize);
+    let spacing = if is_fine { Spacing::Fine } else { Spacing::Default };
+    let new_process = |id| GatewayProcess::new(id, settings.prompt_gateways, spacing, sim.clone());
     let gateways: Arc<[GatewayProcess]> = (1..=GATEWAYS).map(new_process).collect();
     let workload =
         Workload::new(SimEndpoints { gateways: Arc::clone(&gateways), mutant, sim: sim.clone() });

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use quorate_etcd::core::context::Identity;
 use quorate_etcd::core::gateway::Gateway;
 use quorate_etcd::core::limits::Limits;
-use quorate_etcd::core::revision::Revisions;
+use quorate_etcd::core::revision::{Revisions, Spacing};
 use quorate_proto::StoreId;
 
 use crate::client::environment::SdkEnvironment;
@@ -23,13 +23,14 @@ const MAX_OUTAGE_MS: u64 = 4_000;
 pub(super) struct GatewayProcess {
     id: u64,
     is_prompt: bool,
+    spacing: Spacing,
     sim: SimHandle,
     running: Mutex<Option<Arc<Gateway>>>,
 }
 
 impl GatewayProcess {
-    pub(super) fn new(id: u64, is_prompt: bool, sim: SimHandle) -> Self {
-        Self { id, is_prompt, sim, running: Mutex::default() }
+    pub(super) fn new(id: u64, is_prompt: bool, spacing: Spacing, sim: SimHandle) -> Self {
+        Self { id, is_prompt, spacing, sim, running: Mutex::default() }
     }
 
     /// Runs a task in the process, or drops it if the process is down.
@@ -73,8 +74,8 @@ impl GatewayProcess {
         let ring_bytes = if sim.once_in(2) { 2_000 } else { 1 << 20 };
         let identity = Identity { cluster_id: 1, member_id: self.id };
         let limits = Limits { ring_bytes, feed_bytes: 32 * ring_bytes, ..Limits::default() };
-        *self.running.lock() =
-            Some(Arc::new(Gateway::new(&environment.client(), identity, limits)));
+        let gateway = Gateway::new(&environment.client(), identity, limits);
+        *self.running.lock() = Some(Arc::new(gateway.with_spacing(self.spacing)));
         self.spawn(|gateway| async move { gateway.run().await });
 
         let mut process = tasks.for_each_concurrent(None, |task| task);

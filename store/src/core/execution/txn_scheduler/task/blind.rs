@@ -28,6 +28,14 @@ impl TxnTask {
         batch.plan.timestamp_count()
     }
 
+    /// Returns true if those timestamps must be requested as a block.
+    pub fn needs_block(&self) -> bool {
+        if let TxnPhase::AwaitingTimestamp(.., prewrite) = &self.phase {
+            return prewrite.request().alignment.needs_block();
+        }
+        matches!(&self.phase, TxnPhase::AwaitingTimestamps(batch) if batch.plan.needs_block())
+    }
+
     /// Returns true if the request got its result from another request's batch.
     pub fn has_joined_batch(&self) -> bool {
         matches!(self.phase, TxnPhase::Joined)
