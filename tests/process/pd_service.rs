@@ -118,7 +118,8 @@ async fn followers_serve_client_startup_requests_and_forward_to_the_leader() {
 
     // Timestamps continue on the same connection after the leader is killed.
     let timestamp = async |mut pd: PdClient<Channel>| {
-        let requests = futures::stream::iter([pdpb::TsoRequest { header: None, count: 1, is_block: false }]);
+        let requests =
+            futures::stream::iter([pdpb::TsoRequest { header: None, count: 1, is_block: false }]);
         let mut responses = pd.tso(forwarded(&leader, requests)).await?.into_inner();
         let timestamp = responses.message().await?.and_then(|response| response.timestamp);
         let timestamp = timestamp.ok_or_else(|| tonic::Status::unknown("the stream ended"))?;

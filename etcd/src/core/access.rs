@@ -48,6 +48,12 @@ pub fn authorize_key(permissions: &Permissions, role: AccessRole, key: &[u8]) ->
     permissions.check_key(role, &[GRANT_PREFIX, key].concat())
 }
 
+/// Returns true if the caller may read some of etcd's keys.
+pub fn has_any_key(permissions: &Permissions) -> bool {
+    let all = KeyRange::new(GRANT_PREFIX, GRANT_END);
+    permissions.has(Read) || permissions.readable().iter().any(|range| range.overlaps(&all))
+}
+
 /// Returns the end of the client keys from `key` on for which the caller has `role`, or `None` if it
 /// lacks that on `key`. An empty end is unbounded.
 pub fn granted_until(permissions: &Permissions, role: AccessRole, key: &[u8]) -> Option<Bytes> {

@@ -44,6 +44,9 @@ pub enum Error {
     TooManyRequests,
     #[error("etcdserver: permission denied")]
     PermissionDenied,
+    /// The call has proved no name. etcd's Go client logs in after this error.
+    #[error("etcdserver: user name is empty")]
+    UserEmpty,
     #[error("etcdserver: authentication is not enabled")]
     AuthNotEnabled,
     #[error("etcdserver: authentication failed, invalid user ID or password")]
@@ -107,6 +110,7 @@ impl Error {
             | Self::DuplicateKey
             | Self::InvalidSortOption
             | Self::AuthFailed
+            | Self::UserEmpty
             | Self::RequestTooLarge => Code::InvalidArgument,
             Self::Compacted | Self::FutureRevision | Self::LeaseTtlTooLarge => Code::OutOfRange,
             Self::NoSpace(_) | Self::TooManyRequests => Code::ResourceExhausted,
@@ -134,6 +138,11 @@ impl Error {
     /// chosen the revision.
     pub(crate) fn overtaken_by_gc() -> Self {
         Self::Timeout("GC has passed the request's timestamp".to_owned())
+    }
+
+    /// Returns the text with which etcd refuses one watcher because of this error.
+    pub fn cancel_reason(&self) -> String {
+        format!("rpc error: code = {:?} desc = {self}", self.code())
     }
 
     /// Converts the error of a step that follows a commit, which must not report a definite failure.

@@ -1,7 +1,7 @@
 //! Checks passwords and tokens, against a copy of the passwords that placement keeps current.
 //!
-//! One password is checked at a time, so logins take one core at most. Addresses take turns, and so
-//! do the connections of each address.
+//! One password is checked at a time, so logins take one core at most, and guessing is as slow as
+//! the hash. Addresses take turns, and so do the connections of each address.
 
 use std::time::Duration;
 
@@ -69,20 +69,17 @@ impl Logins {
     }
 
     /// Returns a token for the right password. An unknown name takes as long as a wrong password.
-    /// `has_failed` tells whether the connection's last login did.
+    /// Each `group` of connections gets equal turns.
     pub(super) async fn log_in(
         &self,
         caller: &Caller,
-        has_failed: bool,
+        group: String,
         name: &str,
         password: String,
         on_failure: impl FnOnce() + Send + 'static,
     ) -> Result<String> {
-        // Guessers behind a proxy share its address with others, who must not wait for all of them.
-        let address = caller.client_address();
-        let from = format!("{} {has_failed}", address.ip()).into();
-        let connection = address.to_string().into();
-        let turn = self.turn.acquire(&ClientId { caller: from, connection }, 1).await?;
+        let connection = caller.client_address().to_string().into();
+        let turn = self.turn.acquire(&ClientId { caller: group.into(), connection }, 1).await?;
         let (account, other) = {
             let passwords = self.passwords.lock();
             (passwords.account(name), passwords.any_account())

@@ -16,6 +16,7 @@
 //! | `user` | the permissions of a certificate or a token |
 //! | `node` | the state that all connections share |
 //! | `quota` | the quota of all keys, as etcd's alarm, status and metrics |
+//! | `outcome` | a call's result in the metrics |
 //! | `logins` | the checks of passwords and tokens |
 //! | `unsent` | the memory of responses that wait for their sockets |
 //! | `parts` | the encoding of a large response in parts |
@@ -36,6 +37,7 @@ mod lists;
 mod logins;
 mod node;
 mod outbound;
+mod outcome;
 mod pacing;
 mod pages;
 mod parts;

@@ -68,7 +68,7 @@ pub(super) struct Node {
     pub(super) counters: Counters,
     /// The durations of calls, in the order of the routes.
     pub(super) durations: Vec<LatencyHistogram>,
-    /// The number of answered calls of each route, by the number of their status code.
+    /// The number of ended calls of each route, by the number of their status code.
     pub(super) answers: Vec<[Counter; CODES]>,
     /// The number of failed calls with each status code.
     pub(super) failures: Mutex<BTreeMap<String, u64>>,

@@ -77,7 +77,7 @@ fn metrics(Peer { node, caller, .. }: &Peer) -> String {
     );
     page.labeled_histogram(
         "quorate_etcd_request_seconds",
-        "Time until a call's response, or until the start of its stream.",
+        "Time until a call's response, the start of its stream, or its client giving up.",
         "method",
         ROUTES.iter().zip(&node.durations).map(|(route, durations)| (route.name(), durations)),
     );
@@ -146,13 +146,14 @@ fn add_standard_metrics(node: &Node, page: &mut Exposition) {
     if let Ok(backend) = node.backend() {
         backend.quota.write_metrics(page);
     }
-    let durations = ROUTES.iter().zip(&node.durations);
+    let durations = ROUTES.iter().zip(&node.durations).filter(|(route, _)| !route.waits);
     page.histogram_with_labels(
         "grpc_server_handling_seconds",
-        "Time until the response to a unary call.",
+        "Time until a unary call is answered or abandoned, except for Lock and Campaign.",
         durations.filter_map(|(route, durations)| Some((route.grpc_labels()?, durations))),
     );
-    let mut handled = page.labeled_counter("grpc_server_handled_total", "Answered unary calls.");
+    let mut handled =
+        page.labeled_counter("grpc_server_handled_total", "Answered and abandoned unary calls.");
     for (route, answers) in ROUTES.iter().zip(&node.answers) {
         let Some([method, service, kind]) = route.grpc_labels() else { continue };
         for (code, count) in (0..).map(Code::from_i32).zip(answers) {

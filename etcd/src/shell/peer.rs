@@ -1,8 +1,7 @@
 //! The state of one connection: its users, and its shares of the gateway's budgets.
 
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use parking_lot::Mutex;
 use quorate_proto::access::Requirement;
@@ -15,10 +14,6 @@ use super::unsent::Unsent;
 use super::user::User;
 use crate::core::error::{Error, Result};
 use crate::core::limits::Budget;
-
-/// A login waits a second for each failure in a row on its connection, up to this many. Nothing
-/// counts the failures of a name, which would let anyone lock it out.
-const MAX_LOGIN_DELAY_SECONDS: u32 = 3;
 
 /// A client's connection.
 pub(super) struct Peer {
@@ -37,9 +32,9 @@ pub(super) struct Peer {
     /// Created on first use, because a connection may precede the gateway's services.
     pub(super) watchers: OnceLock<Budget>,
     pub(super) unsent: Unsent,
-    /// The share of its address, because a stranger can open many connections.
-    pub(super) login_memory: Budget,
-    failed_logins: AtomicU32,
+    /// Whether its last login has failed. Nothing counts the failures of a name, which would let
+    /// anyone lock it out.
+    has_failed_login: AtomicBool,
     /// Created on first use, because the certificate is known only after the TLS handshake.
     certified: OnceLock<Arc<User>>,
     /// The user of the last valid token.
@@ -56,15 +51,12 @@ impl Peer {
             stream_queue: node.queue.share(),
             backlog: node.backlog.share(),
             streams: node.streams.share(),
-            login_memory: node
-                .login_memory
-                .share_of(Some(&caller.client_address().ip().to_string())),
             node,
             caller,
             is_surplus,
             watchers: OnceLock::new(),
             unsent: Unsent::new(),
-            failed_logins: AtomicU32::new(0),
+            has_failed_login: AtomicBool::new(false),
             certified: OnceLock::new(),
             logged_in: Mutex::default(),
         }
@@ -103,17 +95,30 @@ impl Peer {
 
     /// Returns a token for the right password.
     pub(super) async fn log_in(self: &Arc<Self>, name: &str, password: String) -> Result<String> {
-        let failures = self.failed_logins.load(Relaxed).min(MAX_LOGIN_DELAY_SECONDS);
-        tokio::time::sleep(Duration::from_secs(failures.into())).await;
         let peer = Arc::clone(self);
         let on_failure = move || {
             peer.node.counters.failed_logins.add(1);
-            peer.failed_logins.store(failures + 1, Relaxed);
+            peer.has_failed_login.store(true, Relaxed);
         };
+        let logins = &self.node.logins;
         let token =
-            self.node.logins.log_in(&self.caller, failures > 0, name, password, on_failure).await?;
-        self.failed_logins.store(0, Relaxed);
+            logins.log_in(&self.caller, self.login_group(), name, password, on_failure).await?;
+        self.has_failed_login.store(false, Relaxed);
         Ok(token)
+    }
+
+    /// Returns the share of memory for this connection's logins.
+    pub(super) fn login_memory(&self) -> Budget {
+        self.node.login_memory.share_of(Some(&self.login_group()))
+    }
+
+    /// Names the connections whose logins have one share of the memory and of the turns.
+    ///
+    /// A stranger can open many connections, so shares go by address. Behind a proxy, guessers have
+    /// the same address as other clients, so the connections that have failed form a group of their
+    /// own.
+    fn login_group(&self) -> String {
+        format!("{} {}", self.caller.client_address().ip(), self.has_failed_login.load(Relaxed))
     }
 
     fn certified(&self) -> &Arc<User> {

@@ -14,6 +14,7 @@ use super::call::{Call, Pace, Reply};
 use super::inbound::{CALL_BYTES, Inbound};
 use super::node::Node;
 use super::outbound::{Protocol, Response};
+use super::outcome::Outcome;
 use super::peer::Peer;
 use super::quota::BackendQuota;
 use crate::core::error::{Code, Error, Result};
@@ -44,6 +45,8 @@ pub(super) struct Route {
     /// The paths below `/v3/`.
     json: &'static [&'static str],
     is_streamed: bool,
+    /// Whether a call waits for other clients, so that its duration says nothing about the gateway.
+    pub(super) waits: bool,
     handler: Handler,
 }
 
@@ -61,11 +64,15 @@ impl Route {
 }
 
 const fn unary(grpc: &'static str, json: &'static [&'static str], handler: Handler) -> Route {
-    Route { grpc, json, is_streamed: false, handler }
+    Route { grpc, json, is_streamed: false, waits: false, handler }
+}
+
+const fn waiting(grpc: &'static str, json: &'static [&'static str], handler: Handler) -> Route {
+    Route { grpc, json, is_streamed: false, waits: true, handler }
 }
 
 const fn streamed(grpc: &'static str, json: &'static [&'static str], handler: Handler) -> Route {
-    Route { grpc, json, is_streamed: true, handler }
+    Route { grpc, json, is_streamed: true, waits: false, handler }
 }
 
 /// All methods, the most frequent first.
@@ -107,7 +114,7 @@ pub(super) static ROUTES: &[Route] = &[
     unary("/etcdserverpb.Lease/LeaseLeases", &["lease/leases", "kv/lease/leases"], |call, to| {
         call.unary(|_: pb::LeaseLeasesRequest| to.leases.list())
     }),
-    unary("/v3lockpb.Lock/Lock", &["lock/lock"], |call, to| {
+    waiting("/v3lockpb.Lock/Lock", &["lock/lock"], |call, to| {
         let services = to.concurrency.on_behalf_of(call.client);
         call.waiting(|it| async move { services.lock(it).await })
     }),
@@ -115,7 +122,7 @@ pub(super) static ROUTES: &[Route] = &[
         let services = to.concurrency.on_behalf_of(call.client);
         call.unary(|it| async move { services.unlock(it).await })
     }),
-    unary("/v3electionpb.Election/Campaign", &["election/campaign"], |call, to| {
+    waiting("/v3electionpb.Election/Campaign", &["election/campaign"], |call, to| {
         let services = to.concurrency.on_behalf_of(call.client);
         call.waiting(|it| async move { services.campaign(it).await })
     }),
@@ -177,13 +184,18 @@ pub(super) async fn serve(
     let (head, body) = request.into_parts();
     let (index, requires_leader) = (find(protocol, &head), requires_leader(protocol, &head));
     let window = peer.flow.window(&head);
-    let wait = grpc_timeout(&head.headers).map_or(MAX_WRITE_WAIT, |it| it.min(MAX_WRITE_WAIT));
+    let timeout = grpc_timeout(&head.headers);
+    let wait = timeout.map_or(MAX_WRITE_WAIT, |it| it.min(MAX_WRITE_WAIT));
     let token = token(&head);
     drop(head);
     let is_streamed = index.as_ref().is_ok_and(|index| ROUTES[*index].is_streamed);
-    let answers = index.as_ref().ok().map(|index| &node.answers[*index]);
+    let outcome = index
+        .as_ref()
+        .ok()
+        .map(|index| Outcome::new(node, *index, ROUTES[*index].waits, started, timeout));
     let is_login = index.as_ref().is_ok_and(|index| ROUTES[*index].grpc == AUTHENTICATE);
-    let memory = if is_login { &peer.login_memory } else { &peer.queue };
+    let login_memory = is_login.then(|| peer.login_memory());
+    let memory = login_memory.as_ref().unwrap_or(&peer.queue);
     let mut inbound = Inbound::new(protocol, Some(body), window, memory, node.limits.request);
     let served = async {
         let index = index?;
@@ -197,17 +209,23 @@ pub(super) async fn serve(
             Box::pin(node.started()).await?;
             peer.flow.refresh();
         }
-        let user = &match peer.user(token.as_deref().filter(|_| !is_login)).await {
-            Err(Error::InvalidToken) if ROUTES[index].grpc == WATCH => {
-                inbound.abandon().await;
-                return refuse_watch(node, protocol);
+        let admitted = peer.user(token.as_deref().filter(|_| !is_login)).await.and_then(|user| {
+            let revocations = user.revocations();
+            if !is_login {
+                user.check(|permissions| permissions.check(Requirement::AnyRole))?;
             }
-            user => user?,
+            Ok((user, revocations))
+        });
+        let (user, revocations) = match admitted {
+            Err(error @ (Error::InvalidToken | Error::UserEmpty))
+                if ROUTES[index].grpc == WATCH =>
+            {
+                inbound.abandon().await;
+                return refuse_watch(node, protocol, &error);
+            }
+            admitted => admitted?,
         };
-        let revocations = user.revocations();
-        if !is_login {
-            user.check(|permissions| permissions.check(Requirement::AnyRole))?;
-        }
+        let user = &user;
         let backend = node.backend()?;
         if !node.has_current_roles() || (requires_leader && node.is_cut_off()) {
             return Err(Error::NoLeader);
@@ -220,9 +238,15 @@ pub(super) async fn serve(
         node.durations[index].record(started.elapsed());
         response
     };
-    let served = served.await;
-    if let Some(answers) = answers {
-        answers[served.as_ref().map_or_else(|error| error.code() as usize, |_| 0)].add(1);
+    let served = served.await.map_err(|error| match error {
+        // etcd's Go client logs in for every stream, and ends a watch for good after any other code.
+        Error::TooManyRequests if is_login => {
+            Error::Other(Code::Unavailable, "too many logins are waiting; try again".to_owned())
+        }
+        error => error,
+    });
+    if let Some(outcome) = outcome {
+        outcome.answer(served.as_ref().err());
     }
     match served {
         Ok(response) => response,
@@ -343,15 +367,15 @@ async fn authenticate(call: Call<'_>) -> Result<Response> {
     call.reply(&pb::AuthenticateResponse { header: call.backend.gateway.context.header(0), token })
 }
 
-/// Refuses a watch stream's invalid token in a response, as etcd does. jetcd logs in again after
+/// Refuses a watch stream without a valid token in a response, as etcd does. jetcd logs in again after
 /// that, but gives up after a gRPC status.
-fn refuse_watch(node: &Node, protocol: Protocol) -> Result<Response> {
+fn refuse_watch(node: &Node, protocol: Protocol, error: &Error) -> Result<Response> {
     let refusal = pb::WatchResponse {
         header: node.backend()?.gateway.context.header(0),
         watch_id: -1,
         created: true,
         canceled: true,
-        cancel_reason: format!("rpc error: code = Unauthenticated desc = {}", Error::InvalidToken),
+        cancel_reason: error.cancel_reason(),
         ..pb::WatchResponse::default()
     };
     let end = stream::iter([Err(Error::LoggedOut)]).boxed();

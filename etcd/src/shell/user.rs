@@ -7,7 +7,7 @@ use std::sync::Arc;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use parking_lot::Mutex;
 use quorate_client::OnBehalf;
-use quorate_proto::access::{AccessDenial, AccessRole, Permissions};
+use quorate_proto::access::{ANONYMOUS, AccessDenial, AccessRole, Permissions, Principal};
 use quorate_server::listen::{Caller, LivePermissions};
 
 use super::node::Node;
@@ -57,15 +57,28 @@ impl User {
         checked.map_err(|denial| {
             self.caller.security().record_denial(&self.caller, &denial);
             match denial {
-                AccessDenial::Unauthenticated(text) if !self.node.logins.apply_to(&self.caller) => {
+                AccessDenial::Pending => Error::NotServing(denial.to_string()),
+                AccessDenial::Unauthenticated(_) | AccessDenial::Forbidden(_)
+                    if self.must_log_in() =>
+                {
+                    Error::UserEmpty
+                }
+                AccessDenial::Unauthenticated(text) => {
                     Error::Other(Code::Unauthenticated, text.into())
                 }
-                AccessDenial::Unauthenticated(_) | AccessDenial::Forbidden(_) => {
-                    Error::PermissionDenied
-                }
-                AccessDenial::Pending => Error::NotServing(denial.to_string()),
+                AccessDenial::Forbidden(_) => Error::PermissionDenied,
             }
         })
+    }
+
+    /// Returns true if the user has proved no name, and a password could prove one.
+    fn must_log_in(&self) -> bool {
+        let has_name = match self.caller.principal() {
+            Principal::Client(names) => names.iter().any(|name| name != ANONYMOUS),
+            Principal::Node => true,
+            Principal::Plain | Principal::LacksTls | Principal::LacksCertificate => false,
+        };
+        !has_name && self.node.logins.apply_to(&self.caller)
     }
 
     /// Checks the keys of a request, and those of its leases.

@@ -14,6 +14,7 @@ use super::*;
 const WRONG: &str = "etcdserver: authentication failed, invalid user ID or password";
 const INVALID: &str = "etcdserver: invalid auth token";
 const DENIED: &str = "etcdserver: permission denied";
+const NO_NAME: &str = "etcdserver: user name is empty";
 
 /// Returns a cluster in which `shop` may write the keys with the prefix `a`, its gateway, and a
 /// dialer without a certificate.
@@ -75,7 +76,7 @@ async fn a_password_proves_a_name_on_every_gateway_until_it_changes() {
     let certs = &home.join("certs");
     let flags = vec![format!("--placement={}", cluster.members[0].address)];
     let mut second = TestProcess::gateway(home, 2, flags);
-    use_certificates(&mut second, certs);
+    second.replace_flag(&format!("--tls-dir={}", certs.display()));
     second.start();
     await_text("200 OK", || https(&stranger, &second.address, "/readyz"));
 
@@ -93,7 +94,8 @@ async fn a_password_proves_a_name_on_every_gateway_until_it_changes() {
         (one, token, "a", "ok"),
         (one, token, "b", DENIED),
         // A token proves nothing for the other calls of its connection.
-        (one, "", "a", DENIED),
+        (one, "", "a", NO_NAME),
+        (certified, "", "b", DENIED),
         (one, "forged", "a", INVALID),
         (certified, "", "a", "ok"),
         (certified, "forged", "a", INVALID),
@@ -105,7 +107,7 @@ async fn a_password_proves_a_name_on_every_gateway_until_it_changes() {
     let get =
         |token: &str| post(&stranger, &gateway.address, "kv/range", token, &json!({"key": "YQ"}));
     assert_eq!(get(response["token"].as_str().unwrap()).1["count"], "1");
-    assert_eq!((get(&format!("Bearer {token}")).0, get("").0, get("old").0), (200, 403, 401));
+    assert_eq!((get(&format!("Bearer {token}")).0, get("").0, get("old").0), (200, 400, 401));
     let status = post(&stranger, &gateway.address, "auth/status", token, &json!({}));
     assert_eq!(status.1["enabled"], true);
     let (code, added) = post(&stranger, &gateway.address, "auth/user/add", token, &json!({}));
@@ -128,6 +130,11 @@ async fn a_password_proves_a_name_on_every_gateway_until_it_changes() {
     assert_eq!(put(one, token, "a").await, INVALID);
     let (refused, _) = watch(other, token).await;
     assert!(refused.canceled && refused.cancel_reason.ends_with(INVALID), "{refused:?}");
+    let (refused, _) = watch(other, "").await;
+    assert_eq!(
+        refused.cancel_reason,
+        format!("rpc error: code = InvalidArgument desc = {NO_NAME}")
+    );
     assert_eq!(log_in(other, "shop", "first sésame").await.unwrap_err().message(), WRONG);
     assert_eq!(put(other, &log_in(one, "shop", "second").await.unwrap(), "a").await, "ok");
 
@@ -155,7 +162,11 @@ async fn passwords_need_roles_and_stay_secret() {
     set(&cluster, "shop:secret", "x").assert_fails(1, &["only the name"]);
     set(&cluster, "shop", "").assert_fails(1, &["empty"]);
     cluster.run("admin", "password remove shop").assert_fails(1, &["has no password"]);
-    set(&cluster, "shop --token-ttl=1h", "x").with_code(0);
+    assert_eq!(set(&cluster, "shop --token-ttl=1h", "x").with_code(0).stderr, "");
+    cluster.role("grant raw=write:raw/");
+    let warning = set(&cluster, "raw", "x").with_code(0).stderr;
+    assert!(warning.contains("no grant on etcd's keys"), "{warning}");
+    cluster.run("admin", "password remove raw").with_code(0);
     assert!(set(&cluster, "shop", "y").with_code(0).stdout.ends_with("\t3600\n"));
     cluster.run("admin", "role clear --yes").assert_fails(1, &["quorate password remove"]);
     cluster.run("shop", "password list").assert_fails(1, &["the role admin"]);
@@ -214,4 +225,32 @@ async fn an_unused_token_expires_but_its_connection_and_streams_stay() {
     assert_eq!(put(channel, token, "a").await, INVALID);
     assert_eq!(put(channel, &log_in(channel, "shop", "right").await.unwrap(), "a").await, "ok");
     assert_eq!(events.message().await.unwrap().unwrap().events.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn logins_beyond_their_memory_fail_with_a_code_that_clients_retry() {
+    let (cluster, mut gateway, stranger) = start().await;
+    set(&cluster, "shop", "right").with_code(0);
+    gateway.kill();
+    gateway.replace_flag("--memory-mib=256");
+    gateway.start();
+    await_text("200 OK", || https(&stranger, &gateway.address, "/readyz"));
+    // These logins never send their request, so each keeps its memory.
+    let mut logins = stream::FuturesUnordered::new();
+    for _ in 0..20 {
+        let channel = stranger.dial(&gateway.address).await.unwrap();
+        logins.extend((0..200).map(|_| login_without_request(channel.clone())));
+    }
+    let refused = futures::StreamExt::next(&mut logins).await.unwrap();
+    assert_eq!(refused.code(), Code::Unavailable, "{refused}");
+    assert!(refused.message().contains("logins"), "{refused}");
+}
+
+async fn login_without_request(channel: Channel) -> Status {
+    let mut client = tonic::client::Grpc::new(channel);
+    client.ready().await.unwrap();
+    let request = Request::new(stream::pending::<pb::AuthenticateRequest>());
+    let path = "/etcdserverpb.Auth/Authenticate".parse().unwrap();
+    let codec = tonic_prost::ProstCodec::<_, pb::AuthenticateResponse>::default();
+    client.client_streaming(request, path, codec).await.unwrap_err()
 }

@@ -5,9 +5,11 @@
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
+use quorate_etcd::core::access::has_any_key;
 use quorate_etcd::core::epoch::outside_context;
 use quorate_etcd::core::members;
 use quorate_etcd::core::passwords::{self, MAX_PASSWORD_BYTES};
+use quorate_proto::access::{AccessRules, Permissions, Principal};
 use quorate_proto::wire::access::{Password, PasswordList};
 use serde_json::json;
 
@@ -78,20 +80,21 @@ pub async fn password(command: PasswordCommand) -> CliResult {
 
 async fn check_name_and_gateways(name: &str, connection: &ConnectArgs) -> CliResult {
     let client = connection.client().await?;
-    let grants = client.placement().roles().await?.rules.unwrap_or_default().bindings;
-    if !grants.iter().any(|grant| grant.name == name) {
-        // Names are audited, so etcdctl's NAME:PASSWORD must not pass for one.
-        if name.contains(':') {
-            return Err(CliFailure::error(
-                "give only the name; the password comes from a prompt or from --file. A name that \
-                 contains a colon needs its grant first",
-            ));
-        }
-        if !grants.is_empty() {
-            output::note(&format!(
-                "warning: {name:?} has no grant, so its requests are denied; see `quorate role --help`"
-            ));
-        }
+    let grants = client.placement().roles().await?.rules.unwrap_or_default();
+    // Names are audited, so etcdctl's NAME:PASSWORD must not pass for one.
+    if name.contains(':') && !grants.bindings.iter().any(|grant| grant.name == name) {
+        return Err(CliFailure::error(
+            "give only the name; the password comes from a prompt or from --file. A name that \
+             contains a colon needs its grant first",
+        ));
+    }
+    let rules = AccessRules::try_from(grants).map_err(CliFailure::error)?;
+    let permissions = Permissions::new(Principal::Client(vec![name.to_owned()]), Some(&rules));
+    if !has_any_key(&permissions) {
+        output::note(&format!(
+            "warning: {name:?} has no grant on etcd's keys, so its requests for keys are denied; give \
+             it one with `quorate role grant NAME=write:etcd:PREFIX`"
+        ));
     }
     let context = outside_context(&client).await.map_err(crate::etcd::failure)?;
     let gateways = members::all(&context).await.map_err(crate::etcd::failure)?;

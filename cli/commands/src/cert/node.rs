@@ -6,7 +6,7 @@ use quorate_proto::tls::{Certificates, TlsFiles};
 use quorate_server::security::TlsConfig;
 
 use super::{AUTHORITY, CertificateDir};
-use crate::settings::NodeConfig;
+use crate::settings::{EtcdConfig, NodeConfig};
 
 /// Returns a node's TLS settings. With `tls.dir`, they name the node certificate that is valid for
 /// the advertised address and expires last.
@@ -17,6 +17,15 @@ pub fn node_tls(node: &NodeConfig) -> Result<TlsConfig, String> {
     match node.tls_dir.as_str() {
         "" => Ok(node.base.tls.clone()),
         dir => find(dir.as_ref(), &node.addresses()?.node.advertise, &node.base.tls),
+    }
+}
+
+/// Like [`node_tls`], for a gateway in its own process.
+pub(crate) fn gateway_tls(gateway: &EtcdConfig) -> Result<TlsConfig, String> {
+    let address = if gateway.advertise.is_empty() { &gateway.listen } else { &gateway.advertise };
+    match gateway.tls.dir.as_str() {
+        "" => Ok(gateway.tls.base.clone()),
+        dir => find(dir.as_ref(), address, &gateway.tls.base),
     }
 }
 

@@ -13,8 +13,8 @@ use quorate_server::security::Security;
 
 use crate::cluster::{find, tls};
 use crate::exit::{CliFailure, CliResult};
-use crate::runtime;
 use crate::settings::{EtcdConfig, Settings as _};
+use crate::{cert, runtime};
 
 /// The pause between attempts to reach placement.
 const RETRY: Duration = Duration::from_millis(500);
@@ -26,10 +26,11 @@ const RETRY: Duration = Duration::from_millis(500);
 pub fn serve(mut config: EtcdConfig, shutdown: BoxFuture<'static, ()>) -> CliResult {
     config.placement = config.placement.iter().map(|it| crate::names::node_address(it)).collect();
     config.validate().map_err(CliFailure::error)?;
+    config.tls.base = cert::gateway_tls(&config).map_err(CliFailure::error)?;
     if config.placement.is_empty() {
         let (_, cluster) = find::local()?;
         config.placement = cluster.placement_addresses();
-        tls::default_to_node_certificate(&mut config.tls, &cluster);
+        tls::default_to_node_certificate(&mut config.tls.base, &cluster);
     }
     run_gateway(config, None, shutdown)
 }
@@ -55,7 +56,7 @@ pub fn run_in_node(
     let EtcdConfig { listen, advertise, placement, memory_mib, fine_revisions, tls, .. } = config;
     let owns_security = store_security.is_none();
     // Binding reports an invalid address.
-    let open = || Security::open(&tls, listen::resolve_all(&listen).unwrap_or_default());
+    let open = || Security::open(&tls.base, listen::resolve_all(&listen).unwrap_or_default());
     let security = store_security.map_or_else(open, Ok).map_err(CliFailure::error)?;
     let client = connect(security.dialer(), placement);
     let advertise = Some(advertise).filter(|address| !address.is_empty());

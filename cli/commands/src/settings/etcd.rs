@@ -8,6 +8,7 @@ use quorate_server::ranges::{SettingRange, TEBIBYTE_MIB};
 use quorate_server::security::TlsConfig;
 use quorate_store::StoreConfig;
 use serde::{Deserialize, Serialize};
+use toml::Table;
 
 use super::Settings;
 
@@ -17,6 +18,7 @@ pub(crate) const DEFAULT_PORT: u16 = 22379;
 pub(super) const MAX_REQUEST_BYTES_HELP: &str = "maximum size of an etcd request that writes; at most 32 MiB, and one value must stay under 8 MiB";
 pub(super) const MAX_TXN_OPS_HELP: &str =
     "maximum comparisons, or operations in one branch, of an etcd transaction; at most 65536";
+pub(super) const TLS_DIR_HELP: &str = "directory with ca.crt and a node certificate for the advertised host; replaces tls.ca, tls.cert and tls.key";
 pub(super) const FINE_REVISIONS_HELP: &str = "if etcd's data has no keys or leases at the start, give it fine revisions for good: they allow 16 times as many writes a second, but are too large for Lua's clients";
 
 /// The settings of `quorate etcd serve`.
@@ -32,7 +34,25 @@ pub struct EtcdConfig {
     pub(crate) max_txn_ops: usize,
     #[serde(default)]
     pub(crate) fine_revisions: bool,
-    pub(crate) tls: TlsConfig,
+    pub(crate) tls: GatewayTls,
+}
+
+/// The section `tls` of a gateway: that of a store, and `tls.dir`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "Table")]
+pub(crate) struct GatewayTls {
+    pub(crate) dir: String,
+    #[serde(flatten)]
+    pub(crate) base: TlsConfig,
+}
+
+impl TryFrom<Table> for GatewayTls {
+    type Error = toml::de::Error;
+
+    fn try_from(mut table: Table) -> Result<Self, Self::Error> {
+        let dir = table.remove("dir").map(String::deserialize).transpose()?;
+        Ok(Self { dir: dir.unwrap_or_default(), base: TlsConfig::deserialize(table)? })
+    }
 }
 
 impl Default for EtcdConfig {
@@ -87,6 +107,7 @@ impl Settings for EtcdConfig {
         ("max_request_bytes", MAX_REQUEST_BYTES_HELP),
         ("max_txn_ops", MAX_TXN_OPS_HELP),
         ("fine_revisions", FINE_REVISIONS_HELP),
+        ("tls.dir", TLS_DIR_HELP),
     ];
     const DYNAMIC: &'static [&'static str] = &[];
     const RANGES: &'static [SettingRange<Self>] = &[

@@ -124,10 +124,7 @@ impl Settings for NodeConfig {
             "labels",
             "location labels, as KEY=VALUE; kept across restarts until others or an empty list are given",
         ),
-        (
-            "tls.dir",
-            "directory with ca.crt and a node certificate for the advertised host; replaces tls.ca, tls.cert and tls.key",
-        ),
+        ("tls.dir", etcd::TLS_DIR_HELP),
         (
             "etcd.listen",
             "HOST or HOST:PORT on which to serve etcd's API; the default port is 22379 (empty: off)",

@@ -37,8 +37,6 @@ use crate::{
 pub(super) const TICK: Duration = Duration::from_millis(500);
 /// The pause after a failed request to the cluster.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// etcd's reason for refusing a watcher without permission.
-const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
 
 /// The responses of a streaming call, which end after an error. Dropping them ends the call.
 pub type Responses<T> = BoxStream<'static, Result<T>>;
@@ -171,9 +169,9 @@ impl Watches {
                 Command::Progress { now }
             }
             Ok(None) => return Ok(()),
-            Err(Error::PermissionDenied) => Command::Refuse {
+            Err(error @ (Error::PermissionDenied | Error::UserEmpty)) => Command::Refuse {
                 now: self.context.current_revision().await?,
-                reason: DENIED.into(),
+                reason: error.cancel_reason(),
             },
             Err(error) => return Err(error.clone()),
         };
