@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs unmodified clients and applications, each against a new cluster; ends with PASS or FAIL.
-# A store is killed in every part except quickstart, rust and etcd*, and in most parts regions split.
+# A store is killed in every part except quickstart, rust, etcd* and passwords*, and in most parts regions split.
 #
 #   scripts/compat.sh [--regions default|small] [PART...]   default: all parts, with both region sizes
 #   scripts/compat.sh --quick [PART...]                     short forms, with default regions
@@ -17,6 +17,8 @@
 #   tls            JuiceFS with TLS and a role for its prefix alone
 #   etcd           the same random requests to etcd and to two gateways; COMPAT_SEED repeats a run
 #   etcd-import    the same, after `quorate etcd import` of that etcd
+#   passwords      etcd's current Go client with a password: the first one, expiry, a failed login, restarts
+#   passwords-3.5  the same with its release 3.5
 #   rust           the tests of the crate tikv-client, in API V2; compiling them takes some minutes
 #
 # Default regions are 96 MiB, as in production; small ones are the 4 MiB of `quorate up`.
@@ -25,7 +27,7 @@ set -euo pipefail
 # shellcheck source=scripts/lib/common.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
 
-all=(go go-tls ycsb java python raw quickstart feed juicefs juicefs-data tls etcd etcd-import rust)
+all=(go go-tls ycsb java python raw quickstart feed juicefs juicefs-data tls etcd etcd-import passwords passwords-3.5 rust)
 parts=() sizes=() quick=false
 while [ $# -gt 0 ]; do
     needs_value "$1" $#
@@ -36,7 +38,7 @@ while [ $# -gt 0 ]; do
         shift
         ;;
     --quick) quick=true ;;
-    -h | --help) sed -n '2,23s/^# \{0,1\}//p' "$0" && exit ;;
+    -h | --help) sed -n '2,25s/^# \{0,1\}//p' "$0" && exit ;;
     *)
         [[ "$1" != *" "* && " ${all[*]} " == *" $1 "* ]] || fail "unknown argument $1: see --help"
         parts+=("$1")
@@ -157,6 +159,14 @@ prepare() {
         [ "$1" = etcd-import ] || filter=-test.skip
         run=(env "COMPAT_ETCD=$etcd" "$COMPAT_WORK/etcd.test" "$filter=Imported" -test.v -test.timeout=30m "-test.short=$quick")
         ;;
+    passwords | passwords-3.5)
+        set_up_go
+        # One program is built in two modules, which pin different releases of the client.
+        local build=(etcd_go)
+        [ "$1" = passwords ] || build=(go -C "$compat/go")
+        "${build[@]}" test -c -ldflags=-s -o "$COMPAT_WORK/passwords.test" "$compat"/passwords/*.go
+        run=("$COMPAT_WORK/passwords.test" -test.v -test.timeout=10m)
+        ;;
     rust)
         # The tests need forty transactional regions. Raw keys stay in one region: this client scans
         # backwards within one region only.
@@ -173,7 +183,7 @@ prepare() {
 start_cluster() {
     local flags=(--ephemeral)
     COMPAT_CERTS=""
-    if [[ "$1" == *tls ]]; then
+    if [[ "$1" == *tls || "$1" == passwords* ]]; then
         flags+=(--tls)
         COMPAT_CERTS="$QUORATE_CLUSTER/certs"
     fi
