@@ -4,7 +4,7 @@
 //! delays the fsyncs of the Raft log, which wait in it too. The store cannot know which disk it has,
 //! so two measurements bound the depth:
 //!
-//! - **Completions.** The queue holds no more reads than the disk has just completed in [`HORIZON`].
+//! - **Completions.** The queue holds no more reads than the disk has just completed in 25 ms.
 //!   A sudden burst therefore delays an fsync by at most that much more than [`MIN_DEPTH`] reads do.
 //! - **Fsyncs.** If one takes much longer than it does without a deep queue, the depth shrinks in
 //!   proportion. If the reads were not the cause, fsyncs stay slow at the smallest depth. That
@@ -69,7 +69,8 @@ impl ReadDepth {
     /// Records an fsync that has shared the disk with `running` reads.
     pub fn on_fsync(&mut self, latency: Duration, running: usize, now: Instant) {
         self.advance(now);
-        if running <= MIN_DEPTH {
+        // Other kinds of reads have minimums of their own, so the smallest depth can allow more.
+        if running <= MIN_DEPTH || self.tolerated <= MIN_DEPTH {
             let average = self.usual_fsync.map_or(latency, |usual| (usual * 3 + latency) / 4);
             self.usual_fsync = Some(average);
         }
@@ -163,6 +164,16 @@ mod tests {
         let probes = flood(disk(500_000, 1, 30), Duration::from_millis(1));
         assert!(probes.iter().any(|probe| probe.depth == MIN_DEPTH));
         assert!(probes[40..].iter().all(|probe| probe.depth == MOST));
+    }
+
+    #[test]
+    fn the_depth_recovers_although_other_reads_keep_the_queue_above_the_minimum() {
+        let mut depth = ReadDepth::new(MOST);
+        for probe in 1..=60 {
+            let running = depth.tolerated() + 5;
+            depth.on_fsync(Duration::from_millis(30), running, Instant::from_millis(250 * probe));
+        }
+        assert_eq!(depth.tolerated(), MOST);
     }
 
     #[test]

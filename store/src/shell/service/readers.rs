@@ -8,7 +8,7 @@ use quorate_consensus::shell::clock;
 use quorate_proto::limits::MAX_ANSWER_BYTES;
 use quorate_wire::sharing::{Budget, Reservation};
 
-use crate::config::StoreLimitsConfig;
+use crate::config::{StoreLimitsConfig, background_tasks};
 use crate::core::request::read_depth::{MIN_DEPTH, ReadDepth};
 
 /// The least and the most bytes that are reserved for a value of unknown size.
@@ -22,6 +22,9 @@ pub(crate) struct Readers {
     /// For the reads with which transactions check their writes. A get keeps its permit while it
     /// waits for response memory, which must not hold up commits.
     pub(super) checks: Budget,
+    /// For the commands of transactions and GC that may scan a whole region. They would keep the
+    /// permits of checks for too long.
+    pub(super) sweeps: Budget,
     /// For scans.
     pub(super) scans: Budget,
     /// For the slow pass that computes the size of a streamed response.
@@ -54,6 +57,7 @@ impl Readers {
         Self {
             gets,
             checks,
+            sweeps: Budget::new(sweeps(limits)),
             scans,
             measurements: Budget::new(limits.concurrent_scans),
             throttle: Mutex::new(throttle),
@@ -63,7 +67,7 @@ impl Readers {
 
     /// Returns the number of threads that all permits together can occupy.
     pub(crate) fn threads(limits: &StoreLimitsConfig) -> usize {
-        2 * limits.concurrent_disk_reads + MIN_DEPTH + 2 * limits.concurrent_scans
+        2 * limits.concurrent_disk_reads + MIN_DEPTH + 2 * limits.concurrent_scans + sweeps(limits)
     }
 
     /// Returns the memory to reserve for a read of up to `keys` keys. A response that turns out
@@ -99,6 +103,11 @@ impl Readers {
         throttle.depth.on_fsync(latency, running, clock::now());
         throttle.apply();
     }
+}
+
+/// Returns the number of permits for sweeps: those of GC, and as many for clients as for their scans.
+fn sweeps(limits: &StoreLimitsConfig) -> usize {
+    background_tasks() + limits.concurrent_scans
 }
 
 impl Throttle {

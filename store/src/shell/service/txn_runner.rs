@@ -107,7 +107,10 @@ impl RequestHandler {
                 TxnStep::ContinueBlocking => {
                     let sender = quota.map(ResponseQuota::sender).unwrap_or_default();
                     let client = sender.client(transaction.named_client());
-                    let permit = self.readers.checks.acquire(&client, 1).await;
+                    let is_sweep = transaction.may_scan_region();
+                    let permits =
+                        if is_sweep { &self.readers.sweeps } else { &self.readers.checks };
+                    let permit = permits.acquire(&client, 1).await;
                     let at = (clock::now(), self.time.at(clock::now()));
                     let handler = Arc::clone(self);
                     let task_waker = Arc::clone(&waker);
@@ -120,7 +123,9 @@ impl RequestHandler {
                             &task_waker,
                             &mut to_wake,
                         );
-                        handler.readers.on_point_read();
+                        if !is_sweep {
+                            handler.readers.on_point_read();
+                        }
                         drop(permit);
                         (transaction, step, to_wake)
                     });

@@ -142,6 +142,11 @@ impl TxnTask {
         self.named_client.as_ref()
     }
 
+    /// Returns true if a blocking step may scan a whole region.
+    pub fn may_scan_region(&self) -> bool {
+        self.cmd.may_scan_region()
+    }
+
     /// Creates a task. `lock_wait` is the maximum time to wait for other transactions' locks.
     pub(in crate::core) fn new(context: Context, cmd: TxnCommand, lock_wait: Duration) -> Self {
         Self {
