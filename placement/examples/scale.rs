@@ -5,8 +5,8 @@
 //!
 //! The core runs on one thread and in virtual time, without a network, disk or Raft. Each scenario
 //! starts with a failover. Stores then report 1 % of their regions per second, with load, but
-//! execute no scheduling commands. The figures are the real time spent in the core. A placement
-//! leader issues no timestamps during a step (one call into the core), so the longest step is the
+//! execute no scheduling commands. The figures are the real time spent in the core. Requests other
+//! than those for timestamps wait during a step (one call into the core), so the longest step is the
 //! delay that a client can see.
 
 use std::collections::BTreeMap;

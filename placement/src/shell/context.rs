@@ -154,7 +154,7 @@ impl ServiceContext {
         &self,
         act: impl FnOnce(&mut PlacementDriver, &ClusterState, ClockReading) -> R,
     ) -> R {
-        self.run(self.driver.lock(), |driver, state, at| {
+        self.run(&mut self.driver.lock(), |driver, state, at| {
             (act(driver, state, at), driver.take_effects())
         })
     }
@@ -175,10 +175,10 @@ impl ServiceContext {
     /// monotonic time and its effects run in order. No effect blocks.
     fn run<R>(
         &self,
-        mut driver: MutexGuard<'_, PlacementDriver>,
+        driver: &mut PlacementDriver,
         act: impl FnOnce(&mut PlacementDriver, &ClusterState, ClockReading) -> (R, Vec<DriverEffect>),
     ) -> R {
-        let (result, effects) = act(&mut driver, &self.state.read(), read_clocks());
+        let (result, effects) = act(driver, &self.state.read(), read_clocks());
         effects.into_iter().for_each(|effect| self.execute_effect(effect));
         result
     }
@@ -230,9 +230,21 @@ impl ServiceContext {
         let mut progress = self.progress.subscribe();
         loop {
             progress.borrow_and_update();
-            let step = self.run(self.lock_driver().await, |driver, state, at| {
-                (call.step(driver, state, at), driver.take_effects())
-            });
+            let (step, proposal) = {
+                let mut driver = self.lock_driver().await;
+                let mut step = self.run(&mut driver, |driver, state, at| {
+                    (call.step(driver, state, at), driver.take_effects())
+                });
+                // Under the lock, so that the log has commands in the order of their evaluation.
+                let proposal = match &mut step {
+                    CallStep::Propose(command) => {
+                        let command = std::mem::take(command);
+                        self.send_to_raft(|raft, token| raft.propose(GROUP, command, token, false))
+                    }
+                    _ => None,
+                };
+                (step, proposal)
+            };
             match step {
                 CallStep::Again => {}
                 CallStep::ReadIndex => {
@@ -241,11 +253,8 @@ impl ServiceContext {
                         outcome.unwrap_or(RaftOutcome::Refused(RaftRefusal::ReadTimedOut)),
                     );
                 }
-                CallStep::Propose(command) => {
-                    let propose = |raft: &Node<ProposalToken>, token| {
-                        raft.propose(GROUP, command, token, false)
-                    };
-                    let outcome = self.submit_to_raft(propose).await;
+                CallStep::Propose(_) => {
+                    let outcome = self.await_raft(proposal).await;
                     call.raft_result(
                         outcome.unwrap_or(RaftOutcome::Refused(RaftRefusal::Undetermined)),
                     );
@@ -276,9 +285,24 @@ impl ServiceContext {
         &self,
         execute: impl FnOnce(&Node<ProposalToken>, ProposalToken),
     ) -> Option<RaftOutcome> {
+        self.await_raft(self.send_to_raft(execute)).await
+    }
+
+    /// Returns `None` if the Raft node is not attached yet.
+    fn send_to_raft(
+        &self,
+        execute: impl FnOnce(&Node<ProposalToken>, ProposalToken),
+    ) -> Option<oneshot::Receiver<RaftOutcome>> {
         let (sender, receiver) = oneshot::channel();
         execute(self.raft.get()?, ProposalToken::Call(sender));
-        timeout(self.request_timeout, receiver).await.ok()?.ok()
+        Some(receiver)
+    }
+
+    async fn await_raft(
+        &self,
+        sent: Option<oneshot::Receiver<RaftOutcome>>,
+    ) -> Option<RaftOutcome> {
+        timeout(self.request_timeout, sent?).await.ok()?.ok()
     }
 
     fn execute_effect(&self, effect: DriverEffect) {
@@ -420,6 +444,8 @@ pub(crate) async fn drive(
             }
             Some(event) = event_rx.recv() => event,
         };
-        context.run(context.driver.lock(), |driver, state, at| ((), driver.step(event, state, at)));
+        context.run(&mut context.driver.lock(), |driver, state, at| {
+            ((), driver.step(event, state, at))
+        });
     }
 }

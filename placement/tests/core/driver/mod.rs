@@ -7,6 +7,7 @@ mod extremes;
 mod founding;
 mod gc;
 mod history;
+mod issuer;
 mod key_lookup;
 mod keyspaces;
 mod leadership;
