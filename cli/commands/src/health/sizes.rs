@@ -42,9 +42,9 @@ fn revision_warning(report: &ClusterReport) -> Option<String> {
     (percent >= REVISION_WARNING_PERCENT).then(|| {
         format!(
             "{percent} % of the revisions that each second supplies are in use, and at 100 % writes \
-             through etcd's API wait, however many nodes there are. For 16 times as many, copy the \
-             keys into a new cluster with `quorate etcd import --fine-revisions`; the SDK's writes \
-             need no revisions"
+             through etcd's API wait, however many nodes there are. Unless they are fine revisions \
+             already, you get 16 times as many by copying the keys into a new cluster with \
+             `quorate etcd import --fine-revisions`; the SDK's writes need no revisions"
         )
     })
 }

@@ -82,6 +82,10 @@ async fn monitor(context: &Context, wanted: Spacing) {
     loop {
         match monitor.poll().await {
             Ok(()) => {}
+            // This says why the epoch has ended, if a newer gateway has changed the data's format.
+            Err(error @ Error::NotServing(_)) if context.revisions().is_err() => {
+                monitor.publish(Err(error));
+            }
             Err(error) if monitor.served.is_some() => debug!(?error, "cannot read the epoch"),
             Err(Error::NoLeader) => {}
             Err(Error::Timeout(cause) | Error::Undetermined(cause)) => {

@@ -93,6 +93,18 @@ pub async fn reset(client: &Client, options: ResetOptions) -> Result<Option<Rese
     })
 }
 
+/// Resets an epoch that was closed to get fine revisions. Fails if it has since been opened, or closed
+/// for a reason that needs an operator.
+pub(super) async fn finish_refining(client: &Client) -> Result<()> {
+    let claim = Claim::new(&client.ignoring_quotas());
+    let decide = |epoch: &Epoch, _| {
+        let closure = epoch.closure.clone().filter(|_| epoch.is_refining());
+        closure.ok_or_else(|| claim::refusal("another reset, import or restore has taken over"))
+    };
+    let epoch = claim.take(Spacing::Default, &decide).await?;
+    replace(&claim, &epoch, ResetOptions::default()).await.map(drop)
+}
+
 /// Rewrites the data of the closed `epoch`, and opens its successor.
 async fn replace(claim: &Claim, epoch: &Epoch, options: ResetOptions) -> Result<Reset> {
     let (mut done, mut leases) = (Reset::default(), read_leases(claim).await?);

@@ -13,8 +13,8 @@ use quorate_wire::version::{Feature, allows};
 use tracing::{info, warn};
 
 use super::claim::{self, refusal};
-use super::reset::{ResetOptions, reset};
-use super::state::{Closure, Epoch, NOTICE_MS, REFINING};
+use super::reset::finish_refining;
+use super::state::{Epoch, NOTICE_MS, REFINING};
 use crate::core::context::Context;
 use crate::core::error::{Code, Error, Result};
 use crate::core::revision::Spacing;
@@ -45,9 +45,9 @@ pub(super) async fn choose_fine(context: &Context) -> Result<()> {
         // Another gateway may have founded it first.
         return Box::pin(choose_fine(context)).await;
     };
-    if epoch.closure == Some(Closure::Broken(REFINING.to_owned())) {
+    if epoch.is_refining() {
         context.io().sleep(Duration::from_millis(NOTICE_MS)).await;
-        reset(&context.client, ResetOptions::default()).await?;
+        finish_refining(&context.client).await?;
         info!("etcd's data now has fine revisions");
     } else if epoch.next_spacing() == Spacing::Default {
         warn!(

@@ -20,6 +20,8 @@ impl Stamper {
             return Ok(Self(None));
         }
         let row = snapshot.get_versioned(key).await?;
+        // A backup of data in an unknown format would silently lack the revisions.
+        row.as_ref().map(|row| Epoch::parse(row, None, client.cluster_id())).transpose()?;
         Ok(Self(row.and_then(|row| Epoch::numbering_from(&row.value, row.commit_ts))))
     }
 

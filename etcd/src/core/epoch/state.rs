@@ -184,6 +184,11 @@ impl Epoch {
         self
     }
 
+    /// Returns true if the epoch is closed only so that its successor gets fine revisions.
+    pub(super) fn is_refining(&self) -> bool {
+        matches!(&self.closure, Some(Closure::Broken(reason)) if reason == REFINING)
+    }
+
     /// Returns this stored record after a gateway has found the history of `served` broken.
     pub(super) fn after_break(self, served: &Self, reason: &str) -> Self {
         if self.closure.is_none() && self.origin > served.origin {
