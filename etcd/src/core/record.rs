@@ -3,9 +3,12 @@
 //! A record is the format byte, four varints (version, lease, creation revision and modification
 //! revision) and the client's value. A writer does not know its commit timestamp in advance, so a
 //! revision of zero stands for the record's own commit.
+//!
+//! The creation revision is padded, so that a record keeps its size when a rewrite fills in that
+//! revision and raises the version. Rewriting keys could otherwise fill a quota.
 
 use bytes::{Buf, Bytes};
-use prost::encoding::{decode_varint, encode_varint};
+use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
 use super::{
     error::{Error, Result},
@@ -15,6 +18,8 @@ use crate::pb;
 
 /// The most bytes that precede the client's value.
 pub const MAX_HEADER_BYTES: usize = 1 + 4 * 10;
+/// The bytes that the version and the creation revision take together, unless they need more.
+const PADDED_BYTES: usize = 11;
 
 /// One version of a client's key.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,10 +41,12 @@ impl Record {
     pub fn encode(&self) -> Bytes {
         let mut stored = Vec::with_capacity(MAX_HEADER_BYTES + self.value.len());
         stored.push(FORMAT);
-        let (created, modified) = (self.create_revision, self.mod_revision);
-        for number in [self.version, self.lease, created.unwrap_or(0), modified.unwrap_or(0)] {
-            encode_varint(number.cast_unsigned(), &mut stored);
-        }
+        let version = self.version.cast_unsigned();
+        encode_varint(version, &mut stored);
+        encode_varint(self.lease.cast_unsigned(), &mut stored);
+        let created = self.create_revision.unwrap_or(0).cast_unsigned();
+        encode_padded(created, PADDED_BYTES - encoded_len_varint(version), &mut stored);
+        encode_varint(self.mod_revision.unwrap_or(0).cast_unsigned(), &mut stored);
         stored.extend_from_slice(&self.value);
         stored.into()
     }
@@ -76,6 +83,17 @@ impl Record {
     }
 }
 
+/// Appends a varint of at least `length` bytes, whose further groups of bits are zero.
+fn encode_padded(number: u64, length: usize, stored: &mut Vec<u8>) {
+    const CONTINUES: u8 = 0x80;
+    encode_varint(number, stored);
+    for _ in encoded_len_varint(number)..length {
+        let last = stored.len() - 1;
+        stored[last] |= CONTINUES;
+        stored.push(0);
+    }
+}
+
 /// Returns the stored form of the compacted revision.
 pub fn encode_compaction(revision: i64) -> Bytes {
     Bytes::copy_from_slice(&revision.to_be_bytes())
@@ -99,7 +117,9 @@ mod tests {
         let stored = Bytes::from_static(b"\x01\x02\x03\xac\x02\0v");
         let (value, create_revision) = ("v".into(), Some(300));
         let record = Record { value, version: 2, lease: 3, create_revision, mod_revision: None };
-        assert_eq!(record.encode(), stored);
+        let padded = Bytes::from_static(b"\x01\x02\x03\xac\x82\x80\x80\x80\x80\x80\x80\x80\0\0v");
+        assert_eq!(record.encode(), padded);
+        assert_eq!(Record::decode(padded), Ok(record.clone()));
         assert_eq!(Record::decode(stored.clone()), Ok(record.clone()));
         assert!((0..6).all(|length| Record::decode(stored.slice(..length)).is_err()));
         assert!(Record::decode("foreign value".into()).is_err());
@@ -107,5 +127,16 @@ mod tests {
         let imported = Record { value: Bytes::new(), lease: -1, mod_revision: Some(400), ..record };
         assert_eq!(Record::decode(imported.encode()), Ok(imported.clone()));
         assert_eq!(imported.into_key_value("k".into(), 900).mod_revision, 400);
+    }
+
+    #[test]
+    fn a_rewrite_with_a_value_of_the_same_size_keeps_the_size() {
+        let (value, create_revision, mod_revision) = Default::default();
+        let first = Record { value, version: 1, lease: 0, create_revision, mod_revision };
+        for (version, created) in [(2, 5), (128, 1 << 40), (2_000_000, 1 << 53)] {
+            let rewritten = Record { version, create_revision: Some(created), ..first.clone() };
+            assert_eq!(rewritten.encode().len(), first.encode().len());
+            assert_eq!(Record::decode(rewritten.encode()), Ok(rewritten));
+        }
     }
 }

@@ -41,11 +41,13 @@ struct KnownQuota {
 
 impl KnownQuota {
     /// Returns `None` for a quota of other keys, or without a limit.
-    fn of(usage: &QuotaUsage) -> Option<Self> {
+    fn of(usage: &QuotaUsage, last_size: u64) -> Option<Self> {
         let quota = usage.quota.clone().filter(|quota| quota.limit_bytes > 0)?;
         let keys = quota::keys(&quota);
         // After a restart, the quota refuses writes before its regions are measured again.
         let least = if quota.is_exceeded { quota.limit_bytes } else { 0 };
+        // A region that has just split is not measured either, and a dip would reset the alerts.
+        let least = if usage.is_complete { least } else { least.max(last_size) };
         let size = quota::counted_bytes(usage).max(least);
         (keys.is_etcd && keys.prefix.is_empty()).then_some(Self { quota, size })
     }
@@ -136,7 +138,11 @@ impl BackendQuota {
     /// Keeps the last known state if placement does not respond, as the stores do.
     async fn fetch(&self) {
         match self.context.client.placement().quota_usage().await {
-            Ok(all) => *self.known.lock() = all.iter().find_map(KnownQuota::of),
+            Ok(all) => {
+                let mut known = self.known.lock();
+                let last_size = known.as_ref().map_or(0, |known| known.size);
+                *known = all.iter().find_map(|usage| KnownQuota::of(usage, last_size));
+            }
             Err(error) => tracing::debug!(%error, "cannot fetch the quotas"),
         }
     }

@@ -103,6 +103,8 @@ impl RegionDirectory {
         // A report must not pair the new range with the old measurement, which a quota would trust.
         target.size().discard(Some(sum));
         target.set(ReplicaState::Serving(Arc::clone(&after)));
+        // A scan that has begun since then may have read the old range.
+        target.size().discard(Some(sum));
         index.insert(target, &after);
     }
 
