@@ -175,6 +175,18 @@ impl StoredBackup {
     pub fn is_published(&self) -> bool {
         self.file.dir == "backups"
     }
+
+    /// Returns the path of a chunk that the backup needs, but that is not among the `stored` ones. A
+    /// backup that has been deleted since they were listed needs none.
+    pub(crate) async fn missing_chunk(
+        &self,
+        files: &impl SharedFiles,
+        stored: &BTreeMap<String, u64>,
+    ) -> BackupResult<Option<String>> {
+        let manifest = self.file.parse(files, BackupManifest::decode).await?.transpose()?;
+        let chunks = manifest.iter().flat_map(|manifest| &manifest.chunks);
+        Ok(chunks.map(|entry| files.chunk_path(entry)).find(|path| !stored.contains_key(path)))
+    }
 }
 
 /// A manifest with totals instead of chunks.

@@ -63,7 +63,8 @@ impl<'a> Deletion<'a> {
     }
 
     /// Selects the backups that neither `retention` nor the change log needs. With `keep_log`, only
-    /// that much of the log stays restorable. Fails if a manifest is unreadable, or all are missing.
+    /// that much of the log stays restorable. Fails if a manifest is unreadable, if all are missing,
+    /// or if a remaining backup lacks a chunk.
     pub async fn of_expired(
         repository: &'a Repository,
         retention: &Retention,
@@ -99,6 +100,10 @@ impl<'a> Deletion<'a> {
             if expired.remove(&base.name) {
                 repository.note(&format!("keeping backup {}: the change log needs it", base.name));
             }
+        }
+        if !expired.is_empty() {
+            let kept = backups.iter().filter(|it| it.is_published() && !expired.contains(&it.name));
+            check_chunks_exist(repository, kept).await?;
         }
         Ok(Self::new(repository, backups, expired, keep_log))
     }
@@ -163,6 +168,25 @@ async fn check_manifests_were_deleted(repository: &Repository, has_rule: bool) -
         "has chunks, but no manifest in `backups`, so nothing was deleted: put the manifests back; \
          if you have deleted all backups, {step} without a --keep option"
     )))
+}
+
+/// Fails if one of the `kept` backups lacks a chunk. An expired one may then be the last that can be
+/// restored.
+async fn check_chunks_exist(
+    repository: &Repository,
+    kept: impl Iterator<Item = &StoredBackup>,
+) -> BackupResult {
+    let stored = repository.stored_chunks().await?;
+    for backup in kept {
+        if let Some(path) = backup.missing_chunk(repository, &stored).await? {
+            return Err(BackupError::new(format!(
+                "nothing was deleted, because backup {0} would be kept, but lacks {path}: put that \
+                 file back from a copy, or remove {0} with `quorate backup delete`",
+                backup.name
+            )));
+        }
+    }
+    Ok(())
 }
 
 fn now_ms() -> u64 {

@@ -174,3 +174,21 @@ async fn absent_manifests_do_not_make_all_chunks_unused() {
     assert!(files(&chunks).is_empty());
     backup(&cluster, "prune repo --keep-last 7 --yes").with_code(0);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_that_lacks_a_chunk_does_not_replace_an_intact_one() {
+    let repository = tempfile::tempdir().unwrap();
+    let (cluster, client) = start(1, &repository).await;
+    let chunks = repository.path().join("chunks");
+    client.put("key", "old").await.unwrap();
+    backup(&cluster, CREATE).with_code(0);
+    let old_chunks = files(&chunks);
+    client.put("key", "new").await.unwrap();
+    backup(&cluster, CREATE).with_code(0);
+    let new_chunk = files(&chunks).into_keys().find(|path| !old_chunks.contains_key(path)).unwrap();
+    fs::remove_file(new_chunk).unwrap();
+
+    let before = files(repository.path());
+    backup(&cluster, "prune repo --keep-last 1 --yes").assert_fails(1, &["would be kept"]);
+    assert_eq!(files(repository.path()), before);
+}
