@@ -104,7 +104,8 @@ pub(crate) async fn omissions(
     if restorable > restored && !is_replayed {
         omissions.push(format!(
             "this restore leaves out the changes from {} to {}, which are in the change log: \
-             to include them, restore with `--at latest` instead of a backup name",
+             to include them, restore with `--at latest` instead of a backup name, into an empty \
+             cluster or an unused `--into-prefix`",
             show_end(restored),
             show_end(restorable)
         ));

@@ -4,6 +4,7 @@ use std::time::Instant;
 
 use quorate_backup::create::{BackupJob, BackupOptions, BackupTarget, CreatedBackup};
 use quorate_server::background;
+use quorate_server::machine::Machine;
 use serde_json::json;
 
 use super::repository::RepositoryArgs;
@@ -14,6 +15,9 @@ use crate::output::{self, OutputArgs};
 
 /// Default CPU share in percent. It barely affects writers on two cores (`docs/benchmarks.md`).
 const CPU_PERCENT: u8 = 3;
+/// The default rate on a small machine. Stores that are smaller than the machine of the backup are
+/// protected by the CPU share.
+const MIB_PER_SEC: u32 = 32;
 
 /// Arguments of `backup create`.
 #[derive(Debug, clap::Args)]
@@ -33,8 +37,9 @@ pub(super) struct BackupSourceArgs {
     #[command(flatten)]
     to: RepositoryArgs,
     /// Maximum read rate of a full backup in MiB of keys and values per second; 0 for no limit
-    #[arg(long, value_name = "MIB", default_value_t = 32)]
-    mib_per_sec: u32,
+    /// [default: 32 for every four cores of this machine, from 32 to 512]
+    #[arg(long, value_name = "MIB")]
+    mib_per_sec: Option<u32>,
     /// Maximum share of a store's CPU while it serves other requests [default: 3, or 100 with
     /// --mib-per-sec 0]
     #[arg(long, value_name = "PERCENT", value_parser = clap::value_parser!(u8).range(1..=100))]
@@ -50,12 +55,13 @@ impl BackupSourceArgs {
     /// Opens or creates the repository, and connects to the cluster.
     pub(super) async fn open(&self, repair: bool) -> CliResult<BackupJob> {
         self.to.warn_of_other_owner();
-        let Self { mib_per_sec, chunk_kib, .. } = *self;
+        let default_rate = MIB_PER_SEC * Machine::current().scale() as u32;
+        let mib_per_sec = self.mib_per_sec.unwrap_or(default_rate);
         let deadline = self.connection.given_timeout().unwrap_or(STEP_TIMEOUT);
         let percent = self.cpu_percent.unwrap_or(if mib_per_sec == 0 { 100 } else { CPU_PERCENT });
         let target = BackupTarget::open(&self.to.options()).await?;
         let client = self.connection.client().await?.with_deadline(deadline).in_background(percent);
-        let options = BackupOptions { mib_per_sec, chunk_kib, repair };
+        let options = BackupOptions { mib_per_sec, chunk_kib: self.chunk_kib, repair };
         Ok(BackupJob::open(target, client, options).await?)
     }
 }
