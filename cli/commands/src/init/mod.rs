@@ -52,6 +52,7 @@ pub async fn init(args: &InitArgs) -> CliResult {
         silent: Vec::new(),
         last_error: "no response".to_owned(),
         may_have_founded: false,
+        has_found_cluster: false,
     };
     let result = timeout(args.connection.timeout(), founding.run()).await;
     result.unwrap_or_else(|_| Err(founding.timed_out()))
@@ -69,6 +70,8 @@ struct Founding {
     last_error: String,
     /// True once a request has succeeded or has got no response.
     may_have_founded: bool,
+    /// True once an awaited node has answered that it has a cluster.
+    has_found_cluster: bool,
 }
 
 /// Why the node has a cluster, or is about to join one.
@@ -110,7 +113,7 @@ impl Founding {
                 self.request().await
             }
             Verdict::HasCluster => {
-                self.silent.clear();
+                self.has_found_cluster = true;
                 Ok(Some(Outcome::Existed))
             }
             Verdict::Waiting(silent) => {
@@ -156,7 +159,13 @@ impl Founding {
     }
 
     fn timed_out(&self) -> CliFailure {
-        let problem = if self.silent.is_empty() {
+        let problem = if self.has_found_cluster {
+            format!(
+                "a node in --wait-for has a cluster, so none was founded, but {} does not serve it \
+                 yet; start all of that cluster's nodes",
+                self.address
+            )
+        } else if self.silent.is_empty() {
             format!(
                 "{} serves no cluster yet: {}; check that this is the node's advertised address, \
                  and see its log",

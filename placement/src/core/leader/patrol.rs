@@ -164,6 +164,10 @@ impl Leader {
         match self.start_with_view(state, Some(view), candidate, false, now) {
             Ok(_) => {
                 if let (rescue::NAME, (Some(from), Some(to))) = (by, goal.moves_replica()) {
+                    let cause = match self.checkers.is_paused(Checker::Boundary) {
+                        true => ", because split-checker is paused",
+                        false => "",
+                    };
                     let text = phrase![
                         region,
                         " replaces its lost voter on ",
@@ -171,7 +175,8 @@ impl Leader {
                         " with one on ",
                         to,
                         ", which suits only some of its placement rules: no store suits all, and \
-                         the region cannot split at their bounds"
+                         the region cannot split at their bounds",
+                        cause
                     ];
                     self.emit(Severity::Warning, "rule-overridden", text, region, now_ms);
                 }
