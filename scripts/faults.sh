@@ -28,7 +28,8 @@
 #   flap:A:B    three short cuts, then cut:A:B      behind:A  the clock is 8 hours behind
 #   none        the baseline
 #
-# QUORATE_PROGRAM names the program to test. QUORATE_KEEP=1 keeps the logs.
+# QUORATE_PROGRAM names the program to test. QUORATE_KEEP=1 keeps the logs. QUORATE_CORES=32 gives
+# the servers the threads of a machine with that many cores.
 set -euo pipefail
 # shellcheck source=scripts/lib/common.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"
@@ -64,7 +65,7 @@ while [ $# -gt 0 ]; do
     --gateways) gateways=true; shift ;;
     --against-etcd) against_etcd=true; shift ;;
     --etcd) against_etcd=true etcd="$(realpath -e "$2")"; shift 2 ;;
-    -h | --help) sed -n '2,31s/^# \{0,1\}//p' "$0"; exit 0 ;;
+    -h | --help) sed -n '2,32s/^# \{0,1\}//p' "$0"; exit 0 ;;
     -*) fail "unknown option $1: see --help" ;;
     *) faults+=("$1"); shift ;;
     esac
@@ -78,7 +79,7 @@ fi
 
 # Runs faults on a new cluster. $1: hosts, $2: replicas, then the faults.
 run() {
-    as_root env PATH="$PATH" TMPDIR="$work" QUORATE_KEEP="${QUORATE_KEEP:-}" \
+    as_root env PATH="$PATH" TMPDIR="$work" QUORATE_KEEP="${QUORATE_KEEP:-}" QUORATE_CORES="${QUORATE_CORES:-}" \
         QUORATE_PROGRAM="$(realpath "$QUORATE")" "$harness" \
         "$1" "$2" "$seconds" "$timeout" "$work/faultclient" "$etcd" "$gateways" "${@:3}" || passed=false
 }

@@ -23,7 +23,10 @@ set -euo pipefail
 previous_release=23376213
 mutant_test=mutants_are_noticed
 # The parts of scripts/compat.sh that --ci runs. The process tests check TiKV's Rust client.
-short_checks=(go go-tls java python raw quickstart feed tls etcd-import)
+short_checks=(go go-tls java python raw quickstart feed tls etcd-import passwords passwords-3.5)
+# The process tests that check histories under faults, which --ci repeats with many threads.
+checked_histories=(kills:: etcd::faults:: transactions::checked:: transactions::bank::)
+large_machine_cores=32
 main_sweep=seeds_violate_no_invariant
 cores="$(nproc 2>/dev/null || getconf _NPROCESSORS_ONLN)"
 
@@ -243,7 +246,11 @@ last_phases() {
     "$ci" || return 0
     ! runs processes || phase "tests that need root" root_tests
     ! runs faults || phase "faults" scripts/faults.sh --quick
-    [[ "$full" = true && ${#filters[@]} -eq 0 ]] || return 0
+    [ ${#filters[@]} -eq 0 ] || return 0
+    ! runs processes || QUORATE_CORES=$large_machine_cores phase "histories with many threads" \
+        cargo_test --test process -- --include-ignored "${checked_histories[@]}"
+    ! runs faults || QUORATE_CORES=$large_machine_cores phase "faults with many threads" scripts/faults.sh --quick
+    "$full" || return 0
     ! runs cores || QUORATE_TRIALS=100 phase "many power cuts" cargo_test --test power_cuts
     if runs faults; then
         QUORATE_TRIALS=10 phase "many operators" root_tests

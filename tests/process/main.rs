@@ -58,6 +58,7 @@ mod kv_listings;
 mod kv_shell;
 mod kv_tables;
 mod kv_txn;
+mod large_machines;
 mod large_responses;
 mod latency;
 mod learners;

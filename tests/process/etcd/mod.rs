@@ -1,11 +1,13 @@
 //! etcd's API, on gateway processes.
 
+mod abandoned;
 mod admission;
 mod bursts;
 mod concurrency;
 mod deployment;
 mod epochs;
 mod faults;
+mod fine_revisions;
 mod forks;
 mod import;
 mod kv;

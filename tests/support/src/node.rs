@@ -101,6 +101,8 @@ impl TestProcess {
             is_paused: AtomicBool::new(false),
         };
         extra_flags.iter().for_each(|flag| node.replace_flag(flag));
+        let home = node.home.clone();
+        super::many_cores::show_requested_cores(&mut node, &home);
         node
     }
 
