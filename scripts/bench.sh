@@ -43,6 +43,19 @@
 #   --csv FILE    also write all runs to a CSV file
 #   --plot FILE   also draw an SVG: throughput against latency for the part raw, or completed against
 #                 offered load for the part overload
+#
+# These parts run only on request and without the others, on emulated large machines (Linux only):
+#   cold-reads    gets that miss the cache, with the default limits against raised ones
+#   timestamps    the transactions a second for which placement has the threads, from many small clients
+#   ceiling       puts of existing and of new keys through etcd's API, with ample CPU
+#   copy-impact   the p99 of writes while regions gain replicas, with a CPU quota for each node (needs root)
+# They take --keys and one number for --clients, with defaults of their own, and:
+#   --cores N       the cores of each node (default 32)
+#   --node-count N  the number of nodes (default: 1 for cold-reads, 5 for copy-impact, and otherwise 3)
+#   --sync-us N     the time of an fsync (default 300)
+#   --read-us N     for cold-reads: the time of a read from disk (default 1000)
+#   --slowdown N    the factor by which the clock is slowed. Raise it if that raises a rate
+#   --fine-revisions  for ceiling: give the data fine revisions
 set -euo pipefail
 # shellcheck source=scripts/lib/common.sh
 . "$(dirname "${BASH_SOURCE[0]}")/lib/common.sh"

@@ -53,6 +53,7 @@ lint_compat() {
         [ -z "$unformatted" ] || fail "run gofmt -w in tests/compat: $unformatted"
         go -C go vet ./...
         etcd_go vet ./...
+        etcd_go vet "$QUORATE_ROOT"/tests/compat/passwords/*.go
         # The module around this one has only imports, and would compile Kubernetes.
         CGO_ENABLED=0 go -C kubernetes/server vet ./...
     )
@@ -63,4 +64,6 @@ lint_compat() {
     "$COMPAT_VENV/bin/ruff" format --quiet --no-cache --config "$config" --diff "${examples[@]}"
     "$COMPAT_VENV/bin/mypy" --strict --ignore-missing-imports --cache-dir=/dev/null "${examples[@]}" \
         "$QUORATE_ROOT"/tests/{docs,kubernetes,compat/kubernetes}/*.py
+    "$COMPAT_VENV/bin/mypy" --strict --follow-imports=silent --cache-dir=/dev/null \
+        "$QUORATE_ROOT"/tests/bench/{emulation,large}.py
 }

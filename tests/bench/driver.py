@@ -13,6 +13,7 @@ import backup
 import compare
 import conditions
 import idle
+import large
 import scale_out
 from environment import BenchmarkError, prepare_environment, say
 
@@ -20,7 +21,7 @@ BENCHMARKS = {"backup-impact": backup, "bench": compare, "conditions": condition
 
 
 def main(script: str, *arguments: str) -> int:
-    benchmark = BENCHMARKS[script]
+    benchmark = large if script == "bench" and large.is_requested(list(arguments)) else BENCHMARKS[script]
     # Exit through an exception, so that the clusters are stopped.
     for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
         if signal.getsignal(number) != signal.SIG_IGN:
