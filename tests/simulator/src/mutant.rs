@@ -340,7 +340,8 @@ mutants! {
     /// An etcd gateway reads at the revision that its feed has reached, not at a fresh one.
     RangeReadsAtFeedPosition(Etcd) => "its revision was outdated",
     /// Placement recognises blocks only by their size, and so misses those of fine revisions.
-    BlocksKnownOnlyBySize(Etcd) => "its revision was outdated" | "an etcd call is not linearizable",
+    /// Gateways then read below their own writes.
+    BlocksKnownOnlyBySize(Etcd) => "its revision was outdated" | "API did not recover",
     /// An etcd transaction commits although a key has changed since its comparison.
     ComparisonsNotValidated(Etcd) => "an etcd call is not linearizable",
     /// An etcd read that names no revision fails as compacted if GC passes its timestamp.
