@@ -107,8 +107,14 @@ impl Client {
         self.0.call(Write, move |db| async move { named!(name, db.delete(key.0)) })
     }
 
-    fn increment(&self, key: Data, by: i64, name: Option<String>) -> PyResult<Source> {
-        self.0.call(Write, move |db| async move { named!(name, db.increment(key.0, by)) })
+    fn increment(&self, key: Data, by: i64, ttl: Option<f64>, name: Option<String>) -> PyResult<Source> {
+        let ttl = time_to_live(ttl)?;
+        self.0.call(Write, move |db| async move {
+            match ttl {
+                Some(ttl) => named!(name, db.increment_with_ttl(key.0, by, ttl)),
+                None => named!(name, db.increment(key.0, by)),
+            }
+        })
     }
 
     fn compare_and_swap(

@@ -74,6 +74,13 @@ def test_every_task_with_a_lone_bound_warns(quorate_cluster: Cluster, db: Client
     assert [it.category for it in shown] == [UserWarning] * 2
 
 
+def test_an_increment_sets_the_ttl_of_a_new_key_only(db: Client) -> None:
+    assert [db.increment("rate", ttl=600), db.increment("rate", 2, ttl=6_000)] == [1, 3]
+    assert 0 < (db.ttl("rate") or 0) <= 601
+    with pytest.raises(ValueError, match="ttl"):
+        db.increment("rate", ttl=0)
+
+
 def test_named_writes_are_applied_once(db: Client, request: pytest.FixtureRequest) -> None:
     name = request.node.name
     assert db.operation_status(name) == "unknown"

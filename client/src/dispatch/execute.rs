@@ -15,7 +15,8 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use quorate_proto::{Peer, Region, Role, StoreId};
 use quorate_wire::{
-    kvrpcpb, raw::OperationId, tikvpb::batch_commands_request::request::Cmd as RequestCmd,
+    kvrpcpb, raw::OperationId, reason, tikvpb::batch_commands_request::request::Cmd as RequestCmd,
+    version::Feature,
 };
 use tracing::{debug_span, trace};
 
@@ -88,6 +89,8 @@ pub(crate) struct RetryState {
     pub(crate) operation_id: Option<OperationIdGuard>,
     /// The id derived from the idempotency key (operation name) that the user gave the write.
     pub(crate) named_operation_id: Option<Box<OperationId>>,
+    /// The feature that a store lacks if it does not know this request.
+    pub(crate) feature: Option<Feature>,
     /// Why the last attempt failed.
     pub(crate) last_error: String,
 }
@@ -117,6 +120,7 @@ impl RetryState {
             not_ready_attempts: 0,
             operation_id: None,
             named_operation_id: None,
+            feature: None,
             last_error: String::new(),
         }
     }
@@ -347,9 +351,15 @@ impl Inner {
                     Box::pin(self.on_region_error(attempt, &route, peer, mode, *refusal)).await?;
                 }
                 Outcome::Response(StoreResponse::Unsupported) => {
-                    let refusal = match (&attempt.operation_id, &attempt.named_operation_id) {
-                        (Some(_), None) => RegionError::NoOperationIds,
-                        _ => RegionError::Permanent(format!(
+                    let has_own_id =
+                        attempt.operation_id.is_some() && attempt.named_operation_id.is_none();
+                    let refusal = match attempt.feature {
+                        Some(feature) => RegionError::Permanent(reason::version_too_low(
+                            "this request needs",
+                            feature,
+                        )),
+                        None if has_own_id => RegionError::NoOperationIds,
+                        None => RegionError::Permanent(format!(
                             "{} does not support this request: upgrade the cluster",
                             peer.store
                         )),

@@ -150,8 +150,21 @@ impl Operation {
 
     /// Runs [`Client::increment`] at most once for this name.
     pub async fn increment<K>(&self, key: impl IntoBytes<K>, by: i64) -> Result<i64> {
-        let key = key.into_owned_bytes();
-        let write = self.client.inner.increment(Some(self.name()?), key.clone(), by);
+        self.add(key.into_owned_bytes(), by, 0).await
+    }
+
+    /// Runs [`Client::increment_with_ttl`] at most once for this name.
+    pub async fn increment_with_ttl<K>(
+        &self,
+        key: impl IntoBytes<K>,
+        by: i64,
+        ttl: Duration,
+    ) -> Result<i64> {
+        self.add(key.into_owned_bytes(), by, ttl_to_seconds(ttl)?).await
+    }
+
+    async fn add(&self, key: Bytes, by: i64, ttl: u64) -> Result<i64> {
+        let write = self.client.inner.increment(Some(self.name()?), key.clone(), by, ttl);
         self.qualify(&key, write.await).await
     }
 

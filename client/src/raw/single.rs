@@ -11,6 +11,7 @@ use quorate_wire::{
         batch_commands_request::request::Cmd as RequestCmd,
         batch_commands_response::response::Cmd as ResponseCmd,
     },
+    version::Feature,
 };
 
 use crate::{
@@ -20,7 +21,10 @@ use crate::{
         limits::{check_key, check_pair},
         options::ReadOptions,
     },
-    dispatch::client::{Client, Inner, unexpected_response},
+    dispatch::{
+        client::{Client, Inner, unexpected_response},
+        execute::RetryState,
+    },
     idempotency,
     transport::command::StoreResponse,
 };
@@ -192,7 +196,23 @@ impl Client {
     /// # Errors
     /// As [`Self::put`], and [`Error::Refused`] if the value or the sum is not an `i64`.
     pub async fn increment<K>(&self, key: impl IntoBytes<K>, by: i64) -> Result<i64> {
-        self.inner.increment(None, key.into_owned_bytes(), by).await
+        self.inner.increment(None, key.into_owned_bytes(), by, 0).await
+    }
+
+    /// Like [`Self::increment`], but a key that this call creates expires after `ttl`, rounded up
+    /// to whole seconds. An existing key keeps its expiry, or its lack of one. So a counter covers a
+    /// fixed window, as a rate limiter needs.
+    ///
+    /// # Errors
+    /// As [`Self::increment`], [`Error::InvalidArgument`] if `ttl` is zero, and [`Error::Refused`]
+    /// below `cluster_version` 19.
+    pub async fn increment_with_ttl<K>(
+        &self,
+        key: impl IntoBytes<K>,
+        by: i64,
+        ttl: Duration,
+    ) -> Result<i64> {
+        self.inner.increment(None, key.into_owned_bytes(), by, ttl_to_seconds(ttl)?).await
     }
 }
 
@@ -250,7 +270,7 @@ impl Inner {
                 ..Default::default()
             })
         };
-        self.write_one("put", name, &key, make, parse_done).await
+        self.write_one(self.write_retry_state("put"), name, &key, make, parse_done).await
     }
 
     pub(crate) async fn delete(&self, name: Option<&str>, key: Bytes) -> Result<()> {
@@ -262,7 +282,7 @@ impl Inner {
                 ..Default::default()
             })
         };
-        self.write_one("delete", name, &key, make, parse_done).await
+        self.write_one(self.write_retry_state("delete"), name, &key, make, parse_done).await
     }
 
     pub(crate) async fn swap(
@@ -286,7 +306,8 @@ impl Inner {
                 delete: false,
             }))
         };
-        self.write_one("compare_and_swap", name, &key, make, parse_swap).await
+        self.write_one(self.write_retry_state("compare_and_swap"), name, &key, make, parse_swap)
+            .await
     }
 
     pub(crate) async fn delete_if(
@@ -305,29 +326,43 @@ impl Inner {
                 ..Default::default()
             }))
         };
-        self.write_one("compare_and_delete", name, &key, make, parse_swap).await
+        self.write_one(self.write_retry_state("compare_and_delete"), name, &key, make, parse_swap)
+            .await
     }
 
-    pub(crate) async fn increment(&self, name: Option<&str>, key: Bytes, by: i64) -> Result<i64> {
+    pub(crate) async fn increment(
+        &self,
+        name: Option<&str>,
+        key: Bytes,
+        by: i64,
+        ttl: u64,
+    ) -> Result<i64> {
         check_key(&key)?;
-        let make =
-            |context| RequestCmd::Increment(IncrementRequest { context, key: key.clone(), by });
+        let make = |context| {
+            let request = IncrementRequest { context, key: key.clone(), by, ttl };
+            if ttl == 0 {
+                RequestCmd::Increment(request)
+            } else {
+                RequestCmd::ExpiringIncrement(request)
+            }
+        };
         let parse = |response: &StoreResponse| match response.other()? {
             ResponseCmd::Increment(it) => Some(it.value),
             _ => None,
         };
-        self.write_one("increment", name, &key, make, parse).await
+        let mut attempt = self.write_retry_state("increment");
+        attempt.feature = (ttl > 0).then_some(Feature::ExpiringCounters);
+        self.write_one(attempt, name, &key, make, parse).await
     }
 
     async fn write_one<T>(
         &self,
-        operation: &'static str,
+        mut attempt: RetryState,
         name: Option<&str>,
         key: &Bytes,
         make: impl Fn(Option<Context>) -> RequestCmd + Sync,
         parse: impl FnOnce(&StoreResponse) -> Option<T>,
     ) -> Result<T> {
-        let mut attempt = self.write_retry_state(operation);
         if let Some(name) = name {
             let mut encoded = Vec::new();
             make(None).encode(&mut encoded);

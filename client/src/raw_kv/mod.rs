@@ -90,6 +90,19 @@ pub trait RawKv: Clone + Send + Sync + 'static {
         by: i64,
     ) -> impl Future<Output = Result<i64>> + Send;
 
+    /// See [`Client::increment_with_ttl`]. Unless it is implemented, it fails with
+    /// [`Error::Refused`].
+    fn increment_with_ttl(
+        &self,
+        key: impl Into<Bytes> + Send,
+        by: i64,
+        ttl: Duration,
+    ) -> impl Future<Output = Result<i64>> + Send {
+        drop((key, by, ttl));
+        let reason = "this implementation of RawKv does not support a TTL".to_owned();
+        std::future::ready(Err(Error::Refused { operation: "increment", reason }))
+    }
+
     /// See [`Client::batch_get`].
     fn batch_get(
         &self,
@@ -208,6 +221,15 @@ impl RawKv for Client {
 
     async fn increment(&self, key: impl Into<Bytes> + Send, by: i64) -> Result<i64> {
         Client::increment(self, key, by).await
+    }
+
+    async fn increment_with_ttl(
+        &self,
+        key: impl Into<Bytes> + Send,
+        by: i64,
+        ttl: Duration,
+    ) -> Result<i64> {
+        Client::increment_with_ttl(self, key, by, ttl).await
     }
 
     async fn batch_get(&self, keys: Vec<Bytes>) -> Result<Vec<(Bytes, Option<Bytes>)>> {

@@ -72,6 +72,7 @@ pub(crate) fn set_timeout(command: &mut RequestCmd, timeout: Duration) {
         RawDeleteRange,
         RawCas,
         Increment,
+        ExpiringIncrement,
         Prewrite,
         Commit,
         BatchRollback
@@ -126,7 +127,7 @@ pub(crate) fn size(command: &RequestCmd) -> usize {
             RequestCmd::RawCas(m) => m.encoded_len(),
             RequestCmd::RawGetKeyTtl(m) => m.encoded_len(),
             RequestCmd::RawChecksum(m) => m.encoded_len(),
-            RequestCmd::Increment(m) => m.encoded_len(),
+            RequestCmd::Increment(m) | RequestCmd::ExpiringIncrement(m) => m.encoded_len(),
             RequestCmd::Operation(m) => m.encoded_len(),
             RequestCmd::Watch(m) => m.encoded_len(),
             RequestCmd::Once(m) => m.write.as_ref().and_then(|it| it.cmd.as_ref()).map_or(0, size),

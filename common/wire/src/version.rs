@@ -49,6 +49,9 @@ features! {
     /// etcd's data can have finer revisions. Older gateways would misread them, and an older
     /// placement leader would not align their timestamps.
     FineRevisions: 19, "finer revisions of [etcd's API](etcd.md)";
+    /// An increment sets the TTL of a key that it creates. Older replicas would create a permanent
+    /// key.
+    ExpiringCounters: 19, "increments that set the TTL of a new key";
 
     /// Placement records which kinds of keys each rule covers. Older members would reject that
     /// record, and the keywords that name a kind.

@@ -84,7 +84,12 @@ fn swap(from: &'static str, to: &'static str) -> impl Fn(Option<Context>) -> Req
 }
 
 fn increment(id: &OperationId) -> impl Fn(Option<Context>) -> RequestCmd {
-    |context| wrap(id, RequestCmd::Increment(IncrementRequest { context, key: "a".into(), by: 1 }))
+    |context| {
+        wrap(
+            id,
+            RequestCmd::Increment(IncrementRequest { context, key: "a".into(), by: 1, ttl: 0 }),
+        )
+    }
 }
 
 #[test]
@@ -136,8 +141,9 @@ fn reused_operation_id_reveals_nothing_about_another_key() {
     assert_eq!(write(&mut world, 1, NOW, failing_cas), found.into());
 
     let other_range = Cursor { start: "b".into(), end: "c".into(), ..Cursor::default() };
-    let count =
-        |context| RequestCmd::Increment(IncrementRequest { context, key: "b".into(), by: 1 });
+    let count = |context| {
+        RequestCmd::Increment(IncrementRequest { context, key: "b".into(), by: 1, ttl: 0 })
+    };
     for id in [&increment_id, &cas_id] {
         for result in [
             write(&mut world, 1, NOW, |context| wrap(id, count(context))),
@@ -180,7 +186,10 @@ fn operation_ids_of_both_regions_survive_a_merge() {
     let count = |key: &'static str, fingerprint| {
         let id = OperationId { issued_ms: NOW, ..named("shared", fingerprint) };
         move |context| {
-            wrap(&id, RequestCmd::Increment(IncrementRequest { context, key: key.into(), by: 1 }))
+            wrap(
+                &id,
+                RequestCmd::Increment(IncrementRequest { context, key: key.into(), by: 1, ttl: 0 }),
+            )
         }
     };
     let incremented_once = || ApplyResponse::from(WriteOutput::Sum(1));
@@ -379,4 +388,35 @@ fn a_compare_and_delete_needs_cluster_version_11_and_is_seen_by_watchers() {
     let changes = poll(&world, next).changes;
     let kinds: Vec<_> = changes.iter().map(|change| change.kind()).collect();
     assert_eq!(kinds, [quorate_wire::raw::change::Kind::Delete]);
+}
+
+#[test]
+fn an_increment_sets_the_ttl_only_of_a_key_that_it_creates() {
+    let count = |key: &'static str| {
+        move |context| {
+            RequestCmd::ExpiringIncrement(IncrementRequest {
+                context,
+                key: key.into(),
+                by: 1,
+                ttl: 5,
+            })
+        }
+    };
+    let mut world = world();
+    world.put(1, "permanent", "0");
+    for (after_ms, in_window, total) in [(0, 1, 1), (4_999, 2, 2), (5_000, 1, 3), (10_000, 1, 4)] {
+        let time_ms = NOW + after_ms;
+        assert_eq!(write(&mut world, 1, time_ms, count("new")), WriteOutput::Sum(in_window).into());
+        assert_eq!(
+            write(&mut world, 1, time_ms, count("permanent")),
+            WriteOutput::Sum(total).into()
+        );
+    }
+
+    let ClientRequest::Write(too_early) = parse(&world, 1, count("other")) else {
+        panic!("expected a write")
+    };
+    world.directory().set_cluster_version(18);
+    let refused = too_early.prepare(&world.directory(), NOW).unwrap_err();
+    assert!(matches!(refused, RequestFailure::Invalid(why) if why.contains("cluster_version=19")));
 }

@@ -153,7 +153,7 @@ enum Kv {
         options: WriteArgs,
     },
     /// Add to a decimal number and print the sum; a key without a value counts as 0
-    #[command(mut_arg("txn", |arg| arg.conflicts_with("operation")))]
+    #[command(mut_arg("txn", |arg| arg.conflicts_with_all(["ttl", "operation"])))]
     Incr {
         /// UTF-8, with \xNN for other bytes
         #[arg(allow_negative_numbers = true)]
@@ -161,6 +161,10 @@ enum Kv {
         /// Amount to add; may be negative
         #[arg(allow_negative_numbers = true, default_value_t = 1)]
         by: i64,
+        /// If this creates the key, expire it after this time: seconds, or 15m, 1h30m, 7d. An
+        /// existing key keeps its TTL [default: never]
+        #[arg(long, value_name = "TIME", allow_negative_numbers = true, value_parser = write::parse_ttl)]
+        ttl: Option<Duration>,
         #[command(flatten)]
         keys: KindArgs,
         #[command(flatten)]
@@ -420,8 +424,8 @@ async fn execute(command: Kv, lazy_client: &LazyClient) -> CliResult {
             )
             .await
         }
-        Kv::Incr { key, by, keys, options } => {
-            write::incr(lazy_client, &key, keys.kind(), by, &options).await
+        Kv::Incr { key, by, ttl, keys, options } => {
+            write::incr(lazy_client, &key, keys.kind(), by, ttl, &options).await
         }
         Kv::Ttl { key, options } => ttl(lazy_client, &key, &options).await,
         Kv::Operation { id, key, output_args } => {

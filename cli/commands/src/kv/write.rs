@@ -160,10 +160,14 @@ pub(super) async fn incr(
     key: &str,
     kind: KvKind,
     by: i64,
+    ttl: Option<Duration>,
     args: &WriteArgs,
 ) -> CliResult {
     let sum = match (kind, cluster.transaction()) {
-        (KvKind::Raw, _) => send!(cluster, args, increment(key, by)),
+        (KvKind::Raw, _) => match ttl {
+            Some(ttl) => send!(cluster, args, increment_with_ttl(key, by, ttl)),
+            None => send!(cluster, args, increment(key, by)),
+        },
         (KvKind::Transactional, Some(transaction)) => {
             let change = |value: Option<Bytes>| {
                 add(key, value.as_deref(), by).map(|sum| (Some(sum.to_string().into()), sum))

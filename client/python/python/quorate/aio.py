@@ -91,9 +91,12 @@ class Client(_shared.BaseClient):
         """Deletes `key`, which may be absent."""
         await result(self._native.delete(key, self._optional_name(name)))
 
-    async def increment(self, key: Data, by: int = 1, *, name: str | None = None) -> int:
-        """Adds `by` to the decimal 64-bit integer at `key`, and returns the sum. An absent key counts as 0."""
-        return await result(self._native.increment(key, by, self._optional_name(name)))
+    async def increment(self, key: Data, by: int = 1, *, ttl: Duration | None = None, name: str | None = None) -> int:
+        """Adds `by` to the decimal 64-bit integer at `key`, and returns the sum. An absent key counts as 0.
+
+        A key that this call creates expires after `ttl`, which needs cluster version 19. An existing key keeps its TTL.
+        """
+        return await result(self._native.increment(key, by, seconds(ttl), self._optional_name(name)))
 
     async def compare_and_swap(
         self, key: Data, expected: Data | None, value: Data, *, ttl: Duration | None = None, name: str | None = None

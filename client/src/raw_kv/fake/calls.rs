@@ -89,7 +89,18 @@ impl RawKv for Fake {
 
     async fn increment(&self, key: impl Into<Bytes> + Send, by: i64) -> Result<i64> {
         let key = checked_key(key)?;
-        self.write("increment", |state| state.increment(key, by)).await?
+        self.write("increment", |state| state.increment(key, by, 0)).await?
+    }
+
+    async fn increment_with_ttl(
+        &self,
+        key: impl Into<Bytes> + Send,
+        by: i64,
+        ttl: Duration,
+    ) -> Result<i64> {
+        let key = checked_key(key)?;
+        let seconds = ttl_to_seconds(ttl)?;
+        self.write("increment", |state| state.increment(key, by, seconds)).await?
     }
 
     async fn batch_get(&self, keys: Vec<Bytes>) -> Result<Vec<(Bytes, Option<Bytes>)>> {

@@ -51,7 +51,11 @@ impl FakeState {
 
     /// Writes a pair. `ttl` is in seconds, and 0 means no expiry.
     pub(super) fn put(&mut self, key: Bytes, value: Bytes, ttl: u64) {
-        self.set(key, value, (ttl > 0).then(|| self.now.saturating_add(Duration::from_secs(ttl))));
+        self.set(key, value, self.expiry(ttl));
+    }
+
+    fn expiry(&self, ttl: u64) -> Option<Duration> {
+        (ttl > 0).then(|| self.now.saturating_add(Duration::from_secs(ttl)))
     }
 
     pub(super) fn swap(&mut self, (key, value): KvPair, expected: Option<Bytes>, ttl: u64) -> Swap {
@@ -72,9 +76,10 @@ impl FakeState {
         Swap::Swapped
     }
 
-    pub(super) fn increment(&mut self, key: Bytes, by: i64) -> Result<i64> {
+    pub(super) fn increment(&mut self, key: Bytes, by: i64, ttl: u64) -> Result<i64> {
         let refused = |why: &str| Error::Refused { operation: "increment", reason: why.to_owned() };
-        let (value, expiry) = self.pairs.get(&key).cloned().unwrap_or(("0".into(), None));
+        let (value, expiry) =
+            self.pairs.get(&key).cloned().unwrap_or(("0".into(), self.expiry(ttl)));
         let before: i64 = String::from_utf8_lossy(&value).parse().map_err(|_| {
             refused("the value is not a 64-bit decimal integer: put one, or delete the key")
         })?;

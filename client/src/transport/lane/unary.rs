@@ -161,6 +161,7 @@ async fn dispatch(
         | RequestCmd::GetHealthFeedback(_)
         | RequestCmd::BroadcastTxnStatus(_)
         | RequestCmd::Increment(_)
+        | RequestCmd::ExpiringIncrement(_)
         | RequestCmd::Operation(_)
         | RequestCmd::Watch(_)
         | RequestCmd::Once(_) => return Ok(StoreResponse::Unsupported),

@@ -116,7 +116,9 @@ pub(crate) fn authorize(cmd: &mut RequestCmd, permissions: &Permissions) -> Acce
         RequestCmd::RawPut(req) => write.raw(req.context).key(&req.key),
         RequestCmd::RawDelete(req) => write.raw(req.context).key(&req.key),
         RequestCmd::RawCas(req) => write.raw(req.context).key(&req.key),
-        RequestCmd::Increment(req) => write.raw(req.context).key(&req.key),
+        RequestCmd::Increment(req) | RequestCmd::ExpiringIncrement(req) => {
+            write.raw(req.context).key(&req.key)
+        }
         RequestCmd::RawBatchPut(req) => {
             write.raw(req.context).keys(req.pairs.iter().map(|it| &it.key))
         }

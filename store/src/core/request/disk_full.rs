@@ -65,7 +65,7 @@ impl ClientRequest {
                 RawWrite::Put(_)
                 | RawWrite::BatchPut(_)
                 | RawWrite::CompareAndSwap(..)
-                | RawWrite::Increment(..) => Some(RegionId(write.context.region_id)),
+                | RawWrite::Increment { .. } => Some(RegionId(write.context.region_id)),
                 RawWrite::Delete(_)
                 | RawWrite::CompareAndDelete(..)
                 | RawWrite::BatchDelete(_)

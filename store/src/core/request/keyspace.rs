@@ -94,7 +94,9 @@ pub(super) fn stored_write(write: &RawWrite, region: &KeyRange) -> RawWrite {
         RawWrite::CompareAndDelete(key, expected) => {
             RawWrite::CompareAndDelete(encoded(key), expected.clone())
         }
-        RawWrite::Increment(key, by) => RawWrite::Increment(encoded(key), *by),
+        RawWrite::Increment { key, by, ttl } => {
+            RawWrite::Increment { key: encoded(key), by: *by, ttl: *ttl }
+        }
         RawWrite::Subscribe(..) => unreachable!("watches are refused in API V2"),
         RawWrite::Delete(key) => RawWrite::Delete(encoded(key)),
         RawWrite::BatchDelete(keys) => RawWrite::BatchDelete(keys.iter().map(encoded).collect()),

@@ -134,9 +134,13 @@ impl ClientRequest {
                 );
                 (RequestKind::CompareAndSwap, write(req.context, &req.cf, swap))
             }
-            RequestCmd::Increment(req) => (
+            RequestCmd::Increment(req) | RequestCmd::ExpiringIncrement(req) => (
                 RequestKind::Increment,
-                write(req.context, "", RawWrite::Increment(req.key, req.by)),
+                write(
+                    req.context,
+                    "",
+                    RawWrite::Increment { key: req.key, by: req.by, ttl: req.ttl },
+                ),
             ),
             RequestCmd::RawGetKeyTtl(req) => {
                 (RequestKind::Ttl, read(req.context, &req.cf, ReadOp::Ttl(req.key)))

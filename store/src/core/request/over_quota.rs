@@ -49,7 +49,7 @@ impl ClientRequest {
         match &write.change {
             RawWrite::Put(pair) | RawWrite::CompareAndSwap(pair, _) => raw(&pair.key),
             RawWrite::BatchPut(pairs) => pairs.iter().find_map(|pair| raw(&pair.key)),
-            RawWrite::Increment(key, _) => raw(key),
+            RawWrite::Increment { key, .. } => raw(key),
             RawWrite::Delete(_)
             | RawWrite::CompareAndDelete(..)
             | RawWrite::BatchDelete(_)

@@ -155,6 +155,7 @@ pub(super) fn parse(cmd: RequestCmd) -> (RequestKind, Result<ClientRequest, Requ
         | RequestCmd::RawGetKeyTtl(_)
         | RequestCmd::RawChecksum(_)
         | RequestCmd::Increment(_)
+        | RequestCmd::ExpiringIncrement(_)
         | RequestCmd::Operation(_)
         | RequestCmd::Watch(_)
         | RequestCmd::Once(_)

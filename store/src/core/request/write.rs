@@ -44,7 +44,12 @@ pub(super) enum RawWrite {
     CompareAndSwap(RawPair, Option<Bytes>),
     /// The key and the expected value.
     CompareAndDelete(Bytes, Option<Bytes>),
-    Increment(Bytes, i64),
+    Increment {
+        key: Bytes,
+        by: i64,
+        /// The TTL in seconds if the key is created, or 0 for none.
+        ttl: u64,
+    },
     /// The keys to watch, and whether to record each change's time and expiry (a *timed* watch).
     Subscribe(Box<Cursor>, bool),
 }
@@ -129,6 +134,7 @@ impl WriteRequest {
         let feature = match self.change {
             RawWrite::CompareAndDelete(..) => Feature::CompareAndDelete,
             RawWrite::Subscribe(_, true) => Feature::TimedWatches,
+            RawWrite::Increment { ttl: 1.., .. } => Feature::ExpiringCounters,
             _ => Feature::RawExtensions,
         };
         // Without placement's time, an operation id's issue time is checked against the time of the
@@ -168,7 +174,8 @@ impl RawWrite {
             Self::Delete(_) | Self::BatchDelete(_) | Self::DeleteRange(..) => None,
             Self::CompareAndSwap(..) => Some("compare-and-swap"),
             Self::CompareAndDelete(..) => Some("compare-and-delete"),
-            Self::Increment(..) => Some("an increment"),
+            Self::Increment { ttl: 0, .. } => Some("an increment"),
+            Self::Increment { .. } => Some("an increment with a time to live"),
             Self::Subscribe(..) => Some("a watch"),
         }
     }
@@ -176,7 +183,7 @@ impl RawWrite {
     fn check_inside(&self, region: &AdmittedRegion) -> Result<(), RegionError> {
         match self {
             Self::Put(pair) | Self::CompareAndSwap(pair, _) => region.check_key(&pair.key),
-            Self::Delete(key) | Self::CompareAndDelete(key, _) | Self::Increment(key, _) => {
+            Self::Delete(key) | Self::CompareAndDelete(key, _) | Self::Increment { key, .. } => {
                 region.check_key(key)
             }
             Self::BatchPut(pairs) => region.check_keys(pairs.iter().map(|pair| &*pair.key)),
@@ -191,7 +198,7 @@ impl RawWrite {
         std::mem::discriminant(self).hash(hasher);
         match self {
             Self::Put(pair) | Self::CompareAndSwap(pair, _) => pair.key.hash(hasher),
-            Self::Delete(key) | Self::CompareAndDelete(key, _) | Self::Increment(key, _) => {
+            Self::Delete(key) | Self::CompareAndDelete(key, _) | Self::Increment { key, .. } => {
                 key.hash(hasher);
             }
             Self::BatchPut(pairs) => pairs.iter().for_each(|pair| pair.key.hash(hasher)),
@@ -204,7 +211,7 @@ impl RawWrite {
     fn sample(&self, sampler: &KeySampler) {
         match self {
             Self::Put(pair) | Self::CompareAndSwap(pair, _) => sampler.record_writes([&pair.key]),
-            Self::Delete(key) | Self::CompareAndDelete(key, _) | Self::Increment(key, _) => {
+            Self::Delete(key) | Self::CompareAndDelete(key, _) | Self::Increment { key, .. } => {
                 sampler.record_writes([key]);
             }
             Self::BatchPut(pairs) => sampler.record_writes(pairs.iter().map(|pair| &pair.key)),
@@ -254,9 +261,10 @@ impl RawWrite {
                 let delete_range = Some(command::raw_range(start, end)?);
                 command::encode(Command { delete_range, ..empty() })
             }
-            Self::Increment(key, by) => {
+            Self::Increment { key, by, ttl } => {
                 limits::check_key(key)?;
-                let raw = Some(Raw::Increment(Increment { key: key.clone(), by: *by }));
+                let expires_ms = expiry(*ttl, stamp.time_ms);
+                let raw = Some(Raw::Increment(Increment { key: key.clone(), by: *by, expires_ms }));
                 command::encode(Command { raw, ..empty() })
             }
             Self::Subscribe(cursor, is_timed) => {
@@ -279,11 +287,12 @@ impl RawPair {
     fn to_write(&self, time_ms: u64) -> Result<Write, CommandError> {
         limits::check_key(&self.key)?;
         limits::check_value(&self.value)?;
-        let expires_ms = match self.ttl {
-            0 => NEVER,
-            seconds => seconds.saturating_mul(1_000).saturating_add(time_ms),
-        };
-        let value = value::encode(&self.value, expires_ms);
+        let value = value::encode(&self.value, expiry(self.ttl, time_ms).unwrap_or(NEVER));
         Ok(Write { key: self.key.clone(), value, ..Write::default() })
     }
+}
+
+/// Returns when a key with a TTL of `seconds` expires, unless that is 0.
+fn expiry(seconds: u64, time_ms: u64) -> Option<u64> {
+    (seconds > 0).then(|| seconds.saturating_mul(1_000).saturating_add(time_ms))
 }

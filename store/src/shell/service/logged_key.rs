@@ -52,7 +52,7 @@ fn first_key(cmd: &RequestCmd) -> Option<&[u8]> {
         RequestCmd::RawPut(req) => &req.key,
         RequestCmd::RawDelete(req) => &req.key,
         RequestCmd::RawCas(req) => &req.key,
-        RequestCmd::Increment(req) => &req.key,
+        RequestCmd::Increment(req) | RequestCmd::ExpiringIncrement(req) => &req.key,
         RequestCmd::Get(req) => &req.key,
         RequestCmd::Cleanup(req) => &req.key,
         RequestCmd::RawBatchGet(req) => req.keys.first()?,

@@ -197,12 +197,13 @@ impl<T> DataWriter<'_, T> {
         Ok(self.stored_value(key)?.filter(|(_, expires_ms)| *expires_ms > self.slot.time_ms))
     }
 
-    /// Increments a key, keeping its TTL. An absent key counts as 0.
+    /// Increments a key, keeping its TTL. An absent key counts as 0, and gets the command's expiry.
     fn increment(
         &mut self,
-        Increment { key, by }: &Increment,
+        Increment { key, by, expires_ms }: &Increment,
     ) -> Result<Result<i64, Outcome>, EngineError> {
-        let (before, expires_ms) = self.get(key)?.unwrap_or(("0".into(), NEVER));
+        let (before, expires_ms) =
+            self.get(key)?.unwrap_or(("0".into(), expires_ms.unwrap_or(NEVER)));
         let before = str::from_utf8(&before).ok().and_then(|text| text.parse::<i64>().ok());
         let Some(before) = before else { return Ok(Err(Outcome::NotANumber)) };
         let Some(sum) = before.checked_add(*by) else { return Ok(Err(Outcome::Overflow)) };
