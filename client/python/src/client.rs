@@ -107,7 +107,13 @@ impl Client {
         self.0.call(Write, move |db| async move { named!(name, db.delete(key.0)) })
     }
 
-    fn increment(&self, key: Data, by: i64, ttl: Option<f64>, name: Option<String>) -> PyResult<Source> {
+    fn increment(
+        &self,
+        key: Data,
+        by: i64,
+        ttl: Option<f64>,
+        name: Option<String>,
+    ) -> PyResult<Source> {
         let ttl = time_to_live(ttl)?;
         self.0.call(Write, move |db| async move {
             match ttl {

@@ -9,6 +9,10 @@ use quorate_client::{Error, ErrorCategory, Timestamp, TxnError};
 
 use crate::gc;
 
+/// The flags of the commands that servers name in their errors, and what to write in Python instead.
+const TLS_FLAGS: [&str; 2] = ["(--tls-ca, --tls-cert, --tls-key)", "(--tls-cert, --tls-key)"];
+const TLS_ARGUMENT: &str = "(pass tls=quorate.Tls(ca, cert, key) to connect)";
+
 /// An exception, which a task can build without the GIL.
 pub(crate) struct Failure {
     class: &'static str,
@@ -56,7 +60,9 @@ impl Failure {
 
     fn into_exception(self, py: Python<'_>) -> PyResult<PyErr> {
         let classes = CLASSES.get(py).expect("importing the package registers its exceptions");
-        let error = classes.bind(py).as_any().get_item(self.class)?.call1((self.message,))?;
+        let message =
+            TLS_FLAGS.iter().fold(self.message, |text, it| text.replace(it, TLS_ARGUMENT));
+        let error = classes.bind(py).as_any().get_item(self.class)?.call1((message,))?;
         error.setattr("retryable", self.is_retryable)?;
         match self.detail {
             Detail::None => {}

@@ -101,3 +101,20 @@ def test_a_range_that_has_failed_never_looks_complete() -> None:
         next(rows)
     with pytest.raises(quorate.ClosedError, match="has failed"):
         list(rows)
+
+
+def test_tls_comes_from_the_environment_only_with_the_address(monkeypatch: pytest.MonkeyPatch) -> None:
+    with ephemeral_cluster(tls=True) as cluster:
+        certs = cluster.directory / "certs"
+        monkeypatch.setenv("QUORATE_PLACEMENT", cluster.placement)
+        for name, file in {"CA": "ca.crt", "CERT": "admin.crt", "KEY": "admin.key"}.items():
+            monkeypatch.setenv(f"QUORATE_TLS_{name}", str(certs / file))
+        with quorate.connect() as db:
+            assert db.get("key") is None
+        for tls in (None, quorate.Tls(certs / "ca.crt")):
+            with pytest.raises(quorate.Error, match=r"tls=quorate\.Tls") as refusal:
+                quorate.connect(cluster.placement, tls=tls).get("key")
+            assert "--tls" not in str(refusal.value)
+        monkeypatch.delenv("QUORATE_TLS_KEY")
+        with pytest.raises(ValueError, match="QUORATE_TLS_KEY"):
+            quorate.connect()

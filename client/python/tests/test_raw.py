@@ -63,6 +63,23 @@ def test_a_lone_bound_warns_before_it_deletes(db: Client) -> None:
     assert list(db.keys()) == [b"a"]
 
 
+@pytest.mark.parametrize("call", ["keys", "range", "delete_range"])
+def test_every_call_with_a_range_warns_of_a_lone_bound(db: Client, call: str) -> None:
+    with pytest.raises(UserWarning, match=rf"{call}\(key\).*prefix="):
+        getattr(db, call)("session/*")
+    with pytest.raises(UserWarning, match=rf"{call}\(key\).*prefix="):
+        db.transaction(lambda txn: getattr(txn, call)("session/"))
+
+
+def test_a_transaction_deletes_a_prefix(db: Client) -> None:
+    for key in ("a", "session/1", "session/2", "user/1"):
+        db.write_atomic(quorate.AtomicWrite.put(key, ""))
+    with pytest.raises(ValueError, match="pass a range"):
+        db.transaction(lambda txn: txn.delete_range())
+    db.transaction(lambda txn: txn.delete_range(prefix="session/"))
+    assert db.transaction(lambda txn: list(txn.keys())) == [b"a", b"user/1"]
+
+
 def test_every_task_with_a_lone_bound_warns(quorate_cluster: Cluster, db: Client) -> None:
     async def delete_twice() -> None:
         async with quorate.aio.Client(quorate_cluster.placement) as client:

@@ -1,4 +1,4 @@
-"""Warns of `delete_range("a/")`, which reads like the deletion of a prefix.
+"""Warns of a call such as `keys("a/")`, which reads like a prefix but goes on to the last key.
 
 These are decorators, because a function cannot tell a positional argument from a named one.
 """
@@ -7,38 +7,39 @@ import functools
 import sys
 import warnings
 from collections.abc import Callable, Coroutine
-from typing import Any, ParamSpec
+from typing import Any, ParamSpec, TypeVar
 
 P = ParamSpec("P")
+T = TypeVar("T")
 
 
-def warn(method: Callable[P, None]) -> Callable[P, None]:
-    """Decorates the blocking `delete_range`."""
+def warn(method: Callable[P, T]) -> Callable[P, T]:
+    """Decorates a method whose first two arguments are the bounds of a range."""
 
     @functools.wraps(method)
-    def checked(*args: P.args, **kwargs: P.kwargs) -> None:
-        _check(args, kwargs)
-        method(*args, **kwargs)
+    def checked(*args: P.args, **kwargs: P.kwargs) -> T:
+        _check(method.__name__, args, kwargs)
+        return method(*args, **kwargs)
 
     return checked
 
 
 def warn_async(method: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, Coroutine[Any, Any, None]]:
-    """Decorates the `delete_range` for asyncio."""
+    """Decorates such a method if it is a coroutine."""
 
     @functools.wraps(method)
     async def checked(*args: P.args, **kwargs: P.kwargs) -> None:
-        _check(args, kwargs)
+        _check(method.__name__, args, kwargs)
         await method(*args, **kwargs)
 
     return checked
 
 
-def _check(args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+def _check(name: str, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
     if len(args) == 2 and args[1] is not None and "end" not in kwargs and kwargs.get("prefix") is None:
         message = (
-            "delete_range(key) deletes all keys from that one to the end of the key space; "
-            "write prefix=key to delete a prefix, or start=key if you mean this"
+            f"{name}(key) covers all keys from that one to the end of the key space; "
+            "write prefix=key for a prefix, without a *, or start=key if you mean this"
         )
         caller = sys._getframe(2)
         if caller.f_globals.get("__name__", "").startswith("asyncio."):

@@ -66,7 +66,10 @@ class BaseClient:
         self, placement: str | Iterable[str] | None = None, *, timeout: Duration = 10, tls: Tls | None = None
     ) -> None:
         """Creates a client that connects on first use, like `connect` with `lazy`."""
-        self._native = _native.Client(_addresses(placement), seconds(timeout), _files(tls))
+        addresses = _addresses(placement)
+        if placement is None and tls is None:
+            tls = _tls_from_environment()
+        self._native = _native.Client(addresses, seconds(timeout), _files(tls))
         self._is_derived = False
 
     def with_timeout(self, timeout: Duration) -> Self:
@@ -106,6 +109,16 @@ def _addresses(placement: str | Iterable[str] | None) -> list[str]:
     return placement.replace(",", " ").split() if isinstance(placement, str) else list(placement)
 
 
+def _tls_from_environment() -> Tls | None:
+    ca, cert, key = (os.environ.get(f"QUORATE_TLS_{name}") or None for name in ("CA", "CERT", "KEY"))
+    if (cert is None) != (key is None) or (ca is None and cert is not None):
+        raise InvalidArgumentError(
+            "invalid argument: set QUORATE_TLS_CA, and both or neither of QUORATE_TLS_CERT and QUORATE_TLS_KEY; "
+            "or pass tls=quorate.Tls(ca, cert, key)"
+        )
+    return None if ca is None else Tls(ca, cert, key)
+
+
 def _files(tls: Tls | None) -> tuple[str | None, ...] | None:
     if tls is None:
         return None
@@ -126,6 +139,11 @@ def wait_seconds(timeout: Duration) -> float:
     if not seconds(timeout) >= 0:
         raise InvalidArgumentError(f"invalid argument: timeout must be 0 or more seconds, not {timeout}")
     return seconds(timeout)
+
+
+def require_range(*bounds: Data | None) -> None:
+    if all(bound is None for bound in bounds):
+        raise InvalidArgumentError("invalid argument: pass a range; prefix='' deletes all transactional keys")
 
 
 def key_list(keys: Iterable[Data]) -> list[Data]:

@@ -41,7 +41,8 @@ async def connect(
 
     The addresses are HOST:PORT, in a list or separated by commas. One reachable member is enough; without one, this
     raises `UnavailableError`. With `lazy`, the first call connects instead. `timeout` is the seconds that connecting
-    and each call may take, including retries.
+    and each call may take, including retries. If the addresses come from the environment, `tls` defaults to the files
+    in QUORATE_TLS_CA, QUORATE_TLS_CERT and QUORATE_TLS_KEY.
     """
     client = Client(placement, timeout=timeout, tls=tls)
     if not lazy:
@@ -136,6 +137,7 @@ class Client(_shared.BaseClient):
         """
         await result(self._native.delete_range((start, end, prefix)))
 
+    @_lone_bound.warn
     def range(
         self,
         start: Data | None = None,
@@ -148,6 +150,7 @@ class Client(_shared.BaseClient):
         """Iterates over the pairs in [start, end) or with `prefix`, a page at a time. They are not a snapshot."""
         return Stream(self._native.range((start, end, prefix), limit, reverse, keys=False), tuple)
 
+    @_lone_bound.warn
     def keys(
         self,
         start: Data | None = None,
@@ -280,6 +283,7 @@ class Transaction(_shared.BufferedWrites):
         """Locks `keys` until the transaction ends, and returns their values in the same order."""
         return list(await result(self._native.batch_get_for_update(key_list(keys))))
 
+    @_lone_bound.warn
     def range(
         self,
         start: Data | None = None,
@@ -292,6 +296,7 @@ class Transaction(_shared.BufferedWrites):
         """Iterates over the pairs in [start, end) or with `prefix`, including those written ahead of the iterator."""
         return Stream(self._native.range((start, end, prefix), limit, reverse, keys=False), tuple)
 
+    @_lone_bound.warn
     def keys(
         self,
         start: Data | None = None,
@@ -303,6 +308,18 @@ class Transaction(_shared.BufferedWrites):
     ) -> Stream[bytes]:
         """Iterates like `range`, without fetching the values."""
         return Stream(self._native.range((start, end, prefix), limit, reverse, keys=True), bytes)
+
+    @_lone_bound.warn_async
+    async def delete_range(
+        self, start: Data | None = None, end: Data | None = None, *, prefix: Data | None = None
+    ) -> None:
+        """Deletes the keys in [start, end) or with `prefix` that the transaction sees.
+
+        It reads them and deletes each, so they count toward the 64 MiB of its writes.
+        """
+        _shared.require_range(start, end, prefix)
+        async for key in self.keys(start, end, prefix=prefix):
+            self.delete(key)
 
 
 class CommitTracker:

@@ -31,6 +31,6 @@ def quorate_client(quorate_cluster: Cluster) -> Iterator[Client]:
 def _delete_page(start: bytes, txn: Transaction) -> bytes | None:
     """Deletes the first keys from `start` on, and returns the last of them."""
     key = None
-    for key in txn.keys(start, limit=4096):
+    for key in txn.keys(start=start, limit=4096):
         txn.delete(key)
     return key
