@@ -109,3 +109,12 @@ fn only_the_advice_to_recover_is_removed() {
     assert_eq!(without_recovery_advice(old), "no quorum");
     assert_eq!(without_recovery_advice("no quorum. Retry"), "no quorum. Retry");
 }
+
+#[test]
+fn a_sender_does_not_repeat_advice_that_is_meant_for_an_older_peer() {
+    let released = "peer protocol 2 is newer than ours, 1; upgrade this process first";
+    for reason in [released, &newer_protocol(3, 2)] {
+        assert!(of_refused_stream(reason).ends_with("upgrade the peer"), "{reason}");
+    }
+    assert_eq!(of_refused_stream("this is n1"), "the peer says: this is n1");
+}

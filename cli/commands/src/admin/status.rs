@@ -127,7 +127,7 @@ fn render(
             let tables = tables.join("\n");
             let lead = lead.map(|it| output::fold_to_terminal(&it) + "\n").unwrap_or_default();
             let data = data.map(|it| sizes::describe(it.bytes, it.keys));
-            let data = data.map(|it| format!("data: {it}, without replication"));
+            let data = data.map(|it| format!("data: {it}, counted once for all replicas"));
             let data = data.map(|it| output::fold_to_terminal(&it) + "\n").unwrap_or_default();
             format!("{health}\n{advice}{lead}{tls}{data}{gc_line}\n{tables}\n{program}\n")
         }

@@ -20,6 +20,7 @@ use quorate_proto::limits::KNOWN_VERSION;
 use quorate_proto::tls::{Dialer, endpoint};
 use quorate_wire::peer::peer_client::PeerClient;
 use quorate_wire::peer::{self, Beat, Frame, Hello};
+use quorate_wire::reason;
 use rustc_hash::FxBuildHasher;
 use tokio::runtime::Handle;
 use tokio_stream::StreamExt as _;
@@ -288,7 +289,12 @@ async fn run_link(
                         Ok(_) => "the other side closed the stream".to_owned(),
                         Err(status) => {
                             witness.stop_if_rejected(to, &status).await;
-                            status.message().to_owned()
+                            match status.code() {
+                                tonic::Code::FailedPrecondition => {
+                                    reason::of_refused_stream(status.message())
+                                }
+                                _ => status.message().to_owned(),
+                            }
                         }
                     }
                 }

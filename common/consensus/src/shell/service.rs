@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use quorate_proto::NodeId;
 use quorate_server::listen::{self, Caller};
-use quorate_wire::legacy;
 use quorate_wire::peer::peer_server::Peer;
 use quorate_wire::peer::{Closed, Frame, Hello, SnapshotAnswer, SnapshotChunk};
+use quorate_wire::{legacy, reason};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
@@ -40,10 +40,7 @@ pub(super) fn check_hello(identity: &NodeIdentity, hello: Option<Hello>) -> Resu
     let hello =
         hello.ok_or_else(|| Status::invalid_argument("the first frame has no Hello handshake"))?;
     if hello.protocol > PROTOCOL {
-        return Err(Status::failed_precondition(format!(
-            "peer protocol {} is newer than ours, {PROTOCOL}; upgrade this process first",
-            hello.protocol
-        )));
+        return Err(Status::failed_precondition(reason::newer_protocol(hello.protocol, PROTOCOL)));
     }
     if hello.cluster_id != identity.cluster_id {
         return Err(Status::failed_precondition(format!(

@@ -32,7 +32,7 @@ pub const STORE_SILENT: &str = "store-silent";
 pub const STORE_DATA_LOST: &str = "store-data-lost";
 /// The condition of a live store with voters that their leaders cannot reach.
 pub const VOTERS_UNREACHABLE: &str = "voters-unreachable";
-/// The condition of a live store with voters that are catching up.
+/// The condition of a live store with voters that have fallen behind.
 pub const VOTERS_LAGGING: &str = "voters-lagging";
 
 /// Returns the advice for a region without a quorum. Unsafe recovery can lose data, so it is
@@ -354,9 +354,8 @@ impl Leader {
                 );
             }
             if let Some(count) = voters.get(&(id, ReplicaHealth::Lagging)) {
-                let is_full = self.stores.last(id).is_some_and(|it| it.stats.disk_full);
-                let what = if is_full { "has fallen behind" } else { "is catching up" };
-                add(VOTERS_LAGGING, format!("{what} in {}", regions(*count)));
+                // It need not be catching up: its disk may be full, or it may have just died.
+                add(VOTERS_LAGGING, format!("has fallen behind in {}", regions(*count)));
             }
         }
         conditions

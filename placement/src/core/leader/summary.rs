@@ -163,7 +163,7 @@ impl Leader {
         }
         let lagging = with_health(ReplicaHealth::Lagging);
         if lagging > 0 {
-            problems.push(format!("{lagging} of {voters} voters are catching up"));
+            problems.push(format!("{lagging} of {voters} voters have fallen behind"));
         }
         if alive * 2 > voters && self.cannot_commit(info, &stores) {
             problems.push("its leader cannot commit: too few voters accept entries".to_owned());
