@@ -30,6 +30,10 @@ async fn the_shell_runs_transactions() {
         ("", "begin; delete-range --all --yes", 1, "`rollback` first"),
         ("", "begin; get a --at 1s", 1, "omit --at"),
         ("", "commit", 1, "no transaction is open"),
+        ("", r#"put j {"name":"Ines"}"#, 1, "single quotes"),
+        ("", "SET a 1 EX 10", 1, "--ttl"),
+        ("--keep-going --txn", "MULTI; put a 0; EXEC", 1, "line 2: skipped"),
+        ("--txn", "incr a --ttl 5", 1, "`use raw`"),
         ("", "put r 1; use txn; get r", 1, "`use raw`"),
         ("--txn", "put a 0 --ttl 5", 1, "`use raw`"),
     ] {
@@ -55,4 +59,51 @@ async fn the_shell_runs_transactions() {
     }
     shell.send("commit\r").expect("not committed");
     assert_eq!(kv(&cluster, "get z/1 --txn", 0), "3\n");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_pasted_transaction_commits_whole_or_not_at_all() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    let mut shell = InteractiveCommand::on_terminal(&cluster, "$Q kv shell --txn");
+    let paste = |middle: &str| {
+        format!(
+            "\x1b[200~begin\nincr ada -3000\n{middle}\nincr bob 3000\ncommit\nincr sum 40\x1b[201~\r"
+        )
+    };
+    kv(&cluster, "put sum 7000 --txn", 0);
+    shell.expect(LINE_EDITOR_START);
+    shell.send(&paste("get absent")).expect("7040");
+    shell.expect(LINE_EDITOR_START);
+    let transferred = "ada\t-3000\nbob\t3000\nsum\t7040\n";
+    assert_eq!(kv(&cluster, "scan --txn", 0), transferred);
+
+    shell.send(&paste("get ada --at 1s")).expect("not run: the last 3 lines");
+    shell.expect(LINE_EDITOR_START);
+    shell.send("commit\r").expect("not committed");
+    shell.expect(LINE_EDITOR_START);
+    // Some terminals do not mark a paste.
+    shell.send("begin\rincr ada -3000\rget ada --at 1s\rcommit\r").expect("not committed");
+    shell.expect(LINE_EDITOR_START);
+    shell.send("put ada 0;\r").expect("a part of the last word");
+    assert_eq!(kv(&cluster, "scan --txn", 0), transferred);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn results_that_could_be_misread_come_with_a_note() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    for (lines, printed, note) in [
+        (r"put a 1\x0a2; get a", "1\\x0a2\n", "--raw"),
+        ("put a “b”; get a", "“b”\n", "typographic"),
+        ("delete a*", "", "delete-range --prefix"),
+        ("scan --prefix a*", "", "not a wildcard"),
+    ] {
+        let output = script(&cluster, "", lines).with_code(0);
+        assert!(output.stdout == printed && output.stderr.contains(note), "{output:?}");
+    }
+    let counted = script(&cluster, "", "incr n --ttl 1h; incr n --ttl 9h; ttl n").with_code(0);
+    let numbers: Vec<u64> = counted.stdout.lines().map(|line| line.parse().unwrap()).collect();
+    assert!(
+        matches!(numbers[..], [1, 2, 3_000..=3_601]) && counted.stderr.is_empty(),
+        "{counted:?}"
+    );
 }

@@ -32,9 +32,11 @@ mod tsv_header;
 mod verify;
 mod view;
 mod watch;
+pub(crate) mod words;
 mod write;
 
 use std::cell::RefCell;
+use std::io::IsTerminal as _;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -48,11 +50,10 @@ use tokio::sync::OnceCell;
 
 pub(crate) use self::batches::{decoded, open};
 pub use self::kind::{KindArgs, KvKind};
-pub(crate) use self::shell::syntax::words;
 use self::view::{ReadView, ViewArgs};
 use self::write::WriteArgs;
 use crate::cluster::find::ConnectArgs;
-use crate::exit::{CliFailure, CliResult, Code};
+use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Format};
 
 /// Reads and writes keys.
@@ -341,6 +342,8 @@ struct LazyClient {
     connection: ConnectArgs,
     /// See [`Kv::is_short`].
     is_short: bool,
+    /// True in a shell whose commands a person types.
+    is_interactive: bool,
     client: OnceCell<Client>,
     /// The shell's open transaction, which all reads and writes then use.
     transaction: RefCell<Option<Transaction>>,
@@ -357,6 +360,15 @@ impl LazyClient {
 
     fn transaction(&self) -> Option<Transaction> {
         self.transaction.borrow().clone()
+    }
+
+    /// Reports that a key is absent. To a person that is an answer, and to a script a failure.
+    fn report_absence(&self, message: String) -> CliResult {
+        if !self.is_interactive {
+            return Err(CliFailure::error(message));
+        }
+        output::note(&message);
+        Ok(())
     }
 
     /// Opens the view that a command reads.
@@ -386,7 +398,8 @@ impl LazyClient {
 pub async fn run(KvCommand { mode, connection }: KvCommand) -> CliResult {
     let is_short = matches!(&mode, KvMode::One(command) if command.is_short());
     let (client, transaction) = Default::default();
-    let lazy_client = LazyClient { connection, is_short, client, transaction };
+    let is_interactive = matches!(mode, KvMode::Shell { .. }) && std::io::stdin().is_terminal();
+    let lazy_client = LazyClient { connection, is_short, is_interactive, client, transaction };
     match mode {
         KvMode::One(command) => execute(*command, &lazy_client).await,
         KvMode::Shell { keep_going, txn } => {
@@ -448,6 +461,15 @@ pub(crate) fn parse_bytes(text: &str, what: &str) -> CliResult<Bytes> {
         .map_err(|error| CliFailure::error(format!("the {what} `{text}` cannot be read: {error}")))
 }
 
+/// Says that a `*` at the end of `text` is no wildcard, as it is in Redis. `instead` selects a prefix.
+fn warn_of_wildcard(text: &str, instead: &str) {
+    if text.ends_with('*') {
+        output::note(&format!(
+            "note: * is not a wildcard; for all keys with a prefix, omit it and use {instead}"
+        ));
+    }
+}
+
 /// Reads a file as a value, stopping just past the maximum value size.
 fn read(file: &Path) -> CliResult<Bytes> {
     use std::io::Read as _;
@@ -485,28 +507,30 @@ async fn get(
             }
         };
         let detail = detail.unwrap_or_default();
-        return Err(CliFailure::new(Code::Error, format!("no value under {text}{detail}")));
+        return lazy_client.report_absence(format!("no value under {text}{detail}"));
     };
     if raw {
         let mut stdout = std::io::stdout().lock();
         let written = stdout.write_all(&value).and_then(|()| stdout.flush());
         return written.map_err(output::write_failure);
     }
-    let value = key::display(&value);
-    emit_result(
-        options.output_args.format(),
-        &value,
-        &json!({"key": key::display(&key), "value": value}),
-    )
+    let shown = key::display(&value);
+    let document = json!({"key": key::display(&key), "value": shown});
+    emit_result(options.output_args.format(), &shown, &document)?;
+    if shown.as_bytes() != value {
+        output::note("note: the value is shown with escapes; --raw prints it as it is stored");
+    }
+    Ok(())
 }
 
 async fn ttl(lazy_client: &LazyClient, text: &str, options: &KvArgs) -> CliResult {
     let (client, key, timer) = options.begin(lazy_client, text, KvKind::Raw).await?;
     let ttl = client.ttl(key.clone()).await?;
     timer.report();
-    let seconds = match ttl.ok_or_else(|| CliFailure::error(format!("no value under {text}")))? {
-        Ttl::Forever => None,
-        Ttl::Left(left) => Some(left.as_secs().max(1)),
+    let seconds = match ttl {
+        None => return lazy_client.report_absence(format!("no value under {text}")),
+        Some(Ttl::Forever) => None,
+        Some(Ttl::Left(left)) => Some(left.as_secs().max(1)),
     };
     let format = options.output_args.format();
     let shown = match seconds {

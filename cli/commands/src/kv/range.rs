@@ -35,6 +35,8 @@ pub(super) struct RangeArgs {
 impl RangeArgs {
     /// Parses the range without checking its order.
     pub(super) fn parse(&self) -> CliResult<KeyRange> {
+        let bound = self.prefix.as_ref().or(self.start.as_ref());
+        super::warn_of_wildcard(bound.map_or("", String::as_str), "--prefix");
         Ok(match &self.prefix {
             Some(prefix) => quorate_client::prefix(parse_bytes(prefix, "prefix")?).into_key_range(),
             None => KeyRange {

@@ -8,7 +8,7 @@ use quorate_proto::key;
 use serde_json::json;
 
 use super::kind::KvKind;
-use super::{KvArgs, LazyClient, emit_result, parse_bytes, result_line};
+use super::{KvArgs, LazyClient, emit_result, parse_bytes, result_line, warn_of_wildcard};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
 
@@ -64,6 +64,7 @@ pub(super) async fn delete(
     kind: KvKind,
     args: &WriteArgs,
 ) -> CliResult {
+    warn_of_wildcard(key, "`delete-range --prefix`");
     match kind {
         KvKind::Raw => send!(cluster, args, delete(key)),
         KvKind::Transactional => commit(cluster, key, None, args).await?,

@@ -13,8 +13,6 @@ use crate::kv::{decoded, parse_bytes, words};
 
 /// Maximum size of the input, which is also the most that a transaction can write.
 const MAX_MIB: u64 = 64;
-/// No-break and zero-width spaces, which come with text that is copied from documents.
-const INVISIBLE: [char; 5] = ['\u{a0}', '\u{200b}', '\u{202f}', '\u{2060}', '\u{feff}'];
 
 /// A conditional transaction.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -153,41 +151,8 @@ fn split(line: &[u8]) -> Result<Vec<String>, String> {
     if line.contains(&0) {
         return Err("a zero byte: remove it, or write it as \\x00".to_owned());
     }
-    let line = normalize(str::from_utf8(line).map_err(|_| BadLine::NotText.to_string())?);
-    let has_unquoted_space = words(&line.replace(INVISIBLE, " "))
-        != words(&line).map(|all| all.iter().map(|word| word.replace(INVISIBLE, " ")).collect());
-    let words = words(&line)
-        .ok_or("a quote is not closed: close it, or write \" as \\x22 and ' as \\x27")?;
-    if has_unquoted_space {
-        return Err("a no-break or zero-width space: remove it, or put quotes around it".to_owned());
-    }
-    let unquoted = line.split_whitespace().take(words.len());
-    for word in unquoted.take_while(|word| !word.starts_with(['\'', '"'])) {
-        if word.starts_with(['“', '”', '„', '‘', '’']) {
-            return Err("typographic quotes: use ' or \" instead, or around them".to_owned());
-        }
-        if word.starts_with(['{', '[']) && word.replace("\\\"", "").contains('"') {
-            return Err("JSON would lose its double quotes: put single quotes around it".to_owned());
-        }
-    }
-    Ok(words)
-}
-
-/// Removes what copying a line from a terminal or a web page adds to it.
-fn normalize(line: &str) -> String {
-    // Each of several concatenated files may begin with a byte order mark.
-    let mut line = line.trim_start_matches(|c: char| c.is_whitespace() || INVISIBLE.contains(&c));
-    let is_parameter = |c: char| c.is_ascii_digit() || c == ';';
-    // A code at the end alone may be part of a value.
-    if let Some(code) = line.strip_prefix("\x1b[")
-        && let Some(text) = code.trim_start_matches(is_parameter).strip_prefix('m')
-    {
-        line = text.trim_start().trim_end_matches("\x1b[0m").trim_end_matches("\x1b[m");
-    }
-    match line.trim_start_matches(char::is_alphabetic).starts_with('\u{a0}') {
-        true => line.replace('\u{a0}', " "),
-        false => line.to_owned(),
-    }
+    let line = words::parse(str::from_utf8(line).map_err(|_| BadLine::NotText.to_string())?)?;
+    line.doubt.map_or(Ok(line.words), |doubt| Err(doubt.to_owned()))
 }
 
 fn parse_test(operator: &str, operand: Option<&String>) -> Result<Test, String> {

@@ -22,7 +22,7 @@ use tokio::runtime::Handle;
 use super::syntax;
 use crate::cluster::find;
 use crate::exit::CliResult;
-use crate::kv::{kind::KvKind, view::ReadView};
+use crate::kv::{kind::KvKind, view::ReadView, words};
 use crate::{output, terminal};
 
 /// Maximum number of history lines.
@@ -66,6 +66,11 @@ pub(super) fn read(editor: &mut Reedline, prompt: &str) -> io::Result<Signal> {
     // Save immediately, so that a kill loses nothing. Still run the command if the disk is full.
     let _ = editor.sync_history();
     read
+}
+
+/// Returns whether the terminal has sent more than was read.
+pub(super) fn has_input() -> bool {
+    crossterm::event::poll(Duration::ZERO).unwrap_or(false)
 }
 
 fn history() -> io::Result<FileBackedHistory> {
@@ -151,7 +156,7 @@ impl Completer for ShellCompleter {
 
 impl ShellCompleter {
     fn completions(&self, before: &str, partial: &str) -> Option<Vec<String>> {
-        let words = syntax::words(before)?;
+        let words = words::split(before)?;
         let mut completions: Vec<String> = if words.is_empty() || words == ["help"] {
             self.grammar.get_subcommands().map(|command| command.get_name().to_owned()).collect()
         } else {

@@ -1,12 +1,13 @@
 //! `quorate kv shell`: runs `kv` commands, one per line, over one connection.
 //!
 //! On a terminal the shell has a line editor, and a failure or Ctrl-C ends only the current
-//! command. From a pipe it runs a script, which stops at the first failure with that command's exit
+//! command, and the rest of the lines that were pasted with it. From a pipe it runs a script, which stops at the first failure with that command's exit
 //! code. A script's transaction commits only if all its commands have succeeded.
 
 mod editor;
+mod habits;
 mod session;
-pub(super) mod syntax;
+mod syntax;
 
 use std::cell::Cell;
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _, Write as _};
@@ -18,8 +19,8 @@ use reedline::Signal;
 
 use self::session::Session;
 use self::syntax::ShellCommand;
-use super::lines::{BadLine, MAX_LINE_BYTES};
-use super::{Kv, KvKind, LazyClient};
+use super::lines::{BadLine, MAX_LINE_BYTES, excerpt};
+use super::{Kv, KvKind, LazyClient, words};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output;
 use crate::terminal::{self, TerminalGuard};
@@ -62,6 +63,19 @@ async fn until<T>(
     }
 }
 
+/// The words with which users of this shell, of Redis and of SQL begin a transaction.
+const BEGINNINGS: [&str; 3] = ["begin", "multi", "start"];
+
+/// The lines that were pasted after one that has failed.
+#[derive(Clone, Copy)]
+enum RestOfPaste {
+    Absent,
+    /// They came together with it, and are not run.
+    Skipped,
+    /// The terminal delivers them one by one, as if they were typed.
+    Waiting,
+}
+
 struct KvShell<'a> {
     cluster: &'a LazyClient,
     grammar: clap::Command,
@@ -89,26 +103,55 @@ impl KvShell<'_> {
                 Signal::CtrlD => return Ok(()),
                 _ => continue,
             };
-            // Pasted lines arrive together; stop at the first failure, as a script does.
-            for line in text.lines() {
-                let signal = terminal::wait_for_signal(terminal::INTERRUPT)?;
-                match until(signal, self.is_writing, self.execute(line)).await {
-                    Ok(ControlFlow::Continue(())) => {}
-                    Ok(ControlFlow::Break(())) => return Ok(()),
-                    Err(failure) => {
-                        if !failure.message.is_empty() {
-                            output::note(&failure.message);
-                        }
-                        // Otherwise `commit` would apply the other half of a transfer.
-                        let word = line.split_whitespace().next().unwrap_or_default();
-                        if self.session.is_open() && !["get", "scan", "ls"].contains(&word) {
-                            self.session.fail();
-                            output::note("the transaction has failed: enter `rollback`");
-                        }
-                        break;
-                    }
-                }
+            if self.run_lines(&text).await?.is_break() {
+                return Ok(());
             }
+        }
+    }
+
+    /// Runs the lines that were typed or pasted together, up to the first failure.
+    async fn run_lines(&mut self, text: &str) -> CliResult<ControlFlow<()>> {
+        let mut lines = text.lines();
+        while let Some(line) = lines.next() {
+            let signal = terminal::wait_for_signal(terminal::INTERRUPT)?;
+            let failure = match until(signal, self.is_writing, self.execute(line)).await {
+                Ok(ControlFlow::Continue(())) => continue,
+                Ok(ControlFlow::Break(())) => return Ok(ControlFlow::Break(())),
+                Err(failure) => failure,
+            };
+            if !failure.message.is_empty() {
+                output::note(&failure.message);
+            }
+            let skipped: Vec<&str> = lines.filter(|line| !line.trim().is_empty()).collect();
+            note_skipped(&skipped);
+            let rest = match skipped.is_empty() {
+                false => RestOfPaste::Skipped,
+                true if editor::has_input() => RestOfPaste::Waiting,
+                true => RestOfPaste::Absent,
+            };
+            self.after_typed_failure(line, rest);
+            break;
+        }
+        Ok(ControlFlow::Continue(()))
+    }
+
+    /// Keeps a transaction from committing without a `line` that has failed, or without those after
+    /// it. A read that was typed alone can simply be repeated.
+    fn after_typed_failure(&mut self, line: &str, rest: RestOfPaste) {
+        let command = command_of(line);
+        let is_read = ["get", "scan", "ls"].contains(&command.as_str());
+        let has_failed = match (self.session.is_open(), rest) {
+            (true, RestOfPaste::Absent) => !is_read,
+            (true, RestOfPaste::Skipped | RestOfPaste::Waiting) => true,
+            // Without its `begin`, the lines of a transaction would commit one by one.
+            (false, RestOfPaste::Absent | RestOfPaste::Waiting) => {
+                BEGINNINGS.contains(&command.as_str())
+            }
+            (false, RestOfPaste::Skipped) => false,
+        };
+        if has_failed {
+            self.session.fail();
+            output::note("the transaction has failed: enter `rollback`");
         }
     }
 
@@ -150,9 +193,10 @@ impl KvShell<'_> {
                         break;
                     }
                     // Without its `begin`, the lines of a transaction would commit one by one.
-                    let word = line.split_whitespace().next().unwrap_or_default();
-                    let is_begin = word.trim_end_matches(';').eq_ignore_ascii_case("begin");
-                    if !is_terminal_input && (is_begin || self.session.is_open()) {
+                    let is_begin = BEGINNINGS.contains(&command_of(line).as_str());
+                    if is_terminal_input {
+                        self.after_typed_failure(line, RestOfPaste::Absent);
+                    } else if is_begin || self.session.is_open() {
                         self.session.fail();
                     }
                 }
@@ -165,15 +209,13 @@ impl KvShell<'_> {
     }
 
     async fn execute(&mut self, line: &str) -> CliResult<ControlFlow<()>> {
-        let mut words = syntax::words(line).ok_or_else(|| {
-            CliFailure::error(
-                "a quote is not closed: close it, or write \" as \\x22 and ' as \\x27",
-            )
-        })?;
+        let parsed = words::parse(line).map_err(CliFailure::error)?;
+        let mut words = parsed.words.clone();
+        syntax::accept_sql_spelling(&mut words);
         if words.is_empty() {
             return Ok(ControlFlow::Continue(()));
         }
-        syntax::accept_sql_spelling(&mut words);
+        let hint = habits::hint(&words, |name| self.grammar.find_subcommand(name).is_some());
         let is_txn_implied = KvKind::implied() == KvKind::Transactional;
         if is_txn_implied {
             syntax::add_txn_flag(&self.grammar, &mut words);
@@ -194,13 +236,19 @@ impl KvShell<'_> {
                 "cannot read data from stdin, which the shell uses for commands; pass a file \
                  path instead of `-`",
             )),
-            Ok(ShellCommand::Kv(command)) => self.run_command(*command).await,
+            Ok(ShellCommand::Kv(command)) => {
+                self.check_doubts(&parsed)?;
+                self.run_command(*command).await
+            }
             Err(error) if error.use_stderr() => {
                 let text = error.to_string();
                 let mut text = text.trim_start_matches("error: ").trim_end().to_owned();
                 if is_txn_implied && error.kind() == ErrorKind::ArgumentConflict {
                     text +=
                         &format!("\nThe shell adds --txn. For raw keys, {}.", KvKind::Raw.advice());
+                }
+                if let Some(hint) = hint {
+                    text = format!("{}\nhint: {hint}", text.lines().next().unwrap_or_default());
                 }
                 Err(CliFailure::error(text))
             }
@@ -209,12 +257,47 @@ impl KvShell<'_> {
         .map(ControlFlow::Continue)
     }
 
+    /// Refuses a typed line whose words are probably not what was meant. A script may rely on them,
+    /// so it only gets a warning.
+    fn check_doubts(&self, line: &words::ParsedLine) -> CliResult {
+        match line.doubt.or(line.habit) {
+            Some(doubt) if self.cluster.is_interactive => return Err(CliFailure::error(doubt)),
+            Some(doubt) => output::note(&format!("warning: {doubt}")),
+            None => {}
+        }
+        Ok(())
+    }
+
     async fn run_command(&mut self, command: Kv) -> CliResult {
         self.session.admit(&command)?;
         self.is_writing.set(command.writes() && !self.session.is_open());
         let result = super::execute(command, self.cluster).await;
         self.has_just_written = self.is_writing.take();
         result
+    }
+}
+
+/// Returns the first word of a line, as the shell spells its commands.
+fn command_of(line: &str) -> String {
+    let word = line.split_whitespace().next().unwrap_or_default();
+    word.trim_end_matches(';').to_ascii_lowercase()
+}
+
+/// Lists the pasted lines that were not run.
+fn note_skipped(lines: &[&str]) {
+    const MAX_LISTED: usize = 10;
+    if lines.is_empty() {
+        return;
+    }
+    output::note(&format!(
+        "not run: the last {} of the paste",
+        output::plural(lines.len() as u64, "line")
+    ));
+    for line in lines.iter().take(MAX_LISTED) {
+        output::note(&format!("  {}", excerpt(line.as_bytes())));
+    }
+    if lines.len() > MAX_LISTED {
+        output::note("  …");
     }
 }
 

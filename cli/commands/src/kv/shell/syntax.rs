@@ -1,9 +1,9 @@
-//! The shell's syntax: word splitting, parsing, and the arguments expected after a partial line.
+//! The shell's syntax: its commands, and the arguments expected after a partial line.
 
 use clap::{Arg, Command, Subcommand as _};
 use quorate_proto::key;
 
-use crate::kv::{Kv, KvKind};
+use crate::kv::{Kv, KvKind, words};
 
 // The commands of the shell. (A doc comment would appear in clap's help output.)
 #[derive(Debug, clap::Subcommand)]
@@ -37,21 +37,11 @@ pub(super) fn grammar() -> Command {
     grammar
 }
 
-/// Splits a line as `sh` does, except that `\xNN` and `\\` need no quotes. Returns `None` if a
-/// quote is not closed.
-pub(crate) fn words(line: &str) -> Option<Vec<String>> {
-    // Hide backslashes from `shlex` by replacing them with zero bytes, except for those that escape
-    // a double quote.
-    let line = line.trim_end_matches(['\r', '\n']).replace('\0', r"\x00").replace(r"\\", "\0\0");
-    let parts: Vec<String> = line.split("\\\"").map(|part| part.replace('\\', "\0")).collect();
-    Some(shlex::split(&parts.join("\\\""))?.iter().map(|word| word.replace('\0', "\\")).collect())
-}
-
 /// Turns `BEGIN` or `commit;` into the shell's own word.
 pub(super) fn accept_sql_spelling(words: &mut [String]) {
     if let [word] = words {
         let plain = word.trim_end_matches(';').to_ascii_lowercase();
-        if ["begin", "commit", "rollback"].contains(&plain.as_str()) {
+        if ["begin", "commit", "rollback", "exit", "quit"].contains(&plain.as_str()) {
             *word = plain;
         }
     }
@@ -104,7 +94,7 @@ pub(super) fn expected_arguments<'a>(
 
 /// Returns the names of the remaining arguments, if the line ends with a space.
 pub(super) fn hint(grammar: &Command, line: &str) -> Option<String> {
-    let (_, arguments) = expected_arguments(grammar, &words(line.strip_suffix(' ')?)?)?;
+    let (_, arguments) = expected_arguments(grammar, &words::split(line.strip_suffix(' ')?)?)?;
     let names = arguments.iter().filter_map(|arg| arg.get_value_names()?.first());
     Some(names.map(|name| format!("<{name}>")).collect::<Vec<_>>().join(" "))
 }
@@ -114,17 +104,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn escapes_mean_the_same_within_quotes_and_without() {
-        let line = r#"a\x00 'b \x00' "c\\" "{\"d\"}" C:\temp '' # why"#;
-        assert_eq!(words(line).unwrap(), [r"a\x00", r"b \x00", r"c\\", r#"{"d"}"#, r"C:\temp", ""]);
-        assert_eq!(words("get a\0\r\n").unwrap(), ["get", r"a\x00"]);
-        assert_eq!(words("put a it's"), None);
-    }
-
-    #[test]
     fn a_completed_key_is_read_back_unchanged() {
         for key in (0..=255).map(|byte| [byte, b'\\', byte]) {
-            let words = words(&escape_key(&key)).unwrap();
+            let words = words::split(&escape_key(&key)).unwrap();
             assert_eq!((words.len(), key::parse(&words[0]).unwrap()), (1, key.to_vec()));
         }
     }
