@@ -7,7 +7,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 use clap::ValueEnum as _;
-use encoding_rs_io::DecodeReaderBytesBuilder;
+use encoding_rs::{Encoding, UTF_8};
 use quorate_client::KvPair;
 use quorate_proto::key;
 use tokio::sync::mpsc;
@@ -16,8 +16,11 @@ use super::compression::decompressed;
 use super::csv_rows::{CsvColumns, RowReader, rows};
 use super::formats::{FileFormat, parse_json};
 use super::lines::{BadLine, Line, LineReader, LineSyntax, LineWarning};
+use super::quoted_breaks::{Syntax, WholeRecords};
 use super::record_keys::{KeyArgs, KeyBuilder};
+use super::suggestion::Sampled;
 use super::tables::{self, NeedsKey};
+use super::text::{blank_lines, check_encoding, decoded, parse_encoding};
 use super::tsv_header::TsvColumns;
 use crate::exit::{CliFailure, CliResult};
 
@@ -29,6 +32,7 @@ const BATCH_BYTES: usize = 512 * 1024;
 const READ_AHEAD: usize = 4;
 /// Bytes inspected to detect the format. Enough to reach the TAB after the longest possible key.
 const HEAD_BYTES: u64 = 64 << 10;
+const BUFFER_BYTES: usize = 256 << 10;
 
 /// Options for parsing an import file.
 #[derive(Clone, Debug, Default, clap::Args)]
@@ -38,12 +42,19 @@ pub(super) struct Dialect {
     /// File format [default: detected from the first line, or else from the file extension]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
-    /// TSV: remove the double quotes that spreadsheets put around some keys and values
+    /// TSV: remove the quotes that spreadsheets put around cells
     #[arg(long)]
     unquote: bool,
     /// The file has no header: every row is KEY,VALUE, or with --format tsv KEY TAB VALUE
     #[arg(long)]
     no_header: bool,
+    /// Skip this many lines, such as a title above the header
+    #[arg(long, value_name = "LINES", default_value_t = 0, hide_default_value = true,
+          value_parser = clap::value_parser!(u16).range(..=10_000))]
+    pub(super) skip: u16,
+    /// The encoding if it is not UTF-8, such as windows-1252
+    #[arg(long, value_name = "NAME", value_parser = parse_encoding)]
+    encoding: Option<&'static Encoding>,
 }
 
 impl std::fmt::Display for Dialect {
@@ -55,14 +66,23 @@ impl std::fmt::Display for Dialect {
             "read as {}{unquote}{no_header}",
             self.format.map_or("the detected format", FileFormat::name)
         )?;
-        self.key_flags().try_for_each(|flag| write!(f, " with {flag}"))
+        self.content_flags().try_for_each(|flag| write!(f, " with {flag}"))
     }
 }
 
 impl Dialect {
-    fn key_flags(&self) -> impl Iterator<Item = String> {
+    fn content_flags(&self) -> impl Iterator<Item = String> {
         let prefix = self.keys.prefix.iter().map(|it| tables::flag("prefix", &key::display(it)));
-        self.keys.columns.iter().map(|name| tables::flag("key", name)).chain(prefix)
+        let skip = (self.skip > 0).then(|| format!("--skip {}", self.skip));
+        let encoding = self.encoding.map(|it| tables::flag("encoding", it.name()));
+        let key = self.keys.columns.iter().map(|name| tables::flag("key", name));
+        encoding.into_iter().chain(skip).chain(key).chain(prefix)
+    }
+
+    /// Returns these options for a table whose header follows `skip` lines.
+    pub(super) fn with_table(&self, skip: u16, key: &[String]) -> Self {
+        let keys = KeyArgs { columns: key.to_vec(), ..self.keys.clone() };
+        Self { keys, skip, no_header: false, ..self.clone() }
     }
 
     /// Returns the given flags that also apply to a table, for a shell.
@@ -72,7 +92,7 @@ impl Dialect {
         format
             .into_iter()
             .chain(self.unquote.then(|| "--unquote".to_owned()))
-            .chain(self.key_flags())
+            .chain(self.content_flags())
     }
 }
 
@@ -113,17 +133,13 @@ pub(crate) fn open(path: &Path) -> CliResult<(Box<dyn Read + Send>, Option<u64>)
     Ok((Box::new(file), size))
 }
 
-/// Strips a byte order mark, and decodes UTF-16 that has one. Other text passes through unchanged.
-pub(crate) fn decoded(source: impl Read) -> impl Read {
-    DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(source)
-}
-
 /// Returns a reader of the file's records. `extension_format` is what its extension suggests.
 pub(super) fn records<'a>(
-    mut source: impl BufRead + 'a,
+    source: impl BufRead + 'a,
     dialect: Dialect,
     extension_format: FileFormat,
 ) -> io::Result<NextLine<'a>> {
+    let mut source = blank_lines(source, dialect.skip)?;
     let (mut head, mut start) = (Vec::new(), 0);
     let mut limited = source.by_ref().take(HEAD_BYTES);
     // Find the first non-empty row. Spreadsheets write empty rows as bare delimiters.
@@ -133,6 +149,10 @@ pub(super) fn records<'a>(
         start = head.len();
     }
     let first = head[start..].to_vec();
+    if first.is_empty() && dialect.skip > 0 {
+        let message = format!("has nothing after line {}: check --skip", dialect.skip);
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+    }
     let is_json = dialect.format.map_or(!head.contains(&b'\t'), |it| it == FileFormat::Jsonl);
     let element = first.trim_ascii().strip_prefix(b"[").map(<[u8]>::trim_ascii_start);
     if is_json && !dialect.no_header && element.is_some_and(|it| matches!(it, [] | [b'{', ..])) {
@@ -140,17 +160,34 @@ pub(super) fn records<'a>(
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
     let mut keys = KeyBuilder::new(&dialect.keys);
+    let encoding = dialect.encoding;
     let mut next = match dialect.keys.columns.is_empty() {
         true => pairs(source, head, &first, &dialect, extension_format)?,
         false => table(io::Cursor::new(head).chain(source), &first, dialect, extension_format)?,
     };
     Ok(Box::new(move || {
         let finish = |line: Line| Line {
-            pair: line.pair.and_then(|pair| keys.finish(pair, line.number)),
+            pair: check_decoded(line.pair, encoding)
+                .and_then(|pair| keys.finish(pair, line.number)),
             ..line
         };
         Ok(next()?.map(finish))
     }))
+}
+
+/// Rejects a record in which the decoder has replaced bytes, and words the error for an import.
+fn check_decoded(
+    pair: Result<KvPair, BadLine>,
+    encoding: Option<&'static Encoding>,
+) -> Result<KvPair, BadLine> {
+    let pair = pair.map_err(|why| if why == BadLine::NotText { BadLine::NotUtf8 } else { why })?;
+    let has_replacement = |text: &[u8]| text.windows(3).any(|it| it == "\u{fffd}".as_bytes());
+    match encoding.filter(|it| *it != UTF_8) {
+        Some(encoding) if has_replacement(&pair.0) || has_replacement(&pair.1) => {
+            Err(BadLine::WrongEncoding(encoding.name()))
+        }
+        Some(_) | None => Ok(pair),
+    }
 }
 
 /// Returns a reader of a table whose first line is `first`.
@@ -177,7 +214,11 @@ fn table<'a>(
             (delimiter, delimiter != b'\t' || dialect.unquote || first.contains(&b'"'))
         }
     };
-    Ok(Box::new(tables::rows(RowReader::new(source, delimiter, has_quoting), &dialect.keys)?))
+    let source: Box<dyn BufRead + 'a> = match has_quoting {
+        true => Box::new(source),
+        false => Box::new(WholeRecords::new(source, Syntax::Table)),
+    };
+    Ok(Box::new(tables::rows(RowReader::new(source, delimiter), &dialect.keys, has_quoting)?))
 }
 
 /// Returns a reader of a file of keys and values. `head` is what was read of it, up to and including
@@ -236,12 +277,18 @@ fn pairs<'a>(
         FileFormat::Jsonl => LineSyntax::Json,
         FileFormat::Csv => {
             let message = "does not begin with a header in UTF-8 that names the columns key and value: \
-                         add one, or use --no-header if every row is KEY,VALUE";
+                         add one, use --no-header if every row is KEY,VALUE, or name its --encoding";
             let columns = columns.ok_or_else(|| match NeedsKey::of_header(first) {
                 Some(table) => table.into(),
                 None => io::Error::new(io::ErrorKind::InvalidData, message),
             })?;
             return Ok(Box::new(rows(source, columns)));
+        }
+    };
+    let source: Box<dyn BufRead + 'a> = match syntax {
+        LineSyntax::Json => Box::new(source),
+        LineSyntax::Tsv | LineSyntax::QuotedTsv => {
+            Box::new(WholeRecords::new(source, Syntax::Pairs { has_quoting: dialect.unquote }))
         }
     };
     let lines = LineReader::new(source, syntax);
@@ -256,19 +303,36 @@ pub(super) fn read_batches(
     dialect: Dialect,
 ) -> mpsc::Receiver<ImportEvent> {
     let (sender, receiver) = mpsc::channel(READ_AHEAD);
-    let is_gz = path.extension().is_some_and(|it| it.eq_ignore_ascii_case("gz"));
-    let name = if is_gz { path.with_extension("") } else { path.to_owned() };
-    let extension_format = FileFormat::from_extension(&name);
+    let extension_format = FileFormat::from_extension(path);
     std::thread::spawn(move || {
         // Stop once the receiver is dropped.
         let mut send = |event| sender.blocking_send(event).is_ok();
-        let text = decompressed(source).map(|it| BufReader::with_capacity(1 << 18, decoded(it)));
-        match text.and_then(|text| records(text, dialect, extension_format)) {
-            Ok(next) => ImportBatch::default().read(next, &mut send),
-            Err(error) => send(ImportEvent::ReadError(error)).then_some(()),
+        if let Err(error) = read_file(source, &dialect, extension_format, &mut send) {
+            send(ImportEvent::ReadError(error));
         }
     });
     receiver
+}
+
+/// Sends the events of a file. Fails if its beginning cannot be read as `dialect` says.
+fn read_file(
+    source: impl Read,
+    dialect: &Dialect,
+    extension_format: FileFormat,
+    send: &mut dyn FnMut(ImportEvent) -> bool,
+) -> io::Result<()> {
+    let mut content = decompressed(source)?;
+    let mut head = Vec::new();
+    if let Some(encoding) = dialect.encoding {
+        content.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
+        check_encoding(&head, encoding)?;
+    }
+    let content = io::Cursor::new(head).chain(content);
+    let mut text = Sampled::new(decoded(content, dialect.encoding));
+    let buffered = BufReader::with_capacity(BUFFER_BYTES, &mut text);
+    let read = records(buffered, dialect.clone(), extension_format)
+        .map(|next| _ = ImportBatch::default().read(next, send));
+    read.map_err(|error| text.explain(error, dialect, extension_format))
 }
 
 /// A batch that is being filled.
@@ -383,7 +447,7 @@ mod tests {
             [marked, utf16(b"\xff\xfe", u16::to_le_bytes), utf16(b"\xfe\xff", u16::to_be_bytes)]
         {
             let mut lines = LineReader::new(
-                BufReader::new(decoded(Box::new(io::Cursor::new(text)))),
+                BufReader::new(decoded(io::Cursor::new(text), None)),
                 LineSyntax::Tsv,
             );
             let mut next = || lines.next().unwrap().unwrap().pair.unwrap();
@@ -392,7 +456,7 @@ mod tests {
         }
         // Invalid UTF-8 passes through, to be rejected line by line.
         let mut latin1 = Vec::new();
-        decoded(Box::new(&b"caf\xe9\t1"[..])).read_to_end(&mut latin1).unwrap();
+        decoded(&b"caf\xe9\t1"[..], None).read_to_end(&mut latin1).unwrap();
         assert_eq!(latin1, b"caf\xe9\t1");
     }
 

@@ -1,10 +1,13 @@
-//! Decompresses an import file. Its first bytes decide, so that a pipe needs no flag.
+//! Compresses an export, and decompresses an import. There the first bytes decide, so that a pipe
+//! needs no flag.
 
 use std::fs::File;
-use std::io::{self, Read};
+use std::io::{self, BufRead, BufReader, Read, Write as _};
 use std::path::Path;
 
-use flate2::read::MultiGzDecoder;
+use flate2::Compression;
+use flate2::bufread::GzDecoder;
+use flate2::write::GzEncoder;
 
 const GZIP: &[u8] = b"\x1f\x8b\x08";
 /// The formats that are only recognised: their first bytes, their name, and a command that unpacks
@@ -27,7 +30,23 @@ pub(super) fn decompressed<'a>(mut source: impl Read + 'a) -> io::Result<Box<dyn
     }
     let is_gzip = head.starts_with(GZIP);
     let source = io::Cursor::new(head).chain(source);
-    Ok(if is_gzip { Box::new(Gzip(MultiGzDecoder::new(source))) } else { Box::new(source) })
+    if !is_gzip {
+        return Ok(Box::new(source));
+    }
+    Ok(Box::new(Gzip(Some(GzDecoder::new(BufReader::new(source))))))
+}
+
+/// Returns whether a file's name ends in `.gz`.
+pub(super) fn has_gzip_name(path: &Path) -> bool {
+    path.extension().is_some_and(|it| it.eq_ignore_ascii_case("gz"))
+}
+
+/// Returns `text` as one *member*. A gzip file is any sequence of those, so an export can be resumed
+/// after each.
+pub(super) fn gzip_member(text: &[u8]) -> io::Result<Vec<u8>> {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+    encoder.write_all(text)?;
+    encoder.finish()
 }
 
 /// Returns whether a regular file is gzip, so that its size is not that of its content.
@@ -41,17 +60,58 @@ fn first_bytes(source: impl Read) -> io::Result<Vec<u8>> {
     Ok(head)
 }
 
-/// Reports damage as invalid data, which reading the file again would not cure.
-struct Gzip<R>(MultiGzDecoder<R>);
+/// The content of all members of a gzip file. It holds the current one, or `None` at the end.
+struct Gzip<R>(Option<GzDecoder<R>>);
 
-impl<R: Read> Read for Gzip<R> {
+impl<R: BufRead> Gzip<R> {
+    fn read_members(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while let Some(member) = &mut self.0 {
+            let count = member.read(buffer)?;
+            if count > 0 || buffer.is_empty() {
+                return Ok(count);
+            }
+            let has_next = skip_zeros(member.get_mut())?;
+            self.0 = self.0.take().filter(|_| has_next).map(|it| GzDecoder::new(it.into_inner()));
+        }
+        Ok(0)
+    }
+}
+
+impl<R: BufRead> Read for Gzip<R> {
+    /// Reports damage as invalid data, which reading the file again would not cure.
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.read(buffer).map_err(|error| match error.kind() {
+        self.read_members(buffer).map_err(|error| match error.kind() {
             io::ErrorKind::InvalidInput | io::ErrorKind::UnexpectedEof => io::Error::new(
                 io::ErrorKind::InvalidData,
                 format!("is a damaged or incomplete gzip file ({error})"),
             ),
             _ => error,
         })
+    }
+}
+
+/// Skips the zeros with which some programs fill a file's last block. Returns whether more follows.
+fn skip_zeros(source: &mut impl BufRead) -> io::Result<bool> {
+    loop {
+        let available = source.fill_buf()?;
+        let zeros = available.iter().take_while(|byte| **byte == 0).count();
+        if zeros == 0 {
+            return Ok(!available.is_empty());
+        }
+        source.consume(zeros);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_zeros_may_follow_the_last_member() {
+        let members = [&b"a"[..], b"", b"b"].map(|text| gzip_member(text).unwrap()).concat();
+        let read = |rest: &[u8]| io::read_to_string(decompressed(members.chain(rest)).unwrap());
+        assert_eq!(read(b"").unwrap(), "ab");
+        assert_eq!(read(&[0; 20_000]).unwrap(), "ab");
+        assert_eq!(read(b"\0\0not gzip at all").unwrap_err().kind(), io::ErrorKind::InvalidData);
     }
 }

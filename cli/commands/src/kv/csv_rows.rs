@@ -83,14 +83,14 @@ pub(super) fn rows(
     source: impl BufRead,
     mut columns: CsvColumns,
 ) -> impl FnMut() -> io::Result<Option<Line>> {
-    let mut reader = RowReader::new(source, columns.delimiter, true);
+    let mut reader = RowReader::new(source, columns.delimiter);
     move || loop {
         let Some(number) = reader.next()? else { return Ok(None) };
         let row = &reader.row;
         let ignores_spaces = row.len() == 1 || columns.header;
         let text = if ignores_spaces { row.as_slice().trim_ascii() } else { row.as_slice() };
         if !text.is_empty() && !std::mem::take(&mut columns.header) {
-            let pair = columns.pair(row);
+            let pair = reader.check_quotes().and_then(|()| columns.pair(row));
             let warning = pair.as_ref().ok().and_then(|_| columns.warning(row));
             return Ok(Some(Line { number, position: reader.position(), pair, warning }));
         }
@@ -103,29 +103,27 @@ type Terminated<R> = Take<Chain<R, &'static [u8]>>;
 /// Splits a file into rows of bounded length.
 pub(super) struct RowReader<R> {
     reader: Reader<LineByLine<Terminated<R>>>,
-    /// Whether double quotes enclose a cell, and are not a part of it.
-    pub(super) has_quoting: bool,
     /// The row that was read last.
     pub(super) row: ByteRecord,
 }
 
 impl<R: BufRead> RowReader<R> {
-    pub(super) fn new(source: R, delimiter: u8, has_quoting: bool) -> Self {
+    pub(super) fn new(source: R, delimiter: u8) -> Self {
         // With a newline appended, only a row with an unclosed quote reaches the end of the file.
         let source = source.chain(&b"\n"[..]).take(0);
         let quotes = Quotes { delimiter, ..Quotes::default() };
         let reader = ReaderBuilder::new()
             .delimiter(delimiter)
-            .quoting(has_quoting)
             .has_headers(false)
             .flexible(true)
             .from_reader(LineByLine { source, quotes, number: 0, last_byte: b'\n', ended: false });
-        Self { reader, has_quoting, row: ByteRecord::new() }
+        Self { reader, row: ByteRecord::new() }
     }
 
     /// Reads a row, and returns the number of its first line.
     fn next(&mut self) -> io::Result<Option<u64>> {
         self.reader.get_mut().source.set_limit(MAX_LINE_BYTES as u64);
+        self.reader.get_mut().quotes.begin_row();
         let found = self.reader.read_byte_record(&mut self.row).map_err(|error| {
             // Keep the kind of the source's error.
             match error.into_kind() {
@@ -136,8 +134,7 @@ impl<R: BufRead> RowReader<R> {
         let lines = self.reader.get_ref();
         let breaks = self.row.iter().map(count_breaks).sum::<usize>();
         let number = lines.number - breaks as u64;
-        let has_stray_quote = self.has_quoting && lines.quotes.has_stray;
-        if has_stray_quote || (lines.ended && (found || lines.source.limit() == 0)) {
+        if lines.quotes.is_unterminated() || (lines.ended && (found || lines.source.limit() == 0)) {
             let message = format!("line {number}: unterminated row: close its double quote");
             return Err(io::Error::new(io::ErrorKind::InvalidData, message));
         }
@@ -151,6 +148,16 @@ impl<R: BufRead> RowReader<R> {
             if number.is_none() || !self.row.as_slice().trim_ascii().is_empty() {
                 return Ok(number);
             }
+        }
+    }
+
+    /// Fails if the parser has dropped a quote that was meant as text in the last row, as it does
+    /// with `"a \"b\" c"`.
+    pub(super) fn check_quotes(&self) -> Result<(), BadLine> {
+        if self.reader.get_ref().quotes.has_text_after {
+            Err(BadLine::TextAfterQuote)
+        } else {
+            Ok(())
         }
     }
 
@@ -203,6 +210,12 @@ struct Quotes {
     /// Whether the current cell has a line break.
     has_break: bool,
     has_stray: bool,
+    /// Whether a cell of the current row has more than spaces after its closing quote.
+    has_text_after: bool,
+    last_byte: u8,
+    /// The quotes in the current row that follow a backslash, and the others.
+    escaped: usize,
+    unescaped: usize,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -212,10 +225,27 @@ enum Position {
     Unquoted,
     Quoted,
     AfterQuote,
+    /// After a closing quote and further characters.
+    Trailing,
 }
 
 impl Quotes {
+    fn begin_row(&mut self) {
+        (self.has_text_after, self.escaped, self.unescaped) = (false, 0, 0);
+    }
+
+    /// Returns whether the parser may have ended the row in the wrong place, so that the following
+    /// rows cannot be trusted. That includes a cell with `\"` that goes on in the next line.
+    fn is_unterminated(&self) -> bool {
+        self.has_stray || (self.has_text_after && self.escaped > 0 && self.unescaped % 2 == 1)
+    }
+
     fn advance(&mut self, byte: u8) {
+        match (std::mem::replace(&mut self.last_byte, byte), byte) {
+            (b'\\', b'"') => self.escaped += 1,
+            (_, b'"') => self.unescaped += 1,
+            _ => {}
+        }
         self.position = match (self.position, byte) {
             (Position::CellStart | Position::AfterQuote, b'"') => Position::Quoted,
             (Position::Quoted, b'"') => Position::AfterQuote,
@@ -227,10 +257,12 @@ impl Quotes {
                 self.has_break = false;
                 Position::CellStart
             }
-            _ => {
+            (Position::AfterQuote | Position::Trailing, _) => {
+                self.has_text_after |= byte != b' ';
                 self.has_stray |= self.has_break && byte != b' ';
-                Position::Unquoted
+                Position::Trailing
             }
+            (Position::CellStart | Position::Unquoted, _) => Position::Unquoted,
         };
     }
 }

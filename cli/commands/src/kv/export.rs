@@ -18,6 +18,7 @@ use serde_json::json;
 
 use super::as_of::AsOf;
 use super::checkpoint::FileCheckpoint;
+use super::compression::{gzip_member, has_gzip_name};
 use super::formats::{FileFormat, Formulas};
 use super::kind::KvKind;
 use super::progress::FileProgress;
@@ -34,7 +35,7 @@ use crate::output::{self, Format};
 An export of raw keys is not a snapshot: a key written during it may have its old or its new \
 value. TTLs are not exported. With --txn, the whole export is one snapshot, also after --resume.")]
 pub(crate) struct ExportArgs {
-    /// The file, or - for stdout
+    /// The file, or - for stdout. If its name ends in .gz, it is compressed
     #[arg(default_value = "-")]
     file: PathBuf,
     #[command(flatten)]
@@ -88,6 +89,7 @@ pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult 
         let name = args.file.display();
         return Err(CliFailure::error(format!("{name} exists: replace it with --force")));
     }
+    args.warn_of_misleading_name();
     let client = cluster.client().await?;
     // A progress bar would interleave with the records.
     let mut progress = if stream.as_ref().is_some_and(File::is_terminal) {
@@ -157,6 +159,17 @@ impl ExportArgs {
         self.format.unwrap_or_else(|| FileFormat::from_extension(&self.file))
     }
 
+    fn warn_of_misleading_name(&self) {
+        let extension = self.file.extension().unwrap_or_default().to_string_lossy().to_lowercase();
+        if ["zip", "zst", "xz", "bz2", "xlsx", "xls", "parquet"].contains(&extension.as_str()) {
+            output::note(&format!(
+                "warning: despite its name, the file is plain {}; the name can end in .tsv, .csv \
+                 or .jsonl, and then .gz",
+                self.file_format().name()
+            ));
+        }
+    }
+
     /// Opens the target if it is stdout, a pipe or a device, which is written to and never
     /// replaced.
     fn open_stream(&self) -> io::Result<Option<File>> {
@@ -206,7 +219,8 @@ impl ExportArgs {
         };
         let strip = self.strip_prefix.as_ref().map(|it| format!(" with --strip-prefix {it}"));
         let (strip, format) = (strip.unwrap_or_default(), self.file_format().name());
-        let job = format!("{keys} of cluster {cluster} as {format}{formulas}{txn}{strip}");
+        let gzip = if has_gzip_name(&self.file) { " in gzip" } else { "" };
+        let job = format!("{keys} of cluster {cluster} as {format}{gzip}{formulas}{txn}{strip}");
         let mut checkpoint = FileCheckpoint::new("export", &metadata, job);
         let done = match checkpoint.begin::<ExportState>(self.resume)? {
             Some(done) if done.bytes <= metadata.len() => {
@@ -256,8 +270,11 @@ impl ExportArgs {
         RangeReader::with(view, range, false, async |reader| {
             loop {
                 let part = strip_prefix(reader.next(usize::MAX).await?, &prefix);
-                let text =
+                let mut text =
                     self.file_format().encode(&part, done.bytes == 0, formulas).map_err(failed)?;
+                if has_gzip_name(&self.file) {
+                    text = gzip_member(&text).map_err(failed)?;
+                }
                 file.write_all(&text).map_err(failed)?;
                 done.bytes += text.len() as u64;
                 done.records += part.len() as u64;

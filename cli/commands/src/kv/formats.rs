@@ -19,6 +19,7 @@ use quorate_proto::limits::{check_key, check_value};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
+use super::compression::has_gzip_name;
 use super::lines::BadLine;
 use super::tsv_header::TsvColumns;
 
@@ -62,8 +63,9 @@ impl Formulas {
 }
 
 impl FileFormat {
-    /// Returns the format that a file's extension suggests.
+    /// Returns the format that a file's extension suggests, or the one before `.gz`.
     pub(super) fn from_extension(path: &Path) -> Self {
+        let path = if has_gzip_name(path) { &path.with_extension("") } else { path };
         match path.extension().unwrap_or_default().to_ascii_lowercase().to_str() {
             Some("csv") => Self::Csv,
             Some("jsonl" | "ndjson" | "json") => Self::Jsonl,

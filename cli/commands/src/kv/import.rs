@@ -33,8 +33,8 @@ use super::checkpoint::FileCheckpoint;
 use super::compression::is_compressed;
 use super::kind::{KindArgs, KvKind};
 use super::progress::FileProgress;
-use super::tables::NeedsKey;
-use super::{LazyClient, verify};
+use super::suggestion::WrongFlags;
+use super::{LazyClient, dry_run, verify};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
 
@@ -54,7 +54,10 @@ pub(crate) struct ImportArgs {
     keys: KindArgs,
     /// Stop at the first bad line instead of skipping it
     #[arg(long)]
-    strict: bool,
+    pub(super) strict: bool,
+    /// Write nothing: check the file and show its first records
+    #[arg(long)]
+    dry_run: bool,
     #[command(flatten)]
     dialect: Dialect,
     /// Expire each key this long after it is written: seconds, or 15m, 1h30m, 7d [default: never]
@@ -76,18 +79,19 @@ pub(crate) struct ImportArgs {
     #[arg(long, value_name = "SECONDS", value_parser = crate::duration::seconds::<u64>(0..=86_400))]
     retry: Option<u64>,
     #[command(flatten)]
-    output_args: output::OutputArgs,
+    pub(super) output_args: output::OutputArgs,
 }
 
 impl ImportArgs {
     /// Returns the command with the flags that decide what is stored, for a shell.
-    fn command_line(&self) -> String {
+    fn command_line(&self, dialect: &Dialect) -> String {
         let file = self.file.to_string_lossy();
         let file = shlex::try_quote(&file).unwrap_or_else(|_| file.clone());
         let mut words = vec![format!("quorate kv import {file}")];
         words.extend((self.keys.kind() == KvKind::Transactional).then(|| "--txn".to_owned()));
         words.extend(self.ttl.map(|ttl| format!("--ttl {}", ttl.as_secs())));
-        words.extend(self.dialect.table_flags());
+        words.extend(self.dry_run.then(|| "--dry-run".to_owned()));
+        words.extend(dialect.table_flags());
         words.join(" ")
     }
 }
@@ -135,6 +139,10 @@ pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult 
         )));
     }
     let content_size = size.filter(|_| !is_compressed(&args.file));
+    if args.dry_run {
+        let events = read_batches(source, &args.file, args.dialect.clone());
+        return dry_run::check(&args, events, FileProgress::new("check", content_size)).await;
+    }
     let (client, kind) = (cluster.client().await?, args.keys.kind());
     if kind == KvKind::Raw {
         // A pipe can deliver any amount.
@@ -261,7 +269,7 @@ pub async fn verify_counted(
 }
 
 /// Returns the file's name for messages.
-fn display_name(path: &Path) -> std::borrow::Cow<'_, str> {
+pub(super) fn display_name(path: &Path) -> std::borrow::Cow<'_, str> {
     if path.as_os_str() == "-" { "stdin".into() } else { path.to_string_lossy() }
 }
 
@@ -337,28 +345,7 @@ async fn load(
                 while let Some(done) = writing.next().await {
                     finish_batch(done, &mut writing, &mut in_flight, progress).await?;
                 }
-                let (file, records) = (display_name(&options.file), progress.records());
-                if let Some(args) = target.args
-                    && let Some(table) =
-                        error.get_ref().and_then(|it| it.downcast_ref::<NeedsKey>())
-                {
-                    let has_prefix = args.dialect.keys.prefix.is_some();
-                    let advice = table.advice(&args.command_line(), &args.file, has_prefix);
-                    let mut failure = CliFailure::error(format!("{file} {table}; {advice}"));
-                    if table.is_skipped && !args.strict {
-                        failure.code = Code::Degraded;
-                    }
-                    return Err(failure);
-                }
-                return Err(CliFailure::error(match error.kind() {
-                    std::io::ErrorKind::InvalidData => {
-                        format!("{file} {error}; stopped, with {records} records written")
-                    }
-                    _ => format!(
-                        "{file} cannot be read to its end: {error}; stopped, with {records} records \
-                         written; run the import again: writing a record twice is harmless"
-                    ),
-                }));
+                return Err(read_failure(&error, &options.file, target.args, progress.records()));
             }
         }
     }
@@ -367,6 +354,32 @@ async fn load(
     }
     in_flight.checkpoint.remove();
     Ok(bad_lines)
+}
+
+/// Describes an `error` in reading the file at `path`, after this many `records` were written.
+pub(super) fn read_failure(
+    error: &std::io::Error,
+    path: &Path,
+    args: Option<&ImportArgs>,
+    records: u64,
+) -> CliFailure {
+    let file = display_name(path);
+    if let Some(args) = args
+        && let Some(table) = error.get_ref().and_then(|it| it.downcast_ref::<WrongFlags>())
+    {
+        let advice = table.advice(path, &args.dialect, |dialect| args.command_line(dialect));
+        let code = if table.is_skipped && !args.strict { Code::Degraded } else { Code::Error };
+        return CliFailure::new(code, format!("{file} {advice}"));
+    }
+    CliFailure::error(match error.kind() {
+        std::io::ErrorKind::InvalidData => {
+            format!("{file} {error}; stopped, with {records} records written")
+        }
+        _ => format!(
+            "{file} cannot be read to its end: {error}; stopped, with {records} records written; \
+             run the import again: writing a record twice is harmless"
+        ),
+    })
 }
 
 /// A batch that was written.

@@ -16,6 +16,10 @@ use super::tsv_header::{TsvColumns, looks_like_header};
 /// names.
 pub(super) const MAX_LINE_BYTES: usize = 6 * (MAX_KEY_BYTES + MAX_VALUE_BYTES) + 1024;
 
+/// The advice for a file that is not UTF-8.
+pub(super) const NAME_THE_ENCODING: &str = "save the file as UTF-8, or name its encoding, as in \
+    --encoding windows-1252 for Excel in Western Europe and the Americas";
+
 /// The reason why a line is invalid. The rest of the file is not affected.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum BadLine {
@@ -25,12 +29,21 @@ pub enum BadLine {
     /// The line is not valid UTF-8.
     #[error("not UTF-8: save the file as UTF-8, or write other bytes as \\xNN")]
     NotText,
-    /// The same in a format without escapes.
-    #[error("not UTF-8: save the file as UTF-8")]
+    /// The same in a file that is being imported.
+    #[error("not UTF-8: {NAME_THE_ENCODING}")]
     NotUtf8,
+    /// The line is not valid in this encoding.
+    #[error("not valid {0}: check --encoding")]
+    WrongEncoding(&'static str),
+    /// A cell of CSV goes on after its closing quote.
+    #[error(
+        r#"text after a closing double quote: within a quoted cell, write "" for " and not \""#
+    )]
+    TextAfterQuote,
     /// A zero byte next to the TAB, which indicates UTF-16.
     #[error(
-        "UTF-16 without a byte order mark: save the file as UTF-8, or write zero bytes as \\x00"
+        "UTF-16 without a byte order mark: save the file as UTF-8, import it with --encoding utf-16le, \
+         or write zero bytes as \\x00"
     )]
     Utf16,
     /// Several records in one line.
@@ -134,6 +147,12 @@ pub(crate) enum LineWarning {
     /// The key or value is in double quotes, as spreadsheets sometimes write them.
     #[error("double quotes around a key or value are taken as part of it: --unquote removes them")]
     Quoted,
+    /// A cell of TSV begins with a double quote, and may go on in the next line.
+    #[error(
+        "a double quote is not closed in this line, and is taken as text: if its cell goes on in \
+         the next line, use --unquote"
+    )]
+    OpenQuote,
     /// There is a TAB after the value.
     #[error("a second TAB is taken as part of the value, along with everything after it")]
     Tab,
@@ -151,8 +170,8 @@ pub(crate) enum LineWarning {
     SkippedHeader,
     /// The first line of a TSV file seems to name other columns than key and value.
     #[error(
-        "this looks like a header but is stored as a record: remove the line, or use --key COLUMN \
-         to store each row as JSON"
+        "this looks like a header but is stored as a record: --skip it, or use --key COLUMN to \
+         store each row as JSON, with --skip for any title above it"
     )]
     OtherHeader,
 }
@@ -167,8 +186,16 @@ impl LineWarning {
         if unquoted(key).or(unquoted(value)).is_some() {
             return Some(Self::Quoted);
         }
+        if has_open_quote(value.as_bytes()) {
+            return Some(Self::OpenQuote);
+        }
         value.contains('\t').then_some(Self::Tab)
     }
+}
+
+/// Returns whether a cell begins with a double quote and some text, and has no closing quote.
+pub(super) fn has_open_quote(cell: &[u8]) -> bool {
+    matches!(cell, [b'"', _, ..]) && cell.split(|byte| *byte == b'"').count().is_multiple_of(2)
 }
 
 /// Returns the unescaped text if it is entirely in double quotes, with inner quotes doubled.
@@ -260,7 +287,8 @@ impl LineSyntax {
             Self::Tsv => (parse(line), LineWarning::of(line)),
             Self::QuotedTsv => (
                 parse_unquoted(line),
-                LineWarning::of(line).filter(|warning| *warning != LineWarning::Quoted),
+                LineWarning::of(line)
+                    .filter(|it| ![LineWarning::Quoted, LineWarning::OpenQuote].contains(it)),
             ),
             Self::Json => (super::formats::parse_json(line), None),
         }

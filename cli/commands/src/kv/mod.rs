@@ -12,6 +12,7 @@ mod checksum;
 mod compression;
 mod csv_rows;
 mod delete_range;
+mod dry_run;
 mod export;
 pub(crate) mod formats;
 mod gc_hold;
@@ -22,12 +23,15 @@ mod ls;
 pub(crate) mod other_kinds;
 mod pages;
 pub(crate) mod progress;
+mod quoted_breaks;
 mod range;
 mod read_from;
 mod record_keys;
 mod scan;
 mod shell;
+mod suggestion;
 mod tables;
+mod text;
 mod tsv_header;
 mod verify;
 mod view;
@@ -48,8 +52,9 @@ use quorate_wire::keys::KeyKind;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
-pub(crate) use self::batches::{decoded, open};
+pub(crate) use self::batches::open;
 pub use self::kind::{KindArgs, KvKind};
+pub(crate) use self::text::decoded;
 use self::view::{ReadView, ViewArgs};
 use self::write::WriteArgs;
 use crate::cluster::find::ConnectArgs;
@@ -207,7 +212,8 @@ enum Kv {
     /// With --key, the cells of CSV and TSV become JSON strings. A line whose key is missing or
     /// repeated is reported and skipped.
     ///
-    /// Files are UTF-8, or UTF-16 with a byte order mark, and may be compressed with gzip.
+    /// Files are UTF-8, or UTF-16 with a byte order mark, unless --encoding says otherwise. They may be
+    /// compressed with gzip.
     Import(import::ImportArgs),
     /// Write pairs as TSV, CSV or JSON lines to a file, or to stdout
     Export(export::ExportArgs),

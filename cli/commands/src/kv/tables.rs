@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead};
-use std::path::Path;
 
 use csv::{ByteRecord, ReaderBuilder};
 use quorate_client::KvPair;
@@ -15,7 +14,9 @@ use thiserror::Error;
 
 use super::csv_rows::{DELIMITERS, RowReader};
 use super::formats::{json_error, json_text};
-use super::lines::{BadLine, Line, LineWarning, excerpt, unquoted};
+use super::lines::{
+    BadLine, Line, LineWarning, NAME_THE_ENCODING, excerpt, has_open_quote, unquoted,
+};
 use super::record_keys::KeyArgs;
 
 /// Joins the parts of a key.
@@ -39,7 +40,9 @@ pub(super) struct NeedsKey {
 impl NeedsKey {
     /// Returns the error for a file with this first line, unless that is not text.
     pub(super) fn of_header(line: &[u8]) -> Option<Self> {
-        str::from_utf8(line).ok().filter(|text| !text.contains('\0'))?;
+        if line.contains(&0) {
+            return None;
+        }
         let names = header(line, delimiter(line, &KeyArgs::default()));
         Some(Self { noun: "columns", names, is_skipped: false })
     }
@@ -53,33 +56,22 @@ impl NeedsKey {
         has_others.then_some(Self { noun: "fields", names, is_skipped: false })
     }
 
+    /// Returns whether the first line could also be a key and its value.
+    pub(super) fn has_two_columns(&self) -> bool {
+        self.noun == "columns" && self.names.len() == 2
+    }
+
     pub(super) fn has_several_names(&self) -> bool {
         self.names.len() > 1
     }
+}
 
-    /// Says how to import the file. `command` is the import so far, for a shell.
-    pub(super) fn advice(&self, command: &str, file: &Path, has_prefix: bool) -> String {
-        let names = || self.names.iter().filter(|name| !name.is_empty());
-        let column = names().find(|name| name.eq_ignore_ascii_case("id"));
-        let column = column.or_else(|| names().find(|name| is_identifier(name))).or(names().next());
-        let mut command = format!("{command} {}", flag("key", column.map_or("id", |name| name)));
-        let stem = file.file_name().and_then(|name| name.to_str()?.split('.').next());
-        let is_word = |stem: &&str| stem.starts_with(char::is_alphabetic) && !stem.contains('\\');
-        if let Some(stem) = stem.filter(is_word).filter(|_| !has_prefix) {
-            command += &format!(" {}", flag("prefix", &format!("{stem}/")));
-        }
-        let headerless = match (self.noun, self.names.len()) {
-            ("columns", 2) => {
-                "\nIf there is no header, and every row is KEY,VALUE, use --no-header."
-            }
-            _ => "",
-        };
-        format!(
-            "to store each record as JSON, name the {} that identify it with --key, as in:\n  \
-             {command}{headerless}",
-            self.noun
-        )
-    }
+/// The error for a header without a column of `--key`.
+#[derive(Debug, Error)]
+#[error("has no column `{}` for --key: its first row has {}", excerpt(wanted.as_bytes()), list(names))]
+pub(super) struct MissingColumn {
+    wanted: String,
+    names: Vec<String>,
 }
 
 impl From<NeedsKey> for io::Error {
@@ -114,7 +106,7 @@ fn header(line: &[u8], delimiter: u8) -> Vec<String> {
 }
 
 /// Returns the position of a column. Case matters only if it tells two columns apart.
-fn position(names: &[String], wanted: &str) -> Option<usize> {
+pub(super) fn position(names: &[String], wanted: &str) -> Option<usize> {
     let exact = names.iter().position(|name| name == wanted);
     exact.or_else(|| names.iter().position(|name| name.to_lowercase() == wanted.to_lowercase()))
 }
@@ -129,17 +121,23 @@ pub(super) fn delimiter(line: &[u8], keys: &KeyArgs) -> u8 {
     DELIMITERS.into_iter().rev().max_by_key(fit).unwrap_or(b',')
 }
 
-/// Reads the header, and returns a reader of the rows below it.
+/// Reads the header, and returns a reader of the rows below it. `has_quoting` says whether the file's
+/// double quotes enclose cells, or are text.
 ///
 /// # Errors
 /// The header cannot be read, lacks a column of the key, or has a name twice.
 pub(super) fn rows<R: BufRead>(
     mut reader: RowReader<R>,
     keys: &KeyArgs,
+    has_quoting: bool,
 ) -> io::Result<impl FnMut() -> io::Result<Option<Line>> + use<R>> {
-    let columns = match reader.next_with_text()? {
+    let header = reader.next_with_text()?;
+    if let Err(why) = reader.check_quotes() {
+        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("has a header with {why}")));
+    }
+    let columns = match header {
         Some(_) => Some(
-            Columns::new(&reader, keys)
+            Columns::new(&reader.row, keys, has_quoting)
                 .map_err(|why| io::Error::new(io::ErrorKind::InvalidData, why))?,
         ),
         None => None,
@@ -147,7 +145,7 @@ pub(super) fn rows<R: BufRead>(
     Ok(move || {
         let Some(columns) = &columns else { return Ok(None) };
         let Some(number) = reader.next_with_text()? else { return Ok(None) };
-        let pair = columns.pair(&reader.row);
+        let pair = reader.check_quotes().and_then(|()| columns.pair(&reader.row));
         let warning = columns.warning(&reader.row).filter(|_| pair.is_ok());
         Ok(Some(Line { number, position: reader.position(), pair, warning }))
     })
@@ -168,34 +166,35 @@ struct Columns {
 }
 
 impl Columns {
-    fn new(reader: &RowReader<impl BufRead>, keys: &KeyArgs) -> Result<Self, String> {
-        let cells =
-            reader.row.iter().map(|it| str::from_utf8(it).ok().filter(|it| !it.contains('\0')));
+    fn new(
+        header: &ByteRecord,
+        keys: &KeyArgs,
+        has_quoting: bool,
+    ) -> Result<Self, Box<dyn std::error::Error + Send + Sync>> {
+        let cells = header.iter().map(|it| str::from_utf8(it).ok().filter(|it| !it.contains('\0')));
         let cells: Vec<&str> = cells
             .collect::<Option<_>>()
-            .ok_or("has a header that is not UTF-8: save the file as UTF-8")?;
+            .ok_or_else(|| format!("has a header that is not UTF-8: {NAME_THE_ENCODING}"))?;
         let name = |(at, cell): (usize, &&str)| match cell.trim() {
             "" => format!("column{}", at + 1),
             name => name.to_owned(),
         };
         let names: Vec<String> = cells.iter().enumerate().map(name).collect();
         let find = |wanted: &str| {
-            position(&names, wanted).ok_or_else(|| {
-                let (wanted, names) = (excerpt(wanted.as_bytes()), list(&names));
-                format!("has no column `{wanted}` for --key: its first row has {names}")
-            })
+            position(&names, wanted)
+                .ok_or_else(|| MissingColumn { wanted: wanted.to_owned(), names: names.clone() })
         };
         let key = keys.names(|name| position(&names, name).is_some());
         let key = key.into_iter().map(find).collect::<Result<_, _>>()?;
         let mut distinct = BTreeSet::new();
         if let Some(name) = names.iter().find(|name| !distinct.insert(*name)) {
             let name = excerpt(name.as_bytes());
-            return Err(format!("has two columns called `{name}`: rename one of them"));
+            return Err(format!("has two columns called `{name}`: rename one of them").into());
         }
         Ok(Self {
             is_named: cells.iter().map(|cell| !cell.trim().is_empty()).collect(),
             is_padded: cells.iter().any(|cell| *cell != cell.trim()),
-            has_quoting: reader.has_quoting,
+            has_quoting,
             names,
             key,
         })
@@ -240,6 +239,9 @@ impl Columns {
         let is_quoted = |cell: &[u8]| str::from_utf8(cell).ok().and_then(unquoted).is_some();
         if !self.has_quoting && row.iter().any(is_quoted) {
             return Some(LineWarning::Quoted);
+        }
+        if !self.has_quoting && row.iter().any(has_open_quote) {
+            return Some(LineWarning::OpenQuote);
         }
         row.iter().enumerate().any(has_spaces).then_some(LineWarning::Spaces)
     }

@@ -87,3 +87,41 @@ fn a_first_line_that_looks_like_a_header_is_stored_with_a_warning() {
         assert_eq!(read("", record).len(), 1, "{record}");
     }
 }
+
+#[test]
+fn a_quoted_tsv_cell_with_a_line_break_stays_whole_and_other_quotes_stay_text() {
+    let seen = read("id", "id\ta\tb\r\n1\t\"x\n\n\"\"y\"\"\"\tz\r\n1\tp\tq\r\n");
+    assert_eq!(seen[0], r#"1={"id":"1","a":"x\n\n\"y\"","b":"z"}"#);
+    assert!(seen[1].starts_with("5: the key 1 repeats line 2"), "{seen:?}");
+    let titles = read("id", "id\ta\n1\t\"Giliap\n2\t12\"\n3\t\"\n");
+    assert_eq!(
+        titles,
+        [
+            r#"1={"id":"1","a":"\"Giliap"}"#,
+            "OpenQuote",
+            r#"2={"id":"2","a":"12\""}"#,
+            r#"3={"id":"3","a":"\""}"#
+        ]
+    );
+
+    assert_eq!(
+        read("", "a\t\"x\r\ny\"\nbad\nb\t\"z\nc\t5\"\n"),
+        ["a=x\r\ny", "3: no TAB between key and value", "b=\"z", "OpenQuote", "c=5\""]
+    );
+}
+
+#[test]
+fn backslashes_and_tabs_survive_in_a_tsv_cell_with_a_line_break() {
+    assert_eq!(read("", "a\t\"run \\\nx\ny\tz\"\n"), ["a=run \\\nx\ny\tz"]);
+}
+
+#[test]
+fn a_csv_cell_that_would_lose_a_quote_is_refused() {
+    for cell in [r#""the \"Oslo\" desk""#, r#""the "Oslo" desk""#, r#""a" b"#] {
+        for (key, header) in [("id", "id,a"), ("", "key,value")] {
+            let seen = read(key, &format!("{header}\n1,{cell}\n2,\"C:\\dir\\\"\n"));
+            assert!(seen[0].starts_with("2: text after a closing double quote"), "{seen:?}");
+            assert!(seen[1].starts_with("2=") && seen[1].contains(r"dir\"), "{seen:?}");
+        }
+    }
+}

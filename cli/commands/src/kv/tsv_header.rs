@@ -104,15 +104,18 @@ pub(super) fn looks_like_header(line: &[u8]) -> bool {
             && name.starts_with(|c: char| c.is_alphabetic() || c == '_')
             && name.chars().all(|c| c.is_alphanumeric() || "_-. ()".contains(c))
     };
-    let is_common = |name: &&str| {
-        let name = name.to_lowercase();
-        COLUMN_WORDS.contains(&name.rsplit(['_', ' ']).next().unwrap_or_default())
-    };
     // `name TAB Ada` is a likely record, so the first field alone counts only as an identifier.
     names.iter().all(is_name)
         && (names.len() > 2
             || names.iter().any(|name| is_identifier(name))
-            || names.iter().skip(1).any(is_common))
+            || names.iter().skip(1).any(|name| is_column_name(name)))
+}
+
+/// Returns whether a cell is a usual name of a column.
+pub(super) fn is_column_name(cell: &str) -> bool {
+    let lower = cell.to_lowercase();
+    is_identifier(cell)
+        || COLUMN_WORDS.contains(&lower.rsplit(['_', ' ']).next().unwrap_or_default())
 }
 
 fn fields(line: &[u8]) -> impl Iterator<Item = &[u8]> {

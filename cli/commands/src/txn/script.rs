@@ -70,7 +70,7 @@ impl Script {
     /// Reads a whole script: UTF-8, or UTF-16 with a byte order mark, with any line endings.
     pub(super) fn read(source: impl Read) -> Result<Self, String> {
         let mut bytes = Vec::new();
-        let read = decoded(source).take((MAX_MIB << 20) + 1).read_to_end(&mut bytes);
+        let read = decoded(source, None).take((MAX_MIB << 20) + 1).read_to_end(&mut bytes);
         if read.map_err(|error| format!("cannot read the input: {error}"))? as u64 > MAX_MIB << 20 {
             return Err(format!("the input exceeds {MAX_MIB} MiB; use `quorate kv import --txn`"));
         }
