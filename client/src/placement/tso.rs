@@ -1,5 +1,6 @@
 //! The timestamp oracle (TSO) client. All callers share one stream. Requests that arrive during a
-//! round trip form the next batch, so any number of callers costs one small message per round trip.
+//! round trip form the next batch, so any number of callers usually costs one small message per round
+//! trip.
 
 use std::{
     sync::{
@@ -9,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use quorate_wire::alignment::MAX_TIMESTAMPS;
+use quorate_wire::alignment::{BLOCK_TIMESTAMPS, MAX_TIMESTAMPS};
 use quorate_wire::pdpb::{self, pd_client::PdClient};
 use tokio::sync::{
     mpsc::{self, error::TrySendError},
@@ -32,6 +33,11 @@ use crate::{
 const QUEUE_CAPACITY: usize = 65_536;
 /// Maximum callers per batch.
 const MAX_BATCH: usize = 10_000;
+/// Callers share a request up to this many timestamps. Those of one request lie in one millisecond,
+/// so a larger request would often leave much of the previous millisecond unused.
+const SHARED_TIMESTAMPS: u32 = 4 * BLOCK_TIMESTAMPS;
+/// The most requests that a batch can need: any two in a row exceed [`SHARED_TIMESTAMPS`].
+const MAX_REQUESTS: usize = 2 * MAX_TIMESTAMPS.div_ceil(SHARED_TIMESTAMPS) as usize;
 /// The delay before a caller tries a full queue again.
 const FULL_QUEUE_DELAY: Duration = Duration::from_millis(20);
 /// Timeout of one response.
@@ -119,18 +125,8 @@ async fn serve(
                 break;
             }
             let Some(client) = client.upgrade() else { return };
-            let (served, count) = next_request(&waiting);
-            let is_block = waiting[..served].iter().any(|caller| caller.is_block);
-            match batch(&client, &mut stream, count, is_block).await {
-                Ok((mut next, block)) => {
-                    last_block.store(block, Ordering::Release);
-                    for caller in waiting.drain(..served) {
-                        // A caller that has cancelled leaves a gap, which is harmless.
-                        let _ = caller.first.send(next);
-                        next.logical += u64::from(caller.count);
-                    }
-                    backoff = RetryDelays::new(rand::random());
-                }
+            match batch(&client, &mut stream, &mut waiting, &last_block).await {
+                Ok(()) => backoff = RetryDelays::new(rand::random()),
                 Err(reason) => {
                     debug!(%reason, "timestamp request failed");
                     stream = None;
@@ -142,34 +138,73 @@ async fn serve(
     }
 }
 
-/// Returns how many of the first callers fit into one request, and their number of timestamps.
-fn next_request(waiting: &[TimestampCaller]) -> (usize, u32) {
-    let mut total = 0u32;
-    for (index, TimestampCaller { count, .. }) in waiting.iter().enumerate() {
-        if index > 0 && total.saturating_add(*count) > MAX_TIMESTAMPS {
-            return (index, total);
-        }
-        total += count;
-    }
-    (waiting.len(), total)
+/// Consecutive callers that share one request.
+#[derive(Debug, PartialEq, Eq)]
+struct SharedRequest {
+    callers: usize,
+    count: u32,
+    is_block: bool,
 }
 
-/// Requests `count` timestamps. Returns the first, and the end of the last block.
+/// Divides the first callers into the requests of one batch.
+fn next_requests(waiting: &[TimestampCaller]) -> Vec<SharedRequest> {
+    let mut requests: Vec<SharedRequest> = Vec::new();
+    let mut total = 0u32;
+    for &TimestampCaller { count, is_block, .. } in waiting {
+        total = total.saturating_add(count);
+        if total > MAX_TIMESTAMPS && !requests.is_empty() {
+            break;
+        }
+        if let Some(last) = requests.last_mut()
+            && last.count.saturating_add(count) <= SHARED_TIMESTAMPS
+        {
+            last.callers += 1;
+            last.count += count;
+            last.is_block |= is_block;
+        } else {
+            requests.push(SharedRequest { callers: 1, count, is_block });
+        }
+    }
+    requests
+}
+
+/// Serves the first of the `waiting` callers in one round trip, and removes them.
 async fn batch(
     client: &LeaderClient,
     stream: &mut Option<TimestampStream>,
-    count: u32,
-    is_block: bool,
-) -> Result<(Timestamp, u64), String> {
+    waiting: &mut Vec<TimestampCaller>,
+    last_block: &AtomicU64,
+) -> Result<(), String> {
     stream.take_if(|open| !open.link.is_usable());
     let open = match stream {
         Some(open) => open,
         None => stream.insert(open(client).await?),
     };
     let _pending = open.link.begin_call();
-    let request = pdpb::TsoRequest { header: client.header(), count, is_block };
-    open.requests.send(request).await.map_err(|_| "the stream has ended".to_owned())?;
-    let response = tokio::time::timeout(RESPONSE_TIMEOUT, open.responses.message())
+    let requests = next_requests(waiting);
+    for &SharedRequest { count, is_block, .. } in &requests {
+        let request = pdpb::TsoRequest { header: client.header(), count, is_block };
+        open.requests.send(request).await.map_err(|_| "the stream has ended".to_owned())?;
+    }
+    for request in requests {
+        let (mut next, block) = receive(&mut open.responses, request.count).await?;
+        last_block.store(block, Ordering::Release);
+        for caller in waiting.drain(..request.callers) {
+            // A caller that has cancelled leaves a gap, which is harmless.
+            let _ = caller.first.send(next);
+            next.logical += u64::from(caller.count);
+        }
+    }
+    Ok(())
+}
+
+/// Reads the response to a request for `count` timestamps. Returns the first, and the end of the last
+/// block.
+async fn receive(
+    responses: &mut Streaming<pdpb::TsoResponse>,
+    count: u32,
+) -> Result<(Timestamp, u64), String> {
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, responses.message())
         .await
         .map_err(|_| "no response in time".to_owned())?
         .map_err(|status| status.to_string())?
@@ -196,7 +231,7 @@ async fn batch(
 }
 
 async fn open(client: &LeaderClient) -> Result<TimestampStream, String> {
-    let (requests, outgoing) = mpsc::channel(1);
+    let (requests, outgoing) = mpsc::channel(MAX_REQUESTS);
     // Some servers accept a stream only after its first message, so queue one now.
     let first = pdpb::TsoRequest { header: client.header(), count: 1, is_block: false };
     requests.send(first).await.map_err(|_| "the stream has ended".to_owned())?;
@@ -212,5 +247,26 @@ async fn open(client: &LeaderClient) -> Result<TimestampStream, String> {
         Ok(Ok(None)) => Err("placement ended the stream".to_owned()),
         Ok(Err(status)) => Err(status.to_string()),
         Err(_) => Err("no response in time".to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn requests(counts: &[u32]) -> Vec<(usize, u32)> {
+        let caller =
+            |&count| TimestampCaller { count, is_block: false, first: oneshot::channel().0 };
+        let waiting: Vec<_> = counts.iter().map(caller).collect();
+        next_requests(&waiting).iter().map(|it| (it.callers, it.count)).collect()
+    }
+
+    #[test]
+    fn small_callers_share_a_request_and_blocks_are_spread_over_several() {
+        assert_eq!(requests(&[1; 500]), [(500, 500)]);
+        assert_eq!(requests(&[2_048; 9]), [(4, 8_192), (4, 8_192), (1, 2_048)]);
+        assert_eq!(requests(&[1, 100_000, 1]), [(1, 1), (1, 100_000), (1, 1)]);
+        let served: usize = requests(&[2_048; 1_000]).iter().map(|(callers, _)| callers).sum();
+        assert_eq!(served, 63, "a batch has at most a millisecond's timestamps");
     }
 }
