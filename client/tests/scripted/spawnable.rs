@@ -84,7 +84,8 @@ futures! {
         connect_with(any, any, any), delete(any, text), delete_range(any, text, text),
         destroy_txn_range(any, text, text), end_transactions(any, any), get(any, text),
         finish_cleanups(any), first_txn_key(any, any, any),
-        get_with(any, text, any), increment(any, text, any), key_versions(any, text, any),
+        get_with(any, text, any), increment(any, text, any),
+        increment_with_ttl(any, text, any, any), key_versions(any, text, any),
         load_raw(any, any), load_transactional(any, any), load_transactional_changes(any, any),
         load_transactional_observed(any, any, callback),
         locate(any, text), put(any, text, text), put_with_ttl(any, text, text, any),
@@ -117,7 +118,8 @@ futures! {
     Operation {
         compare_and_delete(any, text, text), compare_and_swap(any, text, any, text),
         compare_and_swap_with_ttl(any, text, any, text, any), delete(any, text),
-        increment(any, text, any), put(any, text, text), put_with_ttl(any, text, text, any),
+        increment(any, text, any), increment_with_ttl(any, text, any, any),
+        put(any, text, text), put_with_ttl(any, text, text, any),
         status(any), status_at(any, text),
     }
     PlacementClient {
@@ -137,7 +139,8 @@ futures! {
         merge_region(any, any, any), operators(any, any, any), prepare_recovery(any, any, any),
         preview_member_change(any, any), readiness(any, any), remove_gc_hold(any, any),
         correct_rules(any), passwords(any, any), change_password(any, any), quotas(any),
-        change_quota(any, any),
+        change_quota(any, any), quota_usage(any), update_quota(any, any),
+        aligned_timestamp_block(any, any),
         prune_learners(any, any), reach_node(any, any), remove_node(any, any), drain_store(any, any),
         remove_store(any, any), replace_store(any, any), report_conditions(any, any),
         report_disk_latency(any, any), report_node(any, any), report_raw_client(any, any),

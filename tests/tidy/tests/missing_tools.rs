@@ -14,7 +14,7 @@ rustc() { echo rustc 1.88.0; }
 openssl() { echo OpenSSL 3.0.0; }
 id() { echo 1000; }
 uname() { echo Linux; }
-for tool in c++ ar shellcheck realpath sha256sum script tar gzip mount; do
+for tool in c++ ar shellcheck realpath sha256sum script tar gzip mount unshare btrfs; do
     eval "$tool() { :; }"
 done
 LIBCLANG_PATH=/libclang
