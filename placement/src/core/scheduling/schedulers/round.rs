@@ -184,7 +184,18 @@ impl<'a> RoundState<'a> {
 
     /// Returns whether balancing may transfer a region's leadership to a store.
     pub(super) fn may_transfer(&self, info: &RegionStatus, to: StoreId) -> bool {
-        info.can_lead_on(to) && self.may_lead(to) && !self.view.stores[&to].too_busy_to_lead
+        info.can_lead_on(to)
+            && self.may_lead(to)
+            && !self.view.stores[&to].too_busy_to_lead
+            && !self.may_miss_election(info)
+    }
+
+    /// Returns whether an election could leave a region without a leader for seconds. While one of
+    /// its voters is absent, it needs the votes of the others, and a saturated disk may take longer
+    /// than the election timeout to record one.
+    fn may_miss_election(&self, info: &RegionStatus) -> bool {
+        let mut stores = info.region.peers.iter().filter_map(|it| self.view.stores.get(&it.store));
+        stores.any(|store| store.stats.saturated && !store.silent) && self.has_absent_voter(info)
     }
 
     /// Returns whether a replica may be moved off `from`: that store is up and within its removal
