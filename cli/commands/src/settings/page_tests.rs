@@ -1,10 +1,68 @@
 //! Checks that the tables in `docs/settings.md` match the settings in the code.
+//!
+//! The page first shows the settings that an operator may need, which the `COMMON_` lists name in
+//! the page's order. Every other setting of the cluster, a store or a member is under "Advanced".
 
 use quorate_placement::core::replicated::settings::{DEFINITIONS, SettingKind};
 use quorate_tidy::{Workspace, tables};
 
 use super::*;
 use crate::output;
+
+const COMMON_CLUSTER_KEYS: &[&str] = &[
+    "replicas",
+    "cluster_version",
+    "placement.rules",
+    "placement.levels",
+    "gc.retention_ms",
+    "store.down_ms",
+    "store_limit.additions",
+    "store_limit.removals",
+    "consistency.interval_ms",
+    "schedule.paused",
+];
+
+const COMMON_STORE_KEYS: &[&str] = &[
+    "memory_mib",
+    "data",
+    "listen",
+    "advertise",
+    "status_address",
+    "placement",
+    "labels",
+    "tls.ca",
+    "tls.cert",
+    "tls.key",
+    "tls.mode",
+    "tls.client_auth",
+    "tls.node_names",
+    "require_encryption",
+    "log.level",
+    "log.file",
+    "log.format",
+    "log.slow_request_ms",
+    "shutdown_secs",
+    "engine.reserve_mib",
+    "limits.connections",
+    "snapshot.send_mib_per_sec",
+    "snapshot.receive_mib_per_sec",
+];
+
+const COMMON_PLACEMENT_KEYS: &[&str] = &[
+    "id",
+    "name",
+    "data",
+    "listen",
+    "advertise",
+    "status_address",
+    "members",
+    "join",
+    "initial_stores",
+    "replicas",
+    "require_encryption",
+    "shutdown_secs",
+    "limits.connections",
+];
 
 /// Formats a default value, adding a human-readable form for sizes and durations.
 fn format_with_unit(key: &str, text: &str) -> String {
@@ -49,7 +107,7 @@ fn process_table<S: Settings>(
     let mut table = "| Key | Default | Meaning |\n|---|---|---|\n".to_owned();
     for (key, help) in keys {
         let default = match S::DERIVED.contains(key) {
-            true => "[derived](#memory)".to_owned(),
+            true => "[derived](#derived-defaults)".to_owned(),
             false => format_with_unit(key, &format_flag_value(get(&defaults, key).unwrap())),
         };
         // The page states this rule instead of listing flags and variables.
@@ -69,6 +127,40 @@ fn placement_table() -> String {
         (row.starts_with("| `tls.") || row.starts_with("| `log.")) && store.contains(row)
     };
     table.split_inclusive('\n').filter(|row| !is_shared(row)).collect()
+}
+
+/// The two parts of a table of settings, each with the table's header.
+struct SplitTable {
+    common: String,
+    advanced: String,
+}
+
+/// Separates the rows of `common_keys` from all other rows.
+///
+/// # Panics
+/// If one of those keys has no row.
+fn split_table(table: &str, common_keys: &[&str]) -> SplitTable {
+    let lines: Vec<&str> = table.split_inclusive('\n').collect();
+    let (header, rows) = lines.split_at(2);
+
+    let mut common = header.concat();
+    for key in common_keys {
+        let row = rows.iter().find(|row| key_of_row(row) == *key);
+        common.push_str(row.unwrap_or_else(|| panic!("there is no setting {key}")));
+    }
+
+    let mut advanced = header.concat();
+    for row in rows {
+        if !common_keys.contains(&key_of_row(row)) {
+            advanced.push_str(row);
+        }
+    }
+    SplitTable { common, advanced }
+}
+
+/// Returns the key of a row, which is its first text in backticks.
+fn key_of_row(row: &str) -> &str {
+    row.split('`').nth(1).unwrap()
 }
 
 /// Renders the table of the numeric settings that have bounds.
@@ -97,13 +189,20 @@ fn dynamic_table() -> String {
 
 #[test]
 fn settings_page_lists_every_setting() {
+    let cluster = split_table(&cluster_table(), COMMON_CLUSTER_KEYS);
+    let store_table = process_table::<StoreConfig>(help::<StoreConfig>());
+    let store = split_table(&store_table, COMMON_STORE_KEYS);
+    let placement = split_table(&placement_table(), COMMON_PLACEMENT_KEYS);
     let tables = [
-        ("cluster", cluster_table()),
+        ("cluster", cluster.common),
         ("dynamic", dynamic_table()),
         ("node", process_table::<NodeConfig>(NodeConfig::HELP.iter())),
         ("etcd", process_table::<EtcdConfig>(EtcdConfig::HELP.iter())),
-        ("store", process_table::<StoreConfig>(help::<StoreConfig>())),
-        ("placement", placement_table()),
+        ("store", store.common),
+        ("placement", placement.common),
+        ("cluster tuning", cluster.advanced),
+        ("store tuning", store.advanced),
+        ("placement tuning", placement.advanced),
         ("store ranges", ranges_table::<StoreConfig>()),
         ("placement ranges", ranges_table::<PlacementConfig>()),
     ];
