@@ -158,6 +158,7 @@ pub fn client_ranges(stored: &[KeyRange]) -> Vec<KeyRange> {
 /// The change feed sorts a commit by key, but watchers expect the order of its operations. So a
 /// transaction deletes this marker for each key after its first run. Markers never have a value, so
 /// only the feed sees them, and they lie next to their keys, so they add no region to a commit.
+/// A number in each key's record could not give the order, because a deleted key has no record.
 pub fn order_key(key: &[u8], run: u16) -> Bytes {
     [PREFIX, DATA, key, ORDER, &run.to_be_bytes()].concat().into()
 }

@@ -32,8 +32,13 @@ const TRUSTED_RISE: Duration = Duration::from_millis(10);
 /// A further rise of up to this counts only for [`DOUBTED_SHARE`]. On a disk that serves requests in
 /// order, it is a wait behind the log, and would otherwise justify a longer log queue.
 const DOUBTED_RISE: Duration = Duration::from_millis(200);
-/// A write window aims at eight fixed costs, and a probe waits for half of the log's queue. From a
-/// quarter upwards, that queue would therefore sustain itself.
+/// The share of a doubted rise that counts as fixed cost. It must stay below a quarter.
+///
+/// Suppose that the log's queue takes the time `q`. A probe waits for half of it on average, so
+/// the fixed cost appears to rise by `share * q / 2`. A store's write window aims at a queue of
+/// eight fixed costs, so its target rises by `4 * share * q`. With a share of a quarter or more,
+/// that is at least `q`, and a long queue would justify itself. With 3/16 it is `3/4 * q`, so the
+/// queue shrinks again.
 const DOUBTED_SHARE: f64 = 3.0 / 16.0;
 
 /// Counts the bytes that a node's workers write, and measures how fast they become durable.

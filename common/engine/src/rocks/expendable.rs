@@ -1,6 +1,9 @@
 //! Keys of [`Cf::Meta`] that are dropped if their blocks are damaged. See
 //! `docs/design/damage.md#damaged-files`.
 //!
+//! A column family of their own would isolate these keys better, but older releases could not open
+//! a directory that has one.
+//!
 //! A block that also held other keys could not be dropped. So each memtable gets a *fence*: an
 //! entry above the expendable keys that is as large as a block, and therefore ends one.
 

@@ -3,6 +3,9 @@
 //! A record is the value of a key. A full disk accepts no value, so the record is then spelled out
 //! in the keys of *markers*, which are deleted without having existed. Only a change feed shows
 //! those, and only until GC. Deleting the record's key ends it in both forms.
+//!
+//! A full disk would also accept a GC hold or a lock, but neither can keep the record. A hold stops
+//! GC, so the deletion would free no space. A lock is resolved by GC, which removes it.
 
 use std::collections::BTreeMap;
 

@@ -3,6 +3,9 @@
 //! A call that waits for memory keeps its window closed. A proxy then stops reading from its own
 //! client, also for the calls that hold the memory, and those can never complete. So if a peer
 //! responds, but sends nothing for its open uploads, none of its calls is paused any more.
+//!
+//! A timeout alone could not find such a proxy. A frozen client is just as silent, and its burst
+//! must keep waiting. So the gateway also sends a setting, which only the proxy acknowledges.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
