@@ -15,8 +15,7 @@ use crate::core::changes::lifecycle::MemberState;
 use crate::core::changes::operators::{OperatorGoal, OperatorOutcome};
 use crate::core::cluster::events::EventLog;
 use crate::core::cluster::stores::StoreState;
-use crate::core::leader::RaftProgress;
-use crate::core::leader::availability::SILENT;
+use crate::core::leader::{RaftProgress, SILENT};
 
 /// Event kinds that are worth an alert. They are exported at 0, so that the first event shows as an
 /// increase.

@@ -32,10 +32,8 @@ pub(super) fn advance_safe_points(ctx: &mut LeaderContext<'_>) -> Duration {
     if !ctx.state.has_safe_points() || !is_used {
         return INTERVAL;
     }
-    if ctx.leader.resolved_ts < current.gc
-        && let Some(resolved) = ctx.leader.tree().resolved_beyond(ctx.leader.resolved_ts)
-    {
-        ctx.leader.resolved_ts = resolved;
+    if ctx.leader.resolved_ts() < current.gc {
+        ctx.leader.advance_resolved_ts();
     }
     let (now_ms, retention_ms) = (ctx.clock_ms(), ctx.state.settings().gc_retention_ms());
     let retention_cutoff = Tso::of_ms(now_ms.saturating_sub(retention_ms));
@@ -57,7 +55,7 @@ impl LeaderContext<'_> {
         let SafePoints { txn, gc } = self.state.safe_points();
         // Older versions accepted any safe point, and one in the future would block all reads.
         let may_send = self.state.has_safe_points() && txn.physical_ms() <= self.clock_ms();
-        may_send.then(|| wire::SafePoints { txn: txn.0, gc: gc.min(self.leader.resolved_ts).0 })
+        may_send.then(|| wire::SafePoints { txn: txn.0, gc: gc.min(self.leader.resolved_ts()).0 })
     }
 
     /// Returns the user-visible status of garbage collection.
@@ -74,7 +72,7 @@ impl LeaderContext<'_> {
             retention_ms,
             txn_safe_point_ms: txn.physical_ms(),
             gc_safe_point_ms: gc.physical_ms(),
-            resolved_ms: gc.min(self.leader.resolved_ts).physical_ms(),
+            resolved_ms: gc.min(self.leader.resolved_ts()).physical_ms(),
             held_by: blocking_service.map(|(name, _)| name.to_owned()).unwrap_or_default(),
             held_until_ms: if until_ms == u64::MAX { 0 } else { until_ms },
         }

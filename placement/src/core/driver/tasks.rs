@@ -345,11 +345,12 @@ fn raise_ceiling(ctx: &mut LeaderContext<'_>) -> Duration {
 /// Skips the ids that a lost history may have used. A store that reports an id which was never
 /// reserved proves that the replicated state comes from an older copy.
 fn skip_lost_ids(ctx: &mut LeaderContext<'_>) -> Duration {
-    let (last_id, reported) = (ctx.state.counters().last_id, ctx.leader.forks.highest_reported_id);
+    let last_id = ctx.state.counters().last_id;
+    let reported = ctx.leader.highest_reported_id();
     if reported > last_id {
-        ctx.leader.forks.id_floor = ctx.leader.forks.id_floor.max(reported + LOST_IDS);
+        ctx.leader.raise_id_floor(reported + LOST_IDS);
     }
-    if let Some(count @ 1..) = ctx.leader.forks.id_floor.checked_sub(last_id) {
+    if let Some(count @ 1..) = ctx.leader.id_floor().checked_sub(last_id) {
         *ctx.ids = IdRange::default();
         ctx.propose(LeaderProposal::SkipIds, &Command::AllocateIds { count: count.min(MAX_IDS) });
     }

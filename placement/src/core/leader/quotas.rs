@@ -4,16 +4,13 @@
 //! A region's size is an estimate, of which its last scan confirms a part. A verdict changes only
 //! if it holds whatever the unconfirmed parts are.
 
-use std::sync::Arc;
-
-use quorate_consensus::time::Instant;
 use quorate_proto::RegionId;
+use quorate_wire::phrase;
 use quorate_wire::placement::{Quota, QuotaKeys, QuotaUsage};
-use quorate_wire::quota::Measure;
+use quorate_wire::quota::{self, Measure};
 use quorate_wire::version::Feature;
-use quorate_wire::{phrase, quota};
 
-use super::Leader;
+use super::journal::Journal;
 use crate::core::cluster::events::Severity;
 use crate::core::cluster::tree::{RegionStatus, RegionTree};
 use crate::core::replicated::state::ClusterState;
@@ -109,9 +106,10 @@ impl Usage {
         }
         let reaches =
             |bytes: u64, percent| u128::from(bytes) * 100 >= u128::from(limit_bytes) * percent;
-        let is_exceeded = match quota.is_exceeded {
-            true => self.at_most.is_none_or(|most| most >= limit_bytes),
-            false => self.at_least >= limit_bytes,
+        let is_exceeded = if quota.is_exceeded {
+            self.at_most.is_none_or(|most| most >= limit_bytes)
+        } else {
+            self.at_least >= limit_bytes
         };
         let stays_nearly_full =
             quota.is_nearly_full && (self.at_most.is_none() || reaches(self.bytes, REARM_PERCENT));
@@ -134,63 +132,49 @@ impl Usage {
     }
 }
 
-impl Leader {
-    /// Returns all quotas with their usage.
-    pub fn quota_usage(&self, state: &ClusterState) -> Vec<QuotaUsage> {
-        let with_usage = |quota: &Quota| {
-            let keys = quota::keys(quota);
-            let stored = Usage::of(&keys, Measure::Stored, &self.tree);
-            let live = Usage::of(&keys, Measure::Live, &self.tree);
-            let counted = if quota.limits_live_data { live } else { stored };
-            // Below cluster version 19, some stores may never measure the live size.
-            let has_live_size = state.allows(Feature::LiveQuotas) || live.is_complete();
-            QuotaUsage {
-                quota: Some(quota.clone()),
-                used_bytes: stored.bytes,
-                live_bytes: has_live_size.then_some(live.bytes),
-                is_complete: counted.is_complete(),
-            }
-        };
-        state.quotas().quotas.iter().map(with_usage).collect()
-    }
-
-    /// Returns the quotas whose verdicts have changed, with the new ones.
-    pub fn changed_verdicts(&self, state: &ClusterState) -> Vec<Quota> {
-        let changed =
-            |old: &Quota| Some(Usage::counted(old, &self.tree).judge(old)).filter(|new| new != old);
-        state.quotas().quotas.iter().filter(|it| it.limit_bytes > 0).filter_map(changed).collect()
-    }
-
-    /// Follows a change of the replicated quotas with events and region bounds. Returns whether
-    /// there was one.
-    pub fn follow_quotas(&mut self, state: &ClusterState, now: Instant) -> bool {
-        if self.quotas.revision == state.quotas().revision {
-            return false;
+/// Returns all quotas with their usage.
+pub(crate) fn quota_usage(tree: &RegionTree, state: &ClusterState) -> Vec<QuotaUsage> {
+    let with_usage = |quota: &Quota| {
+        let keys = quota::keys(quota);
+        let stored = Usage::of(&keys, Measure::Stored, tree);
+        let live = Usage::of(&keys, Measure::Live, tree);
+        let counted = if quota.limits_live_data { live } else { stored };
+        // Below cluster version 19, some stores may never measure the live size.
+        let has_live_size = state.allows(Feature::LiveQuotas) || live.is_complete();
+        QuotaUsage {
+            quota: Some(quota.clone()),
+            used_bytes: stored.bytes,
+            live_bytes: has_live_size.then_some(live.bytes),
+            is_complete: counted.is_complete(),
         }
-        let before = std::mem::replace(&mut self.quotas, state.quotas().clone()).quotas;
-        Arc::make_mut(&mut self.policy).quota_bounds = state.quota_bounds();
-        self.patrol.start_pass(&self.tree);
-        for new in &state.quotas().quotas {
-            let old = before.iter().find(|old| old.keys == new.keys).cloned().unwrap_or_default();
-            let (keys, limit) = (quota::describe(&quota::keys(new)), phrase::size(new.limit_bytes));
-            let (severity, kind, text) = match (old.is_exceeded, new.is_exceeded) {
-                (false, true) => (
-                    Severity::Warning,
-                    "quota-exceeded",
-                    format!("{keys} has reached its quota of {limit}, and refuses writes"),
-                ),
-                (true, false) => {
-                    (Severity::Info, "quota-resumed", format!("{keys} accepts writes again"))
-                }
-                (false, false) if new.is_nearly_full && !old.is_nearly_full => (
-                    Severity::Warning,
-                    "quota-nearly-full",
-                    format!("{keys} has reached {WARNING_PERCENT} % of its quota of {limit}"),
-                ),
-                (false, false) | (true, true) => continue,
-            };
-            self.emit(severity, kind, text, RegionId(0), self.time_ms(now));
-        }
-        true
-    }
+    };
+    state.quotas().quotas.iter().map(with_usage).collect()
+}
+
+/// Returns the quotas whose verdicts have changed, with the new ones.
+pub(crate) fn changed_verdicts(tree: &RegionTree, state: &ClusterState) -> Vec<Quota> {
+    let changed = |old: &Quota| Some(Usage::counted(old, tree).judge(old)).filter(|new| new != old);
+    state.quotas().quotas.iter().filter(|it| it.limit_bytes > 0).filter_map(changed).collect()
+}
+
+/// Records an event if a quota's verdict has changed in a way that its users notice.
+pub(crate) fn announce_verdict(old: &Quota, new: &Quota, now_ms: u64, journal: &mut Journal) {
+    let keys = quota::describe(&quota::keys(new));
+    let limit = phrase::size(new.limit_bytes);
+    let (severity, kind, text) = match (old.is_exceeded, new.is_exceeded) {
+        (false, true) => (
+            Severity::Warning,
+            "quota-exceeded",
+            format!("{keys} has reached its quota of {limit}, and refuses writes"),
+        ),
+        (true, false) => (Severity::Info, "quota-resumed", format!("{keys} accepts writes again")),
+        (false, false) if new.is_nearly_full && !old.is_nearly_full => (
+            Severity::Warning,
+            "quota-nearly-full",
+            format!("{keys} has reached {WARNING_PERCENT} % of its quota of {limit}"),
+        ),
+        (false, false) | (true, true) => return,
+    };
+
+    journal.emit(severity, kind, text, RegionId(0), now_ms);
 }

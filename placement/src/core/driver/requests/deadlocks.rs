@@ -10,7 +10,8 @@ impl LeaderRequest for wire::DetectDeadlockRequest {
 
     fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         ctx.check_cluster(self.cluster_id)?;
-        let (now, detector) = (ctx.at.now, &mut ctx.leader.deadlocks);
+        let now = ctx.at.now;
+        let detector = ctx.leader.deadlocks();
         // Add the request's edge to the wait-for graph. If it would close a cycle, return the
         // cycle's other edges instead. A request without an edge lists the whole graph.
         let chain = match &self.wait {

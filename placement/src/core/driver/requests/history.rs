@@ -39,7 +39,7 @@ impl LeaderRequest for ForkRequest {
         // Placement's own directories may be older copies too, as they are in a node.
         let last_id = ctx.state.counters().last_id;
         let id_floor = *ctx.side_effect_id.get_or_insert(last_id.saturating_add(LOST_IDS));
-        ctx.leader.forks.id_floor = ctx.leader.forks.id_floor.max(id_floor);
+        ctx.leader.raise_id_floor(id_floor);
         // A member repeats its report only until it gets a response.
         if self.is_member && last_id < id_floor {
             return Ok(RequestStep::Wait(SKIP_POLL));

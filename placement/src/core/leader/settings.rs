@@ -1,0 +1,107 @@
+//! The settings and quotas that the leader has put into effect.
+//!
+//! Both are replicated, and can change with any log entry. The leader derives a [`Policy`] from
+//! them, and notices each change, so that its other parts can follow.
+
+use std::sync::Arc;
+
+use quorate_wire::placement::QuotaList;
+
+use super::journal::Journal;
+use super::quotas::announce_verdict;
+use crate::core::cluster::policy::Policy;
+use crate::core::replicated::settings::ClusterSettings;
+use crate::core::replicated::state::ClusterState;
+
+/// The leader's copy of the settings and quotas, and what follows from them.
+#[derive(Debug)]
+pub(crate) struct AppliedSettings {
+    policy: Arc<Policy>,
+    /// The settings from which `policy` was built.
+    settings: Option<ClusterSettings>,
+    /// The number of replicas from which `policy` was built.
+    replicas: u32,
+    /// The quotas that the events and `policy` reflect.
+    quotas: QuotaList,
+    /// The cluster version as of the last update.
+    cluster_version: u32,
+}
+
+/// What an update has found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum SettingsChange {
+    /// Nothing has changed.
+    None,
+    /// Settings have changed, but no placement rule has.
+    Settings,
+    /// The placement rules have changed, and perhaps other settings too.
+    Rules,
+}
+
+impl AppliedSettings {
+    /// Returns defaults, which the first update replaces.
+    pub(crate) fn new(state: &ClusterState) -> Self {
+        Self {
+            policy: Arc::new(Policy::of_replicas(3).expect("three is odd")),
+            settings: None,
+            replicas: 3,
+            quotas: state.quotas().clone(),
+            cluster_version: 0,
+        }
+    }
+
+    pub(crate) fn policy(&self) -> &Arc<Policy> {
+        &self.policy
+    }
+
+    /// Returns the settings as of the last update.
+    pub(crate) fn current(&self) -> Option<&ClusterSettings> {
+        self.settings.as_ref()
+    }
+
+    pub(crate) fn cluster_version(&self) -> u32 {
+        self.cluster_version
+    }
+
+    /// Takes over the replicated settings.
+    pub(crate) fn update(&mut self, state: &ClusterState) -> SettingsChange {
+        self.cluster_version = state.cluster().map_or(0, |cluster| cluster.version);
+        let replicas = state.cluster().map_or(3, |cluster| cluster.replicas);
+        let settings = state.settings();
+        if self.settings.as_ref() == Some(settings) && self.replicas == replicas {
+            return SettingsChange::None;
+        }
+        self.settings = Some(settings.clone());
+        self.replicas = replicas;
+        // Settings were validated when they were set. A cluster created with an even number of
+        // replicas uses the next lower odd number.
+        let odd_replicas =
+            if replicas.is_multiple_of(2) { replicas.saturating_sub(1).max(1) } else { replicas };
+        let Ok(policy) = settings.policy(odd_replicas.min(7)) else {
+            return SettingsChange::Settings;
+        };
+        let has_new_rules = policy.rules != self.policy.rules;
+        self.policy = Arc::new(Policy { quota_bounds: state.quota_bounds(), ..policy });
+        if has_new_rules { SettingsChange::Rules } else { SettingsChange::Settings }
+    }
+
+    /// Takes over the replicated quotas, with an event for each changed verdict. Returns whether
+    /// they have changed.
+    pub(crate) fn update_quotas(
+        &mut self,
+        state: &ClusterState,
+        now_ms: u64,
+        journal: &mut Journal,
+    ) -> bool {
+        if self.quotas.revision == state.quotas().revision {
+            return false;
+        }
+        let before = std::mem::replace(&mut self.quotas, state.quotas().clone()).quotas;
+        Arc::make_mut(&mut self.policy).quota_bounds = state.quota_bounds();
+        for new in &state.quotas().quotas {
+            let old = before.iter().find(|old| old.keys == new.keys).cloned().unwrap_or_default();
+            announce_verdict(&old, new, now_ms, journal);
+        }
+        true
+    }
+}
