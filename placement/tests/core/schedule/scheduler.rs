@@ -314,15 +314,26 @@ fn a_lagging_learner_does_not_keep_the_voters_in_place() {
 
 #[test]
 fn balancing_moves_nothing_to_a_store_that_has_just_gone_silent() {
+    let goals = goals_while_two_stores_are_silent(false);
+    assert_eq!(goals, vec![OperatorGoal::TransferLeader { from: StoreId(1), to: StoreId(2) }; 6]);
+}
+
+#[test]
+fn balancing_moves_no_leader_whose_election_needs_the_vote_of_a_saturated_store() {
+    assert_eq!(goals_while_two_stores_are_silent(true), []);
+}
+
+/// Returns what balancing plans for regions on s1, s2 and s3, once s3 and s4 have gone silent.
+fn goals_while_two_stores_are_silent(is_saturated: bool) -> Vec<OperatorGoal> {
     let mut model = Model::without_labels(4);
+    model.is_saturated = is_saturated;
     model.fill(&vec![(vec![1, 2, 3], MIB); 12]);
     model.observe(STEP);
     // The regions' leaders have not noticed yet.
     model.dead.extend([StoreId(3), StoreId(4)]);
     (0..20).for_each(|_| model.observe(STEP));
     let planned = model.schedulers.plan(&model.view(), 100, model.now);
-    let goals: Vec<_> = planned.into_iter().map(|candidate| candidate.goal).collect();
-    assert_eq!(goals, vec![OperatorGoal::TransferLeader { from: StoreId(1), to: StoreId(2) }; 6]);
+    planned.into_iter().map(|candidate| candidate.goal).collect()
 }
 
 #[test]
