@@ -31,8 +31,6 @@ pub(crate) enum Fault {
     Reset,
     /// Return an error message.
     Fail(&'static str),
-    /// Fail the unary call or the stream with this gRPC code, without applying the request.
-    Status(tonic::Code),
 }
 
 /// A region and its leader.
@@ -67,8 +65,8 @@ pub(crate) struct State {
     pub(crate) region_lookups: usize,
     /// While true, placement delays its responses to `GetRegion`.
     pub(crate) delays_lookups: bool,
-    /// If true, stores reject `BatchCommands` with `Unimplemented`.
-    pub(crate) unary_only: bool,
+    /// Number of further `BatchCommands` streams that stores reject with `Unimplemented`.
+    pub(crate) unimplemented_streams: usize,
     /// If true, stores reject `BatchCommands` with `PermissionDenied`.
     pub(crate) denies_streams: bool,
     /// If true, no request of a virtual client reaches a store.

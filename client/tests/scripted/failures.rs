@@ -424,18 +424,11 @@ async fn a_denied_stream_fails_its_requests_without_a_retry() {
 }
 
 #[tokio::test]
-async fn a_rejected_unary_call_is_not_retried() {
+async fn a_server_that_is_no_store_is_tried_again_like_a_failed_connection() {
     let cluster = MockCluster::new(&[]);
-    cluster.state().unary_only = true;
+    cluster.state().unimplemented_streams = 2;
     let client = cluster.client().await;
     client.put("k", "1").await.unwrap();
-    let leader = client.locate("k").await.unwrap().leader.store;
-    for code in [Code::InvalidArgument, Code::PermissionDenied, Code::Unauthenticated] {
-        // The fault applies once, so a retry would succeed.
-        cluster.state().faults.entry(leader).or_default().push_back(Fault::Status(code));
-        let error = client.put("k", "2").await.unwrap_err();
-        assert!(matches!(error, Error::Refused { .. }), "{code:?}: {error}");
-        assert!(error.to_string().contains("rejected by the script"), "{error}");
-    }
-    assert_eq!(client.get("k").await.unwrap(), Some(Bytes::from("1")));
+    assert_eq!(cluster.state().unimplemented_streams, 0);
+    assert_eq!(cluster.state().applied, 1);
 }

@@ -210,18 +210,3 @@ async fn follower_reads_avoid_the_leader() {
     let values = client.batch_get_with(keys, ReadOptions::follower()).await.unwrap();
     assert_eq!(values[0].1, Some(Bytes::from("v")));
 }
-
-#[tokio::test]
-async fn a_store_without_streams_gets_unary_calls() {
-    let cluster = MockCluster::new(&["m"]);
-    cluster.state().unary_only = true;
-    let client = cluster.client().await;
-    client.batch_put(vec![pair("a", "1"), pair("z", "2")]).await.unwrap();
-    client.put("k", "3").await.unwrap();
-    assert_eq!(client.get("k").await.unwrap(), Some(Bytes::from("3")));
-    assert_eq!(client.scan("", "", 10).await.unwrap().len(), 3);
-    client.delete("k").await.unwrap();
-    client.delete_range("", "").await.unwrap();
-    assert!(cluster.state().data.is_empty());
-    assert_eq!(cluster.state().messages, 0);
-}

@@ -60,9 +60,6 @@ impl Store {
             None => Handled::Answer(self.serve(&mut state, command)),
             Some(Fault::NoResponse) => Handled::Nothing,
             Some(Fault::Reset) => Handled::Failed(Status::unavailable("reset by the script")),
-            Some(Fault::Status(code)) => {
-                Handled::Failed(Status::new(code, "rejected by the script"))
-            }
             Some(Fault::ApplyAndReset) => {
                 self.serve(&mut state, command);
                 Handled::Failed(Status::unavailable("reset by the script"))
@@ -135,14 +132,6 @@ impl Store {
             *state.replica_reads.entry(self.id).or_default() += 1;
         }
         Ok(())
-    }
-
-    fn unary(&self, command: RequestCmd) -> Result<ResponseCmd, Status> {
-        match self.handle(command) {
-            Handled::Answer(response) => Ok(response),
-            Handled::Nothing => Err(Status::deadline_exceeded("response dropped by the script")),
-            Handled::Failed(status) => Err(status),
-        }
     }
 }
 
@@ -318,25 +307,14 @@ fn apply(state: &mut State, command: RequestCmd) -> ResponseCmd {
     }
 }
 
-/// Implements each unary call with the batch command of the same name.
-macro_rules! unary {
-    ($($call:ident: $kind:ident($request:ty) -> $response:ty),* $(,)?) => {
+/// Implements the service. The client sends none of the listed unary calls.
+macro_rules! serve_streams_without {
+    ($($call:ident($request:ty) -> $response:ty),* $(,)?) => {
         #[tonic::async_trait]
         impl Tikv for Store {
-            $(async fn $call(&self, request: Request<$request>) -> Result<Response<$response>, Status> {
-                match self.unary(RequestCmd::$kind(request.into_inner().into()))? {
-                    // Some response variants are boxed; `Box::from` accepts both forms.
-                    ResponseCmd::$kind(reply) => Ok(Response::new(*Box::<$response>::from(reply))),
-                    other => panic!("unexpected response {other:?}"),
-                }
-            })*
-
-            async fn unsafe_destroy_range(
-                &self,
-                _: Request<kvrpcpb::UnsafeDestroyRangeRequest>,
-            ) -> Result<Response<kvrpcpb::UnsafeDestroyRangeResponse>, Status> {
+            $(async fn $call(&self, _: Request<$request>) -> Result<Response<$response>, Status> {
                 Err(Status::unimplemented("the client does not send this"))
-            }
+            })*
 
             type BatchCommandsStream =
                 Pin<Box<dyn Stream<Item = Result<BatchCommandsResponse, Status>> + Send>>;
@@ -345,10 +323,12 @@ macro_rules! unary {
                 &self,
                 request: Request<Streaming<BatchCommandsRequest>>,
             ) -> Result<Response<Self::BatchCommandsStream>, Status> {
-                if self.state.lock().unwrap().unary_only {
+                let mut state = self.state.lock().unwrap();
+                if state.unimplemented_streams > 0 {
+                    state.unimplemented_streams -= 1;
                     return Err(Status::unimplemented("streams disabled by the script"));
                 }
-                if self.state.lock().unwrap().denies_streams {
+                if state.denies_streams {
                     return Err(Status::permission_denied("denied by the script"));
                 }
                 let (responses, outgoing) = mpsc::channel(64);
@@ -392,32 +372,33 @@ async fn pump(
     }
 }
 
-unary! {
-    kv_get: Get(kvrpcpb::GetRequest) -> kvrpcpb::GetResponse,
-    kv_scan: Scan(kvrpcpb::ScanRequest) -> kvrpcpb::ScanResponse,
-    kv_prewrite: Prewrite(kvrpcpb::PrewriteRequest) -> kvrpcpb::PrewriteResponse,
-    kv_commit: Commit(kvrpcpb::CommitRequest) -> kvrpcpb::CommitResponse,
-    kv_cleanup: Cleanup(kvrpcpb::CleanupRequest) -> kvrpcpb::CleanupResponse,
-    kv_batch_get: BatchGet(kvrpcpb::BatchGetRequest) -> kvrpcpb::BatchGetResponse,
-    kv_batch_rollback: BatchRollback(kvrpcpb::BatchRollbackRequest) -> kvrpcpb::BatchRollbackResponse,
-    kv_scan_lock: ScanLock(kvrpcpb::ScanLockRequest) -> kvrpcpb::ScanLockResponse,
-    kv_resolve_lock: ResolveLock(kvrpcpb::ResolveLockRequest) -> kvrpcpb::ResolveLockResponse,
-    kv_delete_range: DeleteRange(kvrpcpb::DeleteRangeRequest) -> kvrpcpb::DeleteRangeResponse,
-    kv_pessimistic_lock: PessimisticLock(kvrpcpb::PessimisticLockRequest) -> kvrpcpb::PessimisticLockResponse,
-    kv_pessimistic_rollback: PessimisticRollback(kvrpcpb::PessimisticRollbackRequest) -> kvrpcpb::PessimisticRollbackResponse,
-    kv_check_txn_status: CheckTxnStatus(kvrpcpb::CheckTxnStatusRequest) -> kvrpcpb::CheckTxnStatusResponse,
-    kv_txn_heart_beat: TxnHeartBeat(kvrpcpb::TxnHeartBeatRequest) -> kvrpcpb::TxnHeartBeatResponse,
-    kv_check_secondary_locks: CheckSecondaryLocks(kvrpcpb::CheckSecondaryLocksRequest) -> kvrpcpb::CheckSecondaryLocksResponse,
-    raw_get_key_ttl: RawGetKeyTtl(kvrpcpb::RawGetKeyTtlRequest) -> kvrpcpb::RawGetKeyTtlResponse,
-    raw_compare_and_swap: RawCas(kvrpcpb::RawCasRequest) -> kvrpcpb::RawCasResponse,
-    raw_checksum: RawChecksum(kvrpcpb::RawChecksumRequest) -> kvrpcpb::RawChecksumResponse,
-    raw_get: RawGet(kvrpcpb::RawGetRequest) -> kvrpcpb::RawGetResponse,
-    raw_batch_get: RawBatchGet(kvrpcpb::RawBatchGetRequest) -> kvrpcpb::RawBatchGetResponse,
-    raw_put: RawPut(kvrpcpb::RawPutRequest) -> kvrpcpb::RawPutResponse,
-    raw_batch_put: RawBatchPut(kvrpcpb::RawBatchPutRequest) -> kvrpcpb::RawBatchPutResponse,
-    raw_delete: RawDelete(kvrpcpb::RawDeleteRequest) -> kvrpcpb::RawDeleteResponse,
-    raw_batch_delete: RawBatchDelete(kvrpcpb::RawBatchDeleteRequest) -> kvrpcpb::RawBatchDeleteResponse,
-    raw_scan: RawScan(kvrpcpb::RawScanRequest) -> kvrpcpb::RawScanResponse,
-    raw_delete_range: RawDeleteRange(kvrpcpb::RawDeleteRangeRequest) -> kvrpcpb::RawDeleteRangeResponse,
-    raw_batch_scan: RawBatchScan(kvrpcpb::RawBatchScanRequest) -> kvrpcpb::RawBatchScanResponse,
+serve_streams_without! {
+    unsafe_destroy_range(kvrpcpb::UnsafeDestroyRangeRequest) -> kvrpcpb::UnsafeDestroyRangeResponse,
+    kv_get(kvrpcpb::GetRequest) -> kvrpcpb::GetResponse,
+    kv_scan(kvrpcpb::ScanRequest) -> kvrpcpb::ScanResponse,
+    kv_prewrite(kvrpcpb::PrewriteRequest) -> kvrpcpb::PrewriteResponse,
+    kv_commit(kvrpcpb::CommitRequest) -> kvrpcpb::CommitResponse,
+    kv_cleanup(kvrpcpb::CleanupRequest) -> kvrpcpb::CleanupResponse,
+    kv_batch_get(kvrpcpb::BatchGetRequest) -> kvrpcpb::BatchGetResponse,
+    kv_batch_rollback(kvrpcpb::BatchRollbackRequest) -> kvrpcpb::BatchRollbackResponse,
+    kv_scan_lock(kvrpcpb::ScanLockRequest) -> kvrpcpb::ScanLockResponse,
+    kv_resolve_lock(kvrpcpb::ResolveLockRequest) -> kvrpcpb::ResolveLockResponse,
+    kv_delete_range(kvrpcpb::DeleteRangeRequest) -> kvrpcpb::DeleteRangeResponse,
+    kv_pessimistic_lock(kvrpcpb::PessimisticLockRequest) -> kvrpcpb::PessimisticLockResponse,
+    kv_pessimistic_rollback(kvrpcpb::PessimisticRollbackRequest) -> kvrpcpb::PessimisticRollbackResponse,
+    kv_check_txn_status(kvrpcpb::CheckTxnStatusRequest) -> kvrpcpb::CheckTxnStatusResponse,
+    kv_txn_heart_beat(kvrpcpb::TxnHeartBeatRequest) -> kvrpcpb::TxnHeartBeatResponse,
+    kv_check_secondary_locks(kvrpcpb::CheckSecondaryLocksRequest) -> kvrpcpb::CheckSecondaryLocksResponse,
+    raw_get_key_ttl(kvrpcpb::RawGetKeyTtlRequest) -> kvrpcpb::RawGetKeyTtlResponse,
+    raw_compare_and_swap(kvrpcpb::RawCasRequest) -> kvrpcpb::RawCasResponse,
+    raw_checksum(kvrpcpb::RawChecksumRequest) -> kvrpcpb::RawChecksumResponse,
+    raw_get(kvrpcpb::RawGetRequest) -> kvrpcpb::RawGetResponse,
+    raw_batch_get(kvrpcpb::RawBatchGetRequest) -> kvrpcpb::RawBatchGetResponse,
+    raw_put(kvrpcpb::RawPutRequest) -> kvrpcpb::RawPutResponse,
+    raw_batch_put(kvrpcpb::RawBatchPutRequest) -> kvrpcpb::RawBatchPutResponse,
+    raw_delete(kvrpcpb::RawDeleteRequest) -> kvrpcpb::RawDeleteResponse,
+    raw_batch_delete(kvrpcpb::RawBatchDeleteRequest) -> kvrpcpb::RawBatchDeleteResponse,
+    raw_scan(kvrpcpb::RawScanRequest) -> kvrpcpb::RawScanResponse,
+    raw_delete_range(kvrpcpb::RawDeleteRangeRequest) -> kvrpcpb::RawDeleteRangeResponse,
+    raw_batch_scan(kvrpcpb::RawBatchScanRequest) -> kvrpcpb::RawBatchScanResponse,
 }

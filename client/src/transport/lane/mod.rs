@@ -11,8 +11,7 @@
 //! [`Outcome`] that states whether it was sent, and the next request to that store opens a new
 //! lane.
 //!
-//! If the server does not implement `BatchCommands`, the lane falls back to unary calls. If it
-//! denies access to the stream, the pending requests fail without a retry.
+//! If the store denies access to the stream, the pending requests fail without a retry.
 
 use std::{
     pin::pin,
@@ -50,7 +49,6 @@ mod queue;
 #[cfg(test)]
 mod tests;
 mod transfer;
-mod unary;
 
 pub(crate) use self::queue::AttemptDeadline;
 use self::queue::{LaneLimits, LaneRequest, NotQueued, SendState};
@@ -88,8 +86,6 @@ impl Outcome {
 
 /// A request that could not be queued immediately.
 pub(crate) enum DeferredRequest {
-    /// The store supports only unary calls.
-    Unary(TikvClient<Link>, RequestCmd, Instant),
     /// The request cannot be retried, and the store may have failed while the lane was idle.
     Unconfirmed(Link, LaneRequest<Request, ReplySender>, oneshot::Receiver<Outcome>),
     /// The queue is full or closed.
@@ -111,8 +107,6 @@ pub(crate) struct Lane {
     close_reason: OnceLock<Arc<str>>,
     /// The reason that the lane accepts no new requests. In-flight requests still complete.
     retire_reason: OnceLock<Arc<str>>,
-    /// Set if the store does not support `BatchCommands`.
-    unary_client: OnceLock<TikvClient<Link>>,
     /// Number of messages received.
     messages_received: AtomicU64,
     /// The connection, once it is open.
@@ -135,7 +129,6 @@ impl Lane {
             queue_space: Notify::new(),
             close_reason: OnceLock::new(),
             retire_reason: OnceLock::new(),
-            unary_client: OnceLock::new(),
             messages_received: AtomicU64::new(0),
             link: OnceLock::new(),
             transfer: Mutex::default(),
@@ -167,13 +160,6 @@ impl Lane {
         bytes: usize,
         deadline: AttemptDeadline,
     ) -> Result<oneshot::Receiver<Outcome>, Box<DeferredRequest>> {
-        if let Some(client) = self.unary_client.get() {
-            return Err(Box::new(DeferredRequest::Unary(
-                client.clone(),
-                command,
-                deadline.attempt,
-            )));
-        }
         let (reply, outcome) = oneshot::channel();
         let command = Request { cmd: Some(command) };
         let request = LaneRequest { command, bytes, deadline, reply };
@@ -188,14 +174,11 @@ impl Lane {
         }
     }
 
-    /// Runs the slow path of [`Self::send`]: makes a unary call, probes the store first, or waits
-    /// for space in the queue.
+    /// Runs the slow path of [`Self::send`]: probes the store first, or waits for space in the
+    /// queue.
     pub(crate) fn send_later(&self, deferred: Box<DeferredRequest>) -> BoxFuture<'_, Outcome> {
         Box::pin(async move {
             let (mut refused, outcome) = match *deferred {
-                DeferredRequest::Unary(client, command, deadline) => {
-                    return unary::call(client, command, deadline).await;
-                }
                 DeferredRequest::Unconfirmed(link, request, outcome) => {
                     match timeout_at(request.deadline.attempt.into(), link.confirm()).await {
                         Ok(Ok(())) => {}
@@ -374,14 +357,6 @@ impl Lane {
         }
     }
 
-    /// Switches to unary calls. The store rejected the stream, so it executed none of the requests.
-    fn fall_back(&self, client: TikvClient<Link>) {
-        let _ = self.unary_client.set(client);
-        let pending = self.queue.lock().close();
-        let unsent = pending.into_iter().map(|(reply, _)| (reply, SendState::NotSent)).collect();
-        self.fail_requests(unsent, &Arc::from("the store supports only unary calls"));
-    }
-
     /// Closes the lane and fails all pending requests permanently. The store denied access to the
     /// stream, so it executed none of them.
     fn deny(&self, reason: &str) {
@@ -492,8 +467,7 @@ async fn drive(lane: Arc<Lane>, store: StoreId, directory: Arc<StoreDirectory>) 
     link.retire();
 }
 
-/// Connects and opens the stream. Returns `None` if the store supports only unary calls or denies
-/// access.
+/// Connects and opens the stream. Returns `None` if the store denies access.
 async fn open(
     lane: &Arc<Lane>,
     store: StoreId,
@@ -502,27 +476,19 @@ async fn open(
     let link = directory.dial_lane(store).await?;
     let link = lane.link.get_or_init(|| link).clone();
     let _pending = link.begin_call();
-    let client = |link| {
-        TikvClient::new(link)
-            .max_decoding_message_size(DECODE_BYTES)
-            .max_encoding_message_size(DECODE_BYTES)
-    };
+    let mut client = TikvClient::new(link.passive())
+        .max_decoding_message_size(DECODE_BYTES)
+        .max_encoding_message_size(DECODE_BYTES);
     let mut requests = tonic::Request::new(outbound::Outbound::new(Arc::clone(lane)));
     if let Some(percent) = directory.background_percent {
         requests.metadata_mut().insert(BACKGROUND_PERCENT, u32::from(percent).into());
     }
-    match client(link.passive()).batch_commands(requests).await {
+    match client.batch_commands(requests).await {
         Ok(response) => {
             let uptime = response.metadata().get(quorate_wire::identity::UPTIME_HEADER);
             let uptime_ms = uptime.and_then(|value| value.to_str().ok()?.parse().ok());
             directory.record_uptime(Duration::from_millis(uptime_ms.unwrap_or(0)));
             Ok(Some((link, response.into_inner())))
-        }
-        Err(status) if status.code() == Code::Unimplemented => {
-            directory.record_uptime(Duration::ZERO);
-            directory.record_success(store);
-            lane.fall_back(client(link));
-            Ok(None)
         }
         // `Unauthenticated` is retried: during a certificate rotation, another store may accept.
         Err(status) if status.code() == Code::PermissionDenied => {
