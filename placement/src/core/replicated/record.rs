@@ -23,7 +23,7 @@ use quorate_wire::version::{Feature, allows};
 
 use super::command::{
     BadCommand, CLUSTER_VERSION, MemberCandidate, PlacementMember, labels_from_wire,
-    labels_to_wire, plan, safe_points, v5_encoding,
+    labels_to_wire, plan, safe_points, scheduling_fields,
 };
 use super::settings::ClusterSettings;
 use super::state::{ClusterCounters, ClusterInfo};
@@ -131,18 +131,20 @@ impl StoredRecord {
             StoredRecord::History(_) => Feature::Eras.since(),
             StoredRecord::Node(_) => Feature::Nodes.since(),
             StoredRecord::Store(store) => {
-                v5_encoding::store_state_min_version(store.persisted_state)
+                scheduling_fields::store_state_min_version(store.persisted_state)
             }
             StoredRecord::Operator(operator) => operator.min_cluster_version(),
             StoredRecord::Roles(_) => Feature::RolesAndRestore.since(),
             StoredRecord::Passwords(_) => Feature::Passwords.since(),
             StoredRecord::Quotas(_) => Feature::Quotas.since(),
             StoredRecord::Keyspace(_) => Feature::Keyspaces.since(),
-            StoredRecord::SlowStores(stores) => v5_encoding::slow_stores_min_version(stores),
+            StoredRecord::SlowStores(stores) => scheduling_fields::slow_stores_min_version(stores),
             StoredRecord::LeaderChoices(_) => Feature::LeaderEviction.since(),
             StoredRecord::EndedOperator(..) => Feature::OperatorOutcomes.since(),
             StoredRecord::Receipt(_) => Feature::Receipts.since(),
-            StoredRecord::Lifecycle(_, records) => v5_encoding::lifecycle_min_version(records),
+            StoredRecord::Lifecycle(_, records) => {
+                scheduling_fields::lifecycle_min_version(records)
+            }
             StoredRecord::Event(_) | StoredRecord::Settings(_) => Feature::Plans.since(),
             StoredRecord::SafePoints(..) => Feature::SafePoints.since(),
         }
@@ -178,7 +180,7 @@ impl StoredRecord {
             }
             StoredRecord::Operator(operator) => Kind::Operator(operator.into()),
             StoredRecord::EndedOperator(number, ended) => {
-                Kind::Ended(v5_encoding::ended_to_wire(ended, *number))
+                Kind::Ended(scheduling_fields::ended_to_wire(ended, *number))
             }
             StoredRecord::Lifecycle(region, records) => {
                 Kind::Lifecycle(plan::lifecycle_to_wire(*region, records))
@@ -243,7 +245,7 @@ impl StoredRecord {
             }
             Kind::Operator(wire) => StoredRecord::Operator(wire.try_into()?),
             Kind::Ended(wire) => {
-                let (number, ended) = v5_encoding::ended_from_wire(wire)?;
+                let (number, ended) = scheduling_fields::ended_from_wire(wire)?;
                 StoredRecord::EndedOperator(number, ended)
             }
             Kind::Lifecycle(wire) => {
@@ -272,7 +274,8 @@ impl StoredRecord {
 }
 
 fn store_to_wire(store: &StoreInfo) -> wire::Store {
-    let (persisted_state, to_store_id) = v5_encoding::store_state_to_wire(store.persisted_state);
+    let (persisted_state, to_store_id) =
+        scheduling_fields::store_state_to_wire(store.persisted_state);
     wire::Store {
         id: store.id.0,
         address: store.address.clone(),
@@ -288,7 +291,7 @@ fn store_to_wire(store: &StoreInfo) -> wire::Store {
 }
 
 fn store_from_wire(wire: wire::Store) -> Result<StoreInfo, BadCommand> {
-    let persisted_state = v5_encoding::store_state_from_wire(wire.life, wire.to_store_id)?;
+    let persisted_state = scheduling_fields::store_state_from_wire(wire.life, wire.to_store_id)?;
     Ok(StoreInfo {
         id: StoreId(wire.id),
         address: wire.address,

@@ -22,6 +22,7 @@
 //! scheduler](crate::core::execution::txn_scheduler), and finally `response`.
 
 pub(crate) mod access;
+pub(crate) mod background_throttle;
 mod disk_full;
 mod dispatch;
 mod follower;
@@ -31,7 +32,6 @@ pub mod locate;
 mod open_scans;
 mod over_quota;
 mod paged;
-pub(crate) mod quota;
 mod read;
 pub mod read_depth;
 mod response;

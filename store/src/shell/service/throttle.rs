@@ -1,5 +1,5 @@
 //! Pauses the request stream of a background client, such as a backup, according to its
-//! [`BackgroundQuota`].
+//! [`BackgroundThrottle`].
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -9,11 +9,11 @@ use quorate_server::machine::Machine;
 use tokio::time::Sleep;
 
 use super::RequestHandler;
-use crate::core::request::quota::BackgroundQuota;
+use crate::core::request::background_throttle::BackgroundThrottle;
 
 /// The throttle of one stream.
 pub(super) struct StreamThrottle {
-    quota: BackgroundQuota,
+    policy: BackgroundThrottle,
     /// Number of responses sent on this stream.
     own_responses: u64,
     pause: Option<Pin<Box<Sleep>>>,
@@ -21,9 +21,9 @@ pub(super) struct StreamThrottle {
 
 impl StreamThrottle {
     pub(super) fn new(handler: &RequestHandler, percent: u8) -> Self {
-        let quota =
-            BackgroundQuota::new(percent, Machine::current().cores as u32, store_load(handler));
-        Self { quota, own_responses: 0, pause: None }
+        let policy =
+            BackgroundThrottle::new(percent, Machine::current().cores as u32, store_load(handler));
+        Self { policy, own_responses: 0, pause: None }
     }
 
     /// Returns `Ready` if the stream may read further requests.
@@ -36,7 +36,7 @@ impl StreamThrottle {
     }
 
     pub(super) fn on_request(&mut self) {
-        self.quota.on_request(clock::now());
+        self.policy.on_request(clock::now());
     }
 
     /// Records that `responses` responses are sent. `has_pending` is true if requests are still
@@ -49,12 +49,12 @@ impl StreamThrottle {
     ) {
         let now = clock::now();
         self.own_responses += responses as u64;
-        self.quota.on_response(
+        self.policy.on_response(
             now,
             store_load(handler).saturating_sub(self.own_responses),
             has_pending,
         );
-        let pause = self.quota.required_pause(now);
+        let pause = self.policy.required_pause(now);
         self.pause = (!pause.is_zero()).then(|| Box::pin(tokio::time::sleep(pause)));
         handler.metrics.background_pauses.add(self.pause.is_some().into());
     }

@@ -11,7 +11,7 @@ use quorate_wire::version::Feature;
 
 use super::{
     BadCommand, CLUSTER_VERSION, Command, MAX_IDS, MAX_SAVED_REGIONS, MemberJoinRequest,
-    PlacementMember, StoreJoinRequest, member, plan, v5_encoding,
+    PlacementMember, StoreJoinRequest, member, plan, scheduling_fields,
 };
 use crate::core::cluster::report::leader_from_wire;
 use crate::core::cluster::tree::SavedRegion;
@@ -45,7 +45,8 @@ impl Command {
             | Command::RaiseSafePoint(_) => 1,
             Command::SavePlan(plan) => plan.min_cluster_version(),
             Command::ChangeStore { persisted_state, .. } => {
-                v5_encoding::store_state_min_version(*persisted_state).max(Feature::Plans.since())
+                scheduling_fields::store_state_min_version(*persisted_state)
+                    .max(Feature::Plans.since())
             }
             Command::ChangeRoles(_) => Feature::RolesAndRestore.since(),
             Command::ChangePassword(_) => Feature::Passwords.since(),
@@ -115,7 +116,7 @@ impl Command {
             }
             Command::ChangeStore { store, persisted_state } => {
                 let (persisted_state, to_store_id) =
-                    v5_encoding::store_state_to_wire(*persisted_state);
+                    scheduling_fields::store_state_to_wire(*persisted_state);
                 let (store_id, persisted_state) = (store.0, persisted_state.into());
                 Kind::ChangeStore(wire::ChangeStore {
                     store_id,
@@ -210,7 +211,10 @@ impl Command {
             Kind::ChangeSafePoints(wire) => Command::ChangeSafePoints(wire.into()),
             wire::command::Kind::ChangeStore(wire) => Command::ChangeStore {
                 store: StoreId(wire.store_id),
-                persisted_state: v5_encoding::store_state_from_wire(wire.life, wire.to_store_id)?,
+                persisted_state: scheduling_fields::store_state_from_wire(
+                    wire.life,
+                    wire.to_store_id,
+                )?,
             },
             Kind::SavePlan(wire) => Command::SavePlan(wire.try_into()?),
             Kind::ChangeSettings(wire) => {

@@ -32,7 +32,7 @@ mod encoding;
 mod member;
 pub(crate) mod plan;
 pub(crate) mod safe_points;
-pub(crate) mod v5_encoding;
+pub(crate) mod scheduling_fields;
 
 /// The newest cluster version (the format of commands and records) that this binary supports. A
 /// running cluster keeps its older format until an administrator raises `cluster_version`.

@@ -12,7 +12,7 @@ use quorate_wire::placement_state::goal::{self, Kind};
 use quorate_wire::placement_state::{self as wire, LifecycleState as Stage};
 use quorate_wire::version::Feature;
 
-use super::v5_encoding::{ended_from_wire, ended_to_wire};
+use super::scheduling_fields::{ended_from_wire, ended_to_wire};
 use super::{BadCommand, Plan};
 use crate::core::changes::lifecycle::{
     CatchUpProgress, KeySpan, LearnerPurpose, MemberChange, MemberIntent, MemberRecord,

@@ -2,7 +2,7 @@
 //!
 //! While there is foreground load, the client's service time is limited to a share of all cores'
 //! time. A share of one full core or more disables throttling. Service time runs from request to
-//! response, so a store that is short of disk bandwidth or CPU throttles harder. Unused quota does
+//! response, so a store that is short of disk bandwidth or CPU throttles harder. Unused time does
 //! not accumulate, because bursts would hurt foreground requests.
 
 use std::time::Duration;
@@ -14,9 +14,9 @@ const BUSY_WINDOW: Duration = Duration::from_secs(1);
 /// Maximum pause, well below the timeout after which clients retry.
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
-/// The quota of one request stream.
+/// The throttle of one request stream.
 #[derive(Debug)]
-pub(crate) struct BackgroundQuota {
+pub(crate) struct BackgroundThrottle {
     /// The allowed service time, in percent of one core.
     share: u32,
     /// The foreground work counter at the last check.
@@ -27,8 +27,8 @@ pub(crate) struct BackgroundQuota {
     paused_until: Instant,
 }
 
-impl BackgroundQuota {
-    /// Creates a quota of `percent` of `cores`. `foreground_work` is a running count of the store's
+impl BackgroundThrottle {
+    /// Allows `percent` of `cores`. `foreground_work` is a running count of the store's
     /// other requests and applied log entries. Any increase marks the store as busy.
     pub(crate) fn new(percent: u8, cores: u32, foreground_work: u64) -> Self {
         let share = u32::from(percent).saturating_mul(cores).clamp(1, 100);
@@ -69,34 +69,38 @@ mod tests {
     use super::*;
 
     /// Serves a request from `from` to `to` and returns the resulting pause, all in milliseconds.
-    fn serve(quota: &mut BackgroundQuota, (from, to): (u64, u64), foreground_work: u64) -> u128 {
-        quota.on_request(Instant::from_millis(from));
-        quota.on_response(Instant::from_millis(to), foreground_work, false);
-        quota.required_pause(Instant::from_millis(to)).as_millis()
+    fn serve(
+        throttle: &mut BackgroundThrottle,
+        (from, to): (u64, u64),
+        foreground_work: u64,
+    ) -> u128 {
+        throttle.on_request(Instant::from_millis(from));
+        throttle.on_response(Instant::from_millis(to), foreground_work, false);
+        throttle.required_pause(Instant::from_millis(to)).as_millis()
     }
 
     #[test]
     fn throttles_only_under_foreground_load() {
-        let quota = &mut BackgroundQuota::new(5, 2, 70);
-        assert_eq!(serve(quota, (10, 12), 70), 0, "no foreground load");
-        assert_eq!(serve(quota, (12, 14), 71), 18);
-        assert_eq!(serve(quota, (900, 901), 71), 9, "idle time is not saved up");
-        assert_eq!(serve(quota, (1_020, 1_022), 71), 0, "the foreground load has ended");
-        assert_eq!(serve(quota, (2_000, 60_000), 72), 500, "the pause after a stall is capped");
+        let throttle = &mut BackgroundThrottle::new(5, 2, 70);
+        assert_eq!(serve(throttle, (10, 12), 70), 0, "no foreground load");
+        assert_eq!(serve(throttle, (12, 14), 71), 18);
+        assert_eq!(serve(throttle, (900, 901), 71), 9, "idle time is not saved up");
+        assert_eq!(serve(throttle, (1_020, 1_022), 71), 0, "the foreground load has ended");
+        assert_eq!(serve(throttle, (2_000, 60_000), 72), 500, "the pause after a stall is capped");
     }
 
     #[test]
     fn share_is_clamped_to_between_one_percent_and_one_core() {
-        assert_eq!(serve(&mut BackgroundQuota::new(5, 32, 0), (1, 9), 1), 0);
-        assert_eq!(serve(&mut BackgroundQuota::new(255, u32::MAX, 0), (1, 9), 1), 0);
-        assert_eq!(serve(&mut BackgroundQuota::new(0, 2, 0), (1, 2), 1), 99);
+        assert_eq!(serve(&mut BackgroundThrottle::new(5, 32, 0), (1, 9), 1), 0);
+        assert_eq!(serve(&mut BackgroundThrottle::new(255, u32::MAX, 0), (1, 9), 1), 0);
+        assert_eq!(serve(&mut BackgroundThrottle::new(0, 2, 0), (1, 2), 1), 99);
     }
 
     #[test]
     fn requests_that_overlap_count_once() {
-        let quota = &mut BackgroundQuota::new(10, 1, 0);
-        quota.on_request(Instant::from_millis(10));
-        quota.on_response(Instant::from_millis(11), 1, true);
-        assert_eq!(serve(quota, (12, 13), 1), 25, "2 ms of the 27 ms pause have passed");
+        let throttle = &mut BackgroundThrottle::new(10, 1, 0);
+        throttle.on_request(Instant::from_millis(10));
+        throttle.on_response(Instant::from_millis(11), 1, true);
+        assert_eq!(serve(throttle, (12, 13), 1), 25, "2 ms of the 27 ms pause have passed");
     }
 }

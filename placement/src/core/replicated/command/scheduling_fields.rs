@@ -1,6 +1,8 @@
-//! Encoding of the fields added in cluster version 5 (operator outcomes, and the replacement for a
-//! leaving store), and the minimum cluster version that a [`Plan`] (a replicated update of the
-//! scheduling state) requires.
+//! The encoding of the scheduling fields that both commands and stored records contain: the state of
+//! a store, and the outcome of an operator.
+//!
+//! Later releases added values to these fields. This file therefore also computes the minimum
+//! cluster version that can represent them, and a [`Plan`] that contains them.
 
 use quorate_proto::StoreId;
 use quorate_wire::placement_state as wire;
