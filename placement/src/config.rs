@@ -10,8 +10,8 @@ use quorate_engine::RocksOptions;
 use quorate_proto::{NodeId, Role};
 use quorate_server::listen;
 use quorate_server::security::TlsConfig;
-use quorate_wire::settings;
-use quorate_wire::settings::ranges::{DAY_MS, TEBIBYTE_MIB, UNLIMITED};
+use quorate_settings::ranges::{DAY_MS, TEBIBYTE_MIB, UNLIMITED};
+use quorate_settings::settings;
 
 use crate::core::replicated::command::PlacementMember;
 

@@ -18,8 +18,8 @@ use quorate_proto::limits::MAX_FRAME_BYTES;
 use quorate_server::listen;
 use quorate_server::machine::Machine;
 use quorate_server::security::TlsConfig;
-use quorate_wire::settings;
-use quorate_wire::settings::ranges::{DAY_MS, MAX_THREADS, TEBIBYTE_MIB, UNLIMITED};
+use quorate_settings::ranges::{DAY_MS, MAX_THREADS, TEBIBYTE_MIB, UNLIMITED};
+use quorate_settings::settings;
 
 use crate::core::SplitOptions;
 

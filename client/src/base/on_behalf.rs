@@ -6,9 +6,9 @@ use std::{
 };
 
 use bytes::Bytes;
+use quorate_budgets::ClientId;
 use quorate_wire::{
-    kvrpcpb::NamedClient, sharing::ClientId,
-    tikvpb::batch_commands_request::request::Cmd as RequestCmd,
+    kvrpcpb::NamedClient, tikvpb::batch_commands_request::request::Cmd as RequestCmd,
 };
 
 /// The client whose share of the stores a transactional request uses. The default is the sender

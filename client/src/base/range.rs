@@ -6,7 +6,7 @@ use std::ops::{
 };
 
 use quorate_proto::KeyRange;
-use quorate_wire::range_set::RangeSet;
+use quorate_range_set::RangeSet;
 
 /// A key range: `"a".."b"`, `"a"..`, `..=b"z"`, `..`, a pair of [`Bound`]s, [`prefix`] or [`only`].
 pub trait IntoKeyRange {
@@ -26,9 +26,9 @@ pub fn only(key: impl AsRef<[u8]>) -> KeyRange {
 
 /// Closes the gaps between the most similar keys until `set` has at most `max` ranges.
 pub(crate) fn close_gaps(set: &mut RangeSet, max: usize) {
-    let Some(excess @ 1..) = set.ranges().len().checked_sub(max) else { return };
+    let Some(excess @ 1..) = set.len().checked_sub(max) else { return };
     let gap = |pair: &[KeyRange]| KeyRange::new(pair[0].end.clone(), pair[1].start.clone());
-    let mut gaps: Vec<KeyRange> = set.ranges().windows(2).map(gap).collect();
+    let mut gaps: Vec<KeyRange> = set.to_vec().windows(2).map(gap).collect();
     gaps.sort_by_cached_key(|gap| Reverse(shared_prefix(&gap.start, &gap.end)));
     set.extend(gaps.into_iter().take(excess));
 }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use quorate_proto::{KeyRange, limits::MAX_FEED_LOCKS};
+use quorate_range_set::RangeSet;
 use quorate_wire::kvrpcpb::{LockInfo, Op};
-use quorate_wire::range_set::RangeSet;
 
 use crate::{
     base::{
@@ -92,17 +92,17 @@ fn blocked(parts: &[(KeyRange, Option<Vec<LockInfo>>)]) -> Blocked {
         let stuck = locks.iter().filter(|it| is_stuck(it));
         let mut found = RangeSet::from_iter(stuck.map(|it| only(&it.key)));
         close_gaps(&mut found, MAX_LOCK_RANGES);
-        let Some(last) = found.ranges().last() else { continue };
-        if all.ranges().len() + found.ranges().len() > MAX_FEED_LOCKS {
+        let Some(last) = found.last() else { continue };
+        if all.len() + found.len() > MAX_FEED_LOCKS {
             all.extend([part.clone()]);
         } else {
             // The region may have further locks than those that were examined.
             let rest = (locks.len() >= MAX_LOCKS)
                 .then(|| KeyRange::new(last.start.clone(), part.end.clone()));
-            all.extend(found.ranges().iter().cloned().chain(rest));
+            all.extend(found.iter().cloned().chain(rest));
         }
     }
-    Blocked { silent, all: all.ranges().to_vec() }
+    Blocked { silent, all: all.to_vec() }
 }
 
 #[cfg(test)]

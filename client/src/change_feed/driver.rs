@@ -18,10 +18,10 @@ use futures::{
     stream,
 };
 use quorate_proto::{KeyRange, StoreId, Tso, history::tag_of, key};
+use quorate_range_set::RangeSet;
 use quorate_wire::{
     change_feed::{ReadRequest, Retry, read_response::Result as ReadResult},
     kvrpcpb::LockInfo,
-    range_set::RangeSet,
 };
 
 use super::{
@@ -416,7 +416,7 @@ impl FeedDriver {
         }
         self.first_keys = first_keys;
         let skipped = RangeSet::from_iter(skipped_parts.into_iter().chain(self.ignored.clone()));
-        self.merger.set_skipped(skipped.ranges().to_vec());
+        self.merger.set_skipped(skipped.to_vec());
         Ok(self.merger.set_routes(routes.iter().map(|(route, leader)| (&*route.region, *leader))))
     }
 

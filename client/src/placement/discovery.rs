@@ -12,7 +12,7 @@ use futures::{
 };
 use quorate_proto::tls::{Dialer, is_handshake_failure};
 use quorate_proto::wire::pdpb::{self, pd_client::PdClient};
-use quorate_wire::advice::DEFAULT_NODE_PORT;
+use quorate_wire::identity::DEFAULT_NODE_PORT;
 use quorate_wire::metadata::KNOWN_MEMBERS;
 use tonic::{
     Code, Status,

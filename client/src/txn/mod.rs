@@ -361,7 +361,7 @@ impl Client {
         }
         let reservation = match contention.next_reservation() {
             Some(plan) => {
-                debug!(ranges = plan.keys.ranges().len(), "reserving");
+                debug!(ranges = plan.keys.len(), "reserving");
                 Some(self.reserve(plan).await?)
             }
             None => None,

@@ -12,10 +12,8 @@ use futures::{
     future::{BoxFuture, Either, Shared, join_all, select},
 };
 use quorate_proto::{KeyRange, Tso};
-use quorate_wire::{
-    kvrpcpb::{self, LockInfo, ScanLockRequest},
-    range_set::RangeSet,
-};
+use quorate_range_set::RangeSet;
+use quorate_wire::kvrpcpb::{self, LockInfo, ScanLockRequest};
 use tracing::debug;
 
 use super::{
@@ -210,14 +208,16 @@ impl Reservation {
         part: &KeyRange,
     ) -> TxnResult<Vec<(KeyRange, Vec<LockInfo>)>> {
         let inner = &self.client.inner;
-        let (mut cursor, mut regions) = (part.start.clone(), Vec::new());
-        while let rest @ [first, ..] = self.plan.keys.ranges_from(&cursor)
+        let mut cursor = part.start.clone();
+        let mut regions = Vec::new();
+        while let Some(first) = self.plan.keys.iter_from(&cursor).next()
             && let key = cursor.max(first.start.clone())
             && part.contains(&key)
         {
             let make = |end: &Bytes| {
-                let inside = rest.partition_point(|range| end.is_empty() || range.start < *end);
-                self.request(round, &rest[..inside])
+                let rest = self.plan.keys.iter_from(&key);
+                let inside = rest.take_while(|range| end.is_empty() || range.start < *end);
+                self.request(round, &inside.cloned().collect::<Vec<_>>())
             };
             let mut attempt = inner.txn_retry_state("reserve");
             let (response, region_end) = match inner.call(&mut attempt, &key, make).await? {

@@ -39,7 +39,7 @@ fn known_ranges_are_reserved_at_once_and_other_keys_after_one_conflict() {
     contention.starve(&[KeyRange::new("a", "c")], Duration::from_secs(60));
     assert!(contention.lacks_first_start());
     contention.first_start = Some(Tso(10));
-    assert_eq!(contention.next_reservation().unwrap().keys.ranges(), [KeyRange::new("a", "c")]);
+    assert_eq!(contention.next_reservation().unwrap().keys.to_vec(), [KeyRange::new("a", "c")]);
     let keys = lose(&mut contention, &["k".into(), "m".into()], 0).1.unwrap();
     assert!(["b", "k", "m"].iter().all(|key| keys.contains(key.as_bytes())));
 }
@@ -65,8 +65,8 @@ fn a_transaction_whose_keys_keep_changing_reserves_their_prefix() {
     for key in ["job/11", "job/12", "job/12"] {
         assert!(!after(key).contains(b"job/19"));
     }
-    assert_eq!(after("job/13").ranges()[0], KeyRange::with_prefix(b"job/1"));
-    assert_eq!(after("job/25").ranges(), [KeyRange::with_prefix(b"job/"), only("sum")]);
+    assert_eq!(after("job/13").to_vec()[0], KeyRange::with_prefix(b"job/1"));
+    assert_eq!(after("job/25").to_vec(), [KeyRange::with_prefix(b"job/"), only("sum")]);
     assert!(!after("other").contains(b"p"));
 }
 
@@ -78,6 +78,6 @@ fn a_large_read_set_is_covered_by_few_short_ranges() {
     lose(&mut contention, &keys, 1);
     let reserved = lose(&mut contention, &keys, 1).1.unwrap();
     assert!(keys.iter().all(|key| reserved.contains(key.as_bytes())) && !reserved.contains(b"b"));
-    assert_eq!(reserved.ranges().len(), MAX_RANGES);
-    assert!(reserved.ranges().iter().all(|it| it.start.len().max(it.end.len()) <= MAX_BOUND_BYTES));
+    assert_eq!(reserved.len(), MAX_RANGES);
+    assert!(reserved.iter().all(|it| it.start.len().max(it.end.len()) <= MAX_BOUND_BYTES));
 }

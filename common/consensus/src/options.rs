@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use quorate_proto::limits::MAX_FRAME_BYTES;
-use quorate_wire::settings;
-use quorate_wire::settings::ranges::{HOUR_MS, UNLIMITED};
+use quorate_settings::ranges::{HOUR_MS, UNLIMITED};
+use quorate_settings::settings;
 
 /// Maximum of a setting in ticks. With the longest tick, an election timeout still fits into `u64`
 /// nanoseconds.

@@ -24,5 +24,5 @@ mod usage;
 
 pub use events::EventSink;
 pub use grpc_timeout::grpc_timeout;
-pub use quorate_wire::settings::ranges;
+pub use quorate_settings::ranges;
 pub use usage::{processor_time, resident_bytes};

@@ -8,6 +8,9 @@ use tonic::Request;
 use tonic::codegen::http::{HeaderMap, HeaderValue};
 use tonic::metadata::MetadataMap;
 
+/// A node's first port if none is given. It is PD's, which TiKV's clients expect.
+pub const DEFAULT_NODE_PORT: u16 = 2379;
+
 /// The `BatchCommands` response header with the milliseconds for which the process has been serving.
 pub const UPTIME_HEADER: &str = "quorate-uptime-ms";
 

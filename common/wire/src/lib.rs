@@ -6,7 +6,6 @@
 //! and exists only here. A type that has no such line, and contains no type that has one, is the
 //! same type in both crates. See `docs/design/routing.md#wire-compatibility` for the reasons.
 
-pub mod advice;
 pub mod alignment;
 pub mod change_id;
 pub mod clock_offset;
@@ -18,12 +17,9 @@ pub mod legacy;
 pub mod metadata;
 pub mod phrase;
 pub mod quota;
-pub mod range_set;
 pub mod readiness;
 pub mod reason;
 pub mod route;
-pub mod settings;
-pub mod sharing;
 pub mod version;
 
 use prost::Message;

@@ -2,10 +2,10 @@
 //! share.
 
 use quorate_proto::{KeyRange, key};
+use quorate_range_set::RangeSet;
 
 use crate::keys::Scope;
 use crate::placement::{Quota, QuotaKeys, QuotaUsage};
-use crate::range_set::RangeSet;
 
 /// The size that a quota limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

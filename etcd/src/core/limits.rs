@@ -1,7 +1,7 @@
 //! A gateway's limits. Its budgets are [tiered](Budget::tiered).
 
-use quorate_wire::sharing::Shortage;
-pub use quorate_wire::sharing::{Budget, Reservation};
+use quorate_budgets::Shortage;
+pub use quorate_budgets::{Budget, Reservation};
 
 use super::error::{Code, Error};
 

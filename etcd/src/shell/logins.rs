@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_budgets::ClientId;
 use quorate_server::listen::Caller;
 use quorate_wire::access::PasswordList;
-use quorate_wire::sharing::ClientId;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 

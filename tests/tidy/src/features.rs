@@ -5,12 +5,14 @@
 //! package is tested without it.
 
 /// The crates that applications compile, each with the manifest lines of its released features.
-const SDK_CRATES: [(&str, &[&str]); 4] = [
+const SDK_CRATES: [(&str, &[&str]); 6] = [
     ("client/python/", &[]),
     (
         "client/",
         &["x509 = []", r#"default = ["tokio-signal"]"#, r#"tokio-signal = ["tokio/signal"]"#],
     ),
+    ("common/budgets/", &[]),
+    ("common/range-set/", &[]),
     ("common/wire/", &[]),
     ("proto/", &["default = []", "server = []", "x509 = []"]),
 ];

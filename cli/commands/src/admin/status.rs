@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use quorate_advice::{Advice, reset_etcd};
 use quorate_backup::clock::ClockLead;
 use quorate_client::{Client, ClientOptions, PlacementClient};
 use quorate_etcd::core::epoch;
@@ -9,7 +10,6 @@ use quorate_placement::core::health::clocks::TOLERANCE_MS;
 use quorate_proto::wire::placement::{CollectionStatus, MemberStatus, ProcessBuild};
 use quorate_proto::{StoreId, store_state};
 use quorate_server::build_info;
-use quorate_wire::advice::{Advice, reset_etcd};
 use quorate_wire::phrase::Subject;
 use quorate_wire::placement::NodeStatus;
 use serde_json::{Value, json};

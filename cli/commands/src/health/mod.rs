@@ -14,6 +14,7 @@ pub(crate) mod zones;
 
 use std::fmt;
 
+use quorate_advice::Advice;
 use quorate_placement::core::health::clocks::{CLOCK_WRONG, TIME_AHEAD};
 use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
 use quorate_placement::core::health::holes::KEYS_WITHOUT_REGION;
@@ -26,7 +27,6 @@ use quorate_proto::StoreId;
 use quorate_proto::store_state;
 use quorate_proto::wire::metapb;
 use quorate_proto::wire::placement::{Condition, MemberStatus, StoreStatus};
-use quorate_wire::advice::Advice;
 use quorate_wire::placement::SaturatedStore;
 
 use self::report::ClusterReport;
@@ -266,7 +266,7 @@ pub fn evaluate(report: &ClusterReport) -> Health {
         advice.extend(nodes.into_iter().flat_map(|survived| survival::growth(report, survived)));
     }
     if let Some(learners @ 1..) = report.resilience.as_ref().map(|it| it.unexplained_learners) {
-        advice.push(quorate_wire::advice::prune_learners(learners));
+        advice.push(quorate_advice::prune_learners(learners));
     }
     advice.extend(report.rule_advice());
     let saturated = report.resilience.iter().flat_map(|it| &it.saturated);

@@ -4,11 +4,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use quorate_advice::{self as advice, Advice};
 use quorate_consensus::host::conditions::ConditionKind;
 use quorate_placement::core::health::conditions::RULE_UNSATISFIABLE;
 use quorate_proto::wire::placement::{MemberStatus, StoreStatus};
 use quorate_proto::{NodeId, StoreId, store_state};
-use quorate_wire::advice::{self, Advice};
 use quorate_wire::phrase::Subject;
 use quorate_wire::placement::store_outlook::Removal;
 

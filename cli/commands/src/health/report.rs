@@ -1,5 +1,6 @@
 //! Fetches placement's health report, from a leader of this release or an older one.
 
+use quorate_advice::{self as advice, Advice};
 use quorate_client::{Error, PlacementClient};
 use quorate_placement::core::cluster::nodes::Seat;
 use quorate_placement::core::cluster::stores::SILENT_AFTER;
@@ -8,7 +9,6 @@ use quorate_placement::core::leader::SILENT;
 use quorate_placement::core::leader::availability::STORE_SILENT;
 use quorate_proto::wire::placement::{MemberStatus, StatusResponse, StoreStatus};
 use quorate_proto::{StoreId, store_state};
-use quorate_wire::advice::{self, Advice};
 use quorate_wire::placement::QuotaUsage;
 use quorate_wire::placement::{
     BrokenLink, NodeStatus, ResilienceResponse, RuleWarning, StoreOutlook,

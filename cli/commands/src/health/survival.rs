@@ -4,10 +4,10 @@
 
 use std::iter::{once, repeat};
 
+use quorate_advice::{self as advice, Advice};
 use quorate_placement::core::cluster::nodes::{MIN_REDUNDANT_NODES, Seat};
 use quorate_placement::core::leader::MAX_VOTERS;
 use quorate_proto::wire::metapb;
-use quorate_wire::advice::{self, Advice};
 
 use super::remedies::add;
 use super::report::ClusterReport;

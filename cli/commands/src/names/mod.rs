@@ -12,7 +12,7 @@ mod tests;
 use quorate_proto::wire::placement::{MemberStatus, StatusResponse};
 use quorate_proto::{NodeId, StoreId, store_state};
 use quorate_server::listen;
-use quorate_wire::advice::DEFAULT_NODE_PORT;
+use quorate_wire::identity::DEFAULT_NODE_PORT;
 use quorate_wire::phrase::Subject;
 use quorate_wire::placement::NodeStatus;
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use quorate_advice::node_name;
 use quorate_proto::NodeId;
-use quorate_wire::advice::node_name;
 use quorate_wire::phrase::Subject;
 use quorate_wire::placement::Mention;
 

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddrV6};
 
 use quorate_server::listen;
 use quorate_store::StoreConfig;
-use quorate_wire::advice::DEFAULT_NODE_PORT as DEFAULT_PORT;
+use quorate_wire::identity::DEFAULT_NODE_PORT as DEFAULT_PORT;
 
 use super::etcd::{self, EtcdSection};
 

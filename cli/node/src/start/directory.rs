@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use parking_lot::Mutex;
+use quorate_advice::{self as advice, Advice};
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::settings::NodeConfig;
 use quorate_commands::settings::node::SAVED_FILE;
@@ -19,7 +20,6 @@ use quorate_commands::settings::node_addresses::NodeAddresses;
 use quorate_consensus::shell::ACCEPT_FILE;
 use quorate_engine::{remove_durably, rename_durably, write_durably};
 use quorate_placement::core::driver::node_start::{FlagConflict, NodeState, StartFlags};
-use quorate_wire::advice::{self, Advice};
 
 const STORE_DIR: &str = "store";
 const STATE_FILE: &str = "state.toml";

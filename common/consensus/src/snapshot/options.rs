@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_wire::settings;
-use quorate_wire::settings::ranges::{MAX_THREADS, TEBIBYTE_MIB};
+use quorate_settings::ranges::{MAX_THREADS, TEBIBYTE_MIB};
+use quorate_settings::settings;
 
 settings! {
     /// Concurrency and rate limits of snapshot transfers. The defaults suit a small machine under

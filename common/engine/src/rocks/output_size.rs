@@ -4,9 +4,10 @@
 //! The bound comes from the input files themselves. A read of the database would not do: it hides
 //! the entries that snapshots need, and those whose tombstones are outside the compaction.
 
-use std::collections::BTreeMap;
 use std::io;
-use std::ops::Bound::{Excluded, Included, Unbounded};
+
+use quorate_proto::KeyRange;
+use quorate_range_set::RangeSet;
 
 use super::RocksShared;
 use super::damage::LiveSst;
@@ -30,7 +31,7 @@ pub(super) fn fits(shared: &RocksShared, files: &[&LiveSst], space: u64) -> bool
     // The entries of an ingested file are stored with the sequence number 0.
     let is_effective =
         |sequence: u64| oldest == 0 || if sequence == 0 { latest } else { sequence } <= oldest;
-    let mut deleted = DeletedRanges::default();
+    let mut deleted = RangeSet::default();
     let subtract = |space: u64, file: &&LiveSst| {
         space.checked_sub(kept_bytes(file, &mut deleted, &is_effective).ok()?)
     };
@@ -40,18 +41,23 @@ pub(super) fn fits(shared: &RocksShared, files: &[&LiveSst], space: u64) -> bool
 /// Returns the bytes of a file that `deleted` leaves, and adds the file's tombstones to it.
 fn kept_bytes(
     file: &LiveSst,
-    deleted: &mut DeletedRanges,
+    deleted: &mut RangeSet,
     is_effective: &dyn Fn(u64) -> bool,
 ) -> io::Result<u64> {
     let sst = SstFile::open(&file.path, file.size)?;
-    let (mut kept, mut total, mut tombstones, file_end) = (1, 1, Vec::new(), file.end());
+    let file_end = file.end();
+    let mut kept = 1;
+    let mut total = 1;
+    let mut tombstones = Vec::new();
     for block in &sst.blocks {
-        let (start, end) = ((&block.start).max(&file.smallest), (&block.end).min(&file_end));
+        let start = (&block.start).max(&file.smallest);
+        let end = (&block.end).min(&file_end);
+        let keys = KeyRange::new(start.clone(), end.clone());
         total += block.handle.size;
-        if deleted.covers(start, end) {
+        if deleted.covers(&keys) {
             continue;
         }
-        if file.deletions == 0 && !deleted.overlaps(start, end) {
+        if file.deletions == 0 && !deleted.overlaps(&keys) {
             kept += block.handle.size;
             continue;
         }
@@ -63,7 +69,7 @@ fn kept_bytes(
                 uncompressed += (stored.len() + value.len() + ENTRY_OVERHEAD) as u64;
             }
             if kind == DELETION && is_effective(sequence) && tombstones.len() < MAX_RANGES {
-                tombstones.push((key.to_vec(), [key, &[0]].concat()));
+                tombstones.push(KeyRange::inclusive(key.to_vec(), key));
             }
         })?;
         kept += uncompressed.min(block.handle.size);
@@ -71,11 +77,18 @@ fn kept_bytes(
     sst.visit_range_deletions(&mut |stored, end| {
         let (start, sequence, _) = parse_key(stored);
         // A range tombstone has no effect outside the bounds of its file.
-        if is_effective(sequence) {
-            tombstones.push((start.max(&file.smallest).to_vec(), end.min(&file.largest).to_vec()));
+        let start = start.max(&file.smallest);
+        let end = end.min(&file.largest);
+        // An empty end must not reach the set, where it would mean that there is no bound.
+        if is_effective(sequence) && start < end {
+            tombstones.push(KeyRange::new(start.to_vec(), end.to_vec()));
         }
     })?;
-    tombstones.into_iter().for_each(|(start, end)| deleted.add(start, end));
+    for tombstone in tombstones {
+        if deleted.len() < MAX_RANGES {
+            deleted.insert(tombstone);
+        }
+    }
     // Indexes and filters shrink with the data.
     Ok((u128::from(file.size) * u128::from(kept) / u128::from(total)) as u64)
 }
@@ -84,41 +97,4 @@ fn kept_bytes(
 fn parse_key(stored: &[u8]) -> (&[u8], u64, u8) {
     let (key, tag) = stored.split_last_chunk().unwrap_or((stored, &[0xff; 8]));
     (key, u64::from_le_bytes(*tag) >> 8, tag[0])
-}
-
-/// Key ranges that neither overlap nor touch: the exclusive end for each start.
-#[derive(Default)]
-struct DeletedRanges(BTreeMap<Vec<u8>, Vec<u8>>);
-
-impl DeletedRanges {
-    fn add(&mut self, mut start: Vec<u8>, mut end: Vec<u8>) {
-        if start >= end || self.0.len() >= MAX_RANGES {
-            return;
-        }
-        while let Some((from, to)) = self.last_from(&end).filter(|(_, to)| **to >= start) {
-            let from = from.clone();
-            end = end.max(to.clone());
-            self.0.remove(&from);
-            start = start.min(from);
-        }
-        self.0.insert(start, end);
-    }
-
-    fn contains(&self, key: &[u8]) -> bool {
-        self.last_from(key).is_some_and(|(_, to)| *key < **to)
-    }
-
-    fn covers(&self, start: &[u8], end: &[u8]) -> bool {
-        self.last_from(start).is_some_and(|(_, to)| *end <= **to)
-    }
-
-    fn overlaps(&self, start: &[u8], end: &[u8]) -> bool {
-        let last = self.0.range::<[u8], _>((Unbounded, Excluded(end))).next_back();
-        last.is_some_and(|(_, to)| *start < **to)
-    }
-
-    /// Returns the last range that starts at or below `key`.
-    fn last_from(&self, key: &[u8]) -> Option<(&Vec<u8>, &Vec<u8>)> {
-        self.0.range::<[u8], _>((Unbounded, Included(key))).next_back()
-    }
 }

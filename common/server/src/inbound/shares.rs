@@ -2,8 +2,8 @@
 
 use std::sync::OnceLock;
 
+use quorate_budgets::{Budget, Reservation};
 use quorate_proto::access::Principal;
-use quorate_wire::sharing::{Budget, Reservation};
 use tonic::Status;
 
 use crate::listen::Caller;

@@ -8,8 +8,8 @@ use std::task::Waker;
 
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
+use quorate_budgets::{Budget, ClientId};
 use quorate_proto::access::{Permissions, Principal};
-use quorate_wire::sharing::{Budget, ClientId};
 use tonic::{Extensions, Status};
 
 use crate::security::Security;

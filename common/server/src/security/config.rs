@@ -1,7 +1,7 @@
 //! The `tls` settings of a store or a placement member.
 
 use quorate_proto::tls::{NODE_NAME, TlsFiles};
-use quorate_wire::settings;
+use quorate_settings::settings;
 use serde::{Deserialize, Serialize};
 
 settings! {

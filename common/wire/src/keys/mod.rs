@@ -24,9 +24,9 @@ use std::fmt;
 use bytes::Bytes;
 use quorate_proto::limits::MAX_KEY_BYTES;
 use quorate_proto::{KeyRange, keyspace, memcomparable};
+use quorate_range_set::RangeSet;
 
 pub use self::typed::{TypedKey, show, show_range};
-use crate::range_set::RangeSet;
 
 /// The prefix of all transactional keys that etcd's gateways write, including leases.
 pub const ETCD_PREFIX: &[u8] = b"__etcd/";

@@ -108,7 +108,7 @@ proptest! {
     #[test]
     fn a_textual_prefix_holds_no_other_text(prefix in text(), key in text()) {
         let bounds = Scope::Plain.bounds(&KeyRange::with_prefix(&prefix));
-        prop_assert_eq!(bounds.ranges().len(), if prefix.len() > 8 { 2 } else { 1 });
+        prop_assert_eq!(bounds.len(), if prefix.len() > 8 { 2 } else { 1 });
         for kind in Scope::Plain.kinds() {
             prop_assert_eq!(bounds.contains(&kind.bound(&key)), key.starts_with(&prefix));
         }

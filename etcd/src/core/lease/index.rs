@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use quorate_client::{KeyRange, PageOptions, Snapshot, VersionedPage};
-use quorate_wire::range_set::RangeSet;
+use quorate_range_set::RangeSet;
 
 use super::Leases;
 use crate::core::error::Result;
@@ -59,8 +59,8 @@ impl Leases {
     /// Returns true if the index of a lease names a key in `ranges`.
     pub(super) async fn has_entry_in(&self, id: i64, ranges: &[KeyRange]) -> Result<bool> {
         let keys = RangeSet::from_iter(ranges.iter().cloned());
-        let mut ranges = keys.ranges();
-        while let Some(first) = ranges.first() {
+        let mut next = keys.first();
+        while let Some(first) = next {
             let rest =
                 KeyRange::new(layout::index_key(id, &first.start), layout::index_range(id).end);
             let entries = self.context.snapshot().await?.scan(rest.start, rest.end, 1).await?;
@@ -68,7 +68,7 @@ impl Leases {
             if keys.contains(&key) {
                 return Ok(true);
             }
-            ranges = keys.ranges_from(&key);
+            next = keys.iter_from(&key).next();
         }
         Ok(false)
     }

@@ -5,7 +5,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use quorate_wire::sharing::ClientId;
+use quorate_budgets::ClientId;
 use tokio::time::{Instant, timeout_at};
 
 use crate::core::error::{Error, Result};

@@ -21,7 +21,7 @@ use bytes::{Buf as _, Bytes};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Incoming};
 use prost::Message;
-use quorate_wire::sharing::ClientId;
+use quorate_budgets::ClientId;
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 

@@ -291,7 +291,7 @@ impl Leader {
 
     /// Returns the commands that mark emptied stores as removed, and replaced ones as dead.
     fn complete_store_removals(&mut self, state: &ClusterState, now: Instant) -> Vec<Command> {
-        let has_disputes = !self.disputed_keys(state).ranges().is_empty();
+        let has_disputes = !self.disputed_keys(state).is_empty();
         let events = self.reports.update_saved_copies(state, has_disputes, self.clock.moment(now));
         self.journal.extend(events);
         let progress = check_removals(&self.facts(state, now), &self.health, &self.changes);

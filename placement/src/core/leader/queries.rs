@@ -5,12 +5,12 @@ use std::collections::BTreeSet;
 
 use quorate_consensus::time::Instant;
 use quorate_proto::{KeyRange, NodeId, RegionId, StoreId, Term, Tso};
+use quorate_range_set::RangeSet;
 use quorate_wire::placement::{
     self as wire, Condition, NodeStatus, Quota, QuotaUsage, ReadinessRequest, SaturatedStore,
     StoreOutlook, ZoneTolerance,
 };
 use quorate_wire::placement_state::ChangeReceipt;
-use quorate_wire::range_set::RangeSet;
 
 use super::Leader;
 use super::journal::history::DecisionHistory;

@@ -75,7 +75,7 @@ impl Usage {
     /// Adds up one size of the regions of `keys`.
     fn of(keys: &QuotaKeys, measure: Measure, tree: &RegionTree) -> Self {
         let mut usage = Self { at_most: Some(0), ..Self::default() };
-        for range in quota::bounds(keys).ranges() {
+        for range in quota::bounds(keys).iter() {
             usage.at_most = usage.at_most.filter(|_| tree.covers(range));
             for info in tree.overlapping(range) {
                 let RegionUsage { bytes, unconfirmed } = RegionUsage::of(info, measure);

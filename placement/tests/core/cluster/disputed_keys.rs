@@ -114,7 +114,7 @@ fn a_check_of_a_part_settles_only_that_part() {
     cluster.dispute("c", "m", true);
     cluster.dispute("f", "p", false);
     let state = cluster.machine.reloaded();
-    assert_eq!(state.disputed_keys(), [KeyRange::new("c", "f"), KeyRange::new("p", "")]);
+    assert_eq!(state.disputed_keys().to_vec(), [KeyRange::new("c", "f"), KeyRange::new("p", "")]);
     let ranges = [("", "c"), ("", "d"), ("f", "p"), ("f", "")];
     let found = ranges.map(|(start, end)| state.is_disputed(&KeyRange::new(start, end)));
     assert_eq!(found, [false, true, false, true]);
@@ -154,7 +154,7 @@ fn an_alert_holds_its_keys_through_splits_until_the_cluster_version_allows_a_rec
     assert_eq!(cluster.held_after_failover(), [500]);
     cluster.set("cluster_version", "17");
     cluster.run_seconds(1);
-    assert_eq!(cluster.machine.state.disputed_keys(), [KeyRange::new("", "f")]);
+    assert_eq!(cluster.machine.state.disputed_keys().to_vec(), [KeyRange::new("", "f")]);
     cluster.dispute("", "", false);
     assert!(cluster.held_after_failover().is_empty());
 }

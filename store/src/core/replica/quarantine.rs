@@ -21,8 +21,8 @@ use bytes::Bytes;
 use prost::Message as _;
 use quorate_engine::{Cf, Damage, Engine, EngineError, Reader, WriteBatch};
 use quorate_proto::{KeyRange, Region, RegionId, Role};
+use quorate_range_set::RangeSet;
 use quorate_wire::metapb;
-use quorate_wire::range_set::RangeSet;
 use quorate_wire::version::Feature;
 
 use super::apply::{AppliedRegion, Applier};

@@ -18,9 +18,9 @@
 
 use quorate_engine::{Cf, Engine, EngineError, Reader, WriteBatch};
 use quorate_proto::{KeyRange, Region, RegionId};
+use quorate_range_set::RangeSet;
 use quorate_wire::consistency::saved_replica::State;
 use quorate_wire::peer::Envelope;
-use quorate_wire::range_set::RangeSet;
 
 use super::snapshot::parse_state;
 use super::{quarantine, saved};
@@ -94,7 +94,7 @@ pub fn saved_before_snapshot(
         return Vec::new();
     };
     let is_undisputed = directory.disputes().standing(&KeyRange::default()) == Standing::Undisputed;
-    if is_undisputed && new.disputed.ranges().is_empty() {
+    if is_undisputed && new.disputed.is_empty() {
         return Vec::new();
     }
     let all = directory.all().into_iter().filter_map(|local| local.state().region().cloned());

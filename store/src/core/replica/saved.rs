@@ -16,9 +16,9 @@ use bytes::Bytes;
 use prost::Message as _;
 use quorate_engine::{Cf, Direction, Engine, EngineError, Reader, Visit, WriteBatch};
 use quorate_proto::{KeyRange, RegionId};
+use quorate_range_set::RangeSet;
 use quorate_wire::consistency::SavedReplica;
 use quorate_wire::consistency::saved_replica::State;
-use quorate_wire::range_set::RangeSet;
 
 use super::apply::BATCH_BYTES;
 use crate::core::format::keys::{self, corrupt};
@@ -144,7 +144,7 @@ fn copy_family(
         if matches!(scanned, Err(EngineError::Damaged { .. })) {
             is_intact = false;
             let (rest, damaged) = (KeyRange::new(next, range.end.clone()), damaged(engine, cf));
-            pending.extend(rest.holes(damaged.ranges()).filter(|part| *part != range));
+            pending.extend(rest.holes(damaged.iter()).filter(|part| *part != range));
         } else {
             scanned?;
         }

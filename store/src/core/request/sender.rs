@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
+use quorate_budgets::ClientId;
 use quorate_wire::kvrpcpb::NamedClient;
-use quorate_wire::sharing::ClientId;
 
 /// Names are cut to this length, because they reach the status and the metrics.
 const MAX_NAME_BYTES: usize = 256;

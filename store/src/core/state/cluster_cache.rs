@@ -11,10 +11,10 @@ use parking_lot::{Mutex, RwLock};
 use prost::Message;
 use quorate_engine::{Cf, Engine, EngineError, WriteBatch};
 use quorate_proto::{NodeId, RegionId};
+use quorate_range_set::RangeSet;
 use quorate_wire::metapb;
 use quorate_wire::pdpb;
 use quorate_wire::placement::{JoinResponse, QuotaList, StoreOrders};
-use quorate_wire::range_set::RangeSet;
 use quorate_wire::recovery::StoreSurvey;
 use quorate_wire::version::Feature;
 

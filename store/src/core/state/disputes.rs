@@ -12,8 +12,8 @@ use parking_lot::{Mutex, RwLock};
 use prost::Message as _;
 use quorate_engine::{Cf, Engine, EngineError, Reader, WriteBatch};
 use quorate_proto::KeyRange;
+use quorate_range_set::RangeSet;
 use quorate_wire::command::KnownDisputes;
-use quorate_wire::range_set::RangeSet;
 
 use crate::core::format::keys::corrupt;
 
@@ -90,8 +90,8 @@ impl Disputes {
     pub(in crate::core) fn bounds_for_snapshot(&self, keys: &KeyRange) -> Vec<Bytes> {
         let known = self.known.read();
         // Only a local replica's next check can end an observed dispute that placement has missed.
-        let observed = known.observed.ranges().iter().filter(|it| it.overlaps(keys));
-        known.recorded.ranges().iter().chain(observed).cloned().collect::<RangeSet>().to_bounds()
+        let observed = known.observed.iter().filter(|it| it.overlaps(keys));
+        known.recorded.iter().chain(observed).cloned().collect::<RangeSet>().to_bounds()
     }
 
     /// Replaces the keys that placement lists.
@@ -119,7 +119,7 @@ impl Disputes {
         let (mut known, keys) = (self.known.write(), RangeSet::from_iter([keys]));
         if is_disputed {
             let new = keys.without(&known.recorded);
-            known.observed.extend(new.ranges().iter().cloned());
+            known.observed.extend(new.iter().cloned());
         } else {
             known.observed = known.observed.without(&keys);
         }
@@ -132,14 +132,14 @@ impl Disputes {
         // Only a check of a local replica could end such a dispute, so the other keys are left out.
         let elsewhere = known.recorded.without(local_ranges);
         let local = known.recorded.without(&elsewhere);
-        known.observed.extend(local.ranges().iter().cloned());
+        known.observed.extend(local.iter().cloned());
     }
 
     /// Returns the number of saved copies of disputed replicas, with those that wait for space.
     /// Does not block.
     pub fn saved_copies(&self) -> u32 {
         // A copy is counted before it stops waiting, so this order cannot miss it.
-        let waiting = self.known.read().unsaved.ranges().len() as u32;
+        let waiting = self.known.read().unsaved.len() as u32;
         self.saved_copies.load(Ordering::SeqCst).saturating_add(waiting)
     }
 

@@ -9,9 +9,9 @@ use parking_lot::RwLock;
 use prost::Message as _;
 use quorate_engine::{Cf, Engine, EngineError, Reader, WriteBatch};
 use quorate_proto::KeyRange;
+use quorate_range_set::RangeSet;
 use quorate_wire::placement::{Quota, QuotaList};
 use quorate_wire::quota::Measure;
-use quorate_wire::range_set::RangeSet;
 use quorate_wire::{quota, reason};
 
 use crate::core::format::keys::corrupt;
@@ -112,7 +112,7 @@ impl Quotas {
         let bounds = |it: &Quota| quota::bounds(&quota::keys(it));
         let union = |selects: &dyn Fn(&Quota) -> bool| {
             let selected = list.quotas.iter().filter(|it| selects(it));
-            selected.flat_map(|it| bounds(it).ranges().to_vec()).collect()
+            selected.flat_map(|it| bounds(it).to_vec()).collect()
         };
         let verdicts = |measure| Verdicts {
             to_scan: union(&|it| quota::measure(it) == measure && it.needs_scan),

@@ -17,10 +17,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use quorate_budgets::{Budget, ClientId, Reservation};
 use quorate_proto::access::{Principal, Requirement};
 use quorate_proto::limits::{MAX_FRAME_BYTES, MAX_READ_BYTES};
 use quorate_server::listen::Caller;
-use quorate_wire::sharing::{Budget, ClientId, Reservation};
 
 use super::outbox::{MemoryHolder, MemoryHolders, Outbox};
 use super::write_gate::WriteGate;

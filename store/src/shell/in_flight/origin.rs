@@ -3,10 +3,10 @@
 use std::sync::OnceLock;
 use std::time::Duration;
 
+use quorate_budgets::ClientId;
 use quorate_proto::access::Principal;
 use quorate_proto::is_sdk_user_agent;
 use quorate_server::listen::Caller;
-use quorate_wire::sharing::ClientId;
 use tonic::codegen::http::{HeaderMap, header};
 
 use crate::core::request::Sender;

@@ -14,11 +14,11 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_budgets::Reservation;
 use quorate_consensus::shell::clock;
 use quorate_consensus::time::Instant;
 use quorate_proto::limits::SLOWEST_LINK_BYTES_PER_SEC;
 use quorate_server::listen::{Caller, StallDetector};
-use quorate_wire::sharing::Reservation;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::budget::MemoryPermit;

@@ -4,9 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_budgets::Reservation;
 use quorate_consensus::api::RaftRefusal;
 use quorate_consensus::shell::clock;
-use quorate_wire::sharing::Reservation;
 
 use super::RequestHandler;
 use super::dispatch::RequestProgress;

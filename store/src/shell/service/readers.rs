@@ -4,9 +4,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_budgets::{Budget, Reservation};
 use quorate_consensus::shell::clock;
 use quorate_proto::limits::MAX_ANSWER_BYTES;
-use quorate_wire::sharing::{Budget, Reservation};
 
 use crate::config::{StoreLimitsConfig, background_tasks};
 use crate::core::request::read_depth::{MIN_DEPTH, ReadDepth};

@@ -7,10 +7,10 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use parking_lot::Mutex;
+use quorate_budgets::{Budget, Reservation};
 use quorate_consensus::api::RaftRefusal;
 use quorate_consensus::shell::clock;
 use quorate_proto::RegionId;
-use quorate_wire::sharing::{Budget, Reservation};
 use tokio::sync::{Semaphore, mpsc};
 
 use super::RequestHandler;

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use quorate_budgets::ClientId;
 use quorate_consensus::time::Instant;
 use quorate_proto::{RegionId, Tso};
 use quorate_store::core::execution::result::{RequestFailure, RequestOutput, RequestResult};
@@ -10,7 +11,6 @@ use quorate_store::core::request::write_queue::{
     Decision, DiskState, Ending, Pacing, QueueLimits, Ticket, Waiter,
 };
 use quorate_store::core::request::{PendingOp, Sender};
-use quorate_wire::sharing::ClientId;
 
 use super::StoreRole;
 use super::serving::{ServingJob, SimCaller, TokenWaiter};

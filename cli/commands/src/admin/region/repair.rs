@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use quorate_consensus::consistency::{ConsistencyVerdict, judge};
 use quorate_proto::{KeyRange, Peer, RegionId, Role, StoreId};
+use quorate_range_set::RangeSet;
 use quorate_wire::consistency::consistency_client::ConsistencyClient;
 use quorate_wire::consistency::{CheckReport, CheckedReplica, RepairRequest};
-use quorate_wire::range_set::RangeSet;
 use serde_json::json;
 
 use super::AdminArgs;
@@ -92,7 +92,7 @@ pub(super) async fn repair(args: RepairArgs) -> CliResult {
         // A copy that has other keys too is kept for the repair of those.
         repaired.extend([repair.keys]);
         for (copy, _) in
-            former.iter().filter(|it| it.0.keys().first_hole(repaired.ranges()).is_none())
+            former.iter().filter(|it| it.0.keys().first_hole(repaired.iter()).is_none())
         {
             if let Err(failure) = copy.discard(&stores).await {
                 output::note(&format!(

@@ -1,10 +1,11 @@
 //! Nodes' reports, their status, and the conditions for removing a node.
 
+use quorate_advice as advice;
 use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, StoreId};
+use quorate_wire::phrase;
 use quorate_wire::placement::{NodeReport, NodeStatus};
 use quorate_wire::placement_state::RegisterNode;
-use quorate_wire::{advice, phrase};
 
 use super::Membership;
 use super::store::RemoveRefusal;

@@ -4,12 +4,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_advice as advice;
 use quorate_consensus::time::Instant;
 use quorate_proto::{NodeId, Peer, RegionId, Role, StoreId};
 use quorate_wire::placement::StoreOutlook;
 use quorate_wire::placement::store_outlook::Removal;
+use quorate_wire::reason;
 use quorate_wire::version::Feature;
-use quorate_wire::{advice, reason};
 use thiserror::Error;
 
 use super::Membership;

@@ -4,6 +4,7 @@
 
 use quorate_engine::WriteBatch;
 use quorate_proto::KeyRange;
+use quorate_range_set::RangeSet;
 use quorate_wire::placement_state::{DisputeKeys, DisputedKeys};
 
 use super::ClusterState;
@@ -14,16 +15,14 @@ use crate::core::replicated::record::StoredRecord;
 const MAX_RANGES: usize = 1_024;
 
 impl ClusterState {
-    /// Returns the disputed ranges, which are disjoint and in key order.
-    pub fn disputed_keys(&self) -> &[KeyRange] {
+    /// Returns the disputed keys.
+    pub fn disputed_keys(&self) -> &RangeSet {
         &self.disputed_keys
     }
 
     /// Returns whether any key of `range` is disputed.
     pub fn is_disputed(&self, range: &KeyRange) -> bool {
-        let all = &self.disputed_keys;
-        let first = all.partition_point(|it| !it.end.is_empty() && it.end <= range.start);
-        all.get(first).is_some_and(|it| it.overlaps(range))
+        self.disputed_keys.overlaps(range)
     }
 
     pub(super) fn dispute_keys(
@@ -31,26 +30,32 @@ impl ClusterState {
         change: DisputeKeys,
         batch: &mut WriteBatch,
     ) -> CommandOutcome {
-        let (changed, mut ranges) = (KeyRange::new(change.start_key, change.end_key), Vec::new());
-        for old in std::mem::take(&mut self.disputed_keys) {
-            ranges.extend(old.holes([&changed]));
+        let changed = KeyRange::new(change.start_key, change.end_key);
+        if change.is_disputed {
+            self.disputed_keys.insert(changed);
+        } else {
+            self.disputed_keys.remove(&changed);
         }
-        ranges.extend(change.is_disputed.then_some(changed));
-        ranges.sort_by(|one, other| one.start.cmp(&other.start));
-        for range in ranges {
-            let is_full = self.disputed_keys.len() == MAX_RANGES;
-            match self.disputed_keys.last_mut() {
-                Some(last) if is_full || last.end == range.start => last.end = range.end,
-                Some(_) | None => self.disputed_keys.push(range),
-            }
+        // Either change adds at most one range, so closing one gap is enough.
+        if self.disputed_keys.len() > MAX_RANGES {
+            self.close_last_gap();
         }
-        let bounds = self.disputed_keys.iter().flat_map(|it| [it.start.clone(), it.end.clone()]);
-        StoredRecord::DisputedKeys(DisputedKeys { bounds: bounds.collect() }).put(batch);
+        let bounds = self.disputed_keys.to_bounds();
+        StoredRecord::DisputedKeys(DisputedKeys { bounds }).put(batch);
         CommandOutcome::Done
     }
 
     pub(super) fn load_disputed_keys(&mut self, stored: &DisputedKeys) {
-        let pairs = stored.bounds.as_chunks::<2>().0.iter().cloned();
-        self.disputed_keys = pairs.map(|[start, end]| KeyRange::new(start, end)).collect();
+        self.disputed_keys = RangeSet::from_bounds(&stored.bounds);
+    }
+
+    /// Disputes the keys between the last two ranges, which joins them.
+    fn close_last_gap(&mut self) {
+        let mut from_end = self.disputed_keys.iter().rev();
+        let Some(last) = from_end.next() else { return };
+        let Some(previous) = from_end.next() else { return };
+        let gap = KeyRange::new(previous.end.clone(), last.start.clone());
+        drop(from_end);
+        self.disputed_keys.insert(gap);
     }
 }

@@ -16,6 +16,7 @@ use quorate_engine::{EngineError, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
 use quorate_proto::history::TimestampHistory;
 use quorate_proto::{KeyRange, NodeId, Region, RegionId, StoreId, Tso};
+use quorate_range_set::RangeSet;
 use quorate_wire::access::PasswordList;
 use quorate_wire::placement::QuotaList;
 use quorate_wire::version::{Feature, allows};
@@ -103,7 +104,7 @@ pub struct ClusterState {
     settings: ClusterSettings,
     slow_stores: SlowStores,
     leader_choices: leader_choices::LeaderChoices,
-    disputed_keys: Vec<KeyRange>,
+    disputed_keys: RangeSet,
     txn_safe_point: Tso,
     service_safe_points: ServiceSafePoints,
     stores_generation: u64,

@@ -18,11 +18,11 @@ use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use quorate_budgets::Budget;
 use quorate_consensus::time::Instant;
 use quorate_engine::{Engine, EngineError};
 use quorate_proto::{KeyRange, RegionId, StoreId};
 use quorate_wire::change_feed::Position;
-use quorate_wire::sharing::Budget;
 use quorate_wire::version::{Feature, allows};
 
 pub use self::read::FeedRead;

@@ -18,9 +18,9 @@ use quorate_engine::EngineError;
 use quorate_proto::access::{AccessRole, Permissions, Principal};
 use quorate_proto::limits::check_bound;
 use quorate_proto::{KeyRange, Tso};
+use quorate_range_set::RangeSet;
 use quorate_wire::kvrpcpb;
 use quorate_wire::placement::ReservationEntry;
-use quorate_wire::range_set::RangeSet;
 
 use crate::core::format::region_error::RegionError;
 use crate::core::mvcc::{self, LockInfo, MvccError, MvccReader, encoded_range};
@@ -128,7 +128,7 @@ impl Reserve {
     /// Returns the range to latch if the request lists locks, so that it follows writes in flight.
     pub(super) fn scope(&mut self, region: &KeyRange) -> Option<KeyRange> {
         let all: RangeSet = self.keys.ranges().filter(|_| self.lists_locks).cloned().collect();
-        let span = encoded_range(&all.ranges().first()?.start, &all.ranges().last()?.end);
+        let span = encoded_range(&all.first()?.start, &all.last()?.end);
         self.latched = span.intersection(region)?;
         Some(self.latched.clone())
     }
@@ -179,8 +179,8 @@ impl ReservedKeys {
     }
 
     fn add(&mut self, other: &Self) {
-        self.writable.extend(other.writable.ranges().iter().cloned());
-        self.read_only.extend(other.read_only.ranges().iter().cloned());
+        self.writable.extend(other.writable.iter().cloned());
+        self.read_only.extend(other.read_only.iter().cloned());
     }
 
     fn bytes(&self) -> usize {
@@ -188,7 +188,7 @@ impl ReservedKeys {
     }
 
     fn ranges(&self) -> impl Iterator<Item = &KeyRange> {
-        self.writable.ranges().iter().chain(self.read_only.ranges())
+        self.writable.iter().chain(self.read_only.iter())
     }
 }
 
@@ -215,7 +215,7 @@ impl Reservations {
             return;
         }
         let expiry = now + ttl;
-        if !keys.read_only.ranges().is_empty() {
+        if !keys.read_only.is_empty() {
             if self.read_only_until.is_none_or(|until| now.since(until) >= READ_ONLY_PAUSE) {
                 self.read_only_since = now;
             }
@@ -230,13 +230,14 @@ impl Reservations {
         let unexpired = self.held.iter().filter(|(_, it)| now < it.expiry);
         let entries = unexpired.filter_map(|((id, owner), it)| {
             let keys: RangeSet = it.keys.ranges().cloned().collect();
-            let (first, last) = (keys.ranges().first()?, keys.ranges().last()?);
+            let first = keys.first()?;
+            let last = keys.last()?;
             key.is_none_or(|key| keys.contains(key)).then(|| ReservationEntry {
                 id: *id,
                 owner: owner.clone(),
                 first_start_ts: it.first_start_ts.0,
                 age_ms: now.since(it.created_at).as_millis() as u64,
-                ranges: keys.ranges().len() as u64,
+                ranges: keys.len() as u64,
                 start_key: first.start.clone(),
                 end_key: last.end.clone(),
             })

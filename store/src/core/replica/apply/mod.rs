@@ -41,8 +41,8 @@ use quorate_consensus::multi_raft::forget_group;
 use quorate_consensus::worker::{ApplyOutcome, ApplyProgress};
 use quorate_engine::{Cf, Damage, Engine, EngineError, WriteBatch};
 use quorate_proto::{KeyRange, LogIndex, PeerId, Region, RegionId, StoreId, Term};
+use quorate_range_set::RangeSet;
 use quorate_wire::command::ApplyState;
-use quorate_wire::range_set::RangeSet;
 use rustc_hash::FxBuildHasher;
 
 use self::merge::AppliedMerge;

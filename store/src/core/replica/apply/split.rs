@@ -6,8 +6,8 @@ use quorate_consensus::api::NewGroup;
 use quorate_engine::EngineError;
 use quorate_proto::limits::INITIAL_INDEX;
 use quorate_proto::{Epoch, KeyRange, LogIndex, Peer, PeerId, Region, RegionId, Term};
+use quorate_range_set::RangeSet;
 use quorate_wire::command::{ApplyState, Split};
-use quorate_wire::range_set::RangeSet;
 
 use super::damage::empty_journals;
 use super::{AppliedRegion, Applier, ApplyBatch, RegionChange};

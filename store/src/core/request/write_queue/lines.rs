@@ -5,8 +5,8 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use quorate_budgets::{FairOrder, Flow};
 use quorate_proto::{RegionId, StoreId};
-use quorate_wire::sharing::{FairOrder, Flow};
 
 use super::info::{Waiter, WriteInfo};
 

@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
+use quorate_budgets::Reservation;
 use quorate_proto::{KeyRange, Region, RegionId, Tso};
+use quorate_range_set::RangeSet;
 use quorate_wire::change_feed::{Position, ReadRequest, read_request};
-use quorate_wire::range_set::RangeSet;
-use quorate_wire::sharing::Reservation;
 
 use super::log_pass::LogPass;
 use super::scan::ScanCursor;
@@ -149,8 +149,8 @@ impl FeedIndex {
             return false;
         }
         let size = |range: &KeyRange| ENTRY_BYTES + range.start.len() + range.end.len();
-        self.memory.release(self.skipped.ranges().iter().map(size).sum());
-        self.memory.overdraw(skipped.ranges().iter().map(size).sum());
+        self.memory.release(self.skipped.iter().map(size).sum());
+        self.memory.overdraw(skipped.iter().map(size).sum());
         self.skipped = skipped;
         true
     }

@@ -11,8 +11,8 @@ pub(crate) mod scan;
 pub(crate) mod subscribers;
 
 use parking_lot::Mutex;
+use quorate_budgets::Reservation;
 use quorate_proto::KeyRange;
-use quorate_wire::sharing::Reservation;
 
 use self::index::FeedIndex;
 

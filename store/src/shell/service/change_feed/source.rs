@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
+use quorate_budgets::Budget;
 use quorate_consensus::shell::clock;
 use quorate_engine::EngineError;
 use quorate_proto::limits::MAX_READ_BYTES;
@@ -15,7 +16,6 @@ use quorate_wire::change_feed::feed_source_server::{FeedSource, FeedSourceServer
 use quorate_wire::change_feed::read_response::Result as ReadResult;
 use quorate_wire::change_feed::{ReadRequest, ReadResponse, WaitRequest, WaitResponse};
 use quorate_wire::metadata::MAX_STREAMS;
-use quorate_wire::sharing::Budget;
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
 

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use quorate_budgets::ClientId;
 use quorate_client::OnBehalf;
 use quorate_etcd::core::gateway::Gateway;
 use quorate_etcd::pb::{
     self, request_op::Request as KvRequest, response_op::Response as KvResponse,
 };
 use quorate_tests::etcd::{Failure, LOCK_NAME, Reply, Request, lock_key};
-use quorate_wire::sharing::ClientId;
 
 pub(super) async fn call(gateway: &Gateway, request: Request) -> Result<Reply, Failure> {
     let Gateway { kv, leases, concurrency, context, .. } = gateway;

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use futures::channel::mpsc;
+use quorate_budgets::ClientId;
 use quorate_client::simulation::{self, TxnLimits};
 use quorate_client::{ClientOptions, OnBehalf};
 use quorate_etcd::core::context::Identity;
@@ -14,7 +15,6 @@ use quorate_etcd::core::gateway::Gateway;
 use quorate_etcd::core::limits::Limits;
 use quorate_etcd::pb;
 use quorate_tests::etcd::{Failure, Reply, Request};
-use quorate_wire::sharing::ClientId;
 
 use super::mutants;
 use crate::client::environment::SdkEnvironment;

@@ -1,19 +1,18 @@
-//! Every piece of advice about failed, full, new and leaving processes
-//! (`docs/design/health.md#advice`).
+//! The advice about failed, full, new and leaving processes (`docs/design/health.md#advice`).
 //!
-//! The status, the console, refusals and logs all take their wording from here. An [`Advice`] is
-//! built only when its command would be accepted, which is the caller's duty. The operator test
-//! follows these texts on real processes.
+//! The status, the console, refusals and logs take this wording from here. An [`Advice`] is built
+//! only when its command would be accepted, which is the caller's duty. The operator test follows
+//! these texts on real processes.
+//!
+//! Advice on recovery is also worded in placement, where it finds the problem: for a region without
+//! a quorum, a damaged member, and a member that has lost its directory.
 
 use std::fmt;
 
 use quorate_proto::{NodeId, StoreId};
-
-use crate::phrase::Subject;
-use crate::version::Feature;
-
-/// A node's first port if none is given. It is PD's, which TiKV's clients expect.
-pub const DEFAULT_NODE_PORT: u16 = 2379;
+use quorate_wire::identity::DEFAULT_NODE_PORT;
+use quorate_wire::phrase::Subject;
+use quorate_wire::version::Feature;
 
 /// What to do in some condition.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -29,13 +29,13 @@ macro_rules! settings {
     }) => {
         $crate::settings!(@struct $(#[$meta])* $name { $($($help)+ $field: $type = $default;)+ });
 
-        impl<C: $crate::settings::Contains<Self>> $crate::settings::Section<C> for $name {
+        impl<C: $crate::Contains<Self>> $crate::Section<C> for $name {
             const HELP: &'static [(&'static str, &'static str)] = &[$((
                 concat!(stringify!($section), ".", stringify!($field)),
                 concat!($($help),+).trim_ascii(),
             )),+];
-            const RANGES: &'static [$crate::settings::ranges::SettingRange<C>] = &[$($(
-                $crate::settings::ranges::SettingRange::new(
+            const RANGES: &'static [$crate::ranges::SettingRange<C>] = &[$($(
+                $crate::ranges::SettingRange::new(
                     concat!(stringify!($section), ".", stringify!($field)),
                     $range,
                     |config: &C| config.section().$field as u64,
@@ -57,8 +57,8 @@ macro_rules! settings {
         ),+);
 
         /// The valid range of each setting that has one, in the order of [`HELP`].
-        pub const RANGES: &[$crate::settings::ranges::SettingRange<$name>] =
-            $crate::settings!(@concat $crate::settings::ranges::SettingRange<$name>, $(
+        pub const RANGES: &[$crate::ranges::SettingRange<$name>] =
+            $crate::settings!(@concat $crate::ranges::SettingRange<$name>, $(
                 $crate::settings!(@ranges $name.$field: $type $(= [$($range)?])?)
             ),+);
     };
@@ -81,31 +81,31 @@ macro_rules! settings {
     };
     (@concat $item:ty, $($part:expr),+) => {{
         const PARTS: &[&[$item]] = &[$($part),+];
-        &$crate::settings::concat::<_, { $crate::settings::total_len(PARTS) }>(PARTS)
+        &$crate::concat::<_, { $crate::total_len(PARTS) }>(PARTS)
     }};
 
     // The remaining rules come in pairs: for a setting, and for a section.
     (@default $default:expr) => { $default };
     (@default) => { Default::default() };
     (@ranges $name:ident.$field:ident: $type:ty = [$($range:expr)?]) => {
-        &[$($crate::settings::ranges::SettingRange::new(
+        &[$($crate::ranges::SettingRange::new(
             stringify!($field),
             $range,
             |config: &$name| config.$field as u64,
         ))?]
     };
     (@ranges $name:ident.$field:ident: $type:ty) => {
-        <$type as $crate::settings::Section<$name>>::RANGES
+        <$type as $crate::Section<$name>>::RANGES
     };
     (@help $name:ident, $($help:literal)+ $field:ident: $type:ty = $default:expr) => {
         &[(stringify!($field), concat!($($help),+).trim_ascii())]
     };
     (@help $name:ident, $($help:literal)+ $field:ident: $type:ty) => {
-        <$type as $crate::settings::Section<$name>>::HELP
+        <$type as $crate::Section<$name>>::HELP
     };
     (@contains $name:ident.$field:ident: $type:ty = $default:expr) => {};
     (@contains $name:ident.$field:ident: $type:ty) => {
-        impl $crate::settings::Contains<$type> for $name {
+        impl $crate::Contains<$type> for $name {
             fn section(&self) -> &$type {
                 &self.$field
             }
