@@ -3,7 +3,7 @@
 use quorate_placement::core::changes::operators::OperatorStep;
 use quorate_placement::core::cluster::report::{HostedReplica, ReceivedReport};
 use quorate_placement::core::cluster::tree::RegionStatus;
-use quorate_placement::core::leader::{DISPUTE_GRACE, HISTORY_FORKED, Leader};
+use quorate_placement::core::leader::{CLAIM_GRACE, HISTORY_FORKED, Leader};
 use quorate_placement::core::replicated::command::Command;
 use quorate_proto::limits::RAISED_EPOCHS_SINCE;
 use quorate_proto::{Epoch, Peer, PeerId, Region, Role, StoreId, Term};
@@ -139,7 +139,7 @@ fn the_replicas_that_are_left_outrank_a_lost_split_and_term() {
             let step = placement.insist(&whole(), term);
             assert_eq!(step, Some(OperatorStep::RaiseTerm { term: Term(8) }));
         }
-        assert!(placement.second > DISPUTE_GRACE.as_secs());
+        assert!(placement.second > CLAIM_GRACE.as_secs());
         assert_eq!(placement.insist(&whole(), 9), raise());
         assert_eq!(
             placement.route("a"),

@@ -1,7 +1,7 @@
 //! The direction of imports between the layers of a crate.
 
 /// The directories whose modules are layers, each with its layers, lowest first.
-pub const STACKS: [(&str, &[&str]); 10] = [
+pub const STACKS: [(&str, &[&str]); 11] = [
     (
         "cli/commands/src/",
         &[
@@ -104,6 +104,28 @@ pub const STACKS: [(&str, &[&str]); 10] = [
         "placement/src/core/",
         &["cluster", "changes", "replicated", "scheduling", "health", "leader", "driver"],
     ),
+    (
+        "placement/src/core/leader/",
+        &[
+            "oracle",
+            "ids",
+            "deadlocks",
+            "raft_progress",
+            "quorum",
+            "node_counts",
+            "clock",
+            "journal",
+            "quotas",
+            "settings",
+            "reports",
+            "damage",
+            "facts",
+            "running",
+            "monitor",
+            "rounds",
+            "membership",
+        ],
+    ),
     ("store/src/", &["core", "error", "config", "shell"]),
     (
         "store/src/core/",
@@ -132,6 +154,13 @@ pub const STACKS: [(&str, &[&str]); 10] = [
     ),
 ];
 
+/// Files that continue the root module of their stack, and so may use all of its layers.
+const PARTS_OF_ROOTS: [&str; 3] = [
+    "placement/src/core/leader/on_report.rs",
+    "placement/src/core/leader/queries.rs",
+    "placement/src/core/leader/requests.rs",
+];
+
 /// Checks that a file in one of the [`STACKS`] belongs to a layer, and that no path in its code
 /// leads to a higher layer, or to a re-export that hides the layer. Comments may link to any layer.
 pub fn imports_point_down(path: &str, text: &str) -> Result<(), String> {
@@ -140,6 +169,9 @@ pub fn imports_point_down(path: &str, text: &str) -> Result<(), String> {
         let root = module_of(dir);
         // The root module only declares the layers.
         let Some(own) = module.get(root.len()) else { continue };
+        if PARTS_OF_ROOTS.contains(&path) && module.len() == root.len() + 1 {
+            continue;
+        }
         let Some(height) = layers.iter().position(|layer| layer == own) else {
             return Err(format!("is in none of the layers {}", layers.join(", ")));
         };
@@ -241,6 +273,16 @@ mod tests {
             Err("line 2 uses `leader`, a layer above `health`".to_owned())
         );
         assert!(check("use super::super::{cluster::tree, driver::DriverEvent};").is_err());
+    }
+
+    #[test]
+    fn no_part_of_the_leader_sees_the_leader() {
+        let check = |file: &str, text| {
+            imports_point_down(&format!("placement/src/core/leader/{file}"), text)
+        };
+        assert!(check("rounds/mod.rs", "use super::Leader;").is_err());
+        assert_eq!(check("queries.rs", "use super::Leader;"), Ok(()));
+        assert!(check("queries.rs", "use crate::core::driver::Driver;").is_err());
     }
 
     #[test]

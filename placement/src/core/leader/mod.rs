@@ -66,7 +66,7 @@ use crate::core::changes::operators::Order;
 use crate::core::cluster::tree::SavedRegion;
 use crate::core::replicated::command::Command;
 use crate::core::replicated::state::ClusterState;
-pub use damage::{DISPUTE_GRACE, HISTORY_FORKED};
+pub use damage::{CLAIM_GRACE, HISTORY_FORKED};
 pub use journal::history;
 pub use membership::drains;
 pub use membership::placement_membership::PlacementGroupStep;
@@ -228,7 +228,7 @@ impl Leader {
                 journal,
             );
             health.scan_for_slow_stores(reports, settings.policy(), state, moment, journal);
-            forks.expire_disputes(now);
+            forks.expire_claims(now);
             let inputs =
                 ForkInputs { reports, cluster_version: settings.cluster_version(), moment };
             changes.queue_orders(forks.outrank_unknown_history(state, inputs));

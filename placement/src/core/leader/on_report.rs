@@ -85,8 +85,8 @@ impl Leader {
         let id = info.region.id;
         let epoch = info.region.epoch;
         let cluster_version = self.settings.cluster_version();
-        // The tree consumes the report, which a dispute needs if it is rejected again.
-        let repeated = self.forks.has_dispute(id).then(|| info.clone());
+        // The tree consumes the report, which `forks` needs if it is rejected again.
+        let repeated = self.forks.has_claim(id).then(|| info.clone());
         let update = self.reports.record_region(info, is_full, cluster_version, moment.now);
         if update.was_unknown {
             self.rounds.on_new_region();

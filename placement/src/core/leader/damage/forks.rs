@@ -40,12 +40,12 @@ use crate::core::replicated::state::ClusterState;
 pub const HISTORY_FORKED: &str = "history-forked";
 /// Time for which a leader's reports must be stale, and its rivals without a leader, before it is
 /// ordered to outrank them. It lets a rival finish an election.
-pub const DISPUTE_GRACE: Duration = Duration::from_secs(3);
+pub const CLAIM_GRACE: Duration = Duration::from_secs(3);
 /// Time for which a new placement leader waits for the first report of a rival's stores.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time after its last stale report for which a dispute is shown as a condition.
+/// Time after its last stale report for which a claim is shown as a condition.
 const SHOWN_FOR: Duration = Duration::from_secs(3);
-/// Time after its last stale report at which a dispute is forgotten.
+/// Time after its last stale report at which a claim is forgotten.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 /// Maximum number of regions that one scan orders to outrank an unknown history.
 const RAISES_PER_SCAN: usize = 1_024;
@@ -54,7 +54,7 @@ const RAISES_PER_SCAN: usize = 1_024;
 #[derive(Debug, Default)]
 pub(crate) struct Forks {
     /// Regions whose leader's reports are rejected as stale.
-    disputes: BTreeMap<RegionId, Dispute>,
+    claims: BTreeMap<RegionId, Claim>,
     /// Ids up to this one may be in use, even if the replicated state does not record them.
     id_floor: u64,
     /// Stands in for `min_epoch_version` while the cluster version is too low to replicate that.
@@ -71,9 +71,9 @@ pub(crate) struct ForkInputs<'a> {
     pub(crate) moment: Moment,
 }
 
-/// A region whose leader's reports are rejected as stale.
+/// A leader's claim to a region: reports that the region tree rejects as stale.
 #[derive(Debug)]
-struct Dispute {
+struct Claim {
     /// The store of the last stale report, and the epoch of all of them.
     store: StoreId,
     epoch: Epoch,
@@ -82,13 +82,13 @@ struct Dispute {
     /// The last report at which a rival may have had a leader, or else `opened_at`.
     opposed_at: Instant,
     /// `None` while the reports may be merely late, or if only their term is stale.
-    state: Option<DisputeState>,
+    state: Option<ClaimState>,
     is_announced: bool,
 }
 
 /// What a region with an older epoch is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum DisputeState {
+enum ClaimState {
     /// The region is about to outrank its rivals.
     Raising,
     /// This rival has a leader.
@@ -109,19 +109,19 @@ impl Forks {
     }
 
     /// Returns whether a leader's recent report of the region was rejected.
-    pub(crate) fn has_dispute(&self, region: RegionId) -> bool {
-        self.disputes.contains_key(&region)
+    pub(crate) fn has_claim(&self, region: RegionId) -> bool {
+        self.claims.contains_key(&region)
     }
 
-    /// Ends a region's dispute if `store` is the one whose reports were stale.
+    /// Ends a region's claim if `store` is the one whose reports were stale.
     pub(crate) fn on_report_accepted(&mut self, store: StoreId, region: RegionId) {
-        if self.disputes.get(&region).is_some_and(|dispute| dispute.store == store) {
-            self.disputes.remove(&region);
+        if self.claims.get(&region).is_some_and(|claim| claim.store == store) {
+            self.claims.remove(&region);
         }
     }
 
     /// Handles a leader's stale report of a region at an epoch, and returns the resulting orders.
-    /// `repeated` is the whole report, if the region was already disputed.
+    /// `repeated` is the whole report, if the region already had a claim.
     pub(crate) fn on_report_rejected(
         &mut self,
         inputs: ForkInputs<'_>,
@@ -132,8 +132,8 @@ impl Forks {
         journal: &mut Journal,
     ) -> Vec<StoreOrder> {
         let now = inputs.moment.now;
-        let known = self.disputes.remove(&id).filter(|dispute| dispute.epoch == epoch);
-        let mut dispute = known.unwrap_or(Dispute {
+        let known = self.claims.remove(&id).filter(|claim| claim.epoch == epoch);
+        let mut claim = known.unwrap_or(Claim {
             store,
             epoch,
             opened_at: now,
@@ -142,20 +142,20 @@ impl Forks {
             state: None,
             is_announced: false,
         });
-        dispute.store = store;
-        dispute.reported_at = now;
+        claim.store = store;
+        claim.reported_at = now;
         let mut orders = Vec::new();
         if let Some(info) = repeated {
             let rivals = inputs.rivals(&info.region);
-            dispute.observe(inputs, info, &rivals);
-            if now.since(dispute.opened_at) >= DISPUTE_GRACE {
+            claim.observe(inputs, info, &rivals);
+            if now.since(claim.opened_at) >= CLAIM_GRACE {
                 orders.extend(destroy_if_discarded(inputs.reports, store, &info.region, now));
             }
-            if now.since(dispute.opposed_at) >= DISPUTE_GRACE {
-                orders.extend(dispute.outrank_rivals(inputs, info, &rivals, journal));
+            if now.since(claim.opposed_at) >= CLAIM_GRACE {
+                orders.extend(claim.outrank_rivals(inputs, info, &rivals, journal));
             }
         }
-        self.disputes.insert(id, dispute);
+        self.claims.insert(id, claim);
         orders
     }
 
@@ -202,27 +202,27 @@ impl Forks {
             .collect()
     }
 
-    /// Forgets the disputes whose stores have stopped reporting them.
-    pub(crate) fn expire_disputes(&mut self, now: Instant) {
-        self.disputes.retain(|_, dispute| now.since(dispute.reported_at) < KEPT_FOR);
+    /// Forgets the claims whose stores have stopped reporting them.
+    pub(crate) fn expire_claims(&mut self, now: Instant) {
+        self.claims.retain(|_, claim| now.since(claim.reported_at) < KEPT_FOR);
     }
 
     /// Describes the stores that keep leading regions at an epoch older than placement's.
     pub(crate) fn conditions(&self, now: Instant) -> Vec<Condition> {
-        let mut stores = BTreeMap::<StoreId, (u64, DisputeState)>::new();
-        for dispute in self.disputes.values().filter(|it| now.since(it.reported_at) < SHOWN_FOR) {
-            let Some(state) = dispute.state else { continue };
-            let (count, worst) = stores.entry(dispute.store).or_insert((0, state));
+        let mut stores = BTreeMap::<StoreId, (u64, ClaimState)>::new();
+        for claim in self.claims.values().filter(|it| now.since(it.reported_at) < SHOWN_FOR) {
+            let Some(state) = claim.state else { continue };
+            let (count, worst) = stores.entry(claim.store).or_insert((0, state));
             *count += 1;
             *worst = state.max(*worst);
         }
-        let condition = |(store, (count, state)): (StoreId, (u64, DisputeState))| {
+        let condition = |(store, (count, state)): (StoreId, (u64, ClaimState))| {
             let advice = match state {
-                DisputeState::Raising => "placement is about to follow it".to_owned(),
-                DisputeState::Opposed(rival) => format!(
+                ClaimState::Raising => "placement is about to follow it".to_owned(),
+                ClaimState::Opposed(rival) => format!(
                     "{rival} serves some of the same keys; to discard {rival}, stop its stores"
                 ),
-                DisputeState::Unsupported => {
+                ClaimState::Unsupported => {
                     format!("to follow it, run {}", reason::raise_to(Feature::RaisedEpochs))
                 }
             };
@@ -233,7 +233,7 @@ impl Forks {
     }
 }
 
-impl Dispute {
+impl Claim {
     /// Notes whether a rival may have a leader, and what the region is therefore waiting for.
     fn observe(
         &mut self,
@@ -254,12 +254,12 @@ impl Dispute {
             self.opposed_at = now;
         }
         let is_supported = allows(inputs.cluster_version, Feature::RaisedEpochs);
-        let is_lasting = now.since(self.opened_at) >= DISPUTE_GRACE;
+        let is_lasting = now.since(self.opened_at) >= CLAIM_GRACE;
         self.state = match opponent {
             _ if !has_stale_epoch || info.merging.is_some() => None,
-            Some(rival) => is_lasting.then_some(DisputeState::Opposed(rival)),
-            None if is_supported => Some(DisputeState::Raising),
-            None => is_lasting.then_some(DisputeState::Unsupported),
+            Some(rival) => is_lasting.then_some(ClaimState::Opposed(rival)),
+            None if is_supported => Some(ClaimState::Raising),
+            None => is_lasting.then_some(ClaimState::Unsupported),
         };
     }
 

@@ -12,7 +12,7 @@ pub(crate) mod stale_replicas;
 use std::collections::BTreeMap;
 
 pub(crate) use disputed_keys::DISPUTED;
-pub use forks::{DISPUTE_GRACE, HISTORY_FORKED};
+pub use forks::{CLAIM_GRACE, HISTORY_FORKED};
 pub(crate) use forks::{ForkInputs, Forks};
 use quorate_proto::{KeyRange, RegionId, Term};
 

@@ -85,7 +85,7 @@ impl Membership {
     }
 
     /// Returns whether `store` is a node without which two working nodes would remain.
-    pub(crate) fn may_shrink(&self, facts: &Facts<'_>, store: StoreId) -> bool {
+    pub(super) fn may_shrink(&self, facts: &Facts<'_>, store: StoreId) -> bool {
         let works =
             |id: &StoreId| {
                 !self.is_removal_approved(*id, facts.now)
@@ -99,7 +99,7 @@ impl Membership {
     }
 
     /// Checks that placement can keep enough voters without the node of `store`, if it is a node.
-    pub(crate) fn check_node_removal(
+    pub(super) fn check_node_removal(
         &self,
         facts: &Facts<'_>,
         store: StoreId,
@@ -148,7 +148,7 @@ impl Membership {
     }
 
     /// Describes the seat that a leaving node has yet to hand over.
-    pub(crate) fn remaining_seat(&self, state: &ClusterState, store: StoreId) -> Option<String> {
+    pub(super) fn remaining_seat(&self, state: &ClusterState, store: StoreId) -> Option<String> {
         let member = &state.seat_of(store)?.name;
         Some(match self.placement_wait_reason() {
             "" => format!("its member {member} has not handed over its placement seat yet"),

@@ -208,7 +208,7 @@ impl Membership {
     }
 
     /// Returns whether a store's removal was approved so recently that it may not be applied yet.
-    pub(crate) fn is_removal_approved(&self, store: StoreId, now: Instant) -> bool {
+    pub(super) fn is_removal_approved(&self, store: StoreId, now: Instant) -> bool {
         self.approved_removals.get(&store).is_some_and(|at| now.since(*at) < REMOVAL_APPROVAL_TTL)
     }
 

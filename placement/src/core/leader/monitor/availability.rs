@@ -171,7 +171,7 @@ impl HealthMonitor {
     /// Returns `None` if there may be more than `limit`, if the required number of voters differs
     /// between key ranges, or if a steady region may have too few voters to satisfy its rules or to
     /// survive the loss of one.
-    pub(crate) fn possibly_unhealthy_regions<'a>(
+    pub(super) fn possibly_unhealthy_regions<'a>(
         &self,
         facts: &Facts<'a>,
         stores: &LiveStores,
@@ -251,7 +251,7 @@ impl HealthMonitor {
     /// Returns whether a region's commit index is stuck and the voters that are reachable and not
     /// lagging do not form a majority. Lag alone is not enough: under a bulk load, all followers
     /// may lag while the region still commits.
-    pub(crate) fn cannot_commit(
+    pub(super) fn cannot_commit(
         &self,
         facts: &Facts<'_>,
         info: &RegionStatus,
@@ -267,7 +267,7 @@ impl HealthMonitor {
     }
 
     /// Returns whether a live store leads the region, or its voters are electing a successor.
-    pub(crate) fn has_live_leader(
+    pub(super) fn has_live_leader(
         &self,
         facts: &Facts<'_>,
         info: &RegionStatus,

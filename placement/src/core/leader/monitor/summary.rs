@@ -147,7 +147,7 @@ impl HealthMonitor {
 }
 
 /// Returns whether one of the stores that have not yet reported could lead the region.
-pub(crate) fn may_have_leader(info: &RegionStatus, unreported: &BTreeSet<StoreId>) -> bool {
+pub(super) fn may_have_leader(info: &RegionStatus, unreported: &BTreeSet<StoreId>) -> bool {
     info.region.peers.iter().any(|peer| match peer.role {
         Role::Voter | Role::IncomingVoter | Role::DemotingVoter => unreported.contains(&peer.store),
         Role::Learner => false,

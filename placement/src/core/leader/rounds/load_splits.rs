@@ -12,7 +12,7 @@ use crate::core::scheduling::schedulers::load_split::{self, LoadSplitOutcome};
 impl Rounds {
     /// Records the outcomes of the splits by load that have ended, in the event log and in the
     /// history of scheduling decisions.
-    pub(crate) fn observe_load_splits(
+    pub(super) fn observe_load_splits(
         &mut self,
         facts: &Facts<'_>,
         changes: &RunningChanges,

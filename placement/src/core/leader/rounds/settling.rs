@@ -92,7 +92,7 @@ impl Rounds {
     }
 
     /// Records the work of the round that has just run, of which its patrol has found `region_work`.
-    pub(crate) fn observe_round(
+    pub(super) fn observe_round(
         &mut self,
         facts: &Facts<'_>,
         health: &HealthMonitor,
@@ -198,7 +198,7 @@ fn store_work(
 }
 
 /// Describes why the checkers and schedulers skip a region for now.
-pub(crate) fn region_work(facts: &Facts<'_>, info: &RegionStatus) -> Option<String> {
+pub(super) fn region_work(facts: &Facts<'_>, info: &RegionStatus) -> Option<String> {
     let region = info.region.id;
     if info.reported_leader().is_none() {
         return Some(format!("{region} has no leader"));

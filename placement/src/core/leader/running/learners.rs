@@ -84,7 +84,7 @@ impl RunningChanges {
     }
 
     /// Sets the purposes in the records that the region's operator has just created.
-    pub(crate) fn record_purposes(
+    pub(super) fn record_purposes(
         &self,
         facts: &Facts<'_>,
         info: &RegionStatus,
@@ -126,7 +126,7 @@ impl RunningChanges {
     }
 
     /// Creates the records of the learners that a split has copied from the region's parent.
-    pub(crate) fn inherit_learners(
+    pub(super) fn inherit_learners(
         &self,
         tree: &RegionTree,
         info: &RegionStatus,
@@ -152,7 +152,7 @@ impl RunningChanges {
 
     /// Starts an operator for a move that the region has inherited, so that the move is counted,
     /// can be cancelled, and times out like the parent's.
-    pub(crate) fn resume_inherited_move(
+    pub(super) fn resume_inherited_move(
         &mut self,
         info: &RegionStatus,
         now_ms: u64,
@@ -188,7 +188,7 @@ impl RunningChanges {
 
     /// Passes the records of a merged region on to its successors. They are dropped once every
     /// region that may inherit from them is known.
-    pub(crate) fn retire_records(&mut self, facts: &Facts<'_>, region: RegionId) {
+    pub(super) fn retire_records(&mut self, facts: &Facts<'_>, region: RegionId) {
         let source = self.lifecycles.of(region).to_vec();
         let former = facts.tree.former(region).filter(|_| !source.is_empty());
         let successors = former.into_iter().flat_map(|it| facts.tree.overlapping(&it.region.range));
@@ -212,7 +212,7 @@ impl RunningChanges {
     }
 
     /// Adjusts the learners of a region without an operator to the current placement rules.
-    pub(crate) fn follow_learner_rules(
+    pub(super) fn follow_learner_rules(
         &mut self,
         facts: &Facts<'_>,
         info: &RegionStatus,

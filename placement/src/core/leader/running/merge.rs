@@ -26,7 +26,7 @@ const PROPOSER: &str = "merge-checker";
 impl RunningChanges {
     /// Advances a region's merge, or starts its rollback. Returns false if the region is not the
     /// source of a merge.
-    pub(crate) fn advance_merge(
+    pub(super) fn advance_merge(
         &mut self,
         facts: &Facts<'_>,
         region: RegionId,
@@ -152,7 +152,7 @@ impl RunningChanges {
 
     /// Aborts a merge. If one of its steps was already sent, the operator ends only once that step
     /// can no longer take effect.
-    pub(crate) fn abort_merge(
+    pub(super) fn abort_merge(
         &mut self,
         tree: &RegionTree,
         region: RegionId,
@@ -178,7 +178,7 @@ impl RunningChanges {
     }
 
     /// Starts a merge that has passed its checks.
-    pub(crate) fn start_merge(
+    pub(super) fn start_merge(
         &mut self,
         facts: &Facts<'_>,
         candidate: OperatorCandidate,

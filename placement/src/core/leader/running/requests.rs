@@ -453,7 +453,7 @@ impl RunningChanges {
 
     /// Ends a region's split by load, if one is running. Such a split samples requests for seconds,
     /// and a user's request must not fail because of it.
-    pub(crate) fn preempt_load_split(&mut self, region: RegionId, now_ms: u64) {
+    fn preempt_load_split(&mut self, region: RegionId, now_ms: u64) {
         let goal = self.operators.of(region).map(|operator| &operator.goal);
         if matches!(goal, Some(OperatorGoal::SplitByLoad { .. })) {
             self.operators.end(region, OperatorOutcome::Superseded, now_ms);
