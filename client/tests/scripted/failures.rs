@@ -10,7 +10,6 @@ use quorate_client::{ClientOptions, Error, KvPair, ReadOptions};
 use quorate_proto::{StoreId, wire::errorpb};
 use quorate_test_support::Proxy;
 use tokio::task::JoinHandle;
-use tonic::Code;
 
 use crate::{
     NEVER, SHORT_DEADLINE,
@@ -424,11 +423,16 @@ async fn a_denied_stream_fails_its_requests_without_a_retry() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_no_store_is_tried_again_like_a_failed_connection() {
+async fn a_write_that_reached_no_store_is_sent_again() {
     let cluster = MockCluster::new(&[]);
-    cluster.state().unimplemented_streams = 2;
     let client = cluster.client().await;
-    client.put("k", "1").await.unwrap();
+    // The client learns that the stores cannot deduplicate writes, and then loses its stream.
+    client.put("k", "0").await.unwrap();
+    cluster.inject(1, [Fault::Reset]);
+    client.put("k", "1").await.unwrap_err();
+
+    cluster.state().unimplemented_streams = 2;
+    client.put("k", "2").await.unwrap();
     assert_eq!(cluster.state().unimplemented_streams, 0);
-    assert_eq!(cluster.state().applied, 1);
+    assert_eq!(cluster.state().applied, 2);
 }

@@ -357,6 +357,16 @@ impl Lane {
         }
     }
 
+    /// Closes the lane of a server that has no such stream, and so executed none of the requests.
+    /// Even a write that must not be repeated can then be sent to another store.
+    fn close_as_unsent(&self, reason: &str) {
+        let reason = self.close_reason.get_or_init(|| Arc::from(reason));
+        let pending = self.queue.lock().close();
+        let unsent = pending.into_iter().map(|(reply, _)| (reply, SendState::NotSent)).collect();
+        self.fail_requests(unsent, reason);
+        self.send_waker.wake();
+    }
+
     /// Closes the lane and fails all pending requests permanently. The store denied access to the
     /// stream, so it executed none of them.
     fn deny(&self, reason: &str) {
@@ -467,7 +477,8 @@ async fn drive(lane: Arc<Lane>, store: StoreId, directory: Arc<StoreDirectory>) 
     link.retire();
 }
 
-/// Connects and opens the stream. Returns `None` if the store denies access.
+/// Connects and opens the stream. Returns `None` if the server rejects the stream, in which case
+/// the lane is already closed.
 async fn open(
     lane: &Arc<Lane>,
     store: StoreId,
@@ -489,6 +500,13 @@ async fn open(
             let uptime_ms = uptime.and_then(|value| value.to_str().ok()?.parse().ok());
             directory.record_uptime(Duration::from_millis(uptime_ms.unwrap_or(0)));
             Ok(Some((link, response.into_inner())))
+        }
+        // The address may now belong to a server that is not a store.
+        Err(status) if status.code() == Code::Unimplemented => {
+            let reason = format!("{store} refused the stream: {}", status_message(&status));
+            directory.record_failure(store, &reason);
+            lane.close_as_unsent(&reason);
+            Ok(None)
         }
         // `Unauthenticated` is retried: during a certificate rotation, another store may accept.
         Err(status) if status.code() == Code::PermissionDenied => {
