@@ -19,9 +19,9 @@
 //! | `rounds` | the checkers and schedulers, which choose what to change |
 //! | `membership` | removals of stores, nodes' seats, and placement's own members |
 //!
-//! A part imports only from those above it in this table, and none sees [`Leader`], which decides
-//! nothing and only keeps their order. This file has the order of a tick, and `on_report` that of a
-//! store's report. `requests` and `queries` hand each call to the part that answers it.
+//! A part imports only from those above it in this table, and none sees [`Leader`], which passes
+//! results between them and keeps their order. This file has the order of a tick, and `on_report`
+//! that of a store's report. `requests` and `queries` hand each call to the part that answers it.
 
 mod clock;
 mod damage;
@@ -309,7 +309,7 @@ impl Leader {
     /// Returns at most `limit` regions whose routes or sizes changed, and marks them as saved. If
     /// saving fails, pass them to [`Leader::mark_unsaved`].
     pub fn to_save(&mut self, limit: usize) -> Vec<SavedRegion> {
-        self.reports.to_save(limit)
+        self.reports.take_unsaved(limit)
     }
 
     /// Marks regions as unsaved again after a failed proposal.

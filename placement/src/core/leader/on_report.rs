@@ -45,7 +45,7 @@ impl Leader {
             ..ReportEffects::default()
         };
         let store = store.id;
-        self.health.on_report(self.reports.stores(), store, &mut report, now);
+        self.health.on_report(self.reports.stores(), store, &report, now);
         self.reports.record_contact(&report, now);
         self.changes.on_report(store, &report);
 

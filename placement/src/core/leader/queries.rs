@@ -20,7 +20,7 @@ use super::membership::placement_membership::{
     PlacementGroupStep, may_use_member_address, placement_group, placement_partners,
 };
 use super::membership::seats::Handover;
-use super::membership::store::{RemovalInputs, may_use_address};
+use super::membership::store::{RemovalInputs, has_failed, may_use_address};
 use super::monitor::availability::rule_conditions;
 use super::monitor::health_scan::{ClusterHealth, HealthScan};
 use super::monitor::readiness::{NotReady, PlacementGroup, check_member_links};
@@ -451,6 +451,10 @@ impl Leader {
     /// status advises only what would be accepted.
     pub fn outlooks(&self, state: &ClusterState, now: Instant) -> Vec<StoreOutlook> {
         let facts = self.facts(state, now);
+        // Every status asks this, and the view is costly to build.
+        if !state.stores().values().any(|store| has_failed(&facts, store)) {
+            return Vec::new();
+        }
         let view = self.view(state, now);
         let inputs = RemovalInputs {
             facts: &facts,

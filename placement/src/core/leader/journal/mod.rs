@@ -1,5 +1,5 @@
 //! What the leader has decided and observed: events, which are replicated, and each region's recent
-//! decisions, which are not. Every other part writes here, and none reads it to decide anything.
+//! decisions, which are not. The other parts write here, and none reads it to decide anything.
 
 pub mod history;
 mod plan_batcher;
@@ -88,12 +88,12 @@ impl Journal {
 
     /// Queues a receipt, to be replicated in the same entry as the scheduling changes so far.
     pub(crate) fn queue_receipt(&mut self, receipt: ChangeReceipt) {
-        self.batcher.receipts.push(receipt);
+        self.batcher.queue_receipt(receipt);
     }
 
     /// Returns the receipts that may not be replicated yet.
     pub(crate) fn queued_receipts(&self) -> &[ChangeReceipt] {
-        &self.batcher.receipts
+        self.batcher.queued_receipts()
     }
 
     /// Returns the next plan to propose, if anything has changed and no plan is in flight.

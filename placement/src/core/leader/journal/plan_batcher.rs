@@ -39,7 +39,7 @@ pub(super) struct PlanBatcher {
     in_flight: Option<(u64, u64)>,
     /// The receipts that are not yet replicated. Each batch carries all of them, as it does all
     /// changed operators.
-    pub(super) receipts: Vec<ChangeReceipt>,
+    receipts: Vec<ChangeReceipt>,
 }
 
 impl PlanBatcher {
@@ -52,6 +52,15 @@ impl PlanBatcher {
             in_flight: None,
             receipts: Vec::new(),
         }
+    }
+
+    /// Adds a receipt to every batch until it is replicated.
+    pub(super) fn queue_receipt(&mut self, receipt: ChangeReceipt) {
+        self.receipts.push(receipt);
+    }
+
+    pub(super) fn queued_receipts(&self) -> &[ChangeReceipt] {
+        &self.receipts
     }
 
     /// Queues an event for replication.

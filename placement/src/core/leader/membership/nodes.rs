@@ -92,7 +92,7 @@ impl Membership {
                     && facts.state.stores().get(id).is_some_and(|it| {
                         facts.stores.liveness(it, facts.now) == Liveness::Reporting
                     })
-                    && facts.stores.last(*id).is_none_or(|it| !it.stats.disk_full)
+                    && !facts.reports.has_full_disk(*id)
             };
         facts.state.nodes().contains_key(&store)
             && last_two_nodes(facts.state, Some(store)).is_some_and(|pair| pair.iter().all(works))

@@ -154,6 +154,13 @@ pub(crate) struct RemovalInputs<'a> {
     pub(crate) view: &'a ClusterView,
 }
 
+/// Returns whether a store belongs to the cluster, but does not respond or serve.
+pub(crate) fn has_failed(facts: &Facts<'_>, store: &StoreInfo) -> bool {
+    store.persisted_state != PersistedStoreState::Left
+        && (facts.stores.is_silent(store.id, facts.now)
+            || !facts.stores.is_serving(store, facts.now))
+}
+
 impl Membership {
     /// Approves or cancels the removal of a store. Returns the command to replicate and the number
     /// of replicas that must move. The store counts as leaving as soon as its removal is approved.
@@ -216,11 +223,6 @@ impl Membership {
     /// status advises only what would be accepted.
     pub(crate) fn outlooks(&self, inputs: &RemovalInputs<'_>) -> Vec<StoreOutlook> {
         let facts = inputs.facts;
-        let has_failed = |store: &&StoreInfo| {
-            store.persisted_state != PersistedStoreState::Left
-                && (facts.stores.is_silent(store.id, facts.now)
-                    || !facts.stores.is_serving(store, facts.now))
-        };
         let outlook = |store: &StoreInfo| {
             let is_leaving = matches!(store.persisted_state, PersistedStoreState::Leaving { .. });
             let removal = match self.check_removal(inputs, store.id, true, is_leaving) {
@@ -247,7 +249,7 @@ impl Membership {
             }
         };
         let stores = facts.state.stores().values().map(AsRef::as_ref);
-        stores.filter(has_failed).take(MAX_OUTLOOKS).map(outlook).collect()
+        stores.filter(|store| has_failed(facts, store)).take(MAX_OUTLOOKS).map(outlook).collect()
     }
 
     /// Checks that a store's removal could finish. With `shrink`, three nodes may become two.

@@ -137,8 +137,7 @@ impl HealthMonitor {
         let is_stopping =
             |store: &&StoreId| facts.stores.last(**store).is_some_and(|it| it.stats.stopping);
         let stopping = live.iter().filter(is_stopping).copied().collect();
-        let is_full =
-            |store: &&StoreId| facts.stores.last(**store).is_some_and(|it| it.stats.disk_full);
+        let is_full = |store: &&StoreId| facts.reports.has_full_disk(**store);
         let full = live.iter().filter(is_full).copied().collect();
         let unreachable = facts.stores.links().unheard().map(|(_, sender, _)| sender).collect();
         let broken_links = facts

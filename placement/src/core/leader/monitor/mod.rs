@@ -121,11 +121,11 @@ impl HealthMonitor {
         &mut self,
         stores: &StoreContacts,
         store: StoreId,
-        report: &mut ReceivedReport,
+        report: &ReceivedReport,
         now: Instant,
     ) {
         self.faults.record_report(report, stores, now);
-        self.saturation.insert(store, report.saturation.take());
+        self.saturation.insert(store, report.saturation.clone());
     }
 
     /// Handles a report of a region that the tree has taken over. `is_first` says that the reports

@@ -25,7 +25,7 @@ impl Reports {
 
     /// Returns at most `limit` regions whose routes or sizes changed, and marks them as saved. If
     /// saving fails, pass them to [`Self::mark_unsaved`].
-    pub(crate) fn to_save(&mut self, limit: usize) -> Vec<SavedRegion> {
+    pub(crate) fn take_unsaved(&mut self, limit: usize) -> Vec<SavedRegion> {
         let mut saved = Vec::new();
         let mut key_bytes = 0;
         while saved.len() < limit && key_bytes < SAVED_KEY_BYTES {

@@ -211,7 +211,7 @@ pub(super) fn region_work(facts: &Facts<'_>, info: &RegionStatus) -> Option<Stri
                 .stores()
                 .get(&peer.store)
                 .is_some_and(|it| !facts.stores.is_lost(it, facts.now))
-            && facts.stores.last(peer.store).is_none_or(|it| !it.stats.disk_full)
+            && !facts.reports.has_full_disk(peer.store)
             && !facts.slow_stores.contains_key(&peer.store)
     };
     let peer = info.region.peers.iter().find(is_catching_up)?;

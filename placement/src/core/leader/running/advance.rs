@@ -36,8 +36,8 @@ impl RunningChanges {
         }
         let Some(info) = facts.tree.get(region).cloned() else {
             if facts.reports.is_gone(region) {
-                // The region was merged or split into regions with other ids. `expire` ends its
-                // operator.
+                // The region was merged or split into regions with other ids. Its operator is
+                // ended by `expire_operators`.
                 self.retire_records(facts, region);
             }
             return;

@@ -60,8 +60,7 @@ impl RunningChanges {
                 can_lead: alive && up && !stopping && !info.pending.contains(&peer.id),
                 poorly_connected: info.is_poorly_connected(peer.store),
                 is_leaving: leaves,
-                is_misplaced: facts.stores.last(peer.store).is_some_and(|it| it.stats.disk_full)
-                    || !may_vote,
+                is_misplaced: facts.reports.has_full_disk(peer.store) || !may_vote,
                 may_vote,
                 is_avoided,
                 leader_count,

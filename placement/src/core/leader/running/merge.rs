@@ -71,9 +71,10 @@ impl RunningChanges {
             MergeStep::Order { at, epoch, step } => {
                 check_merge_step(facts.tree, operator, at, &step);
                 // Send the step only once the operator is in placement's replicated state.
-                // `PrepareMerge` also needs the source's current peer list to be there (`routes_of`
-                // says why). That list is proposed before the operator, but separately, so its
-                // proposal may have been rejected even though the operator's was applied.
+                // `PrepareMerge` also needs the source's current peer list to be there, for the
+                // reason that `Reports::routes_of` gives. That list is proposed before the
+                // operator, but separately, so its proposal may have been rejected even though the
+                // operator's was applied.
                 let saved = facts.state.saved_regions().get(region).map(|info| info.region.epoch);
                 let is_prepare_merge = matches!(step, OperatorStep::PrepareMerge { .. });
                 let is_durable = facts.state.operators().get(&operator.id)

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use quorate_engine::{EngineError, Reader, WriteBatch};
 use quorate_proto::access::AccessRules;
 use quorate_proto::history::TimestampHistory;
-use quorate_proto::{KeyRange, NodeId, Region, RegionId, StoreId, Tso};
+use quorate_proto::{NodeId, Region, RegionId, StoreId, Tso};
 use quorate_range_set::RangeSet;
 use quorate_wire::access::PasswordList;
 use quorate_wire::placement::QuotaList;

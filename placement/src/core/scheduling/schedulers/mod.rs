@@ -11,8 +11,9 @@
 //!
 //! (*E*, Φᵣ, *U*, *B*, Φₛ, *L*)
 //!
-//! * *E*: the number of leaders on leaving or stopping stores, with the number on slow stores as a
-//!   tie-breaker. evict-leader lowers it, and no other scheduler moves a leader to such a store.
+//! * *E*: the number of leaders on leaving, drained or stopping stores, with the number on slow
+//!   stores as a tie-breaker. evict-leader lowers it, and no other scheduler moves a leader to such
+//!   a store.
 //! * Φᵣ: the imbalance of the replicas' load (see [`overload`]). hot-region's replica moves lower
 //!   it, balance-region does not raise it, and leader transfers do not affect it.
 //! * *U*: 0 if all replica counts are within the tolerance, else the sum of their squares. *B*: the
