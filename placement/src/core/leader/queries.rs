@@ -83,7 +83,8 @@ impl Leader {
         self.reports.loads()
     }
 
-    /// Returns the name of a store's state, with [`SILENT`] between `Up` and `Suspect`.
+    /// Returns the name of a store's state, with [`SILENT`](super::SILENT) between `Up` and
+    /// `Suspect`.
     pub fn state_name(&self, store: &StoreInfo, now: Instant) -> &'static str {
         self.reports.state_name(store, now)
     }
