@@ -62,6 +62,14 @@ impl<T: Ord + Copy> FairOrder<T> {
         callers.flat_map(|caller| caller.queue.heads.keys().map(|(_, item)| *item))
     }
 
+    /// Returns the items of each flow whose total size is at most `max_total`, in their order.
+    pub fn short_flows(&self, max_total: usize) -> impl Iterator<Item = Vec<T>> {
+        let callers = self.callers.members.values();
+        let flows = callers.flat_map(|caller| caller.queue.members.values());
+        let short = flows.filter(move |flow| flow.queue.total <= max_total);
+        short.map(|flow| flow.queue.sizes.keys().copied().collect())
+    }
+
     /// Removes the next item of a flow, and charges the flow and its caller for it.
     pub fn serve(&mut self, flow: &Flow) {
         let Some((item, size)) = self.items(flow).and_then(Queue::first) else { return };

@@ -73,6 +73,18 @@ impl<W> Lines<W> {
         Some((number, &self.writes[&number].1))
     }
 
+    /// Returns a write and its line.
+    pub(super) fn get(&self, number: u64) -> (&Line, &Waiting<W>) {
+        let (line, write) = &self.writes[&number];
+        (line, write)
+    }
+
+    /// Returns the numbers of the writes of each flow that has at most `max_bytes` in a line.
+    pub(super) fn short_flows(&self, max_bytes: usize) -> Vec<Vec<u64>> {
+        let flows = self.orders.values().flat_map(|order| order.short_flows(max_bytes));
+        flows.map(|flow| flow.into_iter().map(|(_, number)| number).collect()).collect()
+    }
+
     pub(super) fn has_flow(&self, line: &Line, flow: &Flow) -> bool {
         self.orders.get(line).is_some_and(|order| order.contains(flow))
     }

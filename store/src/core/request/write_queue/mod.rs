@@ -276,11 +276,16 @@ impl<W> WriteQueue<W> {
         for arrival in std::mem::take(&mut self.arrivals) {
             self.accept(arrival, &mut cx);
         }
-        if now >= self.next_sweep {
+        let is_sweep_due = now >= self.next_sweep;
+        if is_sweep_due {
             self.next_sweep = now + SWEEP_INTERVAL;
             self.sweep(&mut cx);
         }
         self.serve_lines(&mut cx);
+        // This visits every flow, and relies on the sweep's check of each write.
+        if is_sweep_due {
+            self.serve_reserve(&mut cx);
+        }
         self.shed(&mut cx);
         cx.decisions
     }
@@ -359,7 +364,8 @@ impl<W> WriteQueue<W> {
                 self.refuse(number, OVERLOADED.into(), cx);
                 number
             }
-            None if self.fits_reserve(&new, &line)
+            None if self.fits_reserve(&new)
+                && !self.lines.has_flow(&line, &new.flow())
                 && self.throttle.allows(&new.info, &pacing, cx.now)
                 && self.check(&new, &line, cx).is_ok() =>
             {
@@ -378,7 +384,7 @@ impl<W> WriteQueue<W> {
 
     /// Returns true if the write leaves as much of the reserve free as its caller then uses, so that
     /// there is always room for a lighter caller.
-    fn fits_reserve(&self, new: &Waiting<W>, line: &Line) -> bool {
+    fn fits_reserve(&self, new: &Waiting<W>) -> bool {
         let own = self.reserve_bytes.get(&new.waiter.client.caller).unwrap_or(&0) + new.info.bytes;
         let reserve = RESERVE_BYTES.max(self.counted_bytes / RESERVE_DIVISOR);
         // Callers that took their share of a larger reserve must not shut the others out of this one.
@@ -386,7 +392,31 @@ impl<W> WriteQueue<W> {
         !new.is_urgent()
             && own <= reserve / 2
             && shares.sum::<usize>() + new.info.bytes + own <= reserve
-            && !self.lines.has_flow(line, &new.flow())
+    }
+
+    /// Starts the writes of light connections that now fit into the reserve.
+    ///
+    /// A light connection can exceed its share of the reserve for a moment, when its running writes
+    /// are slow. Its next write then waits in a line, and all later ones join it to keep their order.
+    /// Without this step they would wait for the window, which slow writes of others may keep closed
+    /// for seconds, although the reserve has long been free.
+    fn serve_reserve(&mut self, cx: &mut PollContext<'_, W>) {
+        for flow in self.lines.short_flows(RESERVE_BYTES) {
+            for number in flow {
+                let (line, next) = self.lines.get(number);
+                let pacing = (cx.pacing)(next.info.region());
+                if matches!(line, Line::Stuck(_))
+                    || !self.fits_reserve(next)
+                    || !self.throttle.allows(&next.info, &pacing, cx.now)
+                {
+                    break;
+                }
+                let Waiting { info, waiter, write } = self.lines.withdraw(number);
+                let account = Account::Reserve(waiter.client.caller);
+                let ticket = self.start(&info, account, &pacing, waiter.arrival, cx.now);
+                cx.decisions.push((write, Decision::Start(ticket)));
+            }
+        }
     }
 
     /// Refuses the writes that must not wait any more, and finds the overdue ones.

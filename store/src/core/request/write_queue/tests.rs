@@ -203,6 +203,20 @@ fn a_light_client_does_not_wait_after_the_reserve_has_shrunk() {
 }
 
 #[test]
+fn a_light_client_that_has_exceeded_the_reserve_uses_it_again_once_it_is_free() {
+    let (mut script, _) = Script::full();
+    (0..9).for_each(|_| script.send("busy", write(1, 3 * KIB)));
+    (0..3).for_each(|_| script.send("light", write(1, 3 * KIB / 2)));
+    assert_eq!(script.started(), ["busy", "light"]);
+
+    for (_, ticket) in std::mem::take(&mut script.started) {
+        script.finish(ticket);
+    }
+    script.wait(SWEEP_INTERVAL);
+    assert_eq!(script.started(), ["light", "light"]);
+}
+
+#[test]
 fn a_large_write_does_not_wait_for_as_many_bytes_of_others() {
     let (mut script, first) = Script::full();
     (0..99).for_each(|_| script.send("busy", write(1, 16 * KIB)));
