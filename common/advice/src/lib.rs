@@ -162,14 +162,14 @@ pub fn shrink(store: StoreId, is_id_a_host: bool, is_dead: bool) -> Advice {
 /// Advises to add nodes. `what` says how many and which, such as `2 nodes`.
 pub fn add_nodes(what: &str, seeds: &[&str], has_tls: bool) -> Advice {
     let tls = if has_tls { " --tls-dir DIR" } else { "" };
-    let arguments = format_args!("start --advertise HOST --join {}{tls}", seeds.join(","));
+    let arguments = format!("start --advertise HOST --join {}{tls}", seeds.join(","));
     Advice::with_command(format!("add {what} with"), arguments)
 }
 
 /// Advises to add stores that are processes of their own.
 pub fn add_stores(what: &str, members: &[&str], has_tls: bool) -> Advice {
     let tls = if has_tls { " --tls-ca FILE --tls-cert FILE --tls-key FILE" } else { "" };
-    let arguments = format_args!("store --listen HOST:PORT --placement {}{tls}", members.join(","));
+    let arguments = format!("store --listen HOST:PORT --placement {}{tls}", members.join(","));
     Advice::with_command(format!("add {what} with"), arguments)
 }
 
@@ -227,7 +227,7 @@ pub fn check_network(names: &[String]) -> Advice {
 
 /// Advises to plan an unsafe recovery. No majority of some region may be known to run.
 pub fn plan_recovery(lost: &[String]) -> Advice {
-    let arguments = format_args!("recover plan --lost {}", lost.join(","));
+    let arguments = format!("recover plan --lost {}", lost.join(","));
     Advice::with_command("see what a recovery would lose with", arguments)
 }
 

@@ -142,8 +142,7 @@ fn for_failed_store(report: &ClusterReport, entry: &StoreStatus) -> Vec<Advice> 
                 format!("in {}", format_duration(Duration::from_secs(millis.div_ceil(1_000))))
             }
         };
-        let repair =
-            format_args!("the automatic repair of {name}'s replicas, which begins {start}");
+        let repair = format!("the automatic repair of {name}'s replicas, which begins {start}");
         steps.push(advice::wait_for(repair).when("otherwise"));
     }
     steps

@@ -21,7 +21,7 @@ use crate::{Cf, Damage, WriteBatch};
 const START: &[u8] = b"#";
 const END: &[u8] = b"&";
 const FENCE_KEY: &[u8] = b"$";
-static FENCE_VALUE: [u8; 4 << 10] = [0; _];
+static FENCE_VALUE: [u8; 4 << 10] = [0; 4 << 10];
 
 /// Declares that the keys of [`Cf::Meta`] that start with `#` can be rebuilt. If a file is damaged
 /// where it holds no others, the engine replaces all of them with this entry. Until then, reads of

@@ -189,16 +189,18 @@ impl RowCache {
         }
         // The changes to one shard count as one write and keep their order.
         changes.sort_by_key(|(shard, ..)| *shard);
-        let by_shard = changes.chunk_by(|one, next| one.0 == next.0);
-        let by_shard = by_shard.map(|changes| (&self.shards[changes[0].0], changes));
+        let by_shard = || {
+            let chunks = changes.chunk_by(|one, next| one.0 == next.0);
+            chunks.map(|changes| (&self.shards[changes[0].0], changes))
+        };
         let begin = |(shard, _): (&Mutex<CacheShard>, _)| {
             let mut shard = shard.lock();
             shard.writes_in_flight += 1;
             shard.finished_writes
         };
-        let before: Vec<u64> = by_shard.clone().map(begin).collect();
+        let before: Vec<u64> = by_shard().map(begin).collect();
         let result = write();
-        for ((shard, changes), finished_writes) in by_shard.zip(before) {
+        for ((shard, changes), finished_writes) in by_shard().zip(before) {
             let mut shard = shard.lock();
             // Update rows in place only if this write succeeded and overlapped no other write to
             // the shard: the order in which RocksDB applied concurrent writes is unknown.

@@ -82,7 +82,9 @@ fn every_crash_state_opens_with_a_prefix_that_has_all_synced_writes() {
                 next = Some((model.clone(), promises));
             }
             model.apply(event);
-            if let (true, Operation::Write(_, line)) = (event.path == *PROMISES, &event.operation) {
+            if let (true, Operation::Write(_, line)) =
+                (event.path.as_os_str() == PROMISES, &event.operation)
+            {
                 promises.add(line);
             }
         }
