@@ -23,7 +23,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 180
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - uses: ./.github/actions/set-up
         with:
           cache: ${{ matrix.runner }}
@@ -39,7 +39,7 @@ jobs:
       # With CI set, a test that this platform cannot run would fail instead of being skipped.
       - run: env -u CI /bin/bash scripts/test.sh
       - if: always()
-        uses: actions/upload-artifact@v4
+        uses: actions/upload-artifact@v7
         with:
           name: logs-${{ matrix.runner }}
           path: data/test-logs.*
@@ -49,7 +49,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
       - name: Select the compiler that Cargo.toml names
         run: |
           version="$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)"

@@ -10,11 +10,36 @@ permissions:
 
 jobs:
   package:
-    # The binary and the wheel need a glibc at least as new as that of this image.
-    runs-on: ubuntu-22.04
+    name: ${{ matrix.architecture }}
+    strategy:
+      matrix:
+        include:
+          - architecture: amd64
+            runner: ubuntu-24.04
+          - architecture: arm64
+            runner: ubuntu-24.04-arm
+    runs-on: ${{ matrix.runner }}
+    # The binary and the wheel need a glibc at least as new as that of this image: 2.35.
+    container:
+      image: ubuntu:22.04
+      # Without an init process, the processes of a stopped cluster would remain as zombies.
+      options: --init
+    defaults:
+      run:
+        shell: bash
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v4
+      - name: Install what the image lacks
+        run: |
+          apt-get update
+          apt-get install -y --no-install-recommends ca-certificates curl git procps python3-venv
+          curl --proto '=https' --tlsv1.2 -fsS https://sh.rustup.rs | sh -s -- -y --default-toolchain none
+          echo "$HOME/.cargo/bin" >>"$GITHUB_PATH"
+          # The checkout belongs to the runner's user, and the package takes its time from git.
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+        env:
+          DEBIAN_FRONTEND: noninteractive
+      - uses: actions/checkout@v6
       - run: scripts/package.sh --tarball dist
       - run: scripts/python.sh wheel dist
       - name: Check that the tag names this version
@@ -22,7 +47,7 @@ jobs:
         run: ls dist/quorate-"${GITHUB_REF_NAME#v}"-{linux-*.tar.gz,*-abi3-*.whl}
       - name: Start a cluster from each artifact
         run: |
-          sudo apt-get install -y ./dist/*.deb
+          DEBIAN_FRONTEND=noninteractive apt-get install -y ./dist/*.deb
           tar -xf dist/*.tar.gz -C "$RUNNER_TEMP"
           for program in /usr/bin/quorate "$RUNNER_TEMP"/quorate-*/bin/quorate; do
             "$program" up --ephemeral
@@ -34,11 +59,9 @@ jobs:
           python3 -m venv "$RUNNER_TEMP/venv"
           "$RUNNER_TEMP/venv/bin/pip" install dist/*.whl pytest pytest-timeout
           "$RUNNER_TEMP/venv/bin/pytest" client/python
-      - run: sha256sum quorate* >SHA256SUMS
-        working-directory: dist
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v7
         with:
-          name: packages
+          name: packages-${{ matrix.architecture }}
           path: dist
 
   draft:
@@ -49,9 +72,11 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@v8
         with:
-          name: packages
+          pattern: packages-*
+          merge-multiple: true
+      - run: sha256sum quorate* >SHA256SUMS
       - name: Draft the release
         env:
           GH_TOKEN: ${{ github.token }}

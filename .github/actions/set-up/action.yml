@@ -12,7 +12,7 @@ runs:
     - run: rustup toolchain install
       shell: bash
     # The scripts fetch RocksDB and other tools with it. Not every runner has a conda client.
-    - uses: mamba-org/setup-micromamba@v2
+    - uses: mamba-org/setup-micromamba@v3
       with:
         micromamba-binary-path: ${{ runner.temp }}/micromamba-bin/micromamba
         init-shell: none

@@ -22,7 +22,7 @@ runs:
         .ci/run --full --only ${{ inputs.group }}
       shell: bash
     - if: always()
-      uses: actions/upload-artifact@v4
+      uses: actions/upload-artifact@v7
       with:
         name: logs-${{ inputs.group }}
         path: |
