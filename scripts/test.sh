@@ -4,7 +4,7 @@
 # By default: quick lints, a test of every guarantee and feature, and a few seeds of each sweep.
 #   --ci           all lints, tests and seeds, including those that need root or other programs,
 #                  a short check of each client, the Python package, and a few faults
-#   --full         also the long compatibility suites, rolling upgrades, all faults, and Kubernetes
+#   --full         also the long compatibility suites, rolling upgrades, Arm, all faults, and Kubernetes
 #   --only GROUP   only this group of phases; may be repeated. The groups are lints, cores,
 #                  simulator, processes and, with --ci, compatibility and faults
 #   --repeat N     only the phases that depend on timing, N times; counts the failures of each test.
@@ -264,6 +264,7 @@ last_phases() {
         phase "upgrade from etcd layout 1" scripts/upgrade.sh b549c41e
         phase "upgrade from the oldest release" scripts/upgrade.sh
         phase "install from git" scripts/outside.sh
+        phase "other platforms" scripts/platforms.sh
     fi
 }
 
