@@ -50,14 +50,7 @@ jobs:
     timeout-minutes: 60
     steps:
       - uses: actions/checkout@v6
-      - name: Select the compiler that Cargo.toml names
-        run: |
-          version="$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)"
-          rustup toolchain install --profile minimal "$version"
-          echo "RUSTUP_TOOLCHAIN=$version" >>"$GITHUB_ENV"
       - uses: ./.github/actions/set-up
         with:
           cache: oldest-compiler
-      - run: scripts/cargo.sh check --locked --workspace --all-targets
-      # The workspace enables features of dependencies that an application of the SDK lacks.
-      - run: scripts/cargo.sh check --locked -p quorate-client
+      - run: scripts/platforms.sh oldest
