@@ -6,9 +6,8 @@
 
 use bytes::Bytes;
 use quorate_proto::KeyRange;
-use quorate_range_set::RangeSet;
+use quorate_range_set::{RangeSet, has_keys};
 
-use super::versioned::has_keys;
 use crate::base::range::only;
 
 /// The emptied ranges of one transaction.

@@ -14,10 +14,9 @@ use std::{
 use bytes::Bytes;
 use futures::{FutureExt, Stream, TryStreamExt, future::BoxFuture};
 use quorate_proto::KeyRange;
+use quorate_range_set::has_keys;
 
-use super::{
-    Snapshot, Transaction, TxnResult, read_set::ReadSet, versioned::has_keys, writes::WriteBuffer,
-};
+use super::{Snapshot, Transaction, TxnResult, read_set::ReadSet, writes::WriteBuffer};
 use crate::{
     base::{error::Error, limits::check_range, range::IntoKeyRange},
     dispatch::client::KvPair,

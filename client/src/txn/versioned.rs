@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, future, future::BoxFuture, stream};
 use quorate_proto::{KeyRange, limits::MAX_SCAN_LIMIT};
+use quorate_range_set::has_keys;
 use quorate_wire::kvrpcpb::ScanPage;
 
 use super::{
@@ -231,8 +232,4 @@ where
     F: Future<Output = TxnResult<Option<Versioned>>> + Send + 'a,
 {
     stream::iter(keys).map(get).buffered(CONCURRENT_GETS).try_collect().boxed()
-}
-
-pub(super) fn has_keys(range: &KeyRange) -> bool {
-    range.end.is_empty() || range.start < range.end
 }

@@ -138,7 +138,8 @@ impl RangeSet {
     }
 }
 
-fn has_keys(range: &KeyRange) -> bool {
+/// Returns true unless `range` is empty or reversed.
+pub fn has_keys(range: &KeyRange) -> bool {
     range.contains(&range.start)
 }
 
