@@ -65,14 +65,15 @@ impl Membership {
         let lacks_member = report.has_member
             && facts.state.seat_of(store).is_none()
             && known.is_none_or(|node| !facts.state.has_pending_member(node));
-        let member = match lacks_member {
+        let member = if lacks_member {
             // A converted machine's member may not have responded yet, but already stops with it.
-            true => unclaimed_member(facts, raft_progress, &address).or_else(|| {
+            unclaimed_member(facts, raft_progress, &address).or_else(|| {
                 let converted =
                     separate_members(facts.state).filter(|it| it.address == address).last();
                 converted.filter(|_| known.is_none()).map(|it| it.id)
-            }),
-            false => None,
+            })
+        } else {
+            None
         };
         // A node that answers an offer has a new member, not that of its predecessor.
         let is_offered = known.is_some_and(|node| node.is_offered_seat);

@@ -200,7 +200,7 @@ impl RunningChanges {
         self.operators.allocate_id()
     }
 
-    /// Records that a store has refused an order, and aborts its operator if that cannot go on.
+    /// Records that a store has refused an order, and aborts its operator if it cannot continue.
     pub(crate) fn on_order_refused(
         &mut self,
         tree: &RegionTree,
