@@ -45,8 +45,16 @@ const FOREIGN_FLAGS: [&str; 22] = [
     "--profile",
 ];
 /// Commands whose flags are not checked.
-const FOREIGN_COMMANDS: [&str; 6] =
-    ["curl ", "cargo install ", "etcdctl ", "etcdutl ", "helm ", "kubectl create "];
+const FOREIGN_COMMANDS: [&str; 8] = [
+    "apt-get ",
+    "curl ",
+    "cargo install ",
+    "etcdctl ",
+    "etcdutl ",
+    "git config ",
+    "helm ",
+    "kubectl create ",
+];
 /// The prefix that [`joined`] gives to comments.
 const COMMENT: &str = "// ";
 /// File extensions, which distinguish file names from setting keys.
