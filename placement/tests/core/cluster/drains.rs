@@ -55,6 +55,16 @@ fn a_drain_outlasts_restarts_failovers_and_elections_until_it_is_reversed() {
 }
 
 #[test]
+fn the_scheduler_says_that_a_drain_has_finished() {
+    let mut cluster = balancing();
+    cluster.drain(1, true).unwrap();
+    cluster.run_seconds(5);
+    let mut all = cluster.leader.schedulers().list().iter();
+    let status = all.find(|status| status.name == "evict-leader").unwrap();
+    assert_eq!(status.last_summary, "no leader is left on s1");
+}
+
+#[test]
 fn a_drain_that_could_not_finish_is_refused() {
     let mut cluster = balancing();
     assert_eq!(cluster.drain(9, true), Err(DrainRefusal::Unknown(StoreId(9))));

@@ -49,7 +49,7 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
         return "every store may lead".to_owned();
     }
     let view = round.view;
-    let (mut moved, mut stuck) = (0, 0);
+    let (mut led, mut moved, mut stuck) = (0, 0, 0);
     for from in round.no_leader_stores {
         let Some(store) = view.stores.get(from) else { continue };
         let why = match (objection(store), store.slow) {
@@ -65,6 +65,7 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
         // A full store hands its leaders to one that has space.
         let gets_it_back = !store.stats.disk_full && objection(store) < Some(Objection::Leaving);
         for info in view.tree().led_by(*from).filter(|info| moves_sentinel || !info.is_sentinel()) {
+            led += 1;
             if round.transfers_left(MAX_EVICTIONS) == 0 {
                 break;
             }
@@ -92,6 +93,7 @@ pub(super) fn plan(round: &mut RoundState<'_>) -> String {
         round.no_leader_stores.iter().map(StoreId::to_string).collect();
     let evicted_stores = evicted_stores.join(", ");
     match (moved, stuck) {
+        (0, 0) if led == 0 => format!("no leader is left on {evicted_stores}"),
         (0, 0) => format!("no leader on {evicted_stores} can be moved now"),
         (0, stuck) => format!(
             "{stuck} regions led by {evicted_stores} have no other voter that is up to date on a \
