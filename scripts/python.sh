@@ -50,11 +50,7 @@ case "${1:-} $#" in
     need_component clippy
     need_program ps procps
     set_up_python_linters
-    pip_install pytest 9.2.0
-    pip_install pytest-timeout 2.4.0
-    pip_install flask 3.1.3
-    pip_install gevent 26.9.0
-    pip_install gunicorn 27.0.1
+    "$bin/pip" install --quiet --disable-pip-version-check --requirement tests/requirements.txt
     cargo fmt --check
     "$bin/ruff" check --quiet --no-cache
     "$bin/ruff" format --quiet --no-cache --diff

@@ -40,7 +40,14 @@ jobs:
         env:
           DEBIAN_FRONTEND: noninteractive
       - uses: actions/checkout@v6
+      # With it, the packages get the same RocksDB as the tests.
+      - uses: mamba-org/setup-micromamba@v3
+        with:
+          micromamba-binary-path: /usr/local/bin/micromamba
+          init-shell: none
       - run: scripts/package.sh --tarball dist
+      - name: Check that RocksDB was not compiled
+        run: ls ~/.cache/quorate/rocksdb/*/prebuilt/librocksdb.a
       - run: scripts/python.sh wheel dist
       - name: Check that the tag names this version
         if: github.ref_type == 'tag'
@@ -57,8 +64,10 @@ jobs:
       - name: Test the wheel
         run: |
           python3 -m venv "$RUNNER_TEMP/venv"
-          "$RUNNER_TEMP/venv/bin/pip" install dist/*.whl pytest pytest-timeout
+          "$RUNNER_TEMP/venv/bin/pip" install dist/*.whl -r client/python/tests/requirements.txt
           "$RUNNER_TEMP/venv/bin/pytest" client/python
+        env:
+          QUORATE_PROGRAM: /usr/bin/quorate
       - uses: actions/upload-artifact@v7
         with:
           name: packages-${{ matrix.architecture }}
