@@ -29,8 +29,8 @@ for check in "${checks[@]}"; do
     *) fail "unknown check '$check': see --help" ;;
     esac
 done
-[ "$(uname -sm)" = "Linux x86_64" ] || fail "needs x86-64 Linux"
-conda_client >/dev/null || fail "needs micromamba, mamba or conda on the PATH"
+can_check_platforms || fail "needs x86-64 Linux"
+need_conda
 
 # Selects conda-forge's Rust $1, and a build directory of its own. Further arguments are packages.
 use_rust() {
@@ -58,6 +58,7 @@ check_oldest() (
     cargo check --locked --keep-going --workspace --all-targets
     # The workspace enables features of dependencies that an application of the SDK lacks.
     cargo check --locked -p quorate-client
+    cargo check --locked --manifest-path client/python/Cargo.toml
 )
 
 # Apple's headers are not available here, so no C code is compiled. A type check does not need it.
@@ -72,7 +73,6 @@ check_macos() (
 
 # Builds the program for Arm Linux, and prints its path.
 build_for_arm() (
-    need_program aarch64-linux-gnu-g++ g++-aarch64-linux-gnu
     use_cross_rust
     # The cached RocksDB is for x86-64. Optimising its source would take much longer, and test no more.
     unset ROCKSDB_LIB_DIR ROCKSDB_STATIC
@@ -83,7 +83,7 @@ build_for_arm() (
 )
 
 check_arm() (
-    need_program qemu-aarch64 qemu-user
+    set_up_arm_tools
     program="$(build_for_arm)"
     build
     exchange_data_with qemu-aarch64 -L /usr/aarch64-linux-gnu "$program"

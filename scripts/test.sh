@@ -241,6 +241,10 @@ compute_lane() {
     ! runs compatibility || phase "build the previous release" scripts/upgrade.sh --build-only "$previous_release"
 }
 
+other_platforms() {
+    if can_check_platforms; then scripts/platforms.sh; else echo "SKIPPED other platforms: needs x86-64 Linux"; fi
+}
+
 # These phases need the whole machine.
 last_phases() {
     "$ci" || return 0
@@ -264,7 +268,7 @@ last_phases() {
         phase "upgrade from etcd layout 1" scripts/upgrade.sh b549c41e
         phase "upgrade from the oldest release" scripts/upgrade.sh
         phase "install from git" scripts/outside.sh
-        phase "other platforms" scripts/platforms.sh
+        phase "other platforms" other_platforms
     fi
 }
 

@@ -78,11 +78,11 @@ lint_rust() {
 
 # Cargo checks freshness only by file times, and checkouts share the build directory, so another
 # checkout's artifacts could pass for ours. Remove them when the checkout changes, but keep those of
-# third-party crates.
+# third-party crates. A build for another target is one directory deeper.
 own_build() {
     local mark="$CARGO_TARGET_DIR/built-from"
     if [ "$(cat "$mark" 2>/dev/null)" != "$QUORATE_ROOT" ]; then
-        rm -rf "$CARGO_TARGET_DIR"/*/.fingerprint/quorate-*
+        rm -rf "$CARGO_TARGET_DIR"/{*,*-*-*/*}/.fingerprint/quorate-*
         printf '%s\n' "$QUORATE_ROOT" >"$mark"
     fi
 }

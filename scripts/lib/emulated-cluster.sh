@@ -28,21 +28,34 @@ start_nodes() {
     done
 }
 
-# Sends the signal $1 to the nodes that follow, and waits until they have ended.
-end_nodes() {
+# Kills these nodes, and waits until they have ended.
+kill_nodes() {
     local node
-    for node in "${@:2}"; do
-        kill "-$1" "${node_pids[node]}" 2>/dev/null || true
+    for node in "$@"; do
+        kill -KILL "${node_pids[node]}" 2>/dev/null || true
     done
-    for node in "${@:2}"; do
+    for node in "$@"; do
         wait "${node_pids[node]}" 2>/dev/null || true
+        unset 'node_pids[node]'
+    done
+}
+
+# Asks these nodes to stop. Fails unless each exits with 0 within two minutes.
+stop_nodes() {
+    local node
+    for node in "$@"; do
+        kill -TERM "${node_pids[node]}"
+    done
+    for node in "$@"; do
+        timeout 120 tail --pid "${node_pids[node]}" -f /dev/null || fail "node $node does not stop"
+        wait "${node_pids[node]}" || fail "node $node exited with $?"
         unset 'node_pids[node]'
     done
 }
 
 end_exchange() {
     local status=$?
-    end_nodes KILL "${!node_pids[@]}"
+    kill_nodes "${!node_pids[@]}"
     if [ "$status" -eq 0 ]; then rm -rf "$work"; else say "the nodes' data and logs are in $work"; fi
 }
 
@@ -83,15 +96,15 @@ exchange_data_with() {
     run_as native backup create "$work/native-backup"
     cp "$work/all.tsv" "$work/backed-up.tsv"
     # One directory is left with a write-ahead log to replay.
-    end_nodes KILL 3
-    end_nodes TERM 1 2
+    kill_nodes 3
+    stop_nodes 1 2
 
     say "== Emulated nodes open its directories, write, split, and restart after a crash"
     start_nodes emulated 1 2 3
     await_settled emulated
     expect_keys emulated "$work/all.tsv"
     write_and_split emulated second
-    end_nodes KILL 1 2 3
+    kill_nodes 1 2 3
     start_nodes emulated 1 2 3
     await_settled emulated
     expect_keys emulated "$work/all.tsv"
@@ -99,11 +112,11 @@ exchange_data_with() {
     run_as native backup verify "$work/emulated-backup"
 
     say "== One node returns to the native program, and the replicas' checksums agree"
-    end_nodes TERM 3
+    stop_nodes 3
     start_nodes native 3
     await_settled native
     run_as native region check all --timeout 60
-    end_nodes TERM 1 2 3
+    stop_nodes 1 2 3
 
     say "== A new emulated cluster restores the native backup"
     QUORATE_PLACEMENT="$(node_address 4)"
@@ -111,4 +124,5 @@ exchange_data_with() {
     run_as emulated init --timeout 60
     run_as emulated backup restore "$work/native-backup" latest --timeout 60
     expect_keys emulated "$work/backed-up.tsv"
+    stop_nodes 4
 }

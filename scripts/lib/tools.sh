@@ -59,6 +59,10 @@ set_up_test_tools() {
             install_packages "OpenSSL's development package" libssl-dev pkg-config
         fi
     fi
+    if "$full" && runs compatibility && can_check_platforms; then
+        need_conda
+        set_up_arm_tools
+    fi
     if "$full" && runs faults; then
         # shellcheck source=scripts/lib/kubernetes.sh
         . "$QUORATE_ROOT/scripts/lib/kubernetes.sh"
@@ -178,6 +182,16 @@ set_up_packaging() {
     need_program dpkg-shlibdeps dpkg-dev
     need_program fakeroot fakeroot
     need_program systemd-analyze systemd
+}
+
+# Succeeds if scripts/platforms.sh can run on this machine.
+can_check_platforms() { [ "$(uname -sm)" = "Linux x86_64" ]; }
+
+need_conda() { conda_client >/dev/null || fail "needs micromamba, mamba or conda on the PATH"; }
+
+set_up_arm_tools() {
+    need_program aarch64-linux-gnu-g++ g++-aarch64-linux-gnu
+    need_program qemu-aarch64 qemu-user
 }
 
 # Creates the Python environment $1, unless it exists.
