@@ -10,7 +10,7 @@ mod forwarding;
 mod keyspaces;
 mod limits;
 mod outside;
-mod passwords;
+pub(crate) mod passwords;
 mod procedures;
 mod rebuilt;
 mod relays;
@@ -48,17 +48,17 @@ fn quorate(home: &Path, line: &str) -> CommandOutput {
     run(home, &words(line))
 }
 
-fn dialer(certs: &Path, name: &str) -> Dialer {
+pub(crate) fn dialer(certs: &Path, name: &str) -> Dialer {
     Dialer::tls(TlsFiles::in_folder(certs, name)).unwrap()
 }
 
-async fn connect(dialer: Dialer, placement: &[String]) -> Client {
+pub(crate) async fn connect(dialer: Dialer, placement: &[String]) -> Client {
     let options = ClientOptions { deadline: Duration::from_secs(20), ..ClientOptions::default() };
     Client::connect_with(dialer, placement, options).await.unwrap()
 }
 
 /// Sends an HTTPS GET and returns the whole response, or the error text.
-fn https(dialer: &Dialer, address: &str, path: &str) -> String {
+pub(crate) fn https(dialer: &Dialer, address: &str, path: &str) -> String {
     https_to(dialer, address, address, path)
 }
 
@@ -84,20 +84,20 @@ fn connect_tls(
 
 /// Waits until `text` returns a string that contains `wanted`.
 #[track_caller]
-fn await_text(wanted: &str, text: impl Fn() -> String) {
+pub(crate) fn await_text(wanted: &str, text: impl Fn() -> String) {
     until(wanted, TIMEOUT, || {
         let text = text();
         if text.contains(wanted) { Ok(()) } else { Err(text) }
     });
 }
 
-fn make_certificates(home: &Path) {
+pub(crate) fn make_certificates(home: &Path) {
     for line in ["cert ca", "cert node node 127.0.0.1", "cert client admin"] {
         quorate(home, line).with_code(0);
     }
 }
 
-fn use_certificates(node: &mut TestProcess, certs: &Path) {
+pub(crate) fn use_certificates(node: &mut TestProcess, certs: &Path) {
     for (flag, file) in [("ca", "ca.crt"), ("cert", "node.crt"), ("key", "node.key")] {
         node.replace_flag(&format!("--tls-{flag}={}", certs.join(file).display()));
     }

@@ -1,6 +1,8 @@
 //! A rolling upgrade under load, after which a downgrade is rejected. `scripts/upgrade.sh` builds
 //! the older binary and runs this test; [`released`](crate::released) needs no older binary.
 
+mod stored_features;
+
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;

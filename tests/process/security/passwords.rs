@@ -11,10 +11,10 @@ use tonic::{Code, Request, Status, Streaming};
 use super::revocation::TlsCluster;
 use super::*;
 
-const WRONG: &str = "etcdserver: authentication failed, invalid user ID or password";
+pub(crate) const WRONG: &str = "etcdserver: authentication failed, invalid user ID or password";
 const INVALID: &str = "etcdserver: invalid auth token";
-const DENIED: &str = "etcdserver: permission denied";
-const NO_NAME: &str = "etcdserver: user name is empty";
+pub(crate) const DENIED: &str = "etcdserver: permission denied";
+pub(crate) const NO_NAME: &str = "etcdserver: user name is empty";
 
 /// Returns a cluster in which `shop` may write the keys with the prefix `a`, its gateway, and a
 /// dialer without a certificate.
@@ -29,12 +29,16 @@ fn set(cluster: &TlsCluster, arguments: &str, password: &str) -> CommandOutput {
     cluster.run("admin", &format!("password set {arguments} --file=password"))
 }
 
-async fn log_in(channel: &Channel, name: &str, password: &str) -> Result<String, Status> {
+pub(crate) async fn log_in(
+    channel: &Channel,
+    name: &str,
+    password: &str,
+) -> Result<String, Status> {
     let request = pb::AuthenticateRequest { name: name.into(), password: password.into() };
     Ok(AuthClient::new(channel.clone()).authenticate(request).await?.into_inner().token)
 }
 
-fn with_token<T>(token: &str, message: T) -> Request<T> {
+pub(crate) fn with_token<T>(token: &str, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.metadata_mut().insert("token", token.parse().unwrap());
     request
