@@ -118,7 +118,8 @@ fn a_lost_name_means_the_former_store_while_an_empty_one_runs_there() {
     await_voters(&[&a, &b, &c], "");
     let store = |node: &TestProcess| format!("s{}", node.health().unwrap()["id"]);
     let lost = format!("{},{}", store(&b), store(&c));
-    let note = format!("{} had that name before", store(&c));
+    let former = store(&c);
+    let note = format!("{former} had that name before");
 
     // This keeps the empty store from taking over.
     succeeds(&a, "settings set lifecycle.stable_ms=120s");
@@ -140,4 +141,11 @@ fn a_lost_name_means_the_former_store_while_an_empty_one_runs_there() {
     let summary = succeeds(&a, &format!("{rebuild} --lost {names} -o plain"));
     assert!(summary.contains(&format!("fenced for good\t{lost}\n")), "{summary}");
     through(&a, &format!("{rebuild} --lost {names},{}", a.address)).assert_fails(1, &["is alive"]);
+
+    // Its disk may only be unmounted, so a former store is never fenced unless `--lost` has it.
+    let without_former = format!("{rebuild} --lost {}", b.address);
+    let hint = format!("another store has the address of {former}");
+    through(&a, &without_former).assert_fails(3, &[&hint]);
+    let summary = succeeds(&a, &format!("{without_former},{former} -o plain"));
+    assert!(summary.contains(&format!("fenced for good\t{lost}\n")), "{summary}");
 }
