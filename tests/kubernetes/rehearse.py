@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import shlex
 import ssl
 import sys
@@ -15,7 +16,7 @@ from typing import Any
 from api_server import ApiError
 from control_plane import CORE, NAMESPACE, ControlPlane
 from harness import TIMEOUT, request, run, say
-from kubelet import Kubelet, use_own_names
+from kubelet import Kubelet, Pod, use_own_names
 
 CHART = Path(__file__).parents[2] / "scripts/packaging/helm"
 MANUAL = Path(__file__).parents[2] / "docs/kubernetes.md"
@@ -55,6 +56,7 @@ class Rehearsal:
         self.api = ControlPlane(home)
         self.kubelet = Kubelet(self.api, home, program)
         self.cluster_id = None
+        self.former_stores: list[str] = []
 
     def validate(self) -> None:
         run("helm", "lint", "--strict", CHART, "--set=image=quorate")
@@ -164,6 +166,7 @@ class Rehearsal:
             if line.startswith("kubectl "):
                 self.follow(shlex.split(line.split(" #")[0]))
         self.await_rollout()
+        request("recovered")
 
     def follow(self, words: list[str]) -> None:
         """Runs a command of the manual. Repeats one that changes nothing, as the manual allows."""
@@ -175,9 +178,23 @@ class Rehearsal:
         assert words[1] == "exec" and words[3] == "--", words
         pod, command = self.kubelet.pods[words[2]], words[4:]
         if command[0] == "quorate" and not {"apply", "--apply"} & set(command):
-            self.until(shlex.join(command), lambda: pod.execute(*command) is not None)
+            self.until(shlex.join(command), lambda: self.execute_step(pod, command) is not None)
         else:
-            pod.execute(*command)
+            self.execute_step(pod, command)
+
+    def execute_step(self, pod: Pod, command: list[str]) -> str:
+        """Runs a step of the recovery. As the manual says, `--lost` gains each former store that an error names."""
+        words = list(command)
+        if "--lost" in words:
+            at = words.index("--lost") + 1
+            words[at] = ",".join([words[at], *self.former_stores])
+        try:
+            return pod.execute(*words)
+        except RuntimeError as error:
+            for store in re.findall(r"another store has the address of (s\d+)", str(error)):
+                say(f"{store} was not removed before the loss, and is added to --lost")
+                self.former_stores.append(store)
+            raise
 
     def backup(self) -> None:
         spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}

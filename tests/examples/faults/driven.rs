@@ -11,6 +11,7 @@
 //! | `unplug N` | disconnects host N | |
 //! | `load CERTS ENDPOINT…` | starts the load, with the certificate `admin` | |
 //! | `settle` | waits until every kind of operation has succeeded | |
+//! | `recovered` | requires that the change feed has ended with a fork, and starts a new one | |
 //! | `gaps` | | the longest gaps of the SDK and of client-go since the last `gaps` |
 //! | `check` | stops the load, and checks its histories | |
 
@@ -59,6 +60,7 @@ pub(crate) async fn run(
                 since = Instant::now();
             }
             ("settle", []) => probes.settle().await,
+            ("recovered", []) => workload.as_ref().unwrap().renew_feed().await,
             ("gaps", []) => {
                 let window = since..Instant::now();
                 let gap =

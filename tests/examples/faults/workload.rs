@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use futures::StreamExt as _;
 use parking_lot::Mutex;
-use quorate_client::change_feed::{ChangeFeed, FeedOptions};
+use quorate_client::change_feed::{ChangeFeed, FeedError, FeedOptions};
 use quorate_client::{Client, KeyRange};
 use quorate_test_support::eventually;
 use quorate_tests::change_feed::FeedLog;
@@ -36,6 +36,24 @@ fn unpadded(value: &str) -> Option<Vec<u8>> {
     (!value.is_empty()).then(|| name.into())
 }
 
+/// A change feed and what it has delivered.
+struct Subscription {
+    feed: ChangeFeed,
+    log: FeedLog,
+    /// Whether the feed has reported that the history has forked.
+    has_forked: bool,
+}
+
+impl Subscription {
+    async fn start(sdk: &Client) -> Self {
+        let range = KeyRange::new("", FEED_END);
+        let options = FeedOptions::default().previous_values(true);
+        let feed = sdk.change_feed(range.clone(), options).await.unwrap();
+        let log = FeedLog::new(range, feed.position().as_u64());
+        Self { feed, log, has_forked: false }
+    }
+}
+
 pub(crate) struct Workload {
     sdk: Client,
     go: GoClient,
@@ -43,7 +61,9 @@ pub(crate) struct Workload {
     registers: Recorder<KeyedInput, KvOutput>,
     transactions: Mutex<Vec<Transaction>>,
     txn_keys: Mutex<Vec<String>>,
-    feed: tokio::sync::Mutex<(ChangeFeed, FeedLog)>,
+    subscription: tokio::sync::Mutex<Subscription>,
+    /// The logs of the feeds that a recovery has ended.
+    ended_feeds: Mutex<Vec<FeedLog>>,
 }
 
 impl Workload {
@@ -54,10 +74,7 @@ impl Workload {
         prefixes: &[String],
         probes: &mut Probes,
     ) -> Arc<Self> {
-        let range = KeyRange::new("", FEED_END);
-        let options = FeedOptions::default().previous_values(true);
-        let feed = sdk.change_feed(range.clone(), options).await.unwrap();
-        let log = FeedLog::new(range, feed.position().as_u64());
+        let subscription = Subscription::start(&sdk).await;
         let origin = Instant::now();
         let load = Arc::new(Self {
             sdk,
@@ -66,7 +83,8 @@ impl Workload {
             registers: Recorder::new(move || micros_since(origin)),
             transactions: Mutex::default(),
             txn_keys: Mutex::default(),
-            feed: tokio::sync::Mutex::new((feed, log)),
+            subscription: tokio::sync::Mutex::new(subscription),
+            ended_feeds: Mutex::default(),
         });
         let this = || Arc::clone(&load);
         for (prefix, next) in prefixes.iter().zip(prefixes.iter().cycle().skip(1)) {
@@ -86,6 +104,20 @@ impl Workload {
         load
     }
 
+    /// Requires that the feed ends with a fork, as it must after a recovery, and starts a new one.
+    pub(crate) async fn renew_feed(&self) {
+        eventually("the feed reports the fork", SETTLE_TIMEOUT, || async {
+            let progress = self.catch_up().await;
+            let has_forked = self.subscription.lock().await.has_forked;
+            has_forked.then_some(()).ok_or_else(|| format!("{progress:?}"))
+        })
+        .await;
+        let new = Subscription::start(&self.sdk).await;
+        let mut ended = std::mem::replace(&mut *self.subscription.lock().await, new);
+        ended.log.discard_partial_commit();
+        self.ended_feeds.lock().push(ended.log);
+    }
+
     /// Checks all histories, and prints their sizes. The probes must have stopped.
     pub(crate) async fn check(&self) {
         let history = self.registers.history();
@@ -97,7 +129,10 @@ impl Workload {
         let keys = self.txn_keys.lock().clone();
         let versions = futures::future::join_all(keys.iter().map(|key| self.versions(key))).await;
         let versions: BTreeSet<Version> = versions.into_iter().flatten().collect();
-        self.feed.lock().await.1.check(&versions).unwrap();
+        self.subscription.lock().await.log.check(&versions).unwrap();
+        for log in self.ended_feeds.lock().iter() {
+            log.check(&versions).unwrap();
+        }
 
         let shorten = |version: Version| {
             let value = unpadded(str::from_utf8(version.value.as_ref().unwrap()).unwrap());
@@ -242,9 +277,10 @@ impl Workload {
     /// Reads the feed up to a fresh timestamp.
     async fn catch_up(&self) -> Result<(), String> {
         let now = self.sdk.placement().timestamp().await.map_err(|error| error.to_string())?;
-        let (feed, log) = &mut *self.feed.lock().await;
+        let Subscription { feed, log, has_forked } = &mut *self.subscription.lock().await;
         while feed.position() < now {
             let event = feed.next().await.ok_or("the feed has ended")?;
+            *has_forked |= matches!(event, Err(FeedError::Forked));
             log.record(event.map_err(|error| error.to_string())?).unwrap();
         }
         Ok(())
