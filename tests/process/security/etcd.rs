@@ -205,3 +205,39 @@ async fn a_gateway_in_a_node_has_the_certificate_and_roles_of_its_store() {
     await_text("403", || post(shop, address, "kv/put", r#"{"key":"Yg"}"#).to_string());
     await_text("200", || post(shop, address, "kv/put", r#"{"key":"YQ"}"#).to_string());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_benchmark_uses_certificates_unless_only_plaintext_works() {
+    let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    let home = dir.path();
+    make_certificates(home);
+    let start = |name: &str, flags: &str| {
+        let address = format!("127.0.0.1:{}", free_port());
+        let flags = format!("--init --etcd-listen={address}{flags}");
+        let mut node = crate::nodes::node(home, name, &flags);
+        node.replace_flag("--memory-mib=640");
+        node.start();
+        (node, address)
+    };
+    let bench = |address: &str, flags: &str| {
+        let load = "--workload=put --keys=9 --ops=20 --warm-up=0 --watchers=2 --timeout=60 -o json";
+        quorate(home, &format!("bench --target=etcd --endpoints={address} {load}{flags}"))
+    };
+    let admin = " --tls-ca=certs/ca.crt --tls-cert=certs/admin.crt --tls-key=certs/admin.key";
+    let operations = |output: &CommandOutput| {
+        serde_json::from_str::<serde_json::Value>(&output.stdout).unwrap()["operations"].clone()
+    };
+
+    let (_secure_node, secure) = &start("a", " --tls-dir=certs");
+    await_text("200 OK", || https(&dialer(&home.join("certs"), "admin"), secure, "/readyz"));
+    let output = bench(secure, admin).with_code(0);
+    assert!(operations(&output) == 20 && !output.stderr.contains("without TLS"));
+    bench(secure, " --tls-ca=absent.crt").assert_fails(1, &["absent.crt"]);
+
+    let (_plain_node, plain) = &start("b", "");
+    await_text("Ok(200)", || format!("{:?}", http::get(plain, "/readyz").map(|page| page.status)));
+    for flags in [admin, " --tls-ca=absent.crt"] {
+        let output = bench(plain, flags).with_code(0);
+        assert!(operations(&output) == 20 && output.stderr.contains("without TLS"));
+    }
+}

@@ -6,7 +6,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::stream::{self, StreamExt as _};
+use quorate_client::Dialer;
+use quorate_commands::cluster::find::ConnectArgs;
 use quorate_commands::exit::{CliFailure, CliResult};
+use quorate_commands::output;
 use quorate_etcd::pb::compare::{CompareTarget, TargetUnion};
 use quorate_etcd::pb::kv_client::KvClient;
 use quorate_etcd::pb::lease_client::LeaseClient;
@@ -18,8 +21,9 @@ use quorate_etcd::pb::{
     Compare, LeaseGrantRequest, PutRequest, RangeRequest, RangeResponse, RequestOp, TxnRequest,
     TxnResponse, WatchCreateRequest, WatchRequest, WatchResponse,
 };
+use quorate_proto::tls;
 use tonic::Streaming;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
 /// Keys per page of a list, as in Kubernetes.
 const PAGE_KEYS: i64 = 500;
@@ -47,20 +51,46 @@ struct ListCursor {
     count: i64,
 }
 
+/// Returns the dialer for the system at `endpoint`: with TLS if the command has certificates.
+///
+/// Those may come from the environment or from the local cluster, and then say nothing about an etcd
+/// that runs for comparison. So plaintext is used, with a warning, if only that works.
+pub(super) async fn dialer(connection: &ConnectArgs, endpoint: &str) -> CliResult<Dialer> {
+    let connect = async |dialer: &Dialer| {
+        EtcdTarget::connect(dialer, endpoint, connection.timeout(), false).await
+    };
+    let failure = match connection.dialer() {
+        Ok(dialer) if dialer.certificates().is_none() => return Ok(dialer),
+        Ok(dialer) => match connect(&dialer).await {
+            Ok(_) => return Ok(dialer),
+            Err(failure) => failure,
+        },
+        Err(failure) => failure,
+    };
+    let plaintext = Dialer::default();
+    let Ok(mut target) = connect(&plaintext).await else { return Err(failure) };
+    if target.get(Bytes::from_static(b"health")).await.is_err() {
+        return Err(failure);
+    }
+    output::note(&format!("warning: measuring without TLS, which failed with {endpoint}"));
+    Ok(plaintext)
+}
+
 impl EtcdTarget {
     pub(super) async fn connect(
+        dialer: &Dialer,
         endpoint: &str,
         timeout: Duration,
         uses_transactions: bool,
     ) -> CliResult<Self> {
-        let unavailable = |error: tonic::transport::Error| {
+        let unavailable = |error: String| {
             CliFailure::unavailable(format!(
                 "etcd at {endpoint}: {error}; check --endpoints HOST:PORT,…"
             ))
         };
-        let options = Endpoint::from_shared(format!("http://{endpoint}")).map_err(unavailable)?;
-        let channel =
-            options.tcp_nodelay(true).timeout(timeout).connect().await.map_err(unavailable)?;
+        let options = tls::endpoint(endpoint).map_err(|error| unavailable(error.to_string()))?;
+        let options = options.connect_timeout(timeout).timeout(timeout);
+        let channel = dialer.connect(&options).await.map_err(unavailable)?;
         let kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
         Ok(Self { channel, kv, uses_transactions, lease: 0, revisions: HashMap::new(), list: None })
     }

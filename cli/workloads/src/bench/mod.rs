@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
+use quorate_client::Dialer;
 use quorate_commands::cluster::find::{self, ConnectArgs};
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::output;
@@ -185,8 +186,12 @@ pub async fn bench(args: BenchArgs) -> CliResult {
     };
     let (warm_up, time) =
         (to_duration(args.warm_up, "warm-up")?, to_duration(args.seconds, "seconds")?);
-    let processes = monitored(&args)?;
-    let mut targets = connect(&args).await?;
+    let dialer = match args.endpoints.first().filter(|_| args.target.is_etcd()) {
+        Some(endpoint) => etcd::dialer(&args.connection, endpoint).await?,
+        None => args.connection.dialer()?,
+    };
+    let processes = monitored(&args, dialer)?;
+    let mut targets = connect(&args, &processes.dialer).await?;
     if args.lease {
         share_lease(&mut targets).await.map_err(CliFailure::error)?;
     }
@@ -226,10 +231,11 @@ pub async fn bench(args: BenchArgs) -> CliResult {
     check_result(&report)
 }
 
-async fn connect(args: &BenchArgs) -> CliResult<Vec<BenchTarget>> {
+async fn connect(args: &BenchArgs, dialer: &Dialer) -> CliResult<Vec<BenchTarget>> {
     BenchTarget::connect(
         args.target,
         &args.connection,
+        dialer,
         &args.endpoints,
         usize::from(args.clients),
         usize::from(args.connections),
@@ -314,9 +320,10 @@ async fn measure(
     let watcher_set =
         Arc::new(WatcherSet::new(generator.space(), watchers, args.watch, is_transactional)?);
     let _readers = match args.watchers {
-        Some(_) if args.target.is_etcd() => Some(
-            watcher_set.listen_to_etcd(connect(args).await?).await.map_err(CliFailure::error)?,
-        ),
+        Some(_) if args.target.is_etcd() => {
+            let targets = connect(args, &monitored.dialer).await?;
+            Some(watcher_set.listen_to_etcd(targets).await.map_err(CliFailure::error)?)
+        }
         Some(_) => Some(watcher_set.listen(&args.connection.client().await?).await?),
         None => None,
     };
@@ -392,9 +399,9 @@ async fn prepare(args: &BenchArgs, targets: &[BenchTarget], generator: &KeyGener
 }
 
 /// Returns the processes whose CPU time and fsyncs are measured.
-fn monitored(args: &BenchArgs) -> CliResult<MonitoredProcesses> {
+fn monitored(args: &BenchArgs, dialer: Dialer) -> CliResult<MonitoredProcesses> {
     let mut processes =
-        MonitoredProcesses { pids: args.pids.clone(), ..MonitoredProcesses::default() };
+        MonitoredProcesses { pids: args.pids.clone(), dialer, ..MonitoredProcesses::default() };
     match args.target {
         System::Etcd | System::EtcdTransactions => {
             processes.status_addresses = args.endpoints.clone();
@@ -402,7 +409,6 @@ fn monitored(args: &BenchArgs) -> CliResult<MonitoredProcesses> {
         }
         System::Quorate | System::Transactions | System::Snapshots => {
             processes.sync_metric = QUORATE_SYNCS.to_owned();
-            processes.dialer = args.connection.dialer()?;
             if args.connection.placement.is_empty() {
                 let (_, cluster) = find::local()?;
                 for member in &cluster.members {

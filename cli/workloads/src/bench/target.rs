@@ -5,7 +5,7 @@
 //! spread over the endpoints.
 
 use bytes::Bytes;
-use quorate_client::{Client, Transaction, TxnResult};
+use quorate_client::{Client, Dialer, Transaction, TxnResult};
 use quorate_commands::cluster::find::ConnectArgs;
 use quorate_commands::exit::CliResult;
 
@@ -86,6 +86,7 @@ impl BenchTarget {
     pub(super) async fn connect(
         system: System,
         connection: &ConnectArgs,
+        etcd_dialer: &Dialer,
         endpoints: &[String],
         clients: usize,
         connections: usize,
@@ -109,6 +110,7 @@ impl BenchTarget {
                 for _ in 0..connections {
                     for endpoint in endpoints {
                         let target = EtcdTarget::connect(
+                            etcd_dialer,
                             endpoint,
                             connection.timeout(),
                             system == System::EtcdTransactions,
