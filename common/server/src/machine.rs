@@ -42,6 +42,12 @@ impl Machine {
         (self.cores / 4).clamp(1, 16)
     }
 
+    /// Returns how many threads of placement or of a gateway can serve at once: half of the cores.
+    /// They use the CPU only as clients need them, so the store keeps the rest.
+    pub fn server_threads(&self) -> usize {
+        self.cores as usize / 2
+    }
+
     /// Returns the memory in MiB that Quorate uses unless it is configured: a quarter of physical
     /// memory, because the machine may be shared, and at most half of a control group's limit,
     /// which also has to hold the page cache.

@@ -9,6 +9,7 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use quorate_consensus::api::RaftRefusal;
 use quorate_consensus::shell::{Monitor, Node, NodeCounters, clock};
 use quorate_proto::{LogIndex, Term};
+use quorate_server::listen::ThreadGroups;
 use quorate_server::security::Security;
 use quorate_server::status::ProcessHealth;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -154,9 +155,11 @@ impl ServiceContext {
         &self,
         act: impl FnOnce(&mut PlacementDriver, &ClusterState, ClockReading) -> R,
     ) -> R {
-        self.run(&mut self.driver.lock(), |driver, state, at| {
-            (act(driver, state, at), driver.take_effects())
-        })
+        let mut driver = self
+            .driver
+            .try_lock_for(SHORT_STEP)
+            .unwrap_or_else(|| ThreadGroups::hand_over_during(|| self.driver.lock()));
+        self.run(&mut driver, |driver, state, at| (act(driver, state, at), driver.take_effects()))
     }
 
     /// Locks the driver. During a long step, the thread serves its other connections instead of

@@ -61,7 +61,8 @@ use quorate_consensus::shell::{MAILBOX_BYTES, Node, NodeOptions};
 use quorate_consensus::snapshot::SnapshotOptions;
 use quorate_engine::{Engine, RocksEngine};
 use quorate_server::config::{ConfigService, ConfigSource};
-use quorate_server::listen::{self, Incoming, ListenerLimits};
+use quorate_server::listen::{self, Incoming, ListenerLimits, ThreadGroups};
+use quorate_server::machine::Machine;
 use quorate_server::security::Security;
 use quorate_server::status::{ProcessHealth, RaftStart, StatusPages as _, serve_pages, supervisor};
 use tokio::task::JoinHandle;
@@ -83,7 +84,8 @@ type GrpcResult<T> = Result<tonic::Response<T>, tonic::Status>;
 /// Runs a placement member until `shutdown` resolves, then transfers leadership, drains and
 /// returns.
 ///
-/// Needs a tokio runtime with timers and IO enabled. The Raft group runs on dedicated threads.
+/// Needs a tokio runtime with timers and IO enabled. The Raft group runs on dedicated threads,
+/// and so do the connections on a machine with four cores or more.
 /// Connection tasks on that runtime may keep the data directory locked until they end.
 ///
 /// # Errors
@@ -169,6 +171,8 @@ async fn run_member(
     let incoming =
         Incoming::new(serving, ListenerLimits::for_grpc(config.limits.connections), &security)
             .map_err(|error| PlacementError::System { what: "set up the gRPC listener", error })?;
+    let threads = ThreadGroups::start("placement", Machine::current().server_threads())
+        .map_err(|error| PlacementError::System { what: "start the server's threads", error })?;
     let bootstrap_service =
         BootstrapService::bootstrapped(start.me.id, start.fingerprint, &start.dir_ids);
     if own_store.is_none() {
@@ -208,7 +212,7 @@ async fn run_member(
         .add_service(checks.service.server())
         .add_service(witness::server(&context, node.witness()))
         .add_service(node.peer_service());
-    let server = server::serve(&config, &context, routes, incoming);
+    let server = server::serve(&config, &context, routes, incoming, &threads);
     let result = tokio::select! {
         result = serve(&config, &context, &node, server, health, shutdown) => result,
         // Not spawned, so that its steps occupy the caller's thread and none that serves clients.

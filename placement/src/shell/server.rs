@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_consensus::options::RaftOptions;
 use quorate_engine::Engine;
 use quorate_proto::limits::MAX_FRAME_BYTES;
-use quorate_server::listen::{Incoming, ListenerLimits, grpc_server};
+use quorate_server::listen::{Incoming, ListenerLimits, ThreadGroups, grpc_server};
 use quorate_server::status::{ProcessHealth, RaftStart, serve_pages};
 use quorate_wire::access::access_server::AccessServer;
 use quorate_wire::access::passwords_server::PasswordsServer;
@@ -99,10 +99,15 @@ pub(crate) async fn serve(
     context: &Arc<ServiceContext>,
     routes: Routes,
     incoming: Incoming,
+    threads: &ThreadGroups,
 ) -> Result<(), tonic::transport::Error> {
-    let server = grpc_server(config.limits.streams_per_connection).accept_http1(true);
     let dispatcher = Dispatcher::new(routes, context);
-    server.serve_with_incoming_shutdown(dispatcher, incoming, shutdown_signal(context)).await
+    let server = move |connections| {
+        grpc_server(config.limits.streams_per_connection)
+            .accept_http1(true)
+            .serve_with_incoming_shutdown(dispatcher.clone(), connections, shutdown_signal(context))
+    };
+    threads.serve(incoming, server).await
 }
 
 /// Resolves once shutdown is signaled.
@@ -138,7 +143,8 @@ pub(crate) async fn serve_until<T>(
         })
         .map_err(|error| PlacementError::System { what: "set up the gRPC listener", error })?;
     let health = ProcessHealth::serving(&SERVICES).await;
-    let server = serve(config, context, routes(context, bootstrap_service, &health), incoming);
+    let (routes, threads) = (routes(context, bootstrap_service, &health), ThreadGroups::default());
+    let server = serve(config, context, routes, incoming, &threads);
     let member_pages = MemberPages {
         context: Arc::clone(context),
         engine: Arc::clone(engine),

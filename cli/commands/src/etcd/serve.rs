@@ -66,7 +66,7 @@ pub fn run_in_node(
         .with_spacing(if fine_revisions { Spacing::Fine } else { Spacing::Default })
         .in_node(store);
     let failed = |error| CliFailure::error(format!("the etcd gateway failed: {error}"));
-    let runtime = runtime::for_server("etcd").map_err(failed)?;
+    let runtime = runtime::for_gateway().map_err(failed)?;
     let result = runtime.block_on(server.serve(client, shutdown));
     runtime.shutdown_background();
     result.map_err(failed)

@@ -18,7 +18,7 @@ use crate::start::directory::check_not_a_node;
 /// # Errors
 /// The CPU is unsupported, the settings are invalid, or the member fails.
 pub fn placement(matches: &ArgMatches) -> CliResult {
-    let runtime = runtime::for_server("placement")
+    let runtime = runtime::for_placement()
         .map_err(|error| CliFailure::error(format!("the runtime cannot start: {error}")))?;
     let result = runtime.block_on(run_placement(matches));
     // Pending background tasks must not delay the exit.

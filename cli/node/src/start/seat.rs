@@ -145,7 +145,7 @@ fn seeds(node: &NodeContext) -> Vec<String> {
 
 /// Runs `server` to completion, and meanwhile records changes of placement's members.
 fn on_new_runtime<T>(node: &NodeContext, server: LocalBoxFuture<'_, T>) -> CliResult<T> {
-    let runtime = quorate_commands::runtime::for_server("placement")
+    let runtime = quorate_commands::runtime::for_placement()
         .map_err(|error| CliFailure::error(format!("the runtime cannot start: {error}")))?;
     let output = runtime.block_on(async {
         tokio::select! {

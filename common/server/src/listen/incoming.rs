@@ -23,6 +23,7 @@ use std::time::Duration;
 use futures::Stream;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::runtime::Handle;
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::transport::server::Connected;
 
@@ -177,6 +178,23 @@ impl Incoming {
     /// Returns the next connection and its remote address.
     pub async fn next(&mut self) -> (Connection, SocketAddr) {
         std::future::poll_fn(|cx| self.poll_connection(cx)).await
+    }
+
+    /// Returns the next connection, whose socket and timers `runtime` drives.
+    pub(super) async fn next_for(&mut self, runtime: &Handle) -> Connection {
+        loop {
+            let listener = &self.listener;
+            let accept = |cx: &mut Context<'_>| {
+                let (stream, from) = ready!(listener.poll_accept(cx))?;
+                let _inside = runtime.enter();
+                Poll::Ready(Ok((TcpStream::from_std(stream.into_std()?)?, from)))
+            };
+            let (stream, from) = std::future::poll_fn(|cx| self.acceptor.poll(cx, accept)).await;
+            let _inside = runtime.enter();
+            if let Some(connection) = self.admit(stream, from) {
+                return connection;
+            }
+        }
     }
 
     fn poll_connection(&mut self, cx: &mut Context<'_>) -> Poll<(Connection, SocketAddr)> {

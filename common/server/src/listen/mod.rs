@@ -9,6 +9,7 @@ mod descriptors;
 mod grpc;
 mod incoming;
 mod stall;
+mod thread_groups;
 mod transport;
 
 pub use address::{
@@ -20,3 +21,4 @@ pub use descriptors::{count_descriptors, reserve_descriptors, reserve_descriptor
 pub use grpc::grpc_server;
 pub use incoming::{Connection, Incoming, ListenerLimits};
 pub use stall::StallDetector;
+pub use thread_groups::ThreadGroups;
