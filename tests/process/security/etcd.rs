@@ -234,10 +234,20 @@ async fn the_benchmark_uses_certificates_unless_only_plaintext_works() {
     assert!(operations(&output) == 20 && !output.stderr.contains("without TLS"));
     bench(secure, " --tls-ca=absent.crt").assert_fails(1, &["absent.crt"]);
 
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let closing = listener.local_addr().unwrap().to_string();
+    let server = std::thread::spawn(move || {
+        // Like etcd with TLS, it closes the connection when the client has sent plaintext.
+        std::io::Read::read_exact(&mut listener.accept().unwrap().0, &mut [0; 24]).unwrap();
+    });
+    bench(&closing, "").assert_fails(1, &["pass --tls-ca"]);
+    server.join().unwrap();
+
     let (_plain_node, plain) = &start("b", "");
     await_text("Ok(200)", || format!("{:?}", http::get(plain, "/readyz").map(|page| page.status)));
-    for flags in [admin, " --tls-ca=absent.crt"] {
+    for (flags, reason) in [(admin, plain.as_str()), (" --tls-ca=absent.crt", "absent.crt")] {
         let output = bench(plain, flags).with_code(0);
         assert!(operations(&output) == 20 && output.stderr.contains("without TLS"));
+        assert!(output.stderr.contains(reason), "{}", output.stderr);
     }
 }

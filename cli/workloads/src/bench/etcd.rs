@@ -1,6 +1,7 @@
 //! The benchmark's client of etcd's API, for etcd and for Quorate's gateways alike.
 
 use std::collections::HashMap;
+use std::error::Error as _;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -51,29 +52,55 @@ struct ListCursor {
     count: i64,
 }
 
-/// Returns the dialer for the system at `endpoint`: with TLS if the command has certificates.
+/// Returns the dialer for `endpoints`: with TLS if the command has certificates.
 ///
 /// Those may come from the environment or from the local cluster, and then say nothing about an etcd
 /// that runs for comparison. So plaintext is used, with a warning, if only that works.
-pub(super) async fn dialer(connection: &ConnectArgs, endpoint: &str) -> CliResult<Dialer> {
-    let connect = async |dialer: &Dialer| {
-        EtcdTarget::connect(dialer, endpoint, connection.timeout(), false).await
-    };
+pub(super) async fn dialer(connection: &ConnectArgs, endpoints: &[String]) -> CliResult<Dialer> {
+    let timeout = connection.timeout();
     let failure = match connection.dialer() {
-        Ok(dialer) if dialer.certificates().is_none() => return Ok(dialer),
-        Ok(dialer) => match connect(&dialer).await {
+        Ok(dialer) => match probe(&dialer, endpoints, timeout).await {
             Ok(_) => return Ok(dialer),
+            Err(failure) if dialer.certificates().is_none() => return Err(failure),
             Err(failure) => failure,
         },
         Err(failure) => failure,
     };
     let plaintext = Dialer::default();
-    let Ok(mut target) = connect(&plaintext).await else { return Err(failure) };
-    if target.get(Bytes::from_static(b"health")).await.is_err() {
+    if !matches!(probe(&plaintext, endpoints, timeout).await, Ok(true)) {
         return Err(failure);
     }
-    output::note(&format!("warning: measuring without TLS, which failed with {endpoint}"));
+    output::note(&format!(
+        "warning: measuring without TLS, because it failed: {}",
+        failure.message
+    ));
     Ok(plaintext)
+}
+
+/// Sends a read to each endpoint, because a server may reject a certificate after the handshake.
+/// Returns whether all allowed it.
+///
+/// # Errors
+/// An endpoint cannot be reached, or closes the connection.
+async fn probe(dialer: &Dialer, endpoints: &[String], timeout: Duration) -> CliResult<bool> {
+    let mut is_allowed = true;
+    for endpoint in endpoints {
+        let mut target = EtcdTarget::connect(dialer, endpoint, timeout, false).await?;
+        let key = Bytes::from_static(b"health");
+        let request = RangeRequest { key, serializable: true, ..RangeRequest::default() };
+        match target.kv.range(request).await {
+            // The status of a server has no source.
+            Err(status) if status.source().is_some() => {
+                return Err(CliFailure::error(format!(
+                    "etcd at {endpoint} did not respond: {}; if it requires TLS, pass --tls-ca, and a \
+                     client certificate that it trusts with --tls-cert and --tls-key",
+                    status.message()
+                )));
+            }
+            response => is_allowed &= response.is_ok(),
+        }
+    }
+    Ok(is_allowed)
 }
 
 impl EtcdTarget {

@@ -186,9 +186,10 @@ pub async fn bench(args: BenchArgs) -> CliResult {
     };
     let (warm_up, time) =
         (to_duration(args.warm_up, "warm-up")?, to_duration(args.seconds, "seconds")?);
-    let dialer = match args.endpoints.first().filter(|_| args.target.is_etcd()) {
-        Some(endpoint) => etcd::dialer(&args.connection, endpoint).await?,
-        None => args.connection.dialer()?,
+    let dialer = if args.target.is_etcd() {
+        etcd::dialer(&args.connection, &args.endpoints).await?
+    } else {
+        args.connection.dialer()?
     };
     let processes = monitored(&args, dialer)?;
     let mut targets = connect(&args, &processes.dialer).await?;
