@@ -32,18 +32,21 @@ impl Cluster for EtcdService {
         request: Request<etcdserverpb::MemberListRequest>,
     ) -> Result<Response<etcdserverpb::MemberListResponse>, Status> {
         let scheme = super::pd_http::scheme(Caller::of(request.extensions())?);
-        let members = self.0.with_driver(|driver, state, _| {
-            let members = driver.local().members(state).map(|member| {
-                let urls = vec![format!("{scheme}://{}", member.address)];
-                etcdserverpb::Member {
-                    id: member.id.0,
-                    name: member.name.clone(),
-                    peer_urls: urls.clone(),
-                    client_urls: urls,
-                }
-            });
-            members.collect()
-        });
+        let members = self
+            .0
+            .ask_driver(|driver, state, _| {
+                let members = driver.local().members(state).map(|member| {
+                    let urls = vec![format!("{scheme}://{}", member.address)];
+                    etcdserverpb::Member {
+                        id: member.id.0,
+                        name: member.name.clone(),
+                        peer_urls: urls.clone(),
+                        client_urls: urls,
+                    }
+                });
+                members.collect()
+            })
+            .await;
         Ok(Response::new(etcdserverpb::MemberListResponse { header: Some(self.header()), members }))
     }
 }

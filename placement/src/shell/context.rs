@@ -9,7 +9,6 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use quorate_consensus::api::RaftRefusal;
 use quorate_consensus::shell::{Monitor, Node, NodeCounters, clock};
 use quorate_proto::{LogIndex, Term};
-use quorate_server::listen::ThreadGroups;
 use quorate_server::security::Security;
 use quorate_server::status::ProcessHealth;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -155,10 +154,18 @@ impl ServiceContext {
         &self,
         act: impl FnOnce(&mut PlacementDriver, &ClusterState, ClockReading) -> R,
     ) -> R {
-        let mut driver = self
-            .driver
-            .try_lock_for(SHORT_STEP)
-            .unwrap_or_else(|| ThreadGroups::hand_over_during(|| self.driver.lock()));
+        self.run(&mut self.driver.lock(), |driver, state, at| {
+            (act(driver, state, at), driver.take_effects())
+        })
+    }
+
+    /// Like [`Self::with_driver`], for the handler of a request: other connections of its thread,
+    /// and their timestamps, are served while it waits.
+    pub(crate) async fn ask_driver<R>(
+        &self,
+        act: impl FnOnce(&mut PlacementDriver, &ClusterState, ClockReading) -> R,
+    ) -> R {
+        let mut driver = self.lock_driver().await;
         self.run(&mut driver, |driver, state, at| (act(driver, state, at), driver.take_effects()))
     }
 

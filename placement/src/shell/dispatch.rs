@@ -83,7 +83,7 @@ impl Service<Request<Body>> for Dispatcher {
 
 /// Returns the cluster's status. A follower fetches it from the leader with its own certificate.
 async fn leader_status(ctx: &ServiceContext) -> Result<StatusResponse, String> {
-    let leader = ctx.with_driver(|driver, state, _| driver.leader(state));
+    let leader = ctx.ask_driver(|driver, state, _| driver.leader(state)).await;
     let result = match leader.filter(|leader| leader.id != ctx.local.me.id) {
         Some(leader) => {
             let channel = ctx.security.dialer().dial(&leader.address).await;
@@ -105,7 +105,7 @@ async fn regions(ctx: &ServiceContext, caller: &Caller) -> Response<Body> {
         Ok(count) => return json_page(format!("{}\n", json!({ "count": count }))),
         Err(refused) => refused,
     };
-    let leader = ctx.with_driver(|driver, state, _| driver.leader(state));
+    let leader = ctx.ask_driver(|driver, state, _| driver.leader(state)).await;
     let remote_leader = leader.filter(|leader| leader.id != ctx.local.me.id);
     let leader_url = remote_leader.and_then(|leader| {
         HeaderValue::try_from(format!("{}://{}{REGIONS}", scheme(caller), leader.address)).ok()

@@ -49,7 +49,7 @@ impl Pd for PdService {
         }
         let request = request.into_inner();
         let mut members =
-            self.0.with_driver(|driver, state, _| driver.get_members(&request, state));
+            self.0.ask_driver(|driver, state, _| driver.get_members(&request, state)).await;
         let all =
             members.members.iter_mut().chain(&mut members.leader).chain(&mut members.etcd_leader);
         for url in all.flat_map(|it| it.client_urls.iter_mut().chain(&mut it.peer_urls)) {

@@ -42,7 +42,8 @@ impl witness_server::Witness for WitnessService {
         self.witness.observe_store(&request)?;
         if let Some(wall_ms) = request.get_ref().wall_ms {
             self.context
-                .with_driver(|driver, _, at| driver.record_store_clock(store, wall_ms, at.now));
+                .ask_driver(|driver, _, at| driver.record_store_clock(store, wall_ms, at.now))
+                .await;
         }
         Ok(Response::new(ObserveResponse {}))
     }

@@ -8,27 +8,25 @@
 #[path = "thread_groups_tests.rs"]
 mod tests;
 
-use std::cell::Cell;
 use std::time::{Duration, Instant};
 use std::{io, panic, thread};
 
-use futures::channel::mpsc;
+use futures::stream::{self, BoxStream, StreamExt as _};
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::task::{JoinSet, block_in_place};
+use tokio::sync::mpsc;
+use tokio::task::{JoinError, JoinSet};
 
 use super::incoming::{Connection, Incoming};
 
 /// Number of threads in a group. The second takes the tasks that are queued behind a long one.
 const GROUP_THREADS: usize = 2;
+/// Maximum number of groups. Each takes four of the descriptors that a process reserves for itself.
+const MAX_GROUPS: usize = 32;
 /// How long a drop waits for blocking tasks, which may hang on a failed disk.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The connections of one group.
-type GroupConnections = mpsc::UnboundedReceiver<io::Result<Connection>>;
-
-thread_local! {
-    static IS_IN_GROUP: Cell<bool> = const { Cell::new(false) };
-}
+type GroupConnections = BoxStream<'static, io::Result<Connection>>;
 
 /// The groups of threads that serve connections. If there are none, the caller's runtime does.
 ///
@@ -39,27 +37,22 @@ pub struct ThreadGroups {
 }
 
 impl ThreadGroups {
-    /// Starts `count` groups, or none if that is fewer than two.
+    /// Starts `count` groups, within a limit. One would be of no use, so it is not started.
     ///
     /// # Errors
     /// A runtime cannot be started.
     pub fn start(name: &str, count: usize) -> io::Result<Self> {
         let mut groups = Self::default();
-        while count > 1 && groups.runtimes.len() < count {
+        while count > 1 && groups.runtimes.len() < count.min(MAX_GROUPS) {
             let mut builder = Builder::new_multi_thread();
             builder.worker_threads(GROUP_THREADS).thread_name(name).enable_all();
-            groups.runtimes.push(builder.on_thread_start(|| IS_IN_GROUP.set(true)).build()?);
+            groups.runtimes.push(builder.build()?);
         }
         Ok(groups)
     }
 
-    /// Calls `wait`, which blocks. In a group, another thread serves the connections meanwhile.
-    pub fn hand_over_during<R>(wait: impl FnOnce() -> R) -> R {
-        // Other runtimes may not support this.
-        if IS_IN_GROUP.get() { block_in_place(wait) } else { wait() }
-    }
-
     /// Runs a `server` in each group, and gives them the connections in turn, until all have ended.
+    /// The listener is closed as soon as the servers drop their streams of connections.
     ///
     /// # Errors
     /// The first error of a server, which also ends the others.
@@ -79,27 +72,33 @@ impl ThreadGroups {
         let (mut servers, mut groups) = (JoinSet::new(), Vec::new());
         for runtime in &runtimes {
             // The listener's limit on connections bounds this queue.
-            let (sender, connections) = mpsc::unbounded();
-            servers.spawn_on(server(connections), runtime);
+            let (sender, mut connections) = mpsc::unbounded_channel();
+            let connections = stream::poll_fn(move |cx| connections.poll_recv(cx));
+            servers.spawn_on(server(connections.map(Ok).boxed()), runtime);
             groups.push((runtime, sender));
         }
-        let mut turn = 0;
-        loop {
-            let (runtime, sender) = &groups[turn];
-            tokio::select! {
-                connection = incoming.next_for(runtime) => {
-                    // A server that is stopping takes no connection, which closes it.
-                    let _ = sender.unbounded_send(Ok(connection));
-                    turn = (turn + 1) % groups.len();
+        let accept = async move {
+            for (runtime, sender) in groups.iter().cycle() {
+                tokio::select! {
+                    // If the server has just stopped, this closes the connection.
+                    connection = incoming.next_for(runtime) => drop(sender.send(connection)),
+                    () = sender.closed() => break,
                 }
-                ended = servers.join_next() => match ended {
-                    Some(Ok(result)) => result?,
-                    Some(Err(error)) if error.is_panic() => panic::resume_unwind(error.into_panic()),
-                    // Only the shutdown of the caller's runtime cancels a server.
-                    Some(Err(_)) | None => return Ok(()),
-                },
             }
-        }
+            Ok(())
+        };
+        let join = async {
+            while let Some(ended) = servers.join_next().await {
+                match ended.map_err(JoinError::try_into_panic) {
+                    Ok(result) => result?,
+                    Err(Ok(payload)) => panic::resume_unwind(payload),
+                    // The caller's runtime is shutting down.
+                    Err(Err(_)) => break,
+                }
+            }
+            Ok(())
+        };
+        tokio::try_join!(accept, join).map(drop)
     }
 }
 

@@ -5,8 +5,6 @@ use std::future::pending;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use futures::StreamExt as _;
-use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
@@ -59,24 +57,12 @@ async fn each_group_gets_the_same_number_of_connections() {
 }
 
 #[tokio::test]
-async fn a_group_serves_while_the_caller_and_all_its_own_threads_wait() {
+async fn a_group_polls_its_own_sockets() {
     let (groups, (incoming, address)) = (ThreadGroups::start("test", 2).unwrap(), listen());
     let client = async {
         let mut client = TcpStream::connect(address).await.unwrap();
         client.read_u8().await.unwrap();
         // Nothing below yields, so the caller's runtime polls no socket.
-        let (gate, (started, starts)) = (Arc::new(Mutex::new(())), std::sync::mpsc::channel());
-        let _closed = gate.lock();
-        for _ in 0..GROUP_THREADS {
-            let (gate, started) = (Arc::clone(&gate), started.clone());
-            groups.runtimes[0].spawn(async move {
-                ThreadGroups::hand_over_during(|| {
-                    started.send(()).unwrap();
-                    drop(gate.lock());
-                });
-            });
-            starts.recv().unwrap();
-        }
         ask(client)
     };
     tokio::select! {
@@ -90,7 +76,7 @@ async fn a_small_machine_serves_on_the_callers_runtime() {
     let (groups, (incoming, address)) = (ThreadGroups::start("test", 1).unwrap(), listen());
     let server = async |mut connections: GroupConnections| {
         connections.next().await;
-        Err::<(), _>(ThreadGroups::hand_over_during(|| Handle::current().id()))
+        Err::<(), _>(Handle::current().id())
     };
     let _client = TcpStream::connect(address).await.unwrap();
     assert_eq!(groups.serve(incoming, server).await, Err(Handle::current().id()));
@@ -114,4 +100,14 @@ async fn one_failure_ends_all_servers_and_a_drop_ends_their_tasks() {
     assert_eq!(Arc::strong_count(&held), 4);
     drop(groups);
     assert_eq!(Arc::strong_count(&held), 1);
+}
+
+#[tokio::test]
+async fn connections_are_refused_while_the_servers_drain() {
+    let (groups, (incoming, address)) = (ThreadGroups::start("test", 2).unwrap(), listen());
+    let server = |_dropped| pending::<io::Result<()>>();
+    let mut serving = std::pin::pin!(groups.serve(incoming, server));
+    assert!(futures::poll!(&mut serving).is_pending());
+    let refusal = TcpStream::connect(address).await.unwrap_err();
+    assert_eq!(refusal.kind(), io::ErrorKind::ConnectionRefused);
 }
