@@ -170,37 +170,36 @@ impl Stream for Incoming {
     type Item = io::Result<Connection>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.poll_connection(cx).map(|(connection, _)| Some(Ok(connection)))
+        self.poll_connection(cx, None).map(|(connection, _)| Some(Ok(connection)))
     }
 }
 
 impl Incoming {
     /// Returns the next connection and its remote address.
     pub async fn next(&mut self) -> (Connection, SocketAddr) {
-        std::future::poll_fn(|cx| self.poll_connection(cx)).await
+        std::future::poll_fn(|cx| self.poll_connection(cx, None)).await
     }
 
     /// Returns the next connection, whose socket and timers `runtime` drives.
     pub(super) async fn next_for(&mut self, runtime: &Handle) -> Connection {
+        std::future::poll_fn(|cx| self.poll_connection(cx, Some(runtime))).await.0
+    }
+
+    /// Without a `runtime`, the connection stays with the caller's.
+    fn poll_connection(
+        &mut self,
+        cx: &mut Context<'_>,
+        runtime: Option<&Handle>,
+    ) -> Poll<(Connection, SocketAddr)> {
         loop {
-            let listener = &self.listener;
             let accept = |cx: &mut Context<'_>| {
-                let (stream, from) = ready!(listener.poll_accept(cx))?;
+                let (stream, from) = ready!(self.listener.poll_accept(cx))?;
+                let Some(runtime) = runtime else { return Poll::Ready(Ok((stream, from))) };
                 let _inside = runtime.enter();
                 Poll::Ready(Ok((TcpStream::from_std(stream.into_std()?)?, from)))
             };
-            let (stream, from) = std::future::poll_fn(|cx| self.acceptor.poll(cx, accept)).await;
-            let _inside = runtime.enter();
-            if let Some(connection) = self.admit(stream, from) {
-                return connection;
-            }
-        }
-    }
-
-    fn poll_connection(&mut self, cx: &mut Context<'_>) -> Poll<(Connection, SocketAddr)> {
-        loop {
-            let listener = &self.listener;
-            let (stream, from) = ready!(self.acceptor.poll(cx, |cx| listener.poll_accept(cx)));
+            let (stream, from) = ready!(self.acceptor.poll(cx, accept));
+            let _inside = runtime.map(Handle::enter);
             if let Some(connection) = self.admit(stream, from) {
                 return Poll::Ready((connection, from));
             }

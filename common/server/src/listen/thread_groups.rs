@@ -43,7 +43,10 @@ impl ThreadGroups {
     /// A runtime cannot be started.
     pub fn start(name: &str, count: usize) -> io::Result<Self> {
         let mut groups = Self::default();
-        while count > 1 && groups.runtimes.len() < count.min(MAX_GROUPS) {
+        if count < 2 {
+            return Ok(groups);
+        }
+        for _ in 0..count.min(MAX_GROUPS) {
             let mut builder = Builder::new_multi_thread();
             builder.worker_threads(GROUP_THREADS).thread_name(name).enable_all();
             groups.runtimes.push(builder.build()?);
@@ -69,7 +72,8 @@ impl ThreadGroups {
         if runtimes.is_empty() {
             runtimes.push(Handle::current());
         }
-        let (mut servers, mut groups) = (JoinSet::new(), Vec::new());
+        let mut servers = JoinSet::new();
+        let mut groups = Vec::new();
         for runtime in &runtimes {
             // The listener's limit on connections bounds this queue.
             let (sender, mut connections) = mpsc::unbounded_channel();
