@@ -191,8 +191,8 @@ pub async fn bench(args: BenchArgs) -> CliResult {
     } else {
         args.connection.dialer()?
     };
-    let processes = monitored(&args, dialer)?;
-    let mut targets = connect(&args, &processes.dialer).await?;
+    let processes = monitored(&args, dialer.clone())?;
+    let mut targets = connect(&args, &dialer).await?;
     if args.lease {
         share_lease(&mut targets).await.map_err(CliFailure::error)?;
     }
@@ -203,7 +203,7 @@ pub async fn bench(args: BenchArgs) -> CliResult {
         return Ok(());
     }
     let until = args.ops.map_or(StopCondition::Elapsed(time), StopCondition::Operations);
-    let measured = measure(&args, targets, &generator, warm_up, until, &processes).await?;
+    let measured = measure(&args, &dialer, targets, &generator, warm_up, until, &processes).await?;
     let mut parameters = vec![
         ("system", json!(args.target.name())),
         ("workload", json!(workload)),
@@ -311,6 +311,7 @@ fn check_transfers(args: &BenchArgs) -> Result<(), String> {
 /// Sets up clients and watchers, warms up, and runs.
 async fn measure(
     args: &BenchArgs,
+    dialer: &Dialer,
     targets: Vec<BenchTarget>,
     generator: &KeyGenerator,
     warm_up: Duration,
@@ -322,7 +323,7 @@ async fn measure(
         Arc::new(WatcherSet::new(generator.space(), watchers, args.watch, is_transactional)?);
     let _readers = match args.watchers {
         Some(_) if args.target.is_etcd() => {
-            let targets = connect(args, &monitored.dialer).await?;
+            let targets = connect(args, dialer).await?;
             Some(watcher_set.listen_to_etcd(targets).await.map_err(CliFailure::error)?)
         }
         Some(_) => Some(watcher_set.listen(&args.connection.client().await?).await?),
