@@ -1,6 +1,10 @@
 //! The context that all services of a member share: the driver, the replicated state and the IO
 //! handles. It makes no decisions: it feeds events to the driver and executes the effects.
 
+#[cfg(test)]
+#[path = "context_tests.rs"]
+mod tests;
+
 use std::convert::Infallible;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -154,9 +158,7 @@ impl ServiceContext {
         &self,
         act: impl FnOnce(&mut PlacementDriver, &ClusterState, ClockReading) -> R,
     ) -> R {
-        self.run(&mut self.driver.lock(), |driver, state, at| {
-            (act(driver, state, at), driver.take_effects())
-        })
+        self.act_on(&mut self.driver.lock(), act)
     }
 
     /// Like [`Self::with_driver`], for the handler of a request: other connections of its thread,
@@ -165,8 +167,7 @@ impl ServiceContext {
         &self,
         act: impl FnOnce(&mut PlacementDriver, &ClusterState, ClockReading) -> R,
     ) -> R {
-        let mut driver = self.lock_driver().await;
-        self.run(&mut driver, |driver, state, at| (act(driver, state, at), driver.take_effects()))
+        self.act_on(&mut *self.lock_driver().await, act)
     }
 
     /// Locks the driver. During a long step, the thread serves its other connections instead of
@@ -179,6 +180,15 @@ impl ServiceContext {
             }
             sleep(SHORT_STEP).await;
         }
+    }
+
+    /// Like [`Self::run`], for a call that leaves its effects in the driver.
+    fn act_on<R>(
+        &self,
+        driver: &mut PlacementDriver,
+        act: impl FnOnce(&mut PlacementDriver, &ClusterState, ClockReading) -> R,
+    ) -> R {
+        self.run(driver, |driver, state, at| (act(driver, state, at), driver.take_effects()))
     }
 
     /// Calls `act` and executes its effects while holding the driver lock, so that the driver sees
@@ -242,9 +252,8 @@ impl ServiceContext {
             progress.borrow_and_update();
             let (step, proposal) = {
                 let mut driver = self.lock_driver().await;
-                let mut step = self.run(&mut driver, |driver, state, at| {
-                    (call.step(driver, state, at), driver.take_effects())
-                });
+                let mut step =
+                    self.act_on(&mut driver, |driver, state, at| call.step(driver, state, at));
                 // Under the lock, so that the log has commands in the order of their evaluation.
                 let proposal = match &mut step {
                     CallStep::Propose(command) => {

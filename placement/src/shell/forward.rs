@@ -98,7 +98,7 @@ impl MemberForwarding {
         let is_wanted = !requested_leader.is_empty()
             || headers.contains_key(FOLLOWER_HANDLE)
             || request.uri().path() == "/pdpb.PD/QueryRegion";
-        // The leader has nobody to forward to, and must not wait here for a long step of its driver.
+        // The leader does not forward, so it need not wait here for a long step of its driver.
         if !is_wanted || headers.contains_key(FORWARDED) || self.service_context.issuer.is_serving()
         {
             return None;

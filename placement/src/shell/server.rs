@@ -143,7 +143,8 @@ pub(crate) async fn serve_until<T>(
         })
         .map_err(|error| PlacementError::System { what: "set up the gRPC listener", error })?;
     let health = ProcessHealth::serving(&SERVICES).await;
-    let (routes, threads) = (routes(context, bootstrap_service, &health), ThreadGroups::default());
+    let routes = routes(context, bootstrap_service, &health);
+    let threads = ThreadGroups::default();
     let server = serve(config, context, routes, incoming, &threads);
     let member_pages = MemberPages {
         context: Arc::clone(context),
