@@ -78,6 +78,8 @@ pub(crate) struct ServiceContext {
     raft: OnceLock<Arc<Node<ProposalToken>>>,
     /// Must be locked before `state`.
     driver: Mutex<PlacementDriver>,
+    /// Held by the one request that may block its thread while it tries again to lock `driver`.
+    blocking_retry: Mutex<()>,
     /// The term in which this member is leader, or 0.
     leader_term: watch::Sender<Term>,
     /// Signaled whenever a waiting request may be able to make progress.
@@ -122,6 +124,7 @@ impl ServiceContext {
             clock_reader: ClockReader::default(),
             raft: OnceLock::new(),
             driver: Mutex::new(driver),
+            blocking_retry: Mutex::new(()),
             leader_term: watch::Sender::new(Term(0)),
             progress: watch::Sender::new(()),
         };
@@ -174,11 +177,20 @@ impl ServiceContext {
     /// waiting. An asynchronous mutex would not do: a call whose client has stopped reading could be
     /// granted the lock and never be polled again.
     async fn lock_driver(&self) -> MutexGuard<'_, PlacementDriver> {
+        if let Some(driver) = self.driver.try_lock_for(SHORT_STEP) {
+            return driver;
+        }
         loop {
-            if let Some(driver) = self.driver.try_lock_for(SHORT_STEP) {
+            sleep(SHORT_STEP).await;
+            // A blocked retry is handed the lock between two steps, but many would occupy all threads.
+            let turn = self.blocking_retry.try_lock();
+            let attempt = match turn {
+                Some(_) => self.driver.try_lock_for(SHORT_STEP),
+                None => self.driver.try_lock(),
+            };
+            if let Some(driver) = attempt {
                 return driver;
             }
-            sleep(SHORT_STEP).await;
         }
     }
 
