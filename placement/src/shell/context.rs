@@ -475,8 +475,9 @@ pub(crate) async fn drive(
             }
             Some(event) = event_rx.recv() => event,
         };
-        context.run(&mut context.driver.lock(), |driver, state, at| {
-            ((), driver.step(event, state, at))
-        });
+        let mut driver = context.driver.lock();
+        context.run(&mut driver, |driver, state, at| ((), driver.step(event, state, at)));
+        // With a backlog of events, this loop would take the lock again before a waiter wakes.
+        MutexGuard::unlock_fair(driver);
     }
 }
