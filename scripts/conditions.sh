@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Benchmarks Quorate under one adverse condition: slow or stalled disks, long links, big data, little
 # memory, a hot range, hot keys, many regions, stores or clients, or big data behind etcd's API. Starts its
-# own cluster with default settings, and prints each figure with PASS or FAIL. Needs Linux and Python 3.10.
+# own cluster with default settings, and prints each figure with PASS or FAIL. Needs Linux and Python 3.15.
 #   --help          list the conditions; after a condition, list its flags and their defaults
 #   --seconds N     length of each measured run
 #   --delay-ms N    added latency of a sync, or round-trip time of a link

@@ -2,7 +2,7 @@
 # Measures how throughput grows with the cluster. Three stores take steady puts of 4 KiB, and more stores
 # join. Every disk is emulated with a fixed write rate, so that the processes of one machine behave like
 # separate machines. Prints throughput and p99 over time, and then for each case the share of linear growth,
-# the time until it reaches 0.85, and the measured rate of the disks. Needs Linux 5.19 and Python 3.10.
+# the time until it reaches 0.85, and the measured rate of the disks. Needs Linux 5.19 and Python 3.15.
 #   uniform       puts into 90 regions
 #   busy-tenth    puts into 18 of 180 regions
 #   one-region    puts into data that fits one region

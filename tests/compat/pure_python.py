@@ -37,7 +37,7 @@ def single_keys(db):
     same("get with asyncio", asyncio.run(get()), b"a")
     try:
         db.put(b"k" * 9000, b"v")
-    except (tikv.ServerError, tikv.RegionError):
+    except tikv.ServerError, tikv.RegionError:
         step("get, put, delete, TTL, compare-and-swap, asyncio; a refusal is an exception")
     else:
         fail("an oversized key was not refused")

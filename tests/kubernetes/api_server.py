@@ -58,7 +58,7 @@ class ApiServer:
             try:
                 self.get("/readyz")
                 return
-            except (OSError, ApiError):
+            except OSError, ApiError:
                 if self.process.poll() is not None or time.monotonic() > deadline:
                     raise
                 time.sleep(0.2)

@@ -13,7 +13,7 @@ from api_server import ApiServer
 from harness import TIMEOUT, require, spawn
 
 
-def stop_gracefully(process: "subprocess.Popen[bytes]") -> None:
+def stop_gracefully(process: subprocess.Popen[bytes]) -> None:
     process.terminate()
     code = process.wait(TIMEOUT)
     require(code == 0, f"{process.args!r} exited with {code} after SIGTERM")

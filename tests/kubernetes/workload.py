@@ -128,7 +128,7 @@ class Workload:
             api = self.balancer.choose()
             try:
                 self._follow(api)
-            except (OSError, http.client.HTTPException, ApiError):
+            except OSError, http.client.HTTPException, ApiError:
                 if self.balancer.is_serving(api):
                     raise
 

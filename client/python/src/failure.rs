@@ -7,8 +7,6 @@ use pyo3::types::PyDict;
 use quorate_client::change_feed::FeedError;
 use quorate_client::{Error, ErrorCategory, Timestamp, TxnError};
 
-use crate::gc;
-
 /// The flags of the commands that servers name in their errors, and what to write in Python instead.
 const TLS_FLAGS: [&str; 2] = ["(--tls-ca, --tls-cert, --tls-key)", "(--tls-cert, --tls-key)"];
 const TLS_ARGUMENT: &str = "(pass tls=quorate.Tls(ca, cert, key) to connect)";
@@ -89,9 +87,7 @@ pub(crate) fn register_exceptions(py: Python<'_>, classes: Py<PyDict>) -> Py<PyD
 
 impl From<Failure> for PyErr {
     fn from(failure: Failure) -> Self {
-        Python::attach(|py| {
-            gc::paused(py, || failure.into_exception(py)).unwrap_or_else(|error| error)
-        })
+        Python::attach(|py| failure.into_exception(py).unwrap_or_else(|error| error))
     }
 }
 

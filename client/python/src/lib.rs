@@ -7,7 +7,6 @@
 mod client;
 mod connection;
 mod failure;
-mod gc;
 mod log;
 mod outage;
 mod runtime;

@@ -15,7 +15,6 @@ use tokio::sync::oneshot;
 use tokio::task::AbortHandle;
 
 use crate::failure::Failure;
-use crate::gc;
 use crate::runtime::{Owned, Runtime, lock};
 use crate::value::Value;
 use crate::wakeup::{Notifier, Wakeup};
@@ -52,7 +51,7 @@ impl Source {
         let Poll::Ready(outcome) = polled else { return Ok(py.Ellipsis()) };
         // Another consumer may be waiting, and a ready stream has not kept the waker.
         waker.wake();
-        gc::paused(py, || outcome?.into_python(py, runtime))
+        outcome?.into_python(py, runtime)
     }
 
     /// Releases the GIL until another poll may succeed, or for at most `seconds`.
@@ -71,7 +70,7 @@ impl Source {
     /// Removes and returns the connection's log records.
     fn take_log(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let records = self.0.get().map(|(_, runtime)| runtime.log.take());
-        gc::paused(py, || records.unwrap_or_default().into_py_any(py))
+        records.unwrap_or_default().into_py_any(py)
     }
 
     fn position(&self) -> PyResult<String> {

@@ -7,20 +7,18 @@ import math
 import os
 import time
 from types import EllipsisType
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakValueDictionary
 
 from ._log import forward
 from ._native import Notifier, Source
 from ._turn import Turn
 
-T = TypeVar("T")
-
 # The longest time for which a waiting task leaves log records queued.
 _LOG_INTERVAL = 1.0
 
 
-async def result(call: Source[T]) -> T:
+async def result[T](call: Source[T]) -> T:
     """Returns the result of a call. Cancelling the task cancels the call."""
     try:
         if not isinstance(value := call.poll(), EllipsisType):
@@ -38,7 +36,7 @@ async def result(call: Source[T]) -> T:
     return value
 
 
-async def item(stream: Source[T], turn: Turn, timeout: float = math.inf) -> T | EllipsisType:
+async def item[T](stream: Source[T], turn: Turn, timeout: float = math.inf) -> T | EllipsisType:
     """Returns the next item of a stream, or `...` after `timeout` seconds."""
     end = time.monotonic() + timeout
     # These steps precede the poll, because a cancellation or a failing handler must not lose an item.

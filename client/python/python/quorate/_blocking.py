@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Self
 
 from . import _lone_bound, _native, _shared
 from ._native import AtomicWrite
@@ -24,12 +24,6 @@ from ._types import (
 )
 from ._wait import item, result
 from .errors import ClosedError, UndeterminedError
-
-if TYPE_CHECKING:
-    from typing_extensions import Self
-
-
-T = TypeVar("T")
 
 
 def connect(
@@ -186,7 +180,7 @@ class Client(_shared.BaseClient):
         opening = self._native.change_feed((start, end, prefix), after, previous_values, retry_forever)
         return ChangeFeed(result(opening), _shared.feed_event)
 
-    def transaction(
+    def transaction[T](
         self,
         function: Callable[[Transaction], T],
         *,
@@ -305,7 +299,7 @@ class CommitTracker:
         return CommitOutcome(*result(self._native.settle()))
 
 
-class Stream(Generic[T]):
+class Stream[T]:
     """An iterator over rows or events. An interrupted wait takes no item."""
 
     def __init__(self, source: _native.Source[Any], convert: Callable[[Any], T]) -> None:

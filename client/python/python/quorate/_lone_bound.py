@@ -7,13 +7,10 @@ import functools
 import sys
 import warnings
 from collections.abc import Callable, Coroutine
-from typing import Any, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from typing import Any
 
 
-def warn(method: Callable[P, T]) -> Callable[P, T]:
+def warn[**P, T](method: Callable[P, T]) -> Callable[P, T]:
     """Decorates a method whose first two arguments are the bounds of a range."""
 
     @functools.wraps(method)
@@ -24,7 +21,7 @@ def warn(method: Callable[P, T]) -> Callable[P, T]:
     return checked
 
 
-def warn_async(method: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, Coroutine[Any, Any, None]]:
+def warn_async[**P](method: Callable[P, Coroutine[Any, Any, None]]) -> Callable[P, Coroutine[Any, Any, None]]:
     """Decorates such a method if it is a coroutine."""
 
     @functools.wraps(method)

@@ -1,7 +1,5 @@
 from types import EllipsisType
-from typing import Any, Generic, TypeAlias, TypeVar, final
-
-from typing_extensions import Self
+from typing import Any, Self, final
 
 from ._types import Data, OperationStatus
 
@@ -16,10 +14,9 @@ __all__ = [
     "register_exceptions",
 ]
 
-_T = TypeVar("_T")
-_Bounds: TypeAlias = tuple[Data | None, Data | None, Data | None]
-_Values: TypeAlias = tuple[tuple[bytes, bytes | None], ...]
-_Fields: TypeAlias = tuple[Any, ...]
+type _Bounds = tuple[Data | None, Data | None, Data | None]
+type _Values = tuple[tuple[bytes, bytes | None], ...]
+type _Fields = tuple[Any, ...]
 
 VERSION: str
 
@@ -32,8 +29,8 @@ class Notifier:
     def drain(self) -> list[int]: ...
 
 @final
-class Source(Generic[_T]):
-    def poll(self) -> _T | EllipsisType: ...
+class Source[T]:
+    def poll(self) -> T | EllipsisType: ...
     def wait(self, seconds: float) -> None: ...
     def subscribe(self, notifier: Notifier, token: int) -> None: ...
     def take_log(self) -> list[tuple[int, float, str]]: ...

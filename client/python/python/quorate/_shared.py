@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, TypeAlias, overload
+from typing import Any, Self, overload
 
 from . import _names, _native, _wait
 from ._types import (
@@ -29,10 +29,7 @@ from ._types import (
 )
 from .errors import ClosedError, InvalidArgumentError, TimeoutError, UndeterminedError
 
-if TYPE_CHECKING:
-    from typing_extensions import Self
-
-Pairs: TypeAlias = Mapping[Any, Data] | Iterable[tuple[Data, Data]]
+type Pairs = Mapping[Any, Data] | Iterable[tuple[Data, Data]]
 
 
 class BufferedWrites:

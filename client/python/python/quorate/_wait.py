@@ -6,13 +6,11 @@ import math
 import sys
 import time
 from types import EllipsisType
-from typing import Any, TypeVar
+from typing import Any
 
 from ._log import forward
 from ._native import Source
 from ._turn import Turn
-
-T = TypeVar("T")
 
 # Signal handlers run only between native calls.
 _SIGNAL_INTERVAL = 0.05
@@ -20,7 +18,7 @@ _SIGNAL_INTERVAL = 0.05
 _LOG_INTERVAL = 1.0
 
 
-def result(call: Source[T]) -> T:
+def result[T](call: Source[T]) -> T:
     """Returns the result of a call. An interruption cancels the call."""
     try:
         if not isinstance(value := call.poll(), EllipsisType):
@@ -36,7 +34,7 @@ def result(call: Source[T]) -> T:
     return value
 
 
-def item(stream: Source[T], turn: Turn, timeout: float = math.inf) -> T | EllipsisType:
+def item[T](stream: Source[T], turn: Turn, timeout: float = math.inf) -> T | EllipsisType:
     """Returns the next item of a stream, or `...` after `timeout` seconds."""
     end = time.monotonic() + timeout
     # These steps precede the poll, because an interruption or a failing handler must not lose an item.

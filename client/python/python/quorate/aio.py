@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
+from typing import Any, Self, overload
 
 from . import _lone_bound, _native, _shared
 from ._await import item, result
@@ -26,12 +26,7 @@ from ._types import (
 )
 from .errors import ClosedError, UndeterminedError
 
-if TYPE_CHECKING:
-    from typing_extensions import Self
-
 __all__ = ["ChangeFeed", "Client", "CommitTracker", "Stream", "Transaction", "Watch", "connect"]
-
-T = TypeVar("T")
 
 
 async def connect(
@@ -200,7 +195,7 @@ class Client(_shared.BaseClient):
         return ChangeFeed(await result(opening), _shared.feed_event)
 
     @overload
-    async def transaction(
+    async def transaction[T](
         self,
         function: Callable[[Transaction], Awaitable[T]],
         *,
@@ -208,10 +203,10 @@ class Client(_shared.BaseClient):
         max_attempts: int | None = ...,
     ) -> T: ...
     @overload
-    async def transaction(
+    async def transaction[T](
         self, function: Callable[[Transaction], T], *, isolation: Isolation = ..., max_attempts: int | None = ...
     ) -> T: ...
-    async def transaction(
+    async def transaction[T](
         self,
         function: Callable[[Transaction], Awaitable[T] | T],
         *,
@@ -333,7 +328,7 @@ class CommitTracker:
         return CommitOutcome(*await result(self._native.settle()))
 
 
-class Stream(Generic[T]):
+class Stream[T]:
     """An asynchronous iterator over rows or events. A cancelled wait takes no item."""
 
     def __init__(self, source: _native.Source[Any], convert: Callable[[Any], T]) -> None:
