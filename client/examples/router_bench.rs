@@ -9,7 +9,7 @@ use bytes::Bytes;
 use parking_lot::RwLock;
 use quorate_client::router::Router;
 use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId};
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 const LOOKUPS: usize = 2_000_000;
 const KEYS: usize = 65_536;
@@ -25,7 +25,7 @@ fn main() {
         let keys: Vec<u8> =
             (0..KEYS).flat_map(|_| key(random.random_range(0..1_000_000_000_000))).collect();
         let started_at = Instant::now();
-        for key in keys.chunks_exact(KEY_BYTES).cycle().take(LOOKUPS) {
+        for key in keys.as_chunks::<KEY_BYTES>().0.iter().cycle().take(LOOKUPS) {
             let route = router.read().lookup(black_box(key)).cloned();
             black_box(route);
         }

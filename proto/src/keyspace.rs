@@ -17,7 +17,7 @@ pub const MAX_NAME_BYTES: usize = 64;
 /// Returns the prefixes of a keyspace's raw keys and of its transactional keys, in that order.
 pub fn prefixes(id: u32) -> [Bytes; 2] {
     let [_, high, middle, low] = id.to_be_bytes();
-    [b'r', b'x'].map(|mode| Bytes::copy_from_slice(&[mode, high, middle, low]))
+    b"rx".map(|mode| Bytes::copy_from_slice(&[mode, high, middle, low]))
 }
 
 /// Returns the id of the keyspace in which all keys with this prefix lie, if any.

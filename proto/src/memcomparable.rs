@@ -36,12 +36,12 @@ pub const fn encoded_len(key: usize) -> usize {
 /// Returns the memcomparable encoding of `key`.
 pub fn encode(key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(encoded_len(key.len()));
-    let mut groups = key.chunks_exact(GROUP);
-    for group in &mut groups {
+    let (groups, rest) = key.as_chunks::<GROUP>();
+    for group in groups {
         out.extend_from_slice(group);
         out.push(MORE);
     }
-    put_last(&mut out, groups.remainder());
+    put_last(&mut out, rest);
     out
 }
 

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use quorate_client::{Client, KvPair};
 use quorate_test_support::{Cluster, ClusterShape, TestProcess, key_prefixes};
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 const VALUE_BYTES: usize = 1024;
 /// Number of values per batch when filling.

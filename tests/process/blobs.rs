@@ -2,7 +2,7 @@
 
 use quorate_test_support::{Cluster, ClusterShape, TestProcess, until};
 use rand::rngs::SmallRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 
 use crate::conditions::{TIMEOUT, await_event, metric};
 use crate::retried;

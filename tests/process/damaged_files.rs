@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quorate_proto::StoreId;
 use quorate_test_support::{Cluster, ClusterShape, TestProcess, copy_dir, eventually, pid, until};
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::{Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
 use crate::conditions::TIMEOUT;

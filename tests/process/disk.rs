@@ -20,7 +20,7 @@ use quorate_etcd::pb;
 use quorate_proto::StoreId;
 use quorate_test_support::{Cluster, ClusterShape, copy_dir, eventually, until};
 use rand::rngs::SmallRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use rustix::mount::{MountFlags, UnmountFlags, unmount};
 
 use crate::conditions::{TIMEOUT, await_condition, await_condition_end, await_event, metric};

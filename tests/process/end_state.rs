@@ -12,7 +12,7 @@ use quorate_proto::Role;
 use quorate_test_support::{Cluster, ClusterShape, eventually};
 use quorate_tests::end_state::{self, Condition, EndState, Region, Rule, Store, Verdict};
 use rand::rngs::SmallRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 use tokio::task::JoinSet;
 
 use crate::conditions::metric;

@@ -21,7 +21,7 @@ use quorate_tests::linearize::kv::KeyedInput;
 use quorate_tests::linearize::register::{KvInput, KvOutput};
 use quorate_workloads::load::{self, Keys, WritePace};
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::task::JoinSet;
 
 use crate::load_report::LoadReport;

@@ -9,7 +9,7 @@ use quorate_client::placement::RegionInfo;
 use quorate_client::{Client, PlacementClient};
 use quorate_test_support::{Cluster, ClusterShape, eventually};
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::task::JoinSet;
 
 use crate::{retried, run_cli};

@@ -5,6 +5,7 @@
 //! those.
 
 #![allow(clippy::unwrap_used)]
+#![allow(clippy::result_large_err, reason = "the errors of TiKV's client are large")]
 
 mod accepted_copies;
 mod addresses;

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use quorate_client::change_feed::FeedOptions;
 use quorate_test_support::{Cluster, ClusterShape, TestProcess, preload, until};
 use rand::rngs::SmallRng;
-use rand::{RngCore as _, SeedableRng as _};
+use rand::{Rng as _, SeedableRng as _};
 
 use crate::conditions::{TIMEOUT, await_event, metric};
 use crate::retried;

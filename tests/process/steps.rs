@@ -210,7 +210,7 @@ async fn kill_after_joint(
 
 /// Writes random bytes to the region of a key prefix.
 async fn fill(cluster: &Cluster, letter: u8) {
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
     let mut random = rand::rngs::SmallRng::seed_from_u64(u64::from(letter));
     let client = cluster.client().await;
     let numbers: Vec<usize> = (0..DATA_KIB).collect();

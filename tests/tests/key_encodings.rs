@@ -17,7 +17,7 @@ use quorate_proto::checksum::Checksum;
 use quorate_proto::memcomparable::{encode, up};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use client::{Connection, Language, ModelClient};
 use cluster::{ClientKind, ModelCluster, VALUE};

@@ -10,7 +10,7 @@ use quorate_tests::snapshot_isolation::{
 };
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 fn value(text: &str) -> Value {
     (text != "-").then(|| text.as_bytes().to_vec())

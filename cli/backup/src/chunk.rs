@@ -107,7 +107,7 @@ fn encode_body(
     let mut plain = Vec::with_capacity(UNCOMPRESSED.len() + body.encoded_len());
     plain.extend(UNCOMPRESSED);
     body.encode(&mut plain).expect("encoding into a Vec cannot fail");
-    let compressed = lz4_flex::compress_prepend_size(&plain[UNCOMPRESSED.len()..]);
+    let compressed = lz4_flex::block::compress_prepend_size(&plain[UNCOMPRESSED.len()..]);
     // Compress only if it saves at least an eighth, the threshold that the stores use.
     let use_compressed = format == BackupFormat::V1 || compressed.len() <= plain.len() / 8 * 7;
     let file = if use_compressed { compressed } else { plain };
@@ -142,5 +142,5 @@ pub(crate) fn decompress(file: &Bytes) -> Option<Bytes> {
         return Some(file.slice(UNCOMPRESSED.len()..));
     }
     let (size, block) = lz4_flex::block::uncompressed_size(file).ok()?;
-    (size <= MAX_BYTES).then(|| lz4_flex::decompress(block, size).ok())?.map(Bytes::from)
+    (size <= MAX_BYTES).then(|| lz4_flex::block::decompress(block, size).ok())?.map(Bytes::from)
 }

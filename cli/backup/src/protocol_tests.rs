@@ -10,7 +10,7 @@ use std::task::{Context, Waker};
 
 use futures::FutureExt as _;
 use quorate_client::{Timestamp, bulk::BulkRecord};
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 
 use super::*;
 use crate::chunk;

@@ -120,7 +120,7 @@ pub(crate) struct LoggedChange {
 
 impl Segment {
     pub(crate) fn to_file(&self, name: &SegmentName) -> Bytes {
-        let block = lz4_flex::compress_prepend_size(&self.encode_to_vec());
+        let block = lz4_flex::block::compress_prepend_size(&self.encode_to_vec());
         [checksum(name, &block).as_bytes(), &block[..]].concat().into()
     }
 

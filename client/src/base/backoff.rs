@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_proto::backoff::Backoff;
-use rand::{Rng, SeedableRng, rngs::SmallRng};
+use rand::{RngExt, SeedableRng, rngs::SmallRng};
 
 /// The reason for a retry, which sets the maximum delay.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,11 +1,11 @@
 //! Random numbers for ids that must differ between processes.
 
-use rand::{TryRngCore as _, rngs::OsRng};
+use rand::{TryRng as _, rngs::SysRng};
 
 /// Returns a random number from the operating system. Forked children would all continue the same
 /// sequence of `rand::random`, and stores would take their writes for repetitions of each other.
 pub(crate) fn random() -> u64 {
-    OsRng.try_next_u64().unwrap_or_else(|_| rand::random())
+    SysRng.try_next_u64().unwrap_or_else(|_| rand::random())
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use futures::{StreamExt, TryStreamExt};
 use quorate_client::{
     Client, ClientOptions, Error, Isolation, KeyRange, KvPair, Transaction, TxnError, prefix,
 };
-use rand::{Rng, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
+use rand::{RngExt, SeedableRng, rngs::SmallRng, seq::IndexedRandom};
 
 use crate::{
     cluster::MockCluster,

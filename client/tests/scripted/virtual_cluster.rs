@@ -25,7 +25,7 @@ use quorate_wire::{
     },
     transcode,
 };
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::time::sleep;
 
 use crate::mvcc::Mvcc;

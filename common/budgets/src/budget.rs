@@ -292,7 +292,7 @@ impl Reservation {
             Rule::Halves | Rule::Cap(_) | Rule::None => (capacity, Shortage::Full),
         };
         let grown = |sum: usize| sum.checked_add(more).filter(|sum| *sum <= limit);
-        checked.fetch_update(SeqCst, SeqCst, grown).map_err(|_| shortage)?;
+        checked.try_update(SeqCst, SeqCst, grown).map_err(|_| shortage)?;
         for sum in [other].into_iter().chain(self.budget.held.as_deref()) {
             sum.fetch_add(more, SeqCst);
         }

@@ -7,7 +7,6 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use argon2::password_hash::SaltString;
 use argon2::{Argon2, PasswordHash, PasswordHasher as _, PasswordVerifier as _};
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD;
@@ -19,8 +18,7 @@ pub const MAX_PASSWORD_BYTES: usize = 1_024;
 
 /// Hashes a password with Argon2id and the library's default cost, which is OWASP's advice.
 pub fn hash(password: &str, salt: [u8; 16]) -> String {
-    let salt = SaltString::encode_b64(&salt).expect("the salt has the recommended length");
-    let hash = Argon2::default().hash_password(password.as_bytes(), &salt);
+    let hash = Argon2::default().hash_password_with_salt(password.as_bytes(), &salt);
     hash.expect("the default parameters are valid").to_string()
 }
 
@@ -54,8 +52,8 @@ impl Account {
 
     /// Checks a password against the slow hash.
     pub fn matches_hash(&self, password: &str) -> bool {
-        let verify = |hash| Argon2::default().verify_password(password.as_bytes(), &hash);
-        PasswordHash::new(&self.password.hash).and_then(verify).is_ok()
+        PasswordHash::new(&self.password.hash)
+            .is_ok_and(|hash| Argon2::default().verify_password(password.as_bytes(), &hash).is_ok())
     }
 
     fn sign(&self, issued: [u8; 8]) -> blake3::Hash {

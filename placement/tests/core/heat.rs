@@ -11,7 +11,7 @@ use quorate_placement::core::leader::Leader;
 use quorate_proto::{RegionId, Term};
 use quorate_wire::placement::{self as wire, list_regions_request::Order};
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::support::{TestState, region, report, seconds, status_led_by};
 

@@ -4,7 +4,7 @@ use quorate_placement::core::driver::recovery::{RecoveryRefusal, check, plan};
 use quorate_proto::{Epoch, KeyRange, Peer, PeerId, Region, RegionId, Role, StoreId};
 use quorate_wire::recovery::{PrepareResponse, RecoveryPlan, ReplicaSurvey, StoreSurvey};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Builds a region with one letter of `roles` per store: Voter, Learner, Incoming, Demoting or `-`.
 fn region(id: u64, (start, end): (&str, &str), version: u64, roles: &str) -> Region {

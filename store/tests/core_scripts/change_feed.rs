@@ -21,7 +21,7 @@ use quorate_wire::change_feed::read_response::Result as ReadResult;
 use quorate_wire::change_feed::{HistoryGap, Position};
 use quorate_wire::kvrpcpb::{BatchRollbackRequest, CommitRequest, Mutation, PrewriteRequest};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 
 use super::offered_commit_ts::FRESH;
 use super::txn_scheduler::{NOW, Store, parse};

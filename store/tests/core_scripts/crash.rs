@@ -7,7 +7,7 @@ use quorate_engine::Cf;
 use quorate_store::core::format::command::{self, delete, delete_range, put};
 use quorate_store::core::format::keys;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::world::{World, child, dump, region, stamp, task};
 

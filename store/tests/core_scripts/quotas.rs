@@ -23,7 +23,7 @@ use quorate_wire::placement::{Quota, QuotaKeys, QuotaList, StoreOrders};
 use quorate_wire::reason::{self, Cause};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::sizes::{Store, key};
 use super::transactions::puts;

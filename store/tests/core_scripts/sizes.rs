@@ -12,7 +12,7 @@ use quorate_store::core::format::command::{delete_all, delete_range, put_all, tx
 use quorate_store::core::{ApplyResponse, SplitOptions};
 use quorate_wire::placement::RegionReport;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::agent::{Script, reports};
 use super::world::{World, child, dump, region, stamp};

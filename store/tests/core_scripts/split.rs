@@ -11,7 +11,7 @@ use quorate_store::core::format::keys;
 use quorate_store::core::{ApplyResponse, PeerAdmission, RegionError, ReplicaState};
 use quorate_wire::command::SplitTo;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::world::{World, child, context, dump, region, stamp};
 

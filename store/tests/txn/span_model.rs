@@ -9,7 +9,7 @@ use quorate_store::core::mvcc::wire::read_page;
 use quorate_store::core::mvcc::*;
 use quorate_wire::kvrpcpb::ScanPage;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::span_costs::{Metered, Replica, name};
 use crate::world::{Txn, ts};

@@ -87,7 +87,7 @@ async fn many_busy_connections_delay_neither_a_light_client_nor_its_lease() {
     for (writer, session) in heavy.iter().cycle().take(WRITERS).enumerate() {
         let (mut kv, completed) = (session.kv(), Arc::clone(&completed));
         writers.spawn(async move {
-            for round in 0.. {
+            for round in 0..u64::MAX {
                 let key = format!("{writer}/{round}");
                 let put = pb::PutRequest { value: vec![7; 2_000].into(), ..put_request(&key, 0) };
                 kv.put(put).await.unwrap();

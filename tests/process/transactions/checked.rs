@@ -15,7 +15,7 @@ use quorate_tests::snapshot_isolation::{
     Outcome, Step, Transaction, Version, ViolationKind, check, resolve_unknown,
 };
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{ACCOUNTS, RECOVERY_TIMEOUT, account, start};
 

@@ -10,7 +10,7 @@ use quorate_wire::peer::Envelope;
 use quorate_wire::placement::change_peers_step::Change;
 use quorate_wire::placement::order::Step;
 use quorate_wire::placement::{ChangePeersStep, RemoveLearner};
-use rand::Rng;
+use rand::RngExt;
 
 use super::case::Case;
 use super::checks::Checks;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use quorate_consensus::api::Plane;
 use quorate_proto::NodeId;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::trace::fnv;
 

@@ -8,7 +8,7 @@ use quorate_consensus::options::RaftOptions;
 use quorate_proto::limits::{ALIGNED_COMMITS_SINCE, KNOWN_VERSION};
 use quorate_proto::{KeyRange, memcomparable};
 use quorate_store::core::SplitOptions;
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 use super::client::api_v2;

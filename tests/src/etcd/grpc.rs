@@ -15,7 +15,7 @@ use quorate_etcd::pb::{
     watch_client::WatchClient,
 };
 use quorate_proto::wire::placement::SplitRegionRequest;
-use rand::{Rng as _, SeedableRng as _, rngs::SmallRng};
+use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::task::JoinHandle;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};

@@ -3,7 +3,7 @@
 
 use quorate_client::{Transaction, TxnResult};
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::snapshot_isolation::{Key, Step};
 

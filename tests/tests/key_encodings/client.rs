@@ -21,7 +21,7 @@ use quorate_wire::route::RouteTag;
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::Key;
 use crate::cluster::{ClientKind, ModelCluster, READ_TS};

@@ -7,7 +7,7 @@
 
 use quorate_tests::linearize::register::{KvInput, KvModel, KvOutput};
 use quorate_tests::linearize::{Model, Operation, OperationOf};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 
 pub(crate) type KeyOperation = Operation<KvInput, KvOutput>;

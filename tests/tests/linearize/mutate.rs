@@ -3,7 +3,7 @@
 //! Each relies on unique values: a read's result identifies the operation that wrote it.
 
 use quorate_tests::linearize::register::{KvInput, KvOutput};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 

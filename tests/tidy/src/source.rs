@@ -16,9 +16,9 @@ const BANNED_IN_CORES: [(&str, &str); 16] = [
     ("moka", "its caches read the clock and hash randomly"),
     ("rand::random", "pass the random generator as an argument"),
     ("entropy::random", "pass the random generator as an argument"),
-    ("thread_rng", "pass the random generator as an argument"),
+    ("SysRng", "pass the random generator as an argument"),
     ("rand::rng", "pass the random generator as an argument"),
-    ("from_os_rng", "pass the random generator as an argument"),
+    ("make_rng", "pass the random generator as an argument"),
 ];
 
 /// The parts of `consensus` and `engine` that may do IO (threads, sockets and disks).

@@ -116,8 +116,8 @@ fn numbers<const N: usize>(value: &[u8]) -> Option<[u64; N]> {
         return None;
     }
     let mut numbers = [0; N];
-    for (number, bytes) in numbers.iter_mut().zip(value[1..].chunks_exact(8)) {
-        *number = u64::from_be_bytes(bytes.try_into().ok()?);
+    for (number, bytes) in numbers.iter_mut().zip(value[1..].as_chunks().0) {
+        *number = u64::from_be_bytes(*bytes);
     }
     Some(numbers)
 }

@@ -69,7 +69,7 @@ impl Compressor {
 
     /// Returns the block if it saves at least an eighth, which is also RocksDB's threshold.
     fn compress(&mut self, data: &[u8]) -> Option<Bytes> {
-        let block = lz4_flex::compress(data);
+        let block = lz4_flex::block::compress(data);
         if block.len() > data.len() / 8 * 7 {
             (self.to_skip, self.backoff) = (self.backoff, MAX_SKIPPED.min(2 * self.backoff + 1));
             return None;
@@ -112,7 +112,7 @@ fn decompress(block: &[u8], size: usize) -> Result<Bytes, String> {
         ));
     }
     let mut data = vec![0; size];
-    match lz4_flex::decompress_into(block, &mut data) {
+    match lz4_flex::block::decompress_into(block, &mut data) {
         Ok(length) if length == size => Ok(data.into()),
         Ok(length) => Err(format!("compressed data holds {length} bytes instead of {size}")),
         Err(error) => Err(format!("compressed data is damaged: {error}")),

@@ -173,13 +173,13 @@ impl SendQueue {
             DeliveryOutcome::Busy(wait) => {
                 self.busy_until.insert(job.request.node, now + *wait);
                 job.busy_responses += 1;
-                Some(*wait).filter(|_| is_resumable != Some(false))
+                (is_resumable != Some(false)).then_some(*wait)
             }
             DeliveryOutcome::Interrupted(_) => {
                 let wait = BACKOFF.delay(job.attempts);
                 job.attempts += 1;
                 // If the transfer never started or cannot be resumed, Raft must request it again.
-                Some(wait).filter(|_| is_resumable == Some(true) && snapshot.is_some())
+                (is_resumable == Some(true) && snapshot.is_some()).then_some(wait)
             }
             DeliveryOutcome::Delivered | DeliveryOutcome::Refused(_) => None,
         };

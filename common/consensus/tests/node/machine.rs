@@ -56,13 +56,13 @@ pub(crate) fn change_members(members: &[GroupMember]) -> Bytes {
 fn members_in(command: &[u8]) -> Option<Vec<GroupMember>> {
     let rest = command.strip_prefix(&MEMBERS)?;
     let number = |bytes: &[u8]| u64::from_be_bytes(bytes.try_into().unwrap());
-    let member = |bytes: &[u8]| GroupMember {
+    let member = |bytes: &[u8; 24]| GroupMember {
         peer: PeerId(number(&bytes[..8])),
         node: NodeId(number(&bytes[8..16])),
         role: [Role::Voter, Role::Learner, Role::IncomingVoter, Role::DemotingVoter]
             [number(&bytes[16..]) as usize],
     };
-    Some(rest.chunks_exact(24).map(member).collect())
+    Some(rest.as_chunks().0.iter().map(member).collect())
 }
 
 /// Returns a group's applied index and term; 5 and 5 for a new group.
@@ -127,7 +127,7 @@ impl StateMachine for NumbersMachine {
                     outcome.reconfigured.push(Reconfigured { group: task.group, members });
                     continue;
                 }
-                for command in entry.data.chunks_exact(8) {
+                for command in entry.data.as_chunks::<8>().0 {
                     let mut key = task.group.0.to_be_bytes().to_vec();
                     key.extend_from_slice(command);
                     let mut value = index.0.to_be_bytes().to_vec();

@@ -64,7 +64,7 @@ impl SegmentSample {
     /// Returns true if compression saves at least an eighth, RocksDB's threshold for a block.
     fn is_compressible(&self) -> bool {
         let first = &self.bytes[..self.bytes.len().min(SAMPLE_BYTES)];
-        lz4_flex::compress(first).len() <= first.len() / 8 * 7
+        lz4_flex::block::compress(first).len() <= first.len() / 8 * 7
     }
 }
 

@@ -162,7 +162,7 @@ fn a_sequence_equals_its_requests_one_at_a_time() {
             let (sequence, mut held) =
                 (state.clone().sequence(&requests, changes), vec![lease(&model)]);
             if sequence.values.is_empty() {
-                let expected = Some(model.txn(&requests[0])).filter(|_| sequence.requests > 0);
+                let expected = (sequence.requests > 0).then_some(model.txn(&requests[0]));
                 assert_eq!(state.read(&requests[0], before).map(whole), expected, "seed {seed}");
                 continue;
             }

@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_proto::KeyRange;
-use rand::{Rng, SeedableRng, rngs::StdRng};
+use rand::{RngExt, SeedableRng, rngs::StdRng};
 
 use super::{
     catch_up::{SWEEPS, Sweep},

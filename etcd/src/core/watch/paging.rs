@@ -161,7 +161,7 @@ pub(super) fn encoded_len(events: &[pb::Event]) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use rand::{Rng, SeedableRng, rngs::StdRng};
+    use rand::{RngExt, SeedableRng, rngs::StdRng};
 
     use super::*;
 

@@ -5,7 +5,7 @@ use quorate_placement::core::changes::operators::{OperatorCandidate, OperatorGoa
 use quorate_placement::core::scheduling::merge::ages::{MAX_MANUAL_SPLITS, RegionAges};
 use quorate_proto::{KeyRange, RegionId, StoreId};
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::{Cluster, FIRST, ModelRegion};
 

@@ -20,7 +20,7 @@ use quorate_proto::{LogIndex, NodeId, RegionId, Role, StoreId};
 use quorate_wire::placement::NodeReport;
 use quorate_wire::placement::store_outlook::Removal;
 use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::{Cluster, FIRST, ModelStore};
 use crate::support::{TestState, initialize, store_join_request};

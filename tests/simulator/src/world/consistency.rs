@@ -137,7 +137,7 @@ impl World {
         self.cx.consistency.injected =
             wrong.iter().map(|it| (it.store.into(), region.id)).collect();
         let (key, mut report) = (&b"\0disputed"[..], CheckReport::default());
-        for values in [[b'x', b'y'], [b'x', b'x']] {
+        for values in [*b"xy", *b"xx"] {
             for (peer, value) in wrong.iter().zip(values) {
                 let mut put = WriteBatch::new();
                 put.put(Cf::Data, key, vec![value, PLAIN]);

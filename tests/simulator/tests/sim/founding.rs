@@ -11,7 +11,7 @@ use quorate_placement::core::driver::founding::{Founding, ReceivedCall, listenin
 use quorate_placement::core::driver::node_start::{NodeState, StartFlags};
 use quorate_wire::identity::Recipient;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 const NODES: usize = 3;
 /// The interval at which survivors call a silent address.

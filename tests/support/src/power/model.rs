@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use bytes::Bytes;
-use rand::Rng;
+use rand::RngExt;
 use rand::seq::IndexedRandom as _;
 
 use super::{Event, Operation};
@@ -173,7 +173,7 @@ impl DiskModel {
     ///
     /// # Errors
     /// If a file cannot be written.
-    pub fn write_crash_state(&self, target: &Path, random: &mut impl Rng) -> io::Result<()> {
+    pub fn write_crash_state(&self, target: &Path, random: &mut impl RngExt) -> io::Result<()> {
         let mut pending = vec![(target.to_owned(), 0)];
         while let Some((path, node)) = pending.pop() {
             let node = &self.nodes[node];
@@ -197,7 +197,7 @@ impl Node {
         self.synced_changes += count;
     }
 
-    fn after_power_cut(&self, random: &mut impl Rng) -> Contents {
+    fn after_power_cut(&self, random: &mut impl RngExt) -> Contents {
         let survival = pick(random, &[0.0, 0.5, 0.5, 0.9, 0.99, 1.0]);
         let sector = pick(random, &[512, 4096]);
         let lost = pick(random, &[Lost::Former, Lost::Former, Lost::Zeros, Lost::Garbage]);
@@ -228,7 +228,7 @@ impl Node {
 }
 
 impl Lost {
-    fn fill(self, bytes: &mut [u8], former: &[u8], random: &mut impl Rng) {
+    fn fill(self, bytes: &mut [u8], former: &[u8], random: &mut impl RngExt) {
         bytes.fill(0);
         match self {
             Lost::Former => bytes.iter_mut().zip(former).for_each(|(byte, old)| *byte = *old),
@@ -261,6 +261,6 @@ fn set_names(entries: &mut Entries, names: &[(OsString, Option<usize>)]) {
     }
 }
 
-fn pick<T: Copy>(random: &mut impl Rng, choices: &[T]) -> T {
+fn pick<T: Copy>(random: &mut impl RngExt, choices: &[T]) -> T {
     *choices.choose(random).expect("there is a choice")
 }

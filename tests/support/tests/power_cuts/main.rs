@@ -8,7 +8,6 @@
 //! different, so a crash state that fails is kept.
 
 #![cfg(target_os = "linux")]
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod workload;
 
@@ -23,7 +22,7 @@ use quorate_test_support::power::{DiskModel, Event, Operation, RecordedDisk, Uns
 use quorate_test_support::{skip, until};
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use rustix::process::Signal;
 
 use crate::workload::{PROMISES, Promises};

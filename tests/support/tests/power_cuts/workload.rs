@@ -67,7 +67,7 @@ pub(crate) fn run(root: &Path) {
         scope.spawn(|| write(2));
         scope.spawn(|| write(7));
         finish_install(&engine);
-        for snapshot in number(&engine, "installed") + 1.. {
+        for snapshot in number(&engine, "installed") + 1..u64::MAX {
             stage(&engine, snapshot, &|| promise("checkpoint", snapshot));
             set(&engine, "installing", snapshot);
             finish_install(&engine);

@@ -12,10 +12,10 @@ use crossterm::style::Stylize as _;
 use quorate_client::{Client, IntoKeyRange as _, prefix};
 use quorate_proto::{KeyRange, key};
 use reedline::{
-    ColumnarMenu, Completer, DefaultHinter, DefaultPrompt, DefaultPromptSegment, EditCommand,
-    EditMode, Emacs, FileBackedHistory, Hinter, History, KeyCode, KeyModifiers, MenuBuilder as _,
-    PromptEditMode, Reedline, ReedlineEvent, ReedlineMenu, ReedlineRawEvent, Signal,
-    SimpleMatchHighlighter, Span, Suggestion,
+    ColumnarMenu, Completer, CompletionResult, DefaultHinter, DefaultPrompt, DefaultPromptSegment,
+    EditCommand, EditMode, Emacs, FileBackedHistory, Hinter, History, KeyCode, KeyModifiers,
+    MenuBuilder as _, PromptEditMode, Reedline, ReedlineEvent, ReedlineMenu, ReedlineRawEvent,
+    Signal, SimpleMatchHighlighter, Span, Suggestion,
 };
 use tokio::runtime::Handle;
 
@@ -137,7 +137,7 @@ struct ShellCompleter {
 }
 
 impl Completer for ShellCompleter {
-    fn complete(&mut self, line: &str, at: usize) -> Vec<Suggestion> {
+    fn complete(&mut self, line: &str, at: usize) -> CompletionResult {
         let line = line.get(..at).unwrap_or(line);
         let (before, partial) = line.split_at(line.rfind(' ').map_or(0, |space| space + 1));
         let suggestion = |value: String| Suggestion {
@@ -146,11 +146,12 @@ impl Completer for ShellCompleter {
             value,
             ..Suggestion::default()
         };
-        match self.completions(before, partial).filter(|completions| !completions.is_empty()) {
+        let completions = self.completions(before, partial).filter(|it| !it.is_empty());
+        CompletionResult::fresh(match completions {
             Some(completions) => completions.into_iter().map(suggestion).collect(),
             // Suggest the unchanged word, so that no empty menu opens.
             None => vec![Suggestion { append_whitespace: false, ..suggestion(partial.to_owned()) }],
-        }
+        })
     }
 }
 

@@ -17,7 +17,7 @@ use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::output;
 use quorate_proto::key;
 use rand::rngs::SmallRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::task::JoinSet;
 
 use crate::load::{PAUSE, WriteTimeline};

@@ -10,7 +10,7 @@ use quorate_placement::core::cluster::report::OrderRefusal;
 use quorate_placement::core::replicated::command::{Command, CommandOutcome};
 use quorate_proto::{PeerId, Region, RegionId, StoreId};
 use quorate_wire::placement::{RegionTraffic, TrafficCounts};
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::keys::{KEYS, has_versions, key, keys_of, number, overlap, table};
 use super::{MIB, Run};

@@ -10,7 +10,7 @@ use quorate_placement::core::replicated::command::{Command, CommandOutcome, Stor
 use quorate_proto::{NodeId, StoreId};
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::data::{Access, Load};
 use super::facts::{Pin, Rules};

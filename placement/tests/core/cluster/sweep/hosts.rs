@@ -9,7 +9,7 @@ use quorate_placement::core::cluster::report::{OrderRefusal, ReceivedReport, Sto
 use quorate_placement::core::cluster::tree::RegionStatus;
 use quorate_placement::core::replicated::command::CLUSTER_VERSION;
 use quorate_proto::{Region, RegionId, Role, StoreId};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;
 
 use super::{MIB, Run};

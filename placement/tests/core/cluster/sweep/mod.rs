@@ -23,7 +23,7 @@ use std::time::Duration;
 use quorate_placement::core::replicated::command::Command;
 use quorate_proto::{KeyRange, PeerId, RegionId};
 use quorate_tests::end_state::{self, Violation, ViolationKind};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::SmallRng;
 
 use self::data::Load;

@@ -2,7 +2,7 @@
 //! and merge, stores fail, and placement changes its leader.
 
 use quorate_proto::StoreId;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::seq::IteratorRandom as _;
 
 use super::facts::{Pin, Rules};
