@@ -58,7 +58,7 @@ cd "$QUORATE_ROOT"
 if [[ -z "${QUORATE_PROGRAM:-}" || " ${parts[*]} " == *" rust "* ]]; then
     set_up
 fi
-command -v python3 >/dev/null || install_packages "Python" python3
+set_up_python
 build
 compat="$QUORATE_ROOT/tests/compat"
 python="$COMPAT_VENV/bin/python"
@@ -76,6 +76,15 @@ build_ycsb() {
     chmod -R u+w "$ycsb"
     sed '\#go-ycsb/db/#{/tikv/!d;}' "$(go env GOMODCACHE)/$module/cmd/go-ycsb/main.go" >"$ycsb/cmd/go-ycsb/main.go"
     (cd "$ycsb" && go build -buildvcs=false -o go-ycsb ./cmd/go-ycsb)
+}
+
+# The binding has neither a source package nor a wheel for a Python after 3.11.
+raw_client="$QUORATE_CACHE/raw-client-0.0.4"
+set_up_raw_client() {
+    "$raw_client/bin/python" -c 'import tikv_client' 2>/dev/null && return
+    python3.11 -m venv --clear "$raw_client" >/dev/null 2>&1 || conda_create "$raw_client" python=3.11 pip ||
+        fail "tikv-client needs Python 3.11: install it with venv, or micromamba, and run this again"
+    "$raw_client/bin/python" -m pip install --quiet --disable-pip-version-check tikv-client==0.0.4
 }
 
 # The crate as it is published, which cargo has fetched for our own tests.
@@ -120,7 +129,7 @@ prepare() {
     java)
         set_up_java
         mvn --batch-mode --quiet --file "$compat/java/pom.xml" -Dmdep.outputFile="$COMPAT_WORK/classpath" \
-            org.apache.maven.plugins:maven-dependency-plugin:3.6.1:build-classpath >&2
+            org.apache.maven.plugins:maven-dependency-plugin:3.11.0:build-classpath >&2
         run=(timeout 20m java -cp "$(cat "$COMPAT_WORK/classpath")" "$compat/java/Compat.java" "$compat/harness.py")
         ;;
     python)
@@ -128,8 +137,8 @@ prepare() {
         run=("$python" "$compat/pure_python.py")
         ;;
     raw)
-        pip_install tikv-client 0.0.4
-        run=("$python" "$compat/raw.py" "$COMPAT_ENDPOINTS" "$QUORATE")
+        set_up_raw_client
+        run=("$raw_client/bin/python" "$compat/raw.py" "$COMPAT_ENDPOINTS" "$QUORATE")
         ;;
     quickstart)
         set_up_go
@@ -137,7 +146,7 @@ prepare() {
         run=("$python" "$compat/quickstart.py")
         ;;
     feed)
-        pip_install grpcio-tools 1.86.0
+        pip_install grpcio-tools 1.86.1
         run=("$python" "$compat/feed_example.py")
         ;;
     juicefs | juicefs-data | tls)

@@ -19,5 +19,5 @@ case "$*" in
 esac
 
 set_up_mdbook
-command -v python3 >/dev/null || install_packages "Python" python3
+set_up_python
 exec python3 -B "$QUORATE_ROOT/tests/docs/book.py" "$CARGO_TARGET_DIR/book"

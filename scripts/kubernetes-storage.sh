@@ -33,7 +33,7 @@ while [ $# -gt 0 ]; do
 done
 
 [ -n "${QUORATE_PROGRAM:-}" ] || set_up
-command -v python3 >/dev/null || install_packages "Python" python3
+set_up_python
 set_up_go
 build
 own_cluster kubernetes-storage

@@ -16,8 +16,8 @@ set -euo pipefail
 
 arm=aarch64-unknown-linux-gnu
 macos=aarch64-apple-darwin
-# conda-forge has the standard libraries of both targets for this version.
-cross_version=1.94
+# The newest Rust on conda-forge. It is older than the one that Cargo.toml names.
+cross_version=1.96
 platforms_cache="$QUORATE_CACHE/platforms"
 
 checks=("$@")
@@ -48,13 +48,14 @@ use_rust() {
 }
 
 use_cross_rust() {
-    use_rust "$cross_version" "rust-std-$arm" "rust-std-$macos"
+    use_rust "$cross_version" "rust-src=$cross_version" "rust-std-$macos"
     # RocksDB's C header then needs only the headers that come with libclang, and none of the target's.
     export BINDGEN_EXTRA_CLANG_ARGS="${BINDGEN_EXTRA_CLANG_ARGS:-} -ffreestanding"
 }
 
 check_oldest() (
-    use_rust "$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)"
+    oldest="$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)"
+    [[ "$(rustc --version)" == "rustc $oldest."* ]] || use_rust "$oldest"
     cargo check --locked --keep-going --workspace --all-targets
     # The workspace enables features of dependencies that an application of the SDK lacks.
     cargo check --locked -p quorate-client
@@ -67,8 +68,8 @@ check_macos() (
     export CC_aarch64_apple_darwin=true CXX_aarch64_apple_darwin=true AR_aarch64_apple_darwin=true
     # Debian's libclang finds its own headers only for Linux. RocksDB's bindings are the same for both.
     BINDGEN_EXTRA_CLANG_ARGS+=" --target=$arm"
-    cargo check --locked --target "$macos" -p quorate-cli --bin quorate
-    cargo check --locked --target "$macos" -p quorate-client
+    cargo check --locked --ignore-rust-version --target "$macos" -p quorate-cli --bin quorate
+    cargo check --locked --ignore-rust-version --target "$macos" -p quorate-client
 )
 
 # Builds the program for Arm Linux, and prints its path.
@@ -77,7 +78,9 @@ build_for_arm() (
     # The cached RocksDB is for x86-64. Optimising its source would take much longer, and test no more.
     unset ROCKSDB_LIB_DIR ROCKSDB_STATIC
     export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
-    cargo build --locked --release --target "$arm" -p quorate-cli --bin quorate \
+    # conda-forge lacks this version's standard library for the target, so it is compiled too.
+    RUSTC_BOOTSTRAP=1 cargo build -Zbuild-std --locked --ignore-rust-version --release --target "$arm" \
+        -p quorate-cli --bin quorate \
         --config profile.release.package.librocksdb-sys.opt-level=0 || exit
     printf '%s\n' "$CARGO_TARGET_DIR/$arm/release/quorate"
 )

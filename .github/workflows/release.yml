@@ -32,7 +32,7 @@ jobs:
       - name: Install what the image lacks
         run: |
           apt-get update
-          apt-get install -y --no-install-recommends ca-certificates curl git procps python3-venv
+          apt-get install -y --no-install-recommends ca-certificates curl git procps
           curl --proto '=https' --tlsv1.2 -fsS https://sh.rustup.rs | sh -s -- -y --default-toolchain none
           echo "$HOME/.cargo/bin" >>"$GITHUB_PATH"
           # The checkout belongs to the runner's user, and the package takes its time from git.
@@ -45,6 +45,10 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
+      - name: Install Python
+        run: |
+          micromamba create --yes --prefix /opt/python --override-channels --channel conda-forge python=3.15 pip
+          echo /opt/python/bin >>"$GITHUB_PATH"
       - run: scripts/package.sh --tarball dist
       - name: Check that RocksDB was not compiled
         run: ls ~/.cache/quorate/rocksdb/*/prebuilt/librocksdb.a

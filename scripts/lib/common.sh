@@ -78,11 +78,12 @@ lint_rust() {
 
 # Cargo checks freshness only by file times, and checkouts share the build directory, so another
 # checkout's artifacts could pass for ours. Remove them when the checkout changes, but keep those of
-# third-party crates. A build for another target is one directory deeper.
+# third-party crates. A build for another target is one directory deeper. Only the older Cargo of
+# scripts/platforms.sh has `.fingerprint`.
 own_build() {
     local mark="$CARGO_TARGET_DIR/built-from"
     if [ "$(cat "$mark" 2>/dev/null)" != "$QUORATE_ROOT" ]; then
-        rm -rf "$CARGO_TARGET_DIR"/{*,*-*-*/*}/.fingerprint/quorate-*
+        rm -rf "$CARGO_TARGET_DIR"/{*,*-*-*/*}/{build,.fingerprint}/quorate-*
         printf '%s\n' "$QUORATE_ROOT" >"$mark"
     fi
 }
@@ -109,7 +110,7 @@ end_own_cluster() {
 
 # Replaces the script with the benchmark driver. $1: the benchmark, then its arguments.
 run_benchmark() {
-    need_program python3 python3
+    set_up_python
     exec python3 -B -u "$QUORATE_ROOT/tests/bench/driver.py" "$@"
 }
 

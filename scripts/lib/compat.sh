@@ -39,7 +39,7 @@ set_up_java() {
 }
 
 set_up_python_linters() {
-    pip_install ruff 0.17.8
+    pip_install ruff 0.17.9
     pip_install mypy 2.5.0
 }
 

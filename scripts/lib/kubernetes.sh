@@ -5,7 +5,7 @@ KUBERNETES_VERSION=1.34
 KUBERNETES_TOOLS="$QUORATE_CACHE/kubernetes-$KUBERNETES_VERSION"
 
 set_up_kubernetes() {
-    need_program python3 python3
+    set_up_python
     need_program openssl openssl
     [ ! -e "$KUBERNETES_TOOLS/complete" ] || return 0
     conda_client >/dev/null || fail "Kubernetes is missing: install micromamba, mamba or conda, which fetches it"

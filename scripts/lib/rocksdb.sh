@@ -89,7 +89,7 @@ set_up_rocksdb() {
 compile_rocksdb() {
     say "compiling RocksDB once, which takes 11 to 30 minutes on 2 cores"
     (cd "$QUORATE_ROOT" && cargo build --locked --release --target-dir "$1" -p librocksdb-sys)
-    cp "$1"/release/build/librocksdb-sys-*/out/librocksdb.a "$2/librocksdb.a"
+    cp "$1"/release/build/librocksdb-sys/*/out/librocksdb.a "$2/librocksdb.a"
 }
 
 # Builds $2/librocksdb.a from conda-forge's RocksDB $1. Returns 1 if that is not possible.

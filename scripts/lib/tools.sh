@@ -80,15 +80,15 @@ set_up_rust() {
     # rustup selects the compiler by the working directory.
     cd "$QUORATE_ROOT" || exit
     if ! command -v cargo >/dev/null; then
-        fail "Rust is missing: install it from https://rustup.rs (1.88 or newer) and run this again"
+        fail "Rust is missing: install it from https://rustup.rs (1.100 or newer) and run this again"
     fi
     # Not every configuration of rustup installs the compiler of rust-toolchain.toml by itself.
     rustc --version >/dev/null 2>&1 || rustup toolchain install >&2 ||
         fail "cannot install the compiler in rust-toolchain.toml: set RUSTUP_TOOLCHAIN to one of 'rustup toolchain list'"
     local version
     version="$(rustc --version | awk '{ split($2, part, "."); print part[1] * 1000 + part[2] }')"
-    if [ "$version" -lt 1088 ]; then
-        fail "Rust is too old ($(rustc --version)): install 1.88 or newer from https://rustup.rs"
+    if [ "$version" -lt 1100 ]; then
+        fail "Rust is too old ($(rustc --version)): install 1.100 or newer from https://rustup.rs"
     fi
 }
 
@@ -194,11 +194,24 @@ set_up_arm_tools() {
     need_program qemu-aarch64 qemu-user
 }
 
-# Creates the Python environment $1, unless it exists.
+# Succeeds if the interpreter $1 is recent enough for the package and the scripts.
+have_python() { "$1" -c 'import sys; sys.exit(sys.version_info < (3, 15))' 2>/dev/null; }
+
+# Puts a suitable python3 on the PATH: the installed one, or conda-forge's.
+set_up_python() {
+    have_python python3 && return
+    local dir="$QUORATE_CACHE/python"
+    have_python "$dir/bin/python3" || conda_create "$dir" python=3.15 pip ||
+        fail "Python 3.15 or newer is missing: install it from https://www.python.org, and run this again"
+    export PATH="$dir/bin:$PATH"
+}
+
+# Creates the Python environment $1, unless it exists with a suitable interpreter.
 set_up_venv() {
-    [ ! -x "$1/bin/pip" ] || return 0
+    [ -x "$1/bin/pip" ] && have_python "$1/bin/python" && return
+    set_up_python
     python3 -c 'import ensurepip, venv' >/dev/null 2>&1 || install_packages "Python with venv" python3-venv
-    python3 -m venv "$1"
+    python3 -m venv --clear "$1"
 }
 
 # Backups are tested against moto, an S3 server. QUORATE_MOTO names an existing installation.
@@ -250,7 +263,7 @@ fail_missing() {
     libclang-dev) fedora=clang-devel arch=clang macos="xcode-select --install" ;;
     binutils) macos="xcode-select --install" ;;
     shellcheck) fedora=ShellCheck ;;
-    python3 | python3-venv) fedora=python3 arch=python macos="brew install python" ;;
+    python3-venv) fedora=python3 arch=python macos="brew install python" ;;
     default-jdk-headless) fedora=java-devel arch=jdk-openjdk macos="brew install --cask temurin" ;;
     libssl-dev) fedora="openssl-devel pkgconf" arch="openssl pkgconf" macos="brew install openssl pkgconf" ;;
     chromium) fedora="chromium chromedriver" macos="brew install --cask google-chrome chromedriver" ;;

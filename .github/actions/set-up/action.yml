@@ -1,5 +1,5 @@
 name: Set up
-description: Installs the pinned compiler and micromamba, and restores the cache of builds and downloads.
+description: Installs the pinned compiler, Python, Java and micromamba, and restores the cache of builds and downloads.
 
 inputs:
   cache:
@@ -11,6 +11,13 @@ runs:
   steps:
     - run: rustup toolchain install
       shell: bash
+    - uses: actions/setup-python@v6
+      with:
+        python-version: "3.15"
+    - uses: actions/setup-java@v5
+      with:
+        distribution: temurin
+        java-version: "25"
     # The scripts fetch RocksDB and other tools with it. Not every runner has a conda client.
     - uses: mamba-org/setup-micromamba@v3
       with:

@@ -10,7 +10,7 @@ use std::{env, fs};
 /// A machine that has every tool, and a user who is not root.
 const MACHINE: &str = r#"
 cargo() { [ "$2" = --version ] || { echo "STARTED cargo $*" >&2; exit 99; }; [ "$1" != "${lacks:-}" ]; }
-rustc() { echo rustc 1.88.0; }
+rustc() { echo rustc 1.100.0; }
 openssl() { echo OpenSSL 3.0.0; }
 id() { echo 1000; }
 uname() { echo Linux; }
@@ -75,7 +75,10 @@ fn a_missing_test_tool_is_named() {
     assert_missing("test.sh", "unset -f shellcheck", "ShellCheck", "brew install shellcheck");
     assert_missing("test.sh", "openssl() { echo LibreSSL 3.3; }", "OpenSSL 3", "install openssl");
     assert_missing("test.sh --ci", "lacks=clippy", "clippy", "component add clippy");
-    assert_missing("test.sh --ci --only lints", "", "Python with venv", "install python3-venv");
+    let lints = "test.sh --ci --only lints";
+    assert_missing(lints, "python3() { false; }", "Python 3.15 or newer", "python.org");
+    let without_venv = r#"python3() { [[ "$2" != *venv* ]]; }"#;
+    assert_missing(lints, without_venv, "Python with venv", "install python3-venv");
     assert_missing("test.sh --ci --only processes", "", "chromedriver", "chromium-driver");
 }
 
