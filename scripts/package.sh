@@ -68,7 +68,9 @@ printf '/%s\n' etc/quorate/* >DEBIAN/conffiles
 find usr -type f -print0 | LC_ALL=C sort -z | xargs -0 md5sum >DEBIAN/md5sums
 # dpkg-shlibdeps must run inside a source package.
 touch ../control
-libraries="$(cd "$work" && dpkg-shlibdeps -O debian/quorate/usr/bin/quorate)"
+# The distribution's libraries come first: a compiler from elsewhere has copies that no package owns.
+multiarch="$(dpkg-architecture --query DEB_BUILD_MULTIARCH)"
+libraries="$(cd "$work" && dpkg-shlibdeps -l{,/usr}"/lib/$multiarch" -O debian/quorate/usr/bin/quorate)"
 cat >DEBIAN/control <<END
 Package: quorate
 Version: $version
