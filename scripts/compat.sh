@@ -78,15 +78,6 @@ build_ycsb() {
     (cd "$ycsb" && go build -buildvcs=false -o go-ycsb ./cmd/go-ycsb)
 }
 
-# The binding has neither a source package nor a wheel for a Python after 3.11.
-raw_client="$QUORATE_CACHE/raw-client-0.0.4"
-set_up_raw_client() {
-    "$raw_client/bin/python" -c 'import tikv_client' 2>/dev/null && return
-    python3.11 -m venv --clear "$raw_client" >/dev/null 2>&1 || conda_create "$raw_client" python=3.11 pip ||
-        fail "tikv-client needs Python 3.11: install it with venv, or micromamba, and run this again"
-    "$raw_client/bin/python" -m pip install --quiet --disable-pip-version-check tikv-client==0.0.4
-}
-
 # The crate as it is published, which cargo has fetched for our own tests.
 copy="$QUORATE_CACHE/tikv-client"
 crate_tests() {
@@ -138,7 +129,7 @@ prepare() {
         ;;
     raw)
         set_up_raw_client
-        run=("$raw_client/bin/python" "$compat/raw.py" "$COMPAT_ENDPOINTS" "$QUORATE")
+        run=("$RAW_CLIENT_VENV/bin/python" "$compat/raw.py" "$COMPAT_ENDPOINTS" "$QUORATE")
         ;;
     quickstart)
         set_up_go

@@ -2,6 +2,7 @@
 # Toolchains for the programs in tests/compat, and their linters. Sourced by common.sh.
 
 COMPAT_VENV="$QUORATE_CACHE/compat-venv"
+RAW_CLIENT_VENV="$QUORATE_CACHE/raw-client-0.0.4"
 
 # Installs version $2 of the PyPI package $1 into COMPAT_VENV, unless it is there.
 pip_install() {
@@ -36,6 +37,14 @@ set_up_go() {
 set_up_java() {
     javac -version >/dev/null 2>&1 || install_packages "a JDK" default-jdk-headless
     need_program mvn maven
+}
+
+# The PyPI package tikv-client has neither a source package nor a wheel for a Python after 3.11.
+set_up_raw_client() {
+    "$RAW_CLIENT_VENV/bin/python" -c 'import tikv_client' 2>/dev/null && return
+    python3.11 -m venv --clear "$RAW_CLIENT_VENV" >/dev/null 2>&1 || conda_create "$RAW_CLIENT_VENV" python=3.11 pip ||
+        fail "tikv-client needs Python 3.11: install it with venv, or micromamba, and run this again"
+    "$RAW_CLIENT_VENV/bin/python" -m pip install --quiet --disable-pip-version-check tikv-client==0.0.4
 }
 
 set_up_python_linters() {

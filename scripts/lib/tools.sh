@@ -55,6 +55,7 @@ set_up_test_tools() {
         need_program tar tar
         need_program timeout coreutils
         set_up_java
+        set_up_raw_client
         if "$full" && ! pkg-config --exists openssl 2>/dev/null; then
             install_packages "OpenSSL's development package" libssl-dev pkg-config
         fi

@@ -45,7 +45,7 @@ const FOREIGN_FLAGS: [&str; 22] = [
     "--profile",
 ];
 /// Commands whose flags are not checked.
-const FOREIGN_COMMANDS: [&str; 8] = [
+const FOREIGN_COMMANDS: [&str; 9] = [
     "apt-get ",
     "curl ",
     "cargo install ",
@@ -54,6 +54,7 @@ const FOREIGN_COMMANDS: [&str; 8] = [
     "git config ",
     "helm ",
     "kubectl create ",
+    "micromamba ",
 ];
 /// The prefix that [`joined`] gives to comments.
 const COMMENT: &str = "// ";
