@@ -70,6 +70,9 @@ fn the_shell_completes_hints_and_remembers(cluster: &Cluster) {
     shell.expect(LINE_EDITOR_START);
     shell.send("\x1b[A\r").expect("Lovelace");
     shell.expect(LINE_EDITOR_START);
+    // Ctrl-R finds the line. The first Enter accepts it, and the second runs it.
+    shell.send("\x12nonsen\r\r").expect("unrecognized");
+    shell.expect(LINE_EDITOR_START);
     assert_eq!(shell.send("\x04").wait_for_exit(), Some(0));
     let history = cluster.home().join("state/quorate/history").metadata().unwrap();
     assert_eq!(history.mode() & 0o077, 0, "other users can read the shell's history");

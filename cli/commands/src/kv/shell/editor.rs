@@ -89,7 +89,10 @@ impl EditMode for ShellKeys {
     fn parse_event(&mut self, event: ReedlineRawEvent) -> ReedlineEvent {
         match self.0.parse_event(event) {
             ReedlineEvent::Edit(edits) if matches!(edits[..], [EditCommand::InsertChar(_)]) => {
-                ReedlineEvent::Multiple(vec![ReedlineEvent::Esc, ReedlineEvent::Edit(edits)])
+                let insert = ReedlineEvent::Edit(edits);
+                let close_menu = ReedlineEvent::Multiple(vec![ReedlineEvent::Esc, insert.clone()]);
+                // The history search ignores `Multiple`, and takes the second event.
+                ReedlineEvent::UntilFound(vec![close_menu, insert])
             }
             other => other,
         }
