@@ -287,7 +287,9 @@ fail_missing() {
 apt_install() {
     command -v apt-get >/dev/null && (as_root true) 2>/dev/null || return
     say "installing $*"
-    local install=(env DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends "$@")
+    # Automatic updates, or another script, may hold dpkg's lock.
+    local install=(env DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends
+        -o DPkg::Lock::Timeout=300 "$@")
     as_root "${install[@]}" >&2 || { as_root apt-get update && as_root "${install[@]}"; } >&2
 }
 
