@@ -3,5 +3,6 @@ package kubernetes
 
 import (
 	_ "k8s.io/apiserver/pkg/storage/cacher"
+	_ "k8s.io/apiserver/pkg/storage/cacher/delegator"
 	_ "k8s.io/apiserver/pkg/storage/etcd3"
 )

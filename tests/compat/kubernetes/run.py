@@ -13,9 +13,18 @@ from dataclasses import dataclass
 from pathlib import Path
 
 HERE = Path(__file__).parent
-PACKAGES = ("etcd3", "cacher")
+# The packages by name, with their directories in pkg/storage.
+PACKAGES = {"etcd3": "etcd3", "cacher": "cacher", "delegator": "cacher/delegator"}
 # The functions through which a test gets a server.
-SERVER_FUNCTIONS = {"RunEtcd", "NewUnsecuredEtcd3TestClientServer"}
+SERVER_FUNCTIONS = {
+    "RunEtcd",
+    "NewUnsecuredEtcd3TestClientServer",
+    "NewEtcdTestStorage",
+    "Setup",
+    "SetupWithCacher",
+    "SetupWithEtcdAndCreateWrapper",
+    "SetupWithEtcdServer",
+}
 REPORTED_LINES = 40
 # Results of subtests, and the clients of finished tests, which keep reconnecting.
 NOISE = re.compile(r"^ *--- |addrConn\.createTransport")
@@ -61,7 +70,7 @@ def go(*arguments: str | Path) -> str:
 
 def build(package: str, work: Path) -> list[Test]:
     """Compiles a package's tests, and returns those that use a server."""
-    path, program = f"k8s.io/apiserver/pkg/storage/{package}", work / f"{package}.test"
+    path, program = f"k8s.io/apiserver/pkg/storage/{PACKAGES[package]}", work / f"{package}.test"
     go("test", "-c", "-vet=off", "-ldflags=-s", "-o", program, path)
     source = Path(go("list", "-f", "{{.Dir}}", path))
     text = "".join(file.read_text() for file in source.glob("*_test.go"))
