@@ -8,23 +8,21 @@ import os
 import re
 import subprocess
 import sys
+from collections import defaultdict
+from collections.abc import Iterable
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
 HERE = Path(__file__).parent
+STORAGE = "k8s.io/apiserver/pkg/storage"
 # The packages by name, with their directories in pkg/storage.
 PACKAGES = {"etcd3": "etcd3", "cacher": "cacher", "delegator": "cacher/delegator"}
-# The functions through which a test gets a server.
-SERVER_FUNCTIONS = {
-    "RunEtcd",
-    "NewUnsecuredEtcd3TestClientServer",
-    "NewEtcdTestStorage",
-    "Setup",
-    "SetupWithCacher",
-    "SetupWithEtcdAndCreateWrapper",
-    "SetupWithEtcdServer",
-}
+# Every server starts in this function of the module in the directory `server`.
+START_SERVER = "StartEtcd"
+# The packages in pkg/storage through which tests reach that function.
+HELPERS = ("etcd3/testserver", "etcd3/testing", "cacher/testing")
+STRINGS_AND_COMMENTS = re.compile(r"""'(?:\\.|[^'\\])*'|"(?:\\.|[^"\\])*"|`[^`]*`|//[^\n]*|/\*.*?\*/""", re.DOTALL)
 REPORTED_LINES = 40
 # Results of subtests, and the clients of finished tests, which keep reconnecting.
 NOISE = re.compile(r"^ *--- |addrConn\.createTransport")
@@ -68,18 +66,35 @@ def go(*arguments: str | Path) -> str:
     return subprocess.run(["go", "-C", HERE, *arguments], stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
 
 
+def callers(files: Iterable[Path], callees: set[str]) -> set[str]:
+    """Returns `callees`, and the functions in these files that refer to one of them, even indirectly."""
+    references: defaultdict[str, set[str]] = defaultdict(set)
+    for file in files:
+        code = STRINGS_AND_COMMENTS.sub("", file.read_text())
+        for name, body in re.findall(r"^func (\w+)(.*?)(?=^func |\Z)", code, re.MULTILINE | re.DOTALL):
+            references[name].update(re.findall(r"\w+", body))
+    found = set(callees)
+    while more := {name for name, used in references.items() if used & found} - found:
+        found |= more
+    return found
+
+
+def server_tests(storage: Path, package: str) -> list[str]:
+    """Returns the names of a package's tests that use a server. `storage` is the directory pkg/storage."""
+    helpers = (file for it in HELPERS for file in (storage / it).rglob("*.go") if not file.stem.endswith("_test"))
+    users = callers((storage / PACKAGES[package]).glob("*_test.go"), callers(helpers, {START_SERVER}))
+    names = sorted(name for name in users if name.startswith("Test"))
+    if not names:
+        sys.exit(f"no test of {package} uses a server: see whether upstream has moved its tests or helpers")
+    return names
+
+
 def build(package: str, work: Path) -> list[Test]:
     """Compiles a package's tests, and returns those that use a server."""
-    path, program = f"k8s.io/apiserver/pkg/storage/{PACKAGES[package]}", work / f"{package}.test"
-    go("test", "-c", "-vet=off", "-ldflags=-s", "-o", program, path)
-    source = Path(go("list", "-f", "{{.Dir}}", path))
-    text = "".join(file.read_text() for file in source.glob("*_test.go"))
-    functions = re.findall(r"^func (\w+)(.*?)(?=^func |\Z)", text, re.MULTILINE | re.DOTALL)
-    references = {name: set(re.findall(r"\w+", body)) for name, body in functions}
-    users = set(SERVER_FUNCTIONS)
-    while more := {name for name, used in references.items() if used & users} - users:
-        users |= more
-    return [Test(package, name, source, program) for name in users if name.startswith("Test")]
+    storage = Path(go("list", "-f", "{{.Dir}}", STORAGE))
+    names, program = server_tests(storage, package), work / f"{package}.test"
+    go("test", "-c", "-vet=off", "-ldflags=-s", "-o", program, f"{STORAGE}/{PACKAGES[package]}")
+    return [Test(package, name, storage / PACKAGES[package], program) for name in names]
 
 
 def run(test: Test) -> Outcome:
