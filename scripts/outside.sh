@@ -21,6 +21,8 @@ export QUORATE_CLUSTER="$work/quorate" XDG_STATE_HOME="$work/state" CARGO_TARGET
 unset QUORATE_PLACEMENT
 trap end_own_cluster EXIT
 cd "$work"
+# rustup's default compiler may be too old.
+cp "$QUORATE_ROOT/rust-toolchain.toml" .
 # Use a name that needs no quoting in a URL.
 git clone --quiet --bare "$QUORATE_ROOT" repository
 url="file://$work/repository"

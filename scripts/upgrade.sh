@@ -37,6 +37,7 @@ build_older() (
         say "building $name with its own RocksDB, which takes 11 to 30 minutes on 2 cores"
     fi
     cd "$build_dir"
+    set_up_pinned_rust
     CARGO_TARGET_DIR=target CARGO_INCREMENTAL=0 CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false \
         cargo build --locked -p quorate-cli --bin quorate --config profile.dev.package.quorate-placement.opt-level=0
     mv target/debug/quorate "$older"

@@ -83,14 +83,19 @@ set_up_rust() {
     if ! command -v cargo >/dev/null; then
         fail "Rust is missing: install it from https://rustup.rs (1.100 or newer) and run this again"
     fi
-    # Not every configuration of rustup installs the compiler of rust-toolchain.toml by itself.
-    rustc --version >/dev/null 2>&1 || rustup toolchain install >&2 ||
-        fail "cannot install the compiler in rust-toolchain.toml: set RUSTUP_TOOLCHAIN to one of 'rustup toolchain list'"
+    set_up_pinned_rust
     local version
     version="$(rustc --version | awk '{ split($2, part, "."); print part[1] * 1000 + part[2] }')"
     if [ "$version" -lt 1100 ]; then
         fail "Rust is too old ($(rustc --version)): install 1.100 or newer from https://rustup.rs"
     fi
+}
+
+# Provides the compiler that rust-toolchain.toml names in the working directory. Not every
+# configuration of rustup installs it by itself.
+set_up_pinned_rust() {
+    rustc --version >/dev/null 2>&1 || rustup toolchain install >&2 ||
+        fail "cannot install the compiler in rust-toolchain.toml: set RUSTUP_TOOLCHAIN to one of 'rustup toolchain list'"
 }
 
 # Fails unless the Rust component $1, rustfmt or clippy, is installed.
