@@ -16,7 +16,7 @@ set -euo pipefail
 
 arm=aarch64-unknown-linux-gnu
 macos=aarch64-apple-darwin
-# The newest Rust on conda-forge. It is older than the one that Cargo.toml names.
+# The newest Rust with which these checks have run. It is older than the one that Cargo.toml names.
 cross_version=1.96
 platforms_cache="$QUORATE_CACHE/platforms"
 
@@ -78,7 +78,7 @@ build_for_arm() (
     # The cached RocksDB is for x86-64. Optimising its source would take much longer, and test no more.
     unset ROCKSDB_LIB_DIR ROCKSDB_STATIC
     export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
-    # conda-forge lacks this version's standard library for the target, so it is compiled too.
+    # The target's standard library is compiled too, because not every mirror of conda-forge has it.
     RUSTC_BOOTSTRAP=1 cargo build -Zbuild-std --locked --ignore-rust-version --release --target "$arm" \
         -p quorate-cli --bin quorate \
         --config profile.release.package.librocksdb-sys.opt-level=0 || exit
