@@ -20,7 +20,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 60
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/set-up
         with:
           cache: program
@@ -40,7 +40,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 120
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/test
         with:
           group: ${{ matrix.group }}
@@ -57,7 +57,7 @@ jobs:
     env:
       QUORATE_PROGRAM: ${{ github.workspace }}/data/program/quorate
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           # The rolling upgrades build earlier releases.
           fetch-depth: 0
@@ -84,7 +84,7 @@ jobs:
     env:
       QUORATE_PROGRAM: ${{ github.workspace }}/data/program/quorate
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
       - uses: actions/download-artifact@v8
         with:
           name: program
@@ -106,7 +106,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 90
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
       - uses: ./.github/actions/set-up
@@ -118,7 +118,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 180
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/set-up
         with:
           cache: cargo-test
@@ -128,11 +128,11 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 30
     steps:
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
       - uses: ./.github/actions/set-up
         with:
           cache: advisories
-      - run: cargo install --locked --version 0.22.1 cargo-audit
+      - run: cargo install --locked --version 0.23.0 cargo-audit
       # .cargo/audit.toml lists the exceptions.
       - run: cargo audit --deny warnings
       - run: cargo audit --deny warnings --file client/python/Cargo.lock

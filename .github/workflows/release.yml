@@ -39,7 +39,7 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
         env:
           DEBIAN_FRONTEND: noninteractive
-      - uses: actions/checkout@v6
+      - uses: actions/checkout@v7
       # With it, the packages get the same RocksDB as the tests.
       - uses: mamba-org/setup-micromamba@v3
         with:
