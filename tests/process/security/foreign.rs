@@ -119,6 +119,31 @@ fn a_refusal_names_the_cause() {
 }
 
 #[test]
+fn cert_signs_for_another_tools_authority_only_under_its_exact_name() {
+    let with_subject = |subject: &str| {
+        generate(&format!(
+            "openssl req -x509 -new -key ca.key -multivalue-rdn -subj {subject} -days 900 \
+             -addext basicConstraints=critical,CA:TRUE -config /dev/null -out ca.crt; node"
+        ))
+    };
+    let renew = "cert node n 127.0.0.1 --renew --dir .";
+
+    let dir = with_subject("/C=DE/O=example/CN=root");
+    quorate(dir.path(), renew).with_code(0);
+    Certificates::open(TlsFiles::in_folder(&dir, "n"), vec!["quorate-node".to_owned()]).unwrap();
+
+    for subject in ["/DC=com/DC=example/CN=root", "/OU=a/OU=b/CN=root", "/O=example+CN=root"] {
+        let dir = with_subject(subject);
+        let before = fs::read(dir.path().join("n.crt")).unwrap();
+        for command in [renew, "cert client shop --dir ."] {
+            quorate(dir.path(), command).assert_fails(1, &["ca.crt", "sign with that tool"]);
+        }
+        assert_eq!(fs::read(dir.path().join("n.crt")).unwrap(), before, "{subject}");
+        assert!(!dir.path().join("shop.key").exists(), "{subject}");
+    }
+}
+
+#[test]
 fn a_client_certificate_is_refused_only_if_no_server_could_accept_it() {
     let load = |script| Dialer::tls(TlsFiles::in_folder(generate(script).path(), "n"));
     let server_only = load("sign n ca 300 extendedKeyUsage=serverAuth").unwrap_err();

@@ -125,7 +125,13 @@ impl CertificateDir<'_> {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
         params.is_ca = IsCa::ExplicitNoCa;
         params.use_authority_key_identifier_extension = true;
-        let issuer = Issuer::from_ca_cert_der(&authority, signing_key)?;
+        let issuer = issuer(&authority, signing_key).ok_or_else(|| {
+            CliFailure::error(format!(
+                "cannot sign in the name of the authority in {}, which another tool made; sign with \
+                 that tool, or run `quorate cert ca` with another --dir",
+                self.cert_path(AUTHORITY).display()
+            ))
+        })?;
         self.write(
             &self.cert_path(name),
             &params.signed_by(&self.load_or_create_key(name)?, &issuer)?.pem(),
@@ -181,6 +187,16 @@ impl CertificateDir<'_> {
             .and_then(|()| write_durably_with_mode(path, text.as_bytes(), mode))
             .map_err(|error| CliFailure::error(format!("cannot write {}: {error}", path.display())))
     }
+}
+
+/// Returns an issuer for an authority, or `None` if its certificates would not name that authority.
+///
+/// rcgen keeps one value of each attribute of a name, so it would shorten `DC=com, DC=example`.
+fn issuer(authority: &CertificateDer<'_>, key: KeyPair) -> Option<Issuer<'static, KeyPair>> {
+    let issuer = Issuer::from_ca_cert_der(authority, key).ok()?;
+    let trial = CertificateParams::default().signed_by(issuer.key(), &issuer).ok()?;
+    let written_name = CertificateInfo::parse(trial.der())?.issuer;
+    (written_name == CertificateInfo::parse(authority)?.subject).then_some(issuer)
 }
 
 fn params(name: &str, hosts: &[String], days: u32) -> CliResult<CertificateParams> {

@@ -132,7 +132,10 @@ pub fn run(args: &CertArgs) -> CliResult {
     };
     let expires_ms = certs.expiry(name)?;
     if expires_ms < certs.info(name)?.expires_ms {
-        output::note("the issuing authority expires first; run `quorate cert ca --rotate`");
+        output::note(
+            "the issuing authority expires first; run `quorate cert ca --rotate` with enough --days, \
+             and then renew this certificate",
+        );
     }
     let until = output::utc_time(expires_ms);
     output::emit_done(&format!(
