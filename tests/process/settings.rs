@@ -39,6 +39,7 @@ fn config_errors_take_one_line() {
             &["line 2", "`raft.tik_ms`, did you mean `raft.tick_ms`?"][..],
         ),
         (b"\xef\xbb\xbfdatta = 'x'\n", &["line 1", "did you mean `data`?"]),
+        (b"'raft.tick_ms' = 50\n", &["line 1", "write `raft.tick_ms` without quotes"]),
         (b"[raft]\ntick_ms = '50'\n", &["line 2", "`raft.tick_ms` must be a whole number"]),
         (b"[raft]\ntick_ms = 5.5\n", &["line 2", "`raft.tick_ms` must be a whole number"]),
         (b"[raft]\ntick_ms = -5\n", &["raft.tick_ms is -5", "bad.toml", "write 1 to 10000"]),

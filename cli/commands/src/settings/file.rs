@@ -71,6 +71,14 @@ fn check(
     for (key, value) in entries {
         let name = format!("{prefix}{}", key.get_ref());
         match (defaults.get(key.get_ref().as_ref()), value.get_ref()) {
+            (None, _) if get(defaults, key.get_ref()).is_some() => {
+                return Err(CliFailure::error(format!(
+                    "{} line {}: write `{}` without quotes, which make its dots part of the name",
+                    path.display(),
+                    line(text, key.span().start),
+                    key.get_ref(),
+                )));
+            }
             (None, _) => {
                 let near = nearest(&name, names)
                     .map_or_else(String::new, |near| format!(", did you mean `{near}`?"));
