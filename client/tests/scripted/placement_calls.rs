@@ -95,6 +95,8 @@ async fn leader_is_found_by_hint_and_by_discovery() {
 async fn a_stream_finds_the_new_leader_at_the_second_attempt() {
     let cluster = MockCluster::with_members(&[], 3);
     let placement = connect(&cluster).await;
+    // Discovery in the background must not find the new leader first.
+    cluster.state().hides_members = true;
     cluster.state().leader_index = 1;
     let open = || placement.heartbeat(tokio_stream::pending());
     let error = open().await.unwrap_err();
