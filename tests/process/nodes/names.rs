@@ -131,11 +131,27 @@ fn a_lost_name_means_the_former_store_while_an_empty_one_runs_there() {
     assert!(through(&a, &plan).with_code(0).stderr.contains(&note));
     through(&a, &format!("recover plan --lost {}", store(&c))).assert_fails(1, &["is alive"]);
 
+    until("the empty node runs a placement member", TIMEOUT, || {
+        let status = through(&a, "status -o json").stdout;
+        let status: Value = serde_json::from_str(&status).unwrap_or_default();
+        let mut nodes = status["nodes"].as_array().into_iter().flatten();
+        let is_seated = nodes.any(|it| it["node"] == c.address && it["seat"] == "learner");
+        if is_seated && c.data.join("placement").exists() {
+            Ok(())
+        } else {
+            Err(status.to_string())
+        }
+    });
+
     // A pod's directory can be moved only while its node runs.
     b.kill();
-    fs::rename(a.data.join("placement"), dir.path().join("former")).unwrap();
-    a.kill();
+    for (node, moved) in [(&mut a, "former"), (&mut c, "former-learner")] {
+        fs::rename(node.data.join("placement"), dir.path().join(moved)).unwrap();
+        node.kill();
+    }
     a.start();
+    c.start();
+    until("the empty store responds", TIMEOUT, || c.health().map_err(|error| error.to_string()));
     let rebuild = format!("recover placement --from former --data new --advertise {}", a.address);
     let names = format!("{},{}", b.address, c.address);
     let summary = succeeds(&a, &format!("{rebuild} --lost {names} -o plain"));
