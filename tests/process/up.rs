@@ -87,7 +87,9 @@ fn up_handles_moved_directories_copies_and_dead_processes() {
     assert_one_line_error(&refused);
     refused.assert_fails(1, &["placement-1 still runs from", "my data", "quorate down --data"]);
     let down = up.down().with_code(0);
-    assert!(down.stdout.starts_with("stopped 2 processes"), "{}", down.stdout);
+    // The store may have stopped by itself, on finding its directory gone.
+    assert!(down.stdout.starts_with("stopped "), "{}", down.stdout);
+    assert!(!pids.iter().any(|pid| is_alive(*pid)), "{}", down.stdout);
     up.up(&[]).with_code(0);
     assert_eq!(up.run(&["kv", "get", "hello"]).with_code(0).stdout, "world\n");
     let memory = up.run(&["config", "get", "s1", "memory_mib"]).with_code(0).stdout;
