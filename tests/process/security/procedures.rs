@@ -21,7 +21,18 @@ fn an_authority_is_not_retired_while_its_certificates_are_in_use() {
     assert_ne!(read("ca.crt"), both);
     run("cert ca --retire").with_code(0);
     assert_eq!(read("ca.crt.before-retire"), both);
-    assert!(run("cert client long --days=9999").stderr.contains("authority expires first"));
+}
+
+#[test]
+fn a_certificate_gets_its_full_validity_from_a_longer_lived_authority() {
+    let home = tempfile::tempdir().unwrap();
+    let run = |line: &str| quorate(home.path(), line).with_code(0);
+    run("cert ca");
+    let cut_short = run("cert client long --days=9999").stderr;
+    assert!(cut_short.contains("authority expires first"), "{cut_short}");
+    run("cert ca --rotate --days=10000");
+    let renewed = run("cert client long --renew --days=9999").stderr;
+    assert!(!renewed.contains("authority expires first"), "{renewed}");
 }
 
 #[test]
