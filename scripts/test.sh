@@ -170,17 +170,23 @@ process_tests() {
     cargo_test --test process -- "${tier[@]}" "${waiting[@]}" ${elsewhere[@]+"${elsewhere[@]}"}
 }
 
+# Runs, as root, the process tests whose names contain one of the arguments.
+test_as_root() {
+    local runner=()
+    if [ "$(id -u)" -ne 0 ] && sudo -n true; then
+        runner=(--config "target.'cfg(unix)'.runner = 'sudo -n --preserve-env'")
+    fi
+    cargo_test ${runner[@]+"${runner[@]}"} --test process -- --include-ignored "$@"
+}
+
 root_tests() {
-    local runner=() names=(containers:: disk:: operator::)
+    local names=(containers:: disk:: operator::)
     if [ ${#filters[@]} -gt 0 ]; then
         read -ra names <<<"$(cargo_test --test process -- --list "${filters[@]}" |
             sed -nE 's/^(.*(containers|disk|operator)::.*): test$/\1/p' | xargs)"
         [ ${#names[@]} -gt 0 ] || return 0
     fi
-    if [ "$(id -u)" -ne 0 ] && sudo -n true; then
-        runner=(--config "target.'cfg(unix)'.runner = 'sudo -n --preserve-env'")
-    fi
-    cargo_test ${runner[@]+"${runner[@]}"} --test process -- --include-ignored "${names[@]}"
+    test_as_root "${names[@]}"
 }
 
 doc_tests() {
@@ -257,7 +263,7 @@ last_phases() {
     "$full" || return 0
     ! runs cores || QUORATE_TRIALS=100 phase "many power cuts" cargo_test --test power_cuts
     if runs faults; then
-        QUORATE_TRIALS=10 phase "many operators" root_tests
+        QUORATE_TRIALS=10 phase "many operators" test_as_root operator::
         phase "all faults" scripts/faults.sh
         phase "Helm chart" scripts/kubernetes.sh
         phase "Kubernetes on Quorate" scripts/demo-kubernetes.sh
