@@ -12,7 +12,7 @@ use thiserror::Error;
 
 /// The newest `cluster_version` (format of commands and records) that this release supports.
 /// Placement enables a version only after every member and store supports it.
-pub const KNOWN_VERSION: u32 = 19;
+pub const KNOWN_VERSION: u32 = 20;
 /// The first cluster version in which a region can raise its epoch above that of a discarded
 /// history. Older stores would skip the command.
 pub const RAISED_EPOCHS_SINCE: u32 = 16;

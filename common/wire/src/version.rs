@@ -43,6 +43,10 @@ macro_rules! features {
 }
 
 features! {
+    /// A store without a `host` label is on the host of its address. An older placement leader
+    /// would move the replicas back.
+    DerivedHosts: 20, "replicas that are spread over [hosts](zones.md) without labels";
+
     /// A quota limits the newest versions of the keys that exist. Older members would drop that
     /// choice, and older stores do not measure that size.
     LiveQuotas: 19, "[quotas](operations.md#limit-an-applications-size) on live data";
