@@ -28,6 +28,7 @@ use tokio::time::{Instant, Sleep, sleep};
 use tonic::transport::server::Connected;
 
 use super::caller::{Caller, ConnectionCounts};
+use super::preface::{PREFACE, PrefaceBuffer};
 use super::transport::{ByteStream, Transport};
 use crate::security::Security;
 
@@ -36,7 +37,7 @@ pub(super) const RESERVED_FOR_PEERS: usize = 256;
 /// Time limit for receiving the first [`PREFACE_BYTES`] bytes.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Length of the HTTP/2 connection preface.
-const PREFACE_BYTES: usize = 24;
+const PREFACE_BYTES: usize = PREFACE.len();
 /// Time limit for a connection beyond the client limit to identify itself as a peer.
 const PEER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Minimum interval between two warnings about refused connections.
@@ -162,7 +163,8 @@ impl Incoming {
         let tls = tls.and_then(|tls| if is_grpc { tls.grpc.clone() } else { tls.pages.clone() });
         let transport = Transport::new(stream, tls, &caller);
         let deadline = Some(Box::pin(sleep(timeout)));
-        Some(Connection { transport, caller, expected_input, deadline, idle_timeout })
+        let preface = PrefaceBuffer::default();
+        Some(Connection { transport, preface, caller, expected_input, deadline, idle_timeout })
     }
 }
 
@@ -262,6 +264,7 @@ enum ExpectedInput {
 /// An accepted connection. It counts against the limits until it is dropped.
 pub struct Connection {
     transport: Transport,
+    preface: PrefaceBuffer,
     caller: Caller,
     expected_input: ExpectedInput,
     deadline: Option<Pin<Box<Sleep>>>,
@@ -298,13 +301,19 @@ impl Connection {
         }
     }
 
-    /// Returns the stream, or a timeout error. This also covers a client that stalls the TLS
-    /// handshake or does not read.
+    /// Returns the stream, unless the connection must end.
     fn poll_stream(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<Pin<&mut dyn ByteStream>>> {
-        if self.is_timed_out(cx) || self.caller.is_disconnected(cx.waker()) {
-            return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
-        }
+        self.check_open(cx)?;
         self.transport.poll_open(cx)
+    }
+
+    /// Returns a timeout error if the connection must end. This also covers a client that stalls the
+    /// TLS handshake or does not read.
+    fn check_open(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        if self.is_timed_out(cx) || self.caller.is_disconnected(cx.waker()) {
+            return Err(io::ErrorKind::TimedOut.into());
+        }
+        Ok(())
     }
 
     /// Returns true if the connection's deadline has passed.
@@ -344,7 +353,9 @@ impl AsyncRead for Connection {
     ) -> Poll<io::Result<()>> {
         let this = self.get_mut();
         let before = buffer.filled().len();
-        ready!(ready!(this.poll_stream(cx))?.poll_read(cx, buffer))?;
+        this.check_open(cx)?;
+        let stream = ready!(this.transport.poll_open(cx))?;
+        ready!(this.preface.poll_read(stream, cx, buffer))?;
         this.on_read(buffer.filled().len() - before);
         Poll::Ready(Ok(()))
     }

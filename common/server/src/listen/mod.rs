@@ -8,6 +8,7 @@ mod caller;
 mod descriptors;
 mod grpc;
 mod incoming;
+mod preface;
 mod stall;
 mod thread_groups;
 mod transport;
