@@ -68,6 +68,7 @@ fn docs_name_only_existing_commands_flags_and_settings() {
         StoreConfig::HELP,
         PlacementConfig::HELP,
         settings::LOG_HELP,
+        settings::HTTP_HOSTS_HELP,
         settings::MEMORY_HELP,
         settings::ENCRYPTION_HELP,
         settings::SLOW_REQUEST_HELP,

@@ -74,6 +74,7 @@ mod metrics;
 mod nodes;
 mod older_copies;
 mod operator;
+mod other_sites;
 mod outcomes;
 mod pd_service;
 mod placement;

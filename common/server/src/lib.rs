@@ -7,6 +7,7 @@
 //! [`status::StatusPages`], [`config::ConfigTarget`] and [`EventSink`].
 
 pub mod background;
+pub mod browser;
 pub mod build_info;
 pub mod config;
 pub mod encryption;

@@ -146,7 +146,7 @@ fn respond(peer: &Arc<Peer>, request: Request<Incoming>) -> BoxFuture<'static, R
     } else if routes::json_path(request.uri().path()).is_some() {
         Protocol::Json
     } else {
-        let mut page = pages::serve(peer, request.method(), request.uri());
+        let mut page = pages::serve(peer, &request);
         // hyper omits the body only in HTTP/1.
         if request.method() == Method::HEAD && request.version() == Version::HTTP_2 {
             *page.body_mut() = Body::default();

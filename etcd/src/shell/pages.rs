@@ -1,7 +1,8 @@
 //! The status pages: etcd's version and health checks, Quorate's probes, and the metrics.
 
-use hyper::{Method, StatusCode, Uri};
+use hyper::{Method, Request, StatusCode, body::Incoming};
 use quorate_proto::access::AccessRole;
+use quorate_server::browser::OwnHosts;
 use quorate_server::metrics::Exposition;
 use quorate_server::security::authorize_page;
 use serde_json::json;
@@ -16,7 +17,12 @@ use crate::core::members::ETCD_VERSION;
 
 const TEXT: &str = "text/plain; charset=utf-8";
 
-pub(super) fn serve(peer: &Peer, method: &Method, uri: &Uri) -> Response {
+pub(super) fn serve(peer: &Peer, request: &Request<Incoming>) -> Response {
+    if let Err(refusal) = OwnHosts::of_process().check_origin(request.headers()) {
+        return page(StatusCode::FORBIDDEN, TEXT, format!("{refusal}\n"));
+    }
+    let method = request.method();
+    let uri = request.uri();
     let (node, path) = (&*peer.node, uri.path());
     // Apart from the metrics, the pages tell no more than the probes of other processes.
     if let Err((status, text)) =

@@ -8,6 +8,7 @@ use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use hyper::{Method, Request};
 use quorate_proto::access::Requirement;
+use quorate_server::browser::OwnHosts;
 use quorate_server::grpc_timeout;
 
 use super::call::{Call, Pace, Reply};
@@ -183,6 +184,7 @@ pub(super) async fn serve(
     let (node, started) = (&peer.node, Instant::now());
     let (head, body) = request.into_parts();
     let (index, requires_leader) = (find(protocol, &head), requires_leader(protocol, &head));
+    let origin = OwnHosts::of_process().check_origin(&head.headers);
     let window = peer.flow.window(&head);
     let timeout = grpc_timeout(&head.headers);
     let wait = timeout.map_or(MAX_WRITE_WAIT, |it| it.min(MAX_WRITE_WAIT));
@@ -198,6 +200,7 @@ pub(super) async fn serve(
     let memory = login_memory.as_ref().unwrap_or(&peer.queue);
     let mut inbound = Inbound::new(protocol, Some(body), window, memory, node.limits.request);
     let served = async {
+        origin.map_err(|refusal| Error::Other(Code::PermissionDenied, refusal.to_string()))?;
         let index = index?;
         if peer.is_surplus {
             return Err(too_many_connections(node));

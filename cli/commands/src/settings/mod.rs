@@ -11,6 +11,7 @@ pub mod dynamic;
 pub(crate) mod etcd;
 mod file;
 mod former_ranges;
+mod http_hosts;
 pub(crate) mod memory;
 pub mod node;
 pub mod node_addresses;
@@ -36,6 +37,7 @@ use toml::{Table, Value};
 
 pub use self::etcd::EtcdConfig;
 pub use self::former_ranges::FormerRanges;
+pub use self::http_hosts::{HTTP_HOSTS_HELP, own_hosts};
 pub use self::memory::MEMORY_HELP;
 pub use self::node::NodeConfig;
 use self::value::assign;
@@ -164,7 +166,13 @@ fn help<S: Settings>() -> impl Iterator<Item = &'static (&'static str, &'static 
     let memory = if memory::applies::<S>() { MEMORY_HELP } else { &[] };
     let slow_request = if S::SLOW_REQUEST_MS.is_some() { SLOW_REQUEST_HELP } else { &[] };
     let encryption = if S::HAS_DATA { ENCRYPTION_HELP } else { &[] };
-    memory.iter().chain(S::help()).chain(encryption).chain(LOG_HELP).chain(slow_request)
+    memory
+        .iter()
+        .chain(S::help())
+        .chain(encryption)
+        .chain(HTTP_HOSTS_HELP)
+        .chain(LOG_HELP)
+        .chain(slow_request)
 }
 
 /// The layer that a value came from.
@@ -359,6 +367,7 @@ impl Layers {
             table.remove(memory::KEY);
         }
         table.remove(REQUIRE_ENCRYPTION);
+        table.remove(http_hosts::KEY);
         let node = S::deserialize(table).map_err(invalid)?;
         Ok(Layered { node, log, settings })
     }
@@ -414,6 +423,7 @@ pub(crate) fn defaults<S: Settings>() -> CliResult<Table> {
     if memory::applies::<S>() {
         table.insert(memory::KEY.to_owned(), Value::Integer(0));
     }
+    table.insert(http_hosts::KEY.to_owned(), Value::Array(Vec::new()));
     if S::HAS_DATA {
         table.insert(REQUIRE_ENCRYPTION.to_owned(), Value::Boolean(false));
     }

@@ -72,7 +72,7 @@ pub(super) fn check<S: Settings>(Setting { key, value, origin, .. }: &Setting) -
 /// wrapper's flags can be overridden. Labels and placement's addresses add up instead, and the last
 /// label of each key counts.
 pub(super) fn of_repeated_flag(key: &str, given: &[&str]) -> String {
-    if !matches!(key, "labels" | "join" | "placement") || given.len() == 1 {
+    if !matches!(key, "labels" | "join" | "placement" | "http_hosts") || given.len() == 1 {
         return given.last().copied().unwrap_or_default().to_owned();
     }
     let name = |item: &str| item.split('=').next().unwrap_or_default().trim().to_owned();

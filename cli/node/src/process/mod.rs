@@ -16,7 +16,7 @@ use clap::ArgMatches;
 use quorate_commands::exit::{CliFailure, CliResult, exit_process};
 use quorate_commands::logging;
 use quorate_commands::settings::dynamic::RunningSettings;
-use quorate_commands::settings::{Layered, Layers, Setting, Settings};
+use quorate_commands::settings::{Layered, Layers, Setting, Settings, own_hosts};
 use quorate_server::status::supervisor;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::{error, info, warn};
@@ -31,6 +31,7 @@ pub(crate) fn load_settings<S: Settings>(
     let layers = Layers::of_process::<S>(matches)?;
     let misspelt = layers.misspelt_variables();
     let layered = layers.clone().apply::<S>()?;
+    own_hosts(&layered.settings)?.install();
     if let Some(dir) = layered.node.dir() {
         encryption::check(dir, layered.requires_encryption()).map_err(CliFailure::error)?;
         quorate_server::encryption::set_required(layered.requires_encryption());

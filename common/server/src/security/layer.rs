@@ -16,6 +16,7 @@ use tonic::codegen::http::{Method, Request, Response, StatusCode, header};
 use tower::layer::layer_fn;
 use tower::{Layer, Service};
 
+use crate::browser::OwnHosts;
 use crate::forward::restore_caller;
 use crate::inbound::{InspectedBody, Inspector, MemoryShares};
 use crate::listen::Caller;
@@ -41,6 +42,10 @@ impl<S> Authorized<S> {
 
     /// Authorizes a call, and returns the inspector for its messages.
     fn admit(&self, request: &mut Request<Body>) -> Result<Inspector, Status> {
+        // With TLS, a browser speaks HTTP/2, and presents the certificate that it has for the console.
+        OwnHosts::of_process()
+            .check_origin(request.headers())
+            .map_err(|refusal| Status::permission_denied(refusal.to_string()))?;
         restore_caller(request)?;
         let (caller, path) = (Caller::of(request.extensions())?, request.uri().path());
         // TiKV's clients try newer RPCs first, and fall back only on `UNIMPLEMENTED`.

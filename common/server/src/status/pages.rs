@@ -15,6 +15,7 @@ use axum::{Json, Router};
 use futures::future::BoxFuture;
 use serde::Deserialize;
 
+use crate::browser::{BrowserRefusal, OwnHosts};
 use crate::listen::{Caller, Connection, Incoming, ListenerLimits};
 use crate::metrics::Exposition;
 use crate::security::{Security, authorize_page};
@@ -63,6 +64,7 @@ pub async fn serve_pages(
     security: &Arc<Security>,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<()> {
+    let is_on_loopback = listener.local_addr()?.ip().to_canonical().is_loopback();
     let listener =
         StatusListener(Incoming::new(listener, ListenerLimits::for_status_pages(), security)?);
     let router = Router::new()
@@ -73,17 +75,46 @@ pub async fn serve_pages(
         .with_state(Arc::clone(&pages))
         .merge(pages.routes())
         .merge(super::probes::routes(pages))
-        .layer(middleware::from_fn(authorize));
+        .layer(middleware::from_fn_with_state(is_on_loopback, authorize));
     axum::serve(listener, router.into_make_service_with_connect_info::<Caller>())
         .with_graceful_shutdown(stop)
         .await
 }
 
-async fn authorize(caller: ConnectInfo<Caller>, request: Request, next: Next) -> Response {
+async fn authorize(
+    State(is_on_loopback): State<bool>,
+    caller: ConnectInfo<Caller>,
+    request: Request,
+    next: Next,
+) -> Response {
+    // Elsewhere the clients' names for this process are unknown, and with TLS the browser checks them.
+    let checks_host = is_on_loopback && !caller.has_tls();
+    if let Err(refusal) = check_browser(&request, checks_host) {
+        return (StatusCode::FORBIDDEN, format!("{refusal}\n")).into_response();
+    }
     match authorize_page(&caller, request.uri().path()) {
         Ok(()) => next.run(request).await,
         Err(refusal) => refusal.into_response(),
     }
+}
+
+/// Refuses a request of another site's page, unless it is for a page that monitors poll under any
+/// host name. Those pages show no keys.
+fn check_browser(request: &Request, checks_host: bool) -> Result<(), BrowserRefusal> {
+    let lists_regions =
+        || Query::<HealthQuery>::try_from_uri(request.uri()).is_ok_and(|query| query.regions != 0);
+    let has_data = match request.uri().path() {
+        "/live" | "/ready" | "/status" | "/metrics" => return Ok(()),
+        "/health" if !lists_regions() => return Ok(()),
+        "/health" => true,
+        // Other sites may link to the console itself.
+        path => path.starts_with("/console/api/"),
+    };
+    let hosts = OwnHosts::of_process();
+    if checks_host {
+        hosts.check_host(request.headers())?;
+    }
+    if has_data { hosts.check_site(request.headers()) } else { Ok(()) }
 }
 
 impl Connected<IncomingStream<'_, StatusListener>> for Caller {
