@@ -84,7 +84,7 @@ Priority: optional
 Description: sharded, replicated key-value database that speaks TiKV's protocol
  One binary for the servers and the command line, with systemd units for a
  node, a store, a placement member and a backup. Installing or upgrading it
- starts nothing. Purging it deletes the data in /var/lib/quorate.
+ starts nothing. Purging it keeps the data in /var/lib/quorate.
 END
 package="$out/quorate_${version}_$architecture.deb"
 dpkg-deb --root-owner-group --build . "$work/package.deb" >/dev/null

@@ -9,6 +9,8 @@ x-node: &node
     args: [QUORATE_COMMIT]
   environment:
     QUORATE_DATA: /var/lib/quorate/data
+    # Every container in this network has full access.
+    QUORATE_INSECURE: "true"
     QUORATE_STATUS_ADDRESS: 0.0.0.0:2380
     QUORATE_JOIN: node-1:2379,node-2:2379,node-3:2379
     # For the commands that `docker compose exec` runs.

@@ -9,6 +9,8 @@ x-process: &process
     args: [QUORATE_COMMIT]
   environment:
     QUORATE_DATA: /var/lib/quorate/data
+    # Every container in this network has full access.
+    QUORATE_INSECURE: "true"
     QUORATE_STATUS_ADDRESS: 0.0.0.0:2380
     QUORATE_MEMBERS: 1=placement-1:2379,2=placement-2:2379,3=placement-3:2379
     QUORATE_PLACEMENT: placement-1:2379,placement-2:2379,placement-3:2379

@@ -70,7 +70,30 @@ class Rehearsal:
         for nodes, awaited in ((0, 3), (1, 1), (2, 2), (5, 3)):
             job = render(f"nodes={nodes}", "--show-only=templates/init.yaml")
             assert job.count('- "db-') == awaited, f"with {nodes} nodes, the job must wait for {awaited}"
-            assert 'requests: {cpu: "0", memory: "0"}' in job, "the job can keep a pod from being scheduled"
+            assert "resources:" not in job, "the job can keep a pod from being scheduled"
+        assert "QUORATE_INSECURE" in render("tls.enabled=false") and "QUORATE_INSECURE" not in render("nodes=3")
+        self.check_admission()
+
+    def check_admission(self) -> None:
+        """Requires that a namespace with a quota, and then with minimums, admits all kinds of pods."""
+        minimum = {"type": "Container", "min": {"cpu": "200m", "memory": "256Mi"}}
+        run("kubectl", "create", "namespace", "limited")
+        run("kubectl", "create", "quota", "compute", "--hard=requests.cpu=9", "--namespace=limited")
+        flags = ("--namespace=limited", "--dry-run=server")
+        assert 'cpu: "0"' in render("nodes=3", "--show-only=templates/init.yaml", *flags), "a quota needs requests"
+        run("kubectl", "delete", "quota", "compute", "--namespace=limited")
+        limits = {"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "min"}, "spec": {"limits": [minimum]}}
+        run("kubectl", "create", "--namespace=limited", "-f-", stdin=json.dumps(limits))
+        account = '{"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "pods"}}'
+        run("kubectl", "create", "--namespace=limited", "-f-", stdin=account)
+        values = "serviceAccount.name=pods,backup.repository=s3://bucket/db"
+        for name in ("init", "statefulset", "backup"):
+            manifest = render(values, f"--show-only=templates/{name}.yaml", *flags)
+            owner = json.loads(run("kubectl", "create", "--dry-run=client", "--output=json", "-f-", stdin=manifest))
+            spec = owner["spec"]["template"]["spec"]
+            spec["volumes"].append({"name": "data", "emptyDir": {}})
+            pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec}
+            run("kubectl", "create", *flags, "-f-", stdin=json.dumps(pod))
 
     def first_start(self) -> None:
         for words in ("ca", f"node tls *.{DOMAIN}", "client admin"):

@@ -235,9 +235,11 @@ fn the_package_is_installed_serves_and_is_purged() {
     let data = root.join("var/lib/quorate/store");
     assert!(dpkg(root, &["--remove", "quorate"]).contains("is kept"));
     assert!(data.join("db").exists() && settings.exists() && !store.process.program.exists());
-    assert!(dpkg(root, &["--purge", "quorate"]).contains(&format!("deleting {}", data.display())));
-    assert!(!data.exists() && !settings.exists());
-    assert!(!root.join("var/lib/quorate").exists());
+    assert!(dpkg(root, &["--purge", "quorate"]).contains("is kept"));
+    assert!(!settings.exists());
+    for kept in ["store/db", "placement/db", "node/store/db"] {
+        assert!(root.join("var/lib/quorate").join(kept).exists(), "a purge must keep {kept}");
+    }
     assert!(fs::read_dir(backups).unwrap().next().is_some(), "a purge must keep the backups");
 }
 
@@ -264,6 +266,7 @@ fn assert_makes_a_cluster(file: &'static str, containers: usize) {
             .filter_map(|line| line.trim().split_once(':'))
     };
     let value = |wanted| pairs().find(|(key, _)| *key == wanted).unwrap().1.trim();
+    assert_eq!(value("QUORATE_INSECURE"), "\"true\"", "containers listen beyond loopback");
     // Map each container port to a free loopback port, and keep consecutive ports consecutive.
     let mut ports = BTreeMap::new();
     let mut on_loopback = |text: &str, hostname: &str| -> String {
@@ -293,7 +296,7 @@ fn assert_makes_a_cluster(file: &'static str, containers: usize) {
             process.set_arguments(command.split_whitespace().map(str::to_owned).collect());
             for (variable, text) in pairs().filter(|(key, _)| key.starts_with("QUORATE_")) {
                 let text = on_loopback(text.trim(), name).replace("/var/lib/quorate", name);
-                process.set_variable(variable, text);
+                process.set_variable(variable, text.trim_matches('"'));
             }
             process.start();
             processes.push(process);

@@ -6,6 +6,8 @@ imagePullSecrets: []
 nodes: 3
 # Whether `helm install` founds the cluster. An upgrade only retries an unfinished attempt.
 init: true
+# The resources of the job that founds it. Default: those of the namespace's LimitRange, or none.
+initResources: {}
 # Whether an upgrade may restart pods while some are unready. That can interrupt all writes.
 allowUnready: false
 # Further flags of `quorate start`. They override the chart's own; `--join` and `--labels` add up.
@@ -30,6 +32,7 @@ gateway:
   enabled: false
 
 tls:
+  # Without TLS, anything that can reach the pods has full access.
   enabled: true
   # A secret with ca.crt, and a node certificate in tls.crt and tls.key. Default: RELEASE-tls.
   secret: ""

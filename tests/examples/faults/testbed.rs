@@ -52,6 +52,7 @@ impl Testbed {
     pub(crate) fn install(&mut self, process: &mut TestProcess) {
         let (node, machine) = self.machines.iter().find(|it| it.0.name() == process.name).unwrap();
         process.set_launcher(self.network.plug(*node));
+        process.set_variable("QUORATE_INSECURE", "true");
         machine.clock.install(process);
         machine.recording.iter().for_each(|recording| recording.install(process));
         if matches!(node, Node::Gateway(_)) {

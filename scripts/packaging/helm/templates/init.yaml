@@ -30,10 +30,15 @@ spec:
             {{- range $index := until $count }}
             - {{ printf "%s-%d.%s" $.Release.Name $index (include "quorate.domain" $) | quote }}
             {{- end }}
-          # Any request could take the room of a pod that the job waits for.
+          {{- /* Any request could take the room of a pod that the job waits for. A LimitRange
+          refuses zero, but fills in what is omitted. A quota alone refuses what is omitted. */}}
+          {{- if .Values.initResources }}
+          resources: {{ toJson .Values.initResources }}
+          {{- else if and (lookup "v1" "ResourceQuota" .Release.Namespace "").items (not (lookup "v1" "LimitRange" .Release.Namespace "").items) }}
           resources:
             requests: {cpu: "0", memory: "0"}
             limits: {memory: 128Mi}
+          {{- end }}
           volumeMounts:
             {{- include "quorate.tlsMount" . | nindent 12 }}
       volumes:

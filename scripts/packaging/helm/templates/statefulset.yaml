@@ -2,7 +2,7 @@
 {{- fail "nodes must be a whole number" }}
 {{- end }}
 {{- /* A StatefulSet replaces its last pod even if another is unready, which can cost the quorum. */}}
-{{- $podValues := omit .Values "nodes" "init" "backup" "allowUnready" | toJson | sha256sum }}
+{{- $podValues := omit .Values "nodes" "init" "initResources" "backup" "allowUnready" | toJson | sha256sum }}
 {{- $revision := printf "%s-%s" .Chart.Version $podValues }}
 {{- with lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name }}
 {{- $ready := dig "status" "readyReplicas" 0 . | int }}
@@ -56,6 +56,10 @@ spec:
         - name: quorate
           {{- include "quorate.container" . | nindent 10 }}
             - {name: HOME, value: /var/lib/quorate}
+            {{- if not .Values.tls.enabled }}
+            # Images up to 0.1.8 would reject the flag.
+            - {name: QUORATE_INSECURE, value: "true"}
+            {{- end }}
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: ZONE
