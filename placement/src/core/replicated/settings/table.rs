@@ -7,7 +7,7 @@ use super::{
 
 use crate::core::replicated::command::CLUSTER_VERSION;
 
-const _: () = assert!(CLUSTER_VERSION == 19, "update the default of cluster_version below");
+const _: () = assert!(CLUSTER_VERSION == 20, "update the default of cluster_version below");
 
 const fn setting(
     name: &'static str,
@@ -72,7 +72,7 @@ cluster_settings! {
     setting(REPLICAS, "3", SettingKind::Odd, "number of voters per region: 1, 3, 5 or 7");
     setting(
         CLUSTER_VERSION_NAME,
-        "19",
+        "20",
         SettingKind::Number(1, CLUSTER_VERSION as u64),
         "format version of replicated data; raise it once every placement member and every \
          store runs the newer binary",
