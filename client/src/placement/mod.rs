@@ -24,6 +24,7 @@ use crate::base::{
 };
 
 mod admin;
+mod backups;
 mod calls;
 mod change;
 mod classify;

@@ -43,6 +43,10 @@ macro_rules! features {
 }
 
 features! {
+    /// Manifests and log segments have formats that older releases refuse, because they would
+    /// restore the data without its roles.
+    ConfigurationInBackups: 20, "[backups](backup.md#limits) that no older release restores without \
+        their roles";
     /// A store without a `host` label is on the host of its address. An older placement leader
     /// would move the replicas back.
     DerivedHosts: 20, "replicas that are spread over [hosts](zones.md) without labels";

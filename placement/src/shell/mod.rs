@@ -9,6 +9,7 @@
 mod access;
 mod address_check;
 mod admin_service;
+mod backups;
 mod bootstrap;
 mod clocks;
 mod compat_services;

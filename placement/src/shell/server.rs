@@ -84,6 +84,7 @@ pub(crate) fn routes(
         .add_service(RoutesServer::new(RoutesService(Arc::clone(context))))
         .add_service(ResilienceServer::new(ResilienceService(Arc::clone(context))))
         .add_service(super::recovery::server(context))
+        .add_service(super::backups::server(context))
         .add_service(super::clocks::server(context))
         .add_service(super::history::server(context))
         .add_service(FoundingServer::new(bootstrap_service))

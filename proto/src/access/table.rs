@@ -132,6 +132,11 @@ pub fn rpc_requirement(path: &str) -> Option<Requirement> {
         ("keyspacepb.Keyspace", "GetAllKeyspaces") => AnyRole,
         ("quorate.placement.Keyspaces", "List") => AnyRole,
         ("quorate.placement.Keyspaces", "Change") => Admin,
+        // The handler requires `read` on all keys, and `admin` for the hashes of passwords.
+        ("quorate.placement.Backups", "Configuration") => Reader,
+        ("quorate.placement.Backups", "CheckRestore" | "RestoreSettings" | "CountMisplaced") => {
+            Admin
+        }
         ("quorate.placement.GcHolds", "List") => Monitor,
         ("quorate.placement.GcHolds", "Remove") => Admin,
         // The handler omits the quotas that the caller may not see.
@@ -164,6 +169,7 @@ pub fn audited_as(path: &str) -> Option<&str> {
         "Placement"
             | "Admin"
             | "Access"
+            | "Backups"
             | "Config"
             | "Keyspaces"
             | "GcHolds"

@@ -161,6 +161,13 @@ impl Leader {
         self.rounds.check_all_regions(self.reports.tree());
     }
 
+    /// Applies changed settings, and returns a time on placement's clock since which they have not
+    /// changed. That is the `now_ms` of the first call after their last change in this term.
+    pub(super) fn date_settings(&mut self, state: &ClusterState, now_ms: u64) -> u64 {
+        self.apply_settings(state);
+        self.settings.date(now_ms)
+    }
+
     /// Follows a change of the replicated quotas with events and region bounds. Returns whether
     /// there was one.
     pub fn follow_quotas(&mut self, state: &ClusterState, now: Instant) -> bool {

@@ -21,6 +21,8 @@ pub(crate) struct AppliedSettings {
     settings: Option<ClusterSettings>,
     /// The number of replicas from which `policy` was built.
     replicas: u32,
+    /// A time on placement's clock since which `settings` and `replicas` have not changed.
+    since_ms: Option<u64>,
     /// The quotas that the events and `policy` reflect.
     quotas: QuotaList,
     /// The cluster version as of the last update.
@@ -45,6 +47,7 @@ impl AppliedSettings {
             policy: Arc::new(Policy::of_replicas(3).expect("three is odd")),
             settings: None,
             replicas: 3,
+            since_ms: None,
             quotas: state.quotas().clone(),
             cluster_version: 0,
         }
@@ -63,6 +66,11 @@ impl AppliedSettings {
         self.cluster_version
     }
 
+    /// Returns the time of the current settings, which is `now_ms` if they have none yet.
+    pub(crate) fn date(&mut self, now_ms: u64) -> u64 {
+        *self.since_ms.get_or_insert(now_ms)
+    }
+
     /// Takes over the replicated settings.
     pub(crate) fn update(&mut self, state: &ClusterState) -> SettingsChange {
         self.cluster_version = state.cluster().map_or(0, |cluster| cluster.version);
@@ -73,6 +81,7 @@ impl AppliedSettings {
         }
         self.settings = Some(settings.clone());
         self.replicas = replicas;
+        self.since_ms = None;
         // Settings were validated when they were set. A cluster created with an even number of
         // replicas uses the next lower odd number.
         let odd_replicas =

@@ -1,6 +1,7 @@
 //! Tests of a whole placement member: its background tasks and its request handling.
 
 mod addresses;
+mod backups;
 mod clients;
 mod clocks;
 mod extremes;

@@ -7,6 +7,7 @@
 
 mod admin;
 pub mod audit;
+pub mod backups;
 mod clocks;
 mod conditions;
 mod convert;

@@ -206,6 +206,9 @@ impl<C: AdminChange> Once<C> {
             PlacementRefusal::new(RefusalKind::InvalidArgument, "the id belongs to another change")
         })?;
         *ctx.side_effect_id = Some(0);
+        // If the change has affected settings, a change log needs its time.
+        let now_ms = ctx.clock_ms();
+        ctx.leader.date_settings(ctx.state, now_ms);
         if receipt.decision() == Decision::Finished {
             return self.change.replay(memo, ctx);
         }

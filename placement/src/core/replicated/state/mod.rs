@@ -36,6 +36,7 @@ use crate::core::cluster::stores::{PersistedStoreState, StoreInfo};
 use crate::core::cluster::tree::{RegionStatus, RegionTree, SavedRegion};
 
 mod bootstrap;
+mod configuration;
 mod disputed_keys;
 mod history;
 mod join;
