@@ -13,7 +13,7 @@ mod panics;
 
 use std::process::ExitCode;
 
-use quorate_commands::{logging, output};
+use quorate_commands::{local_path, logging, output};
 pub use quorate_workloads::load;
 
 /// Runs this process's command line and returns its exit code.
@@ -21,7 +21,8 @@ pub fn run() -> ExitCode {
     quorate_server::build_info::set_commit(env!("QUORATE_BUILD_COMMIT"));
     panics::install();
     first_process::restore_default_signals();
-    let failure = args::parse().and_then(|matches| args::run(&matches)).err();
+    let run = |matches| local_path::check_arguments(&matches).and_then(|()| args::run(&matches));
+    let failure = args::parse().and_then(run).err();
     let code = failure.as_ref().map_or(ExitCode::SUCCESS, |failure| failure.code.into());
     logging::finish(move || failure.iter().for_each(output::report_failure));
     code

@@ -12,7 +12,7 @@
 //! | [`names`] | the names of nodes, stores and placement members |
 //! | [`cert`] | certificates |
 //! | [`settings`], [`logging`] | the configuration of a server process, which `quorate up` and `quorate config show` read too |
-//! | [`terminal`], [`screen`], `cutoff`, [`duration`], [`id`], [`bounds`], [`output`] | arguments, time limits and output |
+//! | [`terminal`], [`screen`], `cutoff`, [`duration`], [`id`], [`local_path`], [`bounds`], [`output`] | arguments, time limits and output |
 //! | [`exit`] | the exit codes |
 //!
 //! The backup engine is in [`quorate_backup`], and the server processes are in `quorate-node`. Items
@@ -36,6 +36,7 @@ pub mod health;
 pub mod id;
 pub mod init;
 pub mod kv;
+pub mod local_path;
 pub mod logging;
 pub mod names;
 pub mod output;

@@ -8,6 +8,7 @@ pub const STACKS: [(&str, &[&str]); 11] = [
             "exit",
             "output",
             "bounds",
+            "local_path",
             "id",
             "duration",
             "cutoff",

@@ -7,7 +7,7 @@ use toml::{Table, Value};
 
 use super::{Setting, Settings, get, set};
 use crate::exit::{CliFailure, CliResult};
-use crate::logging;
+use crate::{local_path, logging};
 
 /// Parses an integer for the setting `key`. Also accepts a duration or size if the key has a unit.
 pub(super) fn integer(key: &str, text: &str) -> Option<i64> {
@@ -62,6 +62,11 @@ pub(super) fn check<S: Settings>(Setting { key, value, origin, .. }: &Setting) -
             let checked = logging::check_levels(level).and_then(|()| logging::filter(level));
             let with_origin = |failure: CliFailure| format!("{origin}: {}", failure.message);
             return checked.map(drop).map_err(|failure| CliFailure::error(with_origin(failure)));
+        }
+        // The process creates these paths.
+        ("data" | "log.file", Value::String(path)) => {
+            let with_origin = |why| CliFailure::error(format!("{key} ({origin}): {why}"));
+            return local_path::check_new(path.as_ref()).map_err(with_origin);
         }
         _ => return Ok(()),
     };

@@ -221,6 +221,7 @@ impl KvShell<'_> {
             syntax::add_txn_flag(&self.grammar, &mut words);
         }
         let matches = self.grammar.try_get_matches_from_mut(words);
+        matches.iter().try_for_each(crate::local_path::check_arguments)?;
         match matches.and_then(|matches| ShellCommand::from_arg_matches(&matches)) {
             Ok(ShellCommand::Exit) => return Ok(ControlFlow::Break(())),
             Ok(ShellCommand::Use { kind }) => self.session.select(kind),
