@@ -26,7 +26,8 @@ pub struct BackupStreamArgs {
           value_parser = |text: &str| parse_between(text, "2min", "7d"))]
     gc_hold: Duration,
     /// After a gap, start a new window with a new full backup instead of failing
-    #[arg(long)]
+    // The unit and the chart pass this flag, and their users may pass it again.
+    #[arg(long, overrides_with = "new_window")]
     new_window: bool,
     /// Serve Prometheus metrics over HTTP on this address
     #[arg(long, value_name = "HOST:PORT")]

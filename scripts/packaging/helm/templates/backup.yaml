@@ -27,7 +27,7 @@ spec:
             - secretRef: {name: {{ quote . }}}
           {{- end }}
           command: [quorate]
-          args: {{ concat (list "backup" "stream" $backup.repository) $backup.extraArgs | toStrings | toJson }}
+          args: {{ concat (list "backup" "stream" $backup.repository "--new-window") $backup.extraArgs | toStrings | toJson }}
           resources: {{ toJson $backup.resources }}
           volumeMounts:
             {{- include "quorate.tlsMount" . | nindent 12 }}
