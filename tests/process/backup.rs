@@ -5,6 +5,7 @@ mod encryption;
 mod forks;
 mod gate;
 mod latest;
+mod locations;
 pub(crate) mod point_in_time;
 mod pruning;
 mod quotas;
@@ -12,7 +13,7 @@ mod released;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -83,7 +84,33 @@ async fn contents(client: &Client) -> [BTreeMap<Bytes, Bytes>; 2] {
 fn chunks(repository: &tempfile::TempDir) -> BTreeSet<u64> {
     let entries = |dir: PathBuf| dir.read_dir().unwrap().map(|item| item.unwrap().path());
     let files = entries(repository.path().join("chunks")).flat_map(entries);
-    files.map(|file| file.metadata().unwrap().ino()).collect()
+    files.filter(|file| !is_partial(file)).map(|file| file.metadata().unwrap().ino()).collect()
+}
+
+/// Returns whether a chunk or a segment is still being written, or was when its writer was killed.
+fn is_partial(file: &Path) -> bool {
+    file.file_name().unwrap().as_encoded_bytes().starts_with(b".")
+}
+
+/// Flips one bit of a file.
+fn flip(file: &Path) {
+    let mut bytes = std::fs::read(file).unwrap();
+    *bytes.last_mut().unwrap() ^= 1;
+    std::fs::write(file, bytes).unwrap();
+}
+
+/// Waits until a restore has checked its files and claimed the cluster.
+async fn wait_for_restore(client: &Client) {
+    eventually("the restore has started", TIMEOUT, || async {
+        client.get("\0quorate/unfinished-restore").await.unwrap().ok_or("no marker".to_owned())
+    })
+    .await;
+}
+
+/// Starts a restore of several MiB, which a rate limit holds, and kills it.
+async fn start_and_kill_restore(cluster: &Cluster, client: &Client, line: &str) {
+    let _running = BackgroundCommand::start(command(cluster, &format!("{line} --mib-per-sec 1")));
+    wait_for_restore(client).await;
 }
 
 /// Starts a backup and kills it after its first checkpoint. Returns its name and timestamp.
@@ -193,6 +220,7 @@ async fn backup_restores_into_a_larger_cluster_across_kills() {
 
     let (target, client) = start(3, &repository).await;
     let restore = format!("restore repo {name} --region-mib 1");
+    start_and_kill_restore(&target, &client, &restore).await;
     let gate = FileGate::for_restore(repository.path(), &name);
     let running = BackgroundCommand::start(command(&target, &restore));
     eventually("a checkpoint", TIMEOUT, || async {
@@ -204,9 +232,11 @@ async fn backup_restores_into_a_larger_cluster_across_kills() {
     .await;
     drop((running, gate));
     let other = format!("restore repo {}", second["name"].as_str().unwrap());
-    backup(&target, &other).assert_fails(1, &[&name, "unfinished"]);
+    for other in [&other, "restore repo latest"] {
+        backup(&target, other).assert_fails(1, &[&name, "unfinished"]);
+    }
     backup(&target, "create repo").assert_fails(1, &["unfinished"]);
-    assert_ne!(json(backup(&target, "restore repo latest"))["resumed_chunks"], 0);
+    assert_ne!(json(backup(&target, &format!("restore repo {name}")))["resumed_chunks"], 0);
     assert!(contents(&client).await == wanted, "the restored data differs");
     let ttl = client.ttl("lease").await.unwrap();
     assert!(matches!(ttl, Some(Ttl::Left(left)) if left > DAY / 2 && left < DAY * 2), "{ttl:?}");
@@ -235,7 +265,9 @@ async fn only_recent_backups_resume_and_restores_keep_their_mode() {
     };
     let sum = Command::new(tool).args(flags).arg(&pending).output().unwrap().stdout;
     std::fs::write(&pending, format!("{manifest}\n{}\n", sum[..64].escape_ascii())).unwrap();
-    let partial = ["old", "new"].map(|id| pending.with_file_name(format!(".chunk-{id}")));
+    let chunk_dir = repository.path().join("chunks/00");
+    std::fs::create_dir_all(&chunk_dir).unwrap();
+    let partial = ["old", "new"].map(|id| chunk_dir.join(format!(".chunk-{id}")));
     std::fs::File::create(&partial[0]).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
     std::fs::File::create(&partial[1]).unwrap();
     let rerun = backup(&cluster, "create repo --chunk-kib 16");
@@ -248,14 +280,7 @@ async fn only_recent_backups_resume_and_restores_keep_their_mode() {
     let rerun = json(rerun);
     assert_ne!(rerun["name"], name);
 
-    let gate = FileGate::for_restore(repository.path(), rerun["name"].as_str().unwrap());
-    let overwrite = command(&cluster, "restore repo latest --overwrite");
-    let running = BackgroundCommand::start(overwrite);
-    eventually("the restore has started", TIMEOUT, || async {
-        client.get("\0quorate/unfinished-restore").await.unwrap().ok_or("no marker".to_owned())
-    })
-    .await;
-    drop((running, gate));
+    start_and_kill_restore(&cluster, &client, "restore repo latest --overwrite").await;
     assert_eq!(json(backup(&cluster, "restore repo latest"))["ingested_bytes"], 0);
 }
 
@@ -293,11 +318,6 @@ async fn a_corrupt_chunk_is_reported_and_blocks_a_restore_until_it_is_repaired()
     client.batch_put(rows(10)).await.unwrap();
     let name = json(backup(&cluster, "create repo"))["name"].as_str().unwrap().to_owned();
     let only_entry = |dir: PathBuf| dir.read_dir().unwrap().next().unwrap().unwrap().path();
-    let flip = |file: &std::path::Path| {
-        let mut bytes = std::fs::read(file).unwrap();
-        bytes[40] ^= 1;
-        std::fs::write(file, bytes).unwrap();
-    };
     let manifest = only_entry(repository.path().join("backups"));
     let restore = format!("restore repo {name} --into-prefix old/");
     for file in [&only_entry(only_entry(repository.path().join("chunks"))), &manifest] {
@@ -305,7 +325,7 @@ async fn a_corrupt_chunk_is_reported_and_blocks_a_restore_until_it_is_repaired()
         let message = format!("{} is damaged", file.file_name().unwrap().display());
         assert!(backup(&cluster, "verify repo").with_code(1).stdout.contains(&message));
         backup(&cluster, &restore).assert_fails(1, &[&message]);
-        assert_eq!(client.scan("old/k", "", 1).await.unwrap(), []);
+        assert_eq!(client.scan("old/", "", 1).await.unwrap(), []);
     }
     backup(&cluster, "list repo").assert_fails(2, &[&name, "is damaged"]);
     flip(&manifest);
@@ -315,7 +335,9 @@ async fn a_corrupt_chunk_is_reported_and_blocks_a_restore_until_it_is_repaired()
     std::os::unix::fs::symlink(&chunk, &chunk).unwrap();
     let verified = backup(&cluster, "verify repo").with_code(1).stdout;
     assert!(verified.contains(&name) && verified.contains("cannot be read"), "{verified}");
-    backup(&cluster, "create repo --repair").with_code(0);
+    backup(&cluster, "create repo").with_code(0);
+    flip(&chunk);
+    assert!(backup(&cluster, "create repo").with_code(0).stderr.contains("writing it again"));
     assert_eq!(json(backup(&cluster, "verify repo"))[0]["state"], "intact");
     backup(&cluster, &restore).with_code(0);
     assert_eq!(client.scan("old/", "", 99).await.unwrap().len(), 10);
@@ -334,6 +356,29 @@ async fn a_corrupt_chunk_is_reported_and_blocks_a_restore_until_it_is_repaired()
         keys - 20
     );
     assert_eq!(client.get("brief").await.unwrap(), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn resumed_backups_and_streams_do_not_build_on_damaged_chunks() {
+    let repository = tempfile::tempdir().unwrap();
+    let (cluster, client) = start(1, &repository).await;
+    client.batch_put(rows(1_000)).await.unwrap();
+    let (name, _) = start_and_kill_backup(&cluster);
+    let damage = || {
+        let files = pruning::files(&repository.path().join("chunks")).into_keys();
+        files.filter(|file| !is_partial(file)).for_each(|file| flip(&file));
+    };
+    damage();
+    assert_eq!(json(backup(&cluster, "create repo --chunk-kib 16"))["name"], name);
+    backup(&cluster, "verify repo").with_code(0);
+
+    for _ in 0..2 {
+        let stream = point_in_time::Stream::start(&cluster, "stream repo --chunk-kib 16");
+        stream.wait_for("builds on backup");
+        stream.stop();
+        backup(&cluster, "verify repo").with_code(0);
+        damage();
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,5 +1,5 @@
-//! Backups in a mock S3 bucket on loopback that has stray keys, Object Lock, outages or a private
-//! CA.
+//! Backups in a mock S3 bucket on loopback that has stray keys, damaged chunks, Object Lock,
+//! outages or a private CA.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, BufRead as _, BufReader, Read, Write};
@@ -9,6 +9,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
+use md5::{Digest as _, Md5};
 use parking_lot::Mutex;
 use quorate_proto::tls::{Certificates, TlsFiles};
 use quorate_test_support::{
@@ -19,6 +20,12 @@ use rustls::{ServerConfig, ServerConnection, StreamOwned};
 #[derive(Default)]
 struct MockBucket {
     objects: BTreeMap<String, Vec<u8>>,
+    /// Whether ETags are no MD5, as with server-side encryption.
+    has_opaque_etags: bool,
+    /// The bytes of chunks that have been downloaded.
+    downloaded: usize,
+    /// The status with which bulk deletions are refused.
+    refuses_bulk_deletion: Option<u16>,
     /// The status and error code for each of the next requests; status 0 closes the connection.
     faults: VecDeque<(u16, &'static str)>,
     /// Closes the connection instead of acknowledging a manifest's deletion.
@@ -78,15 +85,22 @@ impl MockBucket {
             std::thread::sleep(delays.pop().unwrap_or_default());
         }
         let Some((mut status, mut body)) = bucket.respond(&head, body) else { return Ok(()) };
+        let key = line.split(' ').nth(1).unwrap_or_default().trim_start_matches("/vault/");
+        let etag = bucket.etag(bucket.objects.get(key).map_or(&[], Vec::as_slice));
         let mut range = String::new();
         if let (200, Some(wanted)) = (status, header(&head, "range")) {
-            let from: usize = wanted.split(['=', '-']).nth(1).unwrap().parse().unwrap();
-            range = format!("Content-Range: bytes {from}-{}/{}\r\n", body.len() - 1, body.len());
-            (status, body) = (206, body.split_off(from));
+            let (from, to) = wanted.trim_start_matches("bytes=").split_once('-').unwrap();
+            let (from, to): (usize, usize) =
+                (from.parse().unwrap(), to.parse().unwrap_or(body.len() - 1));
+            range = format!("Content-Range: bytes {from}-{to}/{}\r\n", body.len());
+            (status, body) = (206, body[from..=to].to_vec());
+        }
+        if head.starts_with("GET") && key.contains("/chunks/") {
+            bucket.downloaded += body.len();
         }
         write!(
             stream,
-            "HTTP/1.1 {status} -\r\nConnection: close\r\nETag: \"1\"\r\nContent-Length: {}\r\n\
+            "HTTP/1.1 {status} -\r\nConnection: close\r\nETag: {etag}\r\nContent-Length: {}\r\n\
              {range}Last-Modified: Thu, 01 Jan 2026 00:00:00 GMT\r\n\r\n",
             body.len()
         )?;
@@ -100,6 +114,11 @@ impl MockBucket {
             bucket.hung_connections.push(Box::new(stream));
         }
         Ok(())
+    }
+
+    fn etag(&self, object: &[u8]) -> String {
+        let md5 = u128::from_be_bytes(Md5::digest(object).into());
+        format!("\"{:032x}\"", if self.has_opaque_etags { !md5 } else { md5 })
     }
 
     fn takes_hang(&mut self, head: &str, body: &[u8]) -> bool {
@@ -130,11 +149,16 @@ impl MockBucket {
         let key = target.trim_start_matches("/vault/");
         if let Some(prefix) = target.split(['?', '&']).find_map(|it| it.strip_prefix("prefix=")) {
             let prefix = prefix.replace("%2F", "/");
-            let keys = self.objects.keys().filter(|key| key.starts_with(&prefix));
-            let metadata = "<Size>0</Size><LastModified>2026-01-01T00:00:00Z</LastModified>";
-            let all: String = keys
-                .map(|key| format!("<Contents><Key>{key}</Key>{metadata}</Contents>"))
-                .collect();
+            let objects = self.objects.iter().filter(|(key, _)| key.starts_with(&prefix));
+            let entry = |(key, object): (&String, &Vec<u8>)| {
+                format!(
+                    "<Contents><Key>{key}</Key><Size>{}</Size><ETag>{}</ETag>\
+                     <LastModified>2026-01-01T00:00:00Z</LastModified></Contents>",
+                    object.len(),
+                    self.etag(object)
+                )
+            };
+            let all: String = objects.map(entry).collect();
             return Some((200, format!("<ListBucketResult>{all}</ListBucketResult>").into()));
         }
         match method {
@@ -143,7 +167,14 @@ impl MockBucket {
                 self.objects.insert(key.to_owned(), body);
                 Some((200, Vec::new()))
             }
+            "DELETE" => {
+                self.objects.remove(key);
+                Some((204, Vec::new()))
+            }
             "POST" => {
+                if let Some(status) = self.refuses_bulk_deletion {
+                    return error(status, "NotImplemented");
+                }
                 let text = String::from_utf8(body).unwrap();
                 let key = text.split_once("<Key>")?.1.split_once("</Key>")?.0;
                 self.objects.remove(key);
@@ -199,6 +230,50 @@ async fn a_backup_outlasts_outages_and_ignores_stray_keys() {
     let name = listed.stdout.split('\t').next().unwrap();
     backup(&format!("delete s3://vault/p {name} --yes --s3-retry 0"))
         .assert_fails(2, &["may have been removed"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn chunks_are_checked_without_downloads_and_deleted_one_by_one_if_need_be() {
+    let cluster = Cluster::start(ClusterShape::small()).await;
+    let value: Vec<u8> = (0..1_000).map(|_| rand::random()).collect();
+    cluster.client().await.put("a", value).await.unwrap();
+    let ((bucket, endpoint), placement) = (MockBucket::start(None), cluster.placement_addresses());
+    let placement = ("QUORATE_PLACEMENT", placement[0].as_str());
+    std::fs::write(cluster.home().join("key"), "5a".repeat(32)).unwrap();
+    for (flags, has_opaque_etags) in
+        [("", false), ("", true), (" --key-file key", true), (" --key-file key", false)]
+    {
+        *bucket.lock() = MockBucket { has_opaque_etags, ..MockBucket::default() };
+        let run = |verb: &str| {
+            let line = format!("{verb} s3://vault/p -o json{flags}");
+            backup(cluster.home(), &endpoint, &line, &[placement]).with_code(0)
+        };
+        // Returns whether the chunk was written, and whether it was downloaded.
+        let create = || {
+            bucket.lock().downloaded = 0;
+            let created: serde_json::Value = serde_json::from_str(&run("create").stdout).unwrap();
+            (created["written_bytes"] != 0, bucket.lock().downloaded >= 1_000)
+        };
+        assert_eq!([create(), create()], [(true, false), (false, false)]);
+        // Without the manifests no ETag is known, as for the chunks of an older release.
+        bucket.lock().objects.retain(|key, _| !key.contains("/backups/2"));
+        assert_eq!([create(), create()], [(false, has_opaque_etags), (false, false)]);
+        for (_, chunk) in bucket.lock().objects.iter_mut().filter(|it| it.0.contains("/chunks/")) {
+            chunk[500] ^= 1;
+        }
+        assert!(create().0, "a damaged chunk was reused");
+        run("verify");
+    }
+
+    let prune = "prune s3://vault/p --key-file key --keep-last 1 --yes";
+    for status in [404, 405, 501] {
+        bucket.lock().refuses_bulk_deletion = Some(status);
+        let refused = backup(cluster.home(), &endpoint, prune, &[]);
+        assert!(refused.code != 0, "{refused:?}");
+        assert!(refused.stderr.contains("AWS_DISABLE_BULK_DELETE=true"), "{refused:?}");
+    }
+    backup(cluster.home(), &endpoint, prune, &[("AWS_DISABLE_BULK_DELETE", "true")]).with_code(0);
+    assert_eq!(bucket.lock().objects.keys().filter(|key| key.contains("/backups/2")).count(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -74,7 +74,8 @@ fn run_backup_unit(root: &Path) -> PathBuf {
     let repository = root.join("var/lib").join(value("StateDirectory="));
     fs::create_dir(&repository).unwrap();
     let mut stream = TestProcess::new(root, "backup", 1, Vec::new());
-    stream.set_arguments(line.split(' ').map(str::to_owned).collect());
+    assert!(line.contains("--new-window"), "the unit must continue after a gap");
+    stream.set_arguments(line.split_whitespace().map(str::to_owned).collect());
     stream.set_variable("QUORATE_NODE_CONFIG", "etc/quorate/node.toml");
     stream.start();
     until("the stream has a base", TIMEOUT, || match stream.log_text() {
@@ -85,9 +86,9 @@ fn run_backup_unit(root: &Path) -> PathBuf {
     assert!(stream.wait_for_exit(TIMEOUT).success(), "{}", stream.log_text());
     // Only root can give the log to another user.
     let is_foreign = std::os::unix::fs::chown(repository.join("log"), Some(54_321), None).is_ok();
-    let pruned =
-        run(root, &["backup", "prune", repository.to_str().unwrap(), "--yes"]).with_code(0);
-    assert_eq!(pruned.stderr.contains("`chown -R 54321 "), is_foreign, "{pruned:?}");
+    let pruned = run(root, &["backup", "prune", repository.to_str().unwrap(), "--yes"]);
+    let is_refused = pruned.stderr.contains("`sudo -u '#54321'`");
+    assert_eq!((pruned.code, is_refused), (is_foreign.into(), is_foreign), "{pruned:?}");
     repository
 }
 

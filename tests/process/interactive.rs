@@ -68,8 +68,14 @@ impl InteractiveCommand {
         resize(&ours, 120);
         let mut command = shell(cluster, &format!("exec {line} 2>&1"));
         command.stdin(theirs.try_clone().unwrap()).stdout(theirs.try_clone().unwrap());
-        // SAFETY: two system calls that are allowed between fork and exec.
-        unsafe { command.pre_exec(move || Ok(setsid().and_then(|_| ioctl_tiocsctty(&theirs))?)) };
+        // SAFETY: three system calls that are allowed between fork and exec.
+        unsafe {
+            command.pre_exec(move || {
+                // The tests themselves may run under `nohup`.
+                libc::signal(libc::SIGHUP, libc::SIG_DFL);
+                Ok(setsid().and_then(|_| ioctl_tiocsctty(&theirs))?)
+            })
+        };
         Self::new(command.spawn().unwrap(), ours.try_clone().unwrap(), ours)
     }
 

@@ -26,13 +26,20 @@ pub struct BucketOptions {
     pub s3_retry: u64,
 }
 
+/// The client of a bucket.
+pub(crate) struct Bucket {
+    pub(crate) store: Arc<dyn ObjectStore>,
+    /// Whether deletions use `DeleteObjects`, which some servers lack.
+    pub(crate) deletes_in_bulk: bool,
+}
+
 impl BucketOptions {
     /// Opens `BUCKET/PREFIX` without sending a request.
     pub(crate) fn open(
         &self,
         address: &str,
         observer: Arc<dyn Observer>,
-    ) -> Result<Arc<dyn ObjectStore>, String> {
+    ) -> Result<Bucket, String> {
         let (bucket, prefix) = address.split_once('/').unwrap_or((address, ""));
         if bucket.is_empty() || !is_host_name(bucket) {
             return Err("invalid bucket name; write s3://BUCKET/PREFIX".to_owned());
@@ -42,6 +49,10 @@ impl BucketOptions {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
         let builder = self.configure(variables)?.with_bucket_name(bucket);
+        // These are object_store's words for false. It rejects a value that is no boolean.
+        let deletes_in_bulk = builder
+            .get_config_value(&AmazonS3ConfigKey::DisableBulkDelete)
+            .is_none_or(|it| ["0", "false", "off", "no", "n"].contains(&&*it.to_lowercase()));
         // Fails harmlessly if a TLS crypto provider is already installed.
         #[allow(deprecated, reason = "reqwest uses the process-wide crypto provider")]
         let _ = rustls::crypto::ring::default_provider().install_default();
@@ -52,7 +63,7 @@ impl BucketOptions {
             .build()
             .map_err(|error| http::describe(&error))?;
         signer.set_credentials(store.credentials());
-        Ok(Arc::new(PrefixStore::new(store, prefix)))
+        Ok(Bucket { store: Arc::new(PrefixStore::new(store, prefix)), deletes_in_bulk })
     }
 
     /// Applies the options and the environment `variables`. An empty variable counts as unset.

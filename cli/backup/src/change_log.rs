@@ -145,21 +145,6 @@ impl ChangeLogs {
         bases.all(|it| it.name != base.name).then_some(name.as_str())
     }
 
-    /// Returns the last time that can be restored, optionally from the backup called `base`.
-    pub(crate) fn latest(&self, base: Option<&str>) -> BackupResult<Tso> {
-        let mut ends = self.timelines.values().filter_map(|timeline| timeline.latest(base));
-        Err(BackupError::new(match (ends.next(), ends.next(), base) {
-            (Some(end), None, _) => return Ok(end),
-            (Some(_), Some(_), _) => "the repository has change logs of several clusters: also \
-                 name a backup from `quorate backup list`"
-                .to_owned(),
-            (None, _, Some(name)) => format!("no change log continues the backup {name:?}"),
-            (None, _, None) => "the repository has no change log that continues a full backup: \
-                 to restore the newest backup, pass `latest` without --at"
-                .to_owned(),
-        }))
-    }
-
     /// Plans a restore of the time `at`, optionally from the backup called `base`.
     pub(crate) fn plan(
         &self,
@@ -221,6 +206,11 @@ pub(crate) async fn delete_segments(
         files.remove(&Vec::from_iter(paths.iter().map(String::as_str))).await?;
     }
     Ok(())
+}
+
+/// Returns the path of the file that a stream of this cluster writes before its first segment.
+pub(crate) fn owner_path(cluster_id: u64) -> String {
+    format!("streams/{cluster_id}")
 }
 
 /// Returns the floors with their cluster ids. A cluster's highest floor applies.

@@ -120,6 +120,7 @@ fn encode_body(
         keys: body.records.len() as u64,
         bytes,
         stored_bytes: file.len() as u64,
+        etag: None,
     };
     (entry, file.into())
 }

@@ -31,6 +31,13 @@ impl ClockLead {
         })
     }
 
+    /// Returns the lead over the reference that differs more.
+    pub(crate) fn largest_ms(self) -> i64 {
+        std::cmp::max_by_key(self.ahead_of_members_ms, self.ahead_of_client_ms, |ms| {
+            ms.unsigned_abs()
+        })
+    }
+
     /// Describes the differences of at least `tolerance_ms`. `client` names the measuring machine.
     pub fn describe(self, client: &str, tolerance_ms: u64) -> Option<String> {
         let leads = [

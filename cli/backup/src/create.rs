@@ -11,16 +11,18 @@ use quorate_proto::access::{BACKUP_HOLD, BACKUP_SERVICE};
 use quorate_wire::version::{Feature, allows};
 use tokio::{sync::mpsc, task::JoinHandle};
 
-use crate::chunk::{self, Chunker};
+use crate::chunk::Chunker;
 use crate::encryption::RepositoryKey;
 use crate::error::{BackupError, BackupResult, with_required_role, with_resume_hint};
-use crate::manifest::{BackupFormat, BackupManifest, ChunkEntry, DataKind};
+use crate::integrity::{ChunkChecker, Evidence};
+use crate::manifest::{BackupManifest, ChunkEntry, DataKind};
 use crate::marker::EncryptionGuard;
-use crate::protocol::{self, ChunkPaths, Publication, SharedFiles as _};
+use crate::protocol::{self, Publication, SharedFiles as _};
 use crate::repository::{Repository, RepositoryOptions};
 use crate::restore::CHECKPOINT_KEY;
 use crate::revisions::EtcdRevisions;
 use crate::throttle::ByteThrottle;
+use crate::upload::ChunkUploader;
 use crate::{CHECKPOINT_EVERY, join_task, marker, max_transfers, require_version};
 
 /// How long an interrupted backup holds back the GC safe point and can be resumed.
@@ -40,7 +42,7 @@ pub struct BackupOptions {
     pub mib_per_sec: u32,
     /// Average chunk size in KiB, from 16 to 16,384.
     pub chunk_kib: u64,
-    /// Whether to start over, verify the existing chunks, and rewrite damaged ones.
+    /// Whether to start over, and to read existing chunks even if a bucket's checksums match.
     pub repair: bool,
 }
 
@@ -133,20 +135,21 @@ impl BackupJob {
 
     async fn save_checkpoint(&self, manifest: &BackupManifest) -> BackupResult {
         self.encryption.check().await?;
-        self.repository.put(&self.checkpoint_path(), manifest.encode()).await
+        self.repository.put(&self.checkpoint_path(), manifest.encode()).await.map(drop)
     }
 
     /// Takes a backup. Resumes an unfinished one only if its timestamp is at least `not_before`.
     pub(crate) async fn run(&self, not_before: Tso) -> BackupResult<CreatedBackup> {
         if self.client.get(CHECKPOINT_KEY).await.map_err(with_required_role)?.is_some() {
-            return Err(BackupError::new(format!(
-                "a restore into this cluster is unfinished: resume it, or delete the key `{}`",
-                quorate_proto::key::display(CHECKPOINT_KEY)
-            )));
+            return Err(unfinished_restore_error());
         }
         let initial = self.begin(not_before).await?;
-        let (manifest, written) = tokio::select! {
-            done = self.complete(initial.clone()) => done?,
+        let work = async {
+            let intact = self.without_damage(initial.clone()).await.map_err(with_resume_hint)?;
+            BackupResult::Ok((intact.sum(|chunk| chunk.keys), self.complete(intact).await?))
+        };
+        let (resumed_keys, (manifest, written)) = tokio::select! {
+            done = work => done?,
             failure = self.renew_hold_loop(&initial) => return Err(failure),
         };
         let released = self.hold_safe_point(&manifest, Duration::ZERO).await;
@@ -166,7 +169,7 @@ impl BackupJob {
             keys: manifest.sum(|chunk| chunk.keys),
             bytes: manifest.sum(|chunk| chunk.bytes),
             written_bytes: written,
-            resumed_keys: initial.sum(|chunk| chunk.keys),
+            resumed_keys,
         })
     }
 
@@ -228,6 +231,25 @@ impl BackupJob {
         }
     }
 
+    /// Cuts a resumed backup off before its first damaged chunk, so that the scan stores it again.
+    async fn without_damage(&self, mut manifest: BackupManifest) -> BackupResult<BackupManifest> {
+        // An older release recorded no ETags. The scan can check its chunks without downloads.
+        if self.repository.local_dir().is_none()
+            && let Some(index) = manifest.chunks.iter().position(|chunk| chunk.etag.is_none())
+        {
+            manifest.chunks.truncate(index);
+        }
+        if manifest.chunks.is_empty() {
+            return Ok(manifest);
+        }
+        let mut checker = ChunkChecker::new(&self.repository);
+        if let Some(first) = checker.check(&manifest, Evidence::Checksum).await?.first() {
+            self.repository.note(&format!("{}; reading its data again", first.problem));
+            manifest.chunks.truncate(first.index);
+        }
+        Ok(manifest)
+    }
+
     /// Stores the rest of the backup and publishes it. Also returns the bytes written.
     async fn complete(&self, mut manifest: BackupManifest) -> BackupResult<(BackupManifest, u64)> {
         let (name, mut written) = (manifest.name(), 0);
@@ -242,22 +264,16 @@ impl BackupJob {
             let ((), (scanned, bytes)) =
                 scan.await.map_err(|failure| with_hint(failure, self.cluster_version))?;
             (manifest, written) = (scanned, written + bytes);
-            // If placement is unavailable, the backup is still valid, but a point-in-time restore
-            // cannot start from it.
+            // Without placement, the backup could neither be checked for a fork nor be a base.
             let finished = self.client.placement().timestamp().await;
-            if let Err(error) = &finished {
-                self.repository.note(&format!(
-                    "warning: `restore --at` cannot use backup {name}, because placement did not \
-                     provide its end time: {error}"
-                ));
-            }
+            let finished = finished.map_err(|error| with_resume_hint(error.into()))?;
             manifest.history_position = Some(history.position().0);
-            if finished.is_ok() && self.has_forked_since(&manifest).await? {
+            if self.has_forked_since(&manifest).await? {
                 return Err(forked_error());
             }
             self.encryption.check().await?;
             manifest.history_position = None;
-            manifest.finished = finished.ok().map(|at| at.as_u64());
+            manifest.finished = Some(finished.as_u64());
             let outcome = protocol::publish(&self.repository, &manifest, rand::random()).await;
             match outcome.map_err(with_resume_hint)? {
                 Publication::Published => return Ok((manifest, written)),
@@ -300,7 +316,7 @@ impl BackupJob {
         history: &HistoryGuard,
         uploads: mpsc::Sender<ChunkUpload>,
     ) -> BackupResult {
-        let condemned = Arc::new(protocol::condemned_chunks(&self.repository).await?);
+        let uploader = ChunkUploader::new(&self.repository, initial, self.options.repair).await?;
         let mut throttle = ByteThrottle::new(self.options.mib_per_sec);
         let page_bytes = match self.options.mib_per_sec as usize {
             0 => usize::MAX,
@@ -320,10 +336,7 @@ impl BackupJob {
                 if let Some(records) = chunk
                     && let Ok(permit) = uploads.reserve().await
                 {
-                    let (to, condemned) = (self.repository.clone(), Arc::clone(&condemned));
-                    let upload =
-                        upload(to, condemned, initial.format, kind, records, self.options.repair);
-                    permit.send(tokio::spawn(upload));
+                    permit.send(tokio::spawn(Arc::clone(&uploader).upload(kind, records)));
                 }
             };
             let mut chunker = Chunker::new(self.options.chunk_kib << 10);
@@ -334,10 +347,17 @@ impl BackupJob {
                 history.check_responses().await?;
                 throttle.admit(page.iter().map(|record| record.size() as u64).sum()).await;
                 for record in page {
-                    if kind == DataKind::Raw && record.key.ends_with(CHECKPOINT_KEY) {
-                        self.repository.note(
-                            "a restore into this cluster is unfinished: this backup will contain partial data",
-                        );
+                    if kind == DataKind::Raw && record.key == CHECKPOINT_KEY {
+                        return Err(unfinished_restore_error());
+                    }
+                    if kind == DataKind::Raw
+                        && let Some(prefix) = record.key.strip_suffix(CHECKPOINT_KEY)
+                    {
+                        self.repository.note(&format!(
+                            "the restore under the prefix `{}` is unfinished, and is backed up as \
+                             far as it has come",
+                            quorate_proto::key::display(prefix)
+                        ));
                     } else {
                         send(chunker.push(record)).await;
                     }
@@ -408,31 +428,11 @@ impl BackupJob {
     }
 }
 
-/// Stores a chunk unless it already exists. Avoids the paths in `condemned`, because a prune may be
-/// about to delete them.
-async fn upload(
-    to: Repository,
-    condemned: Arc<ChunkPaths>,
-    format: BackupFormat,
-    kind: DataKind,
-    records: Vec<BulkRecord>,
-    repair: bool,
-) -> BackupResult<(ChunkEntry, u64)> {
-    let repository = to.clone();
-    let is_usable = move |entry: &ChunkEntry| !condemned.contains(&repository.chunk_path(entry));
-    let encode = move || chunk::encode(format, kind, records, is_usable);
-    let (entry, file) = join_task(tokio::task::spawn_blocking(encode)).await?;
-    let (path, size) = (to.chunk_path(&entry), to.chunk_size(&entry));
-    let exists = match repair {
-        // An unreadable chunk is rewritten too.
-        true => to.get(&path).await.is_ok_and(|stored| stored.as_ref() == Some(&file)),
-        false => to.size(&path).await? == Some(size),
-    };
-    if exists {
-        return Ok((entry, 0));
-    }
-    to.put_chunk(&path, file).await?;
-    Ok((entry, size))
+fn unfinished_restore_error() -> BackupError {
+    BackupError::new(format!(
+        "a restore into this cluster is unfinished: resume it, or delete the key `{}`",
+        quorate_proto::key::display(CHECKPOINT_KEY)
+    ))
 }
 
 fn forked_error() -> BackupError {

@@ -16,8 +16,10 @@ use crate::error::{BackupError, BackupResult};
 const MAGIC: &[u8] = b"quorate3";
 const KEY_BYTES: usize = 32;
 const SALT_BYTES: usize = 32;
+/// Bytes before the ciphertext.
+pub(crate) const HEADER_BYTES: usize = MAGIC.len() + SALT_BYTES;
 /// Bytes that encryption adds to a file.
-pub(crate) const OVERHEAD: usize = MAGIC.len() + SALT_BYTES + MAX_TAG_LEN;
+pub(crate) const OVERHEAD: usize = HEADER_BYTES + MAX_TAG_LEN;
 /// Bytes read from a key file at most, in case it is a device or the wrong file.
 const MAX_KEY_FILE_BYTES: u64 = 4096;
 
@@ -54,13 +56,19 @@ impl RepositoryKey {
     /// Encrypts the file at `path`. `salt` must be random and used only once.
     pub(crate) fn encrypt(&self, path: &str, plain: &[u8], salt: [u8; SALT_BYTES]) -> Bytes {
         let mut file = [MAGIC, &salt, plain, &[0; MAX_TAG_LEN]].concat();
-        let (body, end) = file[MAGIC.len() + SALT_BYTES..].split_at_mut(plain.len());
+        let (body, end) = file[HEADER_BYTES..].split_at_mut(plain.len());
         let (cipher, nonce) = self.cipher(&salt);
         let tag = cipher.seal_in_place_separate_tag(nonce, Aad::from(path), body);
         end.copy_from_slice(
             tag.expect("a file is smaller than AES-GCM's limit of 64 GiB").as_ref(),
         );
         file.into()
+    }
+
+    /// Returns what the file that begins with `header` must be if it holds `plain`. The result
+    /// reuses that file's salt, so it may be compared, but never stored or sent.
+    pub(crate) fn expected_file(&self, path: &str, plain: &[u8], header: &[u8]) -> Option<Bytes> {
+        Some(self.encrypt(path, plain, header.strip_prefix(MAGIC)?.try_into().ok()?))
     }
 
     /// Decrypts the file at `path`. Returns `None` if authentication fails.

@@ -1,13 +1,12 @@
 //! Lists and verifies a repository, which needs no cluster. Both continue past a damaged file.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use futures::{StreamExt as _, stream};
+use quorate_proto::Tso;
 
 use crate::change_log::{self, ChangeLogs};
 use crate::error::BackupResult;
-use crate::manifest::BackupManifest;
-use crate::max_transfers;
+use crate::integrity::{ChunkChecker, Evidence, damaged_segments};
 use crate::protocol::{Inventory, StoredBackup};
 use crate::repository::Repository;
 use crate::timeline::Window;
@@ -58,16 +57,24 @@ pub async fn list(repository: &Repository) -> BackupResult<Listing> {
     Ok(Listing { backups, windows: logs.windows().collect(), is_damaged })
 }
 
-/// Reads the backup called `only` in full, or else all backups and the change log.
+/// Reads the backup called `only` in full, or else all backups and the change log. `latest` includes
+/// the change log since the newest backup.
 pub async fn verify(repository: &Repository, only: Option<&str>) -> BackupResult<Verification> {
     let names = match only {
         Some(name) => vec![name.to_owned()],
         None => repository.backups().await?,
     };
-    let (mut checked, mut backups) = (BTreeMap::new(), Vec::new());
+    let (mut checker, mut backups) = (ChunkChecker::new(repository), Vec::new());
+    let mut log_start = Tso::ZERO;
     for listed in names {
         let (name, problems) = match repository.load_backup(&listed).await {
-            Ok(manifest) => (manifest.name(), problems(repository, &manifest, &mut checked).await?),
+            Ok(manifest) => {
+                if only.is_some() {
+                    log_start = Tso(manifest.snapshot_ts().as_u64());
+                }
+                let damaged = checker.check(&manifest, Evidence::Contents).await?;
+                (manifest.name(), damaged.into_iter().map(|chunk| chunk.problem).collect())
+            }
             Err(failure) => (listed.clone(), vec![failure.message]),
         };
         if !problems.is_empty()
@@ -79,48 +86,28 @@ pub async fn verify(repository: &Repository, only: Option<&str>) -> BackupResult
         }
         backups.push((name, problems));
     }
-    let log = if only.is_none() { verify_log(repository).await? } else { None };
+    let includes_log = only.is_none_or(|name| name == "latest");
+    let log = if includes_log { verify_log(repository, log_start).await? } else { None };
     Ok(Verification { backups, log })
 }
 
-/// Reads every log segment. Returns the problems, or `None` if there is no log.
-async fn verify_log(repository: &Repository) -> BackupResult<Option<Vec<String>>> {
-    let logs = ChangeLogs::read(repository, &[]).await?;
+/// Reads the log segments after `start`. Returns the problems, or `None` if there is no log.
+async fn verify_log(repository: &Repository, start: Tso) -> BackupResult<Option<Vec<String>>> {
+    let mut logs = ChangeLogs::read(repository, &[]).await?;
     logs.warn_of_forks(&*repository.observer);
+    let mut names = Vec::new();
+    for timeline in logs.timelines.values_mut() {
+        timeline.floor = timeline.floor.max(start);
+        names.extend(timeline.segments.values().filter(|name| name.sealed_ts > start));
+    }
     let mut problems = logs.missing_segment_messages(repository);
-    let names = logs.timelines.values().flat_map(|timeline| timeline.segments.values());
-    let reads =
-        names.map(|name| async move { (name, change_log::read_segment(repository, name).await) });
-    let mut reads = stream::iter(reads).buffered(max_transfers());
-    while let Some((name, read)) = reads.next().await {
-        let Err(failure) = read? else { continue };
+    for (name, problem) in damaged_segments(repository, &names).await? {
         // A concurrent prune may have deleted the segment. It first records a *floor*, the time up
         // to which it deletes segments.
         let floors = change_log::floors(repository).await?;
         if !floors.iter().any(|(id, floor)| *id == name.cluster_id && name.sealed_ts <= *floor) {
-            problems.push(failure.message);
+            problems.push(problem);
         }
     }
     Ok((!logs.timelines.is_empty()).then_some(problems))
-}
-
-/// Returns the problems of a backup's chunks. Shared chunks already in `checked` are not reread.
-async fn problems(
-    repository: &Repository,
-    manifest: &BackupManifest,
-    checked: &mut BTreeMap<String, Option<String>>,
-) -> BackupResult<Vec<String>> {
-    let new: Vec<_> =
-        manifest.chunks.iter().filter(|chunk| !checked.contains_key(&chunk.path())).collect();
-    let mut progress =
-        repository.observer.progress("verify", Some(new.iter().map(|chunk| chunk.bytes).sum()));
-    let reads = stream::iter(new)
-        .map(|entry| async move { (entry, repository.try_read_chunk(entry).await) });
-    let (mut reads, mut position) = (reads.buffer_unordered(max_transfers()), 0);
-    while let Some((entry, read)) = reads.next().await {
-        checked.insert(entry.path(), read?.err().map(|failure| failure.message));
-        position += entry.bytes;
-        progress.advance(entry.keys, position);
-    }
-    Ok(manifest.chunks.iter().filter_map(|chunk| checked[&chunk.path()].clone()).collect())
 }

@@ -7,8 +7,9 @@
 //! For point-in-time restore, a `stream` appends `segment`s to a `change_log`, and a restore
 //! `replay`s them over a backup. The `timeline` decides, without IO, which segments are needed.
 //!
-//! Invariants: a manifest lists only durable chunks. A chunk is verified in full before any of its
-//! records is used. Progress is recorded after the work, and all work is idempotent.
+//! Invariants: a manifest lists only durable chunks, and a backup checks each chunk that it reuses.
+//! A chunk is verified in full before any of its records is used. Progress is recorded after the
+//! work, and all work is idempotent.
 //!
 //! The entry points are [`create`], [`stream`], [`restore`], [`inspect`] and [`prune`]. They write
 //! nothing to the terminal: results are returned, and notes and progress go to an
@@ -25,9 +26,11 @@ mod encryption;
 pub mod error;
 mod http;
 pub mod inspect;
+mod integrity;
 mod keyspaces;
 mod manifest;
 mod marker;
+mod mounts;
 pub mod observer;
 mod plan;
 pub mod protocol;
@@ -39,6 +42,7 @@ pub mod restore_point;
 pub mod retention;
 mod revisions;
 mod segment;
+mod selection;
 mod signer;
 pub mod stall;
 pub mod stream;
@@ -48,6 +52,7 @@ mod tests;
 mod throttle;
 pub mod timeline;
 mod transfer;
+mod upload;
 
 use std::time::Duration;
 

@@ -127,6 +127,9 @@ pub(crate) struct ChunkEntry {
     pub(crate) bytes: u64,
     /// Size of the chunk file.
     pub(crate) stored_bytes: u64,
+    /// The ETag that a bucket reported for the intact file. Older releases omit and ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) etag: Option<String>,
 }
 
 /// The field that manifests of all formats share.
@@ -169,8 +172,7 @@ impl BackupManifest {
     /// Returns the backup's name: its time in UTC, such as `20260131T093005.120Z`. Names sort
     /// oldest first.
     pub(crate) fn name(&self) -> String {
-        let time = UNIX_EPOCH + Duration::from_millis(self.snapshot_ts().physical_ms);
-        humantime::format_rfc3339_millis(time).to_string().replace(['-', ':'], "")
+        backup_name(self.snapshot_ts().physical_ms)
     }
 
     pub(crate) fn sum(&self, field: impl Fn(&ChunkEntry) -> u64) -> u64 {
@@ -213,6 +215,12 @@ impl ChunkEntry {
     pub(crate) fn path(&self) -> String {
         chunk_path(self.digest.text())
     }
+}
+
+/// Returns the name of a backup that starts at this time, in Unix milliseconds.
+pub(crate) fn backup_name(physical_ms: u64) -> String {
+    let time = UNIX_EPOCH + Duration::from_millis(physical_ms);
+    humantime::format_rfc3339_millis(time).to_string().replace(['-', ':'], "")
 }
 
 /// Returns the path of the chunk file with this hexadecimal name.

@@ -176,16 +176,12 @@ impl StoredBackup {
         self.file.dir == "backups"
     }
 
-    /// Returns the path of a chunk that the backup needs, but that is not among the `stored` ones. A
-    /// backup that has been deleted since they were listed needs none.
-    pub(crate) async fn missing_chunk(
+    /// Reads the manifest. Returns `None` if it has been deleted since it was listed.
+    pub(crate) async fn manifest(
         &self,
         files: &impl SharedFiles,
-        stored: &BTreeMap<String, u64>,
-    ) -> BackupResult<Option<String>> {
-        let manifest = self.file.parse(files, BackupManifest::decode).await?.transpose()?;
-        let chunks = manifest.iter().flat_map(|manifest| &manifest.chunks);
-        Ok(chunks.map(|entry| files.chunk_path(entry)).find(|path| !stored.contains_key(path)))
+    ) -> BackupResult<Option<BackupManifest>> {
+        self.file.parse(files, BackupManifest::decode).await?.transpose()
     }
 }
 

@@ -1,13 +1,14 @@
 //! Deletes backups, which needs no cluster: the manifests first, and then all change log segments
 //! and chunks (data files shared between backups) that no remaining backup needs.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, UNIX_EPOCH};
 
 use quorate_proto::{Tso, access::BACKUP_HOLD};
 
 use crate::change_log::{self, ChangeLogs};
 use crate::error::{BackupError, BackupResult};
+use crate::integrity::{ChunkChecker, Evidence, damaged_segments};
 use crate::protocol::{self, GarbageCollectionResult, Inventory, SharedFiles as _, StoredBackup};
 use crate::repository::Repository;
 use crate::retention::Retention;
@@ -64,7 +65,7 @@ impl<'a> Deletion<'a> {
 
     /// Selects the backups that neither `retention` nor the change log needs. With `keep_log`, only
     /// that much of the log stays restorable. Fails if a manifest is unreadable, if all are missing,
-    /// or if a remaining backup lacks a chunk.
+    /// or if a remaining backup is damaged.
     pub async fn of_expired(
         repository: &'a Repository,
         retention: &Retention,
@@ -88,7 +89,7 @@ impl<'a> Deletion<'a> {
         let expired = retention.expired(&backups.iter().filter_map(id).collect(), now_ms());
         let mut expired =
             names(backups.iter().filter(|it| id(it).is_some_and(|id| expired.contains(&id))));
-        let logs = ChangeLogs::read(repository, &[]).await?;
+        let logs = read_logs(repository, &[]).await?;
         // Point-in-time restore replays the change log on top of a full backup, so keep the backups
         // that it needs even if they have expired.
         let mut bases = Vec::from_iter(logs.timelines.values().flat_map(Timeline::newest_bases));
@@ -101,9 +102,9 @@ impl<'a> Deletion<'a> {
                 repository.note(&format!("keeping backup {}: the change log needs it", base.name));
             }
         }
-        if !expired.is_empty() {
+        if !expired.is_empty() || keep_log.is_some() {
             let kept = backups.iter().filter(|it| it.is_published() && !expired.contains(&it.name));
-            check_chunks_exist(repository, kept).await?;
+            check_kept_backups(repository, &Vec::from_iter(kept), &logs).await?;
         }
         Ok(Self::new(repository, backups, expired, keep_log))
     }
@@ -148,7 +149,7 @@ impl<'a> Deletion<'a> {
     }
 
     async fn trims(&self) -> BackupResult<Vec<(u64, LogTrim)>> {
-        let logs = ChangeLogs::read(self.repository, &self.manifests).await?;
+        let logs = read_logs(self.repository, &self.manifests).await?;
         Ok(logs.plan_trims(self.keep_log, Tso::of_ms(now_ms())))
     }
 }
@@ -170,17 +171,46 @@ async fn check_manifests_were_deleted(repository: &Repository, has_rule: bool) -
     )))
 }
 
-/// Fails if one of the `kept` backups lacks a chunk. An expired one may then be the last that can be
-/// restored.
-async fn check_chunks_exist(
+/// Reads the logs, without the damaged segments that keep their newest bases from being replayed.
+/// An older base then restores the last restorable time, or a time near it.
+async fn read_logs(repository: &Repository, ignored: &[StoredBackup]) -> BackupResult<ChangeLogs> {
+    let mut logs = ChangeLogs::read(repository, ignored).await?;
+    for timeline in logs.timelines.values_mut() {
+        while let Some(plan) = timeline.plan_newest_base() {
+            let damaged = damaged_segments(repository, &plan.segments).await?;
+            if damaged.is_empty() {
+                break;
+            }
+            damaged.iter().for_each(|(segment, _)| timeline.discard(segment));
+        }
+    }
+    Ok(logs)
+}
+
+/// Fails if one of the `kept` backups, oldest first, is damaged. An expired backup or the older log
+/// may then be needed for the last restorable state.
+///
+/// The backups that restore that state are checked by checksum, and the others by size.
+async fn check_kept_backups(
     repository: &Repository,
-    kept: impl Iterator<Item = &StoredBackup>,
+    kept: &[&StoredBackup],
+    logs: &ChangeLogs,
 ) -> BackupResult {
-    let stored = repository.stored_chunks().await?;
+    let by_cluster = kept.iter().filter_map(|it| Some((it.summary.as_ref().ok()?.cluster_id, *it)));
+    let mut newest = names(by_cluster.collect::<BTreeMap<_, _>>().into_values());
+    let bases = logs.timelines.values().flat_map(Timeline::newest_bases);
+    newest.extend(bases.map(|base| base.name.clone()));
+    let mut checker = ChunkChecker::new(repository);
     for backup in kept {
-        if let Some(path) = backup.missing_chunk(repository, &stored).await? {
+        let Some(manifest) = backup.manifest(repository).await? else { continue };
+        let evidence =
+            if newest.contains(&backup.name) { Evidence::Checksum } else { Evidence::Size };
+        // A backup that has been deleted meanwhile needs no chunks.
+        if let Some(problem) = checker.first_problem(&manifest, evidence).await?
+            && backup.manifest(repository).await?.is_some()
+        {
             return Err(BackupError::new(format!(
-                "nothing was deleted, because backup {0} would be kept, but lacks {path}: put that \
+                "nothing was deleted, because backup {0} would be kept, but {problem}; put that \
                  file back from a copy, or remove {0} with `quorate backup delete`",
                 backup.name
             )));

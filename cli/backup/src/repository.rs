@@ -8,12 +8,13 @@
 //! floors/CLUSTER-TS  an empty file: that cluster's change log has been pruned up to this timestamp
 //! log/CLUSTER-…      a segment of that cluster's change log
 //! pending/CLUSTER    the partial manifest of that cluster's unfinished backup
-//! pending/.chunk-ID  a chunk or segment that is being written (directories only)
 //! streams/CLUSTER    the id of that cluster's most recently started change log stream
 //! ```
 //!
-//! Files are created atomically and durably. Files with other names are ignored. An encrypted
-//! repository has the same layout under `encrypted/`.
+//! Files are created atomically and durably. In a directory, a chunk or a segment is first written
+//! as `.chunk-ID` beside its final name, because the subdirectories may be on different file
+//! systems. Files with other names are ignored. An encrypted repository has the same layout under
+//! `encrypted/`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
@@ -21,6 +22,7 @@ use std::{error::Error, fmt::Display, fs, io, path::PathBuf, sync::Arc, time::Du
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use md5::{Digest as _, Md5};
 use object_store::{
     Error::{AlreadyExists, Generic, NotFound},
     ObjectStore, ObjectStoreExt as _, PutMode,
@@ -28,18 +30,18 @@ use object_store::{
     prefix::PrefixStore,
 };
 use quorate_client::bulk::BulkRecord;
-use quorate_engine::{create_dir_durably, sync_dir, writeback};
+use quorate_engine::{create_dir_durably, rename_durably, sync_dir, writeback};
 use ring::rand::SystemRandom;
 use rustix::fs::Mode;
 
-use crate::bucket::BucketOptions;
+use crate::bucket::{Bucket, BucketOptions};
 use crate::encryption::{self, RepositoryKey};
 use crate::error::{BackupError, BackupResult};
 use crate::manifest::{BackupFormat, BackupManifest, ChunkEntry, chunk_path, is_hex};
 use crate::observer::Observer;
 use crate::protocol::{ListedFile, SharedFiles};
 use crate::segment::{SegmentName, parse_numbers};
-use crate::{chunk, http, join_task, marker};
+use crate::{chunk, http, join_task, marker, mounts};
 
 /// File name prefix of a chunk that is being written.
 const PARTIAL_PREFIX: &str = ".chunk-";
@@ -66,6 +68,8 @@ pub struct Repository {
     location: String,
     /// The root directory, or `None` for a bucket.
     dir: Option<PathBuf>,
+    /// See [`Bucket::deletes_in_bulk`]. False for a directory.
+    deletes_in_bulk: bool,
     /// If set, files are encrypted when written and decrypted when read.
     key: Option<RepositoryKey>,
     pub(crate) observer: Arc<dyn Observer>,
@@ -104,6 +108,8 @@ impl RepositoryOptions {
     pub(crate) async fn create_root(&self) -> BackupResult<Repository> {
         self.refuse_inner_dir().await?;
         if !self.repository.contains("://") {
+            mounts::require_mounted(self.repository.as_ref())
+                .map_err(|why| self.open_error(why))?;
             // object_store has no option for file permissions.
             rustix::process::umask(Mode::RWXG | Mode::RWXO);
             create_dir_durably(self.repository.as_ref()).map_err(|error| self.open_error(error))?;
@@ -113,21 +119,25 @@ impl RepositoryOptions {
 
     /// Opens the top level of the repository, without encryption.
     fn open_root(&self) -> BackupResult<Repository> {
-        let store = match self.repository.split_once("://") {
-            Some(("s3", rest)) => self
-                .bucket
-                .open(rest, Arc::clone(&self.observer))
-                .map_err(|why| self.open_error(why))?,
+        let (store, deletes_in_bulk) = match self.repository.split_once("://") {
+            Some(("s3", rest)) => {
+                let bucket = self.bucket.open(rest, Arc::clone(&self.observer));
+                let Bucket { store, deletes_in_bulk } =
+                    bucket.map_err(|why| self.open_error(why))?;
+                (store, deletes_in_bulk)
+            }
             Some(_) => return Err(self.open_error("expected a directory or s3://BUCKET/PREFIX")),
             None => {
                 std::fs::read_dir(&self.repository).map_err(|error| self.open_error(error))?;
                 let dir = LocalFileSystem::new_with_prefix(&self.repository);
-                Arc::new(dir.map_err(|error| self.open_error(error))?.with_fsync(true))
+                let dir = dir.map_err(|error| self.open_error(error))?.with_fsync(true);
+                (Arc::new(dir) as Arc<dyn ObjectStore>, false)
             }
         };
         let location = self.repository.trim_end_matches('/').to_owned();
         let dir = (!self.repository.contains("://")).then(|| self.repository.clone().into());
-        Ok(Repository { store, location, dir, key: None, observer: Arc::clone(&self.observer) })
+        let observer = Arc::clone(&self.observer);
+        Ok(Repository { store, location, dir, deletes_in_bulk, key: None, observer })
     }
 
     fn open_error(&self, why: impl Display) -> BackupError {
@@ -163,6 +173,13 @@ struct FileInfo {
     version: String,
 }
 
+/// What the storage reports about a file without reading it.
+pub(crate) struct FileState {
+    pub(crate) size: u64,
+    /// The ETag, without quotes, which changes with the contents. `None` in a directory.
+    pub(crate) etag: Option<String>,
+}
+
 impl Repository {
     /// Returns the encrypted repository inside this top-level one. Listing it needs no key.
     pub(crate) fn encrypted(&self, key: Option<RepositoryKey>) -> Self {
@@ -170,6 +187,7 @@ impl Repository {
             store: Arc::new(PrefixStore::new(Arc::clone(&self.store), ENCRYPTED_DIR)),
             location: format!("{}/{ENCRYPTED_DIR}", self.location),
             dir: self.dir.as_ref().map(|dir| dir.join(ENCRYPTED_DIR)),
+            deletes_in_bulk: self.deletes_in_bulk,
             key,
             observer: Arc::clone(&self.observer),
         }
@@ -350,17 +368,63 @@ impl Repository {
     }
 
     pub(crate) async fn size(&self, path: &str) -> BackupResult<Option<u64>> {
-        self.if_found(path, "read", self.store.head(&path.into()).await.map(|file| file.size))
+        Ok(self.state(path).await?.map(|state| state.size))
     }
 
-    pub(crate) async fn put(&self, path: &str, file: impl Into<Bytes>) -> BackupResult {
+    pub(crate) async fn state(&self, path: &str) -> BackupResult<Option<FileState>> {
+        let file = self.if_found(path, "read", self.store.head(&path.into()).await)?;
+        Ok(file.map(|file| FileState { size: file.size, etag: self.etag(file.e_tag) }))
+    }
+
+    /// Keeps only a bucket's ETag. object_store derives that of a local file from its metadata.
+    fn etag(&self, reported: Option<String>) -> Option<String> {
+        let etag = reported.filter(|_| self.dir.is_none())?;
+        Some(etag.trim_matches('"').to_owned()).filter(|etag| !etag.is_empty())
+    }
+
+    /// Returns whether `etag` is the MD5 of the file that holds `plain`. Downloads only the header
+    /// of an encrypted file.
+    pub(crate) async fn matches_md5(&self, path: &str, plain: Bytes, etag: &str) -> bool {
+        let Ok(reported) = u128::from_str_radix(etag, 16) else { return false };
+        let mut header = Bytes::new();
+        if self.key.is_some() {
+            let read = self.store.get_range(&path.into(), 0..encryption::HEADER_BYTES as u64).await;
+            header = read.unwrap_or_default();
+        }
+        let (key, path) = (self.key.clone(), path.to_owned());
+        let digest = tokio::task::spawn_blocking(move || {
+            let file = match key {
+                Some(key) => key.expected_file(&path, &plain, &header)?,
+                None => plain,
+            };
+            Some(u128::from_be_bytes(Md5::digest(file).into()))
+        });
+        digest.await.is_ok_and(|digest| digest == Some(reported))
+    }
+
+    /// Fails if the volume of a file that is about to be written is not mounted.
+    fn require_mounted(&self, path: &str) -> BackupResult {
+        let Some(dir) = &self.dir else { return Ok(()) };
+        mounts::require_mounted(&dir.join(path))
+            .map_err(|why| self.file_error(path, format!("cannot be written: {why}")))
+    }
+
+    /// Writes a file. Returns its ETag in a bucket.
+    pub(crate) async fn put(
+        &self,
+        path: &str,
+        file: impl Into<Bytes>,
+    ) -> BackupResult<Option<String>> {
+        self.require_mounted(path)?;
         let file = self.encrypt(path, file.into()).await?;
         let put = self.store.put(&path.into(), file.into()).await;
-        put.map(drop).map_err(|error| self.change_error(path, "written", &error))
+        put.map(|put| self.etag(put.e_tag))
+            .map_err(|error| self.change_error(path, "written", &error))
     }
 
     /// Like [`Self::put`], but returns false if the file already exists.
     pub(crate) async fn put_new(&self, path: &str, file: impl Into<Bytes>) -> BackupResult<bool> {
+        self.require_mounted(path)?;
         let file = file.into();
         // Some servers ignore the conditional PUT below.
         if self.size(path).await?.is_some() {
@@ -376,7 +440,7 @@ impl Repository {
             // failed attempt, which may have taken a long time.
             Err(error) => match self.size(path).await {
                 Ok(Some(_)) => Ok(false),
-                Ok(None) => self.put(path, file).await.map(|()| true),
+                Ok(None) => self.put(path, file).await.map(|_| true),
                 Err(_) => Err(self.change_error(path, "written", &error)),
             },
         }
@@ -385,37 +449,69 @@ impl Repository {
     /// Like [`Self::put`], but flushes the file to disk in pieces if the repository is a directory.
     /// The disk may be shared with a store, whose log fsync would otherwise wait for the whole
     /// file.
-    pub(crate) async fn put_chunk(&self, path: &str, file: Bytes) -> BackupResult {
+    pub(crate) async fn put_chunk(&self, path: &str, file: Bytes) -> BackupResult<Option<String>> {
         let Some(dir) = &self.dir else { return self.put(path, file).await };
+        self.require_mounted(path)?;
         let file = self.encrypt(path, file).await?;
-        let name = format!("pending/{PARTIAL_PREFIX}{:016x}", rand::random::<u64>());
-        let (partial, target) = (dir.join(&name), dir.join(&name));
+        let target = dir.join(path);
+        let partial =
+            target.with_file_name(format!("{PARTIAL_PREFIX}{:016x}", rand::random::<u64>()));
         let write = tokio::task::spawn_blocking(move || {
             target.parent().filter(|dir| !dir.is_dir()).map_or(Ok(()), create_dir_durably)?;
-            writeback::write_in_pieces(&fs::File::create_new(target)?, &file)
+            writeback::write_in_pieces(&fs::File::create_new(&partial)?, &file)
+                .and_then(|()| rename_durably(&partial, &target))
+                .inspect_err(|_| drop(fs::remove_file(&partial)))
         });
-        let put = match join_task(write).await? {
-            Ok(()) => {
-                let renamed = self.store.rename(&name.into(), &path.into()).await;
-                renamed.map_err(|error| self.io_error(path, "written", &error))
-            }
-            Err(error) => Err(self.io_error(path, "written", &error)),
-        };
-        put.inspect_err(|_| drop(fs::remove_file(partial)))
+        join_task(write).await?.map_err(|error| self.io_error(path, "written", &error))?;
+        Ok(None)
     }
 
-    /// Removes partial chunks older than `age`, left behind by interrupted runs.
+    /// Removes partial chunks and segments older than `age`, left behind by interrupted runs.
     pub(crate) async fn remove_partial_chunks(&self, age: Duration) -> BackupResult {
-        let Some(dir) = &self.dir else { return Ok(()) };
-        let files = self.files("pending").await?;
-        for file in files.iter().filter(|file| file.name.starts_with(PARTIAL_PREFIX)) {
-            let path = format!("pending/{}", file.name);
-            let modified = fs::metadata(dir.join(&path)).and_then(|file| file.modified());
-            if modified.is_ok_and(|at| at.elapsed().is_ok_and(|elapsed| elapsed > age)) {
-                self.remove(&[&path]).await?;
+        let Some(root) = &self.dir else { return Ok(()) };
+        // Older releases wrote all partial files to `pending`.
+        for dir in self.chunk_dirs().await?.iter().map(String::as_str).chain(["log", "pending"]) {
+            let files = self.files(dir).await?;
+            for file in files.iter().filter(|file| file.name.starts_with(PARTIAL_PREFIX)) {
+                let path = format!("{dir}/{}", file.name);
+                let modified = fs::metadata(root.join(&path)).and_then(|file| file.modified());
+                if modified.is_ok_and(|at| at.elapsed().is_ok_and(|elapsed| elapsed > age)) {
+                    self.remove(&[&path]).await?;
+                }
             }
         }
         Ok(())
+    }
+
+    /// Returns the paths of the subdirectories of `chunks` in a directory.
+    async fn chunk_dirs(&self) -> BackupResult<Vec<String>> {
+        let dirs = self.files("chunks").await?.into_iter().filter(|dir| is_hex(&dir.name, 2));
+        Ok(dirs.map(|dir| format!("chunks/{}", dir.name)).collect())
+    }
+
+    /// Lists all chunk files, by path.
+    pub(crate) async fn chunk_states(&self) -> BackupResult<BTreeMap<String, FileState>> {
+        let mut chunks = BTreeMap::new();
+        if self.dir.is_some() {
+            for dir in self.chunk_dirs().await? {
+                for FileInfo { name, size, .. } in self.files(&dir).await? {
+                    chunks.insert(format!("{dir}/{name}"), FileState { size, etag: None });
+                }
+            }
+        } else {
+            let files = self.store.list(Some(&"chunks".into())).map_ok(|file| {
+                let state = FileState { size: file.size, etag: self.etag(file.e_tag) };
+                (file.location.to_string(), state)
+            });
+            let listed = files.try_collect().await;
+            chunks = listed.map_err(|error| self.io_error("chunks", "listed", &error))?;
+        }
+        chunks.retain(|path, _| {
+            path.rsplit('/')
+                .next()
+                .is_some_and(|name| is_hex(name, 64) && chunk_path(name) == *path)
+        });
+        Ok(chunks)
     }
 
     fn if_found<T>(
@@ -483,7 +579,15 @@ impl SharedFiles for Repository {
         };
         while let Some(result) = results.next().await {
             match result {
-                Ok(_) | Err(NotFound { .. }) => {}
+                Ok(_) => {}
+                // A bulk deletion accepts missing files, so even status 404 refuses the request.
+                Err(error) if self.deletes_in_bulk => {
+                    let mut failure = self.change_error(subject, "removed", &error);
+                    failure.message += "; if the server lacks bulk deletion (DeleteObjects), set \
+                                        AWS_DISABLE_BULK_DELETE=true";
+                    return Err(failure);
+                }
+                Err(NotFound { .. }) => {}
                 Err(error) => return Err(self.change_error(subject, "removed", &error)),
             }
         }
@@ -498,24 +602,8 @@ impl SharedFiles for Repository {
     }
 
     async fn stored_chunks(&self) -> BackupResult<BTreeMap<String, u64>> {
-        let mut chunks = BTreeMap::new();
-        if self.dir.is_some() {
-            for dir in self.files("chunks").await?.iter().filter(|dir| is_hex(&dir.name, 2)) {
-                let dir = format!("chunks/{}", dir.name);
-                let files = self.files(&dir).await?.into_iter();
-                chunks.extend(files.map(|file| (format!("{dir}/{}", file.name), file.size)));
-            }
-        } else {
-            let files = self.store.list(Some(&"chunks".into()));
-            let files = files.map_ok(|file| (file.location.to_string(), file.size)).try_collect();
-            chunks = files.await.map_err(|error| self.io_error("chunks", "listed", &error))?;
-        }
-        chunks.retain(|path, _| {
-            path.rsplit('/')
-                .next()
-                .is_some_and(|name| is_hex(name, 64) && chunk_path(name) == *path)
-        });
-        Ok(chunks)
+        let chunks = self.chunk_states().await?.into_iter();
+        Ok(chunks.map(|(path, state)| (path, state.size)).collect())
     }
 
     fn chunk_path(&self, entry: &ChunkEntry) -> String {

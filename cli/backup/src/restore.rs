@@ -1,5 +1,5 @@
 //! Restores a backup: checks the target, pre-splits it, then fills each region by ingesting SST
-//! files if possible, or else by ordinary writes. With `--at`, it then replays the change log. A
+//! files if possible, or else by ordinary writes. It then replays the change log, if needed. A
 //! *span* is a run of backup chunks that fills about one region.
 //!
 //! Progress is stored in the target cluster, under a raw key that is deleted at the end. So the
@@ -18,13 +18,15 @@ use quorate_proto::{Tso, key, wire::placement::SplitRegionRequest};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::change_log::{self, ChangeLogs, show_time};
+use crate::change_log::{self, show_time};
 use crate::error::{BackupError, BackupResult, with_resume_hint};
+use crate::integrity::Evidence;
 use crate::keyspaces::SavedKeyspace;
 use crate::manifest::{BackupManifest, ChunkEntry, DataKind, sha256};
 use crate::replay::ReplayBatch;
 use crate::repository::Repository;
-use crate::restore_point::{self, RestorePoint};
+use crate::restore_point::{RestorePoint, TimeForm};
+use crate::selection::{LatestRequest, Selection, Selector};
 use crate::stall::StallTimer;
 use crate::throttle::ByteThrottle;
 use crate::timeline::ReplayPlan;
@@ -58,6 +60,18 @@ pub struct RestoreOptions {
     pub region_mib: u32,
     /// How long the writes may make no progress.
     pub stall_limit: Option<Duration>,
+}
+
+impl RestoreOptions {
+    /// Returns the name of the backup, unless it is `latest`.
+    fn named_backup(&self) -> Option<&str> {
+        self.name.as_deref().filter(|name| *name != "latest")
+    }
+
+    /// Returns the time to restore, or `None` for a full backup alone.
+    fn point(&self) -> Option<&RestorePoint> {
+        self.at.as_ref().or(self.named_backup().is_none().then_some(&RestorePoint::Latest))
+    }
 }
 
 /// The result of [`RestoreJob::run`].
@@ -101,11 +115,14 @@ struct RestoreCheckpoint {
     expired: usize,
     /// Whether the restore overwrites data. Stays set even if a resuming run omits `--overwrite`.
     overwrites: bool,
+    /// Whether the restore was asked for as `latest`.
+    #[serde(default)]
+    is_latest: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     replay: Option<ReplayCheckpoint>,
 }
 
-/// The target and progress of a restore with `--at`.
+/// The target and progress of a restore that replays the change log.
 #[derive(Serialize, Deserialize)]
 struct ReplayCheckpoint {
     /// The `--at` argument as text. A rerun with the same text, such as `5m`, reuses `at`.
@@ -119,6 +136,21 @@ struct ReplayCheckpoint {
 impl RestoreCheckpoint {
     fn encode(&self) -> Bytes {
         json!(self).to_string().into()
+    }
+
+    /// Returns whether `options` repeat the command of this restore. They then keep its backup and
+    /// its time, even if `latest` or a duration ago has another meaning by now.
+    fn is_repeated_by(&self, options: &RestoreOptions) -> bool {
+        let is_same_point = match (options.point(), &self.replay) {
+            (None, replay) => replay.is_none(),
+            (Some(point), None) => *point == RestorePoint::Latest && self.is_latest,
+            (Some(point), Some(replay)) => {
+                let is_same_time =
+                    matches!(point, RestorePoint::Time { at, .. } if at.0 == replay.at);
+                !options.overwrite && (is_same_time || point.argument() == replay.argument)
+            }
+        };
+        is_same_point && options.named_backup().is_none_or(|name| name == self.backup)
     }
 }
 
@@ -147,43 +179,56 @@ fn partly_done(error: impl Into<BackupError>) -> BackupError {
     error.into().after("the restore has begun")
 }
 
-/// Plans a restore to `time`. A repeated command keeps the timestamp and the full backup (`base`)
-/// of its first run.
-async fn plan_replay<'a>(
+/// Selects the files to restore, and checks them unless the restore is resumed or will be refused.
+async fn select(
     client: &Client,
     repository: &Repository,
-    time: &RestorePoint,
-    mut base: Option<&'a str>,
-    unfinished: Option<&'a RestoreCheckpoint>,
-) -> BackupResult<ReplayPlan> {
-    let logs = ChangeLogs::read(repository, &[]).await?;
-    let mut at = match time {
-        RestorePoint::Latest => logs.latest(base)?.0,
-        RestorePoint::Time { at, .. } => at.0,
+    options: &RestoreOptions,
+    unfinished: Option<&RestoreCheckpoint>,
+) -> BackupResult<Selection> {
+    if let Some(earlier) = unfinished.filter(|earlier| earlier.is_repeated_by(options)) {
+        let (selector, name) = (Selector::new(repository, None), earlier.backup.as_str());
+        return match &earlier.replay {
+            Some(it) => selector.time(client, Tso(it.at), TimeForm::Timestamp, Some(name)).await,
+            None => selector.backup(name).await,
+        };
+    }
+    let evidence = if options.overwrite {
+        // A restore that stops halfway cannot bring back what it has overwritten.
+        Some(Evidence::Contents)
+    } else if unfinished.is_none() && first_key(client, &options.prefix).await?.is_none() {
+        Some(Evidence::Checksum)
+    } else {
+        None
     };
-    if let Some(RestoreCheckpoint { backup, replay: Some(earlier), .. }) = unfinished
-        && (earlier.argument == time.argument() || earlier.at == at)
-    {
-        (at, base) = (earlier.at, base.or(Some(backup.as_str())));
+    let (selector, base) = (Selector::new(repository, evidence), options.named_backup());
+    match (&options.at, base) {
+        (Some(RestorePoint::Time { at, form, .. }), _) => {
+            selector.time(client, *at, *form, base).await
+        }
+        (None, Some(name)) => selector.backup(name).await,
+        (Some(RestorePoint::Latest), _) | (None, None) => {
+            let (prefers_log, overwrite) = (options.at.is_some(), options.overwrite);
+            selector.latest(LatestRequest { base, prefers_log, overwrite }).await
+        }
     }
-    let plan = logs.plan(repository, Tso(at), base);
-    if let (Ok(plan), None) = (&plan, base)
-        && let Some(newest) = logs.newest_of_other_cluster(&plan.base)
-    {
-        repository.note(&format!(
-            "warning: this restores the cluster of backup {}, but the newest backup, {newest}, is \
-             of another cluster: see `quorate backup list`",
-            plan.base.name
-        ));
+}
+
+/// Returns a raw or transactional key under `prefix`, if there is one.
+async fn first_key(client: &Client, prefix: &[u8]) -> BackupResult<Option<Bytes>> {
+    let KeyRange { start, end } = quorate_client::prefix(prefix);
+    let raw = client.scan(start.clone(), end.clone(), 1).await?;
+    let txn = client.begin().await?;
+    let mut transactional = txn.scan(start, end.clone(), 1).await?;
+    // A new cluster may already have etcd gateways.
+    while let Some((key, _)) = transactional.pop_if(|(key, _)| epoch::is_bookkeeping(key)) {
+        transactional = txn.scan(quorate_client::only(&key).end, end.clone(), 1).await?;
     }
-    if let RestorePoint::Time { is_by_clock: true, .. } = time {
-        restore_point::warn_of_clocks(client, repository, &logs, plan.as_ref().ok()).await;
-    }
-    plan
+    Ok(raw.into_iter().chain(transactional).next().map(|(key, _)| key))
 }
 
 impl RestoreJob {
-    /// Selects the backup and the log segments, and warns of newer data that they leave out. Writes
+    /// Selects the backup and the log segments, and checks that they can be restored. Writes
     /// nothing. The cluster version must allow `Feature::RolesAndRestore`.
     pub async fn prepare(
         repository: Repository,
@@ -195,17 +240,8 @@ impl RestoreJob {
         let saved_checkpoint = client.get([&prefix[..], CHECKPOINT_KEY].concat()).await?;
         let unfinished = saved_checkpoint
             .and_then(|value| serde_json::from_slice::<RestoreCheckpoint>(&value).ok());
-        let named = options.name.as_deref().filter(|name| *name != "latest");
-        let plan = match &options.at {
-            Some(time) => {
-                Some(plan_replay(&client, &repository, time, named, unfinished.as_ref()).await?)
-            }
-            None => None,
-        };
-        // Repeating the command resumes the same backup, even if `latest` has changed since.
-        let name = plan.as_ref().map(|plan| plan.base.name.as_str()).or(named);
-        let name = name.or(unfinished.as_ref().map(|earlier| earlier.backup.as_str()));
-        let manifest = repository.load_backup(name.unwrap_or("latest")).await?;
+        let Selection { manifest, plan } =
+            select(&client, &repository, &options, unfinished.as_ref()).await?;
         let mut keyspaces = manifest.keyspaces.clone();
         if let Some(plan) = &plan
             && let Some(last) = plan.segments.last()
@@ -230,15 +266,6 @@ impl RestoreJob {
             keyspaces.clear();
         }
         crate::keyspaces::check(&client, &keyspaces).await?;
-        let omissions = match options.at {
-            Some(RestorePoint::Time { .. }) => Ok(Vec::new()),
-            Some(RestorePoint::Latest) | None => {
-                restore_point::omissions(&repository, &manifest, plan.as_ref()).await
-            }
-        };
-        // An unreadable change log must not prevent the restore of a full backup.
-        let omissions = omissions.unwrap_or_else(|failure| vec![failure.message]);
-        omissions.iter().for_each(|omission| repository.note(&format!("warning: {omission}")));
         Ok(Self {
             manifest,
             keyspaces,
@@ -332,7 +359,7 @@ impl RestoreJob {
             }
             Some(other) => {
                 return Err(BackupError::new(format!(
-                    "the restore of {} into this cluster is unfinished: rerun it to resume, or {}",
+                    "the restore of {} into this cluster is unfinished: resume it by that name, or {}",
                     key::display(other.backup.as_bytes()),
                     if self.plan.is_some() { "delete its keys" } else { "pass --overwrite" }
                 )));
@@ -340,28 +367,29 @@ impl RestoreJob {
             None => self.check_empty().await.map(|()| (0, 0))?,
         };
         let (run, overwrites) = (rand::random(), self.overwrites.get());
-        let replay =
-            self.options.at.as_ref().zip(self.plan.as_ref()).map(|(time, plan)| ReplayCheckpoint {
-                argument: time.argument().to_owned(),
-                at: plan.target_ts.0,
-                replayed: self.replayed.get(),
-            });
-        let checkpoint =
-            RestoreCheckpoint { backup, manifest_sha256, run, chunks, expired, overwrites, replay };
+        let point = self.options.point();
+        let replay = point.zip(self.plan.as_ref()).map(|(time, plan)| ReplayCheckpoint {
+            argument: time.argument().to_owned(),
+            at: plan.target_ts.0,
+            replayed: self.replayed.get(),
+        });
+        let is_latest = point == Some(&RestorePoint::Latest);
+        let checkpoint = RestoreCheckpoint {
+            backup,
+            manifest_sha256,
+            run,
+            chunks,
+            expired,
+            overwrites,
+            is_latest,
+            replay,
+        };
         self.write_checkpoint(found, &checkpoint).await?;
         Ok(checkpoint)
     }
 
     async fn check_empty(&self) -> BackupResult {
-        let KeyRange { start, end } = quorate_client::prefix(&self.options.prefix);
-        let raw = self.client.scan(start.clone(), end.clone(), 1).await?;
-        let txn = self.client.begin().await?;
-        let mut transactional = txn.scan(start, end.clone(), 1).await?;
-        // A new cluster may already have etcd gateways.
-        while let Some((key, _)) = transactional.pop_if(|(key, _)| epoch::is_bookkeeping(key)) {
-            transactional = txn.scan(quorate_client::only(&key).end, end.clone(), 1).await?;
-        }
-        let Some((key, _)) = raw.first().or(transactional.first()) else { return Ok(()) };
+        let Some(key) = first_key(&self.client, &self.options.prefix).await? else { return Ok(()) };
         let options = match self.plan {
             Some(_) => "or pass an unused --into-prefix",
             None => "pass an unused --into-prefix, or --overwrite",

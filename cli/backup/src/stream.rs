@@ -21,6 +21,7 @@ use crate::change_log::{self, ChangeLogs, show_end};
 use crate::clock::ClockLead;
 use crate::create::BackupJob;
 use crate::error::{BackupError, BackupResult};
+use crate::integrity::{ChunkChecker, Evidence};
 use crate::protocol::SharedFiles as _;
 use crate::repository::Repository;
 use crate::segment::{BAD_CHECKSUM, Segment, SegmentName};
@@ -283,8 +284,8 @@ impl StreamJob {
         Ok(())
     }
 
-    /// Takes a full backup whenever the log has no base, because the log is new or its base was
-    /// deleted.
+    /// Takes a full backup whenever the log has no base, because the log is new, or its base is
+    /// damaged or was deleted.
     async fn maintain_base(&self) -> BackupResult<Infallible> {
         loop {
             let base = self.retry(async || self.find_or_take_base().await).await?;
@@ -297,6 +298,7 @@ impl StreamJob {
     }
 
     async fn find_or_take_base(&self) -> BackupResult<BaseBackup> {
+        let mut taken = None;
         loop {
             // Read `self.last` first, so that the listing includes that segment.
             let (last, timeline) = (self.last.get(), self.timeline().await?);
@@ -307,12 +309,27 @@ impl StreamJob {
                 .bases_from(start, last.origin)
                 .filter(|it| !history.excludes(it.finished_ts));
             if let Some(base) = bases.max_by_key(|base| base.snapshot_ts) {
-                return Ok(base.clone());
+                // Checking a large base takes long, which must not raise an alert.
+                self.metrics.lock().has_base = true;
+                if taken.as_ref() == Some(&base.name) || self.is_intact(base).await? {
+                    return Ok(base.clone());
+                }
             }
             self.metrics.lock().has_base = false;
             self.repository.note("taking a full backup as the base of the change log");
-            self.backups.run(start).await?;
+            taken = Some(self.backups.run(start).await?.name);
         }
+    }
+
+    /// Returns whether the chunks of `base` are intact. Reports the first one that is not.
+    async fn is_intact(&self, base: &BaseBackup) -> BackupResult<bool> {
+        let manifest = self.repository.load_backup(&base.name).await?;
+        let mut checker = ChunkChecker::new(&self.repository);
+        let problem = checker.first_problem(&manifest, Evidence::Checksum).await?;
+        if let Some(problem) = &problem {
+            self.repository.note(&format!("error: backup {} is unusable: {problem}", base.name));
+        }
+        Ok(problem.is_none())
     }
 
     /// Returns whether `base` exists and no later segment is missing. Reports a lost segment.
@@ -374,7 +391,7 @@ impl StreamJob {
 
     /// Returns the file that identifies the most recently started stream of this cluster.
     fn owner_path(&self) -> String {
-        format!("streams/{}", self.client.cluster_id())
+        change_log::owner_path(self.client.cluster_id())
     }
 }
 

@@ -20,6 +20,8 @@ pub(crate) struct Timeline {
     pub(crate) floor: Tso,
     /// The segments, by the timestamp at which each was closed (`sealed_ts`).
     pub(crate) segments: BTreeMap<Tso, SegmentName>,
+    /// The `sealed_ts` of the segments that [`Self::discard`] has removed from `segments`.
+    pub(crate) damaged: BTreeSet<Tso>,
     pub(crate) bases: Vec<BaseBackup>,
     /// The timestamps of unfinished backups.
     pub(crate) unfinished_backups: Vec<Tso>,
@@ -65,6 +67,12 @@ impl Timeline {
     /// Returns the segment from which a stream resumes.
     pub(crate) fn head(&self) -> Option<SegmentName> {
         self.segments.values().max_by_key(|segment| (segment.until_ts, segment.sealed_ts)).copied()
+    }
+
+    /// Leaves a damaged segment out of all further decisions.
+    pub(crate) fn discard(&mut self, segment: &SegmentName) {
+        self.segments.remove(&segment.sealed_ts);
+        self.damaged.insert(segment.sealed_ts);
     }
 
     /// Returns the minimum `snapshot_ts` of a base for the chain that ends with segment `sealed`.
@@ -122,15 +130,20 @@ impl Timeline {
         Some(ReplayPlan { target_ts: at, base, segments })
     }
 
+    /// Plans a restore of the time at which the newest base inside a window finished. If those
+    /// segments are intact, no older base can restore a later time than that base.
+    pub(crate) fn plan_newest_base(&self) -> Option<ReplayPlan> {
+        let mut bases = Vec::from_iter(&self.bases);
+        bases.sort_by_key(|base| base.snapshot_ts);
+        bases.iter().rev().find_map(|base| self.plan(base.finished_ts, Some(base.name.as_str())))
+    }
+
     /// Returns the bases that retention must keep: the newest one inside a window, and the newest
     /// one of the head's chain, whose finish time the log may not cover yet. They are usually the
     /// same.
     pub(crate) fn newest_bases(&self) -> impl Iterator<Item = &BaseBackup> {
-        let mut bases = Vec::from_iter(&self.bases);
-        bases.sort_by_key(|base| base.snapshot_ts);
-        let restorable = bases
-            .into_iter()
-            .rfind(|base| self.plan(base.finished_ts, Some(base.name.as_str())).is_some());
+        let restorable =
+            self.plan_newest_base().and_then(|plan| self.bases.iter().find(|it| **it == plan.base));
         let current = self.head().and_then(|head| {
             self.bases_from(self.chain_start(head.sealed_ts), head.origin)
                 .max_by_key(|base| base.snapshot_ts)
@@ -157,11 +170,13 @@ impl Timeline {
     /// Returns the `sealed_ts` of parents that are absent although no prune deleted them.
     pub(crate) fn missing_segments(&self) -> BTreeSet<Tso> {
         let children = self.segments.values().filter(|it| it.parent > it.origin.max(self.floor));
-        children.map(|it| it.parent).filter(|parent| !self.segments.contains_key(parent)).collect()
+        let is_absent = |it: &Tso| !self.segments.contains_key(it) && !self.damaged.contains(it);
+        children.map(|it| it.parent).filter(is_absent).collect()
     }
 
     /// Selects the segments that precede every base. With `keep`, only that much time before the
-    /// end of the log must stay restorable. The head always stays, so that a stream can resume.
+    /// end of the log must stay restorable. The head always stays, so that a stream can resume,
+    /// and so does the log of the last restorable time.
     pub(crate) fn plan_trim(&self, keep: Option<Duration>, now: Tso) -> Option<LogTrim> {
         let head = self.head()?;
         let mut log_ends: BTreeMap<_, _> =
@@ -181,7 +196,8 @@ impl Timeline {
             .map(|base| base.snapshot_ts)
             .chain(self.unfinished_backups.iter().copied().filter(is_logged))
             .min();
-        let floor = at_cutoff.or(oldest).unwrap_or(head.sealed_ts).max(self.floor);
+        let needed = self.plan_newest_base().map_or(Tso::MAX, |plan| plan.base.snapshot_ts);
+        let floor = at_cutoff.or(oldest).unwrap_or(head.sealed_ts).min(needed).max(self.floor);
         let old = self.segments.range(..=floor).map(|(_, segment)| *segment);
         Some(LogTrim { floor, segments: old.filter(|segment| *segment != head).collect() })
     }

@@ -1,4 +1,4 @@
-//! Tests of the backups that `--keep-log` retains.
+//! Tests of the backups and segments that a prune retains.
 
 use super::*;
 
@@ -35,5 +35,22 @@ fn every_time_of_the_kept_period_stays_restorable_and_older_bases_expire() {
             assert_eq!(base(&after), base(&before), "keeping {keep:?}");
         }
         assert!(after.bases.iter().all(|it| it.finished_ts.physical_ms() + 10 + keep_ms > 75));
+    }
+}
+
+#[test]
+fn no_trim_deletes_the_last_restorable_time_whichever_segment_is_damaged() {
+    let intact = timeline(&[(10, 35)]);
+    for (segment, keep_ms) in intact.segments.values().flat_map(|it| [(it, 0), (it, 10)]) {
+        let mut before = intact.clone();
+        before.discard(segment);
+        assert!(before.missing_segments().is_empty());
+        let bases = before.newest_bases().cloned().collect();
+        let mut after = Timeline { bases, ..before.clone() };
+        let trim = after.plan_trim(Some(Duration::from_millis(keep_ms)), Tso::MAX).unwrap();
+        after.floor = trim.floor;
+        after.segments.retain(|_, segment| !trim.segments.contains(segment));
+        assert!(before.latest(None).is_some());
+        assert_eq!(after.latest(None), before.latest(None), "without {segment:?}");
     }
 }

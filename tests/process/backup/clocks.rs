@@ -34,6 +34,8 @@ async fn the_lead_that_a_sole_members_clock_leaves_is_reported() {
     // The log records the lead, so a cluster with correct clocks reports it too.
     let (target, _) = start(1, &repository).await;
     backup(&target, "restore repo --at 1s").assert_fails(1, &["outside", "was 8 h ahead"]);
-    let warnings = backup(&target, &restore).with_code(0).stderr;
-    assert!(warnings.contains("was 8 h ahead") && !warnings.contains("is 8 h"), "{warnings}");
+    let refusal = backup(&target, &restore).with_code(1).stderr;
+    assert!(refusal.contains("was 8 h ahead") && !refusal.contains("is 8 h"), "{refusal}");
+    // The second suggestion is for a time from `list`.
+    backup(&target, &format!("restore repo {}", refusal.split('`').nth(3).unwrap())).with_code(0);
 }

@@ -128,10 +128,10 @@ async fn a_backup_of_a_lost_history_is_neither_resumed_nor_used_as_a_base() {
     stream.stop();
     assert!(backup(&cluster, "verify repo").with_code(0).stderr.contains("has forked"));
     let wanted = contents(&client).await;
-    for point in ["latest --into-prefix full/", "--at latest --into-prefix log/"] {
-        let warnings = backup(&cluster, &format!("restore repo {point}")).with_code(0).stderr;
-        assert!(warnings.contains("forked") && !warnings.contains("--at latest"), "{warnings}");
-    }
+    backup(&cluster, "restore repo latest --into-prefix log/")
+        .assert_fails(1, &["forked", "--at latest"]);
+    let restored = backup(&cluster, "restore repo --at latest --into-prefix log/").with_code(0);
+    assert!(restored.stderr.contains("forked"), "{restored:?}");
     backup(&cluster, "prune repo --keep-last 1 --keep-log 1ms --yes").with_code(0);
     backup(&cluster, "restore repo --at latest --into-prefix p/").with_code(0);
     assert!(contents_under(&client, "p/").await == wanted, "the restored data differs");

@@ -41,7 +41,8 @@ impl FileGate {
         Self::at(cluster.home().join("repo").join(second))
     }
 
-    /// Holds a restore of the backup `name` at its last chunk.
+    /// Holds a resumed restore of the backup `name` at its last chunk. A new one would be held
+    /// earlier, while it checks the chunks.
     pub(super) fn for_restore(repository: &Path, name: &str) -> Self {
         Self::at(repository.join(chunk_paths(repository, name).pop().unwrap()))
     }

@@ -24,7 +24,7 @@ impl Stream {
         Self::of(command(cluster, line))
     }
 
-    fn of(mut command: Command) -> Self {
+    pub(super) fn of(mut command: Command) -> Self {
         let log = tempfile::NamedTempFile::new().unwrap();
         command.stderr(log.reopen().unwrap());
         Self { process: BackgroundCommand::start(command), log }
@@ -44,8 +44,12 @@ impl Stream {
         });
     }
 
+    pub(super) fn signal(&self, signal: Signal) {
+        send_signal(self.process.id(), signal);
+    }
+
     pub(crate) fn stop(self) {
-        send_signal(self.process.id(), Signal::TERM);
+        self.signal(Signal::TERM);
         self.assert_exits(0, "the change log ends at");
     }
 }
@@ -111,9 +115,9 @@ pub(super) async fn churn(client: &Client, round: usize) {
     client.increment("counter", 1).await.unwrap();
 }
 
-fn segments(repository: &tempfile::TempDir) -> Vec<PathBuf> {
+pub(super) fn segments(repository: &tempfile::TempDir) -> Vec<PathBuf> {
     let files = repository.path().join("log").read_dir().unwrap().map(|file| file.unwrap().path());
-    BTreeSet::from_iter(files).into_iter().collect()
+    BTreeSet::from_iter(files.filter(|file| !is_partial(file))).into_iter().collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -142,10 +146,7 @@ async fn past_times_are_restored_after_kills_splits_and_a_second_stream() {
     source.stores[leader.unwrap()].start();
     drop(second);
     // The newest segment so far is neither the first nor the last that the restore replays.
-    let segments = fs::read_dir(repository.path().join("log")).unwrap();
-    let names = segments.map(|it| it.unwrap().file_name().into_string().unwrap());
-    // A name with `#` is that of an unfinished upload.
-    let middle_segment = names.filter(|name| !name.contains('#')).max().unwrap();
+    let middle_segment = segments(&repository).pop().unwrap();
 
     // No stream is running now, so the next one must catch up on these changes.
     source.split(client.placement(), vec!["k/00200".into()]).await;
@@ -168,8 +169,13 @@ async fn past_times_are_restored_after_kills_splits_and_a_second_stream() {
 
     let (target, client) = start(1, &repository).await;
     let restore = format!("restore repo --at {before}");
-    let gate = FileGate::at(repository.path().join("log").join(middle_segment));
+    // The restore reads all segments before it starts, so a lock holds it until the gate is set.
+    let holder = client.begin().await.unwrap();
+    holder.get_for_update("k/00001").await.unwrap();
     let running = BackgroundCommand::start(command(&target, &restore));
+    wait_for_restore(&client).await;
+    let gate = FileGate::at(middle_segment);
+    holder.commit().await.unwrap();
     eventually("a replayed segment", TIMEOUT, || async {
         let marker = client.get("\0quorate/unfinished-restore").await.unwrap().ok_or("none")?;
         let marker: Value = serde_json::from_slice(&marker).unwrap();
@@ -386,11 +392,7 @@ async fn a_running_stream_reports_a_lost_segment_and_takes_a_new_base() {
     let stream = Stream::start(&cluster, &format!("{STREAM} --metrics-listen {address}"));
     stream.wait_for("builds on backup");
     caught_up(&cluster, &client).await;
-    // The name of an unfinished upload has a suffix.
-    let is_stored = |path: &PathBuf| {
-        path.file_name().unwrap().to_str().unwrap().split('-').all(|it| it.parse::<u64>().is_ok())
-    };
-    fs::remove_file(segments(&repository).into_iter().rfind(is_stored).unwrap()).unwrap();
+    fs::remove_file(segments(&repository).pop().unwrap()).unwrap();
     stream.wait_for("has a gap");
     caught_up(&cluster, &client).await;
     check_metrics(&address);
@@ -480,20 +482,21 @@ async fn the_time_that_a_restore_prints_is_accepted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restore_warns_if_the_newest_backup_is_of_another_cluster() {
+async fn latest_is_refused_if_the_newest_backup_is_of_another_cluster() {
     let repository = tempfile::tempdir().unwrap();
     let (old, client) = start(1, &repository).await;
     let stream = Stream::start(&old, STREAM);
-    caught_up(&old, &client).await;
+    let at = *caught_up(&old, &client).await[0].end();
     stream.stop();
     drop(old);
 
     let (new, _) = start(1, &repository).await;
-    let warns = |prefix: &str| {
-        let line = format!("restore repo --at latest --into-prefix {prefix}");
-        backup(&new, &line).with_code(0).stderr.contains("is of another cluster")
-    };
-    assert!(!warns("first/"));
+    let restore = |what: &str| backup(&new, &format!("restore repo {what}"));
+    let base = pruning::name(restore("--at latest --into-prefix a/"));
     backup(&new, "create repo").with_code(0);
-    assert!(warns("second/"));
+    let advice = format!("{base} --at latest");
+    restore("--at latest --into-prefix b/").assert_fails(1, &["different clusters", &advice]);
+    restore(&format!("{advice} --into-prefix b/")).with_code(0);
+    let notes = restore(&format!("--at {at} --into-prefix c/")).with_code(0).stderr;
+    assert!(notes.contains("is of another cluster"), "{notes}");
 }

@@ -67,7 +67,10 @@ async fn only_unused_chunks_are_deleted_in_every_kind_of_repository() {
     for place in ["repo/a", "repo/b --key-file key", "s3://vault/a", "s3://vault/ab --key-file key"]
     {
         let run = |verb: &str, rest: &str| {
-            let line = format!("{verb} {place} {rest} --s3-endpoint {endpoint}");
+            let mut line = format!("{verb} {place} {rest}");
+            if place.starts_with("s3") {
+                line += &format!(" --s3-endpoint {endpoint}");
+            }
             let key = [("AWS_ACCESS_KEY_ID", "test"), ("AWS_SECRET_ACCESS_KEY", "test")];
             run_to_exit(command(&cluster, &line).envs(key), &[&line])
         };

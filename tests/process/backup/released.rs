@@ -25,12 +25,14 @@ async fn an_encrypted_backup_and_a_change_log_of_format_1_are_restored() {
     for (name, flags) in [("plain", ""), ("vault", " --key-file key")] {
         let run = |line: String| backup(&cluster, &(line + flags)).with_code(0);
         assert_eq!(json(run(format!("verify {name}")))[1]["name"], "log");
-        run(format!("restore {name} latest --into-prefix {name}/base/"));
+        let listed = json(run(format!("list {name}")));
+        let full = listed[0]["name"].as_str().unwrap();
+        run(format!("restore {name} {full} --into-prefix {name}/base/"));
         assert_eq!(
             contents_under(&client, &format!("{name}/base/")).await,
             [base.clone(), base.clone()]
         );
-        run(format!("restore {name} --at latest --into-prefix {name}/log/"));
+        run(format!("restore {name} latest --into-prefix {name}/log/"));
         assert_eq!(contents_under(&client, &format!("{name}/log/")).await, logged);
         assert!(matches!(client.ttl(format!("{name}/log/lease")).await, Ok(Some(Ttl::Left(_)))));
     }

@@ -48,7 +48,9 @@ async fn restores_need_a_reset_which_compacts_all_that_clients_have_seen() {
 
     let mut watch = session.watch(seen + 1).await;
     run_cli(&cluster, "backup restore repo latest").assert_fails(1, &["not empty"]);
-    run_cli(&cluster, "backup restore repo latest --overwrite").with_code(0);
+    let listed = run_cli(&cluster, "backup list repo -o plain").with_code(0).stdout;
+    let base = listed.split('\t').next().unwrap();
+    run_cli(&cluster, &format!("backup restore repo {base} --overwrite")).with_code(0);
     next(&mut watch).await.unwrap_err();
     session.wait_for_refusal(ADVICE).await;
     let done = reset(&cluster);

@@ -24,7 +24,7 @@ const MIB_PER_SEC: u32 = 32;
 pub struct BackupCreateArgs {
     #[command(flatten)]
     source: BackupSourceArgs,
-    /// Start over, verify the existing chunks, and rewrite damaged ones
+    /// Start over, and read the existing chunks in a bucket instead of relying on its checksums
     #[arg(long)]
     repair: bool,
     #[command(flatten)]
@@ -54,12 +54,12 @@ pub(super) struct BackupSourceArgs {
 impl BackupSourceArgs {
     /// Opens or creates the repository, and connects to the cluster.
     pub(super) async fn open(&self, repair: bool) -> CliResult<BackupJob> {
-        self.to.warn_of_other_owner();
+        self.to.refuse_other_owner()?;
         let default_rate = MIB_PER_SEC * Machine::current().scale() as u32;
         let mib_per_sec = self.mib_per_sec.unwrap_or(default_rate);
         let deadline = self.connection.given_timeout().unwrap_or(STEP_TIMEOUT);
         let percent = self.cpu_percent.unwrap_or(if mib_per_sec == 0 { 100 } else { CPU_PERCENT });
-        let target = BackupTarget::open(&self.to.options()).await?;
+        let target = BackupTarget::open(&self.to.options()?).await?;
         let client = self.connection.client().await?.with_deadline(deadline).in_background(percent);
         let options = BackupOptions { mib_per_sec, chunk_kib: self.chunk_kib, repair };
         Ok(BackupJob::open(target, client, options).await?)

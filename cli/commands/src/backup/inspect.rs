@@ -26,7 +26,8 @@ pub struct BackupListArgs {
 pub struct BackupVerifyArgs {
     #[command(flatten)]
     from: RepositoryArgs,
-    /// Backup name from `backup list`, or `latest` [default: all, and the change log]
+    /// Backup name from `backup list`, or `latest` for the newest one and the change log since
+    /// then [default: all, and the change log]
     name: Option<String>,
     #[command(flatten)]
     output_args: OutputArgs,

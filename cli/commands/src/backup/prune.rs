@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use quorate_backup::protocol::StoredBackup;
 use quorate_backup::prune::{Deletion, FreedFiles, unreadable_advice};
+use quorate_backup::repository::Repository;
 use quorate_backup::retention::Retention;
 use quorate_proto::access::BACKUP_HOLD;
 use serde_json::json;
@@ -76,20 +77,25 @@ struct RetentionArgs {
 }
 
 pub(super) async fn delete(args: &BackupDeleteArgs) -> CliResult {
-    args.from.warn_of_other_owner();
-    let repository = args.from.open().await?;
+    let repository = args.deletion.open(&args.from).await?;
     args.deletion.run(&Deletion::of_names(&repository, &args.names).await?).await
 }
 
 pub(super) async fn prune(args: &BackupPruneArgs) -> CliResult {
-    args.from.warn_of_other_owner();
-    let repository = args.from.open().await?;
+    let repository = args.deletion.open(&args.from).await?;
     let RetentionArgs { last, within, daily, weekly, monthly } = args.retention;
     let retention = Retention { last, within, daily, weekly, monthly };
     args.deletion.run(&Deletion::of_expired(&repository, &retention, args.keep_log).await?).await
 }
 
 impl DeletionArgs {
+    async fn open(&self, from: &RepositoryArgs) -> CliResult<Repository> {
+        if !self.dry_run {
+            from.refuse_other_owner()?;
+        }
+        from.open().await
+    }
+
     /// Previews the deletion or carries it out, and prints the result.
     async fn run(&self, deletion: &Deletion<'_>) -> CliResult {
         let (verb, freed) = if self.dry_run {

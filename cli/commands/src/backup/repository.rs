@@ -1,5 +1,6 @@
 //! The flags that name a backup repository, and the display of the work on it.
 
+use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,9 +10,12 @@ use quorate_backup::observer::{Observer, Progress};
 use quorate_backup::repository::{Repository, RepositoryOptions};
 use reqwest::Url;
 
-use crate::exit::CliResult;
+use crate::exit::{CliFailure, CliResult};
 use crate::kv::progress::FileProgress;
-use crate::output;
+use crate::{local_path, output};
+
+/// The default of `--s3-retry`, in seconds.
+const S3_RETRY: u64 = 60;
 
 /// The location and key of a repository.
 #[derive(Clone, Debug, clap::Args)]
@@ -38,38 +42,68 @@ struct BucketArgs {
     /// Without an access key, fetch the credentials of this instance or pod from the cloud provider
     #[arg(long)]
     s3_instance_credentials: bool,
-    /// Seconds to retry a request while the server throttles or is down
-    #[arg(long, value_name = "SECONDS", default_value_t = 60,
-          value_parser = crate::duration::seconds::<u64>(0..=86_400))]
-    s3_retry: u64,
+    /// Seconds to retry a request while the server throttles or is down [default: 60]
+    #[arg(long, value_name = "SECONDS", value_parser = crate::duration::seconds::<u64>(0..=86_400))]
+    s3_retry: Option<u64>,
 }
 
 impl RepositoryArgs {
-    pub(super) fn options(&self) -> RepositoryOptions {
+    /// Fails if the name would denote a directory, but was meant as something else.
+    pub(super) fn options(&self) -> CliResult<RepositoryOptions> {
         let Self { repository, key_file, bucket } = self.clone();
         let BucketArgs { s3_endpoint, s3_instance_credentials, s3_retry } = bucket;
+        if !repository.contains("://") {
+            local_path::check(repository.as_ref()).map_err(|why| {
+                CliFailure::error(format!("{why}; a bucket is written s3://BUCKET/PREFIX"))
+            })?;
+            if s3_endpoint.is_some() || s3_instance_credentials || s3_retry.is_some() {
+                return Err(CliFailure::error(format!(
+                    "`{repository}` names a local directory, but the --s3 flags are for a bucket: \
+                     write s3://BUCKET/PREFIX, or omit those flags"
+                )));
+            }
+            if repository == "-" {
+                return Err(CliFailure::error(
+                    "a backup repository cannot be a pipe: name a directory or s3://BUCKET/PREFIX",
+                ));
+            }
+        }
+        let s3_retry = s3_retry.unwrap_or(S3_RETRY);
         let bucket = BucketOptions { s3_endpoint, s3_instance_credentials, s3_retry };
-        RepositoryOptions { repository, key_file, bucket, observer: Arc::new(Stderr) }
+        Ok(RepositoryOptions { repository, key_file, bucket, observer: Arc::new(Stderr) })
     }
 
-    /// Warns if root is about to write beside the stream of another user, such as the package's.
-    pub(super) fn warn_of_other_owner(&self) {
-        let dir = &self.repository;
-        if let Ok(log) = Path::new(dir).join("log").metadata()
-            && let owner @ 1.. = log.uid()
+    /// Fails if root is about to write beside the stream of another user, such as the package's.
+    /// That stream could not use the new files and directories.
+    pub(super) fn refuse_other_owner(&self) -> CliResult {
+        let dir = Path::new(&self.repository);
+        let log = ["log", "encrypted/log"].iter().find_map(|log| dir.join(log).metadata().ok());
+        if let Some(owner @ 1..) = log.map(|log| log.uid())
             && rustix::process::geteuid().is_root()
+            && owner_of_new_files(dir).is_some_and(|new_owner| new_owner != owner)
         {
-            output::note(&format!(
-                "warning: the backup stream of user {owner} cannot use files that root writes: run \
-                 `chown -R {owner} {dir}` afterwards, and this command as that user in future"
-            ));
+            return Err(CliFailure::error(format!(
+                "the backup stream of user {owner} could not use files that root writes: run this \
+                 command with `sudo -u '#{owner}'`, or if that stream has ended for good, first \
+                 run `chown -R root {}`",
+                dir.display()
+            )));
         }
+        Ok(())
     }
 
     /// Opens an existing repository, and checks the key.
     pub(super) async fn open(&self) -> CliResult<Repository> {
-        Ok(self.options().open().await?)
+        Ok(self.options()?.open().await?)
     }
+}
+
+/// Creates a file in `dir` to see who owns it. Network file systems can map root to another user.
+fn owner_of_new_files(dir: &Path) -> Option<u32> {
+    let path = dir.join(format!(".owner-{}", std::process::id()));
+    let metadata = File::create_new(&path).ok()?.metadata();
+    let _ = fs::remove_file(path);
+    Some(metadata.ok()?.uid())
 }
 
 /// Shows notes and progress on stderr.

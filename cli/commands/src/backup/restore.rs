@@ -6,7 +6,7 @@ use std::time::Instant;
 use quorate_backup::change_log::{show_end, show_time};
 use quorate_backup::require_version;
 use quorate_backup::restore::{ReplayedLog, RestoreJob, RestoreOptions, RestoredBackup};
-use quorate_backup::restore_point::RestorePoint;
+use quorate_backup::restore_point::{RestorePoint, TimeForm};
 use quorate_client::{Client, ClientOptions, Timestamp};
 use quorate_proto::Tso;
 use quorate_wire::version::Feature;
@@ -25,12 +25,12 @@ use crate::stream_gaps::warn_of_bulk_write;
 pub struct BackupRestoreArgs {
     #[command(flatten)]
     from: RepositoryArgs,
-    /// Backup name from `backup list`, or `latest` for the newest full backup without the change
-    /// log; with --at, the backup to start from
+    /// Backup name from `backup list`, or `latest` for the newest data, including the change log;
+    /// with --at, the backup to start from
     #[arg(required_unless_present = "at")]
     name: Option<String>,
     /// Restore the data as of this time: a duration ago (5m), an RFC 3339 time, a timestamp, or
-    /// `latest` for the end of the change log
+    /// `latest`
     #[arg(long, value_name = "TIME", allow_hyphen_values = true, conflicts_with = "overwrite")]
     at: Option<RestoreTime>,
     /// Prepend this prefix to every key; only the range under the prefix must be empty
@@ -57,7 +57,7 @@ pub struct BackupRestoreArgs {
 /// The value of `--at`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum RestoreTime {
-    /// The end of the last restorable window.
+    /// The newest state in the repository.
     Latest,
     Time(AsOf),
 }
@@ -85,7 +85,11 @@ impl RestoreTime {
         Ok(RestorePoint::Time {
             at: Tso(time.resolve(now).unwrap_or(now).as_u64()),
             argument: time.to_string(),
-            is_by_clock: matches!(time, AsOf::Time(_) | AsOf::Ago(_)),
+            form: match time {
+                AsOf::Timestamp(_) => TimeForm::Timestamp,
+                AsOf::Time(_) => TimeForm::Date,
+                AsOf::Ago(_) => TimeForm::Ago,
+            },
         })
     }
 }
@@ -97,7 +101,7 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
     let client = args.connection.client_with(options).await?;
     require_version(&client, Feature::RolesAndRestore).await?;
     let client = client.with_deadline(args.connection.given_timeout().unwrap_or(STEP_TIMEOUT));
-    let show_at = if matches!(args.at, Some(RestoreTime::Latest)) { show_end } else { show_time };
+    let show_at = if matches!(args.at, Some(RestoreTime::Time(_))) { show_time } else { show_end };
     let at = match args.at {
         Some(time) => Some(time.resolve(&client).await?),
         None => None,
