@@ -11,7 +11,7 @@ use quorate_proto::{Term, Tso, memcomparable};
 use quorate_store::core::SplitOptions;
 use quorate_store::core::background::measure;
 use quorate_store::core::execution::result::RequestFailure;
-use quorate_store::core::format::command::{delete_versions, txn_writes};
+use quorate_store::core::format::command::{delete_range, delete_versions, txn_writes};
 use quorate_store::core::mvcc::{
     self, CommitMode, GcCursor, GcLimits, MutationKind, MvccReader, PrewriteStep, encoded_range,
 };
@@ -20,6 +20,7 @@ use quorate_store::core::state::cluster_cache::ClusterCache;
 use quorate_wire::access::RoleBindings;
 use quorate_wire::kvrpcpb::{Context, Mutation, PrewriteRequest, RawPutRequest, TxnContext};
 use quorate_wire::placement::{Quota, QuotaKeys, QuotaList, StoreOrders};
+use quorate_wire::quota::Measure;
 use quorate_wire::reason::{self, Cause};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 use rand::rngs::SmallRng;
@@ -232,6 +233,29 @@ fn deletions_that_the_sample_misses_are_recounted_at_a_bounded_rate() {
     store.roll_back(10, &[key(0)]);
     store.run(100);
     assert_eq!((store.live(1), scans(&mut store) - before), (Some(2_000_000 - 60 * 100), 3));
+}
+
+#[test]
+fn scans_confirm_the_size_of_a_queue_that_range_deletions_keep_trimming() {
+    const BATCH: usize = 1_100;
+    let mut store = store_with(Quota { needs_scan: true, ..quota() });
+    store.put(1, (0..20 * BATCH).map(|number| (key(number), 84)));
+    for trimmed in 1..=12 {
+        let [start, end] = [trimmed - 1, trimmed].map(|batches| key(batches * BATCH));
+        store.scan();
+        store.apply(1, |region| {
+            delete_range(stamp(region, 0), start.as_bytes(), end.as_bytes()).unwrap()
+        });
+        let reading = store.world().local(1).size().read();
+        assert!(reading.is_stale, "a range tombstone needs another scan");
+        let scanned = (21 - trimmed as u64) * BATCH as u64 * 100;
+        for measure in [Measure::Live, Measure::Stored] {
+            let size = reading.estimate(measure).unwrap();
+            assert_eq!((size.bytes, size.unconfirmed_bytes), (scanned, 0), "{measure:?}");
+        }
+    }
+    store.run(6);
+    assert_eq!(store.live(1), Some(8 * BATCH as u64 * 100));
 }
 
 #[test]

@@ -10,6 +10,10 @@
 //! - a range tombstone or an SST file has changed records without naming them; or
 //! - so much was deleted that too few records are sampled.
 //!
+//! On a leader, a range tombstone leaves the result of the last scan *confirmed* until the next one
+//! replaces it. Otherwise no scan would ever confirm the size of a queue that is trimmed all the
+//! time, and its quota would never refuse a write.
+//!
 //! Only leaders scan (`background::measure`). Without a sample the size is a guess, which placement
 //! uses only if it knows nothing better.
 //!
@@ -75,6 +79,8 @@ pub struct SizeReading {
     pub scan: Option<Arc<Scan>>,
     /// Whether the region needs a scan for its size to be known.
     pub is_stale: bool,
+    /// Whether the result of the last scan still counts.
+    is_confirmed: bool,
     /// Whether any record was put or deleted since the last scan began.
     pub has_changed: bool,
     /// The live size, if the scan has measured it.
@@ -90,7 +96,8 @@ pub struct SizeReading {
 pub struct Estimate {
     /// The estimated size.
     pub bytes: u64,
-    /// The part that no scan has confirmed: the change since the last one, or all if it is stale.
+    /// The part that no scan has confirmed: the change since the last one, or all if its
+    /// result no longer counts.
     pub unconfirmed_bytes: u64,
     /// Whether the size needs a scan to be known.
     pub is_stale: bool,
@@ -114,7 +121,7 @@ impl SizeReading {
 
     /// Returns the part of the estimate that no scan has confirmed: its change since the last one.
     pub fn unconfirmed_bytes(&self) -> u64 {
-        match self.scan.as_ref().filter(|_| !self.is_stale) {
+        match self.scan.as_ref().filter(|_| self.is_confirmed) {
             Some(scan) => self.size.bytes.abs_diff(scan.size.bytes),
             None => self.size.bytes,
         }
@@ -151,6 +158,8 @@ struct MeterState {
     unsampled: RegionSize,
     /// True if a scan has begun since the last change that a sample cannot follow.
     is_scanned: bool,
+    /// True if the measurement is stale on a follower, where no scan will replace it soon.
+    is_outdated: bool,
     /// The writes since a running scan began, which it may have missed.
     concurrent: Option<Vec<Change>>,
     has_changed: bool,
@@ -171,7 +180,9 @@ impl MeterState {
         let live = self.live.as_ref()?;
         let bytes = live.estimate().saturating_add(self.unsampled.bytes);
         let is_stale = !self.is_scanned || !live.is_precise();
-        let unconfirmed_bytes = if is_stale { bytes } else { bytes.abs_diff(live.scanned_bytes()) };
+        let is_confirmed = live.is_precise() && !self.is_outdated;
+        let unconfirmed_bytes =
+            if is_confirmed { bytes.abs_diff(live.scanned_bytes()) } else { bytes };
         Some(Estimate { bytes, unconfirmed_bytes, is_stale, has_changed: live.has_changed() })
     }
 
@@ -195,6 +206,7 @@ impl SizeMeter {
             size: state.size(),
             scan: measurement.map(|(_, scan)| Arc::clone(scan)),
             is_stale: !state.is_scanned || measurement.is_some_and(|(it, _)| !it.is_precise()),
+            is_confirmed: !state.is_outdated && measurement.is_some_and(|(it, _)| it.is_precise()),
             has_changed: state.has_changed,
             live: state.live_estimate(),
             written: state.written,
@@ -220,6 +232,7 @@ impl SizeMeter {
             state.is_scanned = false;
             added += unlisted;
         }
+        state.is_outdated |= !is_leader && !state.is_scanned;
         if is_leader || state.measurement.is_some() {
             state.written += added;
         }
@@ -249,6 +262,7 @@ impl SizeMeter {
         state.unsampled = if result.is_some() { RegionSize::default() } else { state.size() };
         state.measurement = None;
         state.live = None;
+        state.is_outdated = false;
         if let Some(ScanResult { scan, mut sample, live }) = result {
             sample.calibrate(scan.size);
             state.measurement = Some((sample, Arc::new(scan)));

@@ -49,6 +49,18 @@ fn a_range_deletion_during_a_scan_leaves_its_result_stale() {
 }
 
 #[test]
+fn a_scan_stays_confirmed_after_a_range_deletion_only_on_a_leader() {
+    for (is_leader, unconfirmed_bytes) in [(true, 0), (false, 10)] {
+        let meter = SizeMeter::default();
+        meter.begin_scan();
+        meter.record(&writes(|batch| batch.delete_range(Cf::Data, "b", "c")), true);
+        meter.end_scan(found(&["a"]));
+        meter.record(&writes(|batch| batch.delete_range(Cf::Data, "c", "d")), is_leader);
+        assert_eq!(meter.read().unconfirmed_bytes(), unconfirmed_bytes);
+    }
+}
+
+#[test]
 fn a_change_of_the_range_during_a_scan_voids_its_result() {
     let meter = SizeMeter::default();
     meter.begin_scan();
