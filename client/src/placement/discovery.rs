@@ -1,6 +1,7 @@
 //! Discovery of placement's members and leader.
 
 use std::{
+    net::SocketAddr,
     sync::{Arc, atomic::Ordering},
     time::{Duration, Instant},
 };
@@ -120,6 +121,7 @@ impl LeaderClient {
                     }
                     Err(error) => error,
                 };
+                self.search_names(deadline).await;
                 let wait = backoff.next(BackoffKind::Ordinary, Duration::ZERO);
                 if Instant::now() + wait >= deadline {
                     return Err(last_error);
@@ -128,6 +130,34 @@ impl LeaderClient {
                 tokio::time::sleep(wait).await;
             }
         })
+    }
+
+    /// Asks each address of the configured names for the members. One name may stand for all nodes,
+    /// and its own channel may keep leading to a node that has no cluster yet.
+    async fn search_names(&self, deadline: Instant) {
+        let deadline = deadline.min(Instant::now() + GET_MEMBERS_TIMEOUT);
+        let mut searches = Vec::new();
+        for name in &self.configured_endpoints {
+            searches.push(self.search_name(name, deadline));
+        }
+        // The next query reports why no member is found.
+        let _ = tokio::time::timeout_at(deadline.into(), join_all(searches)).await;
+    }
+
+    async fn search_name(&self, name: &str, deadline: Instant) {
+        let resolved = self.dialer.resolve(name).await.ok();
+        let Some((sockets, dialer)) = resolved.filter(|(sockets, _)| sockets.len() > 1) else {
+            return;
+        };
+        let dialer = &dialer;
+        let ask = |socket: SocketAddr| async move {
+            let channel = dialer.dial(&socket.to_string()).await.ok()?;
+            let members = get_members(channel, deadline).await.ok()?;
+            let found = cluster_of(&members);
+            let is_wanted = found != 0 && [0, found].contains(&self.cluster_id());
+            is_wanted.then(|| self.update_members(&members))
+        };
+        join_all(sockets.into_iter().map(ask)).await;
     }
 
     /// Adopts the cluster that the configured addresses belong to, if another cluster has only

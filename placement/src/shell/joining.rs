@@ -4,6 +4,7 @@
 use std::error::Error as _;
 use std::time::Duration;
 
+use futures::future::join_all;
 use quorate_proto::tls::Dialer;
 use quorate_wire::identity::Recipient;
 use quorate_wire::placement::{
@@ -31,7 +32,7 @@ pub(crate) async fn join(
     loop {
         let mut search = LeaderSearch::new(seeds.iter().cloned());
         while let Some(address) = search.next_address() {
-            if let Some(response) = search.on_response(call(dialer, &address, request).await) {
+            if let Some(response) = search.on_response(call_name(dialer, &address, request).await) {
                 return response.map_err(|refusal| refusal.message);
             }
         }
@@ -41,6 +42,31 @@ pub(crate) async fn join(
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
+}
+
+/// Sends the request to `name`, and to each of its addresses if that leads to no leader. One name
+/// may stand for all members, including this one.
+async fn call_name(
+    dialer: &Dialer,
+    name: &str,
+    request: &JoinPlacementRequest,
+) -> MemberResponse<JoinPlacementResponse> {
+    let leads_on = |response: &MemberResponse<JoinPlacementResponse>| match response {
+        MemberResponse::Accepted(_) => true,
+        MemberResponse::Refused(refusal) => refusal.is_final() || refusal.leader.is_some(),
+        MemberResponse::NoResponse(_) => false,
+    };
+    let first = call(dialer, name, request).await;
+    if leads_on(&first) {
+        return first;
+    }
+    let resolved = dialer.resolve(name).await.ok();
+    let Some((sockets, dialer)) = resolved.filter(|(sockets, _)| sockets.len() > 1) else {
+        return first;
+    };
+    let addresses = Vec::from_iter(sockets.iter().map(ToString::to_string));
+    let responses = join_all(addresses.iter().map(|address| call(&dialer, address, request))).await;
+    responses.into_iter().find(leads_on).unwrap_or(first)
 }
 
 /// Sends the request to one member.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -64,6 +65,27 @@ impl Dialer {
         let name = server_name(&format!("{name}:0"))?;
         Arc::make_mut(&mut self.server_names).insert(address.to_owned(), name);
         Ok(self)
+    }
+
+    /// Resolves `HOST:PORT`, which may stand for several servers. Returns its distinct addresses,
+    /// and a dialer that checks the certificate at each of them as it would at `HOST:PORT`. This is
+    /// not a stable API.
+    ///
+    /// # Errors
+    /// Fails if the address is invalid, or the host cannot be resolved.
+    #[doc(hidden)]
+    pub async fn resolve(&self, address: &str) -> io::Result<(Vec<SocketAddr>, Self)> {
+        let endpoint = endpoint(address).map_err(io::Error::other)?;
+        let mut sockets = resolve(endpoint.uri()).await?;
+        sockets.sort_unstable();
+        sockets.dedup();
+        let mut dialer = self.clone();
+        if self.certificates.is_some() {
+            let name = self.server_name_at(address)?;
+            let names = sockets.iter().map(|socket| (socket.to_string(), name.clone()));
+            Arc::make_mut(&mut dialer.server_names).extend(names);
+        }
+        Ok((sockets, dialer))
     }
 
     /// Returns the certificates, or `None` for a plaintext dialer.
@@ -162,6 +184,11 @@ impl Dialer {
         endpoint.connect_with_connector_lazy(service_fn(move |uri| opener.clone().open_io(uri)))
     }
 
+    /// Returns the name for which the certificate at `address` must be valid.
+    fn server_name_at(&self, address: &str) -> io::Result<ServerName<'static>> {
+        self.server_names.get(address).cloned().map_or_else(|| server_name(address), Ok)
+    }
+
     /// Returns the endpoint and an opener that enforces its connect timeout. tonic's own timeout
     /// would include name resolution.
     fn opener(&self, endpoint: &Endpoint) -> (Endpoint, StreamOpener) {
@@ -188,9 +215,8 @@ impl StreamOpener {
     }
 
     async fn open(self, uri: Uri) -> Result<Box<dyn DialedStream>, DialError> {
-        let (host, port) = (uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(80));
-        let addresses = SYSTEM_RESOLVER.resolve(host, port).await?;
-        let Self { dialer: Dialer { certificates, server_names }, timeout, user_timeout } = self;
+        let addresses = resolve(&uri).await?;
+        let Self { dialer, timeout, user_timeout } = self;
         let timed_out = |limit| {
             io::Error::new(io::ErrorKind::TimedOut, format!("no connection within {limit:?}"))
         };
@@ -200,15 +226,19 @@ impl StreamOpener {
         if let Some(Err(error)) = user_timeout.map(|it| tcp::set_user_timeout(&stream, it)) {
             tracing::debug!(%error, "cannot set TCP_USER_TIMEOUT");
         }
-        let Some(certificates) = certificates else { return Ok(Box::new(stream)) };
+        let Some(certificates) = dialer.certificates.clone() else { return Ok(Box::new(stream)) };
         let address = uri.authority().map_or("", |authority| authority.as_str());
-        let name = server_names.get(address).cloned().map_or_else(|| server_name(address), Ok)?;
+        let name = dialer.server_name_at(address)?;
         let limit = patience::time_limit(address, timeout);
         let left = limit.saturating_sub(started_at.elapsed());
         let stream = tokio::time::timeout(left, handshake(certificates, name, stream)).await;
         patience::record(address, started_at.elapsed());
         Ok(Box::new(stream.map_err(|_| timed_out(limit))??))
     }
+}
+
+async fn resolve(uri: &Uri) -> io::Result<Vec<SocketAddr>> {
+    SYSTEM_RESOLVER.resolve(uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(80)).await
 }
 
 /// Creates an endpoint for a [`Dialer`] from `HOST:PORT`.
