@@ -139,7 +139,8 @@ pub(super) async fn try_node(
     }
     let call = async {
         let channel = context.security.dialer().dial(&address).await?;
-        let response = NodeInitClient::new(channel).init(InitRequest { check_for }).await;
+        let request = InitRequest { check_for, ..InitRequest::default() };
+        let response = NodeInitClient::new(channel).init(request).await;
         response.map(drop).map_err(|status| match status.code() {
             Code::Unimplemented | Code::AlreadyExists => "another process responds".to_owned(),
             _ => status.message().to_owned(),

@@ -2,10 +2,9 @@
 
 use futures::future::join_all;
 use quorate_client::Dialer;
-use tokio::time::timeout;
 use tonic::{Code, Status};
 
-use super::{CHECK_TIMEOUT, check_access, send};
+use super::{ask_name, check_access, random_id};
 use crate::exit::CliResult;
 
 /// The result of asking all nodes once.
@@ -15,22 +14,16 @@ pub(super) enum Verdict {
     NoCluster,
     /// A node has a cluster.
     HasCluster,
-    /// No node has shown a cluster, but these have not answered.
-    Waiting(Vec<SilentNode>),
-}
-
-/// A node that has not answered.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) struct SilentNode {
-    pub(super) address: String,
-    pub(super) reason: String,
+    /// No node has shown a cluster, but these have not answered. Each is given with the reason.
+    Waiting(Vec<String>),
 }
 
 /// The outcome of the call to one address.
 struct Answer<'a> {
     address: &'a str,
-    /// The advertised address of the node that has no cluster. Empty for releases up to 0.1.7.
-    responder: Result<String, Status>,
+    /// The advertised addresses of the nodes there, which have no cluster. They are empty for
+    /// releases up to 0.1.7.
+    responders: Result<Vec<String>, Status>,
 }
 
 /// Asks each node once. Earlier answers do not count, because a node may have been replaced since.
@@ -38,16 +31,11 @@ struct Answer<'a> {
 /// # Errors
 /// A node rejects the caller.
 pub(super) async fn ask(dialer: &Dialer, addresses: &[String]) -> CliResult<Verdict> {
-    // With an id of 0, the call would found a cluster.
-    let check_for = rand::random::<u64>().max(1);
+    let check_for = random_id();
     let calls = addresses.iter().map(|address| async move {
-        let call = async {
-            let channel = dialer.dial(address).await.map_err(Status::unavailable)?;
-            Ok(send(channel, address, check_for).await?.address)
-        };
-        let responder = timeout(CHECK_TIMEOUT, call).await;
-        let responder = responder.unwrap_or_else(|_| Err(Status::unavailable("no response")));
-        Answer { address, responder }
+        let answers = ask_name(dialer, address, check_for, |_| false).await;
+        let responders = answers.map(|all| all.into_iter().map(|it| it.address).collect());
+        Answer { address, responders }
     });
     judge(&join_all(calls).await)
 }
@@ -56,21 +44,27 @@ fn judge(answers: &[Answer<'_>]) -> CliResult<Verdict> {
     // A pod's name can still lead to its former IP address, which another pod may have by now. The
     // responder's advertised address shows that, unless the nodes are given by other names.
     let is_own = |answer: &Answer<'_>| {
-        answer.responder.as_ref().is_ok_and(|it| it.eq_ignore_ascii_case(answer.address))
+        answer.responders.iter().flatten().any(|it| it.eq_ignore_ascii_case(answer.address))
     };
     let are_advertised = answers.iter().any(is_own);
     let mut silent = Vec::new();
     for answer in answers {
-        let reason = match &answer.responder {
-            Ok(responder) if is_own(answer) || responder.is_empty() || !are_advertised => continue,
-            Ok(responder) => format!("the node that responds there advertises {responder}"),
+        let reason = match &answer.responders {
+            Ok(_) if is_own(answer) || !are_advertised => continue,
+            Ok(responders) => match responders.first() {
+                // A name for several nodes is not the address of any.
+                Some(sole) if !sole.is_empty() && responders.iter().all(|it| it == sole) => {
+                    format!("the node that responds there advertises {sole}")
+                }
+                Some(_) | None => continue,
+            },
             Err(status) if status.code() == Code::AlreadyExists => return Ok(Verdict::HasCluster),
             Err(status) => {
                 check_access(status)?;
                 status.message().to_owned()
             }
         };
-        silent.push(SilentNode { address: answer.address.to_owned(), reason });
+        silent.push(format!("{} ({reason})", answer.address));
     }
     Ok(if silent.is_empty() { Verdict::NoCluster } else { Verdict::Waiting(silent) })
 }
@@ -82,14 +76,14 @@ mod tests {
     /// Judges the outcomes of the calls to `a` and `b`.
     fn verdict(a: Result<&str, Code>, b: Result<&str, Code>) -> CliResult<Verdict> {
         let answer = |address, outcome: Result<&str, Code>| {
-            let responder = outcome.map(str::to_owned).map_err(|code| Status::new(code, "why"));
-            Answer { address, responder }
+            let responders = outcome.map(|all| all.split(',').map(str::to_owned).collect());
+            Answer { address, responders: responders.map_err(|code| Status::new(code, "why")) }
         };
         judge(&[answer("a", a), answer("b", b)])
     }
 
     fn waiting_for_b(reason: &str) -> CliResult<Verdict> {
-        Ok(Verdict::Waiting(vec![SilentNode { address: "b".into(), reason: reason.into() }]))
+        Ok(Verdict::Waiting(vec![format!("b ({reason})")]))
     }
 
     #[test]
@@ -108,5 +102,6 @@ mod tests {
         assert_eq!(verdict(Ok("a"), Ok("a")), misdirected);
         assert_eq!(verdict(Ok("public-a"), Ok("public-b")), Ok(Verdict::NoCluster));
         assert_eq!(verdict(Ok("a"), Ok("")), Ok(Verdict::NoCluster), "an older release");
+        assert_eq!(verdict(Ok("a"), Ok("a,c")), Ok(Verdict::NoCluster), "a name for several");
     }
 }

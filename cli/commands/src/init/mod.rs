@@ -1,6 +1,10 @@
 //! `quorate init`: asks a node that waits for a cluster to found one.
+//!
+//! A node that does not answer may hold a cluster. So nothing is founded until all nodes in `--join`
+//! have answered, or all in `--wait-for`, which replaces that list.
 
 mod awaited;
+mod name;
 
 use std::error::Error as _;
 use std::time::Duration;
@@ -12,12 +16,13 @@ use tokio::time::{sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use self::awaited::{SilentNode, Verdict};
+use self::awaited::Verdict;
+pub use self::name::{ask_name, is_objection};
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::names::node_address;
 use crate::output;
-use crate::settings::node_addresses::dialable;
+use crate::settings::node_addresses::{dialable, is_on_loopback};
 
 /// How long a node waits for its `join` addresses.
 pub const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -29,8 +34,8 @@ pub const RETRY_MS: std::ops::Range<u64> = 100..400;
 #[derive(Clone, Debug, clap::Args)]
 #[command(mut_arg("placement", |arg| arg.required(true).help("The node: HOST or HOST:PORT")))]
 pub struct InitArgs {
-    /// Found nothing until each of these nodes has answered that it has no cluster. Default: only
-    /// warn of nodes in --join that do not answer.
+    /// Found nothing until each of these nodes has answered that it has no cluster. Default: the
+    /// nodes in --join.
     #[arg(long, value_name = "HOST[:PORT],…", value_delimiter = ',')]
     wait_for: Vec<String>,
     #[command(flatten)]
@@ -65,8 +70,8 @@ struct Founding {
     /// `--wait-for`
     awaited: Vec<String>,
     dialer: Dialer,
-    /// The awaited nodes that did not answer the last time.
-    silent: Vec<SilentNode>,
+    /// The awaited nodes that did not answer the last time, each with the reason.
+    silent: Vec<String>,
     last_error: String,
     /// True once a request has succeeded or has got no response.
     may_have_founded: bool,
@@ -107,7 +112,13 @@ impl Founding {
 
     /// Tries once to found the cluster. Returns `None` if that is to be repeated.
     async fn attempt(&mut self) -> CliResult<Option<Outcome>> {
-        match awaited::ask(&self.dialer, &self.awaited).await? {
+        let verdict = if self.awaited.is_empty() {
+            self.ask_join().await?
+        } else {
+            Some(awaited::ask(&self.dialer, &self.awaited).await?)
+        };
+        let Some(verdict) = verdict else { return Ok(None) };
+        match verdict {
             Verdict::NoCluster => {
                 self.silent.clear();
                 self.request().await
@@ -117,9 +128,8 @@ impl Founding {
                 Ok(Some(Outcome::Existed))
             }
             Verdict::Waiting(silent) => {
-                let before = self.silent.iter().map(|node| &node.address);
-                if !silent.iter().map(|node| &node.address).eq(before) {
-                    output::note(&format!("waiting for {}", describe(&silent)));
+                if silent != self.silent {
+                    output::note(&format!("waiting for {}", silent.join(", ")));
                 }
                 self.silent = silent;
                 Ok(None)
@@ -127,43 +137,61 @@ impl Founding {
         }
     }
 
+    /// Lets the node ask its `--join` addresses, which may mean nothing on this machine. Returns
+    /// `None` if that is to be repeated.
+    async fn ask_join(&mut self) -> CliResult<Option<Verdict>> {
+        let Some(channel) = self.dial().await else { return Ok(None) };
+        let request =
+            InitRequest { check_for: random_id(), asks_join: true, ignores_silent: false };
+        let mut response = match send(channel, &self.address, request).await {
+            Ok(response) => response,
+            Err(status) => return Ok(self.has_cluster(&status)?.then_some(Verdict::HasCluster)),
+        };
+        if !response.has_asked_join {
+            // An older node would found a cluster without the silent ones.
+            response.join.retain(|it| !is_on_loopback(it) || is_on_loopback(&response.address));
+            return awaited::ask(&self.dialer, &response.join).await.map(Some);
+        }
+        let silent = response.silent;
+        Ok(Some(if silent.is_empty() { Verdict::NoCluster } else { Verdict::Waiting(silent) }))
+    }
+
     /// Asks the node to found the cluster. Returns `None` if that is to be repeated.
     async fn request(&mut self) -> CliResult<Option<Outcome>> {
-        let channel = match self.dialer.dial(&self.address).await {
-            Ok(channel) => channel,
-            Err(reason) => {
-                self.last_error = reason;
-                return Ok(None);
-            }
-        };
+        let Some(channel) = self.dial().await else { return Ok(None) };
         // The command may time out during the call.
         let may_have_founded_before = std::mem::replace(&mut self.may_have_founded, true);
-        let status = match send(channel, &self.address, 0).await {
-            Ok(response) => {
-                warn_of_unchecked(&response.silent);
-                return Ok(Some(Outcome::Founded));
-            }
-            Err(status) => status,
+        let ignores_silent = !self.awaited.is_empty();
+        let request = InitRequest { ignores_silent, ..InitRequest::default() };
+        let Err(status) = send(channel, &self.address, request).await else {
+            return Ok(Some(Outcome::Founded));
         };
         // Only a status that stands for a transport error has a source.
         self.may_have_founded = may_have_founded_before || status.source().is_some();
-        check_access(&status)?;
+        Ok(self.has_cluster(&status)?.then_some(Outcome::Existed))
+    }
+
+    async fn dial(&mut self) -> Option<Channel> {
+        self.dialer.dial(&self.address).await.map_err(|reason| self.last_error = reason).ok()
+    }
+
+    /// Returns whether the node has failed a call because a cluster exists, or else may be asked
+    /// again.
+    fn has_cluster(&mut self, status: &Status) -> CliResult<bool> {
+        check_access(status)?;
+        status.message().clone_into(&mut self.last_error);
         match status.code() {
-            Code::AlreadyExists => Ok(Some(Outcome::Existed)),
             Code::FailedPrecondition => Err(CliFailure::error(status.message())),
-            _ => {
-                status.message().clone_into(&mut self.last_error);
-                Ok(None)
-            }
+            code => Ok(code == Code::AlreadyExists),
         }
     }
 
     fn timed_out(&self) -> CliFailure {
         let problem = if self.has_found_cluster {
             format!(
-                "a node in --wait-for has a cluster, so none was founded, but {} does not serve it \
-                 yet; start all of that cluster's nodes",
-                self.address
+                "a cluster exists, so none was founded, but {} does not serve it yet: {}; start \
+                 all of that cluster's nodes",
+                self.address, self.last_error
             )
         } else if self.silent.is_empty() {
             format!(
@@ -172,10 +200,15 @@ impl Founding {
                 self.address, self.last_error
             )
         } else {
+            let advice = if self.awaited.is_empty() {
+                format!("pass `--wait-for {}`", self.address)
+            } else {
+                "leave them out of --wait-for".to_owned()
+            };
             format!(
-                "no answer from {}; a node in --wait-for may hold an existing cluster, so start \
-                 all of them",
-                describe(&self.silent)
+                "no answer from {}; a node that is down may hold an existing cluster, so start all \
+                 of them, or, only if they have never held one, {advice}",
+                self.silent.join(", ")
             )
         };
         let message = format!("{problem}. It is safe to repeat this command");
@@ -191,19 +224,9 @@ async fn pause() {
     sleep(Duration::from_millis(rand::random_range(RETRY_MS))).await;
 }
 
-fn describe(silent: &[SilentNode]) -> String {
-    let nodes = silent.iter().map(|node| format!("{} ({})", node.address, node.reason));
-    Vec::from_iter(nodes).join(", ")
-}
-
-fn warn_of_unchecked(silent: &[String]) {
-    if !silent.is_empty() {
-        output::note(&format!(
-            "warning: no answer from {}; if a node there already has a cluster, this is a second \
-             one: write nothing to it, and restart its nodes with empty data directories",
-            silent.join(", ")
-        ));
-    }
+/// Returns an id for a request that only checks a node. With 0, it would found a cluster.
+fn random_id() -> u64 {
+    rand::random::<u64>().max(1)
 }
 
 /// Fails if `status` rejects the caller, which no retry would change.
@@ -237,8 +260,12 @@ async fn serving_cluster(dialer: &Dialer, address: &str) -> quorate_client::Resu
 ///
 /// # Errors
 /// The node has a cluster, handles another such request, rejects the caller or does not respond.
-pub async fn send(channel: Channel, address: &str, check_for: u64) -> Result<InitResponse, Status> {
-    match NodeInitClient::new(channel).init(InitRequest { check_for }).await {
+async fn send(
+    channel: Channel,
+    address: &str,
+    request: InitRequest,
+) -> Result<InitResponse, Status> {
+    match NodeInitClient::new(channel).init(request).await {
         Err(status) if status.code() == Code::Unimplemented => {
             Err(Status::already_exists(format!("{address} is a placement member")))
         }

@@ -58,6 +58,14 @@ impl NodeDir {
     /// Checks that a node with these flags can come to belong to a cluster.
     pub(super) fn check_start(&self, init: bool, joins: bool) -> CliResult {
         let dir = self.path.display();
+        let had_join = self.previous_settings().is_none_or(|saved| !saved.join.is_empty());
+        if self.state().founds_despite_join(had_join, joins) {
+            return Err(CliFailure::error(format!(
+                "{dir} has begun to found a cluster with --init: to complete that, start once \
+                 without --join; {}",
+                self.rejoin_advice(&[]).when("to join an existing cluster instead")
+            )));
+        }
         let Err(conflict) = self.state().check(StartFlags { init, joins }, self.has_member())
         else {
             return Ok(());
@@ -160,8 +168,11 @@ impl NodeDir {
 
     /// Returns the address that the node advertised at its last start, if that is recorded.
     pub(super) fn previous_address(&self) -> Option<String> {
-        let saved = NodeConfig::of_file(&self.path.join(SAVED_FILE)).ok()?;
-        Some(saved.addresses().ok()?.node.advertise)
+        Some(self.previous_settings()?.addresses().ok()?.node.advertise)
+    }
+
+    fn previous_settings(&self) -> Option<NodeConfig> {
+        NodeConfig::of_file(&self.path.join(SAVED_FILE)).ok()
     }
 
     pub(super) fn save_settings(&self, text: &str) -> CliResult {

@@ -57,6 +57,12 @@ impl NodeState {
         }
     }
 
+    /// Returns whether this start would complete a founding that `--init` has begun, although the
+    /// node now has a `--join` list, whose nodes nobody has asked.
+    pub fn founds_despite_join(&self, had_join: bool, joins: bool) -> bool {
+        *self == Self::Founding && joins && !had_join
+    }
+
     /// Returns whether nothing shows that the node has ever belonged to a cluster. Only such a node
     /// obeys `--init` or `quorate init`.
     pub fn may_found(&self, has_store_id: bool) -> bool {
