@@ -138,7 +138,14 @@ async fn rewrites_fill_only_a_quota_that_counts_old_versions() {
     assert!(size("used") > 1_100_000 && size("counted") > 1_100_000);
     let advice = ["--size SIZE --count-old-versions`", "only after GC"];
     run_cli(&cluster, &format!("kv put {PREFIX}new v")).assert_fails(1, &advice);
-    assert!(set("--size 100Ki").stderr.contains("now limits only live data"));
+    // Neither the limit nor its measure is dropped by the omission of a flag.
+    run_cli(&cluster, &format!("quota set {PREFIX}"))
+        .assert_fails(1, &["lifts the limit", "--yes", "--size 102400 --count-old-versions"]);
+    run_cli(&cluster, &format!("quota set {PREFIX} --size 1GiB"))
+        .assert_fails(1, &["stops counting old versions", "--yes"]);
+    let listed = await_state(&cluster, "exceeded");
+    assert_eq!((&listed["limit"], &listed["counts"]), (&json!(102_400), &json!("used")));
+    set("--size 100Ki --yes");
     await_put(&client, None).await;
 }
 
@@ -186,7 +193,7 @@ async fn etcd_monitors_see_a_quota_on_all_keys() {
     let refusal = alarm(AlarmAction::Deactivate, pb::AlarmType::Nospace).await.unwrap_err();
     assert!(refusal.message().contains("gc.retention_ms"), "{refusal}");
 
-    run_cli(&cluster, "quota set --etcd --size 10KB").with_code(0);
+    run_cli(&cluster, "quota set --etcd --size 10KB --yes").with_code(0);
     let all =
         pb::DeleteRangeRequest { key: "/a/".into(), range_end: "/a0".into(), ..Default::default() };
     session.kv().delete_range(all).await.unwrap();
@@ -297,7 +304,8 @@ async fn a_keyspace_is_measured_and_limited_until_its_removal() {
     assert!(status.contains("`quorate quota set --keyspace shop --size SIZE`"), "{status}");
     raw.delete("k".to_owned()).await.unwrap();
     run("kv put k v").with_code(0);
-    assert!(run("quota set --keyspace shop").with_code(0).stderr.contains("lifted the limit"));
+    run("quota set --keyspace shop --yes").with_code(0);
+    assert_eq!(await_state(&cluster, "ok")["limit"], json!(null));
     run("keyspace remove shop --yes").with_code(0);
     assert_eq!(run("quota list").with_code(0).stdout, "");
 }

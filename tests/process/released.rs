@@ -92,11 +92,7 @@ async fn version_18_cluster_keeps_the_meaning_of_its_rule_quotas_and_password() 
         );
         assert_eq!(run("kv get --txn patients/1").stdout, "txn\n");
 
-        run("kv put full/2 v").assert_fails(1, &["quota exceeded", "--count-old-versions"]);
-        until("old versions fill the quota", RECOVERY_TIMEOUT, || {
-            let output = run(&rewrite);
-            output.stderr.contains("quota exceeded").then_some(()).ok_or(output.stderr)
-        });
+        run("kv put full/2 v").assert_fails(1, &["quota exceeded"]);
 
         let channel = dialer.dial(&gateway).await.unwrap();
         let log_in = async |password: &str| {
@@ -113,12 +109,16 @@ async fn version_18_cluster_keeps_the_meaning_of_its_rule_quotas_and_password() 
         assert_eq!(log_in("wrong").await.unwrap_err().code(), Code::InvalidArgument);
     };
     check().await;
+    until("old versions fill the quota", RECOVERY_TIMEOUT, || {
+        let output = run(&rewrite);
+        output.stderr.contains("--count-old-versions").then_some(()).ok_or(output.stderr)
+    });
     let warning = run("quota set logs/ --size 10KB").with_code(0).stderr;
     assert!(warning.contains("counts old versions") && warning.contains("cluster_version=19"));
     check_upgrade(&up);
     check().await;
 
-    run("quota set logs/ --size 10KB").with_code(0);
+    // The raise has converted the quotas.
     until("only the newest version counts", RECOVERY_TIMEOUT, || {
         let output = run(&rewrite);
         (output.code == 0).then_some(()).ok_or(output.stderr)

@@ -85,11 +85,10 @@ async fn rules_quotas_and_passwords_hold_through_a_rolling_upgrade() {
         if output.code == 0 { Ok(()) } else { Err(output.stderr) }
     });
     assert_eq!(cluster.version().await, KNOWN_VERSION);
-    cluster.check_step("raised").await;
-
-    // Once the quotas are set again, old versions no longer count, but live data does.
-    for output in cluster.set_quotas(&program(), &[]) {
-        assert!(output.stderr.contains("now limits only live data"), "{output:?}");
+    // The raise converts the quotas, unless they count old versions by choice.
+    if version >= Feature::LiveQuotas.since() {
+        cluster.check_step("raised").await;
+        cluster.set_quotas(&program(), &["--yes"]);
     }
     cluster.await_quota(REWRITTEN, "live", "ok");
     cluster.await_puts(REWRITTEN, Ok(())).await;
@@ -181,11 +180,11 @@ impl SecureCluster {
         run(&["password", "set", USER, "--file=password", "--token-ttl=1h"]);
     }
 
-    fn set_quotas(&self, program: &Path, flags: &[&str]) -> [CommandOutput; 3] {
+    fn set_quotas(&self, program: &Path, flags: &[&str]) {
         let size = format!("--size={LIMIT}");
-        [&[REWRITTEN][..], &[FULL], &[ETCD_FULL, "--etcd"]].map(|keys| {
-            self.run(program, &[&["quota", "set", &size], keys, flags].concat()).with_code(0)
-        })
+        for keys in [&[REWRITTEN][..], &[FULL], &[ETCD_FULL, "--etcd"]] {
+            self.run(program, &[&["quota", "set", &size], keys, flags].concat()).with_code(0);
+        }
     }
 
     /// Writes until all quotas refuse writes.

@@ -6,7 +6,7 @@ use quorate_wire::keys::Scope;
 use quorate_wire::placement::{Quota, QuotaChange, QuotaKeys, QuotaUsage};
 use quorate_wire::quota::{self, Measure};
 use quorate_wire::reason;
-use quorate_wire::version::Feature;
+use quorate_wire::version::{Feature, allows};
 use serde_json::json;
 
 use super::common::AdminArgs;
@@ -14,6 +14,7 @@ use crate::exit::CliResult;
 use crate::kv::other_kinds::note_if_meant_for_etcd;
 use crate::kv::parse_bytes;
 use crate::output::{self, Format, Table};
+use crate::terminal;
 
 pub const QUOTA_HELP: &str = "\
 A quota limits live data: the newest versions of the keys that exist.
@@ -39,6 +40,9 @@ pub enum QuotaCommand {
         /// Also count old versions and deleted keys, until GC removes them
         #[arg(long, requires = "size")]
         count_old_versions: bool,
+        /// Do not ask before lifting a limit, or before it stops counting old versions
+        #[arg(short, long)]
+        yes: bool,
         #[command(flatten)]
         common: AdminArgs,
     },
@@ -87,9 +91,9 @@ fn parse_size(text: &str) -> Result<u64, String> {
 /// Runs the command.
 ///
 /// # Errors
-/// Placement does not respond, or rejects the change.
+/// Placement does not respond or rejects the change, or the user does not confirm it.
 pub async fn quota(command: QuotaCommand) -> CliResult {
-    let (change, common) = match command {
+    let (change, is_confirmed, common) = match command {
         QuotaCommand::List(common) => {
             let (all, format) = (
                 common.connection.placement_client().await?.quota_usage().await?,
@@ -97,26 +101,37 @@ pub async fn quota(command: QuotaCommand) -> CliResult {
             );
             return output::emit(&table(&all, format).render(format));
         }
-        QuotaCommand::Set { keys, size, count_old_versions, common } => {
+        QuotaCommand::Set { keys, size, count_old_versions, yes, common } => {
             let change = QuotaChange {
                 keys: keys.parse()?,
                 limit_bytes: size.unwrap_or(0),
                 counts_old_versions: count_old_versions,
                 remove: false,
             };
-            (change, common)
+            (change, yes, common)
         }
-        QuotaCommand::Remove { keys, common } => {
-            (QuotaChange { keys: keys.parse()?, remove: true, ..QuotaChange::default() }, common)
-        }
+        QuotaCommand::Remove { keys, common } => (
+            QuotaChange { keys: keys.parse()?, remove: true, ..QuotaChange::default() },
+            true,
+            common,
+        ),
     };
-    let placement = common.connection.placement_client().await?;
-    let before = if change.remove { Vec::new() } else { placement.quota_usage().await? };
+    let mut placement = common.connection.placement_client().await?;
+    if !is_confirmed && let Some(old) = find(&placement.quota_usage().await?, &change) {
+        let has_live_quotas =
+            allows(placement.status().await?.cluster_version, Feature::LiveQuotas);
+        if let Some(effect) = loosening(old, &change, has_live_quotas) {
+            terminal::require_consent(&effect).await?;
+            // The wait for the answer must not count towards `--timeout`.
+            placement = common.connection.placement_client().await?;
+        }
+    }
     let all = placement.update_quota(&change).await?;
-    if let Some(note) =
-        find(&all, &change).and_then(|new| note(&change, find(&before, &change), new))
+    if find(&all, &change).is_some_and(|new| new.limit_bytes > 0 && !new.limits_live_data)
+        && !change.counts_old_versions
     {
-        output::note(&note);
+        let reason = reason::version_too_low("limits on live data need", Feature::LiveQuotas);
+        output::note(&format!("this quota counts old versions for now, because {reason}"));
     }
     if let Some(keys) = change.keys.filter(|it| !change.remove && quota::scope(it) == Scope::Plain)
     {
@@ -134,22 +149,17 @@ fn find<'a>(all: &'a [QuotaUsage], change: &QuotaChange) -> Option<&'a Quota> {
     all.iter().flat_map(|usage| &usage.quota).find(|it| Some(without_id(it)) == change.keys)
 }
 
-/// Describes an effect of `change` that its user may not expect.
-fn note(change: &QuotaChange, old: Option<&Quota>, new: &Quota) -> Option<String> {
-    let old = old.filter(|old| old.limit_bytes > 0);
-    if new.limit_bytes == 0 {
-        let old = old?;
-        let flag = if old.limits_live_data { "" } else { " --count-old-versions" };
-        let limit = old.limit_bytes;
-        Some(format!("warning: this has lifted the limit; to restore it, add --size {limit}{flag}"))
-    } else if !new.limits_live_data && !change.counts_old_versions {
-        let reason = reason::version_too_low("limits on live data need", Feature::LiveQuotas);
-        Some(format!("warning: this quota counts old versions, because {reason}, and set it again"))
-    } else if new.limits_live_data && old.is_some_and(|old| !old.limits_live_data) {
-        Some(
-            "this quota now limits only live data; to undo that, add --count-old-versions"
-                .to_owned(),
-        )
+/// Describes the part of an existing limit that `change` drops, because it omits a flag.
+fn loosening(old: &Quota, change: &QuotaChange, has_live_quotas: bool) -> Option<String> {
+    let (keys, limit) = (quota::describe(&quota::keys(old)), old.limit_bytes);
+    let counts_old_versions = has_live_quotas && !old.limits_live_data;
+    if limit == 0 {
+        None
+    } else if change.limit_bytes == 0 {
+        let flag = if counts_old_versions { " --count-old-versions" } else { "" };
+        Some(format!("lifts the limit of {keys}, which `--size {limit}{flag}` would keep"))
+    } else if counts_old_versions && !change.counts_old_versions {
+        Some(format!("stops counting old versions of {keys}, unlike `--count-old-versions`"))
     } else {
         None
     }

@@ -136,6 +136,7 @@ impl ClusterState {
             _ => changes,
         };
         self.check_settings(changes)?;
+        let former_version = self.cluster.map_or(0, |cluster| cluster.version);
         let mut others = Vec::new();
         for (name, value) in changes {
             match (name.as_str(), value.parse::<u32>(), &mut self.cluster) {
@@ -147,6 +148,7 @@ impl ClusterState {
         if let Some(cluster) = self.cluster {
             StoredRecord::Cluster(cluster).put(batch);
         }
+        self.convert_quotas(former_version, batch);
         if !others.is_empty() {
             self.settings.change(&others);
             StoredRecord::Settings(self.settings.clone()).put(batch);

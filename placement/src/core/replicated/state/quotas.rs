@@ -8,6 +8,7 @@ use quorate_wire::keys::{ETCD_PREFIX, Scope};
 use quorate_wire::placement::keyspace_entry::State;
 use quorate_wire::placement::{Quota, QuotaKeys, QuotaList, QuotaUpdate};
 use quorate_wire::quota;
+use quorate_wire::version::Feature;
 
 use super::ClusterState;
 use crate::core::replicated::command::CommandOutcome;
@@ -33,6 +34,29 @@ impl ClusterState {
     pub fn quota_bounds(&self) -> BTreeSet<Bytes> {
         let all = self.quotas.quotas.iter();
         all.flat_map(|it| quota::bounds(&quota::keys(it)).to_bounds()).collect()
+    }
+
+    /// Returns the update that makes all quotas limit live data, unless they do. The verdicts stay
+    /// until the live sizes decide otherwise.
+    pub(crate) fn quota_conversion(&self) -> Option<QuotaUpdate> {
+        let old = self.quotas.quotas.iter().filter(|it| !it.limits_live_data);
+        let old = old.filter(|it| self.check_quota(&quota::keys(it)).is_ok());
+        let put = Vec::from_iter(old.map(|it| Quota { limits_live_data: true, ..it.clone() }));
+        (!put.is_empty()).then(|| QuotaUpdate { put, ..QuotaUpdate::default() })
+    }
+
+    /// Converts the quotas if the cluster has just been raised from `former_version`, at which they
+    /// had to count old versions. Members of 0.1.8 may apply a raise to version 19, and would not
+    /// convert them, so the leader follows that raise with the update instead.
+    pub(super) fn convert_quotas(&mut self, former_version: u32, batch: &mut WriteBatch) {
+        let version = self.cluster.map_or(0, |cluster| cluster.version);
+        let since = Feature::LiveQuotas.since();
+        if former_version < since
+            && version > since
+            && let Some(update) = self.quota_conversion()
+        {
+            self.update_quotas(update, batch);
+        }
     }
 
     /// Checks that these keys may have a quota.
