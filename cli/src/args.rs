@@ -56,15 +56,15 @@ pub(crate) fn command() -> Command {
     let start = process_command::<NodeConfig>("start")
         .about("Run a node: a store and, where needed, a placement member")
         .arg(init.help("Found a new cluster, unless the data directory has one"));
-    let store = StoreCommand::augment_subcommands(process_command::<StoreConfig>("store"))
+    let store = StoreCommand::augment_subcommands(standalone_command::<StoreConfig>("store"))
         .about("Run a store, or manage stores; --join HOST:PORT joins a running cluster")
         .args_conflicts_with_subcommands(true);
     let placement =
-        PlacementCommand::augment_subcommands(process_command::<PlacementConfig>("placement"))
+        PlacementCommand::augment_subcommands(standalone_command::<PlacementConfig>("placement"))
             .about("Run a placement member, or transfer placement's leadership")
             .args_conflicts_with_subcommands(true);
     let serve =
-        process_command::<EtcdConfig>("serve").about("Run a gateway that serves etcd's API");
+        standalone_command::<EtcdConfig>("serve").about("Run a gateway that serves etcd's API");
     let etcd = EtcdCommand::augment_subcommands(Command::new("etcd").subcommand(serve))
         .about("Serve etcd's v3 API, or import an etcd cluster")
         .subcommand_required(true)
@@ -95,6 +95,10 @@ pub(crate) fn command() -> Command {
         .subcommand_required(true)
         .subcommand(show);
     TopCommand::augment_subcommands(root).subcommands([start, placement, store, etcd, config])
+}
+
+fn standalone_command<S: Settings>(name: &'static str) -> Command {
+    process_command::<S>(name).arg(standalone::trial_flag())
 }
 
 fn process_command<S: Settings>(name: &'static str) -> Command {

@@ -104,7 +104,7 @@ settings! {
 pub const DYNAMIC: &[&str] = &["engine.block_cache_mib"];
 
 /// Maximum number of SST files that the engine keeps open.
-pub(crate) const OPEN_FILES: u32 = 128;
+pub const OPEN_FILES: u32 = 128;
 /// Allowed sizes of the initial placement group.
 const GROUP_SIZES: [usize; 3] = [1, 3, 5];
 /// Number of stores that a new cluster waits for if `initial_stores` is 0.

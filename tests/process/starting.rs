@@ -1,4 +1,4 @@
-//! Starts that would divide a cluster, and what a node under systemd shows its operator.
+//! Starts that would divide a cluster or fail, and what a node under systemd shows its operator.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt as _;
@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use quorate_test_support::{
-    ClusterPermit, CommandOutput, isolated, program, run, run_to_exit, until,
+    ClusterPermit, CommandOutput, UpCluster, isolated, program, run, run_to_exit, until,
 };
 
 use crate::RECOVERY_TIMEOUT;
@@ -40,18 +40,76 @@ fn init_founds_a_cluster_only_where_the_others_look_for_it() {
 }
 
 #[test]
-fn init_names_the_listed_nodes_that_did_not_answer() {
+fn init_needs_all_listed_nodes_unless_it_is_given_another_list() {
     let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
     let [mut a, mut b, down] = ["a", "b", "c"].map(|name| node(dir.path(), name, ""));
-    let join = format!("--join={},{},{}", a.address, b.address, down.address);
-    for node in [&mut a, &mut b] {
-        set_flags(node, &join);
-        node.start();
-    }
-    let output = through(&a, &format!("init --timeout 60 --wait-for {}", b.address)).with_code(0);
+    // Only the list of b names the node that is down.
+    set_flags(&mut a, &format!("--join={},{}", a.address, b.address));
+    set_flags(&mut b, &format!("--join={},{}", a.address, down.address));
+    a.start();
+    b.start();
+    let (silent, advice) = (format!("{} (", down.address), format!("--wait-for {}", a.address));
+    until("the command names the silent node", RECOVERY_TIMEOUT, || {
+        let output = through(&a, "init --timeout 2").with_code(3);
+        let is_named = output.stderr.contains(&silent) && output.stderr.contains(&advice);
+        is_named.then_some(()).ok_or(output.stderr)
+    });
+    let output = through(&a, &format!("init --timeout 60 {advice}")).with_code(0);
     assert!(output.stdout.contains("founded"), "{output:?}");
-    let warning = format!("warning: no answer from {};", down.address);
-    assert!(output.stderr.contains(&warning), "{output:?}");
+}
+
+#[test]
+#[ignore = "needs root: scripts/test.sh --ci"]
+#[cfg(target_os = "linux")]
+fn one_name_stands_for_all_nodes() {
+    use quorate_test_support::free_ports;
+
+    use crate::containers::{has_namespaces, with_own_mounts};
+
+    if !has_namespaces() {
+        return;
+    }
+    let (_permit, home) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
+    // The name always leads to the first node, and no node listens on IPv6.
+    let script = r#"
+        printf '127.0.0.1 all.db\n127.0.0.2 all.db\n::1 all.db\n' >hosts
+        mount --bind hosts /etc/hosts
+        export RESOLV_MULTI=on
+        "$QUORATE" cert ca && "$QUORATE" cert node db 127.0.0.1 127.0.0.2 all.db
+        tls="--tls-ca certs/ca.crt --tls-cert certs/db.crt --tls-key certs/db.key"
+        pids= && trap 'kill -9 $pids' EXIT
+        start() {
+            "$QUORATE" start --data "$1" --advertise "$1:PORT" --join all.db:PORT --tls-dir certs \
+                --memory-mib 384 >"$1.log" 2>&1 &
+            pids="$pids $!"
+        }
+        init() { "$QUORATE" init --placement "$1:PORT" --timeout "$2" $tls; }
+        start 127.0.0.2
+        for _ in $(seq 20); do
+            init 127.0.0.2 2 2>waiting && exit 1
+            grep -q 'at 127.0.0.1' waiting && break
+        done
+        cat waiting
+        start 127.0.0.1
+        init 127.0.0.2 40 && init 127.0.0.1 40
+    "#;
+    let script = script.replace("PORT", &free_ports(0).to_string());
+    let stdout = with_own_mounts(home.path(), &script).with_code(0).stdout;
+    assert!(stdout.contains("no answer from all.db"), "{stdout}");
+    let cluster = |verb| stdout.split_once(verb).and_then(|(_, rest)| rest.lines().next());
+    assert_eq!(cluster("already belongs to"), Some(cluster("founded").expect(&stdout)));
+}
+
+#[test]
+fn a_founding_that_was_cut_short_is_not_completed_with_a_join_list() {
+    let dir = tempfile::tempdir().unwrap();
+    let other = node(dir.path(), "b", "");
+    let mut a = node(dir.path(), "a", &format!("--join={}", other.address));
+    fs::create_dir(&a.data).unwrap();
+    fs::write(a.data.join("node.toml"), format!("advertise = {:?}\n", a.address)).unwrap();
+    fs::write(a.data.join("state.toml"), "state = 'founding'\n").unwrap();
+    a.start();
+    a.assert_exits_with_error(RECOVERY_TIMEOUT, &["begun to found a cluster", "move a away"]);
 }
 
 #[test]
@@ -67,12 +125,12 @@ fn init_waits_for_a_node_that_may_hold_the_cluster() {
     empty.start();
 
     through(&empty, "init --wait-for=0.0.0.0").assert_fails(1, &["--wait-for", "wildcard"]);
-    // This is longer than a node waits for the addresses in `--join`.
+    // This is longer than a node repeats its calls to the addresses in `--join`.
     let silent = format!("{} (", slow.address);
     through(&empty, &format!("init --timeout 5 --wait-for {both}"))
         .assert_fails(3, &["waiting for ", "no answer from ", &silent]);
     slow.start();
-    let output = through(&empty, &format!("init --timeout 60 --wait-for {both}")).with_code(0);
+    let output = through(&empty, "init --timeout 60").with_code(0);
     assert!(output.stdout.contains("already belongs"), "{output:?}");
     assert_eq!(succeeds(&empty, "kv get hello"), "world\n");
 }
@@ -110,6 +168,63 @@ fn commands_find_the_packaged_node_and_its_certificate() {
     on_packaged_node(home, "status").assert_fails(1, &["pass --tls-cert and --tls-key"]);
     let as_admin = "node list --timeout=60 --tls-cert=certs/admin.crt --tls-key=certs/admin.key";
     on_packaged_node(home, as_admin).with_code(0);
+}
+
+#[test]
+fn a_command_does_not_choose_between_a_node_and_a_local_cluster() {
+    let up = UpCluster::new();
+    up.first_up(1, 1).with_code(0);
+    let (home, node) = (up.home(), node(up.home(), "a", ""));
+    fs::create_dir(&node.data).unwrap();
+    let settings = format!("data = 'a'\nadvertise = '{}'\n", node.address);
+    fs::write(home.join("node.toml"), settings).unwrap();
+    let data = up.data.canonicalize().unwrap();
+    let variable = format!("QUORATE_CLUSTER='{}'", data.display());
+    let flag = format!("--placement {}", node.address);
+    for line in ["kv put a 1", "backup create saved", "rolling-restart", "etcd serve"] {
+        on_packaged_node(home, line).assert_fails(1, &["two clusters", &variable, &flag]);
+    }
+    std::os::unix::fs::symlink(&data, home.join("link")).unwrap();
+    let summary = on_packaged_node(home, "up --data link").with_code(0);
+    assert!(summary.stdout.contains(&variable), "{summary:?}");
+    let mut named = isolated(Command::new(program()), home);
+    named.env("QUORATE_NODE_CONFIG", "node.toml").env("QUORATE_CLUSTER", &data);
+    run_to_exit(named.args(["kv", "put", "a", "1"]), &["kv put"]).with_code(0);
+    assert!(on_packaged_node(home, "down").with_code(0).stdout.starts_with("stopped 2"));
+}
+
+#[test]
+fn an_ephemeral_cluster_does_not_adopt_data() {
+    let up = UpCluster::new();
+    fs::create_dir_all(up.data.join("store-2")).unwrap();
+    up.up(&["--ephemeral"]).assert_fails(1, &["store-2 exists", "would discard"]);
+}
+
+#[test]
+fn a_rolling_restart_stops_no_process_that_could_not_start_again() {
+    let up = UpCluster::new();
+    up.first_up(1, 1).with_code(0);
+    for line in ["cert ca", "cert node local 127.0.0.1"] {
+        up.run(&Vec::from_iter(line.split(' '))).with_code(0);
+    }
+    let pids = up.pids();
+    let tls = |key: &str| format!("[tls]\nca = 'certs/ca.crt'\ncert = 'certs/local.crt'\n{key}");
+    for (file, text, reason) in [
+        ("placement.toml", "unknown = 1".to_owned(), "unknown"),
+        ("store.toml", "[split]\nconcurrent = 0".to_owned(), "split.concurrent"),
+        ("store.toml", "[log]\nfile = 'missing/log'".to_owned(), "missing/log"),
+        ("store.toml", tls("key = 'missing.key'\nmode = 'allow'"), "missing.key"),
+        ("store.toml", tls("key = 'certs/local.key'\nmode = 'prefer'"), "by one step"),
+        ("store-1/FORMAT", "999".to_owned(), "start the newer version"),
+    ] {
+        let path = up.data.join(file);
+        let before = fs::read(&path).unwrap_or_default();
+        fs::write(&path, text).unwrap();
+        up.run(&["rolling-restart"]).assert_fails(1, &["was not stopped", reason]);
+        fs::write(&path, before).unwrap();
+        assert_eq!(up.pids(), pids, "{reason}");
+    }
+    assert!(pids.into_iter().all(crate::up::is_alive));
 }
 
 #[test]

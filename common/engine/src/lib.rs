@@ -47,7 +47,7 @@ pub use self::error::EngineError;
 pub use self::family::{Cf, commit_ts_of};
 pub use self::memory::MemoryEngine;
 pub use self::nonblocking::NonBlocking;
-pub use self::rocks::{ExpendableKeys, RocksEngine, RocksOptions};
+pub use self::rocks::{ExpendableKeys, RocksEngine, RocksOptions, check_reopen};
 pub use self::space::{Space, inodes, space};
 pub use self::stats::{EngineStats, SyncNumbers};
 

@@ -14,8 +14,7 @@ use serde_json::json;
 
 pub(crate) use self::directory::CertificateHolder;
 pub use self::directory::{AUTHORITY, CertificateDir};
-pub(crate) use self::node::gateway_tls;
-pub use self::node::node_tls;
+pub use self::node::{gateway_tls, node_tls};
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, OutputArgs, Table};
 

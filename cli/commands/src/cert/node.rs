@@ -21,7 +21,7 @@ pub fn node_tls(node: &NodeConfig) -> Result<TlsConfig, String> {
 }
 
 /// Like [`node_tls`], for a gateway in its own process.
-pub(crate) fn gateway_tls(gateway: &EtcdConfig) -> Result<TlsConfig, String> {
+pub fn gateway_tls(gateway: &EtcdConfig) -> Result<TlsConfig, String> {
     let address = if gateway.advertise.is_empty() { &gateway.listen } else { &gateway.advertise };
     match gateway.tls.dir.as_str() {
         "" => Ok(gateway.tls.base.clone()),

@@ -39,7 +39,7 @@ pub fn down(args: &DownArgs) -> CliResult {
                 )));
             }
         },
-        None => find::local()?,
+        None => find::local_despite_node()?,
     };
     let _lock = DirLock::take(&dir)?;
     let started_at = Instant::now();
@@ -83,19 +83,17 @@ fn running(cluster: &ClusterDescription, role: ProcessRole) -> Vec<&ProcessDescr
 /// it is then empty.
 fn discard(dir: &Path, cluster: &ClusterDescription) -> CliResult {
     find::forget(dir);
-    let dirs = cluster.members.iter().map(|member| ClusterDescription::data_dir_of(dir, member));
     let files = [FILE, members::FILE, "placement.toml", "store.toml", "lock"];
     let remove = || {
-        for created in dirs.chain([dir.join("logs")]) {
-            ignore_not_found(fs::remove_dir_all(created))?;
+        for member in &cluster.members {
+            ignore_not_found(fs::remove_dir_all(ClusterDescription::data_dir_of(dir, member)))?;
+            ignore_not_found(fs::remove_file(ClusterDescription::log_of(dir, member)))?;
         }
         for created in files {
             ignore_not_found(fs::remove_file(dir.join(created)))?;
         }
-        match fs::remove_dir(dir) {
-            Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
-            other => other,
-        }
+        ignore_not_found(remove_if_empty(&dir.join("logs")))?;
+        remove_if_empty(dir)
     };
     remove().map_err(|error| {
         CliFailure::error(format!(
@@ -103,6 +101,13 @@ fn discard(dir: &Path, cluster: &ClusterDescription) -> CliResult {
             dir.display()
         ))
     })
+}
+
+fn remove_if_empty(dir: &Path) -> io::Result<()> {
+    match fs::remove_dir(dir) {
+        Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
+        other => other,
+    }
 }
 
 fn ignore_not_found(result: io::Result<()>) -> io::Result<()> {
@@ -129,11 +134,13 @@ mod tests {
         let cluster = ClusterDescription::new(true, vec![member]);
         cluster.save(dir.path()).unwrap();
         fs::create_dir_all(dir.path().join("store-1")).unwrap();
-        fs::write(dir.path().join("letter.txt"), "mine").unwrap();
+        fs::create_dir_all(dir.path().join("logs")).unwrap();
+        fs::write(dir.path().join("logs/store-1.log"), "").unwrap();
+        fs::write(dir.path().join("logs/letter.txt"), "mine").unwrap();
         discard(dir.path(), &cluster).unwrap();
         let left: Vec<_> = fs::read_dir(dir.path()).unwrap().collect();
         assert_eq!(left.len(), 1, "the unrelated file stays: {left:?}");
-        fs::remove_file(dir.path().join("letter.txt")).unwrap();
+        fs::remove_file(dir.path().join("logs/letter.txt")).unwrap();
         discard(dir.path(), &cluster).unwrap();
         assert!(!dir.path().exists());
     }

@@ -1,8 +1,9 @@
 //! Finds the cluster that a command connects to.
 //!
-//! In order of precedence: `--placement`, `QUORATE_PLACEMENT`, the data directory in
-//! `QUORATE_CLUSTER`, the nearest `data/dev/cluster.toml` in or above the current directory, the
-//! cluster that `quorate up` started last, and this machine's packaged node.
+//! `--placement`, `QUORATE_PLACEMENT` or the data directory in `QUORATE_CLUSTER` names a cluster, in
+//! that order of precedence. Otherwise a command uses the local cluster or this machine's packaged
+//! node, and refuses if there are both. The local cluster is that of the nearest
+//! `data/dev/cluster.toml` in or above the current directory, or else the one started last.
 
 use std::convert::Infallible;
 use std::env;
@@ -15,7 +16,7 @@ use quorate_engine::{create_dir_durably, write_durably};
 
 use super::description::{ClusterDescription, FILE};
 use super::members;
-use super::packaged::PackagedNode;
+use super::packaged::{PackagedNode, quoted};
 use super::tls::TlsArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::names::{node_address, without_scheme};
@@ -33,7 +34,7 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug, clap::Args)]
 pub struct ConnectArgs {
     /// Nodes or placement members; one that is reachable is enough. Default: the cluster `quorate up`
-    /// started, or else that of /etc/quorate/node.toml.
+    /// started, or that of /etc/quorate/node.toml, if only one of them exists.
     #[arg(long, env = "QUORATE_PLACEMENT", value_name = "HOST[:PORT],…", value_delimiter = ',',
           value_parser = |name: &str| Ok::<_, Infallible>(node_address(name)))]
     pub placement: Vec<String>,
@@ -194,8 +195,39 @@ impl ConnectArgs {
 /// Returns the default local cluster and its data directory.
 ///
 /// # Errors
-/// No local cluster is found.
+/// No local cluster is found, or this machine also has a node and nothing names either.
 pub fn local() -> CliResult<(PathBuf, ClusterDescription)> {
+    let (dir, cluster) = local_despite_node()?;
+    if named_dir().is_none()
+        && let Some(node) = PackagedNode::describe()
+    {
+        return Err(CliFailure::error(format!(
+            "this machine has two clusters, so name one:\n  the local cluster in {}: set {}\n  \
+             {node}\nIf the local cluster is no longer needed, run `quorate down` and remove its \
+             directory",
+            dir.display(),
+            naming_variable(&dir)
+        )));
+    }
+    Ok((dir, cluster))
+}
+
+/// Returns what must precede a command for the local cluster in `dir`, which was started last.
+pub(super) fn command_prefix(dir: &Path) -> String {
+    if named_dir().is_none() && PackagedNode::describe().is_some() {
+        format!("{} ", naming_variable(dir))
+    } else {
+        String::new()
+    }
+}
+
+/// Returns the assignment that names the local cluster in `dir`, as a shell takes it.
+fn naming_variable(dir: &Path) -> String {
+    format!("{DATA_VARIABLE}={}", quoted(&dir.to_string_lossy()))
+}
+
+/// Like [`local`], for a command that nobody would mean for a node.
+pub(super) fn local_despite_node() -> CliResult<(PathBuf, ClusterDescription)> {
     let dir = local_dir()?.ok_or_else(|| {
         CliFailure::unavailable(
             "no cluster is known: start one with `quorate up`, or name one with \
@@ -215,9 +247,11 @@ fn local_dir() -> CliResult<Option<PathBuf>> {
     let here = env::current_dir().map_err(|error| {
         CliFailure::error(format!("the current directory cannot be read: {error}"))
     })?;
-    let explicit_dir =
-        env::var_os(DATA_VARIABLE).filter(|name| !name.is_empty()).map(PathBuf::from);
-    Ok(explicit_dir.or_else(|| nearest(&here)).or_else(recorded_dir))
+    Ok(named_dir().or_else(|| nearest(&here)).or_else(recorded_dir))
+}
+
+fn named_dir() -> Option<PathBuf> {
+    env::var_os(DATA_VARIABLE).filter(|name| !name.is_empty()).map(PathBuf::from)
 }
 
 /// Returns the given data directory, or else that of [`local`].

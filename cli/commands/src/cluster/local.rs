@@ -192,6 +192,21 @@ impl LocalCluster {
         self.cluster.save(&self.dir)
     }
 
+    /// Checks that a member could be started again if it were stopped now.
+    ///
+    /// # Errors
+    /// It could not, or its new process could not be recorded.
+    pub(super) fn check_restart(&self, name: &str) -> CliResult {
+        let checked = self.launch_context().check_restart(self.member(name)?);
+        let checked = checked.and_then(|()| self.cluster.save(&self.dir).map_err(|it| it.message));
+        checked.map_err(|why| {
+            CliFailure::error(format!(
+                "{name} was not stopped, because it could not start again: {why}\nCorrect that, \
+                 and run this again"
+            ))
+        })
+    }
+
     /// Adds a member to the description, without starting it.
     ///
     /// # Errors

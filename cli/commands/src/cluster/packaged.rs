@@ -1,5 +1,6 @@
 //! Finds the node that the Debian package runs on this machine, from its configuration file.
 
+use std::borrow::Cow;
 use std::env;
 use std::path::PathBuf;
 
@@ -29,11 +30,7 @@ impl PackagedNode {
     /// # Errors
     /// The file cannot be read, or is not valid.
     pub(super) fn find() -> CliResult<Option<Self>> {
-        let path = match env::var_os(FILE_VARIABLE) {
-            Some(path) => Some(PathBuf::from(path)).filter(|it| !it.as_os_str().is_empty()),
-            None => Some(PathBuf::from(FILE)).filter(|it| it.try_exists().unwrap_or(true)),
-        };
-        let Some(path) = path else { return Ok(None) };
+        let Some(path) = file() else { return Ok(None) };
         let unusable = |why: String| {
             CliFailure::unavailable(format!(
                 "no cluster is known: name one with --placement, because {} cannot be used: {why}",
@@ -49,13 +46,43 @@ impl PackagedNode {
         Ok(is_in_use.then_some(Self { addresses, config }))
     }
 
+    /// Describes the node and the flags that name it, if there is one. A file that cannot be used
+    /// may configure one too.
+    pub(super) fn describe() -> Option<String> {
+        let flags = match Self::find() {
+            Ok(node) => node?.flags(),
+            Err(_) => "--placement HOST".to_owned(),
+        };
+        Some(format!("the node in {}: pass {flags}", file()?.display()))
+    }
+
+    /// Returns the flags with which a command connects as it would by finding this node.
+    fn flags(&self) -> String {
+        let tls = match node_tls(&self.config) {
+            _ if !self.dials_tls() => String::new(),
+            Ok(own) => format!(
+                " --tls-ca {} --tls-cert {} --tls-key {}",
+                quoted(&own.ca),
+                quoted(&own.cert),
+                quoted(&own.key)
+            ),
+            Err(_) => " with --tls-ca, --tls-cert and --tls-key".to_owned(),
+        };
+        format!("--placement {}{tls}", quoted(&self.addresses[0]))
+    }
+
+    fn dials_tls(&self) -> bool {
+        let (dir, tls) = (&self.config.tls_dir, &self.config.base.tls);
+        !(dir.is_empty() && tls.ca.is_empty()) && tls.mode != TlsMode::Allow
+    }
+
     /// Returns a dialer that uses the node's authority and certificate where `flags` name none.
     ///
     /// # Errors
     /// A file cannot be used, as when the caller may not read the node's key.
     pub(super) fn dialer(&self, flags: &TlsArgs) -> CliResult<Dialer> {
         let (dir, tls) = (&self.config.tls_dir, &self.config.base.tls);
-        if (dir.is_empty() && tls.ca.is_empty()) || tls.mode == TlsMode::Allow {
+        if !self.dials_tls() {
             return flags.dialer(None);
         }
         let ca = Some(match dir.as_str() {
@@ -76,4 +103,16 @@ impl PackagedNode {
             ))
         })
     }
+}
+
+fn file() -> Option<PathBuf> {
+    match env::var_os(FILE_VARIABLE) {
+        Some(path) => Some(PathBuf::from(path)).filter(|it| !it.as_os_str().is_empty()),
+        None => Some(PathBuf::from(FILE)).filter(|it| it.try_exists().unwrap_or(true)),
+    }
+}
+
+/// Quotes a word of a suggested command for a shell, if it needs that.
+pub(super) fn quoted(word: &str) -> Cow<'_, str> {
+    shlex::try_quote(word).unwrap_or(Cow::Borrowed(word))
 }

@@ -5,8 +5,12 @@
 //! replicas and a leader, and `quorate may-stop` agrees. Otherwise stopping another process could
 //! cost a quorum, so the command aborts and reports why. Placement members come last, because
 //! stores need placement to shut down gracefully.
+//!
+//! No process is left stopped. A trial of its start comes first, and a signal ends the command only
+//! between two processes.
 
 use std::path::PathBuf;
+use std::pin::pin;
 use std::time::{Duration, Instant};
 
 use quorate_client::{PlacementClient, PlacementOptions};
@@ -20,7 +24,7 @@ use super::spawn::Attachment;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::health;
 use crate::health::stop::{StopSafety, check_stop};
-use crate::output;
+use crate::{output, terminal};
 
 /// Interval for polling whether a process has caught up.
 const POLL: Duration = Duration::from_millis(200);
@@ -53,7 +57,7 @@ pub(crate) enum Only {
 /// Runs the command.
 ///
 /// # Errors
-/// The cluster is not healthy, or a process does not exit or come back in time.
+/// The cluster is not healthy, or a process could not start again or does not come back in time.
 pub async fn restart(args: &RestartArgs) -> CliResult {
     let dir = find::dir(args.data.as_deref())?;
     let mut local = LocalCluster::open(&dir, Attachment::None)?;
@@ -75,19 +79,35 @@ pub async fn restart(args: &RestartArgs) -> CliResult {
             local.cluster().members_with_role(role).map(|member| member.name()).collect::<Vec<_>>()
         })
         .collect();
+    // A fault in the settings of the last process must not leave the cluster half restarted.
+    names.iter().try_for_each(|name| local.check_restart(name))?;
+    let mut interrupt = pin!(terminal::exit_signal()?);
     for (number, name) in (1..).zip(&names) {
         let deadline = Instant::now() + Duration::from_secs(args.wait);
-        wait_until_safe(&local, name, deadline).await?;
+        unless(&mut interrupt, wait_until_safe(&local, name, deadline)).await?;
+        local.check_restart(name)?;
         let timings = restart_one(&mut local, name, deadline).await?;
         output::note(&format!("{number} of {}: {name}, {timings}", names.len()));
     }
     let deadline = Instant::now() + Duration::from_secs(args.wait);
-    local.wait_healthy(deadline).await?;
+    unless(&mut interrupt, local.wait_healthy(deadline)).await?;
     output::emit_done(&format!(
         "restarted {} in {}\n",
         output::plural(names.len() as u64, "process").replace("processs", "processes"),
         output::format_duration(started_at.elapsed())
     ))
+}
+
+/// Runs `step`, unless `interrupt` resolves first.
+async fn unless<T>(
+    interrupt: impl Future<Output = ()>,
+    step: impl Future<Output = CliResult<T>>,
+) -> CliResult<T> {
+    tokio::select! {
+        biased;
+        () = interrupt => Err(CliFailure::undetermined("interrupted; no process was left stopped")),
+        result = step => result,
+    }
 }
 
 /// Stops one process and starts it again. Returns a description of how long each step took.
@@ -97,18 +117,19 @@ async fn restart_one(local: &mut LocalCluster, name: &str, deadline: Instant) ->
     if member.role == ProcessRole::Placement {
         step_down(local, &member.address, deadline).await?;
     }
-    let still_running = shutdown::stop(&[&member], false)?;
+    // A process that has got SIGTERM would exit later, with nobody to start it. The others keep
+    // their quorums without it, so it may be killed.
+    let still_running = shutdown::stop(&[&member], true)?;
     if !still_running.is_empty() {
         return Err(CliFailure::error(format!(
-            "{name} did not exit; see its log, then run `quorate down --force` and `quorate \
-             up`"
+            "{name} did not exit after SIGKILL; check its disk, then run `quorate up`"
         )));
     }
     let stop_time = started_at.elapsed();
     local.start(name)?;
     local.wait_ready(|other| other.name() == name, deadline).await?;
     Ok(format!(
-        "stopped gracefully in {}, ready again after {}",
+        "stopped in {}, ready again after {}",
         output::format_duration(stop_time),
         output::format_duration(started_at.elapsed())
     ))

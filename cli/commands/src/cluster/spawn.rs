@@ -3,7 +3,7 @@
 use std::fs::{self, OpenOptions};
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use super::description::{ClusterDescription, ProcessDescription, ProcessRole};
@@ -28,6 +28,9 @@ const NOT_INHERITED: [&str; 14] = [
     "QUORATE_TLS_DIR",
     "QUORATE_TLS_KEY",
 ];
+/// The hidden flag with which a server only checks that it could take the place of the running
+/// process. Its value is the addresses of placement.
+pub const CHECK_FLAG: &str = "check-restart";
 /// Bytes read from the end of a log to explain why a process exited.
 const TAIL_BYTES: u64 = 4096;
 
@@ -62,6 +65,32 @@ impl Launch<'_> {
         let log_path = ClusterDescription::log_of(self.dir, member);
         let child = spawn(&member.name(), self.arguments(member), &log_path, self.attachment)?;
         ProcessIdentity::of(child.id()).ok_or_else(|| self.exit_error(member))
+    }
+
+    /// Checks that a running member could be started again, by a trial with the same program,
+    /// arguments and environment. Blocks.
+    ///
+    /// # Errors
+    /// Returns why it could not.
+    pub(super) fn check_restart(&self, member: &ProcessDescription) -> Result<(), String> {
+        let log_path = ClusterDescription::log_of(self.dir, member);
+        open_log(&log_path).map_err(|error| format!("{}: {error}", log_path.display()))?;
+        let program = std::env::current_exe()
+            .map_err(|error| format!("this program's own path is unknown: {error}"))?;
+        if !program.exists() {
+            return Err("this program has been removed or replaced since it started".to_owned());
+        }
+        let mut command = server_command(&program, self.arguments(member));
+        command.arg(format!("--{CHECK_FLAG}={}", self.cluster.placement_addresses().join(",")));
+        let output = command.output().map_err(|error| format!("{}: {error}", program.display()))?;
+        if output.status.success() {
+            return Ok(());
+        }
+        let stderr = format!("\n{}", String::from_utf8_lossy(&output.stderr));
+        Err(match stderr.rsplit_once("\nquorate: ") {
+            Some((_, message)) => message.trim_end().to_owned(),
+            None => format!("its trial ended with {}{}", output.status, stderr.trim_end()),
+        })
     }
 
     /// Builds the error for a process that has exited, from its final error or the end of its log.
@@ -124,22 +153,12 @@ pub(super) fn spawn(
     let failed = |what: &str, error: &io::Error| {
         CliFailure::error(format!("{name} cannot be started: {what}: {error}"))
     };
-    let program = std::env::current_exe()
-        .map_err(|error| failed("this program's own path is unknown", &error))?;
-    let open = || {
-        if let Some(parent) = log_path.parent() {
-            fs::create_dir_all(parent)?;
-        }
-        let log = OpenOptions::new().create(true).append(true).open(log_path)?;
-        Ok((log.try_clone()?, log))
-    };
+    let program =
+        own_program().map_err(|error| failed("this program's own path is unknown", &error))?;
+    let open = || open_log(log_path).and_then(|log| Ok((log.try_clone()?, log)));
     let (log, errors) = open().map_err(|error| failed(&log_path.display().to_string(), &error))?;
-    let mut command = Command::new(program);
-    command.args(arguments);
-    for variable in NOT_INHERITED {
-        command.env_remove(variable);
-    }
-    command.stdin(Stdio::null()).stdout(log).stderr(errors);
+    let mut command = server_command(&program, arguments);
+    command.stdout(log).stderr(errors);
     // SAFETY: only calls that are allowed between fork and exec; nothing is allocated.
     unsafe {
         command.pre_exec(move || {
@@ -159,6 +178,27 @@ pub(super) fn spawn(
         });
     }
     command.spawn().map_err(|error| failed("spawn", &error))
+}
+
+/// Returns a path of this program. On Linux, that works even if its file was removed or replaced
+/// while the process that is to be restarted shut down.
+fn own_program() -> io::Result<PathBuf> {
+    let path = std::env::current_exe()?;
+    Ok(if cfg!(target_os = "linux") && !path.exists() { "/proc/self/exe".into() } else { path })
+}
+
+fn server_command(program: &Path, arguments: Vec<String>) -> Command {
+    let mut command = Command::new(program);
+    command.args(arguments).stdin(Stdio::null());
+    for variable in NOT_INHERITED {
+        command.env_remove(variable);
+    }
+    command
+}
+
+fn open_log(path: &Path) -> io::Result<fs::File> {
+    path.parent().map(fs::create_dir_all).transpose()?;
+    OpenOptions::new().create(true).append(true).open(path)
 }
 
 /// Builds the error for the server `name`, which has exited, from its log at `path`.

@@ -83,6 +83,12 @@ fn parse_odd(text: &str) -> Result<u16, String> {
 /// # Errors
 /// A port or directory is in use, a process exits, or the cluster is not healthy in time.
 pub async fn up(args: UpArgs) -> CliResult {
+    if std::process::id() == 1 {
+        return Err(CliFailure::error(
+            "this is the container's first process, so the cluster would end with it; run it from \
+             a shell in the container, or use `quorate start --init`",
+        ));
+    }
     let dir_name = args.data.display().to_string();
     let dir = create_data_dir(&args.data)?;
     let lock = DirLock::take(&dir)?;
@@ -91,8 +97,10 @@ pub async fn up(args: UpArgs) -> CliResult {
         Some(cluster) => check_existing(cluster, &args, &dir, &dir_name)?,
         None => {
             ports_lock = DirLock::lock_ports().await;
+            let cluster = plan(&args)?;
+            check_nothing_to_discard(&cluster, &dir)?;
             write_default_store_config(&dir)?;
-            plan(&args)?
+            cluster
         }
     };
     if args.etcd {
@@ -145,13 +153,7 @@ pub async fn up(args: UpArgs) -> CliResult {
             return Err(failure);
         }
     };
-    if std::process::id() == 1 {
-        output::note(
-            "warning: this is the container's first process, so the cluster ends with it; run it \
-             from a shell in the container, or use `quorate start --init`",
-        );
-    }
-    output::emit_done(&summary(local.cluster(), &status, &dir_name))
+    output::emit_done(&summary(&local, &status, &dir_name))
 }
 
 /// Creates the directory if needed and returns its absolute path.
@@ -219,6 +221,18 @@ fn check_existing(
         )));
     }
     Ok(cluster)
+}
+
+/// Checks that `down` would not discard data that precedes a new ephemeral cluster.
+fn check_nothing_to_discard(cluster: &ClusterDescription, dir: &Path) -> CliResult {
+    let mut dirs = cluster.members.iter().map(|it| ClusterDescription::data_dir_of(dir, it));
+    match dirs.find(|data| cluster.ephemeral && data.exists()) {
+        Some(data) => Err(CliFailure::error(format!(
+            "{} exists, and `quorate down` would discard it: choose another directory with --data",
+            data.display()
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Chooses the process counts and ports of a new cluster.
@@ -306,7 +320,8 @@ fn program() -> String {
 }
 
 /// Formats the summary that `up` prints at the end.
-fn summary(cluster: &ClusterDescription, status: &StatusResponse, data: &str) -> String {
+fn summary(local: &LocalCluster, status: &StatusResponse, data: &str) -> String {
+    let cluster = local.cluster();
     let leader = status.members.iter().find(|member| member.leader);
     let leader = leader.map_or_else(
         || "no leader".to_owned(),
@@ -347,6 +362,7 @@ fn summary(cluster: &ClusterDescription, status: &StatusResponse, data: &str) ->
         "kept; --ephemeral discards"
     };
     let program = program();
+    let prefix = find::command_prefix(local.dir());
     let scheme = cluster.certificate_dir().map_or("http", |_| "https");
     let console = cluster.members_with_role(ProcessRole::Placement).next();
     let console =
@@ -357,7 +373,7 @@ fn summary(cluster: &ClusterDescription, status: &StatusResponse, data: &str) ->
         Some(reason) => format!("! {:<16} {}: {reason}\n", gateway.name(), gateway.address),
     });
     format!(
-        "{}{}{}{}Data    {data} ({retention})\nTry     {program} kv put hello world      Stop  {program} down\n",
+        "{}{}{}{}Data    {data} ({retention})\nTry     {prefix}{program} kv put hello world      Stop  {program} down\n",
         line(ProcessRole::Placement, &leader),
         line(ProcessRole::Store, &regions),
         gateway.unwrap_or_default(),

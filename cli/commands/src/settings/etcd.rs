@@ -27,7 +27,8 @@ pub(super) const FINE_REVISIONS_HELP: &str = "if etcd's data has no keys or leas
 pub struct EtcdConfig {
     /// The address to bind.
     pub listen: String,
-    pub(crate) advertise: String,
+    /// The address that clients dial, if it is not `listen`.
+    pub advertise: String,
     pub(crate) placement: Vec<String>,
     pub(crate) memory_mib: u64,
     pub(crate) max_request_bytes: usize,

@@ -1,6 +1,7 @@
 //! `quorate placement`, `store` and `etcd serve`: a process with a single server.
 
 mod joined;
+mod trial;
 
 use clap::ArgMatches;
 use quorate_commands::exit::{CliFailure, CliResult};
@@ -9,6 +10,7 @@ use quorate_commands::{etcd, runtime};
 use quorate_placement::PlacementConfig;
 use quorate_store::StoreConfig;
 
+pub use self::trial::trial_flag;
 use crate::console::console;
 use crate::process::{cpu_features, exit_result, load_settings, shutdown_signal};
 use crate::start::directory::check_not_a_node;
@@ -18,6 +20,9 @@ use crate::start::directory::check_not_a_node;
 /// # Errors
 /// The CPU is unsupported, the settings are invalid, or the member fails.
 pub fn placement(matches: &ArgMatches) -> CliResult {
+    if let Some(result) = trial::run::<PlacementConfig>(matches) {
+        return result;
+    }
     let runtime = runtime::for_placement()
         .map_err(|error| CliFailure::error(format!("the runtime cannot start: {error}")))?;
     let result = runtime.block_on(run_placement(matches));
@@ -39,6 +44,9 @@ async fn run_placement(matches: &ArgMatches) -> CliResult {
 /// # Errors
 /// The CPU is unsupported, the settings are invalid, or the store fails.
 pub fn store(matches: &ArgMatches) -> CliResult {
+    if let Some(result) = trial::run::<StoreConfig>(matches) {
+        return result;
+    }
     cpu_features::check()?;
     let (node, source) = load_settings::<StoreConfig>(matches)?;
     let config = node.clone();
@@ -55,6 +63,9 @@ pub fn store(matches: &ArgMatches) -> CliResult {
 /// # Errors
 /// The settings are invalid, or the gateway fails.
 pub fn serve_etcd(matches: &ArgMatches) -> CliResult {
+    if let Some(result) = trial::run::<EtcdConfig>(matches) {
+        return result;
+    }
     let (config, _) = load_settings::<EtcdConfig>(matches)?;
     exit_result(etcd::serve(config, Box::pin(shutdown_signal())).map_err(|failure| failure.message))
 }

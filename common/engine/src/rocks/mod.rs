@@ -57,6 +57,7 @@ use quorate_proto::KeyRange;
 use rocksdb::{Cache, ColumnFamily, DB, ReadOptions, WriteOptions, properties};
 
 pub use self::expendable::ExpendableKeys;
+pub use self::open::check_reopen;
 pub use self::options::RocksOptions;
 
 use self::blob_gc::BlobCollector;

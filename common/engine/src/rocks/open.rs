@@ -113,6 +113,18 @@ pub(super) fn open(path: &Path, options: &RocksOptions) -> Result<OpenedDatabase
     })
 }
 
+/// Checks that a directory which a process has open still holds a database, in a format that this
+/// release opens. Changes nothing.
+///
+/// # Errors
+/// The database is gone or cannot be read, or its format is damaged or too new.
+pub fn check_reopen(path: &Path) -> Result<(), EngineError> {
+    let database_dir = path.join("db");
+    fs::File::open(database_dir.join("CURRENT"))
+        .map_err(|error| unusable(path, &format!("db/CURRENT: {error}")))?;
+    check_format(path, &database_dir).map(drop)
+}
+
 /// Returns the directory's format version. A new directory gets the latest one.
 fn check_format(path: &Path, database_dir: &Path) -> Result<u32, EngineError> {
     let file = path.join("FORMAT");
