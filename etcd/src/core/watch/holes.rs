@@ -31,8 +31,12 @@ impl Holes {
 
     /// Returns true if the ring may lack an event in `range` at `revision` or later.
     pub(super) fn hides(&self, range: &KeyRange, revision: i64) -> bool {
-        self.blocks(range)
-            || self.closed.iter().any(|(it, last)| *last >= revision && it.overlaps(range))
+        self.blocks(range) || self.last_skipped(range).is_some_and(|last| last >= revision)
+    }
+
+    /// Returns the last revision that a closed hole hides in `range`.
+    pub(super) fn last_skipped(&self, range: &KeyRange) -> Option<i64> {
+        self.closed.iter().filter(|(it, _)| it.overlaps(range)).map(|(_, last)| *last).max()
     }
 }
 

@@ -616,12 +616,20 @@ impl Hub {
         self.catch_up.has_readers(slot, &self.watchers)
     }
 
-    /// Cancels the watchers of a sweep that need a revision up to `lost`, and tells them to start
-    /// again at `restart` or at the ring, whichever comes first.
+    /// Returns the revision from which the ring has all events in `range`, apart from those of the
+    /// regions that are unavailable now.
+    pub(super) fn complete_from(&self, range: &KeyRange) -> i64 {
+        let after_outages = self.holes.last_skipped(range).map_or(0, |last| last + 1);
+        self.ring.first.max(after_outages)
+    }
+
+    /// Cancels the watchers of a sweep that need a revision up to `lost`, and tells each to start
+    /// again at `restart` or where the ring can serve it, whichever comes first.
     pub(super) fn compact(&mut self, slot: usize, lost: i64, restart: i64) {
         for id in self.catch_up.followers(slot).collect::<Vec<_>>() {
-            if self.watchers.get(&id).is_some_and(|it| it.next <= lost) {
-                self.cancel_as_compacted(id, restart.min(self.ring.first));
+            if let Some(watcher) = self.watchers.get(&id).filter(|it| it.next <= lost) {
+                let restart = restart.min(self.complete_from(&watcher.range));
+                self.cancel_as_compacted(id, restart);
             }
         }
     }

@@ -264,6 +264,40 @@ fn an_unavailable_region_stops_only_its_own_watchers() {
 }
 
 #[test]
+fn a_compacted_watcher_is_sent_past_the_outages_of_its_keys() {
+    let (mut hub, stream) = start(Limits::default());
+    hub.publish(Batch::new(20));
+    for (hole, last) in [(KeyRange::new("w", "y"), 30), (KeyRange::new("y", ""), 40)] {
+        hub.set_holes(vec![hole]);
+        hub.publish(Batch::new(last));
+    }
+    hub.set_holes(Vec::new());
+    hub.publish(puts(50, "axz", 1, usize::MAX));
+    for (key, end, start_revision, restart) in [
+        ("x", "", 15, 31),
+        ("x", "", 30, 31),
+        ("x", "", 5, 31),
+        ("x", "y0", 35, 41),
+        ("a", "", 5, 11),
+    ] {
+        let watch = |start_revision| Create { watch_id: 1, start_revision, ..keys(key, end) };
+        hub.apply(stream, create(&watch(start_revision), 50));
+        assert_eq!(drain(&mut hub, stream), ["1@50 created"]);
+        assert!(hub.poll_sweep(0, Waker::noop()).is_ready());
+        hub.compact(0, 45, 99);
+        hub.catch_up.end_sweep(0);
+        assert_eq!(drain(&mut hub, stream), [format!("1@0 canceled {restart}")]);
+
+        // The ring has all events from there on.
+        hub.apply(stream, Command::Cancel { id: 1 });
+        hub.apply(stream, create(&watch(restart), 50));
+        assert_eq!(drain(&mut hub, stream).last(), Some(&format!("1@50 {key}")));
+        hub.apply(stream, Command::Cancel { id: 1 });
+        drain(&mut hub, stream);
+    }
+}
+
+#[test]
 fn a_record_has_what_each_quiet_watcher_would_resume_with() {
     let (mut hub, stream) = start(Limits::default());
     hub.publish(puts(11, "a", 1, usize::MAX));

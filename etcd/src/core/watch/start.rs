@@ -51,7 +51,8 @@ impl Watches {
         {
             compacted = compacted.max(opened + 1);
         }
-        if watcher.start >= compacted && watcher.next < self.hub.lock().ring.first {
+        let in_ring_from = self.hub.lock().complete_from(&watcher.range);
+        if watcher.start >= compacted && watcher.next < in_ring_from {
             self.skip_quiet_history(&mut watcher, revisions, at).await?;
         }
         Ok(Command::Create { id, watcher, compacted })
