@@ -40,7 +40,7 @@ const EXAMPLES: &[&str] = &[
     "store replace s3 --with s5",
     "placement --join db1:2379 --listen db4:2379 --data data/placement",
     "etcd serve --placement db1:2379 --listen db4:22379",
-    "etcd import etcd1:2379",
+    "etcd import etcd1:2379 --cut-over-file stopped",
     "etcd reset",
     "kv put hello world",
     "kv get hello",

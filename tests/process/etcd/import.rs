@@ -54,8 +54,16 @@ async fn an_import_resumes_follows_writes_and_serves_only_a_complete_copy() {
         });
         process
     };
-    run_cli(&cluster, &format!("etcd import {}", gateway.address))
+    run_cli(&cluster, &format!("etcd import {} --idle 0s", gateway.address))
         .assert_fails(1, &["target cluster"]);
+    // Neither a pause nor the file of an earlier import says that the clients have stopped.
+    let untold = format!("etcd import {}", source_gateway.address);
+    run_cli(&cluster, &untold).assert_fails(1, &["--cut-over-file", "--idle"]);
+    fs::write(&go, "").unwrap();
+    run_cli(&cluster, &format!("{untold} --cut-over-file {}", go.display()))
+        .assert_fails(1, &["exists already"]);
+    fs::remove_file(&go).unwrap();
+    assert_eq!(target.list().await, []);
     drop(follow());
     target.wait_for_refusal("is unfinished").await;
     run_cli(&cluster, "etcd reset").assert_fails(1, &["is unfinished"]);
@@ -108,7 +116,7 @@ impl Service<http::Request<Body>> for WithLogins {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_import_says_before_it_copies_that_passwords_end() {
+async fn keys_that_had_a_password_enter_an_open_cluster_only_on_request() {
     let (cluster, gateway, target) = start().await;
     let [_placement, _store, source] = &start_source(cluster.home(), &[]);
     Session::new(source).put("secret", 0).await;
@@ -121,7 +129,14 @@ async fn an_import_says_before_it_copies_that_passwords_end() {
 
     let mut command = isolated(Command::new(program()), cluster.home());
     command.args(line.split(' ')).arg("--source-user=root").env("ETCDCTL_PASSWORD", "sesame");
-    let output = command.args(["--placement", &cluster.placement_addresses()[0]]).output().unwrap();
+    let refused =
+        command.args(["--placement", &cluster.placement_addresses()[0]]).output().unwrap();
+    let refusal = String::from_utf8(refused.stderr).unwrap();
+    assert_eq!(refused.status.code(), Some(1), "{refusal}");
+    assert!(refusal.contains("--allow-unprotected"), "{refusal}");
+    assert_eq!(target.list().await, []);
+
+    let output = command.arg("--allow-unprotected").output().unwrap();
     let notes = String::from_utf8(output.stderr).unwrap();
     assert!(output.status.success(), "{notes}");
     let (before, _) = notes.split_once("copying:").unwrap();

@@ -251,3 +251,30 @@ async fn the_benchmark_uses_certificates_unless_only_plaintext_works() {
         assert!(output.stderr.contains(reason), "{}", output.stderr);
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_import_with_a_certificate_needs_a_cluster_that_keeps_strangers_out() {
+    let cluster = TlsCluster::start(1).await;
+    let home = cluster.store.data.parent().unwrap();
+    let placement = format!("--placement={}", cluster.members[0].address);
+    let mut gateway = TestProcess::gateway(home, 1, vec![placement]);
+    use_certificates(&mut gateway, &home.join("certs"));
+    gateway.start();
+    let admin = dialer(&home.join("certs"), "admin");
+    await_text("200 OK", || https(&admin, &gateway.address, "/readyz"));
+    let line = format!(
+        "etcd import {} --idle=0s --source-ca=certs/ca.crt --source-cert=certs/admin.crt \
+         --source-key=certs/admin.key",
+        gateway.address
+    );
+    // An import that passes this check fails at the next one, since it is of the cluster itself.
+    let passed = ["a gateway of the target cluster"];
+    cluster.run("admin", &line).assert_fails(1, &passed);
+    cluster.role("grant admin=admin shop=write anonymous=read:etcd:");
+    await_text("200 OK", || https(&admin, &gateway.address, "/readyz"));
+    cluster.run("admin", &line).assert_fails(1, &["anonymous clients", "--allow-unprotected"]);
+    cluster.role("revoke anonymous=read:etcd:");
+    for name in ["admin", "shop"] {
+        cluster.run(name, &line).assert_fails(1, &passed);
+    }
+}

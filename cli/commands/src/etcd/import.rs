@@ -5,6 +5,7 @@ use std::mem::discriminant;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
+use quorate_client::Client;
 use quorate_etcd::core::limits::{
     DEFAULT_MEMORY_MIB, Limits, MAX_REQUEST_BYTES, MIN_MEMORY_MIB, RequestLimits,
 };
@@ -14,6 +15,7 @@ use quorate_etcd::pb::AuthenticateRequest;
 use quorate_proto::tls::{self, Dialer, TlsFiles};
 use serde_json::json;
 
+use super::protection::{self, SourceProtection};
 use super::reset::{connect, failure, wait_for_gateways};
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult, Code};
@@ -23,12 +25,13 @@ use crate::{backup, duration};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time between two messages about the same stage.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
+/// Time without writes that precedes the cut-over if only `--cut-over-file` is given. It lets the last
+/// writes of the stopped clients arrive.
+const SETTLING_TIME: Duration = Duration::from_secs(5);
 
-const AUTHENTICATION_WARNING: &str = "\
-warning: the source has authentication enabled, but its users, passwords and roles are not imported. \
-Unless this cluster has TLS and roles, anyone who reaches a gateway can \
-read and write every key. Before the cut-over:
-  1. Enable TLS on the cluster and its gateways (docs/security.md).
+const LOGINS_NOTE: &str = "\
+the source's users, passwords and roles are not imported. Its clients can log in here after these steps:
+  1. Enable TLS on the cluster and its gateways, unless it is on (docs/security.md).
   2. Grant each name in `etcdctl user list` the prefixes in `etcdctl role get ROLE`: quorate role grant admin=admin NAME=write:etcd:PREFIX
   3. Set each name's password again (quorate password set NAME), or give it a certificate (quorate cert client NAME).";
 
@@ -37,13 +40,17 @@ read and write every key. Before the cut-over:
 pub struct EtcdImportArgs {
     /// Client address of one member of the etcd to import: HOST:PORT, or an http or https URL
     endpoint: String,
-    /// Cut over once the source has had no writes for this long
-    #[arg(long, value_name = "DURATION", default_value = "5s",
-          value_parser = |text: &str| duration::parse(text).ok_or("expected a duration such as 5s"))]
-    idle: Duration,
-    /// Keep following the source until this file exists
+    /// Follow the source until this file exists; create it once the source's clients have stopped
     #[arg(long, value_name = "FILE")]
     cut_over_file: Option<PathBuf>,
+    /// Cut over once the source has had no writes for this long, even if its clients only pause.
+    /// With --cut-over-file, both must hold, and the default is 5s
+    #[arg(long, value_name = "DURATION",
+          value_parser = |text: &str| duration::parse(text).ok_or("expected a duration such as 5s"))]
+    idle: Option<Duration>,
+    /// Import keys that need a password or a certificate into a cluster that protects them less
+    #[arg(long)]
+    allow_unprotected: bool,
     /// The gateways' --max-request-bytes, within which every key must be writable
     #[arg(long, value_name = "BYTES", default_value_t = MAX_REQUEST_BYTES as u64,
           value_parser = clap::value_parser!(u64).range(1..=RequestLimits::HIGHEST.max_bytes as u64))]
@@ -75,18 +82,26 @@ pub struct EtcdImportArgs {
 }
 
 pub(super) async fn run(args: EtcdImportArgs) -> CliResult {
-    let (source, client) = (args.source()?, connect(&args.connection).await?);
+    let source = args.source()?;
+    // This comes first, because a script may create the file soon after it has started the command.
+    let cut_over = args.check_cut_over();
+    let client = connect(&args.connection).await?;
     let has_authentication = source.has_authentication().await.map_err(failure)?;
-    if has_authentication {
-        output::note(AUTHENTICATION_WARNING);
-        if args.source_user.is_none() && args.source_cert.is_none() {
-            return Err(CliFailure::error(
-                "the source needs a login: pass --source-user, and set ETCDCTL_PASSWORD",
-            ));
+    let protected = args.check_protection(has_authentication, &client).await;
+    match (protected, cut_over) {
+        (Err(first), Err(second)) => {
+            return Err(CliFailure {
+                message: format!("{}. Also, {}", first.message, second.message),
+                ..first
+            });
         }
+        (protected, cut_over) => protected.and(cut_over)?,
+    }
+    if has_authentication {
+        output::note(LOGINS_NOTE);
     }
     let may_cut_over =
-        |idle| idle >= args.idle && args.cut_over_file.as_ref().is_none_or(|file| file.exists());
+        |idle| idle >= args.idle() && args.cut_over_file.as_ref().is_none_or(|file| file.exists());
     let reported = Cell::new(None::<(_, Instant)>);
     let report = |progress: Progress| {
         let stage = discriminant(&progress);
@@ -143,6 +158,49 @@ pub(super) async fn run(args: EtcdImportArgs) -> CliResult {
 }
 
 impl EtcdImportArgs {
+    /// Fails unless the operator decides when to cut over. A pause between the source's writes does
+    /// not show that its clients have stopped.
+    fn check_cut_over(&self) -> CliResult {
+        match (&self.cut_over_file, self.idle) {
+            (None, None) => Err(CliFailure::error(
+                "say when to cut over, because later writes to the source are lost: add \
+                 --cut-over-file FILE, and create that file once the source's clients have stopped; \
+                 if they have stopped already, add --idle 5s",
+            )),
+            (Some(file), None) if file.exists() => Err(CliFailure::error(format!(
+                "{} exists already, and may be left from an earlier import: remove it, and create \
+                 it once the source's clients have stopped; if they have stopped already, add \
+                 --idle 5s",
+                file.display()
+            ))),
+            (Some(_), None) | (_, Some(_)) => Ok(()),
+        }
+    }
+
+    /// Fails if the source cannot be read without a login, or if the copy would expose its keys.
+    async fn check_protection(&self, has_authentication: bool, client: &Client) -> CliResult {
+        if has_authentication && self.source_user.is_none() && self.source_cert.is_none() {
+            return Err(CliFailure::error(
+                "the source needs a login: pass --source-user, and set ETCDCTL_PASSWORD",
+            ));
+        }
+        if self.allow_unprotected {
+            return Ok(());
+        }
+        let source = if has_authentication {
+            SourceProtection::Users
+        } else if self.source_cert.is_some() {
+            SourceProtection::Certificates
+        } else {
+            SourceProtection::Open
+        };
+        protection::check(source, client).await
+    }
+
+    fn idle(&self) -> Duration {
+        self.idle.unwrap_or(SETTLING_TIME)
+    }
+
     fn source(&self) -> CliResult<Source> {
         let (scheme, address) = self.endpoint.split_once("://").unwrap_or(("", &self.endpoint));
         let address = address.trim_end_matches('/');
@@ -188,7 +246,7 @@ impl EtcdImportArgs {
                     "following the source: stop its clients{}; the cut-over begins after {} without \
                      writes",
                     file.map_or(String::new(), |file| format!(" and create {}", file.display())),
-                    output::format_duration(self.idle)
+                    output::format_duration(self.idle())
                 )
             }
         }

@@ -2,6 +2,7 @@
 
 mod import;
 mod member;
+mod protection;
 mod reset;
 mod serve;
 
@@ -16,8 +17,8 @@ pub enum EtcdCommand {
     /// Copy a live etcd with its revisions and leases, and verify the copy
     ///
     /// The command first checks the source against the gateways' limits. It then copies the source,
-    /// and follows its writes until they stop. Gateways serve only after it has finished.
-    /// After an interruption, run it again.
+    /// and follows its writes until --cut-over-file or --idle tells it to cut over. Gateways serve
+    /// only after it has finished. After an interruption, run it again.
     Import(EtcdImportArgs),
     /// List the gateways that etcd's member list names, or remove one
     #[command(subcommand)]
