@@ -60,6 +60,21 @@ async fn only_a_connection_without_a_preface_is_closed() {
 }
 
 #[tokio::test]
+async fn a_split_preface_is_read_in_one_piece() {
+    let (mut incoming, address) = listen(4, 0);
+    let (mut client, mut server) = pair(&mut incoming, address).await;
+    let (first, second) = PREFACE.split_at(18);
+    let mut input = [0; 100];
+    client.write_all(first).await.unwrap();
+    tokio::time::pause();
+    assert!(timeout(PREFACE_TIMEOUT / 2, server.read(&mut input)).await.is_err());
+    tokio::time::resume();
+    client.write_all(second).await.unwrap();
+    let length = server.read(&mut input).await.unwrap();
+    assert_eq!(&input[..length], PREFACE);
+}
+
+#[tokio::test]
 async fn clients_cannot_lock_peers_out() {
     let (mut incoming, address) = listen(1, 1);
     let open = incoming.open();
