@@ -178,6 +178,11 @@ pub fn set_replicas(replicas: usize) -> Advice {
     Advice::with_command("run", format_args!("settings set replicas={replicas}"))
 }
 
+/// Advises to accept fewer voters of each region.
+pub fn lower_replicas(replicas: usize) -> Advice {
+    Advice::with_command("run", format_args!("settings set --yes replicas={replicas}"))
+}
+
 /// Advises to change the placement rules that give their keys fewer voters.
 pub fn raise_rules(voters: usize) -> Advice {
     Advice::new(format!(

@@ -1,14 +1,16 @@
 //! The data model of the cluster, which all other layers use.
 //!
 //! * Regions: the region [`tree`], their [`load`], and the [`heat`] map of keys.
-//! * Stores: their records and liveness ([`stores`]), [`labels`], heartbeats ([`report`]), the
-//!   history of their [`performance`], and the lists of [`slow_stores`] and of [`nodes`].
+//! * Stores: their records and liveness ([`stores`]), [`labels`] and [`hosts`], heartbeats
+//!   ([`report`]), the history of their [`performance`], and the lists of [`slow_stores`] and of
+//!   [`nodes`].
 //! * The state of the links between stores ([`store_links`]).
 //! * The scheduling [`policy`] and its placement [`rule`]s.
 //! * [`keyspaces`], GC [`safe_points`] and the log of [`events`].
 
 pub mod events;
 pub mod heat;
+pub mod hosts;
 pub mod keyspaces;
 pub mod labels;
 pub mod load;

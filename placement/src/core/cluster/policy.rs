@@ -8,22 +8,34 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_proto::KeyRange;
+use quorate_wire::placement::RuleWarning;
 
+use super::hosts::DerivedHosts;
 use super::labels::Levels;
 use super::rule::{BadRules, RuleSet};
 
 /// The size at which regions are split by default.
 pub const FULL_REGION_BYTES: u64 = 96 * 1024 * 1024;
 
+/// Says how to end the hold that follows a rebuild from the stores alone.
+pub const RULES_LOST: &str = "the rebuild of placement has lost any placement rules, so only repairs \
+    move replicas: check the setting `replicas`, and run `quorate settings set \
+    'placement.rules=RULES'`, or `quorate settings reset placement.rules` if there were none";
+
 /// The configuration that checkers and schedulers follow.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Policy {
     /// The placement rules for each key range.
     pub rules: RuleSet,
+    /// Whether a rebuild has lost the rules, and nobody has set them since. Only repairs then move
+    /// replicas, because any other move could break a lost rule.
+    pub are_rules_lost: bool,
     /// The keys at which quotas start and end.
     pub quota_bounds: BTreeSet<Bytes>,
     /// Failure domains, widest first.
     pub levels: Levels,
+    /// The hosts of the stores that have no label for one.
+    pub hosts: DerivedHosts,
     /// Thresholds for balancing leaders, replicas and bytes.
     pub balance: Tolerances,
     /// Thresholds for balancing load.
@@ -43,13 +55,23 @@ impl Policy {
         Ok(Self {
             rules: RuleSet::of_replicas(replicas)?,
             quota_bounds: BTreeSet::new(),
+            are_rules_lost: false,
             levels: Levels::default(),
+            hosts: DerivedHosts::default(),
             balance: Tolerances::default(),
             hot: HotSettings::default(),
             merge: MergeSettings::default(),
             // As in CockroachDB, a store that is 95 % full receives no more replicas.
             min_free: 0.05,
         })
+    }
+
+    /// Returns the warnings about the placement rules.
+    pub fn rule_warnings(&self) -> Vec<RuleWarning> {
+        if self.are_rules_lost {
+            return vec![RuleWarning { text: RULES_LOST.to_owned(), ..RuleWarning::default() }];
+        }
+        self.rules.warnings()
     }
 
     /// Returns the boundaries of rules and quotas inside `range`, in order. No region may span one.

@@ -149,7 +149,7 @@ impl Leader {
 
     /// Describes the placement rules that do not cover the keys that they name.
     pub fn rule_warnings(&self) -> Vec<quorate_wire::placement::RuleWarning> {
-        self.settings.policy().rules.warnings()
+        self.settings.policy().rule_warnings()
     }
 
     /// Describes the placement rules for which there are too few matching stores.

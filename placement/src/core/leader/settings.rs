@@ -6,9 +6,11 @@
 use std::sync::Arc;
 
 use quorate_wire::placement::QuotaList;
+use quorate_wire::version::Feature;
 
 use super::journal::Journal;
 use super::quotas::announce_verdict;
+use crate::core::cluster::hosts::DerivedHosts;
 use crate::core::cluster::policy::Policy;
 use crate::core::replicated::settings::ClusterSettings;
 use crate::core::replicated::state::ClusterState;
@@ -27,6 +29,8 @@ pub(crate) struct AppliedSettings {
     quotas: QuotaList,
     /// The cluster version as of the last update.
     cluster_version: u32,
+    /// The generation of the stores from which the hosts in `policy` were derived.
+    stores_generation: Option<u64>,
 }
 
 /// What an update has found.
@@ -50,6 +54,7 @@ impl AppliedSettings {
             since_ms: None,
             quotas: state.quotas().clone(),
             cluster_version: 0,
+            stores_generation: None,
         }
     }
 
@@ -74,6 +79,7 @@ impl AppliedSettings {
     /// Takes over the replicated settings.
     pub(crate) fn update(&mut self, state: &ClusterState) -> SettingsChange {
         self.cluster_version = state.cluster().map_or(0, |cluster| cluster.version);
+        self.update_hosts(state);
         let replicas = state.cluster().map_or(3, |cluster| cluster.replicas);
         let settings = state.settings();
         if self.settings.as_ref() == Some(settings) && self.replicas == replicas {
@@ -90,8 +96,19 @@ impl AppliedSettings {
             return SettingsChange::Settings;
         };
         let has_new_rules = policy.rules != self.policy.rules;
-        self.policy = Arc::new(Policy { quota_bounds: state.quota_bounds(), ..policy });
+        let hosts = self.policy.hosts.clone();
+        self.policy = Arc::new(Policy { quota_bounds: state.quota_bounds(), hosts, ..policy });
         if has_new_rules { SettingsChange::Rules } else { SettingsChange::Settings }
+    }
+
+    /// Derives the hosts again if a store has changed.
+    fn update_hosts(&mut self, state: &ClusterState) {
+        let generation = Some(state.stores_generation());
+        if state.allows(Feature::DerivedHosts) && self.stores_generation != generation {
+            self.stores_generation = generation;
+            let stores = state.stores().values().map(AsRef::as_ref);
+            Arc::make_mut(&mut self.policy).hosts = DerivedHosts::of(stores);
+        }
     }
 
     /// Takes over the replicated quotas, with an event for each changed verdict. Returns whether

@@ -304,7 +304,7 @@ pub struct ClusterView {
     pub moves: usize,
     /// Number of running merges.
     pub merges: usize,
-    /// Whether the cluster version supports moving replicas.
+    /// Whether schedulers may move replicas: the cluster version supports it, and the rules are known.
     pub may_move: bool,
     /// The cluster version.
     pub cluster_version: u32,
@@ -410,7 +410,7 @@ impl ClusterView {
                     disk: Disk::default(),
                     load: expected.load,
                     is_measured: sources.loads.has_load_of(store.id),
-                    location: map.locate(&store.labels),
+                    location: map.locate(sources.policy.hosts.labels_of(store)),
                 },
             );
         }

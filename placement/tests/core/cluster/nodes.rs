@@ -1,6 +1,7 @@
 //! A cluster of nodes grows, shrinks and loses machines. The model adds the nodes' reports and a
 //! placement group that commits every entry at once.
 
+mod rules;
 mod zones;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -339,7 +340,7 @@ fn later_nodes_take_data_and_get_seats_only_with_five_replicas() {
     nodes.cluster.set("replicas", "5");
     nodes.run_seconds(60);
     nodes.assert_seats(&all, &[]);
-    assert!(nodes.remove(e).unwrap_err().ends_with("replicas=3`"));
+    assert!(nodes.remove(e).unwrap_err().ends_with("--yes replicas=3`"));
     nodes.cluster.set("replicas", "3");
     nodes.run_seconds(60);
     nodes.remove(e).unwrap();

@@ -365,6 +365,17 @@ fn removal_is_refused_if_the_rules_allow_no_other_store() {
 }
 
 #[test]
+fn removal_is_refused_if_a_new_rule_needs_the_store() {
+    let mut cluster = Cluster::settled(4, 1);
+    label(&mut cluster, 1, &[("disk", "ssd")]);
+    cluster.set("placement.rules", "1 voter where disk=ssd");
+    cluster.tick();
+    let refused = remove(&mut cluster, 1, false, false).unwrap_err();
+    assert!(refused.contains("s4 does not match the placement rules"), "{refused}");
+    assert_eq!(remove(&mut cluster, 2, false, false), Ok(2));
+}
+
+#[test]
 fn removal_does_not_move_replicas_to_a_full_store() {
     let mut cluster = Cluster::new(4, 1);
     cluster.stores.get_mut(&4).unwrap().full = true;

@@ -2,8 +2,9 @@
 
 use prost::Message as _;
 use quorate_placement::core::driver::{MembershipStatus, PlacementRefusal};
-use quorate_placement::core::replicated::command::Command;
+use quorate_placement::core::replicated::command::{Command, StoreJoinRequest};
 use quorate_placement::core::replicated::settings::{RESOLUTION, RULES};
+use quorate_proto::StoreId;
 use quorate_proto::memcomparable::encode;
 use quorate_wire::placement::keyspace_entry::State;
 use quorate_wire::placement::{
@@ -11,6 +12,7 @@ use quorate_wire::placement::{
 };
 
 use super::TestMember;
+use crate::support::store_join_request;
 
 const PATIENTS: &str = r#"5 voters from "patients/" to "patients0""#;
 
@@ -41,9 +43,92 @@ fn leader_of_version_17() -> TestMember {
     node
 }
 
+/// Returns a leader of version 17 with rules that an earlier release has accepted.
+fn leader_with_old_rules(rules: &str) -> TestMember {
+    let mut node = leader_of_version_17();
+    node.state.apply(Command::ChangeSettings(vec![(RULES.to_owned(), rules.to_owned())]));
+    node
+}
+
+#[test]
+fn version_20_is_refused_until_each_way_out_of_a_rule_that_misses_keys_is_taken() {
+    for corrects in [false, true] {
+        let node = &mut leader_with_old_rules(PATIENTS);
+        let raise = [("cluster_version", "20")];
+        assert!(node.set_all(&raise).unwrap_err().message.contains("cluster_version=18`"));
+        node.set_all(&[("cluster_version", "18")]).unwrap();
+        let refusal = node.set_all(&raise).unwrap_err().message;
+        for part in ["`quorate settings correct-rules`", "`for raw`", PATIENTS] {
+            assert!(refusal.contains(part), "{refusal}");
+        }
+        if corrects {
+            node.change(CorrectRulesRequest {}).unwrap();
+        } else {
+            node.set_all(&[(RULES, &PATIENTS.replace("voters", "voters for raw"))]).unwrap();
+        }
+        node.set_all(&raise).unwrap();
+        assert_eq!(node.voters_of_txn_key("patients/1"), if corrects { 5 } else { 3 });
+    }
+}
+
+#[test]
+fn a_new_rule_that_would_miss_keys_is_refused() {
+    let refusal =
+        |node: &mut TestMember, rules: &str| node.set_all(&[(RULES, rules)]).unwrap_err().message;
+    assert!(refusal(&mut leader_of_version_17(), PATIENTS).contains("cluster_version=18`"));
+
+    let node = &mut leader_with_old_rules(PATIENTS);
+    node.set_all(&[("cluster_version", "18")]).unwrap();
+    let added = format!("{PATIENTS}; {}", PATIENTS.replace('5', "2"));
+    assert!(refusal(node, &added).contains("correct-rules"));
+
+    let node = &mut TestMember::leader(6);
+    let long = "k".repeat(8_000);
+    let crossing = format!(r#"{PATIENTS}; 1 voter from "patients\xff/m" to "patients\xff5""#);
+    let too_long = format!(r#"5 voters from "{long}/" to "{long}0""#);
+    for rules in [&crossing, &too_long] {
+        assert!(refusal(node, rules).contains("`for raw`"));
+        node.set_all(&[(RULES, &rules.replace("5 voters", "5 voters for raw"))]).unwrap();
+    }
+}
+
+#[test]
+fn a_rule_may_cover_other_keys_only_if_they_lose_nothing() {
+    let node = &mut TestMember::leader(6);
+    for (rules, is_accepted) in [
+        (r#"5 voters from "patients/m" to "q""#, true),
+        (r#"1 voter from "patients/m" to "q""#, false),
+        (r#"3 voters where zone=eu; 5 voters from "patients/m" to "q""#, false),
+        (r#"3 voters where zone=eu; 5 voters for txn from "a" to "b" where zone=eu"#, true),
+        (r#"3 voters where zone=eu; 3 voters for txn from "a" to "b" where zone=us"#, false),
+    ] {
+        match node.set_all(&[(RULES, rules)]) {
+            Ok(()) => assert!(is_accepted, "{rules}"),
+            Err(refusal) => {
+                assert!(!is_accepted && refusal.message.contains("also covers"), "{refusal}")
+            }
+        }
+    }
+}
+
+#[test]
+fn a_separate_store_that_restarts_without_labels_keeps_them() {
+    let node = &mut TestMember::leader(6);
+    let mut join = |zone: Option<&str>| {
+        let labels = zone.map(|zone| ("zone".to_owned(), zone.to_owned())).into_iter().collect();
+        let joined = node.request(StoreJoinRequest { labels, ..store_join_request(1) }).unwrap();
+        node.state.stores()[&StoreId(joined.store_id)]
+            .labels
+            .get("zone")
+            .cloned()
+            .unwrap_or_default()
+    };
+    assert_eq!([Some("a"), None, Some("b")].map(&mut join), ["a", "a", "b"]);
+}
+
 #[test]
 fn rules_cover_their_bounds_until_they_are_corrected_after_the_upgrade() {
-    let node = &mut leader_of_version_17();
+    let node = &mut leader_with_old_rules(PATIENTS);
     node.set_all(&[(RULES, PATIENTS)]).unwrap();
     // An older member would reject anything else.
     assert_eq!(Vec::from_iter(node.state.settings().overrides().keys()), [RULES]);

@@ -18,12 +18,14 @@
 //! [`fit`] finds a region's missing, surplus and misplaced replicas.
 
 pub mod fit;
+pub mod losses;
 mod region;
 pub mod resolve;
 mod scope;
 pub mod text;
 pub mod unmet;
 mod warning;
+pub mod zones;
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -37,6 +39,7 @@ use thiserror::Error;
 pub use self::region::RegionRules;
 pub use self::scope::RuleScope;
 use self::scope::Span;
+pub use self::warning::{RuleFinding, RuleHazard};
 
 /// Maximum number of rules in a cluster.
 pub const MAX_RULES: usize = 64;

@@ -112,7 +112,7 @@ fn extended(rules: &[Rule], is_chosen: impl Fn(&Rule) -> bool) -> Vec<Rule> {
 
 impl Rule {
     /// Returns whether the rules differ at most in the order of their conditions.
-    fn is_same_as(&self, other: &Rule) -> bool {
+    pub(super) fn is_same_as(&self, other: &Rule) -> bool {
         let has_all = |a: &Rule, b: &Rule| b.conditions.iter().all(|it| a.conditions.contains(it));
         self.adds_to(other)
             && self.count == other.count

@@ -12,27 +12,70 @@ use super::{Rule, RuleScope, RuleSet};
 
 const TXN: KeyKind = KeyKind::Transactional;
 
+/// How a rule can put keys in the wrong place.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RuleHazard {
+    /// It misses transactional keys that it names.
+    Misses,
+    /// It covers keys that it does not name, and gives them fewer replicas or other stores than
+    /// their own rules do.
+    Weakens,
+}
+
+/// A warning about a rule.
+#[derive(Debug)]
+pub struct RuleFinding<'a> {
+    rule: &'a Rule,
+    /// The harm, if there is any.
+    pub hazard: Option<RuleHazard>,
+    /// The warning.
+    pub warning: RuleWarning,
+}
+
 impl RuleSet {
     /// Returns the warnings about the rules, in their order.
     pub fn warnings(&self) -> Vec<RuleWarning> {
-        let (mut warnings, mut corrected) = (Vec::new(), None);
+        self.findings().into_iter().map(|finding| finding.warning).collect()
+    }
+
+    /// Returns the first hazard of these rules that the rules `before` did not have.
+    pub fn new_hazard(&self, before: &RuleSet) -> Option<RuleFinding<'_>> {
+        let known = before.findings();
+        self.findings().into_iter().filter(|new| new.hazard.is_some()).find(|new| {
+            !known.iter().any(|old| old.hazard == new.hazard && old.rule.is_same_as(new.rule))
+        })
+    }
+
+    /// Returns the warnings with their hazards, in the order of the rules.
+    pub fn findings(&self) -> Vec<RuleFinding<'_>> {
+        let (mut findings, mut corrected) = (Vec::new(), None);
         for (index, rule) in self.user_rules.iter().enumerate() {
-            let mut warn = |text: String, moves: Vec<String>| {
-                let (rule, text) = (rule.to_string(), format!("the rule `{rule}` {text}"));
-                warnings.push(RuleWarning { rule, text, moves });
+            let mut warn = |hazard: Option<RuleHazard>, text: String, moves: Vec<String>| {
+                let text = format!("the rule `{rule}` {text}");
+                let warning = RuleWarning { rule: rule.to_string(), text, moves };
+                findings.push(RuleFinding { rule, hazard, warning });
             };
+            let misses = Some(RuleHazard::Misses);
             if let Some(missed) = rule.missed_keys() {
                 let corrected = corrected.get_or_insert_with(|| self.corrected());
                 let after = &corrected.user_rules[index];
                 if after.scope == RuleScope::Both {
                     let moves = corrected.governed_keys(after, &missed);
                     if !moves.is_empty() {
-                        warn(format!("misses the transactional keys {}", moves.join(", ")), moves);
+                        warn(
+                            misses,
+                            format!("misses the transactional keys {}", moves.join(", ")),
+                            moves,
+                        );
                     }
                 } else if let Err(why) = corrected.extend(|it| it.adds_to(after)) {
                     let missed = describe_range(&missed);
                     let text = format!("misses the transactional keys {missed}");
-                    warn(format!("{text}, and cannot cover them because {why}"), Vec::new());
+                    warn(
+                        misses,
+                        format!("{text}, and cannot cover them because {why}"),
+                        Vec::new(),
+                    );
                 }
             }
             if let Some(other) = self.user_rules.iter().find(|it| rule.takes_raw_keys_of(it)) {
@@ -41,7 +84,8 @@ impl RuleSet {
                      intended, remove `for txn`, and otherwise let `from` and `to` share their \
                      first eight bytes"
                 );
-                warn(text, Vec::new());
+                let own = self.user_rules.iter().filter(|it| it.adds_to(other));
+                warn(self.hazard_to(rule, own), text, Vec::new());
             }
             let Some(extra) = rule.extra_keys() else { continue };
             let governed = self.governed_keys(rule, &extra);
@@ -52,10 +96,25 @@ impl RuleSet {
                     governed.join(", "),
                     quoted(&extra.start)
                 );
-                warn(text, Vec::new());
+                let own = self.at(&extra.start).iter().filter(|it| it.role == rule.role);
+                warn(self.hazard_to(rule, own), text, Vec::new());
             }
         }
-        warnings
+        findings
+    }
+
+    /// Returns the hazard, if any, to keys that follow `rule` in place of their `own` rules.
+    fn hazard_to<'a>(
+        &self,
+        rule: &Rule,
+        own: impl Iterator<Item = &'a Rule> + Clone,
+    ) -> Option<RuleHazard> {
+        let applied = self.user_rules.iter().filter(|it| it.adds_to(rule));
+        let is_fewer = applied.map(|it| u64::from(it.count)).sum::<u64>()
+            < own.clone().map(|it| u64::from(it.count)).sum();
+        let mut conditions = own.flat_map(|it| &it.conditions);
+        (is_fewer || conditions.any(|it| !rule.conditions.contains(it)))
+            .then_some(RuleHazard::Weakens)
     }
 
     /// Describes the ranges of the transactional `keys` that `rule` governs.

@@ -24,6 +24,7 @@ use crate::core::cluster::tree::SavedRegion;
 use crate::core::driver::applied::{AppliedStatus, GROUP};
 use crate::core::replicated::command::{Command, PlacementMember, labels_from_wire};
 use crate::core::replicated::record::{self, StoredRecord};
+use crate::core::replicated::settings::ClusterSettings;
 use crate::core::replicated::state::{ClusterCounters, ClusterInfo, ClusterState};
 
 /// Number of ids that the rebuilt group skips, in case the old group allocated ids that no survivor
@@ -192,6 +193,9 @@ impl SurvivingState {
             let hold = ServiceSafePoint { safe_point, until_ms, owner: None };
             let holds = ServiceSafePoints([(REBUILD_HOLD.to_owned(), hold)].into());
             StoredRecord::SafePoints(safe_point, holds).put(&mut batch);
+        }
+        if self.state.cluster().is_none() {
+            StoredRecord::Settings(ClusterSettings::lost()).put(&mut batch);
         }
         let from = match self.state.cluster() {
             Some(_) => "a former member's data directory",

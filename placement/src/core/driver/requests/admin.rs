@@ -236,6 +236,7 @@ impl AdminChange for wire::ChangeSettingsRequest {
         let mut changes = Vec::from_iter(BTreeMap::from_iter(changes));
         ctx.state.resolve_rules(&mut changes)?;
         ctx.state.check_settings(&changes)?;
+        ctx.state.check_rule_hazards(&changes)?;
         Ok((Command::ChangeSettings(changes).into(), ()))
     }
 

@@ -45,6 +45,13 @@ impl LeaderRequest for StoreJoinRequest {
     fn evaluate(&mut self, ctx: &mut LeaderContext<'_>) -> RequestResult<Self> {
         let state = ctx.state;
         state.may_join(self)?;
+        // A forgotten flag must not change which rules a store matches. A node saves its own labels.
+        if self.labels.is_empty()
+            && let Some(known) = state.store_of(self)
+            && !state.nodes().contains_key(&known.id)
+        {
+            self.labels.clone_from(&known.labels);
+        }
         // The first store gets the regions' only voters. On another machine than placement's only
         // voter, the failure of either would stop the cluster.
         let is_other = ctx.local.own_store.as_ref().is_some_and(|own| *own != self.address);

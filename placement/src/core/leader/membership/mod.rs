@@ -7,6 +7,7 @@
 pub mod drains;
 pub(crate) mod nodes;
 pub(crate) mod placement_membership;
+mod removal_targets;
 pub(crate) mod seats;
 pub(crate) mod store;
 pub(crate) mod store_removal;

@@ -136,7 +136,7 @@ impl Membership {
                     advice::shrink(store, is_host, dead).when("to accept that")
                 } else if min_voters(facts.state) > MIN_REDUNDANT_NODES {
                     let replicas = ((remaining - 1) | 1).max(MIN_REDUNDANT_NODES);
-                    advice::set_replicas(replicas).when("to accept that")
+                    advice::lower_replicas(replicas).when("to accept that")
                 } else {
                     // With `replicas=1`, each node would hold the only copy of some regions.
                     advice::resolve_problems().when("if another node is down, leaving or full")

@@ -172,7 +172,9 @@ impl Membership {
         let mut locations = LocationInterner::new(&facts.policy.levels);
         let mut locate = |node: &NodeInfo| {
             let store = facts.state.stores().get(&node.store);
-            store.map(|store| locations.locate(&store.labels)).unwrap_or_default()
+            store
+                .map(|store| locations.locate(facts.policy.hosts.labels_of(store)))
+                .unwrap_or_default()
         };
         let mut holders = Vec::new();
         let pending = facts.state.pending_candidates().map(|candidate| candidate.id);

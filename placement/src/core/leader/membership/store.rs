@@ -1,12 +1,11 @@
 //! Validates requests to add, remove and replace stores.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_advice as advice;
 use quorate_consensus::time::Instant;
-use quorate_proto::{NodeId, Peer, RegionId, Role, StoreId};
+use quorate_proto::{Peer, RegionId, Role, StoreId};
 use quorate_wire::placement::StoreOutlook;
 use quorate_wire::placement::store_outlook::Removal;
 use quorate_wire::reason;
@@ -14,18 +13,16 @@ use quorate_wire::version::Feature;
 use thiserror::Error;
 
 use super::Membership;
-use crate::core::changes::lifecycle::MemberIntent;
+use super::removal_targets::{Remaining, check_targets};
 use crate::core::changes::operators::OperatorError;
-use crate::core::cluster::rule::RuleRole;
 use crate::core::cluster::stores::{Liveness, PersistedStoreState, StoreInfo, StoreState};
-use crate::core::cluster::tree::RegionStatus;
 use crate::core::leader::facts::Facts;
 use crate::core::leader::monitor::HealthMonitor;
 use crate::core::leader::monitor::availability::quorum_advice;
 use crate::core::leader::quorum::has_majority;
 use crate::core::leader::running::RunningChanges;
 use crate::core::replicated::command::{Command, JoinRefusal, StoreJoinRequest};
-use crate::core::scheduling::filter::{FilterReason, describe_filtered, filter_store};
+use crate::core::scheduling::filter::FilterReason;
 use crate::core::scheduling::replacement;
 use crate::core::scheduling::view::ClusterView;
 
@@ -101,25 +98,8 @@ pub enum RemoveRefusal {
 fn fewer_replicas(voters: usize) -> String {
     match voters {
         ..=3 => String::new(),
-        _ => format!(", or {}", advice::set_replicas((voters - 2) | 1)),
+        _ => format!(", or {}", advice::lower_replicas((voters - 2) | 1)),
     }
-}
-
-/// Returns the parts that a region will have once it is split at the bounds of its rules.
-fn parts_by_rule(view: &ClusterView, info: &Arc<RegionStatus>) -> Vec<Arc<RegionStatus>> {
-    if !view.region_rules(info).are_mixed() {
-        return vec![Arc::clone(info)];
-    }
-    let mut parts = Vec::new();
-    let mut rest = RegionStatus::clone(info);
-    for bound in view.policy.rules.split_keys(&info.region.range) {
-        let mut part = rest.clone();
-        part.region.range.end = bound.clone();
-        rest.region.range.start = bound;
-        parts.push(Arc::new(part));
-    }
-    parts.push(Arc::new(rest));
-    parts
 }
 
 /// The options of a request to remove a store.
@@ -265,10 +245,10 @@ impl Membership {
             check_dead(facts, facts.state.stores().get(&id).ok_or(RemoveRefusal::Unknown(id))?)?;
         }
         check_majorities(facts, health, id, dead)?;
-        if shrink && self.may_shrink(facts, id) {
-            return Ok(());
+        let is_shrink = shrink && self.may_shrink(facts, id);
+        if !is_shrink {
+            self.check_node_removal(facts, id, dead)?;
         }
-        self.check_node_removal(facts, id, dead)?;
         let mut others = BTreeSet::new();
         let mut departing = BTreeSet::new();
         for other in facts.state.stores().values().filter(|other| other.id != id) {
@@ -288,20 +268,22 @@ impl Membership {
         let is_lost = |id| {
             facts.state.stores().get(&id).is_some_and(|it| facts.stores.is_lost(it, facts.now))
         };
-        check_targets(facts, changes, view, (id, dead || is_lost(id)), &others)?;
+        let remaining = Remaining { stores: &others, is_shrink };
+        check_targets(facts, changes, view, (id, dead || is_lost(id)), remaining)?;
         // Replicas on other leaving or down stores need a target too, and this store may be their
         // only one. A dead store cannot be a target, so the check does not apply to it.
         if !dead {
             let with_this_store: BTreeSet<StoreId> = others.iter().copied().chain([id]).collect();
+            let with_this_store = Remaining { stores: &with_this_store, is_shrink: false };
             for other in departing {
                 let Err(
                     RemoveRefusal::TooFewStores { region, .. }
                     | RemoveRefusal::NoEligibleStore { region, .. },
-                ) = check_targets(facts, changes, view, (other, is_lost(other)), &others)
+                ) = check_targets(facts, changes, view, (other, is_lost(other)), remaining)
                 else {
                     continue;
                 };
-                if check_targets(facts, changes, view, (other, is_lost(other)), &with_this_store)
+                if check_targets(facts, changes, view, (other, is_lost(other)), with_this_store)
                     .is_ok()
                 {
                     return Err(RemoveRefusal::NeededAsTarget { store: id, other, region });
@@ -433,75 +415,4 @@ fn check_majorities(
         }
         None => Ok(()),
     }
-}
-
-/// Checks that all voters on `from` could eventually move to `others`.
-fn check_targets(
-    facts: &Facts<'_>,
-    changes: &RunningChanges,
-    view: &ClusterView,
-    (from, is_lost): (StoreId, bool),
-    others: &BTreeSet<StoreId>,
-) -> Result<(), RemoveRefusal> {
-    let parts = facts.tree.hosted_by(from).flat_map(|info| parts_by_rule(view, info));
-    for part in parts {
-        let info = part.as_ref();
-        // Use the roles as they will be after any joint change completes.
-        let will_vote = |peer: &Peer| match peer.role {
-            Role::Voter | Role::IncomingVoter => true,
-            Role::Learner | Role::DemotingVoter => false,
-        };
-        let votes_on = |store| info.region.peer_on(store).is_some_and(will_vote);
-        let voters = info.region.peers.iter().filter(|peer| will_vote(peer)).count();
-        let is_needed = voters <= facts.target_voters(info);
-        if !votes_on(from) || !is_needed {
-            continue;
-        }
-        let has_store_without_voter = others.iter().any(|other| !votes_on(*other));
-        if !has_store_without_voter || others.len() < voters {
-            let region = info.region.id;
-            return Err(RemoveRefusal::TooFewStores { store: from, region, voters });
-        }
-        check_target(changes, view, info, (from, is_lost), others)?;
-    }
-    Ok(())
-}
-
-/// Checks that the voter on `from` could eventually move to one of `others`, after running
-/// changes finish. Transient filters are ignored.
-fn check_target(
-    changes: &RunningChanges,
-    view: &ClusterView,
-    info: &RegionStatus,
-    (from, is_lost): (StoreId, bool),
-    others: &BTreeSet<StoreId>,
-) -> Result<(), RemoveRefusal> {
-    let records = changes.lifecycles().of(info.region.id);
-    let is_permanent_learner = |peer: &Peer| {
-        let node = NodeId::from(peer.store);
-        records.iter().any(|record| record.node == node && record.intent == MemberIntent::Learn)
-    };
-    // A learner that will be promoted or removed does not rule out its store as a target, and
-    // any learner takes over from a lost voter.
-    let mut after_changes = info.clone();
-    after_changes.region.peers.retain(|peer| match peer.role {
-        Role::Voter | Role::IncomingVoter => true,
-        Role::Learner => !is_lost && is_permanent_learner(peer),
-        Role::DemotingVoter => false,
-    });
-    let role = RuleRole::Voters;
-    let mut filtered = Vec::new();
-    for store in others {
-        let Some(store_view) = view.stores.get(store) else { continue };
-        match filter_store(view, &after_changes, store_view, role, Some(from))
-            .filter(FilterReason::is_permanent)
-        {
-            None => return Ok(()),
-            Some(why) => filtered.push((*store, why)),
-        }
-    }
-    let rules = view.rules_of(info).iter().map(ToString::to_string).collect::<Vec<_>>();
-    let rules = rules.join("; ");
-    let why = describe_filtered(&filtered);
-    Err(RemoveRefusal::NoEligibleStore { store: from, region: info.region.id, rules, why })
 }

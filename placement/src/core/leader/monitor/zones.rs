@@ -13,8 +13,10 @@ use quorate_wire::placement::zone_tolerance::Obstacle;
 use quorate_wire::placement::{ZoneRisk, ZoneTolerance};
 
 use super::availability::LiveStores;
+use crate::core::cluster::hosts::host_of;
 use crate::core::cluster::labels::ZONE_LABEL;
 use crate::core::cluster::nodes::MIN_REDUNDANT_NODES;
+use crate::core::cluster::rule::zones::{lack_of_zones, lack_of_zones_for, zone_of};
 use crate::core::cluster::rule::{Rule, RuleRole};
 use crate::core::cluster::stores::{PersistedStoreState, StoreInfo};
 use crate::core::cluster::tree::{RegionStatus, RegionTree};
@@ -68,7 +70,7 @@ pub(crate) fn zone_tolerance(
         facts.policy.rules.may_use(RuleRole::Voters, &store.labels)
             || facts.state.seat_of(store.id).is_some()
     };
-    let unlabelled = staying.iter().filter(|it| zone_of(it).is_none() && may_vote(it));
+    let unlabelled = staying.iter().filter(|it| zone_of(&it.labels).is_none() && may_vote(it));
     let (obstacle, full_zones) = zone_obstacle(facts, &staying);
     let mut voters = facts.state.members().values().filter(|member| member.votes());
     Some(ZoneTolerance {
@@ -83,6 +85,7 @@ pub(crate) fn zone_tolerance(
 
 /// Returns why the voters cannot be spread over `stores`, and the zones that have enough stores.
 fn zone_obstacle(facts: &Facts<'_>, stores: &[&StoreInfo]) -> (Obstacle, Vec<String>) {
+    let labels = Vec::from_iter(stores.iter().map(|store| &store.labels));
     for rules in facts.policy.rules.by_range() {
         let rules: Vec<&Rule> = rules.iter().filter(|it| it.role == RuleRole::Voters).collect();
         let voters = rules.iter().map(|rule| rule.count as usize).sum();
@@ -90,19 +93,11 @@ fn zone_obstacle(facts: &Facts<'_>, stores: &[&StoreInfo]) -> (Obstacle, Vec<Str
             let is_given = facts.policy.rules.user_rules().iter().any(|it| rules.contains(&it));
             return (if is_given { Obstacle::Rules } else { Obstacle::SingleVoter }, Vec::new());
         }
-        if let Some(full) = lack_of_zones(voters, voters, stores.iter().copied()) {
+        if let Some(full) = lack_of_zones(voters, voters, labels.iter().copied()) {
             return (Obstacle::TooFewZones, full);
         }
-        // By Rado's theorem, all rules can be met together if each subset of them has enough
-        // stores. A range has at most seven rules for voters.
-        for subset in 1..1_u32 << rules.len() {
-            let chosen =
-                || (0..rules.len()).filter(|at| subset & (1 << at) != 0).map(|at| rules[at]);
-            let allowed = stores.iter().filter(|it| chosen().any(|rule| rule.allows(&it.labels)));
-            let needed = chosen().map(|rule| rule.count as usize).sum();
-            if let Some(full) = lack_of_zones(needed, voters, allowed.copied()) {
-                return (Obstacle::Rules, full);
-            }
+        if let Some(full) = lack_of_zones_for(&rules, &labels) {
+            return (Obstacle::Rules, full);
         }
     }
     if facts.state.members().keys().all(|member| facts.state.node_of(*member).is_some()) {
@@ -111,7 +106,7 @@ fn zone_obstacle(facts: &Facts<'_>, stores: &[&StoreInfo]) -> (Obstacle, Vec<Str
         // Placement keeps its voters as long as there are nodes for them.
         let kept = voters.count().min(nodes.clone().count().saturating_sub(1) | 1);
         let seats = kept.max(min_voters(facts.state)).max(MIN_REDUNDANT_NODES);
-        if let Some(full) = lack_of_zones(seats, seats, nodes) {
+        if let Some(full) = lack_of_zones(seats, seats, nodes.map(|it| &it.labels)) {
             return (Obstacle::TooFewZones, full);
         }
     }
@@ -135,7 +130,8 @@ impl<'a> StoreZones<'a> {
     /// Returns `None` if no store has a zone.
     pub(super) fn of(state: &'a ClusterState) -> Option<Self> {
         let stores = state.stores().values().filter(|store| is_present(store));
-        let zones: BTreeMap<_, _> = stores.filter_map(|it| Some((it.id, zone_of(it)?))).collect();
+        let zones: BTreeMap<_, _> =
+            stores.filter_map(|it| Some((it.id, zone_of(&it.labels)?))).collect();
         (!zones.is_empty()).then_some(Self(zones))
     }
 
@@ -197,8 +193,8 @@ impl<'a> StoreZones<'a> {
         if let Some(node) = state.node_of(member.id) {
             return self.of_store(node.store);
         }
-        let beside =
-            state.stores().values().filter(|it| host(&it.address) == host(&member.address));
+        let host = host_of(&member.address);
+        let beside = state.stores().values().filter(|it| host_of(&it.address) == host);
         let mut zones = beside.filter_map(|store| self.0.get(&store.id).copied());
         let only = zones.next().filter(|first| zones.all(|zone| zone == *first));
         only.map_or(Zone::Own(member.id), Zone::Named)
@@ -239,30 +235,6 @@ fn risk<'a, V: Copy>(
     None
 }
 
-/// If `stores` cannot hold `needed` of a group's `voters` with only a minority in each zone, returns
-/// the zones that have enough stores for such a minority.
-fn lack_of_zones<'a>(
-    needed: usize,
-    voters: usize,
-    stores: impl Iterator<Item = &'a StoreInfo>,
-) -> Option<Vec<String>> {
-    let (minority, mut usable) = (voters / 2, BTreeMap::<&str, usize>::new());
-    for zone in stores.filter_map(zone_of) {
-        let count = usable.entry(zone).or_default();
-        *count = minority.min(*count + 1);
-    }
-    let full = usable.iter().filter(|it| *it.1 == minority).map(|it| (*it.0).to_owned());
-    (usable.values().sum::<usize>() < needed).then(|| full.collect())
-}
-
-fn zone_of(store: &StoreInfo) -> Option<&str> {
-    store.labels.get(ZONE_LABEL).map(String::as_str).filter(|zone| !zone.is_empty())
-}
-
 fn is_present(store: &StoreInfo) -> bool {
     store.persisted_state != PersistedStoreState::Left
-}
-
-fn host(address: &str) -> &str {
-    address.rsplit_once(':').map_or(address, |(host, _)| host)
 }

@@ -166,8 +166,9 @@ impl Rounds {
         if !self.patrol.is_in_round() {
             return 0;
         }
-        let merges_allowed =
-            facts.state.allows(Feature::Merges) && !self.checkers.is_paused(Checker::Merge);
+        let merges_allowed = facts.state.allows(Feature::Merges)
+            && !self.checkers.is_paused(Checker::Merge)
+            && !facts.policy.are_rules_lost;
         let stores_where = |predicate: &dyn Fn(&StoreInfo) -> bool| -> BTreeSet<StoreId> {
             facts
                 .state

@@ -53,13 +53,13 @@ impl Rounds {
         view.being_split = self.ages.being_split(facts.now_ms).collect();
         view.add_backoffs = changes.operators().failed_additions(facts.now_ms);
         view.pinned_learners = changes.pinned_learners();
-        view.may_move = facts.state.allows(Feature::Plans);
+        view.may_move = facts.state.allows(Feature::Plans) && !facts.policy.are_rules_lost;
         view.cluster_version = facts.state.cluster().map_or(0, |cluster| cluster.version);
         view
     }
 
     /// Describes the merge checker's finding for a region; `None` if it is too large to merge,
-    /// merges are unsupported, or no operator can start on it.
+    /// merges are unsupported or held, or no operator can start on it.
     pub(crate) fn describe_merge_check(
         &self,
         facts: &Facts<'_>,
@@ -70,6 +70,9 @@ impl Rounds {
         let info = facts.tree.get(region)?;
         if !facts.state.allows(Feature::Merges) || changes.operators().check_start(region).is_err()
         {
+            return None;
+        }
+        if facts.policy.are_rules_lost {
             return None;
         }
         let view = self.view(facts, health, changes);

@@ -39,8 +39,9 @@ impl RunningChanges {
             let up = leaves || store_state == Some(StoreState::Up);
             let stopping =
                 facts.stores.last(peer.store).is_none_or(|contact| contact.stats.stopping);
+            let labels = store.map(|store| facts.policy.hosts.labels_of(store));
             let label = |level: &String| {
-                store.and_then(|store| store.labels.get(level)).cloned().unwrap_or_default()
+                labels.and_then(|labels| labels.get(level)).cloned().unwrap_or_default()
             };
             let may_vote = store.is_none_or(|it| rules.allow(RuleRole::Voters, &it.labels));
             MemberStatus {

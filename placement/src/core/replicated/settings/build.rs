@@ -20,7 +20,9 @@ impl ClusterSettings {
         let fraction = |percent: u64| percent as f64 / 100.0;
         Ok(Policy {
             rules: self.rules(replicas)?,
+            are_rules_lost: self.are_rules_lost(),
             quota_bounds: Default::default(),
+            hosts: Default::default(),
             levels: Levels::parse(self.placement_levels())
                 .map_err(|error| conflict(format!("{LEVELS}: {error}")))?,
             balance: Tolerances {

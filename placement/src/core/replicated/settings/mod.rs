@@ -58,6 +58,9 @@ pub const RULES: &str = "placement.rules";
 /// The name under which the [resolution](crate::core::cluster::rule::resolve) of the rules is stored.
 /// Users can neither list nor set it. In a change it follows [`RULES`], which discards the old one.
 pub const RESOLUTION: &str = "rule_resolution";
+/// The value of [`RESOLUTION`] while a rebuild has lost the rules. Every release that knows that
+/// name ignores this value, and discards it when the rules are set.
+const LOST: &str = "lost";
 /// A condition in a change: it applies only if [`RULES`] has this text. It is never stored.
 pub const IF_RULES: &str = "if_rules";
 /// The setting for the failure domain levels.
@@ -170,6 +173,17 @@ impl ClusterSettings {
     /// Creates the settings from stored values. Names that this version does not know are kept.
     pub fn new(changed: BTreeMap<String, String>) -> Self {
         Self(changed)
+    }
+
+    /// Returns the settings after a rebuild from the stores alone: the defaults, with the rules
+    /// marked as lost until they are set or reset.
+    pub fn lost() -> Self {
+        Self([(RESOLUTION.to_owned(), LOST.to_owned())].into())
+    }
+
+    /// Returns whether the placement rules are [lost](Self::lost).
+    pub fn are_rules_lost(&self) -> bool {
+        self.0.get(RESOLUTION).is_some_and(|value| value == LOST)
     }
 
     /// Returns the values that differ from the defaults.

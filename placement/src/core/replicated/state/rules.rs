@@ -4,9 +4,14 @@ use quorate_wire::reason;
 use quorate_wire::version::{Feature, allows};
 
 use super::ClusterState;
-use crate::core::cluster::rule::{Rule, RuleSet};
+use crate::core::cluster::rule::{Rule, RuleFinding, RuleHazard, RuleSet};
 use crate::core::replicated::command::CLUSTER_VERSION;
-use crate::core::replicated::settings::{BadSetting, CLUSTER_VERSION_NAME, RESOLUTION, RULES};
+use crate::core::replicated::settings::{
+    BadSetting, CLUSTER_VERSION_NAME, REPLICAS, RESOLUTION, RULES,
+};
+
+/// The cluster version from which no rule misses keys.
+const COMPLETE_RULES_SINCE: u32 = 20;
 
 impl ClusterState {
     /// Returns the stored placement rules.
@@ -14,8 +19,65 @@ impl ClusterState {
     /// # Errors
     /// If they are invalid, which [`Self::check_settings`] prevents.
     pub fn rules(&self) -> Result<RuleSet, BadSetting> {
+        self.settings.rules(self.odd_replicas())
+    }
+
+    fn odd_replicas(&self) -> u32 {
         // A cluster may have been created with an even number of replicas.
-        self.settings.rules(self.cluster.map_or(3, |cluster| (cluster.replicas | 1).min(7)))
+        self.cluster.map_or(3, |cluster| (cluster.replicas | 1).min(7))
+    }
+
+    /// Checks that the rules will hold for the keys that they name after a valid, resolved change.
+    /// Only the leader checks this, because older members apply such changes.
+    ///
+    /// # Errors
+    /// If the change adds a [`RuleHazard`], or raises the cluster version while a rule misses keys.
+    pub fn check_rule_hazards(&self, changes: &[(String, String)]) -> Result<(), BadSetting> {
+        let value = |name: &str| changes.iter().find(|it| it.0 == name).map(|it| &it.1);
+        let number = |name: &str| value(name).and_then(|it| it.parse::<u32>().ok());
+        let version = self.cluster.map_or(CLUSTER_VERSION, |cluster| cluster.version);
+        let new_version = number(CLUSTER_VERSION_NAME).unwrap_or(version);
+        let is_raise = version < COMPLETE_RULES_SINCE && new_version >= COMPLETE_RULES_SINCE;
+        if !is_raise && value(RULES).is_none() {
+            return Ok(());
+        }
+        let mut settings = self.settings.clone();
+        settings.change(changes);
+        let before = self.rules()?;
+        let after = settings.rules(number(REPLICAS).unwrap_or_else(|| self.odd_replicas()))?;
+        // The advice precedes the rule, because a long message is cut short.
+        let message = if let Some(found) = after.new_hazard(&before) {
+            let text = &found.warning.text;
+            if found.hazard == Some(RuleHazard::Weakens) {
+                format!("{RULES}: {text}")
+            } else if allows(new_version, Feature::RuleScopes) {
+                let can_correct = before.warnings().iter().any(|it| !it.moves.is_empty());
+                format!("{RULES}: a rule would miss keys; {}: {text}", remedy(&found, can_correct))
+            } else {
+                let needs = reason::version_too_low(
+                    "a new rule with this range needs",
+                    Feature::RuleScopes,
+                );
+                format!("{RULES}: {needs}; otherwise {text}")
+            }
+        } else {
+            let mut findings = after.findings().into_iter();
+            let missing = findings.find(|it| is_raise && it.hazard == Some(RuleHazard::Misses));
+            let Some(found) = missing else { return Ok(()) };
+            let needed = Feature::RuleScopes.since();
+            let first = if version < needed {
+                format!("first run `quorate settings set cluster_version={needed}`, and then ")
+            } else {
+                String::new()
+            };
+            format!(
+                "cannot raise cluster_version to {new_version} while a placement rule misses keys; \
+                 {first}{}: {}",
+                remedy(&found, true),
+                found.warning.text
+            )
+        };
+        Err(BadSetting::Conflict(message))
     }
 
     /// Adds the [resolution](crate::core::cluster::rule::resolve) of the rules to a change that
@@ -38,4 +100,14 @@ impl ClusterState {
         }
         Ok(())
     }
+}
+
+/// Says how to fix a rule that misses keys. `can_correct` is false if no stored rule has the fault.
+fn remedy(found: &RuleFinding<'_>, can_correct: bool) -> String {
+    let cover = if can_correct && !found.warning.moves.is_empty() {
+        "run `quorate settings correct-rules` to move those keys under it"
+    } else {
+        "change its range"
+    };
+    format!("{cover}, or add `for raw` to it in `{RULES}` if it is meant only for raw keys")
 }

@@ -220,7 +220,8 @@ fn add_learner(ctx: ReplicaContext<'_>, info: &RegionStatus, fit: &Fit<'_>) -> O
 
 /// Moves a voter to a store where it is better isolated, once no other voter is being added.
 fn improve_isolation(ctx: ReplicaContext<'_>, info: &RegionStatus) -> Option<CheckResult> {
-    if ctx.records.iter().any(|record| is_future_voter(record) && record.has_pending_change()) {
+    let is_added = |record: &MemberRecord| is_future_voter(record) && record.has_pending_change();
+    if ctx.view.policy.are_rules_lost || ctx.records.iter().any(is_added) {
         return None;
     }
     let (from, to) = better_isolated(ctx.view, info)?;

@@ -204,6 +204,9 @@ impl BalanceScope {
             _ if by_count > 0 => format!("moves {}; afterwards {spread}", plural(by_count, noun)),
             _ if by_size > 0 => format!("moves {} by size; {spread}", plural(by_size, noun)),
             _ if self.tolerates(extremes(&order)) => spread,
+            _ if round.view.policy.are_rules_lost => {
+                format!("{spread}; waiting until the lost placement rules are set again")
+            }
             _ if !round.view.may_move => {
                 format!("{spread}; {}", OperatorError::ReplicaChangesUnsupported)
             }
