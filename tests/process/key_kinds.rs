@@ -142,7 +142,9 @@ async fn commands_note_keys_of_another_kind_and_only_those() {
         assert_eq!(notes(&cluster, &format!("kv delete {key}")), "");
     }
     let rule = |kind, prefix| {
-        format!(r#"settings set 'placement.rules=1 voter {kind} from "{prefix}/" to "{prefix}0"'"#)
+        format!(
+            r#"settings set --yes 'placement.rules=1 voter {kind} from "{prefix}/" to "{prefix}0"'"#
+        )
     };
     for prefix in ["/registry", "etcd:/empty"] {
         await_note(&cluster, &format!("quota set {prefix}/"), "with --etcd");

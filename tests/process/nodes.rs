@@ -147,7 +147,8 @@ fn advice_to_grow_includes_the_rules_that_set_voters() {
     let _others = ["b", "c"].map(|name| joined(dir.path(), name, &first));
     let await_advice = |rules: &str, expected: &[&str]| {
         let setting = format!("placement.rules={rules}");
-        let command = ["settings", "set", &setting, "--timeout=60", "--placement", &first.address];
+        let command =
+            ["settings", "set", "--yes", &setting, "--timeout=60", "--placement", &first.address];
         run(dir.path(), &command).with_code(0);
         until("the status has this advice", TIMEOUT, || {
             let status = through(&first, "status -o json").stdout;

@@ -319,6 +319,11 @@ async fn old_versions_outlast_the_retention_setting_that_a_rebuild_loses() {
     rebuild(&mut cluster, "new", &format!("--stores {store}"));
     assert_eq!(swap(&cluster.client().await, "90").await.unwrap(), "100");
 
+    let confirm = "settings reset placement.rules";
+    await_output(&cluster, "status", 0, confirm);
+    run_cli(&cluster, confirm).with_code(0);
+    assert!(!run_cli(&cluster, "status").stdout.contains(confirm));
+
     let placement = cluster.placement().await;
     let gc = placement.status().await.unwrap().collection.unwrap();
     assert_eq!(gc.held_by, "placement-rebuilt");

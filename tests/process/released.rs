@@ -154,7 +154,10 @@ fn version_17_cluster_moves_no_data_until_its_rules_are_corrected() {
         let setting = format!("placement.rules={}{more}", rules.as_str().unwrap());
         up.run(&["settings", "set", &setting]).with_code(0).stderr
     };
-    check_upgrade(&up);
+    let raise = format!("settings set cluster_version={KNOWN_VERSION}");
+    up.run(&Vec::from_iter(raise.split(' ')))
+        .assert_fails(1, &["cluster_version=18", "correct-rules", "`for raw`"]);
+    run("settings set cluster_version=18").with_code(0);
     assert!(set_rules("").contains("misses the transactional keys"));
     let ranges = run("settings correct-rules --dry-run -o plain").stdout;
     assert!(
@@ -177,6 +180,8 @@ fn version_17_cluster_moves_no_data_until_its_rules_are_corrected() {
     assert_eq!(run("settings correct-rules -o plain").stdout, ranges);
     await_replicas(&up, &replicas(1));
     assert_eq!(settled()["rule_warnings"], serde_json::json!([]));
+    check_upgrade(&up);
+    await_replicas(&up, &replicas(1));
     assert_eq!(run("kv get --txn patients/1").stdout, "txn\n");
 }
 

@@ -79,8 +79,17 @@ async fn rules_hold_for_long_keys_of_every_kind_across_a_restart() {
 
     // No region can start at the encoding of this key.
     let long = "k".repeat(8_000);
-    let warning = set(&format!("3 voters from \"{long}/\" to \"{long}0\"")).with_code(0).stderr;
-    assert!(warning.contains("misses the transactional keys") && warning.contains("too long"));
+    set(&format!("{rules}; 3 voters from \"{long}/\" to \"{long}0\""))
+        .assert_fails(1, &["`for raw`"]);
+
+    // Without a terminal, a change that gives something up needs --yes.
+    let cache = r#"1 voter from "cache/" to "cache0""#;
+    set(cache).assert_fails(1, &["drops 3 placement rules", "customers/eu/", "--yes"]);
+    up.run(&["settings", "set", "replicas=1"]).assert_fails(1, &["loses data", "--yes"]);
+    let listed = stdout_of("settings list -o plain");
+    assert!(listed.contains("customers/eu/") && listed.contains("replicas\t3\t"), "{listed}");
+    up.run(&["settings", "set", "--yes", &format!("placement.rules={cache}")]).with_code(0);
+    stdout_of("settings reset placement.rules");
 }
 
 /// The first number of an epoch counts a region's changes of membership, and both parts of a split

@@ -74,7 +74,13 @@ fn a_healthy_cluster_says_whether_a_zone_may_fail() {
             output => Err(output.stderr),
         })
     };
-    let warning = remove(&nodes[2], "");
+    until("the spare node has joined", RECOVERY_TIMEOUT, || {
+        let list = succeeds(&nodes[0], "node list");
+        list.contains(&spare.address).then_some(()).ok_or(list)
+    });
+    let line = format!("node remove {} --timeout 60", nodes[2].address);
+    through(&nodes[0], &line).assert_fails(1, &["too few zones", "--yes"]);
+    let warning = remove(&nodes[2], " --yes");
     assert!(warning.contains("loss of a zone; add a node outside zones a, b"), "{warning}");
     let seeds = warning.split_once("--join ").unwrap().1.split(' ').next().unwrap();
     assert!(!seeds.contains(&nodes[2].address), "{warning}");

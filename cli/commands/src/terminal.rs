@@ -75,6 +75,15 @@ pub(crate) async fn confirm(question: &str) -> CliResult<bool> {
     Ok(matches!(&answer[..], b"y" | b"yes"))
 }
 
+/// Fails unless the user agrees on the terminal to an effect, such as `removes 2 rules`.
+pub(crate) async fn require_consent(effect: &str) -> CliResult {
+    if !can_confirm() {
+        return Err(CliFailure::error(format!("this {effect}; add --yes to confirm")));
+    }
+    let agreed = confirm(&format!("This {effect}. Continue?")).await?;
+    agreed.then_some(()).ok_or_else(|| CliFailure::error("nothing was changed"))
+}
+
 /// Returns false if `NO_COLOR` is set and not empty.
 pub(crate) fn has_colours() -> bool {
     env::var_os("NO_COLOR").is_none_or(|value| value.is_empty())

@@ -76,7 +76,7 @@ impl Fleet {
 
     /// Removes a node. If that is refused, follows the command in the refusal, and repeats it.
     pub(super) fn remove(&mut self, number: usize) {
-        let line = format!("node remove {}", self.machines[number].address);
+        let line = format!("node remove {} --yes", self.machines[number].address);
         let mut output = self.quorate(&line);
         if output.code != 0 {
             let command = command_in(&output.stderr).unwrap_or_else(|| panic!("{output:?}"));

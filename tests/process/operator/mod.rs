@@ -101,7 +101,7 @@ impl Operator {
             Step::FillDisk => fleet.machines[number].fill_disk(),
             Step::ChangeReplicas => {
                 let replicas = if fleet.status().unwrap()["replicas"] == 3 { 5 } else { 3 };
-                fleet.quorate(&format!("settings set replicas={replicas}")).with_code(0);
+                fleet.quorate(&format!("settings set --yes replicas={replicas}")).with_code(0);
             }
         }
         if matches!(step, Step::Kill | Step::Lose | Step::FillDisk) {

@@ -141,6 +141,9 @@ async fn keyspaces_are_isolated_granted_and_removed() {
     assert_eq!(bank.values().await, ["gold", "gold"]);
 
     cluster.ok("role grant admin=admin");
+    cluster.ok("role grant reports=read:r");
+    cluster.run("keyspace create wide").assert_fails(1, &["would cover its keys", "--adopt"]);
+    cluster.ok("role revoke reports=read:r");
     cluster.run("role grant app=admin --keyspace shop").assert_fails(1, &["whole cluster"]);
     cluster.run("role grant app=write --keyspace shp").assert_fails(1, &["no keyspace"]);
     let grants = cluster.ok("role grant app=write --keyspace shop -o json");

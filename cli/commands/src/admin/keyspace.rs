@@ -147,18 +147,7 @@ async fn try_create(
             CliFailure { message, ..failure }
         })?;
     }
-    let created = change(placement, id, name, State::Enabled).await?;
-    let prefixes = keyspace::prefixes(id);
-    // Warn of grants whose prefix is shorter than the keyspace's and so includes all its keys.
-    for grant in grants.iter().filter(|it| (1..prefixes[0].len()).contains(&it.prefix.len())) {
-        if prefixes.iter().any(|prefix| prefix.starts_with(&grant.prefix)) {
-            output::note(&format!(
-                "warning: the grant {} covers keys of {name}",
-                format_grant(grant)
-            ));
-        }
-    }
-    Ok(created)
+    change(placement, id, name, State::Enabled).await
 }
 
 /// Returns the id after the highest one. If the highest is [`MAX_ID`], returns the lowest unused
@@ -172,6 +161,18 @@ fn next_id(all: &[KeyspaceEntry]) -> Option<u32> {
 /// Fails if keys or grants already exist under the prefixes of `id`. They may belong to API V1
 /// clients, or to a keyspace whose name was lost.
 async fn check_unused(client: &Client, id: u32, grants: &[RoleBinding]) -> CliResult {
+    let prefixes = keyspace::prefixes(id);
+    // A grant on `r` was not meant for keyspaces, but its prefix covers their keys. One on all keys was.
+    let is_wider = |it: &&RoleBinding| {
+        !it.prefix.is_empty()
+            && prefixes.iter().any(|own| own.len() > it.prefix.len() && own.starts_with(&it.prefix))
+    };
+    if let Some(grant) = grants.iter().find(is_wider) {
+        return Err(CliFailure::error(format!(
+            "the grant {} would cover its keys; revoke that, or accept it with --id {id} --adopt",
+            format_grant(grant)
+        )));
+    }
     let grant = grants.iter().find(|grant| keyspace::id_of(&grant.prefix) == Some(id));
     let mut found = grant.map(|grant| format!("the grant {}", format_grant(grant)));
     // Look for raw and transactional keys under both prefixes, because a keyspace grant would

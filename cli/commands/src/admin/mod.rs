@@ -6,6 +6,7 @@ mod drain;
 pub mod events;
 mod gc_hold;
 mod keyspace;
+mod losses;
 mod may_stop;
 mod member;
 mod node;

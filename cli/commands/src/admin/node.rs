@@ -5,7 +5,7 @@ use serde_json::json;
 
 use super::common::AdminArgs;
 use super::drain::{DrainArgs, DrainTarget, drain, undrain};
-use super::{status, store};
+use super::{losses, status, store};
 use crate::exit::{CliFailure, CliResult};
 use crate::health::report::ClusterReport;
 use crate::health::zones;
@@ -34,6 +34,9 @@ pub struct NodeRemoveArgs {
     /// Let three nodes become two, which survive only the failure of the one without votes
     #[arg(long)]
     shrink: bool,
+    /// Do not ask before leaving too few zones to survive the loss of one
+    #[arg(long, conflicts_with = "cancel")]
+    yes: bool,
     /// Return at once; the removal continues
     #[arg(long)]
     no_wait: bool,
@@ -67,7 +70,7 @@ pub async fn node(command: NodeCommand) -> CliResult {
 }
 
 async fn remove(args: NodeRemoveArgs) -> CliResult {
-    let NodeRemoveArgs { node: name, dead, shrink, no_wait, cancel, common } = args;
+    let NodeRemoveArgs { node: name, dead, shrink, yes, no_wait, cancel, common } = args;
     let placement = common.connection.placement_client().await?;
     let report = ClusterReport::fetch(&placement).await?;
     let intent = if cancel { Intent::Operate } else { Intent::Destroy };
@@ -82,6 +85,9 @@ async fn remove(args: NodeRemoveArgs) -> CliResult {
         store::check_stopped(&report, id, &common.connection).await?;
     }
     let dead = dead || (present.is_none() && !cancel);
+    if !(dead || cancel || yes) {
+        losses::confirm_removal(&placement, &report, id).await?;
+    }
     let request = RemoveStoreRequest { store_id: id.get(), cancel, dead, with_store_id: 0, shrink };
     let replicas = placement.remove_node(request).await.map_err(|it| report.names().failure(it))?;
     output::note(&match (cancel, present) {

@@ -13,6 +13,7 @@ use quorate_wire::keys::ETCD_PREFIX;
 use serde_json::json;
 
 use super::common::AdminArgs;
+use super::losses::confirm_settings;
 use crate::exit::{CliFailure, CliResult};
 use crate::health::report::{ClusterReport, warn_of_rules};
 use crate::health::sizes;
@@ -33,6 +34,9 @@ pub enum SettingsCommand {
         /// Assignments, such as replicas=5, gc.retention_ms=2h or merge.max_bytes=10MiB
         #[arg(required = true, value_name = "NAME=VALUE", value_parser = assignment)]
         settings: Vec<(String, String)>,
+        /// Do not ask before dropping placement rules or lowering the voters of all keys
+        #[arg(long)]
+        yes: bool,
         #[command(flatten)]
         common: AdminArgs,
     },
@@ -41,6 +45,9 @@ pub enum SettingsCommand {
         /// Setting names, such as gc.retention_ms
         #[arg(required = true, value_name = "NAME", value_parser = setting_name)]
         names: Vec<String>,
+        /// Do not ask before lowering the voters of all keys
+        #[arg(long)]
+        yes: bool,
         #[command(flatten)]
         common: AdminArgs,
     },
@@ -94,8 +101,11 @@ pub async fn settings(command: SettingsCommand) -> CliResult {
         SettingsCommand::List { common } => {
             (common.connection.placement_client().await?.settings().await?, None, common)
         }
-        SettingsCommand::Set { settings, common } => {
+        SettingsCommand::Set { settings, yes, common } => {
             let placement = common.connection.placement_client().await?;
+            if !yes {
+                confirm_settings(&placement, &settings, false).await?;
+            }
             let all = placement.change_settings(settings.clone()).await?;
             let affects_rules = |name: &str| name == RULES || name == CLUSTER_VERSION_NAME;
             warn_of_rules(&placement, settings.iter().any(|(name, _)| affects_rules(name))).await;
@@ -107,9 +117,12 @@ pub async fn settings(command: SettingsCommand) -> CliResult {
             }
             (all, Some(settings), common)
         }
-        SettingsCommand::Reset { names, common } => {
+        SettingsCommand::Reset { names, yes, common } => {
             let placement = common.connection.placement_client().await?;
             let settings = defaults(names, &placement.settings().await?)?;
+            if !yes {
+                confirm_settings(&placement, &settings, true).await?;
+            }
             (placement.change_settings(settings.clone()).await?, Some(settings), common)
         }
         SettingsCommand::CorrectRules { dry_run, common } => {

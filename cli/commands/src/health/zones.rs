@@ -29,6 +29,11 @@ pub(super) fn survives(report: &ClusterReport) -> Option<bool> {
     tolerance(report).map(|zones| zones.risks.is_empty())
 }
 
+/// Returns whether the cluster has zones, and spreads its voters over them.
+pub(crate) fn are_failure_domains(report: &ClusterReport) -> bool {
+    tolerance(report).is_some_and(|zones| zones.obstacle() != Obstacle::Levels)
+}
+
 /// Returns why the cluster does not survive the loss of a zone, or what the claim that it does
 /// depends on.
 pub(super) fn warnings(report: &ClusterReport) -> Vec<String> {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use futures::future::join_all;
+use quorate_placement::core::cluster::policy::RULES_LOST;
 use quorate_placement::core::cluster::stores::{PersistedStoreState, StoreInfo};
 use quorate_placement::core::driver::recovery::rebuild::{RebuiltPlacement, SurvivingState};
 use quorate_placement::core::replicated::command::PlacementMember;
@@ -23,6 +24,10 @@ use crate::exit::{CliFailure, CliResult};
 use crate::init::has_no_cluster;
 use crate::names::{Intent, Names, node_address, store_address};
 use crate::output::{self, Table};
+use crate::terminal;
+
+/// How far a store's time may be ahead without a warning.
+const MAX_AHEAD_MS: u64 = 60_000;
 
 #[derive(Clone, Debug, clap::Args)]
 pub struct RebuildArgs {
@@ -46,6 +51,9 @@ pub struct RebuildArgs {
     /// Perform the rebuild; without this flag, only report what would be kept and lost
     #[arg(long)]
     apply: bool,
+    /// Do not ask if only some stores report a time far ahead of this machine's clock
+    #[arg(long, requires = "apply")]
+    yes: bool,
     #[command(flatten)]
     admin: AdminArgs,
 }
@@ -90,6 +98,9 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
              services."
         }
     });
+    if former.is_none() {
+        output::note(&format!("Once the new member runs, {RULES_LOST}."));
+    }
     if let Some(hold) = rebuilt.gc_hold {
         output::note(&format!(
             "GC keeps all old versions for a day after the rebuild. Set gc.retention_ms again, and \
@@ -106,6 +117,13 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
     if !args.apply {
         output::note("Nothing has changed yet. To rebuild, add --apply.");
         return Ok(());
+    }
+    let times = stores.surveys.iter().map(|survey| survey.time_ms);
+    let former_time = former.as_ref().map(|_| surviving.state().counters().time_ceiling_ms);
+    if !args.yes && is_time_disputed(times, former_time, crate::cert::now_ms()) {
+        let effect = "moves the cluster's time ahead for good, and expires keys with a TTL early, \
+                      unless you first correct that clock";
+        terminal::require_consent(effect).await?;
     }
 
     let data = args.data.to_string_lossy();
@@ -304,7 +322,7 @@ async fn check_stopped(
 fn warn_of_clocks(stores: &SurveyedStores) {
     for survey in &stores.surveys {
         let ahead_ms = survey.time_ms.saturating_sub(crate::cert::now_ms());
-        if ahead_ms > 60_000 {
+        if ahead_ms > MAX_AHEAD_MS {
             output::note(&format!(
                 "warning: s{} reports a time {} the clock of this machine, and timestamps resume \
                  after that time; if the store's clock is wrong, correct it before the rebuild",
@@ -313,6 +331,17 @@ fn warn_of_clocks(stores: &SurveyedStores) {
             ));
         }
     }
+}
+
+/// Returns whether a store's time is far ahead of `now_ms`, and of another store or the former member.
+/// If the cluster's time had really been ahead, all of them would know.
+fn is_time_disputed(
+    stores: impl Iterator<Item = u64> + Clone,
+    former: Option<u64>,
+    now_ms: u64,
+) -> bool {
+    let earliest = stores.clone().chain(former).min().unwrap_or(0).max(now_ms);
+    stores.max().is_some_and(|latest| latest.saturating_sub(earliest) > MAX_AHEAD_MS)
 }
 
 fn summary(lost: &[StoreId], rebuilt: &RebuiltPlacement, stores: &SurveyedStores) -> Table {
@@ -336,4 +365,17 @@ fn summary(lost: &[StoreId], rebuilt: &RebuiltPlacement, stores: &SurveyedStores
         table.push(vec![json!(name), value]);
     }
     table
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_far_ahead_is_disputed_unless_all_sources_report_it() {
+        let (now, ahead) = (1_000_000, 9_000_000);
+        let check = |stores: &[u64], former| is_time_disputed(stores.iter().copied(), former, now);
+        assert!(check(&[now, ahead], None) && check(&[ahead], Some(now)));
+        assert!(!check(&[ahead, ahead], Some(ahead)) && !check(&[now], Some(5)));
+    }
 }

@@ -130,11 +130,7 @@ async fn confirm(args: &RepairArgs, source: &str) -> CliResult {
         regions.join(", "),
         args.save.display()
     );
-    if !terminal::can_confirm() {
-        return Err(CliFailure::error(format!("this {effect}; add --yes to confirm")));
-    }
-    let agreed = terminal::confirm(&format!("This {effect}. Continue?")).await?;
-    agreed.then_some(()).ok_or_else(|| CliFailure::error("nothing was changed"))
+    terminal::require_consent(&effect).await
 }
 
 /// The repair of one region.

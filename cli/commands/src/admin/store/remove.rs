@@ -8,7 +8,7 @@ use quorate_proto::wire::placement::{
 use serde_json::json;
 
 use super::watch::watch;
-use crate::admin::recover;
+use crate::admin::{losses, recover};
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::health::{self, report::ClusterReport};
@@ -29,6 +29,9 @@ pub struct RemoveArgs {
     /// The store is permanently lost: do not wait for it
     #[arg(long, conflicts_with = "cancel")]
     dead: bool,
+    /// Do not ask before leaving too few zones to survive the loss of one
+    #[arg(long, conflicts_with = "cancel")]
+    yes: bool,
     #[command(flatten)]
     output_args: output::OutputArgs,
     #[command(flatten)]
@@ -65,6 +68,8 @@ pub async fn remove(args: &RemoveArgs) -> CliResult {
     let (store_id, cancel, dead) = (store.get(), *cancel, *dead);
     if dead {
         check_stopped(&report, store, &args.connection).await?;
+    } else if !cancel && !args.yes {
+        losses::confirm_removal(&placement, &report, store).await?;
     }
     let request = RemoveStoreRequest { store_id, cancel, dead, with_store_id: 0 };
     let replicas = placement.remove_store(request).await.map_err(|it| names.failure(it))?;
