@@ -70,7 +70,8 @@ fn command_tip(path: &[&str], unknown: &str) -> Option<&'static str> {
         ([], "endpoint") => "use `quorate status`",
         ([], "defrag") => "no defragmentation is needed: stores reclaim space in the background",
         (["member" | "node"], "add") => {
-            "on the new machine, run `quorate start --data DIR --advertise HOST --join NODE`"
+            "on the new machine, run `quorate start --data DIR --advertise HOST --join NODE`, \
+             with `--tls-dir DIR` or `--insecure` like the others"
         }
         _ => return None,
     })

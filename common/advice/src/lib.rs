@@ -159,16 +159,41 @@ pub fn shrink(store: StoreId, is_id_a_host: bool, is_dead: bool) -> Advice {
         .about([store.into()])
 }
 
+/// The flags that give a store or a placement member its certificates.
+pub const TLS_FILE_FLAGS: &str = "--tls-ca FILE --tls-cert FILE --tls-key FILE";
+
+/// How the processes of a cluster connect, which decides the flags of a new one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Transport {
+    /// They have certificates.
+    Tls,
+    /// They use plaintext beyond loopback.
+    Insecure,
+    /// They use plaintext on loopback.
+    Loopback,
+}
+
+impl Transport {
+    /// Returns the flags of a new process, after a space. `tls_flags` name its certificates.
+    pub fn flags(self, tls_flags: &str) -> String {
+        match self {
+            Self::Tls => format!(" {tls_flags}"),
+            Self::Insecure => " --insecure".to_owned(),
+            Self::Loopback => String::new(),
+        }
+    }
+}
+
 /// Advises to add nodes. `what` says how many and which, such as `2 nodes`.
-pub fn add_nodes(what: &str, seeds: &[&str], has_tls: bool) -> Advice {
-    let tls = if has_tls { " --tls-dir DIR" } else { "" };
+pub fn add_nodes(what: &str, seeds: &[&str], transport: Transport) -> Advice {
+    let tls = transport.flags("--tls-dir DIR");
     let arguments = format!("start --advertise HOST --join {}{tls}", seeds.join(","));
     Advice::with_command(format!("add {what} with"), arguments)
 }
 
 /// Advises to add stores that are processes of their own.
-pub fn add_stores(what: &str, members: &[&str], has_tls: bool) -> Advice {
-    let tls = if has_tls { " --tls-ca FILE --tls-cert FILE --tls-key FILE" } else { "" };
+pub fn add_stores(what: &str, members: &[&str], transport: Transport) -> Advice {
+    let tls = transport.flags(TLS_FILE_FLAGS);
     let arguments = format!("store --listen HOST:PORT --placement {}{tls}", members.join(","));
     Advice::with_command(format!("add {what} with"), arguments)
 }

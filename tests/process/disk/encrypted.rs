@@ -10,7 +10,7 @@ fn accepted(home: &Path, set_up: &str, dirs: &str) -> String {
     let script = format!(
         "{set_up}
         for dir in {dirs}; do
-            case \"$(\"$QUORATE\" start --require-encryption --data=\"$dir\" 2>&1)\" in
+            case \"$(\"$QUORATE\" start --require-encryption=${{required:-true}} --data=\"$dir\" 2>&1)\" in
             *'belongs to no cluster'*) printf '%s ' \"$dir\" ;;
             *'mount the volume'*) ;;
             *) exit 1 ;;
@@ -68,4 +68,9 @@ fn no_marker_counts_below_a_missing_mount() {
         mount --bind etc /etc";
     let dirs = "node bare bare/node link/node absent/node mounted/node";
     assert_eq!(accepted(home.path(), set_up, dirs), "node mounted/node");
+
+    // Without the setting, only a directory that is already in use may lie there.
+    let home = tempfile::tempdir().unwrap();
+    let set_up = format!("{set_up}\nrequired=false");
+    assert_eq!(accepted(home.path(), &set_up, dirs), "node bare mounted/node");
 }

@@ -32,11 +32,11 @@ fn new_directories_and_exports_are_private_and_existing_directories_keep_their_g
     let (_permit, home) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
     let home = home.path();
     fs::set_permissions(home, Permissions::from_mode(0o755)).unwrap();
-    let mut new = node(home, "new", "--init");
+    let mut new = node(home, "new", "--init --log-file=own.log");
     start_and_put(home, &mut new);
     run(home, &["kv", "export", "all.tsv", &format!("--placement={}", new.address)]).with_code(0);
     assert_eq!([any_mode(&home.join("new")), any_mode(&home.join("all.tsv"))], [0o700, 0o600]);
-    assert!(!new.log_text().contains("all accounts"));
+    assert_eq!(any_mode(&home.join("own.log")) & 0o007, 0);
     new.kill();
 
     let dir = home.join("shared");
@@ -46,9 +46,8 @@ fn new_directories_and_exports_are_private_and_existing_directories_keep_their_g
     fs::set_permissions(&dir, Permissions::from_mode(0o755)).unwrap();
     let mut shared = node(home, "shared", "--init");
     start_and_put(home, &mut shared);
-    assert_eq!(dir.metadata().unwrap().permissions().mode() & 0o777, 0o755);
+    assert_eq!(dir.metadata().unwrap().permissions().mode() & 0o777, 0o750);
     assert_eq!(any_mode(&dir.join("store")), 0o700 | group);
-    assert!(shared.log_text().contains("all accounts can read"), "{}", shared.log_text());
 }
 
 #[test]
@@ -62,6 +61,10 @@ fn require_encryption_creates_nothing_on_a_plain_volume() {
         run(home, &Vec::from_iter(line.split(' '))).assert_fails(1, &["mount the volume"]);
         assert!(!home.join("a").exists() && !home.join("log").exists());
     }
+    let mut misspelt = node(home, "a", "--init");
+    misspelt.set_variable("QUORATE_REQUIRE_ENCRYPTON", "true");
+    misspelt.start();
+    misspelt.assert_exits_with_error(TIMEOUT, &["write QUORATE_REQUIRE_ENCRYPTION"]);
     fs::write(home.join("ENCRYPTED"), "").unwrap();
     let line = "start --require-encryption --data=a";
     run(home, &Vec::from_iter(line.split(' '))).assert_fails(1, &["belongs to no cluster"]);

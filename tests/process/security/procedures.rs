@@ -52,6 +52,8 @@ fn rolling_restarts_switch_tls_on_and_off() {
         configure(mode);
         up.run(&["rolling-restart"]).with_code(0);
         if mode == "require" {
+            fs::write(up.home().join("plain.toml"), "").unwrap();
+            up.up(&words("--store-config plain.toml")).assert_fails(1, &["the cluster has TLS"]);
             up.run(&["status"]).assert_fails(1, &["requires TLS"]);
         }
     }

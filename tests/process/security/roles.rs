@@ -69,10 +69,13 @@ async fn clients_can_do_only_what_is_granted() {
     store.start();
     await_response(&as_shop, &address, "permission denied").await;
     store.kill();
-    ["--tls-ca=", "--tls-cert=", "--tls-key="].iter().for_each(|flag| store.replace_flag(flag));
+    for flag in ["--tls-ca=", "--tls-cert=", "--tls-key=", "--tls-mode=allow"] {
+        store.replace_flag(flag);
+    }
     store.start();
     await_response(&Dialer::default(), &address, "has roles, so it requires TLS").await;
     store.kill();
+    store.replace_flag("--tls-mode=require");
     start(&mut member);
     start(&mut store);
 

@@ -10,7 +10,7 @@ use quorate_store::StoreConfig;
 
 use super::description::ProcessRole;
 use crate::exit::{CliFailure, CliResult};
-use crate::settings::{Layers, Settings};
+use crate::settings::{Layers, Settings, protection};
 
 /// The settings of one process role.
 pub(super) trait RoleSettings: Settings {
@@ -37,6 +37,22 @@ impl RoleSettings for StoreConfig {
     fn check(&self) -> Result<(), String> {
         self.check()
     }
+}
+
+/// Checks that the config file `from` keeps the protections of the saved copy. `has_tls_flags` says
+/// that the cluster has the certificates of `up --tls`.
+///
+/// # Errors
+/// The file is invalid, or drops TLS or `require_encryption` without naming it.
+pub(super) fn check_protections<S: RoleSettings>(
+    dir: &Path,
+    from: Option<&Path>,
+    has_tls_flags: bool,
+) -> CliResult {
+    let Some(from) = from else { return Ok(()) };
+    let new = Layers::of_file(from)?.apply::<S>()?;
+    protection::check_replacement(&dir.join(format!("{}.toml", S::ROLE)), &new, has_tls_flags)
+        .map_err(|why| CliFailure::error(format!("{}: {why}", from.display())))
 }
 
 /// Copies a config file into the data directory, so that the next `up` reuses it. Returns whether

@@ -1,6 +1,6 @@
 //! Starts one process of a local cluster, detached from the calling command.
 
-use std::fs::{self, OpenOptions};
+use std::fs;
 use std::io::{self, Read as _, Seek as _, SeekFrom};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -9,6 +9,7 @@ use std::process::{Child, Command, Stdio};
 use super::description::{ClusterDescription, ProcessDescription, ProcessRole};
 use super::pid::ProcessIdentity;
 use crate::exit::{CliFailure, CliResult};
+use crate::logging::log_file;
 
 /// Environment variables that child processes must not inherit. They would give all processes the
 /// same address, directory or file, or give each one the whole cluster's memory budget.
@@ -198,7 +199,7 @@ fn server_command(program: &Path, arguments: Vec<String>) -> Command {
 
 fn open_log(path: &Path) -> io::Result<fs::File> {
     path.parent().map(fs::create_dir_all).transpose()?;
-    OpenOptions::new().create(true).append(true).open(path)
+    log_file::open_for_append(path)
 }
 
 /// Builds the error for the server `name`, which has exited, from its log at `path`.

@@ -103,6 +103,9 @@ pub async fn up(args: UpArgs) -> CliResult {
             cluster
         }
     };
+    let has_tls = args.tls || cluster.certificate_dir().is_some();
+    config::check_protections::<PlacementConfig>(&dir, args.placement_config.as_deref(), has_tls)?;
+    config::check_protections::<StoreConfig>(&dir, args.store_config.as_deref(), has_tls)?;
     if args.etcd {
         etcd::add(&mut cluster, args.etcd_port)?;
     }

@@ -19,11 +19,15 @@ use crate::{cert, runtime};
 /// The pause between attempts to reach placement.
 const RETRY: Duration = Duration::from_millis(500);
 
-/// Runs a gateway process until `shutdown` resolves.
+/// Runs a gateway process until `shutdown` resolves. `is_insecure` is the setting `insecure`.
 ///
 /// # Errors
 /// The settings are invalid, or the gateway fails.
-pub fn serve(mut config: EtcdConfig, shutdown: BoxFuture<'static, ()>) -> CliResult {
+pub fn serve(
+    mut config: EtcdConfig,
+    is_insecure: bool,
+    shutdown: BoxFuture<'static, ()>,
+) -> CliResult {
     config.placement = config.placement.iter().map(|it| crate::names::node_address(it)).collect();
     config.validate().map_err(CliFailure::error)?;
     config.tls.base = cert::gateway_tls(&config).map_err(CliFailure::error)?;
@@ -32,6 +36,7 @@ pub fn serve(mut config: EtcdConfig, shutdown: BoxFuture<'static, ()>) -> CliRes
         config.placement = cluster.placement_addresses();
         tls::default_to_node_certificate(&mut config.tls.base, &cluster);
     }
+    config.own_network().check(is_insecure).map_err(CliFailure::error)?;
     run_gateway(config, None, shutdown)
 }
 

@@ -79,7 +79,14 @@ fn replace(report: &ClusterReport, failed: &StoreStatus, demands: &str) -> Advic
 }
 
 fn start(report: &ClusterReport, what: &str) -> Advice {
-    let has_tls = report.status.transports.iter().any(|it| it.tls_mode != "off");
+    let processes = &report.status.transports;
+    let transport = if processes.iter().any(|it| it.tls_mode != "off") {
+        advice::Transport::Tls
+    } else if processes.iter().any(|it| !it.exposed.is_empty()) {
+        advice::Transport::Insecure
+    } else {
+        advice::Transport::Loopback
+    };
     let running = report.status.members.iter().filter(|member| member.healthy);
     let (leaving, staying): (Vec<&MemberStatus>, Vec<_>) = running.partition(|member| {
         report.node_of(&member.name).is_some_and(|it| report.node_state(it) == store_state::LEAVING)
@@ -88,8 +95,8 @@ fn start(report: &ClusterReport, what: &str) -> Advice {
     let seeds: Vec<&str> =
         members.iter().map(|member| member.address.as_str()).take(MAX_SEEDS).collect();
     match report.nodes() {
-        [] => advice::add_stores(what, &seeds, has_tls),
-        _ => advice::add_nodes(what, &seeds, has_tls),
+        [] => advice::add_stores(what, &seeds, transport),
+        _ => advice::add_nodes(what, &seeds, transport),
     }
 }
 

@@ -36,6 +36,16 @@ fn cluster(seats: &[&str], store_failures: u32) -> ClusterReport {
 }
 
 #[test]
+fn a_new_node_of_a_plaintext_cluster_on_a_network_is_told_to_ask_for_that() {
+    let mut report = cluster(&["voter"], 0);
+    let process = report.status.transports.push_mut(Default::default());
+    process.tls_mode = "off".to_owned();
+    process.exposed = vec!["0.0.0.0:2379".to_owned()];
+    let advice = evaluate(&report).advice;
+    assert!(advice.iter().any(|it| it.to_string().contains("h1:2379 --insecure")), "{advice:?}");
+}
+
+#[test]
 fn each_step_of_growth_has_its_advice() {
     let check = |seats: &[&str], store_failures, start: &str, advice: &str| {
         let health = evaluate(&cluster(seats, store_failures));

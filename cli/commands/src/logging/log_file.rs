@@ -2,6 +2,7 @@
 
 use std::fs::{File, OpenOptions};
 use std::io;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -14,8 +15,9 @@ pub(super) struct LogFile {
     file: Mutex<File>,
 }
 
-fn open_for_append(path: &Path) -> io::Result<File> {
-    OpenOptions::new().create(true).append(true).open(path)
+/// Opens a log. A new one is closed to other accounts, because logs contain the starts of keys.
+pub(crate) fn open_for_append(path: &Path) -> io::Result<File> {
+    OpenOptions::new().create(true).append(true).mode(0o660).open(path)
 }
 
 impl LogFile {

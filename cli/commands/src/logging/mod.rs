@@ -1,7 +1,7 @@
 //! Structured logs: to a file or to stderr, as text or as JSON lines.
 
 mod former_modules;
-mod log_file;
+pub(crate) mod log_file;
 mod queue;
 
 use std::sync::{Arc, OnceLock};

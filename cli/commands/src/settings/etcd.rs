@@ -10,7 +10,7 @@ use quorate_store::StoreConfig;
 use serde::{Deserialize, Serialize};
 use toml::Table;
 
-use super::Settings;
+use super::{Network, Settings};
 
 /// The default port of etcd's API. Placement has etcd's usual one.
 pub(crate) const DEFAULT_PORT: u16 = 22379;
@@ -79,6 +79,12 @@ impl EtcdConfig {
         RequestLimits { max_bytes: self.max_request_bytes, max_txn_ops: self.max_txn_ops }
     }
 
+    /// Returns the listener and the TLS settings of a gateway in its own process.
+    pub(crate) fn own_network(&self) -> Network {
+        Network::new(&self.tls.base, Some(&self.tls.dir), &self.placement)
+            .listening("listen", &self.listen)
+    }
+
     /// Checks the memory and the limits on a request, whose keys start with `section`.
     pub(super) fn check_limits(&self, section: &str) -> Result<(), String> {
         for range in Self::RANGES {
@@ -128,6 +134,10 @@ impl Settings for EtcdConfig {
     fn help() -> impl Iterator<Item = &'static (&'static str, &'static str)> {
         let tls = StoreConfig::HELP.iter().filter(|(key, _)| key.starts_with("tls."));
         Self::HELP.iter().chain(tls)
+    }
+    fn network(&self) -> Result<Option<Network>, String> {
+        // Without `placement`, the certificates may come from the local cluster.
+        Ok((!self.placement.is_empty()).then(|| self.own_network()))
     }
     fn dir(&self) -> Option<&Path> {
         None

@@ -13,10 +13,12 @@ mod file;
 mod former_ranges;
 mod http_hosts;
 pub(crate) mod memory;
+mod network;
 pub mod node;
 pub mod node_addresses;
 #[cfg(test)]
 mod page_tests;
+pub(crate) mod protection;
 pub mod show;
 #[cfg(test)]
 mod tests;
@@ -39,7 +41,9 @@ pub use self::etcd::EtcdConfig;
 pub use self::former_ranges::FormerRanges;
 pub use self::http_hosts::{HTTP_HOSTS_HELP, own_hosts};
 pub use self::memory::MEMORY_HELP;
+pub use self::network::Network;
 pub use self::node::NodeConfig;
+pub use self::protection::Protection;
 use self::value::assign;
 use crate::exit::{CliFailure, CliResult};
 use crate::logging::LogSettings;
@@ -82,11 +86,19 @@ pub trait Settings: Default + Serialize + DeserializeOwned + 'static {
     fn valid_numbers(key: &str) -> String {
         value::describe_range(Self::RANGES, key)
     }
-    /// Returns the path and the text of those settings of the previous start that apply to this one.
+    /// Returns those settings of the previous start that apply to this one, each layer as a path and
+    /// a text.
     ///
     /// # Errors
     /// The settings are needed, and cannot be read.
-    fn saved(&self) -> CliResult<Option<(PathBuf, String)>> {
+    fn saved(&self) -> CliResult<Vec<(PathBuf, String)>> {
+        Ok(Vec::from_iter(self.dir().and_then(protection::encryption_layer)))
+    }
+    /// Returns the listeners and the TLS settings, if these settings determine them.
+    ///
+    /// # Errors
+    /// An address is invalid.
+    fn network(&self) -> Result<Option<Network>, String> {
         Ok(None)
     }
     /// Returns the defaults of a process with that much memory.
@@ -113,6 +125,11 @@ impl Settings for StoreConfig {
     fn for_memory(memory_mib: u64, machine: &Machine) -> Self {
         StoreConfig::for_memory(memory_mib, machine)
     }
+    fn network(&self) -> Result<Option<Network>, String> {
+        let network = Network::new(&self.tls, None, &self.placement);
+        let network = network.listening("listen", &self.listen);
+        Ok(Some(network.listening("status_address", &self.status_address)))
+    }
     fn dir(&self) -> Option<&Path> {
         Some(&self.data)
     }
@@ -132,6 +149,11 @@ impl Settings for PlacementConfig {
             _ => value::describe_range(Self::RANGES, key),
         }
     }
+    fn network(&self) -> Result<Option<Network>, String> {
+        let network = Network::new(&self.tls, None, &self.join);
+        let network = network.listening("listen", &self.listen);
+        Ok(Some(network.listening("status_address", &self.status_address)))
+    }
     fn dir(&self) -> Option<&Path> {
         Some(&self.data)
     }
@@ -150,8 +172,18 @@ pub const LOG_HELP: &[(&str, &str)] = &[
 const REQUIRE_ENCRYPTION: &str = "require_encryption";
 
 /// The description of the key that every process with a data directory has.
-pub const ENCRYPTION_HELP: &[(&str, &str)] =
-    &[(REQUIRE_ENCRYPTION, "refuse to start unless the data directory is on an encrypted volume")];
+pub const ENCRYPTION_HELP: &[(&str, &str)] = &[(
+    REQUIRE_ENCRYPTION,
+    "refuse to start unless the data directory is on an encrypted volume; kept across restarts until it is set to false",
+)];
+
+const INSECURE: &str = "insecure";
+
+/// The description of the key that every process has beside the `log` section.
+pub const INSECURE_HELP: &[(&str, &str)] = &[(
+    INSECURE,
+    "permit listening beyond loopback without TLS, which gives access to any host that can connect; never turns TLS off",
+)];
 
 const SLOW_REQUEST: &str = "log.slow_request_ms";
 
@@ -169,6 +201,7 @@ fn help<S: Settings>() -> impl Iterator<Item = &'static (&'static str, &'static 
     memory
         .iter()
         .chain(S::help())
+        .chain(INSECURE_HELP)
         .chain(encryption)
         .chain(HTTP_HOSTS_HELP)
         .chain(LOG_HELP)
@@ -237,17 +270,23 @@ pub struct Layered<S> {
 impl<S> Layered<S> {
     /// Returns the value of `require_encryption`.
     pub fn requires_encryption(&self) -> bool {
-        let is_set =
-            |it: &Setting| it.key == REQUIRE_ENCRYPTION && it.value.as_bool() == Some(true);
-        self.settings.iter().any(is_set)
+        self.is_on(REQUIRE_ENCRYPTION)
+    }
+
+    fn is_insecure(&self) -> bool {
+        self.is_on(INSECURE)
+    }
+
+    fn is_on(&self, key: &str) -> bool {
+        self.settings.iter().any(|it| it.key == key && it.value.as_bool() == Some(true))
     }
 }
 
 /// The layers above the defaults.
 #[derive(Clone, Default)]
 pub struct Layers {
-    /// Path and text of the [settings of the previous start](Settings::saved).
-    pub(crate) saved: Option<(PathBuf, String)>,
+    /// Paths and texts of the [settings of the previous start](Settings::saved).
+    pub(crate) saved: Vec<(PathBuf, String)>,
     /// Path and text of the configuration file, if there is one.
     pub(crate) file: Option<(PathBuf, String)>,
     /// The environment.
@@ -367,6 +406,7 @@ impl Layers {
             table.remove(memory::KEY);
         }
         table.remove(REQUIRE_ENCRYPTION);
+        table.remove(INSECURE);
         table.remove(http_hosts::KEY);
         let node = S::deserialize(table).map_err(invalid)?;
         Ok(Layered { node, log, settings })
@@ -396,7 +436,7 @@ pub fn flags<S: Settings>() -> Vec<Arg> {
         match *key {
             // `--join` reads better when a store joins a running cluster.
             "placement" => arg.visible_alias("join"),
-            REQUIRE_ENCRYPTION | "fine_revisions" | "etcd.fine_revisions" => {
+            INSECURE | REQUIRE_ENCRYPTION | "fine_revisions" | "etcd.fine_revisions" => {
                 arg.num_args(0..=1).default_missing_value("true")
             }
             _ => arg,
@@ -424,6 +464,7 @@ pub(crate) fn defaults<S: Settings>() -> CliResult<Table> {
         table.insert(memory::KEY.to_owned(), Value::Integer(0));
     }
     table.insert(http_hosts::KEY.to_owned(), Value::Array(Vec::new()));
+    table.insert(INSECURE.to_owned(), Value::Boolean(false));
     if S::HAS_DATA {
         table.insert(REQUIRE_ENCRYPTION.to_owned(), Value::Boolean(false));
     }

@@ -16,11 +16,15 @@ use toml::{Table, Value};
 use super::dynamic::{self, RunningSettings};
 use super::etcd::{self, EtcdConfig, EtcdSection};
 use super::node_addresses::NodeAddresses;
-use super::{Layers, Origin, Settings, defaults, flatten, format_flag_value, get, to_table};
+use super::{INSECURE, Layers, Network, Origin, Settings, http_hosts, protection};
+use super::{defaults, flatten, format_flag_value, get, to_table};
 use crate::exit::CliResult;
 
 /// The file in a node's directory that holds the settings of its last start.
 pub const SAVED_FILE: &str = "node.toml";
+/// The file for those of the saved settings that 0.1.8 would reject after a rollback.
+pub const EXTRA_FILE: &str = "node-extra.toml";
+const EXTRA_KEYS: [&str; 2] = [INSECURE, http_hosts::KEY];
 /// The memory that a node keeps for a placement member, which it may have to start at any time.
 const MEMBER_MIB: u64 = 128;
 /// The settings that are paths, apart from `data`.
@@ -160,16 +164,35 @@ impl Settings for NodeConfig {
     fn for_memory(memory_mib: u64, machine: &Machine) -> Self {
         Self::with_defaults(StoreConfig::for_memory(memory_mib.saturating_sub(MEMBER_MIB), machine))
     }
-    fn saved(&self) -> CliResult<Option<(PathBuf, String)>> {
-        let path = self.base.data.join(SAVED_FILE);
+    fn saved(&self) -> CliResult<Vec<(PathBuf, String)>> {
+        let dir = &self.base.data;
+        let path = dir.join(SAVED_FILE);
+        let encryption = protection::encryption_layer(dir);
         let text = super::file::read(&path);
         if self.base.advertise.is_empty() && path.exists() {
-            return Ok(Some((path, text?)));
+            let extra = dir.join(EXTRA_FILE);
+            let extra = if extra.exists() {
+                Some((extra.clone(), super::file::read(&extra)?))
+            } else {
+                None
+            };
+            return Ok([Some((path, text?)), extra, encryption].into_iter().flatten().collect());
         }
         // This start names its own settings, so it must also work with a damaged file.
         let table = text.ok().and_then(|text| toml::from_str::<Table>(&text).ok());
         let labels = table.and_then(|mut table| table.remove("labels"));
-        Ok(labels.map(|labels| (path, format!("labels = {labels}\n"))))
+        let labels = labels.map(|labels| (path, format!("labels = {labels}\n")));
+        Ok(labels.into_iter().chain(encryption).collect())
+    }
+    fn network(&self) -> Result<Option<Network>, String> {
+        let NodeAddresses { node, join, .. } = self.addresses()?;
+        let etcd = self.etcd_gateway()?.map(|gateway| gateway.listen).unwrap_or_default();
+        // The store listens on the same hosts.
+        let network = Network::new(&self.base.tls, Some(&self.tls_dir), &join)
+            .listening("listen", &node.listen)
+            .listening("status_address", &node.status)
+            .listening("etcd.listen", &etcd);
+        Ok(Some(network))
     }
     fn reserve_memory(table: &mut Table, memory_mib: u64) -> Result<u64, String> {
         if get(table, "etcd.listen").and_then(Value::as_str).is_none_or(str::is_empty) {
@@ -226,21 +249,31 @@ impl TryFrom<Table> for NodeConfig {
     }
 }
 
-/// Returns the text of [`SAVED_FILE`] for a node that starts with `layers`.
+/// The settings of a start, as a node saves them.
+pub struct SavedText {
+    /// The text of [`SAVED_FILE`].
+    pub main: String,
+    /// The text of [`EXTRA_FILE`]. If it is empty, the file must not exist.
+    pub extra: String,
+}
+
+/// Returns what a node that starts with `layers` saves.
 ///
 /// # Errors
 /// The settings are not valid.
-pub fn saved_text(layers: Layers) -> CliResult<String> {
+pub fn saved_text(layers: Layers) -> CliResult<SavedText> {
     let given = Layers { overrides: BTreeMap::new(), ..layers }.apply::<NodeConfig>()?.settings;
-    let mut text = "# The settings of the last start. Used if advertise is not given.\n".to_owned();
+    let mut extra = String::new();
+    let mut main = "# The settings of the last start. Used if advertise is not given.\n".to_owned();
     for setting in given.into_iter().filter(|it| it.origin != Origin::Default && it.key != "data") {
         // The next start may have another working directory.
         let path = setting.value.as_str().filter(|_| PATHS.contains(&setting.key.as_str()));
         let path = path.and_then(|path| std::path::absolute(path).ok());
         let value = path.map_or(setting.value, |path| path.display().to_string().into());
-        text += &format!("{} = {value}\n", setting.key);
+        let text = if EXTRA_KEYS.contains(&setting.key.as_str()) { &mut extra } else { &mut main };
+        *text += &format!("{} = {value}\n", setting.key);
     }
-    Ok(text)
+    Ok(SavedText { main, extra })
 }
 
 /// Presents a node's settings as those of its store.

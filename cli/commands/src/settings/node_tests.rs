@@ -70,7 +70,7 @@ fn the_store_leaves_memory_for_a_placement_member() {
 #[test]
 fn saved_settings_are_the_lowest_layer_and_have_absolute_paths() {
     let text = saved_text(layers("data=old advertise=a join=b labels=zone=x tls.dir=certs"));
-    let saved = Some((SAVED_FILE.into(), text.unwrap()));
+    let saved = vec![(SAVED_FILE.into(), text.unwrap().main)];
     let restarted: NodeConfig = Layers { saved, ..layers("join=c") }.apply().unwrap().node;
     let tls_dir = std::path::absolute("certs").unwrap().display().to_string();
     assert_eq!(restarted, NodeConfig { tls_dir, ..config("advertise=a join=c labels=zone=x") });
@@ -91,7 +91,7 @@ fn a_start_with_advertise_keeps_only_the_labels() {
     ] {
         let given = Layers { saved: config(&line(flags)).saved().unwrap(), ..layers(&line(flags)) };
         assert_eq!(given.clone().apply::<NodeConfig>().unwrap().node, config(&line(effective)));
-        std::fs::write(dir.path().join(SAVED_FILE), saved_text(given).unwrap()).unwrap();
+        std::fs::write(dir.path().join(SAVED_FILE), saved_text(given).unwrap().main).unwrap();
     }
 }
 

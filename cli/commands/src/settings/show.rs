@@ -4,7 +4,7 @@ use clap::{Arg, ArgAction, ArgMatches};
 use serde_json::{Value as Json, json};
 use toml::Value;
 
-use super::{Layers, Setting, Settings};
+use super::{Layers, Protection, Setting, Settings};
 use crate::exit::CliResult;
 use crate::output::{self, Format, Table};
 
@@ -35,7 +35,7 @@ pub fn show<S: Settings>(matches: &ArgMatches) -> CliResult {
     let layered = layers.apply::<S>()?;
     layered.settings.iter().filter_map(Setting::warning).for_each(|it| output::note(&it));
     // Still print invalid settings: their origins show where to correct them.
-    if let Err(reason) = layered.node.validate() {
+    if let Err(reason) = layered.node.validate().and_then(|()| Protection::check(&layered)) {
         output::note(&format!("a process would refuse these settings: {reason}"));
     }
     let format = Format::choose(matches.get_one::<Format>("output").copied());

@@ -52,7 +52,6 @@ fn pairs(list: &[(&str, &str)]) -> BTreeMap<String, String> {
 
 fn layers(file: &str, environment: &[(&str, &str)], flags: &[(&str, &str)]) -> Layers {
     Layers {
-        saved: None,
         file: Some((PathBuf::from("q.toml"), file.to_owned())),
         environment: pairs(environment),
         flags: pairs(flags),

@@ -22,16 +22,14 @@ enum Fscrypt {
 
 /// Refuses a locked directory, and with `is_required` one that is not encrypted. Creates nothing.
 pub(super) fn check(dir: &Path, is_required: bool) -> Result<(), String> {
-    let (shown, absolute) = (dir.display(), std::path::absolute(dir).unwrap_or_default());
-    // A directory that does not exist yet would be created in its nearest ancestor.
-    let existing = absolute.ancestors().find_map(|path| path.canonicalize().ok());
-    let existing = existing.unwrap_or_default();
+    let (shown, existing) = (dir.display(), mounts::nearest_existing(dir));
     match fscrypt(&existing) {
         Fscrypt::Locked => Err(format!("{shown} is encrypted and locked: unlock it first")),
         Fscrypt::Off if is_required && !is_on_dm_crypt(&existing) => {
-            check_marker(&absolute, &existing).map_err(|advice| {
+            check_marker(dir, &existing).map_err(|advice| {
                 format!(
-                    "require_encryption is set, but {shown} is not on an encrypted volume: {advice}"
+                    "require_encryption is set, but {shown} is not on an encrypted volume: {advice}. To \
+                     run without encryption, set require_encryption to false"
                 )
             })
         }
@@ -39,11 +37,11 @@ pub(super) fn check(dir: &Path, is_required: bool) -> Result<(), String> {
     }
 }
 
-/// Checks that a marker vouches for the directory `absolute`, whose nearest existing ancestor has
+/// Checks that a marker vouches for the directory `dir`, whose nearest existing ancestor has
 /// the canonical path `existing`. The error is advice.
-fn check_marker(absolute: &Path, existing: &Path) -> Result<(), String> {
+fn check_marker(dir: &Path, existing: &Path) -> Result<(), String> {
     // Any marker that is visible then lies on the disk below the mount point, and not on the volume.
-    if let Some(point) = mounts::missing_above(absolute, existing) {
+    if let Some(point) = mounts::missing_above(dir) {
         return Err(format!(
             "mount the volume that /etc/fstab lists for {} first",
             point.display()

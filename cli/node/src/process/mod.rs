@@ -9,6 +9,7 @@ mod mounts;
 mod privacy;
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,30 +17,38 @@ use clap::ArgMatches;
 use quorate_commands::exit::{CliFailure, CliResult, exit_process};
 use quorate_commands::logging;
 use quorate_commands::settings::dynamic::RunningSettings;
-use quorate_commands::settings::{Layered, Layers, Setting, Settings, own_hosts};
+use quorate_commands::settings::{Layered, Layers, Protection, Setting, Settings, own_hosts};
 use quorate_server::status::supervisor;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing::{error, info, warn};
 
 /// The exit code after a second shutdown signal: 128 + SIGINT.
 const FORCED_EXIT_CODE: u8 = 130;
+const ENCRYPTION_VARIABLE: &str = "QUORATE_REQUIRE_ENCRYPTION";
 
-/// Loads this process's settings, starts logging accordingly, and protects its data directory.
+/// Loads this process's settings, refuses those that would expose its data, and starts logging.
+/// The caller must pass the protection to [`protect`].
 pub(crate) fn load_settings<S: Settings>(
     matches: &ArgMatches,
-) -> CliResult<(S, Arc<RunningSettings>)> {
+) -> CliResult<(S, Arc<RunningSettings>, Protection)> {
     let layers = Layers::of_process::<S>(matches)?;
     let misspelt = layers.misspelt_variables();
+    // Nothing else would show that this one has no effect.
+    if let Some((name, meant)) = misspelt.iter().find(|(_, meant)| meant == ENCRYPTION_VARIABLE) {
+        return Err(CliFailure::error(format!("{name} is not known: write {meant}, or unset it")));
+    }
     let layered = layers.clone().apply::<S>()?;
+    let protection = Protection::check(&layered).map_err(CliFailure::error)?;
     own_hosts(&layered.settings)?.install();
     if let Some(dir) = layered.node.dir() {
         encryption::check(dir, layered.requires_encryption()).map_err(CliFailure::error)?;
+        mounts::check_mounted(dir).map_err(CliFailure::error)?;
         quorate_server::encryption::set_required(layered.requires_encryption());
     }
     let Layered { node, log, settings } = layered;
     let filter = logging::start(&log)?;
     if let Some(dir) = node.dir() {
-        privacy::protect(dir);
+        privacy::restrict_new_files(dir);
     }
     for (variable, suggestion) in misspelt {
         warn!(%variable, %suggestion, "ignoring unknown environment variable");
@@ -50,7 +59,14 @@ pub(crate) fn load_settings<S: Settings>(
     for (key, value) in &layers.overrides {
         info!(%key, %value, "set by `quorate config set`, which overrides flags, environment and file");
     }
-    Ok((node, Arc::new(RunningSettings::new(layers, &settings, Some(filter)))))
+    Ok((node, Arc::new(RunningSettings::new(layers, &settings, Some(filter))), protection))
+}
+
+/// Closes the data directory to other accounts, and records its protections for later starts. The
+/// process must hold the directory's lock.
+pub(crate) fn protect(dir: &Path, protection: Protection) -> CliResult {
+    privacy::restrict_old_files(dir);
+    protection.record(dir).map_err(CliFailure::error)
 }
 
 /// Logs how the process has ended.

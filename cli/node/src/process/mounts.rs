@@ -20,9 +20,30 @@ pub(super) fn is_same_volume(one: &Path, other: &Path) -> bool {
     mounted_device(one).is_some_and(|found| Some(found) == mounted_device(other))
 }
 
-/// Returns a mount point of `/etc/fstab` at or above a directory on which nothing is mounted.
-/// `existing` is the canonical path of the nearest ancestor of `absolute` that exists.
-pub(super) fn missing_above(absolute: &Path, existing: &Path) -> Option<PathBuf> {
+/// Refuses to begin a data directory on the disk below a volume that is not mounted. One that
+/// already has files there keeps working.
+pub(super) fn check_mounted(dir: &Path) -> Result<(), String> {
+    let has_files = fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
+    match missing_above(dir) {
+        Some(point) if !has_files => Err(format!(
+            "{} would be created on the wrong disk: mount the volume that /etc/fstab lists for {} \
+             first, or remove that entry",
+            dir.display(),
+            point.display()
+        )),
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// Returns the canonical path of `dir`, or of the nearest ancestor in which it would be created.
+pub(super) fn nearest_existing(dir: &Path) -> PathBuf {
+    let absolute = std::path::absolute(dir).unwrap_or_default();
+    absolute.ancestors().find_map(|path| path.canonicalize().ok()).unwrap_or_default()
+}
+
+/// Returns a mount point of `/etc/fstab` at or above `dir` on which nothing is mounted.
+pub(super) fn missing_above(dir: &Path) -> Option<PathBuf> {
+    let (absolute, existing) = (std::path::absolute(dir).ok()?, nearest_existing(dir));
     let table = fs::read("/etc/fstab").ok()?;
     mount_points(&table).into_iter().find(|point| match point.canonicalize() {
         Ok(point) => existing.starts_with(&point) && is_unmounted(&point),

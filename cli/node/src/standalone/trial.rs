@@ -71,7 +71,7 @@ fn open_security(tls: &TlsConfig, listen: &str, advertise: &str) -> Result<Arc<S
 
 fn try_start<S: Server>(matches: &ArgMatches, placement: &[String]) -> CliResult {
     cpu_features::check()?;
-    let (config, _) = load_settings::<S>(matches)?;
+    let (config, ..) = load_settings::<S>(matches)?;
     config.validate().map_err(CliFailure::error)?;
     config.dir().map(check_directory).transpose()?;
     let security = config.open().map_err(CliFailure::error)?;

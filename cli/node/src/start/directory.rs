@@ -5,6 +5,8 @@
 //! placement/          the placement member's, while the node has a seat
 //! placement-removed/  that of the last seat that the node gave up; never read
 //! node.toml           the settings of the last start
+//! node-extra.toml     those of them that 0.1.8 does not know
+//! REQUIRE_*           the protections that later starts must keep
 //! state.toml          a `NodeState`
 //! ```
 
@@ -15,7 +17,7 @@ use parking_lot::Mutex;
 use quorate_advice::{self as advice, Advice};
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::settings::NodeConfig;
-use quorate_commands::settings::node::SAVED_FILE;
+use quorate_commands::settings::node::{EXTRA_FILE, SAVED_FILE, SavedText};
 use quorate_commands::settings::node_addresses::NodeAddresses;
 use quorate_consensus::shell::ACCEPT_FILE;
 use quorate_engine::{remove_durably, rename_durably, write_durably};
@@ -175,8 +177,14 @@ impl NodeDir {
         NodeConfig::of_file(&self.path.join(SAVED_FILE)).ok()
     }
 
-    pub(super) fn save_settings(&self, text: &str) -> CliResult {
-        self.write(SAVED_FILE, text)
+    pub(super) fn save_settings(&self, text: &SavedText) -> CliResult {
+        if text.extra.is_empty() {
+            let file = self.path.join(EXTRA_FILE);
+            remove_durably(&file).map_err(|error| failure("remove", &file, &error))?;
+        } else {
+            self.write(EXTRA_FILE, &text.extra)?;
+        }
+        self.write(SAVED_FILE, &text.main)
     }
 
     /// Writes a file unless it has that text already, so that a node can restart on a full disk.

@@ -25,7 +25,7 @@ use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::settings::dynamic::RunningSettings;
 use quorate_commands::settings::node::{StoreSettings, saved_text};
 use quorate_commands::settings::node_addresses::NodeAddresses;
-use quorate_commands::settings::{EtcdConfig, NodeConfig, Settings as _};
+use quorate_commands::settings::{EtcdConfig, NodeConfig, Protection, Settings as _};
 use quorate_placement::PlacementConfig;
 use quorate_server::listen;
 use quorate_store::{StoreConfig, StoreError, StoreLink};
@@ -34,7 +34,7 @@ use tokio::sync::{oneshot, watch};
 
 use self::context::NodeContext;
 use self::directory::NodeDir;
-use crate::process::{cpu_features, exit_result, load_settings, shutdown_signal};
+use crate::process::{cpu_features, exit_result, load_settings, protect, shutdown_signal};
 
 /// File descriptors for a placement member's engine and outgoing connections.
 const MEMBER_DESCRIPTORS: u32 = 1_024;
@@ -45,8 +45,14 @@ const MEMBER_DESCRIPTORS: u32 = 1_024;
 /// The CPU is unsupported, the settings are invalid, or the node fails.
 pub fn run(matches: &ArgMatches) -> CliResult {
     cpu_features::check()?;
-    let (config, source) = load_settings::<NodeConfig>(matches)?;
-    let result = run_until(&config, source, matches.get_flag("init"), Box::pin(shutdown_signal()));
+    let (config, source, protection) = load_settings::<NodeConfig>(matches)?;
+    let result = run_until(
+        &config,
+        source,
+        protection,
+        matches.get_flag("init"),
+        Box::pin(shutdown_signal()),
+    );
     exit_result(result.map_err(|failure| failure.message))
 }
 
@@ -58,6 +64,7 @@ pub fn run(matches: &ArgMatches) -> CliResult {
 fn run_until(
     config: &NodeConfig,
     settings: Arc<RunningSettings>,
+    protection: Protection,
     init: bool,
     shutdown: BoxFuture<'static, ()>,
 ) -> CliResult {
@@ -90,6 +97,7 @@ fn run_until(
             Some(std::thread::Builder::new().name("placement".to_owned()).spawn(move || {
                 let _running = seat_running;
                 // Only now does this process hold the store's lock, which guards the whole directory.
+                protect(seat_node.dir.path(), protection)?;
                 seat_node.dir.save_settings(&saved_settings)?;
                 seat::serve(&seat_node, init, &stopping)
             }));

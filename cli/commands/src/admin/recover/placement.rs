@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use futures::future::join_all;
+use quorate_advice::{TLS_FILE_FLAGS, Transport};
 use quorate_placement::core::cluster::policy::RULES_LOST;
 use quorate_placement::core::cluster::stores::{PersistedStoreState, StoreInfo};
 use quorate_placement::core::driver::recovery::rebuild::{RebuiltPlacement, SurvivingState};
@@ -24,6 +25,7 @@ use crate::exit::{CliFailure, CliResult};
 use crate::init::has_no_cluster;
 use crate::names::{Intent, Names, node_address, store_address};
 use crate::output::{self, Table};
+use crate::settings::node_addresses::is_on_loopback;
 use crate::terminal;
 
 /// How far a store's time may be ahead without a warning.
@@ -147,8 +149,16 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
         .await
         .map_err(|failure| failure.after("stores may already reject the former members"))?;
     let quoted = |text| shlex::try_quote(text).unwrap_or_default();
-    let is_node = is_node_address(&args.advertise, &stores)
-        || has_no_cluster(&args.admin.connection.dialer()?, &args.advertise).await;
+    let dialer = args.admin.connection.dialer()?;
+    let is_node =
+        is_node_address(&args.advertise, &stores) || has_no_cluster(&dialer, &args.advertise).await;
+    let transport = if dialer.certificates().is_some() {
+        Transport::Tls
+    } else if is_on_loopback(&args.advertise) {
+        Transport::Loopback
+    } else {
+        Transport::Insecure
+    };
     output::note(&match is_node {
         true => format!(
             "Rebuilt. Never start a former member again. Stop the node at {}, and start it again \
@@ -159,9 +169,10 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
         ),
         false => format!(
             "Rebuilt. Never start a former member again. Start the new one, then add more members:\n  \
-             quorate placement --data {} --listen {}",
+             quorate placement --data {} --listen {}{}",
             quoted(&data),
-            quoted(&args.advertise)
+            quoted(&args.advertise),
+            transport.flags(TLS_FILE_FLAGS)
         ),
     });
     Ok(())
