@@ -1,6 +1,7 @@
 //! Backups that are interrupted, corrupted and restored elsewhere, in a directory and in S3.
 
 mod clocks;
+mod configuration;
 mod encryption;
 mod forks;
 mod gate;

@@ -2,6 +2,7 @@
 //! load.
 
 mod at_rest;
+mod backups;
 mod etcd;
 #[cfg(target_os = "linux")]
 mod fairness;

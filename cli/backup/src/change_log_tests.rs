@@ -130,8 +130,7 @@ impl LogModel {
                 feed_position,
                 watch_revision,
                 keyspaces,
-                history: None,
-                clock: None,
+                ..Segment::default()
             };
             self.files.create(&last.path(), segment.to_file(&last)).await?;
         }

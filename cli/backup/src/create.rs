@@ -23,7 +23,7 @@ use crate::restore::CHECKPOINT_KEY;
 use crate::revisions::EtcdRevisions;
 use crate::throttle::ByteThrottle;
 use crate::upload::ChunkUploader;
-use crate::{CHECKPOINT_EVERY, join_task, marker, max_transfers, require_version};
+use crate::{CHECKPOINT_EVERY, configuration, join_task, marker, max_transfers, require_version};
 
 /// How long an interrupted backup holds back the GC safe point and can be resumed.
 const HOLD_TTL: Duration = BACKUP_HOLD;
@@ -204,7 +204,12 @@ impl BackupJob {
                         .note(&format!("starting over: backup {name} was abandoned too long ago"));
                 } else if self.hold_safe_point(&earlier, HOLD_TTL).await? {
                     self.repository.note(&format!("resuming backup {name}"));
-                    return Ok(earlier.resumed(now));
+                    let mut resumed = earlier.resumed(now);
+                    if resumed.configuration.is_none() {
+                        resumed.configuration =
+                            configuration::read(&self.client, &self.repository).await?;
+                    }
+                    return Ok(resumed);
                 } else {
                     self.repository.note(&format!(
                         "starting over: the safe point has passed the timestamp of backup {name}"
@@ -218,6 +223,7 @@ impl BackupJob {
             let mut manifest = BackupManifest::new(format, self.client.cluster_id(), at);
             let last_recovery = self.client.placement().history(Tso::MAX).await?.last_recovery;
             manifest.last_recovery = (last_recovery != 0).then_some(last_recovery);
+            manifest.configuration = configuration::read(&self.client, &self.repository).await?;
             manifest.keyspaces = crate::keyspaces::read(&self.client).await?;
             if !self.hold_safe_point(&manifest, HOLD_TTL).await? {
                 continue;

@@ -17,6 +17,14 @@ pub(crate) struct SavedKeyspace {
     name: String,
 }
 
+impl SavedKeyspace {
+    /// Returns the change that creates the keyspace.
+    pub(crate) fn creation(&self) -> KeyspaceChange {
+        let name = self.name.clone();
+        KeyspaceChange { id: self.id, name, state: State::Enabled.into(), at_ms: 0 }
+    }
+}
+
 /// Returns the keyspaces that a backup records: the enabled ones, without the default keyspace.
 pub(crate) async fn read(client: &Client) -> BackupResult<Vec<SavedKeyspace>> {
     let all = client.placement().keyspaces().await?.into_iter();
@@ -77,9 +85,8 @@ pub(crate) async fn check(client: &Client, saved: &[SavedKeyspace]) -> BackupRes
 
 /// Creates the saved keyspaces. Safe to repeat.
 pub(crate) async fn create(client: &Client, saved: &[SavedKeyspace]) -> BackupResult {
-    for SavedKeyspace { id, name } in saved.iter().cloned() {
-        let change = KeyspaceChange { id, name, state: State::Enabled.into(), at_ms: 0 };
-        client.placement().change_keyspace(&change).await?;
+    for keyspace in saved {
+        client.placement().change_keyspace(&keyspace.creation()).await?;
     }
     Ok(())
 }

@@ -21,6 +21,7 @@ mod capture;
 pub mod change_log;
 mod chunk;
 pub mod clock;
+mod configuration;
 pub mod create;
 mod encryption;
 pub mod error;

@@ -5,11 +5,17 @@ use std::time::{Duration, UNIX_EPOCH};
 use quorate_client::Timestamp;
 use quorate_proto::{KeyRange, key};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
+use serde_json::{Map, Value};
 
+use crate::configuration::{ManifestConfiguration, excludes_older_releases};
 use crate::keyspaces::SavedKeyspace;
 
-/// The format version of manifests and chunks. Raised for any change that an older release would
-/// misread. The number 3 denotes an encrypted repository, whose decrypted files have format 2.
+/// The `format` of a manifest that older releases must refuse, because they would ignore its
+/// configuration. Its [`BackupFormat`] is in the field `chunk_format`.
+const CONFIGURATION_FORMAT: u32 = 4;
+
+/// The format version of chunks, and of manifests before [`CONFIGURATION_FORMAT`]. The number 3
+/// denotes an encrypted repository, whose decrypted files have the other formats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "u32", try_from = "u32")]
 pub(crate) enum BackupFormat {
@@ -42,14 +48,10 @@ impl TryFrom<u32> for BackupFormat {
     type Error = String;
 
     fn try_from(number: u32) -> Result<Self, String> {
-        let latest = u32::from(Self::LATEST);
-        [Self::V1, Self::V2].into_iter().find(|format| u32::from(*format) == number).ok_or_else(
-            || {
-                format!(
-                    "has format {number}, and this program reads up to {latest}: use a newer release"
-                )
-            },
-        )
+        let known = [Self::V1, Self::V2].into_iter().find(|format| u32::from(*format) == number);
+        known.ok_or_else(|| {
+            format!("has format {number}, which this program cannot read: use a newer release")
+        })
     }
 }
 
@@ -98,6 +100,9 @@ pub(crate) struct BackupManifest {
     /// The named keyspaces at the start of the backup.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) keyspaces: Vec<SavedKeyspace>,
+    /// The configuration at the start of the backup. Older releases omit and ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) configuration: Option<ManifestConfiguration>,
     /// Sorted by kind, then by key.
     pub(crate) chunks: Vec<ChunkEntry>,
 }
@@ -150,6 +155,7 @@ impl BackupManifest {
             last_recovery: None,
             history_position: None,
             keyspaces: Vec::new(),
+            configuration: None,
             chunks: Vec::new(),
         }
     }
@@ -192,7 +198,15 @@ impl BackupManifest {
     }
 
     pub(crate) fn encode(&self) -> Vec<u8> {
-        with_checksum(&serde_json::to_string(self).expect("a manifest always serializes to JSON"))
+        const SERIALIZES: &str = "a manifest always serializes to JSON";
+        let cluster_version = self.configuration.as_ref().map_or(0, |it| it.0.cluster_version);
+        if !excludes_older_releases(cluster_version) {
+            return with_checksum(&serde_json::to_string(self).expect(SERIALIZES));
+        }
+        let mut fields = serde_json::to_value(self).expect(SERIALIZES);
+        fields["chunk_format"] = fields["format"].take();
+        fields["format"] = CONFIGURATION_FORMAT.into();
+        with_checksum(&fields.to_string())
     }
 
     /// Parses a manifest file. The error text is phrased to follow the file's name.
@@ -200,8 +214,15 @@ impl BackupManifest {
         let line = verify_checksum(file)?;
         let unreadable = |error| format!("is not a manifest: {error}");
         let ManifestFormat { format } = serde_json::from_slice(line).map_err(unreadable)?;
-        BackupFormat::try_from(format)?;
-        let manifest: Self = serde_json::from_slice(line).map_err(unreadable)?;
+        let manifest: Self = if format == CONFIGURATION_FORMAT {
+            let mut fields: Map<String, Value> =
+                serde_json::from_slice(line).map_err(unreadable)?;
+            fields["format"] = fields.remove("chunk_format").unwrap_or_default();
+            serde_json::from_value(fields.into()).map_err(unreadable)?
+        } else {
+            BackupFormat::try_from(format)?;
+            serde_json::from_slice(line).map_err(unreadable)?
+        };
         // Validate the digests, because they are used in file paths.
         match manifest.chunks.iter().all(|chunk| is_hex(chunk.digest.text(), 64)) {
             true => Ok(manifest),

@@ -193,6 +193,11 @@ impl Repository {
         }
     }
 
+    /// Returns whether the files that are written here are encrypted.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.key.is_some()
+    }
+
     /// Passes a note to the observer.
     pub(crate) fn note(&self, text: &str) {
         self.observer.note(text);

@@ -1,6 +1,6 @@
-//! Restores a backup: checks the target, pre-splits it, then fills each region by ingesting SST
-//! files if possible, or else by ordinary writes. It then replays the change log, if needed. A
-//! *span* is a run of backup chunks that fills about one region.
+//! Restores a backup: checks the target, sets its configuration, pre-splits it, then fills each
+//! region by ingesting SST files if possible, or else by ordinary writes. It then replays the change
+//! log, if needed. A *span* is a run of backup chunks that fills about one region.
 //!
 //! Progress is stored in the target cluster, under a raw key that is deleted at the end. So the
 //! repository is only read, any machine can resume, and the checkpoint cannot outlive its cluster.
@@ -19,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::json;
 
 use crate::change_log::{self, show_time};
+use crate::configuration::restore::ConfigurationRestore;
 use crate::error::{BackupError, BackupResult, with_resume_hint};
 use crate::integrity::Evidence;
 use crate::keyspaces::SavedKeyspace;
@@ -52,6 +53,8 @@ pub struct RestoreOptions {
     pub prefix: Bytes,
     /// Whether the target may have data. The keys in the backup then replace existing ones.
     pub overwrite: bool,
+    /// Whether to leave out the roles, passwords, quotas, placement rules and settings.
+    pub data_only: bool,
     /// Maximum write rate in MiB of keys and values per second; 0 for no limit.
     pub mib_per_sec: u32,
     /// The number of regions that are restored concurrently, at least 1.
@@ -88,6 +91,8 @@ pub struct RestoredBackup {
     pub ingested_bytes: u64,
     /// The number of chunks that an interrupted run had restored.
     pub resumed_chunks: usize,
+    /// The names that had a password, which the backup does not hold.
+    pub passwords_to_set: Vec<String>,
     /// The replay of the change log, if there was one.
     pub replay: Option<ReplayedLog>,
 }
@@ -115,6 +120,9 @@ struct RestoreCheckpoint {
     expired: usize,
     /// Whether the restore overwrites data. Stays set even if a resuming run omits `--overwrite`.
     overwrites: bool,
+    /// Whether the backup's configuration has been set.
+    #[serde(default)]
+    is_configured: bool,
     /// Whether the restore was asked for as `latest`.
     #[serde(default)]
     is_latest: bool,
@@ -160,6 +168,8 @@ pub struct RestoreJob {
     manifest: BackupManifest,
     /// The keyspaces to create.
     keyspaces: Vec<SavedKeyspace>,
+    /// The configuration to set before the data.
+    configuration: Option<ConfigurationRestore>,
     client: Client,
     repository: Repository,
     throttle: RefCell<ByteThrottle>,
@@ -266,9 +276,17 @@ impl RestoreJob {
             keyspaces.clear();
         }
         crate::keyspaces::check(&client, &keyspaces).await?;
+        let overwrites = options.overwrite || unfinished.is_some_and(|earlier| earlier.overwrites);
+        let configuration = if options.data_only || overwrites || !prefix.is_empty() {
+            None
+        } else {
+            ConfigurationRestore::find(&client, &repository, &manifest, plan.as_ref(), &keyspaces)
+                .await?
+        };
         Ok(Self {
             manifest,
             keyspaces,
+            configuration,
             client,
             repository,
             throttle: RefCell::new(ByteThrottle::new(options.mib_per_sec)),
@@ -289,11 +307,12 @@ impl RestoreJob {
     /// Restores the data, or resumes an unfinished restore of it.
     pub async fn run(&self) -> BackupResult<RestoredBackup> {
         let manifest = &self.manifest;
-        let checkpoint = self.begin(manifest).await?;
+        let mut checkpoint = self.begin(manifest).await?;
         crate::keyspaces::create(&self.client, &self.keyspaces)
             .await
             .map_err(partly_done)
             .map_err(with_resume_hint)?;
+        let passwords_to_set = self.configure(&mut checkpoint).await?;
         let (resumed_chunks, done) =
             (checkpoint.chunks, Cell::new((checkpoint.chunks, checkpoint.expired)));
         let write = async {
@@ -301,6 +320,12 @@ impl RestoreJob {
                 self.write_all(manifest, &done).await.map_err(with_resume_hint)?,
                 self.replay().await?,
             ))
+        };
+        let write = async {
+            match &self.configuration {
+                Some(configuration) => configuration.holding_gc(write).await,
+                None => write.await,
+            }
         };
         let (expired_keys, (segments, changes)) = tokio::select! {
             written = write => written?,
@@ -323,6 +348,7 @@ impl RestoreJob {
             expired_keys,
             ingested_bytes: self.ingested_bytes.get(),
             resumed_chunks,
+            passwords_to_set,
             replay: self.plan.as_ref().map(|plan| ReplayedLog {
                 at: plan.target_ts,
                 segments,
@@ -331,21 +357,37 @@ impl RestoreJob {
         })
     }
 
+    /// Sets the configuration, unless an earlier run has. Returns the names that lack their password.
+    async fn configure(&self, checkpoint: &mut RestoreCheckpoint) -> BackupResult<Vec<String>> {
+        let Some(configuration) = &self.configuration else { return Ok(Vec::new()) };
+        let failed = |error: BackupError| with_resume_hint(partly_done(error));
+        if !checkpoint.is_configured {
+            configuration.apply().await.map_err(failed)?;
+            let before = checkpoint.encode();
+            checkpoint.is_configured = true;
+            self.write_checkpoint(Some(before), checkpoint).await.map_err(partly_done)?;
+        }
+        configuration.missing_passwords().await.map_err(failed)
+    }
+
     /// Claims the cluster by writing the checkpoint, resuming an unfinished restore if it matches.
     async fn begin(&self, manifest: &BackupManifest) -> BackupResult<RestoreCheckpoint> {
         // The hash includes the time of `--at`, so that a release without `--at` computes a
         // different hash. It would otherwise resume this restore and skip the change log.
-        let mut target = manifest.encode();
+        // It omits the configuration, as does that of a release which ignores it.
+        let mut target = BackupManifest { configuration: None, ..manifest.clone() }.encode();
         target.extend(self.plan.iter().flat_map(|plan| plan.target_ts.0.to_be_bytes()));
         let (backup, manifest_sha256) = (manifest.name(), sha256(&target));
         let found = self.client.get(self.prefixed(CHECKPOINT_KEY)).await?;
         let earlier = found
             .as_ref()
             .and_then(|value| serde_json::from_slice::<RestoreCheckpoint>(value).ok());
+        let mut is_configured = false;
         let (chunks, expired) = match earlier {
             Some(earlier) if earlier.manifest_sha256 == manifest_sha256 => {
                 self.repository.note(&format!("resuming the restore of {backup}"));
                 self.overwrites.set(self.options.overwrite || earlier.overwrites);
+                is_configured = earlier.is_configured;
                 self.replayed.set(earlier.replay.map_or(0, |replay| replay.replayed));
                 (earlier.chunks.min(manifest.chunks.len()), earlier.expired)
             }
@@ -366,6 +408,11 @@ impl RestoreJob {
             }
             None => self.check_empty().await.map(|()| (0, 0))?,
         };
+        if let Some(configuration) = &self.configuration
+            && !is_configured
+        {
+            is_configured = !configuration.check().await?;
+        }
         let (run, overwrites) = (rand::random(), self.overwrites.get());
         let point = self.options.point();
         let replay = point.zip(self.plan.as_ref()).map(|(time, plan)| ReplayCheckpoint {
@@ -381,6 +428,7 @@ impl RestoreJob {
             chunks,
             expired,
             overwrites,
+            is_configured,
             is_latest,
             replay,
         };

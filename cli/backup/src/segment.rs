@@ -6,12 +6,16 @@
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_proto::{Tso, history::TimestampHistory, wire::placement::KeyspaceEntry};
+use quorate_wire::placement::SavedConfiguration;
 
 use crate::chunk;
 use crate::clock::ClockLead;
 
 /// The format version of segments.
 pub(crate) const SEGMENT_FORMAT: u32 = 1;
+/// The format of segments that older releases must refuse, because they would ignore the
+/// configuration. The fields are the same.
+pub(crate) const CONFIGURATION_FORMAT: u32 = 2;
 /// The error of [`Segment::from_file`] for a damaged file.
 pub(crate) const BAD_CHECKSUM: &str = "is damaged: its checksum does not match";
 
@@ -98,6 +102,12 @@ pub(crate) struct Segment {
     /// How far placement's clock was from real time at `sealed_ts`. Older releases omit it.
     #[prost(message, optional, tag = "16")]
     pub(crate) clock: Option<ClockLead>,
+    /// The changed configurations that were read since the parent, oldest first.
+    #[prost(message, repeated, tag = "17")]
+    pub(crate) configurations: Vec<SavedConfiguration>,
+    /// The `sealed_ts` of the newest ancestor that has a configuration, or 0 if it is unknown.
+    #[prost(uint64, tag = "18")]
+    pub(crate) previous_configuration: u64,
 }
 
 /// A put, a deletion or a range deletion.
@@ -133,7 +143,7 @@ impl Segment {
         let segment =
             chunk::decompress(&file.slice_ref(block)).and_then(|it| Self::decode(it).ok());
         match segment.ok_or("is not a log segment")? {
-            segment @ Self { format: SEGMENT_FORMAT, .. } => Ok(segment),
+            segment @ Self { format: SEGMENT_FORMAT | CONFIGURATION_FORMAT, .. } => Ok(segment),
             Self { format, .. } => Err(format!("has log format {format}: use a newer release")),
         }
     }
@@ -161,7 +171,7 @@ mod tests {
             assert!(Segment::from_file(&name, &flipped.into()).is_err());
             assert!(Segment::from_file(&name, &file.slice(..bit / 8)).is_err());
         }
-        let newer = Segment { format: 2, ..segment }.to_file(&name);
+        let newer = Segment { format: CONFIGURATION_FORMAT + 1, ..segment }.to_file(&name);
         assert!(Segment::from_file(&name, &newer).is_err_and(|why| why.contains("newer release")));
     }
 

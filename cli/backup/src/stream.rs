@@ -19,6 +19,7 @@ use quorate_wire::version::Feature;
 use crate::capture::{ChangeCapture, StreamError};
 use crate::change_log::{self, ChangeLogs, show_end};
 use crate::clock::ClockLead;
+use crate::configuration::log::ConfigurationLog;
 use crate::create::BackupJob;
 use crate::error::{BackupError, BackupResult};
 use crate::integrity::{ChunkChecker, Evidence};
@@ -56,6 +57,7 @@ pub struct StreamJob {
     client: Client,
     repository: Repository,
     backups: BackupJob,
+    configurations: ConfigurationLog,
     metrics: Arc<Mutex<StreamMetrics>>,
     /// The random id that this process writes to [`Self::owner_path`].
     run_id: String,
@@ -82,6 +84,7 @@ impl StreamJob {
         Ok(Self {
             options,
             last: Cell::new(SegmentName::origin(client.cluster_id(), Tso::ZERO)),
+            configurations: ConfigurationLog::new(client.clone(), backups.repository.clone()),
             client,
             repository: backups.repository.clone(),
             backups,
@@ -151,10 +154,12 @@ impl StreamJob {
     /// Continues the log after `head`, or starts a new one. Returns `Ok` after a signal to stop.
     async fn write_log(&self, head: Option<SegmentName>) -> Result<(), StreamError> {
         let observer = Arc::clone(&self.repository.observer);
+        self.configurations.reset().await;
         let mut capture = if let Some(head) = head {
             self.last.set(head);
             HistoryGuard::new(&self.client, head.sealed_ts).check(Tso::MAX).await?;
             let segment = self.read_head(&head).await?;
+            self.configurations.continue_after(&head, &segment).await;
             self.repository
                 .note(&format!("resuming the change log from {}", show_end(head.until_ts)));
             ChangeCapture::resume(&self.client, &segment, observer).await?
@@ -175,6 +180,7 @@ impl StreamJob {
         tokio::select! {
             result = self.follow(&mut capture) => result,
             failed = self.maintain_base() => match failed? {},
+            never = self.configurations.poll_forever() => match never {},
         }
     }
 
@@ -242,6 +248,8 @@ impl StreamJob {
         guard: HistoryGuard,
     ) -> Result<(), StreamError> {
         let last = self.last.get();
+        self.retry(async || self.configurations.poll().await).await?;
+        self.configurations.add_to(&mut segment).await;
         segment.keyspaces =
             self.retry(async || keyspaces::read_since(&self.client, last.until_ts).await).await?;
         let (sealed, sealed_at) = (self.retry(async || self.now().await).await?, Instant::now());
@@ -273,6 +281,7 @@ impl StreamJob {
         };
         self.retry(put).await?;
         self.last.set(name);
+        self.configurations.continue_after(&name, &segment).await;
         self.metrics.lock().written_bytes += file.len() as u64;
         self.metrics.lock().set_lag(name.until_ts, sealed, sealed_at);
         if let Err(failure) = self.renew_hold(sealed).await {

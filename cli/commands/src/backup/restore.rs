@@ -39,6 +39,9 @@ pub struct BackupRestoreArgs {
     /// Restore over existing data: keys in the backup are replaced, all others are kept
     #[arg(long)]
     overwrite: bool,
+    /// Leave out the backup's roles, passwords, quotas, placement rules and settings
+    #[arg(long)]
+    data_only: bool,
     /// Maximum write rate in MiB of keys and values per second; 0 for no limit
     #[arg(long, value_name = "MIB", default_value_t = 0)]
     mib_per_sec: u32,
@@ -111,6 +114,7 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
         at,
         prefix,
         overwrite: args.overwrite,
+        data_only: args.data_only,
         mib_per_sec: args.mib_per_sec,
         concurrency: args.concurrency,
         region_mib: args.region_mib,
@@ -151,5 +155,12 @@ pub(super) async fn restore(args: &BackupRestoreArgs) -> CliResult {
             ("replayed_changes", json!(changes)),
         ]);
     }
+    if !restored.passwords_to_set.is_empty() {
+        output::note(&format!(
+            "the backup lacks these passwords, so set each again with `quorate password set NAME`: {}",
+            restored.passwords_to_set.join(", ")
+        ));
+    }
+    fields.push(("passwords_to_set", json!(restored.passwords_to_set)));
     report(args.output_args, &sentence, fields)
 }

@@ -1,0 +1,92 @@
+//! Tests of the configuration of a past time, and of the formats that hold a configuration.
+
+use quorate_client::Timestamp;
+use quorate_wire::access::{Password, RoleBinding};
+use quorate_wire::placement::{Quota, SavedConfiguration, SavedSetting};
+
+use super::ManifestConfiguration;
+use super::log::as_of;
+use super::restore::quota_change;
+use crate::manifest::{BackupFormat, BackupManifest, verify_checksum};
+
+/// Returns a configuration in which every part is marked with `read_ms`, and has changed one to
+/// four milliseconds earlier.
+fn read_at(read_ms: u64) -> SavedConfiguration {
+    let name = read_ms.to_string();
+    SavedConfiguration {
+        cluster_version: 20,
+        read_ms,
+        grants: vec![RoleBinding { name: name.clone(), ..RoleBinding::default() }],
+        passwords: vec![Password { name: "vault".into(), set_ms: read_ms, ..Password::default() }],
+        quotas: vec![Quota { limit_bytes: read_ms, ..Quota::default() }],
+        settings: vec![SavedSetting { name, ..SavedSetting::default() }],
+        grants_since_ms: read_ms - 4,
+        passwords_since_ms: read_ms - 3,
+        quotas_since_ms: read_ms - 2,
+        settings_since_ms: read_ms - 1,
+    }
+}
+
+#[test]
+fn each_part_changes_at_its_own_time_and_not_when_it_was_read() {
+    let marks = |target_ms| {
+        let found = as_of(target_ms, [30, 10, 20].map(read_at).into()).unwrap();
+        let (grant, setting) = (&found.grants[0].name, &found.settings[0].name);
+        format!("{grant} {} {} {setting}", found.passwords[0].set_ms, found.quotas[0].limit_bytes)
+    };
+    assert_eq!(
+        [15, 16, 17, 18, 19, 25, 99].map(marks),
+        [
+            "10 10 10 10",
+            "20 10 10 10",
+            "20 20 10 10",
+            "20 20 20 10",
+            "20 20 20 20",
+            "20 20 20 20",
+            "30 30 30 30"
+        ]
+    );
+    assert_eq!(as_of(15, Vec::new()), None);
+}
+
+#[test]
+fn the_hash_in_a_base_is_used_only_while_the_password_is_unchanged() {
+    let mut base = read_at(10);
+    base.passwords[0].hash = "hash".into();
+    let hash = |set_ms| {
+        let mut logged = read_at(20);
+        logged.passwords[0].set_ms = set_ms;
+        as_of(25, vec![base.clone(), logged]).unwrap().passwords.remove(0).hash
+    };
+    assert_eq!([10, 20].map(hash), ["hash", ""]);
+}
+
+#[test]
+fn a_quota_counts_old_versions_only_if_that_was_a_choice() {
+    let counts_old_versions = |(limits_live_data, version)| {
+        quota_change(&Quota { limits_live_data, ..Quota::default() }, version).counts_old_versions
+    };
+    assert_eq!(
+        [(false, 18), (false, 19), (true, 19)].map(counts_old_versions),
+        [false, true, false]
+    );
+}
+
+#[test]
+fn a_manifest_excludes_older_releases_only_from_version_20() {
+    for (chunks, cluster_version, format) in [
+        (BackupFormat::V1, 19, 1),
+        (BackupFormat::V2, 19, 2),
+        (BackupFormat::V1, 20, 4),
+        (BackupFormat::V2, 20, 4),
+    ] {
+        let mut manifest = BackupManifest::new(chunks, 1, Timestamp::from_u64(1));
+        let saved = SavedConfiguration { cluster_version, ..read_at(10) };
+        manifest.configuration = Some(ManifestConfiguration(saved));
+        let file = manifest.encode();
+        let json: serde_json::Value =
+            serde_json::from_slice(verify_checksum(&file).unwrap()).unwrap();
+        assert_eq!(json["format"], format);
+        assert_eq!(BackupManifest::decode(&file), Ok(manifest));
+    }
+}
