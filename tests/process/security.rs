@@ -12,6 +12,7 @@ mod keyspaces;
 mod limits;
 mod outside;
 pub(crate) mod passwords;
+mod plaintext;
 mod procedures;
 mod rebuilt;
 mod relays;
