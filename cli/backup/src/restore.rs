@@ -375,7 +375,9 @@ impl RestoreJob {
         // The hash includes the time of `--at`, so that a release without `--at` computes a
         // different hash. It would otherwise resume this restore and skip the change log.
         // It omits the configuration, as does that of a release which ignores it.
-        let mut target = BackupManifest { configuration: None, ..manifest.clone() }.encode();
+        let mut hashed = manifest.clone();
+        hashed.configuration = None;
+        let mut target = hashed.encode();
         target.extend(self.plan.iter().flat_map(|plan| plan.target_ts.0.to_be_bytes()));
         let (backup, manifest_sha256) = (manifest.name(), sha256(&target));
         let found = self.client.get(self.prefixed(CHECKPOINT_KEY)).await?;
