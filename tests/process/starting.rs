@@ -44,7 +44,8 @@ fn init_needs_all_listed_nodes_unless_it_is_given_another_list() {
     let (_permit, dir) = (ClusterPermit::take(), tempfile::tempdir().unwrap());
     let [mut a, mut b, down] = ["a", "b", "c"].map(|name| node(dir.path(), name, ""));
     // Only the list of b names the node that is down.
-    set_flags(&mut a, &format!("--join={},{}", a.address, b.address));
+    let join = format!("--join={},{}", a.address, b.address);
+    set_flags(&mut a, &join);
     set_flags(&mut b, &format!("--join={},{}", a.address, down.address));
     a.start();
     b.start();

@@ -13,12 +13,14 @@ use quorate_commands::cluster::spawn::CHECK_FLAG;
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::settings::{EtcdConfig, Settings};
 use quorate_commands::{cert, runtime};
+use quorate_engine::EngineError;
 use quorate_placement::PlacementConfig;
 use quorate_placement::config::OPEN_FILES;
 use quorate_proto::limits::KNOWN_VERSION;
 use quorate_server::listen;
 use quorate_server::security::{Security, TlsConfig};
 use quorate_store::StoreConfig;
+use rustix::fs::{Access, access};
 
 use crate::process::{cpu_features, load_settings};
 
@@ -84,7 +86,18 @@ fn try_start<S: Server>(matches: &ArgMatches, placement: &[String]) -> CliResult
 }
 
 fn check_directory(dir: &Path) -> CliResult {
-    quorate_engine::check_reopen(dir).map_err(|error| CliFailure::error(error.to_string()))
+    let unusable = |reason: String| {
+        let dir = dir.display();
+        CliFailure::error(format!("{dir} is gone, or closed to this user: {reason}"))
+    };
+    access(dir, Access::WRITE_OK).map_err(|error| unusable(error.to_string()))?;
+    quorate_engine::check_reopen(dir).map_err(|error| {
+        if let EngineError::Unusable { reason, .. } = error {
+            unusable(reason)
+        } else {
+            CliFailure::error(error.to_string())
+        }
+    })
 }
 
 /// Checks that a process of this release with these certificates can work with the running ones.
