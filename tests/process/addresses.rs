@@ -144,6 +144,7 @@ fn unresolvable_and_nonlocal_listen_addresses_fail_fast() {
         let status = format!("127.0.0.1:{}", free_port());
         let addresses = (bad.to_owned(), status);
         let mut node = TestProcess::at(home.path(), "store", "elsewhere", addresses, Vec::new());
+        node.replace_flag("--insecure");
         node.start();
         node.assert_exits_with_error(
             EXIT_TIMEOUT,
