@@ -57,25 +57,30 @@ async fn the_configuration_precedes_the_data_and_is_set_once() {
     configure(&source, 1);
     let rule = r#"placement.rules=1 voter from "k/" to "k0" where !spare"#;
     source.quorate(&["settings", "set", rule, "gc.retention_ms=1000"]).with_code(0);
-    let name = json(backup(&source, "create repo"))["name"].as_str().unwrap().to_owned();
+    backup(&source, "create repo").with_code(0);
     drop(source);
 
     let (target, client) = start(3, &repository).await;
-    let gate = FileGate::for_restore(repository.path(), &name);
+    // A lock stops the restore at its data. The GC hold keeps the short retention from ending it.
+    let placement = client.placement();
+    placement.hold_safe_point("test", placement.timestamp().await.unwrap(), DAY).await.unwrap();
+    let holder = client.begin().await.unwrap();
+    holder.get_for_update("k/00001").await.unwrap();
     let running = BackgroundCommand::start(command(&target, "restore repo latest"));
-    eventually("the first data", TIMEOUT, || async {
-        client.begin().await.unwrap().get("k/00000").await.ok().flatten().ok_or(String::new())
+    eventually("the restore holds back GC for its data", TIMEOUT, || async {
+        let holds = placement.gc_holds().await.unwrap();
+        holds.iter().any(|it| it.name == "restore").then_some(()).ok_or(format!("{holds:?}"))
     })
     .await;
-    drop((running, gate));
+    drop(running);
+    holder.commit().await.unwrap();
     assert_eq!(marks(&client).await, [1; 2]);
-    assert_eq!(client.placement().get_region("k/1").await.unwrap().region.range.start, "k/");
+    assert_eq!(placement.get_region("k/1").await.unwrap().region.range.start, "k/");
     // The source has one replica only because it has one store.
-    assert_eq!(client.placement().status().await.unwrap().replicas, 3);
+    assert_eq!(placement.status().await.unwrap().replicas, 3);
 
     configure(&target, 2);
     backup(&target, "restore repo latest").with_code(0);
     assert_eq!(marks(&client).await, [2; 2]);
-    target.quorate(&["settings", "set", "gc.retention_ms=3600000"]).with_code(0);
     assert!(contents(&client).await == wanted, "the restored data differs");
 }
