@@ -4,10 +4,8 @@
 //! commands install handlers, and a server does so only after it has opened its data. Until then,
 //! `docker stop`, Ctrl-C and the deletion of a pod would have no effect.
 
-use std::mem::MaybeUninit;
-use std::ptr;
-
 use libc::{SIG_DFL, SIGHUP, SIGINT, SIGQUIT, SIGTERM, c_int, sighandler_t};
+use quorate_commands::terminal::current_handler;
 
 /// In process 1, makes the signals that ask a process to exit work as in any other process.
 pub(crate) fn restore_default_signals() {
@@ -35,13 +33,4 @@ extern "C" fn exit_unless_handled(signal: c_int) {
 #[inline(never)]
 fn own_handler() -> sighandler_t {
     exit_unless_handled as *const () as sighandler_t
-}
-
-fn current_handler(signal: c_int) -> sighandler_t {
-    let mut action = MaybeUninit::<libc::sigaction>::zeroed();
-    // SAFETY: the call only writes to `action`, for which all zeros are a valid value too.
-    unsafe {
-        libc::sigaction(signal, ptr::null(), action.as_mut_ptr());
-        action.assume_init().sa_sigaction
-    }
 }

@@ -2,6 +2,7 @@
 
 use std::env;
 use std::io::{self, IsTerminal as _, Read as _, Write as _};
+use std::mem::MaybeUninit;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 
@@ -23,14 +24,29 @@ static ALTERNATE: AtomicBool = AtomicBool::new(false);
 
 /// Returns a future that resolves at one of these signals. The handlers are installed immediately,
 /// so that a signal that arrives before the first poll still leads to cleanup.
+///
+/// SIGHUP stays ignored if the process was started that way, as by `nohup`.
 pub(crate) fn wait_for_signal(kinds: &[SignalKind]) -> CliResult<impl Future<Output = ()> + use<>> {
-    let signals: io::Result<Vec<_>> = kinds.iter().copied().map(signal).collect();
+    let ignores_hangup = current_handler(libc::SIGHUP) == libc::SIG_IGN;
+    let kinds = kinds.iter().filter(|kind| !(ignores_hangup && **kind == SignalKind::hangup()));
+    let signals: io::Result<Vec<_>> = kinds.copied().map(signal).collect();
     let mut signals = signals
         .map_err(|error| CliFailure::error(format!("cannot install signal handlers: {error}")))?;
     Ok(std::future::poll_fn(move |context| {
         let received = signals.iter_mut().any(|signal| signal.poll_recv(context).is_ready());
         if received { Poll::Ready(()) } else { Poll::Pending }
     }))
+}
+
+/// Returns what this process does at `signal`: `SIG_DFL`, `SIG_IGN` or the address of a handler.
+/// May be called in a signal handler.
+pub fn current_handler(signal: libc::c_int) -> libc::sighandler_t {
+    let mut action = MaybeUninit::<libc::sigaction>::zeroed();
+    // SAFETY: the call only writes to `action`, for which all zeros are a valid value too.
+    unsafe {
+        libc::sigaction(signal, std::ptr::null(), action.as_mut_ptr());
+        action.assume_init().sa_sigaction
+    }
 }
 
 /// Returns a future that completes at the first signal that asks a command to exit.
