@@ -270,7 +270,7 @@ async fn an_import_with_a_certificate_needs_a_cluster_that_keeps_strangers_out()
     // An import that passes this check fails at the next one, since it is of the cluster itself.
     let passed = ["a gateway of the target cluster"];
     cluster.run("admin", &line).assert_fails(1, &passed);
-    cluster.role("grant admin=admin shop=write anonymous=read:etcd:");
+    cluster.role("grant admin=admin shop=write shop=monitor anonymous=read:etcd:");
     await_text("200 OK", || https(&admin, &gateway.address, "/readyz"));
     cluster.run("admin", &line).assert_fails(1, &["anonymous clients", "--allow-unprotected"]);
     cluster.role("revoke anonymous=read:etcd:");
