@@ -277,6 +277,17 @@ impl Inventory {
     }
 }
 
+/// Reads the manifests of the complete backups, oldest first.
+pub(crate) async fn published_backups(files: &impl SharedFiles) -> BackupResult<Vec<StoredBackup>> {
+    let mut backups = Vec::new();
+    for file in files.list("backups").await? {
+        if let Some(manifest) = file.parse(files, BackupManifest::decode).await? {
+            backups.push(summarize(file, manifest));
+        }
+    }
+    Ok(backups)
+}
+
 fn summarize(file: ListedFile, manifest: BackupResult<BackupManifest>) -> StoredBackup {
     let name = match &manifest {
         Ok(manifest) if file.dir == "pending" => manifest.name(),

@@ -14,7 +14,7 @@ use crate::change_log::{self, ChangeLogs, show_end, show_time};
 use crate::error::{BackupError, BackupResult};
 use crate::integrity::{ChunkChecker, Evidence, damaged_segments};
 use crate::manifest::{BackupManifest, backup_name};
-use crate::protocol::{Inventory, SharedFiles as _, StoredBackup};
+use crate::protocol::{SharedFiles as _, StoredBackup, published_backups};
 use crate::repository::Repository;
 use crate::restore_point::{TimeForm, check_clocks};
 use crate::timeline::{BaseBackup, ReplayPlan, Timeline};
@@ -132,8 +132,7 @@ impl<'a> Selector<'a> {
             let advice = "to restore a full backup without the change log, pass its name";
             BackupError { message: format!("{}; {advice}", failure.message), ..failure }
         })?;
-        let mut stored = Inventory::read(repository, &[]).await?.backups;
-        stored.retain(StoredBackup::is_published);
+        let stored = published_backups(repository).await?;
         let (cluster_id, mut backups) = self.choose_cluster(&stored, &logs, request).await?;
         logs.timelines.retain(|id, _| *id == cluster_id);
         let missing_segments = logs.missing_segment_messages(repository);

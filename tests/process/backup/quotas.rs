@@ -47,7 +47,9 @@ async fn a_restore_its_replay_and_a_reset_pass_quotas_that_refuse_all_other_writ
 
     backup(&cluster, &format!("restore repo --at {at} --into-prefix copy/")).with_code(0);
     assert_eq!(get_both("copy/shop/1"), ["logged\n"; 2]);
-    backup(&cluster, "restore repo latest --overwrite").with_code(0);
+    let listed = json(backup(&cluster, "list repo"));
+    let base = listed[0]["name"].as_str().unwrap();
+    backup(&cluster, &format!("restore repo {base} --overwrite")).with_code(0);
     assert_eq!(get_both("shop/1"), ["saved\n"; 2]);
     run("etcd reset").with_code(0);
     assert_eq!(session.list().await.len(), 2);
