@@ -68,7 +68,8 @@ async fn rules_hold_for_long_keys_of_every_kind_across_a_restart() {
     let read = RangeRequest { key: "/registry/secrets/a".into(), ..RangeRequest::default() };
     assert_eq!(&etcd.range(read).await.unwrap().into_inner().kvs[0].value[..], b"etcd");
     up.run(&["keyspace", "remove", "shop", "--yes"]).assert_fails(1, &["`placement.rules`"]);
-    set("1 voter for keyspace shoe").assert_fails(1, &["there is no keyspace \"shoe\""]);
+    set(&format!("{rules}; 1 voter for keyspace shoe"))
+        .assert_fails(1, &["there is no keyspace \"shoe\""]);
 
     up.down().with_code(0);
     up.up(&[]).with_code(0);
