@@ -245,6 +245,9 @@ async fn backup_restores_into_a_larger_cluster_across_kills() {
     assert!(client.placement().scan_regions("k", "m", 0).await.unwrap().len() > 1, "not split");
     backup(&target, "create repo --chunk-kib 16").with_code(0);
     backup(&target, "restore repo latest").assert_fails(1, &["different clusters"]);
+    // `--at` would conflict with `--overwrite`.
+    let advice = format!("`{}`", second["name"].as_str().unwrap());
+    backup(&target, "restore repo latest --overwrite").assert_fails(1, &[&advice]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -374,9 +374,10 @@ impl RestoreJob {
     async fn begin(&self, manifest: &BackupManifest) -> BackupResult<RestoreCheckpoint> {
         // The hash includes the time of `--at`, so that a release without `--at` computes a
         // different hash. It would otherwise resume this restore and skip the change log.
-        // It omits the configuration, as does that of a release which ignores it.
+        // It omits the configuration and the ETags, as does that of a release which ignores them.
         let mut hashed = manifest.clone();
         hashed.configuration = None;
+        hashed.chunks.iter_mut().for_each(|chunk| chunk.etag = None);
         let mut target = hashed.encode();
         target.extend(self.plan.iter().flat_map(|plan| plan.target_ts.0.to_be_bytes()));
         let (backup, manifest_sha256) = (manifest.name(), sha256(&target));
@@ -444,8 +445,14 @@ impl RestoreJob {
             Some(_) => "or pass an unused --into-prefix",
             None => "pass an unused --into-prefix, or --overwrite",
         };
+        let roles = if self.configuration.as_ref().is_some_and(ConfigurationRestore::has_roles) {
+            "; only a restore into an empty cluster sets the backup's roles"
+        } else {
+            ""
+        };
         Err(BackupError::new(format!(
-            "the target is not empty (it has the key `{}`): restore into a new cluster, {options}",
+            "the target is not empty (it has the key `{}`): restore into a new cluster, \
+             {options}{roles}",
             key::display(&key[..key.len().min(64)])
         )))
     }

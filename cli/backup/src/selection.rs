@@ -203,9 +203,10 @@ impl<'a> Selector<'a> {
                 if !(request.prefers_log && has_only_log)
                     && let Some((other, _)) = readable().rfind(|it| it.1.cluster_id != cluster_id)
                 {
+                    let at = if request.overwrite { "" } else { " --at latest" };
                     return Err(BackupError::new(format!(
                         "{newest} and {other} are the latest backups of different clusters: \
-                         choose one with `{newest} --at latest` or `{other} --at latest`"
+                         choose one with `{newest}{at}` or `{other}{at}`"
                     )));
                 }
                 cluster_id
@@ -227,9 +228,10 @@ impl<'a> Selector<'a> {
         let newest = backups.keys().next_back().copied();
         for BaseBackup { name, snapshot_ts, .. } in timeline.forked_backups() {
             if Some(*snapshot_ts) == newest && !request.prefers_log {
+                let without = if request.overwrite { " without --overwrite" } else { "" };
                 return Err(BackupError::new(format!(
                     "the newest backup and the change log belong to histories that have forked: \
-                     pass `--at latest` for the log's, or `{name}` for the backup's"
+                     pass `--at latest`{without} for the log's, or `{name}` for the backup's"
                 )));
             }
             backups.remove(snapshot_ts);

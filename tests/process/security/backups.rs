@@ -57,10 +57,13 @@ async fn a_restore_sets_the_roles_and_passwords_or_refuses_before_it_writes() {
         target.ok(&format!("{restore} {flags}"));
         assert_eq!(target.ok("role list"), no_roles);
     }
+    target.run("admin", &restore).assert_fails(1, &["not empty", "sets the backup's roles"]);
     target.admin.delete_range("a", "z").await.unwrap();
     target.run("shop", &restore).assert_fails(1, &["lock \"shop\" out", "--data-only"]);
     target.role("grant admin=admin other=read");
-    target.run("admin", &restore).assert_fails(1, &["other=read", "--data-only"]);
+    target
+        .run("admin", &restore)
+        .assert_fails(1, &["other=read", "`quorate role clear --yes`", "--data-only"]);
     assert_eq!(target.admin.scan("", "", 9).await.unwrap(), []);
     target.role("clear --yes");
 

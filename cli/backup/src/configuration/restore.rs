@@ -130,6 +130,11 @@ impl ConfigurationRestore {
         self.await_rules().await
     }
 
+    /// Returns whether the backup's data was protected by roles.
+    pub(crate) fn has_roles(&self) -> bool {
+        !self.saved.grants.is_empty()
+    }
+
     /// Returns the names whose passwords the backup lacks, unless the cluster has one for them.
     pub(crate) async fn missing_passwords(&self) -> BackupResult<Vec<String>> {
         let unhashed = self.saved.passwords.iter().filter(|it| it.hash.is_empty());
@@ -174,15 +179,14 @@ impl ConfigurationRestore {
     /// Waits until the empty regions are on the stores that their rules allow. Paused checkers or
     /// the restored limits can prevent that, so it gives up if there is no progress.
     async fn await_rules(&self) -> BackupResult {
-        let mut fewest = u64::MAX;
+        let mut progress = RuleProgress::default();
         let mut deadline = Instant::now();
         loop {
             let misplaced = self.client.placement().misplaced_regions().await?;
             if misplaced == 0 {
                 return Ok(());
             }
-            if misplaced < fewest {
-                fewest = misplaced;
+            if progress.advance(misplaced) {
                 deadline = Instant::now() + RULES_TIMEOUT;
             } else if Instant::now() >= deadline {
                 self.repository.note(&format!(
@@ -223,6 +227,27 @@ impl ConfigurationRestore {
             sleep(GC_HOLD_TTL / 6).await;
             let _ = self.client.placement().hold_safe_point(GC_HOLD, at, GC_HOLD_TTL).await;
         }
+    }
+}
+
+/// Follows the number of regions that must still split or move for the rules. Splits first raise
+/// it, and moves then lower it.
+#[derive(Default)]
+pub(super) struct RuleProgress {
+    highest: u64,
+    /// The lowest number since `highest`.
+    lowest: u64,
+}
+
+impl RuleProgress {
+    /// Records a number, and returns whether it shows progress. One that only oscillates does not.
+    pub(super) fn advance(&mut self, misplaced: u64) -> bool {
+        if (self.lowest..=self.highest).contains(&misplaced) {
+            return false;
+        }
+        self.highest = self.highest.max(misplaced);
+        self.lowest = misplaced;
+        true
     }
 }
 

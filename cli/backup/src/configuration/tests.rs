@@ -6,7 +6,7 @@ use quorate_wire::placement::{Quota, SavedConfiguration, SavedSetting};
 
 use super::ManifestConfiguration;
 use super::log::as_of;
-use super::restore::quota_change;
+use super::restore::{RuleProgress, quota_change};
 use crate::manifest::{BackupFormat, BackupManifest, verify_checksum};
 
 /// Returns a configuration in which every part is marked with `read_ms`, and has changed one to
@@ -70,6 +70,13 @@ fn a_quota_counts_old_versions_only_if_that_was_a_choice() {
         [(false, 18), (false, 19), (true, 19)].map(counts_old_versions),
         [false, true, false]
     );
+}
+
+#[test]
+fn the_splits_and_the_moves_for_the_rules_both_count_as_progress() {
+    let mut progress = RuleProgress::default();
+    let advances = [1, 1, 40, 39, 40, 39, 2].map(|misplaced| progress.advance(misplaced));
+    assert_eq!(advances, [true, false, true, true, false, false, true]);
 }
 
 #[test]

@@ -41,7 +41,7 @@ pub enum QuotaCommand {
         #[arg(long, requires = "size")]
         count_old_versions: bool,
         /// Do not ask before lifting a limit, or before it stops counting old versions
-        #[arg(short, long)]
+        #[arg(long)]
         yes: bool,
         #[command(flatten)]
         common: AdminArgs,

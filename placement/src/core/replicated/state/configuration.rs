@@ -146,7 +146,7 @@ impl ClusterState {
         if let Some(other) = existing.difference(&parse(saved)?).next() {
             return Err(format!(
                 "this cluster has grants that the backup lacks, such as {other}: remove the \
-                 grants with `quorate role clear`"
+                 grants with `quorate role clear --yes`"
             ));
         }
         let roles =
