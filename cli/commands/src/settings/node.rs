@@ -9,6 +9,7 @@ use quorate_proto::wire::placement::{ChangeConfigRequest, ConfigEntry};
 use quorate_server::config::ConfigSource;
 use quorate_server::machine::Machine;
 use quorate_server::ranges::SettingRange;
+use quorate_server::security::TlsMode;
 use quorate_store::StoreConfig;
 use serde::{Deserialize, Serialize, Serializer};
 use toml::{Table, Value};
@@ -58,8 +59,7 @@ impl NodeConfig {
     /// # Errors
     /// An address is invalid.
     pub fn addresses(&self) -> Result<NodeAddresses, String> {
-        let has_tls = !(self.tls_dir.is_empty() && self.base.tls.ca.is_empty());
-        NodeAddresses::new(&self.base, &self.join, has_tls)
+        NodeAddresses::new(&self.base, &self.join, self.has_tls())
     }
 
     /// Like [`Self::addresses`], but listens on IPv6 too if the advertised name may need that.
@@ -93,6 +93,10 @@ impl NodeConfig {
             fine_revisions: self.etcd.fine_revisions,
             ..EtcdConfig::default()
         }))
+    }
+
+    fn has_tls(&self) -> bool {
+        !(self.tls_dir.is_empty() && self.base.tls.ca.is_empty())
     }
 
     fn with_defaults(store: StoreConfig) -> Self {
@@ -262,10 +266,18 @@ pub struct SavedText {
 /// # Errors
 /// The settings are not valid.
 pub fn saved_text(layers: Layers) -> CliResult<SavedText> {
-    let given = Layers { overrides: BTreeMap::new(), ..layers }.apply::<NodeConfig>()?.settings;
-    let mut extra = String::new();
+    let given = Layers { overrides: BTreeMap::new(), ..layers }.apply::<NodeConfig>()?;
+    let (mut extra, mut omitted) = (String::new(), vec!["data"]);
+    // Without certificates, a mode only permits plaintext. It must not weaken a start that adds them.
+    if given.node.base.tls.mode != TlsMode::Require && !given.node.has_tls() {
+        extra = format!("{INSECURE} = true\n");
+        omitted.extend(["tls.mode", INSECURE]);
+    }
     let mut main = "# The settings of the last start. Used if advertise is not given.\n".to_owned();
-    for setting in given.into_iter().filter(|it| it.origin != Origin::Default && it.key != "data") {
+    for setting in given.settings {
+        if setting.origin == Origin::Default || omitted.contains(&setting.key.as_str()) {
+            continue;
+        }
         // The next start may have another working directory.
         let path = setting.value.as_str().filter(|_| PATHS.contains(&setting.key.as_str()));
         let path = path.and_then(|path| std::path::absolute(path).ok());

@@ -94,6 +94,14 @@ fn insecure_is_kept_with_the_saved_settings_but_not_in_their_file() {
 }
 
 #[test]
+fn turning_tls_off_does_not_weaken_a_later_start_with_certificates() {
+    let dir = tempfile::tempdir().unwrap();
+    start_node(dir.path(), "advertise=db1 tls.mode=allow").unwrap();
+    start_node(dir.path(), "").unwrap();
+    assert!(start_node(dir.path(), "tls.dir=certs").unwrap().requires_tls);
+}
+
+#[test]
 fn a_new_file_must_name_what_it_turns_off() {
     let dir = tempfile::tempdir().unwrap();
     let old = dir.path().join("store.toml");
