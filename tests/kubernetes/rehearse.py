@@ -80,10 +80,16 @@ class Rehearsal:
         run("kubectl", "create", "namespace", "limited")
         run("kubectl", "create", "quota", "compute", "--hard=requests.cpu=9", "--namespace=limited")
         flags = ("--namespace=limited", "--dry-run=server")
-        assert 'cpu: "0"' in render("nodes=3", "--show-only=templates/init.yaml", *flags), "a quota needs requests"
+
+        def limit(name: str, item: object) -> None:
+            limits = {"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": name}, "spec": {"limits": [item]}}
+            run("kubectl", "create", "--namespace=limited", "-f-", stdin=json.dumps(limits))
+
+        limit("volumes", {"type": "PersistentVolumeClaim", "min": {"storage": "1Gi"}})
+        assert '"cpu":"0"' in render("nodes=3", "--show-only=templates/init.yaml", *flags), "a quota needs requests"
+        limit("containers", minimum)
+        assert "requests: {}" in render("nodes=3", "--show-only=templates/init.yaml", *flags), "zero is too little"
         run("kubectl", "delete", "quota", "compute", "--namespace=limited")
-        limits = {"apiVersion": "v1", "kind": "LimitRange", "metadata": {"name": "min"}, "spec": {"limits": [minimum]}}
-        run("kubectl", "create", "--namespace=limited", "-f-", stdin=json.dumps(limits))
         account = '{"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "pods"}}'
         run("kubectl", "create", "--namespace=limited", "-f-", stdin=account)
         values = "serviceAccount.name=pods,backup.repository=s3://bucket/db"

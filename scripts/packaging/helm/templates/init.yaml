@@ -31,13 +31,23 @@ spec:
             - {{ printf "%s-%d.%s" $.Release.Name $index (include "quorate.domain" $) | quote }}
             {{- end }}
           {{- /* Any request could take the room of a pod that the job waits for. A LimitRange
-          refuses zero, but fills in what is omitted. A quota alone refuses what is omitted. */}}
+          may refuse zero, but then fills in what is omitted. A quota refuses what stays omitted. */}}
           {{- if .Values.initResources }}
           resources: {{ toJson .Values.initResources }}
-          {{- else if and (lookup "v1" "ResourceQuota" .Release.Namespace "").items (not (lookup "v1" "LimitRange" .Release.Namespace "").items) }}
+          {{- else if (lookup "v1" "ResourceQuota" .Release.Namespace "").items }}
+          {{- $requests := dict "cpu" "0" "memory" "0" }}
+          {{- range (lookup "v1" "LimitRange" .Release.Namespace "").items }}
+          {{- range .spec.limits }}
+          {{- range $resource, $_ := .defaultRequest }}
+          {{- $requests = omit $requests $resource }}
+          {{- end }}
+          {{- end }}
+          {{- end }}
           resources:
-            requests: {cpu: "0", memory: "0"}
+            requests: {{ toJson $requests }}
+            {{- if $requests.memory }}
             limits: {memory: 128Mi}
+            {{- end }}
           {{- end }}
           volumeMounts:
             {{- include "quorate.tlsMount" . | nindent 12 }}
