@@ -273,8 +273,8 @@ async fn an_import_with_a_certificate_needs_a_cluster_that_keeps_strangers_out()
     cluster.role("grant admin=admin shop=write shop=monitor anonymous=read:etcd:");
     await_text("200 OK", || https(&admin, &gateway.address, "/readyz"));
     cluster.run("admin", &line).assert_fails(1, &["anonymous clients", "--allow-unprotected"]);
+    cluster.run("shop", &line).assert_fails(1, &["role admin", "--allow-unprotected"]);
+    cluster.run("shop", &format!("{line} --allow-unprotected")).assert_fails(1, &passed);
     cluster.role("revoke anonymous=read:etcd:");
-    for name in ["admin", "shop"] {
-        cluster.run(name, &line).assert_fails(1, &passed);
-    }
+    cluster.run("admin", &line).assert_fails(1, &passed);
 }

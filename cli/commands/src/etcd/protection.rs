@@ -44,9 +44,13 @@ async fn target_readers(client: &Client) -> CliResult<TargetReaders> {
     let placement = client.placement();
     let bindings = match placement.roles().await {
         Ok(response) => response.rules.unwrap_or_default(),
-        // Only a cluster with roles has callers that are no administrators.
+        // There are roles, but they may admit anonymous clients, such as this very caller.
         Err(error) if error.category() == ErrorCategory::PermissionDenied => {
-            return Ok(TargetReaders::Granted);
+            return Err(CliFailure::error(
+                "the source protects its keys, and only an administrator can check who could read \
+                 them here. Nothing was copied: use a certificate with the role admin, or add \
+                 --allow-unprotected",
+            ));
         }
         Err(error) => return Err(error.into()),
     };
