@@ -41,7 +41,7 @@ use crate::manifest::{BackupFormat, BackupManifest, ChunkEntry, chunk_path, is_h
 use crate::observer::Observer;
 use crate::protocol::{ListedFile, SharedFiles};
 use crate::segment::{SegmentName, parse_numbers};
-use crate::{chunk, http, join_task, marker, mounts};
+use crate::{chunk, fstab, http, join_task, marker};
 
 /// File name prefix of a chunk that is being written.
 const PARTIAL_PREFIX: &str = ".chunk-";
@@ -108,8 +108,7 @@ impl RepositoryOptions {
     pub(crate) async fn create_root(&self) -> BackupResult<Repository> {
         self.refuse_inner_dir().await?;
         if !self.repository.contains("://") {
-            mounts::require_mounted(self.repository.as_ref())
-                .map_err(|why| self.open_error(why))?;
+            fstab::require_mounted(self.repository.as_ref()).map_err(|why| self.open_error(why))?;
             // object_store has no option for file permissions.
             rustix::process::umask(Mode::RWXG | Mode::RWXO);
             create_dir_durably(self.repository.as_ref()).map_err(|error| self.open_error(error))?;
@@ -410,7 +409,7 @@ impl Repository {
     /// Fails if the volume of a file that is about to be written is not mounted.
     fn require_mounted(&self, path: &str) -> BackupResult {
         let Some(dir) = &self.dir else { return Ok(()) };
-        mounts::require_mounted(&dir.join(path))
+        fstab::require_mounted(&dir.join(path))
             .map_err(|why| self.file_error(path, format!("cannot be written: {why}")))
     }
 

@@ -3,11 +3,11 @@
 //! Linux describes mounts in `/proc`. Without that, only device numbers are compared, and no volume
 //! counts as missing.
 
-use std::ffi::OsString;
 use std::fs;
-use std::os::unix::ffi::OsStringExt as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+
+use quorate_backup::fstab;
 
 /// Returns whether two existing directories are on one file system.
 pub(super) fn is_same_volume(one: &Path, other: &Path) -> bool {
@@ -43,12 +43,8 @@ pub(super) fn nearest_existing(dir: &Path) -> PathBuf {
 
 /// Returns a mount point of `/etc/fstab` at or above `dir` on which nothing is mounted.
 pub(super) fn missing_above(dir: &Path) -> Option<PathBuf> {
-    let (absolute, existing) = (std::path::absolute(dir).ok()?, nearest_existing(dir));
-    let table = fs::read("/etc/fstab").ok()?;
-    mount_points(&table).into_iter().find(|point| match point.canonicalize() {
-        Ok(point) => existing.starts_with(&point) && is_unmounted(&point),
-        Err(_) => absolute.starts_with(point),
-    })
+    let mut points = fstab::entries_above(dir).into_iter().map(|entry| entry.point);
+    points.find(|point| !point.exists() || is_unmounted(point))
 }
 
 /// Returns true if `dir` is known to be in the same mount as its parent.
@@ -85,43 +81,4 @@ fn mount_id(dir: &Path) -> Option<String> {
 #[cfg(not(target_os = "linux"))]
 fn mount_id(_: &Path) -> Option<String> {
     None
-}
-
-/// Returns the mount points in the text of `/etc/fstab`.
-fn mount_points(table: &[u8]) -> Vec<PathBuf> {
-    let mut points = Vec::new();
-    for line in table.split(|byte| *byte == b'\n') {
-        let mut fields = line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
-        let is_entry = fields.next().is_some_and(|source| !source.starts_with(b"#"));
-        // Swap space has `none` in place of a path.
-        if is_entry && let Some(point) = fields.next().filter(|it| it.starts_with(b"/")) {
-            points.push(unescape(point));
-        }
-    }
-    points
-}
-
-/// Decodes octal escapes, such as `\040` for a space.
-fn unescape(mut field: &[u8]) -> PathBuf {
-    let mut path = Vec::new();
-    while let Some((&first, rest)) = field.split_first() {
-        let digits = rest.get(..3).filter(|_| first == b'\\');
-        let escaped = digits.and_then(|it| u8::from_str_radix(str::from_utf8(it).ok()?, 8).ok());
-        path.push(escaped.unwrap_or(first));
-        field = if escaped.is_some() { &rest[3..] } else { rest };
-    }
-    OsString::from_vec(path).into()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_mount_points_of_a_table_are_decoded() {
-        let table =
-            b"# /dev/sdc /old ext4\n\nUUID=1\t/  ext4 defaults 0 1\n/dev/sdb none swap sw\n \
-                      /dev/sdd /mnt/my\\040data\\x btrfs nofail\nbroken";
-        assert_eq!(mount_points(table), ["/", "/mnt/my data\\x"].map(PathBuf::from));
-    }
 }
