@@ -58,8 +58,8 @@ impl RepositoryArgs {
             })?;
             if s3_endpoint.is_some() || s3_instance_credentials || s3_retry.is_some() {
                 return Err(CliFailure::error(format!(
-                    "`{repository}` names a local directory, but the --s3 flags are for a bucket: \
-                     write s3://BUCKET/PREFIX, or omit those flags"
+                    "`{repository}` names a local directory, but a flag such as --s3-endpoint is \
+                     for a bucket: write s3://BUCKET/PREFIX, or omit those flags"
                 )));
             }
             if repository == "-" {

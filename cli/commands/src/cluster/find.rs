@@ -33,8 +33,8 @@ const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Flags for connecting to a cluster.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ConnectArgs {
-    /// Nodes or placement members; one that is reachable is enough. Default: the cluster `quorate up`
-    /// started, or that of /etc/quorate/node.toml, if only one of them exists.
+    /// Nodes or placement members; one that is reachable is enough. Default: this machine's only
+    /// cluster, from `quorate up` or /etc/quorate/node.toml.
     #[arg(long, env = "QUORATE_PLACEMENT", value_name = "HOST[:PORT],…", value_delimiter = ',',
           value_parser = |name: &str| Ok::<_, Infallible>(node_address(name)))]
     pub placement: Vec<String>,
