@@ -20,7 +20,7 @@ set -euo pipefail
 # shellcheck source=scripts/lib/test-builds.sh
 . "$QUORATE_ROOT/scripts/lib/test-builds.sh"
 
-previous_release=23376213
+previous_release=7ef75302
 mutant_test=mutants_are_noticed
 # The parts of scripts/compat.sh that --ci runs. The process tests check TiKV's Rust client.
 short_checks=(go go-tls java python raw quickstart feed tls etcd-import passwords passwords-3.5)

@@ -75,6 +75,29 @@ fn check_cluster_and_restored_backup(up: &UpCluster) {
     stdout_of(&["backup", "verify", backups.to_str().unwrap()]);
 }
 
+/// The archive has a quota of each kind, and a repository with a base and a change log. Only that
+/// log has the key `logged`.
+#[test]
+fn version_19_cluster_keeps_its_quotas_and_extends_its_repository() {
+    let up = open_with_regions("7ef75302", 6);
+    check_upgrade(&up);
+    let stdout_of = |arguments: &[&str]| up.run(arguments).with_code(0).stdout;
+    let quotas = json(&up, &["quota", "list"]);
+    let counts = Vec::from_iter(quotas.as_array().unwrap().iter().map(|it| &it["counts"]));
+    assert_eq!(counts, ["live", "used"]);
+
+    let repository = up.data.join("backups").display().to_string();
+    let restore = |prefix: &str| {
+        stdout_of(&["backup", "restore", &repository, "latest", "--into-prefix", prefix]);
+        assert_eq!(stdout_of(&["kv", "get", &format!("{prefix}logged")]), "raw\n");
+        stdout_of(&["kv", "get", "--txn", &format!("{prefix}account")])
+    };
+    assert_eq!(restore("old/"), "before\n");
+    stdout_of(&["backup", "create", &repository]);
+    stdout_of(&["backup", "verify", &repository]);
+    assert_eq!(restore("new/"), "after\n");
+}
+
 /// The archive has a rule for one voter of `patients/`, an exceeded quota for `full/`, and a quota of
 /// 10 KB for `logs/`, which holds one value of 2 KB. The name `vault` has a password, and may write
 /// etcd's keys under `/vault/`. There are no certificates, which would expire: `up` creates them.
