@@ -11,9 +11,9 @@ use quorate_client::Client;
 use quorate_wire::placement::SavedConfiguration;
 use tokio::sync::Mutex;
 
-use super::excludes_older_releases;
+use super::{PARTS, excludes_older_releases};
 use crate::change_log::{ChangeLogs, read_segment};
-use crate::error::BackupResult;
+use crate::error::{BackupError, BackupResult};
 use crate::manifest::BackupManifest;
 use crate::repository::Repository;
 use crate::segment::{CONFIGURATION_FORMAT, Segment, SegmentName};
@@ -99,6 +99,8 @@ impl ConfigurationLog {
 
 /// Returns the configuration of a restore of `base`, followed by `plan`. Returns `None` if an older
 /// release has written those files.
+///
+/// Fails if the base has one, but the log ends without any: a grant may have changed since the base.
 pub(crate) async fn find(
     repository: &Repository,
     base: &BackupManifest,
@@ -117,6 +119,16 @@ pub(crate) async fn find(
     let mut next = plan.segments.last();
     while let Some(name) = next {
         let segment = read_segment(repository, name).await??;
+        let is_unrecorded =
+            segment.configurations.is_empty() && segment.previous_configuration == 0;
+        if is_unrecorded && base.configuration.is_some() && plan.segments.last() == Some(name) {
+            return Err(BackupError::new(format!(
+                "a stream of an older release wrote the change log of that time, so the {PARTS} \
+                 are unknown: restore the full backup alone by its name, `{}`, or pass --data-only \
+                 and set them before clients can connect",
+                base.name()
+            )));
+        }
         let reaches_back = segment.configurations.iter().any(|it| it.read_ms <= target_ms);
         found.extend(segment.configurations);
         if reaches_back {

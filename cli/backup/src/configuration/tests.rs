@@ -1,13 +1,21 @@
 //! Tests of the configuration of a past time, and of the formats that hold a configuration.
 
+use std::sync::Arc;
+
 use quorate_client::Timestamp;
+use quorate_proto::Tso;
 use quorate_wire::access::{Password, RoleBinding};
 use quorate_wire::placement::{Quota, SavedConfiguration, SavedSetting};
 
 use super::ManifestConfiguration;
-use super::log::as_of;
+use super::log::{as_of, find};
 use super::restore::{RuleProgress, quota_change};
+use crate::bucket::BucketOptions;
 use crate::manifest::{BackupFormat, BackupManifest, verify_checksum};
+use crate::observer::Silent;
+use crate::repository::RepositoryOptions;
+use crate::segment::{Segment, SegmentName};
+use crate::timeline::{BaseBackup, ReplayPlan};
 
 /// Returns a configuration in which every part is marked with `read_ms`, and has changed one to
 /// four milliseconds earlier.
@@ -96,4 +104,35 @@ fn a_manifest_excludes_older_releases_only_from_version_20() {
         assert_eq!(json["format"], format);
         assert_eq!(BackupManifest::decode(&file), Ok(manifest));
     }
+}
+
+#[tokio::test]
+async fn the_configuration_of_a_base_does_not_stand_in_for_a_log_that_has_none() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = RepositoryOptions {
+        repository: dir.path().display().to_string(),
+        key_file: None,
+        bucket: BucketOptions::default(),
+        observer: Arc::new(Silent),
+    };
+    let repository = options.create_root().await.unwrap();
+    let (start, end) = (Tso::of_ms(10), Tso::of_ms(30));
+    let mut base = BackupManifest::new(BackupFormat::LATEST, 1, Timestamp::from_u64(start.0));
+    let name = SegmentName::origin(1, start).next(end, end);
+    let plan = ReplayPlan {
+        target_ts: end,
+        base: BaseBackup { name: base.name(), snapshot_ts: start, finished_ts: start },
+        segments: vec![name],
+    };
+    let find_with = async |base: &BackupManifest, previous_configuration| {
+        let segment = Segment { format: 1, previous_configuration, ..Segment::default() };
+        repository.put(&name.path(), segment.to_file(&name)).await.unwrap();
+        find(&repository, base, Some(&plan)).await.map_err(|failure| failure.message)
+    };
+    assert_eq!(find_with(&base, 0).await, Ok(None));
+
+    base.configuration = Some(ManifestConfiguration(read_at(10)));
+    assert_eq!(find_with(&base, start.0).await, Ok(Some(read_at(10))));
+    let refusal = find_with(&base, 0).await.unwrap_err();
+    assert!(refusal.contains(&base.name()) && refusal.contains("--data-only"), "{refusal}");
 }
