@@ -210,8 +210,9 @@ async fn check_kept_backups(
             && backup.manifest(repository).await?.is_some()
         {
             return Err(BackupError::new(format!(
-                "nothing was deleted, because backup {0} would be kept, but {problem}; put that \
-                 file back from a copy, or remove {0} with `quorate backup delete`",
+                "nothing was deleted, because backup {0} would be kept, but {problem}; take a new \
+                 backup, which rewrites the chunk if its data is unchanged. Otherwise put that file \
+                 back from a copy, or remove {0} with `quorate backup delete`",
                 backup.name
             )));
         }

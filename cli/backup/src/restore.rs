@@ -198,10 +198,19 @@ async fn select(
 ) -> BackupResult<Selection> {
     if let Some(earlier) = unfinished.filter(|earlier| earlier.is_repeated_by(options)) {
         let (selector, name) = (Selector::new(repository, None), earlier.backup.as_str());
-        return match &earlier.replay {
+        let selection = match &earlier.replay {
             Some(it) => selector.time(client, Tso(it.at), TimeForm::Timestamp, Some(name)).await,
             None => selector.backup(name).await,
         };
+        return selection.map_err(|failure| BackupError {
+            message: format!(
+                "the restore of {} into this cluster is unfinished, and cannot be resumed from \
+                 this repository: {}",
+                key::display(name.as_bytes()),
+                failure.message
+            ),
+            ..failure
+        });
     }
     let evidence = if options.overwrite {
         // A restore that stops halfway cannot bring back what it has overwritten.
@@ -277,6 +286,10 @@ impl RestoreJob {
         }
         crate::keyspaces::check(&client, &keyspaces).await?;
         let overwrites = options.overwrite || unfinished.is_some_and(|earlier| earlier.overwrites);
+        let has_roles = manifest.configuration.as_ref().is_some_and(|it| !it.0.grants.is_empty());
+        if has_roles && overwrites && !options.data_only {
+            repository.note("--overwrite keeps this cluster's roles, and leaves out the backup's");
+        }
         let configuration = if options.data_only || overwrites || !prefix.is_empty() {
             None
         } else {

@@ -164,8 +164,9 @@ impl<'a> Selector<'a> {
         if request.base.is_some() {
             found = self.search(&mut timeline, &mut backups, None).await?;
         }
+        let extent = if unknown.is_some() { "after" } else { "up to" };
         let mut lines = vec![format!(
-            "the repository has data up to {}, but `latest` cannot restore all of it",
+            "the repository has data {extent} {}, but `latest` cannot restore all of it",
             show_end(wanted)
         )];
         lines.extend(self.damage.into_iter().chain(unknown).chain(missing_segments));
@@ -178,7 +179,9 @@ impl<'a> Selector<'a> {
                 format!("or start from backup {} instead", found.manifest.name())
             }
             Some(found) => format!("otherwise, {}", found.advice()),
-            None => "no backup of this cluster can be restored".to_owned(),
+            None => "no backup of this cluster can be restored: if the cluster still runs, take a \
+                     new one"
+                .to_owned(),
         });
         Err(BackupError::new(lines.join("\n  ")))
     }

@@ -40,7 +40,8 @@ impl Protection {
             {
                 return Err(format!(
                     "{} last ran with TLS, but these settings name no certificate: add {}. To turn \
-                     TLS off instead, clear the roles first, and add --tls-mode allow",
+                     TLS off instead, clear any roles while it still runs with TLS, and then add \
+                     --tls-mode allow",
                     dir.display(),
                     network.tls_flags
                 ));
