@@ -10,7 +10,7 @@ use rustix::process::umask;
 
 const GROUP: u32 = 0o070;
 const OTHERS: u32 = 0o007;
-/// The mark of a directory that all accounts share, such as `/tmp`.
+/// The mark of a directory that all accounts share, such as the temporary directory.
 const STICKY: u32 = 0o1000;
 /// The subdirectories of a data directory that hold keys or values.
 const WITH_DATA: [&str; 6] = ["db", "staged", "trial", "store", "placement", "placement-removed"];
