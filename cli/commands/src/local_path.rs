@@ -9,7 +9,7 @@ use clap::ArgMatches;
 
 use crate::exit::{CliFailure, CliResult};
 
-/// Checks every path on a command line with [`check_new`].
+/// Checks every path on a command line that does not exist yet.
 ///
 /// # Errors
 /// A path was probably meant as something else.
