@@ -16,7 +16,7 @@ use quorate_engine::{create_dir_durably, write_durably};
 
 use super::description::{ClusterDescription, FILE};
 use super::members;
-use super::packaged::{PackagedNode, quoted};
+use super::packaged::PackagedNode;
 use super::tls::TlsArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::names::{node_address, without_scheme};
@@ -223,7 +223,7 @@ pub(super) fn command_prefix(dir: &Path) -> String {
 
 /// Returns the assignment that names the local cluster in `dir`, as a shell takes it.
 fn naming_variable(dir: &Path) -> String {
-    format!("{DATA_VARIABLE}={}", quoted(&dir.to_string_lossy()))
+    format!("{DATA_VARIABLE}={}", crate::output::shell_word(&dir.to_string_lossy()))
 }
 
 /// Like [`local`], for a command that nobody would mean for a node.

@@ -1,6 +1,5 @@
 //! Finds the node that the Debian package runs on this machine, from its configuration file.
 
-use std::borrow::Cow;
 use std::env;
 use std::path::PathBuf;
 
@@ -10,6 +9,7 @@ use quorate_server::security::TlsMode;
 use super::tls::TlsArgs;
 use crate::cert::{AUTHORITY, CertificateDir, node_tls};
 use crate::exit::{CliFailure, CliResult};
+use crate::output::shell_word;
 use crate::settings::NodeConfig;
 use crate::settings::node_addresses::is_on_loopback;
 
@@ -62,18 +62,17 @@ impl PackagedNode {
             _ if !self.dials_tls() => String::new(),
             Ok(own) => format!(
                 " --tls-ca {} --tls-cert {} --tls-key {}",
-                quoted(&own.ca),
-                quoted(&own.cert),
-                quoted(&own.key)
+                shell_word(&own.ca),
+                shell_word(&own.cert),
+                shell_word(&own.key)
             ),
             Err(_) => " with --tls-ca, --tls-cert and --tls-key".to_owned(),
         };
-        format!("--placement {}{tls}", quoted(&self.addresses[0]))
+        format!("--placement {}{tls}", shell_word(&self.addresses[0]))
     }
 
     fn dials_tls(&self) -> bool {
-        let (dir, tls) = (&self.config.tls_dir, &self.config.base.tls);
-        !(dir.is_empty() && tls.ca.is_empty()) && tls.mode != TlsMode::Allow
+        self.config.has_tls() && self.config.base.tls.mode != TlsMode::Allow
     }
 
     /// Returns a dialer that uses the node's authority and certificate where `flags` name none.
@@ -110,9 +109,4 @@ fn file() -> Option<PathBuf> {
         Some(path) => Some(PathBuf::from(path)).filter(|it| !it.as_os_str().is_empty()),
         None => Some(PathBuf::from(FILE)).filter(|it| it.try_exists().unwrap_or(true)),
     }
-}
-
-/// Quotes a word of a suggested command for a shell, if it needs that.
-pub(super) fn quoted(word: &str) -> Cow<'_, str> {
-    shlex::try_quote(word).unwrap_or(Cow::Borrowed(word))
 }

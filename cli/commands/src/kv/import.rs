@@ -86,7 +86,7 @@ impl ImportArgs {
     /// Returns the command with the flags that decide what is stored, for a shell.
     fn command_line(&self, dialect: &Dialect) -> String {
         let file = self.file.to_string_lossy();
-        let file = shlex::try_quote(&file).unwrap_or_else(|_| file.clone());
+        let file = output::shell_word(&file);
         let mut words = vec![format!("quorate kv import {file}")];
         words.extend((self.keys.kind() == KvKind::Transactional).then(|| "--txn".to_owned()));
         words.extend(self.ttl.map(|ttl| format!("--ttl {}", ttl.as_secs())));

@@ -83,7 +83,7 @@ impl From<NeedsKey> for io::Error {
 /// Formats a flag and its value for a shell.
 pub(super) fn flag(name: &str, value: &str) -> String {
     let gap = if value.starts_with('-') { '=' } else { ' ' };
-    format!("--{name}{gap}{}", shlex::try_quote(value).unwrap_or(value.into()))
+    format!("--{name}{gap}{}", crate::output::shell_word(value))
 }
 
 /// Returns whether a column's name suggests that it identifies its row.

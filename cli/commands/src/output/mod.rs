@@ -9,6 +9,7 @@
 
 pub(crate) mod journal;
 
+use std::borrow::Cow;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::time::{Duration, SystemTime};
 
@@ -331,6 +332,11 @@ pub(crate) fn write_failure(error: io::Error) -> CliFailure {
         return CliFailure::quiet(Code::Done);
     }
     CliFailure::error(format!("cannot write to stdout: {error}; is the disk full?"))
+}
+
+/// Quotes a word of a suggested command for a shell, if it needs that.
+pub(crate) fn shell_word(word: &str) -> Cow<'_, str> {
+    shlex::try_quote(word).unwrap_or(Cow::Borrowed(word))
 }
 
 /// Prints a line on stderr. For progress and warnings, never for data.

@@ -95,7 +95,8 @@ impl NodeConfig {
         }))
     }
 
-    fn has_tls(&self) -> bool {
+    /// Returns whether the settings name certificates.
+    pub(crate) fn has_tls(&self) -> bool {
         !(self.tls_dir.is_empty() && self.base.tls.ca.is_empty())
     }
 

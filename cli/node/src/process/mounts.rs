@@ -24,15 +24,15 @@ pub(super) fn is_same_volume(one: &Path, other: &Path) -> bool {
 /// already has files there keeps working.
 pub(super) fn check_mounted(dir: &Path) -> Result<(), String> {
     let has_files = fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
-    match missing_above(dir) {
-        Some(point) if !has_files => Err(format!(
+    if !has_files && let Some(point) = missing_above(dir) {
+        return Err(format!(
             "{} would be created on the wrong disk: mount the volume that /etc/fstab lists for {} \
              first, or remove that entry",
             dir.display(),
             point.display()
-        )),
-        Some(_) | None => Ok(()),
+        ));
     }
+    Ok(())
 }
 
 /// Returns the canonical path of `dir`, or of the nearest ancestor in which it would be created.

@@ -148,7 +148,6 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
     finish
         .await
         .map_err(|failure| failure.after("stores may already reject the former members"))?;
-    let quoted = |text| shlex::try_quote(text).unwrap_or_default();
     let dialer = args.admin.connection.dialer()?;
     let is_node =
         is_node_address(&args.advertise, &stores) || has_no_cluster(&dialer, &args.advertise).await;
@@ -165,13 +164,13 @@ pub(super) async fn rebuild(args: &RebuildArgs) -> CliResult {
              after this, where NODE_DIR is its data directory:\n  \
              chown -R --reference=NODE_DIR {data}\n  mv {data} NODE_DIR/placement",
             args.advertise,
-            data = quoted(&data)
+            data = output::shell_word(&data)
         ),
         false => format!(
             "Rebuilt. Never start a former member again. Start the new one, then add more members:\n  \
              quorate placement --data {} --listen {}{}",
-            quoted(&data),
-            quoted(&args.advertise),
+            output::shell_word(&data),
+            output::shell_word(&args.advertise),
             transport.flags(TLS_FILE_FLAGS)
         ),
     });

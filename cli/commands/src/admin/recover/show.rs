@@ -94,7 +94,7 @@ pub(super) fn advice(plan: &RecoveryPlan, file: &Path) -> String {
         );
     }
     let file = file.to_string_lossy();
-    let file = shlex::try_quote(&file).unwrap_or_default();
+    let file = output::shell_word(&file);
     message +=
         &format!("\nNothing has changed yet. To apply the plan:\n  quorate recover apply {file}");
     if lost_ranges(plan).next().is_some() {
