@@ -64,7 +64,8 @@ pub async fn verify(repository: &Repository, only: Option<&str>) -> BackupResult
         Some(name) => vec![name.to_owned()],
         None => repository.backups().await?,
     };
-    let (mut checker, mut backups) = (ChunkChecker::new(repository), Vec::new());
+    let mut checker = ChunkChecker::new(repository);
+    let mut backups = Vec::new();
     let mut log_start = Tso::ZERO;
     for listed in names {
         let (name, problems) = match repository.load_backup(&listed).await {

@@ -70,7 +70,8 @@ impl<'a> ChunkChecker<'a> {
         let mut progress = repository.observer.progress("verify", Some(total));
         let reads = stream::iter(unread)
             .map(|entry| async move { (entry, repository.try_read_chunk(entry).await) });
-        let (mut reads, mut position) = (reads.buffer_unordered(max_transfers()), 0);
+        let mut reads = reads.buffer_unordered(max_transfers());
+        let mut position = 0;
         while let Some((entry, read)) = reads.next().await {
             self.read.insert(entry.path(), read?.err().map(|failure| failure.message));
             position += entry.bytes;
@@ -108,7 +109,8 @@ pub(crate) async fn damaged_segments(
     let reads = names
         .iter()
         .map(|name| async move { (*name, read_segment(repository, name).await.map(Result::err)) });
-    let (mut reads, mut damaged) = (stream::iter(reads).buffered(max_transfers()), Vec::new());
+    let mut reads = stream::iter(reads).buffered(max_transfers());
+    let mut damaged = Vec::new();
     while let Some((name, failure)) = reads.next().await {
         damaged.extend(failure?.map(|failure| (name, failure.message)));
     }

@@ -395,7 +395,8 @@ impl Repository {
             let read = self.store.get_range(&path.into(), 0..encryption::HEADER_BYTES as u64).await;
             header = read.unwrap_or_default();
         }
-        let (key, path) = (self.key.clone(), path.to_owned());
+        let key = self.key.clone();
+        let path = path.to_owned();
         let digest = tokio::task::spawn_blocking(move || {
             let file = match key {
                 Some(key) => key.expected_file(&path, &plain, &header)?,

@@ -197,7 +197,8 @@ async fn select(
     unfinished: Option<&RestoreCheckpoint>,
 ) -> BackupResult<Selection> {
     if let Some(earlier) = unfinished.filter(|earlier| earlier.is_repeated_by(options)) {
-        let (selector, name) = (Selector::new(repository, None), earlier.backup.as_str());
+        let selector = Selector::new(repository, None);
+        let name = earlier.backup.as_str();
         let selection = match &earlier.replay {
             Some(it) => selector.time(client, Tso(it.at), TimeForm::Timestamp, Some(name)).await,
             None => selector.backup(name).await,
@@ -220,14 +221,16 @@ async fn select(
     } else {
         None
     };
-    let (selector, base) = (Selector::new(repository, evidence), options.named_backup());
+    let selector = Selector::new(repository, evidence);
+    let base = options.named_backup();
     match (&options.at, base) {
         (Some(RestorePoint::Time { at, form, .. }), _) => {
             selector.time(client, *at, *form, base).await
         }
         (None, Some(name)) => selector.backup(name).await,
         (Some(RestorePoint::Latest), _) | (None, None) => {
-            let (prefers_log, overwrite) = (options.at.is_some(), options.overwrite);
+            let prefers_log = options.at.is_some();
+            let overwrite = options.overwrite;
             selector.latest(LatestRequest { base, prefers_log, overwrite }).await
         }
     }

@@ -71,7 +71,8 @@ pub(crate) async fn check_clocks(
         Some(plan) => Vec::from_iter(plan.segments.last().copied()),
         None => logs.timelines.values().filter_map(|timeline| timeline.head()).collect(),
     };
-    let (mut findings, mut error_ms) = (Vec::new(), 0);
+    let mut findings = Vec::new();
+    let mut error_ms = 0;
     for name in segments {
         // The restore itself reports an unreadable segment.
         if let Ok(Ok(segment)) = read_segment(repository, &name).await

@@ -61,7 +61,8 @@ impl ChunkUploader {
             chunk::encode(this.format, kind, records, is_usable)
         });
         let (entry, file) = join_task(encode).await?;
-        let (path, size) = (self.repository.chunk_path(&entry), self.repository.chunk_size(&entry));
+        let path = self.repository.chunk_path(&entry);
+        let size = self.repository.chunk_size(&entry);
         match self.check(&path, size, &file).await? {
             ExistingChunk::Intact { etag } => return Ok((ChunkEntry { etag, ..entry }, 0)),
             ExistingChunk::Absent => {}

@@ -97,7 +97,8 @@ impl ConfigurationRestore {
 
     /// Sets the configuration, and returns once it protects the data that follows.
     pub(crate) async fn apply(&self) -> BackupResult {
-        let (placement, saved) = (self.client.placement(), &self.saved);
+        let placement = self.client.placement();
+        let saved = &self.saved;
         let mut restored = Vec::new();
         if !saved.grants.is_empty() {
             self.grant().await?;

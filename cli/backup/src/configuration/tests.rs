@@ -39,7 +39,8 @@ fn read_at(read_ms: u64) -> SavedConfiguration {
 fn each_part_changes_at_its_own_time_and_not_when_it_was_read() {
     let marks = |target_ms| {
         let found = as_of(target_ms, [30, 10, 20].map(read_at).into()).unwrap();
-        let (grant, setting) = (&found.grants[0].name, &found.settings[0].name);
+        let grant = &found.grants[0].name;
+        let setting = &found.settings[0].name;
         format!("{grant} {} {} {setting}", found.passwords[0].set_ms, found.quotas[0].limit_bytes)
     };
     assert_eq!(
@@ -116,7 +117,8 @@ async fn the_configuration_of_a_base_does_not_stand_in_for_a_log_that_has_none()
         observer: Arc::new(Silent),
     };
     let repository = options.create_root().await.unwrap();
-    let (start, end) = (Tso::of_ms(10), Tso::of_ms(30));
+    let start = Tso::of_ms(10);
+    let end = Tso::of_ms(30);
     let mut base = BackupManifest::new(BackupFormat::LATEST, 1, Timestamp::from_u64(start.0));
     let name = SegmentName::origin(1, start).next(end, end);
     let plan = ReplayPlan {

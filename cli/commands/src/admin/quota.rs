@@ -151,7 +151,8 @@ fn find<'a>(all: &'a [QuotaUsage], change: &QuotaChange) -> Option<&'a Quota> {
 
 /// Describes the part of an existing limit that `change` drops, because it omits a flag.
 fn loosening(old: &Quota, change: &QuotaChange, has_live_quotas: bool) -> Option<String> {
-    let (keys, limit) = (quota::describe(&quota::keys(old)), old.limit_bytes);
+    let keys = quota::describe(&quota::keys(old));
+    let limit = old.limit_bytes;
     let counts_old_versions = has_live_quotas && !old.limits_live_data;
     if limit == 0 {
         None

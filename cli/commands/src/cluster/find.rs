@@ -226,7 +226,7 @@ fn naming_variable(dir: &Path) -> String {
     format!("{DATA_VARIABLE}={}", crate::output::shell_word(&dir.to_string_lossy()))
 }
 
-/// Like [`local`], for a command that nobody would mean for a node.
+/// Like [`local`], but ignores a configured node. For commands that cannot act on a node.
 pub(super) fn local_despite_node() -> CliResult<(PathBuf, ClusterDescription)> {
     let dir = local_dir()?.ok_or_else(|| {
         CliFailure::unavailable(

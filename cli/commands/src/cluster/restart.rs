@@ -117,8 +117,8 @@ async fn restart_one(local: &mut LocalCluster, name: &str, deadline: Instant) ->
     if member.role == ProcessRole::Placement {
         step_down(local, &member.address, deadline).await?;
     }
-    // A process that has got SIGTERM would exit later, with nobody to start it. The others keep
-    // their quorums without it, so it may be killed.
+    // A process that outlasts the wait after SIGTERM would exit later and stay stopped. The others
+    // keep their quorums without it, so it may be killed.
     let still_running = shutdown::stop(&[&member], true)?;
     if !still_running.is_empty() {
         return Err(CliFailure::error(format!(

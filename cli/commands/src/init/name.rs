@@ -32,7 +32,8 @@ pub async fn ask_name(
     let resolved = timeout(CHECK_TIMEOUT, dialer.resolve(name)).await;
     let resolved = resolved.map_err(|_| Status::unavailable("no response from DNS"))?;
     let (sockets, dialer) = resolved.map_err(|error| Status::unavailable(error.to_string()))?;
-    let (dialer, request) = (&dialer, InitRequest { check_for, ..InitRequest::default() });
+    let dialer = &dialer;
+    let request = InitRequest { check_for, ..InitRequest::default() };
     let ask = |socket: SocketAddr| async move {
         let call = async {
             let channel = dialer.dial(&socket.to_string()).await.map_err(Status::unavailable)?;
@@ -58,7 +59,8 @@ fn judge(
     let count = |is_ipv6| outcomes.iter().filter(|(it, _)| it.is_ipv6() == is_ipv6).count();
     let counts = [count(false), count(true)];
     let nodes = counts[0].max(counts[1]);
-    let (mut answers, mut silent) = (Vec::new(), [Vec::new(), Vec::new()]);
+    let mut answers = Vec::new();
+    let mut silent = [Vec::new(), Vec::new()];
     for (socket, result) in outcomes {
         match result {
             Ok(answer) => answers.push(answer),

@@ -70,7 +70,8 @@ impl Network {
         is_insecure: bool,
         resolve: impl Fn(&'static str, &str) -> Result<SocketAddr, String>,
     ) -> Result<(), String> {
-        let (mut local, mut exposed) = (Vec::new(), Vec::new());
+        let mut local = Vec::new();
+        let mut exposed = Vec::new();
         for (setting, address) in &self.listeners {
             let bound = resolve(setting, address)?;
             let group = if is_loopback(bound) { &mut local } else { &mut exposed };

@@ -268,7 +268,8 @@ pub struct SavedText {
 /// The settings are not valid.
 pub fn saved_text(layers: Layers) -> CliResult<SavedText> {
     let given = Layers { overrides: BTreeMap::new(), ..layers }.apply::<NodeConfig>()?;
-    let (mut extra, mut omitted) = (String::new(), vec!["data"]);
+    let mut extra = String::new();
+    let mut omitted = vec!["data"];
     // Without certificates, a mode only permits plaintext. It must not weaken a start that adds them.
     if given.node.base.tls.mode != TlsMode::Require && !given.node.has_tls() {
         extra = format!("{INSECURE} = true\n");

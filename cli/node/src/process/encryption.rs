@@ -22,7 +22,8 @@ enum Fscrypt {
 
 /// Refuses a locked directory, and with `is_required` one that is not encrypted. Creates nothing.
 pub(super) fn check(dir: &Path, is_required: bool) -> Result<(), String> {
-    let (shown, existing) = (dir.display(), mounts::nearest_existing(dir));
+    let shown = dir.display();
+    let existing = mounts::nearest_existing(dir);
     match fscrypt(&existing) {
         Fscrypt::Locked => Err(format!("{shown} is encrypted and locked: unlock it first")),
         Fscrypt::Off if is_required && !is_on_dm_crypt(&existing) => {

@@ -27,8 +27,8 @@ pub const RULES_LOST: &str = "the rebuild of placement has lost any placement ru
 pub struct Policy {
     /// The placement rules for each key range.
     pub rules: RuleSet,
-    /// Whether a rebuild has lost the rules, and nobody has set them since. Only repairs then move
-    /// replicas, because any other move could break a lost rule.
+    /// Whether a rebuild has lost the rules, and they have not been set since. Only repairs then
+    /// move replicas, because any other move could break a lost rule.
     pub are_rules_lost: bool,
     /// The keys at which quotas start and end.
     pub quota_bounds: BTreeSet<Bytes>,

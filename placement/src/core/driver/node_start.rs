@@ -58,7 +58,7 @@ impl NodeState {
     }
 
     /// Returns whether this start would complete a founding that `--init` has begun, although the
-    /// node now has a `--join` list, whose nodes nobody has asked.
+    /// node now has a `--join` list, whose nodes have not been checked for a cluster.
     pub fn founds_despite_join(&self, had_join: bool, joins: bool) -> bool {
         *self == Self::Founding && joins && !had_join
     }

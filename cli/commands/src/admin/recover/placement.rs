@@ -383,7 +383,8 @@ mod tests {
 
     #[test]
     fn a_time_far_ahead_is_disputed_unless_all_sources_report_it() {
-        let (now, ahead) = (1_000_000, 9_000_000);
+        let now = 1_000_000;
+        let ahead = 9_000_000;
         let check = |stores: &[u64], former| is_time_disputed(stores.iter().copied(), former, now);
         assert!(check(&[now, ahead], None) && check(&[ahead], Some(now)));
         assert!(!check(&[ahead, ahead], Some(ahead)) && !check(&[now], Some(5)));

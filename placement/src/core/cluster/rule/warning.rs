@@ -48,7 +48,8 @@ impl RuleSet {
 
     /// Returns the warnings with their hazards, in the order of the rules.
     pub fn findings(&self) -> Vec<RuleFinding<'_>> {
-        let (mut findings, mut corrected) = (Vec::new(), None);
+        let mut findings = Vec::new();
+        let mut corrected = None;
         for (index, rule) in self.user_rules.iter().enumerate() {
             let mut warn = |hazard: Option<RuleHazard>, text: String, moves: Vec<String>| {
                 let text = format!("the rule `{rule}` {text}");

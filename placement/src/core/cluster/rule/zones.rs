@@ -12,7 +12,8 @@ pub fn lack_of_zones<'a>(
     voters: usize,
     stores: impl Iterator<Item = &'a BTreeMap<String, String>>,
 ) -> Option<Vec<String>> {
-    let (minority, mut usable) = (voters / 2, BTreeMap::<&str, usize>::new());
+    let minority = voters / 2;
+    let mut usable = BTreeMap::<&str, usize>::new();
     for zone in stores.filter_map(zone_of) {
         let count = usable.entry(zone).or_default();
         *count = minority.min(*count + 1);
