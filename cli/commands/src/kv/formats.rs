@@ -4,9 +4,10 @@
 //! other programs and use their own quoting: text is written as it is, and a binary record is in
 //! base64 and marked as such.
 //!
-//! A spreadsheet evaluates a cell that starts with `=`, `+`, `-` or `@` as a formula. To prevent
-//! that, TSV escapes the first character and CSV uses base64, so an import still gets the same
-//! bytes back. The usual remedy, a leading apostrophe, would change the data.
+//! A spreadsheet evaluates a cell that starts with `=`, `+`, `-` or `@` as a formula, unless it is a
+//! negative number. To prevent that, TSV escapes the first character and CSV uses base64, so an
+//! import still gets the same bytes back. The usual remedy, a leading apostrophe, would change the
+//! data.
 
 use std::borrow::Cow;
 use std::io::{self, Write as _};
@@ -22,6 +23,7 @@ use serde_json::value::RawValue;
 use super::compression::has_gzip_name;
 use super::lines::BadLine;
 use super::tsv_header::TsvColumns;
+use crate::output::Encoding;
 
 /// The format of an import or export file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
@@ -51,7 +53,7 @@ impl Formulas {
         // Spreadsheets may trim spaces and quotes first; East Asian ones accept full-width signs.
         let signs = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
         let trimmed = text.trim_start_matches(|c: char| c.is_whitespace() || c == '"');
-        self == Self::Escape && trimmed.starts_with(signs)
+        self == Self::Escape && trimmed.starts_with(signs) && !is_negative_number(text)
     }
 
     /// Returns whether a CSV field needs escaping. Depending on its locale, a spreadsheet also
@@ -60,6 +62,22 @@ impl Formulas {
         let starts_cell = |cell: &str| !cell.starts_with(' ') && self.escapes_start(cell);
         self.escapes_start(text) || text.split([';', '\t', '\n']).skip(1).any(starts_cell)
     }
+
+    /// Returns whether a CSV row needs escaping. A spreadsheet that splits at semicolons joins the key
+    /// and the value, so a value could continue a negative key with a call of a function or program.
+    fn escapes_csv_row(self, key: &str, value: &str) -> bool {
+        self.escapes_csv(key)
+            || self.escapes_csv(value)
+            || (value.contains(['(', '|']) && self.escapes_csv(&format!("{key},")))
+    }
+}
+
+/// Returns whether all of `text` is a number such as `-30`, `-1.5` or `-1e5`.
+fn is_negative_number(text: &str) -> bool {
+    // The parser also accepts `-inf` and `-nan`, which a spreadsheet evaluates as names.
+    text.starts_with('-')
+        && text.contains(|c: char| c.is_ascii_digit())
+        && text.parse::<f64>().is_ok()
 }
 
 impl FileFormat {
@@ -146,28 +164,24 @@ pub(super) struct TextRecord<'a> {
 }
 
 impl<'a> TextRecord<'a> {
-    fn of((key, value): &'a KvPair) -> Self {
-        let harmless = |c: char| !c.is_control() || c == '\n' || c == '\t';
-        let text = |bytes| str::from_utf8(bytes).ok().filter(|text| text.chars().all(harmless));
-        match text(key).zip(text(value)) {
-            Some((key, value)) => {
-                Self { key: key.into(), value: value.into(), encoding: "".into() }
-            }
-            None => Self::base64(key, value),
-        }
+    fn of(pair: &'a KvPair) -> Self {
+        Self::encoded(pair, Encoding::of([&pair.0[..], &pair.1[..]]))
     }
 
-    fn base64(key: &[u8], value: &[u8]) -> Self {
-        let (key, value) = (BASE64_STANDARD.encode(key), BASE64_STANDARD.encode(value));
-        Self { key: key.into(), value: value.into(), encoding: "base64".into() }
+    fn encoded((key, value): &'a KvPair, encoding: Encoding) -> Self {
+        Self {
+            key: encoding.encode(key),
+            value: encoding.encode(value),
+            encoding: encoding.name().into(),
+        }
     }
 
     fn for_csv(pair: &'a KvPair, formulas: Formulas) -> Self {
         let record = Self::of(pair);
-        if !formulas.escapes_csv(&record.key) && !formulas.escapes_csv(&record.value) {
+        if !formulas.escapes_csv_row(&record.key, &record.value) {
             return record;
         }
-        let mut record = Self::base64(&pair.0, &pair.1);
+        let mut record = Self::encoded(pair, Encoding::Base64);
         for field in [&mut record.key, &mut record.value] {
             // Base64 itself can start with a plus sign, so prepend a space, which an import trims.
             if field.starts_with('+') {

@@ -5,8 +5,10 @@
 //! Everything that is not data goes to stderr.
 //!
 //! Labels, names and errors come from other processes, so all output escapes control characters.
-//! Only line breaks and tabs are kept, and only outside of cells and wrapped lines.
+//! Only line breaks and tabs are kept, and only outside of cells and wrapped lines. The exception is
+//! a single stored value, which a pipe gets as it is.
 
+mod data;
 pub(crate) mod journal;
 
 use std::borrow::Cow;
@@ -21,6 +23,7 @@ use serde_json::{Map, Value};
 use tracing::Level;
 use unicode_width::UnicodeWidthStr as _;
 
+pub(crate) use self::data::{Encoding, emit_bytes, emit_value, json_pair, json_record};
 use crate::exit::{CliFailure, CliResult, Code};
 
 /// Maximum column width. A longer cell shifts only the rest of its own row.
@@ -314,8 +317,7 @@ pub(crate) fn cell_text(cell: &Value) -> String {
 /// # Errors
 /// Stdout cannot be written.
 pub fn emit(text: &str) -> CliResult {
-    let (mut stdout, text) = (io::stdout().lock(), printable(text, LAYOUT));
-    stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()).map_err(write_failure)
+    emit_bytes(printable(text, LAYOUT).as_bytes())
 }
 
 /// Like [`emit`], for the result of a change that is already applied.
