@@ -96,6 +96,8 @@ pub mod watch;
 
 pub use base::bytes::IntoBytes;
 pub use base::category::ErrorCategory;
+#[doc(hidden)]
+pub use base::deletion::sparing_etcd;
 pub use base::error::{Error, Result};
 #[doc(hidden)]
 pub use base::on_behalf::OnBehalf;

@@ -98,7 +98,7 @@ async fn keys_of_any_bytes(cluster: &Cluster, client: &Client) {
     let got = cluster.quorate(&["kv", "get", escaped_key, "-o", "plain"]).with_code(0).stdout;
     assert_eq!(got.trim_end_matches('\n'), escaped_key);
 
-    client.delete_range("", "").await.unwrap();
+    client.delete_all().await.unwrap();
     cluster.quorate(&["kv", "import", "all.tsv", "--verify"]).with_code(0);
     assert_eq!(cluster.quorate(&["kv", "scan"]).with_code(0).stdout, output);
 
@@ -134,7 +134,7 @@ async fn ranges_without_bounds(client: &Client) {
     client.put(Bytes::from(vec![0xff; MAX_KEY_BYTES]), "the last key").await.unwrap();
     let keys = client.scan_keys("", "", usize::MAX).await.unwrap();
     assert_eq!(keys.last().unwrap().len(), MAX_KEY_BYTES);
-    client.delete_range("", "").await.unwrap();
+    client.delete_all().await.unwrap();
     assert_eq!(client.scan_keys("", "", usize::MAX).await.unwrap(), [""; 0]);
 }
 
@@ -147,13 +147,13 @@ async fn import_handles_common_encodings(cluster: &Cluster, client: &Client) {
         ("marked", with_bom),
         ("utf16", [b"\xff\xfe", &utf16[..]].concat()),
     ] {
-        client.delete_range("", "").await.unwrap();
+        client.delete_all().await.unwrap();
         std::fs::write(cluster.home().join(name), bytes).unwrap();
         cluster.quorate(&["kv", "import", name, "--verify"]).with_code(0);
         let found = cluster.quorate(&["kv", "scan"]).with_code(0).stdout;
         assert_eq!(found, "b\tdrei\né\teins\n", "{name}");
     }
-    client.delete_range("", "").await.unwrap();
+    client.delete_all().await.unwrap();
     for (name, bytes, words) in [
         ("latin1", &b"caf\xe9\t1\n"[..], "line 1: not UTF-8: save the file as UTF-8"),
         ("unmarked", &utf16, "line 1: UTF-16 without a byte order mark"),

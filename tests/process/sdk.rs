@@ -164,6 +164,16 @@ async fn ranges(kv: &impl RawKv) {
     let mut sum = Checksum::of(b"a", b"aa");
     sum += Checksum::of(b"f", b"ff");
     assert_eq!(kv.checksum(..).await, Ok(sum));
+
+    // The range of this prefix has no end.
+    let last = prefix(b"\xff");
+    kv.put(&b"\xff\xff"[..], "v").await.unwrap();
+    kv.delete_from(last.start).await.unwrap();
+    assert_eq!(kv.checksum(..).await, Ok(sum));
+    kv.delete_before("f").await.unwrap();
+    assert_eq!(keys(kv.range(..)).await, "f");
+    kv.delete_all().await.unwrap();
+    assert_eq!(keys(kv.range(..)).await, "");
 }
 
 async fn swaps_and_increments(kv: &impl RawKv) {
@@ -244,6 +254,11 @@ async fn refusals(kv: &impl RawKv) -> Vec<Error> {
         kv.batch_put(vec![("a".into(), "v".into()), ("b".into(), large())]).await.unwrap_err(),
         kv.batch_delete(vec!["full".into(), long()]).await.unwrap_err(),
         kv.delete_range("z", "a").await.unwrap_err(),
+        kv.delete_range("a", "").await.unwrap_err(),
+        kv.delete_range("", "z").await.unwrap_err(),
+        kv.delete_range("", "").await.unwrap_err(),
+        kv.delete_from("").await.unwrap_err(),
+        kv.delete_before("").await.unwrap_err(),
         kv.checksum("z".."a").await.unwrap_err(),
         kv.range("z".."a").try_next().await.unwrap_err(),
         kv.range(long()..).try_next().await.unwrap_err(),

@@ -240,7 +240,7 @@ async fn tls_is_switched_on_under_load() {
     // keys, so each starts by deleting them.
     let mut client = plain.clone();
     for modes in [&["allow", "prefer"][..], &["require"]] {
-        client.delete_range("", "").await.unwrap();
+        client.delete_all().await.unwrap();
         let load = TestLoad::start(std::slice::from_ref(&client), LoadOptions::default());
         for mode in modes {
             for node in cluster.placements.iter_mut().chain(&mut cluster.stores) {

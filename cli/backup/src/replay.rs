@@ -96,8 +96,8 @@ impl ReplayBatch {
 
     pub(crate) async fn write(self, client: &Client) -> BackupResult {
         client.load_transactional_changes(&Vec::from_iter(self.transactional)).await?;
-        for KeyRange { start, end } in self.deleted_ranges {
-            client.delete_range(start, end).await?;
+        for range in self.deleted_ranges {
+            client.delete_key_range(range).await?;
         }
         // `load_raw` skips an expired value, which would leave the key's previous value in place.
         // So keys with a TTL are deleted first.

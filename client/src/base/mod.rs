@@ -3,6 +3,7 @@
 pub(crate) mod backoff;
 pub(crate) mod bytes;
 pub(crate) mod category;
+pub(crate) mod deletion;
 pub(crate) mod entropy;
 pub(crate) mod error;
 pub(crate) mod limits;

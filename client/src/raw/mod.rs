@@ -2,6 +2,7 @@
 
 pub(crate) mod batch;
 pub(crate) mod checksum;
+mod delete_range;
 pub(crate) mod operation;
 pub(crate) mod scan;
 pub(crate) mod single;

@@ -1,4 +1,4 @@
-//! Scans and range deletion, which proceed region by region and page by page.
+//! Scans, which proceed region by region and page by page.
 //!
 //! Each page is linearizable, but a scan of several pages is not a snapshot. If a page would be too
 //! large, the store rejects it and the client retries with a smaller limit. Later limits adapt to
@@ -16,7 +16,7 @@ use futures::{
     future::BoxFuture,
     stream::{self, BoxStream},
 };
-use quorate_proto::{KeyRange, Region, key, limits};
+use quorate_proto::{KeyRange, Region, limits};
 use quorate_wire::{kvrpcpb, tikvpb::batch_commands_request::request::Cmd as RequestCmd};
 
 use crate::{
@@ -207,57 +207,6 @@ impl Client {
         });
         let concurrency = self.inner.options.batch_concurrency.max(1);
         stream::iter(scans).buffered(concurrency).try_collect().await
-    }
-
-    /// Deletes every key of `[start, end)`, region by region. An empty `end` is unbounded. It is
-    /// atomic within one region, but not across regions.
-    ///
-    /// # Errors
-    /// As [`Client::put`]. If a region fails after others succeeded, returns
-    /// [`Error::Undetermined`] with the key that was reached. A retry is harmless unless the range
-    /// has been written to since.
-    pub async fn delete_range<S, E>(
-        &self,
-        start: impl IntoBytes<S>,
-        end: impl IntoBytes<E>,
-    ) -> Result<()> {
-        let (start, end) = (start.into_owned_bytes(), end.into_owned_bytes());
-        check_range(&start, &end)?;
-        let mut attempt = self.inner.write_retry_state("delete_range");
-        let mut cursor = start.clone();
-        while end.is_empty() || cursor < end {
-            let make = |region: &Region, context| {
-                Some(RequestCmd::RawDeleteRange(kvrpcpb::RawDeleteRangeRequest {
-                    context: Some(context),
-                    start_key: cursor.clone(),
-                    end_key: lower_end(&end, &region.range.end),
-                    cf: String::new(),
-                }))
-            };
-            let lookup = RegionLookup::At(cursor.clone());
-            match self.inner.send_with_retry(&mut attempt, &lookup, &make).await {
-                Ok(Exchange::Response(StoreResponse::Done, route)) => {
-                    if route.region.range.end.is_empty() {
-                        break;
-                    }
-                    cursor = route.region.range.end.clone();
-                }
-                Ok(Exchange::Response(other, _)) => {
-                    return Err(unexpected_response(&attempt, &other));
-                }
-                Ok(Exchange::Moved) => {}
-                Ok(Exchange::TooLarge(_)) => unreachable!("only reads have oversized responses"),
-                Err(error) if cursor == start => return Err(error),
-                Err(error) => {
-                    let cause = format!(
-                        "deleted the keys below {}, then failed: {error}",
-                        key::display(&cursor)
-                    );
-                    return Err(Error::Undetermined { operation: "delete_range", cause });
-                }
-            }
-        }
-        Ok(())
     }
 }
 

@@ -2,7 +2,10 @@
 
 pub(crate) mod fake;
 
-use std::time::Duration;
+use std::{
+    future::{Ready, ready},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures::Stream;
@@ -79,8 +82,7 @@ pub trait RawKv: Clone + Send + Sync + 'static {
         expected: impl Into<Bytes> + Send,
     ) -> impl Future<Output = Result<Swap>> + Send {
         drop((key, expected));
-        let reason = "this implementation of RawKv does not support it".to_owned();
-        std::future::ready(Err(Error::Refused { operation: "compare_and_delete", reason }))
+        unsupported("compare_and_delete")
     }
 
     /// See [`Client::increment`].
@@ -100,7 +102,7 @@ pub trait RawKv: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<i64>> + Send {
         drop((key, by, ttl));
         let reason = "this implementation of RawKv does not support a TTL".to_owned();
-        std::future::ready(Err(Error::Refused { operation: "increment", reason }))
+        ready(Err(Error::Refused { operation: "increment", reason }))
     }
 
     /// See [`Client::batch_get`].
@@ -129,6 +131,29 @@ pub trait RawKv: Clone + Send + Sync + 'static {
         end: impl Into<Bytes> + Send,
     ) -> impl Future<Output = Result<()>> + Send;
 
+    /// See [`Client::delete_from`]. Unless it is implemented, it fails with [`Error::Refused`].
+    fn delete_from(
+        &self,
+        start: impl Into<Bytes> + Send,
+    ) -> impl Future<Output = Result<()>> + Send {
+        drop(start);
+        unsupported("delete_from")
+    }
+
+    /// See [`Client::delete_before`]. Unless it is implemented, it fails with [`Error::Refused`].
+    fn delete_before(
+        &self,
+        end: impl Into<Bytes> + Send,
+    ) -> impl Future<Output = Result<()>> + Send {
+        drop(end);
+        unsupported("delete_before")
+    }
+
+    /// See [`Client::delete_all`]. Unless it is implemented, it fails with [`Error::Refused`].
+    fn delete_all(&self) -> impl Future<Output = Result<()>> + Send {
+        unsupported("delete_all")
+    }
+
     /// See [`Client::checksum`].
     fn checksum(
         &self,
@@ -146,6 +171,11 @@ pub trait RawKv: Clone + Send + Sync + 'static {
 
     /// See [`Client::range`].
     fn range(&self, range: impl IntoKeyRange) -> Scan;
+}
+
+fn unsupported<T>(operation: &'static str) -> Ready<Result<T>> {
+    let reason = "this implementation of RawKv does not support it".to_owned();
+    ready(Err(Error::Refused { operation, reason }))
 }
 
 /// A stream of changes from a [`RawKv`].
@@ -254,6 +284,18 @@ impl RawKv for Client {
         end: impl Into<Bytes> + Send,
     ) -> Result<()> {
         Client::delete_range(self, start, end).await
+    }
+
+    async fn delete_from(&self, start: impl Into<Bytes> + Send) -> Result<()> {
+        Client::delete_from(self, start).await
+    }
+
+    async fn delete_before(&self, end: impl Into<Bytes> + Send) -> Result<()> {
+        Client::delete_before(self, end).await
+    }
+
+    async fn delete_all(&self) -> Result<()> {
+        Client::delete_all(self).await
     }
 
     async fn checksum(&self, range: impl IntoKeyRange + Send) -> Result<Checksum> {

@@ -1,23 +1,19 @@
-//! Maintenance outside any transaction: resolving abandoned transactions and destroying ranges.
+//! Maintenance outside any transaction: resolving abandoned transactions.
 
 use bytes::Bytes;
 use futures::{StreamExt, future::BoxFuture, stream};
 use quorate_proto::Tso;
 use quorate_proto::text::plural;
-use quorate_wire::kvrpcpb::{CheckTxnStatusRequest, DeleteRangeRequest, LockInfo};
+use quorate_wire::kvrpcpb::{CheckTxnStatusRequest, LockInfo};
 
 use super::{
     TxnLock, TxnResult,
-    call::RegionResponse,
     error::blocked_by,
     lock::{StatusDecision, TxnOutcome, interpret_status, is_pessimistic},
     resolve::by_transaction,
 };
 use crate::{
-    base::{bytes::IntoBytes, error::Error, limits::check_range},
-    dispatch::client::Client,
-    placement::Timestamp,
-    raw::scan::{key_after, lower_end},
+    base::error::Error, dispatch::client::Client, placement::Timestamp, raw::scan::key_after,
 };
 
 /// Number of transactions resolved concurrently, so that their writes share log entries and fsyncs.
@@ -36,42 +32,6 @@ pub struct ResolvedTransaction {
 }
 
 impl Client {
-    /// Removes all versions and locks of the transactional keys in `[start, end)`, region by
-    /// region. An empty `end` is unbounded. This is **not transactional**, so use it only on ranges
-    /// that are no longer in use. During a continuous backup, or after very many such calls, a
-    /// region deletes key by key instead, and old versions remain until GC.
-    ///
-    /// # Errors
-    /// As [`Client::get`]. Part of the range may have been removed. The call can be repeated.
-    pub async fn destroy_txn_range<S, E>(
-        &self,
-        start: impl IntoBytes<S>,
-        end: impl IntoBytes<E>,
-    ) -> TxnResult<()> {
-        let (mut cursor, end, operation) =
-            (start.into_owned_bytes(), end.into_owned_bytes(), "destroy_txn_range");
-        check_range(&cursor, &end)?;
-        loop {
-            let mut attempt = self.inner.txn_retry_state(operation);
-            let make = |region_end: &Bytes| DeleteRangeRequest {
-                start_key: cursor.clone(),
-                end_key: lower_end(&end, region_end),
-                ..DeleteRangeRequest::default()
-            };
-            let (reason, region_end) = match self.inner.call(&mut attempt, &cursor, make).await? {
-                RegionResponse::Response(response, region_end) => (response.error, region_end),
-                RegionResponse::TooLarge(reason) => (reason, Bytes::new()),
-            };
-            if !reason.is_empty() {
-                return Err(Error::Refused { operation, reason }.into());
-            }
-            cursor = lower_end(&end, &region_end);
-            if cursor == end {
-                return Ok(());
-            }
-        }
-    }
-
     /// Resolves the transactions that hold `locks` and releases those locks, even if their clients
     /// are still alive. Stores call this for locks older than the GC safe point. A failure to
     /// release a lock is only logged, so locks may remain after `Ok`.

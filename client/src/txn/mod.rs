@@ -42,6 +42,7 @@ mod call;
 mod cleanup;
 mod commit;
 mod commit_driver;
+mod destroy;
 mod emptied;
 mod error;
 mod expired_locks;

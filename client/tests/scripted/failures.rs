@@ -377,7 +377,7 @@ async fn partial_batch_failure_reports_progress() {
     assert!(error.is_undetermined());
 
     cluster.inject(2, [Fault::Reset]);
-    let error = client.delete_range("", "").await.unwrap_err();
+    let error = client.delete_all().await.unwrap_err();
     assert!(error.is_undetermined() && error.to_string().contains("below m"), "{error}");
 }
 

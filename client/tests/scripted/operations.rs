@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures::future::try_join_all;
-use quorate_client::{ClientOptions, Error, KvPair, ReadOptions};
+use quorate_client::{ClientOptions, Error, KvPair, ReadOptions, TxnError};
 use quorate_proto::limits;
 
 use crate::{NEVER, cluster::MockCluster, completed};
@@ -116,10 +116,38 @@ async fn scans_agree_with_a_map_across_regions_and_pages() {
     client.delete_range("c1", "k2").await.unwrap();
     model.retain(|key, _| key[..] < b"c1"[..] || key[..] >= b"k2"[..]);
     assert_eq!(cluster.state().data, model);
-    client.delete_range("y", "").await.unwrap();
+    client.delete_from("y").await.unwrap();
     client.delete_range("b", "b").await.unwrap();
     model.retain(|key, _| key[..] < b"y"[..]);
     assert_eq!(cluster.state().data, model);
+}
+
+#[tokio::test]
+async fn a_deletion_with_an_empty_bound_sends_nothing_and_names_the_open_call() {
+    let cluster = MockCluster::new(&[]);
+    let client = cluster.client().await;
+    let raw = [
+        (client.delete_range("a", "").await, "delete_from(start)"),
+        (client.delete_range("", "a").await, "delete_before(end)"),
+        (client.delete_range("", "").await, "delete_all()"),
+        (client.delete_from("").await, "delete_all()"),
+        (client.delete_before("").await, "delete_all()"),
+    ];
+    let transactional = [
+        (client.destroy_txn_range("a", "").await, "destroy_txn_from(start)"),
+        (client.destroy_txn_range("", "a").await, "destroy_txn_before(end)"),
+        (client.destroy_txn_range("", "").await, "destroy_txn_all()"),
+        (client.destroy_txn_from("").await, "destroy_txn_all()"),
+        (client.destroy_txn_before("").await, "destroy_txn_all()"),
+    ];
+    let raw = raw.map(|(result, advice)| (result.map_err(TxnError::from), advice));
+    for (result, advice) in raw.into_iter().chain(transactional) {
+        let Err(TxnError::Failed(Error::InvalidArgument(reason))) = &result else {
+            panic!("{advice}: {result:?}");
+        };
+        assert!(reason.ends_with(advice), "{reason}");
+    }
+    assert_eq!(cluster.state().requests, 0);
 }
 
 #[tokio::test]

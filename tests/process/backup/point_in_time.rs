@@ -154,7 +154,7 @@ async fn past_times_are_restored_after_kills_splits_and_a_second_stream() {
     churn(&client, 3).await;
     let (before, mut intact) = (quiet_time(&client).await, contents(&client).await);
     intact[0].remove(&b"expired"[..]);
-    client.delete_range("", "").await.unwrap();
+    client.delete_all().await.unwrap();
     source.quorate(&["keyspace", "create", "late"]).with_code(0);
     churn(&client, 4).await;
     let (after, damaged) = (quiet_time(&client).await, contents(&client).await);

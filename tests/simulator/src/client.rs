@@ -330,9 +330,7 @@ async fn call(sdk: &Client, operation: ClientOp) -> Result<Vec<KvPair>> {
         }
         ClientOp::Put { key, value } => sdk.put(key, value).await.map(|()| Vec::new()),
         ClientOp::Delete { key } => sdk.delete(key).await.map(|()| Vec::new()),
-        ClientOp::DeleteRange { range } => {
-            sdk.delete_range(range.start, range.end).await.map(|()| Vec::new())
-        }
+        ClientOp::DeleteRange { range } => sdk.delete_key_range(range).await.map(|()| Vec::new()),
     }
 }
 

@@ -9,6 +9,7 @@ use quorate_proto::{KeyRange, checksum::Checksum};
 use super::{Fake, FakeState, FakeWatch};
 use crate::{
     base::{
+        deletion::RAW_DELETIONS,
         error::Result,
         limits::{check_key, check_pair, check_range},
         range::IntoKeyRange,
@@ -127,8 +128,19 @@ impl RawKv for Fake {
         start: impl Into<Bytes> + Send,
         end: impl Into<Bytes> + Send,
     ) -> Result<()> {
-        let range = checked_range(KeyRange::new(start, end))?;
-        self.write("delete_range", |state| state.delete_range(range)).await
+        self.delete_key_range(RAW_DELETIONS.between(start.into(), end.into())?).await
+    }
+
+    async fn delete_from(&self, start: impl Into<Bytes> + Send) -> Result<()> {
+        self.delete_key_range(RAW_DELETIONS.starting_at(start.into())?).await
+    }
+
+    async fn delete_before(&self, end: impl Into<Bytes> + Send) -> Result<()> {
+        self.delete_key_range(RAW_DELETIONS.ending_at(end.into())?).await
+    }
+
+    async fn delete_all(&self) -> Result<()> {
+        self.delete_key_range(KeyRange::default()).await
     }
 
     async fn checksum(&self, range: impl IntoKeyRange + Send) -> Result<Checksum> {
@@ -159,6 +171,11 @@ impl RawKv for Fake {
 }
 
 impl Fake {
+    async fn delete_key_range(&self, range: KeyRange) -> Result<()> {
+        let range = checked_range(range)?;
+        self.write("delete_range", |state| state.delete_range(range)).await
+    }
+
     async fn put_all(&self, operation: &'static str, pairs: Vec<KvPair>, ttl: u64) -> Result<()> {
         check_count(pairs.len())?;
         pairs.iter().try_for_each(|(key, value)| check_pair(key, value))?;

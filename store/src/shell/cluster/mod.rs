@@ -20,7 +20,7 @@ use futures::future::BoxFuture;
 use quorate_client::{Client, ClientOptions, Error, PlacementClient, PlacementOptions};
 use quorate_consensus::shell::{AddressResolver as _, clock};
 use quorate_proto::backoff::Backoff;
-use quorate_proto::{Region, StoreId, Tso};
+use quorate_proto::{KeyRange, Region, StoreId, Tso};
 use quorate_wire::kvrpcpb::{LockInfo, ScanRequest, ScanResponse};
 use quorate_wire::placement::{RawClientReport, SplitRegionRequest};
 use tokio::sync::OnceCell;
@@ -224,7 +224,8 @@ impl ClusterServices for PlacementHandle {
 
     fn destroy_range(&self, start: Bytes, end: Bytes) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async {
-            let destroyed = async { self.stores().await?.destroy_txn_range(start, end).await };
+            let range = KeyRange { start, end };
+            let destroyed = async { self.stores().await?.destroy_txn_key_range(range).await };
             destroyed.await.map_err(|error| error.to_string())
         })
     }
