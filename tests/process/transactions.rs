@@ -6,6 +6,7 @@ mod cancelled;
 pub(crate) mod change_feed;
 mod checked;
 mod crashed_clients;
+mod destroy;
 mod edge_cases;
 mod erased_attempts;
 mod failed_calls;

@@ -97,7 +97,7 @@ pub(super) async fn delete_range(args: DeleteRangeArgs, cluster: &LazyClient) ->
     let view = ReadView::newest(client, kind).await?;
     let text = match view.timestamp() {
         None => {
-            client.delete_range(range.start, range.end).await?;
+            client.delete_key_range(range).await?;
             format!("deleted {what}")
         }
         Some(at) => {
