@@ -190,11 +190,8 @@ impl Client {
     }
 
     fn delete_range(&self, bounds: Bounds) -> PyResult<Source> {
-        if matches!(bounds, (None, None, None)) {
-            return Err(Failure::invalid("pass a range; prefix='' deletes all raw keys").into());
-        }
         let range = key_range(bounds)?;
-        self.0.call(Write, move |db| async move { db.delete_range(range.start, range.end).await })
+        self.0.call(Write, move |db| async move { db.delete_key_range(range).await })
     }
 
     fn range(

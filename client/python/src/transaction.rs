@@ -6,6 +6,7 @@
 
 use std::sync::{Arc, Mutex};
 
+use futures::{StreamExt as _, stream};
 use pyo3::prelude::*;
 use quorate_client::{self as sdk, AtomicOutcome, CommitOutcome, Timestamp, TxnError};
 use tokio::sync::oneshot;
@@ -108,6 +109,15 @@ impl Transaction {
             if keys { Box::new(Rows::new(scan.keys())) } else { Box::new(Rows::new(scan)) },
             runtime,
         ))
+    }
+
+    /// Streams the keys that a deletion of the range removes. The keys that it spares are not read,
+    /// because the gateways' writes would then conflict with the transaction.
+    fn keys_to_delete(&self, bounds: Bounds) -> PyResult<Source> {
+        let (txn, runtime) = self.txn.open()?;
+        let parts = sdk::sparing_etcd(key_range(bounds)?);
+        let scans: Vec<_> = parts.into_iter().map(|part| txn.range(part).keys()).collect();
+        Ok(Source::new(Box::new(Rows::new(stream::iter(scans).flatten())), runtime))
     }
 
     fn put(&self, key: Data, value: Data) -> Result<(), Failure> {

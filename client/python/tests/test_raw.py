@@ -1,8 +1,6 @@
 """Raw keys, watches and invalid arguments."""
 
-import asyncio
 import math
-import warnings
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any
@@ -11,7 +9,6 @@ import pytest
 
 import quorate
 from quorate import Client, Delete, DeleteRange, Put, Swap
-from quorate.testing import Cluster
 from support import TIMEOUT, wait_until
 
 
@@ -47,48 +44,6 @@ def test_compare_and_delete(db: Client) -> None:
     assert db.compare_and_delete("lease", "ada") == Swap(False, b"bob")
     assert [db.compare_and_delete("lease", "bob", name="release") for _ in range(2)] == [Swap(True, b"bob")] * 2
     assert db.compare_and_delete("lease", "") == Swap(False, None)
-
-
-def test_a_lone_bound_warns_before_it_deletes(db: Client) -> None:
-    db.batch_put(dict.fromkeys("abcde", ""))
-    # The tests turn warnings into errors.
-    with pytest.raises(UserWarning, match="prefix="):
-        db.delete_range("a")
-    db.delete_range(start="e")
-    db.delete_range("d", None)
-    db.delete_range("c", end=None)
-    assert list(db.keys()) == [b"a", b"b"]
-    with pytest.warns(UserWarning):
-        db.delete_range("aa")
-    assert list(db.keys()) == [b"a"]
-
-
-@pytest.mark.parametrize("call", ["keys", "range", "delete_range"])
-def test_every_call_with_a_range_warns_of_a_lone_bound(db: Client, call: str) -> None:
-    with pytest.raises(UserWarning, match=rf"{call}\(key\).*prefix="):
-        getattr(db, call)("session/*")
-    with pytest.raises(UserWarning, match=rf"{call}\(key\).*prefix="):
-        db.transaction(lambda txn: getattr(txn, call)("session/"))
-
-
-def test_a_transaction_deletes_a_prefix(db: Client) -> None:
-    for key in ("a", "session/1", "session/2", "user/1"):
-        db.write_atomic(quorate.AtomicWrite.put(key, ""))
-    with pytest.raises(ValueError, match="pass a range"):
-        db.transaction(lambda txn: txn.delete_range())
-    db.transaction(lambda txn: txn.delete_range(prefix="session/"))
-    assert db.transaction(lambda txn: list(txn.keys())) == [b"a", b"user/1"]
-
-
-def test_every_task_with_a_lone_bound_warns(quorate_cluster: Cluster, db: Client) -> None:
-    async def delete_twice() -> None:
-        async with quorate.aio.Client(quorate_cluster.placement) as client:
-            await asyncio.gather(client.delete_range("y"), client.delete_range("z"))
-
-    with warnings.catch_warnings(record=True) as shown:
-        warnings.simplefilter("default")
-        asyncio.run(delete_twice())
-    assert [it.category for it in shown] == [UserWarning] * 2
 
 
 def test_an_increment_sets_the_ttl_of_a_new_key_only(db: Client) -> None:
@@ -145,7 +100,7 @@ def test_a_watch_resumes_after_its_last_event(db: Client) -> None:
         (lambda db: db.put("k", "v", ttl=0), ValueError, "ttl must be"),
         (lambda db: db.with_timeout(math.nan), ValueError, "timeout must be"),
         (lambda db: db.batch_delete("key"), TypeError, "several keys"),
-        (lambda db: db.delete_range(), ValueError, "pass a range"),
+        (lambda db: db.delete_range("a", "b", prefix=""), ValueError, "either"),
         (lambda db: db.range("a", prefix="b"), ValueError, "either"),
         (lambda db: db.range(limit=-1), ValueError, "limit must be"),
         (lambda db: list(db.range("b", "a")), ValueError, "swap them"),

@@ -42,14 +42,28 @@ def test_an_exception_rolls_back_and_propagates(db: Client) -> None:
     assert rows(db) == {}
 
 
-@pytest.mark.parametrize(("isolation", "copied"), [("snapshot", b"old"), ("serializable", b"new")])
-def test_only_serializable_reads_conflict(db: Client, isolation: quorate.Isolation, copied: bytes) -> None:
+@pytest.mark.parametrize(
+    ("options", "copied"), [({}, b"new"), ({"isolation": "serializable"}, b"new"), ({"isolation": "snapshot"}, b"old")]
+)
+def test_reads_conflict_except_under_snapshot_isolation(db: Client, options: dict[str, Any], copied: bytes) -> None:
     def copy(txn: Transaction) -> None:
         txn.put("copy", txn.get("source") or "old")
         db.write_atomic(AtomicWrite.put("source", "new").if_absent())
 
-    db.transaction(copy, isolation=isolation)
+    db.transaction(copy, **options)
     assert rows(db)[b"copy"] == copied
+
+
+def test_a_transaction_that_reads_too_much_is_told_what_to_pass(quorate_client: Client) -> None:
+    def read(txn: Transaction) -> None:
+        for batch in range(17):
+            txn.batch_get(f"{batch}/{number}/".ljust(8_000) for number in range(1_000))
+        txn.put("k", "v")
+
+    with pytest.raises(quorate.InvalidArgumentError, match='isolation="snapshot"') as raised:
+        quorate_client.transaction(read)
+    assert "Isolation::" not in str(raised.value)
+    quorate_client.transaction(read, isolation="snapshot")
 
 
 @pytest.mark.parametrize("locks", [False, True])

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable
-from typing import Any, Self
+from typing import Any, Self, overload
 
-from . import _lone_bound, _native, _shared
+from . import _native, _ranges, _shared
 from ._native import AtomicWrite
 from ._shared import Pairs, key_list, pair_list, seconds
 from ._turn import Turn
@@ -110,15 +110,33 @@ class Client(_shared.BaseClient):
         """Deletes `keys`. It is not atomic, and can raise `PartialError`."""
         result(self._native.batch_delete(key_list(keys)))
 
-    @_lone_bound.warn
+    @overload
+    def delete_range(self, start: Data, end: Data) -> None: ...
+    @overload
+    def delete_range(self, *, prefix: Data) -> None: ...
     def delete_range(self, start: Data | None = None, end: Data | None = None, *, prefix: Data | None = None) -> None:
         """Deletes the keys in [start, end) or with `prefix`. It is atomic only within a region.
 
-        Without `end`, it deletes up to the last key. A lone positional argument therefore causes a `UserWarning`.
+        No argument may be None or empty. For an open range, call `delete_from`, `delete_before` or `delete_all`.
         """
-        result(self._native.delete_range((start, end, prefix)))
+        self._delete(_ranges.closed(start, end, prefix))
 
-    @_lone_bound.warn
+    def delete_from(self, start: Data) -> None:
+        """Deletes `start` and all raw keys after it, like `delete_range`."""
+        self._delete(_ranges.starting_at(start))
+
+    def delete_before(self, end: Data) -> None:
+        """Deletes all raw keys before `end`, like `delete_range`."""
+        self._delete(_ranges.ending_at(end))
+
+    def delete_all(self) -> None:
+        """Deletes all raw keys, like `delete_range`."""
+        self._delete(_ranges.ALL)
+
+    def _delete(self, bounds: _ranges.Bounds) -> None:
+        result(self._native.delete_range(bounds))
+
+    @_ranges.refuse_lone_bound
     def range(
         self,
         start: Data | None = None,
@@ -128,10 +146,13 @@ class Client(_shared.BaseClient):
         limit: int | None = None,
         reverse: bool = False,
     ) -> Stream[tuple[bytes, bytes]]:
-        """Iterates over the pairs in [start, end) or with `prefix`, a page at a time. They are not a snapshot."""
+        """Iterates over the pairs in [start, end) or with `prefix`, a page at a time. They are not a snapshot.
+
+        For a range without an end, write `start=key`. A lone positional key is an error.
+        """
         return Stream(self._native.range((start, end, prefix), limit, reverse, keys=False), tuple)
 
-    @_lone_bound.warn
+    @_ranges.refuse_lone_bound
     def keys(
         self,
         start: Data | None = None,
@@ -184,7 +205,7 @@ class Client(_shared.BaseClient):
         self,
         function: Callable[[Transaction], T],
         *,
-        isolation: Isolation = "snapshot",
+        isolation: Isolation = "serializable",
         max_attempts: int | None = None,
     ) -> T:
         """Runs `function` in a transaction, commits, and returns the function's result.
@@ -193,6 +214,8 @@ class Client(_shared.BaseClient):
         `max_attempts` times, so it should have no other effects. Any other exception rolls the transaction back and
         propagates, unless it follows a retryable failure that the function has caught. After `UndeterminedError`, call
         `settle`.
+
+        With `isolation="snapshot"`, the commit does not check what the function has read, which allows write skew.
         """
         retry_loop = self._native.transaction(isolation, max_attempts)
         started_at, attempts = time.monotonic(), 1
@@ -251,7 +274,7 @@ class Transaction(_shared.BufferedWrites):
         """Locks `keys` until the transaction ends, and returns their values in the same order."""
         return list(result(self._native.batch_get_for_update(key_list(keys))))
 
-    @_lone_bound.warn
+    @_ranges.refuse_lone_bound
     def range(
         self,
         start: Data | None = None,
@@ -264,7 +287,7 @@ class Transaction(_shared.BufferedWrites):
         """Iterates over the pairs in [start, end) or with `prefix`, including those written ahead of the iterator."""
         return Stream(self._native.range((start, end, prefix), limit, reverse, keys=False), tuple)
 
-    @_lone_bound.warn
+    @_ranges.refuse_lone_bound
     def keys(
         self,
         start: Data | None = None,
@@ -277,14 +300,34 @@ class Transaction(_shared.BufferedWrites):
         """Iterates like `range`, without fetching the values."""
         return Stream(self._native.range((start, end, prefix), limit, reverse, keys=True), bytes)
 
-    @_lone_bound.warn
+    @overload
+    def delete_range(self, start: Data, end: Data) -> None: ...
+    @overload
+    def delete_range(self, *, prefix: Data) -> None: ...
     def delete_range(self, start: Data | None = None, end: Data | None = None, *, prefix: Data | None = None) -> None:
         """Deletes the keys in [start, end) or with `prefix` that the transaction sees.
 
-        It reads them and deletes each, so they count toward the 64 MiB of its writes.
+        No argument may be None or empty. For an open range, call `delete_from`, `delete_before` or `delete_all`.
+
+        It reads the keys and deletes each, so they count toward the 64 MiB of the transaction's writes. The keys of
+        etcd's gateways remain, unless the whole range lies under `__etcd/`.
         """
-        _shared.require_range(start, end, prefix)
-        for key in self.keys(start, end, prefix=prefix):
+        self._delete(_ranges.closed(start, end, prefix))
+
+    def delete_from(self, start: Data) -> None:
+        """Deletes `start` and all transactional keys after it, like `delete_range`."""
+        self._delete(_ranges.starting_at(start))
+
+    def delete_before(self, end: Data) -> None:
+        """Deletes all transactional keys before `end`, like `delete_range`."""
+        self._delete(_ranges.ending_at(end))
+
+    def delete_all(self) -> None:
+        """Deletes all transactional keys except etcd's, like `delete_range`."""
+        self._delete(_ranges.ALL)
+
+    def _delete(self, bounds: _ranges.Bounds) -> None:
+        for key in Stream(self._native.keys_to_delete(bounds), bytes):
             self.delete(key)
 
 

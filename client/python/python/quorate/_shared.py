@@ -138,11 +138,6 @@ def wait_seconds(timeout: Duration) -> float:
     return seconds(timeout)
 
 
-def require_range(*bounds: Data | None) -> None:
-    if all(bound is None for bound in bounds):
-        raise InvalidArgumentError("invalid argument: pass a range; prefix='' deletes all transactional keys")
-
-
 def key_list(keys: Iterable[Data]) -> list[Data]:
     if isinstance(keys, Data):
         raise TypeError("expected several keys, not one; put it into a list")

@@ -21,7 +21,7 @@ def quorate_client(quorate_cluster: Cluster) -> Iterator[Client]:
     """A blocking client of `quorate_cluster`, without the keys and the names of writes of earlier tests."""
     _names.forget(quorate_cluster.placement)
     with quorate_cluster.connect() as client:
-        client.delete_range(prefix="")
+        client.delete_all()
         start: bytes | None = b""
         while start is not None:
             start = client.transaction(partial(_delete_page, start))
