@@ -12,7 +12,7 @@ use quorate_store::core::mvcc::{
     self, CommitMode, GcCursor, GcLimits, MutationKind, MvccReader, PrewriteStep, ReadAt,
 };
 use quorate_store::core::{ApplyResponse, ReadMode, ReadPath};
-use quorate_wire::kvrpcpb::{ScanPage, ScanRequest};
+use quorate_wire::kvrpcpb::{self, ScanPage, ScanRequest, ScanResponse};
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::transactions::puts;
@@ -76,13 +76,18 @@ impl Store {
         }
     }
 
-    /// Returns the rows of a page, the locked ones among them, and the tombstones that it skipped.
-    fn read(&self, request: ScanRequest) -> (u64, usize, u64) {
+    fn scan(&self, request: ScanRequest) -> ScanResponse {
         let permit = self.reads.admit_at_index(&context(&self.world.region(1))).unwrap();
         let read = TxnRead::Scan(ReadAt::new(Tso(self.now)), Box::new(request));
-        let before = self.world.engine.skipped_tombstones();
         let response = self.reads.txn_read(&permit, &read, ReadMode::Blocking).unwrap();
         let ResponseCmd::Scan(response) = response else { panic!("{response:?}") };
+        *response
+    }
+
+    /// Returns the rows of a page, the locked ones among them, and the tombstones that it skipped.
+    fn read(&self, request: ScanRequest) -> (u64, usize, u64) {
+        let before = self.world.engine.skipped_tombstones();
+        let response = self.scan(request);
         let locked = response.pairs.iter().filter(|pair| pair.error.is_some()).count();
         (response.page.unwrap().count, locked, self.world.engine.skipped_tombstones() - before)
     }
@@ -145,4 +150,28 @@ fn counts_see_every_kind_of_change() {
     let files = super::ingest::stage(&store.world, 1, true, &[("k0150", "v"), ("l", "v")]);
     assert_eq!(store.world.apply(1, files.unwrap()).1, ApplyResponse::Done);
     assert_eq!(store.count().0, 902);
+}
+
+#[test]
+fn a_batch_of_ranges_holds_only_complete_ones_and_sees_later_writes() {
+    let mut store = Store::churned();
+    let bounds = [("k0000", "k0003"), ("k0998", "k2500"), ("k1500", "k1600"), ("k0001", "k0002")];
+    let pairs_per_range = |store: &Store, limit, max_bytes| {
+        let ranges = bounds
+            .map(|(start, end)| kvrpcpb::KeyRange { start_key: start.into(), end_key: end.into() });
+        let page = Some(ScanPage { max_bytes, ..ScanPage::default() });
+        let mut request = ScanRequest { limit, page, ranges: ranges.into(), ..Default::default() };
+        mvcc::wire::span_ranges(&mut request).unwrap();
+        assert_eq!([&request.start_key, &request.end_key], ["k0000", "k2500"]);
+        let response = store.scan(request);
+        let counts = response.page.unwrap().range_pairs;
+        assert_eq!(counts.iter().sum::<u32>() as usize, response.pairs.len());
+        counts
+    };
+    assert_eq!(pairs_per_range(&store, 100, u32::MAX), [3, 2, 0, 1]);
+    assert_eq!(pairs_per_range(&store, 4, u32::MAX), [3]);
+    assert_eq!(pairs_per_range(&store, 0, u32::MAX), [0; 0]);
+    assert_eq!(pairs_per_range(&store, 100, 1), [0; 0]);
+    store.write(1_550..1_551, true);
+    assert_eq!(pairs_per_range(&store, 100, u32::MAX), [3, 3, 1, 1]);
 }

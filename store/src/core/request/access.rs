@@ -133,6 +133,7 @@ pub(crate) fn authorize(cmd: &mut RequestCmd, permissions: &Permissions) -> Acce
         }
         RequestCmd::Get(req) => read.key(&req.key),
         RequestCmd::BatchGet(req) => read.keys(&req.keys),
+        RequestCmd::Scan(req) if !req.ranges.is_empty() => read.check_scans(&req.ranges, false),
         RequestCmd::Scan(req) => read.scan(&req.start_key, &req.end_key, req.reverse),
         // Only a transaction that writes can starve. Its ranges are restricted after parsing.
         RequestCmd::ScanLock(req) if req.reservation.is_some() => write.key(&req.start_key),

@@ -54,6 +54,7 @@ fn every_key_and_range_is_authorized() {
             request!(Prewrite PrewriteRequest primary_lock: "w", reads: reads),
             request!(BatchGet BatchGetRequest keys: keys()),
             request!(Scan ScanRequest start_key: end, end_key: key, reverse: true),
+            request!(Scan ScanRequest start_key: "w", end_key: "w\0", ranges: ranges()),
             request!(ScanLock ScanLockRequest start_key: key, end_key: end),
             request!(Cleanup CleanupRequest key: key),
             request!(CheckTxnStatus CheckTxnStatusRequest primary_key: key, force_sync_commit: true),

@@ -326,12 +326,15 @@ impl ReadRequest {
             }
             ReadOp::BatchScan(scans) => bytes_of(scans, |it| it.start.len() + it.end.len()),
             ReadOp::Checksum { ranges, .. } => bytes_of(ranges, |it| it.start.len() + it.end.len()),
+            ReadOp::Transactional(TxnRead::Scan(_, req)) => {
+                bytes_of(&req.ranges, |it| it.start_key.len() + it.end_key.len())
+            }
             ReadOp::Get(_)
             | ReadOp::Scan(_)
             | ReadOp::ExpiryScan(_)
             | ReadOp::Ttl(_)
             | ReadOp::Operation(_)
-            | ReadOp::Transactional(TxnRead::Get(..) | TxnRead::Scan(..))
+            | ReadOp::Transactional(TxnRead::Get(..))
             | ReadOp::Locks(_) => 0,
         }
     }

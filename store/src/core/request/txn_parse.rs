@@ -24,7 +24,7 @@ use crate::core::execution::txn_scheduler::{
 use crate::core::format::command::CommandError;
 use crate::core::mvcc::wire::{
     check_txn_keys, parse_blind_commit, parse_check_txn_status, parse_enum, parse_lock_ttl,
-    parse_outcomes, parse_pessimistic_lock, parse_prewrite, read_at, region_context,
+    parse_outcomes, parse_pessimistic_lock, parse_prewrite, read_at, region_context, span_ranges,
 };
 use crate::core::mvcc::{Key, MvccError, encoded_range};
 
@@ -50,7 +50,9 @@ pub(super) fn parse(cmd: RequestCmd) -> (RequestKind, Result<ClientRequest, Requ
         RequestCmd::Scan(mut req) => {
             let context = req.context.take().unwrap_or_default();
             let at = read_at(&context, req.version).with_commit_ts(req.page.is_some());
-            (RequestKind::TxnScan, read(&context, TxnRead::Scan(at, req)))
+            let spanned =
+                span_ranges(&mut req).map_err(|error| RequestFailure::Invalid(error.to_string()));
+            (RequestKind::TxnScan, spanned.and_then(|()| read(&context, TxnRead::Scan(at, req))))
         }
         RequestCmd::Prewrite(req) => {
             // Clone the context, because `parse_prewrite` needs it too.

@@ -11,7 +11,8 @@ use super::{AdmittedRead, ReadError, ReadMode, ReadPath};
 
 use crate::core::format::region_error::RegionError;
 use crate::core::mvcc::wire::{
-    COMMIT_TS_BYTES, batch_get_response, get_response, parse_scan, read_page, scan_response,
+    COMMIT_TS_BYTES, batch_get_response, get_response, parse_scan, read_page, read_ranges,
+    scan_response,
 };
 use crate::core::mvcc::{self, Key, Leadership, MvccError, MvccReader, ReadAt, TxnFailure};
 use crate::core::state::directory::AdmittedRegion;
@@ -33,6 +34,10 @@ impl TxnRead {
             TxnRead::Get(_, key) => check_bound(key),
             TxnRead::BatchGet(_, keys) => keys.iter().try_for_each(|key| check_bound(key)),
             TxnRead::Scan(_, req) => {
+                for range in &req.ranges {
+                    check_bound(&range.start_key)?;
+                    check_bound(&range.end_key)?;
+                }
                 check_bound(&req.start_key)?;
                 check_bound(&req.end_key)
             }
@@ -142,7 +147,10 @@ impl ReadPath {
                 let found = self.with_view(admitted, at, &*snapshot, mode, |view| {
                     let view = &MvccReader { spans: Some(&spans), ..*view };
                     match req.page {
-                        Some(page) => read_page(view, at, scan, page).map(Some),
+                        Some(page) if req.ranges.is_empty() => {
+                            read_page(view, at, scan, page).map(Some)
+                        }
+                        Some(page) => read_ranges(view, at, &scan, &req.ranges, page).map(Some),
                         None => {
                             Ok(mvcc::scan(view, at, &scan)?.map(|rows| scan_response(Ok(rows))))
                         }

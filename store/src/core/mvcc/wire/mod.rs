@@ -10,7 +10,7 @@ mod requests;
 mod responses;
 
 pub use self::blind::{blind_commit_response, parse_blind_commit};
-pub use self::page::read_page;
+pub use self::page::{read_page, read_ranges, span_ranges};
 pub use self::requests::{
     check_txn_keys, clip_to_region, parse_check_txn_status, parse_enum, parse_lock_ttl,
     parse_outcomes, parse_pessimistic_lock, parse_prewrite, parse_scan, read_at, region_context,

@@ -1,12 +1,16 @@
-//! Scans that the store may end early, because their response says where: pages and counts.
+//! Scans that the store may end early, because their response says where: pages, counts and
+//! batches of ranges.
 
 use bytes::Bytes;
-use quorate_proto::limits::{MAX_ANSWER_BYTES, MAX_SCAN_LIMIT};
-use quorate_wire::kvrpcpb::{ScanPage, ScanPageEnd, ScanResponse};
+use prost::Message as _;
+use quorate_proto::limits::{MAX_ANSWER_BYTES, MAX_BATCH_ITEMS, MAX_SCAN_LIMIT};
+use quorate_wire::kvrpcpb::{self, ScanPage, ScanPageEnd, ScanRequest, ScanResponse};
 
 use super::responses::{COMMIT_TS_BYTES, pairs};
 use crate::core::mvcc::count::count_rows;
-use crate::core::mvcc::{MvccReader, ReadAt, Row, TxnFailure, TxnScan, row_bytes, visit_rows};
+use crate::core::mvcc::{
+    MvccError, MvccReader, ReadAt, Row, TxnFailure, TxnScan, encoded_range, row_bytes, visit_rows,
+};
 
 /// Maximum keys that one request counts.
 const MAX_COUNTED_KEYS: usize = 65_536;
@@ -34,7 +38,8 @@ pub fn read_page(
     if page.count_only && !scan.reverse && scan.sample_step <= 1 && !at.rejects_newer {
         let count = count_rows(view, at, &TxnScan { max_bytes, ..scan })?;
         let last_key = count.last.map(|key| key.user_key());
-        return Ok(page_response(count.locked, ScanPageEnd { count: count.rows as u64, last_key }));
+        let end = ScanPageEnd { count: count.rows as u64, last_key, range_pairs: Vec::new() };
+        return Ok(page_response(count.locked, end));
     }
     let (mut rows, mut end) = (Vec::new(), ScanPageEnd::default());
     let (mut bytes, mut read_bytes) = (0, 0);
@@ -61,6 +66,62 @@ pub fn read_page(
     })?;
     end.last_key.take_if(|_| is_complete);
     Ok(page_response(rows, end))
+}
+
+/// Checks a request that has `ranges`, and makes its own bounds span them all. The check for
+/// in-memory locks and the barrier of a follower read use those bounds.
+///
+/// # Errors
+/// The request has too many ranges, or an option that [`read_ranges`] does not support.
+pub fn span_ranges(request: &mut ScanRequest) -> Result<(), MvccError> {
+    let ranges = &request.ranges;
+    let Some(start) = ranges.iter().map(|range| &range.start_key).min() else { return Ok(()) };
+    if ranges.len() > MAX_BATCH_ITEMS {
+        return Err(MvccError::Exceeds { what: "the number of ranges", max: MAX_BATCH_ITEMS });
+    }
+    let is_plain = |page: ScanPage| !page.count_only && page.value_prefix.unwrap_or(0) == 0;
+    if request.reverse || request.sample_step > 1 || !request.page.is_some_and(is_plain) {
+        return Err(MvccError::Invalid("ranges need a forward page of keys or whole values"));
+    }
+    let ends = ranges.iter().map(|range| &range.end_key);
+    request.end_key = ends.max_by_key(|end| (end.is_empty(), *end)).cloned().unwrap_or_default();
+    request.start_key = start.clone();
+    Ok(())
+}
+
+/// Reads `ranges` in order, as one page. It ends before the first range that exceeds the page's
+/// limits or `span.range`, which is the part of their span in the region.
+///
+/// # Errors
+/// As [`visit_rows`].
+pub fn read_ranges(
+    view: &MvccReader<'_>,
+    at: &ReadAt,
+    span: &TxnScan,
+    ranges: &[kvrpcpb::KeyRange],
+    page: ScanPage,
+) -> Result<ScanResponse, TxnFailure> {
+    let mut pairs = Vec::new();
+    let mut end = ScanPageEnd::default();
+    let mut max_bytes = page.max_bytes.min(MAX_ANSWER_BYTES as u32);
+    for range in ranges {
+        let range = encoded_range(&range.start_key, &range.end_key);
+        let is_inside = span.range.intersection(&range).is_some_and(|part| part == range);
+        let limit = span.limit.min(MAX_SCAN_LIMIT as usize) - pairs.len();
+        if !is_inside || limit == 0 || max_bytes == 0 {
+            break;
+        }
+        let scan = TxnScan { range, limit, ..*span };
+        let found = read_page(view, at, scan, ScanPage { max_bytes, ..page })?;
+        max_bytes = max_bytes.saturating_sub(found.encoded_len() as u32);
+        if found.page.is_some_and(|end| end.last_key.is_some()) {
+            break;
+        }
+        end.range_pairs.push(found.pairs.len() as u32);
+        pairs.extend(found.pairs);
+    }
+    end.count = pairs.len() as u64;
+    Ok(ScanResponse { region_error: None, pairs, error: None, page: Some(end) })
 }
 
 fn page_response(rows: Vec<Row>, end: ScanPageEnd) -> ScanResponse {
