@@ -46,7 +46,7 @@ pub(crate) fn command() -> Command {
         .after_help(
             "Exit codes: 0 healthy or done, 1 error, 2 degraded or unknown, 3 unavailable, \
              4 mismatch (kv cas, txn run).\n\
-             Keys and values are UTF-8 with \\xNN for other bytes.\n\
+             Keys are UTF-8 with \\xNN for other bytes. Values are stored as they are written.\n\
              Durations take a unit, such as 500ms, 90s, 15m or 7d.",
         )
         .subcommand_required(true)

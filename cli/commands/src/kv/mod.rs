@@ -1,6 +1,6 @@
 //! `quorate kv`: reads and writes keys and ranges, and imports and exports files.
 //!
-//! Keys and values use one syntax everywhere: UTF-8, with `\xNN` for every unprintable byte.
+//! Keys are UTF-8, with `\xNN` for every unprintable byte; the module `values` reads values.
 //! Commands use raw keys, or transactional keys with `--txn`; the module `view` hides the
 //! difference for reads.
 
@@ -33,6 +33,7 @@ mod suggestion;
 mod tables;
 mod text;
 mod tsv_header;
+mod values;
 mod verify;
 mod view;
 mod watch;
@@ -40,14 +41,14 @@ pub(crate) mod words;
 mod write;
 
 use std::cell::RefCell;
+use std::ffi::OsString;
 use std::io::IsTerminal as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_client::{Client, ReadOptions, Timestamp, Transaction, Ttl};
 use quorate_proto::key;
-use quorate_proto::limits::MAX_VALUE_BYTES;
 use quorate_wire::keys::KeyKind;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
@@ -55,6 +56,8 @@ use tokio::sync::OnceCell;
 pub(crate) use self::batches::open;
 pub use self::kind::{KindArgs, KvKind};
 pub(crate) use self::text::decoded;
+pub(crate) use self::values::EscapeArgs;
+use self::values::ValueArgs;
 use self::view::{ReadView, ViewArgs};
 use self::write::WriteArgs;
 use crate::cluster::find::ConnectArgs;
@@ -85,6 +88,8 @@ enum KvMode {
         /// Start on transactional keys, as after `use txn`
         #[arg(long)]
         txn: bool,
+        #[command(flatten)]
+        escape_args: EscapeArgs,
     },
 }
 
@@ -94,6 +99,7 @@ enum Kv {
     /// Write a value
     #[command(
         after_help = "Put -- before arguments that begin with a dash: quorate kv put -- -key -value",
+        mut_arg("escapes", |arg| arg.conflicts_with("file")),
         mut_arg("txn", |arg| arg.conflicts_with_all(["ttl", "operation"]))
     )]
     Put {
@@ -147,7 +153,7 @@ enum Kv {
         key: String,
         /// Write only if the key currently has this value
         #[arg(long, value_name = "OLD", allow_negative_numbers = true, group = "condition")]
-        expect: Option<String>,
+        expect: Option<OsString>,
         /// Write only if the key does not exist
         #[arg(long, group = "condition")]
         absent: bool,
@@ -288,29 +294,6 @@ impl Kv {
     }
 }
 
-/// The value to write and its TTL.
-#[derive(Clone, Debug, clap::Args)]
-struct ValueArgs {
-    /// UTF-8, with \xNN for other bytes
-    #[arg(allow_negative_numbers = true, required_unless_present = "file")]
-    value: Option<String>,
-    /// Instead of VALUE: the raw bytes of this file, or of stdin with -
-    #[arg(long, conflicts_with = "value")]
-    file: Option<PathBuf>,
-    /// Expire the key after this time: seconds, or 15m, 1h30m, 7d [default: never]
-    #[arg(long, value_name = "TIME", allow_negative_numbers = true, value_parser = write::parse_ttl)]
-    ttl: Option<Duration>,
-}
-
-impl ValueArgs {
-    fn bytes(&self) -> CliResult<Bytes> {
-        match &self.file {
-            Some(file) => read(file),
-            None => parse_bytes(self.value.as_deref().unwrap_or_default(), "value"),
-        }
-    }
-}
-
 /// Flags shared by all single-key `kv` commands.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct KvArgs {
@@ -408,9 +391,9 @@ pub async fn run(KvCommand { mode, connection }: KvCommand) -> CliResult {
     let lazy_client = LazyClient { connection, is_short, is_interactive, client, transaction };
     match mode {
         KvMode::One(command) => execute(*command, &lazy_client).await,
-        KvMode::Shell { keep_going, txn } => {
+        KvMode::Shell { keep_going, txn, escape_args } => {
             let kind = if txn { KvKind::Transactional } else { KvKind::Raw };
-            shell::shell(&lazy_client, kind, keep_going).await
+            shell::shell(&lazy_client, kind, escape_args, keep_going).await
         }
     }
 }
@@ -431,17 +414,8 @@ async fn execute(command: Kv, lazy_client: &LazyClient) -> CliResult {
         }
         Kv::DeleteRange(args) => delete_range::delete_range(args, lazy_client).await,
         Kv::Cas { key, expect, absent: _, value, keys, options } => {
-            let expected = expect.map(|text| parse_bytes(&text, "expected value")).transpose()?;
-            write::cas(
-                lazy_client,
-                &key,
-                keys.kind(),
-                expected,
-                value.bytes()?,
-                value.ttl,
-                &options,
-            )
-            .await
+            let expected = expect.map(|text| value.expected(&text)).transpose()?;
+            write::cas(lazy_client, &key, keys.kind(), expected, &value, &options).await
         }
         Kv::Incr { key, by, ttl, keys, options } => {
             write::incr(lazy_client, &key, keys.kind(), by, ttl, &options).await
@@ -460,7 +434,7 @@ async fn execute(command: Kv, lazy_client: &LazyClient) -> CliResult {
     }
 }
 
-/// Parses a key or value from the command line. `what` names it in the error.
+/// Parses a key, or a part of one, from the command line. `what` names it in the error.
 pub(crate) fn parse_bytes(text: &str, what: &str) -> CliResult<Bytes> {
     key::parse(text)
         .map(Bytes::from)
@@ -474,22 +448,6 @@ fn warn_of_wildcard(text: &str, instead: &str) {
             "note: * is not a wildcard; for all keys with a prefix, omit it and use {instead}"
         ));
     }
-}
-
-/// Reads a file as a value, stopping just past the maximum value size.
-fn read(file: &Path) -> CliResult<Bytes> {
-    use std::io::Read as _;
-    let (source, _) = batches::open(file)?;
-    let mut value = Vec::new();
-    let read = source.take(MAX_VALUE_BYTES as u64 + 1).read_to_end(&mut value);
-    read.map_err(|error| CliFailure::error(format!("cannot read {}: {error}", file.display())))?;
-    if value.len() > MAX_VALUE_BYTES {
-        return Err(CliFailure::error(format!(
-            "{} exceeds the maximum value size, {MAX_VALUE_BYTES} bytes: store it in parts",
-            file.display()
-        )));
-    }
-    Ok(value.into())
 }
 
 async fn get(

@@ -8,6 +8,7 @@ use quorate_proto::key;
 use serde_json::json;
 
 use super::kind::KvKind;
+use super::values::ValueArgs;
 use super::{KvArgs, LazyClient, emit_result, parse_bytes, result_line, warn_of_wildcard};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
@@ -191,27 +192,30 @@ pub(super) async fn incr(
     emit_written(cluster, &result_line(args.common.output_args.format(), sum, &document))
 }
 
-/// Runs `kv cas`. On a mismatch, prints the current value as `kv get` does, ready for `--expect`.
+/// Runs `kv cas`. On a mismatch, prints the current value, ready for `--expect`.
 pub(super) async fn cas(
     cluster: &LazyClient,
     key: &str,
     kind: KvKind,
     expected: Option<Bytes>,
-    value: Bytes,
-    ttl: Option<Duration>,
+    value_args: &ValueArgs,
     args: &WriteArgs,
 ) -> CliResult {
+    let value = value_args.bytes()?;
     let mismatch_reason =
         if expected.is_some() { "has another value" } else { "has a value already" };
-    let swap = match (kind, ttl, cluster.transaction()) {
+    let swap = match (kind, value_args.ttl, cluster.transaction()) {
         (KvKind::Raw, Some(ttl), _) => {
             send!(cluster, args, compare_and_swap_with_ttl(key, expected, value, ttl))
         }
         (KvKind::Raw, None, _) => send!(cluster, args, compare_and_swap(key, expected, value)),
         (KvKind::Transactional, _, Some(transaction)) => {
-            let change = |found: Option<Bytes>| match found == expected {
-                true => Ok((Some(value), Swap::Swapped)),
-                false => Ok((None, Swap::Found(found))),
+            let change = |found: Option<Bytes>| {
+                if found == expected {
+                    Ok((Some(value), Swap::Swapped))
+                } else {
+                    Ok((None, Swap::Found(found)))
+                }
             };
             update(cluster, key, args, transaction, change).await?
         }
@@ -226,21 +230,42 @@ pub(super) async fn cas(
             }
         }
     };
-    let (key, format) = (key::display(&parse_bytes(key, "key")?), args.common.output_args.format());
+    let key = parse_bytes(key, "key")?;
+    let format = args.common.output_args.format();
     let found = match swap {
         Swap::Swapped if format != Format::Json => return Ok(()),
         Swap::Swapped => {
-            return emit_written(cluster, &format!("{}\n", json!({"key": key, "swapped": true})));
+            let document = output::json_record(json!({"swapped": true}), &[("key", Some(&key))]);
+            return emit_written(cluster, &format!("{document}\n"));
         }
-        Swap::Found(found) => found.as_deref().map(key::display),
+        Swap::Found(found) => found,
     };
-    if found.is_some() || format == Format::Json {
-        let document = json!({"key": key, "swapped": false, "found": found});
-        // A closed pipe must not turn a mismatch into success.
-        let _ = emit_result(format, found.as_deref().unwrap_or_default(), &document);
-    }
+    let has_escapes = value_args.flags.escapes;
+    // A closed pipe must not turn a mismatch into success.
+    let _ = emit_found(&key, found.as_deref(), format, has_escapes);
     let why = if found.is_some() { mismatch_reason } else { "has no value" };
-    Err(CliFailure::new(Code::Mismatch, format!("not written: {key} {why}")))
+    let mut message = format!("not written: {} {why}", key::display(&key));
+    if !has_escapes && found.is_some_and(|found| found.contains(&0) || found.ends_with(b"\n")) {
+        message += "; a shell variable would lose its zero bytes or final newline, so pass \
+                    --escapes to print and expect it";
+    }
+    Err(CliFailure::new(Code::Mismatch, message))
+}
+
+/// Prints the value that `kv cas` has found, in the syntax in which the same command reads values.
+fn emit_found(key: &[u8], found: Option<&[u8]>, format: Format, has_escapes: bool) -> CliResult {
+    if format == Format::Json {
+        let fields = [("key", Some(key)), ("found", found)];
+        let document = output::json_record(json!({"swapped": false}), &fields);
+        return output::emit(&format!("{document}\n"));
+    }
+    match found {
+        Some(found) if has_escapes => output::emit(&format!("{}\n", key::display(found))),
+        Some(found) => {
+            output::emit_value(found, format, "to expect it in this form, add --escapes")
+        }
+        None => Ok(()),
+    }
 }
 
 pub(super) async fn status(

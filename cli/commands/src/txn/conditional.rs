@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::Options;
 use super::script::{Condition, Operation, Script};
 use crate::exit::{CliFailure, CliResult, Code};
-use crate::kv;
+use crate::kv::{self, EscapeArgs};
 use crate::output::{self, Format, Table};
 
 pub(super) const HELP: &str = "\
@@ -26,7 +26,7 @@ The input has one statement per line. Every part is optional:
   else
     get stock/pen
 
-Quotes keep spaces in a word, and \\xNN is any byte. The keys are transactional keys.";
+A value in single quotes is literal; elsewhere \\xNN is any byte. Keys are transactional.";
 
 /// The result of a committed script.
 struct Outcome<'a> {
@@ -36,11 +36,11 @@ struct Outcome<'a> {
     values: Vec<(&'a Bytes, Option<Bytes>)>,
 }
 
-pub(super) async fn run(file: &Path, options: &Options) -> CliResult {
+pub(super) async fn run(file: &Path, escape_args: EscapeArgs, options: &Options) -> CliResult {
     if file.as_os_str() == "-" && io::stdin().is_terminal() {
         output::note("type the transaction, then Ctrl-D; --help shows the syntax");
     }
-    let script = Script::read(kv::open(file)?.0).map_err(CliFailure::error)?;
+    let script = Script::read(kv::open(file)?.0, escape_args).map_err(CliFailure::error)?;
     let client = options.connection.client().await?;
     let client = client.with_isolation(Isolation::Serializable).awaiting_lock_release();
     let outcome = client.transaction_within_deadline(|txn| execute(&script, txn)).await?;

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult, Code};
-use crate::kv::parse_bytes;
+use crate::kv::{EscapeArgs, parse_bytes};
 use crate::output::{self, Table};
 
 /// Runs, inspects and resolves transactions.
@@ -26,6 +26,8 @@ pub enum Txn {
         /// The file with the transaction, or - for standard input
         #[arg(default_value = "-")]
         file: PathBuf,
+        #[command(flatten)]
+        escape_args: EscapeArgs,
         #[command(flatten)]
         options: Options,
     },
@@ -85,7 +87,9 @@ pub struct Options {
 /// The input is invalid, the key has no lock or version, or the cluster does not respond.
 pub async fn run(command: Txn) -> CliResult {
     match command {
-        Txn::Run { file, options } => conditional::run(&file, &options).await,
+        Txn::Run { file, escape_args, options } => {
+            conditional::run(&file, escape_args, &options).await
+        }
         Txn::Show { key: text, limit, options } => {
             let key = parse_bytes(&text, "key")?;
             let client = options.connection.short_client().await?;

@@ -9,7 +9,8 @@ use bytes::Bytes;
 use quorate_proto::limits::{check_key, check_value};
 
 use crate::kv::lines::BadLine;
-use crate::kv::{decoded, parse_bytes, words};
+use crate::kv::words::{self, Word};
+use crate::kv::{EscapeArgs, decoded, parse_bytes};
 
 /// Maximum size of the input, which is also the most that a transaction can write.
 const MAX_MIB: u64 = 64;
@@ -68,7 +69,7 @@ impl Condition {
 
 impl Script {
     /// Reads a whole script: UTF-8, or UTF-16 with a byte order mark, with any line endings.
-    pub(super) fn read(source: impl Read) -> Result<Self, String> {
+    pub(super) fn read(source: impl Read, flags: EscapeArgs) -> Result<Self, String> {
         let mut bytes = Vec::new();
         let read = decoded(source, None).take((MAX_MIB << 20) + 1).read_to_end(&mut bytes);
         if read.map_err(|error| format!("cannot read the input: {error}"))? as u64 > MAX_MIB << 20 {
@@ -77,10 +78,11 @@ impl Script {
         // DOS tools end a file with Ctrl-Z.
         let lines = bytes.strip_suffix(b"\x1a").unwrap_or(&bytes).split(|byte| *byte == b'\n');
         let lines = lines.flat_map(|line| line.trim_ascii_end().split(|byte| *byte == b'\r'));
-        let (mut script, mut section) = (Self::default(), Section::Conditions);
+        let mut script = Self::default();
+        let mut section = Section::Conditions;
         for (number, line) in (1..).zip(lines) {
             section = split(line)
-                .and_then(|words| script.add(section, number, &words))
+                .and_then(|words| script.add(section, number, &words, flags))
                 .map_err(|why| format!("line {number}: {why}"))?;
         }
         if script == Self::default() {
@@ -90,8 +92,16 @@ impl Script {
     }
 
     /// Adds one line, and returns the section of the next.
-    fn add(&mut self, section: Section, line: usize, words: &[String]) -> Result<Section, String> {
-        let Some((keyword, arguments)) = words.split_first() else { return Ok(section) };
+    fn add(
+        &mut self,
+        section: Section,
+        line: usize,
+        words: &[Word],
+        flags: EscapeArgs,
+    ) -> Result<Section, String> {
+        let Some((Word { text: keyword, .. }, arguments)) = words.split_first() else {
+            return Ok(section);
+        };
         let usage =
             |form| Err(format!("expected {form}; put quotes around words with spaces or #"));
         let operation = match (keyword.to_ascii_lowercase().as_str(), arguments) {
@@ -99,7 +109,7 @@ impl Script {
                 return Err("conditions must come before all other lines".to_owned());
             }
             ("if", [name, operator, operand @ ..]) if operand.len() <= 1 => {
-                let test = parse_test(operator, operand.first())?;
+                let test = parse_test(&operator.text, operand.first(), flags)?;
                 self.conditions.push(Condition { line, key: parse_key(name)?, test });
                 return Ok(section);
             }
@@ -108,15 +118,21 @@ impl Script {
                 return Ok(Section::Else);
             }
             ("get", [key]) => Operation::Get(parse_key(key)?),
-            ("put", [key, value]) => Operation::Put(parse_key(key)?, parse_value(value)?),
+            ("put", [key, value]) => Operation::Put(parse_key(key)?, parse_value(value, flags)?),
             ("delete", [key]) => Operation::Delete(parse_key(key)?),
+            ("put" | "if", [_, _, .., Word { text: flag, .. }])
+                if flag == "--escapes" || flag == "--literal" =>
+            {
+                return Err(format!("{flag} applies to all lines: run `quorate txn run {flag}`"));
+            }
             ("get" | "delete", [_, extra, ..]) | ("put", [_, _, extra, ..]) => {
                 return Err(format!(
-                    "unexpected word {extra:?}; put quotes around a key or value with spaces"
+                    "unexpected word {:?}; put quotes around a key or value with spaces",
+                    extra.text
                 ));
             }
             ("if", [_, _, rest @ ..])
-                if rest.iter().any(|word| word == "and" || word == "then") =>
+                if rest.iter().any(|word| word.text == "and" || word.text == "then") =>
             {
                 return Err("each condition, and `then`, needs a line of its own".to_owned());
             }
@@ -144,7 +160,7 @@ impl Script {
     }
 }
 
-fn split(line: &[u8]) -> Result<Vec<String>, String> {
+fn split(line: &[u8]) -> Result<Vec<Word>, String> {
     if line.iter().take(2).any(|byte| *byte == 0) && line.iter().any(|byte| *byte != 0) {
         return Err(BadLine::Utf16.to_string());
     }
@@ -152,37 +168,37 @@ fn split(line: &[u8]) -> Result<Vec<String>, String> {
         return Err("a zero byte: remove it, or write it as \\x00".to_owned());
     }
     let line = words::parse(str::from_utf8(line).map_err(|_| BadLine::NotText.to_string())?)?;
-    line.doubt.map_or(Ok(line.words), |doubt| Err(doubt.to_owned()))
+    line.mistake.map_or(Ok(line.words), |mistake| Err(mistake.to_owned()))
 }
 
-fn parse_test(operator: &str, operand: Option<&String>) -> Result<Test, String> {
+fn parse_test(operator: &str, operand: Option<&Word>, flags: EscapeArgs) -> Result<Test, String> {
     use Ordering::{Equal, Greater, Less};
-    let integer = |accepted: &'static [Ordering], text: &str| match text.parse() {
+    let integer = |accepted: &'static [Ordering], word: &Word| match word.text.parse() {
         Ok(bound) => Ok(Test::Integer(accepted, bound)),
         Err(_) => Err(format!("{operator} needs an integer without separators, such as 1200")),
     };
     match (operator.to_ascii_lowercase().as_str(), operand) {
         ("absent", None) => Ok(Test::Is(None)),
         ("exists", None) => Ok(Test::IsNot(None)),
-        ("=" | "==", Some(text)) => Ok(Test::Is(Some(parse_value(text)?))),
-        ("!=", Some(text)) => Ok(Test::IsNot(Some(parse_value(text)?))),
-        ("<", Some(text)) => integer(&[Less], text),
-        ("<=", Some(text)) => integer(&[Less, Equal], text),
-        (">", Some(text)) => integer(&[Greater], text),
-        (">=", Some(text)) => integer(&[Greater, Equal], text),
+        ("=" | "==", Some(word)) => Ok(Test::Is(Some(parse_value(word, flags)?))),
+        ("!=", Some(word)) => Ok(Test::IsNot(Some(parse_value(word, flags)?))),
+        ("<", Some(word)) => integer(&[Less], word),
+        ("<=", Some(word)) => integer(&[Less, Equal], word),
+        (">", Some(word)) => integer(&[Greater], word),
+        (">=", Some(word)) => integer(&[Greater, Equal], word),
         _ => Err("expected exists, absent, or one of = != < <= > >= and a value after the key"
             .to_owned()),
     }
 }
 
-fn parse_key(text: &str) -> Result<Bytes, String> {
-    let key = parse_bytes(text, "key").map_err(|failure| failure.message)?;
+fn parse_key(word: &Word) -> Result<Bytes, String> {
+    let key = parse_bytes(&word.text, "key").map_err(|failure| failure.message)?;
     check_key(&key).map_err(|error| error.to_string())?;
     Ok(key)
 }
 
-fn parse_value(text: &str) -> Result<Bytes, String> {
-    let value = parse_bytes(text, "value").map_err(|failure| failure.message)?;
+fn parse_value(word: &Word, flags: EscapeArgs) -> Result<Bytes, String> {
+    let value = flags.decode(word.text.as_bytes(), word.quoting, "value")?;
     check_value(&value).map_err(|error| error.to_string())?;
     Ok(value)
 }

@@ -5,6 +5,10 @@ use super::*;
 const SAMPLE: &str =
     "# Ada's move\nif a = 'é 1'\n\nthen\nput b \\x00 # why\ndelete a\nelse\nget a\n";
 
+fn read(input: &[u8]) -> Result<Script, String> {
+    Script::read(input, EscapeArgs::default())
+}
+
 #[test]
 fn a_script_means_the_same_however_it_was_saved() {
     let expected = Script {
@@ -31,7 +35,7 @@ fn a_script_means_the_same_however_it_was_saved() {
     let utf16 = [u16::to_le_bytes, u16::to_be_bytes]
         .map(|encode| marked.encode_utf16().flat_map(encode).collect::<Vec<u8>>());
     for file in texts.map(String::into_bytes).iter().chain(&utf16) {
-        assert_eq!(Script::read(&file[..]).as_ref(), Ok(&expected), "{file:?}");
+        assert_eq!(read(&file[..]).as_ref(), Ok(&expected), "{file:?}");
     }
 }
 
@@ -54,17 +58,22 @@ fn mistakes_name_their_line_and_cause() {
         ("put a {\"b\":1}", "single quotes"),
         ("put a b\u{a0}", "no-break"),
         ("put a C:\\temp", "cannot be read"),
+        ("put a 70;", "the ; at the end"),
+        ("if a = 70;", "the ; at the end"),
+        ("put a it's Bob's", "apostrophe"),
+        (r"if a = '\x41'", "--escapes"),
+        (r"put a '\x41' --literal", "`quorate txn run --literal`"),
         ("get ''", "line 1: "),
         ("g\0e\0t\0", "UTF-16"),
         ("set a 1", "must begin with"),
     ] {
-        let error = Script::read(text.as_bytes()).unwrap_err();
+        let error = read(text.as_bytes()).unwrap_err();
         assert!(error.contains(expected), "{text}: {error}");
     }
-    let quoted = Script::read("put a '5\u{a0}€'".as_bytes()).unwrap();
+    let quoted = read("put a '5\u{a0}€'".as_bytes()).unwrap();
     assert_eq!(quoted.then, [Operation::Put("a".into(), "5\u{a0}€".into())]);
-    assert!(Script::read(&b"put a \xe9"[..]).unwrap_err().contains("not UTF-8"));
-    Script::read(r#"put a '{"b": ["“c”"]}' # “d”"#.as_bytes()).unwrap();
+    assert!(read(&b"put a \xe9"[..]).unwrap_err().contains("not UTF-8"));
+    read(r#"put a '{"b": ["“c”"]}' # “d”"#.as_bytes()).unwrap();
 }
 
 #[test]
@@ -80,7 +89,7 @@ fn conditions_tell_absent_from_empty_and_compare_integers_by_value() {
         ("> 10", "n?nny"),
         (">= 10", "n?nyy"),
     ] {
-        let script = Script::read(format!("if k {test}").as_bytes()).unwrap();
+        let script = read(format!("if k {test}").as_bytes()).unwrap();
         let results = [None, Some(""), Some("9"), Some("10"), Some("11")].map(|value| {
             let holds = script.conditions[0].holds(value.map(Bytes::from).as_ref());
             holds.map_or('?', |holds| if holds { 'y' } else { 'n' })

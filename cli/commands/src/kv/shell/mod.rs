@@ -20,7 +20,7 @@ use reedline::Signal;
 use self::session::Session;
 use self::syntax::ShellCommand;
 use super::lines::{BadLine, MAX_LINE_BYTES, excerpt};
-use super::{Kv, KvKind, LazyClient, words};
+use super::{EscapeArgs, Kv, KvKind, LazyClient, words};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output;
 use crate::terminal::{self, TerminalGuard};
@@ -29,11 +29,18 @@ use crate::terminal::{self, TerminalGuard};
 ///
 /// # Errors
 /// The cluster does not respond, or a command of a script fails.
-pub(super) async fn shell(cluster: &LazyClient, kind: KvKind, keep_going: bool) -> CliResult {
+pub(super) async fn shell(
+    cluster: &LazyClient,
+    kind: KvKind,
+    escape_args: EscapeArgs,
+    keep_going: bool,
+) -> CliResult {
     cluster.client().await?;
     let is_writing = &Cell::new(false);
-    let (grammar, session) = (syntax::grammar(), Session::new(cluster, kind));
-    let mut shell = KvShell { cluster, grammar, session, is_writing, has_just_written: false };
+    let grammar = syntax::grammar();
+    let session = Session::new(cluster, kind);
+    let mut shell =
+        KvShell { cluster, grammar, session, escape_args, is_writing, has_just_written: false };
     let outcome = if terminal::is_interactive() && io::stderr().is_terminal() {
         let signal = terminal::wait_for_signal(terminal::TERMINATE)?;
         until(signal, is_writing, shell.run_interactive()).await
@@ -80,6 +87,8 @@ struct KvShell<'a> {
     cluster: &'a LazyClient,
     grammar: clap::Command,
     session: Session<'a>,
+    /// The flags for lines that have neither `--escapes` nor `--literal`.
+    escape_args: EscapeArgs,
     /// True while a command that changes keys is running.
     is_writing: &'a Cell<bool>,
     /// True if the last command that ended was one that changes keys.
@@ -138,7 +147,7 @@ impl KvShell<'_> {
     /// Keeps a transaction from committing without a `line` that has failed, or without those after
     /// it. A read that was typed alone can simply be repeated.
     fn after_typed_failure(&mut self, line: &str, rest: RestOfPaste) {
-        let command = command_of(line);
+        let command = words::command_of(line);
         let is_read = ["get", "scan", "ls"].contains(&command.as_str());
         let has_failed = match (self.session.is_open(), rest) {
             (true, RestOfPaste::Absent) => !is_read,
@@ -193,7 +202,7 @@ impl KvShell<'_> {
                         break;
                     }
                     // Without its `begin`, the lines of a transaction would commit one by one.
-                    let is_begin = BEGINNINGS.contains(&command_of(line).as_str());
+                    let is_begin = BEGINNINGS.contains(&words::command_of(line).as_str());
                     if is_terminal_input {
                         self.after_typed_failure(line, RestOfPaste::Absent);
                     } else if is_begin || self.session.is_open() {
@@ -210,7 +219,7 @@ impl KvShell<'_> {
 
     async fn execute(&mut self, line: &str) -> CliResult<ControlFlow<()>> {
         let parsed = words::parse(line).map_err(CliFailure::error)?;
-        let mut words = parsed.words.clone();
+        let mut words: Vec<String> = parsed.words.iter().map(|word| word.text.clone()).collect();
         syntax::accept_sql_spelling(&mut words);
         if words.is_empty() {
             return Ok(ControlFlow::Continue(()));
@@ -237,8 +246,14 @@ impl KvShell<'_> {
                 "cannot read data from stdin, which the shell uses for commands; pass a file \
                  path instead of `-`",
             )),
-            Ok(ShellCommand::Kv(command)) => {
-                self.check_doubts(&parsed)?;
+            Ok(ShellCommand::Kv(mut command)) => {
+                if let Some(mistake) = parsed.mistake {
+                    return Err(CliFailure::error(mistake));
+                }
+                if let Kv::Put { value, .. } | Kv::Cas { value, .. } = &mut *command {
+                    let quoting = syntax::quoting_of_values(&mut self.grammar, &parsed.words)?;
+                    value.set_quoting(quoting, self.escape_args)?;
+                }
                 self.run_command(*command).await
             }
             Err(error) if error.use_stderr() => {
@@ -248,7 +263,7 @@ impl KvShell<'_> {
                     text +=
                         &format!("\nThe shell adds --txn. For raw keys, {}.", KvKind::Raw.advice());
                 }
-                if let Some(hint) = hint {
+                if let Some(hint) = hint.as_deref().or(parsed.mistake) {
                     text = format!("{}\nhint: {hint}", text.lines().next().unwrap_or_default());
                 }
                 Err(CliFailure::error(text))
@@ -258,17 +273,6 @@ impl KvShell<'_> {
         .map(ControlFlow::Continue)
     }
 
-    /// Refuses a typed line whose words are probably not what was meant. A script may rely on them,
-    /// so it only gets a warning.
-    fn check_doubts(&self, line: &words::ParsedLine) -> CliResult {
-        match line.doubt.or(line.habit) {
-            Some(doubt) if self.cluster.is_interactive => return Err(CliFailure::error(doubt)),
-            Some(doubt) => output::note(&format!("warning: {doubt}")),
-            None => {}
-        }
-        Ok(())
-    }
-
     async fn run_command(&mut self, command: Kv) -> CliResult {
         self.session.admit(&command)?;
         self.is_writing.set(command.writes() && !self.session.is_open());
@@ -276,12 +280,6 @@ impl KvShell<'_> {
         self.has_just_written = self.is_writing.take();
         result
     }
-}
-
-/// Returns the first word of a line, as the shell spells its commands.
-fn command_of(line: &str) -> String {
-    let word = line.split_whitespace().next().unwrap_or_default();
-    word.trim_end_matches(';').to_ascii_lowercase()
 }
 
 /// Lists the pasted lines that were not run.

@@ -3,7 +3,10 @@
 use clap::{Arg, Command, Subcommand as _};
 use quorate_proto::key;
 
-use crate::kv::{Kv, KvKind, words};
+use crate::exit::{CliFailure, CliResult};
+use crate::kv::values::LineQuoting;
+use crate::kv::words::{self, Quoting, Word};
+use crate::kv::{Kv, KvKind};
 
 // The commands of the shell. (A doc comment would appear in clap's help output.)
 #[derive(Debug, clap::Subcommand)]
@@ -32,7 +35,10 @@ pub(super) fn grammar() -> Command {
     let mut grammar = ShellCommand::augment_subcommands(Command::new("shell"))
         .multicall(true)
         .subcommand_required(true)
-        .help_template("{subcommands}\n\nQuotes keep spaces in a word; \\xNN is any byte.\n");
+        .help_template(
+            "{subcommands}\n\nQuotes keep spaces in a word. A value in single quotes is literal; \
+             elsewhere \\xNN is any byte.\n",
+        );
     grammar.build();
     grammar
 }
@@ -56,11 +62,41 @@ pub(super) fn add_txn_flag(grammar: &Command, words: &mut Vec<String>) {
     }
 }
 
+/// Returns how the values of a valid `put` or `cas` are quoted.
+///
+/// # Errors
+/// The words are not a valid command.
+pub(super) fn quoting_of_values(grammar: &mut Command, words: &[Word]) -> CliResult<LineQuoting> {
+    if words.iter().all(|word| word.quoting == Quoting::Literal) {
+        return Ok(LineQuoting::default());
+    }
+    // clap does not report which word an argument came from, and two words may have the same text.
+    // So parse the line again, with its position appended to each word that has a backslash.
+    let numbered = words.iter().enumerate().map(|(at, Word { text, .. })| {
+        if text.contains('\\') { format!("{text}\\{at}") } else { text.clone() }
+    });
+    let matches = grammar
+        .try_get_matches_from_mut(numbered)
+        .map_err(|error| CliFailure::error(error.to_string()))?;
+    let quoting_of = |id: &str| {
+        let text = matches.subcommand()?.1.try_get_raw(id).ok()??.next()?.to_str()?;
+        let at: usize = text.rsplit_once('\\')?.1.parse().ok()?;
+        Some(words.get(at)?.quoting)
+    };
+    Ok(LineQuoting {
+        value: quoting_of("value").unwrap_or_default(),
+        expected: quoting_of("expect").unwrap_or_default(),
+    })
+}
+
 /// Escapes a key as a single word that needs no quotes.
 pub(super) fn escape_key(key: &[u8]) -> String {
-    let escaped = |(at, c): (usize, char)| match (at, c) {
-        (_, ' ' | '"' | '\'') | (0, '-' | '#') => format!("\\x{:02x}", u32::from(c)),
-        _ => c.to_string(),
+    let escaped = |(at, c): (usize, char)| {
+        if words::needs_quotes(c) || (at == 0 && matches!(c, '-' | '#')) {
+            c.to_string().bytes().map(|byte| format!("\\x{byte:02x}")).collect::<Vec<_>>().concat()
+        } else {
+            c.to_string()
+        }
     };
     key::display(key).char_indices().map(escaped).collect()
 }
@@ -105,9 +141,11 @@ mod tests {
 
     #[test]
     fn a_completed_key_is_read_back_unchanged() {
-        for key in (0..=255).map(|byte| [byte, b'\\', byte]) {
-            let words = words::split(&escape_key(&key)).unwrap();
-            assert_eq!((words.len(), key::parse(&words[0]).unwrap()), (1, key.to_vec()));
+        let texts = ["“a”", "5\u{a0}€", "a\u{200b}"].map(|text| text.as_bytes().to_vec());
+        for key in (0..=255).map(|byte| vec![byte, b'\\', byte]).chain(texts) {
+            let line = words::parse(&format!("get {}", escape_key(&key))).unwrap();
+            assert_eq!((line.words.len(), line.mistake), (2, None));
+            assert_eq!(key::parse(&line.words[1].text).unwrap(), key);
         }
     }
 
