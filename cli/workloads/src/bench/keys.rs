@@ -44,7 +44,7 @@ impl Distribution {
 /// The keys of a run: the preloaded ones, and those that its clients insert.
 #[derive(Debug)]
 pub(super) struct BenchKeys {
-    prefix: String,
+    prefix: Bytes,
     pub(super) loaded: u64,
     /// Suffix of inserted keys, so that they are also new in a second run.
     run: u32,
@@ -53,23 +53,22 @@ pub(super) struct BenchKeys {
 }
 
 impl BenchKeys {
-    pub(super) fn new(prefix: &str, loaded: u64, run: u32) -> Self {
-        Self {
-            prefix: prefix.to_owned(),
-            loaded,
-            run,
-            inserts: Mutex::new((loaded, BTreeSet::new())),
-        }
+    pub(super) fn new(prefix: Bytes, loaded: u64, run: u32) -> Self {
+        Self { prefix, loaded, run, inserts: Mutex::new((loaded, BTreeSet::new())) }
     }
 
     /// Returns the loaded key with this number. Keys sort by number.
     pub(super) fn key(&self, number: u64) -> Bytes {
-        format!("{}{number:013}", self.prefix).into()
+        self.prefixed(&format!("{number:013}"))
     }
 
     /// Returns extra key `index`, which sorts between loaded key `number` and the next one.
     pub(super) fn extra_key(&self, number: u64, index: u64) -> Bytes {
-        format!("{}{number:013}.{index:x}.{:x}", self.prefix, self.run).into()
+        self.prefixed(&format!("{number:013}.{index:x}.{:x}", self.run))
+    }
+
+    fn prefixed(&self, rest: &str) -> Bytes {
+        [&self.prefix[..], rest.as_bytes()].concat().into()
     }
 
     /// Returns the first key of one of `parts` equal ranges.
@@ -215,7 +214,7 @@ mod tests {
     use super::*;
 
     fn keys(loaded: u64) -> BenchKeys {
-        BenchKeys::new("key", loaded, 7)
+        BenchKeys::new("key".into(), loaded, 7)
     }
 
     fn counts(generator: &mut KeyGenerator) -> BTreeMap<Bytes, u32> {

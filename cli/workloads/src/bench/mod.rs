@@ -20,11 +20,13 @@ mod workload;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures::future::try_join_all;
 use quorate_client::Dialer;
 use quorate_commands::cluster::find::{self, ConnectArgs};
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::output;
+use quorate_proto::key;
 use quorate_proto::limits::MAX_VALUE_BYTES;
 use serde_json::json;
 
@@ -79,9 +81,10 @@ pub struct BenchArgs {
     #[arg(long, value_name = "COUNT", default_value_t = 100_000,
           value_parser = clap::value_parser!(u64).range(1..=MAX_KEYS))]
     keys: u64,
-    /// Key prefix; 13 digits follow it
-    #[arg(long, value_name = "TEXT", default_value = "key")]
-    prefix: String,
+    /// Key prefix, with \xNN for any byte; 13 digits follow it
+    #[arg(long, value_name = "PREFIX", default_value = "key",
+          value_parser = |text: &str| key::parse(text).map(Bytes::from))]
+    prefix: Bytes,
     /// Value size in bytes
     #[arg(long, value_name = "BYTES", default_value_t = 256)]
     value_size: usize,
@@ -196,7 +199,7 @@ pub async fn bench(args: BenchArgs) -> CliResult {
     if args.lease {
         share_lease(&mut targets).await.map_err(CliFailure::error)?;
     }
-    let keys = BenchKeys::new(&args.prefix, args.keys, rand::random());
+    let keys = BenchKeys::new(args.prefix.clone(), args.keys, rand::random());
     let generator = KeyGenerator::new(args.seed, keys, distribution, args.value_size);
     prepare(&args, &targets, &generator).await?;
     if args.prepare {
