@@ -28,7 +28,7 @@ fn up_creates_a_cluster_and_restarts_it() {
     let put = cluster.run(&["kv", "put", "hello", "world"]).with_code(0);
     assert_eq!((put.stdout.as_str(), put.stderr.as_str()), ("", ""));
     assert_eq!(cluster.run(&["kv", "get", "hello"]).with_code(0).stdout, "world\n");
-    let bytes = cluster.run(&["kv", "put", r"b\x00c", r"\xff"]).with_code(0);
+    let bytes = cluster.run(&["kv", "put", r"b\x00c", r"\xff", "--escapes"]).with_code(0);
     assert_eq!(bytes.stdout, "");
     assert_eq!(cluster.run(&["kv", "get", r"b\x00c"]).with_code(0).stdout, "\\xff\n");
     let scan = cluster.run(&["kv", "scan"]).with_code(0);

@@ -86,11 +86,11 @@ async fn killed_export_resumes_without_loss(cluster: &Cluster) {
 fn writes_report_their_results(cluster: &Cluster) {
     for (line, code, printed) in [
         ("cas c 1 --expect ''", 4, ""),
-        (r"cas c '\xff' --absent", 0, ""),
-        ("cas c 2 --absent", 4, "\\xff\n"),
-        (r"cas c 2 --expect '\xff' --operation swap", 0, ""),
+        (r"cas c '\xff' --absent --escapes", 0, ""),
+        ("cas c 2 --absent --escapes", 4, "\\xff\n"),
+        (r"cas c 2 --expect '\xff' --escapes --operation swap", 0, ""),
         ("incr c", 0, "3\n"),
-        (r"cas c 2 --expect '\xff' --operation swap", 0, ""),
+        (r"cas c 2 --expect '\xff' --escapes --operation swap", 0, ""),
         ("incr c -5 --operation add", 0, "-2\n"),
         ("incr c -5 --operation add", 0, "-2\n"),
         ("delete c --operation drop", 0, ""),
@@ -134,7 +134,7 @@ fn watch_resumes_from_its_revision(cluster: &Cluster) {
             assert!(watch.expect("\n").starts_with("watching from revision "));
             watch
         });
-    for line in ["put x 0", "put w/ab 1", r"put w/a '\x1b'"] {
+    for line in ["put x 0", "put w/ab 1", r"put w/a '\x1b' --escapes"] {
         kv(cluster, line, 0);
     }
     assert_eq!(prefix.expect("put\tw/a\t\\x1b\n"), "put\tw/ab\t1\n");

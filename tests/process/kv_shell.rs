@@ -93,7 +93,6 @@ async fn results_that_could_be_misread_come_with_a_note() {
     let cluster = Cluster::start(ClusterShape::small()).await;
     for (lines, printed, note) in [
         (r"put a 1\x0a2; get a", "1\\x0a2\n", "--raw"),
-        ("put a “b”; get a", "“b”\n", "typographic"),
         ("delete a*", "", "delete-range --prefix"),
         ("scan --prefix a*", "", "not a wildcard"),
     ] {

@@ -59,6 +59,7 @@ mod kv_listings;
 mod kv_shell;
 mod kv_tables;
 mod kv_txn;
+mod kv_values;
 mod large_machines;
 mod large_responses;
 mod latency;
