@@ -65,11 +65,26 @@ impl Client {
         key: impl IntoBytes<K>,
         limit: usize,
     ) -> TxnResult<Vec<KeyVersion>> {
-        let key = key.into_owned_bytes();
+        self.key_versions_before(key.into_owned_bytes(), None, limit).await
+    }
+
+    /// Like [`Client::key_versions`], but continues after the version that was committed at `newer`.
+    /// This is not a stable API.
+    #[doc(hidden)]
+    pub async fn key_versions_before(
+        &self,
+        key: Bytes,
+        newer: Option<Timestamp>,
+        limit: usize,
+    ) -> TxnResult<Vec<KeyVersion>> {
         check_key(&key)?;
         let mut attempt = self.inner.txn_retry_state("key_versions");
         let mut found = Vec::new();
-        let mut at = Tso::MAX;
+        let mut at = match newer.map(|newer| Tso(newer.as_u64())) {
+            Some(newer) if newer.is_zero() => return Ok(found),
+            Some(newer) => newer.prev(),
+            None => Tso::MAX,
+        };
         while found.len() < limit {
             // Read committed ignores locks, which `txn_locks` shows instead.
             let isolation_level = IsolationLevel::Rc.into();
@@ -79,7 +94,7 @@ impl Client {
             let response = self.inner.call_one(&mut attempt, &key, request).await?;
             match response.error {
                 // Older versions have been garbage-collected.
-                Some(error) if !found.is_empty() && !error.abort.is_empty() => break,
+                Some(error) if at != Tso::MAX && !error.abort.is_empty() => break,
                 Some(error) => return Err(from_key_error("key_versions", *error)),
                 None if response.not_found => break,
                 None => {}

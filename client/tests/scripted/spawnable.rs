@@ -89,6 +89,7 @@ futures! {
         finish_cleanups(any), first_txn_key(any, any, any),
         get_with(any, text, any), increment(any, text, any),
         increment_with_ttl(any, text, any, any), key_versions(any, text, any),
+        key_versions_before(any, any, any, any),
         load_raw(any, any), load_transactional(any, any), load_transactional_changes(any, any),
         load_transactional_observed(any, any, callback),
         locate(any, text), put(any, text, text), put_with_ttl(any, text, text, any),

@@ -16,6 +16,8 @@ use crate::exit::{CliFailure, CliResult};
 use crate::names::Names;
 use crate::output::{self, Format, Table};
 
+/// The number of past events that a terminal gets without `--limit`.
+const FIRST_PAGE: u32 = 100;
 /// Delay before reconnecting.
 const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 /// Maximum number of consecutive reconnects without an event.
@@ -29,9 +31,10 @@ pub struct EventsArgs {
     /// Keep printing new events as they occur
     #[arg(short, long)]
     follow: bool,
-    /// Maximum number of past events to show (the most recent ones)
-    #[arg(long, value_name = "COUNT", default_value_t = 100)]
-    limit: u32,
+    /// Maximum number of past events to show (the most recent ones) [default: 100 on a terminal,
+    /// else all]
+    #[arg(long, value_name = "COUNT")]
+    limit: Option<u32>,
     #[command(flatten)]
     output_args: output::OutputArgs,
     #[command(flatten)]
@@ -45,7 +48,10 @@ pub struct EventsArgs {
 pub async fn events(args: &EventsArgs) -> CliResult {
     let placement = args.connection.placement_client().await?;
     let format = args.output_args.format();
-    let request = EventsRequest { follow: args.follow, after: 0, limit: args.limit.max(1) };
+    let limit = args.limit.or_else(|| output::default_limit(FIRST_PAGE));
+    // In a request, 0 stands for all events.
+    let limit = limit.map_or(0, |limit| limit.max(1));
+    let request = EventsRequest { follow: args.follow, after: 0, limit };
     if args.follow {
         // Print one line per event in every output format.
         let show = |event: &Event| output::emit(&line(event, format)).map(|()| true);

@@ -159,7 +159,7 @@ fn table(stores: &[StoreReservations]) -> Table {
                 json!(entry.id.to_string()),
                 json!(store.to_string()),
                 json!(Some(&entry.owner).filter(|owner| !owner.is_empty())),
-                json!(entry.first_start_ts),
+                output::timestamp(entry.first_start_ts),
                 json!(output::format_duration(Duration::from_millis(entry.age_ms))),
                 json!(entry.ranges),
                 output::escaped(&entry.start_key),

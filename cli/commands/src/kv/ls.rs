@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use quorate_client::{Client, ReadOptions};
-use quorate_proto::{KeyRange, key};
+use quorate_proto::KeyRange;
 use quorate_wire::keys::KeyKind;
 use serde_json::json;
 
@@ -68,7 +68,9 @@ pub(super) async fn ls(args: LsArgs, cluster: &LazyClient) -> CliResult {
         counter,
     };
     let read = async |reader: &mut RangeReader<'_>| listing.read(reader, kind).await;
-    let is_complete = RangeReader::with(&view, range.clone(), false, read).await?;
+    let is_complete = RangeReader::with(&view, range.clone(), false, read)
+        .await
+        .map_err(|failure| listing.pages.interrupted(failure))?;
     listing.print(listing.rows.len())?;
     let end = listing.pages.end();
     drop(listing);
@@ -161,7 +163,8 @@ impl Listing {
         let (rows, has_sizes) = (self.rows.drain(..count), self.counter.is_some());
         let text = match self.pages.format {
             Format::Json => self.pages.json(rows.map(|Row { name, is_prefix, keys, bytes }| {
-                let mut row = json!({"name": key::display(&name), "is_prefix": is_prefix});
+                let row = json!({"is_prefix": is_prefix});
+                let mut row = output::json_record(row, &[("name", Some(&name[..]))]);
                 if has_sizes {
                     (row["keys"], row["bytes"]) = (json!(keys), json!(bytes));
                 }
@@ -175,7 +178,11 @@ impl Listing {
                     table.push(vec![output::escaped(&name), json!(keys), size]);
                 }
                 let table = if has_sizes { table } else { table.without(&["keys", "size"]) };
-                if is_plain { table.render(format) } else { self.pages.table(&table) }
+                if is_plain {
+                    self.pages.plain(table.render(format))
+                } else {
+                    self.pages.table(&table)
+                }
             }
         };
         match &self.counter {

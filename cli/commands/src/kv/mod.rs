@@ -21,7 +21,7 @@ mod kind;
 pub mod lines;
 mod ls;
 pub(crate) mod other_kinds;
-mod pages;
+pub(crate) mod pages;
 pub(crate) mod progress;
 mod quoted_breaks;
 mod range;
@@ -114,11 +114,15 @@ enum Kv {
         options: WriteArgs,
     },
     /// Read a value; exit code 1 if the key does not exist
+    #[command(
+        after_help = "A pipe or file gets the stored bytes and a newline. A terminal, or -o \
+        table, gets \\xNN for unprintable bytes."
+    )]
     Get {
         /// UTF-8, with \xNN for other bytes
         #[arg(allow_negative_numbers = true)]
         key: String,
-        /// Print the value's raw bytes, without escapes or a trailing newline
+        /// Print only the stored bytes, without a newline, also on a terminal
         #[arg(long)]
         raw: bool,
         #[command(flatten)]
@@ -458,7 +462,6 @@ async fn get(
     from: read_from::ReadFromArgs,
     options: &KvArgs,
 ) -> CliResult {
-    use std::io::Write as _;
     let (client, key, timer) = options.begin(lazy_client, text, view.kind()).await?;
     let value = lazy_client.view(view, from.options()).await?.get(key.clone()).await?;
     timer.report();
@@ -474,17 +477,14 @@ async fn get(
         return lazy_client.report_absence(format!("no value under {text}{detail}"));
     };
     if raw {
-        let mut stdout = std::io::stdout().lock();
-        let written = stdout.write_all(&value).and_then(|()| stdout.flush());
-        return written.map_err(output::write_failure);
+        return output::emit_bytes(&value);
     }
-    let shown = key::display(&value);
-    let document = json!({"key": key::display(&key), "value": shown});
-    emit_result(options.output_args.format(), &shown, &document)?;
-    if shown.as_bytes() != value {
-        output::note("note: the value is shown with escapes; --raw prints it as it is stored");
+    match options.output_args.format() {
+        Format::Json => output::emit(&format!("{}\n", output::json_pair(&key, Some(&value)))),
+        format @ (Format::Table | Format::Plain) => {
+            output::emit_value(&value, format, "--raw prints it as it is stored")
+        }
     }
-    Ok(())
 }
 
 async fn ttl(lazy_client: &LazyClient, text: &str, options: &KvArgs) -> CliResult {
@@ -504,14 +504,14 @@ async fn ttl(lazy_client: &LazyClient, text: &str, options: &KvArgs) -> CliResul
         Some(seconds) => seconds.to_string(),
         None => "forever".to_owned(),
     };
-    emit_result(format, shown, &json!({"key": key::display(&key), "ttl_seconds": seconds}))
+    let document = output::json_record(json!({"ttl_seconds": seconds}), &[("key", Some(&key[..]))]);
+    emit_result(format, shown, &document)
 }
 
-/// Adds the timestamp of a snapshot to a JSON object. It is a string, because many JSON parsers
-/// would round such a large number.
+/// Adds the timestamp of a snapshot to a JSON object.
 fn with_snapshot(mut document: Value, at: Option<Timestamp>) -> Value {
     if let Some(at) = at {
-        document["snapshot"] = json!(at.as_u64().to_string());
+        document["snapshot"] = output::timestamp(at.as_u64());
     }
     document
 }

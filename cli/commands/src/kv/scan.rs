@@ -55,7 +55,8 @@ pub(super) async fn scan(args: ScanArgs, lazy_client: &LazyClient) -> CliResult 
         output::emit(&pages.end())?;
         Ok(reader.rest.take())
     })
-    .await?;
+    .await
+    .map_err(|failure| pages.pages.interrupted(failure))?;
     if let Some(rest) = rest {
         if !args.limit.wants_note() {
             return Ok(());
@@ -101,16 +102,22 @@ impl ScanOutput {
     }
 
     fn show(&mut self, page: &[KvPair]) -> String {
-        let pairs = page.iter().map(|(key, value)| (key::display(key), key::display(value)));
+        let pairs = page.iter();
         match (self.pages.format, self.keys_only) {
             (Format::Plain, false) => {
-                pairs.map(|(key, value)| format!("{key}\t{value}\n")).collect()
+                let line =
+                    |(key, value): &KvPair| key::display(key) + "\t" + &key::display(value) + "\n";
+                self.pages.plain(pairs.map(line).collect())
             }
-            (Format::Plain, true) => pairs.map(|(key, _)| key + "\n").collect(),
+            (Format::Plain, true) => {
+                self.pages.plain(pairs.map(|(key, _)| key::display(key) + "\n").collect())
+            }
             (Format::Json, false) => {
-                self.pages.json(pairs.map(|(key, value)| json!({"key": key, "value": value})))
+                self.pages.json(pairs.map(|(key, value)| output::json_pair(key, Some(value))))
             }
-            (Format::Json, true) => self.pages.json(pairs.map(|(key, _)| json!({"key": key}))),
+            (Format::Json, true) => self.pages.json(
+                pairs.map(|(key, _)| output::json_record(json!({}), &[("key", Some(&key[..]))])),
+            ),
             (Format::Table, keys_only) => {
                 let mut table = Table::new(&["key", "value"]);
                 for (key, value) in page {
@@ -164,7 +171,7 @@ mod tests {
         let text = pages.show(&page(&["a", "b"])) + &pages.show(&page(&["c"])) + &pages.end();
         let parsed: serde_json::Value = serde_json::from_str(&text).unwrap();
         assert_eq!(parsed.as_array().unwrap().len(), 3);
-        assert_eq!(parsed[2], json!({"key": "c", "value": "v\\x09"}));
+        assert_eq!(parsed[2], json!({"key": "c", "value": "v\t"}));
         assert_eq!(ScanOutput::new(Format::Json).end(), "[]\n");
 
         let mut pages = ScanOutput::new(Format::Plain);

@@ -95,17 +95,20 @@ impl Table {
     pub fn push(&mut self, row: Vec<Value>) {
         self.rows.push(row);
     }
-    /// Returns the rows as JSON objects.
+    /// Returns the rows as a JSON array of objects.
     pub fn to_json(&self) -> Value {
-        let object = |row: &Vec<Value>| {
+        self.objects().collect()
+    }
+    /// Returns each row as a JSON object.
+    pub(crate) fn objects(&self) -> impl Iterator<Item = Value> {
+        self.rows.iter().map(|row| {
             let fields = self.columns.iter().zip(row);
             Value::Object(
                 fields
                     .map(|(name, cell)| (name.replace(' ', "_"), cell.clone()))
                     .collect::<Map<_, _>>(),
             )
-        };
-        Value::Array(self.rows.iter().map(object).collect())
+        })
     }
     /// Renders the rows in the given format. Every line ends with a newline.
     pub fn render(&self, format: Format) -> String {
@@ -298,6 +301,17 @@ fn pack_lines<'a>(pieces: impl Iterator<Item = &'a str>, gap: &str, columns: usi
 /// empty cell.
 pub(crate) fn escaped(bytes: &[u8]) -> Value {
     Value::String(if bytes == b"-" { r"\x2d".to_owned() } else { key::display(bytes) })
+}
+
+/// Formats a timestamp as a cell. It is a string, because many JSON parsers round numbers above 2⁵³.
+pub(crate) fn timestamp(at: u64) -> Value {
+    Value::String(at.to_string())
+}
+
+/// Returns the limit of a listing for which none is given: `first_page` on a terminal, and otherwise
+/// none, because a program would take a part for the whole.
+pub(crate) fn default_limit<T>(first_page: T) -> Option<T> {
+    io::stdout().is_terminal().then_some(first_page)
 }
 
 /// Formats a cell as text.

@@ -93,9 +93,8 @@ impl Outcome<'_> {
         let found = self.values.iter().filter_map(|(key, value)| Some((key, value.as_ref()?)));
         match format {
             Format::Json => {
-                let values = self.values.iter().map(|(key, value)| {
-                    json!({"key": key::display(key), "value": value.as_deref().map(key::display)})
-                });
+                let values =
+                    self.values.iter().map(|(key, value)| output::json_pair(key, value.as_deref()));
                 let values: Value = values.collect();
                 format!("{}\n", json!({"succeeded": self.failed.is_none(), "values": values}))
             }

@@ -2,19 +2,24 @@
 //! locks, and resolves stuck transactions.
 
 mod conditional;
+mod inspect;
 mod script;
 
 use std::path::PathBuf;
-use std::time::SystemTime;
 
-use quorate_client::{Client, KeyVersion, Timestamp, TxnError, TxnLock};
-use quorate_proto::wire::placement::LockWait;
-use serde_json::{Value, json};
+use quorate_client::TxnError;
+use quorate_proto::KeyRange;
+use serde_json::json;
 
+pub use self::inspect::{waiters, waits};
 use crate::cluster::find::ConnectArgs;
-use crate::exit::{CliFailure, CliResult, Code};
+use crate::exit::{CliFailure, CliResult};
+use crate::kv::pages::LimitArgs;
 use crate::kv::{EscapeArgs, parse_bytes};
 use crate::output::{self, Table};
+
+/// The number of versions that `txn show` prints on a terminal by default.
+const FIRST_VERSIONS: usize = 20;
 
 /// Runs, inspects and resolves transactions.
 #[derive(Clone, Debug, clap::Subcommand)]
@@ -33,13 +38,15 @@ pub enum Txn {
     },
     /// Show a key's lock, its waiters, and its versions (newest first) back to the last deletion or
     /// the GC safe point; exit code 1 if there is no lock or version
+    #[command(mut_arg("limit", |arg| arg
+        .help("Maximum number of versions [default: 20 on a terminal, else all]")
+        .value_parser(clap::builder::RangedU64ValueParser::<usize>::new().range(1..))))]
     Show {
         /// UTF-8, with \xNN for other bytes
         #[arg(allow_negative_numbers = true)]
         key: String,
-        /// Maximum number of versions
-        #[arg(long, value_name = "COUNT", default_value_t = 20, value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..))]
-        limit: usize,
+        #[command(flatten)]
+        limit: LimitArgs,
         #[command(flatten)]
         options: Options,
     },
@@ -51,9 +58,8 @@ pub enum Txn {
         /// End key (exclusive); if empty or absent, continue to the last key
         #[arg(allow_negative_numbers = true)]
         end: Option<String>,
-        /// Maximum number of locks
-        #[arg(long, value_name = "COUNT", default_value_t = 100)]
-        limit: usize,
+        #[command(flatten)]
+        limit: LimitArgs,
         #[command(flatten)]
         options: Options,
     },
@@ -90,35 +96,18 @@ pub async fn run(command: Txn) -> CliResult {
         Txn::Run { file, escape_args, options } => {
             conditional::run(&file, escape_args, &options).await
         }
-        Txn::Show { key: text, limit, options } => {
-            let key = parse_bytes(&text, "key")?;
-            let client = options.connection.short_client().await?;
-            let versions = client.key_versions(key.clone(), limit).await?;
-            let next_key = [key.as_ref(), &[0]].concat();
-            let locks = client.txn_locks(key, next_key, 1).await?;
-            let waits = waits(&client, &locks).await?;
-            if versions.is_empty() && locks.is_empty() {
-                let message = format!(
-                    "no transactional value exists under {text}; `quorate kv get` reads values \
-                     written with the raw API"
-                );
-                return Err(CliFailure::new(Code::Error, message));
-            }
-            output::emit(&history(&locks, &waits, &versions).render(options.output_args.format()))
+        Txn::Show { key, limit, options } => {
+            let key = parse_bytes(&key, "key")?;
+            let client = options.connection.client().await?;
+            let limit = limit.with_first_page(FIRST_VERSIONS);
+            inspect::show(&client, key, limit, options.output_args.format()).await
         }
         Txn::Locks { start, end, limit, options } => {
             let start = parse_bytes(start.as_deref().unwrap_or(""), "start")?;
             let end = parse_bytes(end.as_deref().unwrap_or(""), "end")?;
             let client = options.connection.client().await?;
-            let locks = client.txn_locks(start, end, limit).await?;
-            if locks.is_empty() {
-                output::note("no locks found");
-            }
-            let waits = waits(&client, &locks).await?;
-            output::emit(
-                &locks_table(&locks, &waits, SystemTime::now())
-                    .render(options.output_args.format()),
-            )
+            let range = KeyRange { start, end };
+            inspect::locks(&client, range, limit, options.output_args.format()).await
         }
         Txn::Resolve { key, force, options } => resolve(&key, force, &options).await,
     }
@@ -145,84 +134,13 @@ async fn resolve(text: &str, force: bool, options: &Options) -> CliResult {
         resolved => resolved?,
     };
     let outcome = if resolved.committed.is_some() { "committed" } else { "rolled back" };
-    let committed = resolved.committed.map(|at| at.as_u64());
+    let committed = resolved.committed.map(|at| output::timestamp(at.as_u64()));
     let mut table = Table::new(&["transaction", "outcome", "commit", "locks"]);
-    table.push(vec![json!(start), json!(outcome), json!(committed), json!(resolved.locks)]);
-    output::emit_done(&table.render(options.output_args.format()))
-}
-
-/// Fetches the current lock waits from placement, unless there are no locks.
-pub async fn waits(client: &Client, locks: &[TxnLock]) -> quorate_client::Result<Vec<LockWait>> {
-    if locks.is_empty() { Ok(Vec::new()) } else { client.placement().lock_waits().await }
-}
-
-/// Returns the start timestamps of the transactions that wait for `lock`.
-pub fn waiters<'a>(
-    waits: &'a [LockWait],
-    lock: &'a TxnLock,
-) -> impl Iterator<Item = Timestamp> + 'a {
-    let waits_for_lock =
-        waits.iter().filter(|wait| wait.key == lock.key && wait.holder == lock.start.as_u64());
-    waits_for_lock.map(|wait| Timestamp::from_u64(wait.waiter))
-}
-
-/// Formats a timestamp's physical part as a UTC time.
-fn format_time(at: Timestamp) -> Value {
-    json!(output::utc_time(at.physical_ms))
-}
-
-fn history(locks: &[TxnLock], waits: &[LockWait], versions: &[KeyVersion]) -> Table {
-    let mut table = Table::new(&["state", "timestamp", "time", "value"]);
-    for lock in locks {
-        let state = format!("held ({})", lock.kind);
-        table.push(vec![
-            json!(state),
-            json!(lock.start.as_u64()),
-            format_time(lock.start),
-            Value::Null,
-        ]);
-        for waiter in waiters(waits, lock) {
-            table.push(vec![
-                json!("waits"),
-                json!(waiter.as_u64()),
-                format_time(waiter),
-                Value::Null,
-            ]);
-        }
-    }
-    for version in versions {
-        let at = version.committed;
-        let value = output::escaped(&version.value);
-        table.push(vec![json!("committed"), json!(at.as_u64()), format_time(at), value]);
-    }
-    table
-}
-
-fn locks_table(locks: &[TxnLock], waits: &[LockWait], now: SystemTime) -> Table {
-    let mut table = Table::new(&[
-        "key",
-        "held for",
-        "transaction",
-        "began",
-        "age",
-        "client",
-        "primary",
-        "waited for by",
+    table.push(vec![
+        output::timestamp(start),
+        json!(outcome),
+        json!(committed),
+        json!(resolved.locks),
     ]);
-    for lock in locks {
-        let waiters: Vec<String> =
-            waiters(waits, lock).map(|waiter| waiter.as_u64().to_string()).collect();
-        let age = output::format_duration(output::elapsed_since(lock.start.physical_ms, now));
-        table.push(vec![
-            output::escaped(&lock.key),
-            json!(lock.kind),
-            json!(lock.start.as_u64()),
-            format_time(lock.start),
-            json!(age),
-            json!(if lock.expired { "silent" } else { "alive" }),
-            output::escaped(&lock.primary),
-            if waiters.is_empty() { Value::Null } else { json!(waiters.join(",")) },
-        ]);
-    }
-    table
+    output::emit_done(&table.render(options.output_args.format()))
 }

@@ -35,9 +35,9 @@ pub struct ListArgs {
     prefix: Option<String>,
     #[command(flatten)]
     kind: KindFlags,
-    /// Maximum number of regions
-    #[arg(long, value_name = "COUNT", default_value_t = 100_000)]
-    limit: usize,
+    /// Maximum number of regions [default: all]
+    #[arg(long, value_name = "COUNT")]
+    limit: Option<usize>,
     #[command(flatten)]
     common: AdminArgs,
 }
@@ -48,7 +48,8 @@ pub(super) async fn list(ListArgs { prefix, kind, limit, common }: ListArgs) -> 
     let placement = common.connection.placement_client().await?;
     let kind = kind.resolve(&placement).await?;
     let used = kind.unwrap_or(KeyKind::Raw);
-    let regions = scan(&placement, used, used.prefix(&prefix), limit.max(1)).await?;
+    let limit = limit.map_or(usize::MAX, |limit| limit.max(1));
+    let regions = scan(&placement, used, used.prefix(&prefix), limit).await?;
     let format = common.output_args.format();
     let table = RegionListing::measured(&placement, regions, kind).await.table(format);
     emit_named(&placement, format, table).await?;
