@@ -4,16 +4,20 @@
 use bytes::Bytes;
 use prost::Message;
 use quorate_consensus::time::Instant;
-use quorate_proto::memcomparable;
+use quorate_proto::{Term, Tso, memcomparable};
 use quorate_store::core::execution::result::{RequestFailure, RequestOutput};
-use quorate_store::core::format::command::put_all;
+use quorate_store::core::format::command::{put_all, txn_writes};
+use quorate_store::core::mvcc::{CommitMode, MvccReader, Prewrite, PrewriteStep, prewrite};
 use quorate_store::core::request::{
     ClientRequest, MAX_STREAMED_BYTES, Measurement, PagedRead, ReadStep,
 };
 use quorate_store::core::{ReadMode, RegionError};
-use quorate_wire::kvrpcpb::{Context, KvPair, RawScanRequest, RawScanResponse};
+use quorate_wire::kvrpcpb::{
+    Context, KvPair, RawScanRequest, RawScanResponse, ScanRequest, ScanResponse, TxnContext,
+};
 use quorate_wire::tikvpb::batch_commands_request::request::Cmd as RequestCmd;
 
+use super::transactions::puts;
 use super::world::{World, child, context, region, stamp};
 
 const ROWS: usize = 2_500;
@@ -83,4 +87,39 @@ fn the_first_pass_refuses_an_oversized_response_and_a_changed_region() {
     assert!(matches!(refusal(&world, 1_000), RegionError::ResponseTooLarge { limit: 1_000, .. }));
     world.split(1, vec![child(3, "r01")]);
     assert!(matches!(refusal(&world, MAX_STREAMED_BYTES), RegionError::EpochNotMatch { .. }));
+}
+
+#[test]
+fn a_paged_scan_repeats_only_the_first_lock_of_an_empty_value_in_its_response() {
+    let mut world = world();
+    let keys = Vec::from_iter((0..ROWS).map(|at| format!("t{at:05}")));
+    let mut pairs = Vec::from_iter(keys.iter().map(|key| (key.as_str(), "")));
+    pairs[0].1 = "not empty";
+    let request = Prewrite { mode: CommitMode::TwoPhase, ..puts(10, &pairs) };
+    let step = prewrite(&MvccReader::new(&world.engine, Tso::ZERO), request);
+    let Ok(PrewriteStep::Ready(effect)) = step else { panic!("not prewritten") };
+    let locks = txn_writes(stamp(&world.region(1), 0), Term(0), &effect.writes, Tso::ZERO);
+    world.apply(1, locks.unwrap());
+
+    let Context { region_id, region_epoch, peer, .. } = context(&world.region(1));
+    let context = Some(TxnContext { region_id, region_epoch, peer, ..Default::default() });
+    let request = ScanRequest { context, limit: u32::MAX, version: 20, ..Default::default() };
+    let Some((_, Ok(ClientRequest::Read(read)))) =
+        ClientRequest::parse(RequestCmd::Scan(request.into()))
+    else {
+        panic!("not a read");
+    };
+    let reads = world.read_path();
+    let ReadStep::Execute(permit) = read.next(&reads, Instant::from_millis(1_000)) else {
+        panic!()
+    };
+    let mut encoded = Vec::new();
+    let keep = &mut |page: Bytes| {
+        encoded.extend(page);
+        true
+    };
+    read.paged(&reads, &permit).unwrap().encode(keep).unwrap();
+    let response = ScanResponse::decode(&encoded[..]).unwrap();
+    assert_eq!(response.pairs.len(), ROWS);
+    assert_eq!(response.error.unwrap().locked.unwrap().key, "t00001");
 }

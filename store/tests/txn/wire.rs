@@ -38,6 +38,39 @@ fn a_locked_key_is_a_pair_with_its_lock() {
     assert_eq!(response.error, None);
 }
 
+/// The Go client would drop such a key if only its pair had the lock.
+#[test]
+fn a_scan_repeats_a_lock_in_its_response_only_if_the_value_may_be_empty() {
+    let put = |value| MutationKind::Put(key(value));
+    for (committed, locked, may_be_empty) in [
+        (None, put(""), true),
+        (Some("v"), put(""), true),
+        (Some(""), put("v"), true),
+        (Some(""), MutationKind::Delete, true),
+        (None, put("v"), false),
+        (Some("v"), MutationKind::Delete, false),
+    ] {
+        let world = World::default();
+        world.write(1, "a", "", 2);
+        if let Some(value) = committed {
+            world.write(3, "k", value, 4);
+        }
+        world.prewrite(&Txn::put(10, "b", "v").and("k", locked).and_put("z", "v")).unwrap();
+        for (reverse, key_only) in [(false, false), (false, true), (true, false), (true, true)] {
+            let request = kvrpcpb::ScanRequest { limit: 9, reverse, key_only, ..<_>::default() };
+            let read = |max_bytes| {
+                let scan = parse_scan(&request, &KeyRange::default(), max_bytes);
+                read_scan(&world.view(), &ReadAt::new(ts(20)), &scan).unwrap()
+            };
+            let response = read(usize::MAX).unwrap();
+            let locks = Vec::from_iter(response.pairs.iter().filter_map(|it| it.error.as_deref()));
+            assert_eq!((response.pairs.len(), locks.len()), (4, 3));
+            assert_eq!(response.error.as_ref(), may_be_empty.then_some(locks[1]), "{committed:?}");
+            assert_eq!(read(prost::Message::encoded_len(&response) - 1), None);
+        }
+    }
+}
+
 /// On an unrequested `one_pc_commit_ts`, the Go client exits its process and the Rust client
 /// panics.
 #[test]

@@ -183,7 +183,13 @@ fn range_of(start: &[u8], end: &[u8]) -> Result<KeyRange, MvccError> {
 fn select_locks(keys: &[Bytes]) -> LockSelection {
     match keys {
         [] => LockSelection::all(),
-        keys => LockSelection::Keys(keys.iter().map(|key| Key::new(key)).collect()),
+        keys => {
+            // A scan's response can report a lock twice, and the client may then name it twice.
+            let mut keys: Vec<Key> = keys.iter().map(|key| Key::new(key)).collect();
+            keys.sort_unstable();
+            keys.dedup();
+            LockSelection::Keys(keys)
+        }
     }
 }
 

@@ -7,13 +7,16 @@
 use bytes::Bytes;
 use quorate_engine::{Cf, Reader};
 use quorate_proto::{RegionId, Tso};
+use quorate_wire::kvrpcpb::ScanResponse;
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
 
 use super::collect::{Collector, PairSink};
 use super::{AdmittedRead, LockScan, RawScan, ReadError, ReadMode, ReadPath, TxnRead};
 use crate::core::execution::result::RequestOutput;
 use crate::core::format::region_error::RegionError;
-use crate::core::mvcc::wire::{batch_get_response, parse_scan, scan_lock_response, scan_response};
+use crate::core::mvcc::wire::{
+    batch_get_response, empty_value_lock, parse_scan, scan_lock_response, scan_response,
+};
 use crate::core::mvcc::{self, Key, MvccError, MvccReader, Row, ScanSpans, TxnFailure};
 
 /// A page ends once it holds at least this many bytes.
@@ -132,6 +135,7 @@ impl RegionSnapshot {
         let mut pages = RowPages::new(|rows| sink(respond(Ok(rows)).into()));
         let mut visit = |row: Row| pages.push(mvcc::row_bytes(&row), row);
         let view = self.view();
+        let mut lock_error = None;
         let result = match read {
             TxnRead::Get(..) => panic!("a single-key get cannot be read in pages"),
             TxnRead::BatchGet(at, keys) => {
@@ -147,11 +151,24 @@ impl RegionSnapshot {
                 &view,
                 at,
                 &parse_scan(req, self.permit.range(), usize::MAX),
-                &mut visit,
+                &mut |row| {
+                    if lock_error.is_none() {
+                        lock_error = empty_value_lock(&view, at, &row);
+                    }
+                    visit(row)
+                },
             ),
         };
         match result {
-            Ok(_) => Ok(pages.finish().map(|()| None)?),
+            Ok(_) => {
+                pages.finish()?;
+                // Only one page may have an error, because the client would merge their fields.
+                if let Some(error) = lock_error.transpose()? {
+                    let page = ScanResponse { error: Some(error), ..ScanResponse::default() };
+                    sink(ResponseCmd::Scan(page.into()).into())?;
+                }
+                Ok(None)
+            }
             Err(TxnFailure::Txn(error)) => Ok(Some(respond(Err(error)))),
             Err(TxnFailure::Engine(error)) => Err(error.into()),
         }

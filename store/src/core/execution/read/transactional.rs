@@ -12,7 +12,7 @@ use super::{AdmittedRead, ReadError, ReadMode, ReadPath};
 use crate::core::format::region_error::RegionError;
 use crate::core::mvcc::wire::{
     COMMIT_TS_BYTES, batch_get_response, get_response, parse_scan, read_page, read_ranges,
-    scan_response,
+    read_scan, scan_response,
 };
 use crate::core::mvcc::{self, Key, Leadership, MvccError, MvccReader, ReadAt, TxnFailure};
 use crate::core::state::directory::AdmittedRegion;
@@ -151,9 +151,7 @@ impl ReadPath {
                             read_page(view, at, scan, page).map(Some)
                         }
                         Some(page) => read_ranges(view, at, &scan, &req.ranges, page).map(Some),
-                        None => {
-                            Ok(mvcc::scan(view, at, &scan)?.map(|rows| scan_response(Ok(rows))))
-                        }
+                        None => read_scan(view, at, &scan),
                     }
                 })?;
                 check_size(permit, !matches!(found, Ok(None)))?;

@@ -5,11 +5,14 @@
 //! region errors earlier.
 
 mod blind;
+mod empty_values;
 mod page;
 mod requests;
 mod responses;
 
 pub use self::blind::{blind_commit_response, parse_blind_commit};
+pub(in crate::core) use self::empty_values::empty_value_lock;
+pub use self::empty_values::read_scan;
 pub use self::page::{read_page, read_ranges, span_ranges};
 pub use self::requests::{
     check_txn_keys, clip_to_region, parse_check_txn_status, parse_enum, parse_lock_ttl,
