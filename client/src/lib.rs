@@ -107,9 +107,10 @@ pub use dispatch::client::{Client, KvPair, RegionRoute};
 #[doc(hidden)]
 pub use dispatch::client_io::ClientIo;
 pub use placement::{PlacementClient, PlacementOptions, RegionInfo, Timestamp};
+pub use quorate_proto::KeyRange;
 pub use quorate_proto::tls::{CertificateError, Dialer, TlsFiles};
-pub use quorate_proto::{KeyRange, checksum::Checksum};
 pub use quorate_wire::alignment::MAX_SEQUENCE_VALUES;
+pub use quorate_wire::checksum::Checksum;
 pub use raw::operation::{Operation, OperationStatus};
 pub use raw::scan::Scan;
 pub use raw::single::{Swap, Ttl};

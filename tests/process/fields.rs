@@ -162,7 +162,7 @@ async fn request_fields_are_honoured_or_rejected() {
         replica.store.raw_batch_scan(scan).await.unwrap().into_inner().region_error,
         "family",
     );
-    let sum = RawChecksumRequest { context: raw, algorithm: 1, ranges: Vec::new() };
+    let sum = RawChecksumRequest { context: raw, algorithm: 1, ..Default::default() };
     assert_not_retryable(
         replica.store.raw_checksum(sum).await.unwrap().into_inner().region_error,
         "algorithm",

@@ -19,7 +19,7 @@ use crate::{
         limits::check_pair,
     },
     dispatch::{
-        client::Client,
+        client::{Client, KvPair},
         parts::{BatchSpec, WRITE_ITEMS},
     },
     placement::Timestamp,
@@ -52,15 +52,8 @@ impl BulkScan {
     ///
     /// # Errors
     /// [`Error::InvalidArgument`] if the range is invalid.
-    pub fn raw(client: &Client, KeyRange { start, end }: KeyRange) -> Result<Self> {
-        let scan = ScanRequest {
-            start,
-            end,
-            limit: usize::MAX,
-            key_only: false,
-            reverse: false,
-            cf: EXPIRY_CF,
-        };
+    pub fn raw(client: &Client, range: KeyRange) -> Result<Self> {
+        let scan = expiry_scan(range, usize::MAX);
         Ok(Self { client: client.clone(), paging: BulkPaging::Raw(client.inner.paging(scan)?) })
     }
 
@@ -105,26 +98,42 @@ impl BulkScan {
         {
             return Ok(None);
         }
-        // With `EXPIRY_CF`, each value ends with its 8-byte expiry time, or `u64::MAX` for none.
-        let records = pairs.into_iter().map(|(key, mut value)| {
-            let expires_ms = value.split_off(value.len().checked_sub(8)?).get_u64();
-            Some(BulkRecord {
-                key,
-                value,
-                expires_ms: Some(expires_ms).filter(|ms| *ms < u64::MAX),
-            })
-        });
-        let missing_expiry = || Error::Refused {
-            operation: "scan",
-            reason: "the store's response has no expiry time".to_owned(),
-        };
-        Ok(Some(records.collect::<Option<_>>().ok_or_else(missing_expiry)?))
+        Ok(Some(split_expiries(pairs)?))
     }
 }
 
+/// Returns the request for the first `limit` raw keys of a range, with their expiry times.
+fn expiry_scan(KeyRange { start, end }: KeyRange, limit: usize) -> ScanRequest {
+    ScanRequest { start, end, limit, key_only: false, reverse: false, cf: EXPIRY_CF }
+}
+
+/// Parses the result of an [`expiry_scan`], in which each value ends with its 8-byte expiry time,
+/// or `u64::MAX` for none.
+fn split_expiries(pairs: Vec<KvPair>) -> Result<Vec<BulkRecord>> {
+    let records = pairs.into_iter().map(|(key, mut value)| {
+        let expires_ms = value.split_off(value.len().checked_sub(8)?).get_u64();
+        Some(BulkRecord { key, value, expires_ms: Some(expires_ms).filter(|ms| *ms < u64::MAX) })
+    });
+    records.collect::<Option<_>>().ok_or_else(|| Error::Refused {
+        operation: "scan",
+        reason: "the store's response has no expiry time".to_owned(),
+    })
+}
+
 impl Client {
-    /// Writes raw keys with their remaining TTL, rounded up to whole seconds, and returns the
-    /// number of expired records that were skipped. Like [`Client::batch_put`], it is not atomic.
+    /// Like [`Client::scan`], but returns the expiry times too.
+    ///
+    /// # Errors
+    /// As [`Client::get`].
+    #[doc(hidden)]
+    pub async fn scan_records(&self, range: KeyRange, limit: usize) -> Result<Vec<BulkRecord>> {
+        let scan = expiry_scan(range, limit);
+        split_expiries(self.inner.scan("scan", scan, self.inner.read_options).await?)
+    }
+
+    /// Writes raw keys with their expiry times, and returns the number of records that were skipped
+    /// because they have expired by placement's clock. Like [`Client::batch_put`], it is not atomic.
+    /// Stores before release 0.2.0 round the remaining time up to whole seconds.
     ///
     /// # Errors
     /// As [`Client::batch_put`].
@@ -153,6 +162,7 @@ impl Client {
                     context: Some(context),
                     pairs: records.iter().map(pair).collect(),
                     ttls: records.iter().map(ttl).collect(),
+                    expires_ms: records.iter().map(|it| it.expires_ms.unwrap_or(0)).collect(),
                     ..Default::default()
                 })
             },

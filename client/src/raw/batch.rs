@@ -132,6 +132,7 @@ impl Client {
                         ttl,
                         for_cas: false,
                         ttls: Vec::new(),
+                        expires_ms: Vec::new(),
                     })
                 },
             };

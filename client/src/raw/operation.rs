@@ -1,5 +1,6 @@
 //! Named writes: a user-chosen idempotency key deduplicates a write across calls and processes.
 
+use std::ops::ControlFlow;
 use std::{fmt, time::Duration};
 
 use bytes::Bytes;
@@ -214,7 +215,7 @@ impl Operation {
             // Only leaders can confirm that the write does not exist.
             let on_response = |response: &StoreResponse| {
                 status = status.max(parse(response)?);
-                Some(())
+                Some(ControlFlow::Continue(()))
             };
             self.client
                 .inner

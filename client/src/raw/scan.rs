@@ -211,7 +211,7 @@ impl Client {
 }
 
 impl Inner {
-    async fn scan(
+    pub(crate) async fn scan(
         &self,
         operation: &'static str,
         scan: ScanRequest,

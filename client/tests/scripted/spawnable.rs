@@ -97,6 +97,7 @@ futures! {
         reverse_scan(any, text, text, any), reverse_scan_with(any, text, text, any, any),
         scan(any, text, text, any), scan_keys(any, text, text, any),
         scan_with(any, text, text, any, any), settle(any, any), timed_watch(any, range),
+        scan_records(any, any, any), tikv_checksum(any, any),
         transaction(any, body), try_transaction(any, body),
         transaction_with_commit_ts(any, body), transaction_within_deadline(any, body),
         ttl(any, text), txn_locks(any, text, text, any), watch(any, range),

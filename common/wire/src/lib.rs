@@ -8,6 +8,7 @@
 
 pub mod alignment;
 pub mod change_id;
+pub mod checksum;
 pub mod clock_offset;
 pub mod footprint;
 pub mod generation;

@@ -47,6 +47,9 @@ features! {
     /// restore the data without its roles.
     ConfigurationInBackups: 20, "[backups](backup.md#limits) that no older release restores without \
         their roles";
+    /// Stores return the sum of a range's hashes. Older stores return only TiKV's checksum.
+    HashedChecksums: 20, "[checksums](usage.md#checksums) that stores compute; before, the client \
+        downloads the range";
     /// A store without a `host` label is on the host of its address. An older placement leader
     /// would move the replicas back.
     DerivedHosts: 20, "replicas that are spread over [hosts](zones.md) without labels";

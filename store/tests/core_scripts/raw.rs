@@ -7,12 +7,14 @@ use quorate_engine::Cf;
 use quorate_proto::limits::{KNOWN_VERSION, TIMED_WATCH_SINCE, TIMED_WATCH_TAG};
 use quorate_store::core::execution::read::WatchPolls;
 use quorate_store::core::execution::result::{RequestFailure, RequestOutput};
-use quorate_store::core::format::command;
+use quorate_store::core::format::{command, value};
 use quorate_store::core::request::{ClientRequest, ReadStep, RequestKind, to_wire};
 use quorate_store::core::state::journal::{operations, watch_log};
 use quorate_store::core::{ApplyResponse, ReadMode, RegionError, WriteOutput};
+use quorate_wire::checksum::Checksum;
 use quorate_wire::kvrpcpb::{
-    Context, RawCasRequest, RawDeleteRangeRequest, RawGetRequest, RawPutRequest,
+    Context, KeyRange, KvPair, RawBatchPutRequest, RawCasRequest, RawChecksumRequest,
+    RawDeleteRangeRequest, RawGetRequest, RawPutRequest,
 };
 use quorate_wire::raw::{
     Cursor, IncrementRequest, OperationId, WatchRequest, WatchResponse, WatchTimes,
@@ -419,4 +421,59 @@ fn an_increment_sets_the_ttl_only_of_a_key_that_it_creates() {
     world.directory().set_cluster_version(18);
     let refused = too_early.prepare(&world.directory(), NOW).unwrap_err();
     assert!(matches!(refused, RequestFailure::Invalid(why) if why.contains("cluster_version=19")));
+}
+
+#[test]
+fn a_batch_can_name_the_exact_end_of_each_ttl() {
+    let load = |expires_ms: Vec<u64>| {
+        move |context| {
+            let pair = |key: &'static str| KvPair { key: key.into(), ..KvPair::default() };
+            RequestCmd::RawBatchPut(RawBatchPutRequest {
+                context,
+                pairs: vec![pair("a"), pair("b")],
+                ttls: vec![2, 0],
+                expires_ms: expires_ms.clone(),
+                ..Default::default()
+            })
+        }
+    };
+    let mut world = world();
+    for (sent, stored) in [(vec![], NOW + 2_000), (vec![NOW + 1_234, 0], NOW + 1_234)] {
+        write(&mut world, 1, NOW, load(sent));
+        let expiries = [b"a", b"b"]
+            .map(|key| value::parse(&world.engine.get(Cf::Data, key).unwrap().unwrap()).unwrap().1);
+        assert_eq!(expiries, [stored, value::NEVER]);
+    }
+    let (_, incomplete) = ClientRequest::parse(load(vec![NOW])(None)).unwrap();
+    assert!(matches!(incomplete, Err(RequestFailure::Invalid(why)) if why.contains("expiry")));
+}
+
+#[test]
+fn a_checksum_has_a_hash_only_on_request_and_from_version_20() {
+    let mut world = world();
+    world.put(1, "a", "1");
+    world.put(1, "b", "2");
+    let mut expected = Checksum::of(b"a", b"1");
+    expected += Checksum::of(b"b", b"2");
+    let hash = expected.hash.to_be_bytes();
+    for (version, with_hash, hash) in [(20, true, &hash[..]), (20, false, &[]), (19, true, &[])] {
+        let request = |context| {
+            let ranges = vec![KeyRange::default()];
+            RequestCmd::RawChecksum(RawChecksumRequest { context, algorithm: 0, ranges, with_hash })
+        };
+        let ClientRequest::Read(mut read) = parse(&world, 1, request) else {
+            panic!("expected a read")
+        };
+        world.directory().set_cluster_version(version);
+        read.read_index_applied();
+        let reads = world.read_path();
+        let ReadStep::Execute(permit) = read.next(&reads, Instant(0)) else {
+            panic!("the read was refused")
+        };
+        let output = read.execute(&reads, &permit, ReadMode::Blocking).unwrap();
+        let ResponseCmd::RawChecksum(sum) = to_wire(RequestKind::Checksum, Ok(output)) else {
+            panic!("expected a checksum")
+        };
+        assert_eq!((sum.checksum, &sum.hash[..]), (expected.crc64, hash));
+    }
 }

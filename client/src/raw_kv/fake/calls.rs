@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
-use quorate_proto::{KeyRange, checksum::Checksum};
+use quorate_proto::KeyRange;
+use quorate_wire::checksum::Checksum;
 
 use super::{Fake, FakeState, FakeWatch};
 use crate::{

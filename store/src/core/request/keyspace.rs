@@ -80,11 +80,8 @@ fn clamp(first: &mut Bytes, second: &mut Bytes) {
 
 /// Returns the write with its keys in their stored form, for a region with the given range.
 pub(super) fn stored_write(write: &RawWrite, region: &KeyRange) -> RawWrite {
-    let encode_pair = |pair: &RawPair| RawPair {
-        key: encoded(&pair.key),
-        value: pair.value.clone(),
-        ttl: pair.ttl,
-    };
+    let encode_pair =
+        |pair: &RawPair| RawPair { key: encoded(&pair.key), value: pair.value.clone(), ..*pair };
     match write {
         RawWrite::Put(pair) => RawWrite::Put(encode_pair(pair)),
         RawWrite::BatchPut(pairs) => RawWrite::BatchPut(pairs.iter().map(encode_pair).collect()),
@@ -135,11 +132,11 @@ pub(super) fn stored_read(op: &ReadOp, region: &KeyRange) -> Option<ReadOp> {
         ReadOp::ExpiryScan(scan) => ReadOp::ExpiryScan(encode_scan(scan)),
         ReadOp::BatchScan(scans) => ReadOp::BatchScan(scans.iter().map(encode_scan).collect()),
         ReadOp::Ttl(key) => ReadOp::Ttl(encoded(key)),
-        ReadOp::Checksum { ranges, .. } => {
+        ReadOp::Checksum { ranges, with_hash, .. } => {
             let ranges = ranges
                 .iter()
                 .map(|range| KeyRange::new(encoded(&range.start), encoded(&range.end)));
-            ReadOp::Checksum { ranges: ranges.collect(), is_v2: true }
+            ReadOp::Checksum { ranges: ranges.collect(), is_v2: true, with_hash: *with_hash }
         }
         ReadOp::Transactional(_) | ReadOp::Operation(_) | ReadOp::Locks(_) => return None,
     })

@@ -103,7 +103,7 @@ impl ClientRequest {
                 read(req.context, &req.cf, ReadOp::BatchScan(RawScan::batch(&req))),
             ),
             RequestCmd::RawPut(req) => {
-                let put = RawWrite::Put(RawPair { key: req.key, value: req.value, ttl: req.ttl });
+                let put = RawWrite::Put(RawPair::new(req.key, req.value, req.ttl));
                 (RequestKind::Put, write(req.context, &req.cf, put))
             }
             RequestCmd::RawBatchPut(req) => (RequestKind::BatchPut, batch_put(req)),
@@ -127,7 +127,7 @@ impl ClientRequest {
                 (RequestKind::CompareAndSwap, write(req.context, &req.cf, delete))
             }
             RequestCmd::RawCas(req) => {
-                let pair = RawPair { key: req.key, value: req.value, ttl: req.ttl };
+                let pair = RawPair::new(req.key, req.value, req.ttl);
                 let swap = RawWrite::CompareAndSwap(
                     pair,
                     (!req.previous_not_exist).then_some(req.previous_value),
@@ -193,10 +193,19 @@ fn batch_put(req: RawBatchPutRequest) -> Result<ClientRequest, RequestFailure> {
     if req.ttls.len() > 1 && req.ttls.len() != req.pairs.len() {
         return invalid("wrong TTL count: send one time to live for all pairs, or one for each");
     }
+    if !req.expires_ms.is_empty() && req.expires_ms.len() != req.pairs.len() {
+        return invalid("wrong count of expiry times: send none, or one for each pair");
+    }
+    let mut expiries = req.expires_ms.into_iter();
     // Older clients set only `ttl`.
     let ttls = req.ttls.iter().copied().cycle().chain(std::iter::repeat(req.ttl));
     let pairs = req.pairs.into_iter().zip(ttls);
-    let pairs = pairs.map(|(KvPair { key, value, .. }, ttl)| RawPair { key, value, ttl });
+    let pairs = pairs.map(|(KvPair { key, value, .. }, ttl)| RawPair {
+        key,
+        value,
+        ttl,
+        expires_ms: expiries.next(),
+    });
     write(req.context, &req.cf, RawWrite::BatchPut(pairs.collect()))
 }
 
@@ -206,7 +215,11 @@ fn checksum(req: RawChecksumRequest) -> Result<ClientRequest, RequestFailure> {
     }
     let ranges = req.ranges.into_iter().map(|range| KeyRange::new(range.start_key, range.end_key));
     let is_v2 = req.context.is_some_and(|context| context.api_version == keyspace::API_V2);
-    read(req.context, "", ReadOp::Checksum { ranges: ranges.collect(), is_v2 })
+    read(
+        req.context,
+        "",
+        ReadOp::Checksum { ranges: ranges.collect(), is_v2, with_hash: req.with_hash },
+    )
 }
 
 fn watch(mut req: WatchRequest) -> Result<ClientRequest, RequestFailure> {

@@ -364,6 +364,7 @@ pub(super) enum ReadOp {
     Checksum {
         ranges: Vec<KeyRange>,
         is_v2: bool,
+        with_hash: bool,
     },
     /// The status of the raw write with this operation id.
     Operation(OperationId),
@@ -404,8 +405,8 @@ impl ReadOp {
             ReadOp::Get(key) => reads.get(permit, key, mode).map(RequestOutput::Value),
             ReadOp::BatchGet(keys) => reads.batch_get(permit, keys, mode).map(RequestOutput::Pairs),
             ReadOp::Ttl(key) => reads.ttl(permit, key, mode).map(Into::into),
-            ReadOp::Checksum { ranges, is_v2 } => {
-                reads.checksum(permit, ranges, *is_v2).map(Into::into)
+            ReadOp::Checksum { ranges, is_v2, with_hash } => {
+                reads.checksum(permit, ranges, *is_v2, *with_hash).map(Into::into)
             }
             ReadOp::Operation(id) => reads.operation_status(permit, id).map(Into::into),
             ReadOp::Locks(scan) => reads.scan_locks(permit, scan).map(Into::into),

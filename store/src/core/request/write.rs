@@ -60,6 +60,8 @@ pub(super) struct RawPair {
     pub(super) value: Bytes,
     /// TTL in seconds, or 0 for none.
     pub(super) ttl: u64,
+    /// The exact end of the TTL, which otherwise counts from the write.
+    pub(super) expires_ms: Option<u64>,
 }
 
 impl WriteRequest {
@@ -284,10 +286,15 @@ impl RawWrite {
 }
 
 impl RawPair {
+    pub(super) fn new(key: Bytes, value: Bytes, ttl: u64) -> Self {
+        Self { key, value, ttl, expires_ms: None }
+    }
+
     fn to_write(&self, time_ms: u64) -> Result<Write, CommandError> {
         limits::check_key(&self.key)?;
         limits::check_value(&self.value)?;
-        let value = value::encode(&self.value, expiry(self.ttl, time_ms).unwrap_or(NEVER));
+        let expires_ms = expiry(self.ttl, time_ms).map(|end| self.expires_ms.unwrap_or(end));
+        let value = value::encode(&self.value, expires_ms.unwrap_or(NEVER));
         Ok(Write { key: self.key.clone(), value, ..Write::default() })
     }
 }

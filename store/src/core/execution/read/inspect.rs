@@ -3,16 +3,19 @@
 
 use std::ops::ControlFlow;
 
+use bytes::Bytes;
 use prost::Message;
 use quorate_consensus::multi_raft::{durable_entries, last_entry};
 use quorate_engine::{Cf, Reader};
 use quorate_proto::checksum::Checksum;
 use quorate_proto::limits::MAX_BATCH_ITEMS;
 use quorate_proto::{KeyRange, LogIndex, Term, memcomparable};
+use quorate_wire::checksum::hash_pair;
 use quorate_wire::command::{ApplyState, RegionState, operation_record::Outcome};
 use quorate_wire::kvrpcpb::RawChecksumResponse;
 use quorate_wire::raw::{OperationId, OperationResponse, operation_response::Status};
 use quorate_wire::tikvpb::batch_commands_response::response::Cmd as ResponseCmd;
+use quorate_wire::version::{Feature, allows};
 
 use super::{AdmittedRead, ReadError, ReadPath, RegionError};
 use crate::core::format::command::Commands;
@@ -28,19 +31,24 @@ impl ReadPath {
         permit: &AdmittedRead,
         ranges: &[KeyRange],
         is_v2: bool,
+        with_hash: bool,
     ) -> Result<ResponseCmd, ReadError> {
         if ranges.len() > MAX_BATCH_ITEMS {
             let (region, items, limit) = (permit.region(), ranges.len(), MAX_BATCH_ITEMS);
             return Err(RegionError::TooManyItems { region, items, limit }.into());
         }
         let (snapshot, mut sum) = (self.engine.snapshot(), Checksum::default());
+        let with_hash = with_hash && allows(self.directory.version(), Feature::HashedChecksums);
+        let mut hash = with_hash.then_some(0_u128);
         for range in ranges.iter().filter_map(|range| range.intersection(permit.range())) {
             let mut result = Ok(());
             snapshot.scan_uncached(Cf::Data, &range.start, &range.end, &mut |key, stored| {
                 result = permit.unexpired_value(stored).map(|live| {
                     let Some((value, _)) = live else { return };
                     let user_key = if is_v2 { memcomparable::decode(key).ok() } else { None };
-                    sum += Checksum::of(user_key.as_deref().unwrap_or(key), value);
+                    let key = user_key.as_deref().unwrap_or(key);
+                    sum += Checksum::of(key, value);
+                    hash = hash.map(|hash| hash.wrapping_add(hash_pair(key, value)));
                 });
                 if result.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
             })?;
@@ -52,6 +60,7 @@ impl ReadPath {
             checksum,
             total_kvs,
             total_bytes,
+            hash: hash.map_or_else(Bytes::new, |hash| Bytes::copy_from_slice(&hash.to_be_bytes())),
             ..Default::default()
         }))
     }
