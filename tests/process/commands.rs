@@ -30,7 +30,8 @@ fn up_creates_a_cluster_and_restarts_it() {
     assert_eq!(cluster.run(&["kv", "get", "hello"]).with_code(0).stdout, "world\n");
     let bytes = cluster.run(&["kv", "put", r"b\x00c", r"\xff", "--escapes"]).with_code(0);
     assert_eq!(bytes.stdout, "");
-    assert_eq!(cluster.run(&["kv", "get", r"b\x00c"]).with_code(0).stdout, "\\xff\n");
+    let shown = cluster.run(&["kv", "get", r"b\x00c", "-o", "table"]).with_code(0);
+    assert_eq!(shown.stdout, "\\xff\n");
     let scan = cluster.run(&["kv", "scan"]).with_code(0);
     assert_eq!(scan.stdout, "b\\x00c\t\\xff\nhello\tworld\n");
     let reverse = cluster.run(&["kv", "scan", "--reverse", "--limit", "1"]).with_code(0);

@@ -93,9 +93,10 @@ async fn keys_of_any_bytes(cluster: &Cluster, client: &Client) {
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     let pairs = json.as_array().unwrap();
     assert_eq!((pairs.len(), output.lines().count()), (3, 3));
-    let escaped_key = pairs[0]["key"].as_str().unwrap();
+    assert_eq!(pairs[0]["encoding"], "base64");
+    let (escaped_key, _) = output.split_once('\t').unwrap();
     assert_eq!(quorate_proto::key::parse(escaped_key).unwrap(), key);
-    let got = cluster.quorate(&["kv", "get", escaped_key, "-o", "plain"]).with_code(0).stdout;
+    let got = cluster.quorate(&["kv", "get", escaped_key, "-o", "table"]).with_code(0).stdout;
     assert_eq!(got.trim_end_matches('\n'), escaped_key);
 
     client.delete_all().await.unwrap();

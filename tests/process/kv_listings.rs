@@ -7,6 +7,7 @@ use serde_json::json;
 
 use crate::interactive::sh;
 use crate::kv::{kv, kv_json};
+use crate::kv_output::terminal_lines;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn listings_cover_both_kinds_of_keys_across_regions() {
@@ -19,7 +20,7 @@ async fn listings_cover_both_kinds_of_keys_across_regions() {
     for kind in ["", "--txn"] {
         sh(&cluster, &format!("$Q region split {kind} user/0500 user/1000")).with_code(0);
         kv(&cluster, &format!("import in.tsv {kind}"), 0);
-        a_scan_says_if_there_is_more(&cluster, kind);
+        only_a_terminal_gets_a_first_page(&cluster, kind);
         ls_lists_and_counts_prefixes(&cluster, kind, &long);
         kv(&cluster, &format!("delete-range --all --yes {kind}"), 0);
     }
@@ -28,19 +29,27 @@ async fn listings_cover_both_kinds_of_keys_across_regions() {
     sh(&cluster, "$Q keyspace create shop && $Q region split --keyspace 1 a").with_code(0);
 }
 
-fn a_scan_says_if_there_is_more(cluster: &Cluster, kind: &str) {
-    for (flags, rows, has_note) in [
-        ("--prefix user/", 100, true),
-        ("--prefix user/ --reverse --keys-only", 100, true),
-        ("--prefix few/ --timeout 1m", 100, false),
-        ("--prefix few/ --reverse", 100, false),
-        ("--prefix user/ --limit 7", 7, false),
-        ("--prefix user/ --all --keys-only", 1_501, false),
+fn only_a_terminal_gets_a_first_page(cluster: &Cluster, kind: &str) {
+    for (command, rows_in_pipe, rows_on_terminal) in [
+        ("scan --prefix user/", 1_501, 100),
+        ("scan --prefix user/ --reverse --keys-only", 1_501, 100),
+        ("scan --prefix few/ --timeout 1m", 100, 100),
+        ("scan --prefix few/ --reverse", 100, 100),
+        ("scan --prefix user/ --all --keys-only", 1_501, 1_501),
+        ("ls user/", 1_501, 100),
+        ("ls few/", 100, 100),
     ] {
-        let output = sh(cluster, &format!("$Q kv scan {kind} {flags}")).with_code(0);
-        let seen = (output.stdout.lines().count(), output.stderr.contains("use --all"));
-        assert_eq!(seen, (rows, has_note), "{kind} {flags}: {}", output.stderr);
+        let piped = sh(cluster, &format!("$Q kv {command} {kind}")).with_code(0);
+        assert_eq!(piped.stdout.lines().count(), rows_in_pipe, "{command} {kind}");
+        assert!(!piped.stderr.contains("use --all"), "{}", piped.stderr);
+        let lines = terminal_lines(cluster, &format!("kv {command} {kind} -o plain"));
+        let rows = lines.iter().filter(|line| !line.starts_with("note: ")).count();
+        assert_eq!(rows, rows_on_terminal, "{command} {kind}");
+        let has_note = lines.iter().any(|line| line.contains("use --all"));
+        assert_eq!(has_note, rows_on_terminal < rows_in_pipe, "{command} {kind}");
     }
+    let limited = sh(cluster, &format!("$Q kv scan {kind} --prefix user/ --limit 7")).with_code(0);
+    assert_eq!((limited.stdout.lines().count(), limited.stderr.as_str()), (7, ""));
     let last = format!("scan {kind} --prefix user/ --keys-only --reverse --limit 1");
     assert_eq!(kv(cluster, &last, 0), "user/1499/name\n");
     assert_eq!(kv_json(cluster, &last, 0), json!([{"key": "user/1499/name"}]));
@@ -59,13 +68,8 @@ fn ls_lists_and_counts_prefixes(cluster: &Cluster, kind: &str, long: &str) {
     assert_eq!(ls("f --delimiter w/"), "few\nfew/\n");
     assert_eq!(ls(r"--delimiter '\xff' '\xff'"), "\\xff\\xff\n");
     assert_eq!(ls("nothing -o json"), "[]\n");
-    let all = kv_json(cluster, &format!("ls {kind} user/ --all --sizes"), 0);
+    let all = kv_json(cluster, &format!("ls {kind} user/ --sizes"), 0);
     assert_eq!(all.as_array().unwrap().len(), 1_501);
     assert_eq!(all[0], json!({"name": "user/", "is_prefix": false, "keys": 1, "bytes": 5}));
     assert_eq!(all[9], json!({"name": "user/0008/", "is_prefix": true, "keys": 1, "bytes": 17}));
-    for (prefix, has_note) in [("user/", true), ("few/", false)] {
-        let output = sh(cluster, &format!("$Q kv ls {kind} {prefix}")).with_code(0);
-        let seen = (output.stdout.lines().count(), output.stderr.contains("there are more"));
-        assert_eq!(seen, (100, has_note), "{output:?}");
-    }
 }

@@ -92,7 +92,7 @@ async fn a_pasted_transaction_commits_whole_or_not_at_all() {
 async fn results_that_could_be_misread_come_with_a_note() {
     let cluster = Cluster::start(ClusterShape::small()).await;
     for (lines, printed, note) in [
-        (r"put a 1\x0a2; get a", "1\\x0a2\n", "--raw"),
+        (r"put a 1\x0a2; get a -o table", "1\\x0a2\n", "--raw"),
         ("delete a*", "", "delete-range --prefix"),
         ("scan --prefix a*", "", "not a wildcard"),
     ] {

@@ -56,6 +56,7 @@ mod key_kinds;
 mod kills;
 mod kv;
 mod kv_listings;
+mod kv_output;
 mod kv_shell;
 mod kv_tables;
 mod kv_txn;

@@ -77,6 +77,7 @@ async fn a_renewed_reservation_ends_with_its_grant_or_by_command() {
     let listed = cluster.run("admin", "reservation list --key shop/1 -o json").with_code(0);
     let listed: Value = serde_json::from_str(&listed.stdout).unwrap();
     let id = listed[0]["id"].as_str().unwrap();
+    assert_eq!(listed[0]["transaction"], "1");
     assert_eq!(["owner", "start", "end"].map(|it| &listed[0][it]), ["shop", "shop/", "shop0"]);
 
     for (id, selector) in [(u64::MAX, id), (2, "--owner shop")] {
