@@ -92,8 +92,8 @@ pub(super) async fn delete_range(args: DeleteRangeArgs, cluster: &LazyClient) ->
     if !args.yes {
         confirm(client, kind, range.clone(), &what).await?;
     }
-    let mut document =
-        json!({"start": key::display(&range.start), "end": key::display(&range.end)});
+    let bounds = [("start", Some(&range.start[..])), ("end", Some(&range.end[..]))];
+    let mut document = output::json_record(json!({}), &bounds);
     let view = ReadView::newest(client, kind).await?;
     let text = match view.timestamp() {
         None => {

@@ -1,5 +1,6 @@
 //! `quorate kv import --dry-run`: checks a whole file, and shows its first records. It needs no cluster.
 
+use quorate_client::KvPair;
 use quorate_proto::key;
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -20,14 +21,14 @@ pub(super) async fn check(
     mut progress: FileProgress,
 ) -> CliResult {
     let file = display_name(&args.file);
-    let mut first = Vec::new();
+    let mut first: Vec<KvPair> = Vec::new();
     let mut bad_lines = 0;
     while let Some(event) = events.recv().await {
         match event {
             ImportEvent::Batch(pairs, position) => {
                 progress.advance(pairs.len() as u64, position);
                 let shown = pairs.iter().take(SHOWN_RECORDS - first.len());
-                first.extend(shown.map(|(key, value)| (key::display(key), key::display(value))));
+                first.extend(shown.cloned());
             }
             ImportEvent::Bad(number, why) => {
                 bad_lines += 1;
@@ -46,14 +47,16 @@ pub(super) async fn check(
     let text = match args.output_args.format() {
         Format::Json => {
             let first = Vec::from_iter(
-                first.iter().map(|(key, value)| json!({"key": key, "value": value})),
+                first.iter().map(|(key, value)| output::json_pair(key, Some(value))),
             );
             json!({"dry_run": true, "records": records, "bad_lines": bad_lines, "first": first})
                 .to_string()
         }
         Format::Table | Format::Plain => {
-            let first: String =
-                first.iter().map(|(key, value)| format!("{key}\t{value}\n")).collect();
+            let first: String = first
+                .iter()
+                .map(|(key, value)| key::display(key) + "\t" + &key::display(value) + "\n")
+                .collect();
             let (records, bad_lines) =
                 (output::plural(records, "record"), output::plural(bad_lines, "bad line"));
             format!("{first}dry run: {records} and {bad_lines}; nothing was written")

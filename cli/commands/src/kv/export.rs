@@ -49,7 +49,7 @@ pub(crate) struct ExportArgs {
     /// File format [default: from the file extension, or else tsv]
     #[arg(long, value_enum)]
     format: Option<FileFormat>,
-    /// Do not escape text that a spreadsheet would evaluate: it starts with =, +, - or @
+    /// Do not escape text that a spreadsheet would evaluate, such as =A1, +1, -A1 or @x
     #[arg(long)]
     allow_formulas: bool,
     /// Resume an interrupted export

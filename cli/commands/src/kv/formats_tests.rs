@@ -97,13 +97,24 @@ fn formulas_are_escaped_and_come_back_unchanged() {
         assert_eq!(next().unwrap().unwrap().pair.unwrap(), pairs[0]);
         text.strip_prefix(b"key,value,encoding\n").unwrap_or(&text).escape_ascii().to_string()
     };
-    for value in ["=1", "+1", "-1", "@a", " =1", "\t=1", "\"=1", "＝1", "a;=1", "a\n=1"] {
+    for value in [
+        "=1", "+1", "-1+2", "-A1", "-", "-inf", "\t-1", "\r-1", "-1;=1", "@a", " =1", "\t=1",
+        "\"=1", "＝1", "a;=1", "a\n=1",
+    ] {
         let row = encode(FileFormat::Csv, value.as_bytes(), Formulas::Escape);
         assert!(row.ends_with(",base64\\n"), "{value:?}: {row}");
     }
     assert_eq!(encode(FileFormat::Csv, b"\xfb", Formulas::Escape), r"aw==, +w==,base64\n");
     assert_eq!(encode(FileFormat::Csv, b"a=1; -b", Formulas::Escape), r"k,a=1; -b,\n");
-    assert_eq!(encode(FileFormat::Csv, b"-1", Formulas::Allow), r"k,-1,\n");
+    assert_eq!(encode(FileFormat::Csv, b"-A1", Formulas::Allow), r"k,-A1,\n");
+    for number in ["-30", "-1.5", "-.5", "-1e5", "-2.5E-3"] {
+        let encode = |format| encode(format, number.as_bytes(), Formulas::Escape);
+        assert_eq!(encode(FileFormat::Csv), format!(r"k,{number},\n"));
+        assert_eq!(encode(FileFormat::Tsv), format!(r"k\t{number}\n"));
+    }
+    assert_eq!(encode(FileFormat::Tsv, b"-1+2", Formulas::Escape), r"k\t\\x2d1+2\n");
+    assert!(!Formulas::Escape.escapes_csv_row("-1", "5 degrees"));
+    assert!(Formulas::Escape.escapes_csv_row("-1", "5+SUM(A1)"), "-1,5 is a number in German");
     assert_eq!(encode(FileFormat::Tsv, b"=1", Formulas::Escape), r"k\t\\x3d1\n");
     assert_eq!(encode(FileFormat::Tsv, b"=1", Formulas::Allow), r"k\t=1\n");
 }

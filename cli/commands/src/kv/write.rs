@@ -187,8 +187,8 @@ pub(super) async fn incr(
             sum
         }
     };
-    let key = key::display(&parse_bytes(key, "key")?);
-    let document = json!({"key": key, "value": sum});
+    let key = parse_bytes(key, "key")?;
+    let document = output::json_record(json!({"value": sum}), &[("key", Some(&key))]);
     emit_written(cluster, &result_line(args.common.output_args.format(), sum, &document))
 }
 
