@@ -31,9 +31,10 @@ pub(super) async fn checksum(args: ChecksumArgs, cluster: &LazyClient) -> CliRes
         // Stores compute checksums only for raw keys.
         Some(_) => RangeReader::with(&view, range.clone(), false, sum_pages).await?,
     };
-    let mut table = Table::new(&["crc64", "keys", "bytes"]);
-    table.push(vec![json!(format!("{:016x}", sum.crc64)), json!(sum.keys), json!(sum.bytes)]);
-    let document = with_snapshot(table.to_json()[0].take(), view.timestamp());
+    let mut table = Table::new(&["hash", "keys", "bytes"]);
+    table.push(vec![json!(format!("{:032x}", sum.hash)), json!(sum.keys), json!(sum.bytes)]);
+    let mut document = with_snapshot(table.to_json()[0].take(), view.timestamp());
+    document["crc64"] = json!(format!("{:016x}", sum.crc64));
     emit_result(format, table.render(format).trim_end(), &document)?;
     other_kinds::note_in_range(&view.client, args.view.kind(), &range).await;
     Ok(())

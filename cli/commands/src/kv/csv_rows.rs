@@ -60,7 +60,7 @@ impl CsvColumns {
             str::from_utf8(field).map(Into::into).map_err(|_| BadLine::NotUtf8)
         };
         let (key, value) = (text(Some(self.key))?, text(Some(self.value))?);
-        TextRecord { key, value, encoding: text(self.encoding)? }.decode()
+        TextRecord { key, value, encoding: text(self.encoding)?, expires: None }.decode()
     }
 
     fn warning(self, row: &ByteRecord) -> Option<LineWarning> {

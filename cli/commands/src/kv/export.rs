@@ -10,7 +10,8 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use quorate_client::{Client, KvPair, Timestamp};
+use quorate_client::bulk::BulkRecord;
+use quorate_client::{Client, Timestamp};
 use quorate_engine::rename_durably;
 use quorate_proto::{KeyRange, key};
 use serde::{Deserialize, Serialize};
@@ -33,7 +34,7 @@ use crate::output::{self, Format};
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
 An export of raw keys is not a snapshot: a key written during it may have its old or its new \
-value. TTLs are not exported. With --txn, the whole export is one snapshot, also after --resume.")]
+value. Keys keep their expiry times. With --txn, the whole export is one snapshot, also after --resume.")]
 pub(crate) struct ExportArgs {
     /// The file, or - for stdout. If its name ends in .gz, it is compressed
     #[arg(default_value = "-")]
@@ -73,6 +74,9 @@ struct ExportState {
     next: Vec<u8>,
     /// The read timestamp, or `None` for raw keys.
     snapshot: Option<u64>,
+    /// False in the checkpoint of a release before 0.2.0, which wrote raw keys without their expiry.
+    #[serde(default)]
+    has_expiries: bool,
 }
 
 /// Runs the command.
@@ -223,6 +227,11 @@ impl ExportArgs {
         let job = format!("{keys} of cluster {cluster} as {format}{gzip}{formulas}{txn}{strip}");
         let mut checkpoint = FileCheckpoint::new("export", &metadata, job);
         let done = match checkpoint.begin::<ExportState>(self.resume)? {
+            Some(done) if !done.has_expiries && done.snapshot.is_none() => {
+                output::note("the earlier run left out expiry times: starting at the beginning");
+                checkpoint.remove();
+                ExportState::default()
+            }
             Some(done) if done.bytes <= metadata.len() => {
                 output::note(&format!("resuming after {}", output::plural(done.records, "record")));
                 range.start = done.next.clone().into();
@@ -265,11 +274,12 @@ impl ExportArgs {
     ) -> CliResult<ExportState> {
         let failed = |error| self.write_error(error);
         done.snapshot = view.timestamp().map(Timestamp::as_u64);
+        done.has_expiries = true;
         let formulas = if self.allow_formulas { Formulas::Allow } else { Formulas::Escape };
         let prefix = self.stripped_prefix()?;
         RangeReader::with(view, range, false, async |reader| {
             loop {
-                let part = strip_prefix(reader.next(usize::MAX).await?, &prefix);
+                let part = strip_prefix(reader.next_records().await?, &prefix);
                 let mut text =
                     self.file_format().encode(&part, done.bytes == 0, formulas).map_err(failed)?;
                 if has_gzip_name(&self.file) {
@@ -293,13 +303,16 @@ impl ExportArgs {
 
 /// Removes `prefix` from keys that all start with it. Leaves out a key that would become empty,
 /// because it could not be imported.
-fn strip_prefix(mut pairs: Vec<KvPair>, prefix: &Bytes) -> Vec<KvPair> {
-    if !prefix.is_empty() && pairs.first().is_some_and(|(key, _)| key == prefix) {
+fn strip_prefix(mut records: Vec<BulkRecord>, prefix: &Bytes) -> Vec<BulkRecord> {
+    if !prefix.is_empty() && records.first().is_some_and(|record| record.key == prefix) {
         let key = key::display(prefix);
         output::note(&format!("warning: left out the key {key}, which would be empty"));
-        pairs.remove(0);
+        records.remove(0);
     }
-    pairs.into_iter().map(|(key, value)| (key.slice(prefix.len()..), value)).collect()
+    for record in &mut records {
+        record.key = record.key.slice(prefix.len()..);
+    }
+    records
 }
 
 /// Opens a file for appending, which only its owner can read if it is new. Fails if another export has locked it.

@@ -15,12 +15,14 @@ use std::path::Path;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use quorate_client::KvPair;
+use quorate_client::bulk::BulkRecord;
 use quorate_proto::key;
 use quorate_proto::limits::{check_key, check_value};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use super::compression::has_gzip_name;
+use super::expiry::{self, CSV_MARK};
 use super::lines::BadLine;
 use super::tsv_header::TsvColumns;
 use crate::output::Encoding;
@@ -102,16 +104,16 @@ impl FileFormat {
     /// Encodes records. `first` means that they start the file, which may need a header.
     pub(crate) fn encode(
         self,
-        pairs: &[KvPair],
+        records: &[BulkRecord],
         first: bool,
         formulas: Formulas,
     ) -> io::Result<Vec<u8>> {
         let mut text = Vec::new();
         match self {
             Self::Tsv => {
-                for (key, value) in pairs {
+                for BulkRecord { key, value, expires_ms } in records {
                     let (key, value) = (tsv_field(key, formulas), tsv_field(value, formulas));
-                    let line = format!("{key}\t{value}");
+                    let line = format!("{key}\t{value}{}", expiry::tsv_suffix(*expires_ms));
                     let is_header = TsvColumns::from_header(line.as_bytes()).is_some();
                     writeln!(text, "{}", if is_header { escape_first(&line) } else { line })?;
                 }
@@ -121,14 +123,14 @@ impl FileFormat {
                 if first {
                     rows.write_record(["key", "value", "encoding"])?;
                 }
-                for pair in pairs {
-                    let record = TextRecord::for_csv(pair, formulas);
+                for record in records {
+                    let record = TextRecord::for_csv(record, formulas);
                     rows.write_record([&*record.key, &*record.value, &*record.encoding])?;
                 }
                 rows.flush()?;
             }
             Self::Jsonl => {
-                for record in pairs.iter().map(TextRecord::of) {
+                for record in records.iter().map(TextRecord::of) {
                     serde_json::to_writer(&mut text, &record)?;
                     text.push(b'\n');
                 }
@@ -161,34 +163,41 @@ pub(super) struct TextRecord<'a> {
     /// The encoding of both key and value: empty, or `base64`.
     #[serde(skip_serializing_if = "str::is_empty")]
     pub(super) encoding: Cow<'a, str>,
+    /// The expiry time. CSV has it in `encoding` instead.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) expires: Option<String>,
 }
 
 impl<'a> TextRecord<'a> {
-    fn of(pair: &'a KvPair) -> Self {
-        Self::encoded(pair, Encoding::of([&pair.0[..], &pair.1[..]]))
+    fn of(record: &'a BulkRecord) -> Self {
+        Self::encoded(record, Encoding::of([&record.key[..], &record.value[..]]))
     }
 
-    fn encoded((key, value): &'a KvPair, encoding: Encoding) -> Self {
+    fn encoded(record: &'a BulkRecord, encoding: Encoding) -> Self {
         Self {
-            key: encoding.encode(key),
-            value: encoding.encode(value),
+            key: encoding.encode(&record.key),
+            value: encoding.encode(&record.value),
             encoding: encoding.name().into(),
+            expires: record.expires_ms.map(expiry::format_time),
         }
     }
 
-    fn for_csv(pair: &'a KvPair, formulas: Formulas) -> Self {
-        let record = Self::of(pair);
-        if !formulas.escapes_csv_row(&record.key, &record.value) {
-            return record;
-        }
-        let mut record = Self::encoded(pair, Encoding::Base64);
-        for field in [&mut record.key, &mut record.value] {
-            // Base64 itself can start with a plus sign, so prepend a space, which an import trims.
-            if field.starts_with('+') {
-                field.to_mut().insert(0, ' ');
+    fn for_csv(record: &'a BulkRecord, formulas: Formulas) -> Self {
+        let mut text = Self::of(record);
+        if formulas.escapes_csv_row(&text.key, &text.value) {
+            text = Self::encoded(record, Encoding::Base64);
+            for field in [&mut text.key, &mut text.value] {
+                // Base64 itself can start with a plus sign, so prepend a space, which an import trims.
+                if field.starts_with('+') {
+                    field.to_mut().insert(0, ' ');
+                }
             }
         }
-        record
+        if let Some(time) = text.expires.take() {
+            let gap = if text.encoding.is_empty() { "" } else { " " };
+            text.encoding = format!("{}{gap}{CSV_MARK}{time}", text.encoding).into();
+        }
+        text
     }
 
     /// Decodes and validates the key and value.
@@ -229,7 +238,7 @@ pub(super) fn parse_json(line: &[u8]) -> Result<KvPair, BadLine> {
         return Err(BadLine::Base64);
     }
     let (key, value) = (json_text(key).map_err(invalid)?, json_text(value).map_err(invalid)?);
-    TextRecord { key: key.into(), value: value.into(), encoding }.decode()
+    TextRecord { key: key.into(), value: value.into(), encoding, expires: None }.decode()
 }
 
 /// Returns the content of a string, and any other JSON as it is written, so that no number is

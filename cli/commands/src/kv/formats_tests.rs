@@ -8,6 +8,10 @@ use bytes::Bytes;
 use super::*;
 use crate::kv::batches::{Dialect, records};
 
+fn permanent(pairs: &[KvPair]) -> Vec<BulkRecord> {
+    pairs.iter().cloned().map(|(key, value)| BulkRecord { key, value, expires_ms: None }).collect()
+}
+
 /// Returns each record or error, prefixed with its line number.
 fn read(name: &str, source: impl io::Read) -> Vec<String> {
     let mut seen = Vec::new();
@@ -39,7 +43,7 @@ fn arbitrary_bytes_round_trip_and_the_format_is_detected() {
         fields.iter().flat_map(|key| [(key.clone(), key.clone()), (key.clone(), "".into())]);
     let pairs: Vec<KvPair> = pairs.collect();
     for format in [FileFormat::Tsv, FileFormat::Csv, FileFormat::Jsonl] {
-        let text = format.encode(&pairs, true, Formulas::Escape).unwrap();
+        let text = format.encode(&permanent(&pairs), true, Formulas::Escape).unwrap();
         assert!(!text.contains(&0x1b), "{format:?} output contains a raw ESC byte");
         let mut next = records(&text[..], Dialect::default(), FileFormat::Tsv).unwrap();
         let lines =
@@ -83,7 +87,11 @@ fn a_header_with_tabs_names_the_columns() {
 #[test]
 fn an_exported_record_is_never_taken_for_a_header() {
     for (key, value) in [("key", "value"), ("Value", "key"), ("key", "value ")] {
-        let text = FileFormat::Tsv.encode(&[(key.into(), value.into())], true, Formulas::Allow);
+        let text = FileFormat::Tsv.encode(
+            &permanent(&[(key.into(), value.into())]),
+            true,
+            Formulas::Allow,
+        );
         assert_eq!(read("-", &text.unwrap()[..]), [format!("1 {key}={value}")]);
     }
 }
@@ -92,7 +100,7 @@ fn an_exported_record_is_never_taken_for_a_header() {
 fn formulas_are_escaped_and_come_back_unchanged() {
     let encode = |format: FileFormat, value: &'static [u8], formulas| {
         let pairs = [("k".into(), Bytes::from_static(value))];
-        let text = format.encode(&pairs, true, formulas).unwrap();
+        let text = format.encode(&permanent(&pairs), true, formulas).unwrap();
         let mut next = records(&text[..], Dialect::default(), format).unwrap();
         assert_eq!(next().unwrap().unwrap().pair.unwrap(), pairs[0]);
         text.strip_prefix(b"key,value,encoding\n").unwrap_or(&text).escape_ascii().to_string()

@@ -230,7 +230,8 @@ impl Counter {
             let next = self.splits.get(self.splits.partition_point(|split| *split <= range.start));
             let split = next.filter(|split| range.can_split_at(split)).cloned();
             let end = split.clone().unwrap_or_else(|| range.end.clone());
-            let sum = self.client.checksum(KeyRange { start: range.start.clone(), end }).await?;
+            let sum =
+                self.client.tikv_checksum(KeyRange { start: range.start.clone(), end }).await?;
             (row.keys, row.bytes) = (row.keys + sum.keys, row.bytes + sum.bytes);
             self.advance(sum.keys, sum.bytes, split.as_ref().unwrap_or(&range.start));
             left = split.map(|start| KeyRange { start, end: range.end });

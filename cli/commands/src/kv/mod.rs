@@ -13,6 +13,7 @@ mod compression;
 mod csv_rows;
 mod delete_range;
 mod dry_run;
+mod expiry;
 mod export;
 pub(crate) mod formats;
 mod gc_hold;

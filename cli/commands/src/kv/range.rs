@@ -1,5 +1,7 @@
 //! Key range arguments, and a reader that scans a range in pages of bounded size.
 
+use bytes::Bytes;
+use quorate_client::bulk::BulkRecord;
 use quorate_client::{IntoKeyRange as _, KvPair};
 use quorate_proto::{KeyRange, key};
 
@@ -112,6 +114,22 @@ impl<'a> RangeReader<'a> {
 
     /// Returns the next page, of at most `limit` pairs.
     pub(super) async fn next(&mut self, limit: usize) -> CliResult<Vec<KvPair>> {
+        let view = self.view;
+        let reverse = self.reverse;
+        self.read_page(limit, |rest, wanted| view.scan(rest, wanted, reverse)).await
+    }
+
+    /// Returns the next page of a forward scan, with expiry times.
+    pub(super) async fn next_records(&mut self) -> CliResult<Vec<BulkRecord>> {
+        let view = self.view;
+        self.read_page(usize::MAX, |rest, wanted| view.scan_records(rest, wanted)).await
+    }
+
+    async fn read_page<T: Row, F: Future<Output = CliResult<Vec<T>>>>(
+        &mut self,
+        limit: usize,
+        scan: impl Fn(KeyRange, usize) -> F,
+    ) -> CliResult<Vec<T>> {
         let Some(mut rest) = self.rest.clone() else { return Ok(Vec::new()) };
         if let Some(hold) = &mut self.hold
             && self.pages_read >= PAGES_WITHOUT_HOLD
@@ -119,12 +137,12 @@ impl<'a> RangeReader<'a> {
             hold.renew().await;
         }
         let wanted = limit.min(self.page_size);
-        let page = self.view.scan(rest.clone(), wanted, self.reverse).await?;
+        let page = scan(rest.clone(), wanted).await?;
         self.pages_read += 1;
         // The next page starts right after the last key of this one.
-        match page.last() {
-            Some((last, _)) if self.reverse => rest.end = last.clone(),
-            Some((last, _)) => rest.start = [last.as_ref(), &[0]].concat().into(),
+        match page.last().map(Row::key) {
+            Some(last) if self.reverse => rest.end = last.clone(),
+            Some(last) => rest.start = [last.as_ref(), &[0]].concat().into(),
             None => {}
         }
         // Stop a reverse scan at the empty key, which other transactional clients can write. As the
@@ -137,12 +155,38 @@ impl<'a> RangeReader<'a> {
 }
 
 /// Returns the size of the next page, based on the pairs in this one.
-pub(super) fn next_page_size(page: &[KvPair]) -> usize {
+pub(super) fn next_page_size(page: &[impl Row]) -> usize {
     let max = (page.len() * 64).clamp(1, PAGE);
     (PAGE_BYTES * page.len() / bytes(page).max(1)).clamp(1, max)
 }
 
 /// Returns the total size of the keys and values.
-pub(super) fn bytes(pairs: &[KvPair]) -> usize {
-    pairs.iter().map(|(key, value)| key.len() + value.len()).sum()
+pub(super) fn bytes(rows: &[impl Row]) -> usize {
+    rows.iter().map(|row| row.key().len() + row.value().len()).sum()
+}
+
+/// An item of a page.
+pub(super) trait Row {
+    fn key(&self) -> &Bytes;
+    fn value(&self) -> &Bytes;
+}
+
+impl Row for KvPair {
+    fn key(&self) -> &Bytes {
+        &self.0
+    }
+
+    fn value(&self) -> &Bytes {
+        &self.1
+    }
+}
+
+impl Row for BulkRecord {
+    fn key(&self) -> &Bytes {
+        &self.key
+    }
+
+    fn value(&self) -> &Bytes {
+        &self.value
+    }
 }

@@ -84,7 +84,7 @@ impl TsvColumns {
         let (pair, warning) = match encoding.filter(|encoding| !encoding.trim_ascii().is_empty()) {
             Some(encoding) => {
                 let [key, value, encoding] = [key, value, encoding].map(String::from_utf8_lossy);
-                (TextRecord { key, value, encoding }.decode(), None)
+                (TextRecord { key, value, encoding, expires: None }.decode(), None)
             }
             None => syntax.read(&[key, value].join(&b'\t')),
         };

@@ -3,6 +3,7 @@
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use quorate_client::bulk::BulkRecord;
 use quorate_client::{
     Client, Error, KvPair, ReadOptions, Snapshot, Timestamp, Transaction, TxnError, TxnResult,
 };
@@ -138,6 +139,19 @@ impl ReadView {
             false => scan.try_collect().await,
         };
         self.explain_error(read).await
+    }
+
+    /// Returns the first `limit` pairs of a range with their expiry times.
+    pub(super) async fn scan_records(
+        &self,
+        range: KeyRange,
+        limit: usize,
+    ) -> CliResult<Vec<BulkRecord>> {
+        if matches!(self.source, Source::Raw) {
+            return Ok(self.client.scan_records(range, limit).await?);
+        }
+        let pairs = self.scan(range, limit, false).await?.into_iter();
+        Ok(pairs.map(|(key, value)| BulkRecord { key, value, expires_ms: None }).collect())
     }
 
     async fn scan_raw(

@@ -3,8 +3,12 @@
 use std::io::{self, Write as _};
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_client::PlacementClient;
+use quorate_client::bulk::BulkRecord;
+use quorate_engine::Cf;
 use quorate_proto::{Peer, Region, RegionId, StoreId};
+use quorate_store::core::format::value::{self, NEVER};
 use quorate_wire::consistency::replica_export_request::Part;
 use quorate_wire::consistency::replicas_client::ReplicasClient;
 use quorate_wire::consistency::{ReplicaExportRequest, SavedExportRequest, SavedReplica};
@@ -119,7 +123,12 @@ impl StoreCalls {
             (|status| self.failure(store, &status), || Cutoff::after(Some(self.timeout)));
         let mut client =
             ReplicasClient::new(self.link(store).await?).max_decoding_message_size(usize::MAX);
-        let part = i32::from(part);
+        // Only the stored form of a raw key has its expiry, in stores of every release.
+        let mut raw_keys = None;
+        if part == Part::Raw {
+            raw_keys = Some(RawKeys::new(self.placement.timestamp().await?.physical_ms));
+        }
+        let part = i32::from(if part == Part::Raw { Part::Stored } else { part });
         let call = async {
             match subject {
                 Subject::Replica(region) => {
@@ -137,14 +146,22 @@ impl StoreCalls {
             cutoff().run(async { pages.message().await.map_err(failure) }).await?
         {
             skipped += page.skipped;
-            let pairs: Vec<_> = page.keys.into_iter().zip(page.values).collect();
-            write(
-                &FileFormat::Tsv
-                    .encode(&pairs, false, Formulas::Escape)
-                    .map_err(output::write_failure)?,
-            )?;
+            let pairs = page.keys.into_iter().zip(page.values);
+            let records: Vec<_> = match &mut raw_keys {
+                Some(raw_keys) => {
+                    pairs.filter_map(|(key, stored)| raw_keys.decode(&key, &stored)).collect()
+                }
+                None => {
+                    pairs.map(|(key, value)| BulkRecord { key, value, expires_ms: None }).collect()
+                }
+            };
+            let text = FileFormat::Tsv.encode(&records, false, Formulas::Escape);
+            write(&text.map_err(output::write_failure)?)?;
+            if raw_keys.as_ref().is_some_and(|raw_keys| raw_keys.has_ended) {
+                break;
+            }
         }
-        Ok(skipped)
+        Ok(skipped + raw_keys.map_or(0, |raw_keys| raw_keys.undecodable))
     }
 
     /// Connects to a store. Any other process at its address refuses the calls.
@@ -168,5 +185,36 @@ impl StoreCalls {
             | Code::DataLoss => CliFailure::error(format!("{name}: {}", status.message())),
             _ => CliFailure::unavailable(format!("{name}: {}", status.message())),
         }
+    }
+}
+
+/// Picks the unexpired raw keys from a replica's stored records, which begin with them.
+struct RawKeys {
+    /// The prefix that names their column family.
+    family: String,
+    now_ms: u64,
+    undecodable: u64,
+    has_ended: bool,
+}
+
+impl RawKeys {
+    fn new(now_ms: u64) -> Self {
+        Self { family: format!("{}/", Cf::Data.name()), now_ms, undecodable: 0, has_ended: false }
+    }
+
+    fn decode(&mut self, key: &Bytes, stored: &Bytes) -> Option<BulkRecord> {
+        if !key.starts_with(self.family.as_bytes()) {
+            self.has_ended = true;
+            return None;
+        }
+        let Ok((value, expires_ms)) = value::parse(stored) else {
+            self.undecodable += 1;
+            return None;
+        };
+        (expires_ms > self.now_ms).then(|| BulkRecord {
+            key: key.slice(self.family.len()..),
+            value: stored.slice(..value.len()),
+            expires_ms: (expires_ms != NEVER).then_some(expires_ms),
+        })
     }
 }
