@@ -141,8 +141,17 @@ const COMMON_FLAGS: &[(&str, &[&str])] = &[
 ];
 
 /// The prefixes of the flags that the `-h` of all other commands omits.
-const RARE_FLAGS: &[&str] =
-    &["tls-", "s3-", "timeout", "chunk-kib", "region-mib", "concurrency", "retry", "read"];
+const RARE_FLAGS: &[&str] = &[
+    "tls-",
+    "s3-",
+    "timeout",
+    "chunk-kib",
+    "region-mib",
+    "concurrency",
+    "retry",
+    "read",
+    "raw-keys",
+];
 
 /// clap cannot group subcommands, so `before-help` takes the place of its list.
 const ROOT_TEMPLATE: &str = "\

@@ -8,6 +8,7 @@ use quorate_proto::key;
 use serde_json::json;
 
 use super::as_of::AsOf;
+use super::etcd_keys;
 use super::kind::KvKind;
 use super::other_kinds::note_while_watching;
 use super::watch::{BURST_BYTES, text_line};
@@ -20,13 +21,19 @@ use crate::terminal;
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(super) struct FeedArgs {
     /// With --txn, start after a past time: a duration ago (5m), an RFC 3339 time, or a timestamp
-    #[arg(long, value_name = "TIME", requires = "txn", allow_hyphen_values = true)]
+    #[arg(
+        long,
+        value_name = "TIME",
+        requires = "txn",
+        conflicts_with = "raw_keys",
+        allow_hyphen_values = true
+    )]
     after: Option<AsOf>,
     /// With --txn: also print the value that each key had before
-    #[arg(long, requires = "txn")]
+    #[arg(long, requires = "txn", conflicts_with = "raw_keys")]
     previous: bool,
     /// With --txn: also print resolved timestamps, at or below which no further commit follows
-    #[arg(long, requires = "txn")]
+    #[arg(long, requires = "txn", conflicts_with = "raw_keys")]
     resolved: bool,
 }
 
@@ -58,7 +65,14 @@ pub(super) async fn follow(
     }
     let feed = cutoff.run(client.change_feed(range.clone(), options)).await?;
     let exit_signal = terminal::exit_signal()?;
-    let mut printer = FeedPrinter { printed: feed.position(), feed, args, format };
+    let mut printer = FeedPrinter {
+        printed: feed.position(),
+        feed,
+        args,
+        format,
+        shows_etcd_keys: etcd_keys::is_within(&range),
+        is_within_commit: false,
+    };
     output::note(&format!("watching commits after {}", AsOf::Timestamp(printer.printed)));
     tokio::select! {
         biased;
@@ -84,6 +98,9 @@ struct FeedPrinter {
     format: Format,
     /// The timestamp up to which all commits have reached stdout.
     printed: Timestamp,
+    shows_etcd_keys: bool,
+    /// Whether a part of a commit is printed, and its end is not.
+    is_within_commit: bool,
 }
 
 impl FeedPrinter {
@@ -99,7 +116,14 @@ impl FeedPrinter {
                 }
             };
             match next {
-                Some(Ok(FeedEvent::Commit(commit))) => {
+                Some(Ok(FeedEvent::Commit(mut commit))) => {
+                    if !self.shows_etcd_keys {
+                        commit.changes.retain(|change| !etcd_keys::is_reserved(&change.key));
+                    }
+                    if commit.changes.is_empty() && !self.is_within_commit {
+                        continue;
+                    }
+                    self.is_within_commit = commit.is_partial;
                     text += &self.commit_lines(&commit);
                     left -= u64::from(!commit.is_partial);
                 }

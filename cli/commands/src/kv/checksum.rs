@@ -7,7 +7,7 @@ use serde_json::json;
 use super::progress::FileProgress;
 use super::range::{RangeArgs, RangeReader};
 use super::view::ViewArgs;
-use super::{LazyClient, emit_result, other_kinds, with_snapshot};
+use super::{LazyClient, emit_result, wildcard, with_snapshot, wrong_kind};
 use crate::exit::CliResult;
 use crate::output::{self, Table};
 
@@ -25,19 +25,19 @@ pub(super) struct ChecksumArgs {
 /// Runs the command.
 pub(super) async fn checksum(args: ChecksumArgs, cluster: &LazyClient) -> CliResult {
     let (range, format) = (args.range.non_empty_range()?, args.output_args.format());
+    wildcard::check_prefix(cluster, args.view, args.range.prefix.as_deref()).await?;
     let view = args.view.open(cluster.client().await?, ReadOptions::default()).await?;
     let sum = match view.timestamp() {
         None => view.client.checksum(range.clone()).await?,
         // Stores compute checksums only for raw keys.
         Some(_) => RangeReader::with(&view, range.clone(), false, sum_pages).await?,
     };
+    wrong_kind::check_listing(&view.client, args.view.keys, &range, &[], sum.keys == 0).await?;
     let mut table = Table::new(&["hash", "keys", "bytes"]);
     table.push(vec![json!(format!("{:032x}", sum.hash)), json!(sum.keys), json!(sum.bytes)]);
     let mut document = with_snapshot(table.to_json()[0].take(), view.timestamp());
     document["crc64"] = json!(format!("{:016x}", sum.crc64));
-    emit_result(format, table.render(format).trim_end(), &document)?;
-    other_kinds::note_in_range(&view.client, args.view.kind(), &range).await;
-    Ok(())
+    emit_result(format, table.render(format).trim_end(), &document)
 }
 
 async fn sum_pages(reader: &mut RangeReader<'_>) -> CliResult<Checksum> {

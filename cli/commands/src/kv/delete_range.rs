@@ -2,7 +2,7 @@
 //!
 //! Transactional keys are listed from one snapshot and deleted in ordinary transactions, a page at
 //! a time. The stores' range deletion would be faster, but it destroys old versions and the locks
-//! of running transactions.
+//! of running transactions. The snapshot leaves out etcd's keys, so they remain.
 
 use quorate_client::{Client, Timestamp};
 use quorate_proto::{KeyRange, key};
@@ -11,8 +11,8 @@ use serde_json::json;
 use super::kind::{KindArgs, KvKind};
 use super::progress::FileProgress;
 use super::range::{self, PAGE_BYTES, RangeArgs, RangeReader};
-use super::view::ReadView;
-use super::{LazyClient, other_kinds, result_line, with_snapshot};
+use super::view::{ReadView, ViewArgs};
+use super::{LazyClient, etcd_keys, result_line, wildcard, with_snapshot, wrong_kind};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::{output, terminal};
 
@@ -30,11 +30,12 @@ const MAX_COUNTED: usize = 10_000;
 pub(super) struct DeleteRangeArgs {
     #[command(flatten)]
     range: RangeArgs,
-    /// Delete all raw keys (with --txn: all transactional keys), including those of keyspaces
-    #[arg(long, conflicts_with_all = ["start", "end", "prefix"])]
+    /// Delete all raw keys (with --txn: all transactional keys), including those of keyspaces, but
+    /// not etcd's
+    #[arg(long, conflicts_with_all = ["start", "end", "prefix", "from_key"])]
     all: bool,
     /// Allow an empty START (from the first key) or an empty END (to the last key)
-    #[arg(long, conflicts_with_all = ["all", "prefix"])]
+    #[arg(long, conflicts_with_all = ["all", "prefix", "from_key"])]
     unbounded: bool,
     #[command(flatten)]
     keys: KindArgs,
@@ -49,25 +50,31 @@ impl DeleteRangeArgs {
     /// Returns the range and its description. Rejects an empty bound or prefix, which
     /// would delete far more than intended if it came from an unset shell variable.
     fn selection(&self) -> CliResult<(KeyRange, String)> {
-        let (range, kind) = (self.range.non_empty_range()?, self.keys.kind());
+        let range = self.range.non_empty_range()?;
+        let kind = self.keys.kind();
         if self.all {
             return Ok((range, format!("all {kind} keys")));
         }
         if range == KeyRange::default() {
             return Err(CliFailure::error(
-                "give START END or a --prefix that is not empty; use --all to delete all keys",
+                "give START END, or a --prefix or --from that is not empty; use --all to delete \
+                 all keys",
             ));
         }
-        let keys = match &self.range.prefix {
-            Some(_) => format!("keys with the prefix {}", key::display(&range.start)),
-            None if self.unbounded || !(range.start.is_empty() || range.end.is_empty()) => {
-                range::describe(&range)
-            }
-            None => {
-                return Err(CliFailure::error(
-                    "START or END is missing or empty: give both, use --prefix, or add --unbounded",
-                ));
-            }
+        if kind == KvKind::Transactional && etcd_keys::is_within(&range) {
+            return Err(CliFailure::error(etcd_keys::RESERVED));
+        }
+        let has_empty_bound =
+            self.range.end.is_some() && (range.start.is_empty() || range.end.is_empty());
+        if has_empty_bound && !self.unbounded {
+            return Err(CliFailure::error(
+                "START or END is empty: give both, use --prefix or --from, or add --unbounded",
+            ));
+        }
+        let keys = if self.range.prefix.is_some() {
+            format!("keys with the prefix {}", key::display(&range.start))
+        } else {
+            range::describe(&range)
         };
         Ok((range, format!("the {kind} {keys}")))
     }
@@ -84,11 +91,11 @@ pub(super) async fn delete_range(args: DeleteRangeArgs, cluster: &LazyClient) ->
             "nothing was deleted: without a terminal, add --yes to delete {what}"
         )));
     }
-    let (client, kind) = (cluster.client().await?, args.keys.kind());
-    if let Some(warning) = kind.range_write_warning(&range) {
-        output::note(warning);
-    }
-    other_kinds::note_in_range(client, kind, &range).await;
+    let client = cluster.client().await?;
+    let kind = args.keys.kind();
+    let view = ViewArgs::current(args.keys);
+    wildcard::check_prefix(cluster, view, args.range.prefix.as_deref()).await?;
+    wrong_kind::check_range(client, args.keys, &range, &[]).await?;
     if !args.yes {
         confirm(client, kind, range.clone(), &what).await?;
     }
@@ -146,16 +153,13 @@ async fn delete_snapshot(
         let mut bytes = 0;
         while reader.rest.is_some() {
             let page = reader.next(usize::MAX).await?;
-            let page = match &page[..] {
-                [(key, _), rest @ ..] if key.is_empty() => {
-                    progress.warn("skipped the empty key: delete it with the client that wrote it");
-                    rest
-                }
-                all => all,
-            };
             let deletions = Vec::from_iter(page.iter().map(|(key, _)| (key.clone(), None)));
-            cluster.commit_blind(&view.client, &deletions).await?;
-            bytes += range::bytes(page) as u64;
+            // TiKV's clients can write the empty key, which only the bulk calls accept.
+            let is_empty_first = page.first().is_some_and(|(key, _)| key.is_empty());
+            let (empty_key, others) = deletions.split_at(usize::from(is_empty_first));
+            view.client.load_transactional_changes(empty_key).await?;
+            cluster.commit_blind(&view.client, others).await?;
+            bytes += range::bytes(&page) as u64;
             progress.advance(page.len() as u64, bytes);
         }
         Ok(())
@@ -183,12 +187,25 @@ mod tests {
 
     #[test]
     fn an_unbounded_range_must_be_explicit() {
-        for line in ["", "''", "'' ''", "--prefix ''"] {
+        for line in ["", "'' ''", "'' '' --unbounded", "--prefix ''", "--from ''"] {
             assert!(selected(line).unwrap_err().message.contains("use --all"), "{line}");
         }
-        for line in ["a", "a ''", "'' b"] {
-            assert!(selected(line).unwrap_err().message.contains("END is missing"), "{line}");
+        for line in ["a ''", "'' b"] {
+            assert!(selected(line).unwrap_err().message.contains("END is empty"), "{line}");
         }
+        for (line, key) in [
+            ("a", " a"),
+            ("a --unbounded", " a"),
+            ("''", " KEY"),
+            ("'a b'", " 'a b'"),
+            ("-- -a", "=-a"),
+        ] {
+            let message = selected(line).unwrap_err().message;
+            for flag in ["--prefix", "--from"] {
+                assert!(message.contains(&format!("`{flag}{key}`")), "{message}");
+            }
+        }
+        assert_eq!(selected("--from a").unwrap(), "the raw keys from a on");
         assert!(selected("b a").unwrap_err().message.contains("smaller key first"));
         assert_eq!(selected("a '' --unbounded").unwrap(), "the raw keys from a on");
         assert_eq!(selected("--prefix a/").unwrap(), "the raw keys with the prefix a/");

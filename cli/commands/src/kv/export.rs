@@ -25,7 +25,7 @@ use super::kind::KvKind;
 use super::progress::FileProgress;
 use super::range::{self, RangeArgs, RangeReader};
 use super::view::{ReadView, ViewArgs};
-use super::{LazyClient, other_kinds, parse_bytes, with_snapshot};
+use super::{LazyClient, parse_bytes, wildcard, with_snapshot, wrong_kind};
 use crate::cluster::lock::lock;
 use crate::exit::{CliFailure, CliResult};
 use crate::output::{self, Format};
@@ -95,6 +95,8 @@ pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult 
     }
     args.warn_of_misleading_name();
     let client = cluster.client().await?;
+    wildcard::check_prefix(cluster, args.view, args.range.prefix.as_deref()).await?;
+    wrong_kind::check_range(client, args.view.keys, &range, args.from.raw_flags()).await?;
     // A progress bar would interleave with the records.
     let mut progress = if stream.as_ref().is_some_and(File::is_terminal) {
         FileProgress::with_counter(Default::default())
@@ -119,7 +121,6 @@ pub(super) async fn export(args: ExportArgs, cluster: &LazyClient) -> CliResult 
     };
     let (seconds, rate) = (progress.seconds(), progress.rate());
     drop(progress);
-    other_kinds::note_in_range(client, args.view.kind(), &range).await;
     let snapshot = snapshot.map(Timestamp::from_u64);
     let text = match args.output_args.format() {
         Format::Json => {

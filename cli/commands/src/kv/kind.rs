@@ -1,21 +1,16 @@
-//! The two kinds of keys that `kv` reads and writes, and the `--txn` flag that selects one.
+//! The two kinds of keys that `kv` reads and writes, and the flags that name one.
 
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use quorate_client::Client;
-use quorate_etcd::core::layout;
-use quorate_proto::KeyRange;
 use quorate_wire::keys::KeyKind;
 
 use super::other_kinds::HINT_TIMEOUT;
 
-const ETCD_WARNING: &str = "warning: a direct write under __etcd/ stops etcd's API until \
-    `quorate etcd reset`, which deletes values that are not in the gateways' format";
-
-/// Whether the shell adds `--txn` to every command. The advice of all commands depends on that.
-static IS_TXN_IMPLIED: AtomicBool = AtomicBool::new(false);
+/// The kind that the shell names for every command. The advice of all commands depends on that.
+static SHELL_KIND: Mutex<Option<KvKind>> = Mutex::new(None);
 
 /// Raw and transactional keys are separate data: a key can exist as both, with different values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -27,12 +22,15 @@ pub enum KvKind {
     Transactional,
 }
 
-/// The `--txn` flag.
+/// The flags `--txn` and `--raw-keys`.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub struct KindArgs {
     /// Use transactional keys instead of raw keys
     #[arg(long)]
     txn: bool,
+    /// Use raw keys (the default), even where there are only transactional keys
+    #[arg(long, conflicts_with = "txn")]
+    raw_keys: bool,
 }
 
 impl KindArgs {
@@ -40,17 +38,27 @@ impl KindArgs {
     pub fn kind(self) -> KvKind {
         if self.txn { KvKind::Transactional } else { KvKind::Raw }
     }
+
+    /// Returns the kind that a flag or the shell names, if any.
+    pub(crate) fn named(self) -> Option<KvKind> {
+        if self.txn || self.raw_keys { Some(self.kind()) } else { *SHELL_KIND.lock() }
+    }
+
+    /// Returns true if raw keys are named, so that the command looks for no others.
+    pub(crate) fn names_raw(self) -> bool {
+        self.named() == Some(KvKind::Raw)
+    }
 }
 
 impl KvKind {
     /// Returns the kind of a command without `--txn`. Only the shell changes it.
     pub(super) fn implied() -> Self {
-        KindArgs { txn: IS_TXN_IMPLIED.load(Ordering::Relaxed) }.kind()
+        SHELL_KIND.lock().unwrap_or(Self::Raw)
     }
 
-    /// Makes this the [implied](Self::implied) kind.
-    pub(super) fn imply(self) {
-        IS_TXN_IMPLIED.store(self == Self::Transactional, Ordering::Relaxed);
+    /// Names the [implied](Self::implied) kind, or none.
+    pub(super) fn imply(kind: Option<Self>) {
+        *SHELL_KIND.lock() = kind;
     }
 
     /// Says how to select this kind instead of the other.
@@ -68,16 +76,6 @@ impl KvKind {
             Self::Raw => Self::Transactional,
             Self::Transactional => Self::Raw,
         }
-    }
-
-    /// Returns a warning if only etcd's gateways may write `key`.
-    pub(super) fn write_warning(self, key: &[u8]) -> Option<&'static str> {
-        (self == Self::Transactional && key.starts_with(layout::PREFIX)).then_some(ETCD_WARNING)
-    }
-
-    /// Returns a warning if `range` includes keys that only etcd's gateways may write.
-    pub(super) fn range_write_warning(self, range: &KeyRange) -> Option<&'static str> {
-        (self == Self::Transactional && range.overlaps(&layout::all())).then_some(ETCD_WARNING)
     }
 
     /// Returns the other kind if `key` exists as that. Ignores errors, which must not change the

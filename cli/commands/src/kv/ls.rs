@@ -15,7 +15,7 @@ use super::pages::{LimitArgs, Pages};
 use super::progress::FileProgress;
 use super::range::{PAGE, RangeReader};
 use super::view::ViewArgs;
-use super::{LazyClient, other_kinds, parse_bytes};
+use super::{LazyClient, parse_bytes, wildcard, wrong_kind};
 use crate::exit::CliResult;
 use crate::output::{self, Format, Table};
 
@@ -54,6 +54,7 @@ pub(super) async fn ls(args: LsArgs, cluster: &LazyClient) -> CliResult {
     let prefix = parse_bytes(args.prefix.as_deref().unwrap_or(""), "prefix")?;
     let delimiter = parse_bytes(&args.delimiter, "delimiter")?;
     let (range, kind) = (KeyRange::with_prefix(&prefix), args.view.kind());
+    wildcard::check_prefix(cluster, args.view, args.prefix.as_deref()).await?;
     let view = cluster.view(args.view, ReadOptions::default()).await?;
     let (view, counter) = match args.sizes {
         true => (view.clone(), Some(Counter::new(&view.client, kind, &range).await?)),
@@ -73,13 +74,14 @@ pub(super) async fn ls(args: LsArgs, cluster: &LazyClient) -> CliResult {
         .map_err(|failure| listing.pages.interrupted(failure))?;
     listing.print(listing.rows.len())?;
     let end = listing.pages.end();
+    let is_empty = listing.left == args.limit.rows();
     drop(listing);
     output::emit(end)?;
-    match is_complete {
-        true => other_kinds::note_in_range(&view.client, kind, &range).await,
-        false => args.limit.note("there are more"),
+    if !is_complete {
+        args.limit.note("there are more");
+        return Ok(());
     }
-    Ok(())
+    wrong_kind::check_listing(&view.client, args.view.keys, &range, &[], is_empty).await
 }
 
 /// A key, or a prefix that stands for all keys that have it.

@@ -13,6 +13,7 @@ mod compression;
 mod csv_rows;
 mod delete_range;
 mod dry_run;
+pub(crate) mod etcd_keys;
 mod expiry;
 mod export;
 pub(crate) mod formats;
@@ -25,7 +26,7 @@ pub(crate) mod other_kinds;
 pub(crate) mod pages;
 pub(crate) mod progress;
 mod quoted_breaks;
-mod range;
+pub(crate) mod range;
 mod read_from;
 mod record_keys;
 mod scan;
@@ -38,8 +39,10 @@ mod values;
 mod verify;
 mod view;
 mod watch;
+mod wildcard;
 pub(crate) mod words;
 mod write;
+pub(crate) mod wrong_kind;
 
 use std::cell::RefCell;
 use std::ffi::OsString;
@@ -81,14 +84,17 @@ enum KvMode {
     #[command(flatten)]
     One(Box<Kv>),
     /// Run these commands interactively with history and completion, or from a pipe, one per line
+    #[command(
+        mut_arg("txn", |arg| arg.help("Start on transactional keys, as after `use txn`")),
+        mut_arg("raw_keys", |arg| arg.help("Start on raw keys, as after `use raw`"))
+    )]
     Shell {
         /// When reading from a pipe, continue after a failed command and exit with the first
         /// failure's code
         #[arg(long)]
         keep_going: bool,
-        /// Start on transactional keys, as after `use txn`
-        #[arg(long)]
-        txn: bool,
+        #[command(flatten)]
+        keys: KindArgs,
         #[command(flatten)]
         escape_args: EscapeArgs,
     },
@@ -396,9 +402,8 @@ pub async fn run(KvCommand { mode, connection }: KvCommand) -> CliResult {
     let lazy_client = LazyClient { connection, is_short, is_interactive, client, transaction };
     match mode {
         KvMode::One(command) => execute(*command, &lazy_client).await,
-        KvMode::Shell { keep_going, txn, escape_args } => {
-            let kind = if txn { KvKind::Transactional } else { KvKind::Raw };
-            shell::shell(&lazy_client, kind, escape_args, keep_going).await
+        KvMode::Shell { keep_going, keys, escape_args } => {
+            shell::shell(&lazy_client, keys.named(), escape_args, keep_going).await
         }
     }
 }
@@ -414,16 +419,14 @@ async fn execute(command: Kv, lazy_client: &LazyClient) -> CliResult {
         Kv::Get { key, raw, view, from, options } => {
             get(lazy_client, &key, raw, view, from, &options).await
         }
-        Kv::Delete { key, keys, options } => {
-            write::delete(lazy_client, &key, keys.kind(), &options).await
-        }
+        Kv::Delete { key, keys, options } => write::delete(lazy_client, &key, keys, &options).await,
         Kv::DeleteRange(args) => delete_range::delete_range(args, lazy_client).await,
         Kv::Cas { key, expect, absent: _, value, keys, options } => {
             let expected = expect.map(|text| value.expected(&text)).transpose()?;
-            write::cas(lazy_client, &key, keys.kind(), expected, &value, &options).await
+            write::cas(lazy_client, &key, keys, expected, &value, &options).await
         }
         Kv::Incr { key, by, ttl, keys, options } => {
-            write::incr(lazy_client, &key, keys.kind(), by, ttl, &options).await
+            write::incr(lazy_client, &key, keys, by, ttl, &options).await
         }
         Kv::Ttl { key, options } => ttl(lazy_client, &key, &options).await,
         Kv::Operation { id, key, output_args } => {
@@ -446,15 +449,6 @@ pub(crate) fn parse_bytes(text: &str, what: &str) -> CliResult<Bytes> {
         .map_err(|error| CliFailure::error(format!("the {what} `{text}` cannot be read: {error}")))
 }
 
-/// Says that a `*` at the end of `text` is no wildcard, as it is in Redis. `instead` selects a prefix.
-fn warn_of_wildcard(text: &str, instead: &str) {
-    if text.ends_with('*') {
-        output::note(&format!(
-            "note: * is not a wildcard; for all keys with a prefix, omit it and use {instead}"
-        ));
-    }
-}
-
 async fn get(
     lazy_client: &LazyClient,
     text: &str,
@@ -469,6 +463,7 @@ async fn get(
     let Some(value) = value else {
         let detail = match view.at {
             Some(at) => Some(format!(" as of {at}")),
+            None if view.keys.names_raw() => None,
             None => {
                 let other = view.kind().other_with(client, key).await;
                 other.map(|other| format!("; it exists as a {other} key: {}", other.advice()))
@@ -493,7 +488,12 @@ async fn ttl(lazy_client: &LazyClient, text: &str, options: &KvArgs) -> CliResul
     let ttl = client.ttl(key.clone()).await?;
     timer.report();
     let seconds = match ttl {
-        None => return lazy_client.report_absence(format!("no value under {text}")),
+        None => {
+            let other = KvKind::Raw.other_with(client, key).await;
+            let detail =
+                other.map_or("", |_| "; it exists as a transactional key, which has no TTL");
+            return lazy_client.report_absence(format!("no value under {text}{detail}"));
+        }
         Some(Ttl::Forever) => None,
         Some(Ttl::Left(left)) => Some(left.as_secs().max(1)),
     };

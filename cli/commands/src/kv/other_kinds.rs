@@ -9,8 +9,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_client::{Client, ClientOptions, PlacementClient, TxnResult};
 use quorate_proto::{KeyRange, key};
-use quorate_wire::keys::{ETCD_DATA_PREFIX, ETCD_GRANT_PREFIX, ETCD_PREFIX, KeyKind};
+use quorate_wire::keys::{ETCD_DATA_PREFIX, ETCD_GRANT_PREFIX, KeyKind};
 
+use super::etcd_keys;
 use super::kind::KvKind;
 use crate::exit::CliResult;
 use crate::output;
@@ -26,23 +27,14 @@ pub(crate) async fn look_with_client<F: Future<Output = CliResult>>(
     placement: &PlacementClient,
     look: impl FnOnce(Client) -> F,
 ) {
-    look_briefly(async {
+    let connect_and_look = async {
         look(Client::with_placement(placement.clone(), ClientOptions::default()).await?).await
-    })
-    .await;
-}
-
-async fn look_briefly(look: impl Future) {
+    };
     // Neither an error nor a timeout may change the command's result.
-    let _ = tokio::time::timeout(HINT_TIMEOUT, look).await;
+    let _ = tokio::time::timeout(HINT_TIMEOUT, connect_and_look).await;
 }
 
-/// Says if `range` has keys that a command on the keys of kind `used` does not see.
-pub(super) async fn note_in_range(client: &Client, used: KvKind, range: &KeyRange) {
-    look_briefly(look_in_range(client, used, range)).await;
-}
-
-/// Like [`note_in_range`], beside a command that runs until it is stopped. Never returns.
+/// Says if `range` has keys that a watch of the keys of kind `used` does not see. Never returns.
 pub(super) async fn note_while_watching(
     client: &Client,
     used: KvKind,
@@ -56,13 +48,36 @@ pub(super) async fn note_while_watching(
 }
 
 async fn look_in_range(client: &Client, used: KvKind, range: &KeyRange) -> TxnResult<()> {
-    if has_keys(client, used.other().into(), range).await? {
+    if has_other_kind(client, used, range).await? {
         output::note(&ignored("the range", used.other()));
     }
-    // etcd's keys are a namespace of their own, so they matter only if nothing else is there.
-    let reads_etcd =
-        used == KvKind::Transactional && range.covers(&KeyKind::Etcd.stored_range(range));
-    if !reads_etcd && has_etcd_keys_without(client, &[used.into()], range).await? {
+    note_etcd_keys(client, used, range).await
+}
+
+/// Returns true if `range` has keys of the kind that is not `used`. The records of etcd's gateways
+/// do not count.
+///
+/// # Errors
+/// A read fails.
+pub(crate) async fn has_other_kind(
+    client: &Client,
+    used: KvKind,
+    range: &KeyRange,
+) -> TxnResult<bool> {
+    if used == KvKind::Raw && etcd_keys::is_within(range) {
+        return Ok(false);
+    }
+    has_keys(client, used.other().into(), range).await
+}
+
+/// Says if `range` has etcd keys. They are a namespace of their own, so they matter only if it has
+/// no key of kind `used`.
+pub(super) async fn note_etcd_keys(
+    client: &Client,
+    used: KvKind,
+    range: &KeyRange,
+) -> TxnResult<()> {
+    if has_etcd_keys_without(client, &[used.into()], range).await? {
         output::note(&format!(
             "note: the range has etcd keys, which this command ignores: use an etcd client \
              (they are stored as transactional keys under {})",
@@ -165,12 +180,7 @@ pub(crate) async fn has_keys(client: &Client, kind: KeyKind, keys: &KeyRange) ->
         let KeyRange { start, end } = kind.range(keys);
         return Ok(!client.scan_keys(start, end, 1).await?.is_empty());
     }
-    let (stored, gateways) = (kind.stored_range(keys), KeyRange::with_prefix(ETCD_PREFIX));
-    let parts = match gateways.covers(&stored) {
-        true => vec![stored],
-        false => stored.holes([&gateways]).collect(),
-    };
-    for KeyRange { start, end } in parts {
+    for KeyRange { start, end } in etcd_keys::visible_parts(kind.stored_range(keys)) {
         if client.first_txn_key(start, end).await?.is_some() {
             return Ok(true);
         }

@@ -9,6 +9,7 @@ use super::gc_hold::GcHold;
 use super::parse_bytes;
 use super::view::ReadView;
 use crate::exit::{CliFailure, CliResult};
+use crate::output;
 
 /// Pairs in the first page. Few enough to fit in memory even at the maximum value size.
 const FIRST_PAGE: usize = 16;
@@ -22,29 +23,35 @@ const PAGES_WITHOUT_HOLD: usize = 2;
 
 /// Selects a key range.
 #[derive(Clone, Debug, clap::Args)]
-pub(super) struct RangeArgs {
-    /// Start key (inclusive); if empty or absent, start at the first key
+pub struct RangeArgs {
+    /// Start key (inclusive); needs END [default: all keys]
     #[arg(allow_negative_numbers = true)]
     pub(super) start: Option<String>,
-    /// End key (exclusive); if empty or absent, continue to the last key
+    /// End key (exclusive); if empty, continue to the last key
     #[arg(allow_negative_numbers = true)]
     pub(super) end: Option<String>,
     /// Select keys with this prefix, instead of START and END
     #[arg(long, allow_negative_numbers = true, conflicts_with_all = ["start", "end"])]
     pub(super) prefix: Option<String>,
+    /// Select this key and all later ones
+    #[arg(long = "from", value_name = "KEY", allow_negative_numbers = true,
+          conflicts_with_all = ["start", "end", "prefix"])]
+    pub(super) from_key: Option<String>,
 }
 
 impl RangeArgs {
-    /// Parses the range without checking its order.
-    pub(super) fn parse(&self) -> CliResult<KeyRange> {
-        let bound = self.prefix.as_ref().or(self.start.as_ref());
-        super::warn_of_wildcard(bound.map_or("", String::as_str), "--prefix");
-        Ok(match &self.prefix {
-            Some(prefix) => quorate_client::prefix(parse_bytes(prefix, "prefix")?).into_key_range(),
-            None => KeyRange {
-                start: parse_bytes(self.start.as_deref().unwrap_or(""), "start")?,
-                end: parse_bytes(self.end.as_deref().unwrap_or(""), "end")?,
-            },
+    /// Parses the range without checking its order. Rejects a lone bound, which looks like a prefix.
+    pub(crate) fn parse(&self) -> CliResult<KeyRange> {
+        if let Some(prefix) = &self.prefix {
+            return Ok(quorate_client::prefix(parse_bytes(prefix, "prefix")?).into_key_range());
+        }
+        if let (Some(start), None) = (&self.start, &self.end) {
+            return Err(lone_bound(start));
+        }
+        let start = self.from_key.as_deref().or(self.start.as_deref());
+        Ok(KeyRange {
+            start: parse_bytes(start.unwrap_or(""), "start")?,
+            end: parse_bytes(self.end.as_deref().unwrap_or(""), "end")?,
         })
     }
 
@@ -59,6 +66,17 @@ impl RangeArgs {
         }
         Ok(range)
     }
+}
+
+/// Returns the failure for a START without an END, with both ways to say what was meant.
+fn lone_bound(start: &str) -> CliFailure {
+    let key = output::shell_word(if start.is_empty() { "KEY" } else { start });
+    // A separate word that begins with a dash would be read as a flag.
+    let separator = if start.starts_with('-') { '=' } else { ' ' };
+    CliFailure::error(format!(
+        "a range needs both START and END: use `--prefix{separator}{key}` for the keys with that \
+         prefix, or `--from{separator}{key}` for that key and all later ones"
+    ))
 }
 
 fn is_empty(range: &KeyRange) -> bool {

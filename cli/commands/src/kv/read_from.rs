@@ -23,6 +23,11 @@ impl ReadFromArgs {
     pub(crate) fn options(self) -> ReadOptions {
         ReadOptions { from: self.from, deadline: None }
     }
+
+    /// Returns the given flags that cannot be combined with `--txn`.
+    pub(super) fn raw_flags(self) -> &'static [&'static str] {
+        if self.from == ReadFrom::Leader { &[] } else { &["--read"] }
+    }
 }
 
 fn parse(text: &str) -> Result<ReadFrom, String> {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::other_kinds::HINT_TIMEOUT;
 use super::pages::{LimitArgs, Pages};
 use super::range::{PAGE, PAGE_BYTES, RangeArgs, RangeReader, bytes};
-use super::{LazyClient, other_kinds};
+use super::{LazyClient, wildcard, wrong_kind};
 use crate::exit::CliResult;
 use crate::output::{self, Format, Table};
 
@@ -41,6 +41,7 @@ pub(crate) struct ScanArgs {
 /// The input is invalid, or the scan fails.
 pub(super) async fn scan(args: ScanArgs, lazy_client: &LazyClient) -> CliResult {
     let range = args.range.parse()?;
+    wildcard::check_prefix(lazy_client, args.view, args.range.prefix.as_deref()).await?;
     let view = lazy_client.view(args.view, args.from.options()).await?;
     let view = if args.keys_only { view.without_values() } else { view };
     let mut pages = ScanOutput::new(args.output_args.format());
@@ -72,8 +73,9 @@ pub(super) async fn scan(args: ScanArgs, lazy_client: &LazyClient) -> CliResult 
             }
         }
     }
-    other_kinds::note_in_range(&view.client, args.view.kind(), &range).await;
-    Ok(())
+    let is_empty = left == args.limit.rows();
+    let raw_flags = args.from.raw_flags();
+    wrong_kind::check_listing(&view.client, args.view.keys, &range, raw_flags, is_empty).await
 }
 
 /// Formats pages as they arrive, so that memory stays bounded however long the scan is.

@@ -10,23 +10,30 @@ use quorate_client::{
 use quorate_proto::KeyRange;
 
 use super::as_of::{AsOf, check_retained};
+use super::etcd_keys;
 use super::kind::{KindArgs, KvKind};
 use crate::exit::CliResult;
 
 /// Number of transactional keys of one batch that are read concurrently.
 const CONCURRENCY: usize = 32;
 
-/// The `--txn` and `--at` flags of a read.
+/// The flags of a read that select the kind of keys and the time.
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(super) struct ViewArgs {
     #[command(flatten)]
-    keys: KindArgs,
+    pub(super) keys: KindArgs,
     /// With --txn, read as of a past time: a duration ago (5m), an RFC 3339 time, or a timestamp
     #[arg(long, value_name = "TIME", requires = "txn", allow_hyphen_values = true)]
+    #[arg(conflicts_with = "raw_keys")]
     pub(super) at: Option<AsOf>,
 }
 
 impl ViewArgs {
+    /// Selects the current keys of a kind.
+    pub(super) fn current(keys: KindArgs) -> Self {
+        Self { keys, at: None }
+    }
+
     pub(super) fn kind(self) -> KvKind {
         self.keys.kind()
     }
@@ -121,8 +128,31 @@ impl ReadView {
         stream::iter(keys).map(read).buffered(CONCURRENCY).try_collect().await
     }
 
-    /// Returns the first `limit` pairs of a range, or the last ones in descending order.
+    /// Returns the first `limit` pairs of a range, or the last ones in descending order. Leaves out
+    /// [etcd's keys](etcd_keys).
     pub(super) async fn scan(
+        &self,
+        range: KeyRange,
+        limit: usize,
+        reverse: bool,
+    ) -> CliResult<Vec<KvPair>> {
+        let mut parts = match self.source {
+            Source::Raw => vec![range],
+            Source::Snapshot(_) | Source::Transaction(_) => etcd_keys::visible_parts(range),
+        };
+        if reverse {
+            parts.reverse();
+        }
+        let mut pairs = Vec::new();
+        for part in parts {
+            if pairs.len() < limit {
+                pairs.extend(self.scan_part(part, limit - pairs.len(), reverse).await?);
+            }
+        }
+        Ok(pairs)
+    }
+
+    async fn scan_part(
         &self,
         range: KeyRange,
         limit: usize,

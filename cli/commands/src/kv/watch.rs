@@ -12,7 +12,7 @@ use super::change_feed::{self, FeedArgs};
 use super::kind::{KindArgs, KvKind};
 use super::other_kinds::note_while_watching;
 use super::range::{self, RangeArgs};
-use super::{LazyClient, parse_bytes};
+use super::{LazyClient, parse_bytes, wildcard};
 use crate::cutoff::Cutoff;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
@@ -39,7 +39,7 @@ pub(crate) struct WatchArgs {
     #[command(flatten)]
     range: RangeArgs,
     /// Resume an earlier watch after this revision, with the same keys
-    #[arg(long, allow_hyphen_values = true, conflicts_with_all = ["start", "end", "prefix", "txn", "after", "previous", "resolved"])]
+    #[arg(long, allow_hyphen_values = true, conflicts_with_all = ["start", "end", "prefix", "from_key", "txn", "after", "previous", "resolved"])]
     revision: Option<Revision>,
     #[command(flatten)]
     kind: KindArgs,
@@ -63,6 +63,7 @@ pub(super) async fn watch(args: WatchArgs, cluster: &LazyClient) -> CliResult {
         }
         _ => args.range.non_empty_range()?,
     };
+    wildcard::note(args.range.prefix.as_deref());
     let cutoff = Cutoff::after(cluster.connection.given_timeout());
     let client = cutoff.run(cluster.client()).await?;
     let (limit, format) = (args.limit.unwrap_or(u64::MAX), args.output_args.format());
@@ -78,7 +79,7 @@ pub(super) async fn watch(args: WatchArgs, cluster: &LazyClient) -> CliResult {
         WatchPrinter { printed: watch.revision(), writing: false, missed: false, watch };
     output::note(&format!("watching from revision {}", printer.printed));
     // A resumed watch has its keys in the revision.
-    let range = args.revision.is_none().then_some(&range);
+    let range = (args.revision.is_none() && !args.kind.names_raw()).then_some(&range);
     let outcome = tokio::select! {
         biased;
         () = exit_signal => Ok(()),

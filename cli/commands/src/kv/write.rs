@@ -7,9 +7,12 @@ use quorate_client::{AtomicOutcome, AtomicWrite, OperationStatus, Swap, Transact
 use quorate_proto::key;
 use serde_json::json;
 
-use super::kind::KvKind;
+use super::kind::{KindArgs, KvKind};
 use super::values::ValueArgs;
-use super::{KvArgs, LazyClient, emit_result, parse_bytes, result_line, warn_of_wildcard};
+use super::view::ViewArgs;
+use super::{
+    KvArgs, LazyClient, emit_result, etcd_keys, parse_bytes, result_line, wildcard, wrong_kind,
+};
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
 
@@ -22,6 +25,22 @@ pub(crate) struct WriteArgs {
     operation: Option<String>,
     #[command(flatten)]
     common: KvArgs,
+}
+
+impl WriteArgs {
+    /// Runs [`wrong_kind::check_key`] for a write with these flags.
+    async fn check_kind(
+        &self,
+        cluster: &LazyClient,
+        key: &str,
+        keys: KindArgs,
+        ttl: Option<Duration>,
+    ) -> CliResult<bool> {
+        let operation = self.operation.as_deref();
+        let given = [ttl.map(|_| "--ttl"), operation.map(|_| "--operation")];
+        let raw_flags = Vec::from_iter(given.into_iter().flatten());
+        wrong_kind::check_key(cluster, keys, &parse_bytes(key, "key")?, &raw_flags, operation).await
+    }
 }
 
 /// Calls a write method with the operation id if one is given, and otherwise on the client itself.
@@ -62,18 +81,28 @@ pub(super) async fn put(
 pub(super) async fn delete(
     cluster: &LazyClient,
     key: &str,
-    kind: KvKind,
+    keys: KindArgs,
     args: &WriteArgs,
 ) -> CliResult {
-    warn_of_wildcard(key, "`delete-range --prefix`");
-    match kind {
-        KvKind::Raw => send!(cluster, args, delete(key)),
-        KvKind::Transactional => commit(cluster, key, None, args).await?,
-    }
-    if cluster.transaction().is_none()
-        && let Some(other) =
-            kind.other_with(cluster.client().await?, parse_bytes(key, "key")?).await
-    {
+    wildcard::check_key(cluster, ViewArgs::current(keys), key).await?;
+    let kind = keys.kind();
+    let remains = match kind {
+        KvKind::Raw => {
+            let has_both_kinds = args.check_kind(cluster, key, keys, None).await?;
+            send!(cluster, args, delete(key));
+            has_both_kinds
+        }
+        KvKind::Transactional => {
+            commit(cluster, key, None, args).await?;
+            cluster.transaction().is_none()
+                && kind
+                    .other_with(cluster.client().await?, parse_bytes(key, "key")?)
+                    .await
+                    .is_some()
+        }
+    };
+    if remains {
+        let other = kind.other();
         let also = if args.operation.is_some() { " and omit --operation" } else { "" };
         output::note(&format!(
             "note: a separate {other} key of this name remains: {}{also} to select it",
@@ -92,7 +121,7 @@ pub(super) async fn commit(
     args: &WriteArgs,
 ) -> CliResult {
     let (client, key, timer) = args.common.begin(cluster, key, KvKind::Transactional).await?;
-    warn_if_reserved(&key);
+    etcd_keys::check_write(&key)?;
     match (cluster.transaction(), value) {
         (Some(transaction), Some(value)) => transaction.put(key, value)?,
         (Some(transaction), None) => transaction.delete(key)?,
@@ -110,7 +139,7 @@ async fn write_atomic(
     make: impl FnOnce(Bytes) -> AtomicWrite,
 ) -> CliResult<AtomicOutcome> {
     let (client, key, timer) = args.common.begin(cluster, key, KvKind::Transactional).await?;
-    warn_if_reserved(&key);
+    etcd_keys::check_write(&key)?;
     let outcome = client.write_atomic_within_deadline(make(key)).await?;
     timer.report();
     Ok(outcome)
@@ -126,7 +155,7 @@ async fn update<T>(
     change: impl FnOnce(Option<Bytes>) -> CliResult<(Option<Bytes>, T)>,
 ) -> CliResult<T> {
     let (_, key, timer) = args.common.begin(cluster, key, KvKind::Transactional).await?;
-    warn_if_reserved(&key);
+    etcd_keys::check_write(&key)?;
     let (value, result) = change(transaction.get(key.clone()).await?)?;
     if let Some(value) = value {
         transaction.put(key, value)?;
@@ -150,22 +179,16 @@ fn emit_written(cluster: &LazyClient, text: &str) -> CliResult {
     if cluster.transaction().is_some() { output::emit(text) } else { output::emit_done(text) }
 }
 
-/// Prints a warning if only etcd's gateways may write the transactional `key`.
-fn warn_if_reserved(key: &[u8]) {
-    if let Some(warning) = KvKind::Transactional.write_warning(key) {
-        output::note(warning);
-    }
-}
-
 pub(super) async fn incr(
     cluster: &LazyClient,
     key: &str,
-    kind: KvKind,
+    keys: KindArgs,
     by: i64,
     ttl: Option<Duration>,
     args: &WriteArgs,
 ) -> CliResult {
-    let sum = match (kind, cluster.transaction()) {
+    args.check_kind(cluster, key, keys, ttl).await?;
+    let sum = match (keys.kind(), cluster.transaction()) {
         (KvKind::Raw, _) => match ttl {
             Some(ttl) => send!(cluster, args, increment_with_ttl(key, by, ttl)),
             None => send!(cluster, args, increment(key, by)),
@@ -196,7 +219,7 @@ pub(super) async fn incr(
 pub(super) async fn cas(
     cluster: &LazyClient,
     key: &str,
-    kind: KvKind,
+    keys: KindArgs,
     expected: Option<Bytes>,
     value_args: &ValueArgs,
     args: &WriteArgs,
@@ -204,7 +227,8 @@ pub(super) async fn cas(
     let value = value_args.bytes()?;
     let mismatch_reason =
         if expected.is_some() { "has another value" } else { "has a value already" };
-    let swap = match (kind, value_args.ttl, cluster.transaction()) {
+    args.check_kind(cluster, key, keys, value_args.ttl).await?;
+    let swap = match (keys.kind(), value_args.ttl, cluster.transaction()) {
         (KvKind::Raw, Some(ttl), _) => {
             send!(cluster, args, compare_and_swap_with_ttl(key, expected, value, ttl))
         }

@@ -8,13 +8,13 @@ mod script;
 use std::path::PathBuf;
 
 use quorate_client::TxnError;
-use quorate_proto::KeyRange;
 use serde_json::json;
 
 pub use self::inspect::{waiters, waits};
 use crate::cluster::find::ConnectArgs;
 use crate::exit::{CliFailure, CliResult};
 use crate::kv::pages::LimitArgs;
+use crate::kv::range::RangeArgs;
 use crate::kv::{EscapeArgs, parse_bytes};
 use crate::output::{self, Table};
 
@@ -52,12 +52,8 @@ pub enum Txn {
     },
     /// List locks with their age and the transactions that wait for them
     Locks {
-        /// Start key (inclusive); if empty or absent, start at the first key
-        #[arg(allow_negative_numbers = true)]
-        start: Option<String>,
-        /// End key (exclusive); if empty or absent, continue to the last key
-        #[arg(allow_negative_numbers = true)]
-        end: Option<String>,
+        #[command(flatten)]
+        range: RangeArgs,
         #[command(flatten)]
         limit: LimitArgs,
         #[command(flatten)]
@@ -102,11 +98,9 @@ pub async fn run(command: Txn) -> CliResult {
             let limit = limit.with_first_page(FIRST_VERSIONS);
             inspect::show(&client, key, limit, options.output_args.format()).await
         }
-        Txn::Locks { start, end, limit, options } => {
-            let start = parse_bytes(start.as_deref().unwrap_or(""), "start")?;
-            let end = parse_bytes(end.as_deref().unwrap_or(""), "end")?;
+        Txn::Locks { range, limit, options } => {
+            let range = range.parse()?;
             let client = options.connection.client().await?;
-            let range = KeyRange { start, end };
             inspect::locks(&client, range, limit, options.output_args.format()).await
         }
         Txn::Resolve { key, force, options } => resolve(&key, force, &options).await,

@@ -10,7 +10,7 @@ use quorate_proto::limits::{check_key, check_value};
 
 use crate::kv::lines::BadLine;
 use crate::kv::words::{self, Word};
-use crate::kv::{EscapeArgs, decoded, parse_bytes};
+use crate::kv::{EscapeArgs, decoded, etcd_keys, parse_bytes};
 
 /// Maximum size of the input, which is also the most that a transaction can write.
 const MAX_MIB: u64 = 64;
@@ -118,8 +118,10 @@ impl Script {
                 return Ok(Section::Else);
             }
             ("get", [key]) => Operation::Get(parse_key(key)?),
-            ("put", [key, value]) => Operation::Put(parse_key(key)?, parse_value(value, flags)?),
-            ("delete", [key]) => Operation::Delete(parse_key(key)?),
+            ("put", [key, value]) => {
+                Operation::Put(parse_written_key(key)?, parse_value(value, flags)?)
+            }
+            ("delete", [key]) => Operation::Delete(parse_written_key(key)?),
             ("put" | "if", [_, _, .., Word { text: flag, .. }])
                 if flag == "--escapes" || flag == "--literal" =>
             {
@@ -194,6 +196,12 @@ fn parse_test(operator: &str, operand: Option<&Word>, flags: EscapeArgs) -> Resu
 fn parse_key(word: &Word) -> Result<Bytes, String> {
     let key = parse_bytes(&word.text, "key").map_err(|failure| failure.message)?;
     check_key(&key).map_err(|error| error.to_string())?;
+    Ok(key)
+}
+
+fn parse_written_key(word: &Word) -> Result<Bytes, String> {
+    let key = parse_key(word)?;
+    etcd_keys::check_write(&key).map_err(|failure| failure.message)?;
     Ok(key)
 }
 

@@ -77,7 +77,7 @@ enum CheckOutcome {
 /// Exit code 2 if replicas differ or some have no checksum, 3 if a group could not be checked at
 /// all.
 pub(super) async fn check(
-    RegionCheckArgs { scope, key, kind, common }: RegionCheckArgs,
+    RegionCheckArgs { scope, key, kind: flags, common }: RegionCheckArgs,
 ) -> CliResult {
     let placement = common.connection.placement_client().await?;
     let groups = match scope {
@@ -90,9 +90,9 @@ pub(super) async fn check(
             vec![super::find(&placement, id).await?.region.id]
         }
         None => {
-            let kind = kind.resolve(&placement).await?;
+            let kind = flags.resolve(&placement).await?;
             let (info, key) = super::locate(&placement, kind, &key.unwrap_or_default()).await?;
-            note_other_kinds(&placement, kind.unwrap_or(KeyKind::Raw), &[key]).await;
+            note_other_kinds(&placement, &flags, kind.unwrap_or(KeyKind::Raw), &[key]).await;
             vec![info.region.id]
         }
     };

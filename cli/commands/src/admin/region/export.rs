@@ -20,13 +20,15 @@ use crate::cluster::find::ConnectArgs;
 use crate::cutoff::Cutoff;
 use crate::exit::{CliFailure, CliResult};
 use crate::id::region_id;
-use crate::kv::KvKind;
 use crate::kv::formats::{FileFormat, Formulas};
+use crate::kv::{KindArgs, KvKind};
 use crate::names::{Intent, Names};
 use crate::output;
 
 /// Arguments of `quorate region export`.
 #[derive(Clone, Debug, clap::Args)]
+#[command(mut_arg("txn", |arg| arg
+    .help("Print the newest committed values of transactional keys instead of raw keys")))]
 pub struct ExportArgs {
     /// Region id: 17 or r17
     #[arg(value_parser = region_id)]
@@ -34,9 +36,8 @@ pub struct ExportArgs {
     /// The node or store whose replica is read: db2 or s2
     #[arg(long, value_name = "NODE")]
     from: String,
-    /// Print the newest committed values of transactional keys instead of raw keys
-    #[arg(long)]
-    txn: bool,
+    #[command(flatten)]
+    keys: KindArgs,
     #[command(flatten)]
     connection: ConnectArgs,
 }
@@ -50,11 +51,15 @@ pub(super) async fn export(args: ExportArgs) -> CliResult {
     let store = stores.names.node(&args.from, Intent::Operate)?;
     let region = super::find(&stores.placement, args.region).await?.region;
     stores.replica_on(&region, store)?;
-    let (part, kind) = match args.txn {
-        true => (Part::Transactional, KvKind::Transactional),
-        false => (Part::Raw, KvKind::Raw),
+    let part = match args.keys.kind() {
+        KvKind::Transactional => Part::Transactional,
+        KvKind::Raw => Part::Raw,
     };
-    let write = |text: &[u8]| io::stdout().write_all(text).map_err(output::write_failure);
+    let mut is_empty = true;
+    let write = |text: &[u8]| {
+        is_empty &= text.is_empty();
+        io::stdout().write_all(text).map_err(output::write_failure)
+    };
     let skipped = stores.export(Subject::Replica(args.region), store, part, write).await?;
     if saved::list(&stores, store).await?.iter().any(|copy| copy.keys().overlaps(&region.range)) {
         output::note(&format!(
@@ -70,8 +75,7 @@ pub(super) async fn export(args: ExportArgs) -> CliResult {
             "warning: left out {records}: locks, or data that cannot be decoded"
         ));
     }
-    super::keys::note_in_region(&stores.placement, kind.other(), &region).await;
-    Ok(())
+    super::keys::check_export(&stores.placement, args.keys, &region, is_empty).await
 }
 
 /// What an export reads from a store.

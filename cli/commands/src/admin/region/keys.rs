@@ -8,8 +8,9 @@ use quorate_wire::keys::{KeyKind, Scope, TypedKey};
 
 use crate::bounds::{keyspace_kind, keyspace_names, no_keyspace};
 use crate::exit::{CliFailure, CliResult};
-use crate::kv::KvKind;
-use crate::kv::other_kinds::{has_keys, ignored, is_nearer, look_with_client};
+use crate::kv::KindArgs;
+use crate::kv::other_kinds::{has_other_kind, ignored, is_nearer, look_with_client};
+use crate::kv::wrong_kind::only_transactional;
 use crate::output;
 
 /// Maximum number of a command's keys near which other kinds are looked for.
@@ -23,6 +24,9 @@ pub struct KindFlags {
     /// Use transactional keys instead of raw keys
     #[arg(long)]
     txn: bool,
+    /// Use raw keys (the default), and look for no others near them
+    #[arg(long, conflicts_with_all = ["txn", "etcd"])]
+    raw_keys: bool,
     /// Use the keys of etcd's API
     #[arg(long, conflicts_with_all = ["txn", "keyspace"])]
     etcd: bool,
@@ -72,13 +76,18 @@ pub(super) fn split_bound(kind: KeyKind, key: &[u8]) -> CliResult<Bytes> {
     Ok(if kind.stored(key).is_empty() { Bytes::new() } else { kind.bound(key) })
 }
 
-/// Says if the keys near any of `keys` are not of the kind `used`.
-pub(super) async fn note_other_kinds(placement: &PlacementClient, used: KeyKind, keys: &[Bytes]) {
+/// Says if the keys near any of `keys` are not of the kind `used`, which `flags` have selected.
+pub(super) async fn note_other_kinds(
+    placement: &PlacementClient,
+    flags: &KindFlags,
+    used: KeyKind,
+    keys: &[Bytes],
+) {
     // A raw key that is an encoded bound already names the kind that it encodes.
     let is_literal =
         |key: &&Bytes| used != KeyKind::Raw || TypedKey::from_bound(key).kind == KeyKind::Raw;
     let keys: Vec<&Bytes> = keys.iter().filter(|key| !key.is_empty()).filter(is_literal).collect();
-    if keys.is_empty() {
+    if keys.is_empty() || flags.raw_keys {
         return;
     }
     look_with_client(placement, |client| async move {
@@ -102,17 +111,34 @@ pub(super) async fn note_other_kinds(placement: &PlacementClient, used: KeyKind,
     .await;
 }
 
-/// Says if a region has keys of the kind `other`, which a command on its other keys ignores.
-pub(super) async fn note_in_region(placement: &PlacementClient, other: KvKind, region: &Region) {
+/// Says if a region has keys of the kind that an export has ignored.
+///
+/// # Errors
+/// The export names no kind and `is_empty`, and the region has transactional keys.
+pub(super) async fn check_export(
+    placement: &PlacementClient,
+    keys: KindArgs,
+    region: &Region,
+    is_empty: bool,
+) -> CliResult {
+    let other = keys.kind().other();
+    let range = KeyKind::from(other).keys_in(&region.range);
+    let Some(range) = range.filter(|_| !keys.names_raw()) else { return Ok(()) };
+    let mut has_other = false;
+    let found = &mut has_other;
     look_with_client(placement, |client| async move {
-        if let Some(keys) = KeyKind::from(other).keys_in(&region.range)
-            && has_keys(&client, other.into(), &keys).await?
-        {
-            output::note(&ignored(&region.id.to_string(), other));
-        }
+        *found = has_other_kind(&client, keys.kind(), &range).await?;
         Ok(())
     })
     .await;
+    let name = region.id.to_string();
+    if has_other && is_empty && keys.named().is_none() {
+        return Err(only_transactional(&name, &[]));
+    }
+    if has_other {
+        output::note(&ignored(&name, other));
+    }
+    Ok(())
 }
 
 fn advice(kind: KeyKind, keyspace: &str, key: &[u8]) -> String {

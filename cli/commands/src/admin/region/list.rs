@@ -43,17 +43,17 @@ pub struct ListArgs {
 }
 
 /// Runs the command.
-pub(super) async fn list(ListArgs { prefix, kind, limit, common }: ListArgs) -> CliResult {
+pub(super) async fn list(ListArgs { prefix, kind: flags, limit, common }: ListArgs) -> CliResult {
     let prefix = parse_bytes(prefix.as_deref().unwrap_or(""), "prefix")?;
     let placement = common.connection.placement_client().await?;
-    let kind = kind.resolve(&placement).await?;
+    let kind = flags.resolve(&placement).await?;
     let used = kind.unwrap_or(KeyKind::Raw);
     let limit = limit.map_or(usize::MAX, |limit| limit.max(1));
     let regions = scan(&placement, used, used.prefix(&prefix), limit).await?;
     let format = common.output_args.format();
     let table = RegionListing::measured(&placement, regions, kind).await.table(format);
     emit_named(&placement, format, table).await?;
-    keys::note_other_kinds(&placement, used, &[prefix]).await;
+    keys::note_other_kinds(&placement, &flags, used, &[prefix]).await;
     Ok(())
 }
 

@@ -157,15 +157,16 @@ pub enum RegionCommand {
 pub async fn region(command: RegionCommand) -> CliResult {
     match command {
         RegionCommand::List(args) => list::list(args).await,
-        RegionCommand::Show { region, key, kind, common } => {
+        RegionCommand::Show { region, key, kind: flags, common } => {
             let placement = common.connection.placement_client().await?;
-            let (kind, format) = (kind.resolve(&placement).await?, common.output_args.format());
+            let kind = flags.resolve(&placement).await?;
+            let format = common.output_args.format();
             if let Some(id) = region {
                 return show(&placement, find(&placement, id).await?, kind, format).await;
             }
             let (info, key) = locate(&placement, kind, &key.unwrap_or_default()).await?;
             show(&placement, info, kind, format).await?;
-            keys::note_other_kinds(&placement, kind.unwrap_or(KeyKind::Raw), &[key]).await;
+            keys::note_other_kinds(&placement, &flags, kind.unwrap_or(KeyKind::Raw), &[key]).await;
             Ok(())
         }
         RegionCommand::Split { keys, region, kind, common } => {
@@ -246,7 +247,7 @@ async fn split(
     let format = common.output_args.format();
     let table = with_names(listing.table(format), &names_for(&placement, format).await);
     output::emit_done(&table.render(format))?;
-    keys::note_other_kinds(&placement, used, &typed).await;
+    keys::note_other_kinds(&placement, flags, used, &typed).await;
     Ok(())
 }
 

@@ -166,7 +166,10 @@ impl ShellCompleter {
         } else {
             let (command, arguments) = syntax::expected_arguments(&self.grammar, &words)?;
             match arguments.first().filter(|_| !partial.starts_with('-')) {
-                Some(arg) if ["key", "start", "end", "prefix"].contains(&arg.get_id().as_str()) => {
+                Some(arg)
+                    if ["key", "start", "end", "prefix", "from_key"]
+                        .contains(&arg.get_id().as_str()) =>
+                {
                     let is_txn = words.iter().any(|word| word == "--txn");
                     let kind = if is_txn { KvKind::Transactional } else { KvKind::implied() };
                     let keys = self.keys(kind, key::parse(partial).ok()?.into());

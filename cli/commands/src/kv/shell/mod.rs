@@ -31,7 +31,7 @@ use crate::terminal::{self, TerminalGuard};
 /// The cluster does not respond, or a command of a script fails.
 pub(super) async fn shell(
     cluster: &LazyClient,
-    kind: KvKind,
+    kind: Option<KvKind>,
     escape_args: EscapeArgs,
     keep_going: bool,
 ) -> CliResult {

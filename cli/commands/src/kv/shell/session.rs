@@ -11,8 +11,8 @@ use crate::kv::{Kv, KvKind, LazyClient, TXN_TIMEOUT};
 /// The state of a shell.
 pub(super) struct Session<'a> {
     cluster: &'a LazyClient,
-    /// The kind that `use` has selected.
-    kind: KvKind,
+    /// The kind that `use` has named, if any.
+    kind: Option<KvKind>,
     state: State,
 }
 
@@ -26,15 +26,15 @@ enum State {
 }
 
 impl<'a> Session<'a> {
-    pub(super) fn new(cluster: &'a LazyClient, kind: KvKind) -> Self {
-        kind.imply();
+    pub(super) fn new(cluster: &'a LazyClient, kind: Option<KvKind>) -> Self {
+        KvKind::imply(kind);
         Self { cluster, kind, state: State::Idle }
     }
 
     pub(super) fn prompt(&self) -> &'static str {
         match (self.state, self.kind) {
-            (State::Idle, KvKind::Raw) => "quorate",
-            (State::Idle, KvKind::Transactional) => "txn",
+            (State::Idle, None | Some(KvKind::Raw)) => "quorate",
+            (State::Idle, Some(KvKind::Transactional)) => "txn",
             (State::Open | State::Failed, _) => "txn*",
         }
     }
@@ -46,8 +46,8 @@ impl<'a> Session<'a> {
     /// Runs `use`.
     pub(super) fn select(&mut self, kind: KvKind) -> CliResult {
         self.check_idle()?;
-        self.kind = kind;
-        kind.imply();
+        self.kind = Some(kind);
+        KvKind::imply(self.kind);
         Ok(())
     }
 
@@ -111,8 +111,8 @@ impl<'a> Session<'a> {
         if state != State::Open {
             self.cluster.transaction.take();
         }
-        let kind = if state == State::Idle { self.kind } else { KvKind::Transactional };
-        kind.imply();
+        let kind = if state == State::Idle { self.kind } else { Some(KvKind::Transactional) };
+        KvKind::imply(kind);
     }
 
     fn check_idle(&self) -> CliResult {

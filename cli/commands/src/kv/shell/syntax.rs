@@ -13,7 +13,7 @@ use crate::kv::{Kv, KvKind};
 pub(super) enum ShellCommand {
     #[command(flatten)]
     Kv(Box<Kv>),
-    /// Select the keys of the following commands; `use txn` adds --txn to each
+    /// Select the keys of the following commands; each then acts as with --txn or --raw-keys
     Use {
         /// The kind of keys
         #[arg(value_enum)]
