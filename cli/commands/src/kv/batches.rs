@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 
 use super::compression::decompressed;
 use super::csv_rows::{CsvColumns, RowReader, rows};
+use super::etcd_keys;
 use super::formats::{FileFormat, parse_json};
 use super::lines::{BadLine, Line, LineReader, LineSyntax, LineWarning};
 use super::quoted_breaks::{Syntax, WholeRecords};
@@ -55,6 +56,9 @@ pub(super) struct Dialect {
     /// The encoding if it is not UTF-8, such as windows-1252
     #[arg(long, value_name = "NAME", value_parser = parse_encoding)]
     encoding: Option<&'static Encoding>,
+    /// Whether the records become transactional keys, so that those of etcd are bad lines.
+    #[arg(skip)]
+    pub(super) is_transactional: bool,
 }
 
 impl std::fmt::Display for Dialect {
@@ -161,6 +165,7 @@ pub(super) fn records<'a>(
     }
     let mut keys = KeyBuilder::new(&dialect.keys);
     let encoding = dialect.encoding;
+    let is_transactional = dialect.is_transactional;
     let mut next = match dialect.keys.columns.is_empty() {
         true => pairs(source, head, &first, &dialect, extension_format)?,
         false => table(io::Cursor::new(head).chain(source), &first, dialect, extension_format)?,
@@ -168,7 +173,11 @@ pub(super) fn records<'a>(
     Ok(Box::new(move || {
         let finish = |line: Line| Line {
             pair: check_decoded(line.pair, encoding)
-                .and_then(|pair| keys.finish(pair, line.number)),
+                .and_then(|pair| keys.finish(pair, line.number))
+                .and_then(|pair| {
+                    let is_reserved = is_transactional && etcd_keys::is_reserved(&pair.0);
+                    if is_reserved { Err(BadLine::EtcdKey) } else { Ok(pair) }
+                }),
             ..line
         };
         Ok(next()?.map(finish))

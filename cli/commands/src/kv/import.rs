@@ -123,7 +123,8 @@ pub struct ImportOptions {
 ///
 /// # Errors
 /// The file cannot be read, a batch is not accepted in time, or verification finds a difference.
-pub(super) async fn import(args: ImportArgs, cluster: &LazyClient) -> CliResult {
+pub(super) async fn import(mut args: ImportArgs, cluster: &LazyClient) -> CliResult {
+    args.dialect.is_transactional = args.keys.kind() == KvKind::Transactional;
     let timeout = cluster.connection.given_timeout();
     let options = ImportOptions {
         file: args.file.clone(),
@@ -290,7 +291,7 @@ async fn load(
         progress_at: Instant::now().into(),
     };
     let mut writing = FuturesUnordered::new();
-    let (mut bad_lines, mut has_warned) = (0, false);
+    let mut bad_lines = 0;
     loop {
         // Keep writing while the input stalls: a commit that is not polled would hold its locks.
         let event = tokio::select! {
@@ -306,13 +307,6 @@ async fn load(
             // Already written by an earlier run.
             ImportEvent::Batch(_, position) if position <= in_flight.position => {}
             ImportEvent::Batch(pairs, position) => {
-                if !has_warned
-                    && let Some(warning) =
-                        pairs.iter().find_map(|(key, _)| target.kind.write_warning(key))
-                {
-                    progress.warn(warning);
-                    has_warned = true;
-                }
                 while writing.len() >= usize::from(options.concurrency)
                     || in_flight.shares_key_with(&pairs)
                 {

@@ -26,6 +26,9 @@ pub enum BadLine {
     /// There is no TAB.
     #[error("no TAB between key and value")]
     NoTab,
+    /// The key is a transactional key of etcd's gateways.
+    #[error("{}", super::etcd_keys::RESERVED)]
+    EtcdKey,
     /// The line is not valid UTF-8.
     #[error("not UTF-8: save the file as UTF-8, or write other bytes as \\xNN")]
     NotText,
