@@ -32,14 +32,14 @@ use crate::{
 
 const OPERATION: &str = "atomic write";
 
-/// A change of one transactional key for [`Client::write_atomic`]. It has at most one condition:
-/// the one that was set last.
+/// A change of one transactional key for [`Client::write_atomic`]. It can have one condition. A
+/// write with several is refused.
 #[derive(Clone, Debug, PartialEq)]
 #[must_use]
 pub struct AtomicWrite {
     pub(super) key: Bytes,
     update: Update,
-    condition: Condition,
+    conditions: Vec<Condition>,
     max_lock_waits: u32,
 }
 
@@ -88,27 +88,44 @@ impl AtomicWrite {
 
     /// Writes only if the key has the value `expected`.
     pub fn if_value<V>(self, expected: impl IntoBytes<V>) -> Self {
-        Self { condition: Condition::Value(expected.into_owned_bytes()), ..self }
+        self.with_condition(Condition::Value(expected.into_owned_bytes()))
     }
 
     /// Writes only if the key has no value.
     pub fn if_absent(self) -> Self {
-        Self { condition: Condition::Absent(true), ..self }
+        self.with_condition(Condition::Absent(true))
     }
 
     /// Writes only if the key's current value was committed at `at`. Unlike [`Self::if_value`], this
     /// detects a value that was changed and then changed back.
     pub fn if_committed_at(self, at: Timestamp) -> Self {
-        Self { condition: Condition::CommitTs(at.as_u64()), ..self }
+        self.with_condition(Condition::CommitTs(at.as_u64()))
     }
 
     pub(super) fn with_fence(self, value: Option<Timestamp>, since: Timestamp) -> Self {
         let (commit_ts, since) = (value.map_or(0, Timestamp::as_u64), since.as_u64());
-        Self { condition: Condition::Fence(kvrpcpb::Fence { commit_ts, since }), ..self }
+        self.with_condition(Condition::Fence(kvrpcpb::Fence { commit_ts, since }))
+    }
+
+    fn with_condition(mut self, condition: Condition) -> Self {
+        self.conditions.push(condition);
+        self
+    }
+
+    /// Returns the condition to send. Fails if there are several, because a request holds only one.
+    fn condition(&self) -> Result<Condition, Error> {
+        match &self.conditions[..] {
+            [] => Ok(Condition::Always(true)),
+            [condition] => Ok(condition.clone()),
+            several => Err(Error::InvalidArgument(format!(
+                "an atomic write can have one condition, not {}; use a transaction to check several",
+                several.len()
+            ))),
+        }
     }
 
     pub(super) fn new(key: Bytes, update: Update) -> Self {
-        Self { key, update, condition: Condition::Always(true), max_lock_waits: u32::MAX }
+        Self { key, update, conditions: Vec::new(), max_lock_waits: u32::MAX }
     }
 
     pub(super) fn with_max_lock_waits(self, max_lock_waits: u32) -> Self {
@@ -119,8 +136,8 @@ impl AtomicWrite {
         if let Update::Put(value) = &self.update {
             check_pair(&self.key, value)?;
         }
-        if let Condition::Value(expected) = &self.condition {
-            check_pair(&self.key, expected)?;
+        if let Condition::Value(expected) = self.condition()? {
+            check_pair(&self.key, &expected)?;
         }
         check_key(&self.key)
     }
@@ -147,6 +164,7 @@ impl Client {
     ///
     /// # Errors
     /// [`TxnError::Blocked`] if another transaction holds the key's lock until the deadline.
+    /// [`Error::InvalidArgument`] if the write has more than one condition.
     /// [`Error::Refused`] if an increment's value or sum is not an `i64`, or if the leader runs a
     /// release before 0.1.3. Nothing is written unless the error is [`TxnError::Undetermined`].
     pub async fn write_atomic(&self, write: AtomicWrite) -> TxnResult<AtomicOutcome> {
@@ -227,9 +245,11 @@ impl Client {
         attempt: &mut RetryState,
         known_gap_ts: &mut u64,
         AtomicTimestamps { start, offer }: AtomicTimestamps,
-        AtomicWrite { key, update, condition, max_lock_waits }: &AtomicWrite,
+        write: &AtomicWrite,
     ) -> TxnResult<AtomicOutcome> {
-        let (update, condition) = (Some(update.clone()), Some(condition.clone()));
+        let key = &write.key;
+        let update = Some(write.update.clone());
+        let condition = Some(write.condition()?);
         let request = PrewriteRequest {
             primary_lock: key.clone(),
             start_version: start.0,
@@ -239,7 +259,7 @@ impl Client {
             ..PrewriteRequest::default()
         };
         let mut request = with_alignment(request, self.inner.alignment);
-        let mut waits_left = *max_lock_waits;
+        let mut waits_left = write.max_lock_waits;
         let response = loop {
             self.track_prewrite(start, || UndeterminedCommit::new(key, &[], *known_gap_ts))?;
             let mut response = self.inner.call_one(attempt, key, request.clone()).await?;
