@@ -112,6 +112,7 @@ mod tutorial;
 mod unread_log;
 mod up;
 mod upgrade;
+mod watch_revisions;
 mod wire;
 mod zones;
 

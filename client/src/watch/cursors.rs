@@ -20,6 +20,8 @@ pub struct Cursors {
     all: BTreeMap<Bytes, Cursor>,
     /// Start keys of the cursors without a poll in flight.
     idle: BTreeSet<Bytes>,
+    /// Start keys of the cursors that have been set since [`Self::take_changed`].
+    changed: BTreeSet<Bytes>,
     /// The response being consumed: its cursor's start key, its changes, and the successor cursors.
     current_page: Option<(Bytes, VecDeque<Change>, Vec<Cursor>)>,
 }
@@ -40,6 +42,13 @@ impl Cursors {
     /// Returns the positions just after the consumed events.
     pub fn positions(&self) -> impl ExactSizeIterator<Item = &Cursor> + DoubleEndedIterator {
         self.all.values()
+    }
+
+    /// Returns the cursors that may have changed since the last call. They cover the keys of all
+    /// cursors that have been removed since.
+    pub(super) fn take_changed(&mut self) -> Vec<Cursor> {
+        let starts = std::mem::take(&mut self.changed);
+        starts.iter().map(|start| self.all[start].clone()).collect()
     }
 
     /// Returns the cursor that covers `key`, which must be in the range.
@@ -106,6 +115,7 @@ impl Cursors {
         let (start, changes, _) = self.current_page.as_mut()?;
         if let Some(change) = changes.pop_front() {
             self.all.get_mut(start)?.revision = change.revision + 1;
+            self.changed.insert(start.clone());
             let (kind, Change { key, value, .. }) = (change.kind(), change);
             return Some(match kind {
                 Kind::Put => WatchEvent::Put { key, value },
@@ -116,6 +126,7 @@ impl Cursors {
         }
         let (start, _, next) = self.current_page.take()?;
         let before = self.all.remove(&start)?;
+        self.changed.remove(&start);
         // Emit `Missed` only after the cursor has subscribed, so that a caller that then re-reads
         // the range misses no later change.
         let resubscribed = next.first().filter(|_| before.revision == 0);
@@ -135,6 +146,7 @@ impl Cursors {
         for other in mergeable {
             self.all.remove(&other.start);
             self.idle.remove(&other.start);
+            self.changed.remove(&other.start);
             if other.start < cursor.start {
                 cursor.start = other.start
             } else {
@@ -142,6 +154,7 @@ impl Cursors {
             }
         }
         self.idle.insert(cursor.start.clone());
+        self.changed.insert(cursor.start.clone());
         self.all.insert(cursor.start.clone(), cursor);
     }
 

@@ -6,6 +6,7 @@
 
 mod cursors;
 mod progress;
+mod revision_log;
 mod timed;
 
 use std::{
@@ -32,6 +33,8 @@ use quorate_wire::{
 use tokio::task::JoinSet;
 
 pub use self::cursors::Cursors;
+#[doc(hidden)]
+pub use self::revision_log::RevisionLog;
 pub use self::timed::{TimedEvent, TimedWatcher};
 use crate::{
     base::{
@@ -212,8 +215,8 @@ impl Watcher {
         }
     }
 
-    /// Returns the position just after the last consumed event. Its size grows with the number of
-    /// regions.
+    /// Returns the position just after the last consumed event. Its size, and the time that this
+    /// call takes, grow with the number of regions.
     pub fn revision(&self) -> Revision {
         let cursors = self.cursors.positions().cloned().collect();
         Revision(Bookmark { cluster_id: self.cluster_id, cursors }, self.history.position())

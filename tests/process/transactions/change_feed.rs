@@ -296,6 +296,18 @@ async fn the_cli_prints_and_resumes(cluster: &Cluster, client: &Client) {
     let expected = json!({"event": "commit", "ts": ts, "changes": changes, "partial": false});
     assert_eq!(kv_json(cluster, &line, 0), expected);
     assert_eq!(kv(cluster, &line, 0), format!("delete\tc/0\tlast\nput\tc/2\t\ncommit\t{ts}\n"));
+
+    // Each change has its own encoding, which also covers its previous value.
+    let txn = client.begin().await.unwrap();
+    txn.put("c/0", r"C:\temp").and(txn.put("c/\t1", &b"\xff"[..])).unwrap();
+    let start_ts = txn.start().as_u64().to_string();
+    txn.commit().await.unwrap();
+    let line = format!("watch --txn --prefix c/ --after {start_ts} --limit 1 --previous");
+    let changes = json!([
+        {"key": "Yy8JMQ==", "value": "/w==", "previous": "b25lCg==", "encoding": "base64", "start_ts": start_ts},
+        {"key": "c/0", "value": r"C:\temp", "previous": null, "start_ts": start_ts},
+    ]);
+    assert_eq!(kv_json(cluster, &line, 0)["changes"], changes);
     sh(cluster, "$Q kv watch --after 5m").assert_fails(1, &["--txn"]);
     sh(cluster, "$Q kv watch --txn --after 2999-01-01T00:00:00Z").assert_fails(1, &["future"]);
 }

@@ -1,10 +1,8 @@
 //! `quorate kv watch --txn`: prints the change feed, and the timestamp after which to resume.
 
-use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _};
 use quorate_client::change_feed::{ChangeFeed, Commit, FeedError, FeedEvent, FeedOptions};
 use quorate_client::{Client, KeyRange, Timestamp};
-use quorate_proto::key;
 use serde_json::json;
 
 use super::as_of::AsOf;
@@ -153,19 +151,16 @@ impl FeedPrinter {
     fn commit_lines(&self, commit: &Commit) -> String {
         let commit_ts = decimal(commit.commit_ts);
         if self.format == Format::Json {
-            let shown = |value: &Option<Bytes>| json!(value.as_deref().map(key::display));
             let changes = commit.changes.iter().map(|change| {
-                let mut object = json!({
-                    "key": key::display(&change.key),
-                    "value": shown(&change.value),
-                    "start_ts": decimal(change.start_ts),
-                });
+                let mut fields =
+                    vec![("key", Some(&change.key[..])), ("value", change.value.as_deref())];
                 if self.args.previous {
-                    object["previous"] = shown(&change.previous);
+                    fields.push(("previous", change.previous.as_deref()));
                 }
-                object
+                output::json_record(json!({"start_ts": decimal(change.start_ts)}), &fields)
             });
-            let (changes, partial) = (Vec::from_iter(changes), commit.is_partial);
+            let changes = Vec::from_iter(changes);
+            let partial = commit.is_partial;
             let object =
                 json!({"event": "commit", "ts": commit_ts, "changes": changes, "partial": partial});
             return format!("{object}\n");

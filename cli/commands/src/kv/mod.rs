@@ -29,6 +29,7 @@ mod quoted_breaks;
 pub(crate) mod range;
 mod read_from;
 mod record_keys;
+mod revisions;
 mod scan;
 mod shell;
 mod suggestion;

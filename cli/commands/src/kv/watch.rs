@@ -4,7 +4,7 @@
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _};
-use quorate_client::{IntoKeyRange as _, Revision, WatchEvent, Watcher};
+use quorate_client::{IntoKeyRange as _, WatchEvent, Watcher};
 use quorate_proto::key;
 use serde_json::json;
 
@@ -12,7 +12,9 @@ use super::change_feed::{self, FeedArgs};
 use super::kind::{KindArgs, KvKind};
 use super::other_kinds::note_while_watching;
 use super::range::{self, RangeArgs};
+use super::revisions::{PrintedRevision, RENEW_INTERVAL, RevisionFiles};
 use super::{LazyClient, parse_bytes, wildcard};
+use crate::cluster::find;
 use crate::cutoff::Cutoff;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
@@ -20,6 +22,10 @@ use crate::terminal;
 
 /// Approximate number of bytes buffered per write while more events are ready.
 pub(super) const BURST_BYTES: usize = 16 << 10;
+/// Maximum size of a revision that an event holds in full: about 4 KiB of text.
+const EVENT_REVISION_BYTES: usize = 3 << 10;
+/// The same for the first and the last note: about 64 KiB of text, half the limit of an argument.
+const NOTE_REVISION_BYTES: usize = 48 << 10;
 
 /// Prints changes.
 #[derive(Clone, Debug, clap::Args)]
@@ -38,9 +44,9 @@ then commit TIMESTAMP. With -o json, each commit is one line."
 pub(crate) struct WatchArgs {
     #[command(flatten)]
     range: RangeArgs,
-    /// Resume an earlier watch after this revision, with the same keys
-    #[arg(long, allow_hyphen_values = true, conflicts_with_all = ["start", "end", "prefix", "from_key", "txn", "after", "previous", "resolved"])]
-    revision: Option<Revision>,
+    /// Resume an earlier watch after this revision, with the same keys; @FILE reads it from a file
+    #[arg(long, value_parser = PrintedRevision::from_argument, allow_hyphen_values = true, conflicts_with_all = ["start", "end", "prefix", "from_key", "txn", "after", "previous", "resolved"])]
+    revision: Option<PrintedRevision>,
     #[command(flatten)]
     kind: KindArgs,
     #[command(flatten)]
@@ -70,26 +76,29 @@ pub(super) async fn watch(args: WatchArgs, cluster: &LazyClient) -> CliResult {
     if args.kind.kind() == KvKind::Transactional {
         return change_feed::follow(client, range, args.feed, limit, format, cutoff).await;
     }
-    let watch = match &args.revision {
-        Some(revision) => client.resume_watch(revision),
+    // A resumed watch has its keys in the revision.
+    let noted_range = args.revision.is_none().then_some(&range);
+    let mut files = RevisionFiles::new(find::state_dir());
+    let mut watch = match args.revision {
+        Some(revision) => client.resume_watch(&files.load(revision)?),
         None => cutoff.run(client.watch(range.clone())).await?,
     };
     let exit_signal = terminal::exit_signal()?;
-    let mut printer =
-        WatchPrinter { printed: watch.revision(), writing: false, missed: false, watch };
-    output::note(&format!("watching from revision {}", printer.printed));
-    // A resumed watch has its keys in the revision.
-    let range = (args.revision.is_none() && !args.kind.names_raw()).then_some(&range);
+    let printed = files.revision(&mut watch, EVENT_REVISION_BYTES);
+    let mut printer = WatchPrinter { watch, files, format, printed, writing: false, missed: false };
+    output::note(&format!("watching from revision {}", printer.revision_for_note()?));
     let outcome = tokio::select! {
         biased;
         () = exit_signal => Ok(()),
-        outcome = printer.print(limit, format) => outcome,
-        never = note_while_watching(client, KvKind::Raw, range) => match never {},
+        outcome = printer.print(limit) => outcome,
+        never = note_while_watching(client, KvKind::Raw, noted_range) => match never {},
     };
     // After a closed pipe it is unknown how many events were consumed, so print no revision.
     if outcome != Err(CliFailure::quiet(Code::Done)) {
-        // Prefer the newest revision: it advances even without events, and stays valid the longest.
-        let revision = if printer.writing { printer.printed } else { printer.watch.revision() };
+        let revision = match printer.revision_for_note() {
+            Ok(revision) => revision,
+            Err(failure) => return outcome.and(Err(failure)),
+        };
         output::note(&format!("to resume, replace the key arguments with --revision {revision}"));
     }
     outcome?;
@@ -99,21 +108,23 @@ pub(super) async fn watch(args: WatchArgs, cluster: &LazyClient) -> CliResult {
 /// A watch, and the revision up to which its events have reached stdout.
 struct WatchPrinter {
     watch: Watcher,
-    printed: Revision,
+    files: RevisionFiles,
+    format: Format,
+    printed: PrintedRevision,
     /// Whether events after `printed` have been received but not written yet.
     writing: bool,
     missed: bool,
 }
 
 impl WatchPrinter {
-    async fn print(&mut self, mut left: u64, format: Format) -> CliResult {
+    async fn print(&mut self, mut left: u64) -> CliResult {
         let mut text = String::new();
         while left > 0 {
             let next = match self.watch.next().now_or_never() {
                 Some(next) => next,
                 None => {
                     self.flush(&mut text).await?;
-                    self.watch.next().await
+                    self.wait().await
                 }
             };
             let event = match next {
@@ -130,7 +141,9 @@ impl WatchPrinter {
                 ));
             }
             self.writing = true;
-            text += &line(&event, format, || self.watch.revision().to_string());
+            text += &line(&event, self.format, || {
+                self.files.revision(&mut self.watch, EVENT_REVISION_BYTES).to_string()
+            });
             left -= 1;
             if text.len() >= BURST_BYTES {
                 self.flush(&mut text).await?;
@@ -139,11 +152,36 @@ impl WatchPrinter {
         self.flush(&mut text).await
     }
 
+    /// Waits for the next item, and meanwhile keeps the revisions of the last events valid.
+    async fn wait(&mut self) -> Option<quorate_client::Result<WatchEvent>> {
+        loop {
+            match tokio::time::timeout(RENEW_INTERVAL, self.watch.next()).await {
+                Ok(next) => return next,
+                Err(_) => self.files.renew(),
+            }
+        }
+    }
+
     async fn flush(&mut self, text: &mut String) -> CliResult {
+        if self.format == Format::Json {
+            self.files.save()?;
+        }
         let text = std::mem::take(text);
         terminal::run_blocking(move || output::emit(&text)).await??;
-        (self.printed, self.writing) = (self.watch.revision(), false);
+        self.files.rotate_if_full();
+        self.printed = self.files.revision(&mut self.watch, EVENT_REVISION_BYTES);
+        self.writing = false;
         Ok(())
+    }
+
+    /// Returns the newest revision whose events have all reached stdout.
+    fn revision_for_note(&mut self) -> CliResult<String> {
+        if self.writing {
+            return self.files.saved_text(&self.printed);
+        }
+        // The watcher's revision advances even without events, so it stays valid the longest.
+        let newest = self.files.revision(&mut self.watch, NOTE_REVISION_BYTES);
+        self.files.saved_text(&newest)
     }
 }
 
@@ -164,11 +202,10 @@ fn line(event: &WatchEvent, format: Format, revision: impl FnOnce() -> String) -
             text_line(kind, fields.iter().map(|field| field.1), format)
         }
         Format::Json => {
-            let mut object = json!({"event": kind, "revision": revision()});
-            for (name, bytes) in fields {
-                object[name] = key::display(bytes).into();
-            }
-            format!("{object}\n")
+            let fields =
+                Vec::from_iter(fields.iter().map(|(name, bytes)| (*name, Some(&bytes[..]))));
+            let object = json!({"event": kind, "revision": revision()});
+            format!("{}\n", output::json_record(object, &fields))
         }
     }
 }
