@@ -17,17 +17,17 @@
 //! # }
 //! ```
 //!
-//! A [`Transaction`] reads from one snapshot, sees its own writes, and commits them atomically. Its
-//! keys are separate from the raw ones. [`Client::transaction`] runs a closure again after a
-//! conflict. [`Transaction::range`] is a stream, like [`Client::range`] and [`Snapshot::range`].
+//! A [`Transaction`] reads from one snapshot, sees its own writes, and commits them atomically. It
+//! is [serializable](Isolation) by default, and its keys are separate from the raw ones.
+//! [`Client::transaction`] runs a closure again after a conflict. [`Transaction::range`] is a
+//! stream, like [`Client::range`] and [`Snapshot::range`].
 //!
 //! ```no_run
 //! use futures::TryStreamExt;
-//! use quorate_client::{Client, Isolation, TxnResult, prefix};
+//! use quorate_client::{Client, TxnResult, prefix};
 //!
 //! /// Adds a message, and keeps only the ten newest.
 //! async fn post(client: &Client, key: &str, text: &str) -> TxnResult<()> {
-//!     let client = client.with_isolation(Isolation::Serializable);
 //!     client
 //!         .transaction(|txn| async move {
 //!             txn.put(&key, &text)?;

@@ -13,6 +13,7 @@ mod failed_calls;
 mod hot_keys;
 mod missing_primary;
 pub(crate) mod serializable;
+mod validation;
 mod versions;
 
 use bytes::Bytes;

@@ -12,14 +12,14 @@ pub(crate) const DEFAULT_DEADLINE: Duration = Duration::from_secs(10);
 #[non_exhaustive]
 pub enum Isolation {
     /// Snapshot isolation: transactions conflict only over keys that both write or lock. It allows
-    /// write skew.
-    #[default]
+    /// write skew, and has no limit on reads.
     Snapshot,
     /// Strict serializability: transactions appear to run one at a time, each at an instant between
     /// its start and its end. One that writes fails with a conflict if a key or range that it read
     /// has changed. An invariant is safe only if all its writers use this level.
     ///
     /// A transaction that writes can read up to 128 MiB of keys, counting 100 extra bytes for each.
+    #[default]
     Serializable,
 }
 

@@ -358,8 +358,8 @@ impl Client {
         self.clone_with(|inner| inner.read_options.from = from)
     }
 
-    /// Returns a clone whose transactions have this isolation level. It is cheap enough to create
-    /// for a single transaction.
+    /// Returns a clone whose transactions have this isolation level. The default is
+    /// [`Isolation::Serializable`]. It is cheap enough to create for a single transaction.
     #[must_use]
     pub fn with_isolation(&self, isolation: Isolation) -> Client {
         self.clone_with(|inner| inner.isolation = isolation)

@@ -310,6 +310,10 @@ impl CommitDriver {
         }
         if commit.can_propose_commit_ts() {
             self.propose_commit_ts(&mut commit, &attempt).await?;
+            if self.unchecked_reads.is_some() {
+                // Like the reads that it repeats, a validation can take many deadlines.
+                attempt = self.retry_state();
+            }
         }
         has_prewritten.store(true, Ordering::Relaxed);
         let extra_ttl_ms = extra_ttl_ms(&self.client, &self.mutations);

@@ -8,9 +8,9 @@
 //! Contended keys can be locked pessimistically ([`pessimistic`]). A live client releases its own
 //! locks, even if a future is dropped ([`cleanup`]).
 //!
-//! That gives snapshot isolation. A serializable transaction also records its reads ([`read_set`]),
-//! repeats them when it commits ([`validate`]), and reserves its keys if it keeps losing conflicts
-//! ([`starvation`]).
+//! That gives snapshot isolation. By default a transaction is serializable: it also records its
+//! reads ([`read_set`]), repeats them when it commits ([`validate`]), and reserves its keys if it
+//! keeps losing conflicts ([`starvation`]).
 //!
 //! Requests use the ordinary retry loop ([`call`]). They are idempotent, so they are always retried
 //! after a lost response.
@@ -120,8 +120,9 @@ const RESERVED_TIMESTAMPS: u32 = 2;
 const MAX_BYTES: usize = 64 * 1024 * 1024;
 
 /// A transaction. It sees the data committed before it began, and its own writes. It commits only
-/// if no other transaction has changed a key that it writes, inserts, deletes or reads for update.
-/// With [`Isolation::Serializable`], the same holds for every key and range that it reads.
+/// if no other transaction has changed a key that it writes, or a key or range that it reads. One
+/// that only reads never conflicts. With [`Isolation::Snapshot`], only the keys that it writes or
+/// reads for update count.
 ///
 /// Cheap to clone; all clones are the same transaction, so reads can run concurrently. Writes are
 /// buffered in the client until [`Transaction::commit`]. Dropping the transaction earlier discards
@@ -190,6 +191,7 @@ impl Client {
                 first_start: None,
                 instant: at,
                 is_fixed: false,
+                has_retry: false,
             }),
             resolved_locks: ResolvedLocks::default(),
             is_blind: AtomicBool::new(false),
@@ -388,6 +390,7 @@ impl Client {
         let start = transaction.shared.txn_start.lock().start;
         debug!(start_ts = start.0, "began");
         transaction.shared.txn_start.lock().first_start = contention.first_start;
+        transaction.shared.txn_start.lock().has_retry = contention.begin_attempt();
         contention.first_start.get_or_insert(start);
         let reserved = Some(Tso(start.0 + u64::from(RESERVED_TIMESTAMPS)));
         let mut body = pin!(body(transaction.clone()));
@@ -440,8 +443,8 @@ impl Transaction {
     }
 
     /// Like [`Self::get`], but also locks `key` pessimistically until the transaction ends, waiting
-    /// for the current holder if necessary. Use it to reduce retries on contended keys, and to
-    /// prevent write skew (two transactions each reading what the other writes).
+    /// for the current holder if necessary. Use it to reduce retries on contended keys. Under
+    /// snapshot isolation, it also prevents write skew on `key`.
     ///
     /// **For a contended key, make this the transaction's first read.** The start timestamp can
     /// then still advance past the previous holder's commit. Any read fixes it, including this one.
@@ -450,6 +453,8 @@ impl Transaction {
     ///
     /// To skip a busy key, continue after [`TxnError::Blocked`], or drop the future. The commit then
     /// does not depend on the key, but a dropped call may still lock it until the transaction ends.
+    /// List the candidates through [`Client::snapshot`]: a range that a serializable transaction has
+    /// read conflicts with changes of the skipped keys.
     ///
     /// # Errors
     /// As [`Self::get`]. Also [`TxnError::Conflict`] if `key` was changed after a start that can no
@@ -559,7 +564,8 @@ impl Transaction {
     /// # Errors
     /// After [`TxnError::Conflict`], [`TxnError::Blocked`], [`TxnError::RolledBack`],
     /// [`TxnError::AlreadyExists`] or [`TxnError::Failed`], nothing is applied. After
-    /// [`TxnError::Undetermined`], either all writes or none are applied.
+    /// [`TxnError::Undetermined`], either all writes or none are applied. The error is
+    /// [`Error::InvalidArgument`] if the reads exceed the limit of [`Isolation::Serializable`].
     pub async fn commit(self) -> TxnResult<Timestamp> {
         if self.shared.is_serializable() && self.shared.txn_start.lock().first_start.is_some() {
             let copy = self.shared.with_pending(|pending| Box::new(pending.clone()))?;

@@ -36,8 +36,8 @@ use crate::{base::error::Error, dispatch::execute::RetryState};
 const OPERATION: &str = "get_for_update";
 /// Maximum keys in one lock request.
 const MAX_KEYS: usize = 64;
-/// Conflicts on its first lock after which a serializable transaction stops advancing its start.
-/// A key that is written in every round trip can be locked only with a reservation.
+/// Conflicts on its first lock after which a transaction gives way to a retry that can reserve the
+/// key. A key that is written in every round trip can be locked only with a reservation.
 const MAX_ADVANCES: u32 = 100;
 
 /// The start of a transaction.
@@ -50,6 +50,8 @@ pub(super) struct TxnStart {
     pub(super) instant: Instant,
     /// True once the transaction has read something, after which its start timestamp cannot change.
     pub(super) is_fixed: bool,
+    /// True if a conflict is followed by another attempt, and repeated ones by a reservation.
+    pub(super) has_retry: bool,
 }
 
 impl TxnStart {
@@ -116,7 +118,7 @@ impl TxnShared {
                     let error = from_key_error(OPERATION, error);
                     let is_conflict = matches!(error, TxnError::Conflict { .. });
                     advances += 1;
-                    let may_advance = !(self.is_serializable() && advances > MAX_ADVANCES);
+                    let may_advance = advances <= MAX_ADVANCES || !self.txn_start.lock().has_retry;
                     if !(is_conflict && may_advance && self.advance_start().await?) {
                         return Err(error);
                     }

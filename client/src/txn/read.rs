@@ -74,10 +74,19 @@ impl TxnSnapshot<'_> {
     }
 
     /// Returns the values of those `keys` that have one, with a request for each part of a region.
-    pub(super) async fn batch_get(
+    pub(super) async fn batch_get(&self, keys: Vec<Bytes>) -> TxnResult<BTreeMap<Bytes, Bytes>> {
+        let found = self.read_keys(keys, MAX_READ_KEYS, false).await?;
+        Ok(found.into_iter().map(|(key, found)| (key, found.value)).collect())
+    }
+
+    /// Like [`Self::batch_get`], with up to `max_items` keys in a request. The commit timestamps are
+    /// zero without `need_commit_ts`.
+    pub(super) async fn read_keys(
         &self,
         mut keys: Vec<Bytes>,
-    ) -> TxnResult<BTreeMap<Bytes, Bytes>> {
+        max_items: usize,
+        need_commit_ts: bool,
+    ) -> TxnResult<BTreeMap<Bytes, Versioned>> {
         let mut attempt = self.client.inner.txn_retry_state("batch_get");
         let mut found = BTreeMap::new();
         while !keys.is_empty() {
@@ -86,12 +95,11 @@ impl TxnSnapshot<'_> {
             let spec = BatchSpec {
                 key: |key: &Bytes| key,
                 bytes: Bytes::len,
-                max_items: MAX_READ_KEYS,
+                max_items,
                 make_request: |keys: &[Bytes], routing| {
                     let (context, keys) = (Some(self.resolved_locks.context()), keys.to_vec());
                     let version = self.read_ts.0;
-                    BatchGetRequest { context, keys, version, need_commit_ts: false }
-                        .command(routing)
+                    BatchGetRequest { context, keys, version, need_commit_ts }.command(routing)
                 },
             };
             let mut errors = Vec::new();
@@ -104,13 +112,20 @@ impl TxnSnapshot<'_> {
                 errors.extend(
                     response.pairs.iter().filter_map(|pair| pair.error.as_deref().cloned()),
                 );
-                match errors.len() == known_errors {
-                    true => found.extend(response.pairs.into_iter().map(|it| (it.key, it.value))),
-                    false => keys.extend(part.items),
+                if errors.len() > known_errors {
+                    keys.extend(part.items);
+                    continue;
+                }
+                for pair in response.pairs {
+                    if need_commit_ts && pair.commit_ts == 0 {
+                        return Err(unsupported("batch_get", "commit timestamps"));
+                    }
+                    let commit_ts = Timestamp::from_u64(pair.commit_ts);
+                    found.insert(pair.key, Versioned { value: pair.value, commit_ts });
                 }
             }
             if !errors.is_empty() {
-                self.resolve_locks(&mut attempt, errors, false).await?;
+                self.resolve_locks(&mut attempt, errors, need_commit_ts).await?;
             }
         }
         Ok(found)

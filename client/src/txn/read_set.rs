@@ -26,34 +26,48 @@ const ENTRY_BYTES: usize = 100;
 pub(super) enum Fingerprint {
     /// Only the key was read.
     Exists,
-    Value(Hash),
+    Value {
+        hash: Hash,
+        bytes: u32,
+    },
     /// The commit timestamp, which also determines the value.
-    Version(Timestamp),
+    Version {
+        at: Timestamp,
+        bytes: u32,
+    },
 }
 
 impl Fingerprint {
     pub(super) fn of_value(value: &[u8]) -> Self {
-        Self::Value(hash(value))
+        Self::Value { hash: hash(value), bytes: value.len() as u32 }
     }
 
     pub(super) fn of_version(found: &Versioned) -> Self {
-        Self::Version(found.commit_ts)
+        Self::Version { at: found.commit_ts, bytes: found.value.len() as u32 }
     }
 
     pub(super) fn is_version(&self) -> bool {
-        matches!(self, Self::Version(_))
+        matches!(self, Self::Version { .. })
     }
 
     pub(super) fn is_hash(&self) -> bool {
-        matches!(self, Self::Value(_))
+        matches!(self, Self::Value { .. })
+    }
+
+    /// Returns the length of the value as it was read, which sizes the requests that read it again.
+    pub(super) fn value_bytes(&self) -> usize {
+        match self {
+            Self::Exists => 0,
+            Self::Value { bytes, .. } | Self::Version { bytes, .. } => *bytes as usize,
+        }
     }
 
     /// Returns true if a value, with its commit timestamp if that was read, has this fingerprint.
     pub(super) fn matches(&self, value: &[u8], commit_ts: Option<Timestamp>) -> bool {
         match self {
             Self::Exists => true,
-            Self::Value(before) => *before == hash(value),
-            Self::Version(before) => Some(*before) == commit_ts,
+            Self::Value { hash: before, .. } => *before == hash(value),
+            Self::Version { at, .. } => Some(*at) == commit_ts,
         }
     }
 }
@@ -140,7 +154,10 @@ impl ReadSet {
         if self.bytes > MAX_BYTES {
             return Err(Error::InvalidArgument(format!(
                 "a serializable transaction that writes can read at most {} MiB of keys, counting \
-                 {ENTRY_BYTES} extra bytes for each; split it into smaller ones",
+                 {ENTRY_BYTES} extra bytes for each; split it into smaller ones, or ask for snapshot \
+                 isolation, which has no such limit but allows write skew: \
+                 `client.with_isolation(Isolation::Snapshot)` in Rust, `isolation=\"snapshot\"` in \
+                 Python",
                 MAX_BYTES / 1024 / 1024
             )));
         }

@@ -65,5 +65,8 @@ fn the_limit_applies_only_to_transactions_that_write() {
     assert_eq!(with_room_for_one([b"a", b"b"]).points.len(), 0);
     assert!(with_room_for_one([b"a", b"b"]).into_unchecked(&[]).unwrap().is_none());
     let error = with_room_for_one([b"a", b"b"]).into_unchecked(&put).unwrap_err();
-    assert!(error.to_string().contains("at most 128 MiB"), "{error}");
+    for part in ["at most 128 MiB", "with_isolation(Isolation::Snapshot)", "isolation=\"snapshot\""]
+    {
+        assert!(error.to_string().contains(part), "{error}");
+    }
 }

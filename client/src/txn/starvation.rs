@@ -36,6 +36,7 @@ pub(super) struct Contention {
     /// The time left for failed attempts until the transaction counts as slow. `None` if it never
     /// reserves its keys.
     optimistic_for: Option<Duration>,
+    attempts_left: u32,
     longest_attempt: Duration,
     conflicts: u32,
     /// The keys of the last conflicts, newest first.
@@ -55,7 +56,8 @@ impl Contention {
             // One second by default. Short transactions on hot keys do better with backoff alone.
             Isolation::Serializable => Some(client.inner.txn_limits.lock_ttl / 3),
         };
-        let mut contention = Self { optimistic_for, ..Self::default() };
+        let attempts_left = client.inner.max_attempts;
+        let mut contention = Self { optimistic_for, attempts_left, ..Self::default() };
         if let (Some(ranges), Some(_)) = (&client.inner.reservation, optimistic_for) {
             contention.starve(ranges, client.inner.options.deadline);
         }
@@ -73,6 +75,12 @@ impl Contention {
     /// Returns true if the first attempt has a reservation, and so needs `first_start` beforehand.
     pub(super) fn lacks_first_start(&self) -> bool {
         self.first_start.is_none() && self.write_key.is_some()
+    }
+
+    /// Counts an attempt. Returns true if the transaction is serializable, and may make another.
+    pub(super) fn begin_attempt(&mut self) -> bool {
+        self.attempts_left = self.attempts_left.saturating_sub(1);
+        self.optimistic_for.is_some() && self.attempts_left > 0
     }
 
     /// Records the keys of an attempt whose body has ended.

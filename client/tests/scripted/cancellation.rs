@@ -100,12 +100,12 @@ async fn drop_transactions(configure: impl Fn(&VirtualCluster) -> Client) {
 
 #[tokio::test(start_paused = true)]
 async fn a_dropped_transaction_leaves_no_lock() {
-    drop_transactions(VirtualCluster::client).await;
+    drop_transactions(|it| it.client().with_isolation(Isolation::Snapshot)).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_dropped_serializable_transaction_leaves_no_lock() {
-    drop_transactions(|it| it.client().with_isolation(Isolation::Serializable)).await;
+    drop_transactions(VirtualCluster::client).await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -29,6 +29,7 @@ mod store;
 mod suspension;
 mod transactions;
 mod unresponsive;
+mod validation;
 mod virtual_cluster;
 mod virtual_link;
 

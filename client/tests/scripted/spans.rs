@@ -63,9 +63,9 @@ async fn spans_show_redirects_conflicts_and_the_commit_protocol() {
         &["request{operation=\"put\"}", "redirected region=r1 store=s1 leader=s2"][..],
         &["attempt{number=1}:request{operation=\"get\"}", "no response region=r2 store=s2"],
         &["attempt{number=1}:commit{", "committed protocol=\"1pc\""],
-        &["transaction{isolation=Snapshot}", "retrying attempts=1", "was changed"],
-        &["transaction{isolation=Snapshot}:attempt{number=2}:commit{", "protocol=\"async\""],
-        &["transaction{isolation=Snapshot}", "giving up attempts=1"],
+        &["transaction{isolation=Serializable}", "retrying attempts=1", "was changed"],
+        &["transaction{isolation=Serializable}:attempt{number=2}:commit{", "protocol=\"async\""],
+        &["transaction{isolation=Serializable}", "giving up attempts=1"],
     ] {
         let is_logged = log.lines().any(|line| parts.iter().all(|part| line.contains(part)));
         assert!(is_logged, "{parts:?} in {log}");

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_client::{Client, ReadOptions, Swap, TxnResult};
+use quorate_client::{Client, Isolation, ReadOptions, Swap, TxnResult};
 use quorate_test_support::BackgroundCommand;
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -90,7 +90,7 @@ async fn transact(
     value: &str,
     reply: &mut Reply,
 ) -> TxnResult<()> {
-    let txn = client.begin().await?;
+    let txn = client.with_isolation(Isolation::Snapshot).begin().await?;
     reply.start_ts = txn.start().as_u64();
     for key in reads {
         reply.values.push(text(txn.get(key.clone()).await?));

@@ -142,7 +142,7 @@ async fn serializable_histories_have_no_dependency_cycle() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cycle_checker_finds_write_skew_under_snapshot_isolation() {
     let cluster = Cluster::start(ClusterShape::small()).await;
-    let client = cluster.client().await.awaiting_lock_release();
+    let client = cluster.client().await.with_isolation(Isolation::Snapshot).awaiting_lock_release();
     // All transactions begin first and then commit in turn, so timing plays no part.
     let mut open = Vec::new();
     for _ in 0..40 {

@@ -47,9 +47,9 @@ async fn writes_to_a_hot_key_are_batched_only_if_they_are_blind() {
 
     // Every closure runs again after a conflict, because it may have read state outside its
     // transaction. This one never suspends, and uses no snapshot.
-    let serializable = client.with_isolation(Isolation::Serializable);
+    let snapshot = client.with_isolation(Isolation::Snapshot);
     for (client, entry_point) in
-        [&client, &serializable].into_iter().flat_map(|it| [it; 3].into_iter().zip(0..))
+        [&client, &snapshot].into_iter().flat_map(|it| [it; 3].into_iter().zip(0..))
     {
         let state = Cell::new("stale");
         let save = |txn: Transaction| {

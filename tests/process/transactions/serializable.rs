@@ -5,14 +5,14 @@ use std::process::Command;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_client::{Client, Isolation, Transaction};
+use quorate_client::{Client, Transaction};
 use quorate_test_support::{Cluster, ClusterShape, isolated, program, run_to_exit};
 use serde_json::{Value, json};
 
 async fn start() -> (Cluster, Client) {
     let cluster = Cluster::start(ClusterShape::small()).await;
     cluster.split(&cluster.placement().await, vec![super::boundary(b"m")]).await;
-    let client = cluster.client().await.with_isolation(Isolation::Serializable);
+    let client = cluster.client().await;
     (cluster, client)
 }
 

@@ -11,7 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use quorate_client::{Client, ClientOptions, Dialer, PlacementClient, PlacementOptions};
+use quorate_client::{Client, ClientOptions, Dialer, Isolation, PlacementClient, PlacementOptions};
 use quorate_engine::{create_dir_durably, write_durably};
 
 use super::description::{ClusterDescription, FILE};
@@ -148,7 +148,8 @@ impl ConnectArgs {
         self.client_with(ClientOptions::default()).await
     }
 
-    /// Connects a key-value client with `options`, except that `--timeout` sets the deadline.
+    /// Connects a key-value client with `options`, except that `--timeout` sets the deadline. It has
+    /// snapshot isolation: a command whose writes depend on its reads asks for serializability.
     ///
     /// # Errors
     /// No cluster is found, or it does not respond.
@@ -156,11 +157,8 @@ impl ConnectArgs {
         let options = ClientOptions { deadline: self.timeout(), ..options };
         let ClientOptions { deadline, connect_timeout, keepalive, .. } = options;
         let placement = PlacementOptions { deadline, connect_timeout, keepalive };
-        Ok(Client::with_placement(
-            self.target()?.connect(self.dialer()?, placement).await?,
-            options,
-        )
-        .await?)
+        let placement = self.target()?.connect(self.dialer()?, placement).await?;
+        Ok(Client::with_placement(placement, options).await?.with_isolation(Isolation::Snapshot))
     }
 
     /// Connects a client to placement only, for a short command. Connecting and all calls share a

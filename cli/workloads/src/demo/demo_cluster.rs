@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use quorate_client::placement::RegionInfo;
-use quorate_client::{Client, ClientOptions, PlacementClient, PlacementOptions};
+use quorate_client::{Client, ClientOptions, Isolation, PlacementClient, PlacementOptions};
 use quorate_commands::cluster::description::ProcessRole;
 use quorate_commands::cluster::local::LocalCluster;
 use quorate_commands::cluster::shutdown;
@@ -513,5 +513,7 @@ fn placement_options() -> PlacementOptions {
 
 async fn connect_client(placement: &PlacementClient) -> CliResult<Client> {
     let options = ClientOptions { deadline: DEADLINE, ..ClientOptions::default() };
-    Ok(Client::with_placement(placement.clone(), options).await?)
+    Ok(Client::with_placement(placement.clone(), options)
+        .await?
+        .with_isolation(Isolation::Snapshot))
 }

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use quorate_client::{Client, ClientOptions, Dialer, ReadOptions};
+use quorate_client::{Client, ClientOptions, Dialer, Isolation, ReadOptions};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 use tokio::task::JoinSet;
@@ -26,6 +26,7 @@ pub(super) async fn run(
 ) -> Result<LoadTally, LoadError> {
     let options = ClientOptions { deadline: DEADLINE, ..ClientOptions::default() };
     let client = Client::connect_with(dialer, &placement, options).await?;
+    let client = client.with_isolation(Isolation::Snapshot);
     let mut tasks = JoinSet::new();
     for (number, range) in (0u16..).zip(&shared.ranges) {
         tasks.spawn(write(Arc::clone(&shared), client.clone(), number, range.clone()));

@@ -10,7 +10,7 @@ use futures::channel::{mpsc, oneshot};
 use futures::future::{BoxFuture, pending};
 use parking_lot::Mutex;
 use quorate_client::simulation::{self, Environment, SendError, TxnLimits};
-use quorate_client::{Client, ClientOptions, Error, RegionInfo, Result};
+use quorate_client::{Client, ClientOptions, Error, Isolation, RegionInfo, Result};
 use quorate_proto::{StoreId, Tso};
 use quorate_wire::change_feed::read_response::Result as ReadResult;
 use quorate_wire::change_feed::{ReadRequest, Retry, WaitRequest};
@@ -103,7 +103,8 @@ impl SdkEnvironment {
         };
         let async_keys = self.sim.random_below(4) as usize + 1;
         let limits = TxnLimits { lock_ttl: Duration::from_millis(TTL_MS), async_keys };
-        simulation::client(self.clone(), options, limits)
+        // The workloads that check serializability ask for it.
+        simulation::client(self.clone(), options, limits).with_isolation(Isolation::Snapshot)
     }
 
     /// Lets only `requests` more requests reach the stores. The result completes at the next one.

@@ -36,7 +36,13 @@ impl ValidationFaults {
             RequestCmd::Get(get) => {
                 self.alter_read(get.context.get_or_insert_default(), &mut get.version, sim)
             }
+            RequestCmd::BatchGet(get) => {
+                self.alter_read(get.context.get_or_insert_default(), &mut get.version, sim)
+            }
             RequestCmd::Scan(scan) => {
+                if !scan.ranges.is_empty() {
+                    sim.count("batches of validated ranges");
+                }
                 self.alter_read(scan.context.get_or_insert_default(), &mut scan.version, sim)
             }
             RequestCmd::Prewrite(prewrite) => {

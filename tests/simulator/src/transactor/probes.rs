@@ -8,7 +8,7 @@ use std::rc::Rc;
 use bytes::Bytes;
 use futures::future::{join, join_all};
 use quorate_client::simulation::{self, TxnLimits};
-use quorate_client::{Client, ClientOptions, ReadFrom, TxnResult};
+use quorate_client::{Client, ClientOptions, Isolation, ReadFrom, TxnResult};
 
 use super::SINGLE_WRITER_MARKER;
 use super::change_feed::FeedConsumer;
@@ -78,7 +78,7 @@ async fn attempt(sdk: &Client, probe: Probe) -> bool {
 }
 
 async fn transact(sdk: &Client, region: u64) -> TxnResult<()> {
-    let txn = sdk.begin().await?;
+    let txn = sdk.with_isolation(Isolation::Snapshot).begin().await?;
     let value = Bytes::from(txn.start().as_u64().to_string());
     txn.put(key(region, 'a'), value.clone())?;
     txn.put(key((region + 1) % PROBED_REGIONS, 'b'), value)?;

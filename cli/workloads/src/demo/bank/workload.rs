@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use quorate_client::{Client, ClientOptions, Transaction, TxnError, TxnResult};
+use quorate_client::{Client, ClientOptions, Isolation, Transaction, TxnError, TxnResult};
 use quorate_commands::exit::{CliFailure, CliResult};
 use quorate_commands::output;
 use quorate_proto::key;
@@ -190,6 +190,8 @@ impl Shared {
 
 async fn run(shared: Arc<Shared>, placement: Vec<String>) -> CliResult<Report> {
     let client = Client::connect(&placement, ClientOptions::default()).await?;
+    // A transfer writes every key that it reads.
+    let client = client.with_isolation(Isolation::Snapshot);
     let accounts = &shared.accounts;
     let open_accounts = client.transaction(|txn| async move {
         accounts.iter().try_for_each(|account| txn.put(account.clone(), DEPOSIT.to_string()))
