@@ -8,7 +8,7 @@
 //! | Key | Value |
 //! |---|---|
 //! | `queue/job/` `id` | `(amount, deliveries, due_ms)` |
-//! | `queue/due/` `(due_ms, id)` | empty: the index of the jobs by the time when they are due |
+//! | `queue/due/` `(due_ms, id)` | `1`: the index of the jobs by the time when they are due |
 //! | `queue/total` | `(jobs, sum)` of the completed jobs |
 
 use std::{
@@ -72,7 +72,7 @@ impl Job {
 
     fn save(&self, txn: &Transaction) -> Result<()> {
         txn.put(Self::key(self.id), pack(&(self.amount, self.deliveries, self.due_ms)))?;
-        Ok(txn.put(self.index_key(), "")?)
+        Ok(txn.put(self.index_key(), "1")?)
     }
 }
 

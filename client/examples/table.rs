@@ -4,7 +4,7 @@
 //! | Key | Value |
 //! |---|---|
 //! | `("people", id)` | `(name, city, age)` |
-//! | `("people by city", city, age, id)` | empty |
+//! | `("people by city", city, age, id)` | `1`, because TiKV's Go client takes an empty value for a missing key |
 
 use std::error::Error;
 
@@ -25,7 +25,7 @@ async fn save(txn: &Transaction, id: u64, name: &str, city: &str, age: u32) -> R
         txn.delete(pack(&(BY_CITY, city, age, id)))?;
     }
     txn.put(&key, pack(&(name, city, age)))?;
-    Ok(txn.put(pack(&(BY_CITY, city, age, id)), "")?)
+    Ok(txn.put(pack(&(BY_CITY, city, age, id)), "1")?)
 }
 
 /// Describes the `count` oldest people of a city.

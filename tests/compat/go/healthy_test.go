@@ -39,6 +39,7 @@ func TestHealthyCluster(t *testing.T) {
 			t.Run("RawCommands", func(t *testing.T) { testRawCommands(t, api) })
 			t.Run("RawBinaryScans", func(t *testing.T) { testRawBinaryScans(t, api) })
 			t.Run("TxnBinaryScans", func(t *testing.T) { testTxnBinaryScans(t, api) })
+			t.Run("LockedEmptyValues", func(t *testing.T) { testLockedEmptyValues(t, api) })
 			t.Run("Refusals", func(t *testing.T) { testRefusals(t, api) })
 			t.Run("CommitTS", func(t *testing.T) { testCommitTS(t, api) })
 			t.Run("RCCheckTS", func(t *testing.T) { testRCCheckTS(t, api) })

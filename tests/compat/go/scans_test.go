@@ -6,10 +6,12 @@ import (
 	"fmt"
 	"slices"
 	"testing"
+	"time"
 
 	"github.com/pingcap/kvproto/pkg/kvrpcpb"
 	"github.com/tikv/client-go/v2/rawkv"
 	"github.com/tikv/client-go/v2/txnkv"
+	"github.com/tikv/client-go/v2/txnkv/transaction"
 	"github.com/tikv/pd/client/opt"
 )
 
@@ -77,6 +79,63 @@ func testTxnBinaryScans(t *testing.T, api kvrpcpb.APIVersion) {
 		got, _, err = scan(snapshot, []byte("p"), keys[at], true)
 		check(t, err)
 		same(t, fmt.Sprint("reverse scan from ", at), got, reversed(keys[:at]))
+	}
+}
+
+// testLockedEmptyValues scans keys whose values are empty, as other clients can write them. The
+// client drops such a key if only its pair reports a lock.
+func testLockedEmptyValues(t *testing.T, api kvrpcpb.APIVersion) {
+	client := newTxn(t, api)
+	// prewrite leaves locks on the keys. It builds the mutations, because Set refuses empty values.
+	prewrite := func(t *testing.T, keys [][]byte, value string, ttl time.Duration) transaction.CommitterProbe {
+		txn, err := client.Begin()
+		check(t, err)
+		mutations := transaction.NewPlainMutations(len(keys))
+		for _, key := range keys {
+			check(t, txn.Set(key, []byte("unused")))
+			mutations.Push(kvrpcpb.Op_Put, key, []byte(value), false, false, false, false)
+		}
+		committer, err := transaction.TxnProbe{KVTxn: txn}.NewCommitter(0)
+		check(t, err)
+		committer.SetLockTTL(uint64(ttl.Milliseconds()))
+		check(t, committer.PrewriteMutations(ctx, &mutations))
+		return committer
+	}
+	for _, reverse := range []bool{false, true} {
+		for _, keyOnly := range []bool{false, true} {
+			t.Run(fmt.Sprintf("reverse=%v,keyOnly=%v", reverse, keyOnly), func(t *testing.T) {
+				prefix := fmt.Sprintf("empty/%v/%v/", reverse, keyOnly)
+				keys := list(prefix+"a", prefix+"b", prefix+"c")
+				expect := func(what, value string) {
+					t.Helper()
+					snapshot := client.GetSnapshot(now(t, client))
+					snapshot.SetKeyOnly(keyOnly)
+					got, values, err := scan(snapshot, keys[0], []byte(prefix+"z"), reverse)
+					check(t, err)
+					if reverse {
+						got = reversed(got)
+					}
+					same(t, what, got, keys)
+					if !keyOnly {
+						same(t, what, values, list(value, value, value))
+					}
+				}
+				// This commits only the primary.
+				committer := prewrite(t, keys, "", time.Hour)
+				committer.SetCommitTS(now(t, client))
+				check(t, committer.CommitMutations(ctx))
+				expect("empty values in the locks of a committed transaction", "")
+
+				prewrite(t, keys, "abandoned", 100*time.Millisecond)
+				expect("empty values below the locks of an abandoned transaction", "")
+
+				// Without empty values, a scan must not wait for a running transaction.
+				write(t, client, keys, list("old", "old", "old"))
+				running := prewrite(t, keys, "new", time.Hour)
+				expect("values below the locks of a running transaction", "old")
+				check(t, running.CleanupMutations(ctx))
+			})
+		}
 	}
 }
 
