@@ -80,7 +80,7 @@ async fn killed_export_resumes_without_loss(cluster: &Cluster) {
     let sum = kv_json(cluster, "checksum --prefix f/", 0);
     assert_eq!((&sum["keys"], &sum["bytes"]), (&json!(600), &json!(600 * 66)));
     kv(cluster, &format!("put f/0000 {}", "x".repeat(60)), 0);
-    assert_ne!(kv_json(cluster, "checksum f/ f0", 0)["crc64"], sum["crc64"]);
+    assert_ne!(kv_json(cluster, "checksum f/ f0", 0)["hash"], sum["hash"]);
 }
 
 fn writes_report_their_results(cluster: &Cluster) {

@@ -55,6 +55,7 @@ mod key_encodings;
 mod key_kinds;
 mod kills;
 mod kv;
+mod kv_expiry;
 mod kv_listings;
 mod kv_output;
 mod kv_shell;

@@ -80,8 +80,12 @@ fn check_cluster_and_restored_backup(up: &UpCluster) {
 #[test]
 fn version_19_cluster_keeps_its_quotas_and_extends_its_repository() {
     let up = open_with_regions("7ef75302", 6);
-    check_upgrade(&up);
     let stdout_of = |arguments: &[&str]| up.run(arguments).with_code(0).stdout;
+    let checksum = || stdout_of(&["kv", "checksum", "--prefix", "key/"]);
+    let computed_by_client = checksum();
+    assert!(stdout_of(&["kv", "export", "--prefix", "lease"]).contains("\t\\expires="));
+    check_upgrade(&up);
+    assert_eq!(checksum(), computed_by_client);
     let quotas = json(&up, &["quota", "list"]);
     let counts = Vec::from_iter(quotas.as_array().unwrap().iter().map(|it| &it["counts"]));
     assert_eq!(counts, ["live", "used"]);

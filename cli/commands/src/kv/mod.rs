@@ -218,7 +218,7 @@ enum Kv {
     Scan(scan::ScanArgs),
     /// List the prefixes and keys directly below a prefix, with --sizes like du
     Ls(ls::LsArgs),
-    /// Count the keys and bytes of a range, with a CRC-64 over its pairs
+    /// Count the keys and bytes of a range, with a hash of its pairs
     Checksum(checksum::ChecksumArgs),
     /// Print changes to a key, a prefix or a range as they happen
     Watch(watch::WatchArgs),

@@ -193,7 +193,7 @@ mod tests {
         let large = vec![(Bytes::from("k"), Bytes::from(vec![b'x'; PAGE_BYTES]))];
         assert_eq!(next_page_size(&large), 1);
         assert_eq!(pages.push_pairs(large, false).len(), PAGE_BYTES + 3);
-        assert_eq!((next_page_size(&page(&["a"; 16])), next_page_size(&[])), (PAGE, 1));
+        assert_eq!((next_page_size(&page(&["a"; 16])), next_page_size(&page(&[]))), (PAGE, 1));
     }
 
     #[test]
