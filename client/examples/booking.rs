@@ -1,6 +1,6 @@
-//! Books a meeting room, whose bookings must not overlap. That needs serializable transactions:
-//! each booking writes a key of its own, and the booking that it collides with does not exist yet,
-//! so there is no key to lock.
+//! Books a meeting room, whose bookings must not overlap. Serializable transactions, which are the
+//! default, ensure that. Snapshot isolation does not: each booking writes a key of its own, and the
+//! booking that it collides with does not exist yet, so there is no key to lock.
 
 use std::ops::Range;
 

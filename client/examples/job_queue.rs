@@ -23,7 +23,9 @@ use std::{
 use bytes::Bytes;
 use foundationdb_tuple::{PackError, Subspace, pack, unpack};
 use futures::TryStreamExt;
-use quorate_client::{Client, ClientOptions, CommitOutcome, Transaction, TxnError, prefix};
+use quorate_client::{
+    Client, ClientOptions, CommitOutcome, Isolation, Transaction, TxnError, prefix,
+};
 use tokio::{task::JoinSet, time::sleep};
 
 const JOBS: &str = "queue/job/";
@@ -155,9 +157,12 @@ async fn settle(client: &Client, error: &TxnError) -> Result<CommitOutcome> {
 
 /// Works until the input has ended and the queue is empty.
 async fn work(client: Client, worker: usize, has_input_ended: Arc<AtomicBool>) -> Result<()> {
+    // Two claims of one job conflict at either level. A serializable claim would also conflict with
+    // the claims of the jobs that it has passed over.
+    let claimer = client.with_isolation(Isolation::Snapshot);
     loop {
         let may_stop = has_input_ended.load(Ordering::Acquire);
-        match client.try_transaction(|txn| claim(txn, worker)).await {
+        match claimer.try_transaction(|txn| claim(txn, worker)).await {
             // Act as a worker that dies with some of its jobs.
             Ok(Claim::Leased(job)) if job.deliveries == 1 && job.amount.is_multiple_of(10) => {}
             Ok(Claim::Leased(job)) => match exactly_once(&client, |txn| complete(txn, job)).await {
