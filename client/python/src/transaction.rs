@@ -143,7 +143,7 @@ impl CommitTracker {
     }
 }
 
-/// A change of one transactional key for `Client.write_atomic`. Only its last condition applies.
+/// A change of one transactional key for `Client.write_atomic`, which refuses several conditions.
 #[pyclass(frozen, module = "quorate")]
 pub(crate) struct AtomicWrite(pub(crate) sdk::AtomicWrite);
 

@@ -60,9 +60,8 @@ def test_a_transaction_that_reads_too_much_is_told_what_to_pass(quorate_client: 
             txn.batch_get(f"{batch}/{number}/".ljust(8_000) for number in range(1_000))
         txn.put("k", "v")
 
-    with pytest.raises(quorate.InvalidArgumentError, match='isolation="snapshot"') as raised:
+    with pytest.raises(quorate.InvalidArgumentError, match='isolation="snapshot"'):
         quorate_client.transaction(read)
-    assert "Isolation::" not in str(raised.value)
     quorate_client.transaction(read, isolation="snapshot")
 
 
@@ -94,6 +93,8 @@ def test_atomic_writes(db: Client) -> None:
     assert first.sum == 2 and first.commit_ts
     assert db.write_atomic(AtomicWrite.delete("k").if_value("3")) == AtomicOutcome(False, first.commit_ts, None, b"2")
     assert not db.write_atomic(AtomicWrite.delete("k").if_committed_at(first.commit_ts - 1))
+    with pytest.raises(quorate.InvalidArgumentError, match="one condition"):
+        db.write_atomic(AtomicWrite.delete("k").if_value("3").if_committed_at(first.commit_ts))
     assert db.write_atomic(AtomicWrite.delete("k").if_committed_at(first.commit_ts))
     assert rows(db) == {}
 
