@@ -25,9 +25,9 @@ async fn a_watch_with_a_large_revision_has_small_events_and_resumes_from_each() 
     assert!(whole.len() > 128 << 10);
     fs::write(cluster.home().join("whole"), whole).unwrap();
 
-    let mut watches = ["-o json", ""].map(|format| {
+    let mut watches = ["-o json", "--limit 5"].map(|flags| {
         let watch =
-            InteractiveCommand::piped(&cluster, &format!("$Q kv watch --prefix w/ {format}"));
+            InteractiveCommand::piped(&cluster, &format!("$Q kv watch --prefix w/ {flags}"));
         assert!(watch.expect("\n").len() < 200);
         watch
     });
@@ -46,7 +46,7 @@ async fn a_watch_with_a_large_revision_has_small_events_and_resumes_from_each() 
         watches[1].expect(&format!("put\t{key}\t"));
     }
     watches[0].signal(Signal::KILL);
-    watches[1].signal(Signal::INT).expect("--revision ");
+    watches[1].expect("--revision ");
     let at_exit = watches[1].expect("\n");
 
     // Each revision continues with exactly the later events, in any order of their regions.
