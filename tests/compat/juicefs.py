@@ -219,6 +219,6 @@ juicefs("destroy", "--yes", "--force", META, uuid)
 done = subprocess.run([JUICEFS, "--no-agent", "status", META], capture_output=True, check=False, env=ENVIRONMENT)
 if done.returncode == 0 or b"not formatted" not in done.stderr:
     fail(f"the volume is not gone after it was destroyed: {done.stderr!r}")
-if DATA and (left := quorate("kv", "scan", "--prefix", f"{VOLUME}/", "--limit", "1")):
+if DATA and (left := quorate("kv", "scan", "--raw-keys", "--prefix", f"{VOLUME}/", "--limit", "1")):
     fail(f"objects are left after the volume was destroyed: {left[:200]}")
 step("destroyed")

@@ -117,9 +117,11 @@ async fn commands_note_keys_of_another_kind_and_only_those() {
     let holder = client.begin().await.unwrap();
     holder.get_for_update("application/cart/5").await.unwrap();
 
+    for command in ["scan", "checksum", "export -"] {
+        await_note(&cluster, &format!("kv {command} --prefix application/"), "add --txn");
+    }
     for command in ["scan", "checksum", "export -", "delete-range --yes"] {
         let line = |arguments| format!("kv {command} {arguments}");
-        await_note(&cluster, &line("--prefix application/cart/"), "add --txn");
         await_note(&cluster, &line("--txn --prefix application/page/"), "omit --txn");
         await_note(&cluster, &line("--prefix /registry/"), "etcd keys");
         for arguments in ["--prefix none/", "--prefix gone/", "--txn --prefix none/", "_ a"] {
@@ -136,7 +138,8 @@ async fn commands_note_keys_of_another_kind_and_only_those() {
             assert_eq!(notes(&cluster, &line(arguments)), "", "{command} {arguments}");
         }
     }
-    await_note(&cluster, "kv delete application/cart/5", "add --txn");
+    let delete_twin = "kv put application/cart/5 v && $Q kv delete application/cart/5";
+    await_note(&cluster, delete_twin, "name remains: add --txn");
     await_note(&cluster, "kv delete application/page/5 --txn", "name remains: omit --txn");
     for key in ["none/5", "gone/5"] {
         assert_eq!(notes(&cluster, &format!("kv delete {key}")), "");
@@ -157,7 +160,15 @@ async fn commands_note_keys_of_another_kind_and_only_those() {
         .expect("add --txn");
     let shown = json_of(&cluster, "region show --txn --key application/cart/5");
     let (region, store) = (shown["region"].as_str().unwrap(), cluster.store_ids()[0]);
-    await_note(&cluster, &format!("region export {region} --from {store}"), "add --txn");
+    let export = format!("region export {region} --from {store}");
+    await_note(&cluster, &export, "add --txn");
+    client.delete("application/page/5").await.unwrap();
+    until("the export of no raw key fails", RECOVERY_TIMEOUT, || {
+        let output = sh(&cluster, &format!("$Q {export}"));
+        if output.code == 0 { Err(format!("{output:?}")) } else { Ok(output) }
+    })
+    .assert_fails(1, &["add --txn", "--raw-keys"]);
+    assert_eq!(notes(&cluster, &format!("{export} --raw-keys")), "");
 
     // Without a store the notes are missing, and nothing else.
     cluster.stores[0].kill();

@@ -68,7 +68,7 @@ fn scans_cross_regions_in_both_directions(cluster: &Cluster, records: &str) {
         assert!(scan("--reverse").lines().rev().eq(expected.iter().copied()), "{range}");
     }
     assert_eq!(kv(cluster, "scan --txn --reverse --limit 1", 0).trim_end(), lines[RECORDS - 1]);
-    assert_eq!(kv(cluster, "scan", 0), "");
+    assert_eq!(kv(cluster, "scan --raw-keys", 0), "");
     kv(cluster, "import in.tsv", 0);
     assert_eq!(kv(cluster, "checksum --txn", 0), kv(cluster, "checksum", 0));
 }
@@ -172,9 +172,8 @@ async fn extreme_keys_are_scanned_and_deleted(cluster: &Cluster) {
     txn.commit().await.unwrap();
     // The empty key is the last of the 16 pairs of the first page.
     assert_eq!(kv(cluster, "scan --txn --reverse '' f/0014", 0).lines().count(), 16);
-    let deleted = sh(cluster, "$Q kv delete-range --txn --all --yes").with_code(0);
-    assert!(deleted.stderr.contains("skipped the empty key"), "{deleted:?}");
-    assert_eq!(kv(cluster, "scan --txn", 0), "\tempty\n");
+    kv(cluster, "delete-range --txn --all --yes", 0);
+    assert_eq!(kv(cluster, "scan --txn", 0), "");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -182,8 +181,10 @@ async fn range_deletion_needs_confirmation_and_keeps_history() {
     let (cluster, client, records) = start().await;
     let cluster = &cluster;
     kv(cluster, "import in.tsv", 0);
-    let counts =
-        || ["checksum", "checksum --txn"].map(|line| kv_json(cluster, line, 0)["keys"].take());
+    let counts = || {
+        ["checksum --raw-keys", "checksum --txn"]
+            .map(|line| kv_json(cluster, line, 0)["keys"].take())
+    };
 
     // The command does not wait for confirmation if stdin is a pipe, or if stderr is redirected so
     // that the prompt is invisible.
@@ -276,22 +277,4 @@ async fn an_export_strips_a_prefix() {
     assert_eq!(output.stdout, "old/a\tv\n");
     assert!(output.stderr.contains("left out the key old/"), "{}", output.stderr);
     assert_kv_fails(&cluster, "export --prefix a --strip-prefix old/", &["starts with old/"]);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn direct_writes_to_etcds_keys_warn_once() {
-    let cluster = Cluster::start(ClusterShape::small()).await;
-    let records: String = (0..RECORDS).map(|n| format!("__etcd/k/{n}\tv\n")).collect();
-    fs::write(cluster.home().join("in.tsv"), format!("a\tv\n{records}")).unwrap();
-    for (line, warnings) in [
-        ("put --txn __etcd/k/a 1", 1),
-        ("incr --txn __etcd/k/b", 1),
-        ("delete --txn __etcd/k/a", 1),
-        ("import --txn in.tsv", 1),
-        ("import in.tsv", 0),
-        ("put --txn old/__etcd/k/a 1", 0),
-    ] {
-        let output = sh(&cluster, &format!("$Q kv {line}")).with_code(0);
-        assert_eq!(output.stderr.matches("quorate etcd reset").count(), warnings, "{line}");
-    }
 }

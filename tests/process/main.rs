@@ -58,6 +58,7 @@ mod kv;
 mod kv_expiry;
 mod kv_listings;
 mod kv_output;
+mod kv_ranges;
 mod kv_shell;
 mod kv_tables;
 mod kv_txn;

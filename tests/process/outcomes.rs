@@ -24,7 +24,7 @@ const WRITES: [&str; 12] = [
 
 fn is_written(cluster: &Cluster, prefix: &str) -> bool {
     let scan = format!("$Q kv scan --prefix {prefix} --timeout 60");
-    sh(cluster, &format!("{scan} && {scan} --txn")).with_code(0).stdout.contains("/lost")
+    sh(cluster, &format!("{scan} --raw-keys && {scan} --txn")).with_code(0).stdout.contains("/lost")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -204,16 +204,11 @@ async fn after_an_overwriting_restore_a_revision_is_unchanged_or_compacted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_direct_deletion_warns_and_the_status_advises_a_reset() {
+async fn after_a_direct_deletion_the_status_advises_a_reset() {
     let (cluster, _gateway, session) = start().await;
     session.put("a", 0).await;
-    let delete = |flags: &str| {
-        run_cli(&cluster, &format!("kv delete-range --yes {flags}")).with_code(0).stderr
-    };
-    for harmless in ["--all", "--txn --prefix a"] {
-        assert!(!delete(harmless).contains("etcd reset"), "{harmless}");
-    }
-    assert!(delete("--txn --prefix __etcd/k/").contains("etcd reset"));
+    let client = cluster.client().await;
+    client.write_blind(&[("__etcd/k/a".into(), None)]).await.unwrap();
     session.wait_for_refusal(ADVICE).await;
     until("the status advises a reset", TIMEOUT, || {
         let status = run_cli(&cluster, "status").stdout;
