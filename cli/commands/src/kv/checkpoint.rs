@@ -93,13 +93,13 @@ impl FileCheckpoint {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::batches::Dialect;
 
     #[test]
     fn a_checkpoint_of_an_older_release_is_resumed() {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, r#"["read as it looks", 7]"#).unwrap();
-        let (path, job) = (Some(file.path().into()), Dialect::default().to_string());
+        let path = Some(file.path().into());
+        let job = "read as the detected format".to_owned();
         assert_eq!(FileCheckpoint { path, job, saved_at: None }.begin(true), Ok(Some(7)));
     }
 }

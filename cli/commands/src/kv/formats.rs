@@ -23,8 +23,7 @@ use serde_json::value::RawValue;
 
 use super::compression::has_gzip_name;
 use super::expiry::{self, CSV_MARK};
-use super::lines::BadLine;
-use super::tsv_header::TsvColumns;
+use super::lines::{BadLine, is_name};
 use crate::output::Encoding;
 
 /// The format of an import or export file.
@@ -114,7 +113,8 @@ impl FileFormat {
                 for BulkRecord { key, value, expires_ms } in records {
                     let (key, value) = (tsv_field(key, formulas), tsv_field(value, formulas));
                     let line = format!("{key}\t{value}{}", expiry::tsv_suffix(*expires_ms));
-                    let is_header = TsvColumns::from_header(line.as_bytes()).is_some();
+                    let has_name = |name| is_name(&key, name) || is_name(&value, name);
+                    let is_header = has_name("key") && has_name("value");
                     writeln!(text, "{}", if is_header { escape_first(&line) } else { line })?;
                 }
             }
@@ -227,10 +227,9 @@ struct JsonRecord<'a> {
 }
 
 /// Parses one line of a JSON lines file.
-pub(super) fn parse_json(line: &[u8]) -> Result<KvPair, BadLine> {
-    let text = str::from_utf8(line).map_err(|_| BadLine::NotUtf8)?;
+pub(super) fn parse_json(line: &str) -> Result<KvPair, BadLine> {
     let invalid = |error: serde_json::Error| BadLine::Json(json_error(&error));
-    let JsonRecord { key, value, encoding } = serde_json::from_str(text).map_err(invalid)?;
+    let JsonRecord { key, value, encoding } = serde_json::from_str(line).map_err(invalid)?;
     if key.get().starts_with(['{', '[', 'n']) {
         return Err(BadLine::Json("the key is neither text nor a number".to_owned()));
     }

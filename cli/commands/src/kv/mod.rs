@@ -5,14 +5,11 @@
 //! difference for reads.
 
 pub(crate) mod as_of;
-mod batches;
 mod change_feed;
 mod checkpoint;
 mod checksum;
 mod compression;
-mod csv_rows;
 mod delete_range;
-mod dry_run;
 pub(crate) mod etcd_keys;
 mod expiry;
 mod export;
@@ -25,19 +22,13 @@ mod ls;
 pub(crate) mod other_kinds;
 pub(crate) mod pages;
 pub(crate) mod progress;
-mod quoted_breaks;
 pub(crate) mod range;
 mod read_from;
-mod record_keys;
 mod revisions;
 mod scan;
 mod shell;
-mod suggestion;
-mod tables;
 mod text;
-mod tsv_header;
 mod values;
-mod verify;
 mod view;
 mod watch;
 mod wildcard;
@@ -58,9 +49,8 @@ use quorate_wire::keys::KeyKind;
 use serde_json::{Value, json};
 use tokio::sync::OnceCell;
 
-pub(crate) use self::batches::open;
 pub use self::kind::{KindArgs, KvKind};
-pub(crate) use self::text::decoded;
+pub(crate) use self::text::{decoded, open};
 pub(crate) use self::values::EscapeArgs;
 use self::values::ValueArgs;
 use self::view::{ReadView, ViewArgs};
@@ -225,7 +215,7 @@ enum Kv {
     /// Load TSV, CSV or JSON lines from a file, or from stdin with -; --key loads any table
     ///
     /// A file of keys and values needs no flag. `kv export` writes all three formats, and `kv scan -o
-    /// plain` writes TSV. If a key occurs more than once, the last line wins.
+    /// plain` writes TSV. A key that occurs more than once is reported, and its last line wins.
     ///
     /// With --key, the cells of CSV and TSV become JSON strings. A line whose key is missing or
     /// repeated is reported and skipped.

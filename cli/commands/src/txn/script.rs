@@ -164,7 +164,7 @@ impl Script {
 
 fn split(line: &[u8]) -> Result<Vec<Word>, String> {
     if line.iter().take(2).any(|byte| *byte == 0) && line.iter().any(|byte| *byte != 0) {
-        return Err(BadLine::Utf16.to_string());
+        return Err("UTF-16 without a byte order mark: save the file as UTF-8".to_owned());
     }
     if line.contains(&0) {
         return Err("a zero byte: remove it, or write it as \\x00".to_owned());

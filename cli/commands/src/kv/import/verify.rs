@@ -4,22 +4,24 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures::stream::{FuturesOrdered, StreamExt as _};
-use quorate_client::{Client, KvPair};
+use quorate_client::Client;
+use quorate_client::bulk::BulkRecord;
 use quorate_proto::key;
 use tokio::sync::mpsc;
 
 use super::batches::ImportEvent;
-use super::kind::KvKind;
-use super::progress::FileProgress;
-use super::view::ReadView;
 use crate::exit::{CliFailure, CliResult};
+use crate::kv::kind::KvKind;
+use crate::kv::progress::FileProgress;
+use crate::kv::view::ReadView;
 
 /// Number of batches read concurrently.
 const CONCURRENCY: usize = 16;
 /// Maximum number of differences tracked. Beyond that, verification fails immediately.
-const MAX_MISMATCHES: usize = 100_000;
+const MAX_MISMATCHES: u64 = 100_000;
 
-/// Compares every record with the cluster and returns their number.
+/// Compares every record with the cluster, and returns the number of those that no later line
+/// replaces. `repeats` is the number of such later lines that the import found.
 ///
 /// # Errors
 /// Records are missing or differ, or cannot be read.
@@ -27,19 +29,20 @@ pub(super) async fn verify(
     client: &Client,
     kind: KvKind,
     mut events: mpsc::Receiver<ImportEvent>,
+    repeats: u64,
     mut progress: FileProgress,
 ) -> CliResult<u64> {
-    let mut mismatches = Mismatches::default();
+    let mut mismatches = Mismatches { repeats, ..Mismatches::default() };
     let mut reads = FuturesOrdered::new();
     loop {
-        let batch = if reads.len() < CONCURRENCY { next_batch(&mut events).await? } else { None };
-        match batch {
-            Some((pairs, position)) => reads.push_back(read(client.clone(), kind, pairs, position)),
+        let next = if reads.len() < CONCURRENCY { next_batch(&mut events).await? } else { None };
+        match next {
+            Some((batch, position)) => reads.push_back(read(client.clone(), kind, batch, position)),
             None => {
                 let Some(done) = reads.next().await else { break };
-                let (pairs, found, position) = done?;
-                mismatches.compare(&pairs, &found)?;
-                progress.advance(pairs.len() as u64, position);
+                let (batch, found, position) = done?;
+                mismatches.compare(&batch, &found)?;
+                progress.advance(batch.len() as u64, position);
             }
         }
     }
@@ -51,15 +54,15 @@ pub(super) async fn verify(
 /// Returns the file's next records and the offset after them, or `None` at its end.
 async fn next_batch(
     events: &mut mpsc::Receiver<ImportEvent>,
-) -> CliResult<Option<(Vec<KvPair>, u64)>> {
+) -> CliResult<Option<(Vec<BulkRecord>, u64)>> {
     while let Some(event) = events.recv().await {
         match event {
-            ImportEvent::Batch(pairs, position) => return Ok(Some((pairs, position))),
+            ImportEvent::Batch(batch, position) => return Ok(Some((batch, position))),
             // The import has already reported these.
-            ImportEvent::Bad(..) | ImportEvent::Warning(..) => {}
+            ImportEvent::Bad(..) | ImportEvent::Repeat(_) => {}
             ImportEvent::ReadError(error) => {
                 return Err(CliFailure::error(format!(
-                    "the records were imported, but rereading the file to verify them failed: {error}"
+                    "the records were imported, but not verified: the file {error}"
                 )));
             }
         }
@@ -67,17 +70,17 @@ async fn next_batch(
     Ok(None)
 }
 
-type ReadBack = (Vec<KvPair>, Vec<(Bytes, Option<Bytes>)>, u64);
+type ReadBack = (Vec<BulkRecord>, Vec<(Bytes, Option<Bytes>)>, u64);
 
 async fn read(
     client: Client,
     kind: KvKind,
-    pairs: Vec<KvPair>,
+    batch: Vec<BulkRecord>,
     position: u64,
 ) -> CliResult<ReadBack> {
-    let keys = pairs.iter().map(|(key, _)| key.clone()).collect();
+    let keys = batch.iter().map(|record| record.key.clone()).collect();
     let found = ReadView::newest(&client, kind).await?.batch_get(keys).await?;
-    Ok((pairs, found, position))
+    Ok((batch, found, position))
 }
 
 /// Keys whose stored value differs from the file. Lines are compared in file order, so a later line
@@ -85,6 +88,10 @@ async fn read(
 #[derive(Default)]
 struct Mismatches {
     keys: BTreeMap<Bytes, Difference>,
+    /// The number of lines that are known to repeat a key. Each can explain one mismatch.
+    repeats: u64,
+    /// The number of lines that differed, including those that a later line has overridden.
+    unequal: u64,
 }
 
 /// How a record differs.
@@ -94,16 +101,18 @@ enum Difference {
 }
 
 impl Mismatches {
-    fn compare(&mut self, pairs: &[KvPair], found: &[(Bytes, Option<Bytes>)]) -> CliResult {
-        for (at, (key, wanted)) in pairs.iter().enumerate() {
+    fn compare(&mut self, batch: &[BulkRecord], found: &[(Bytes, Option<Bytes>)]) -> CliResult {
+        for (at, BulkRecord { key, value: wanted, .. }) in batch.iter().enumerate() {
             let value = found.get(at).filter(|(found, _)| found == key);
-            match value.and_then(|(_, value)| value.as_ref()) {
+            let value = value.and_then(|(_, value)| value.as_ref());
+            self.unequal += u64::from(value != Some(wanted));
+            match value {
                 Some(value) if value == wanted => self.keys.remove(key),
                 Some(_) => self.keys.insert(key.clone(), Difference::OtherValue),
                 None => self.keys.insert(key.clone(), Difference::Missing),
             };
         }
-        if self.keys.len() > MAX_MISMATCHES {
+        if self.keys.len() as u64 > MAX_MISMATCHES + self.repeats {
             return Err(CliFailure::error(format!(
                 "more than {MAX_MISMATCHES} records differ from the file: is another client writing?"
             )));
@@ -112,7 +121,10 @@ impl Mismatches {
     }
 
     fn result(&self, records: u64) -> CliResult<u64> {
-        let Some((key, first)) = self.keys.first_key_value() else { return Ok(records) };
+        let Some((key, first)) = self.keys.first_key_value() else {
+            // In a very large file, the import does not find every repeated key.
+            return Ok(records.saturating_sub(self.repeats.max(self.unequal)));
+        };
         let what = match first {
             Difference::Missing => "is missing",
             Difference::OtherValue => "has another value",
@@ -130,8 +142,8 @@ impl Mismatches {
 mod tests {
     use super::*;
 
-    fn pair(key: &'static str, value: &'static str) -> KvPair {
-        (Bytes::from(key), Bytes::from(value))
+    fn pair(key: &'static str, value: &'static str) -> BulkRecord {
+        BulkRecord { key: key.into(), value: value.into(), expires_ms: None }
     }
     fn found(key: &'static str, value: Option<&'static str>) -> (Bytes, Option<Bytes>) {
         (Bytes::from(key), value.map(Bytes::from))
@@ -140,8 +152,8 @@ mod tests {
     #[test]
     fn missing_and_different_records_are_reported() {
         let mut mismatches = Mismatches::default();
-        let pairs = [pair("a", "1"), pair("b", "2")];
-        mismatches.compare(&pairs, &[found("a", Some("1")), found("b", None)]).unwrap();
+        let batch = [pair("a", "1"), pair("b", "2")];
+        mismatches.compare(&batch, &[found("a", Some("1")), found("b", None)]).unwrap();
         let message = mismatches.result(2).unwrap_err().message;
         assert!(message.contains("1 of 2") && message.contains("b is missing"), "{message}");
         mismatches.compare(&[pair("0", "1")], &[found("0", Some("x"))]).unwrap();
@@ -154,7 +166,7 @@ mod tests {
         let mut mismatches = Mismatches::default();
         mismatches.compare(&[pair("a", "old")], &[found("a", Some("new"))]).unwrap();
         mismatches.compare(&[pair("a", "new")], &[found("a", Some("new"))]).unwrap();
-        assert_eq!(mismatches.result(2), Ok(2));
+        assert_eq!(mismatches.result(2), Ok(1));
         let mut lost = Mismatches::default();
         lost.compare(&[pair("a", "old")], &[found("a", Some("old"))]).unwrap();
         lost.compare(&[pair("a", "new")], &[found("a", Some("old"))]).unwrap();
@@ -164,7 +176,9 @@ mod tests {
     #[tokio::test]
     async fn a_read_error_is_not_taken_for_the_end_of_the_file() {
         let (sender, mut events) = mpsc::channel(1);
-        sender.try_send(ImportEvent::ReadError(std::io::Error::other("bad sector"))).unwrap();
+        sender
+            .try_send(ImportEvent::ReadError(std::io::Error::other("bad sector").into()))
+            .unwrap();
         drop(sender);
         assert!(next_batch(&mut events).await.unwrap_err().message.contains("bad sector"));
     }

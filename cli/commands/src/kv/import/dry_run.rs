@@ -1,14 +1,14 @@
 //! `quorate kv import --dry-run`: checks a whole file, and shows its first records. It needs no cluster.
 
-use quorate_client::KvPair;
+use quorate_client::bulk::BulkRecord;
 use quorate_proto::key;
 use serde_json::json;
 use tokio::sync::mpsc;
 
-use super::batches::ImportEvent;
-use super::import::{ImportArgs, display_name, read_failure};
-use super::progress::FileProgress;
+use super::batches::{Findings, ImportEvent};
+use super::{ImportArgs, display_name, read_failure};
 use crate::exit::{CliFailure, CliResult, Code};
+use crate::kv::progress::FileProgress;
 use crate::output::{self, Format};
 
 /// The number of records that are shown.
@@ -21,45 +21,47 @@ pub(super) async fn check(
     mut progress: FileProgress,
 ) -> CliResult {
     let file = display_name(&args.file);
-    let mut first: Vec<KvPair> = Vec::new();
-    let mut bad_lines = 0;
+    let mut first: Vec<BulkRecord> = Vec::new();
+    let mut findings = Findings::default();
     while let Some(event) = events.recv().await {
         match event {
-            ImportEvent::Batch(pairs, position) => {
-                progress.advance(pairs.len() as u64, position);
-                let shown = pairs.iter().take(SHOWN_RECORDS - first.len());
+            ImportEvent::Batch(records, position) => {
+                progress.advance(records.len() as u64, position);
+                let shown = records.iter().take(SHOWN_RECORDS - first.len());
                 first.extend(shown.cloned());
             }
             ImportEvent::Bad(number, why) => {
-                bad_lines += 1;
+                findings.bad_lines += 1;
                 progress.warn(&format!("{file} line {number}: {why}"));
             }
-            ImportEvent::Warning(number, warning) => {
-                progress.warn(&format!("{file} line {number}: {warning}"));
-            }
+            ImportEvent::Repeat(repeat) => findings.add_repeat(&repeat, &file, &mut progress),
             ImportEvent::ReadError(error) => {
-                return Err(read_failure(&error, &args.file, Some(args), 0));
+                return Err(read_failure(&error, &args.file, 0));
             }
         }
     }
+    let Findings { bad_lines, repeats } = findings;
     let records = progress.records();
     drop(progress);
     let text = match args.output_args.format() {
         Format::Json => {
-            let first = Vec::from_iter(
-                first.iter().map(|(key, value)| output::json_pair(key, Some(value))),
-            );
-            json!({"dry_run": true, "records": records, "bad_lines": bad_lines, "first": first})
-                .to_string()
+            let first =
+                Vec::from_iter(first.iter().map(|it| output::json_pair(&it.key, Some(&it.value))));
+            json!({
+                "dry_run": true, "records": records, "bad_lines": bad_lines,
+                "repeated_keys": repeats, "first": first,
+            })
+            .to_string()
         }
         Format::Table | Format::Plain => {
             let first: String = first
                 .iter()
-                .map(|(key, value)| key::display(key) + "\t" + &key::display(value) + "\n")
+                .map(|it| key::display(&it.key) + "\t" + &key::display(&it.value) + "\n")
                 .collect();
-            let (records, bad_lines) =
-                (output::plural(records, "record"), output::plural(bad_lines, "bad line"));
-            format!("{first}dry run: {records} and {bad_lines}; nothing was written")
+            let records = output::plural(records, "record");
+            let bad_lines = output::plural(bad_lines, "bad line");
+            let repeats = findings.describe_repeats();
+            format!("{first}dry run: {records} and {bad_lines}{repeats}; nothing was written")
         }
     };
     output::emit(&format!("{text}\n"))?;

@@ -11,6 +11,21 @@
 //! The checkpoint is the file offset of the oldest batch in flight. A resumed import parses the
 //! file from the start, to get the header and line numbers, and writes only the records after that
 //! offset.
+//!
+//! A file passes through `rows` (text, split into cells), `records` (keys and values, with the help
+//! of `pairs` and `tables`) and `batches`. Only the flags and the first line decide how it is read,
+//! in `dialect`. A row that could be read in two ways is rejected, with the flags for each.
+
+mod batches;
+mod dialect;
+mod dry_run;
+mod header;
+mod pairs;
+mod record_keys;
+mod records;
+mod rows;
+mod tables;
+mod verify;
 
 use std::collections::{BTreeMap, HashSet};
 use std::os::unix::fs::MetadataExt as _;
@@ -24,17 +39,20 @@ use futures::stream::{FuturesUnordered, StreamExt as _};
 use parking_lot::Mutex;
 use quorate_backup::stall::{MARGIN, StallTimer};
 use quorate_client::bulk::BulkRecord;
-use quorate_client::{Client, KvPair, TxnError, TxnResult};
+use quorate_client::{Client, TxnError, TxnResult};
 use serde_json::json;
 use tokio::sync::{RwLock, mpsc};
 
-use super::batches::{Dialect, ImportEvent, open, read_batches};
+use self::batches::{Findings, ImportEvent, read_batches};
+use self::dialect::Dialect;
+use self::rows::ReadError;
+use super::LazyClient;
 use super::checkpoint::FileCheckpoint;
 use super::compression::is_compressed;
+use super::formats::FileFormat;
 use super::kind::{KindArgs, KvKind};
 use super::progress::FileProgress;
-use super::suggestion::WrongFlags;
-use super::{LazyClient, dry_run, verify};
+use super::text::open;
 use crate::exit::{CliFailure, CliResult, Code};
 use crate::output::{self, Format};
 
@@ -54,7 +72,7 @@ pub(crate) struct ImportArgs {
     keys: KindArgs,
     /// Stop at the first bad line instead of skipping it
     #[arg(long)]
-    pub(super) strict: bool,
+    strict: bool,
     /// Write nothing: check the file and show its first records
     #[arg(long)]
     dry_run: bool,
@@ -79,30 +97,14 @@ pub(crate) struct ImportArgs {
     #[arg(long, value_name = "SECONDS", value_parser = crate::duration::seconds::<u64>(0..=86_400))]
     retry: Option<u64>,
     #[command(flatten)]
-    pub(super) output_args: output::OutputArgs,
-}
-
-impl ImportArgs {
-    /// Returns the command with the flags that decide what is stored, for a shell.
-    fn command_line(&self, dialect: &Dialect) -> String {
-        let file = self.file.to_string_lossy();
-        let file = output::shell_word(&file);
-        let mut words = vec![format!("quorate kv import {file}")];
-        words.extend((self.keys.kind() == KvKind::Transactional).then(|| "--txn".to_owned()));
-        words.extend(self.ttl.map(|ttl| format!("--ttl {}", ttl.as_secs())));
-        words.extend(self.dry_run.then(|| "--dry-run".to_owned()));
-        words.extend(dialect.table_flags());
-        words.join(" ")
-    }
+    output_args: output::OutputArgs,
 }
 
 /// How the records of an import are written.
 #[derive(Clone, Copy)]
-struct Target<'a> {
+struct Target {
     kind: KvKind,
     ttl: Option<Duration>,
-    /// The command's arguments, for advice.
-    args: Option<&'a ImportArgs>,
 }
 
 /// The options of an import.
@@ -161,7 +163,11 @@ pub(super) async fn import(mut args: ImportArgs, cluster: &LazyClient) -> CliRes
                 args.dialect,
                 client.cluster_id()
             );
-            FileCheckpoint::new("import", &metadata, job)
+            // Up to 0.1.8, offsets in such TSV counted added quotes and escapes, so they could be ahead
+            // of the work. Under another name, those checkpoints give way to a start from the top.
+            let by_name = FileFormat::from_extension(&args.file);
+            let is_tsv = args.dialect.may_be_tsv_with_quotes(by_name);
+            FileCheckpoint::new(if is_tsv { "import-tsv" } else { "import" }, &metadata, job)
         }
         None => FileCheckpoint::default(),
     };
@@ -173,10 +179,11 @@ pub(super) async fn import(mut args: ImportArgs, cluster: &LazyClient) -> CliRes
     }
     let in_flight = InFlight { position, checkpoint, ..InFlight::default() };
     let events = read_batches(source, &args.file, args.dialect.clone());
-    let target = Target { kind, ttl: args.ttl, args: Some(&args) };
+    let target = Target { kind, ttl: args.ttl };
     let started_at = Instant::now();
-    let bad_lines =
+    let findings =
         load(client, target, events, &options, timeout, in_flight, &mut progress).await?;
+    let Findings { bad_lines, repeats } = findings;
     let (records, seconds, rate) = (progress.records(), progress.seconds(), progress.rate());
     drop(progress);
 
@@ -184,7 +191,7 @@ pub(super) async fn import(mut args: ImportArgs, cluster: &LazyClient) -> CliRes
         let (source, _) = open(&args.file)?;
         let progress = FileProgress::new("verify", content_size);
         let batches = read_batches(source, &args.file, args.dialect.clone());
-        let verified = verify::verify(client, kind, batches, progress).await;
+        let verified = verify::verify(client, kind, batches, repeats, progress).await;
         Some(verified.map_err(|failure| {
             match failure.cause {
                 Some(_) => failure.after("all records were written"),
@@ -206,7 +213,7 @@ pub(super) async fn import(mut args: ImportArgs, cluster: &LazyClient) -> CliRes
     };
     let text = match args.output_args.format() {
         Format::Json => json!({
-            "records": records, "bad_lines": bad_lines, "seconds": seconds,
+            "records": records, "bad_lines": bad_lines, "repeated_keys": repeats, "seconds": seconds,
             "records_per_second": rate, "verified": verified,
         })
         .to_string(),
@@ -219,9 +226,10 @@ pub(super) async fn import(mut args: ImportArgs, cluster: &LazyClient) -> CliRes
             let read_back =
                 verified.map_or_else(String::new, |count| format!(", {count} read back and equal"));
             format!(
-                "imported {} in {seconds:.1} s ({}/s){skipped}{read_back}",
+                "imported {} in {seconds:.1} s ({}/s){skipped}{}{read_back}",
                 output::plural(records, "record"),
-                output::count(rate)
+                output::count(rate),
+                findings.describe_repeats()
             )
         }
     };
@@ -229,7 +237,8 @@ pub(super) async fn import(mut args: ImportArgs, cluster: &LazyClient) -> CliRes
     if bad_lines > 0 { Err(CliFailure::quiet(Code::Degraded)) } else { Ok(()) }
 }
 
-/// Imports a file and counts the written records in `counter`. Bad lines are not imported.
+/// Imports a file of KEY TAB VALUE lines, and counts the written records in `counter`. Bad lines are
+/// not imported.
 ///
 /// # Errors
 /// The same as for the command.
@@ -240,10 +249,10 @@ pub async fn load_counted(
     counter: Arc<AtomicU64>,
 ) -> CliResult {
     let (source, _) = open(&options.file)?;
-    let events = read_batches(source, &options.file, Dialect::default());
+    let events = read_batches(source, &options.file, Dialect::plain_tsv());
     load(
         client,
-        Target { kind, ttl: None, args: None },
+        Target { kind, ttl: None },
         events,
         options,
         None,
@@ -254,7 +263,7 @@ pub async fn load_counted(
     .map(|_| ())
 }
 
-/// Reads back and compares every record of a file. Returns their number.
+/// Reads back and compares every record of such a file. Returns their number.
 ///
 /// # Errors
 /// Records are missing or differ, or cannot be read.
@@ -265,25 +274,25 @@ pub async fn verify_counted(
     counter: Arc<AtomicU64>,
 ) -> CliResult<u64> {
     let (source, _) = open(file)?;
-    let events = read_batches(source, file, Dialect::default());
-    verify::verify(client, kind, events, FileProgress::with_counter(counter)).await
+    let events = read_batches(source, file, Dialect::plain_tsv());
+    verify::verify(client, kind, events, 0, FileProgress::with_counter(counter)).await
 }
 
 /// Returns the file's name for messages.
-pub(super) fn display_name(path: &Path) -> std::borrow::Cow<'_, str> {
+fn display_name(path: &Path) -> std::borrow::Cow<'_, str> {
     if path.as_os_str() == "-" { "stdin".into() } else { path.to_string_lossy() }
 }
 
-/// Writes all batches and returns the number of bad lines.
+/// Writes all batches.
 async fn load(
     client: &Client,
-    target: Target<'_>,
+    target: Target,
     mut events: mpsc::Receiver<ImportEvent>,
     options: &ImportOptions,
     timeout: Option<Duration>,
     mut in_flight: InFlight,
     progress: &mut FileProgress,
-) -> CliResult<u64> {
+) -> CliResult<Findings> {
     let retry_timeout = options.retry_timeout;
     let retries = Retries {
         timeout: retry_timeout,
@@ -291,7 +300,7 @@ async fn load(
         progress_at: Instant::now().into(),
     };
     let mut writing = FuturesUnordered::new();
-    let mut bad_lines = 0;
+    let mut findings = Findings::default();
     loop {
         // Keep writing while the input stalls: a commit that is not polled would hold its locks.
         let event = tokio::select! {
@@ -306,19 +315,19 @@ async fn load(
         match event {
             // Already written by an earlier run.
             ImportEvent::Batch(_, position) if position <= in_flight.position => {}
-            ImportEvent::Batch(pairs, position) => {
+            ImportEvent::Batch(records, position) => {
                 while writing.len() >= usize::from(options.concurrency)
-                    || in_flight.shares_key_with(&pairs)
+                    || in_flight.shares_key_with(&records)
                 {
                     let Some(done) = writing.next().await else { break };
                     finish_batch(done, &mut writing, &mut in_flight, progress).await?;
                 }
-                let id = in_flight.add(&pairs, position);
+                let id = in_flight.add(&records, position);
                 let timer = StallTimer::new(timeout.map(|timeout| timeout.max(retry_timeout)));
-                writing.push(write(client.clone(), target, pairs, id, &retries, timer));
+                writing.push(write(client.clone(), target, records, id, &retries, timer));
             }
             ImportEvent::Bad(number, why) => {
-                bad_lines += 1;
+                findings.bad_lines += 1;
                 let line = format!("{} line {number}: {why}", display_name(&options.file));
                 if options.strict {
                     while let Some(done) = writing.next().await {
@@ -332,14 +341,14 @@ async fn load(
                 }
                 progress.warn(&line);
             }
-            ImportEvent::Warning(number, warning) => {
-                progress.warn(&format!("{} line {number}: {warning}", display_name(&options.file)));
+            ImportEvent::Repeat(repeat) => {
+                findings.add_repeat(&repeat, &display_name(&options.file), progress);
             }
             ImportEvent::ReadError(error) => {
                 while let Some(done) = writing.next().await {
                     finish_batch(done, &mut writing, &mut in_flight, progress).await?;
                 }
-                return Err(read_failure(&error, &options.file, target.args, progress.records()));
+                return Err(read_failure(&error, &options.file, progress.records()));
             }
         }
     }
@@ -347,33 +356,13 @@ async fn load(
         finish_batch(done, &mut writing, &mut in_flight, progress).await?;
     }
     in_flight.checkpoint.remove();
-    Ok(bad_lines)
+    Ok(findings)
 }
 
 /// Describes an `error` in reading the file at `path`, after this many `records` were written.
-pub(super) fn read_failure(
-    error: &std::io::Error,
-    path: &Path,
-    args: Option<&ImportArgs>,
-    records: u64,
-) -> CliFailure {
+fn read_failure(error: &ReadError, path: &Path, records: u64) -> CliFailure {
     let file = display_name(path);
-    if let Some(args) = args
-        && let Some(table) = error.get_ref().and_then(|it| it.downcast_ref::<WrongFlags>())
-    {
-        let advice = table.advice(path, &args.dialect, |dialect| args.command_line(dialect));
-        let code = if table.is_skipped && !args.strict { Code::Degraded } else { Code::Error };
-        return CliFailure::new(code, format!("{file} {advice}"));
-    }
-    CliFailure::error(match error.kind() {
-        std::io::ErrorKind::InvalidData => {
-            format!("{file} {error}; stopped, with {records} records written")
-        }
-        _ => format!(
-            "{file} cannot be read to its end: {error}; stopped, with {records} records written; \
-             run the import again: writing a record twice is harmless"
-        ),
-    })
+    CliFailure::error(format!("{file} {error}; stopped, with {records} records written"))
 }
 
 /// A batch that was written.
@@ -425,22 +414,22 @@ struct Retries {
 /// Writes one batch, retrying until it succeeds or no batch has succeeded for the timeout.
 async fn write(
     client: Client,
-    target: Target<'_>,
-    pairs: Vec<KvPair>,
+    target: Target,
+    records: Vec<BulkRecord>,
     id: u64,
     retries: &Retries,
     mut timer: StallTimer,
 ) -> CliResult<WrittenBatch> {
-    let (records, started) = (pairs.len() as u64, Instant::now());
+    let started = Instant::now();
     let has_time = || started.max(*retries.progress_at.lock()).elapsed() + MARGIN < retries.timeout;
     let mut shared_turn = Some(retries.turn.read().await);
     let mut _own_turn = None;
     let mut may_have_written = false;
     loop {
-        let attempt = write_once(&client, target, pairs.clone(), &mut may_have_written);
+        let attempt = write_once(&client, target, records.clone(), &mut may_have_written);
         let Err(error) = timer.attempt(attempt).await? else {
             *retries.progress_at.lock() = Instant::now();
-            return Ok(WrittenBatch { id, records });
+            return Ok(WrittenBatch { id, records: records.len() as u64 });
         };
         let is_retried = should_retry(&error) && has_time();
         let failure = CliFailure::from(error);
@@ -460,17 +449,16 @@ async fn write(
 /// Makes one attempt. Sets `has_committed` once a part of a transactional batch has committed.
 async fn write_once(
     client: &Client,
-    target: Target<'_>,
-    mut pairs: Vec<KvPair>,
+    target: Target,
+    mut records: Vec<BulkRecord>,
     has_committed: &mut bool,
 ) -> TxnResult<()> {
+    let pairs = || Vec::from_iter(records.iter().map(|it| (it.key.clone(), it.value.clone())));
     match (target.kind, target.ttl) {
-        (KvKind::Raw, None) => Ok(client.batch_put(pairs).await?),
-        (KvKind::Raw, Some(ttl)) => Ok(client.batch_put_with_ttl(pairs, ttl).await?),
+        (KvKind::Raw, None) => Ok(client.batch_put(pairs()).await?),
+        (KvKind::Raw, Some(ttl)) => Ok(client.batch_put_with_ttl(pairs(), ttl).await?),
         (KvKind::Transactional, _) => {
-            pairs.sort_unstable();
-            let record = |(key, value)| BulkRecord { key, value, expires_ms: None };
-            let records: Vec<_> = pairs.into_iter().map(record).collect();
+            records.sort_unstable_by(|one, other| one.key.cmp(&other.key));
             let client = client.awaiting_lock_release();
             client.load_transactional_observed(&records, || *has_committed = true).await
         }
@@ -496,12 +484,12 @@ struct InFlight {
 }
 
 impl InFlight {
-    fn shares_key_with(&self, pairs: &[KvPair]) -> bool {
-        pairs.iter().any(|(key, _)| self.keys.contains(key))
+    fn shares_key_with(&self, records: &[BulkRecord]) -> bool {
+        records.iter().any(|record| self.keys.contains(&record.key))
     }
-    fn add(&mut self, pairs: &[KvPair], position: u64) -> u64 {
+    fn add(&mut self, records: &[BulkRecord], position: u64) -> u64 {
         let id = std::mem::replace(&mut self.position, position);
-        let keys: Vec<Bytes> = pairs.iter().map(|(key, _)| key.clone()).collect();
+        let keys: Vec<Bytes> = records.iter().map(|record| record.key.clone()).collect();
         self.keys.extend(keys.iter().cloned());
         self.batches.insert(id, keys);
         id
@@ -525,6 +513,11 @@ mod tests {
     use super::*;
 
     #[test]
+    fn checkpoints_keep_their_description_of_the_dialect() {
+        assert_eq!(Dialect::default().to_string(), "read as the detected format");
+    }
+
+    #[test]
     fn a_checkpoint_does_not_pass_a_batch_in_flight() {
         let mut in_flight = InFlight::default();
         let [first, second, third] = [10, 20, 30].map(|position| in_flight.add(&[], position));
@@ -536,7 +529,11 @@ mod tests {
 
     #[test]
     fn a_batch_waits_while_one_of_its_keys_is_in_flight() {
-        let pair = |key: &'static str| (Bytes::from(key), Bytes::new());
+        let pair = |key: &'static str| BulkRecord {
+            key: key.into(),
+            value: Bytes::new(),
+            expires_ms: None,
+        };
         let mut in_flight = InFlight::default();
         let id = in_flight.add(&[pair("a"), pair("b")], 8);
         assert!(in_flight.shares_key_with(&[pair("c"), pair("b")]));
